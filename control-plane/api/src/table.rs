@@ -1,11 +1,12 @@
 //! `meta.k8s.io/v1` Table: the columns `kubectl get` prints.
 //!
-//! Pure: objects in, a Table out. One [`Printer`] per kind holds Kubernetes' own columns (its
+//! Pure: objects in, a Table out. One [`Table`] per kind holds Kubernetes' own columns (its
 //! `pkg/printers/internalversion` is the reference); every column is always sent, those with a
 //! priority above 0 are shown by `-o wide` only. A kind without a printer shows name and age of
 //! creation.
 
 pub mod cached;
+mod columns;
 pub mod format;
 
 use jiff::Timestamp;
@@ -16,6 +17,8 @@ use serde_json::{Value, json};
 use crate::storage::hub::Entry;
 use crate::storage::projection::Projection;
 use crate::storage::stored::Stored;
+
+pub use columns::PrinterColumn;
 
 /// What each row carries besides its cells (`includeObject`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -72,18 +75,33 @@ pub const fn wide(
 }
 
 /// The object's name.
-pub const NAME: Column = Column {
+pub const NAME: PrinterColumn = Column {
     format: "name",
     ..column(
         "Name",
         "string",
         "Name of the object, unique within its namespace.",
     )
-};
+}
+.with(format::name);
 /// The object's age.
-pub const AGE: Column = column("Age", "string", "Time since the object was created.");
+pub const AGE: PrinterColumn =
+    column("Age", "string", "Time since the object was created.").timed(format::age);
+/// The names of a workload's containers.
+pub const CONTAINERS: PrinterColumn = wide(
+    "Containers",
+    "string",
+    "Names of the template's containers.",
+)
+.joined("/spec/template/spec/containers", "/name");
+/// Their images.
+pub const IMAGES: PrinterColumn = wide("Images", "string", "Images of the template's containers.")
+    .joined("/spec/template/spec/containers", "/image");
+/// A workload's selector.
+pub const SELECTOR: PrinterColumn =
+    wide("Selector", "string", "Labels of the pods it manages.").selector("/spec/selector");
 
-/// How one kind is shown.
+/// A table whose cells are computed together, a row at a time.
 pub struct Printer {
     /// The columns.
     pub columns: &'static [Column<'static>],
@@ -93,7 +111,7 @@ pub struct Printer {
     pub conditions: fn(&Object) -> Option<Value>,
 }
 
-/// The table of a kind. Built-in kinds use a [`Printer`].
+/// The table of a kind. Built-in kinds use [`PrinterColumn`]s or a [`Printer`].
 pub trait Table: Send + Sync {
     /// The columns.
     fn columns(&self) -> Vec<Column<'_>>;
@@ -177,7 +195,7 @@ pub fn no_conditions(_: &Object) -> Option<Value> {
 /// Name and creation time, for kinds without columns of their own.
 pub static DEFAULT: Printer = Printer {
     columns: &[
-        NAME,
+        NAME.column,
         column("Created At", "date", "Time the object was created."),
     ],
     cells: |object, _| {

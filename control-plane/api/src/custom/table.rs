@@ -27,9 +27,9 @@ impl Columns {
     /// As in Kubernetes, the table ends before a column whose path does not parse.
     pub(super) fn new(specs: &[ColumnSpec]) -> Self {
         let age = specs.is_empty().then(|| ColumnSpec {
-            name: AGE.name.to_owned(),
+            name: AGE.column.name.to_owned(),
             type_: "date".to_owned(),
-            description: AGE.description.to_owned(),
+            description: AGE.column.description.to_owned(),
             json_path: ".metadata.creationTimestamp".to_owned(),
             ..ColumnSpec::default()
         });
@@ -56,7 +56,7 @@ impl Table for Columns {
             description: &spec.description,
             priority: spec.priority,
         });
-        std::iter::once(NAME).chain(additional).collect()
+        std::iter::once(NAME.column).chain(additional).collect()
     }
 
     fn cells(&self, object: &Object, now: Timestamp) -> Vec<Value> {

@@ -23,30 +23,19 @@ use crate::registry::{Attributes, ScalePaths};
 use crate::request::body;
 use crate::request::options::{PatchKind, WriteOptions};
 use crate::storage::stored::Stored;
-use crate::table::format::{age, name, object_number};
-use crate::table::{AGE, NAME, Printer, column, no_conditions};
+use crate::table::format::object_number;
+use crate::table::{AGE, NAME, PrinterColumn, column};
 
 static SCALE: LazyLock<KindSchema> = LazyLock::new(KindSchema::of::<Scale>);
 const REPLICAS: &[&str] = &["spec", "replicas"];
 
 /// The table of a Scale.
-pub(crate) static TABLE: &Printer = &Printer {
-    columns: &[
-        NAME,
-        column("Desired", "integer", "Desired replicas."),
-        column("Available", "integer", "Observed replicas."),
-        AGE,
-    ],
-    cells: |scale, now| {
-        vec![
-            name(scale),
-            object_number(scale, "/spec/replicas").into(),
-            object_number(scale, "/status/replicas").into(),
-            age(scale, now),
-        ]
-    },
-    conditions: no_conditions,
-};
+pub(crate) static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Desired", "integer", "Desired replicas.").number("/spec/replicas"),
+    column("Available", "integer", "Observed replicas.").number("/status/replicas"),
+    AGE,
+];
 
 /// A workload's scale; the resourceVersion is the workload's.
 pub(super) fn view(paths: &ScalePaths, workload: &Object) -> Object {

@@ -17,7 +17,7 @@ use crate::registry::{Action, GET_PATCH_UPDATE, Handler, Subresource};
 use crate::storage::convert::Converter;
 use crate::storage::fields::SelectableField;
 use crate::storage::key;
-use crate::table::{Printer, Projected, Table, cached};
+use crate::table::{Projected, Table, cached};
 
 /// The verbs of a stored resource.
 pub const STANDARD: &[&str] = &[
@@ -92,7 +92,7 @@ impl std::fmt::Debug for Resource {
 
 impl Resource {
     /// A stored resource with the standard verbs, named and scoped as its `k8s-openapi` type is.
-    pub fn of<K>(strategy: impl Strategy + 'static, table: &'static Printer) -> Self
+    pub fn of<K>(strategy: impl Strategy + 'static, table: impl Table + 'static) -> Self
     where
         K: k8s_openapi::Resource<Scope: 'static> + Defined,
     {

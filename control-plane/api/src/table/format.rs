@@ -171,19 +171,6 @@ pub fn first_three(items: &[String], absent: &str) -> String {
     shown
 }
 
-/// Names and images of a pod template's containers.
-pub fn containers_and_images(object: &Object) -> (String, String) {
-    let containers = object_list(object, "/spec/template/spec/containers");
-    let all = |field: &str| {
-        containers
-            .iter()
-            .map(|container| text(container, field))
-            .collect::<Vec<_>>()
-            .join(",")
-    };
-    (all("/name"), all("/image"))
-}
-
 /// The number of entries of a map.
 pub fn entries(object: &Object, pointer: &str) -> usize {
     object

@@ -188,7 +188,7 @@ const fn formatted(
 
 static TABLE: Printer = Printer {
     columns: &[
-        NAME,
+        NAME.column,
         formatted("cpu", "quantity", "Average CPU usage in the window."),
         formatted("memory", "quantity", "Working set."),
         formatted(

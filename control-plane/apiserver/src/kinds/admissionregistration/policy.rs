@@ -2,15 +2,13 @@
 
 use std::collections::HashSet;
 
-use jiff::Timestamp;
 use k8s_openapi::api::admissionregistration::v1::{
     MutatingAdmissionPolicy, ValidatingAdmissionPolicy,
 };
 use pintle_api::admission::matching::validation as criteria;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Caller, Change, Strategy, decode, keep_metadata};
-use pintle_api::table::format::{age, name};
-use pintle_api::table::{AGE, Column, NAME, Printer, column, no_conditions};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::defaults::{default_absent, object_at};
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::object::object_entry;
@@ -24,7 +22,7 @@ const MAX_AUDIT_ANNOTATIONS: usize = 20;
 const MAX_VALUE_EXPRESSION_BYTES: usize = 5 * 1024;
 
 pub(crate) fn validating_resource() -> Resource {
-    Resource::of::<ValidatingAdmissionPolicy>(Phase::Validating, &VALIDATING_TABLE)
+    Resource::of::<ValidatingAdmissionPolicy>(Phase::Validating, VALIDATING_TABLE)
         .category("api-extensions")
         .with_generation()
         .require_resource_version()
@@ -32,7 +30,7 @@ pub(crate) fn validating_resource() -> Resource {
 }
 
 pub(crate) fn mutating_resource() -> Resource {
-    Resource::of::<MutatingAdmissionPolicy>(Phase::Mutating, &MUTATING_TABLE)
+    Resource::of::<MutatingAdmissionPolicy>(Phase::Mutating, MUTATING_TABLE)
         .category("api-extensions")
         .with_generation()
         .require_resource_version()
@@ -346,39 +344,26 @@ fn validate_status(policy: &Object, errors: &mut ErrorList) {
     meta::conditions(&conditions, &Path::new("status.conditions"), errors);
 }
 
-const PARAM_KIND: Column = column("ParamKind", "string", "The kind of its parameters.");
+const PARAM_KIND: PrinterColumn =
+    column("ParamKind", "string", "The kind of its parameters.").with(param_kind_cell);
 
-static VALIDATING_TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Validations", "integer", "The number of validations."),
-        PARAM_KIND,
-        AGE,
-    ],
-    cells: |policy, now| cells(policy, "/spec/validations", now),
-    conditions: no_conditions,
-};
+static VALIDATING_TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Validations", "integer", "The number of validations.").count("/spec/validations"),
+    PARAM_KIND,
+    AGE,
+];
 
-static MUTATING_TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Mutations", "integer", "The number of mutations."),
-        PARAM_KIND,
-        AGE,
-    ],
-    cells: |policy, now| cells(policy, "/spec/mutations", now),
-    conditions: no_conditions,
-};
+static MUTATING_TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Mutations", "integer", "The number of mutations.").count("/spec/mutations"),
+    PARAM_KIND,
+    AGE,
+];
 
-fn cells(policy: &Object, counted: &str, now: Timestamp) -> Vec<Value> {
-    let param_kind = match at(policy, "/spec/paramKind") {
-        Value::Null => "<unset>".to_owned(),
-        kind => format!("{}/{}", text(&kind["apiVersion"]), text(&kind["kind"])),
-    };
-    vec![
-        name(policy),
-        items(at(policy, counted)).len().into(),
-        param_kind.into(),
-        age(policy, now),
-    ]
+fn param_kind_cell(policy: &Object) -> Value {
+    match at(policy, "/spec/paramKind") {
+        Value::Null => "<unset>".into(),
+        kind => format!("{}/{}", text(&kind["apiVersion"]), text(&kind["kind"])).into(),
+    }
 }

@@ -2,15 +2,14 @@
 
 use std::collections::HashSet;
 
-use jiff::Timestamp;
 use k8s_openapi::api::admissionregistration::v1::{
     MutatingAdmissionPolicyBinding, ValidatingAdmissionPolicyBinding,
 };
 use pintle_api::admission::matching::validation as criteria;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Change, Strategy};
-use pintle_api::table::format::{age, label_selector, name, or};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::format::{label_selector, or};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::defaults::object_at;
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::object::object_entry;
@@ -21,7 +20,7 @@ use serde_json::{Map, Value};
 use super::policy::refuse_delete;
 
 pub(crate) fn validating_resource() -> Resource {
-    Resource::of::<ValidatingAdmissionPolicyBinding>(BindingStrategy(validate_actions), &TABLE)
+    Resource::of::<ValidatingAdmissionPolicyBinding>(BindingStrategy(validate_actions), TABLE)
         .category("api-extensions")
         .with_generation()
         .require_resource_version()
@@ -32,7 +31,7 @@ pub(crate) fn mutating_resource() -> Resource {
         let path = Path::new("spec.matchResources");
         refuse_delete(&spec["matchResources"], &path, errors);
     });
-    Resource::of::<MutatingAdmissionPolicyBinding>(strategy, &TABLE)
+    Resource::of::<MutatingAdmissionPolicyBinding>(strategy, TABLE)
         .category("api-extensions")
         .with_generation()
         .require_resource_version()
@@ -99,28 +98,19 @@ fn validate_actions(spec: &Value, errors: &mut ErrorList) {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("PolicyName", "string", "The policy that it binds."),
-        column("ParamRef", "string", "The parameters that it selects."),
-        AGE,
-    ],
-    cells,
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("PolicyName", "string", "The policy that it binds.").text("/spec/policyName"),
+    column("ParamRef", "string", "The parameters that it selects.").with(param_ref),
+    AGE,
+];
 
-fn cells(binding: &Object, now: Timestamp) -> Vec<Value> {
+fn param_ref(binding: &Object) -> Value {
     let reference = at(binding, "/spec/paramRef");
     let params = match (reference["name"].as_str(), reference.get("selector")) {
         (Some(name), _) => format!("{}/{name}", or(text(&reference["namespace"]), "*")),
         (None, None) => "<unset>".to_owned(),
         (None, selector) => label_selector(selector),
     };
-    vec![
-        name(binding),
-        text(at(binding, "/spec/policyName")).into(),
-        params.into(),
-        age(binding, now),
-    ]
+    params.into()
 }

@@ -9,8 +9,7 @@ use pintle_api::admission::matching::validation as matching;
 use pintle_api::outbound;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Change, Strategy};
-use pintle_api::table::format::{age, name};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::defaults::{default_absent, each, object_at};
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::validation::{invalid_each, one_of_if_set};
@@ -23,14 +22,14 @@ use crate::admission::webhook::{REVIEW_VERSIONS, match_conditions};
 pub(crate) fn mutating() -> Resource {
     let strategy = Configuration { mutating: true };
     common(Resource::of::<MutatingWebhookConfiguration>(
-        strategy, &TABLE,
+        strategy, TABLE,
     ))
 }
 
 pub(crate) fn validating() -> Resource {
     let strategy = Configuration { mutating: false };
     common(Resource::of::<ValidatingWebhookConfiguration>(
-        strategy, &TABLE,
+        strategy, TABLE,
     ))
 }
 
@@ -150,15 +149,8 @@ fn validate_versions(webhook: &Value, path: &Path, errors: &mut ErrorList) {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Webhooks", "integer", "The number of webhooks."),
-        AGE,
-    ],
-    cells: |object, now| {
-        let webhooks = items(at(object, "/webhooks")).len();
-        vec![name(object), webhooks.into(), age(object, now)]
-    },
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Webhooks", "integer", "The number of webhooks.").count("/webhooks"),
+    AGE,
+];

@@ -8,8 +8,8 @@ use pintle_api::aggregator::{AVAILABLE, LOCAL};
 use pintle_api::clock::rfc3339;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Caller, Change, Strategy, decode, keep_metadata};
-use pintle_api::table::format::{age, name, object_list, text};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::format::{object_list, text};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::defaults::{default_absent, object_at};
 use pintle_kube_types::validation::invalid_each;
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
@@ -18,7 +18,7 @@ use serde_json::{Map, Value, json};
 use crate::kinds::metrics;
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<APIService>(ApiServiceStrategy, &TABLE)
+    Resource::of::<APIService>(ApiServiceStrategy, TABLE)
         .category("api-extensions")
         .require_resource_version()
         .with_status()
@@ -164,31 +164,28 @@ fn validate_status(object: &Object, errors: &mut ErrorList) {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Service", "string", "The Service that serves the API."),
-        column("Available", "string", "Whether the Service responds."),
-        AGE,
-    ],
-    cells: |object, now| {
-        let service = object.pointer("/spec/service").map_or_else(
-            || "Local".to_owned(),
-            |it| format!("{}/{}", text(it, "/namespace"), text(it, "/name")),
-        );
-        let conditions = object_list(object, "/status/conditions");
-        let condition = conditions.iter().find(|it| it["type"] == AVAILABLE);
-        let available = match condition.map(|it| (text(it, "/status"), text(it, "/reason"))) {
-            None => "Unknown".to_owned(),
-            Some((status @ "True", _) | (status, "")) => status.to_owned(),
-            Some((status, reason)) => format!("{status} ({reason})"),
-        };
-        vec![
-            name(object),
-            service.into(),
-            available.into(),
-            age(object, now),
-        ]
-    },
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Service", "string", "The Service that serves the API.").with(service_cell),
+    column("Available", "string", "Whether the Service responds.").with(available_cell),
+    AGE,
+];
+
+fn service_cell(object: &Object) -> Value {
+    let service = object.pointer("/spec/service").map_or_else(
+        || "Local".to_owned(),
+        |it| format!("{}/{}", text(it, "/namespace"), text(it, "/name")),
+    );
+    service.into()
+}
+
+fn available_cell(object: &Object) -> Value {
+    let conditions = object_list(object, "/status/conditions");
+    let condition = conditions.iter().find(|it| it["type"] == AVAILABLE);
+    let available = match condition.map(|it| (text(it, "/status"), text(it, "/reason"))) {
+        None => "Unknown".to_owned(),
+        Some((status @ "True", _) | (status, "")) => status.to_owned(),
+        Some((status, reason)) => format!("{status} ({reason})"),
+    };
+    available.into()
+}

@@ -1,17 +1,16 @@
 //! The ControllerRevision kind.
 
-use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Change, Rules, Strategy};
-use pintle_api::table::format::{NONE, age, name, object_number};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::format::NONE;
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::validation::{immutable, not_negative};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path};
 use serde_json::{Map, Value};
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<ControllerRevision>(ControllerRevisionStrategy, &TABLE)
+    Resource::of::<ControllerRevision>(ControllerRevisionStrategy, TABLE)
 }
 
 struct ControllerRevisionStrategy;
@@ -45,18 +44,14 @@ fn revision(revision: &ControllerRevision, errors: &mut ErrorList) {
     not_negative(errors, &Path::new("revision"), revision.revision);
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Controller", "string", "Object this is a revision of."),
-        column("Revision", "string", "Number of the revision."),
-        AGE,
-    ],
-    cells,
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Controller", "string", "Object this is a revision of.").with(controller),
+    column("Revision", "string", "Number of the revision.").number("/revision"),
+    AGE,
+];
 
-fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
+fn controller(object: &Object) -> Value {
     let owners = object.owner_references();
     let controller = owners
         .iter()
@@ -71,16 +66,14 @@ fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
                 }
             },
         );
-    vec![
-        name(object),
-        controller.into(),
-        object_number(object, "/revision").into(),
-        age(object, now),
-    ]
+    controller.into()
 }
 
 #[cfg(test)]
 mod tests {
+    use jiff::Timestamp;
+    use pintle_api::table::Table as _;
+
     use super::*;
     use serde_json::json;
 
@@ -92,7 +85,7 @@ mod tests {
             "revision": 4,
         }))
         .unwrap();
-        let cells = cells(&object, Timestamp::UNIX_EPOCH);
+        let cells = TABLE.cells(&object, Timestamp::UNIX_EPOCH);
         assert_eq!(
             cells[1..],
             [json!("daemonset.apps/d"), json!(4), json!("<unknown>")]

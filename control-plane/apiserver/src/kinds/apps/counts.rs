@@ -1,5 +1,6 @@
-//! Validation of the counts in a workload's status.
+//! The counts in a workload's status: their validation and their table cell.
 
+use pintle_api::table::format::object_number;
 use pintle_kube_types::validation::not_negative;
 use pintle_kube_types::{ErrorList, FieldError, Object, Path};
 use serde_json::Value;
@@ -43,4 +44,10 @@ pub(crate) fn validate(new: &Object, old: &Object, bounds: &[Bound], errors: &mu
             "cannot be decremented",
         ));
     }
+}
+
+/// The Ready column: ready out of desired replicas.
+pub(super) fn ready(workload: &Object) -> Value {
+    let ready = object_number(workload, "/status/readyReplicas");
+    format!("{ready}/{}", object_number(workload, "/spec/replicas")).into()
 }

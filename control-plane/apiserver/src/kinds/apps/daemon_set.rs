@@ -1,13 +1,9 @@
 //! The DaemonSet kind.
 
-use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetSpec, RollingUpdateDaemonSet};
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Caller, Change, Strategy, decode};
-use pintle_api::table::format::{
-    age, containers_and_images, label_selector, labels, name, object_number,
-};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions, wide};
+use pintle_api::table::{AGE, NAME, PrinterColumn, SELECTOR, column, wide};
 use pintle_kube_types::defaults::{default, default_absent, spec_with_template, str_of};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::validation::immutable;
@@ -24,7 +20,7 @@ use crate::kinds::warnings;
 const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<DaemonSet>(DaemonSets, &TABLE)
+    Resource::of::<DaemonSet>(DaemonSets, TABLE)
         .short_name("ds")
         .category("all")
         .with_generation()
@@ -139,38 +135,23 @@ fn validate_rolling(rolling: RollingUpdateDaemonSet, errors: &mut ErrorList) {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Desired", "integer", "Nodes that should run the pod."),
-        column("Current", "integer", "Nodes that run the pod."),
-        column("Ready", "integer", "Nodes whose pod is ready."),
-        column("Up-to-date", "integer", "Nodes whose pod is updated."),
-        column("Available", "integer", "Nodes whose pod is available."),
-        column("Node Selector", "string", "Labels that a node must have."),
-        AGE,
-        wide("Containers", "string", "Names of the containers."),
-        wide("Images", "string", "Images of the containers."),
-        wide("Selector", "string", "Labels of the pods it manages."),
-    ],
-    cells,
-    conditions: no_conditions,
-};
-
-fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
-    let (containers, images) = containers_and_images(object);
-    let nodes = object.pointer("/spec/template/spec/nodeSelector");
-    vec![
-        name(object),
-        object_number(object, "/status/desiredNumberScheduled").into(),
-        object_number(object, "/status/currentNumberScheduled").into(),
-        object_number(object, "/status/numberReady").into(),
-        object_number(object, "/status/updatedNumberScheduled").into(),
-        object_number(object, "/status/numberAvailable").into(),
-        labels(nodes.and_then(Value::as_object)).into(),
-        age(object, now),
-        containers.into(),
-        images.into(),
-        label_selector(object.pointer("/spec/selector")).into(),
-    ]
-}
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Desired", "integer", "Nodes that should run the pod.")
+        .number("/status/desiredNumberScheduled"),
+    column("Current", "integer", "Nodes that run the pod.")
+        .number("/status/currentNumberScheduled"),
+    column("Ready", "integer", "Nodes whose pod is ready.").number("/status/numberReady"),
+    column("Up-to-date", "integer", "Nodes whose pod is updated.")
+        .number("/status/updatedNumberScheduled"),
+    column("Available", "integer", "Nodes whose pod is available.")
+        .number("/status/numberAvailable"),
+    column("Node Selector", "string", "Labels that a node must have.")
+        .labels("/spec/template/spec/nodeSelector"),
+    AGE,
+    wide("Containers", "string", "Names of the containers.")
+        .joined("/spec/template/spec/containers", "/name"),
+    wide("Images", "string", "Images of the containers.")
+        .joined("/spec/template/spec/containers", "/image"),
+    SELECTOR,
+];

@@ -1,14 +1,12 @@
 //! The Deployment kind.
 
-use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{
     Deployment, DeploymentSpec, DeploymentStatus, DeploymentStrategy,
 };
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pintle_api::registry::strategy::{Caller, Change, Rules, Strategy, keep_metadata};
 use pintle_api::registry::{Resource, ScalePaths, Subresource};
-use pintle_api::table::format::{age, containers_and_images, label_selector, name, object_number};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions, wide};
+use pintle_api::table::{AGE, CONTAINERS, IMAGES, NAME, PrinterColumn, SELECTOR, column};
 use pintle_kube_types::defaults::{default, default_absent, spec_with_template, str_of};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::validation::workload::{
@@ -18,10 +16,11 @@ use pintle_kube_types::validation::{immutable, not_negative};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path};
 use serde_json::{Map, Value, json};
 
+use super::counts;
 use crate::kinds::warnings;
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<Deployment>(Deployments, &TABLE)
+    Resource::of::<Deployment>(Deployments, TABLE)
         .short_name("deploy")
         .category("all")
         .with_generation()
@@ -233,46 +232,27 @@ fn deployment_status(
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Ready", "string", "Ready pods out of desired pods."),
-        column("Up-to-date", "string", "Pods of the newest template."),
-        column(
-            "Available",
-            "string",
-            "Pods that have been ready for minReadySeconds.",
-        ),
-        AGE,
-        wide(
-            "Containers",
-            "string",
-            "Names of the template's containers.",
-        ),
-        wide("Images", "string", "Images of the template's containers."),
-        wide("Selector", "string", "Labels of the pods it manages."),
-    ],
-    cells,
-    conditions: no_conditions,
-};
-
-fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
-    let (containers, images) = containers_and_images(object);
-    let ready = object_number(object, "/status/readyReplicas");
-    vec![
-        name(object),
-        format!("{ready}/{}", object_number(object, "/spec/replicas")).into(),
-        object_number(object, "/status/updatedReplicas").into(),
-        object_number(object, "/status/availableReplicas").into(),
-        age(object, now),
-        containers.into(),
-        images.into(),
-        label_selector(object.pointer("/spec/selector")).into(),
-    ]
-}
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Ready", "string", "Ready pods out of desired pods.").with(counts::ready),
+    column("Up-to-date", "string", "Pods of the newest template.")
+        .number("/status/updatedReplicas"),
+    column(
+        "Available",
+        "string",
+        "Pods that have been ready for minReadySeconds.",
+    )
+    .number("/status/availableReplicas"),
+    AGE,
+    CONTAINERS,
+    IMAGES,
+    SELECTOR,
+];
 
 #[cfg(test)]
 mod tests {
+    use pintle_api::table::Table as _;
+
     use super::*;
 
     #[test]
@@ -287,7 +267,7 @@ mod tests {
         .unwrap();
         let now = "2026-01-01T00:00:05Z".parse().unwrap();
         assert_eq!(
-            cells(&object, now),
+            TABLE.cells(&object, now),
             [
                 json!("web"),
                 json!("2/3"),

@@ -1,11 +1,9 @@
 //! The ReplicaSet kind.
 
-use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetStatus};
 use pintle_api::registry::strategy::{Caller, Change, Rules, Strategy};
 use pintle_api::registry::{Resource, ScalePaths, Subresource};
-use pintle_api::table::format::{age, containers_and_images, label_selector, name, object_number};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions, wide};
+use pintle_api::table::{AGE, CONTAINERS, IMAGES, NAME, PrinterColumn, SELECTOR, column};
 use pintle_kube_types::defaults::{default, spec_with_template};
 use pintle_kube_types::validation::workload::{at_most, check_selector, optional, template};
 use pintle_kube_types::validation::{immutable, not_negative};
@@ -15,7 +13,7 @@ use serde_json::{Map, Value, json};
 use crate::kinds::warnings;
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<ReplicaSet>(ReplicaSetStrategy, &TABLE)
+    Resource::of::<ReplicaSet>(ReplicaSetStrategy, TABLE)
         .short_name("rs")
         .category("all")
         .with_generation()
@@ -113,35 +111,18 @@ fn replica_set_status(status: &ReplicaSetStatus, errors: &mut ErrorList) {
     );
 }
 
-pub(crate) static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Desired", "integer", "Desired number of pods."),
-        column("Current", "integer", "Current number of pods."),
-        column("Ready", "integer", "Pods that are ready."),
-        AGE,
-        wide(
-            "Containers",
-            "string",
-            "Names of the template's containers.",
-        ),
-        wide("Images", "string", "Images of the template's containers."),
-        wide("Selector", "string", "Labels of the pods it manages."),
-    ],
-    cells,
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &table(SELECTOR);
 
-fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
-    let (containers, images) = containers_and_images(object);
-    vec![
-        name(object),
-        object_number(object, "/spec/replicas").into(),
-        object_number(object, "/status/replicas").into(),
-        object_number(object, "/status/readyReplicas").into(),
-        age(object, now),
-        containers.into(),
-        images.into(),
-        label_selector(object.pointer("/spec/selector")).into(),
+/// The columns, which a ReplicationController shares but for the form of its selector.
+pub(crate) const fn table(selector: PrinterColumn) -> [PrinterColumn; 8] {
+    [
+        NAME,
+        column("Desired", "integer", "Desired number of pods.").number("/spec/replicas"),
+        column("Current", "integer", "Current number of pods.").number("/status/replicas"),
+        column("Ready", "integer", "Pods that are ready.").number("/status/readyReplicas"),
+        AGE,
+        CONTAINERS,
+        IMAGES,
+        selector,
     ]
 }

@@ -2,13 +2,12 @@
 
 use std::collections::HashSet;
 
-use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetUpdateStrategy};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, Volume};
 use pintle_api::registry::strategy::{Caller, Change, Strategy, decode};
 use pintle_api::registry::{Resource, ScalePaths, Subresource};
-use pintle_api::table::format::{age, containers_and_images, name, object_number};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions, wide};
+use pintle_api::table::format::object_number;
+use pintle_api::table::{AGE, NAME, PrinterColumn, column, wide};
 use pintle_kube_types::defaults::{default, each, is_unset, object_at, spec_with_template};
 use pintle_kube_types::lookup::{at, items};
 use pintle_kube_types::object::object_entry;
@@ -33,7 +32,7 @@ const BOUNDS: &[Bound] = &[
 ];
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<StatefulSet>(StatefulSets, &TABLE)
+    Resource::of::<StatefulSet>(StatefulSets, TABLE)
         .short_name("sts")
         .category("all")
         .with_generation()
@@ -239,26 +238,12 @@ fn validate_strategy(strategy: &StatefulSetUpdateStrategy, path: &Path, errors: 
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Ready", "string", "Ready pods out of desired pods."),
-        AGE,
-        wide("Containers", "string", "Names of the containers."),
-        wide("Images", "string", "Images of the containers."),
-    ],
-    cells,
-    conditions: no_conditions,
-};
-
-fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
-    let (containers, images) = containers_and_images(object);
-    let ready = object_number(object, "/status/readyReplicas");
-    vec![
-        name(object),
-        format!("{ready}/{}", object_number(object, "/spec/replicas")).into(),
-        age(object, now),
-        containers.into(),
-        images.into(),
-    ]
-}
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Ready", "string", "Ready pods out of desired pods.").with(counts::ready),
+    AGE,
+    wide("Containers", "string", "Names of the containers.")
+        .joined("/spec/template/spec/containers", "/name"),
+    wide("Images", "string", "Images of the containers.")
+        .joined("/spec/template/spec/containers", "/image"),
+];

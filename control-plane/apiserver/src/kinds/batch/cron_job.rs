@@ -4,10 +4,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec};
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Caller, Change, Rules, Strategy};
-use pintle_api::table::format::{
-    age, containers_and_images, name, object_list, object_text, or, parse_time, since,
-};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions, wide};
+use pintle_api::table::format::{parse_time, since};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column, wide};
 use pintle_kube_types::cron::{Schedule, time_zone};
 use pintle_kube_types::defaults::default;
 use pintle_kube_types::object::object_entry;
@@ -20,7 +18,7 @@ use super::job;
 use crate::kinds::warnings;
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<CronJob>(CronJobStrategy, &TABLE)
+    Resource::of::<CronJob>(CronJobStrategy, TABLE)
         .short_name("cj")
         .category("all")
         .with_generation()
@@ -143,46 +141,33 @@ fn validate(spec: &CronJobSpec, old_zone: Option<&str>, errors: &mut ErrorList) 
     );
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Schedule", "string", "The schedule, in cron format."),
-        column("Timezone", "string", "Time zone of the schedule."),
-        column("Suspend", "boolean", "Whether new runs are suspended."),
-        column("Active", "integer", "Jobs that are running."),
-        column(
-            "Last Schedule",
-            "string",
-            "Time since the last run was due.",
-        ),
-        AGE,
-        wide("Containers", "string", "Names of the Jobs' containers."),
-        wide("Images", "string", "Images of the Jobs' containers."),
-        wide("Selector", "string", "Always generated for each Job."),
-    ],
-    cells,
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Schedule", "string", "The schedule, in cron format.").text("/spec/schedule"),
+    column("Timezone", "string", "Time zone of the schedule.").text_or("/spec/timeZone", "<none>"),
+    column("Suspend", "boolean", "Whether new runs are suspended.").with(suspend),
+    column("Active", "integer", "Jobs that are running.").count("/status/active"),
+    column(
+        "Last Schedule",
+        "string",
+        "Time since the last run was due.",
+    )
+    .timed(last_schedule),
+    AGE,
+    wide("Containers", "string", "Names of the Jobs' containers.")
+        .joined("/spec/jobTemplate/spec/template/spec/containers", "/name"),
+    wide("Images", "string", "Images of the Jobs' containers.")
+        .joined("/spec/jobTemplate/spec/template/spec/containers", "/image"),
+    wide("Selector", "string", "Always generated for each Job.").with(|_| "<none>".into()),
+];
 
-fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
-    let template = object
-        .pointer("/spec/jobTemplate")
-        .cloned()
-        .and_then(Object::from_value);
-    let (containers, images) = containers_and_images(&template.unwrap_or_default());
+fn suspend(object: &Object) -> Value {
     let suspended = object.pointer("/spec/suspend") == Some(&Value::Bool(true));
+    Value::from(if suspended { "True" } else { "False" })
+}
+
+fn last_schedule(object: &Object, now: Timestamp) -> Value {
     let last = parse_time(object.str_at(&["status", "lastScheduleTime"]))
         .map(|time| since(Some(time), now));
-    vec![
-        name(object),
-        object_text(object, "/spec/schedule").into(),
-        or(object_text(object, "/spec/timeZone"), "<none>").into(),
-        Value::from(if suspended { "True" } else { "False" }),
-        object_list(object, "/status/active").len().into(),
-        last.as_deref().unwrap_or("<none>").into(),
-        age(object, now),
-        containers.into(),
-        images.into(),
-        "<none>".into(),
-    ]
+    last.as_deref().unwrap_or("<none>").into()
 }

@@ -6,10 +6,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Caller, Change, Rules, Strategy};
-use pintle_api::table::format::{
-    age, containers_and_images, label_selector, name, object_list, object_number, parse_time, since,
-};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions, wide};
+use pintle_api::table::format::{object_list, object_number, parse_time, since};
+use pintle_api::table::{AGE, CONTAINERS, IMAGES, NAME, PrinterColumn, SELECTOR, column};
 use pintle_kube_types::defaults::{default, each, is_unset};
 use pintle_kube_types::job::is_indexed;
 use pintle_kube_types::object::object_entry;
@@ -26,7 +24,7 @@ mod status;
 const UID_LABEL: &str = "batch.kubernetes.io/controller-uid";
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<Job>(JobStrategy, &TABLE)
+    Resource::of::<Job>(JobStrategy, TABLE)
         .category("all")
         .with_generation()
         .with_status()
@@ -288,30 +286,23 @@ fn fixed_while_suspended(pod: &Value) -> Map<String, Value> {
     pod
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Status", "string", "State of the Job."),
-        column(
-            "Completions",
-            "string",
-            "Succeeded pods out of desired completions.",
-        ),
-        column("Duration", "string", "Time from start to completion."),
-        AGE,
-        wide(
-            "Containers",
-            "string",
-            "Names of the template's containers.",
-        ),
-        wide("Images", "string", "Images of the template's containers."),
-        wide("Selector", "string", "Labels of the pods it manages."),
-    ],
-    cells,
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Status", "string", "State of the Job.").with(status_cell),
+    column(
+        "Completions",
+        "string",
+        "Succeeded pods out of desired completions.",
+    )
+    .with(completions_cell),
+    column("Duration", "string", "Time from start to completion.").timed(duration_cell),
+    AGE,
+    CONTAINERS,
+    IMAGES,
+    SELECTOR,
+];
 
-fn cells(job: &Object, now: Timestamp) -> Vec<Value> {
+fn status_cell(job: &Object) -> Value {
     let state = [
         "Complete",
         "Failed",
@@ -325,6 +316,10 @@ fn cells(job: &Object, now: Timestamp) -> Vec<Value> {
         "Terminating" => job.deletion_timestamp().is_some(),
         type_ => has_condition(job, type_),
     });
+    state.unwrap_or("Running").into()
+}
+
+fn completions_cell(job: &Object) -> Value {
     let wanted = match (
         job.pointer("/spec/completions"),
         object_number(job, "/spec/parallelism"),
@@ -333,18 +328,12 @@ fn cells(job: &Object, now: Timestamp) -> Vec<Value> {
         (None, parallelism @ 2..) => format!("1 of {parallelism}"),
         (None, _) => "1".to_owned(),
     };
+    format!("{}/{wanted}", object_number(job, "/status/succeeded")).into()
+}
+
+fn duration_cell(job: &Object, now: Timestamp) -> Value {
     let time = |field: &str| parse_time(job.str_at(&["status", field]));
     let duration =
         time("startTime").map(|start| since(Some(start), time("completionTime").unwrap_or(now)));
-    let (containers, images) = containers_and_images(job);
-    vec![
-        name(job),
-        state.unwrap_or("Running").into(),
-        format!("{}/{wanted}", object_number(job, "/status/succeeded")).into(),
-        duration.unwrap_or_default().into(),
-        age(job, now),
-        containers.into(),
-        images.into(),
-        label_selector(job.pointer("/spec/selector")).into(),
-    ]
+    duration.unwrap_or_default().into()
 }

@@ -7,8 +7,8 @@ use pintle_api::auth::pkcs10::CertificateRequest;
 use pintle_api::auth::rbac::strings;
 use pintle_api::registry::strategy::{Caller, Change, Strategy, keep};
 use pintle_api::registry::{Action, GET_PATCH_UPDATE, Part, Resource, Subresource};
-use pintle_api::table::format::{age, human_duration, name, object_text};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::format::{human_duration, object_text};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
 use serde_json::{Map, Value, json};
@@ -47,7 +47,7 @@ const MAX_DOMAIN: usize = 253;
 const MAX_SIGNER_NAME: usize = 571;
 
 pub(crate) fn resource() -> Resource {
-    let resource = Resource::of::<CertificateSigningRequest>(RequestStrategy, &TABLE);
+    let resource = Resource::of::<CertificateSigningRequest>(RequestStrategy, TABLE);
     let part = Part {
         prepare: status::prepare_approval,
         validate: status::validate_conditions,
@@ -183,26 +183,16 @@ fn duration(object: &Object) -> Option<i64> {
     object.pointer("/spec/expirationSeconds")?.as_i64()
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        AGE,
-        column("SignerName", "string", "The requested signer."),
-        column("Requestor", "string", "The user that created the request."),
-        column("RequestedDuration", "string", "The requested validity."),
-        column("Condition", "string", "The state of approval and signing."),
-    ],
-    cells: |object, now| {
-        vec![
-            name(object),
-            age(object, now),
-            object_text(object, "/spec/signerName").into(),
-            object_text(object, "/spec/username").into(),
-            duration(object)
-                .map_or_else(|| "<none>".to_owned(), human_duration)
-                .into(),
-            status::summary(object).into(),
-        ]
-    },
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    AGE,
+    column("SignerName", "string", "The requested signer.").text("/spec/signerName"),
+    column("Requestor", "string", "The user that created the request.").text("/spec/username"),
+    column("RequestedDuration", "string", "The requested validity.").with(|it| {
+        duration(it)
+            .map_or_else(|| "<none>".to_owned(), human_duration)
+            .into()
+    }),
+    column("Condition", "string", "The state of approval and signing.")
+        .with(|it| status::summary(it).into()),
+];

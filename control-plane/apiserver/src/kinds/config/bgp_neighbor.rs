@@ -3,13 +3,12 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 
-use jiff::Timestamp;
 use k8s_openapi::ClusterResourceScope;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Caller, Change, Strategy};
-use pintle_api::table::format::{NONE, age, label_selector, name, object_number, or};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions, wide};
+use pintle_api::table::format::{NONE, object_number, or};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column, wide};
 use pintle_kube_codec::Codec as _;
 use pintle_kube_types::bgp::{self, Community};
 use pintle_kube_types::defaults::default_absent;
@@ -29,7 +28,7 @@ const MAX_ITEMS: usize = 128;
 const AS_TRANS: i64 = 23_456;
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<BgpNeighbor>(BgpNeighbor, &TABLE)
+    Resource::of::<BgpNeighbor>(BgpNeighbor, TABLE)
         .with_generation()
         .with_status()
 }
@@ -234,38 +233,29 @@ fn validate_rule(rule: &Value, is_internal: bool, path: &Path, errors: &mut Erro
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Address", "string", "The router's address."),
-        column("Peer-ASN", "integer", "The router's AS number."),
-        column("Local-ASN", "integer", "The nodes' AS number."),
-        column("Established", "string", "Sessions, of the selected nodes."),
-        AGE,
-        wide("Node-Selector", "string", "The nodes that connect."),
-        wide("Failure", "string", "The first session's error or warning."),
-    ],
-    cells,
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Address", "string", "The router's address.").text("/spec/address"),
+    column("Peer-ASN", "integer", "The router's AS number.").number("/spec/peerASN"),
+    column("Local-ASN", "integer", "The nodes' AS number.").number("/spec/localASN"),
+    column("Established", "string", "Sessions, of the selected nodes.").with(established),
+    AGE,
+    wide("Node-Selector", "string", "The nodes that connect.").selector("/spec/nodeSelector"),
+    wide("Failure", "string", "The first session's error or warning.").with(first_failure),
+];
 
-fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
+fn established(object: &Object) -> Value {
     let number = |pointer: &str| object_number(object, pointer);
+    format!(
+        "{}/{}",
+        number("/status/established"),
+        number("/status/nodes")
+    )
+    .into()
+}
+
+fn first_failure(object: &Object) -> Value {
     let failure = items(at(object, "/status/failures")).first();
     let failure = failure.map(|it| format!("{}: {}", text(&it["node"]), text(&it["message"])));
-    vec![
-        name(object),
-        text(at(object, "/spec/address")).into(),
-        number("/spec/peerASN").into(),
-        number("/spec/localASN").into(),
-        format!(
-            "{}/{}",
-            number("/status/established"),
-            number("/status/nodes")
-        )
-        .into(),
-        age(object, now),
-        label_selector(object.pointer("/spec/nodeSelector")).into(),
-        or(&failure.unwrap_or_default(), NONE).into(),
-    ]
+    or(&failure.unwrap_or_default(), NONE).into()
 }

@@ -149,11 +149,11 @@ fn range_error(range: &str) -> Option<String> {
 
 static TABLE: Printer = Printer {
     columns: &[
-        NAME,
+        NAME.column,
         column("LB-Ranges", "string", "Addresses for load balancers."),
         column("Scoring", "string", "The scheduler's strategy."),
         column("Node-Grace", "string", "Time until a node is Unknown."),
-        AGE,
+        AGE.column,
     ],
     cells,
     conditions: no_conditions,

@@ -3,15 +3,14 @@
 use k8s_openapi::api::coordination::v1::Lease;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Change, Rules, Strategy};
-use pintle_api::table::format::{age, name, object_text};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::defaults::object_at;
 use pintle_kube_types::validation::not_negative;
 use pintle_kube_types::{ErrorList, FieldError, Object, Path};
 use serde_json::{Map, Value};
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<Lease>(LeaseStrategy, &TABLE)
+    Resource::of::<Lease>(LeaseStrategy, TABLE)
         .create_on_update()
         .require_resource_version()
 }
@@ -55,18 +54,8 @@ fn lease(lease: &Lease, errors: &mut ErrorList) {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Holder", "string", "Identity of the lease holder."),
-        AGE,
-    ],
-    cells: |object, now| {
-        vec![
-            name(object),
-            object_text(object, "/spec/holderIdentity").into(),
-            age(object, now),
-        ]
-    },
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Holder", "string", "Identity of the lease holder.").text("/spec/holderIdentity"),
+    AGE,
+];

@@ -10,8 +10,8 @@ use pintle_api::registry::strategy::Plain;
 use pintle_api::registry::{Attributes, Context, Handler, Resource};
 use pintle_api::storage::key;
 use pintle_api::storage::persist::store_failed;
-use pintle_api::table::format::{name, object_text};
-use pintle_api::table::{NAME, Printer, column, no_conditions};
+use pintle_api::table::format::object_text;
+use pintle_api::table::{NAME, PrinterColumn, column};
 use pintle_datastore::{Datastore, Trouble};
 use pintle_kube_types::{Object, Status};
 use pintle_macros::async_trait;
@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<ComponentStatus>(Plain, &TABLE)
+    Resource::of::<ComponentStatus>(Plain, TABLE)
         .short_name("cs")
         .deprecated("v1 ComponentStatus is deprecated in v1.19+")
         .served_by(&["get", "list"], Health)
@@ -106,24 +106,17 @@ fn status(name: &str, health: Result<(), Status>) -> Object {
     .unwrap_or_default()
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Status", "string", "Healthy or Unhealthy."),
-        column("Message", "string", "Result of the health check."),
-        column("Error", "string", "Error of the health check."),
-    ],
-    cells: |object, _| {
-        let status = match object_text(object, "/conditions/0/status") {
-            "True" => "Healthy",
-            _ => "Unhealthy",
-        };
-        vec![
-            name(object),
-            status.into(),
-            object_text(object, "/conditions/0/message").into(),
-            object_text(object, "/conditions/0/error").into(),
-        ]
-    },
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Status", "string", "Healthy or Unhealthy.").with(status_cell),
+    column("Message", "string", "Result of the health check.").text("/conditions/0/message"),
+    column("Error", "string", "Error of the health check.").text("/conditions/0/error"),
+];
+
+fn status_cell(object: &Object) -> Value {
+    let status = match object_text(object, "/conditions/0/status") {
+        "True" => "Healthy",
+        _ => "Unhealthy",
+    };
+    status.into()
+}

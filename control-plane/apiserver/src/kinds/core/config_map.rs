@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::ConfigMap;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Change, Rules, Strategy};
-use pintle_api::table::format::{age, entries, name};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::format::entries;
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::validation::invalid_each;
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
 use serde_json::{Map, Value};
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<ConfigMap>(ConfigMapStrategy, &TABLE).short_name("cm")
+    Resource::of::<ConfigMap>(ConfigMapStrategy, TABLE).short_name("cm")
 }
 
 struct ConfigMapStrategy;
@@ -75,11 +75,9 @@ fn config_map(map: &ConfigMap, errors: &mut ErrorList) {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[NAME, column("Data", "string", "Number of entries."), AGE],
-    cells: |object, now| {
-        let entries = entries(object, "/data") + entries(object, "/binaryData");
-        vec![name(object), entries.into(), age(object, now)]
-    },
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Data", "string", "Number of entries.")
+        .with(|it| (entries(it, "/data") + entries(it, "/binaryData")).into()),
+    AGE,
+];

@@ -1,12 +1,11 @@
 //! The Endpoints kind.
 
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Endpoints;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Change, Rules, Strategy};
-use pintle_api::table::format::{NONE, age, first_three, name, object_list, text};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::format::{NONE, first_three, object_list, text};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::defaults::{default, each};
 use pintle_kube_types::validation::{endpoint_ip, invalid_each, ip_address, one_of};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
@@ -15,7 +14,7 @@ use serde_json::{Map, Value};
 use crate::kinds::core::service::validation::PROTOCOLS;
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<Endpoints>(EndpointsStrategy, &TABLE)
+    Resource::of::<Endpoints>(EndpointsStrategy, TABLE)
         .short_name("ep")
         .deprecated("v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice")
         .create_on_update()
@@ -116,21 +115,18 @@ fn endpoints(endpoints: &Endpoints, errors: &mut ErrorList) {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column(
-            "Endpoints",
-            "string",
-            "Addresses and ports of the ready pods.",
-        ),
-        AGE,
-    ],
-    cells,
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column(
+        "Endpoints",
+        "string",
+        "Addresses and ports of the ready pods.",
+    )
+    .with(endpoints_cell),
+    AGE,
+];
 
-fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
+fn endpoints_cell(object: &Object) -> Value {
     let mut all = Vec::new();
     for subset in object_list(object, "/subsets") {
         let list = |field: &str| {
@@ -149,11 +145,7 @@ fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
             all.extend(addresses().map(|ip| host_port(ip, port)));
         }
     }
-    vec![
-        name(object),
-        first_three(&all, NONE).into(),
-        age(object, now),
-    ]
+    first_three(&all, NONE).into()
 }
 
 fn host_port(ip: &str, port: i64) -> String {
@@ -166,6 +158,9 @@ fn host_port(ip: &str, port: i64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use jiff::Timestamp;
+    use pintle_api::table::Table as _;
+
     use super::*;
     use serde_json::json;
 
@@ -179,7 +174,7 @@ mod tests {
             {"addresses": [{"ip": "10.0.0.1"}, {"ip": "10.0.0.2"}],
              "ports": [{"port": 80}, {"port": 443}]}]}));
         assert_eq!(
-            cells(&endpoints_object, Timestamp::UNIX_EPOCH)[1],
+            TABLE.cells(&endpoints_object, Timestamp::UNIX_EPOCH)[1],
             "10.0.0.1:80,10.0.0.2:80,10.0.0.1:443 + 1 more..."
         );
         let slice = object(json!({"metadata": {"name": "e"}, "addressType": "IPv4",
@@ -189,6 +184,6 @@ mod tests {
         assert_eq!(cells[1..4], [json!("IPv4"), json!("80"), json!("10.0.0.1")]);
         let empty = object(json!({"metadata": {"name": "e"}}));
         assert_eq!(slices.cells(&empty, Timestamp::UNIX_EPOCH)[3], "<unset>");
-        assert_eq!(super::cells(&empty, Timestamp::UNIX_EPOCH)[1], "<none>");
+        assert_eq!(TABLE.cells(&empty, Timestamp::UNIX_EPOCH)[1], "<none>");
     }
 }

@@ -107,7 +107,7 @@ pub(crate) static TABLE: Printer = Printer {
         wide("Count", "string", "How often it happened."),
         Column {
             priority: 1,
-            ..NAME
+            ..NAME.column
         },
     ],
     cells,

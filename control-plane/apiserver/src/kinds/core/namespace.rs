@@ -3,8 +3,7 @@
 use k8s_openapi::api::core::v1::Namespace;
 use pintle_api::registry::strategy::{Caller, Change, Rules, Strategy, Termination, keep};
 use pintle_api::registry::{Action, Part, Resource, Subresource};
-use pintle_api::table::format::{age, name, object_text};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::defaults::{default, object_at, str_of};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::schema::KindSchema;
@@ -13,7 +12,7 @@ use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
 use serde_json::{Map, Value, json};
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<Namespace>(NamespaceStrategy, &TABLE)
+    Resource::of::<Namespace>(NamespaceStrategy, TABLE)
         .short_name("ns")
         .without_verb("deletecollection")
         .field("status.phase")
@@ -146,18 +145,8 @@ fn namespace(namespace: &Namespace, errors: &mut ErrorList) {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Status", "string", "Phase of the namespace."),
-        AGE,
-    ],
-    cells: |object, now| {
-        vec![
-            name(object),
-            object_text(object, "/status/phase").into(),
-            age(object, now),
-        ]
-    },
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Status", "string", "Phase of the namespace.").text("/status/phase"),
+    AGE,
+];

@@ -4,13 +4,12 @@ use std::collections::HashSet;
 
 use ::http::{Request, Response};
 use axum::body::Body;
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeSpec, Taint};
 use pintle_api::registry::strategy::{Change, Rules, Strategy};
 use pintle_api::registry::{Attributes, Connect, Context, Resource, Subresource};
 use pintle_api::stream;
-use pintle_api::table::format::{NONE, UNKNOWN, age, name, object_list, object_text, or, text};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions, wide};
+use pintle_api::table::format::{NONE, UNKNOWN, object_list, or, text};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column, wide};
 use pintle_kube_types::defaults::{align_list, object_at};
 use pintle_kube_types::validation::{
     cidr, invalid_each, is_one_per_family, one_of_or_none, resource_names,
@@ -22,7 +21,7 @@ use pintle_macros::async_trait;
 use serde_json::{Map, Value};
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<Node>(NodeStrategy, &TABLE)
+    Resource::of::<Node>(NodeStrategy, TABLE)
         .short_name("no")
         .field_at("spec.unschedulable", "spec.unschedulable", "false")
         .with_status()
@@ -232,51 +231,38 @@ fn node_update(new: &Node, old: &Node, errors: &mut ErrorList) {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column(
-            "Status",
-            "string",
-            "Readiness and schedulability of the node.",
-        ),
-        column("Roles", "string", "Roles named by its labels."),
-        AGE,
-        column("Version", "string", "Version of its agent."),
-        wide("Internal-IP", "string", "Internal IP address of the node."),
-        wide("External-IP", "string", "External IP address of the node."),
-        wide("OS-Image", "string", "Operating system."),
-        wide("Kernel-Version", "string", "Version of its kernel."),
-        wide(
-            "Container-Runtime",
-            "string",
-            "Container runtime and its version.",
-        ),
-    ],
-    cells,
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column(
+        "Status",
+        "string",
+        "Readiness and schedulability of the node.",
+    )
+    .with(|it| status(it).into()),
+    column("Roles", "string", "Roles named by its labels.").with(|it| roles(it).into()),
+    AGE,
+    column("Version", "string", "Version of its agent.").text("/status/nodeInfo/kubeletVersion"),
+    wide("Internal-IP", "string", "Internal IP address of the node.")
+        .with(|it| address_cell(it, "InternalIP")),
+    wide("External-IP", "string", "External IP address of the node.")
+        .with(|it| address_cell(it, "ExternalIP")),
+    wide("OS-Image", "string", "Operating system.").text_or("/status/nodeInfo/osImage", UNKNOWN),
+    wide("Kernel-Version", "string", "Version of its kernel.")
+        .text_or("/status/nodeInfo/kernelVersion", UNKNOWN),
+    wide(
+        "Container-Runtime",
+        "string",
+        "Container runtime and its version.",
+    )
+    .text_or("/status/nodeInfo/containerRuntimeVersion", UNKNOWN),
+];
 
-fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
-    let address = |type_: &str| {
-        object_list(object, "/status/addresses")
-            .iter()
-            .find(|address| text(address, "/type") == type_)
-            .map_or(NONE, |address| text(address, "/address"))
-    };
-    let info = |field: &str| object_text(object, &format!("/status/nodeInfo/{field}"));
-    vec![
-        name(object),
-        status(object).into(),
-        roles(object).into(),
-        age(object, now),
-        info("kubeletVersion").into(),
-        address("InternalIP").into(),
-        address("ExternalIP").into(),
-        or(info("osImage"), UNKNOWN).into(),
-        or(info("kernelVersion"), UNKNOWN).into(),
-        or(info("containerRuntimeVersion"), UNKNOWN).into(),
-    ]
+fn address_cell(node: &Object, type_: &str) -> Value {
+    object_list(node, "/status/addresses")
+        .iter()
+        .find(|address| text(address, "/type") == type_)
+        .map_or(NONE, |address| text(address, "/address"))
+        .into()
 }
 
 fn status(object: &Object) -> String {
@@ -312,6 +298,9 @@ fn roles(object: &Object) -> String {
 
 #[cfg(test)]
 mod tests {
+    use jiff::Timestamp;
+    use pintle_api::table::Table as _;
+
     use super::*;
     use serde_json::json;
 
@@ -326,7 +315,7 @@ mod tests {
                 "nodeInfo": {"kubeletVersion": "v1.36.0", "osImage": "Debian"}},
         }))
         .unwrap();
-        let cells = cells(&object, Timestamp::UNIX_EPOCH);
+        let cells = TABLE.cells(&object, Timestamp::UNIX_EPOCH);
         let cells: Vec<&str> = cells.iter().map(|c| c.as_str().unwrap()).collect();
         assert_eq!(
             cells.join(" | "),

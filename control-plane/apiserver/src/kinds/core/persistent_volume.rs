@@ -1,11 +1,9 @@
 //! The PersistentVolume kind.
 
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Caller, Change, Strategy, decode};
-use pintle_api::table::format::{age, name, or};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions, wide};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column, wide};
 use pintle_kube_types::defaults::{default, object_at};
 use pintle_kube_types::lookup::{at, entries, items, text};
 use pintle_kube_types::object::object_entry;
@@ -47,7 +45,7 @@ const MOUNT_OPTIONS: &str = "volume.beta.kubernetes.io/mount-options";
 const TERMS: &str = "/nodeAffinity/required/nodeSelectorTerms";
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<PersistentVolume>(VolumeStrategy, &TABLE)
+    Resource::of::<PersistentVolume>(VolumeStrategy, TABLE)
         .short_name("pv")
         .with_status()
         .returns_deleted()
@@ -328,33 +326,33 @@ fn validate_update(new: &Value, old: &Value, errors: &mut ErrorList) {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Capacity", "string", "Size of the volume."),
-        column("Access Modes", "string", "Access modes of the volume."),
-        column(
-            "Reclaim Policy",
-            "string",
-            "What happens when its claim is deleted.",
-        ),
-        column("Status", "string", "Phase of the volume."),
-        column("Claim", "string", "The claim that it is bound to."),
-        column("StorageClass", "string", "Its storage class."),
-        column(
-            "VolumeAttributesClass",
-            "string",
-            "Its volume attributes class.",
-        ),
-        column("Reason", "string", "Reason of a failure."),
-        AGE,
-        wide("VolumeMode", "string", "Filesystem or Block."),
-    ],
-    cells,
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Capacity", "string", "Size of the volume.").text("/spec/capacity/storage"),
+    column("Access Modes", "string", "Access modes of the volume.")
+        .with(|it| short_modes(items(at(it, "/spec/accessModes"))).into()),
+    column(
+        "Reclaim Policy",
+        "string",
+        "What happens when its claim is deleted.",
+    )
+    .text("/spec/persistentVolumeReclaimPolicy"),
+    column("Status", "string", "Phase of the volume.").with(|it| phase(it).into()),
+    column("Claim", "string", "The claim that it is bound to.").with(claim_cell),
+    column("StorageClass", "string", "Its storage class.")
+        .with(|it| pintle_kube_types::quota::storage_class(it).into()),
+    column(
+        "VolumeAttributesClass",
+        "string",
+        "Its volume attributes class.",
+    )
+    .text_or("/spec/volumeAttributesClassName", "<unset>"),
+    column("Reason", "string", "Reason of a failure.").text("/status/reason"),
+    AGE,
+    wide("VolumeMode", "string", "Filesystem or Block.").text("/spec/volumeMode"),
+];
 
-fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
+fn claim_cell(object: &Object) -> Value {
     let spec = at(object, "/spec");
     let reference = &spec["claimRef"];
     let bound_to = reference.is_object().then(|| {
@@ -364,17 +362,5 @@ fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
             text(&reference["name"])
         )
     });
-    vec![
-        name(object),
-        text(&spec["capacity"]["storage"]).into(),
-        short_modes(items(&spec["accessModes"])).into(),
-        text(&spec["persistentVolumeReclaimPolicy"]).into(),
-        phase(object).into(),
-        bound_to.unwrap_or_default().into(),
-        pintle_kube_types::quota::storage_class(object).into(),
-        or(text(&spec["volumeAttributesClassName"]), "<unset>").into(),
-        text(at(object, "/status/reason")).into(),
-        age(object, now),
-        text(&spec["volumeMode"]).into(),
-    ]
+    bound_to.unwrap_or_default().into()
 }

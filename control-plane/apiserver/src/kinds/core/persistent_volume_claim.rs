@@ -221,7 +221,7 @@ pub(super) fn phase(object: &Object) -> &str {
 
 static TABLE: Printer = Printer {
     columns: &[
-        NAME,
+        NAME.column,
         column("Status", "string", "Phase of the claim."),
         column("Volume", "string", "The volume that it is bound to."),
         column("Capacity", "string", "Size of that volume."),
@@ -232,7 +232,7 @@ static TABLE: Printer = Printer {
             "string",
             "The requested volume attributes class.",
         ),
-        AGE,
+        AGE.column,
         wide("VolumeMode", "string", "Filesystem or Block."),
     ],
     cells,

@@ -1,11 +1,9 @@
 //! The PodTemplate kind.
 
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PodTemplate;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Change, Strategy, decode};
-use pintle_api::table::format::{labels, name, object_list, text};
-use pintle_api::table::{NAME, Printer, column, no_conditions};
+use pintle_api::table::{NAME, PrinterColumn, column};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::validation::workload::pod_template;
 use pintle_kube_types::{ErrorList, Object, Path, defaults};
@@ -14,7 +12,7 @@ use serde_json::{Map, Value};
 use crate::kinds::warnings;
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<PodTemplate>(PodTemplates, &TABLE)
+    Resource::of::<PodTemplate>(PodTemplates, TABLE)
         .with_generation()
         .returns_deleted()
 }
@@ -41,28 +39,11 @@ impl Strategy for PodTemplates {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Containers", "string", "Names of the containers."),
-        column("Images", "string", "Images of the containers."),
-        column("Pod Labels", "string", "Labels of the template."),
-    ],
-    cells,
-    conditions: no_conditions,
-};
-
-fn cells(object: &Object, _: Timestamp) -> Vec<Value> {
-    let containers = object_list(object, "/template/spec/containers");
-    let joined = |field: &str| {
-        let all: Vec<&str> = containers.iter().map(|one| text(one, field)).collect();
-        Value::from(all.join(","))
-    };
-    let pod_labels = object.pointer("/template/metadata/labels");
-    vec![
-        name(object),
-        joined("/name"),
-        joined("/image"),
-        labels(pod_labels.and_then(Value::as_object)).into(),
-    ]
-}
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Containers", "string", "Names of the containers.")
+        .joined("/template/spec/containers", "/name"),
+    column("Images", "string", "Images of the containers.")
+        .joined("/template/spec/containers", "/image"),
+    column("Pod Labels", "string", "Labels of the template.").labels("/template/metadata/labels"),
+];

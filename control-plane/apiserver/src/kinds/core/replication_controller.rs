@@ -1,11 +1,9 @@
 //! The ReplicationController kind: a ReplicaSet with a mutable selector that is a plain map.
 
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ReplicationController;
 use pintle_api::registry::strategy::{Caller, Change, Strategy, decode};
 use pintle_api::registry::{Resource, ScalePaths, Subresource};
-use pintle_api::table::format::labels;
-use pintle_api::table::{Printer, no_conditions};
+use pintle_api::table::{PrinterColumn, SELECTOR};
 use pintle_kube_types::defaults::{default, object_at, pod};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::validation::workload::{optional, template};
@@ -24,7 +22,7 @@ const BOUNDS: &[Bound] = &[
 ];
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<ReplicationController>(ReplicationControllers, &TABLE)
+    Resource::of::<ReplicationController>(ReplicationControllers, TABLE)
         .short_name("rc")
         .category("all")
         .with_generation()
@@ -108,16 +106,4 @@ impl Strategy for ReplicationControllers {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: replica_set::TABLE.columns,
-    cells,
-    conditions: no_conditions,
-};
-
-fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
-    let mut cells = (replica_set::TABLE.cells)(object, now);
-    if let Some(selector) = cells.last_mut() {
-        *selector = labels(object.pointer("/spec/selector").and_then(Value::as_object)).into();
-    }
-    cells
-}
+static TABLE: &[PrinterColumn] = &replica_set::table(SELECTOR.column.labels("/spec/selector"));

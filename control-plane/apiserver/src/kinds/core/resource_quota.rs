@@ -208,14 +208,14 @@ fn validate_selector(spec: &Value, errors: &mut ErrorList) {
 
 static TABLE: Printer = Printer {
     columns: &[
-        NAME,
+        NAME.column,
         column(
             "Request",
             "string",
             "Used and allowed requests and object counts.",
         ),
         column("Limit", "string", "Used and allowed limits."),
-        AGE,
+        AGE.column,
     ],
     cells,
     conditions: no_conditions,

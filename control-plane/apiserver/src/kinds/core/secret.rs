@@ -8,8 +8,8 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Change, Rules, Strategy};
-use pintle_api::table::format::{age, entries, name, object_text};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::format::entries;
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::defaults::default;
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::validation::{immutable, invalid_each};
@@ -19,7 +19,7 @@ use serde_json::{Map, Value};
 use super::config_map::{MAX_SIZE, frozen};
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<Secret>(SecretStrategy, &TABLE).field("type")
+    Resource::of::<Secret>(SecretStrategy, TABLE).field("type")
 }
 
 struct SecretStrategy;
@@ -126,23 +126,12 @@ fn json_key(data: &BTreeMap<String, ByteString>, key: &str, errors: &mut ErrorLi
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Type", "string", "Type of the Secret."),
-        column("Data", "string", "Number of entries."),
-        AGE,
-    ],
-    cells: |object, now| {
-        vec![
-            name(object),
-            object_text(object, "/type").into(),
-            entries(object, "/data").into(),
-            age(object, now),
-        ]
-    },
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Type", "string", "Type of the Secret.").text("/type"),
+    column("Data", "string", "Number of entries.").with(|it| entries(it, "/data").into()),
+    AGE,
+];
 
 #[cfg(test)]
 mod tests {

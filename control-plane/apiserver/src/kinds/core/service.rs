@@ -1,12 +1,11 @@
 //! The Service kind.
 
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Service;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Caller, Change, Strategy};
 use pintle_api::storage::persist::{Effects, Storage};
-use pintle_api::table::format::{NONE, age, labels, name, object_list, object_text, or, text};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions, wide};
+use pintle_api::table::format::{NONE, object_list, object_text, or, text};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column, wide};
 use pintle_kube_types::defaults::{
     default, default_absent, each, is_unset, is_zero, object_at, str_of,
 };
@@ -23,7 +22,7 @@ mod kube_dns;
 pub(crate) mod validation;
 
 pub(crate) fn resource(pools: Pools) -> Resource {
-    Resource::of::<Service>(ServiceStrategy(pools), &TABLE)
+    Resource::of::<Service>(ServiceStrategy(pools), TABLE)
         .short_name("svc")
         .category("all")
         .returns_deleted()
@@ -128,43 +127,32 @@ fn is_external(spec: &Map<String, Value>) -> bool {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Type", "string", "How the Service is exposed."),
-        column("Cluster-IP", "string", "ClusterIP of the Service."),
-        column(
-            "External-IP",
-            "string",
-            "External addresses of the Service.",
-        ),
-        column(
-            "Port(s)",
-            "string",
-            "Its ports, with NodePorts after a colon.",
-        ),
-        AGE,
-        wide("Selector", "string", "Label selector of the Service."),
-    ],
-    cells,
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Type", "string", "How the Service is exposed.").text("/spec/type"),
+    column("Cluster-IP", "string", "ClusterIP of the Service.").with(cluster_ip_cell),
+    column(
+        "External-IP",
+        "string",
+        "External addresses of the Service.",
+    )
+    .with(|it| external_ip(it).into()),
+    column(
+        "Port(s)",
+        "string",
+        "Its ports, with NodePorts after a colon.",
+    )
+    .with(|it| or(&ports(it), NONE).into()),
+    AGE,
+    wide("Selector", "string", "Label selector of the Service.").labels("/spec/selector"),
+];
 
-fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
+fn cluster_ip_cell(object: &Object) -> Value {
     let cluster_ip = object_list(object, "/spec/clusterIPs")
         .first()
         .and_then(Value::as_str)
         .unwrap_or_else(|| object_text(object, "/spec/clusterIP"));
-    let selector = object.pointer("/spec/selector").and_then(Value::as_object);
-    vec![
-        name(object),
-        object_text(object, "/spec/type").into(),
-        or(cluster_ip, NONE).into(),
-        external_ip(object).into(),
-        or(&ports(object), NONE).into(),
-        age(object, now),
-        labels(selector).into(),
-    ]
+    or(cluster_ip, NONE).into()
 }
 
 fn external_ip(object: &Object) -> String {
@@ -205,6 +193,9 @@ fn ports(object: &Object) -> String {
 
 #[cfg(test)]
 mod tests {
+    use jiff::Timestamp;
+    use pintle_api::table::Table as _;
+
     use super::*;
 
     fn object(value: Value) -> Object {
@@ -214,7 +205,7 @@ mod tests {
     #[test]
     fn services_show_addresses_and_ports_by_type() {
         let shown = |spec: Value, status: Value| {
-            let cells = cells(
+            let cells = TABLE.cells(
                 &object(json!({"metadata": {"name": "s"}, "spec": spec, "status": status})),
                 Timestamp::UNIX_EPOCH,
             );

@@ -4,8 +4,7 @@ use k8s_openapi::api::authentication::v1::TokenRequest;
 use k8s_openapi::api::core::v1::ServiceAccount;
 use pintle_api::registry::strategy::{Change, Strategy};
 use pintle_api::registry::{Resource, Subresource};
-use pintle_api::table::format::{age, name, object_list};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::defaults::each;
 use pintle_kube_types::schema::KindSchema;
 use pintle_kube_types::{ErrorList, Object};
@@ -14,7 +13,7 @@ use serde_json::{Map, Value};
 mod token;
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<ServiceAccount>(ServiceAccounts, &TABLE)
+    Resource::of::<ServiceAccount>(ServiceAccounts, TABLE)
         .short_name("sa")
         .returns_deleted()
         .with(Subresource::create(
@@ -37,18 +36,8 @@ impl Strategy for ServiceAccounts {
     fn validate(&self, _: &Object, _: Change<'_>, _: &mut ErrorList) {}
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Secrets", "string", "Number of secrets it may use."),
-        AGE,
-    ],
-    cells: |object, now| {
-        vec![
-            name(object),
-            object_list(object, "/secrets").len().into(),
-            age(object, now),
-        ]
-    },
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Secrets", "string", "Number of secrets it may use.").count("/secrets"),
+    AGE,
+];

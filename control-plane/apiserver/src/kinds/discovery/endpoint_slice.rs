@@ -2,12 +2,11 @@
 
 use std::collections::HashSet;
 
-use jiff::Timestamp;
 use k8s_openapi::api::discovery::v1::{EndpointHints, EndpointSlice};
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Change, Rules, Strategy};
-use pintle_api::table::format::{age, first_three, name, object_list, object_text, or, text};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::format::{first_three, object_list, or, text};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::defaults::{default_absent, each};
 use pintle_kube_types::validation::{immutable, invalid_each, ip_address, one_of, one_of_if_set};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
@@ -17,7 +16,7 @@ use crate::kinds::core::endpoints::address_rule;
 use crate::kinds::core::service::validation::PROTOCOLS;
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<EndpointSlice>(EndpointSliceStrategy, &TABLE).with_generation()
+    Resource::of::<EndpointSlice>(EndpointSliceStrategy, TABLE).with_generation()
 }
 
 struct EndpointSliceStrategy;
@@ -178,19 +177,15 @@ fn hints(hints: &EndpointHints, path: &Path, errors: &mut ErrorList) {
     check("forNodes", nodes.collect(), names::dns1123_subdomain);
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("AddressType", "string", "Address type of the endpoints."),
-        column("Ports", "string", "Ports of every endpoint."),
-        column("Endpoints", "string", "Addresses of its endpoints."),
-        AGE,
-    ],
-    cells,
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("AddressType", "string", "Address type of the endpoints.").text("/addressType"),
+    column("Ports", "string", "Ports of every endpoint.").with(ports_cell),
+    column("Endpoints", "string", "Addresses of its endpoints.").with(endpoints_cell),
+    AGE,
+];
 
-fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
+fn ports_cell(object: &Object) -> Value {
     let ports: Vec<String> = object_list(object, "/ports")
         .iter()
         .map(|port| {
@@ -200,6 +195,10 @@ fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
             )
         })
         .collect();
+    first_three(&ports, "<unset>").into()
+}
+
+fn endpoints_cell(object: &Object) -> Value {
     let addresses: Vec<String> = object_list(object, "/endpoints")
         .iter()
         .filter_map(|endpoint| endpoint.get("addresses").and_then(Value::as_array))
@@ -207,11 +206,5 @@ fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
         .filter_map(Value::as_str)
         .map(str::to_owned)
         .collect();
-    vec![
-        name(object),
-        object_text(object, "/addressType").into(),
-        first_three(&ports, "<unset>").into(),
-        first_three(&addresses, "<unset>").into(),
-        age(object, now),
-    ]
+    first_three(&addresses, "<unset>").into()
 }

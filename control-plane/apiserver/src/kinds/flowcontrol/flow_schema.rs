@@ -4,8 +4,8 @@ use k8s_openapi::api::flowcontrol::v1::FlowSchema;
 use pintle_api::flow_control::defaults::{EXEMPT, mandatory_schemas};
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Caller, Change, Strategy};
-use pintle_api::table::format::{age, name, object_number, object_text, or};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::format::object_number;
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::defaults::default_nonzero;
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::object::object_entry;
@@ -32,7 +32,7 @@ const SUBJECTS: [(&str, &str); 3] = [
 ];
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<FlowSchema>(FlowSchemaStrategy, &TABLE)
+    Resource::of::<FlowSchema>(FlowSchemaStrategy, TABLE)
         .with_status()
         .with_generation()
 }
@@ -258,46 +258,37 @@ fn validate_path_rule(rule: &Value, path: &Path, errors: &mut ErrorList) {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column(
-            "PriorityLevel",
-            "string",
-            "Priority level of the matching requests.",
-        ),
-        column(
-            "MatchingPrecedence",
-            "string",
-            "The lowest matching schema applies.",
-        ),
-        column(
-            "DistinguisherMethod",
-            "string",
-            "Flow distinguisher method.",
-        ),
-        AGE,
-        column(
-            "MissingPL",
-            "string",
-            "Whether the priority level is missing.",
-        ),
-    ],
-    cells: |object, now| {
-        let conditions = items(at(object, "/status/conditions"));
-        let dangling = conditions.iter().find(|it| it["type"] == "Dangling");
-        vec![
-            name(object),
-            object_text(object, "/spec/priorityLevelConfiguration/name").into(),
-            object_number(object, "/spec/matchingPrecedence").into(),
-            or(
-                object_text(object, "/spec/distinguisherMethod/type"),
-                "<none>",
-            )
-            .into(),
-            age(object, now),
-            dangling.map_or("?", |it| text(&it["status"])).into(),
-        ]
-    },
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column(
+        "PriorityLevel",
+        "string",
+        "Priority level of the matching requests.",
+    )
+    .text("/spec/priorityLevelConfiguration/name"),
+    column(
+        "MatchingPrecedence",
+        "string",
+        "The lowest matching schema applies.",
+    )
+    .number("/spec/matchingPrecedence"),
+    column(
+        "DistinguisherMethod",
+        "string",
+        "Flow distinguisher method.",
+    )
+    .text_or("/spec/distinguisherMethod/type", "<none>"),
+    AGE,
+    column(
+        "MissingPL",
+        "string",
+        "Whether the priority level is missing.",
+    )
+    .with(dangling),
+];
+
+fn dangling(object: &Object) -> Value {
+    let conditions = items(at(object, "/status/conditions"));
+    let dangling = conditions.iter().find(|it| it["type"] == "Dangling");
+    dangling.map_or("?", |it| text(&it["status"])).into()
+}

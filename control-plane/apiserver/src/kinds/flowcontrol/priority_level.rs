@@ -187,7 +187,7 @@ fn validate_queuing(queuing: &Value, path: &Path, errors: &mut ErrorList) {
 
 static TABLE: Printer = Printer {
     columns: &[
-        NAME,
+        NAME.column,
         column("Type", "string", "Whether requests are limited."),
         column(
             "NominalConcurrencyShares",
@@ -197,7 +197,7 @@ static TABLE: Printer = Printer {
         column("Queues", "string", "Number of queues."),
         column("HandSize", "string", "Queues that one flow may use."),
         column("QueueLengthLimit", "string", "Requests per queue."),
-        AGE,
+        AGE.column,
     ],
     cells: |object, now| {
         let cell = |pointer: &str| {

@@ -132,7 +132,7 @@ fn omit_empty(value: &mut Value) {
 
 pub(super) static TABLE: Printer = Printer {
     columns: &[
-        NAME,
+        NAME.column,
         column("Object", "string", "The workload or pod."),
         column("Bound", "string", "Time from creation to binding."),
         column("Running", "string", "Time from creation to Running."),
@@ -142,7 +142,7 @@ pub(super) static TABLE: Printer = Printer {
             "string",
             "Time from creation until the nodes had the pod in all its Services.",
         ),
-        AGE,
+        AGE.column,
         wide("Node", "string", "The pod's node."),
     ],
     cells: |journey, now| {

@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use jiff::Timestamp;
 use k8s_openapi::api::networking::v1::Ingress;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Caller, Change, Strategy};
-use pintle_api::table::format::{NONE, age, first_three, name, object_list, object_text, or, text};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::format::{NONE, first_three, object_list, or, text};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::validation::{invalid_each, ip_address};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
@@ -20,7 +19,7 @@ use crate::admission::ingress_class::CLASS_ANNOTATION;
 const WILDCARD: &str = r"a wildcard DNS-1123 subdomain must start with '*.', followed by a valid DNS subdomain, which must consist of lower case alphanumeric characters, '-' or '.' and end with an alphanumeric character (e.g. '*.example.com', regex used for validation is '\*\.[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')";
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<Ingress>(IngressStrategy, &TABLE)
+    Resource::of::<Ingress>(IngressStrategy, TABLE)
         .short_name("ing")
         .with_generation()
         .with_status()
@@ -228,40 +227,37 @@ fn validate_status(ingress: &Object, errors: &mut ErrorList) {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Class", "string", "Name of the IngressClass."),
-        column("Hosts", "string", "Hosts that the rules match."),
-        column("Address", "string", "Addresses of the load balancer."),
-        column("Ports", "string", "Open ports."),
-        AGE,
-    ],
-    cells,
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Class", "string", "Name of the IngressClass.").text_or("/spec/ingressClassName", NONE),
+    column("Hosts", "string", "Hosts that the rules match.").with(hosts_cell),
+    column("Address", "string", "Addresses of the load balancer.").with(address_cell),
+    column("Ports", "string", "Open ports.").with(ports_cell),
+    AGE,
+];
 
-fn cells(ingress: &Object, now: Timestamp) -> Vec<Value> {
+fn hosts_cell(ingress: &Object) -> Value {
     let hosts: Vec<String> = object_list(ingress, "/spec/rules")
         .iter()
         .map(|rule| text(rule, "/host").to_owned())
         .filter(|host| !host.is_empty())
         .collect();
+    first_three(&hosts, "*").into()
+}
+
+fn address_cell(ingress: &Object) -> Value {
     let addresses: BTreeSet<&str> = object_list(ingress, "/status/loadBalancer/ingress")
         .iter()
         .map(|address| or(text(address, "/ip"), text(address, "/hostname")))
         .filter(|address| !address.is_empty())
         .collect();
+    Vec::from_iter(addresses).join(",").into()
+}
+
+fn ports_cell(ingress: &Object) -> Value {
     let ports = match object_list(ingress, "/spec/tls") {
         [] => "80",
         _ => "80, 443",
     };
-    vec![
-        name(ingress),
-        or(object_text(ingress, "/spec/ingressClassName"), NONE).into(),
-        first_three(&hosts, "*").into(),
-        Vec::from_iter(addresses).join(",").into(),
-        ports.into(),
-        age(ingress, now),
-    ]
+    ports.into()
 }

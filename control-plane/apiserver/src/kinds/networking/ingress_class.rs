@@ -1,11 +1,10 @@
 //! The IngressClass kind.
 
-use jiff::Timestamp;
 use k8s_openapi::api::networking::v1::IngressClass;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Change, Strategy};
-use pintle_api::table::format::{NONE, age, name, object_text, text};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::format::{NONE, object_text, text};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::defaults::object_at;
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::validation::{domain_prefixed_path, immutable};
@@ -17,7 +16,7 @@ use super::reference;
 const MAX_CONTROLLER: usize = 250;
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<IngressClass>(IngressClassStrategy, &TABLE)
+    Resource::of::<IngressClass>(IngressClassStrategy, TABLE)
         .with_generation()
         .require_resource_version()
 }
@@ -75,36 +74,29 @@ fn validate_parameters(parameters: &Value, errors: &mut ErrorList) {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column(
-            "Controller",
-            "string",
-            "Controller that implements the class.",
-        ),
-        column(
-            "Parameters",
-            "string",
-            "Object that configures the controller.",
-        ),
-        AGE,
-    ],
-    cells,
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column(
+        "Controller",
+        "string",
+        "Controller that implements the class.",
+    )
+    .text("/spec/controller"),
+    column(
+        "Parameters",
+        "string",
+        "Object that configures the controller.",
+    )
+    .with(parameters_cell),
+    AGE,
+];
 
-fn cells(class: &Object, now: Timestamp) -> Vec<Value> {
+fn parameters_cell(class: &Object) -> Value {
     let part = |field: &str| class.str_at(&["spec", "parameters", field]);
     let parameters = match (part("kind"), part("apiGroup"), part("name")) {
         (Some(kind), Some(group), Some(name)) => format!("{kind}.{group}/{name}"),
         (Some(kind), None, Some(name)) => format!("{kind}/{name}"),
         _ => NONE.to_owned(),
     };
-    vec![
-        name(class),
-        object_text(class, "/spec/controller").into(),
-        parameters.into(),
-        age(class, now),
-    ]
+    parameters.into()
 }

@@ -14,8 +14,8 @@ use pintle_api::registry::strategy::{Change, Strategy};
 use pintle_api::storage::key;
 use pintle_api::storage::persist::{Effects, Storage, store_failed};
 use pintle_api::storage::value::Encoded;
-use pintle_api::table::format::{name, text};
-use pintle_api::table::{NAME, Printer, column, no_conditions};
+use pintle_api::table::format::text;
+use pintle_api::table::{NAME, PrinterColumn, column};
 use pintle_kube_types::validation::{immutable, ip_address};
 use pintle_kube_types::{ErrorList, FieldError, GroupResource, Object, Path, Status, names};
 use pintle_store::{Compare, Op};
@@ -29,7 +29,7 @@ const MANAGED_BY: &str = "ipaddress.kubernetes.io/managed-by";
 const ALLOCATOR: &str = "ipallocator.k8s.io";
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<IPAddress>(IpAddressStrategy, &TABLE).short_name("ip")
+    Resource::of::<IPAddress>(IpAddressStrategy, TABLE).short_name("ip")
 }
 
 /// The prefix of the objects' keys.
@@ -125,24 +125,22 @@ impl Strategy for IpAddressStrategy {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("ParentRef", "string", "Object that uses the address."),
-    ],
-    cells: |object, _| {
-        let mut reference = String::new();
-        for (separator, field) in [
-            ("", "resource"),
-            (".", "group"),
-            ("/", "namespace"),
-            ("/", "name"),
-        ] {
-            if let Some(part) = parent(object, field) {
-                reference.extend([separator, part]);
-            }
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("ParentRef", "string", "Object that uses the address.").with(parent_ref),
+];
+
+fn parent_ref(object: &Object) -> Value {
+    let mut reference = String::new();
+    for (separator, field) in [
+        ("", "resource"),
+        (".", "group"),
+        ("/", "namespace"),
+        ("/", "name"),
+    ] {
+        if let Some(part) = parent(object, field) {
+            reference.extend([separator, part]);
         }
-        vec![name(object), reference.into()]
-    },
-    conditions: no_conditions,
-};
+    }
+    reference.into()
+}

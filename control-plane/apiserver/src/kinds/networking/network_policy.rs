@@ -3,15 +3,13 @@
 use std::collections::HashSet;
 
 use ipnet::IpNet;
-use jiff::Timestamp;
 use k8s_openapi::api::networking::v1::{
     IPBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec,
 };
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Change, Rules, Strategy};
-use pintle_api::table::format::{age, label_selector, name};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::defaults::{default_absent, each};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::validation::{self, invalid_each, meta, port_number_or_name};
@@ -19,7 +17,7 @@ use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
 use serde_json::{Map, Value, json};
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<NetworkPolicy>(NetworkPolicyStrategy, &TABLE)
+    Resource::of::<NetworkPolicy>(NetworkPolicyStrategy, TABLE)
         .short_name("netpol")
         .with_generation()
 }
@@ -216,24 +214,13 @@ fn cidr(
     parsed
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column(
-            "Pod-Selector",
-            "string",
-            "Selector of the pods that the policy applies to.",
-        ),
-        AGE,
-    ],
-    cells,
-    conditions: no_conditions,
-};
-
-fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
-    vec![
-        name(object),
-        label_selector(object.pointer("/spec/podSelector")).into(),
-        age(object, now),
-    ]
-}
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column(
+        "Pod-Selector",
+        "string",
+        "Selector of the pods that the policy applies to.",
+    )
+    .selector("/spec/podSelector"),
+    AGE,
+];

@@ -5,14 +5,14 @@ use k8s_openapi::api::networking::v1::ServiceCIDR;
 use pintle_api::clock::rfc3339;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Caller, Change, Strategy};
-use pintle_api::table::format::{age, name, object_list};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::format::object_list;
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::validation::{immutable, invalid_each};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path};
 use serde_json::{Map, Value, json};
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<ServiceCIDR>(ServiceCidrStrategy, &TABLE).with_status()
+    Resource::of::<ServiceCIDR>(ServiceCidrStrategy, TABLE).with_status()
 }
 
 struct ServiceCidrStrategy;
@@ -79,14 +79,8 @@ fn canonical(text: &str) -> Vec<String> {
     }]
 }
 
-static TABLE: Printer = Printer {
-    columns: &[NAME, column("CIDRs", "string", "CIDRs of ClusterIPs."), AGE],
-    cells: |object, now| {
-        vec![
-            name(object),
-            cidrs(object).join(",").into(),
-            age(object, now),
-        ]
-    },
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("CIDRs", "string", "CIDRs of ClusterIPs.").with(|it| cidrs(it).join(",").into()),
+    AGE,
+];

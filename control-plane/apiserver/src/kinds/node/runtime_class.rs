@@ -5,8 +5,7 @@ use std::collections::HashSet;
 use k8s_openapi::api::node::v1::{RuntimeClass, Scheduling};
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Change, Strategy, decode};
-use pintle_api::table::format::{age, name};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::lookup::at;
 use pintle_kube_types::validation::pod::scheduling::toleration;
 use pintle_kube_types::validation::{immutable, invalid_each, meta};
@@ -16,7 +15,7 @@ use serde_json::{Map, Value};
 use crate::kinds::resource_names;
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<RuntimeClass>(RuntimeClassStrategy, &TABLE)
+    Resource::of::<RuntimeClass>(RuntimeClassStrategy, TABLE)
         .create_on_update()
         .require_resource_version()
 }
@@ -85,18 +84,8 @@ fn validate_scheduling(scheduling: &Scheduling, errors: &mut ErrorList) {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Handler", "string", "The runtime that runs its pods."),
-        AGE,
-    ],
-    cells: |object, now| {
-        vec![
-            name(object),
-            at(object, "/handler").clone(),
-            age(object, now),
-        ]
-    },
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Handler", "string", "The runtime that runs its pods.").value("/handler"),
+    AGE,
+];

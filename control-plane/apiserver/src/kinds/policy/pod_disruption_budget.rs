@@ -1,19 +1,17 @@
 //! The PodDisruptionBudget kind.
 
-use jiff::Timestamp;
 use k8s_openapi::api::policy::v1::{
     PodDisruptionBudget, PodDisruptionBudgetSpec, PodDisruptionBudgetStatus,
 };
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Caller, Change, Rules, Strategy};
-use pintle_api::table::format::{age, name, object_number};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::validation::{meta, not_negative, workload};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
 use serde_json::{Map, Value, json};
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<PodDisruptionBudget>(PodDisruptionBudgetStrategy, &TABLE)
+    Resource::of::<PodDisruptionBudget>(PodDisruptionBudgetStrategy, TABLE)
         .short_name("pdb")
         .with_generation()
         .with_status()
@@ -112,47 +110,41 @@ fn budget_status(status: &PodDisruptionBudgetStatus, errors: &mut ErrorList) {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column(
-            "Min Available",
-            "string",
-            "Pods that must be available, as a number or a percentage.",
-        ),
-        column(
-            "Max Unavailable",
-            "string",
-            "Pods that may be unavailable, as a number or a percentage.",
-        ),
-        column(
-            "Allowed Disruptions",
-            "integer",
-            "Pods that may be evicted now.",
-        ),
-        AGE,
-    ],
-    cells,
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column(
+        "Min Available",
+        "string",
+        "Pods that must be available, as a number or a percentage.",
+    )
+    .with(|it| limit_cell(it, "/spec/minAvailable")),
+    column(
+        "Max Unavailable",
+        "string",
+        "Pods that may be unavailable, as a number or a percentage.",
+    )
+    .with(|it| limit_cell(it, "/spec/maxUnavailable")),
+    column(
+        "Allowed Disruptions",
+        "integer",
+        "Pods that may be evicted now.",
+    )
+    .number("/status/disruptionsAllowed"),
+    AGE,
+];
 
-fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
-    let limit = |pointer: &str| match object.pointer(pointer) {
-        None | Some(Value::Null) => "N/A".to_owned(),
-        Some(Value::String(text)) => text.clone(),
-        Some(number) => number.to_string(),
-    };
-    vec![
-        name(object),
-        limit("/spec/minAvailable").into(),
-        limit("/spec/maxUnavailable").into(),
-        object_number(object, "/status/disruptionsAllowed").into(),
-        age(object, now),
-    ]
+fn limit_cell(budget: &Object, pointer: &str) -> Value {
+    match budget.pointer(pointer) {
+        None | Some(Value::Null) => "N/A".into(),
+        Some(Value::String(text)) => text.as_str().into(),
+        Some(number) => number.to_string().into(),
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use pintle_api::table::Table as _;
+
     use super::*;
 
     #[test]
@@ -163,7 +155,7 @@ mod tests {
         }))
         .unwrap();
         assert_eq!(
-            cells(&object, "2026-01-01T00:00:05Z".parse().unwrap()),
+            TABLE.cells(&object, "2026-01-01T00:00:05Z".parse().unwrap()),
             [
                 json!("web"),
                 json!("N/A"),

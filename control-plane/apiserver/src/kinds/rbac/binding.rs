@@ -4,8 +4,8 @@ use k8s_openapi::api::rbac::v1::{ClusterRoleBinding, RoleBinding};
 use pintle_api::auth::rbac::GROUP;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Change, Strategy};
-use pintle_api::table::format::{age, name, object_list, object_text, text};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions, wide};
+use pintle_api::table::format::{object_list, object_text, text};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column, wide};
 use pintle_kube_types::defaults::{default, each, str_of};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::validation::invalid_each;
@@ -13,11 +13,11 @@ use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
 use serde_json::{Map, Value, json};
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<RoleBinding>(BindingStrategy { namespaced: true }, &TABLE).create_on_update()
+    Resource::of::<RoleBinding>(BindingStrategy { namespaced: true }, TABLE).create_on_update()
 }
 
 pub(crate) fn cluster_resource() -> Resource {
-    Resource::of::<ClusterRoleBinding>(BindingStrategy { namespaced: false }, &TABLE)
+    Resource::of::<ClusterRoleBinding>(BindingStrategy { namespaced: false }, TABLE)
         .create_on_update()
 }
 
@@ -119,24 +119,12 @@ fn subjects(binding: &Object, kind: &str) -> Value {
     names.join(", ").into()
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Role", "string", "The granted role."),
-        AGE,
-        wide("Users", "string", "The bound users."),
-        wide("Groups", "string", "The bound groups."),
-        wide("ServiceAccounts", "string", "The bound service accounts."),
-    ],
-    cells: |object, now| {
-        vec![
-            name(object),
-            role_ref(object)[1..].join("/").into(),
-            age(object, now),
-            subjects(object, "User"),
-            subjects(object, "Group"),
-            subjects(object, "ServiceAccount"),
-        ]
-    },
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Role", "string", "The granted role.").with(|it| role_ref(it)[1..].join("/").into()),
+    AGE,
+    wide("Users", "string", "The bound users.").with(|it| subjects(it, "User")),
+    wide("Groups", "string", "The bound groups.").with(|it| subjects(it, "Group")),
+    wide("ServiceAccounts", "string", "The bound service accounts.")
+        .with(|it| subjects(it, "ServiceAccount")),
+];

@@ -1,13 +1,12 @@
 //! The ResourceClaim and ResourceClaimTemplate kinds.
 
 use ipnet::IpNet;
-use jiff::Timestamp;
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Caller, Change, Strategy, keep_metadata};
-use pintle_api::table::format::{age, name, or};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::format::or;
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_codec::Codec;
 use pintle_kube_types::defaults::{each, object_at};
 use pintle_kube_types::device_claims::{FINALIZER, MAX_CONSUMERS};
@@ -29,13 +28,13 @@ const MAX_ADDRESSES: usize = 16;
 const DEVICE: [&str; 4] = ["driver", "pool", "device", "shareID"];
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<ResourceClaim>(Claims, &TABLE)
+    Resource::of::<ResourceClaim>(Claims, TABLE)
         .with_status()
         .returns_deleted()
 }
 
 pub(crate) fn template_resource() -> Resource {
-    Resource::of::<ResourceClaimTemplate>(Templates, &NAME_AND_AGE).returns_deleted()
+    Resource::of::<ResourceClaimTemplate>(Templates, NAME_AND_AGE).returns_deleted()
 }
 
 struct Claims;
@@ -208,17 +207,13 @@ fn device_status(device: &Field<'_>) {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("State", "string", "Whether it is allocated and reserved."),
-        AGE,
-    ],
-    cells,
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("State", "string", "Whether it is allocated and reserved.").with(state_cell),
+    AGE,
+];
 
-fn cells(claim: &Object, now: Timestamp) -> Vec<Value> {
+fn state_cell(claim: &Object) -> Value {
     let states = [
         ("/metadata/deletionTimestamp", "deleted"),
         ("/status/allocation", "allocated"),
@@ -226,5 +221,5 @@ fn cells(claim: &Object, now: Timestamp) -> Vec<Value> {
     ];
     let states = states.into_iter().filter(|it| !at(claim, it.0).is_null());
     let state = states.map(|it| it.1).collect::<Vec<_>>().join(",");
-    vec![name(claim), or(&state, "pending").into(), age(claim, now)]
+    or(&state, "pending").into()
 }

@@ -3,8 +3,7 @@
 use k8s_openapi::api::resource::v1::DeviceClass;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Change, Strategy};
-use pintle_api::table::format::{age, name};
-use pintle_api::table::{AGE, NAME, Printer, no_conditions};
+use pintle_api::table::{AGE, NAME, PrinterColumn};
 use pintle_kube_types::validation::resource_names;
 use pintle_kube_types::{ErrorList, Object, resource_list};
 use serde_json::{Map, Value};
@@ -12,7 +11,7 @@ use serde_json::{Map, Value};
 use super::{field, request};
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<DeviceClass>(Classes, &NAME_AND_AGE)
+    Resource::of::<DeviceClass>(Classes, NAME_AND_AGE)
         .with_generation()
         .returns_deleted()
 }
@@ -47,8 +46,4 @@ impl Strategy for Classes {
     }
 }
 
-pub(super) static NAME_AND_AGE: Printer = Printer {
-    columns: &[NAME, AGE],
-    cells: |object, now| vec![name(object), age(object, now)],
-    conditions: no_conditions,
-};
+pub(super) static NAME_AND_AGE: &[PrinterColumn] = &[NAME, AGE];

@@ -3,10 +3,9 @@
 use k8s_openapi::api::resource::v1::ResourceSlice;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Caller, Change, Strategy};
-use pintle_api::table::format::{age, name};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::defaults::{default, each, object_at};
-use pintle_kube_types::lookup::{at, entries, items, text};
+use pintle_kube_types::lookup::{at, entries, items};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::time::format_time;
 use pintle_kube_types::{ErrorList, FieldError, Object, names};
@@ -35,7 +34,7 @@ const NOT_ALLOCATED: [(&str, &str); 4] = [
 ];
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<ResourceSlice>(Slices, &TABLE)
+    Resource::of::<ResourceSlice>(Slices, TABLE)
         .indexed_field("spec.nodeName")
         .field("spec.driver")
         .with_generation()
@@ -308,23 +307,10 @@ fn request_policy(policy: &Field<'_>, capacity: &Field<'_>) {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Node", "string", "The node that has the devices."),
-        column("Driver", "string", "The driver that publishes them."),
-        column("Pool", "string", "The pool that they belong to."),
-        AGE,
-    ],
-    cells: |slice, now| {
-        let cell = |pointer| text(at(slice, pointer)).into();
-        vec![
-            name(slice),
-            cell("/spec/nodeName"),
-            cell("/spec/driver"),
-            cell("/spec/pool/name"),
-            age(slice, now),
-        ]
-    },
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Node", "string", "The node that has the devices.").text("/spec/nodeName"),
+    column("Driver", "string", "The driver that publishes them.").text("/spec/driver"),
+    column("Pool", "string", "The pool that they belong to.").text("/spec/pool/name"),
+    AGE,
+];

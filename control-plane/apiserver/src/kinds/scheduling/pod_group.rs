@@ -138,12 +138,12 @@ fn status(group: &Object, errors: &mut ErrorList) {
 
 static TABLE: Printer = Printer {
     columns: &[
-        NAME,
+        NAME.column,
         column("Policy", "string", "Basic, or Gang with its minCount."),
         column("Workload", "string", "Workload with the group's template."),
         column("Queue", "string", "Queue that the group's label names."),
         column("Status", "string", "Reason of PodGroupScheduled."),
-        AGE,
+        AGE.column,
         column("Message", "string", "What the group waits for."),
     ],
     cells,

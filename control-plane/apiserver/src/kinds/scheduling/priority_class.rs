@@ -1,12 +1,11 @@
 //! The PriorityClass kind, and the two classes that every cluster has.
 
-use jiff::Timestamp;
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Change, Strategy};
-use pintle_api::table::format::{age, name, object_number};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::format::object_number;
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::defaults::default;
 use pintle_kube_types::lookup::at;
 use pintle_kube_types::validation::{immutable, one_of};
@@ -31,7 +30,7 @@ const SYSTEM_CLASSES: [(&str, i32, &str); 2] = [
 ];
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<PriorityClass>(PriorityClassStrategy, &TABLE)
+    Resource::of::<PriorityClass>(PriorityClassStrategy, TABLE)
         .short_name("pc")
         .with_generation()
 }
@@ -103,32 +102,20 @@ impl Strategy for PriorityClassStrategy {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Value", "integer", "Priority of the pods in the class."),
-        column(
-            "Global-Default",
-            "boolean",
-            "Whether pods without a class get this one.",
-        ),
-        AGE,
-        column(
-            "PreemptionPolicy",
-            "string",
-            "Whether its pods may preempt others.",
-        ),
-    ],
-    cells,
-    conditions: no_conditions,
-};
-
-fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
-    vec![
-        name(object),
-        object_number(object, "/value").into(),
-        is_default(object).into(),
-        age(object, now),
-        at(object, "/preemptionPolicy").clone(),
-    ]
-}
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Value", "integer", "Priority of the pods in the class.").number("/value"),
+    column(
+        "Global-Default",
+        "boolean",
+        "Whether pods without a class get this one.",
+    )
+    .with(|it| is_default(it).into()),
+    AGE,
+    column(
+        "PreemptionPolicy",
+        "string",
+        "Whether its pods may preempt others.",
+    )
+    .value("/preemptionPolicy"),
+];

@@ -1,13 +1,12 @@
 //! The Queue kind of `scheduling.pintle.io`, which has no protobuf encoding. The scheduler maintains its status.
 
-use jiff::Timestamp;
 use k8s_openapi::ClusterResourceScope;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Caller, Change, Strategy};
-use pintle_api::table::format::{NONE, age, name, object_number, or};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions, wide};
+use pintle_api::table::format::{NONE, object_number, or};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column, wide};
 use pintle_kube_types::defaults::default_absent;
 use pintle_kube_types::lookup::{at, entries, text};
 use pintle_kube_types::object::object_entry;
@@ -17,7 +16,7 @@ use pintle_kube_types::{ErrorList, FieldError, Object, Path, names, resource_lis
 use serde_json::{Map, Value, json};
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<Queue>(Queue, &TABLE)
+    Resource::of::<Queue>(Queue, TABLE)
         .with_generation()
         .with_status()
 }
@@ -116,44 +115,29 @@ impl Strategy for Queue {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Weight", "integer", "Share relative to other queues."),
-        column("State", "string", "Open or Closed."),
-        column("Share", "string", "Dominant share of the cluster."),
-        column("Running", "integer", "Scheduled pods."),
-        column("Pending", "integer", "Pods that wait to be scheduled."),
-        column("Allocated", "string", "Requests of the scheduled pods."),
-        AGE,
-        wide("Capability", "string", "Upper limit of the requests."),
-        wide(
-            "Reclaimable",
-            "boolean",
-            "Whether other queues may preempt its pods.",
-        ),
-    ],
-    cells,
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Weight", "integer", "Share relative to other queues.").number("/spec/weight"),
+    column("State", "string", "Open or Closed.").text("/spec/state"),
+    column("Share", "string", "Dominant share of the cluster.").text_or("/status/share", "0%"),
+    column("Running", "integer", "Scheduled pods.").number("/status/running"),
+    column("Pending", "integer", "Pods that wait to be scheduled.").number("/status/pending"),
+    column("Allocated", "string", "Requests of the scheduled pods.")
+        .with(|it| amounts_cell(it, "/status/allocated")),
+    AGE,
+    wide("Capability", "string", "Upper limit of the requests.")
+        .with(|it| amounts_cell(it, "/spec/capability")),
+    wide(
+        "Reclaimable",
+        "boolean",
+        "Whether other queues may preempt its pods.",
+    )
+    .with(|it| (at(it, "/spec/reclaimable") == true).into()),
+];
 
-fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
-    let amounts = |pointer: &str| {
-        let list: Vec<String> = entries(at(object, pointer))
-            .map(|(name, amount)| format!("{name}={}", text(amount)))
-            .collect();
-        Value::from(or(&list.join(","), NONE))
-    };
-    vec![
-        name(object),
-        object_number(object, "/spec/weight").into(),
-        text(at(object, "/spec/state")).into(),
-        or(text(at(object, "/status/share")), "0%").into(),
-        object_number(object, "/status/running").into(),
-        object_number(object, "/status/pending").into(),
-        amounts("/status/allocated"),
-        age(object, now),
-        amounts("/spec/capability"),
-        (at(object, "/spec/reclaimable") == true).into(),
-    ]
+fn amounts_cell(queue: &Object, pointer: &str) -> Value {
+    let list: Vec<String> = entries(at(queue, pointer))
+        .map(|(name, amount)| format!("{name}={}", text(amount)))
+        .collect();
+    or(&list.join(","), NONE).into()
 }

@@ -5,8 +5,7 @@ use std::collections::HashSet;
 use k8s_openapi::api::scheduling::v1alpha2::Workload;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Change, Strategy};
-use pintle_api::table::format::{age, name};
-use pintle_api::table::{AGE, NAME, Printer, no_conditions};
+use pintle_api::table::{AGE, NAME, PrinterColumn};
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::validation::{immutable, invalid_each, required_name};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
@@ -17,7 +16,7 @@ use super::pod_group::template_fields;
 const MAX_TEMPLATES: usize = 8;
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<Workload>(WorkloadStrategy, &TABLE).require_resource_version()
+    Resource::of::<Workload>(WorkloadStrategy, TABLE).require_resource_version()
 }
 
 struct WorkloadStrategy;
@@ -72,8 +71,4 @@ fn templates(templates: &[Value], errors: &mut ErrorList) {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[NAME, AGE],
-    cells: |object, now| vec![name(object), age(object, now)],
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[NAME, AGE];

@@ -3,8 +3,7 @@
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Caller, Change, Strategy, keep_metadata};
-use pintle_api::table::format::{age, name};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::lookup::{at, text};
 use pintle_kube_types::validation::pod::csi_driver;
 use pintle_kube_types::validation::{immutable, invalid_each};
@@ -17,7 +16,7 @@ use crate::kinds::core::persistent_volume;
 const MAX_MESSAGE: usize = 1024;
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<VolumeAttachment>(Attachments, &TABLE)
+    Resource::of::<VolumeAttachment>(Attachments, TABLE)
         .with_status()
         .require_resource_version()
         .returns_deleted()
@@ -96,25 +95,12 @@ fn validate_status(status: &Value, errors: &mut ErrorList) {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Attacher", "string", "The CSI driver."),
-        column("PV", "string", "The volume."),
-        column("Node", "string", "The node that it is attached to."),
-        column("Attached", "boolean", "Whether the driver has attached it."),
-        AGE,
-    ],
-    cells: |object, now| {
-        let spec = at(object, "/spec");
-        vec![
-            name(object),
-            text(&spec["attacher"]).into(),
-            text(&spec["source"]["persistentVolumeName"]).into(),
-            text(&spec["nodeName"]).into(),
-            (at(object, "/status/attached") == true).into(),
-            age(object, now),
-        ]
-    },
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Attacher", "string", "The CSI driver.").text("/spec/attacher"),
+    column("PV", "string", "The volume.").text("/spec/source/persistentVolumeName"),
+    column("Node", "string", "The node that it is attached to.").text("/spec/nodeName"),
+    column("Attached", "boolean", "Whether the driver has attached it.")
+        .with(|it| (at(it, "/status/attached") == true).into()),
+    AGE,
+];

@@ -2,12 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use jiff::Timestamp;
 use k8s_openapi::api::storage::v1::{StorageClass, VolumeAttributesClass};
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Change, Strategy};
-use pintle_api::table::format::{age, name};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::defaults::default_absent;
 use pintle_kube_types::lookup::{at, entries, items, text};
 use pintle_kube_types::storage::{BETA_IS_DEFAULT_CLASS, IS_DEFAULT_CLASS};
@@ -21,13 +19,13 @@ const MAX_PARAMETERS: usize = 512;
 const MAX_MAP_BYTES: usize = 256 << 10;
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<StorageClass>(StorageClasses, &TABLE)
+    Resource::of::<StorageClass>(StorageClasses, TABLE)
         .short_name("sc")
         .returns_deleted()
 }
 
 pub(crate) fn attributes_resource() -> Resource {
-    Resource::of::<VolumeAttributesClass>(AttributesClasses, &ATTRIBUTES_TABLE)
+    Resource::of::<VolumeAttributesClass>(AttributesClasses, ATTRIBUTES_TABLE)
         .short_name("vac")
         .returns_deleted()
 }
@@ -154,43 +152,26 @@ fn validate_topologies(terms: &[Value], errors: &mut ErrorList) {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Provisioner", "string", "Provisioner of its volumes."),
-        column("ReclaimPolicy", "string", "Delete or Retain."),
-        column("VolumeBindingMode", "string", "When its claims are bound."),
-        column("AllowVolumeExpansion", "string", "Whether claims can grow."),
-        AGE,
-    ],
-    cells,
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME.column.with(name_cell),
+    column("Provisioner", "string", "Provisioner of its volumes.").value("/provisioner"),
+    column("ReclaimPolicy", "string", "Delete or Retain.").value("/reclaimPolicy"),
+    column("VolumeBindingMode", "string", "When its claims are bound.").value("/volumeBindingMode"),
+    column("AllowVolumeExpansion", "string", "Whether claims can grow.")
+        .with(|it| (at(it, "/allowVolumeExpansion") == true).into()),
+    AGE,
+];
 
-fn cells(class: &Object, now: Timestamp) -> Vec<Value> {
+fn name_cell(class: &Object) -> Value {
     let is_default = [IS_DEFAULT_CLASS, BETA_IS_DEFAULT_CLASS]
         .iter()
         .any(|key| class.annotation(key) == Some("true"));
     let mark = if is_default { " (default)" } else { "" };
-    vec![
-        format!("{}{mark}", class.name().unwrap_or_default()).into(),
-        at(class, "/provisioner").clone(),
-        at(class, "/reclaimPolicy").clone(),
-        at(class, "/volumeBindingMode").clone(),
-        (at(class, "/allowVolumeExpansion") == true).into(),
-        age(class, now),
-    ]
+    format!("{}{mark}", class.name().unwrap_or_default()).into()
 }
 
-static ATTRIBUTES_TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("DriverName", "string", "The CSI driver that applies it."),
-        AGE,
-    ],
-    cells: |class, now| {
-        let driver = at(class, "/driverName").clone();
-        vec![name(class), driver, age(class, now)]
-    },
-    conditions: no_conditions,
-};
+static ATTRIBUTES_TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("DriverName", "string", "The CSI driver that applies it.").value("/driverName"),
+    AGE,
+];

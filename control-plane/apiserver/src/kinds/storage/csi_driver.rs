@@ -2,12 +2,10 @@
 
 use std::collections::HashSet;
 
-use jiff::Timestamp;
 use k8s_openapi::api::storage::v1::CSIDriver;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Caller, Change, Strategy};
-use pintle_api::table::format::{age, name};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::defaults::default_absent;
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::object::object_entry;
@@ -19,7 +17,7 @@ const MODES: &str = "volumeLifecycleModes";
 const IN_SECRETS: &str = "serviceAccountTokenInSecrets";
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<CSIDriver>(Drivers, &TABLE)
+    Resource::of::<CSIDriver>(Drivers, TABLE)
         .require_resource_version()
         .returns_deleted()
 }
@@ -119,42 +117,33 @@ fn validate_tokens(spec: &Value, errors: &mut ErrorList) {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("AttachRequired", "boolean", "Whether volumes are attached."),
-        column("PodInfoOnMount", "boolean", "Whether mounts name the pod."),
-        column("StorageCapacity", "boolean", "Whether it reports capacity."),
-        column("TokenRequests", "string", "Audiences of the pod's tokens."),
-        column(
-            "RequiresRepublish",
-            "boolean",
-            "Whether mounts are renewed.",
-        ),
-        column("Modes", "string", "Persistent, Ephemeral or both."),
-        AGE,
-    ],
-    cells,
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("AttachRequired", "boolean", "Whether volumes are attached.")
+        .value("/spec/attachRequired"),
+    column("PodInfoOnMount", "boolean", "Whether mounts name the pod.")
+        .value("/spec/podInfoOnMount"),
+    column("StorageCapacity", "boolean", "Whether it reports capacity.")
+        .value("/spec/storageCapacity"),
+    column("TokenRequests", "string", "Audiences of the pod's tokens.").with(audiences_cell),
+    column(
+        "RequiresRepublish",
+        "boolean",
+        "Whether mounts are renewed.",
+    )
+    .value("/spec/requiresRepublish"),
+    column("Modes", "string", "Persistent, Ephemeral or both.")
+        .joined("/spec/volumeLifecycleModes", ""),
+    AGE,
+];
 
-fn cells(driver: &Object, now: Timestamp) -> Vec<Value> {
+fn audiences_cell(driver: &Object) -> Value {
     let spec = at(driver, "/spec");
     let requests = items(&spec["tokenRequests"]);
     let audiences: Vec<_> = requests.iter().map(|it| text(&it["audience"])).collect();
-    let modes: Vec<_> = items(&spec[MODES]).iter().map(text).collect();
-    vec![
-        name(driver),
-        spec["attachRequired"].clone(),
-        spec["podInfoOnMount"].clone(),
-        spec["storageCapacity"].clone(),
-        if requests.is_empty() {
-            "<unset>".into()
-        } else {
-            audiences.join(",").into()
-        },
-        spec["requiresRepublish"].clone(),
-        modes.join(",").into(),
-        age(driver, now),
-    ]
+    if requests.is_empty() {
+        "<unset>".into()
+    } else {
+        audiences.join(",").into()
+    }
 }

@@ -5,8 +5,7 @@ use std::collections::{HashMap, HashSet};
 use k8s_openapi::api::storage::v1::CSINode;
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::{Change, Strategy};
-use pintle_api::table::format::{age, name};
-use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::validation::pod::csi_driver;
 use pintle_kube_types::validation::{IMMUTABLE, invalid_each, not_negative};
@@ -16,7 +15,7 @@ use serde_json::{Map, Value};
 const MAX_NODE_ID: usize = 256;
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<CSINode>(Nodes, &TABLE)
+    Resource::of::<CSINode>(Nodes, TABLE)
         .require_resource_version()
         .returns_deleted()
 }
@@ -77,12 +76,8 @@ fn validate_driver(driver: &Value, path: &Path, errors: &mut ErrorList) {
     }
 }
 
-static TABLE: Printer = Printer {
-    columns: &[
-        NAME,
-        column("Drivers", "integer", "Number of registered CSI drivers."),
-        AGE,
-    ],
-    cells: |node, now| vec![name(node), drivers(node).len().into(), age(node, now)],
-    conditions: no_conditions,
-};
+static TABLE: &[PrinterColumn] = &[
+    NAME,
+    column("Drivers", "integer", "Number of registered CSI drivers.").count("/spec/drivers"),
+    AGE,
+];

@@ -11,13 +11,13 @@ const SHOWN: usize = 2;
 
 pub(super) static TABLE: Printer = Printer {
     columns: &[
-        NAME,
+        NAME.column,
         column("Reference", "string", "The object that is scaled."),
         column("Targets", "string", "Current and target value by metric."),
         column("MinPods", "string", "Lower limit of the replicas."),
         column("MaxPods", "string", "Upper limit of the replicas."),
         column("Replicas", "string", "Replicas as last seen."),
-        AGE,
+        AGE.column,
     ],
     cells,
     conditions: no_conditions,

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 pub(super) static TABLE: Printer = Printer {
     columns: &[
-        NAME,
+        NAME.column,
         column("Ready", "string", "Ready containers out of all containers."),
         column("Status", "string", "Aggregate status of the pod."),
         column(
@@ -19,7 +19,7 @@ pub(super) static TABLE: Printer = Printer {
             "string",
             "Number of container restarts, and time since the last one.",
         ),
-        AGE,
+        AGE.column,
         wide("IP", "string", "Address of the pod."),
         wide("Node", "string", "Node the pod is bound to."),
         wide(
