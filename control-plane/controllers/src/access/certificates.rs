@@ -16,7 +16,7 @@ use serde_json::json;
 
 use super::{Signer, Signing};
 use crate::runtime::clock::Clock;
-use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::objects;
 use crate::runtime::queue::WorkQueue;
 
@@ -47,17 +47,8 @@ impl Certificates {
             queue: queue.clone(),
             clock: host.clock(),
         });
-        host.watch(&requests, move |event| {
-            if let (_, Some(request)) = objects::sides(&event) {
-                queue.add(objects::name(&request.metadata).to_owned());
-            }
-        });
-        host.work(
-            &this,
-            &this.queue,
-            2,
-            async move { requests.synced().await },
-        );
+        host.enqueue(&requests, &queue, objects::current_key);
+        host.work(&this, &queue, 2, synced(&[&requests]));
     }
 
     async fn decide(&self, request: &Request) -> Result<(), ReconcileError> {

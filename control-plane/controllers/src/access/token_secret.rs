@@ -44,13 +44,9 @@ impl TokenSecrets {
                 .collect()
         });
         let queue = WorkQueue::new();
-        let keys = queue.clone();
-        host.watch(&secrets, move |event| {
-            if let Some(secret) =
-                objects::latest(&event).filter(|secret| account_name(secret).is_some())
-            {
-                keys.add(object_key(&secret.metadata));
-            }
+        host.enqueue(&secrets, &queue, |event| {
+            let secret = objects::latest(event)?;
+            account_name(secret).map(|_| object_key(&secret.metadata))
         });
         let (keys, indexed) = (queue.clone(), secrets.clone());
         host.watch(&client.informer::<ServiceAccount>(), move |event| {

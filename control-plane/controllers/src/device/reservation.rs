@@ -81,11 +81,10 @@ impl Reservations {
                 queue.add(object_key(&claim.metadata));
             }
         });
-        let controller = Arc::clone(&this);
-        host.watch(&this.pods, move |event| {
-            let (old, new) = objects::sides(&event);
-            for key in controller.affected(old, new) {
-                controller.queue.add(key);
+        host.route(&this.pods, &this, |this, event| {
+            let (old, new) = objects::sides(event);
+            for key in this.affected(old, new) {
+                this.queue.add(key);
             }
         });
         let (ready, pods) = (this.queue.ready(host), this.pods.clone());

@@ -19,7 +19,7 @@ use pintle_util::reason;
 use serde_json::json;
 
 use crate::runtime::clock::Clock;
-use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::{changes, objects};
 
@@ -77,16 +77,11 @@ impl Namespaces {
             queue: queue.clone(),
             client,
         });
-        {
-            let queue = queue.clone();
-            host.watch(&this.cache, move |event| {
-                if let (_, Some(namespace)) = objects::sides(&event)
-                    && namespace.metadata.deletion_timestamp.is_some()
-                {
-                    queue.add(objects::name(&namespace.metadata).to_owned());
-                }
-            });
-        }
+        host.enqueue(&this.cache, &queue, |event| {
+            let meta = &objects::sides(event).1?.metadata;
+            let is_deleting = meta.deletion_timestamp.is_some();
+            is_deleting.then(|| objects::name(meta).to_owned())
+        });
         let controller = Arc::clone(&this);
         host.changes.subscribe(move |_, event| {
             if event.kind == ObjectEventKind::Deleted
@@ -98,10 +93,7 @@ impl Namespaces {
         });
         let controller = Arc::clone(&this);
         host.spawn(async move { controller.retry_on_new_resources().await });
-        let controller = Arc::clone(&this);
-        host.work(&this, &queue, WORKERS, async move {
-            controller.cache.synced().await;
-        });
+        host.work(&this, &queue, WORKERS, synced(&[&this.cache]));
     }
 
     /// A deletion that waits for an extension server continues when it is back or its APIService is gone.

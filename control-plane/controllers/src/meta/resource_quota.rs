@@ -77,16 +77,15 @@ impl ResourceQuotas {
             delays: Mutex::default(),
         });
         this.quotas.add_index(BY_RESOURCE, limited);
-        let controller = Arc::clone(&this);
-        host.watch(&this.quotas, move |event| {
-            let (old, new) = objects::sides(&event);
+        host.route(&this.quotas, &this, |this, event| {
+            let (old, new) = objects::sides(event);
             let Some(quota) = new.or(old) else { return };
             let namespace = objects::namespace(&quota.metadata).to_owned();
             if old.map(|old| &old.spec) == new.map(|new| &new.spec) {
-                controller.queue.add_after(namespace, VERIFY_DELAY);
+                this.queue.add_after(namespace, VERIFY_DELAY);
             } else {
-                controller.queue.add(namespace);
-                controller.spec_changed.notify_one();
+                this.queue.add(namespace);
+                this.spec_changed.notify_one();
             }
         });
         let controller = Arc::clone(&this);

@@ -13,7 +13,7 @@ use pintle_client::{Client, Informer};
 use tokio::sync::watch;
 
 use super::namespace::is_active;
-use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating, synced};
 use crate::runtime::objects;
 use crate::runtime::queue::WorkQueue;
 
@@ -45,24 +45,11 @@ impl RootCa {
             pem,
             client,
         });
-        {
-            let queue = queue.clone();
-            host.watch(&this.namespaces, move |event| {
-                if let (_, Some(namespace)) = objects::sides(&event) {
-                    queue.add(objects::name(&namespace.metadata).to_owned());
-                }
-            });
-        }
-        {
-            let queue = queue.clone();
-            host.watch(&this.config_maps, move |event| {
-                if let Some(map) = objects::latest(&event)
-                    && objects::name(&map.metadata) == CONFIG_MAP
-                {
-                    queue.add(objects::namespace(&map.metadata).to_owned());
-                }
-            });
-        }
+        host.enqueue(&this.namespaces, &queue, objects::current_key);
+        host.enqueue(&this.config_maps, &queue, |event| {
+            let meta = &objects::latest(event)?.metadata;
+            (objects::name(meta) == CONFIG_MAP).then(|| objects::namespace(meta).to_owned())
+        });
         let (mut pem, keys, namespaces) =
             (this.pem.clone(), queue.clone(), this.namespaces.clone());
         host.spawn(async move {
@@ -72,11 +59,8 @@ impl RootCa {
                 }
             }
         });
-        let controller = Arc::clone(&this);
-        host.work(&this, &queue, 2, async move {
-            controller.namespaces.synced().await;
-            controller.config_maps.synced().await;
-        });
+        let ready = synced(&[&this.namespaces, &this.config_maps]);
+        host.work(&this, &queue, 2, ready);
     }
 
     fn data(&self) -> BTreeMap<String, String> {

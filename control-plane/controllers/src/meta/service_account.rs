@@ -10,7 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Client, Informer, InformerEvent};
 
 use super::namespace::is_active;
-use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating, synced};
 use crate::runtime::objects;
 use crate::runtime::queue::WorkQueue;
 
@@ -34,14 +34,7 @@ impl ServiceAccounts {
             accounts: client.informer(),
             client,
         });
-        {
-            let queue = queue.clone();
-            host.watch(&this.namespaces, move |event| {
-                if let (_, Some(namespace)) = objects::sides(&event) {
-                    queue.add(objects::name(&namespace.metadata).to_owned());
-                }
-            });
-        }
+        host.enqueue(&this.namespaces, &queue, objects::current_key);
         {
             let queue = queue.clone();
             host.watch(&this.accounts, move |event| {
@@ -52,11 +45,8 @@ impl ServiceAccounts {
                 }
             });
         }
-        let controller = Arc::clone(&this);
-        host.work(&this, &queue, 2, async move {
-            controller.namespaces.synced().await;
-            controller.accounts.synced().await;
-        });
+        let ready = synced(&[&this.namespaces, &this.accounts]);
+        host.work(&this, &queue, 2, ready);
     }
 }
 

@@ -76,19 +76,10 @@ impl NodeLifecycle {
             queue: queue.clone(),
             client,
         });
-        {
-            let controller = Arc::clone(&this);
-            host.watch(&this.nodes, move |event| controller.on_node(&event));
-        }
-        {
-            let controller = Arc::clone(&this);
-            let leases: Informer<Lease> = this.client.informer();
-            host.watch(&leases, move |event| controller.on_lease(&event));
-        }
-        {
-            let controller = Arc::clone(&this);
-            host.watch(&this.pods, move |event| controller.on_pod(&event));
-        }
+        host.route(&this.nodes, &this, Self::on_node);
+        let leases: Informer<Lease> = this.client.informer();
+        host.route(&leases, &this, Self::on_lease);
+        host.route(&this.pods, &this, Self::on_pod);
         {
             let controller = Arc::clone(&this);
             host.watch_settings(move |spec| controller.set_rules(rules.with(spec)));

@@ -19,7 +19,7 @@ use serde_json::json;
 
 use crate::NodeLife;
 use crate::runtime::clock::Clock;
-use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::{objects, pods, writes};
 
@@ -71,14 +71,8 @@ impl PodGc {
             queue: queue.clone(),
             client,
         });
-        {
-            let controller = Arc::clone(&this);
-            host.watch(&this.pods, move |event| controller.on_pod(&event));
-        }
-        {
-            let controller = Arc::clone(&this);
-            host.watch(&this.nodes, move |event| controller.on_node(&event));
-        }
+        host.route(&this.pods, &this, Self::on_pod);
+        host.route(&this.nodes, &this, Self::on_node);
         {
             let controller = Arc::clone(&this);
             host.watch_settings(move |spec| {
@@ -90,11 +84,7 @@ impl PodGc {
                 controller.queue.add(FINISHED.to_owned());
             });
         }
-        let controller = Arc::clone(&this);
-        host.work(&this, &queue, WORKERS, async move {
-            controller.pods.synced().await;
-            controller.nodes.synced().await;
-        });
+        host.work(&this, &queue, WORKERS, synced(&[&this.pods, &this.nodes]));
     }
 
     fn on_pod(&self, event: &InformerEvent<Pod>) {

@@ -22,7 +22,7 @@ use serde_json::json;
 
 use super::uptime::Uptime;
 use crate::runtime::clock::Clock;
-use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::{objects, pods};
 
@@ -64,19 +64,10 @@ impl TaintEviction {
             queue: queue.clone(),
             client,
         });
-        {
-            let controller = Arc::clone(&this);
-            host.watch(&this.nodes, move |event| controller.on_node(&event));
-        }
-        {
-            let controller = Arc::clone(&this);
-            host.watch(&this.pods, move |event| controller.on_pod(&event));
-        }
-        let controller = Arc::clone(&this);
-        host.work(&this, &queue, super::WORKERS, async move {
-            controller.nodes.synced().await;
-            controller.pods.synced().await;
-        });
+        host.route(&this.nodes, &this, Self::on_node);
+        host.route(&this.pods, &this, Self::on_pod);
+        let ready = synced(&[&this.nodes, &this.pods]);
+        host.work(&this, &queue, super::WORKERS, ready);
     }
 
     fn on_node(&self, event: &InformerEvent<Node>) {

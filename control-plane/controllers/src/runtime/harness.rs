@@ -9,7 +9,7 @@ use std::future::Future;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use k8s_openapi::api::core::v1::Pod;
 use pintle_client::{
     Client, EventRecorder, Informer, InformerEvent, InformerEvents, Kind, UserInfo, object_key,
@@ -74,6 +74,23 @@ impl<R: Reconcile> DynReconcile for R {
     }
 }
 
+/// An informer of any kind.
+pub(crate) trait AnyInformer {
+    fn initial_list(&self) -> BoxFuture<'static, ()>;
+}
+
+impl<K: Kind> AnyInformer for Informer<K> {
+    fn initial_list(&self) -> BoxFuture<'static, ()> {
+        let informer = self.clone();
+        Box::pin(async move { informer.synced().await })
+    }
+}
+
+/// Completes once every informer has its initial list.
+pub(crate) fn synced(informers: &[&dyn AnyInformer]) -> BoxFuture<'static, ()> {
+    Box::pin(join_all(informers.iter().map(|it| it.initial_list())).map(drop))
+}
+
 /// What controllers are made of, and where their tasks live.
 pub(crate) struct Host {
     pub(crate) changes: Changes,
@@ -136,7 +153,36 @@ impl Host {
         informer: &Informer<K>,
         handle: impl FnMut(InformerEvent<K>) + Send + 'static,
     ) {
-        let handle: Handler<K> = Box::new(handle);
+        self.watch_boxed(informer, Box::new(handle));
+    }
+
+    /// As [`Self::watch`], with a method of `controller` as the handler.
+    pub(crate) fn route<K: Kind, C: Send + Sync + 'static>(
+        &mut self,
+        informer: &Informer<K>,
+        controller: &Arc<C>,
+        handle: fn(&C, &InformerEvent<K>),
+    ) {
+        let controller = Arc::clone(controller);
+        self.watch_boxed(informer, Box::new(move |event| handle(&controller, &event)));
+    }
+
+    /// Adds to `queue` the key that each change of a kind maps to, if any.
+    pub(crate) fn enqueue<K: Kind>(
+        &mut self,
+        informer: &Informer<K>,
+        queue: &WorkQueue,
+        key: fn(&InformerEvent<K>) -> Option<String>,
+    ) {
+        let queue = queue.clone();
+        self.watch(informer, move |event| {
+            if let Some(key) = key(&event) {
+                queue.add(key);
+            }
+        });
+    }
+
+    fn watch_boxed<K: Kind>(&mut self, informer: &Informer<K>, handle: Handler<K>) {
         match (&mut self.pod_handlers as &mut dyn Any).downcast_mut::<Vec<Handler<K>>>() {
             Some(shared) => shared.push(handle),
             None => self.spawn(dispatch(informer.subscribe(), vec![handle])),

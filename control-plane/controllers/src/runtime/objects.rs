@@ -4,7 +4,7 @@
 use k8s_openapi::Metadata;
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_client::{InformerEvent, Kind};
+use pintle_client::{InformerEvent, Kind, object_key};
 
 /// The key of a name in the same namespace as `meta`.
 pub(crate) fn sibling(meta: &ObjectMeta, name: &str) -> String {
@@ -73,4 +73,14 @@ pub(crate) fn sides<K: Kind>(event: &InformerEvent<K>) -> (Option<&K>, Option<&K
 pub(crate) fn latest<K: Kind>(event: &InformerEvent<K>) -> Option<&K> {
     let (old, new) = sides(event);
     new.or(old)
+}
+
+/// The key of the object that changed.
+pub(crate) fn latest_key<K: Kind>(event: &InformerEvent<K>) -> Option<String> {
+    latest(event).map(|object| object_key(object.metadata()))
+}
+
+/// The key of the object that changed, unless it was deleted.
+pub(crate) fn current_key<K: Kind>(event: &InformerEvent<K>) -> Option<String> {
+    sides(event).1.map(|object| object_key(object.metadata()))
 }

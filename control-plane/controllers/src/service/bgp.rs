@@ -10,7 +10,7 @@ use pintle_kube_types::cluster_config::Spec;
 use pintle_kube_types::lookup::{at, entries};
 use serde_json::{Value, json};
 
-use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::objects;
 use crate::runtime::queue::WorkQueue;
 
@@ -35,8 +35,7 @@ impl BgpNeighbors {
             client,
         });
         host.spawn(Arc::clone(&this).follow());
-        let nodes = this.nodes.clone();
-        host.work(&this, &this.queue, 1, async move { nodes.synced().await });
+        host.work(&this, &this.queue, 1, synced(&[&this.nodes]));
     }
 
     async fn follow(self: Arc<Self>) {

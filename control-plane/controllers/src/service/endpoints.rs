@@ -10,10 +10,10 @@ use k8s_openapi::api::core::v1::{
     EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Pod, Service,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_client::{Client, EventRecorder, Informer, object_key};
+use pintle_client::{Client, EventRecorder, Informer};
 
 use super::membership;
-use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating, synced};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::{objects, pods, writes};
 
@@ -47,14 +47,7 @@ impl EndpointsController {
             recorder: host.recorder(NAME, NAME),
             client,
         });
-        {
-            let queue = queue.clone();
-            host.watch(&this.services, move |event| {
-                if let Some(service) = objects::latest(&event) {
-                    queue.add(object_key(&service.metadata));
-                }
-            });
-        }
+        host.enqueue(&this.services, &queue, objects::latest_key);
         {
             let (controller, queue) = (Arc::clone(&this), queue.clone());
             host.watch(&this.pods, move |event| {
@@ -64,20 +57,9 @@ impl EndpointsController {
                 }
             });
         }
-        {
-            let queue = queue.clone();
-            host.watch(&this.endpoints, move |event| {
-                if let Some(endpoints) = objects::latest(&event) {
-                    queue.add(object_key(&endpoints.metadata));
-                }
-            });
-        }
-        let controller = Arc::clone(&this);
-        host.work(&this, &queue, WORKERS, async move {
-            controller.services.synced().await;
-            controller.pods.synced().await;
-            controller.endpoints.synced().await;
-        });
+        host.enqueue(&this.endpoints, &queue, objects::latest_key);
+        let ready = synced(&[&this.services, &this.pods, &this.endpoints]);
+        host.work(&this, &queue, WORKERS, ready);
     }
 
     async fn sync(&self, key: &str) -> Result<(), ReconcileError> {

@@ -69,31 +69,15 @@ impl EndpointSlices {
             queue: queue.clone(),
             client,
         });
-        {
-            let queue = queue.clone();
-            host.watch(&this.services, move |event| {
-                if let Some(service) = objects::latest(&event) {
-                    queue.add(object_key(&service.metadata));
-                }
-            });
-        }
-        {
-            let controller = Arc::clone(&this);
-            host.watch(&this.pods, move |event| {
-                let (old, new) = objects::sides(&event);
-                for key in membership::concerned(&controller.services, old, new) {
-                    controller.queue.add(key);
-                }
-            });
-        }
-        {
-            let controller = Arc::clone(&this);
-            host.watch(&this.nodes, move |event| controller.on_node(&event));
-        }
-        {
-            let controller = Arc::clone(&this);
-            host.watch(&this.slices, move |event| controller.on_slice(&event));
-        }
+        host.enqueue(&this.services, &queue, objects::latest_key);
+        host.route(&this.pods, &this, |this, event| {
+            let (old, new) = objects::sides(event);
+            for key in membership::concerned(&this.services, old, new) {
+                this.queue.add(key);
+            }
+        });
+        host.route(&this.nodes, &this, Self::on_node);
+        host.route(&this.slices, &this, Self::on_slice);
         let controller = Arc::clone(&this);
         host.work(&this, &queue, WORKERS, async move {
             controller.services.synced().await;

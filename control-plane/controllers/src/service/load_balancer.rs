@@ -18,9 +18,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
-use pintle_client::{
-    Client, EventRecorder, Informer, InformerEvent, ListParams, Patch, object_key,
-};
+use pintle_client::{Client, EventRecorder, Informer, ListParams, Patch, object_key};
 use pintle_kube_types::ANNOUNCED_BY;
 use pintle_kube_types::announce::{Announcer, EXCLUDED, Report};
 use pintle_kube_types::cidr::IpNet;
@@ -90,34 +88,21 @@ impl LoadBalancers {
                 }
             });
         }
-        {
-            let controller = Arc::clone(&this);
-            host.watch(&this.nodes, move |event| {
-                let (old, new) = objects::sides(&event);
-                if let Some(node) = new.or(old) {
-                    controller.observe_node(objects::name(&node.metadata));
-                }
-                if old.is_some_and(is_eligible) != new.is_some_and(is_eligible)
-                    || old.and_then(Report::text) != new.and_then(Report::text)
-                {
-                    controller.look_at_all();
-                }
-            });
-        }
-        {
-            let controller = Arc::clone(&this);
-            host.watch(&this.slices, move |event: InformerEvent<EndpointSlice>| {
-                let slice = objects::latest(&event);
-                let labels = slice.and_then(|slice| slice.metadata.labels.as_ref());
-                if let (Some(slice), Some(name)) =
-                    (slice, labels.and_then(|all| all.get(SERVICE_NAME)))
-                {
-                    controller
-                        .queue
-                        .add(objects::sibling(&slice.metadata, name));
-                }
-            });
-        }
+        host.route(&this.nodes, &this, |this, event| {
+            let (old, new) = objects::sides(event);
+            if let Some(node) = new.or(old) {
+                this.observe_node(objects::name(&node.metadata));
+            }
+            if old.is_some_and(is_eligible) != new.is_some_and(is_eligible)
+                || old.and_then(Report::text) != new.and_then(Report::text)
+            {
+                this.look_at_all();
+            }
+        });
+        host.enqueue(&this.slices, &this.queue, |event| {
+            let meta = &objects::latest(event)?.metadata;
+            Some(objects::sibling(meta, objects::label(meta, SERVICE_NAME)?))
+        });
         {
             let controller = Arc::clone(&this);
             host.watch_settings(move |spec| {

@@ -15,7 +15,7 @@ use pintle_kube_types::Status;
 
 use super::endpointslice::plan::{self, Frame, Group, Plan};
 use super::endpointslice::{MANAGED_BY, SERVICE_NAME};
-use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating, synced};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::{objects, owner, writes};
 
@@ -52,11 +52,8 @@ impl Mirroring {
         enqueue(host, &this.services, &queue, |meta| Some(object_key(meta)));
         enqueue(host, &this.endpoints, &queue, |meta| Some(object_key(meta)));
         enqueue(host, &this.slices, &queue, source_key);
-        let controller = Arc::clone(&this);
-        host.work(&this, &queue, WORKERS, async move {
-            controller.services.synced().await;
-            controller.endpoints.synced().await;
-        });
+        let ready = synced(&[&this.services, &this.endpoints]);
+        host.work(&this, &queue, WORKERS, ready);
     }
 
     /// The Endpoints of a key, if they are to be mirrored.

@@ -15,7 +15,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use pintle_client::{EventRecorder, Informer, InformerEvent, object_key};
 use pintle_kube_types::selector;
 
-use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::{objects, pods};
 
@@ -59,11 +59,7 @@ impl NetworkPolicies {
                 }
             });
         }
-        let controller = Arc::clone(&this);
-        host.work(&this, &queue, 1, async move {
-            controller.policies.synced().await;
-            controller.pods.synced().await;
-        });
+        host.work(&this, &queue, 1, synced(&[&this.policies, &this.pods]));
     }
 }
 

@@ -10,7 +10,7 @@ use pintle_client::{Client, Informer, InformerEvent, object_key};
 use pintle_kube_types::storage;
 
 use super::shared::{self, BY_CLAIM};
-use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::report::{Notice, Reporter};
 use crate::runtime::{objects, owner, pods};
@@ -79,8 +79,7 @@ impl EphemeralVolumes {
                 }
             }
         });
-        let claims = this.claims.clone();
-        host.work(&this, &queue, 4, async move { claims.synced().await });
+        host.work(&this, &queue, 4, synced(&[&this.claims]));
     }
 }
 

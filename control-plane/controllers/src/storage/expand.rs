@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use pintle_client::{Informer, object_key};
+use pintle_client::Informer;
 use pintle_kube_types::storage;
 
 use super::shared;
@@ -30,17 +30,9 @@ impl Expansion {
             volumes: client.informer(),
             reporter: Reporter::new(host.recorder(Self::NAME, "volume_expand"), &queue),
         });
-        let keys = queue.clone();
-        host.watch(&this.claims, move |event| {
-            if let Some(claim) = objects::latest(&event) {
-                keys.add(object_key(&claim.metadata));
-            }
-        });
-        let keys = queue.clone();
-        host.watch(&this.volumes, move |event| {
-            if let Some(key) = objects::latest(&event).and_then(shared::claim_key) {
-                keys.add(key);
-            }
+        host.enqueue(&this.claims, &queue, objects::latest_key);
+        host.enqueue(&this.volumes, &queue, |event| {
+            shared::claim_key(objects::latest(event)?)
         });
         host.work(&this, &queue, 1, async {});
     }

@@ -97,12 +97,7 @@ impl<G: Guard> Protection<G> {
             queue: WorkQueue::new(),
             client,
         });
-        let queue = this.queue.clone();
-        host.watch(&this.objects, move |event| {
-            if let (_, Some(object)) = objects::sides(&event) {
-                queue.add(object_key(k8s_openapi::Metadata::metadata(object)));
-            }
-        });
+        host.enqueue(&this.objects, &this.queue, objects::current_key);
         // No cache need be complete: what one lacks, the live read finds.
         host.work(&this, &this.queue, 4, async {});
         this

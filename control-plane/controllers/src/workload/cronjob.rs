@@ -12,13 +12,13 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use pintle_client::{Client, DeleteParams, EventRecorder, Informer, PropagationPolicy, object_key};
+use pintle_client::{Client, DeleteParams, EventRecorder, Informer, PropagationPolicy};
 use pintle_kube_types::Status;
 use pintle_util::reason;
 
 use super::job;
 use crate::runtime::clock::Clock;
-use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating, synced};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::{objects, owner};
 
@@ -46,12 +46,8 @@ impl CronJobs {
             queue: WorkQueue::new(),
             client,
         });
-        let queue = this.queue.clone();
-        host.watch(&this.client.informer::<CronJob>(), move |event| {
-            if let (_, Some(cron_job)) = objects::sides(&event) {
-                queue.add(object_key(&cron_job.metadata));
-            }
-        });
+        let cron_jobs: Informer<CronJob> = this.client.informer();
+        host.enqueue(&cron_jobs, &this.queue, objects::current_key);
         let queue = this.queue.clone();
         host.watch(&this.jobs, move |event| {
             let (old, new) = objects::sides(&event);
@@ -63,8 +59,7 @@ impl CronJobs {
                 }
             }
         });
-        let jobs = this.jobs.clone();
-        host.work(&this, &this.queue, 5, async move { jobs.synced().await });
+        host.work(&this, &this.queue, 5, synced(&[&this.jobs]));
     }
 
     async fn sync(&self, key: &str) -> Result<(), Status> {

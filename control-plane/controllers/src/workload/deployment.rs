@@ -15,7 +15,7 @@ use pintle_kube_types::{hash, selector};
 
 use crate::runtime::adoption::{self, Owner};
 use crate::runtime::clock::Clock;
-use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating, synced};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::{objects, owner, pods, writes};
 
@@ -77,25 +77,11 @@ impl Deployments {
             queue: queue.clone(),
             client,
         });
-        {
-            let queue = queue.clone();
-            host.watch(&this.cache, move |event| {
-                if let Some(deployment) = objects::latest(&event) {
-                    queue.add(object_key(&deployment.metadata));
-                }
-            });
-        }
+        host.enqueue(&this.cache, &queue, objects::latest_key);
         adoption::watch(host, &this.cache, &this.sets, &queue, selects, |_, _| false);
-        {
-            let controller = Arc::clone(&this);
-            host.watch(&this.pods, move |event| controller.on_pod(&event));
-        }
-        let controller = Arc::clone(&this);
-        host.work(&this, &queue, WORKERS, async move {
-            controller.cache.synced().await;
-            controller.sets.synced().await;
-            controller.pods.synced().await;
-        });
+        host.route(&this.pods, &this, Self::on_pod);
+        let ready = synced(&[&this.cache, &this.sets, &this.pods]);
+        host.work(&this, &queue, WORKERS, ready);
     }
 
     /// A deployment that recreates its pods waits for the last old one to go.

@@ -22,7 +22,7 @@ use pintle_kube_types::Status;
 use serde_json::json;
 
 use crate::runtime::clock::Clock;
-use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::selection::{self, Selecting};
 use crate::runtime::{changes, objects, owner, pods, writes};
@@ -91,18 +91,8 @@ impl Disruption {
             queue: queue.clone(),
             client,
         });
-        {
-            let queue = queue.clone();
-            host.watch(&this.budgets, move |event| {
-                if let (_, Some(budget)) = objects::sides(&event) {
-                    queue.add(object_key(&budget.metadata));
-                }
-            });
-        }
-        {
-            let controller = Arc::clone(&this);
-            host.watch(&this.pods, move |event| controller.on_pod(&event));
-        }
+        host.enqueue(&this.budgets, &queue, objects::current_key);
+        host.route(&this.pods, &this, Self::on_pod);
         this.watch_scale(host, &this.sets, |it| it.spec.as_ref()?.replicas);
         this.watch_scale(host, &this.deployments, |it| it.spec.as_ref()?.replicas);
         this.watch_scale(host, &this.stateful_sets, |it| it.spec.as_ref()?.replicas);
@@ -121,15 +111,15 @@ impl Disruption {
                 }
             }
         });
-        let controller = Arc::clone(&this);
-        host.work(&this, &queue, WORKERS, async move {
-            controller.budgets.synced().await;
-            controller.pods.synced().await;
-            controller.sets.synced().await;
-            controller.deployments.synced().await;
-            controller.stateful_sets.synced().await;
-            controller.replication_controllers.synced().await;
-        });
+        let ready = synced(&[
+            &this.budgets,
+            &this.pods,
+            &this.sets,
+            &this.deployments,
+            &this.stateful_sets,
+            &this.replication_controllers,
+        ]);
+        host.work(&this, &queue, WORKERS, ready);
         StaleTargets::start(host);
     }
 
@@ -343,20 +333,14 @@ impl StaleTargets {
             queue: queue.clone(),
             client,
         });
-        {
-            let controller = Arc::clone(&this);
-            host.watch(&this.pods, move |event| {
-                if let (_, Some(pod)) = objects::sides(&event)
-                    && let Some(left) = stale_in(pod, controller.clock.now())
-                {
-                    controller.queue.add_after(object_key(&pod.metadata), left);
-                }
-            });
-        }
-        let controller = Arc::clone(&this);
-        host.work(&this, &queue, 1, async move {
-            controller.pods.synced().await;
+        host.route(&this.pods, &this, |this, event| {
+            if let (_, Some(pod)) = objects::sides(event)
+                && let Some(left) = stale_in(pod, this.clock.now())
+            {
+                this.queue.add_after(object_key(&pod.metadata), left);
+            }
         });
+        host.work(&this, &queue, 1, synced(&[&this.pods]));
     }
 }
 

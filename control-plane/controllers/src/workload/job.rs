@@ -24,7 +24,7 @@ use pintle_util::reason;
 
 use crate::runtime::adoption::Owner;
 use crate::runtime::clock::Clock;
-use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::pod_control::PodControl;
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::{objects, owner};
@@ -84,8 +84,7 @@ impl Jobs {
         this.control
             .watch(host, &this.informer, &this.queue, selects);
         gang::watch(host, &this.groups, this.queue.clone());
-        let pods = this.control.pods.clone();
-        host.work(&this, &this.queue, 5, async move { pods.synced().await });
+        host.work(&this, &this.queue, 5, synced(&[&this.control.pods]));
         finalizer::Orphans::start(host);
     }
 

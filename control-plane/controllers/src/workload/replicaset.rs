@@ -14,7 +14,7 @@ use pintle_kube_types::Status;
 
 use crate::runtime::adoption::Owner;
 use crate::runtime::clock::Clock;
-use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::pod_control::{BURST, PodControl, new_pod};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::{objects, owner, pods};
@@ -51,11 +51,8 @@ impl<K: Replicated> Replicas<K> {
         });
         this.control
             .watch(host, &this.sets, &this.queue, K::selects);
-        let controller = Arc::clone(&this);
-        host.work(&this, &this.queue, WORKERS, async move {
-            controller.sets.synced().await;
-            controller.control.pods.synced().await;
-        });
+        let ready = synced(&[&this.sets, &this.control.pods]);
+        host.work(&this, &this.queue, WORKERS, ready);
     }
 
     async fn sync(&self, object: &K) -> Result<(), ReconcileError> {

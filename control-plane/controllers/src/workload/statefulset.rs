@@ -25,7 +25,7 @@ use super::history::{self, History, REVISION_LABEL, Revisions};
 use super::replica::{Replica, count, nonzero, write_status};
 use crate::runtime::adoption::{self, Owner};
 use crate::runtime::clock::Clock;
-use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::pod_control::{PodControl, new_pod};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::replacement::Backoff;
@@ -95,13 +95,13 @@ impl StatefulSets {
                 queue.add(objects::sibling(&pod.metadata, set));
             }
         });
-        let controller = Arc::clone(&this);
-        host.work(&this, &this.queue, WORKERS, async move {
-            controller.sets.synced().await;
-            controller.claims.synced().await;
-            controller.control.pods.synced().await;
-            controller.history.revisions.synced().await;
-        });
+        let ready = synced(&[
+            &this.sets,
+            &this.claims,
+            &this.control.pods,
+            &this.history.revisions,
+        ]);
+        host.work(&this, &this.queue, WORKERS, ready);
     }
 
     async fn sync(&self, set: &StatefulSet, spec: &StatefulSetSpec) -> Result<(), ReconcileError> {

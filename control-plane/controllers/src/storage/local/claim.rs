@@ -29,7 +29,7 @@ use pintle_kube_types::storage::{
 use serde_json::json;
 
 use super::snapshot_api::SnapshotApi;
-use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::objects;
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::report::{Notice, Reporter};
@@ -71,16 +71,10 @@ impl Provisioner {
             snapshots,
             reporter: Reporter::new(recorder, &queue),
         });
-        {
-            let queue = queue.clone();
-            host.watch(&this.claims, move |event| {
-                if let (_, Some(claim)) = objects::sides(&event)
-                    && (needs_volume(claim) || needs_expansion(claim))
-                {
-                    queue.add(object_key(&claim.metadata));
-                }
-            });
-        }
+        host.enqueue(&this.claims, &queue, |event| {
+            let claim = objects::sides(event).1?;
+            (needs_volume(claim) || needs_expansion(claim)).then(|| object_key(&claim.metadata))
+        });
         {
             // Classes are immutable, so a refused claim gets another chance only with a new one.
             let (queue, claims) = (queue.clone(), this.claims.clone());
@@ -94,13 +88,8 @@ impl Provisioner {
             });
         }
         this.watch_sources(host);
-        let controller = Arc::clone(&this);
-        host.work(&this, &queue, 8, async move {
-            controller.claims.synced().await;
-            controller.volumes.synced().await;
-            controller.classes.synced().await;
-            controller.nodes.synced().await;
-        });
+        let ready = synced(&[&this.claims, &this.volumes, &this.classes, &this.nodes]);
+        host.work(&this, &queue, 8, ready);
     }
 
     async fn provision(&self, claim: &PersistentVolumeClaim) -> Result<(), ReconcileError> {

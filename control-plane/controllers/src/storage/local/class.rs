@@ -14,7 +14,7 @@ use pintle_client::{Client, Informer, InformerEvent};
 use pintle_kube_types::storage::{self, IS_DEFAULT_CLASS, LOCAL_CLASS, LOCAL_DRIVER};
 use tokio::time::Instant;
 
-use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::objects;
 use crate::runtime::queue::WorkQueue;
 
@@ -50,8 +50,7 @@ impl DefaultClass {
             controller.queue.add(LOCAL_CLASS.to_owned());
         });
         this.queue.add(LOCAL_CLASS.to_owned());
-        let classes = this.classes.clone();
-        host.work(&this, &this.queue, 1, async move { classes.synced().await });
+        host.work(&this, &this.queue, 1, synced(&[&this.classes]));
     }
 }
 

@@ -19,7 +19,7 @@ use super::snapshot_api::{
     self, API_VERSION, BEING_DELETED, CLASSES, CONTENTS, Halt, IS_DEFAULT, SNAPSHOTS, SnapshotApi,
 };
 use super::{RECHECK, source};
-use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::objects;
 use crate::runtime::queue::WorkQueue;
 
@@ -57,8 +57,7 @@ impl SnapshotController {
             changed.add(snapshot_api::key(at(&it.object, "/spec/volumeSnapshotRef")));
         });
         let this = Arc::new(Self { api, leases, queue });
-        let leases = this.leases.clone();
-        host.work(&this, &this.queue, 1, async move { leases.synced().await });
+        host.work(&this, &this.queue, 1, synced(&[&this.leases]));
     }
 
     /// Wrong clocks let both controllers run.

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use pintle_client::{Client, DeleteParams, EventRecorder, Informer, InformerEvent};
 use pintle_kube_types::storage::{self, LOCAL_CREATED, LOCAL_FINALIZER};
 
-use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::objects;
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::report::{Notice, Reporter};
@@ -50,16 +50,10 @@ impl Reclaimer {
             let node = storage::local_node(volume);
             node.into_iter().map(str::to_owned).collect()
         });
-        {
-            let queue = queue.clone();
-            host.watch(&this.volumes, move |event| {
-                if let Some(volume) = objects::latest(&event)
-                    && storage::local_node(volume).is_some()
-                {
-                    queue.add(objects::name(&volume.metadata).to_owned());
-                }
-            });
-        }
+        host.enqueue(&this.volumes, &queue, |event| {
+            let volume = objects::latest(event)?;
+            storage::local_node(volume).map(|_| objects::name(&volume.metadata).to_owned())
+        });
         {
             let (queue, volumes) = (queue.clone(), this.volumes.clone());
             host.watch(&this.nodes, move |event| {
@@ -70,12 +64,8 @@ impl Reclaimer {
                 }
             });
         }
-        let controller = Arc::clone(&this);
-        host.work(&this, &queue, 4, async move {
-            controller.volumes.synced().await;
-            controller.claims.synced().await;
-            controller.nodes.synced().await;
-        });
+        let ready = synced(&[&this.volumes, &this.claims, &this.nodes]);
+        host.work(&this, &queue, 4, ready);
     }
 
     async fn delete(&self, volume: &PersistentVolume) -> Result<(), ReconcileError> {

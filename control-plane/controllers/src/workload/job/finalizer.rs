@@ -12,7 +12,7 @@ use pintle_kube_types::Status;
 use serde_json::json;
 
 use super::{finished, is_external, live};
-use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::{objects, owner, pods};
 
@@ -66,35 +66,31 @@ impl Orphans {
             queue: WorkQueue::new(),
             client,
         });
-        let controller = Arc::clone(&this);
-        host.watch(&this.pods, move |event| {
-            if let (_, Some(pod)) = objects::sides(&event) {
-                controller.enqueue(pod);
+        host.route(&this.pods, &this, |this, event| {
+            if let (_, Some(pod)) = objects::sides(event) {
+                this.enqueue(pod);
             }
         });
-        let controller = Arc::clone(&this);
-        host.watch(&this.jobs, move |event| {
-            let (old, new) = objects::sides(&event);
+        host.route(&this.jobs, &this, |this, event| {
+            let (old, new) = objects::sides(event);
             if let Some(job) = new.or(old)
                 && !new.is_some_and(tracks_pods)
             {
-                for pod in controller.pods.by_owner(objects::uid(&job.metadata)) {
-                    controller.enqueue(&pod);
+                for pod in this.pods.by_owner(objects::uid(&job.metadata)) {
+                    this.enqueue(&pod);
                 }
             }
         });
-        let controller = Arc::clone(&this);
-        host.watch(&this.namespaces, move |event| {
-            if let (_, Some(Namespace { metadata, .. })) = objects::sides(&event)
+        host.route(&this.namespaces, &this, |this, event| {
+            if let (_, Some(Namespace { metadata, .. })) = objects::sides(event)
                 && metadata.deletion_timestamp.is_some()
             {
-                for pod in controller.pods.list_namespace(objects::name(metadata)) {
-                    controller.enqueue(&pod);
+                for pod in this.pods.list_namespace(objects::name(metadata)) {
+                    this.enqueue(&pod);
                 }
             }
         });
-        let jobs = this.jobs.clone();
-        host.work(&this, &this.queue, 5, async move { jobs.synced().await });
+        host.work(&this, &this.queue, 5, synced(&[&this.jobs]));
     }
 
     fn enqueue(&self, pod: &Pod) {

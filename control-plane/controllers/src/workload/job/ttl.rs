@@ -8,7 +8,7 @@ use k8s_openapi::api::batch::v1::{CronJob, Job};
 use pintle_client::{Client, DeleteParams, Informer, PropagationPolicy, object_key};
 
 use crate::runtime::clock::Clock;
-use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::{objects, owner};
 use crate::workload::cronjob::plan::unrecorded_run;
@@ -34,20 +34,11 @@ impl TtlAfterFinished {
             queue: queue.clone(),
             client,
         });
-        host.watch(&this.jobs, move |event| {
-            if let Some(job) = objects::latest(&event)
-                && expiry(job).is_some()
-            {
-                queue.add(object_key(&job.metadata));
-            }
+        host.enqueue(&this.jobs, &queue, |event| {
+            let job = objects::latest(event)?;
+            expiry(job).map(|_| object_key(&job.metadata))
         });
-        let cron_jobs = this.cron_jobs.clone();
-        host.work(
-            &this,
-            &this.queue,
-            2,
-            async move { cron_jobs.synced().await },
-        );
+        host.work(&this, &this.queue, 2, synced(&[&this.cron_jobs]));
     }
 }
 
