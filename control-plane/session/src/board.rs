@@ -344,26 +344,26 @@ impl Board {
         stream::select_all([
             self.handle(&informers.nodes, Self::node),
             self.handle(&informers.pods, Self::pod),
-            self.handle(&informers.services, |it, event| {
-                it.shared(Watched::Service, event)
+            self.handle(&informers.services, |it, key, event| {
+                it.shared(Watched::Service, key, event);
             }),
-            self.handle(&informers.endpoint_slices, |it, event| {
-                it.shared(Watched::EndpointSlice, event)
+            self.handle(&informers.endpoint_slices, |it, key, event| {
+                it.shared(Watched::EndpointSlice, key, event);
             }),
             self.handle(&informers.network_policies, Self::network_policy),
             self.handle(&informers.namespaces, Self::namespace),
-            self.handle(&informers.config_maps, |it, event| {
-                it.used(Watched::ConfigMap, event)
+            self.handle(&informers.config_maps, |it, key, _| {
+                it.used(Watched::ConfigMap, key);
             }),
-            self.handle(&informers.secrets, |it, event| {
-                it.used(Watched::Secret, event)
+            self.handle(&informers.secrets, |it, key, _| {
+                it.used(Watched::Secret, key);
             }),
-            self.handle(&informers.graph.claims, |it, event| {
-                it.used(Watched::Claim, event)
+            self.handle(&informers.graph.claims, |it, key, _| {
+                it.used(Watched::Claim, key);
             }),
             self.handle(&informers.graph.volumes, Self::volume),
-            self.handle(&informers.graph.drivers, |it, event| {
-                it.shared(Watched::CsiDriver, event)
+            self.handle(&informers.graph.drivers, |it, key, event| {
+                it.shared(Watched::CsiDriver, key, event);
             }),
             self.handle(&informers.attachments, Self::attachment),
             self.handle(&informers.csi_nodes, Self::csi_node),
@@ -373,64 +373,52 @@ impl Board {
     fn handle<K: Kind>(
         &self,
         informer: &Informer<K>,
-        handle: fn(&Self, &InformerEvent<K>) -> bool,
+        handle: fn(&Self, &str, &InformerEvent<K>),
     ) -> BoxStream<'static, bool> {
         let state = (self.clone(), informer.subscribe());
         Box::pin(stream::unfold(
             state,
             move |(board, mut events)| async move {
                 let event = events.next().await?;
-                let object = std::fmt::from_fn(|f| {
-                    write!(f, "{} {}", K::KIND, key(&event).unwrap_or_default())
-                });
-                let is_list = contain_sync(&object, || handle(&board, &event)).unwrap_or(false);
-                Some((is_list, (board, events)))
+                let Some(key) = key(&event) else {
+                    return Some((true, (board, events)));
+                };
+                let object = std::fmt::from_fn(|f| write!(f, "{} {key}", K::KIND));
+                drop(contain_sync(&object, || handle(&board, &key, &event)));
+                Some((false, (board, events)))
             },
         ))
     }
 
-    /// True when the event says that the list is in; so do the others.
-    fn node(&self, event: &InformerEvent<Node>) -> bool {
-        let Some(key) = key(event) else {
-            return true;
-        };
+    fn node(&self, key: &str, event: &InformerEvent<Node>) {
         let object = present(event).and_then(peer);
         let mut state = self.inner.state.lock();
-        state.tell_node(&key, Watched::Node, &key);
-        if state.posts.put(Watched::PeerNode, &key, object) {
+        state.tell_node(key, Watched::Node, key);
+        if state.posts.put(Watched::PeerNode, key, object) {
             self.inner.peers_changed.notify_one();
         }
-        false
     }
 
-    fn pod(&self, event: &InformerEvent<Pod>) -> bool {
-        let Some(key) = key(event) else {
-            return true;
-        };
+    fn pod(&self, key: &str, event: &InformerEvent<Pod>) {
         let (old, new) = match event {
             InformerEvent::Added(new) => (None, Some(new)),
             InformerEvent::Updated { old, new } => (Some(old), Some(new)),
             InformerEvent::Deleted(old) => (Some(old), None),
-            InformerEvent::Synced => return true,
+            InformerEvent::Synced => return,
         };
         let (old, new) = (
             old.and_then(|pod| node_of(pod)),
             new.and_then(|pod| node_of(pod)),
         );
-        self.inner.state.lock().move_pod(&key, old, new);
-        self.peer(Watched::PeerPod, &key);
-        false
+        self.inner.state.lock().move_pod(key, old, new);
+        self.peer(Watched::PeerPod, key);
     }
 
-    fn shared<K: Kind>(&self, kind: Watched, event: &InformerEvent<K>) -> bool {
-        let Some(key) = key(event) else {
-            return true;
-        };
+    fn shared<K: Kind>(&self, kind: Watched, key: &str, event: &InformerEvent<K>) {
         let object = present(event).and_then(json);
         self.post(|state| {
-            state.posts.put(kind, &key, object);
+            state.posts.put(kind, key, object);
         });
-        false
     }
 
     /// Lets the sessions know when something was posted.
@@ -445,12 +433,8 @@ impl Board {
         }
     }
 
-    fn used<K: Kind>(&self, kind: Watched, event: &InformerEvent<K>) -> bool {
-        match key(event) {
-            Some(key) => self.inner.state.lock().tell_users(kind, &key),
-            None => return true,
-        }
-        false
+    fn used(&self, kind: Watched, key: &str) {
+        self.inner.state.lock().tell_users(kind, key);
     }
 
     /// The objects behind the board.

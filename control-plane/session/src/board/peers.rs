@@ -12,19 +12,15 @@ use pintle_client::InformerEvent;
 use serde_json::{Value, json};
 
 use super::super::view::Watched;
-use super::{Board, Informers, State, json as encode, key};
+use super::{Board, Informers, State, json as encode};
 
 /// Kinds that are posted for the policies' sake.
 const KINDS: [Watched; 2] = [Watched::Namespace, Watched::PeerPod];
 
 impl Board {
-    /// True when the event says that the list is in; so do the others.
-    pub(super) fn network_policy(&self, event: &InformerEvent<NetworkPolicy>) -> bool {
-        let Some(key) = key(event) else {
-            return true;
-        };
+    pub(super) fn network_policy(&self, key: &str, _: &InformerEvent<NetworkPolicy>) {
         let informers = self.informers();
-        let policy = informers.network_policies.get(&key);
+        let policy = informers.network_policies.get(key);
         let policy = policy.and_then(|policy| {
             let mut policy = NetworkPolicy::clone(&policy);
             crate::compat::mark(self.inner.strict_dns, &mut policy);
@@ -33,31 +29,26 @@ impl Board {
         self.post(|state| {
             let had_any = !state.policies.is_empty();
             if policy.is_some() {
-                state.policies.insert(key.clone());
+                state.policies.insert(key.to_owned());
             } else {
-                state.policies.remove(&key);
+                state.policies.remove(key);
             }
             let has_any = !state.policies.is_empty();
             if has_any && !had_any {
                 // In one step with the policy, so that no node takes it to be about nobody.
                 post_all(state, informers);
             }
-            state.posts.put(Watched::NetworkPolicy, &key, policy);
+            state.posts.put(Watched::NetworkPolicy, key, policy);
             if had_any && !has_any {
                 for kind in KINDS {
                     state.posts.withdraw(kind);
                 }
             }
         });
-        false
     }
 
-    pub(super) fn namespace(&self, event: &InformerEvent<Namespace>) -> bool {
-        let Some(key) = key(event) else {
-            return true;
-        };
-        self.peer(Watched::Namespace, &key);
-        false
+    pub(super) fn namespace(&self, key: &str, _: &InformerEvent<Namespace>) {
+        self.peer(Watched::Namespace, key);
     }
 
     /// Posts an object as it is now, if there are policies.

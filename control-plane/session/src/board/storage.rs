@@ -9,7 +9,7 @@ use pintle_api::auth::graph::claim_key;
 use pintle_client::{InformerEvent, object_key};
 use pintle_kube_types::storage::local_node;
 
-use super::{Board, Informers, key};
+use super::{Board, Informers};
 use crate::view::{Entry, Watched};
 
 /// Index of built-in volumes and of VolumeAttachments.
@@ -36,42 +36,30 @@ impl Informers {
 }
 
 impl Board {
-    pub(super) fn volume(&self, event: &InformerEvent<PersistentVolume>) -> bool {
-        let Some(key) = key(event) else {
-            return true;
-        };
+    pub(super) fn volume(&self, key: &str, event: &InformerEvent<PersistentVolume>) {
         let state = self.inner.state.lock();
-        state.tell_users(Watched::Volume, &key);
+        state.tell_users(Watched::Volume, key);
         for volume in versions(event) {
             // The volume may be bound to the claim only now.
             if let Some(claim) = claim_key(volume) {
                 state.tell_users(Watched::Claim, &claim);
             }
             if let Some(node) = local_node(volume) {
-                state.tell_node(node, Watched::Volume, &key);
+                state.tell_node(node, Watched::Volume, key);
             }
         }
-        false
     }
 
-    pub(super) fn attachment(&self, event: &InformerEvent<VolumeAttachment>) -> bool {
-        let Some(key) = key(event) else {
-            return true;
-        };
+    pub(super) fn attachment(&self, key: &str, event: &InformerEvent<VolumeAttachment>) {
         let state = self.inner.state.lock();
         for attachment in versions(event) {
-            state.tell_node(&attachment.spec.node_name, Watched::Attachment, &key);
+            state.tell_node(&attachment.spec.node_name, Watched::Attachment, key);
         }
-        false
     }
 
-    pub(super) fn csi_node(&self, event: &InformerEvent<CSINode>) -> bool {
-        let Some(key) = key(event) else {
-            return true;
-        };
+    pub(super) fn csi_node(&self, key: &str, _: &InformerEvent<CSINode>) {
         let state = self.inner.state.lock();
-        state.tell_node(&key, Watched::CsiNode, &key);
-        false
+        state.tell_node(key, Watched::CsiNode, key);
     }
 }
 
