@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::{status, success};
 
-/// The `binding` subresource.
+/// The `binding` subresource: assigns a pod to a node.
 pub(crate) struct Bind;
 
 #[async_trait]
@@ -25,57 +25,47 @@ impl Handler for Bind {
         context: &dyn Context,
         attributes: &Attributes,
         options: &WriteOptions,
-        object: Object,
+        binding: Object,
     ) -> Result<Object, Status> {
-        bind(context, attributes, options, &object).await
-    }
-}
-
-/// Assigns a pod to a node.
-async fn bind(
-    context: &dyn Context,
-    attributes: &Attributes,
-    options: &WriteOptions,
-    binding: &Object,
-) -> Result<Object, Status> {
-    let name = attributes.name()?;
-    if binding.name().is_some_and(|given| given != name) {
-        return Err(Status::bad_request(
-            "name in URL does not match name in Binding object",
-        ));
-    }
-    let node = checked_target(name, binding)?;
-    let now = rfc3339(context.config().clock.now());
-    let (storage, resource, key) = (
-        context.storage(),
-        &attributes.resource,
-        attributes.key(name),
-    );
-    // The watch cache is cheaper to read than the store, and the transaction fails if it was stale. A refusal and a
-    // dry run have no transaction, so they are decided on the store.
-    let cache = storage.hub().resource(&resource.prefix);
-    let mut optimistic = cache
-        .get(&key)
-        .filter(|_| !options.dry_run)
-        .and_then(|entry| {
-            let current = Current {
-                key: key.clone(),
-                value: entry.value().clone(),
-                revision: entry.revision(),
-            };
-            assign(&key, &current, binding, node, &now).ok()
-        });
-    for _ in 0..ATTEMPTS {
-        let put = match optimistic.take() {
-            Some(put) => put,
-            None => assign(&key, &attributes.read(storage)?, binding, node, &now)?,
-        };
-        let written = storage.put(resource.ttl, put, Effects::default(), options.dry_run);
-        if written.await?.is_some() {
-            return Ok(success(201));
+        let name = attributes.name()?;
+        if binding.name().is_some_and(|given| given != name) {
+            return Err(Status::bad_request(
+                "name in URL does not match name in Binding object",
+            ));
         }
+        let node = checked_target(name, &binding)?;
+        let now = rfc3339(context.config().clock.now());
+        let (storage, resource, key) = (
+            context.storage(),
+            &attributes.resource,
+            attributes.key(name),
+        );
+        // The watch cache is cheaper to read than the store, and the transaction fails if it was stale. A refusal and a
+        // dry run have no transaction, so they are decided on the store.
+        let cache = storage.hub().resource(&resource.prefix);
+        let mut optimistic = cache
+            .get(&key)
+            .filter(|_| !options.dry_run)
+            .and_then(|entry| {
+                let current = Current {
+                    key: key.clone(),
+                    value: entry.value().clone(),
+                    revision: entry.revision(),
+                };
+                assign(&key, &current, &binding, node, &now).ok()
+            });
+        for _ in 0..ATTEMPTS {
+            let put = match optimistic.take() {
+                Some(put) => put,
+                None => assign(&key, &attributes.read(storage)?, &binding, node, &now)?,
+            };
+            let written = storage.put(resource.ttl, put, Effects::default(), options.dry_run);
+            if written.await?.is_some() {
+                return Ok(success(201));
+            }
+        }
+        Err(Status::modified(&bindings(), name))
     }
-    Err(Status::modified(&bindings(), name))
 }
 
 fn bindings() -> GroupResource {

@@ -25,7 +25,7 @@ const SEVERAL_BUDGETS: &str = "This pod has more than one PodDisruptionBudget, w
 /// After how many seconds a client asks again when others keep spending the same budget.
 const CONTENDED_RETRY_SECONDS: i32 = 10;
 
-/// The `eviction` subresource.
+/// The `eviction` subresource: evicts the pod a request names.
 pub(crate) struct Evict;
 
 #[async_trait]
@@ -35,101 +35,91 @@ impl Handler for Evict {
         context: &dyn Context,
         attributes: &Attributes,
         options: &WriteOptions,
-        object: Object,
+        eviction: Object,
     ) -> Result<Object, Status> {
-        evict(context, attributes, options, &object).await
-    }
-}
-
-/// Evicts the pod a request names.
-async fn evict(
-    context: &dyn Context,
-    attributes: &Attributes,
-    options: &WriteOptions,
-    eviction: &Object,
-) -> Result<Object, Status> {
-    let name = attributes.name()?;
-    let delete = delete_options(attributes, options, eviction)?;
-    let pods = Attributes {
-        verb: Verb::Delete,
-        subresource: None,
-        ..attributes.clone()
-    };
-    let mut asked = None;
-    for _ in 0..ATTEMPTS {
-        let current = pods.read(context.storage())?;
-        let object = current.object()?;
-        check_preconditions(&pods, name, &delete, &object, &current)?;
-        let now = context.config().clock.now();
-        let (effects, spent) = if budget::need_not_ask(&object) {
-            (Effects::default(), false)
-        } else {
-            let found = budget_of(context, attributes, &object).await?;
-            asked = found.as_ref().map(|(name, _)| name.clone());
-            match found {
-                Some((_, budget)) => spend(&budget, &object, &rfc3339(now))?,
-                None => (Effects::default(), false),
-            }
+        let name = attributes.name()?;
+        let delete = delete_options(attributes, options, &eviction)?;
+        let pods = Attributes {
+            verb: Verb::Delete,
+            subresource: None,
+            ..attributes.clone()
         };
-        let mut target = object.clone();
-        status::set_disruption_target(
-            &mut target,
-            "EvictionByEvictionAPI",
-            "Eviction API: evicting",
-            &rfc3339(now),
-        );
-        let dry_run = delete.dry_run;
-        let write = async |object: &Object| {
-            context
-                .storage()
-                .replace(pods.resource.ttl, &current, object, effects, dry_run)
-                .await
-        };
-        match decide(&*pods.resource.strategy, &target, &delete, now) {
-            Step::Mark(marked) => {
-                if write(&marked).await?.is_some() {
-                    return Ok(success(201));
+        let mut asked = None;
+        for _ in 0..ATTEMPTS {
+            let current = pods.read(context.storage())?;
+            let object = current.object()?;
+            check_preconditions(&pods, name, &delete, &object, &current)?;
+            let now = context.config().clock.now();
+            let (effects, spent) = if budget::need_not_ask(&object) {
+                (Effects::default(), false)
+            } else {
+                let found = budget_of(context, attributes, &object).await?;
+                asked = found.as_ref().map(|(name, _)| name.clone());
+                match found {
+                    Some((_, budget)) => spend(&budget, &object, &rfc3339(now))?,
+                    None => (Effects::default(), false),
                 }
-            }
-            Step::Wait if target == object => {
-                let storage = context.storage();
-                if storage.is_latest(&current.key, current.revision).await? {
-                    return Ok(success(201));
+            };
+            let mut target = object.clone();
+            status::set_disruption_target(
+                &mut target,
+                "EvictionByEvictionAPI",
+                "Eviction API: evicting",
+                &rfc3339(now),
+            );
+            let dry_run = delete.dry_run;
+            let write = async |object: &Object| {
+                context
+                    .storage()
+                    .replace(pods.resource.ttl, &current, object, effects, dry_run)
+                    .await
+            };
+            match decide(&*pods.resource.strategy, &target, &delete, now) {
+                Step::Mark(marked) => {
+                    if write(&marked).await?.is_some() {
+                        return Ok(success(201));
+                    }
                 }
-            }
-            Step::Wait => {
-                if write(&target).await?.is_some() {
-                    return Ok(success(201));
+                Step::Wait if target == object => {
+                    let storage = context.storage();
+                    if storage.is_latest(&current.key, current.revision).await? {
+                        return Ok(success(201));
+                    }
                 }
-            }
-            // Watchers see why before it is gone.
-            Step::Remove => {
-                let Some(told) = write(&target).await? else {
-                    continue;
-                };
-                let mut then = delete.clone();
-                if !spent || then.precondition_resource_version.is_some() {
-                    then.precondition_resource_version = Some(told.revision().to_string());
+                Step::Wait => {
+                    if write(&target).await?.is_some() {
+                        return Ok(success(201));
+                    }
                 }
-                match context.delete_authorized(&pods, &then).await {
-                    Ok(()) => return Ok(success(201)),
-                    // It changed since it was looked at: perhaps it counts now.
-                    Err(status)
-                        if status.is_conflict()
-                            && !spent
-                            && delete.precondition_resource_version.is_none() => {}
-                    Err(status) => return Err(status),
+                // Watchers see why before it is gone.
+                Step::Remove => {
+                    let Some(told) = write(&target).await? else {
+                        continue;
+                    };
+                    let mut then = delete.clone();
+                    if !spent || then.precondition_resource_version.is_some() {
+                        then.precondition_resource_version = Some(told.revision().to_string());
+                    }
+                    match context.delete_authorized(&pods, &then).await {
+                        Ok(()) => return Ok(success(201)),
+                        // It changed since it was looked at: perhaps it counts now.
+                        Err(status)
+                            if status.is_conflict()
+                                && !spent
+                                && delete.precondition_resource_version.is_none() => {}
+                        Err(status) => return Err(status),
+                    }
                 }
             }
         }
+        Err(match asked {
+            Some(budget) => Status::timeout(
+                format!("couldn't update PodDisruptionBudget {budget:?} due to conflicts"),
+                CONTENDED_RETRY_SECONDS,
+            ),
+            None => Status::server_timeout(&pods.resource.group_resource(), "delete", 1),
+        })
     }
-    Err(match asked {
-        Some(budget) => Status::timeout(
-            format!("couldn't update PodDisruptionBudget {budget:?} due to conflicts"),
-            CONTENDED_RETRY_SECONDS,
-        ),
-        None => Status::server_timeout(&pods.resource.group_resource(), "delete", 1),
-    })
 }
 
 /// The budget that covers a pod, with its name; more than one is an error.
