@@ -7,6 +7,7 @@ use pintle_api::registry::strategy::{Change, Rules, Strategy};
 use pintle_api::table::format::{NONE, first_three, object_list, text};
 use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::defaults::{default, each};
+use pintle_kube_types::lookup::items;
 use pintle_kube_types::validation::{endpoint_ip, invalid_each, ip_address, one_of};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
 use serde_json::{Map, Value};
@@ -129,13 +130,7 @@ static TABLE: &[PrinterColumn] = &[
 fn endpoints_cell(object: &Object) -> Value {
     let mut all = Vec::new();
     for subset in object_list(object, "/subsets") {
-        let list = |field: &str| {
-            subset
-                .get(field)
-                .and_then(Value::as_array)
-                .map(Vec::as_slice)
-                .unwrap_or_default()
-        };
+        let list = |field: &str| items(&subset[field]);
         let addresses = || list("addresses").iter().map(|address| text(address, "/ip"));
         if list("ports").is_empty() {
             all.extend(addresses().map(str::to_owned));

@@ -12,7 +12,7 @@ use pintle_api::table::format::{NONE, UNKNOWN, object_list, or, text};
 use pintle_api::table::{AGE, NAME, PrinterColumn, column, wide};
 use pintle_kube_types::defaults::{align_list, object_at};
 use pintle_kube_types::validation::{
-    cidr, invalid_each, is_one_per_family, one_of_or_none, resource_names,
+    cidr, invalid_each, is_one_per_family, one_of, resource_names,
 };
 use pintle_kube_types::{
     ErrorList, FieldError, Object, Path, Quantity, Status, names, resource_list,
@@ -185,16 +185,8 @@ fn taints(taints: &[Taint], path: &Path, errors: &mut ErrorList) {
                 names::label_value(value),
             );
         }
-        if taint.effect.is_empty() {
-            errors.push(FieldError::required(&path.child("effect"), ""));
-        } else {
-            one_of_or_none(
-                errors,
-                &path.child("effect"),
-                Some(&taint.effect),
-                &["NoSchedule", "PreferNoSchedule", "NoExecute"],
-            );
-        }
+        let effects = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
+        one_of(errors, &path.child("effect"), Some(&taint.effect), &effects);
         if !seen.insert((&taint.key, &taint.effect)) {
             let mut error = FieldError::duplicate(&path, taint);
             "taints must be unique by key and effect pair".clone_into(&mut error.detail);

@@ -8,7 +8,9 @@ use k8s_openapi::api::batch::v1::{
 use pintle_kube_types::defaults::{default, each, object_at, spec_with_template};
 use pintle_kube_types::job::{IndexSet, is_indexed};
 use pintle_kube_types::validation::workload::{optional, pod_template};
-use pintle_kube_types::validation::{domain_prefixed_path, invalid_each, not_negative};
+use pintle_kube_types::validation::{
+    domain_prefixed_path, invalid_each, not_negative, one_of_if_set,
+};
 use pintle_kube_types::{ErrorList, FieldError, Path, names};
 use serde_json::{Map, Value};
 
@@ -103,15 +105,13 @@ pub(crate) fn validate(spec: &JobSpec, path: &Path, errors: &mut ErrorList) {
         )),
         None => {}
     }
-    if let Some(policy) = spec.pod_replacement_policy.as_deref()
-        && !replacement.contains(&policy)
-    {
-        errors.push(FieldError::not_supported(
-            &path.child("podReplacementPolicy"),
-            policy,
-            replacement,
-        ));
-    }
+    let policy = spec.pod_replacement_policy.as_deref();
+    one_of_if_set(
+        errors,
+        &path.child("podReplacementPolicy"),
+        policy,
+        replacement,
+    );
     pod_template(&spec.template, &path.child("template"), errors);
     let path = path.child("template.spec.restartPolicy");
     match spec

@@ -5,18 +5,14 @@ use pintle_api::clock::rfc3339;
 use pintle_api::registry::strategy::keep_metadata;
 use pintle_kube_types::Object;
 use pintle_kube_types::defaults::{align_list, object_at};
-use pintle_kube_types::lookup::at;
+use pintle_kube_types::lookup::{at, items};
 use pintle_kube_types::qos::QosClass;
 use serde_json::{Value, json};
 
 /// The status a new pod starts with.
 pub(super) fn prepare_create(pod: &mut Object, now: Timestamp) {
     let mut status = json!({"phase": "Pending", "qosClass": qos_class(pod)});
-    let gated = pod
-        .get_path(&["spec", "schedulingGates"])
-        .and_then(Value::as_array)
-        .is_some_and(|gates| !gates.is_empty());
-    if gated {
+    if !items(at(pod, "/spec/schedulingGates")).is_empty() {
         status["conditions"] = json!([{
             "type": "PodScheduled",
             "status": "False",
@@ -124,10 +120,8 @@ fn put_condition(pod: &mut Object, mut fresh: Value, renewed: bool) {
 
 /// Whether the pod serves.
 pub(crate) fn is_ready(pod: &Object) -> bool {
-    pod.get_path(&["status", "conditions"])
-        .and_then(Value::as_array)
-        .into_iter()
-        .flatten()
+    items(at(pod, "/status/conditions"))
+        .iter()
         .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }
 

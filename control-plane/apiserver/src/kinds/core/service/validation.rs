@@ -140,18 +140,14 @@ fn service(service: &Service, errors: &mut ErrorList) {
             "may only be used when `type` is 'LoadBalancer'",
         ));
     }
-    if let Some(distribution) = spec.traffic_distribution.as_deref()
-        && !matches!(
-            distribution,
-            "PreferClose" | "PreferSameZone" | "PreferSameNode"
-        )
-    {
-        errors.push(FieldError::not_supported(
-            &path.child("trafficDistribution"),
-            distribution,
-            &["PreferClose", "PreferSameNode", "PreferSameZone"],
-        ));
-    }
+    let distribution = spec.traffic_distribution.as_deref();
+    let supported = &["PreferClose", "PreferSameNode", "PreferSameZone"];
+    one_of_if_set(
+        errors,
+        &path.child("trafficDistribution"),
+        distribution,
+        supported,
+    );
 }
 
 fn topology_modes(service: &Service, errors: &mut ErrorList) {
@@ -366,18 +362,9 @@ fn cluster_ips(spec: &ServiceSpec, path: &Path, errors: &mut ErrorList) {
             ));
         }
     }
-    if let Some(policy) = spec.ip_family_policy.as_deref()
-        && !matches!(
-            policy,
-            "SingleStack" | "PreferDualStack" | "RequireDualStack"
-        )
-    {
-        errors.push(FieldError::not_supported(
-            &path.child("ipFamilyPolicy"),
-            policy,
-            &["PreferDualStack", "RequireDualStack", "SingleStack"],
-        ));
-    }
+    let policy = spec.ip_family_policy.as_deref();
+    let supported = &["PreferDualStack", "RequireDualStack", "SingleStack"];
+    one_of_if_set(errors, &path.child("ipFamilyPolicy"), policy, supported);
 }
 
 fn traffic_policies(spec: &ServiceSpec, path: &Path, errors: &mut ErrorList) {
