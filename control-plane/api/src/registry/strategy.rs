@@ -56,7 +56,7 @@ pub trait Strategy: Send + Sync {
     fn check_opaque(&self, value: &Value, report: &mut SchemaReport) {}
 
     /// Fills in unset fields. Must be idempotent.
-    fn defaults(&self, root: &mut Map<String, Value>);
+    fn defaults(&self, root: &mut Map<String, Value>) {}
 
     /// Validates everything but the metadata; usually through [`Rules`].
     fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList);
@@ -153,8 +153,6 @@ pub trait Strategy: Send + Sync {
 pub struct Plain;
 
 impl Strategy for Plain {
-    fn defaults(&self, _: &mut Map<String, Value>) {}
-
     fn validate(&self, _: &Object, _: Change<'_>, _: &mut ErrorList) {}
 }
 

@@ -7,7 +7,7 @@ use pintle_api::table::format::NONE;
 use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::validation::{immutable, not_negative};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 pub(crate) fn resource() -> Resource {
     Resource::of::<ControllerRevision>(ControllerRevisionStrategy, TABLE)
@@ -16,8 +16,6 @@ pub(crate) fn resource() -> Resource {
 struct ControllerRevisionStrategy;
 
 impl Strategy for ControllerRevisionStrategy {
-    fn defaults(&self, _: &mut Map<String, Value>) {}
-
     fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
         RULES.validate(new, change, errors);
     }

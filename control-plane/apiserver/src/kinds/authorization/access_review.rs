@@ -14,7 +14,7 @@ use pintle_api::table::format::{object_text, text};
 use pintle_kube_types::validation::invalid_each;
 use pintle_kube_types::{ErrorList, FieldError, FieldSelector, Object, Path, Status, names};
 use pintle_macros::async_trait;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 pub(crate) fn resource() -> Resource {
     Resource::of::<SubjectAccessReview>(Variant::Any, &DEFAULT).served_by(&["create"], Variant::Any)
@@ -41,8 +41,6 @@ enum Variant {
 }
 
 impl Strategy for Variant {
-    fn defaults(&self, _: &mut Map<String, Value>) {}
-
     fn validate(&self, review: &Object, _: Change<'_>, errors: &mut ErrorList) {
         let resource = review.pointer("/spec/resourceAttributes");
         let url = review.pointer("/spec/nonResourceAttributes");

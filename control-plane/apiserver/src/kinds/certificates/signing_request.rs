@@ -11,7 +11,7 @@ use pintle_api::table::format::{human_duration, object_text};
 use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
-use serde_json::{Map, Value, json};
+use serde_json::json;
 
 use crate::kinds::authentication::review::user_fields;
 
@@ -68,8 +68,6 @@ pub(crate) fn resource() -> Resource {
 struct RequestStrategy;
 
 impl Strategy for RequestStrategy {
-    fn defaults(&self, _: &mut Map<String, Value>) {}
-
     fn validate_name(&self, name: &str, _: bool) -> Vec<String> {
         names::path_segment(name)
     }

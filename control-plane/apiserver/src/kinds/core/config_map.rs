@@ -9,7 +9,6 @@ use pintle_api::table::format::entries;
 use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::validation::invalid_each;
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
-use serde_json::{Map, Value};
 
 pub(crate) fn resource() -> Resource {
     Resource::of::<ConfigMap>(ConfigMapStrategy, TABLE).short_name("cm")
@@ -18,8 +17,6 @@ pub(crate) fn resource() -> Resource {
 struct ConfigMapStrategy;
 
 impl Strategy for ConfigMapStrategy {
-    fn defaults(&self, _: &mut Map<String, Value>) {}
-
     fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
         RULES.validate(new, change, errors);
     }

@@ -10,7 +10,7 @@ use pintle_api::table::format::{name, object_number, object_text, or, parse_time
 use pintle_api::table::{Column, NAME, Printer, column, no_conditions, wide};
 use pintle_kube_types::validation::invalid_each;
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 pub(crate) fn resource() -> Resource {
     Resource::of::<Event>(EventStrategy, &TABLE)
@@ -34,8 +34,6 @@ pub(crate) fn resource() -> Resource {
 struct EventStrategy;
 
 impl Strategy for EventStrategy {
-    fn defaults(&self, _: &mut Map<String, Value>) {}
-
     fn validate(&self, new: &Object, _: Change<'_>, errors: &mut ErrorList) {
         validate(new, "reportingComponent", errors);
     }

@@ -19,7 +19,7 @@ use pintle_api::table::{NAME, PrinterColumn, column};
 use pintle_kube_types::validation::{immutable, ip_address};
 use pintle_kube_types::{ErrorList, FieldError, GroupResource, Object, Path, Status, names};
 use pintle_store::{Compare, Op};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::reference;
 
@@ -73,8 +73,6 @@ fn parent<'a>(object: &'a Object, field: &str) -> Option<&'a str> {
 struct IpAddressStrategy;
 
 impl Strategy for IpAddressStrategy {
-    fn defaults(&self, _: &mut Map<String, Value>) {}
-
     fn validate_name(&self, name: &str, _: bool) -> Vec<String> {
         match name
             .parse::<IpAddr>()

@@ -9,7 +9,7 @@ use pintle_api::table::format::object_list;
 use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::validation::{immutable, invalid_each};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 pub(crate) fn resource() -> Resource {
     Resource::of::<ServiceCIDR>(ServiceCidrStrategy, TABLE).with_status()
@@ -18,8 +18,6 @@ pub(crate) fn resource() -> Resource {
 struct ServiceCidrStrategy;
 
 impl Strategy for ServiceCidrStrategy {
-    fn defaults(&self, _: &mut Map<String, Value>) {}
-
     fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
         let path = Path::new("spec.cidrs");
         let new = cidrs(new);

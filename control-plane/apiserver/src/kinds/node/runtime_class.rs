@@ -10,7 +10,7 @@ use pintle_kube_types::lookup::at;
 use pintle_kube_types::validation::pod::scheduling::toleration;
 use pintle_kube_types::validation::{immutable, invalid_each, meta};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names, resource_list};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use crate::kinds::resource_names;
 
@@ -23,8 +23,6 @@ pub(crate) fn resource() -> Resource {
 struct RuntimeClassStrategy;
 
 impl Strategy for RuntimeClassStrategy {
-    fn defaults(&self, _: &mut Map<String, Value>) {}
-
     fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
         let Some(class) = decode::<RuntimeClass>(new, errors) else {
             return;

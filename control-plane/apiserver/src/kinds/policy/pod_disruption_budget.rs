@@ -8,7 +8,7 @@ use pintle_api::registry::strategy::{Caller, Change, Rules, Strategy};
 use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::validation::{meta, not_negative, workload};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 pub(crate) fn resource() -> Resource {
     Resource::of::<PodDisruptionBudget>(PodDisruptionBudgetStrategy, TABLE)
@@ -21,8 +21,6 @@ pub(crate) fn resource() -> Resource {
 struct PodDisruptionBudgetStrategy;
 
 impl Strategy for PodDisruptionBudgetStrategy {
-    fn defaults(&self, _: &mut Map<String, Value>) {}
-
     fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
         RULES.validate(new, change, errors);
     }

@@ -7,7 +7,7 @@ use pintle_api::registry::strategy::{Change, Strategy, decode};
 use pintle_api::table::DEFAULT;
 use pintle_kube_types::validation::meta;
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 pub(crate) fn resource() -> Resource {
     Resource::of::<Role>(RoleStrategy { namespaced: true }, &DEFAULT).create_on_update()
@@ -22,8 +22,6 @@ struct RoleStrategy {
 }
 
 impl Strategy for RoleStrategy {
-    fn defaults(&self, _: &mut Map<String, Value>) {}
-
     fn validate_name(&self, name: &str, _: bool) -> Vec<String> {
         names::path_segment(name)
     }

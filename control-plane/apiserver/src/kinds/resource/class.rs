@@ -6,7 +6,6 @@ use pintle_api::registry::strategy::{Change, Strategy};
 use pintle_api::table::{AGE, NAME, PrinterColumn};
 use pintle_kube_types::validation::resource_names;
 use pintle_kube_types::{ErrorList, Object, resource_list};
-use serde_json::{Map, Value};
 
 use super::{field, request};
 
@@ -19,8 +18,6 @@ pub(crate) fn resource() -> Resource {
 struct Classes;
 
 impl Strategy for Classes {
-    fn defaults(&self, _: &mut Map<String, Value>) {}
-
     fn validate(&self, new: &Object, _: Change<'_>, errors: &mut ErrorList) {
         field::validate(new, "spec", errors, |spec| {
             request::selectors(spec);

@@ -9,7 +9,7 @@ use pintle_api::table::{AGE, NAME, PrinterColumn};
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::validation::{immutable, invalid_each, required_name};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::pod_group::template_fields;
 
@@ -22,8 +22,6 @@ pub(crate) fn resource() -> Resource {
 struct WorkloadStrategy;
 
 impl Strategy for WorkloadStrategy {
-    fn defaults(&self, _: &mut Map<String, Value>) {}
-
     fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
         let spec = at(new, "/spec");
         if let Change::Update(old) = change {

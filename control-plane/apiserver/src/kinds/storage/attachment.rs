@@ -8,7 +8,7 @@ use pintle_kube_types::lookup::{at, text};
 use pintle_kube_types::validation::pod::csi_driver;
 use pintle_kube_types::validation::{immutable, invalid_each};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::class::validate_map_size;
 use crate::kinds::core::persistent_volume;
@@ -25,8 +25,6 @@ pub(crate) fn resource() -> Resource {
 struct Attachments;
 
 impl Strategy for Attachments {
-    fn defaults(&self, _: &mut Map<String, Value>) {}
-
     fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
         if let Change::Status(_) = change {
             return validate_status(at(new, "/status"), errors);

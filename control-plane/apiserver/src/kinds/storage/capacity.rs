@@ -7,7 +7,6 @@ use pintle_api::table;
 use pintle_kube_types::lookup::{at, entries, text};
 use pintle_kube_types::validation::{NOT_NEGATIVE, immutable, invalid_each, meta};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, Quantity, names};
-use serde_json::{Map, Value};
 
 use crate::kinds::warnings;
 
@@ -18,8 +17,6 @@ pub(crate) fn resource() -> Resource {
 struct Capacities;
 
 impl Strategy for Capacities {
-    fn defaults(&self, _: &mut Map<String, Value>) {}
-
     fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
         let Some(typed) = decode::<CSIStorageCapacity>(new, errors) else {
             return;

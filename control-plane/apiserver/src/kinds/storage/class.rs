@@ -77,8 +77,6 @@ impl Strategy for StorageClasses {
 struct AttributesClasses;
 
 impl Strategy for AttributesClasses {
-    fn defaults(&self, _: &mut Map<String, Value>) {}
-
     fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
         validate_driver(new, "driverName", errors);
         validate_parameters(new, errors);

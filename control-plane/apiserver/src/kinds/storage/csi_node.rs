@@ -10,7 +10,7 @@ use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::validation::pod::csi_driver;
 use pintle_kube_types::validation::{IMMUTABLE, invalid_each, not_negative};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 const MAX_NODE_ID: usize = 256;
 
@@ -23,8 +23,6 @@ pub(crate) fn resource() -> Resource {
 struct Nodes;
 
 impl Strategy for Nodes {
-    fn defaults(&self, _: &mut Map<String, Value>) {}
-
     fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
         let list = Path::new("spec.drivers");
         let mut by_name = HashMap::new();
