@@ -55,7 +55,7 @@ fn containers(node: &Node) -> Vec<String> {
 
 #[test]
 fn every_component_survives_a_panic_or_ends_the_process() {
-    let Some(mut node) = Node::start() else {
+    let Some(mut node) = Node::start_with("kubeletPort: 10250\netcdListen: 127.0.0.1:2379") else {
         return;
     };
     node.import(&["nginx-1.27", "busybox-1.36"]);
@@ -67,7 +67,9 @@ fn every_component_survives_a_panic_or_ends_the_process() {
 
     let restarting = components(&node, "restart");
     for id in [
+        "node/kubelet-port",
         "node/pod-network",
+        "server/addons",
         "server/backups",
         "server/certificate-renewal",
         "server/controllers/deployment",
@@ -106,9 +108,13 @@ fn every_component_survives_a_panic_or_ends_the_process() {
 
     for id in components(&node, "exit") {
         inject_panic(&node, &id);
-        let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
-        let exit = waitid(Id::Pid(node.pid()), flags).unwrap();
-        assert!(matches!(exit, WaitStatus::Exited(_, 1)), "{id}: {exit:?}");
+        node.wait(&format!("the panic of {id} ends the process"), |node| {
+            let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT | WaitPidFlag::WNOHANG;
+            matches!(
+                waitid(Id::Pid(node.pid()), flags),
+                Ok(WaitStatus::Exited(_, 1))
+            )
+        });
         node.signal(nix::sys::signal::Signal::SIGKILL);
         let cause = format!("component {id} panicked: injected fault");
         assert!(node.log().contains(&cause), "{cause}");
