@@ -125,6 +125,7 @@ async fn follow<F, Fut, E>(
     // Errors are normal while leadership changes. If they never end, the component is stalled.
     let mut failing = None;
     loop {
+        failing.take_if(|_| !*leads.borrow());
         let elected = shutdown
             .run_until_cancelled(leads.wait_for(|leads| *leads))
             .await
@@ -174,6 +175,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use k8s_openapi::api::core::v1::Namespace;
+    use pintle_supervisor::{Registry, STALL_TIMEOUT, Supervisor};
     use serde_json::json;
 
     use super::*;
@@ -241,6 +243,22 @@ mod tests {
             drive
         );
         assert_eq!((*running.borrow(), starts.load(Ordering::Relaxed)), (0, 2));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn work_that_keeps_failing_is_stalled_only_while_this_server_leads() {
+        let (leader, leads) = watch::channel(true);
+        let (registry, shutdown) = (Registry::default(), CancellationToken::new());
+        let work = |_stop| async { Err(std::fmt::Error) };
+        let follow = follow(leads, Duration::ZERO, shutdown.clone(), "work", work);
+        Supervisor::new(registry.clone(), shutdown)
+            .component("work")
+            .exit(follow);
+        for (leads, state) in [(true, "stalled"), (false, "running")] {
+            leader.send_replace(leads);
+            tokio::time::sleep(STALL_TIMEOUT + RESTART_PAUSE / 2).await;
+            assert_eq!(registry.reports()[0].health.name(), state);
+        }
     }
 
     #[tokio::test(start_paused = true)]
