@@ -85,7 +85,7 @@ pub(crate) async fn channel(run_dir: &Path) -> Result<Option<Channel>> {
 pub(crate) async fn connect_running(run_dir: &Path) -> Result<AdminClient<Channel>> {
     connect(run_dir).await?.with_context(|| {
         format!(
-            "no instance is running at {}; start one with `pintle up`",
+            "no instance is running at {}; start one with `pintle up`, or on a worker with `pintle agent`",
             run_dir.display()
         )
     })

@@ -75,6 +75,8 @@ pub(crate) enum Command {
         output: Output,
     },
     /// Make a supervised component panic, for fault tests
+    ///
+    /// The panic of a component with the policy `exit` ends the process. Pods keep running.
     #[command(hide = true)]
     InjectPanic {
         /// An ID from `pintle status -o json`

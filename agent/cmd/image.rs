@@ -51,7 +51,7 @@ pub(crate) enum ImageCommand {
 pub(crate) async fn run(run_dir: &Path, command: ImageCommand) -> Result<()> {
     let Some(mut client) = admin::connect(run_dir).await? else {
         bail!(
-            "no instance is running at {}; start one with `pintle up`",
+            "no instance is running at {}; start one with `pintle up`, or on a worker with `pintle agent`",
             run_dir.display()
         );
     };

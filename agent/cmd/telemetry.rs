@@ -21,10 +21,18 @@ const DEFAULT: &str = "warn,pintle=info";
 const BACKLOG_LINES: usize = 4096;
 static DROPPED: OnceLock<ErrorCounter> = OnceLock::new();
 
-/// Targets of release 0.2.0 with their current names. A filter that covers the first also covers the second.
+/// Targets of earlier releases with their current names. A filter that covers the first also covers the second.
 const ALIASES: &[(&str, &str)] = &[
+    ("pintle::staged", "pintle_upgrade::staged"),
+    ("pintle::upgrade_service", "pintle_upgrade"),
+    ("pintle::watchdog", "pintle_upgrade::watchdog"),
     ("pintle_agent", "pintle_datapath"),
     ("pintle_agent", "pintle_view"),
+    ("pintle_agent::agent", "pintle_datapath::reconcile"),
+    (
+        "pintle_agent::node::address",
+        "pintle_datapath::links::node_address",
+    ),
     ("pintle_agent::pod::manager", "pintle_agent::manager"),
     ("pintle_agent::pod::worker", "pintle_agent::worker"),
     ("pintle_agent::volume", "pintle_volumes"),
@@ -79,7 +87,7 @@ pub(crate) fn check() -> Option<Check> {
 fn with_aliases(filter: &str) -> String {
     let mut directives: Vec<_> = (filter.split(','))
         .map(|it| it.split_once('=').unwrap_or((it, "trace")))
-        .filter(|(target, _)| target.starts_with("pintle_"))
+        .filter(|(target, _)| target.starts_with("pintle_") || target.starts_with("pintle::"))
         .collect();
     directives.sort_by_key(|(target, _)| target.len());
     let mut all = Vec::new();
@@ -120,6 +128,13 @@ mod tests {
             let dns = enabled!(target: "pintle_datapath::dns", Level::DEBUG);
             let volumes = enabled!(target: "pintle_volumes::csi", Level::DEBUG);
             assert_eq!([dns, volumes], expected, "{filter}");
+        }
+        let moved = with_aliases("pintle_agent::agent::bgp=debug,pintle::watchdog=debug");
+        for target in [
+            "pintle_datapath::reconcile::bgp",
+            "pintle_upgrade::watchdog",
+        ] {
+            assert!(moved.contains(&format!("{target}=debug")), "{moved}");
         }
     }
 }

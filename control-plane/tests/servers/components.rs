@@ -29,7 +29,9 @@ async fn component_status_on_a_follower_shows_the_leaders_crash_loop() {
     let crash_loop = "server/scheduler is restarting: panicked: injected fault";
     until(crash_loop, async || {
         assert!(config.components.inject_panic("server/scheduler"));
-        message("scheduler").await.filter(|it| it == crash_loop)
+        message("scheduler")
+            .await
+            .filter(|it| it.starts_with(crash_loop))
     })
     .await;
     until("healthy controllers", async || {

@@ -165,8 +165,13 @@ impl Component {
         let waiting = waiting.map_or(Duration::ZERO, |since| since.elapsed());
         let health = if state.started.is_none() && self.policy == Policy::Exit {
             Health::Failed(state.cause.clone())
-        } else if state.started.is_none() || (is_recovering && state.streak >= CRASH_LOOP) {
+        } else if state.started.is_none() {
             Health::Restarting(state.cause.clone())
+        } else if is_recovering && state.streak >= CRASH_LOOP {
+            let (cause, streak) = (&state.cause, state.streak);
+            Health::Restarting(format!(
+                "{cause} (up again for less than a minute, after {streak} failures in a row)"
+            ))
         } else if waiting >= STALL_TIMEOUT {
             Health::Stalled(waiting)
         } else if is_recovering {

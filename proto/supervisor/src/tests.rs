@@ -67,7 +67,10 @@ async fn a_crash_loop_backs_off_and_is_never_healthy() {
     sleep(Duration::from_secs(4)).await;
     for _ in 0..600 {
         let health = health_after(Duration::from_millis(500), &registry).await;
-        assert_eq!(health, Health::Restarting("failed: no".into()));
+        assert!(
+            health.to_string().starts_with("restarting: failed: no"),
+            "{health}"
+        );
     }
     // Nine delays double from 0.1 s, and the later ones are 30 s.
     assert_eq!(registry.reports()[0].failures, 17);

@@ -42,7 +42,7 @@ pub struct Observer {
 }
 
 impl Observer {
-    /// Reports drops, full maps and, by `flows`, connections. The node works without that.
+    /// Reports drops, full maps and, by `flows`, connections. Their failure does not affect traffic.
     pub(super) fn start(
         &self,
         service: &ServiceHandle,
