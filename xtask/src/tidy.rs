@@ -23,16 +23,17 @@ use cargo_metadata::{Metadata, MetadataCommand};
 
 /// Every crate may depend on this one.
 const UTIL: &str = "pintle-util";
-/// Every crate that may use tokio may depend on this one.
-const SUPERVISOR: &str = "pintle-supervisor";
+/// Every crate that may use tokio may depend on these.
+const ASYNC_UTILS: [&str; 2] = ["pintle-supervisor", "pintle-progress"];
 /// Every crate may depend on this one too.
 const MACROS: &str = "pintle-macros";
 
-/// Crate → the workspace crates it may depend on, besides the three above. No other edge may exist.
+/// Crate → the workspace crates it may depend on, besides those above. No other edge may exist.
 const ARROWS: &[(&str, &[&str])] = &[
     (UTIL, &[]),
     (MACROS, &[]),
-    (SUPERVISOR, &[]),
+    (ASYNC_UTILS[0], &[]),
+    (ASYNC_UTILS[1], &[]),
     ("pintle-metrics", &[]),
     ("pintle-inotify", &[]),
     ("pintle-ebpf-abi", &[]),
@@ -329,7 +330,7 @@ fn arrows(metadata: &Metadata, faults: &mut Vec<String>) {
             if is_ours
                 && !is_test
                 && dependency.name != UTIL
-                && (dependency.name != SUPERVISOR || banned.contains(&"tokio"))
+                && (!ASYNC_UTILS.contains(&dependency.name.as_str()) || banned.contains(&"tokio"))
                 && dependency.name != MACROS
                 && !may.contains(&dependency.name.as_str())
             {

@@ -1,0 +1,26 @@
+//! Tells slow from dead, for every timeout whose expiry causes more work or a destructive step.
+//!
+//! | what is known of the work | use |
+//! |---|---|
+//! | it reports steps, or bytes arrive | [`Progress::timeout`], with [`Metered`] for a connection |
+//! | it is one opaque step, and repeats | [`Latency::timeout`] for the limit, and [`timeout`] |
+//! | it is one opaque step | [`timeout`] |
+//!
+//! No deadline counts the time in which this process was paused or its runtime starved, because the response may have
+//! been waiting all along. A bound that safety depends on, such as a lease, must use the real clock instead.
+//!
+//! Everything follows tokio's clock, and nothing needs a background task.
+
+// Layer: deadlines and estimates
+mod deadline;
+mod latency;
+
+// Layer: connections
+mod metered;
+
+#[cfg(test)]
+mod tests;
+
+pub use deadline::{Progress, Stalled, sleep, timeout};
+pub use latency::Latency;
+pub use metered::Metered;
