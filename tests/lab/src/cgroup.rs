@@ -85,6 +85,6 @@ fn control(cgroup: &Path, file: &str, value: &str, event: &str) -> Result<()> {
     })
 }
 
-fn write(file: &Path, value: &str) -> Result<()> {
+pub(crate) fn write(file: &Path, value: &str) -> Result<()> {
     fs::write(file, value).with_context(|| format!("failed to write {}", file.display()))
 }

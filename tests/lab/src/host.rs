@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use crate::netns::Netns;
+use crate::syncs::SyncDelay;
 
 /// Where a process runs. It needs both parts to reach a node's Services, whose socket programs attach to a cgroup.
 #[derive(Clone)]
@@ -16,6 +17,7 @@ pub struct Host {
     pub(crate) hostname: Option<String>,
     /// The wrapper command for a wrong clock.
     pub(crate) clock: Vec<String>,
+    pub(crate) syncs: SyncDelay,
 }
 
 impl Host {
@@ -26,6 +28,7 @@ impl Host {
             cgroup,
             hostname: None,
             clock: Vec::new(),
+            syncs: SyncDelay::default(),
         }
     }
 

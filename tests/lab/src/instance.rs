@@ -125,7 +125,9 @@ impl Instance {
     /// Starts a [`daemon`](Self::daemon), which may outlive this process.
     pub fn spawn(&self, mut daemon: Command) -> Result<Child> {
         daemon.stdout(File::create(self.dir.join("stdout"))?);
-        daemon.spawn().context("failed to start pintle")
+        let syncs = self.host.as_ref().map(|host| host.syncs.clone());
+        let child = syncs.unwrap_or_default().spawn(&mut daemon);
+        child.context("failed to start pintle")
     }
 
     /// Waits until the daemon prints `ready`, and kills it if it does not. The error holds its log.

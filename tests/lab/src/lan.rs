@@ -3,6 +3,8 @@
 //! Link N is the bridge `brN` in the switch's namespace, with 198.18.N.0/24 and 2001:db8:N::/64. The router is host
 //! 254 of each. A machine's first port has the machine's name, and the others are `NAME.1`, `NAME.2` and so on.
 
+use std::fmt;
+
 use anyhow::{Result, ensure};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
@@ -58,6 +60,25 @@ impl Nic {
     /// With another MTU than 1500.
     pub fn mtu(self, mtu: u32) -> Self {
         Self { mtu, ..self }
+    }
+}
+
+/// The address of a NIC.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct Mac(pub(crate) [u8; 6]);
+
+impl Mac {
+    /// The same after a reboot.
+    pub(crate) fn of(port: &str) -> Self {
+        let mut bytes = [2, 1, 0, 0, 0, 0];
+        bytes[2..].copy_from_slice(&hash(port).to_be_bytes());
+        Self(bytes)
+    }
+}
+
+impl fmt::Display for Mac {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0.map(|byte| format!("{byte:02x}")).join(":"))
     }
 }
 
@@ -166,14 +187,10 @@ impl Lan {
         for (index, nic) in nics.iter().enumerate() {
             let (port, bridge, mtu) = (port(machine, index), self.bridge(nic.link)?, nic.mtu);
             let name = nic.name.map_or_else(|| format!("up{index}"), str::to_owned);
-            // The same after a reboot.
-            let mac = hash(&port)
-                .to_be_bytes()
-                .map(|byte| format!("{byte:02x}"))
-                .join(":");
+            let mac = Mac::of(&port);
             let switch = self.0.path();
             netns.ip(&format!(
-                "link add name {name} address 02:01:{mac} mtu {mtu} up type veth peer name {port} netns {switch}"
+                "link add name {name} address {mac} mtu {mtu} up type veth peer name {port} netns {switch}"
             ))?;
             // The alias records the addresses for as long as the port exists, also for other processes.
             let alias = nic.addresses.join(",");

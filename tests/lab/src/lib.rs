@@ -13,15 +13,19 @@ pub mod cgroup;
 mod clock;
 mod disk;
 mod netns;
+mod pauses;
+mod syncs;
 
 // Layer: networks and processes
 mod host;
 mod instance;
 mod lan;
+mod relay;
 mod tunnel;
 
 // Layer: machines
 mod machine;
+mod pressure;
 mod router;
 
 #[cfg(test)]
@@ -33,6 +37,9 @@ pub use instance::{Instance, SHARED_DISK};
 pub use lan::{Lan, Nic};
 pub use machine::Machine;
 pub use netns::Netns;
+pub use pauses::Pauses;
+pub use pressure::{Pressure, PressureGuard};
+pub use relay::{Relay, Shape};
 pub use router::{Daemon, Router, RouterConfig};
 pub use sys::{attach_xdp, enable_bpf_stats, send_file};
 pub use tunnel::Tunnel;

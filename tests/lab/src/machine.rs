@@ -5,7 +5,8 @@ use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Child, Command};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
@@ -14,6 +15,8 @@ use crate::host::Host;
 use crate::instance::Instance;
 use crate::lan::{Lan, Nic};
 use crate::netns::Netns;
+use crate::pauses::Pauses;
+use crate::syncs::SyncDelay;
 use crate::{cgroup, clock};
 
 /// A temporary machine's cgroup and directory have these prefixes and the same random suffix.
@@ -135,6 +138,11 @@ impl Machine {
         self.host.command(program)
     }
 
+    /// Starts a [command](Self::command) as a daemon, to which [`Self::set_sync_delay`] applies.
+    pub fn spawn(&self, daemon: &mut Command) -> Result<Child> {
+        self.host.syncs.spawn(daemon)
+    }
+
     /// The launcher of its node. Get a new one after changing the machine.
     pub fn pintle(&self, binary: &Path) -> Instance {
         Instance::new(binary, &self.dir, Some(self.host.clone()))
@@ -161,6 +169,22 @@ impl Machine {
     /// Freezes or thaws all its processes; its kernel still answers. The caller leaves its cgroup.
     pub fn pause(&self, is_paused: bool) -> Result<()> {
         cgroup::freeze(&self.cgroup, is_paused)
+    }
+
+    /// Pauses it for `length` again and again, and lets it run for one to three times as long in between.
+    /// The caller leaves its cgroup, and must not enter it meanwhile.
+    pub fn pause_repeatedly(&self, length: Duration) -> Result<Pauses> {
+        Pauses::start(&self.cgroup, &self.name, length)
+    }
+
+    /// Delays each sync of the daemons that start after the first call, and of their children but containers.
+    /// Their syncs fail once this process has ended.
+    pub fn set_sync_delay(&self, delay: Duration) {
+        self.host.syncs.set(delay);
+    }
+
+    pub(crate) fn sync_delay(&self) -> &SyncDelay {
+        &self.host.syncs
     }
 
     /// Kills all its processes but the caller. Links, mounts, BPF programs and unsynced data stay.

@@ -139,7 +139,7 @@ impl Netns {
     }
 }
 
-fn on_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+pub(crate) fn on_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     thread::scope(|scope| scope.spawn(work).join())
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

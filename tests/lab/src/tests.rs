@@ -1,18 +1,18 @@
 //! Each topology and fault, observed without a node.
 
 use std::fs;
-use std::io::{ErrorKind, Read as _};
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::process::{Child, Command};
 use std::thread;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Result, anyhow};
 
 use crate::command::output;
-use crate::{Instance, Lan, Machine, Nic, Tunnel, Wait, root_or_skip};
+use crate::{Instance, Lan, Machine, Nic, Pressure, Relay, Shape, Tunnel, Wait, root_or_skip};
 
 /// How long to wait for something that must not happen.
 const SILENCE: Duration = Duration::from_millis(200);
@@ -190,6 +190,102 @@ fn processes_are_paused_and_killed() -> Result<()> {
         machine.kill()?;
         assert_eq!(child.wait()?.code(), None);
         start_ticking(&machine).map(drop)
+    })
+}
+
+#[test]
+fn pauses_repeat_until_they_are_dropped() -> Result<()> {
+    with_machine(|machine| {
+        let is_frozen = || {
+            let events = fs::read_to_string(machine.cgroup().join("cgroup.events"));
+            events.unwrap().contains("frozen 1")
+        };
+        let _ends_with_the_machine = start_ticking(&machine)?;
+        let pauses = machine.pause_repeatedly(SILENCE)?;
+        for expected in [true, false, true] {
+            let wait = Wait::default().every(SILENCE / 10);
+            wait.until("the next phase", || is_frozen() == expected)?;
+        }
+        drop(pauses);
+        let before = ticks(&machine);
+        Wait::default().until("a tick", || ticks(&machine) != before)?;
+        assert!(!is_frozen());
+        Ok(())
+    })
+}
+
+#[test]
+fn syncs_of_a_running_daemon_are_delayed_but_not_those_of_its_containers() -> Result<()> {
+    with_lan(|lan| {
+        let machine = Machine::on(lan, "a", [Nic::new(0, 1)])?;
+        let slow_down = |delay| Pressure::Sync(delay).apply(lan, &[&machine], &[]);
+        assert!(slow_down(SILENCE).is_err());
+        machine.set_sync_delay(Duration::ZERO);
+        let script = r#"$| = 1; open my $file, ">", "file";
+            while (<STDIN>) { chroot "." if /c/; $file->sync or die $!; print "." }"#;
+        let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+        ours.set_read_timeout(Some(Wait::TIMEOUT))?;
+        let mut perl = machine.command("perl");
+        perl.args(["-MIO::File", "-e", script])
+            .current_dir(machine.dir());
+        perl.stdin(OwnedFd::from(theirs.try_clone()?))
+            .stdout(OwnedFd::from(theirs));
+        let _ends_with_the_machine = machine.spawn(&mut perl)?;
+        let sync = |line: &str| {
+            let started = Instant::now();
+            writeln!(&ours, "{line}")?;
+            (&ours).read_exact(&mut [0]).map(|()| started.elapsed())
+        };
+        sync("")?;
+        let guard = slow_down(2 * SILENCE)?;
+        assert!(sync("")? >= 2 * SILENCE);
+        machine.set_sync_delay(2 * Wait::TIMEOUT);
+        drop(guard);
+        sync("")?;
+        let _guard = slow_down(2 * Wait::TIMEOUT)?;
+        sync("container")?;
+        Ok(())
+    })
+}
+
+#[test]
+fn a_relay_delays_and_limits_only_the_links_of_its_machines() -> Result<()> {
+    with_lan(|lan| {
+        let [a, b, client] = [("a", 1), ("b", 2), ("client", 3)]
+            .map(|(name, host)| Machine::on(lan, name, [Nic::new(0, host)]).unwrap());
+        let streams = Wait::default().retry("a connection", || connect(&a, &b, "198.18.0.2"))?;
+        let transfer = |from: usize, bytes| {
+            let started = Instant::now();
+            thread::scope(|scope| {
+                scope.spawn(|| (&streams[from]).write_all(&vec![1; bytes]).unwrap());
+                (&streams[1 - from])
+                    .read_exact(&mut vec![0; bytes])
+                    .unwrap();
+            });
+            started.elapsed()
+        };
+        let shape = |round_trip, kbit_per_second| Shape {
+            round_trip,
+            kbit_per_second,
+        };
+        assert!(Relay::start(lan, &["misspelled"], &["b"], Shape::default()).is_err());
+        let relay = Relay::start(lan, &["a"], &["b"], shape(2 * SILENCE, None))?;
+        assert!(transfer(0, 1) >= SILENCE && transfer(1, 1) >= SILENCE);
+        relay.set(shape(Duration::ZERO, Some(1000)));
+        assert!(transfer(0, 50_000) >= 2 * SILENCE && transfer(1, 50_000) >= 2 * SILENCE);
+
+        relay.set(shape(4 * Wait::TIMEOUT, None));
+        deliver(&client, &a, "198.18.0.1")?;
+        deliver(&a, &client, "198.18.0.3")?;
+        let receiver = b.netns().run(|| UdpSocket::bind("198.18.0.2:0"))?;
+        let sender = a.netns().run(|| UdpSocket::bind("198.18.0.1:0"))?;
+        sender.send_to(&[0], receiver.local_addr()?)?;
+        receiver.set_read_timeout(Some(SILENCE))?;
+        assert!(receiver.recv(&mut [0]).is_err());
+        drop(relay);
+        receiver.set_read_timeout(Some(Wait::TIMEOUT))?;
+        receiver.recv(&mut [0])?;
+        deliver(&a, &b, "198.18.0.2").map(drop)
     })
 }
 

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use nix::poll::PollTimeout;
 
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
@@ -62,4 +63,12 @@ impl Wait {
             Ok(())
         })
     }
+}
+
+/// For a `poll` that must not return before `due`, if there is such a time.
+pub(crate) fn poll_timeout(due: Option<Instant>) -> PollTimeout {
+    due.map_or(PollTimeout::NONE, |due| {
+        let left = due.saturating_duration_since(Instant::now());
+        PollTimeout::try_from(left.as_nanos().div_ceil(1_000_000)).unwrap_or(PollTimeout::MAX)
+    })
 }
