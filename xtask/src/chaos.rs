@@ -8,6 +8,7 @@ mod cluster;
 mod equipment;
 mod faults;
 mod invariants;
+mod load;
 mod schedule;
 mod timeline;
 mod trial;
@@ -32,7 +33,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "A..B", value_parser = sim::seeds)]
     seeds: Option<Range<u64>>,
     /// Faults per seed
-    #[arg(long, value_name = "N", default_value_t = 15, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..))]
     faults: u16,
     /// Only these kinds of faults
     #[arg(long, value_name = "KIND,…", value_delimiter = ',')]

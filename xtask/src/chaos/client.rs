@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use pintle_lab::Machine;
 use serde_json::Value;
 
+use super::load;
 use super::timeline::Timeline;
 use crate::bench::http::{Connection, JSON, Request};
 
@@ -18,6 +19,8 @@ pub(crate) const HOSTS: [u8; 5] = [1, 2, 3, 11, 12];
 pub(crate) const SERVERS: usize = 3;
 const API_PORT: u16 = 6443;
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// For a request whose failure would count against the cluster.
+const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn address(machine: usize) -> Ipv4Addr {
     Ipv4Addr::new(198, 18, 0, HOSTS[machine])
@@ -48,6 +51,7 @@ impl Site {
             site: self,
             server,
             is_admin: true,
+            timeout: TIMEOUT,
             connection: None,
         }
     }
@@ -59,7 +63,7 @@ impl Site {
 
     pub(crate) fn fetch_at(&self, host: Ipv4Addr, port: u16, path: &str) -> Result<String> {
         let mut stream = self.connect(host, port)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_read_timeout(Some(load::allow(TIMEOUT)))?;
         stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
         let mut response = String::new();
         stream
@@ -80,16 +84,23 @@ impl Site {
     }
 }
 
-/// A client of one server that keeps its connection. It never repeats a request.
+/// A client of one server that keeps its connection. Only [`Self::ensure_exists`] repeats a request.
 pub(crate) struct Client<'a> {
     pub(crate) site: &'a Site,
     pub(crate) server: usize,
     /// Otherwise it has only the tokens of its requests.
     pub(crate) is_admin: bool,
+    timeout: Duration,
     connection: Option<Connection>,
 }
 
 impl Client<'_> {
+    /// The same with a long timeout. Call it before the first request.
+    pub(crate) fn patient(mut self) -> Self {
+        self.timeout = load::allow(LONG_TIMEOUT);
+        self
+    }
+
     pub(crate) fn now(&self) -> Duration {
         self.site.timeline.now()
     }
@@ -111,7 +122,7 @@ impl Client<'_> {
             machine.command("openssl"),
             &api_address(self.server),
             identity.as_deref(),
-            Some(TIMEOUT),
+            Some(self.timeout),
         )
     }
 
@@ -153,10 +164,19 @@ impl Client<'_> {
         self.call(&Request::post(path, object))
     }
 
+    /// Creates an object that a run depends on, in as many attempts as that takes.
+    pub(crate) fn ensure_exists(&mut self, path: &str, object: &Value) -> Result<()> {
+        load::wait().retry(path, || {
+            let (code, body) = self.exchange(&Request::post(path, object))?;
+            ensure!(matches!(code, 201 | 409), "{code} {body}");
+            Ok(())
+        })
+    }
+
     /// Takes a YAML list of pairs: a collection's path, and an object.
     pub(crate) fn create_all(&mut self, yaml: &str) -> Result<()> {
         for (path, object) in serde_saphyr::from_str::<Vec<(String, Value)>>(yaml)? {
-            self.create(&path, &object).context(path)?;
+            self.ensure_exists(&path, &object)?;
         }
         Ok(())
     }

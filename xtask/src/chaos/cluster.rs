@@ -12,6 +12,7 @@ use pintle_lab::{Instance, Lan, Machine, Nic, Wait, cgroup};
 use serde_json::Value;
 
 use super::client::{HOSTS, NAMES, SERVERS, Site, address, api_address, text};
+use super::load;
 
 const DISK_MIB: u32 = 1024;
 /// Evictions follow a node's failure at once, and disk pressure ends with its cause.
@@ -65,7 +66,8 @@ impl Node {
             .stderr(output.try_clone()?);
         let mut child = command.spawn()?;
         let what = format!("pintle {} on {}", args.join(" "), self.machine.name());
-        let status = Wait::up_to(timeout).retry(&what, || child.try_wait()?.context("it hangs"));
+        let wait = Wait::up_to(load::allow(timeout));
+        let status = wait.retry(&what, || child.try_wait()?.context("it hangs"));
         // Without waiting: a stalled disk delays the signal.
         child.kill()?;
         output.rewind()?;
@@ -165,6 +167,9 @@ impl Cluster {
             machine.set_hostname(name);
             // Only a process that starts with an offset follows later ones.
             machine.set_clock(0)?;
+            if nodes.len() < SERVERS {
+                machine.set_sync_delay(Duration::ZERO);
+            }
             machine.disk().use_ext4(DISK_MIB)?;
             nodes.push(Node {
                 machine,
@@ -186,7 +191,9 @@ impl Cluster {
         let pem = |key: &str| BASE64_STANDARD.decode(text(&kubeconfig["users"][0]["user"][key]));
         let identity = [pem("client-certificate-data")?, pem("client-key-data")?];
         fs::write(site.machine.dir().join("admin.pem"), identity.join(&b'\n'))?;
-        site.client(0).create_all(include_str!("workloads.yaml"))
+        site.client(0)
+            .patient()
+            .create_all(include_str!("workloads.yaml"))
     }
 
     /// The administrator's.
@@ -207,7 +214,7 @@ impl Cluster {
         let mut daemon = instance.daemon(&[role], &format!("{NODE_CONFIG}{cdi}{config}"))?;
         if let Some(via) = via {
             let server = self.nodes[via].instance();
-            Wait::default().retry("a join token", || {
+            load::wait().retry("a join token", || {
                 server.invite(&mut daemon, role, &api_address(via))
             })?;
         }
@@ -216,7 +223,7 @@ impl Cluster {
     }
 
     pub(crate) fn leader(&self) -> Result<usize> {
-        Wait::default().retry("a leader", || {
+        load::wait().retry("a leader", || {
             let members = self.nodes[0].members()?;
             let leads = |at: &usize| member(&members, *at).is_some_and(|it| it["leader"] == true);
             (0..SERVERS).find(leads).context("no member leads")

@@ -50,7 +50,9 @@ impl Equipment {
             )?;
             this.drivers.push(this.start_driver(node)?);
         }
-        site.client(0).create_all(include_str!("equipment.yaml"))?;
+        site.client(0)
+            .patient()
+            .create_all(include_str!("equipment.yaml"))?;
         Ok(this)
     }
 

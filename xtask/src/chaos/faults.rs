@@ -6,11 +6,12 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use pintle_lab::Wait;
+use pintle_lab::PressureGuard;
 use serde_json::json;
 
 use super::client::{NAMES, SERVERS, Site, api_address};
 use super::cluster::{Cluster, member};
+use super::load;
 use super::schedule::{Fault, Kind, Target};
 use crate::bench::http::Request;
 use crate::command::output;
@@ -41,7 +42,12 @@ impl Active {
         }
     }
 
-    pub(crate) fn inject(&self, cluster: &mut Cluster, site: &Site) -> Result<()> {
+    /// Machines that are merely slow heal when the guard is dropped.
+    pub(crate) fn inject(&self, cluster: &mut Cluster, site: &Site) -> Result<PressureGuard> {
+        if let Some(pressure) = self.fault.pressure {
+            let victims = self.victims.iter().map(|at| &cluster.nodes[*at].machine);
+            return pressure.apply(&cluster.lan, &victims.collect::<Vec<_>>(), &NAMES);
+        }
         if self.fault.kind == Kind::PowerLoss {
             // All lose power at the same instant.
             for at in &self.victims {
@@ -73,20 +79,21 @@ impl Active {
                 Kind::Upgrade => {
                     let mut daemon = node.daemon.take().context("no daemon")?;
                     kill(Pid::from_raw(daemon.id().try_into()?), Signal::SIGTERM)?;
-                    Wait::default()
-                        .retry("the daemon's exit", || daemon.try_wait()?.context(name))?;
+                    load::wait().retry("the daemon's exit", || daemon.try_wait()?.context(name))?;
                 }
+                Kind::SlowDisk | Kind::Delay | Kind::NarrowLink | Kind::CpuPauses => {}
             }
         }
-        Ok(())
+        Ok(PressureGuard::default())
     }
 
     /// Fills a server's disk, and then the space that its store has preallocated, until it refuses writes.
     fn exhaust(&self, cluster: &Cluster, site: &Site) -> Result<()> {
         let at = self.victims[0];
-        let mut client = site.client(at);
+        // A timeout would pass for a refusal.
+        let mut client = site.client(at).patient();
         let mut refusals = 0;
-        Wait::default().retry("the full server to refuse writes", || {
+        load::wait().retry("the full server to refuse writes", || {
             cluster.nodes[at].machine.disk().fill()?;
             let data = format!("{:08}", site.number()).repeat(100_000);
             let patch = Request::patch(
@@ -119,6 +126,7 @@ impl Active {
                 Kind::ClockJump => machine.set_clock(0)?,
                 Kind::Replace => replace(cluster, at, self.peer)?,
                 Kind::Restore => return restore(cluster, self.peer, snapshot),
+                Kind::SlowDisk | Kind::Delay | Kind::NarrowLink | Kind::CpuPauses => {}
             }
         }
         Ok(())
@@ -128,7 +136,7 @@ impl Active {
 /// The steps of docs/clusters.md, for a stopped server.
 fn replace(cluster: &mut Cluster, at: usize, via: usize) -> Result<()> {
     let operator = &cluster.nodes[via];
-    Wait::default().retry("the member's removal", || {
+    load::wait().retry("the member's removal", || {
         match member(&operator.members()?, at) {
             Some(it) => operator
                 .pintle(&["member", "remove", &it["id"].to_string()])

@@ -9,6 +9,7 @@ pub(super) mod exclusivity;
 pub(super) mod leaks;
 mod linearizability;
 mod ownership;
+pub(super) mod progress;
 mod quota;
 pub(super) mod revocation;
 pub(super) mod routes;
@@ -75,6 +76,7 @@ pub(super) struct Record {
     ownership: Mutex<ownership::Observed>,
     volumes: Mutex<volumes::Observed>,
     pub(super) bystanders: Mutex<bystanders::Observed>,
+    pub(super) progress: Mutex<progress::Observed>,
     pub(super) convergence: Mutex<convergence::Observed>,
     pub(super) leaks: Mutex<leaks::Observed>,
     pub(super) devices: Mutex<devices::Observed>,
@@ -118,7 +120,7 @@ impl Record {
     pub(super) fn finish(&self, site: &Site, wait: Wait) -> Result<()> {
         let mut results = Vec::new();
         for server in 0..SERVERS {
-            let client = &mut site.client(server);
+            let client = &mut site.client(server).patient();
             results.push(wait.retry("the data", || {
                 linearizability::read_all(&self.linearizability, client)?;
                 durability::read_all(&self.durability, client)
@@ -138,7 +140,7 @@ impl Record {
         results.into_iter().collect()
     }
 
-    pub(super) fn verdicts(&self) -> [(&'static str, Result<String>); 14] {
+    pub(super) fn verdicts(&self) -> [(&'static str, Result<String>); 15] {
         [
             ("durability", durability::check(&lock(&self.durability))),
             (
@@ -152,6 +154,7 @@ impl Record {
             ("ownership", ownership::check(&lock(&self.ownership))),
             ("volumes", volumes::check(&lock(&self.volumes))),
             ("bystanders", bystanders::check(&lock(&self.bystanders))),
+            ("progress", progress::check(&lock(&self.progress))),
             ("convergence", convergence::check(&lock(&self.convergence))),
             ("leaks", leaks::check(&lock(&self.leaks))),
             ("devices", devices::check(&lock(&self.devices))),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use fastrand::Rng;
+use pintle_lab::Pressure;
 
 /// Longer than a server may take to notice a fault.
 const MEDIUM: Duration = Duration::from_secs(25);
@@ -29,6 +30,14 @@ pub(crate) enum Kind {
     FullDisk,
     /// Writes to that disk block
     StalledDisk,
+    /// Each sync of the pintle process takes up to 2 s
+    SlowDisk,
+    /// A round trip to the other machines takes up to 1 s
+    Delay,
+    /// The link to the other machines carries as little as 1 Mbit/s
+    NarrowLink,
+    /// All processes of the machine are frozen again and again, for up to 1 s
+    CpuPauses,
     /// The time of day jumps, and later back
     ClockJump,
     /// A member is removed, and its machine joins again with an empty store
@@ -37,6 +46,20 @@ pub(crate) enum Kind {
     Restore,
     /// A rolling upgrade from the last release
     Upgrade,
+}
+
+impl Kind {
+    /// One of the figures of a kind that makes machines merely slow.
+    fn pressure(self, rng: &mut Rng) -> Option<Pressure> {
+        let (ms, level) = (Duration::from_millis, rng.usize(..5));
+        Some(match self {
+            Self::SlowDisk => Pressure::Sync(ms([160, 600, 1000, 2000, 2000][level])),
+            Self::Delay => Pressure::Delay(ms([140, 300, 600, 1000, 1000][level])),
+            Self::NarrowLink => Pressure::Bandwidth([10_000, 4000, 2000, 1000, 1000][level]),
+            Self::CpuPauses => Pressure::Pauses(ms([250, 500, 500, 500, 1000][level])),
+            _ => return None,
+        })
+    }
 }
 
 /// Machines by their role when the fault begins.
@@ -58,6 +81,8 @@ pub(crate) struct Fault {
     pub(crate) pick: usize,
     /// The seconds of a clock jump. If negative, a one-way partition drops the inbound packets.
     pub(crate) offset: i64,
+    /// Set if the machines are merely slow.
+    pub(crate) pressure: Option<Pressure>,
     pub(crate) duration: Duration,
 }
 
@@ -70,6 +95,9 @@ impl fmt::Display for Fault {
             Kind::OneWay if self.offset < 0 => write!(f, " (inbound dropped)")?,
             Kind::OneWay => write!(f, " (outbound dropped)")?,
             _ => {}
+        }
+        if let Some(pressure) = self.pressure {
+            write!(f, " ({pressure})")?;
         }
         write!(f, " of {:?} for {:.1?}", self.target, self.duration)
     }
@@ -103,15 +131,22 @@ pub(crate) fn generate(seed: u64, count: usize, only: &[Kind]) -> Vec<Fault> {
             Kind::Kill | Kind::Pause | Kind::Partition | Kind::PowerLoss => {
                 &[Leader, Leader, Follower, Worker, Majority, Servers]
             }
+            Kind::SlowDisk | Kind::CpuPauses => &[Leader, Follower, Majority, Servers, Servers],
+            Kind::Delay | Kind::NarrowLink => {
+                &[Leader, Follower, Worker, Majority, Servers, Servers]
+            }
             _ => &[Leader, Leader, Follower, Worker],
         };
+        let pressure = kind.pressure(&mut rng);
         faults.push(Fault {
             kind,
             target: targets[rng.usize(..targets.len())],
             pick: rng.usize(..2),
             offset: [-86_400, -3600, -120, 120, 3600, 86_400][rng.usize(..6)],
+            pressure,
             duration: match (kind, rng.u8(..20)) {
                 (Kind::Restore | Kind::Upgrade, _) => Duration::ZERO,
+                (_, 0..11) if pressure.is_some() => Duration::from_millis(rng.u64(4000..8000)),
                 (Kind::Replace, _) | (_, 0..11) => Duration::from_millis(rng.u64(200..8000)),
                 (_, 11..17) => MEDIUM,
                 _ => LONG,
@@ -128,9 +163,9 @@ mod tests {
     #[test]
     fn a_seed_has_every_kind_and_fewer_faults_are_a_prefix() {
         for seed in 0..50 {
-            let faults = generate(seed, 15, &[]);
+            let faults = generate(seed, 16, &[]);
             assert_eq!(faults[..4], generate(seed, 4, &[]));
-            assert_ne!(faults, generate(seed + 2, 15, &[]));
+            assert_ne!(faults, generate(seed + 2, 16, &[]));
             for kind in Kind::value_variants() {
                 let last = faults.iter().rposition(|it| it.kind == *kind);
                 match kind {

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{PoisonError, RwLock};
-use std::thread;
+use std::thread::{self, ScopedJoinHandle};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -17,11 +17,12 @@ use super::cluster::{Cluster, Programs};
 use super::equipment::Equipment;
 use super::faults::Active;
 use super::invariants::{
-    Record, bystanders, convergence, devices, exclusivity, leaks, revocation, routes, status,
+    Record, bystanders, convergence, devices, exclusivity, leaks, progress, revocation, routes,
+    status,
 };
-use super::lock;
 use super::schedule::{Fault, Kind};
 use super::timeline::Timeline;
+use super::{load, lock};
 use crate::bench::http::{JSON, Request};
 
 /// Between two rounds of `pintle status` during a fault.
@@ -90,6 +91,8 @@ impl Trial<'_> {
         self.cluster.bootstrap(site, &self.programs.image)?;
         self.converge()?;
         self.equip()?;
+        // Without any slowness first, since a schedule may have none.
+        progress::write(&record.progress, site, 0, Duration::ZERO);
         let schedule = thread::scope(|scope| -> Result<()> {
             let _stop = StopOnDrop(running);
             for (pause, mut step) in record.clients(site) {
@@ -108,13 +111,13 @@ impl Trial<'_> {
                 self.apply(*fault, &format!("fault {number}/{}: {fault}", faults.len()))?;
             }
             // A very short schedule ends before the first revocation is due.
-            Wait::default().until("a use of a revoked token", || {
+            load::wait().until("a use of a revoked token", || {
                 revocation::is_exercised(&lock(&record.revocation))
             })
         });
         // A cluster that did not converge gets only the time to finish the clients' last requests.
         let timeout = if schedule.is_ok() {
-            convergence::LIMIT
+            load::allow(convergence::LIMIT)
         } else {
             Duration::from_secs(15)
         };
@@ -184,13 +187,14 @@ impl Trial<'_> {
         self.cluster.nodes[0].pintle(&["snapshot", "save", &snapshot.to_string_lossy()])?;
         self.site
             .client(0)
-            .create(CONFIG_MAPS, &json!({"metadata": {"name": "undone"}}))?;
+            .ensure_exists(CONFIG_MAPS, &json!({"metadata": {"name": "undone"}}))?;
         self.delete_pods();
         self.converge()?;
         self.endure(active, title)?;
         let (code, _) = self
             .site
             .client(0)
+            .patient()
             .exchange(&Request::get(format!("{CONFIG_MAPS}/undone"), JSON))?;
         ensure!(
             code == 404,
@@ -224,32 +228,61 @@ impl Trial<'_> {
         let mut names: Vec<_> = active.victims.iter().map(|at| NAMES[*at]).collect();
         names.extend((active.fault.kind == Kind::PartialPartition).then_some(NAMES[active.peer]));
         timeline.note(format!("{title}: {}", names.join(", ")));
+        let is_slow = active.fault.pressure.is_some();
+        let before = is_slow.then(|| progress::readiness(site)).transpose()?;
         let began = timeline.now();
-        active.inject(&mut self.cluster, site)?;
-        let injected = timeline.now();
-        let end = injected + active.fault.duration;
-        while timeline.now() < end {
-            if active.fault.kind == Kind::FullDisk {
-                // Evictions free some space.
-                self.cluster.nodes[active.victims[0]]
-                    .machine
-                    .disk()
-                    .fill()?;
-            }
-            status::sample(&record.status, &self.cluster, timeline, Some(active));
-            exclusivity::sample_containers(&record.exclusivity, &self.cluster, timeline);
-            if let Some(Equipment { router, .. }) = &self.equipment {
-                routes::sample_fault(&record.routes, router, active, injected, timeline.now())?;
-            }
-            thread::sleep(end.saturating_sub(timeline.now()).min(SAMPLE_INTERVAL));
-        }
+        let pressure = active.inject(&mut self.cluster, site)?;
+        self.observe(active)?;
+        drop(pressure);
         active.heal(&mut self.cluster, &site.machine.dir().join("snapshot"))?;
         timeline.note("  healed");
         let converged = self.converge();
         if let [victim @ 0..SERVERS] = active.victims[..] {
             bystanders::add_fault(&record.bystanders, victim, began..timeline.now());
         }
-        converged
+        converged?;
+        if let Some(before) = before {
+            progress::add_fault(
+                &record.progress,
+                began,
+                [before, progress::readiness(site)?],
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns when a fault that was just injected is due to end. Slowness lasts until each server has taken a write.
+    fn observe(&self, active: &Active) -> Result<()> {
+        let (site, record) = (self.site, self.record);
+        let (timeline, injected) = (&site.timeline, site.timeline.now());
+        let end = injected + active.fault.duration;
+        thread::scope(|scope| {
+            let writers: Vec<_> = (0..SERVERS)
+                .filter(|_| active.fault.pressure.is_some())
+                .map(|at| scope.spawn(move || progress::write(&record.progress, site, at, end)))
+                .collect();
+            let is_over =
+                || timeline.now() >= end && writers.iter().all(ScopedJoinHandle::is_finished);
+            while !is_over() {
+                if active.fault.kind == Kind::FullDisk {
+                    // Evictions free some space.
+                    self.cluster.nodes[active.victims[0]]
+                        .machine
+                        .disk()
+                        .fill()?;
+                }
+                status::sample(&record.status, &self.cluster, timeline, Some(active));
+                exclusivity::sample_containers(&record.exclusivity, &self.cluster, timeline);
+                if let Some(Equipment { router, .. }) = &self.equipment {
+                    routes::sample_fault(&record.routes, router, active, injected, timeline.now())?;
+                }
+                let next = timeline.now() + SAMPLE_INTERVAL;
+                while timeline.now() < next && !is_over() {
+                    thread::sleep(Duration::from_millis(20));
+                }
+            }
+            Ok(())
+        })
     }
 
     /// Returns as soon as the cluster has converged, nothing is left over and `pintle status` passes everywhere.
@@ -272,7 +305,7 @@ impl Trial<'_> {
             if self.running.try_read().is_ok() {
                 exclusivity::sample_containers(&record.exclusivity, &self.cluster, timeline);
             }
-            let is_last_attempt = timeline.now() >= healed + convergence::LIMIT;
+            let is_last_attempt = timeline.now() >= healed + load::allow(convergence::LIMIT);
             let state = (self.equipment.iter_mut())
                 .try_for_each(|it| it.maintain(&self.cluster, &mut clients[0]))
                 .and_then(|()| convergence::observe(&self.cluster, &mut clients));
@@ -300,7 +333,7 @@ impl Trial<'_> {
                 ));
                 return Ok(());
             };
-            ensure!(!is_last_attempt, "a minute after healing: {error:#}");
+            ensure!(!is_last_attempt, "{waited:.0?} after healing: {error:#}");
             last_obstacle = format!("; last obstacle: {error:#}");
             thread::sleep(Duration::from_millis(500));
         }

@@ -7,6 +7,9 @@
 - [/api/v1/namespaces/data/configmaps, {metadata: {name: register-1}}]
 - [/api/v1/namespaces/access/configmaps, {metadata: {name: guarded}}]
 - [/api/v1/namespaces/default/configmaps, {metadata: {name: bulk}}]
+- [/api/v1/namespaces/default/configmaps, {metadata: {name: server1}}]
+- [/api/v1/namespaces/default/configmaps, {metadata: {name: server2}}]
+- [/api/v1/namespaces/default/configmaps, {metadata: {name: server3}}]
 - [/api/v1/namespaces/contended/resourcequotas, {metadata: {name: quota}, spec: {hard: {secrets: "3"}}}]
 - - /apis/rbac.authorization.k8s.io/v1/namespaces/access/roles
   - {metadata: {name: reader}, rules: [{apiGroups: [""], resources: [configmaps], verbs: [get, list]}]}

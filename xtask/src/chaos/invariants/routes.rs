@@ -1,5 +1,6 @@
-//! The BGP router has the right routes. A fault costs no route of another machine, a killed agent keeps its own, and a
-//! dead machine loses them. Once the cluster has converged they are exact, and the load-balancer addresses respond.
+//! The BGP router has the right routes. A fault costs no route of another machine, a killed or slow agent keeps its own,
+//! and a dead machine loses them. Once the cluster has converged they are exact, and the load-balancer
+//! addresses respond.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -52,6 +53,7 @@ pub(crate) fn sample_fault(
     for (at, name) in NAMES.into_iter().enumerate() {
         let expected = match (active.victims.contains(&at), active.fault.kind) {
             (false, _) | (_, Kind::Kill | Kind::ClockJump) => true,
+            _ if active.fault.pressure.is_some() => true,
             (_, Kind::Pause | Kind::PowerLoss) if now > since + EXPIRY => false,
             _ => continue,
         };

@@ -8,9 +8,9 @@ use anyhow::{Result, bail, ensure};
 use crate::chaos::client::{NAMES, SERVERS};
 use crate::chaos::cluster::Cluster;
 use crate::chaos::faults::Active;
-use crate::chaos::lock;
 use crate::chaos::schedule::Kind;
 use crate::chaos::timeline::Timeline;
+use crate::chaos::{load, lock};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the result may be wrong.
@@ -28,12 +28,16 @@ pub(crate) struct Sample {
     /// `None` if the command hung.
     passed: Option<bool>,
     failures: String,
+    /// See [`load::factor`].
+    load: f64,
 }
 
 /// `None` where the command cannot run, or either result can be right.
 fn should_pass(active: &Active, machine: usize) -> Option<bool> {
     let (is_victim, is_server) = (active.victims.contains(&machine), machine < SERVERS);
     match active.fault.kind {
+        // Slow is degraded, which does not change the exit code.
+        _ if active.fault.pressure.is_some() => Some(true),
         // Which of the two loses the leader depends on the elections.
         Kind::PartialPartition if is_victim || machine == active.peer => None,
         Kind::Pause | Kind::PowerLoss | Kind::ClockJump if is_victim => None,
@@ -85,6 +89,7 @@ pub(crate) fn sample(
             should_pass,
             passed,
             failures,
+            load: load::factor(),
         });
     }
     all_passed
@@ -99,6 +104,7 @@ pub(super) fn check(observed: &Observed) -> Result<String> {
         should_pass,
         passed,
         failures,
+        load,
     } in observed
     {
         let name = NAMES[*machine];
@@ -119,7 +125,7 @@ pub(super) fn check(observed: &Observed) -> Result<String> {
             "failed on the healthy"
         };
         ensure!(
-            passed == *should_pass || *at <= since + delay,
+            passed == *should_pass || *at <= since + delay.mul_f64(*load),
             "from {since:.1?} to {at:.1?} it {result} {name} {failures}"
         );
     }
@@ -148,6 +154,7 @@ mod tests {
                 should_pass,
                 passed,
                 failures: String::new(),
+                load: 1.0,
             };
             check(&(0..).zip(results).map(sample).collect())
         };
