@@ -13,6 +13,7 @@ mod memory;
 pub(crate) mod net;
 pub(crate) mod node_failure;
 mod place;
+pub(crate) mod pressure;
 mod round;
 pub(crate) mod runtime;
 pub(crate) mod scale;

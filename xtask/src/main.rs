@@ -80,6 +80,9 @@ enum Task {
         /// Only the checks of requests and limits
         #[arg(long, conflicts_with = "systemd")]
         limits: bool,
+        /// Only the checks of three servers whose pods saturate the CPUs, memory and disk
+        #[arg(long, conflicts_with_all = ["limits", "wireguard", "systemd", "arm64"])]
+        saturation: bool,
         /// Test WireGuard between two VMs instead; --kernel is the server's, and the worker has the other
         #[arg(long, conflicts_with_all = ["limits", "systemd", "arm64"])]
         wireguard: bool,
@@ -256,6 +259,8 @@ enum Bench {
         #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
         rounds: u8,
     },
+    /// Three servers beside three members of etcd 3.5 under slow disks, delay, narrow links and CPU pauses
+    Pressure(bench::pressure::Options),
     /// From a drain until BIRD and FRR have dropped the node's route
     Bgp {
         /// A binary built before, instead of a fresh release build
@@ -330,6 +335,7 @@ fn run(task: Task) -> Result<()> {
         Task::Vm {
             kernel,
             limits,
+            saturation,
             pintle,
             ..
         } => vm::run_vm(
@@ -338,6 +344,8 @@ fn run(task: Task) -> Result<()> {
             kernel,
             if limits {
                 vm::Checks::Limits
+            } else if saturation {
+                vm::Checks::Saturation
             } else {
                 vm::Checks::All
             },
@@ -402,6 +410,9 @@ fn run(task: Task) -> Result<()> {
         Task::Bench {
             bench: Bench::Failover { pintle, rounds },
         } => bench::failover::run(&workspace, &binary(&workspace, pintle)?, rounds),
+        Task::Bench {
+            bench: Bench::Pressure(options),
+        } => bench::pressure::run(&workspace, options),
         Task::Bench {
             bench: Bench::Bgp { pintle },
         } => bench::bgp::run(&workspace, &binary(&workspace, pintle)?),

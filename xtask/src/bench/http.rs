@@ -1,6 +1,8 @@
 //! A minimal HTTP/1.1 client. `openssl s_client` provides TLS, so xtask need not compile a TLS library.
 
+use std::fs::File;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::TcpStream;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -85,8 +87,9 @@ pub(crate) fn identity(kubeconfig: &Path) -> Result<Vec<u8>> {
 
 /// One keep-alive connection.
 pub(crate) struct Connection {
-    tunnel: Child,
-    stream: BufReader<UnixStream>,
+    tunnel: Option<Child>,
+    /// A socket.
+    stream: BufReader<File>,
     /// The bearer token of later requests, unless it is empty.
     pub(crate) token: String,
 }
@@ -122,10 +125,19 @@ impl Connection {
             .stdout(theirs)
             .stderr(Stdio::null());
         Ok(Self {
-            tunnel: openssl.spawn().context("failed to start openssl")?,
-            stream: BufReader::new(ours),
+            tunnel: Some(openssl.spawn().context("failed to start openssl")?),
+            stream: BufReader::new(OwnedFd::from(ours).into()),
             token: String::new(),
         })
+    }
+
+    /// Without TLS.
+    pub(crate) fn plain(stream: TcpStream) -> Self {
+        Self {
+            tunnel: None,
+            stream: BufReader::new(OwnedFd::from(stream).into()),
+            token: String::new(),
+        }
     }
 
     /// The status code and the body of any response.
@@ -212,8 +224,10 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        // It may have exited already.
-        drop(self.tunnel.kill());
-        drop(self.tunnel.wait());
+        if let Some(tunnel) = &mut self.tunnel {
+            // It may have exited already.
+            drop(tunnel.kill());
+            drop(tunnel.wait());
+        }
     }
 }

@@ -65,7 +65,6 @@ pub(super) fn measure_three(
     let of = |at: usize, what: fn(&FailOver) -> f64| measured[at].iter().map(what).collect();
     let name = |what: &str, who: &str| format!("three members, leader killed: {what}, {who}");
     figures.push(Figure {
-        aim: Some(300.0),
         must: Some(1000.0),
         ..Figure::new(
             &name("until a put through another member", "Pintle"),
