@@ -39,6 +39,7 @@ mod storage;
 mod workload;
 
 pub use access::{Signer, Signing};
+pub use node::uptime::Heartbeats;
 use runtime::clock::Clock;
 use runtime::harness::Host;
 
@@ -59,6 +60,8 @@ pub struct ControllersConfig {
     pub node_life: NodeLife,
     /// Whether this server can record heartbeats. While it cannot, no time counts against a node.
     pub can_commit: watch::Receiver<bool>,
+    /// Nor does the time that any server holds heartbeats back. Without it, none does.
+    pub heartbeats: Option<Arc<dyn Heartbeats>>,
     /// How often each HorizontalPodAutoscaler reads its metrics.
     pub autoscaler_sync_period: Duration,
     /// Gets the health of each controller.
@@ -142,6 +145,7 @@ impl ControllersConfig {
             signer: None,
             node_life: NodeLife::default(),
             can_commit: watch::channel(true).1,
+            heartbeats: None,
             autoscaler_sync_period: Duration::from_secs(15),
             components: pintle_supervisor::Registry::default(),
         }
@@ -176,10 +180,10 @@ pub async fn run(
     };
     let mut host = Host::new(config.client, Clock::system(), config.components, &shutdown);
     node::ipam::NodeIpam::start(&mut host, ranges);
-    let uptime = node::uptime::Uptime::new();
+    let uptime = node::uptime::Uptime::new(config.heartbeats);
     host.spawn(uptime.clone().run(config.can_commit));
     node::lifecycle::NodeLifecycle::start(&mut host, uptime.clone(), config.node_life);
-    node::taint_eviction::TaintEviction::start(&mut host, uptime);
+    node::taint_eviction::TaintEviction::start(&mut host, uptime.clone());
     node::pod_gc::PodGc::start(&mut host, config.node_life);
     access::aggregation::Aggregation::start(&mut host);
     if let Some(signer) = config.signer {
@@ -192,16 +196,17 @@ pub async fn run(
     meta::garbage_collector::GarbageCollector::start(&mut host);
     meta::resource_quota::ResourceQuotas::start(&mut host);
     workload::deployment::Deployments::start(&mut host);
-    workload::replicaset::ReplicaSets::start(&mut host);
-    workload::replicaset::ReplicationControllers::start(&mut host);
-    workload::statefulset::StatefulSets::start(&mut host);
+    let backlog = runtime::throttle::Backlog::start(&mut host);
+    workload::replicaset::ReplicaSets::start(&mut host, &backlog);
+    workload::replicaset::ReplicationControllers::start(&mut host, &backlog);
+    workload::statefulset::StatefulSets::start(&mut host, &backlog);
     workload::daemonset::DaemonSets::start(&mut host);
-    workload::job::Jobs::start(&mut host);
+    workload::job::Jobs::start(&mut host, &backlog);
     workload::job::ttl::TtlAfterFinished::start(&mut host);
     workload::cronjob::CronJobs::start(&mut host);
     workload::disruption::Disruption::start(&mut host);
     workload::autoscaler::Autoscalers::start(&mut host, config.autoscaler_sync_period);
-    storage::start(&mut host);
+    storage::start(&mut host, uptime);
     device::start(&mut host);
     service::endpointslice::EndpointSlices::start(&mut host);
     service::endpoints::EndpointsController::start(&mut host);

@@ -14,4 +14,5 @@ pub(crate) mod queue;
 pub(crate) mod replacement;
 pub(crate) mod report;
 pub(crate) mod selection;
+pub(crate) mod throttle;
 pub(crate) mod writes;

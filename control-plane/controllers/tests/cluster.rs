@@ -87,6 +87,8 @@ mod settings;
 mod stateful_set;
 #[path = "cluster/storage.rs"]
 mod storage;
+#[path = "cluster/throttling.rs"]
+mod throttling;
 #[path = "cluster/upgrade.rs"]
 mod upgrade;
 #[path = "cluster/volume_binding.rs"]

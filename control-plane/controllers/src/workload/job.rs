@@ -19,6 +19,7 @@ use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use pintle_client::{Client, Informer, ListParams};
+use pintle_kube_types::scheduling::gang_size;
 use pintle_kube_types::{LabelSelector, Status, selector};
 use pintle_util::reason;
 
@@ -27,6 +28,7 @@ use crate::runtime::clock::Clock;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::pod_control::PodControl;
 use crate::runtime::queue::WorkQueue;
+use crate::runtime::throttle::{Backlog, Batch, Throttle};
 use crate::runtime::{objects, owner};
 
 mod backoff;
@@ -48,6 +50,7 @@ const POD_WEIGHT: usize = 5;
 /// The controller; see the module documentation.
 pub(crate) struct Jobs {
     control: PodControl,
+    throttle: Throttle,
     informer: Informer<Job>,
     groups: Informer<PodGroup>,
     gang_quota: GangQuota,
@@ -70,16 +73,18 @@ struct Progress {
 
 impl Jobs {
     /// Starts the controller's tasks.
-    pub(crate) fn start(host: &mut Host) {
+    pub(crate) fn start(host: &mut Host, backlog: &Backlog) {
         let control = PodControl::new(host, NAME, NAME);
+        let queue = WorkQueue::new();
         let this = Arc::new(Self {
+            throttle: Throttle::new(host, backlog, "Job", &control, &queue),
             informer: control.client.informer(),
             groups: control.client.informer(),
             gang_quota: GangQuota::new(&control.client),
             control,
             progress: Mutex::default(),
             clock: host.clock(),
-            queue: WorkQueue::new(),
+            queue,
         });
         this.control
             .watch(host, &this.informer, &this.queue, selects);
@@ -151,8 +156,20 @@ impl Jobs {
         }
         self.control.delete(&owner, &plan.delete).await?;
         Box::pin(gang::sync(client, &self.groups, &job)).await?;
+        let at_once = spec.parallelism.into_iter().chain(spec.completions).min();
+        let batch = Batch {
+            count: plan.create.len(),
+            sample: plan.create.first(),
+            replicas: usize::try_from(at_once.unwrap_or(1)).unwrap_or(0),
+            gang: gang_size(&job),
+        };
+        let admitted = self.throttle.admit(&owner, batch);
+        plan.create.truncate(admitted);
         match decision {
-            Decision::Proceed(_guard) => Ok(self.control.create(&owner, &plan.create).await?),
+            Decision::Proceed(_guard) => {
+                let created = self.control.create(&owner, &plan.create).await;
+                Ok(created.inspect_err(|_| self.throttle.refused(key))?)
+            }
             Decision::Wait(refusal) => {
                 let why = reason::FORBIDDEN.with([&"the gang", &refusal]);
                 let message = reason::CREATE_FAILED.with([&why]);
@@ -211,6 +228,7 @@ impl Reconcile for Jobs {
         let progress = self.progress.lock().remove(key);
         let Some(job) = self.informer.get(key).filter(|job| is_managed(job)) else {
             self.control.forget(key);
+            self.throttle.forget(key);
             return Ok(());
         };
         let mut progress = progress

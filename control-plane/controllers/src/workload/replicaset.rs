@@ -17,6 +17,7 @@ use crate::runtime::clock::Clock;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::pod_control::{BURST, PodControl, new_pod};
 use crate::runtime::queue::WorkQueue;
+use crate::runtime::throttle::{Backlog, Batch, Throttle};
 use crate::runtime::{objects, owner, pods};
 
 mod kinds;
@@ -34,6 +35,7 @@ pub(crate) type ReplicationControllers = Replicas<ReplicationController>;
 /// The controller; see the module documentation.
 pub(crate) struct Replicas<K> {
     control: PodControl,
+    throttle: Throttle,
     sets: Informer<K>,
     clock: Clock,
     queue: WorkQueue,
@@ -41,12 +43,14 @@ pub(crate) struct Replicas<K> {
 
 impl<K: Replicated> Replicas<K> {
     /// Starts the controller's tasks.
-    pub(crate) fn start(host: &mut Host) {
+    pub(crate) fn start(host: &mut Host, backlog: &Backlog) {
         let control = PodControl::new(host, K::ACCOUNT, K::ACCOUNT);
+        let queue = WorkQueue::new();
         let this = Arc::new(Self {
+            throttle: Throttle::new(host, backlog, K::KIND, &control, &queue),
             sets: control.client.informer(),
             clock: host.clock(),
-            queue: WorkQueue::new(),
+            queue,
             control,
         });
         this.control
@@ -76,16 +80,28 @@ impl<K: Replicated> Replicas<K> {
         } else {
             BURST
         };
-        let count = if owner.is_deleting() {
+        let mut count = if owner.is_deleting() {
             0
         } else {
             active.len().abs_diff(wanted).min(burst)
         };
+        let template = || spec.template.clone().unwrap_or_default();
+        let pod = creating.then(|| Box::new(new_pod(&owner, &template())));
+        let batch = Batch {
+            count: if creating { count } else { 0 },
+            sample: pod.as_deref(),
+            replicas: wanted,
+            gang: None,
+        };
+        let admitted = self.throttle.admit(&owner, batch);
+        if creating {
+            count = admitted;
+        }
         let result = if count == 0 {
             Ok(())
-        } else if creating {
-            let pod = new_pod(&owner, &spec.template.clone().unwrap_or_default());
-            self.control.create_copies(&owner, &pod, count).await
+        } else if let Some(pod) = &pod {
+            let created = self.control.create_copies(&owner, pod, count).await;
+            created.inspect_err(|_| self.throttle.refused(&owner.key))
         } else {
             let related = self.related_pods(owner.meta);
             let victims = ranking::victims(&active, &related, count, self.clock.now());
@@ -153,6 +169,7 @@ impl<K: Replicated> Reconcile for Replicas<K> {
     async fn reconcile(&self, key: &str) -> Result<(), ReconcileError> {
         let Some(object) = self.sets.get(key) else {
             self.control.forget(key);
+            self.throttle.forget(key);
             return Ok(());
         };
         self.sync(&object).await

@@ -29,6 +29,7 @@ use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::pod_control::{PodControl, new_pod};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::replacement::Backoff;
+use crate::runtime::throttle::{Backlog, Batch, Throttle};
 use crate::runtime::{objects, pods};
 
 mod claims;
@@ -46,6 +47,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(8);
 /// The controller; see the module documentation.
 pub(crate) struct StatefulSets {
     control: PodControl,
+    throttle: Throttle,
     sets: Informer<StatefulSet>,
     claims: Informer<PersistentVolumeClaim>,
     history: History,
@@ -65,15 +67,17 @@ struct Observed<'a> {
 
 impl StatefulSets {
     /// Starts the controller's tasks.
-    pub(crate) fn start(host: &mut Host) {
+    pub(crate) fn start(host: &mut Host, backlog: &Backlog) {
         let control = PodControl::new(host, NAME, NAME);
+        let queue = WorkQueue::new();
         let this = Arc::new(Self {
+            throttle: Throttle::new(host, backlog, "StatefulSet", &control, &queue),
             sets: control.client.informer(),
             claims: control.client.informer(),
             history: History::new(&control.client, "controller.kubernetes.io/hash"),
             backoff: Backoff::new(MAX_BACKOFF),
             clock: host.clock(),
-            queue: WorkQueue::new(),
+            queue,
             control,
         });
         this.control.watch(host, &this.sets, &this.queue, selects);
@@ -157,6 +161,9 @@ impl StatefulSets {
                 .unwrap_or(&revisions.newest);
             status.current_revision.clone_from(&current.metadata.name);
             result = Box::pin(self.manage(&observed, revisions, current)).await;
+            if result.is_err() {
+                self.throttle.refused(&observed.owner.key);
+            }
         }
         observed.count_into(&mut status);
         if set.status.as_ref() != Some(&status) {
@@ -177,7 +184,11 @@ impl StatefulSets {
         let plan = plan::plan(&set.goal, &set.members);
         self.apply_retention(set, &plan.delete).await?;
         let (mut create, mut provided) = (Vec::new(), Ok(()));
+        let admitted = self.admit(set, &plan.create, &revisions.newest)?;
         for ordinal in plan.create {
+            if create.len() == admitted {
+                break;
+            }
             let revision = if ordinal < set.goal.partition {
                 current
             } else {
@@ -226,6 +237,24 @@ impl StatefulSets {
         Ok(())
     }
 
+    /// How many of the `missing` ordinals may get their claims and pods now.
+    fn admit(
+        &self,
+        set: &Observed<'_>,
+        missing: &[usize],
+        revision: &ControllerRevision,
+    ) -> Result<usize, Status> {
+        let sample = missing.first().map(|it| set.new_member(*it, revision));
+        let sample = sample.transpose()?;
+        let batch = Batch {
+            count: missing.len(),
+            sample: sample.as_ref(),
+            replicas: set.goal.ordinals.len(),
+            gang: None,
+        };
+        Ok(self.throttle.admit(&set.owner, batch))
+    }
+
     /// Services select single pods by these labels, which an adopted or edited pod may lack.
     async fn restore_labels(&self, ordinal: usize, pod: &ObjectMeta) -> Result<(), Status> {
         let (name, index) = (objects::name(pod), ordinal.to_string());
@@ -254,6 +283,7 @@ impl Reconcile for StatefulSets {
     async fn reconcile(&self, key: &str) -> Result<(), ReconcileError> {
         let Some(set) = self.sets.get(key) else {
             self.control.forget(key);
+            self.throttle.forget(key);
             self.history.forget(key);
             self.backoff.forget(key);
             return Ok(());

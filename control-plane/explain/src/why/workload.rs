@@ -8,6 +8,7 @@ use pintle_kube_types::lookup::text;
 use super::document::{Document, describe, number, pairs};
 use super::inquiry::{Inquiry, Need};
 use super::pod::{self, Leftovers};
+use super::references::CURRENT_EVENT;
 use super::words::{count, duration};
 use super::{Cause, Code, Finding, Severity, has_problem, is_explained, referent, refusal, under};
 use crate::{Object, Resource};
@@ -45,7 +46,22 @@ pub(super) async fn below(
         of_pods.retain(|it| !it.chain.contains(&controller.link()));
     }
     causes.extend(of_pods);
+    if is_short {
+        causes.extend(throttled(inquiry, controller).await);
+    }
     causes
+}
+
+/// A note if the controller creates pods slowly because earlier ones are stuck.
+async fn throttled(inquiry: &mut Inquiry<'_>, controller: &Document) -> Option<Cause> {
+    let events = inquiry.events(controller, Need::Detail).await;
+    let event = events
+        .iter()
+        .find(|it| it.reason == "CreationThrottled" && it.age < CURRENT_EVENT)?;
+    let summary =
+        "the controller creates pods slowly, because many wait for a node or were rejected";
+    let cause = Cause::note(Code::CreationThrottled, summary).fact(event.describe());
+    Some(cause.advise("Check the number of replicas; creation speeds up as nodes accept the pods"))
 }
 
 /// Whether a selector may match the pods that a workload of the namespace creates.

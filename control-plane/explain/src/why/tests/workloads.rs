@@ -75,6 +75,22 @@ fn pods_with_one_cause_are_examined_once() {
 }
 
 #[test]
+fn a_workload_that_is_throttled_says_so() {
+    let slow = event(
+        "replicaset-web-1",
+        "CreationThrottled",
+        "500 wait for a node",
+    );
+    let fake = cluster(&[&deployment(1_000_000, 0, "{type: Other}"), &slow]);
+    let answer = ask(&fake, "deploy/web");
+    let mut codes = answer.causes.iter().map(|it| it.code);
+    assert!(codes.any(|it| it == Code::CreationThrottled), "{answer}");
+    assert!(answer.to_string().contains("500 wait for a node"));
+    fake.apply(&deployment(0, 0, ""));
+    healthy(&fake, "deploy/web", &[]);
+}
+
+#[test]
 fn pods_that_were_replaced_are_notes() {
     let metadata = member("ReplicaSet", "web-1");
     let pod = Pod {

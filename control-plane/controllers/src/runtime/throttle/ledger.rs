@@ -1,0 +1,281 @@
+//! How many pods each workload may create, given the pods that are stuck. Pure.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// The stuck pods that a workload may have before it is throttled. The pods of other workloads shrink this window.
+const WINDOW: usize = 500;
+const MIN_WINDOW: usize = 8;
+/// The size of a gang that is created at once even if the nodes have no capacity for it yet.
+const GANG_WINDOW: usize = 5000;
+/// The time per pod beyond a full [`WINDOW`]. It grows with the square of the stuck pods.
+const INTERVAL: Duration = Duration::from_millis(200);
+const MIN_RETRY: Duration = Duration::from_secs(1);
+/// No event announces that the pods of other workloads are gone.
+const MAX_RETRY: Duration = Duration::from_secs(5);
+/// A shorter wait is the scheduler's normal backlog.
+const REPORT_AFTER: Duration = Duration::from_secs(3);
+/// `pintle why` takes an Event for current for 15 minutes.
+const REPORT_INTERVAL: Duration = Duration::from_mins(5);
+
+/// A workload's kind and key.
+pub(super) type Key = (&'static str, String);
+
+/// A workload at one sync.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Demand {
+    /// The pods that this sync would create.
+    pub(super) wanted: usize,
+    /// Its pods that no node has taken, or that nodes have rejected.
+    pub(super) stuck: usize,
+    /// Its active pods on nodes.
+    pub(super) placed: usize,
+    /// How many of its pods must exist before any can be scheduled.
+    pub(super) gang: usize,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Grant {
+    pub(super) count: usize,
+    /// Set while the workload is throttled.
+    pub(super) retry: Option<Duration>,
+    /// The stuck pods of all workloads, if an Event is due.
+    pub(super) report: Option<usize>,
+}
+
+#[derive(Default)]
+struct Entry {
+    stuck: usize,
+    /// Pods that it is creating, and the rest of an admitted gang.
+    reserved: usize,
+    /// The size of its gang, if that is admitted.
+    gang: usize,
+    hold: Option<Hold>,
+}
+
+struct Hold {
+    granted_at: Instant,
+    report_at: Instant,
+    /// The bindings after which the window is open again.
+    bindings: usize,
+}
+
+/// The workloads that have stuck pods.
+#[derive(Default)]
+pub(super) struct Ledger {
+    /// The pods that all nodes can hold.
+    pub(super) capacity: usize,
+    entries: HashMap<Key, Entry>,
+}
+
+/// `limit`, halved for each `unit` that is `used`.
+fn share(limit: usize, used: usize, unit: usize) -> usize {
+    limit >> (used / unit).min(usize::BITS as usize - 1)
+}
+
+impl Ledger {
+    pub(super) fn contains(&self, key: &Key) -> bool {
+        self.entries.contains_key(key)
+    }
+
+    pub(super) fn admit(&mut self, key: Key, demand: Demand, now: Instant) -> Grant {
+        let Demand {
+            wanted,
+            stuck,
+            placed,
+            gang,
+        } = demand;
+        let mut entry = self.entries.remove(&key).unwrap_or_default();
+        let hold = entry.hold.take();
+        (entry.stuck, entry.reserved) = (stuck, 0);
+        if wanted == 0 {
+            if stuck > 0 {
+                self.entries.insert(key, entry);
+            }
+            return Grant::default();
+        }
+        let (mut others, mut in_gangs, mut held) = (0, 0, 1);
+        for other in self.entries.values() {
+            let pods = other.stuck + other.reserved;
+            others += pods;
+            in_gangs += if other.gang > 0 { pods } else { 0 };
+            held += usize::from(other.hold.is_some());
+        }
+        // A part of a gang cannot run, so gangs are admitted whole, and only admitted gangs keep others out.
+        let limit = GANG_WINDOW.max(self.capacity);
+        let is_admitted = gang <= entry.gang.max(share(limit, in_gangs, limit / 4));
+        entry.gang = if is_admitted { gang } else { 0 };
+        let base = share(WINDOW, others, (WINDOW / 2).max(self.capacity / 8));
+        // As in TCP's slow start, pods that get through widen the window.
+        let earned = placed.min(WINDOW).max(placed / 8);
+        let window = base.max(MIN_WINDOW).max(earned).max(entry.gang);
+        // Each sync reads all pods, so it is not worth one to create only a few.
+        let least = if stuck < entry.gang {
+            1
+        } else {
+            wanted.min(window / 4)
+        };
+        let mut grant = Grant::default();
+        if stuck + least <= window {
+            grant.count = wanted.min(window - stuck);
+        } else {
+            let hold = entry.hold.insert(hold.unwrap_or(Hold {
+                granted_at: now,
+                report_at: now + REPORT_AFTER,
+                bindings: 0,
+            }));
+            hold.bindings = stuck + least - window;
+            grant = hold.trickle(wanted, others + stuck, held, now);
+        }
+        entry.reserved = grant.count.max(entry.gang.saturating_sub(stuck + placed));
+        self.entries.insert(key, entry);
+        grant
+    }
+
+    /// Notes that a pod was bound. Returns whether that ends its workload's wait.
+    pub(super) fn bound(&mut self, key: &Key) -> bool {
+        let Some(entry) = self.entries.get_mut(key) else {
+            return false;
+        };
+        match entry.stuck.checked_sub(1) {
+            Some(stuck) => entry.stuck = stuck,
+            None => entry.reserved = entry.reserved.saturating_sub(1),
+        }
+        if let Some(hold) = &mut entry.hold {
+            hold.bindings = hold.bindings.saturating_sub(1);
+            return hold.bindings == 0;
+        }
+        if entry.stuck + entry.reserved == 0 {
+            self.entries.remove(key);
+        }
+        false
+    }
+
+    /// Releases what was reserved for pods that the API refused.
+    pub(super) fn refused(&mut self, key: &Key) {
+        if let Some(entry) = self.entries.get_mut(key) {
+            (entry.reserved, entry.gang) = (0, 0);
+        }
+    }
+
+    pub(super) fn forget(&mut self, key: &Key) {
+        self.entries.remove(key);
+    }
+}
+
+impl Hold {
+    /// The `held` workloads share one rate, which falls as the `stuck` pods grow.
+    fn trickle(&mut self, wanted: usize, stuck: usize, held: usize, now: Instant) -> Grant {
+        let factor = stuck.max(WINDOW).saturating_pow(2).saturating_mul(held);
+        let interval = INTERVAL.as_micros() * factor as u128 / WINDOW.pow(2) as u128;
+        let waited = now.duration_since(self.granted_at).as_micros();
+        // Time in which this process was paused earns no burst.
+        let earned = waited.min(MAX_RETRY.as_micros().max(interval)) / interval;
+        if earned > 0 {
+            self.granted_at = now;
+        }
+        let is_due = self.report_at <= now;
+        if is_due {
+            self.report_at = now + REPORT_INTERVAL;
+        }
+        let retry = u64::try_from(interval).map_or(MAX_RETRY, Duration::from_micros);
+        Grant {
+            count: wanted.min(usize::try_from(earned).unwrap_or(wanted)),
+            retry: Some(retry.clamp(MIN_RETRY, MAX_RETRY)),
+            report: is_due.then_some(stuck),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Workloads that each want `replicas` pods, of which none is ever scheduled.
+    struct Pile {
+        ledger: Ledger,
+        now: Instant,
+        pods: Vec<usize>,
+    }
+
+    fn key(index: usize) -> Key {
+        ("Job", index.to_string())
+    }
+
+    impl Pile {
+        fn new(workloads: usize) -> Self {
+            Self {
+                ledger: Ledger::default(),
+                now: Instant::now(),
+                pods: vec![0; workloads],
+            }
+        }
+
+        /// Syncs each workload once a second, and returns the number of pods.
+        fn run(&mut self, seconds: u32, replicas: usize, gang: usize) -> usize {
+            for _ in 0..seconds {
+                for (index, pods) in self.pods.iter_mut().enumerate() {
+                    let demand = Demand {
+                        wanted: (replicas - *pods).min(500),
+                        stuck: *pods,
+                        placed: 0,
+                        gang,
+                    };
+                    *pods += self.ledger.admit(key(index), demand, self.now).count;
+                }
+                self.now += Duration::from_secs(1);
+            }
+            self.pods.iter().sum()
+        }
+    }
+
+    #[test]
+    fn a_million_replicas_grow_ever_slower_also_as_a_gang_or_in_many_workloads() {
+        const MILLION: usize = 1_000_000;
+        for gang in [0, MILLION] {
+            let mut pile = Pile::new(1);
+            let early = pile.run(30, MILLION, gang);
+            assert!((550..=650).contains(&early), "{early}");
+            let [first, second] = [(); 2].map(|()| pile.run(3600, MILLION, gang));
+            assert!(first < 2500 && (1..first / 3).contains(&(second - first)));
+        }
+        let many = Pile::new(100).run(60, MILLION, 0);
+        assert!(many < 2500, "{many}");
+    }
+
+    #[test]
+    fn gangs_are_created_whole_and_the_next_follows_one_that_is_gone() {
+        assert_eq!(Pile::new(1).run(10, 1_000_000, 4800), 4800);
+        let mut pile = Pile::new(100);
+        assert!(pile.run(10, 1000, 1000) < 5000);
+        assert_eq!(pile.pods[..5], [1000, 1000, 1000, 1000, MIN_WINDOW]);
+        pile.ledger.forget(&key(0));
+        let next = Demand {
+            wanted: 500,
+            stuck: MIN_WINDOW,
+            placed: 0,
+            gang: 1000,
+        };
+        assert_eq!(pile.ledger.admit(key(4), next, pile.now).count, 500);
+    }
+
+    #[test]
+    fn beside_a_pile_a_workload_follows_the_scheduler_without_a_timer() {
+        let mut pile = Pile::new(100);
+        pile.run(10, 1_000_000, 0);
+        let (ledger, mut demand, mut rounds) = (&mut pile.ledger, Demand::default(), 0);
+        while demand.placed < 10_000 {
+            (demand.wanted, demand.stuck) = (10_000, 0);
+            demand.stuck = ledger.admit(key(100), demand, pile.now).count;
+            let held = ledger.admit(key(100), demand, pile.now);
+            assert_eq!((held.count, held.report), (0, None));
+            let wakes = (0..demand.stuck).filter(|_| ledger.bound(&key(100)));
+            assert!(wakes.count() > demand.stuck / 2);
+            demand.placed += demand.stuck;
+            rounds += 1;
+        }
+        assert!(rounds < 25, "{rounds}");
+    }
+}
