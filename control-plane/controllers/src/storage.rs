@@ -1,5 +1,6 @@
 //! The controllers of persistent storage.
 
+use crate::node::uptime::Uptime;
 use crate::runtime::harness::Host;
 
 mod attach;
@@ -11,11 +12,11 @@ mod protection;
 pub(crate) mod shared;
 
 /// Starts every storage controller.
-pub(crate) fn start(host: &mut Host) {
+pub(crate) fn start(host: &mut Host, uptime: Uptime) {
     binder::Binder::start(host);
     protection::start(host);
-    attach::AttachDetach::start(host);
+    attach::AttachDetach::start(host, uptime.clone());
     ephemeral::EphemeralVolumes::start(host);
     expand::Expansion::start(host);
-    local::start(host);
+    local::start(host, uptime);
 }

@@ -8,6 +8,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{AttachedVolume, Node, PersistentVolume};
 use k8s_openapi::api::storage::v1::{
@@ -18,9 +19,9 @@ use parking_lot::Mutex;
 use pintle_client::{Client, DeleteParams, ListParams, Patch};
 use pintle_kube_types::{Status, storage};
 use serde_json::json;
-use tokio::time::Instant;
 
 use super::shared::{self, revision_of};
+use crate::node::uptime::Uptime;
 use crate::runtime::clock::Clock;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
 use crate::runtime::objects;
@@ -44,8 +45,10 @@ pub(super) struct AttachDetach {
     complete_at: tokio::sync::Mutex<Option<u64>>,
     /// By volume, the revision of an attachment that this leader has created and the cache may lack.
     created_at: Mutex<HashMap<String, u64>>,
-    /// By volume and node, since when an attachment is no longer wanted.
-    unwanted: Mutex<HashMap<String, HashMap<String, Instant>>>,
+    /// By volume and node, the uptime since which an attachment is no longer wanted.
+    unwanted: Mutex<HashMap<String, HashMap<String, Duration>>>,
+    /// A node cannot report an unmount in the time that the servers lose.
+    uptime: Uptime,
     reporter: Reporter,
     clock: Clock,
     queue: WorkQueue,
@@ -74,13 +77,14 @@ fn new_attachment(volume: &PersistentVolume, node: &str) -> Option<VolumeAttachm
 }
 
 impl AttachDetach {
-    pub(super) fn start(host: &mut Host) {
+    pub(super) fn start(host: &mut Host, uptime: Uptime) {
         let (client, queue) = (host.client(Self::NAME), WorkQueue::new());
         let this = Arc::new(Self {
             informers: Informers::start(host, &client, &queue),
             complete_at: tokio::sync::Mutex::default(),
             created_at: Mutex::default(),
             unwanted: Mutex::default(),
+            uptime,
             reporter: Reporter::new(host.recorder(Self::NAME, Self::NAME), &queue),
             clock: host.clock(),
             client,
@@ -90,12 +94,12 @@ impl AttachDetach {
     }
 
     fn time_unwanted(&self, name: &str, sites: &mut Sites) {
-        let mut unwanted = self.unwanted.lock();
+        let (mut unwanted, now) = (self.unwanted.lock(), self.uptime.now());
         let before = unwanted.remove(name).unwrap_or_default();
         for (node, site) in sites {
             if site.attachment.is_some() && site.wanted.is_none() {
-                let since = before.get(node).copied().unwrap_or_else(Instant::now);
-                site.unwanted_for = since.elapsed();
+                let since = before.get(node).copied().unwrap_or(now);
+                site.unwanted_for = now.saturating_sub(since);
                 let nodes = unwanted.entry(name.to_owned()).or_default();
                 nodes.insert(node.clone(), since);
             }
@@ -228,6 +232,7 @@ impl Reconcile for AttachDetach {
         }
         self.reporter.set(name, plan.notices);
         if let Some(delay) = plan.recheck {
+            let delay = self.uptime.until(self.uptime.now() + delay);
             self.queue.add_after(name.to_owned(), delay);
         }
         // A failure on one node must not hold up the others.

@@ -19,6 +19,7 @@ mod volume;
 
 use std::time::Duration;
 
+use crate::node::uptime::Uptime;
 use crate::runtime::harness::Host;
 
 const NAME: &str = "local-volume-provisioner";
@@ -26,7 +27,7 @@ const NAME: &str = "local-volume-provisioner";
 const RECHECK: Duration = Duration::from_secs(10);
 
 /// Starts the controller's tasks.
-pub(crate) fn start(host: &mut Host) {
+pub(crate) fn start(host: &mut Host, uptime: Uptime) {
     let recorder = host.recorder(NAME, pintle_kube_types::storage::LOCAL_DRIVER);
     class::DefaultClass::start(host);
     let snapshots = snapshot_api::SnapshotApi {
@@ -34,7 +35,7 @@ pub(crate) fn start(host: &mut Host) {
         recorder: recorder.clone(),
     };
     snapshot_class::DefaultSnapshotClass::start(host, snapshots.clone());
-    snapshot::SnapshotController::start(host, snapshots.clone());
+    snapshot::SnapshotController::start(host, snapshots.clone(), uptime);
     content::Snapshotter::start(host, snapshots.clone());
     claim::Provisioner::start(host, recorder.clone(), snapshots);
     volume::Reclaimer::start(host, recorder);

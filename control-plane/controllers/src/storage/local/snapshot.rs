@@ -4,10 +4,12 @@
 //! kubernetes-csi/external-snapshotter, so either can finish the other's work. Who reacts next: [`super::content`].
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::jiff::{SignedDuration, Timestamp};
-use pintle_client::{DeleteParams, Informer, ListParams, object_key};
+use k8s_openapi::jiff::Timestamp;
+use parking_lot::Mutex;
+use pintle_client::{DeleteParams, Informer, InformerEvent, ListParams, object_key};
 use pintle_kube_types::lookup::{at, text};
 use pintle_kube_types::quantity::{Format, Quantity};
 use pintle_kube_types::snapshot::{COPY_METHOD, DataSource};
@@ -19,6 +21,7 @@ use super::snapshot_api::{
     self, API_VERSION, BEING_DELETED, CLASSES, CONTENTS, Halt, IS_DEFAULT, SNAPSHOTS, SnapshotApi,
 };
 use super::{RECHECK, source};
+use crate::node::uptime::Uptime;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::objects;
 use crate::runtime::queue::WorkQueue;
@@ -28,11 +31,14 @@ const FINALIZER: &str = "snapshot.storage.kubernetes.io/volumesnapshot-bound-pro
 const SOURCE_FINALIZER: &str = "snapshot.storage.kubernetes.io/volumesnapshot-as-source-protection";
 /// The Lease of a user's controller, in any namespace, and the index that finds it.
 const LEASE: &str = "snapshot-controller-leader";
-const LEASE_TIMEOUT: SignedDuration = SignedDuration::from_secs(60);
+const LEASE_TIMEOUT: Duration = Duration::from_mins(1);
 
 pub(super) struct SnapshotController {
     api: SnapshotApi,
     leases: Informer<Lease>,
+    uptime: Uptime,
+    /// The uptime at which the Lease was last seen to change. Its holder cannot renew it in time that the servers lose.
+    renewed: Mutex<Duration>,
     queue: WorkQueue,
 }
 
@@ -43,7 +49,7 @@ fn content_name(snapshot: &Value) -> String {
 }
 
 impl SnapshotController {
-    pub(super) fn start(host: &mut Host, api: SnapshotApi) {
+    pub(super) fn start(host: &mut Host, api: SnapshotApi, uptime: Uptime) {
         let (queue, leases) = (WorkQueue::new(), api.client.informer::<Lease>());
         leases.add_index(LEASE, |it| {
             Vec::from_iter((objects::name(&it.metadata) == LEASE).then(String::new))
@@ -56,16 +62,31 @@ impl SnapshotController {
         api.watch(host, &CONTENTS, move |it| {
             changed.add(snapshot_api::key(at(&it.object, "/spec/volumeSnapshotRef")));
         });
-        let this = Arc::new(Self { api, leases, queue });
+        let this = Arc::new(Self {
+            renewed: Mutex::new(uptime.now()),
+            api,
+            leases,
+            uptime,
+            queue,
+        });
+        host.route(&this.leases, &this, Self::note_renewal);
         host.work(&this, &this.queue, 1, synced(&[&this.leases]));
     }
 
-    /// Wrong clocks let both controllers run.
+    fn note_renewal(&self, event: &InformerEvent<Lease>) {
+        if objects::latest(event).is_some_and(|it| objects::name(&it.metadata) == LEASE) {
+            *self.renewed.lock() = self.uptime.now();
+        }
+    }
+
     fn is_lease_held(&self) -> bool {
         let now = self.api.client.now();
+        let is_recent = self.uptime.now() < *self.renewed.lock() + LEASE_TIMEOUT;
         self.leases.by_index(LEASE, "").iter().any(|lease| {
             let renewed = lease.spec.as_ref().and_then(|it| it.renew_time.as_ref());
-            renewed.is_some_and(|at| now.duration_since(at.0).abs() < LEASE_TIMEOUT)
+            renewed.is_some_and(|at| {
+                is_recent || now.duration_since(at.0).unsigned_abs() < LEASE_TIMEOUT
+            })
         })
     }
 
