@@ -46,7 +46,7 @@ mod tests;
 
 /// How long other pods may pass a gang before room is reserved for it.
 const RESERVE_AFTER: Duration = Duration::from_mins(1);
-/// How long a gang may stay incomplete.
+/// How long a gang may stay incomplete without gaining a member.
 const RELEASE_AFTER: Duration = Duration::from_mins(1);
 /// Changes that free no room rarely help, so their retries are batched.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -295,7 +295,7 @@ impl Batch {
         }
         // A gang that never ran has no work to lose by giving its room back at once.
         let group = self.groups.get(name);
-        let is_due = group.is_some_and(|group| !group.progress.started || group.is_expired(fw.now));
+        let is_due = group.is_some_and(|group| !group.progress.started || group.is_expired());
         if unit.urgent && is_due && !self.lines.is_preempting(key) {
             self.release(fw, name);
         }

@@ -45,10 +45,37 @@ pub(super) struct Group {
     /// Whether pending members are scheduled one by one.
     pub(super) open: bool,
     pub(super) preempted: bool,
-    incomplete_since: Option<Instant>,
+    incomplete: Option<Countdown>,
     released: Option<Instant>,
     pub(super) verdict: Option<Verdict>,
     pub(super) written: Option<Instant>,
+}
+
+/// [`RELEASE_AFTER`] passes in this many ticks, so a pause of the scheduler uses up only one of them.
+const TICKS: u32 = 4;
+
+/// The time that an incomplete gang has left.
+#[derive(Debug)]
+struct Countdown {
+    ticks: u32,
+    next_tick: Instant,
+    /// The most members that it has had meanwhile, up to `minCount`.
+    members: usize,
+}
+
+impl Countdown {
+    /// Starts again if the gang has gained a member. Returns the time of the next tick, if that has changed.
+    fn update(&mut self, members: usize, now: Instant) -> Option<Instant> {
+        if members > self.members {
+            (self.ticks, self.members) = (TICKS, members);
+        } else if self.ticks > 0 && self.next_tick <= now {
+            self.ticks -= 1;
+        } else {
+            return None;
+        }
+        self.next_tick = now + RELEASE_AFTER / TICKS;
+        (self.ticks > 0).then_some(self.next_tick)
+    }
 }
 
 impl Group {
@@ -79,9 +106,8 @@ impl Group {
     }
 
     /// Whether it has been incomplete for too long.
-    pub(super) fn is_expired(&self, now: Instant) -> bool {
-        let since = self.incomplete_since;
-        since.is_some_and(|since| since + RELEASE_AFTER <= now)
+    pub(super) fn is_expired(&self) -> bool {
+        self.incomplete.as_ref().is_some_and(|it| it.ticks == 0)
     }
 
     fn members(&self) -> impl Iterator<Item = &Arc<PodInfo>> {
@@ -168,16 +194,23 @@ impl Batch {
             group.progress.started = false;
         }
         if is_running || at_rest || active == 0 || min_count.is_none() {
-            group.incomplete_since = None;
-        } else if !open && group.incomplete_since.is_none() {
-            group.incomplete_since = Some(fw.now);
-            let timer = (fw.now + RELEASE_AFTER, Timer::Group(key.clone()));
-            self.timers.insert(timer);
+            group.incomplete = None;
+        } else if !open {
+            group.incomplete.get_or_insert(Countdown {
+                ticks: TICKS,
+                next_tick: fw.now,
+                members: 0,
+            });
+        }
+        let members = (active + pending).min(min_count.unwrap_or(0));
+        let countdown = group.incomplete.as_mut();
+        if let Some(tick) = countdown.and_then(|it| it.update(members, fw.now)) {
+            self.timers.insert((tick, Timer::Group(key.clone())));
         }
         let (need, preempted, succeeded) =
             (group.need, group.preempted, group.progress.succeeded());
         let was_waiting = group.verdict.as_ref().is_some_and(|it| !it.is_scheduled());
-        let (incomplete, expired) = (group.incomplete_since.is_some(), group.is_expired(fw.now));
+        let (incomplete, expired) = (group.incomplete.is_some(), group.is_expired());
         if std::mem::replace(&mut group.open, open) != open {
             let members = group.pending.values().cloned().collect();
             self.retrack(fw, members);

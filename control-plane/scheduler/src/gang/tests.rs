@@ -138,6 +138,24 @@ fn running_gangs_that_wait_for_each_others_room_are_released() {
 }
 
 #[test]
+fn a_gang_is_not_released_while_it_gains_members_or_the_scheduler_is_paused() {
+    let mut sim = Sim::new(2, 0);
+    sim.gang(&job("a", 1), 8, 8);
+    sim.wait(2);
+    let running = sim.running("a");
+    let lost: Vec<_> = running[..5].iter().map(|pod| sim.delete(pod)).collect();
+    for job in &lost[..4] {
+        sim.create(job, 1);
+        sim.wait(40);
+    }
+    sim.framework.now += std::time::Duration::from_hours(1);
+    sim.wait(5);
+    assert_eq!(sim.evictions, 0);
+    sim.wait(15);
+    assert_eq!(sim.evictions, 3);
+}
+
+#[test]
 fn a_gang_preempts_only_if_all_of_it_then_fits() {
     let mut sim = Sim::new(2, 0);
     sim.create(&ranked(job("high", 1), 9), 2);

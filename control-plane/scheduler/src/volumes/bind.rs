@@ -66,7 +66,7 @@ impl Binder {
             }
             Ok(())
         };
-        let result = tokio::time::timeout(TIMEOUT, work).await;
+        let result = pintle_progress::timeout(TIMEOUT, work).await;
         result
             .unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))
             .map_err(|error| format!("binding volumes: {error}"))

@@ -106,7 +106,7 @@ pub(super) struct Job {
 }
 
 pub(super) struct Sim {
-    framework: Framework,
+    pub(super) framework: Framework,
     batch: Batch,
     seed: u64,
     pub(super) store: Arc<Mutex<Store>>,
