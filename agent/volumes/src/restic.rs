@@ -12,7 +12,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pintle_host::remove;
@@ -26,9 +26,11 @@ use crate::plugin::PluginError;
 use crate::sys::child;
 
 const MIN_VERSION: (u32, u32) = (0, 17);
-/// For the first request. By itself, restic retries an unreachable endpoint for 15 minutes.
+/// For the first command, while it receives no data. By itself, restic retries an unreachable endpoint for 15 minutes.
 const OPEN_TIMEOUT: Duration = Duration::from_mins(1);
 const POLL: Duration = Duration::from_millis(50);
+/// Reading less than this is no progress: a retry reads a few bytes too.
+const PROGRESS_BYTES: u64 = 4 << 10;
 const MAX_OUTPUT: u64 = 16 << 20;
 /// Characters of restic's messages that go into an error, from their start and from their end.
 const EXCERPT: usize = 250;
@@ -238,6 +240,10 @@ impl Restic {
         }
         // An orphan would write into the directory of the next restore.
         child::tie_to_thread(&mut command);
+        // A pod waits for a restore.
+        if matches!(args.first(), Some(&("backup" | "check" | "forget"))) {
+            child::lower_priority(&mut command);
+        }
         command
     }
 
@@ -263,7 +269,7 @@ impl Restic {
             }
             Some(status) => status.to_string(),
             None if self.cancel.is_cancelled() => "cancelled".to_owned(),
-            None => format!("timed out after {timeout:?}"),
+            None => format!("timed out after {timeout:?} without progress"),
         };
         Err(ResticError::Command {
             command: command
@@ -278,13 +284,18 @@ impl Restic {
     }
 
     fn wait(&self, child: &mut Child, timeout: Duration) -> io::Result<Option<ExitStatus>> {
-        let began = Instant::now();
+        let (mut quiet, mut read) = (Duration::ZERO, 0);
         loop {
             let status = child.try_wait()?;
-            if status.is_some() || self.cancel.is_cancelled() || began.elapsed() > timeout {
+            if status.is_some() || self.cancel.is_cancelled() || quiet > timeout {
                 return Ok(status);
             }
             thread::sleep(POLL);
+            // A pause of this machine counts as one poll.
+            quiet += POLL;
+            if let Some(now) = bytes_read(child).filter(|now| *now >= read + PROGRESS_BYTES) {
+                (quiet, read) = (Duration::ZERO, now);
+            }
         }
     }
 }
@@ -295,6 +306,13 @@ impl Drop for Restic {
             tracing::warn!(%error, "failed to delete restic's cache");
         }
     }
+}
+
+/// From files and sockets.
+fn bytes_read(child: &Child) -> Option<u64> {
+    let counters = fs::read_to_string(format!("/proc/{}/io", child.id())).ok()?;
+    let line = counters.lines().next()?;
+    line.strip_prefix("rchar: ")?.parse().ok()
 }
 
 /// A newer snapshot that is not kept may belong to a backup in progress, so it expires later.

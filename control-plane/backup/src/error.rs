@@ -45,8 +45,8 @@ pub enum BackupError {
     /// Backups of several clusters match.
     #[error("the destination has backups of several clusters; select one with --cluster: {}", .0.join(", "))]
     Ambiguous(Vec<String>),
-    /// The destination is too slow, or hangs.
-    #[error("the backup to {0} did not finish within an hour")]
+    /// The destination hangs.
+    #[error("the backup to {0} made no progress for 15 minutes")]
     Timeout(String),
     /// An earlier attempt hangs in the kernel.
     #[error("an earlier backup is still blocked on {0}")]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
+use pintle_progress::Progress;
 use pintle_store::Store;
 use pintle_util::error::chain;
 use tokio::sync::{Mutex, oneshot};
@@ -14,9 +15,11 @@ use crate::catalog::Backup;
 use crate::config::BackupConfig;
 use crate::error::BackupError;
 use crate::keys::Keys;
+use crate::priority;
 use crate::repository::Repository;
 
-const TIMEOUT: Duration = Duration::from_hours(1);
+/// Longer than the retries of an S3 request.
+const STALL_TIMEOUT: Duration = Duration::from_mins(15);
 
 /// What backups need from the control plane.
 #[async_trait::async_trait]
@@ -71,9 +74,10 @@ impl Worker {
         let (id, source) = (store.cluster_id().to_owned(), Arc::clone(cluster));
         let job = self.run(config, move |repository| {
             let time = Timestamp::now();
-            let (backup, mut kept) = repository.save(&id, time, &mut |out| {
-                source.write_snapshot(time.into(), out)
-            })?;
+            let (backup, mut kept) = priority::yielding(
+                |out| source.write_snapshot(time.into(), out),
+                |snapshot| repository.save(&id, time, snapshot),
+            )?;
             kept.push(backup.clone());
             let pruned = repository.prune(&mut kept).map_err(|error| chain(&error));
             let outcome = Outcome {
@@ -104,14 +108,16 @@ impl Worker {
         let cancel = CancellationToken::new();
         let _cancel_on_drop = cancel.clone().drop_guard();
         let (send, result) = oneshot::channel();
+        let progress = Progress::default();
+        let steps = progress.clone();
         let thread = std::thread::Builder::new().name("pintle-backup".to_owned());
         let started = thread.spawn(move || {
-            let result = Repository::open_until(&config, cancel).and_then(|it| work(&it));
+            let result = Repository::open_until(&config, cancel, steps).and_then(|it| work(&it));
             drop(running);
             drop(send.send(result));
         });
         started.map_err(BackupError::io("start", "the backup thread"))?;
-        match tokio::time::timeout(TIMEOUT, result).await {
+        match progress.timeout(STALL_TIMEOUT, result).await {
             Ok(result) => result.unwrap_or(Err(BackupError::Interrupted)),
             Err(_) => Err(BackupError::Timeout(destination)),
         }

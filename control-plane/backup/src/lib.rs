@@ -23,6 +23,7 @@ mod volumes;
 // Layer: the schedule
 mod job;
 mod plan;
+mod priority;
 mod service;
 
 #[cfg(test)]

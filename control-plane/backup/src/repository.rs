@@ -8,6 +8,7 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
+use pintle_progress::Progress;
 use pintle_store::{SnapshotInfo, StoreError, verify_snapshot_from};
 use tokio_util::sync::CancellationToken;
 
@@ -17,7 +18,7 @@ use crate::error::BackupError;
 use crate::keys::Keys;
 use crate::storage::directory::Directory;
 use crate::storage::s3::{self, Bucket, RequestError};
-use crate::storage::{Checked, Contents, Listing, Storage};
+use crate::storage::{Checked, Contents, Counted, Listing, Storage};
 
 const ZSTD_LEVEL: i32 = 1;
 
@@ -25,7 +26,7 @@ impl BackupConfig {
     /// Refuses unusable settings, keys and credentials. It does not access the destination, which may be down.
     pub fn check(&self) -> Result<(), BackupError> {
         if let Destination::S3(config) = &self.destination {
-            s3::client(config)?;
+            s3::client(config, Progress::default())?;
         }
         self.keys().map(drop)
     }
@@ -40,6 +41,8 @@ pub struct Repository {
     pub(crate) config: BackupConfig,
     pub(crate) storage: Box<dyn Storage>,
     cancel: CancellationToken,
+    /// Advances with the data that is written or read.
+    pub(crate) progress: Progress,
     pub(crate) keys: Option<Keys>,
 }
 
@@ -57,12 +60,13 @@ impl Extracted {
 impl Repository {
     /// Reads the keys and credentials.
     pub fn open(config: &BackupConfig) -> Result<Self, BackupError> {
-        Self::open_until(config, CancellationToken::new())
+        Self::open_until(config, CancellationToken::new(), Progress::default())
     }
 
     pub(crate) fn open_until(
         config: &BackupConfig,
         cancel: CancellationToken,
+        progress: Progress,
     ) -> Result<Self, BackupError> {
         let keys = config.keys()?;
         let storage: Box<dyn Storage> = match &config.destination {
@@ -70,12 +74,15 @@ impl Repository {
                 root: root.clone(),
                 creates_root: keys.is_none(),
             }),
-            Destination::S3(config) => Box::new(Bucket::open(config, cancel.clone())?),
+            Destination::S3(config) => {
+                Box::new(Bucket::open(config, cancel.clone(), progress.clone())?)
+            }
         };
         Ok(Self {
             config: config.clone(),
             storage,
             cancel,
+            progress,
             keys,
         })
     }
@@ -211,6 +218,7 @@ impl Repository {
         let mut total = 0;
         let mut out = Checked(out, |bytes: u64| {
             total += bytes;
+            self.progress.advance();
             if self.cancel.is_cancelled() {
                 return Err(io::Error::from(ErrorKind::TimedOut));
             }
@@ -237,7 +245,8 @@ impl Repository {
     pub(crate) fn plaintext(&self, backup: &Backup) -> Result<Box<dyn Read + '_>, BackupError> {
         let location = self.location(backup);
         let failed = BackupError::io("read", &location);
-        let mut input = self.storage.read(&self.path(backup)).map_err(&failed)?;
+        let stored = self.storage.read(&self.path(backup)).map_err(&failed)?;
+        let mut input: Box<dyn Read + '_> = Box::new(Counted(stored, &self.progress));
         if let Some(keys) = &self.keys {
             input = keys.decrypt(&location, input)?;
         }

@@ -5,6 +5,8 @@ pub(crate) mod s3;
 
 use std::io::{self, Read, Write};
 
+use pintle_progress::Progress;
+
 /// The entries of one directory.
 #[derive(Debug, Default)]
 pub(crate) struct Listing {
@@ -26,6 +28,15 @@ pub(crate) trait Storage {
     fn read(&self, path: &str) -> io::Result<Box<dyn Read + '_>>;
 
     fn delete(&self, path: &str) -> io::Result<()>;
+}
+
+/// A reader whose reads count as progress.
+pub(crate) struct Counted<'a, R>(pub(crate) R, pub(crate) &'a Progress);
+
+impl<R: Read> Read for Counted<'_, R> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        self.0.read(into).inspect(|_| self.1.advance())
+    }
 }
 
 /// A writer that passes the size of each write to a check first.

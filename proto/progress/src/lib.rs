@@ -4,6 +4,7 @@
 //! |---|---|
 //! | it reports steps, or bytes arrive | [`Progress::timeout`], with [`Metered`] for a connection |
 //! | it is one opaque step, and repeats | [`Latency::timeout`] for the limit, and [`timeout`] |
+//! | it is one opaque step, and a retry starts from zero | [`RetryLimits`] |
 //! | it is one opaque step | [`timeout`] |
 //!
 //! No deadline counts the time in which this process was paused or its runtime starved, because the response may have
@@ -14,6 +15,8 @@
 // Layer: deadlines and estimates
 mod deadline;
 mod latency;
+mod rest;
+mod retry;
 
 // Layer: connections
 mod metered;
@@ -24,3 +27,5 @@ mod tests;
 pub use deadline::{Progress, Stalled, sleep, timeout};
 pub use latency::Latency;
 pub use metered::Metered;
+pub use rest::rest_after;
+pub use retry::RetryLimits;

@@ -4,6 +4,7 @@ use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use pintle_util::atomic::{self, Durability};
 use rustix::fs::{Advice, fadvise, fstatvfs};
@@ -63,7 +64,9 @@ impl Storage for Directory {
                 unsynced += bytes;
                 if unsynced > SYNC_BYTES {
                     unsynced = 0;
+                    let began = Instant::now();
                     file.sync_data()?;
+                    std::thread::sleep(pintle_progress::rest_after(began.elapsed()));
                 }
                 check_space(&file, bytes)
             }))?;

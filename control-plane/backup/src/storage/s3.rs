@@ -4,34 +4,41 @@
 //! without any, `object_store` would query a cloud's metadata service.
 
 use std::io::{self, Read, Write};
+use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes};
 use futures_util::TryStreamExt;
 use futures_util::stream::BoxStream;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential};
-use object_store::client::{HttpClient, HttpConnector};
+use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path;
 use object_store::{
-    ClientOptions, MultipartUpload, ObjectStore, ObjectStoreExt, RetryConfig,
+    GetOptions, GetRange, MultipartId, ObjectStore, ObjectStoreExt, PutPayload, RetryConfig,
     StaticCredentialProvider,
 };
+use pintle_progress::Progress;
+use pintle_util::backoff::Backoff;
 use pintle_util::error::root_cause;
 use rustls::RootCertStore;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
-use url::{Host, Url};
+use url::Url;
 
 use super::{Contents, Listing, Storage};
 use crate::config::{Credentials, S3Config};
 use crate::error::BackupError;
 
+mod transport;
+
+use transport::{CONNECT_TIMEOUT, Transport};
+
 /// S3's minimum. One part is in memory at a time.
 pub(crate) const PART_BYTES: usize = 5 << 20;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Also limits the upload of one part.
-const READ_TIMEOUT: Duration = Duration::from_mins(2);
+/// A transfer that has begun is resumed for this long after a request has failed.
+const RESUME_TIMEOUT: Duration = Duration::from_mins(5);
+const RESUME: Backoff = Backoff::from_millis(250, 30_000);
 const MAX_MESSAGE_CHARS: usize = 600;
 
 /// A failed request, as text that is safe for an Event or a terminal.
@@ -67,7 +74,7 @@ impl RequestError {
 }
 
 /// Validates the settings and reads their files, without a request.
-pub(crate) fn client(config: &S3Config) -> Result<AmazonS3, BackupError> {
+pub(crate) fn client(config: &S3Config, progress: Progress) -> Result<AmazonS3, BackupError> {
     let is_name = |text: &str| {
         text.starts_with(char::is_alphanumeric)
             && text
@@ -105,10 +112,10 @@ pub(crate) fn client(config: &S3Config) -> Result<AmazonS3, BackupError> {
         token,
     });
     let failed = BackupError::io("create a client for", &config.endpoint);
-    let http = http_client(&endpoint, roots(config, &endpoint)?).map_err(&failed)?;
+    let http = Transport::new(&endpoint, roots(config, &endpoint)?, progress).map_err(&failed)?;
     AmazonS3Builder::new()
         .with_credentials(Arc::new(credentials))
-        .with_http_connector(Connector(http))
+        .with_http_connector(http)
         .with_endpoint(endpoint.as_str())
         .with_region(&config.region)
         .with_bucket_name(&config.bucket)
@@ -149,36 +156,6 @@ fn roots(config: &S3Config, endpoint: &Url) -> Result<RootCertStore, BackupError
     Ok(roots)
 }
 
-fn http_client(endpoint: &Url, roots: RootCertStore) -> io::Result<reqwest::Client> {
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let tls =
-        rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let tls = tls.map_err(io::Error::other)?.with_root_certificates(roots);
-    let builder = reqwest::Client::builder()
-        .tls_backend_preconfigured(tls.with_no_client_auth())
-        .redirect(reqwest::redirect::Policy::none())
-        .connect_timeout(CONNECT_TIMEOUT)
-        .read_timeout(READ_TIMEOUT)
-        .user_agent(concat!("pintle/", env!("CARGO_PKG_VERSION")));
-    let builder = match endpoint.host() {
-        Some(Host::Ipv4(address)) if address.is_loopback() => builder.no_proxy(),
-        Some(Host::Ipv6(std::net::Ipv6Addr::LOCALHOST) | Host::Domain("localhost")) => {
-            builder.no_proxy()
-        }
-        _ => builder,
-    };
-    builder.build().map_err(io::Error::other)
-}
-
-#[derive(Debug)]
-struct Connector(reqwest::Client);
-
-impl HttpConnector for Connector {
-    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(self.0.clone()))
-    }
-}
-
 pub(crate) struct Bucket {
     client: AmazonS3,
     prefix: String,
@@ -188,12 +165,16 @@ pub(crate) struct Bucket {
 }
 
 impl Bucket {
-    pub(crate) fn open(config: &S3Config, cancel: CancellationToken) -> Result<Self, BackupError> {
+    pub(crate) fn open(
+        config: &S3Config,
+        cancel: CancellationToken,
+        progress: Progress,
+    ) -> Result<Self, BackupError> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build();
         Ok(Self {
-            client: client(config)?,
+            client: client(config, progress)?,
             prefix: config.prefix.clone(),
             cancel,
             runtime: runtime.map_err(BackupError::io("create a client for", &config.endpoint))?,
@@ -211,6 +192,24 @@ impl Bucket {
         response
             .ok_or(io::ErrorKind::TimedOut)?
             .map_err(|error| RequestError::of(&error))
+    }
+
+    /// As [`Self::wait`], and repeats the request through an outage, which would otherwise waste the transfer so far.
+    fn persist<T>(&self, request: impl AsyncFn() -> object_store::Result<T>) -> io::Result<T> {
+        self.wait(async {
+            let (mut first_failure, mut delay) = (None, RESUME.first);
+            loop {
+                let result = request().await;
+                // A missing object or permission has a variant of its own.
+                if !matches!(result, Err(object_store::Error::Generic { .. }))
+                    || first_failure.get_or_insert_with(Instant::now).elapsed() > RESUME_TIMEOUT
+                {
+                    return result;
+                }
+                tokio::time::sleep(delay).await;
+                delay = RESUME.after(delay);
+            }
+        })
     }
 }
 
@@ -236,11 +235,13 @@ impl Storage for Bucket {
             bucket: self,
             path: self.path(path)?,
             part: Vec::new(),
-            multipart: None,
+            id: None,
+            stored: Vec::new(),
         };
         let written = contents(&mut upload).and_then(|()| upload.finish());
-        if let (Err(_), Some(multipart)) = (&written, &mut upload.multipart) {
-            let abort = async { tokio::time::timeout(CONNECT_TIMEOUT, multipart.abort()).await };
+        if let (Err(_), Some(id)) = (&written, &upload.id) {
+            let abort = self.client.abort_multipart(&upload.path, id);
+            let abort = async { tokio::time::timeout(CONNECT_TIMEOUT, abort).await };
             if !matches!(self.runtime.block_on(abort), Ok(Ok(()))) {
                 tracing::warn!(path, "failed to abort a multipart upload");
             }
@@ -249,11 +250,14 @@ impl Storage for Bucket {
     }
 
     fn read(&self, path: &str) -> io::Result<Box<dyn Read + '_>> {
-        let body = self.wait(self.client.get(&self.path(path)?))?.into_stream();
-        let body = Box::pin(futures_util::StreamExt::fuse(body));
+        let response = self.wait(self.client.get(&self.path(path)?))?;
         Ok(Box::new(Download {
             bucket: self,
-            body,
+            path: self.path(path)?,
+            etag: response.meta.e_tag.clone(),
+            left: response.range.clone(),
+            has_advanced: false,
+            body: response.into_stream(),
             chunk: Bytes::new(),
         }))
     }
@@ -269,30 +273,47 @@ struct Upload<'a> {
     bucket: &'a Bucket,
     path: Path,
     part: Vec<u8>,
-    multipart: Option<Box<dyn MultipartUpload>>,
+    /// Of the multipart upload, once it has begun.
+    id: Option<MultipartId>,
+    stored: Vec<PartId>,
 }
 
 impl Upload<'_> {
-    fn finish(&mut self) -> io::Result<()> {
-        let (bucket, part) = (self.bucket, std::mem::take(&mut self.part).into());
-        let Some(multipart) = &mut self.multipart else {
-            return bucket.wait(bucket.client.put(&self.path, part)).map(drop);
+    fn send_part(&mut self) -> io::Result<MultipartId> {
+        let (bucket, path) = (self.bucket, &self.path);
+        let id = match self.id.clone() {
+            Some(id) => id,
+            None => bucket.wait(bucket.client.create_multipart(path))?,
         };
-        bucket.wait(multipart.put_part(part))?;
-        bucket.wait(multipart.complete()).map(drop)
+        self.id = Some(id.clone());
+        let (index, part) = (self.stored.len(), std::mem::take(&mut self.part));
+        let part = PutPayload::from(part);
+        let send = async || bucket.client.put_part(path, &id, index, part.clone()).await;
+        let stored = bucket.persist(send)?;
+        self.stored.push(stored);
+        Ok(id)
+    }
+
+    fn finish(&mut self) -> io::Result<()> {
+        let (bucket, client) = (self.bucket, &self.bucket.client);
+        if self.id.is_none() {
+            let part = std::mem::take(&mut self.part).into();
+            return bucket.wait(client.put(&self.path, part)).map(drop);
+        }
+        let (id, parts) = (self.send_part()?, &self.stored);
+        let complete = async || {
+            client
+                .complete_multipart(&self.path, &id, parts.clone())
+                .await
+        };
+        bucket.persist(complete).map(drop)
     }
 }
 
 impl Write for Upload<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.part.len() == PART_BYTES && !bytes.is_empty() {
-            let bucket = self.bucket;
-            let multipart = match self.multipart.take() {
-                Some(multipart) => multipart,
-                None => bucket.wait(bucket.client.put_multipart(&self.path))?,
-            };
-            let part = std::mem::take(&mut self.part).into();
-            bucket.wait(self.multipart.insert(multipart).put_part(part))?;
+            self.send_part()?;
         }
         let length = bytes.len().min(PART_BYTES - self.part.len());
         self.part.extend_from_slice(&bytes[..length]);
@@ -304,18 +325,45 @@ impl Write for Upload<'_> {
     }
 }
 
+/// Resumes at its offset after an error, if data has arrived since the last one.
 struct Download<'a> {
     bucket: &'a Bucket,
+    path: Path,
+    etag: Option<String>,
+    /// The bytes that have not arrived.
+    left: Range<u64>,
+    has_advanced: bool,
     body: BoxStream<'static, object_store::Result<Bytes>>,
     chunk: Bytes,
 }
 
+impl Download<'_> {
+    fn resume(&mut self) -> io::Result<()> {
+        let options = GetOptions {
+            if_match: self.etag.clone(),
+            range: Some(GetRange::Bounded(self.left.clone())),
+            ..GetOptions::default()
+        };
+        let client = &self.bucket.client;
+        let get = async || client.get_opts(&self.path, options.clone()).await;
+        let response = self.bucket.persist(get)?;
+        (self.body, self.has_advanced) = (response.into_stream(), false);
+        Ok(())
+    }
+}
+
 impl Read for Download<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        while self.chunk.is_empty() {
-            match self.bucket.wait(self.body.try_next())? {
-                Some(chunk) => self.chunk = chunk,
-                None => return Ok(0),
+        while self.chunk.is_empty() && !self.left.is_empty() {
+            match self.bucket.wait(self.body.try_next()) {
+                Ok(Some(chunk)) => {
+                    self.left.start += chunk.len() as u64;
+                    self.has_advanced |= !chunk.is_empty();
+                    self.chunk = chunk;
+                }
+                Ok(None) => self.left.end = self.left.start,
+                Err(_) if self.has_advanced => self.resume()?,
+                Err(error) => return Err(error),
             }
         }
         (&mut self.chunk).reader().read(into)

@@ -5,10 +5,12 @@ use std::io::Read;
 use std::sync::Arc;
 
 use axum::extract::{DefaultBodyLimit, Query, State};
-use axum::http::{Method, StatusCode, Uri};
+use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
+use pintle_progress::Progress;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
@@ -24,6 +26,10 @@ struct Mock {
     /// Requests with this method get this status and error code.
     refusal: Option<(Method, u16, &'static str)>,
     truncates: bool,
+    /// This many requests for the second part of an upload fail.
+    outage: usize,
+    /// The next downloads break off after this many bytes, in reverse order.
+    cuts: Vec<usize>,
     /// A request cancels it and never gets a response.
     hangs: Option<CancellationToken>,
 }
@@ -77,6 +83,7 @@ async fn respond(
     Query(query): Query<HashMap<String, String>>,
     method: Method,
     uri: Uri,
+    headers: HeaderMap,
     body: Bytes,
 ) -> Response {
     let hangs = mock.lock().hangs.take();
@@ -91,6 +98,10 @@ async fn respond(
         );
         return (StatusCode::from_u16(*status).unwrap(), body).into_response();
     }
+    if mock.outage > 0 && query.get("partNumber").is_some_and(|it| it == "2") {
+        mock.outage -= 1;
+        return StatusCode::SERVICE_UNAVAILABLE.into_response();
+    }
     let key = uri.path().trim_start_matches("/bucket/").to_owned();
     let mut response = b"<Result><UploadId>1</UploadId><ETag>1</ETag></Result>".to_vec();
     match (method.as_str(), query.contains_key("uploadId")) {
@@ -98,6 +109,10 @@ async fn respond(
             response = mock
                 .list(query.get("prefix").map_or("", String::as_str))
                 .into();
+        }
+        ("GET", _) if !mock.cuts.is_empty() => {
+            let cut = mock.cuts.pop().unwrap();
+            return broken_download(&mock.objects[&key], &headers, cut);
         }
         ("GET", _) => {
             response = mock.objects[&key][..mock.objects[&key].len() - usize::from(mock.truncates)]
@@ -115,6 +130,50 @@ async fn respond(
         _ => mock.upload = None,
     }
     ([("etag", "1")], response).into_response()
+}
+
+/// The requested range of `object`, over a connection that breaks after `cut` bytes.
+fn broken_download(object: &[u8], headers: &HeaderMap, cut: usize) -> Response {
+    let range = headers.get("range").map(|it| it.to_str().unwrap());
+    let start = range.map_or(0, |it| {
+        it.split(['=', '-']).nth(1).unwrap().parse().unwrap()
+    });
+    let (rest, size) = (&object[start..], object.len());
+    let sent = Bytes::copy_from_slice(&rest[..cut.min(rest.len())]);
+    let body = stream::iter([Ok(sent)]).chain(stream::once(async {
+        // The data is flushed before the error closes the connection.
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        Err(std::io::Error::other("cut"))
+    }));
+    let body = body.take(1 + usize::from(cut < rest.len()));
+    let head = [
+        ("content-length", rest.len().to_string()),
+        (
+            "content-range",
+            format!("bytes {start}-{}/{size}", size - 1),
+        ),
+    ];
+    let status = range.map_or(StatusCode::OK, |_| StatusCode::PARTIAL_CONTENT);
+    (status, head, axum::body::Body::from_stream(body)).into_response()
+}
+
+#[test]
+fn an_upload_and_a_download_resume_after_an_outage() {
+    let mut fixture = Fixture::new(0);
+    let (mock, config) = Mock::start(&mut fixture, "p");
+    let bucket = Bucket::open(&config, CancellationToken::new(), Progress::default()).unwrap();
+    let (data, mut read) = (noise(PART_BYTES + 1), Vec::new());
+    // One more than the retries of a request.
+    mock.lock().outage = 4;
+    bucket
+        .write("large", &mut |out| out.write_all(&data))
+        .unwrap();
+    mock.lock().cuts = vec![usize::MAX, 4000, 3000, 2000, 1000];
+    let mut download = bucket.read("large").unwrap();
+    download.read_to_end(&mut read).unwrap();
+    assert!(read == data);
+    let mock = mock.lock();
+    assert_eq!((mock.outage, mock.cuts.len()), (0, 0));
 }
 
 #[test]
@@ -167,7 +226,7 @@ fn a_large_file_is_streamed_in_parts_and_a_stalled_upload_is_aborted() {
     let mut fixture = Fixture::new(0);
     let (mock, config) = Mock::start(&mut fixture, "p");
     let (deadline, data) = (CancellationToken::new(), noise(2 * PART_BYTES + 1));
-    let bucket = Bucket::open(&config, deadline.clone()).unwrap();
+    let bucket = Bucket::open(&config, deadline.clone(), Progress::default()).unwrap();
     for data in [&data[..], &data[1..]] {
         bucket
             .write("large", &mut |out| out.write_all(data))

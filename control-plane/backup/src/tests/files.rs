@@ -149,9 +149,35 @@ async fn a_hung_destination_times_out_and_threads_do_not_pile_up() {
     let (_release, hung) = std::sync::mpsc::channel::<()>();
     fails(
         worker.run(&config, move |_| Ok(hung.recv())).await,
-        "within an hour",
+        "no progress for 15 minutes",
     );
     fails(worker.run(&config, |_| Ok(())).await, "still blocked");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backup_runs_for_as_long_as_it_advances() {
+    let directory = tempfile::tempdir().unwrap();
+    let (worker, config) = (Worker::default(), BackupConfig::local(directory.path()));
+    let (share, shared) = std::sync::mpsc::channel();
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let work = worker.run(&config, move |repository| {
+        share.send(repository.progress.clone()).unwrap();
+        Ok(released.recv())
+    });
+    let trickle = async {
+        // The clock stands still while a blocking task runs.
+        let progress = tokio::task::spawn_blocking(move || shared.recv().unwrap());
+        let progress = progress.await.unwrap();
+        for _ in 0..100 {
+            tokio::time::sleep(std::time::Duration::from_mins(10)).await;
+            progress.advance();
+        }
+    };
+    tokio::select! {
+        biased;
+        outcome = work => panic!("{outcome:?}"),
+        () = trickle => drop(release),
+    }
 }
 
 #[test]

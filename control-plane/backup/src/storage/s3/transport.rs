@@ -1,0 +1,104 @@
+//! The HTTP client of a bucket. Its requests time out only when no data moves.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use object_store::ClientOptions;
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
+    HttpResponseBody, HttpService,
+};
+use pintle_progress::Progress;
+use rustls::RootCertStore;
+use url::{Host, Url};
+
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_mins(2);
+/// The step in which an upload's progress is counted.
+const CHUNK_BYTES: usize = 32 << 10;
+
+#[derive(Clone, Debug)]
+pub(super) struct Transport {
+    downloads: reqwest::Client,
+    /// Without reqwest's read timeout, which runs from the first byte of a request.
+    uploads: reqwest::Client,
+    progress: Progress,
+}
+
+impl Transport {
+    pub(super) fn new(
+        endpoint: &Url,
+        roots: RootCertStore,
+        progress: Progress,
+    ) -> io::Result<Self> {
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let tls = rustls::ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .map_err(io::Error::other)?;
+        let tls = tls.with_root_certificates(roots).with_no_client_auth();
+        let builder = || {
+            let builder = reqwest::Client::builder()
+                .tls_backend_preconfigured(tls.clone())
+                .redirect(reqwest::redirect::Policy::none())
+                .connect_timeout(CONNECT_TIMEOUT)
+                .user_agent(concat!("pintle/", env!("CARGO_PKG_VERSION")));
+            match endpoint.host() {
+                Some(Host::Ipv4(address)) if address.is_loopback() => builder.no_proxy(),
+                Some(Host::Ipv6(std::net::Ipv6Addr::LOCALHOST) | Host::Domain("localhost")) => {
+                    builder.no_proxy()
+                }
+                _ => builder,
+            }
+        };
+        let downloads = builder().read_timeout(STALL_TIMEOUT).build();
+        Ok(Self {
+            downloads: downloads.map_err(io::Error::other)?,
+            uploads: builder().build().map_err(io::Error::other)?,
+            progress,
+        })
+    }
+
+    async fn upload(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let (head, body) = request.into_parts();
+        let data = HttpResponseBody::new(body).bytes().await?;
+        let progress = self.progress.clone();
+        let chunks = (0..data.len()).step_by(CHUNK_BYTES).map(move |start| {
+            progress.advance();
+            Ok::<_, io::Error>(data.slice(start..data.len().min(start + CHUNK_BYTES)))
+        });
+        let request = self.uploads.request(head.method, head.uri.to_string());
+        let body = reqwest::Body::wrap_stream(futures_util::stream::iter(chunks));
+        let exchange = async {
+            let response = request.headers(head.headers).body(body).send().await?;
+            let (status, headers) = (response.status(), response.headers().clone());
+            let mut response = HttpResponse::new(response.bytes().await?.into());
+            (*response.status_mut(), *response.headers_mut()) = (status, headers);
+            Ok::<_, reqwest::Error>(response)
+        };
+        match self.progress.timeout(STALL_TIMEOUT, exchange).await {
+            // Each upload is a PUT, so it is safe to repeat.
+            Ok(result) => {
+                result.map_err(|error| HttpError::new(HttpErrorKind::Request, error.without_url()))
+            }
+            Err(stalled) => Err(HttpError::new(HttpErrorKind::Timeout, stalled)),
+        }
+    }
+}
+
+#[async_trait::async_trait]
+impl HttpService for Transport {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        if request.method() == reqwest::Method::PUT && request.body().content_length() > 0 {
+            self.upload(request).await
+        } else {
+            self.downloads.call(request).await
+        }
+    }
+}
+
+impl HttpConnector for Transport {
+    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(HttpClient::new(self.clone()))
+    }
+}
