@@ -15,6 +15,7 @@
 //! Who is so far behind that the entries have left the leader's memory gets one append after the other.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -24,19 +25,67 @@ use openraft::{EntryPayload, LogId, Vote};
 use parking_lot::Mutex;
 use pintle_proto::raft::{Kind, RaftRequest};
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::Instant;
 
-use super::group::ANSWER;
+use super::members::CAUGHT_UP;
 use super::message;
 use super::network::{Mail, MailError, Remote, RpcResult, unreachable};
 use super::runtime;
 use super::transport::Peer;
 use super::types::{RaftEntry, TypeConfig};
+use crate::request::size_hint;
 
 /// Appends under way at once.
 const MOST: usize = 8;
-/// Bytes in them from which on no more follow.
-const MOST_BYTES: usize = 4 << 20;
+/// The bounds of a [`Window`].
+const MIN_BYTES: usize = 128 << 10;
+const MAX_BYTES: usize = 4 << 20;
+/// Bytes in flight should be acknowledged within this. A member of 0.3.0 waits as long for an append that was overtaken.
+const DRAIN_TIME: Duration = Duration::from_secs(5);
+
+/// The bytes in flight from which on no more follow, and the size at which an append is closed. It follows the member's
+/// link and disk, so that a backlog is acknowledged piece by piece and a lost connection costs little.
+#[derive(Debug)]
+pub(super) struct Window(usize);
+
+impl Default for Window {
+    fn default() -> Self {
+        Self(2 * MIN_BYTES)
+    }
+}
+
+impl Window {
+    /// An append that made `in_flight` bytes was acknowledged after `took`.
+    fn acknowledged(&mut self, in_flight: usize, took: Duration) {
+        let fits = in_flight as u128 * DRAIN_TIME.as_micros() / took.as_micros().max(1);
+        let fits = usize::try_from(fits).unwrap_or(MAX_BYTES);
+        let bytes = if took > DRAIN_TIME {
+            self.0.min(fits)
+        } else {
+            self.0.max(fits.min(2 * in_flight))
+        };
+        self.0 = bytes.clamp(MIN_BYTES, MAX_BYTES);
+    }
+
+    fn failed(&mut self) {
+        self.0 = MIN_BYTES.max(self.0 / 2);
+    }
+
+    /// Leaves what goes into one append, at least one entry.
+    fn limit(&self, entries: &mut Vec<RaftEntry>) {
+        let Some((_, before_last)) = entries.split_last() else {
+            return;
+        };
+        let mut bytes = 0;
+        let closing = before_last.iter().position(|entry| {
+            if let EntryPayload::Normal(proposal) = &entry.payload {
+                bytes += proposal.requests.iter().map(size_hint).sum::<usize>();
+            }
+            bytes >= self.0
+        });
+        entries.truncate(closing.map_or(usize::MAX, |at| at + 1));
+    }
+}
 
 /// What is under way to a member, in the name of the leader of one term.
 #[derive(Default)]
@@ -57,6 +106,9 @@ pub(super) struct Appends {
 struct Answered {
     last: Option<LogId<u64>>,
     bytes: usize,
+    /// With those before it, when it was sent.
+    in_flight: usize,
+    took: Duration,
     answer: Result<Bytes, MailError>,
 }
 
@@ -76,10 +128,10 @@ impl Appends {
         self.vote == *vote && (self.from..=self.matching).contains(&before)
     }
 
-    fn has_room(&self) -> bool {
+    fn has_room(&self, window: &Window) -> bool {
         let takes_them = self.matching > self.from;
         self.under_way.is_empty()
-            || takes_them && self.under_way.len() < MOST && self.bytes < MOST_BYTES
+            || takes_them && self.under_way.len() < MOST && self.bytes < window.0
     }
 }
 
@@ -107,7 +159,7 @@ impl Announcer {
         runtime::spawn(async move {
             while let Some(append) = this.next() {
                 // Should this get lost, a heartbeat tells the same.
-                drop(timeout(ANSWER, mail.send(peer.clone(), Kind::Append, append)).await);
+                drop(mail.send(peer.clone(), Kind::Append, append).await);
             }
         });
     }
@@ -144,7 +196,7 @@ impl Remote {
                 return Ok(AppendEntriesResponse::PartialSuccess(matching));
             }
             let next = end.map_or(0, |end| end.index + 1);
-            let has_room = follows && self.appends.has_room();
+            let has_room = follows && self.appends.has_room(&self.window);
             tokio::select! {
                 biased;
                 Some(answered) = self.appends.under_way.next() => {
@@ -168,8 +220,8 @@ impl Remote {
         rpc.entries.retain(|entry| Some(entry.log_id) > end);
         if !rpc.entries.is_empty() {
             rpc.prev_log_id = end;
-            return if self.appends.has_room() {
-                self.send(&rpc)
+            return if self.appends.has_room(&self.window) {
+                self.send(rpc)
             } else {
                 Ok(())
             };
@@ -198,7 +250,7 @@ impl Remote {
         if entries.is_empty() {
             return Ok(false);
         }
-        self.send(&AppendEntriesRequest {
+        self.send(AppendEntriesRequest {
             vote: self.appends.vote,
             prev_log_id: self.appends.end,
             leader_commit: self.appends.committed,
@@ -207,8 +259,9 @@ impl Remote {
         Ok(true)
     }
 
-    fn send(&mut self, rpc: &AppendEntriesRequest<TypeConfig>) -> RpcResult<()> {
-        let body = self.encoded(message::encode_append(rpc))?;
+    fn send(&mut self, mut rpc: AppendEntriesRequest<TypeConfig>) -> RpcResult<()> {
+        self.window.limit(&mut rpc.entries);
+        let body = self.encoded(message::encode_append(&rpc))?;
         let (last, bytes) = (rpc.entries.last().map(|entry| entry.log_id), body.len());
         let request = RaftRequest {
             kind: Kind::Append.into(),
@@ -217,12 +270,16 @@ impl Remote {
             ..RaftRequest::default()
         };
         let (mail, peer) = (self.mail.clone(), self.peer.clone());
+        let (in_flight, began) = (self.appends.bytes + bytes, Instant::now());
         // It arrives even if nobody waits for the answer any more.
         let sent = runtime::spawn(async move {
+            let answer = mail.deliver(peer, request).await;
             Answered {
                 last,
                 bytes,
-                answer: mail.deliver(peer, request).await,
+                in_flight,
+                took: began.elapsed(),
+                answer,
             }
         });
         let appends = &mut self.appends;
@@ -239,15 +296,25 @@ impl Remote {
         let Answered {
             last,
             bytes,
+            in_flight,
+            took,
             answer,
         } = answered;
         let response = match answer {
             Ok(body) => self.decoded(message::decode_appended(body)),
-            Err(error) => Err(unreachable(&error)),
+            Err(error) => {
+                self.window.failed();
+                Err(unreachable(&error))
+            }
         };
         if let Ok(AppendEntriesResponse::Success) = response {
             self.appends.matching = last;
             self.appends.bytes -= bytes;
+            self.window.acknowledged(in_flight, took);
+            let index = last.map_or(0, |last| last.index);
+            let is_current = index + CAUGHT_UP >= self.log.last_index();
+            let catch_up = &self.mail.group.catch_up;
+            catch_up.received_entries(self.peer.id, index, is_current);
             return Ok(None);
         }
         let is_first = self.appends.matching == self.appends.from;
@@ -264,8 +331,6 @@ impl Remote {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use futures_util::FutureExt;
     use futures_util::future::BoxFuture;
     use openraft::BasicNode;
@@ -273,7 +338,7 @@ mod tests {
     use openraft::storage::RaftLogStorageExt;
     use pintle_proto::raft::RaftResponse;
     use tempfile::TempDir;
-    use tokio::time::sleep;
+    use tokio::time::{sleep, timeout};
 
     use super::*;
     use crate::raft::group::Group;
@@ -283,6 +348,24 @@ mod tests {
     use crate::raft::transport::{Transport, TransportError};
     use crate::raft::types::log_id;
     use crate::wal::frame::Position;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn the_window_follows_the_link() {
+        let mut window = Window::default();
+        let mut settle = |bytes_per_second: u32| {
+            for _ in 0..5 {
+                let took = Duration::from_secs(window.0 as u64) / bytes_per_second;
+                window.acknowledged(window.0, took);
+            }
+            window.0
+        };
+        assert_eq!(settle(100_000_000), MAX_BYTES);
+        assert_eq!(settle(125_000), 625_000);
+        assert_eq!(settle(1000), MIN_BYTES);
+        assert_eq!(settle(100_000_000), MAX_BYTES);
+    }
 
     fn at(index: u64) -> LogId<u64> {
         log_id(Position { term: 1, index })
@@ -393,7 +476,7 @@ mod tests {
             entries: (first..=last).map(entry).collect(),
             leader_commit: None,
         };
-        remote.append_entries(rpc, RPCOption::new(ANSWER)).await
+        remote.append_entries(rpc, RPCOption::new(SECOND)).await
     }
 
     async fn replicate(remote: &mut Remote, first: u64, last: u64) -> AppendEntriesResponse<u64> {
@@ -456,7 +539,7 @@ mod tests {
         let (_dir, _log, mut remote) = leader(Access(Arc::clone(&network))).await;
         for _ in 0..3 {
             let patience = Duration::from_millis(30);
-            let given_up = tokio::time::timeout(patience, replicate(&mut remote, 0, 0)).await;
+            let given_up = timeout(patience, replicate(&mut remote, 0, 0)).await;
             given_up.unwrap_err();
         }
         let answer = replicate(&mut remote, 0, 0).await;
@@ -476,11 +559,10 @@ mod tests {
                 entries: vec![entry(0)],
                 leader_commit: Some(at(committed)),
             };
-            let sent = remote.append_entries(rpc, RPCOption::new(ANSWER));
-            timeout(ANSWER / 10, sent).await.unwrap_err();
+            let sent = remote.append_entries(rpc, RPCOption::new(SECOND));
+            timeout(SECOND, sent).await.unwrap_err();
             assert!(waited_for() <= 2, "{} messages", waited_for());
         }
-        sleep(ANSWER * 2).await;
-        assert_eq!(waited_for(), 1, "the entry itself");
+        assert_eq!(waited_for(), 2, "the entry and one commit");
     }
 }

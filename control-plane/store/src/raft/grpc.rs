@@ -4,12 +4,13 @@
 //! arrives is for [`PeerService`]. Both sides want a certificate of the cluster's CA that is
 //! valid for [`MEMBER_NAME`], so that a node's or a user's certificate opens no door here.
 //!
-//! A connection is kept per member, and found dead by HTTP/2 pings within two seconds, so that
-//! a healed network is used at once and not only when TCP tries again.
+//! A connection is kept per member and [`Lane`]. HTTP/2 pings keep it from being idle, and [`socket`] ends it when
+//! the member goes silent, so that a healed network is used at once and not only when TCP tries again.
 //!
 //! A server of another cluster has a certificate of another CA. Where one answers in the place of a member, that
 //! is told as its refusal, so that it does not look like a network that fails.
 
+mod socket;
 #[cfg(test)]
 mod tests;
 
@@ -19,14 +20,16 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, Shared};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use hyper::body::Incoming;
 use hyper::client::conn::http2 as client;
 use hyper::server::conn::http2 as server;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
+use pintle_progress::Progress;
 use pintle_proto::MAX_MESSAGE_BYTES;
 use pintle_proto::raft::raft_client::RaftClient;
 use pintle_proto::raft::raft_server::{Raft, RaftServer};
@@ -37,6 +40,7 @@ use rustls::server::ParsedCertificate;
 use rustls_pki_types::{CertificateDer, ServerName};
 use tokio::io::AsyncBufReadExt as _;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -47,15 +51,20 @@ use tonic::{Request, Response, Status};
 
 use super::group::HANG;
 use super::inbox::PeerService;
-use super::transport::{Peer, Transport, TransportError, displaced};
+use super::transport::{Lane, Peer, Transport, TransportError, displaced};
+use socket::{Liveness, MAX_SILENCE, Socket};
 
 /// The DNS name that the certificate of every member carries, whatever its address.
 pub const MEMBER_NAME: &str = "raft.pintle.internal";
 
-/// How long a connection may take to be made.
-const CONNECT_LIMIT: Duration = Duration::from_secs(1);
-/// A connection that is silent gets a ping, and has as long again to answer it.
+/// How long TCP may take to connect.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// An attempt to connect is joined by another this often, while TCP's own retries back off.
+const CONNECT_INTERVAL: Duration = Duration::from_secs(1);
+/// An idle connection gets a ping this often.
 const PING: Duration = Duration::from_secs(1);
+/// A ping may wait behind data, so hyper must not give up on it.
+const PING_TIMEOUT: Duration = Duration::from_hours(1);
 /// Connections finish their calls within this after a stop.
 const DRAIN_LIMIT: Duration = Duration::from_millis(500);
 /// A handshake is aborted once this many later connections were accepted, so that a flood can
@@ -72,10 +81,18 @@ fn member_name() -> ServerName<'static> {
 #[derive(Clone)]
 pub struct GrpcTransport {
     tls: TlsConnector,
-    connections: Arc<Mutex<HashMap<Peer, Slot>>>,
+    links: Arc<Mutex<HashMap<Peer, Link>>>,
+    bulk: Progress,
 }
 
-type Slot = Arc<tokio::sync::Mutex<Option<Connection>>>;
+/// The connections to one member.
+struct Link {
+    liveness: Arc<Liveness>,
+    control: Option<Dial>,
+    bulk: Option<Dial>,
+}
+
+type Dial = Shared<BoxFuture<'static, Result<Connection, NoConnection>>>;
 
 impl std::fmt::Debug for GrpcTransport {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -89,29 +106,79 @@ impl GrpcTransport {
         tls.alpn_protocols = vec![b"h2".to_vec()];
         Self {
             tls: TlsConnector::from(Arc::new(tls)),
-            connections: Arc::default(),
+            links: Arc::default(),
+            bulk: Progress::default(),
         }
     }
 
-    async fn connection(&self, peer: &Peer) -> Result<Connection, NoConnection> {
-        let slot = Arc::clone(self.connections.lock().entry(peer.clone()).or_default());
-        let mut slot = slot.lock().await;
-        if let Some(connection) = &mut *slot
-            && connection.sender.ready().await.is_ok()
-        {
-            return Ok(connection.clone());
+    /// Waits for a connection while connecting advances. Connecting goes on after this has failed or is dropped.
+    async fn connection(&self, peer: &Peer, lane: Lane) -> Result<Connection, NoConnection> {
+        let (dial, liveness) = {
+            let mut links = self.links.lock();
+            let link = links.entry(peer.clone()).or_insert_with(|| Link {
+                liveness: Liveness::outbound(),
+                control: None,
+                bulk: None,
+            });
+            // The bulk lane depends on the pings of the control lane.
+            let mut dial = self.dial(peer, link, Lane::Control);
+            if lane == Lane::Bulk {
+                dial = self.dial(peer, link, lane);
+            }
+            (dial, Arc::clone(&link.liveness))
+        };
+        let activity = liveness.activity(lane);
+        let made = activity.timeout(liveness.timeout() / 2, dial).await;
+        made.map_err(|_stalled| TransportError::unsent(peer, "timed out connecting"))?
+    }
+
+    /// The lane's connection if it is open or being made, or else a new one.
+    fn dial(&self, peer: &Peer, link: &mut Link, lane: Lane) -> Dial {
+        let slot = match lane {
+            Lane::Control => &mut link.control,
+            Lane::Bulk => &mut link.bulk,
+        };
+        let is_usable = |dial: &&Dial| match Dial::clone(dial).now_or_never() {
+            Some(made) => made.is_ok_and(|connection| !connection.sender.is_closed()),
+            None => true,
+        };
+        if let Some(dial) = slot.as_ref().filter(is_usable) {
+            return dial.clone();
         }
-        *slot = None;
-        let made = timeout(CONNECT_LIMIT, Connection::make(&self.tls, &peer.address)).await;
-        let connection = made
-            .map_err(|_elapsed| TransportError::unsent(peer, "timed out connecting"))?
-            .map_err(|error| NoConnection::new(peer, &error))?;
-        *slot = Some(connection.clone());
-        Ok(connection)
+        let (tls, bulk, liveness) = (self.tls.clone(), self.bulk.clone(), &link.liveness);
+        let (liveness, peer) = (Arc::clone(liveness), peer.clone());
+        let stopped = TransportError::unsent(&peer, "the store has stopped");
+        let (made, dial) = oneshot::channel();
+        tokio::spawn(async move {
+            let open = Box::pin(async {
+                let stream = Socket::new(connect(&peer.address).await?, liveness, lane, bulk);
+                client::Builder::new(TokioExecutor::new())
+                    .timer(TokioTimer::new())
+                    .keep_alive_interval(PING)
+                    .keep_alive_timeout(PING_TIMEOUT)
+                    .keep_alive_while_idle(true)
+                    .initial_stream_window_size(4 << 20)
+                    .initial_connection_window_size(8 << 20)
+                    .handshake::<_, Body>(TokioIo::new(tls.connect(member_name(), stream).await?))
+                    .await
+                    .map_err(io::Error::other)
+            });
+            match open.await {
+                Ok((sender, connection)) => {
+                    drop(made.send(Ok(Connection { sender })));
+                    if let Err(error) = connection.await {
+                        tracing::debug!(%error, "outbound peer connection failed");
+                    }
+                }
+                Err(error) => drop(made.send(Err(NoConnection::new(&peer, &error)))),
+            }
+        });
+        let dial = dial.map(|made| made.unwrap_or_else(|_dropped| Err(stopped.into())));
+        slot.insert(dial.boxed().shared()).clone()
     }
 
     async fn call(self, peer: Peer, request: RaftRequest) -> Result<RaftResponse, TransportError> {
-        let connection = match self.connection(&peer).await {
+        let connection = match self.connection(&peer, Lane::of(&request)).await {
             Ok(connection) => connection,
             Err(NoConnection::Unreachable(error)) => return Err(error),
             Err(NoConnection::Foreign(refusal)) => {
@@ -143,9 +210,14 @@ impl Transport for GrpcTransport {
     ) -> BoxFuture<'static, Result<RaftResponse, TransportError>> {
         self.clone().call(peer, request).boxed()
     }
+
+    fn bulk(&self) -> Progress {
+        self.bulk.clone()
+    }
 }
 
 /// Why there is no connection.
+#[derive(Debug, Clone)]
 enum NoConnection {
     Unreachable(TransportError),
     /// A server of another cluster answers.
@@ -180,33 +252,25 @@ impl From<TransportError> for NoConnection {
 }
 
 /// An HTTP/2 connection, as tonic wants it.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 struct Connection {
     sender: client::SendRequest<Body>,
 }
 
-impl Connection {
-    async fn make(tls: &TlsConnector, address: &str) -> io::Result<Self> {
-        let stream = TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
-        let stream = tls.connect(member_name(), stream).await?;
-        let (sender, connection) = client::Builder::new(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .keep_alive_interval(PING)
-            .keep_alive_timeout(PING)
-            .keep_alive_while_idle(true)
-            .initial_stream_window_size(4 << 20)
-            .initial_connection_window_size(8 << 20)
-            .handshake(TokioIo::new(stream))
-            .await
-            .map_err(io::Error::other)?;
-        tokio::spawn(async move {
-            if let Err(error) = connection.await {
-                tracing::debug!(%error, "outbound peer connection failed");
+async fn connect(address: &str) -> io::Result<TcpStream> {
+    let first = async {
+        let mut attempts = FuturesUnordered::new();
+        loop {
+            attempts.push(TcpStream::connect(address));
+            if let Ok(Some(connected)) = timeout(CONNECT_INTERVAL, attempts.next()).await {
+                return connected;
             }
-        });
-        Ok(Self { sender })
-    }
+        }
+    };
+    let connected = pintle_progress::timeout(CONNECT_TIMEOUT, first).await;
+    let stream = connected.map_err(|_stalled| io::Error::from(io::ErrorKind::TimedOut))??;
+    socket::configure(&stream)?;
+    Ok(stream)
 }
 
 impl tower_service::Service<http::Request<Body>> for Connection {
@@ -266,6 +330,7 @@ async fn accept(
     let acceptor = TlsAcceptor::from(Arc::new(tls));
     let connections = TaskTracker::new();
     let mut handshakes = VecDeque::new();
+    let bulk = service.engine.mail.transport.bulk();
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -276,7 +341,7 @@ async fn accept(
                 let evicted = CancellationToken::new();
                 handshakes.push_front(evicted.clone().drop_guard());
                 handshakes.truncate(HANDSHAKES);
-                let handshake = handshake(stream, acceptor.clone(), evicted);
+                let handshake = handshake(stream, acceptor.clone(), bulk.clone(), evicted);
                 let serving = serve_connection(handshake, service.clone(), shutdown.clone());
                 connections.spawn(async move {
                     if let Err(error) = serving.await {
@@ -301,9 +366,12 @@ async fn accept(
 async fn handshake(
     stream: TcpStream,
     acceptor: TlsAcceptor,
+    bulk: Progress,
     evicted: CancellationToken,
-) -> io::Result<TlsStream<TcpStream>> {
-    stream.set_nodelay(true)?;
+) -> io::Result<TlsStream<Socket>> {
+    socket::configure(&stream)?;
+    // It may carry either lane, or both if the peer is of 0.3.0.
+    let stream = Socket::new(stream, Liveness::inbound(), Lane::Bulk, bulk);
     let verified = Box::pin(async {
         let mut stream = acceptor.accept(stream).await?;
         let certificates = stream.get_ref().1.peer_certificates();
@@ -311,14 +379,14 @@ async fn handshake(
         stream.fill_buf().await?;
         Ok(stream)
     });
-    match timeout(CONNECT_LIMIT * 5, evicted.run_until_cancelled(verified)).await {
+    match pintle_progress::timeout(MAX_SILENCE, evicted.run_until_cancelled(verified)).await {
         Ok(Some(stream)) => stream,
         Ok(None) | Err(_) => Err(io::ErrorKind::TimedOut.into()),
     }
 }
 
 async fn serve_connection(
-    handshake: impl Future<Output = io::Result<TlsStream<TcpStream>>>,
+    handshake: impl Future<Output = io::Result<TlsStream<Socket>>>,
     service: PeerService,
     shutdown: CancellationToken,
 ) -> io::Result<()> {
@@ -329,7 +397,7 @@ async fn serve_connection(
     let connection = server::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
         .keep_alive_interval(PING * 5)
-        .keep_alive_timeout(PING * 5)
+        .keep_alive_timeout(PING_TIMEOUT)
         .initial_stream_window_size(4 << 20)
         .initial_connection_window_size(8 << 20)
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{BasicNode, ChangeMembers, RaftMetrics};
+use pintle_progress::Stalled;
 use pintle_proto::raft::{Kind, Reason};
 use pintle_util::error::chain;
 use tokio::time::{Instant, sleep, timeout};
@@ -27,11 +28,13 @@ use crate::lease::{Kept, LeaseBook};
 use crate::raft::reads::Unready;
 
 /// A learner this many entries behind, or fewer, has caught up.
-const CAUGHT_UP: u64 = 128;
-/// How long a promotion waits for the learner to catch up.
-const CATCH_UP: Duration = Duration::from_secs(10);
-/// How long a change may take to be stored by a quorum.
-const CHANGE_LIMIT: Duration = Duration::from_secs(10);
+pub(super) const CAUGHT_UP: u64 = 128;
+/// A promotion fails when the learner has neither advanced nor responded for this long.
+const SILENT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Or when it responds and has not advanced for this long, which covers the largest message on a narrow link.
+const STUCK_TIMEOUT: Duration = Duration::from_mins(2);
+/// The shortest wait for a quorum to store a change. It goes on for as long as the quorum works.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One member of the group.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,10 +65,18 @@ fn refused(cause: String) -> StoreError {
     StoreError::Members { cause }
 }
 
-/// How many entries a member lacks that this one, which leads, has; `None`: it was not reached yet.
+/// The last entry that a member has acknowledged to this one, which leads; `None`: it was not reached yet.
+fn matched(metrics: &RaftMetrics<u64, BasicNode>, id: u64) -> Option<u64> {
+    Some(metrics.replication.as_ref()?.get(&id)?.as_ref()?.index)
+}
+
+/// How many entries it lacks.
 fn behind(metrics: &RaftMetrics<u64, BasicNode>, id: u64) -> Option<u64> {
-    let matched = metrics.replication.as_ref()?.get(&id)?.as_ref()?.index;
-    Some(metrics.last_log_index?.saturating_sub(matched))
+    Some(
+        metrics
+            .last_log_index?
+            .saturating_sub(matched(metrics, id)?),
+    )
 }
 
 fn has_caught_up(metrics: &RaftMetrics<u64, BasicNode>, id: u64) -> bool {
@@ -109,7 +120,7 @@ impl Engine {
 
     /// Makes a change on the leader, wherever it is.
     pub(crate) async fn change(&self, change: &MemberChange) -> Result<(), StoreError> {
-        let deadline = Instant::now() + PATIENCE;
+        let mut wait = self.leader_wait();
         let mut changes = self.changes();
         // Whom the leader does not reach, because it has another address now, may be wrong about
         // who leads: it asks the others in turn.
@@ -131,7 +142,7 @@ impl Engine {
                 // What may have happened is asked for again: a change that was made is one that
                 // need not be made.
                 Err(StoreError::NotLeader { .. } | StoreError::OutcomeUnknown { .. })
-                    if Instant::now() < deadline && self.failure.text().is_none() => {}
+                    if !wait.is_over() && self.failure.text().is_none() => {}
                 changed => return changed,
             }
             changes.changed_within(BEAT).await;
@@ -154,9 +165,10 @@ impl Engine {
         let sent = self
             .mail
             .send(leader, Kind::ChangeMembers, message::encode_change(change));
-        match timeout(CATCH_UP + CHANGE_LIMIT * 2, sent).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(MailError::Refused { refusal, .. })) => Err(match refusal.reason() {
+        let least = SILENT_TIMEOUT + CHANGE_TIMEOUT * 2;
+        match self.await_change(least, sent).await {
+            Some(Ok(_)) => Ok(()),
+            Some(Err(MailError::Refused { refusal, .. })) => Err(match refusal.reason() {
                 Reason::NotLeader => StoreError::NotLeader { leader: None },
                 Reason::Members => refused(refusal.text),
                 Reason::Removed => StoreError::Refused {
@@ -166,13 +178,13 @@ impl Engine {
                     cause: refusal.text,
                 },
             }),
-            Ok(Err(MailError::Transport(TransportError::Unsent { .. }))) => {
+            Some(Err(MailError::Transport(TransportError::Unsent { .. }))) => {
                 Err(StoreError::NotLeader { leader: Some(id) })
             }
-            Ok(Err(error)) => Err(StoreError::OutcomeUnknown {
+            Some(Err(error)) => Err(StoreError::OutcomeUnknown {
                 cause: error.to_string(),
             }),
-            Err(_) => Err(StoreError::OutcomeUnknown {
+            None => Err(StoreError::OutcomeUnknown {
                 cause: format!("timed out waiting for the leader, member {id}"),
             }),
         }
@@ -180,6 +192,10 @@ impl Engine {
 
     /// Makes a change as the leader, to its end even if this is cancelled.
     pub(crate) async fn change_here(&self, change: &MemberChange) -> Result<(), StoreError> {
+        // Before the lock, so that a long catch-up holds up no other change.
+        if let MemberChange::Promote { id } = change {
+            self.await_learner(*id).await?;
+        }
         let (engine, change) = (self.clone(), change.clone());
         let changed = runtime::spawn(async move { engine.make_change(&change).await });
         changed.await.unwrap_or_else(|error| {
@@ -305,22 +321,79 @@ impl Engine {
             Some(member) if member.voter => return Ok(()),
             Some(_) => {}
         }
-        let mut metrics = self.raft.metrics();
-        let caught_up = metrics.wait_for(|metrics| has_caught_up(metrics, id));
-        if timeout(CATCH_UP, caught_up).await.is_err() {
-            let metrics = self.raft.metrics().borrow().clone();
-            return Err(refused(match behind(&metrics, id) {
-                Some(entries) => format!(
-                    "member {id} is {entries} entries behind: promote it when it has caught up"
-                ),
-                None => format!(
-                    "member {id} has not been reached yet: check that it is running and that its \
-                     address is correct"
-                ),
-            }));
-        }
         self.submit_change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), true)
             .await
+    }
+
+    /// If `id` is a learner, waits for as long as it advances until it has caught up. That includes all that the log has
+    /// now, because a few entries may be many bytes.
+    async fn await_learner(&self, id: u64) -> Result<(), StoreError> {
+        let is_learner = || self.members().iter().any(|it| it.id == id && !it.voter);
+        let (term, wanted) = (self.leading_term(), self.log.last_index());
+        let (mut changes, mut metrics) = (self.changes(), self.raft.metrics());
+        let is_moot = async {
+            while term.is_some() && self.leading_term() == term && is_learner() {
+                changes.changed().await;
+            }
+        };
+        let caught_up = async {
+            let is_ready = |it: &_| has_caught_up(it, id) && matched(it, id) >= Some(wanted);
+            drop(metrics.wait_for(is_ready).await);
+        };
+        let position = || {
+            let matched = matched(&self.raft.metrics().borrow(), id);
+            (matched, self.group.catch_up.last_advanced(id))
+        };
+        let is_silent = || {
+            let responded = self.group.disks.lock().get(&id).map(|(at, _)| *at);
+            responded.is_none_or(|at| at.elapsed() >= SILENT_TIMEOUT / 2)
+        };
+        let silent = async {
+            loop {
+                Stalled::when_constant(SILENT_TIMEOUT, position).await;
+                if is_silent() {
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = caught_up => return Ok(()),
+            () = is_moot => {
+                return if term.is_some() && self.leading_term() == term {
+                    Ok(())
+                } else {
+                    Err(StoreError::NotLeader { leader: self.leader().map(|it| it.id) })
+                };
+            }
+            () = silent => {}
+            _ = Stalled::when_constant(STUCK_TIMEOUT, position) => {}
+        }
+        let entries = behind(&self.raft.metrics().borrow(), id);
+        Err(refused(match entries {
+            Some(entries) => format!(
+                "member {id} is {entries} entries behind and does not advance: promote it when it \
+                 has caught up"
+            ),
+            None => format!(
+                "member {id} has not been reached yet: check that it is running and that its \
+                 address is correct"
+            ),
+        }))
+    }
+
+    /// Runs `work` for `least`, and beyond that while the quorum works.
+    async fn await_change<T>(&self, least: Duration, work: impl Future<Output = T>) -> Option<T> {
+        let stalled = async {
+            // The wait for the quorum takes this long by itself.
+            pintle_progress::sleep(least.saturating_sub(PATIENCE)).await;
+            self.while_quorum_works(std::future::pending::<()>()).await
+        };
+        tokio::select! {
+            biased;
+            done = work => Some(done),
+            _ = stalled => None,
+        }
     }
 
     async fn remove(&self, id: u64) -> Result<(), StoreError> {
@@ -355,18 +428,19 @@ impl Engine {
         retain: bool,
     ) -> Result<(), StoreError> {
         self.group.set_changing(true);
-        let changed = timeout(CHANGE_LIMIT, self.raft.change_membership(change, retain)).await;
+        let changed = self.raft.change_membership(change, retain);
+        let changed = self.await_change(CHANGE_TIMEOUT, changed).await;
         self.group.set_changing(false);
         self.refresh();
         match changed {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
+            Some(Ok(_)) => Ok(()),
+            Some(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
                 // The first of two steps may have been made.
                 Err(StoreError::OutcomeUnknown {
                     cause: "this member lost leadership during the change".to_owned(),
                 })
             }
-            Ok(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error)))) => {
+            Some(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error)))) => {
                 Err(refused(match error {
                     ChangeMembershipError::InProgress(_) => {
                         "another membership change is in progress: try again soon".to_owned()
@@ -374,8 +448,8 @@ impl Engine {
                     error => chain(&error),
                 }))
             }
-            Ok(Err(RaftError::Fatal(_))) => Err(self.failure.error()),
-            Err(_) => Err(StoreError::OutcomeUnknown {
+            Some(Err(RaftError::Fatal(_))) => Err(self.failure.error()),
+            None => Err(StoreError::OutcomeUnknown {
                 cause: "timed out waiting for a quorum to commit the membership change".to_owned(),
             }),
         }
@@ -389,7 +463,8 @@ impl Engine {
         };
         // One that follows says at once that it does not lead.
         let asked = self.mail.send(next, Kind::ReadIndex, bytes::Bytes::new());
-        let answers = match timeout(LEASE * 4, asked).await {
+        let limit = self.group.timings.response_timeout() * 2;
+        let answers = match timeout(limit, asked).await {
             Ok(Ok(_)) => true,
             Ok(Err(MailError::Refused { refusal, .. })) => refusal.reason() == Reason::NotLeader,
             _ => false,
@@ -402,7 +477,7 @@ impl Engine {
         }
         let mut metrics = self.raft.metrics();
         let caught_up = metrics.wait_for(|metrics| has_caught_up(metrics, id));
-        if timeout(LEASE * 4, caught_up).await.is_ok() {
+        if timeout(limit, caught_up).await.is_ok() {
             return Ok(());
         }
         if !self.is_leader() {
@@ -433,24 +508,32 @@ impl Engine {
                 "no other member is eligible for leadership".to_owned(),
             ));
         };
-        let limit = Instant::now() + LEASE * 4;
-        self.group.hand_over(Some(limit));
-        let mut turns = self.group.turns();
+        let timings = &self.group.timings;
+        let (step, round_trip) = (timings.response_timeout(), timings.round_trip(next.id));
+        self.group.hand_over(Some(Instant::now() + step * 4));
+        let (mut turns, mut metrics) = (self.group.turns(), self.raft.metrics());
         let handed = async {
-            tokio::join!(sleep(LEASE + BEAT), self.have_others_wait(next.id));
+            // Without the whole log it would not be elected.
+            let current = metrics.wait_for(|it| behind(it, next.id) == Some(0));
+            tokio::join!(
+                biased;
+                sleep(LEASE + BEAT + round_trip),
+                self.have_others_wait(next.id),
+                async { drop(timeout(step, current).await) },
+            );
             // It may have stood by itself.
             while self.is_leader() {
                 let asked = self
                     .mail
                     .send(next.clone(), Kind::TakeOver, bytes::Bytes::new());
-                if let Ok(Err(error)) = timeout(LEASE, asked).await {
+                if let Ok(Err(error)) = timeout(step, asked).await {
                     tracing::warn!(%error, "leadership transfer request failed");
                 }
                 let lost = turns.wait_for(|()| !self.is_leader());
-                drop(timeout(LEASE, lost).await);
+                drop(timeout(step, lost).await);
             }
         };
-        let handed = timeout(LEASE * 4, handed).await;
+        let handed = timeout(step * 4, handed).await;
         self.group.hand_over(None);
         handed.map_err(|_elapsed| {
             refused(format!(
@@ -468,7 +551,8 @@ impl Engine {
         let others = others.filter(|id| ![self.node_id, next].contains(id));
         let told = others.filter_map(|id| peer(&server, id));
         let told = told.map(|other| self.mail.send(other, Kind::MakeWay, bytes::Bytes::new()));
-        drop(timeout(LEASE, join_all(told)).await);
+        let limit = LEASE + self.group.timings.worst().round_trip;
+        drop(timeout(limit, join_all(told)).await);
     }
 
     /// Makes this member known under another address than the group has for it.
@@ -521,7 +605,7 @@ impl Engine {
 
     /// Starts a lease's time anew on the leader, wherever it is.
     pub(crate) async fn keep_alive(&self, id: LeaseId) -> Result<Option<Duration>, StoreError> {
-        let deadline = Instant::now() + PATIENCE;
+        let mut wait = self.leader_wait();
         let mut changes = self.changes();
         loop {
             let mut hint = None;
@@ -532,18 +616,16 @@ impl Engine {
                     Err(Unready::Refused(cause)) => return Err(StoreError::Refused { cause }),
                     Err(Unready::Stopped) => return Err(self.failure.error()),
                 }
-            } else if let Some(leader) = self.leader() {
+            } else if let Some(leader) = self.heard_leader() {
                 hint = Some(leader.id);
-                let sent = self
-                    .mail
-                    .send(leader, Kind::KeepAlive, message::encode_number(id));
-                match timeout(LEASE * 2, sent).await {
-                    Ok(Ok(body)) => {
+                let body = message::encode_number(id);
+                match self.ask_leader(leader, Kind::KeepAlive, body).await {
+                    Some(Ok(body)) => {
                         if let Ok(millis) = message::decode_number(body) {
                             return Ok(Some(Duration::from_millis(millis)));
                         }
                     }
-                    Ok(Err(MailError::Refused { refusal, .. })) => match refusal.reason() {
+                    Some(Err(MailError::Refused { refusal, .. })) => match refusal.reason() {
                         Reason::NoSuchLease => return Ok(None),
                         Reason::NotLeader | Reason::Failed => {}
                         _ => {
@@ -559,7 +641,10 @@ impl Engine {
             if self.failure.text().is_some() {
                 return Err(self.failure.error());
             }
-            if Instant::now() >= deadline {
+            if let Some(cause) = self.group.refusal() {
+                return Err(StoreError::Refused { cause });
+            }
+            if wait.is_over() {
                 return Err(StoreError::NotLeader { leader: hint });
             }
             changes.changed_within(BEAT / 2).await;

@@ -23,7 +23,7 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::appends::{Announcer, Appends};
+use super::appends::{Announcer, Appends, Window};
 use super::group::{BEAT, Group};
 use super::log::LogStore;
 use super::message::{self, SnapshotStep};
@@ -32,13 +32,19 @@ use super::transport::{Peer, Transport, TransportError};
 use super::types::{SnapshotData, TypeConfig};
 use crate::error::StoreError;
 
-/// Pause before a member that was unreachable is tried again.
+/// Pause before a member that was unreachable is tried again. It doubles up to [`MAX_PAUSE`].
 const PAUSE: Duration = Duration::from_millis(75);
-/// How long one chunk of a snapshot, or its installation, may take.
-const SNAPSHOT_ANSWER: Duration = Duration::from_mins(1);
-/// How long a member may be away before its snapshot is given up: until then the database keeps the
+/// Short, because the quorum may depend on a member that has just come back.
+const MAX_PAUSE: Duration = Duration::from_millis(600);
+/// A snapshot is given up when the member acknowledges no chunk for this long: until then the database keeps the
 /// space of what is in it.
-const SNAPSHOT_PATIENCE: Duration = Duration::from_mins(5);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_mins(5);
+/// The installation syncs the whole snapshot, and gets the time of a disk as slow as this.
+const INSTALL_BYTES_PER_SECOND: u64 = 1 << 20;
+
+fn pauses() -> impl Iterator<Item = Duration> + Send {
+    std::iter::successors(Some(PAUSE), |pause| Some(MAX_PAUSE.min(*pause * 2)))
+}
 
 /// Sends messages in this member's name.
 #[derive(Clone)]
@@ -139,6 +145,7 @@ pub(crate) struct Remote {
     pub(super) peer: Peer,
     pub(super) log: LogStore,
     pub(super) appends: Appends,
+    pub(super) window: Window,
     pub(super) announcer: Announcer,
     /// How far the peer may be told that entries are committed.
     told: Option<LogId<u64>>,
@@ -158,6 +165,7 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
             },
             log: self.log.clone(),
             appends: Appends::default(),
+            window: Window::default(),
             announcer: Announcer::default(),
             told: None,
             missing: None,
@@ -272,7 +280,8 @@ impl Remote {
         let transfer = self.mail.group.transfer(&view);
         let mut source = Source::new(view);
         let begin = SnapshotStep::Begin { transfer, vote };
-        let mut wanted = self.step(&begin).await?;
+        let mut wanted = self.within(SNAPSHOT_TIMEOUT, self.step(&begin)).await?;
+        let next = snapshot.meta.last_log_id.map_or(0, |last| last.index + 1);
         // Only now: a member that is down is tried many times a second.
         tracing::info!(
             member = self.peer.id,
@@ -280,6 +289,7 @@ impl Remote {
             "sending a snapshot"
         );
         loop {
+            self.mail.group.catch_up.received_chunk(self.peer.id, next);
             source = source
                 .at(self.number(wanted)?, &self.mail.group.background)
                 .await
@@ -291,7 +301,7 @@ impl Remote {
                 crc: crc32c::crc32c(&data),
                 data,
             };
-            wanted = self.insist(&chunk).await?;
+            wanted = self.insist(&chunk, SNAPSHOT_TIMEOUT).await?;
         }
         let finish = SnapshotStep::Finish {
             transfer,
@@ -299,30 +309,40 @@ impl Remote {
             meta: snapshot.meta,
             bytes: source.offset(),
         };
-        let installed = self.insist(&finish).await?;
+        let install = Duration::from_secs(source.offset() / INSTALL_BYTES_PER_SECOND);
+        let installed = self.insist(&finish, SNAPSHOT_TIMEOUT + install).await?;
         message::decode_installed(installed).map_err(|error| self.unusable(chain(&error)))
     }
 
-    /// Sends a step, once more when there is no answer: doing it twice does no harm.
-    async fn insist(&self, step: &SnapshotStep) -> Result<Bytes, MailError> {
-        let deadline = Instant::now() + SNAPSHOT_PATIENCE;
-        loop {
-            match self.step(step).await {
-                Err(MailError::Transport(error)) if Instant::now() < deadline => {
-                    tracing::debug!(%error, "resending a snapshot chunk");
-                    sleep(PAUSE).await;
+    /// Sends a step, again when the connection was lost: doing it twice does no harm.
+    async fn insist(&self, step: &SnapshotStep, limit: Duration) -> Result<Bytes, MailError> {
+        let attempts = async {
+            let mut pauses = pauses();
+            loop {
+                match self.step(step).await {
+                    Err(MailError::Transport(error)) => {
+                        tracing::debug!(%error, "resending a snapshot chunk");
+                        sleep(pauses.next().unwrap_or(MAX_PAUSE)).await;
+                    }
+                    answer => return answer,
                 }
-                answer => return answer,
             }
-        }
+        };
+        self.within(limit, attempts).await
+    }
+
+    async fn within(
+        &self,
+        limit: Duration,
+        work: impl Future<Output = Result<Bytes, MailError>>,
+    ) -> Result<Bytes, MailError> {
+        let answer = pintle_progress::timeout(limit, work).await;
+        answer.map_err(|stalled| TransportError::unanswered(&self.peer, stalled.to_string()))?
     }
 
     async fn step(&self, step: &SnapshotStep) -> Result<Bytes, MailError> {
         let body = message::encode_snapshot(step).map_err(|error| self.unusable(chain(&error)))?;
-        let answer = timeout(SNAPSHOT_ANSWER, self.ask(Kind::Snapshot, body)).await;
-        answer.unwrap_or_else(|_elapsed| {
-            Err(TransportError::unanswered(&self.peer, "timed out").into())
-        })
+        self.ask(Kind::Snapshot, body).await
     }
 
     fn number(&self, answer: Bytes) -> Result<u64, MailError> {
@@ -386,7 +406,7 @@ impl RaftNetwork<TypeConfig> for Remote {
     }
 
     fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(PAUSE))
+        Backoff::new(pauses())
     }
 }
 
@@ -395,7 +415,6 @@ mod tests {
     use openraft::SnapshotMeta;
 
     use super::*;
-    use crate::raft::group::ANSWER;
     use crate::raft::suite::empty_log;
     use crate::raft::transport::Unconnected;
 
@@ -421,7 +440,7 @@ mod tests {
                 entries: Vec::new(),
                 leader_commit: None,
             };
-            let sent = remote.append_entries(heartbeat, RPCOption::new(ANSWER));
+            let sent = remote.append_entries(heartbeat, RPCOption::new(PAUSE));
             sent.await.unwrap_err().to_string()
         };
         let sent = refusal(1).await;
@@ -438,7 +457,7 @@ mod tests {
             vote,
             snapshot,
             std::future::pending(),
-            RPCOption::new(ANSWER),
+            RPCOption::new(PAUSE),
         );
         let late = sent.await.unwrap_err().to_string();
         assert!(late.contains("is no longer the leader in term 1"), "{late}");

@@ -6,7 +6,39 @@
 //! only then may it not be sent again to another member.
 
 use futures_util::future::BoxFuture;
-use pintle_proto::raft::{RaftRequest, RaftResponse};
+use pintle_progress::Progress;
+use pintle_proto::raft::{Kind, RaftRequest, RaftResponse};
+
+use super::message;
+
+/// Messages that only show liveness are smaller than this, and a full TCP segment is larger.
+pub(crate) const LARGE_BYTES: usize = 1024;
+/// An append without entries is smaller than this.
+const EMPTY_APPEND_BYTES: usize = 128;
+
+/// Each lane to a member is a connection of its own, so that liveness never waits behind data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Lane {
+    /// Heartbeats, votes, read indexes and all else that is always small.
+    Control,
+    /// Entries, proposals and snapshots.
+    Bulk,
+}
+
+impl Lane {
+    pub(crate) fn of(request: &RaftRequest) -> Self {
+        let is_empty = || {
+            request.body.len() < EMPTY_APPEND_BYTES
+                && message::decode_append(request.body.clone())
+                    .is_ok_and(|append| append.entries.is_empty())
+        };
+        match request.kind() {
+            Kind::Snapshot | Kind::Propose => Self::Bulk,
+            Kind::Append if !is_empty() => Self::Bulk,
+            _ => Self::Control,
+        }
+    }
+}
 
 /// Another member, and where to reach it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -73,12 +105,17 @@ pub(super) fn displaced(member: u64) -> String {
 /// Carries messages to other members.
 pub trait Transport: Send + Sync + 'static {
     /// Carries one message to `peer` and brings its answer. Dropping the future gives the
-    /// answer up, not necessarily the message.
+    /// answer up, not necessarily the message. It fails by itself once `peer` has gone silent.
     fn call(
         &self,
         peer: Peer,
         request: RaftRequest,
     ) -> BoxFuture<'static, Result<RaftResponse, TransportError>>;
+
+    /// Advances while a large message to or from this member is in transit.
+    fn bulk(&self) -> Progress {
+        Progress::default()
+    }
 }
 
 /// No transport: for a store that is alone in its group.

@@ -153,7 +153,8 @@ async fn silent_connections_neither_pile_up_nor_keep_a_member_out() {
     let silent: Vec<_> = (0..HANDSHAKES + 10).map(|_| connect()).collect();
     let transport = GrpcTransport::new(authority.client(MEMBER_NAME));
     let address = member.address.to_string();
-    Connection::make(&transport.tls, &address).await.unwrap();
+    let peer = Peer { id: 1, address };
+    transport.connection(&peer, Lane::Control).await.unwrap();
     for (index, stream) in silent.iter().enumerate().take(11) {
         stream.set_nonblocking(true).unwrap();
         assert_eq!(stream.peek(&mut [0]).ok(), Some(0), "{index} is open");
@@ -244,6 +245,104 @@ fn a_leader_whose_runtime_hangs_serves_its_peers_and_then_steps_down() {
     });
 }
 
+/// Forwards connections to `to`. Each waits for `open` first, and stops for good after `limit` bytes from the client.
+async fn proxy(to: SocketAddr, open: CancellationToken, limit: u64) -> (Peer, TaskTracker) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let connections = TaskTracker::new();
+    let tracker = connections.clone();
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            let open = open.clone();
+            tracker.spawn(async move {
+                open.cancelled().await;
+                let server = TcpStream::connect(to).await.unwrap();
+                let (from_client, mut to_client) = client.into_split();
+                let (mut from_server, mut to_server) = server.into_split();
+                let mut from_client = tokio::io::AsyncReadExt::take(from_client, limit);
+                drop(tokio::join!(
+                    tokio::io::copy(&mut from_client, &mut to_server),
+                    tokio::io::copy(&mut from_server, &mut to_client),
+                ));
+            });
+        }
+    });
+    (Peer { id: 1, address }, connections)
+}
+
+fn request(member: &Running, kind: Kind, bytes: usize) -> RaftRequest {
+    RaftRequest {
+        cluster_id: member.store.cluster_id().to_owned(),
+        target: 1,
+        sender: 9,
+        kind: kind.into(),
+        body: vec![0; bytes].into(),
+        ..RaftRequest::default()
+    }
+}
+
+#[tokio::test]
+async fn connecting_outlives_impatient_calls_and_small_calls_pass_a_stuck_upload() {
+    let authority = Authority::new();
+    let member = Running::start(&authority, 1, None).await;
+    let open = CancellationToken::new();
+    let (peer, connections) = proxy(member.address, open.clone(), 64 << 10).await;
+    let transport = GrpcTransport::new(authority.client(MEMBER_NAME));
+    let call =
+        |kind, bytes| Transport::call(&transport, peer.clone(), request(&member, kind, bytes));
+    for _ in 0..3 {
+        let impatient = timeout(Duration::from_millis(20), call(Kind::ReadIndex, 0));
+        impatient.await.unwrap_err();
+    }
+    open.cancel();
+    assert_eq!(call(Kind::ReadIndex, 0).await.unwrap().refusal, None);
+    assert_eq!(connections.len(), 1);
+
+    let inbound = member.store.peer_service().engine.mail.transport.bulk();
+    let before = inbound.steps();
+    let upload = tokio::spawn(call(Kind::Snapshot, 2 << 20));
+    let arrives = async {
+        while inbound.steps() < before + 4 {
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    timeout(LIMIT, arrives).await.unwrap();
+    assert_eq!(call(Kind::ReadIndex, 0).await.unwrap().refusal, None);
+    assert_eq!(connections.len(), 2);
+    assert!(!upload.is_finished());
+    member.stop().await;
+}
+
+#[tokio::test]
+#[ignore = "full: waits for the silence timeout"]
+async fn a_call_to_a_member_that_went_silent_fails_and_the_next_one_reconnects() {
+    let authority = Authority::new();
+    let member = Running::start(&authority, 1, None).await;
+    let open = CancellationToken::new();
+    open.cancel();
+    let (peer, _connections) = proxy(member.address, open, 64 << 10).await;
+    let transport = GrpcTransport::new(authority.client(MEMBER_NAME));
+    let call = |bytes| {
+        Transport::call(
+            &transport,
+            peer.clone(),
+            request(&member, Kind::ReadIndex, bytes),
+        )
+    };
+    let lost = timeout(LIMIT, call(128 << 10)).await.unwrap();
+    assert!(
+        matches!(lost, Err(TransportError::Unanswered { .. })),
+        "{lost:?}"
+    );
+    let again = async {
+        while call(0).await.is_err() {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(LIMIT, again).await.unwrap();
+    member.stop().await;
+}
+
 #[tokio::test]
 async fn only_a_certificate_of_a_member_opens_the_door() {
     let authority = Authority::new();
@@ -252,13 +351,7 @@ async fn only_a_certificate_of_a_member_opens_the_door() {
         id: 1,
         address: member.address.to_string(),
     };
-    let request = RaftRequest {
-        cluster_id: member.store.cluster_id().to_owned(),
-        target: 1,
-        sender: 9,
-        kind: Kind::ReadIndex.into(),
-        ..RaftRequest::default()
-    };
+    let request = request(&member, Kind::ReadIndex, 0);
     let good = GrpcTransport::new(authority.client(MEMBER_NAME));
     let answer = Transport::call(&good, peer.clone(), request.clone()).await;
     assert_eq!(answer.unwrap().refusal, None);
