@@ -32,10 +32,7 @@ impl Background {
             #[cfg(test)]
             Self::Here => return work(),
             #[cfg(test)]
-            Self::Simulated(queue) => {
-                queue.pause().await;
-                return work();
-            }
+            Self::Simulated(queue) => return queue.run(work).await,
         }
         tokio::task::spawn_blocking(work)
             .await

@@ -9,6 +9,7 @@
 //! - `PINTLE_SIM_SEED=n cargo test -p pintle-store simulation` runs one seed;
 //!   `PINTLE_SIM_TRACE=1` with it prints all that happens.
 //! - `cargo xtask sim --seeds A..B` runs many.
+//! - [`slow`] has fixed scenarios.
 
 mod client;
 pub(crate) mod disk;
@@ -16,8 +17,11 @@ pub(crate) mod gate;
 mod harm;
 mod history;
 pub(crate) mod invariants;
+mod link;
 mod network;
 pub(crate) mod queue;
+mod slow;
+mod slowness;
 mod trace;
 mod world;
 
@@ -27,6 +31,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use futures_util::future::LocalBoxFuture;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::{Instant, sleep, timeout};
@@ -34,8 +40,9 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::key_value::{Op, Revision, Txn};
 use gate::Gate;
 use history::Chronicle;
+use slowness::Slowness;
 use trace::Trace;
-use world::World;
+use world::{Sizes, World};
 
 /// Seeds of an ordinary test run.
 const SEEDS: Range<u64> = 0..12;
@@ -59,8 +66,26 @@ struct Summary {
     time: Duration,
 }
 
-/// Runs a seed; an error says what did not hold.
+/// What goes wrong in a run. It leaves the members running and the network whole.
+type Faults = Box<dyn FnOnce(Arc<World>, StdRng) -> LocalBoxFuture<'static, Result<(), String>>>;
+
+/// Runs a seed; an error says what did not hold. In every fourth, members are only slow, so writes must complete.
 fn simulate(seed: u64) -> Result<Summary, String> {
+    let choice = StdRng::seed_from_u64(!seed).random_range(0..5);
+    if seed % 4 == 3 {
+        let slow: Faults = Box::new(|world, mut random| {
+            let (slowness, lasting) = (Slowness::random(&mut random), Duration::from_secs(8));
+            async move { slowness::with_leader_loss(&world, slowness, lasting).await }.boxed_local()
+        });
+        return run(seed, Sizes::Large, [3, 3, 3, 3, 5][choice], slow);
+    }
+    let harm: Faults = Box::new(|world, mut random| {
+        async move { harm::run(&world, &mut random).await }.boxed_local()
+    });
+    run(seed, Sizes::Tiny, [1, 3, 3, 3, 5][choice], harm)
+}
+
+fn run(seed: u64, sizes: Sizes, members: u64, faults: Faults) -> Result<Summary, String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
@@ -70,9 +95,9 @@ fn simulate(seed: u64) -> Result<Summary, String> {
     let ran = catch_unwind(AssertUnwindSafe(|| {
         runtime.block_on(async {
             let mut random = StdRng::seed_from_u64(seed);
-            let world = Arc::new(World::new(seed, &mut random));
+            let world = Arc::new(World::new(seed, sizes, &mut random));
             trace = Some(world.trace.clone());
-            let ran = timeout(LONGEST, live(&world, &mut random)).await;
+            let ran = timeout(LONGEST, live(&world, members, faults, random)).await;
             let ran = ran.unwrap_or_else(|_elapsed| Err("it hangs".to_owned()));
             for id in world.ids() {
                 world.crash(id, false)?;
@@ -92,23 +117,26 @@ fn simulate(seed: u64) -> Result<Summary, String> {
     })
 }
 
-async fn live(world: &Arc<World>, random: &mut StdRng) -> Result<Summary, String> {
-    let size = *[1, 3, 3, 3, 5].get(random.random_range(0..5)).unwrap_or(&3);
-    found(world, size).await?;
+async fn live(
+    world: &Arc<World>,
+    members: u64,
+    faults: Faults,
+    mut random: StdRng,
+) -> Result<Summary, String> {
+    found(world, members).await?;
     let clients = Arc::new(Gate::default());
     for client in 0..random.random_range(2..6) {
         clients.spawn(Box::pin(client::run(Arc::clone(world), client)));
     }
     clients.spawn(Box::pin(client::lease(Arc::clone(world), 100)));
     clients.spawn(Box::pin(client::watch(Arc::clone(world), 200)));
-    let harmed = Box::pin(harm::run(world, random)).await;
+    faults(Arc::clone(world), random).await?;
     world.end();
     // Whoever still waits gives up.
     sleep(Duration::from_secs(16)).await;
     if let Some(panic) = clients.panicked() {
         return Err(format!("a client panicked: {panic}"));
     }
-    harmed?;
     let voters = settle(world).await?;
     outlast_leases(world, &voters).await;
     // What tells of it is a moment behind.

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use redb::StorageBackend;
+use tokio::time::Instant;
 
 use crate::disk::{Disk, DiskFile};
 
@@ -44,12 +45,18 @@ struct State {
     renamed: Vec<Renamed>,
     locked: BTreeSet<PathBuf>,
     trouble: Trouble,
+    /// No sync completes before this.
+    stalled_until: Instant,
+    /// Syncs whose time has not passed yet.
+    syncs: u32,
 }
 
 /// What is wrong with a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Trouble {
-    /// Longest time of a sync.
+    /// Time of every sync.
+    pub(super) sync: Duration,
+    /// Longest random delay of any work off the store's thread.
     pub(super) slow: Duration,
     /// Of a thousand syncs, how many fail.
     pub(super) failing: u32,
@@ -60,6 +67,7 @@ pub(super) struct Trouble {
 impl Default for Trouble {
     fn default() -> Self {
         Self {
+            sync: Duration::ZERO,
             slow: Duration::from_millis(2),
             failing: 0,
             full: false,
@@ -227,6 +235,8 @@ impl Drive {
                 renamed: Vec::new(),
                 locked: BTreeSet::new(),
                 trouble: Trouble::default(),
+                stalled_until: Instant::now(),
+                syncs: 0,
             })),
         }
     }
@@ -239,7 +249,27 @@ impl Drive {
         }
     }
 
-    /// How long the next sync takes.
+    /// How long so many syncs take that begin now.
+    pub(super) fn time_of(&self, syncs: u32) -> Duration {
+        let state = self.state.lock();
+        state.trouble.sync * syncs + state.stalled_until.duration_since(Instant::now())
+    }
+
+    /// The time of the syncs since the last call. They return at once, so the caller has it pass afterwards.
+    pub(super) fn take_sync_time(&self) -> Duration {
+        let syncs = std::mem::take(&mut self.state.lock().syncs);
+        if syncs == 0 {
+            return Duration::ZERO;
+        }
+        self.time_of(syncs)
+    }
+
+    /// A hiccup.
+    pub(super) fn stall(&self, time: Duration) {
+        self.state.lock().stalled_until = Instant::now() + time;
+    }
+
+    /// The random delay of the next work.
     pub(super) fn takes(&self) -> Duration {
         let mut state = self.state.lock();
         let slow = state.trouble.slow;
@@ -397,6 +427,7 @@ impl Disk for Mounted {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         self.with(|state| {
+            state.syncs += 1;
             let changes = std::mem::take(&mut state.renamed);
             for renamed in changes {
                 if renamed.directory == dir {
@@ -449,6 +480,7 @@ impl Handle {
 
     fn sync(&self) -> io::Result<()> {
         self.disk.with(|state| {
+            state.syncs += 1;
             let failing = state.trouble.failing;
             let fails = state.random.random_range(0..1000) < failing;
             let contents = state.files.get_mut(&self.id);

@@ -2,7 +2,8 @@
 //!
 //! Everything a member spawns runs behind its gate. While it is closed nothing of it runs, as if
 //! the process were stopped by a signal or its machine suspended: when it opens again, time has
-//! jumped. Once it is dead its tasks are dropped where they are, as by `kill -9`.
+//! jumped. Once it is dead its tasks are dropped where they are, as by `kill -9`. A sync that a
+//! task makes itself blocks the store's only thread, and so stops all of them for its time.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -14,7 +15,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
+
+use super::disk::Drive;
 
 /// Steps of one process in which no time passes, from which on it is not going to.
 const STEPS: u32 = 200_000;
@@ -28,11 +31,14 @@ thread_local! {
 #[derive(Debug, Default)]
 pub(crate) struct Gate {
     state: Mutex<State>,
+    drive: Option<Drive>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     mode: Mode,
+    /// Its thread is in a sync.
+    is_blocked: bool,
     next: u64,
     /// Of tasks that wait, in the order they were made.
     wakers: BTreeMap<u64, Waker>,
@@ -64,6 +70,33 @@ enum Mode {
 }
 
 impl Gate {
+    /// A process that uses this disk.
+    pub(super) fn on(drive: Drive) -> Self {
+        Self {
+            state: Mutex::default(),
+            drive: Some(drive),
+        }
+    }
+
+    /// Stops the process for the time of the syncs that a task has just made.
+    fn block(self: &Arc<Self>) {
+        let time = self.drive.as_ref().map(Drive::take_sync_time);
+        let Some(time) = time.filter(|time| !time.is_zero()) else {
+            return;
+        };
+        self.state.lock().is_blocked = true;
+        let gate = Arc::clone(self);
+        drop(tokio::spawn(async move {
+            sleep(time).await;
+            let mode = {
+                let mut state = gate.state.lock();
+                state.is_blocked = false;
+                state.mode
+            };
+            gate.turn(mode);
+        }));
+    }
+
     fn turn(&self, mode: Mode) {
         let woken = {
             let mut state = self.state.lock();
@@ -161,7 +194,11 @@ impl<F: Future> Future for Gated<F> {
             if state.mode != Mode::Dead {
                 state.wakers.insert(this.id, context.waker().clone());
             }
-            (state.mode, state.spins())
+            let mode = match state.mode {
+                Mode::Open if state.is_blocked => Mode::Closed,
+                mode => mode,
+            };
+            (mode, state.spins())
         };
         match mode {
             Mode::Closed => return Poll::Pending,
@@ -177,6 +214,7 @@ impl<F: Future> Future for Gated<F> {
             future.as_mut().poll(context)
         }));
         CURRENT.set(outside);
+        gate.block();
         match polled {
             Ok(polled) => polled,
             Err(panic) => {

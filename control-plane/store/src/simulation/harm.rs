@@ -8,10 +8,12 @@ use rand::rngs::StdRng;
 use tokio::time::sleep;
 
 use super::disk::Trouble;
+use super::link::Shape;
 use super::network::Weather;
+use super::slowness::Slowness;
 use super::world::World;
 
-fn within(random: &mut StdRng, from: u64, to: u64) -> Duration {
+pub(super) fn within(random: &mut StdRng, from: u64, to: u64) -> Duration {
     Duration::from_millis(random.random_range(from..to))
 }
 
@@ -38,6 +40,7 @@ pub(super) fn calm(world: &World) {
     world.trace.note(format_args!("calm"));
     world.network.heal();
     world.network.weather(Weather::default());
+    world.network.links.set_shape(Shape::default());
     for id in world.ids() {
         world.drive(id).trouble(Trouble::default());
     }
@@ -53,7 +56,7 @@ async fn one(world: &Arc<World>, random: &mut StdRng, next: &mut u64) -> Result<
         Some(leader) if random.random_range(0..3) == 0 => leader,
         _ => victim,
     };
-    let kind = random.random_range(0..16);
+    let kind = random.random_range(0..18);
     world.trace.note(format_args!("harm {kind} to {victim}"));
     match kind {
         0 => {
@@ -122,6 +125,10 @@ async fn one(world: &Arc<World>, random: &mut StdRng, next: &mut u64) -> Result<
             world
                 .trace
                 .note(format_args!("member {victim} was to lead: {led}"));
+        }
+        15 | 16 => {
+            let slowness = Slowness::random(random);
+            slowness.disturb(world, &slowness.apply(world)).await;
         }
         _ => compact(world, victim, random).await,
     }

@@ -4,6 +4,7 @@ pub(super) mod durable;
 pub(super) mod leases;
 pub(crate) mod linearizable;
 pub(super) mod one_leader;
+pub(super) mod progress;
 pub(super) mod revisions;
 pub(super) mod transactions;
 pub(super) mod watch;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use pintle_progress::Progress;
 use pintle_proto::raft::{Kind, RaftRequest, RaftResponse};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -17,10 +18,11 @@ use tokio::time::sleep;
 
 use super::gate::Gate;
 use super::invariants::one_leader::Leaders;
+use super::link::Links;
 use super::trace::Trace;
 use crate::raft::inbox::PeerService;
 use crate::raft::message;
-use crate::raft::transport::{Peer, Transport, TransportError};
+use crate::raft::transport::{Lane, Peer, Transport, TransportError};
 
 /// How long who waits for a lost message does.
 const LOST: Duration = Duration::from_millis(400);
@@ -29,6 +31,7 @@ const LOST: Duration = Duration::from_millis(400);
 #[derive(Clone)]
 pub(super) struct Network {
     state: Arc<Mutex<State>>,
+    pub(super) links: Arc<Links>,
     trace: Trace,
 }
 
@@ -74,6 +77,7 @@ impl Network {
                 messages: 0,
                 leaders: Leaders::default(),
             })),
+            links: Arc::default(),
             trace,
         }
     }
@@ -120,6 +124,10 @@ impl Network {
         self.state.lock().cut.contains(&(from, to))
     }
 
+    fn is_connected(&self, from: u64, to: u64) -> bool {
+        !self.is_cut(from, to) && self.state.lock().services.contains_key(&to)
+    }
+
     fn pause(&self) -> Duration {
         let mut state = self.state.lock();
         let longest = state.weather.delay;
@@ -163,6 +171,10 @@ impl Transport for Access {
     ) -> BoxFuture<'static, Result<RaftResponse, TransportError>> {
         carry(self.network.clone(), self.from, peer, request).boxed()
     }
+
+    fn bulk(&self) -> Progress {
+        self.network.links.bulk(self.from)
+    }
 }
 
 async fn carry(
@@ -178,7 +190,12 @@ async fn carry(
         "{from} -> {to} #{number} {kind:?}, {} bytes",
         request.body.len()
     ));
-    sleep(network.pause()).await;
+    let (links, lane) = (&network.links, Lane::of(&request));
+    // Without a connection nothing is sent.
+    if network.is_connected(from, to) {
+        links.send(from, to, lane, request.body.len()).await;
+    }
+    sleep(network.pause() + links.one_way()).await;
     if network.is_cut(from, to) {
         sleep(LOST).await;
         return Err(TransportError::unsent(&peer, "the network is cut"));
@@ -189,7 +206,7 @@ async fn carry(
     }
     let protocol = matches!(
         kind,
-        Kind::Append | Kind::Vote | Kind::PreVote | Kind::Snapshot
+        Kind::Append | Kind::Heartbeat | Kind::Vote | Kind::PreVote | Kind::Snapshot
     );
     if protocol && network.chance(|weather| weather.repeated) {
         let late = network.pause() * 10;
@@ -216,7 +233,8 @@ async fn carry(
         answer.refusal.as_ref().map_or("", |refusal| &*refusal.text),
         answer.body.len()
     ));
-    sleep(network.pause()).await;
+    links.send(to, from, lane, answer.body.len()).await;
+    sleep(network.pause() + links.one_way()).await;
     if network.is_cut(to, from) || network.chance(|weather| weather.lost) {
         sleep(LOST).await;
         return Err(TransportError::unanswered(&peer, "the answer was lost"));

@@ -23,8 +23,10 @@ impl Queue {
         let slow = drive.clone();
         drop(crate::raft::runtime::spawn(async move {
             while let Some(job) = waiting.recv().await {
-                wait(slow.takes()).await;
+                wait(slow.takes() + slow.time_of(1)).await;
                 job();
+                // Its time has passed already.
+                slow.take_sync_time();
             }
         }));
         Self { jobs, drive }
@@ -36,9 +38,12 @@ impl Queue {
         drop(self.jobs.send(Box::new(job)));
     }
 
-    /// Waits as long as the disk takes.
-    pub(crate) async fn pause(&self) {
+    /// Runs `work` as if on another thread: only the caller waits for its syncs.
+    pub(crate) async fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         wait(self.drive.takes()).await;
+        let done = work();
+        wait(self.drive.take_sync_time()).await;
+        done
     }
 }
 

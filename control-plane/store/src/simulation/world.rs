@@ -32,6 +32,15 @@ use crate::store::simulation::open_on;
 /// When a client gives up waiting.
 const GIVE_UP: Duration = Duration::from_secs(15);
 
+/// The sizes of segments, checkpoints and the kept log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Sizes {
+    /// Everything happens often: new segments, checkpoints, purges, snapshots.
+    Tiny,
+    /// As in production, small writes rarely cause any of that.
+    Large,
+}
+
 /// What happens in a run, and what is known of it.
 pub(super) struct World {
     pub(super) seed: u64,
@@ -53,11 +62,10 @@ struct Member {
 }
 
 impl World {
-    pub(super) fn new(seed: u64, random: &mut StdRng) -> Self {
+    pub(super) fn new(seed: u64, sizes: Sizes, random: &mut StdRng) -> Self {
         let trace = Trace::new();
-        // Everything happens often: new segments, checkpoints, purges, snapshots.
         let segment = 1 << random.random_range(9..15);
-        let config = StoreConfig {
+        let mut config = StoreConfig {
             cluster_id: Some(format!("{seed:032x}")),
             segment_bytes: segment,
             checkpoint_bytes: segment * random.random_range(1..4),
@@ -69,6 +77,12 @@ impl World {
             progress_interval: Duration::from_millis(random.random_range(100..5000)),
             ..StoreConfig::default()
         };
+        if sizes == Sizes::Large {
+            config.segment_bytes = 1 << 20;
+            config.checkpoint_bytes = 2 << 20;
+            config.log_keep_bytes = 4 << 20;
+            config.checkpoint_delay = StoreConfig::default().checkpoint_delay;
+        }
         Self {
             seed,
             network: Network::new(random.random(), trace.clone()),
@@ -129,6 +143,20 @@ impl World {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
+        self.call_within(GIVE_UP, id, act).await
+    }
+
+    /// The same for a client that waits for `limit`.
+    pub(super) async fn call_within<T, F>(
+        &self,
+        limit: Duration,
+        id: u64,
+        act: impl FnOnce(Store) -> F,
+    ) -> Option<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = T> + Send + 'static,
+    {
         let member = self.member(id)?;
         let (answer, answered) = oneshot::channel();
         let work = act(member.store);
@@ -136,7 +164,7 @@ impl World {
             // Who gave up waiting gets no answer.
             drop(answer.send(work.await));
         });
-        timeout(GIVE_UP, answered).await.ok()?.ok()
+        timeout(limit, answered).await.ok()?.ok()
     }
 
     /// The revision of a key as a member has it.
@@ -157,7 +185,7 @@ impl World {
     /// The same, with the error that it answers by itself apart.
     async fn try_open(self: &Arc<Self>, id: u64) -> Result<Result<(), StoreError>, String> {
         let drive = self.drive(id);
-        let gate = Arc::new(Gate::default());
+        let gate = Arc::new(Gate::on(drive.clone()));
         let config = StoreConfig {
             data_dir: PathBuf::from("/member"),
             node_id: id,
