@@ -7,20 +7,16 @@
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 use pintle_agent::session::identity::IdentityStore;
-use pintle_agent::session::join::{connect, through_elections};
+use pintle_agent::session::join::{RESPONSE_TIMEOUT, connect, through_elections};
 use pintle_agent::session::pin;
 use pintle_control_plane::ControlPlaneConfig;
 use pintle_control_plane::joined::{Joined, JoinedError};
 use pintle_proto::node::server_join_client::ServerJoinClient;
 use pintle_proto::node::{JoinServerRequest, JoinServerResponse};
 use pintle_proto::token::{JoinToken, TokenFormatError};
-
-/// The cluster changes its group before it answers.
-const PATIENCE: Duration = Duration::from_mins(1);
 
 /// Why this machine cannot be the server it is to be. Each names the way out.
 #[derive(Debug, thiserror::Error)]
@@ -53,7 +49,9 @@ pub(crate) enum JoinError {
     },
     #[error("the cluster refused this server: {0}")]
     Refused(String),
-    #[error("the server at {0} did not respond within {PATIENCE:?}; see its log, then retry")]
+    #[error(
+        "the server at {0} did not respond within {RESPONSE_TIMEOUT:?}; see its log, then retry"
+    )]
     Slow(String),
     #[error("failed to save the join response")]
     Keep(#[from] JoinedError),
@@ -123,9 +121,9 @@ pub(crate) async fn request(
             .join_server(request.clone())
             .await
     };
-    let answer = tokio::time::timeout(PATIENCE, through_elections(call))
+    let answer = pintle_progress::timeout(RESPONSE_TIMEOUT, through_elections(call))
         .await
-        .map_err(|_elapsed| JoinError::Slow(server.to_owned()))?
+        .map_err(|_stalled| JoinError::Slow(server.to_owned()))?
         .map_err(|status| JoinError::Refused(status.message().to_owned()))?
         .into_inner();
     Ok(answer)

@@ -7,7 +7,8 @@ use pintle_pki::MemberTls;
 use pintle_proto::raft::{RaftRequest, Reason};
 use pintle_store::{GrpcTransport, Peer, Store, Transport as _};
 
-const TIMEOUT: Duration = Duration::from_secs(3);
+/// A new connection takes three round trips. The transport fails sooner if the member is silent.
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `None` if the member `id` responds at `address`, else the cause.
 pub(crate) async fn member(

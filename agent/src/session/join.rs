@@ -24,8 +24,11 @@ use super::identity::{self, Identity, IdentityError, IdentityStore, UnsignedKey}
 use super::membership::{Membership, MembershipError};
 use super::pin::{Finding, PinnedCa};
 
-/// A server has this long to answer.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Only for a request that hangs in a live server: the connection's pings notice a dead one, and the server ends a write
+/// that makes no progress.
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_mins(5);
+/// Requests are repeated for this long after the first failure, which covers an election on slow disks.
+const RETRY_TIME: Duration = Duration::from_mins(1);
 
 /// What a machine joins with.
 #[derive(Clone, Debug)]
@@ -85,7 +88,7 @@ pub enum JoinError {
     #[error("the cluster refused this machine: {0}")]
     Refused(String),
     /// The server did not answer in time.
-    #[error("the server at {0} did not respond within {PATIENCE:?}; see its log")]
+    #[error("the server at {0} did not respond within {RESPONSE_TIMEOUT:?}; see its log")]
     Slow(String),
     /// The server's answer makes no sense.
     #[error("the server at {server} returned {what}; it may run a different version")]
@@ -122,9 +125,9 @@ pub async fn join(config: &JoinConfig, agent_dir: &Path) -> Result<Membership, J
         .then(|| UnsignedKey::keep(&identity_dir, &key_pem))
         .transpose()?;
     let call = || async { JoinClient::new(channel.clone()).join(request.clone()).await };
-    let response = tokio::time::timeout(PATIENCE, through_elections(call))
+    let response = pintle_progress::timeout(RESPONSE_TIMEOUT, through_elections(call))
         .await
-        .map_err(|_elapsed| JoinError::Slow(config.server.clone()))?;
+        .map_err(|_stalled| JoinError::Slow(config.server.clone()))?;
     let response = match response {
         Ok(response) => response.into_inner(),
         Err(status) => {
@@ -171,10 +174,11 @@ pub async fn through_elections<T, F>(call: impl Fn() -> F) -> Result<T, Status>
 where
     F: Future<Output = Result<T, Status>>,
 {
-    let deadline = Instant::now() + PATIENCE / 2;
+    let mut failed = None;
+    let mut may_retry = || failed.get_or_insert_with(Instant::now).elapsed() < RETRY_TIME;
     loop {
         match call().await {
-            Err(status) if status.code() == Code::Unavailable && Instant::now() < deadline => {
+            Err(status) if status.code() == Code::Unavailable && may_retry() => {
                 tracing::warn!(error = status.message(), "failed to join; retrying");
             }
             result => return result,
@@ -261,7 +265,8 @@ mod tests {
     async fn a_join_outlasts_an_election_but_not_a_refusal_or_an_outage() {
         for (code, fails_for, outcome, seconds) in [
             (Code::Unavailable, 3, Ok(()), 3),
-            (Code::Unavailable, 99, Err(Code::Unavailable), 15),
+            (Code::Unavailable, 40, Ok(()), 40),
+            (Code::Unavailable, 99, Err(Code::Unavailable), 60),
             (Code::Unauthenticated, 3, Err(Code::Unauthenticated), 0),
         ] {
             let start = Instant::now();

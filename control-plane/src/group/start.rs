@@ -139,6 +139,12 @@ async fn report(
     let mut logged = String::new();
     loop {
         tokio::time::sleep(REPORT_INTERVAL).await;
+        if let Some(leader) = store.health().leader.filter(|id| *id != store.member_id()) {
+            let detail = format!("catching up with the leader, member {leader}");
+            let hint = "wait: a slow link or disk delays this, and it continues for as long as it advances";
+            config.startup.wait_for("store", detail, hint);
+            continue;
+        }
         let probes = probe::others(store, tls).await;
         let causes: Vec<&str> = probes.iter().flatten().map(String::as_str).collect();
         let detail = [&["no leader, waiting for quorum"], &causes[..]]
