@@ -304,7 +304,7 @@ pub fn messages(input: &[u8]) {
         return;
     };
     let body = Bytes::copy_from_slice(body);
-    match kind % 9 {
+    match kind % 11 {
         0 => drop(message::decode_append(body)),
         1 => drop(message::decode_appended(body)),
         2 => drop(message::decode_vote(body)),
@@ -313,7 +313,9 @@ pub fn messages(input: &[u8]) {
         5 => drop(message::decode_installed(body)),
         6 => drop(message::decode_change(body)),
         7 => drop(message::decode_proposed(body)),
-        _ => drop(message::decode_number(body)),
+        8 => drop(message::decode_number(body)),
+        9 => drop(message::decode_heartbeat(body)),
+        _ => drop(message::decode_acknowledgement(body)),
     }
 }
 

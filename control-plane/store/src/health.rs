@@ -6,8 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::time::Instant;
+use serde::{Deserialize, Serialize};
 
 use crate::key_value::Revision;
 
@@ -28,6 +27,24 @@ pub struct SyncHistogram {
     pub total: Duration,
     /// The longest.
     pub longest: Duration,
+}
+
+/// What a member has recently measured. A worst case loses half of its value every 30 s.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Timing {
+    /// The slowest sync of its log, including the one in flight.
+    pub sync: Duration,
+    /// The median of its last completed syncs.
+    pub typical_sync: Duration,
+    /// The slowest round trip, without any sync: of a leader to any member, of a follower to the leader.
+    pub round_trip: Duration,
+    /// The median of the last round trips on the slowest of those links.
+    pub typical_round_trip: Duration,
+    /// The longest time, up to 5 s, by which a timer of the store was late. A single server has no such timer.
+    pub pause: Duration,
+    /// The silence after which it gives up its leader. It follows the round trips and pauses of all members.
+    pub election_timeout: Duration,
 }
 
 /// A snapshot of a member's state.
@@ -57,6 +74,8 @@ pub struct StoreHealth {
     pub watchers: usize,
     /// Log syncs.
     pub sync: SyncHistogram,
+    /// Recent syncs, round trips and pauses.
+    pub timing: Timing,
     /// The disk is full, and this member takes no new data until there is space again.
     pub full: Option<String>,
     /// Why the group refuses this member, with the way out.
@@ -71,26 +90,11 @@ pub(crate) struct SyncRecorder {
     buckets: [AtomicU64; SYNC_BUCKETS_MICROS.len() + 1],
     total_micros: AtomicU64,
     longest_micros: AtomicU64,
-    /// When the sync that runs was begun.
-    running: Mutex<Option<Instant>>,
 }
 
 impl SyncRecorder {
-    /// A sync begins.
-    pub(crate) fn start(&self) -> Instant {
-        let now = Instant::now();
-        *self.running.lock() = Some(now);
-        now
-    }
-
-    /// For how long a sync has been running, if one is.
-    pub(crate) fn running(&self) -> Option<Duration> {
-        self.running.lock().map(|since| since.elapsed())
-    }
-
-    /// It has ended.
+    /// A sync has ended.
     pub(crate) fn record(&self, took: Duration) {
-        *self.running.lock() = None;
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         let bucket = SYNC_BUCKETS_MICROS.partition_point(|bound| *bound < micros);
         self.buckets[bucket].fetch_add(1, Ordering::Relaxed);

@@ -20,10 +20,11 @@ use crate::error::StoreError;
 use crate::key_value::Revision;
 use crate::raft::Engine;
 use crate::raft::propose::Submitter;
+use crate::raft::timing::MIN_ELECTION_TIMEOUT;
 use crate::request::Request;
 use crate::space::{PROBE, Priority};
 
-/// The end of a lease is proposed again when it was not applied by then.
+/// The end of a lease is proposed again when it was not applied by then, or later on slow disks and links.
 const LEASE_RETRY: Duration = Duration::from_secs(2);
 /// The longest retention of history on a full disk: only compaction frees the space of deleted keys.
 const RETENTION_WHEN_FULL: Duration = Duration::from_secs(15);
@@ -226,8 +227,14 @@ impl Keeper {
         let mut leases = self.engine.machine().leases().lock();
         // Not before the book is in hand: what was granted meanwhile would end early.
         let now = Instant::now();
+        let is_overdue = |deadline| now > deadline + MIN_ELECTION_TIMEOUT;
+        if self.engine.group().has_peers() && leases.next_deadline().is_some_and(is_overdue) {
+            // This leader was paused, so no holder could renew. They get the time that an election would give them.
+            leases.disarm(false);
+        }
         leases.arm(now);
-        let expired = leases.expired(now, LEASE_RETRY, LEASES_AT_ONCE);
+        let retry = LEASE_RETRY.max(self.engine.group().timings.response_timeout() * 2);
+        let expired = leases.expired(now, retry, LEASES_AT_ONCE);
         let term = self.term;
         let expire = move |id| Request::LeaseExpire { id, term };
         expired.into_iter().map(expire)

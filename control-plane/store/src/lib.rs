@@ -97,7 +97,7 @@ pub use backup::read::{
 pub use backup::{SnapshotFile, SnapshotInfo};
 pub use config::{KeepMemory, StoreConfig, WriteOut};
 pub use error::{Rejection, StoreError};
-pub use health::{SYNC_BUCKETS_MICROS, StoreHealth, SyncHistogram};
+pub use health::{SYNC_BUCKETS_MICROS, StoreHealth, SyncHistogram, Timing};
 pub use key_value::{
     ALL_KEYS_END, Compare, CompareOp, CompareTarget, KeyValue, LeaseId, LeaseState, Op, OpResponse,
     RangeRequest, RangeResponse, Revision, Txn, TxnResponse, prefix_end,

@@ -21,18 +21,24 @@
 //! | [`commit`] | batches that all members propose | the log of the leader |
 //! | [`rhythm`] | sizes and times of batches | nothing: says how long the next one waits for more |
 //! | [`reads`] | linearizable reads that wait | nothing: finds how far they must have applied |
-//! | [`pulse`] | silence, while there are other members | heartbeats, elections |
+//! | [`pulse`], [`heartbeat`] | silence, while there are other members | heartbeats, whether there is a leader |
+//! | [`election`] | the loss of the leader | pre-votes, campaigns |
+//! | [`timing`], [`wait`] | syncs, round trips, pauses, progress | nothing: say how long anything waits |
 //! | [`members`] | calls to change the group | the membership |
 //! | [`status`], [`quorum`] | the members' health, on demand | nothing: refuse a removal that loses the quorum |
 //! | [`inbox`] | messages of other members | what they say, after checking whose they are |
 //! | [`network`], [`appends`], [`transport`], [`grpc`] | openraft's calls | sends them |
 //! | [`snapshot`] | - | a state's way to another member |
+//! | [`catch_up`] | members that receive a snapshot | nothing: says which log they need |
 //! | [`unsynced`] | the leader's syncs | nothing: holds back what they are not done for |
 
 pub(crate) mod appends;
+mod catch_up;
 pub(crate) mod commit;
+mod election;
 pub(crate) mod group;
 pub(crate) mod grpc;
+pub(crate) mod heartbeat;
 pub(crate) mod inbox;
 pub(crate) mod log;
 pub(crate) mod machine;
@@ -49,9 +55,11 @@ pub(crate) mod snapshot;
 pub(crate) mod status;
 #[cfg(test)]
 mod suite;
+pub(crate) mod timing;
 pub(crate) mod transport;
 pub(crate) mod types;
 pub(crate) mod unsynced;
+mod wait;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -59,6 +67,7 @@ use std::time::Duration;
 
 use openraft::metrics::RaftServerMetrics;
 use openraft::{BasicNode, Config, Raft, ServerState, SnapshotPolicy};
+use pintle_progress::Stalled;
 use pintle_util::error::chain;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -79,8 +88,8 @@ use reads::Reads;
 use transport::{Peer, Transport};
 use types::TypeConfig;
 
-/// How long a member that is the whole group may take to replay its log.
-const REPLAY_LIMIT: Duration = Duration::from_mins(10);
+/// How long a member that is the whole group may go without applying an entry when it starts.
+const REPLAY_TIMEOUT: Duration = Duration::from_mins(10);
 /// After this, a checkpoint that was not taken is asked for again.
 const CHECKPOINT_AGAIN: Duration = Duration::from_secs(1);
 
@@ -138,15 +147,13 @@ impl Engine {
     pub(crate) async fn start(start: Start<'_>) -> Result<Self, StoreError> {
         let failed = |cause: String| StoreError::Start { cause };
         let config = start.config;
-        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let raft_config = Config {
             cluster_name: start.cluster_id.to_owned(),
-            // `pulse` sends heartbeats and calls elections, see `runtime`. What is left of
-            // openraft's timing: how long it waits for an answer, and the lease within which a
-            // voter turns candidates away.
-            heartbeat_interval: millis(group::ANSWER),
-            election_timeout_min: millis(group::LEASE) - 1,
-            election_timeout_max: millis(group::LEASE),
+            // All timing is this module's. These are the least values that openraft takes: `runtime` lifts the timeouts
+            // that follow from them, and the pre-vote does the job of the lease in which a voter refuses candidates.
+            heartbeat_interval: 1,
+            election_timeout_min: 2,
+            election_timeout_max: 3,
             enable_tick: false,
             // The keeper decides when to checkpoint; see `machine.rs` for what a snapshot is.
             snapshot_policy: SnapshotPolicy::Never,
@@ -241,19 +248,18 @@ impl Engine {
                 .map_err(|error| self.stopped(&error))?;
         }
         let id = self.node_id;
-        self.raft
-            .wait(Some(REPLAY_LIMIT))
-            .metrics(
-                |metrics| {
-                    metrics.current_leader == Some(id)
-                        && metrics.last_log_index.is_some()
-                        && metrics.last_applied.map(|applied| applied.index)
-                            >= metrics.last_log_index
-                },
-                "lead with the whole log applied",
-            )
-            .await
-            .map_err(|error| self.stopped(&error))?;
+        let mut metrics = self.raft.metrics();
+        let replayed = metrics.wait_for(|metrics| {
+            metrics.current_leader == Some(id)
+                && metrics.last_log_index.is_some()
+                && metrics.last_applied.map(|applied| applied.index) >= metrics.last_log_index
+        });
+        let stalled = Stalled::when_constant(REPLAY_TIMEOUT, || self.machine.applied_next());
+        tokio::select! {
+            biased;
+            replayed = replayed => drop(replayed.map_err(|error| self.stopped(&error))?),
+            stalled = stalled => return Err(self.stopped(&stalled)),
+        }
         self.refresh();
         Ok(true)
     }
@@ -281,7 +287,7 @@ impl Engine {
         let heard = if mine {
             leads
         } else {
-            metrics.current_leader != Some(self.node_id) && self.group.hears_leader()
+            metrics.current_leader == self.group.heard_leader()
         };
         Leadership {
             leader: metrics.current_leader.filter(|_| heard),
@@ -318,7 +324,9 @@ impl Engine {
         let metrics = metrics.borrow();
         let leads =
             metrics.current_leader == Some(self.node_id) && metrics.state == ServerState::Leader;
-        leads.then(|| metrics.vote.leader_id().term)
+        // The metrics lag while the core syncs a newer vote.
+        let term = metrics.vote.leader_id().term;
+        (leads && term >= self.group.term()).then_some(term)
     }
 
     /// Waits until the local state holds everything acknowledged before the call.
@@ -336,8 +344,8 @@ impl Engine {
             return Ok(());
         }
         let mut applied = self.machine.progress();
-        let reached = timeout(group::PATIENCE, applied.wait_for(|next| *next > index)).await;
-        match reached {
+        let reached = applied.wait_for(|next| *next > index);
+        match self.while_quorum_works(reached).await {
             Ok(_) => Ok(()),
             Err(_) => match self.failure.text() {
                 Some(_) => Err(self.failure.error()),
@@ -375,7 +383,16 @@ impl Engine {
             return Ok(());
         };
         let upto = if self.group.has_peers() {
-            let keep = self.log.keep_from(self.log_keep_bytes);
+            let mut keep = self.log.keep_from(self.log_keep_bytes).await;
+            if let Some(needed) = self.group.catch_up.needed()
+                && !self.machine.space().is_full()
+            {
+                let most = self.log_keep_bytes.saturating_mul(catch_up::KEEP_FACTOR);
+                // Beyond the limit the member needs another snapshot anyway.
+                if needed >= self.log.keep_from(most).await {
+                    keep = keep.min(needed);
+                }
+            }
             keep.checked_sub(1).map(|before| before.min(last))
         } else {
             Some(last)
@@ -443,6 +460,15 @@ fn peer(metrics: &ServerMetrics, id: u64) -> Option<Peer> {
     Some(Peer {
         id,
         address: node.addr.clone(),
+    })
+}
+
+/// Whether the members that are `counted` include a majority of the voters, before and after a change in progress.
+fn is_majority(metrics: &ServerMetrics, counted: impl Fn(u64) -> bool) -> bool {
+    let configs = metrics.membership_config.membership().get_joint_config();
+    configs.iter().all(|voters| {
+        let of_them = voters.iter().filter(|id| counted(**id)).count();
+        of_them * 2 > voters.len()
     })
 }
 

@@ -229,6 +229,11 @@ impl Space {
             .send_if_modified(|seen| std::mem::replace(seen, stuck) != stuck);
     }
 
+    /// Whether the log waits for space.
+    pub(crate) fn is_stuck(&self) -> bool {
+        *self.stuck.borrow()
+    }
+
     /// Waits until something waits for space although the reserve is gone.
     pub(crate) async fn stuck(&self) {
         let mut stuck = self.stuck.subscribe();

@@ -31,6 +31,8 @@ mod removed;
 pub(crate) mod simulation;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod timeouts;
 
 use std::hash::Hash;
 use std::io::Write;
@@ -43,7 +45,7 @@ use bytes::Bytes;
 use pintle_util::error::chain;
 use tokio::runtime;
 use tokio::sync::{oneshot, watch};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::backup::{self, SnapshotFile, SnapshotInfo};
@@ -187,6 +189,12 @@ impl Store {
     /// that has it. Reads everything: not for async context.
     pub fn hash(&self, revision: Option<Revision>) -> Result<(u32, Revision), StoreError> {
         self.inner.machine.view()?.hash(revision)
+    }
+
+    /// The number of keys in `start..end`, and the bytes of those keys and their newest values. Reads them all: not
+    /// for async context.
+    pub fn size(&self, start: &[u8], end: &[u8]) -> Result<(u64, u64), StoreError> {
+        self.inner.machine.view()?.size(start, end)
     }
 
     /// Writes everything that is applied here, consistent at one revision, into `out`, with
@@ -368,7 +376,7 @@ impl Store {
         self.inner.engine.advertise(address).await
     }
 
-    /// Makes a learner a voter once it has caught up, for which it waits a little.
+    /// Makes a learner a voter once it has caught up. It waits for as long as the learner advances.
     pub async fn promote(&self, id: u64) -> Result<(), StoreError> {
         self.change(MemberChange::Promote { id }).await
     }
@@ -390,7 +398,7 @@ impl Store {
         }
     }
 
-    /// Asks every member for its health and progress. Needs no quorum, and takes up to three seconds.
+    /// Asks every member for its health and progress. Needs no quorum, and takes up to three seconds, or longer on slow disks and links.
     pub async fn member_statuses(&self) -> Vec<MemberStatus> {
         self.inner.engine.statuses().await
     }
@@ -462,6 +470,7 @@ impl Store {
             log_bytes: log.bytes(),
             watchers: inner.machine.hub().watchers(),
             sync: log.syncs(),
+            timing: self.timing(),
             full: inner
                 .machine
                 .space()
@@ -526,7 +535,13 @@ fn run_thread(
     stopped: watch::Receiver<bool>,
     ready: Ready,
 ) {
-    let runtime = match runtime::Builder::new_current_thread().enable_all().build() {
+    let mut builder = runtime::Builder::new_current_thread();
+    if let Some(prioritize) = config.prioritize_thread {
+        // The log's sync thread inherits it. Checkpoints and snapshots, on blocking threads, must not.
+        prioritize(true);
+        builder.on_thread_start(move || prioritize(false));
+    }
+    let runtime = match builder.enable_all().build() {
         Ok(runtime) => runtime,
         Err(source) => {
             let error = StoreError::io("start runtime", "pintle-store", source);
@@ -712,18 +727,7 @@ impl Running {
                 }
                 leadership.send_if_modified(|seen| std::mem::replace(seen, now) != now);
                 leads.send_if_modified(|seen| std::mem::replace(seen, now.leads) != now.leads);
-                // A leader that falls silent changes nothing else here.
-                let silence = async {
-                    match now.leader {
-                        Some(_) if !now.leads => sleep_until(engine.group().silence()).await,
-                        _ => std::future::pending().await,
-                    }
-                };
-                tokio::select! {
-                    biased;
-                    () = changes.changed() => {}
-                    () = silence => {}
-                }
+                changes.changed().await;
             }
         };
         tokio::select! {

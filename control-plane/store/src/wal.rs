@@ -408,16 +408,7 @@ impl Wal {
     }
 
     fn write(&mut self, record: &Record) -> Result<(u64, u64), StoreError> {
-        if self.broken.load(Ordering::Acquire) {
-            return Err(broken(self.active_path()));
-        }
-        if self
-            .segments
-            .back()
-            .is_some_and(|segment| segment.bytes >= self.segment_bytes)
-        {
-            self.rotate()?;
-        }
+        self.rotate_if_full()?;
         let Some(segment) = self.segments.back_mut() else {
             return Err(StoreError::Closed);
         };
@@ -475,6 +466,23 @@ impl Wal {
         self.rotate()?;
         // Its old name must not return after a power loss.
         self.unless_broken(sync_directory(&*self.disk, directory))
+    }
+
+    /// Whether the next write starts a new segment, which takes three syncs.
+    pub(crate) fn is_segment_full(&self) -> bool {
+        let active = self.segments.back();
+        active.is_some_and(|segment| segment.bytes >= self.segment_bytes)
+    }
+
+    /// Starts that segment.
+    pub(crate) fn rotate_if_full(&mut self) -> Result<(), StoreError> {
+        if self.broken.load(Ordering::Acquire) {
+            return Err(broken(self.active_path()));
+        }
+        if self.is_segment_full() {
+            self.rotate()?;
+        }
+        Ok(())
     }
 
     fn rotate(&mut self) -> Result<(), StoreError> {

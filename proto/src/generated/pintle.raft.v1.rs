@@ -65,6 +65,8 @@ pub enum Kind {
     MakeWay = 10,
     /// To any member: report your health and progress.
     Status = 11,
+    /// From the leader or a candidate: it is alive. The response waits for no disk. 0.3.0 refuses it.
+    Heartbeat = 12,
 }
 impl Kind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -85,6 +87,7 @@ impl Kind {
             Self::TakeOver => "KIND_TAKE_OVER",
             Self::MakeWay => "KIND_MAKE_WAY",
             Self::Status => "KIND_STATUS",
+            Self::Heartbeat => "KIND_HEARTBEAT",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -102,6 +105,7 @@ impl Kind {
             "KIND_TAKE_OVER" => Some(Self::TakeOver),
             "KIND_MAKE_WAY" => Some(Self::MakeWay),
             "KIND_STATUS" => Some(Self::Status),
+            "KIND_HEARTBEAT" => Some(Self::Heartbeat),
             _ => None,
         }
     }

@@ -11,10 +11,14 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use pintle_progress::Progress;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::Instant;
 
+use super::catch_up::CatchUp;
+use super::election::Election;
+use super::timing::Timings;
 use super::unsynced::Unsynced;
 use crate::background::Background;
 use crate::error::StoreError;
@@ -23,14 +27,9 @@ use crate::signal::{Listener, Signal};
 
 /// A leader sends a heartbeat this often.
 pub(crate) const BEAT: Duration = Duration::from_millis(60);
-/// A follower that heard its leader within this time elects no other, and a leader that no
-/// quorum answered within it does not lead. Both measure on their own monotonic clock.
+/// A member of 0.3.0 votes for no candidate within this time of an append.
 pub(crate) const LEASE: Duration = Duration::from_millis(300);
-/// How long openraft waits for one answer. Long enough for a slow disk, shorter than the lease.
-pub(crate) const ANSWER: Duration = Duration::from_millis(280);
-/// An election takes two syncs of a vote and a beat of the new leader.
-const WAY: Duration = Duration::from_millis(150);
-/// How long a caller waits for a leader, and a leader for a quorum.
+/// The shortest wait for a leader or a quorum.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
 
 /// A member that is told of its removal serves nothing for this long, even if a quorum of its group remains: the cluster
@@ -39,6 +38,17 @@ const FENCE: Duration = Duration::from_secs(15);
 
 /// A server whose async runtime has run no timer for this long must not lead: its controllers do not run either.
 pub(crate) const HANG: Duration = Duration::from_secs(15);
+
+/// The last message from a leader.
+#[derive(Debug)]
+struct Contact {
+    /// When it arrived, or this member started, plus this member's pauses since.
+    at: Instant,
+    /// The election timeout has not passed. The timer decides that, because only it knows of pauses.
+    is_recent: bool,
+    leader: Option<u64>,
+    term: u64,
+}
 
 /// See the module.
 #[derive(Debug)]
@@ -51,14 +61,15 @@ pub(crate) struct Group {
     peers: AtomicBool,
     /// The members are being changed: this one may be no quorum by itself any more.
     changing: AtomicBool,
-    /// As leader: a quorum answered within the lease.
+    /// As leader: a quorum answered within the election timeout. No read relies on it.
     fresh: Signal<bool>,
-    /// As follower: when the leader was last heard, or this member started.
-    contact: Mutex<Instant>,
-    /// Until when this member leaves the election to another, which it has promised its vote.
-    way: Mutex<Instant>,
-    /// This member asks whether others would vote for it.
-    canvassing: AtomicBool,
+    contact: Mutex<Contact>,
+    /// Announces each heartbeat that arrives.
+    heartbeat: Signal<()>,
+    pub(crate) election: Election,
+    pub(crate) timings: Timings,
+    /// See [`crate::Store::progress`].
+    pub(crate) progress: Progress,
     /// As leader: until when nothing is proposed, so that another member can take over.
     handover: Signal<Option<Instant>>,
     /// Announces changes of openraft's metrics, and a leader that is heard again, to all that
@@ -80,6 +91,8 @@ pub(crate) struct Group {
     pub(crate) disks: Mutex<BTreeMap<u64, (Instant, bool)>>,
     /// As leader: what others may have before this member's disk does.
     pub(crate) unsynced: Unsynced,
+    /// As leader: the members that catch up from a snapshot.
+    pub(crate) catch_up: CatchUp,
     /// Where what waits for the disk runs.
     pub(crate) background: Background,
     /// Tests that let a member crash: it stops without a last checkpoint.
@@ -95,9 +108,16 @@ impl Default for Group {
             peers: AtomicBool::new(false),
             changing: AtomicBool::new(false),
             fresh: Signal::new(false),
-            contact: Mutex::new(Instant::now()),
-            way: Mutex::new(Instant::now()),
-            canvassing: AtomicBool::new(false),
+            contact: Mutex::new(Contact {
+                at: Instant::now(),
+                is_recent: true,
+                leader: None,
+                term: 0,
+            }),
+            heartbeat: Signal::new(()),
+            election: Election::default(),
+            timings: Timings::default(),
+            progress: Progress::default(),
             handover: Signal::new(None),
             turn: Signal::new(()),
             replaced: Signal::new(0),
@@ -108,6 +128,7 @@ impl Default for Group {
             displaced: Mutex::default(),
             disks: Mutex::default(),
             unsynced: Unsynced::default(),
+            catch_up: CatchUp::default(),
             background: Background::default(),
             #[cfg(test)]
             crashed: AtomicBool::new(false),
@@ -177,7 +198,7 @@ impl Group {
         self.handover.listen()
     }
 
-    /// Announces that openraft's metrics changed, or that the leader is heard again.
+    /// Announces that openraft's metrics changed, or which leader is heard.
     pub(crate) fn turns(&self) -> Listener<()> {
         self.turn.listen()
     }
@@ -224,7 +245,7 @@ impl Group {
         self.random.lock().random_range(0..limit.max(1))
     }
 
-    /// A quorum answered within the lease, or did not.
+    /// A quorum answered within the election timeout, or did not.
     pub(crate) fn set_fresh(&self, fresh: bool) {
         self.fresh
             .set_if(|seen| std::mem::replace(seen, fresh) != fresh);
@@ -237,15 +258,50 @@ impl Group {
             .is_some_and(|it| it <= Instant::now())
     }
 
-    /// The leader was heard.
-    pub(crate) fn heard(&self) {
-        let now = Instant::now();
-        let before = std::mem::replace(&mut *self.contact.lock(), now);
-        if now.duration_since(before) > LEASE {
+    /// A message of the leader of `term` arrived. False if that term is over.
+    pub(crate) fn heard(&self, leader: u64, term: u64) -> bool {
+        if term < self.newest_term() {
+            return false;
+        }
+        let contact = Contact {
+            at: Instant::now(),
+            is_recent: true,
+            leader: Some(leader),
+            term,
+        };
+        let before = std::mem::replace(&mut *self.contact.lock(), contact);
+        if !before.is_recent || before.leader != Some(leader) {
             // There is a leader again, whether or not openraft thought otherwise.
             self.turned();
         }
         self.expire_refusal();
+        true
+    }
+
+    /// The newest term in which this member voted, followed or heard a leader.
+    pub(crate) fn newest_term(&self) -> u64 {
+        self.term().max(self.contact.lock().term)
+    }
+
+    /// A heartbeat arrived.
+    pub(crate) fn announce_heartbeat(&self) {
+        self.heartbeat.set(());
+    }
+
+    /// Announces each heartbeat that arrives.
+    pub(crate) fn heartbeats(&self) -> Listener<()> {
+        self.heartbeat.listen()
+    }
+
+    /// This member was paused, which is neither the leader's silence nor a hang.
+    pub(crate) fn discount(&self, pause: Duration) {
+        self.timings.record_pause(pause);
+        let now = Instant::now();
+        if let Some(deadline) = &mut *self.hang_deadline.lock() {
+            *deadline = (now + HANG).min(*deadline + pause);
+        }
+        let mut contact = self.contact.lock();
+        contact.at = now.min(contact.at + pause);
     }
 
     /// For a member that is in contact with a quorum. Returns whether it may serve.
@@ -255,55 +311,34 @@ impl Group {
         refused.is_none()
     }
 
-    /// When the leader was last heard.
-    pub(crate) fn contact(&self) -> Instant {
-        *self.contact.lock()
-    }
-
-    /// When [`Group::hears_leader`] ends unless the leader is heard again.
-    pub(crate) fn silence(&self) -> Instant {
-        self.contact() + LEASE + Duration::from_millis(1)
-    }
-
-    /// Whether the leader was heard within the lease.
-    pub(crate) fn hears_leader(&self) -> bool {
-        self.contact().elapsed() <= LEASE
-    }
-
-    /// Another member is promised this one's vote, and gets the time to be elected. Not again soon: it may be
-    /// one that reaches no quorum and never stops asking.
-    pub(crate) fn give_way(&self) {
-        let now = Instant::now();
-        let mut way = self.way.lock();
-        if now >= *way + LEASE {
-            *way = now + WAY;
+    /// Gives the leader up after the election timeout. Until then, returns when to check again: at every beat once
+    /// heartbeats are missing, so that a pause of this member is noticed.
+    pub(crate) fn check_silence(&self) -> Option<Instant> {
+        let (now, limit) = (Instant::now(), self.timings.election_timeout());
+        {
+            let mut contact = self.contact.lock();
+            if !contact.is_recent {
+                return None;
+            }
+            if now < contact.at + limit {
+                let next = (contact.at + BEAT * 3).max(now + BEAT);
+                return Some(next.min(contact.at + limit));
+            }
+            contact.is_recent = false;
         }
+        self.turned();
+        None
     }
 
-    /// The leader hands over to another member, which gets the time to be elected when the lease
-    /// is over.
-    pub(crate) fn make_way(&self) {
-        *self.way.lock() = Instant::now() + LEASE * 2;
+    /// Whether a leader was heard, or this member started, within the election timeout.
+    pub(crate) fn hears_leader(&self) -> bool {
+        self.contact.lock().is_recent
     }
 
-    /// Another member has this one's vote.
-    pub(crate) fn has_voted(&self) {
-        *self.way.lock() = Instant::now() + LEASE;
-    }
-
-    /// Until when another member has the time to be elected.
-    pub(crate) fn gives_way_until(&self) -> Instant {
-        *self.way.lock()
-    }
-
-    /// This member begins or ends to ask for promises itself.
-    pub(crate) fn set_canvassing(&self, canvassing: bool) {
-        self.canvassing.store(canvassing, Ordering::SeqCst);
-    }
-
-    /// Whether it does.
-    pub(crate) fn is_canvassing(&self) -> bool {
-        self.canvassing.load(Ordering::SeqCst)
+    /// The leader that was heard within the election timeout.
+    pub(crate) fn heard_leader(&self) -> Option<u64> {
+        let contact = self.contact.lock();
+        contact.leader.filter(|_| contact.is_recent)
     }
 
     /// Nothing is proposed, and no heartbeat sent, until then.

@@ -13,10 +13,10 @@ use openraft::raft::{AppendEntriesResponse, SnapshotResponse, VoteResponse};
 use pintle_proto::MAX_MESSAGE_BYTES;
 use pintle_proto::raft::{Kind, RaftRequest, RaftResponse, Reason, Refusal};
 use pintle_util::error::chain;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::Engine;
-use super::group::{ANSWER, PATIENCE};
+use super::group::BEAT;
 use super::message::{self, MessageError, Meta, SnapshotStep};
 use super::propose::Failed;
 use super::reads::Unready;
@@ -135,22 +135,25 @@ impl Engine {
         }
         let (body, sender) = (body.clone(), *sender);
         match request.kind() {
-            Kind::Append => self.receive_append(body, request.follows).await,
+            Kind::Heartbeat => {
+                let response = self.acknowledge(sender, &message::decode_heartbeat(body)?);
+                self.group.announce_heartbeat();
+                Ok(message::encode_acknowledgement(&response))
+            }
+            Kind::Append => self.receive_append(sender, body, request.follows).await,
             Kind::Vote => {
                 let rpc = message::decode_vote(body)?;
                 let voted = self.raft.vote(rpc).await;
                 let voted = voted.map_err(|_error| self.stopped_refusal())?;
                 if voted.vote_granted {
-                    self.group.has_voted();
+                    let limit = self.group.timings.election_timeout();
+                    self.group.election.yield_for(limit);
                 }
                 Ok(message::encode_voted(&voted))
             }
             Kind::PreVote => {
                 let rpc = message::decode_vote(body)?;
-                let granted = self.would_vote(&rpc);
-                if granted {
-                    self.group.give_way();
-                }
+                let granted = self.grant_pre_vote(sender, &rpc);
                 let vote = self.server_metrics().vote;
                 Ok(message::encode_voted(&VoteResponse::new(
                     vote, None, granted,
@@ -216,13 +219,14 @@ impl Engine {
             }
             // A kind of its own: an older member would stand itself at a `TakeOver`.
             Kind::MakeWay => {
-                self.group.make_way();
+                let limit = self.group.timings.election_timeout();
+                self.group.election.yield_for(limit * 2);
                 Ok(Bytes::new())
             }
             Kind::TakeOver => {
                 tracing::info!(from = sender, "accepting a leadership transfer");
-                let taken = self.raft.trigger().elect().await;
-                taken.map_err(|_error| self.stopped_refusal())?;
+                self.group.election.take_over();
+                self.group.turned();
                 Ok(Bytes::new())
             }
             Kind::Status => Ok(self.report().await.encode()),
@@ -236,12 +240,21 @@ impl Engine {
         }
     }
 
-    async fn receive_append(&self, body: Bytes, follows: bool) -> Result<Bytes, Refusal> {
+    async fn receive_append(
+        &self,
+        sender: u64,
+        body: Bytes,
+        follows: bool,
+    ) -> Result<Bytes, Refusal> {
         let mut rpc = message::decode_append(body)?;
+        // Now, because the core may be waiting for the disk.
+        self.group.heard(sender, rpc.vote.leader_id().term);
         if follows && let Some(before) = rpc.prev_log_id {
             // What comes before it may be larger, and still on its way. If it is lost, openraft finds
             // that something is missing.
-            drop(timeout(PATIENCE, self.log.reaches(before.index)).await);
+            self.while_quorum_works(self.log.reaches(before.index))
+                .await
+                .ok();
         }
         // Entries that cannot be applied yet would only fill the memory. The leader sends them
         // again, and meanwhile this counts as a heartbeat.
@@ -252,11 +265,8 @@ impl Engine {
         }
         let appended = self.raft.append_entries(rpc).await;
         let mut appended = appended.map_err(|_error| self.stopped_refusal())?;
-        if !matches!(appended, AppendEntriesResponse::HigherVote(_)) {
-            self.group.heard();
-        }
         if is_behind && matches!(appended, AppendEntriesResponse::Success) {
-            sleep(ANSWER / 2).await;
+            sleep(BEAT * 2).await;
             appended = AppendEntriesResponse::PartialSuccess(before);
         }
         Ok(message::encode_appended(&appended))
@@ -438,6 +448,7 @@ mod tests {
     use openraft::raft::AppendEntriesRequest;
     use openraft::{BasicNode, EntryPayload, StoredMembership, Vote};
     use parking_lot::Mutex;
+    use tokio::time::timeout;
 
     use super::*;
     use crate::background::Background;
@@ -571,7 +582,7 @@ mod tests {
             snapshot: Box::new(SnapshotData::View(Arc::clone(view))),
         };
         let vote = Vote::new_committed(1, 1);
-        let sent = remote.full_snapshot(vote, snapshot, cancel, RPCOption::new(ANSWER));
+        let sent = remote.full_snapshot(vote, snapshot, cancel, RPCOption::new(BEAT));
         sent.await.map(drop).map_err(|error| error.to_string())
     }
 

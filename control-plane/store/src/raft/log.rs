@@ -3,7 +3,8 @@
 //! Watches what the core appends; changes the log; the core reacts when the sync is done, but at once
 //! to what it proposed to others (see [`super::unsynced`]). The sync runs right here while nothing else
 //! could (a thread hop costs as much as the rest of a put), and on its own thread while entries wait to
-//! be applied, so that syncing the next batch and applying the last one overlap.
+//! be applied, so that syncing the next batch and applying the last one overlap. In a group no sync runs right here,
+//! because heartbeats must not wait for the disk.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -13,11 +14,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::thread;
-use std::time::Duration;
 
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogId, LogState, OptionalSend, RaftLogReader, StorageIOError, Vote};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::group::Group;
 use super::types::{
@@ -35,9 +36,6 @@ use crate::signal::Signal;
 use crate::wal::frame::Position;
 use crate::wal::{SyncTarget, Wal, frame};
 
-/// A sync that takes longer, a few times what it takes to elect another leader, means that the
-/// disk does not work as it should.
-const STALL: Duration = Duration::from_millis(1500);
 /// Bytes of applied entries kept in memory for followers that are only a little behind.
 const CACHED_BYTES: usize = 256 << 10;
 /// Bytes of committed entries that may wait to be applied.
@@ -53,6 +51,8 @@ pub(crate) struct LogStore {
 
 struct Shared {
     wal: Mutex<Wal>,
+    /// Held while another thread holds `wal` for a sync. Readers wait here, which does not block the store's thread.
+    syncing: tokio::sync::Mutex<()>,
     /// The log's last entry and its size, readable while a stalled write holds `wal`.
     extent: Mutex<(Option<Position>, u64)>,
     /// The newest entries, consecutive; at least all that are not applied.
@@ -177,6 +177,7 @@ impl LogStore {
             shared: Arc::new(Shared {
                 extent: Mutex::new((wal.last(), wal.bytes())),
                 wal: Mutex::new(wal),
+                syncing: tokio::sync::Mutex::new(()),
                 cache: Mutex::default(),
                 machine,
                 failure,
@@ -221,7 +222,8 @@ impl LogStore {
     }
 
     /// The first entry to be kept so that about `bytes` of log are.
-    pub(crate) fn keep_from(&self, bytes: u64) -> u64 {
+    pub(crate) async fn keep_from(&self, bytes: u64) -> u64 {
+        let _idle = self.shared.syncing.lock().await;
         self.shared.wal.lock().keep_from(bytes)
     }
 
@@ -272,28 +274,53 @@ impl LogStore {
         &self,
         mut write: impl FnMut(&mut Wal) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
+        self.retry(|is_first| std::future::ready(self.shared.attempt(&mut write, is_first)))
+            .await
+    }
+
+    /// The same for a write that includes this many syncs.
+    async fn insist_synced(
+        &self,
+        syncs: u32,
+        write: impl Fn(&mut Wal) -> Result<(), StoreError> + Copy + Send + Sync + 'static,
+    ) -> Result<(), StoreError> {
+        let group = &self.shared.group;
+        self.retry(|is_first| async move {
+            let _syncing = self.shared.syncing.lock().await;
+            let shared = Arc::clone(&self.shared);
+            group.timings.begin_sync(syncs);
+            let written = self.blocking(move || shared.attempt(write, is_first)).await;
+            group.timings.end_sync();
+            written
+        })
+        .await
+    }
+
+    /// Runs `work` where it delays no heartbeat.
+    async fn blocking(
+        &self,
+        work: impl FnOnce() -> Result<(), StoreError> + Send + 'static,
+    ) -> Result<(), StoreError> {
+        let group = &self.shared.group;
+        if group.has_peers() {
+            group.off_thread("sync log", work).await
+        } else {
+            work()
+        }
+    }
+
+    /// Repeats an attempt, which is told whether it is the first, until the disk has space.
+    async fn retry<T, F: Future<Output = Result<T, StoreError>>>(
+        &self,
+        mut attempt: impl FnMut(bool) -> F,
+    ) -> Result<T, StoreError> {
         // Whoever opens the log takes a frame for proof that those before it were synced. After a failure
         // the log takes no more by itself.
         self.shared.group.unsynced.wait_all().await;
         let space = self.shared.machine.space();
-        let mut may_rotate = true;
+        let mut is_first = true;
         loop {
-            let written = {
-                let mut wal = self.shared.wal.lock();
-                let mut written = write(&mut wal);
-                if let Err(StoreError::DiskFull { path }) = &written
-                    && std::mem::take(&mut may_rotate)
-                {
-                    space.report(path);
-                    self.shared.wake.now();
-                    let rotated = wal.use_spare();
-                    if let Some(rotated) = rotated.or_else(|| space.spend(|it| wal.use_file(it))) {
-                        written = rotated.and_then(|()| write(&mut wal));
-                    }
-                }
-                *self.shared.extent.lock() = (wal.last(), wal.bytes());
-                written
-            };
+            let written = attempt(std::mem::take(&mut is_first)).await;
             let Err(error) = written else {
                 space.set_stuck(false);
                 return written;
@@ -306,7 +333,7 @@ impl LogStore {
 
     /// Whether a sync takes so long that the disk must be taken for stalled.
     pub(crate) fn is_stalled(&self) -> bool {
-        self.shared.syncs.running().is_some_and(|time| time > STALL)
+        self.shared.group.timings.is_stalled()
     }
 
     fn fail(
@@ -349,8 +376,34 @@ impl LogStore {
     }
 }
 
+impl Shared {
+    /// Writes to the log. On a full disk it continues in a spare or reserve file, if it `may_rotate`.
+    fn attempt<T>(
+        &self,
+        mut write: impl FnMut(&mut Wal) -> Result<T, StoreError>,
+        may_rotate: bool,
+    ) -> Result<T, StoreError> {
+        let space = self.machine.space();
+        let mut wal = self.wal.lock();
+        let mut written = write(&mut wal);
+        if let Err(StoreError::DiskFull { path }) = &written
+            && may_rotate
+        {
+            space.report(path);
+            self.wake.now();
+            let rotated = wal.use_spare();
+            if let Some(rotated) = rotated.or_else(|| space.spend(|it| wal.use_file(it))) {
+                written = rotated.and_then(|()| write(&mut wal));
+            }
+        }
+        *self.extent.lock() = (wal.last(), wal.bytes());
+        written
+    }
+}
+
 fn finish(job: SyncJob, failure: &Failure, syncs: &SyncRecorder, group: &Group) {
     let synced = sync(&job.target, failure, syncs);
+    group.timings.end_sync();
     match (job.then, synced) {
         (Then::Tell(callback), synced) => callback.log_io_completed(synced),
         (Then::Release, Ok(())) => group.unsynced.synced(),
@@ -360,7 +413,7 @@ fn finish(job: SyncJob, failure: &Failure, syncs: &SyncRecorder, group: &Group) 
 }
 
 fn sync(target: &SyncTarget, failure: &Failure, syncs: &SyncRecorder) -> io::Result<()> {
-    let started = syncs.start();
+    let started = Instant::now();
     let result = target.sync();
     syncs.record(started.elapsed());
     result.map_err(|error| {
@@ -384,6 +437,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
             Bound::Excluded(end) => *end,
             Bound::Unbounded => u64::MAX,
         };
+        let _idle = self.shared.syncing.lock().await;
         self.read(start, end, usize::MAX)
             .map_err(|error| self.fail(StorageIOError::read_logs, &error))
     }
@@ -393,6 +447,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<RaftEntry>, RaftStorageError> {
+        let _idle = self.shared.syncing.lock().await;
         let mut entries = self
             .read(start, end, READ_BYTES)
             .map_err(|error| self.fail(StorageIOError::read_logs, &error))?;
@@ -429,7 +484,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // On disk only who leads alone was elected. Who leads others is to be elected again after a
         // crash: its log may lack what they have of this term (see `unsynced.rs`).
         vote.committed &= !self.shared.group.has_peers();
-        let saved = self.insist(|wal| wal.save_vote(vote)).await;
+        if self.shared.wal.lock().vote() == Some(vote) {
+            // So the result of an election costs no sync.
+            return Ok(());
+        }
+        let saved = self.insist_synced(1, move |wal| wal.save_vote(vote)).await;
         saved.map_err(|error| self.fail(StorageIOError::write_vote, &error))
     }
 
@@ -470,6 +529,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             _ => false,
         });
         let has_peers = shared.group.has_peers();
+        if has_peers && shared.wal.lock().is_segment_full() {
+            let rotated = self.insist_synced(3, Wal::rotate_if_full).await;
+            rotated.map_err(|error| self.fail(StorageIOError::write_logs, &error))?;
+        }
         let append = |wal: &mut Wal| {
             let encoded: Vec<_> = entries.iter().map(encode_entry).collect::<Result<_, _>>()?;
             let sizes: Vec<usize> = encoded.iter().map(frame::Entry::bytes).collect();
@@ -511,6 +574,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             cache.trim(applied);
         }
         self.announce_end();
+        shared.group.progress.advance();
+        shared.group.timings.begin_sync(1);
         // Among others, heartbeats must not wait for the disk.
         let apart = applied < shared.committed_next.load(Ordering::Acquire) || has_peers;
         let then = match ahead {
@@ -548,7 +613,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate(&mut self, since: LogId<u64>) -> Result<(), RaftStorageError> {
-        let truncated = self.insist(|wal| wal.truncate(since.index)).await;
+        let truncated = self
+            .insist_synced(1, move |wal| wal.truncate(since.index))
+            .await;
         truncated.map_err(|error| self.fail(StorageIOError::write_logs, &error))?;
         let mut cache = self.shared.cache.lock();
         while cache.last().is_some_and(|last| last >= since.index) {
@@ -578,11 +645,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // The log may go only where the state on disk takes its place.
         if machine.durable_next() <= upto.index && machine.durable_next() < machine.applied_next() {
             let _writer = machine.writer().lock().await;
-            machine
-                .checkpoint()
+            let machine = Arc::clone(machine);
+            self.blocking(move || machine.checkpoint())
+                .await
                 .map_err(|error| self.fail(StorageIOError::write_state_machine, &error))?;
         }
-        let purged = self.insist(|wal| wal.purge(position(upto))).await;
+        let purged = self
+            .insist_synced(2, move |wal| wal.purge(position(upto)))
+            .await;
         purged.map_err(|error| self.fail(StorageIOError::write_logs, &error))?;
         {
             let mut cache = shared.cache.lock();

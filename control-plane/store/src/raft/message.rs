@@ -3,6 +3,8 @@
 //! Watches and changes nothing: pure encoding, built from the log's own (a batch of entries
 //! travels as the very frame it is stored in, checksum and all).
 
+use std::time::Duration;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
@@ -10,6 +12,8 @@ use openraft::raft::{
 use openraft::{LogId, SnapshotMeta, StoredMembership, Vote};
 use pintle_util::error::chain;
 
+use super::heartbeat::{Acknowledgement, DiskState, Heartbeat};
+use super::timing::Figures;
 use super::types::{
     self, TypeConfig, decode_entry, decode_membership, encode_entry, encode_membership, log_id,
     position,
@@ -304,6 +308,84 @@ pub(crate) fn decode_snapshot(mut input: Bytes) -> Result<SnapshotStep, MessageE
     finished(&input, step)
 }
 
+fn put_duration(out: &mut BytesMut, time: Duration) {
+    put_number(out, u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
+}
+
+fn take_duration(input: &mut Bytes) -> Result<Duration, DecodeError> {
+    take_number(input).map(Duration::from_micros)
+}
+
+fn put_figures(out: &mut BytesMut, figures: &Figures) {
+    for time in [figures.sync, figures.round_trip, figures.pause] {
+        put_duration(out, time);
+    }
+}
+
+fn take_figures(input: &mut Bytes) -> Result<Figures, DecodeError> {
+    Ok(Figures {
+        sync: take_duration(input)?,
+        round_trip: take_duration(input)?,
+        pause: take_duration(input)?,
+    })
+}
+
+/// Encodes a heartbeat.
+pub(crate) fn encode_heartbeat(heartbeat: &Heartbeat) -> Bytes {
+    let mut out = BytesMut::with_capacity(64);
+    put_vote(&mut out, &heartbeat.vote);
+    put_log_id(&mut out, heartbeat.last.as_ref());
+    put_number(&mut out, heartbeat.applied_next);
+    out.put_u8(heartbeat.is_working.into());
+    put_duration(&mut out, heartbeat.round_trip);
+    put_figures(&mut out, &heartbeat.figures);
+    out.freeze()
+}
+
+/// The inverse of [`encode_heartbeat`]. A later release may append fields.
+pub(crate) fn decode_heartbeat(mut input: Bytes) -> Result<Heartbeat, MessageError> {
+    Ok(Heartbeat {
+        vote: take_vote(&mut input)?,
+        last: take_log_id(&mut input)?,
+        applied_next: take_number(&mut input)?,
+        is_working: take_byte(&mut input)? != 0,
+        round_trip: take_duration(&mut input)?,
+        figures: take_figures(&mut input)?,
+    })
+}
+
+/// Encodes the response to a heartbeat.
+pub(crate) fn encode_acknowledgement(response: &Acknowledgement) -> Bytes {
+    let mut out = BytesMut::with_capacity(32);
+    put_number(&mut out, response.term);
+    out.put_u8(response.wants_append.into());
+    out.put_u8(response.is_hung.into());
+    out.put_u8(match response.disk {
+        DiskState::Idle => 0,
+        DiskState::Syncing => 1,
+        DiskState::Stalled => 2,
+    });
+    put_duration(&mut out, response.latest_sync);
+    put_figures(&mut out, &response.figures);
+    out.freeze()
+}
+
+/// The inverse of [`encode_acknowledgement`]. A later release may append fields.
+pub(crate) fn decode_acknowledgement(mut input: Bytes) -> Result<Acknowledgement, MessageError> {
+    Ok(Acknowledgement {
+        term: take_number(&mut input)?,
+        wants_append: take_byte(&mut input)? != 0,
+        is_hung: take_byte(&mut input)? != 0,
+        disk: match take_byte(&mut input)? {
+            0 => DiskState::Idle,
+            1 => DiskState::Syncing,
+            _ => DiskState::Stalled,
+        },
+        latest_sync: take_duration(&mut input)?,
+        figures: take_figures(&mut input)?,
+    })
+}
+
 /// A number on its own.
 pub(crate) fn encode_number(number: u64) -> Bytes {
     let mut out = BytesMut::with_capacity(10);
@@ -531,6 +613,8 @@ mod tests {
             let input = Bytes::from(input);
             drop(decode_append(input.clone()));
             drop(decode_appended(input.clone()));
+            drop(decode_heartbeat(input.clone()));
+            drop(decode_acknowledgement(input.clone()));
             drop(decode_vote(input.clone()));
             drop(decode_voted(input.clone()));
             drop(decode_snapshot(input.clone()));

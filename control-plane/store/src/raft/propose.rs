@@ -23,7 +23,7 @@ use openraft::raft::responder::Responder;
 use pintle_proto::raft::{Kind, RaftRequest, Reason};
 use pintle_util::error::chain;
 use tokio::sync::{Notify, mpsc, oneshot};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::Instant;
 
 use super::Engine;
 use super::group::{BEAT, PATIENCE};
@@ -324,7 +324,7 @@ impl Engine {
         {
             return Err(Failed::Refused { cause });
         }
-        match timeout(PATIENCE, self.commit(requests)).await {
+        match self.while_quorum_works(self.commit(requests)).await {
             Ok(answer) => answer,
             Err(_) => Err(Failed::Unknown {
                 cause: "timed out waiting for a quorum to commit the write".to_owned(),
@@ -403,7 +403,7 @@ impl Engine {
         requests: Arc<[Request]>,
         priority: Priority,
     ) -> Result<Vec<Outcome>, StoreError> {
-        let deadline = Instant::now() + PATIENCE;
+        let mut wait = self.leader_wait();
         let mut changes = self.changes();
         let mut encoded = None;
         loop {
@@ -412,7 +412,7 @@ impl Engine {
                     Ok(written) => return Ok(written.outcomes),
                     Err(failed) => failed,
                 }
-            } else if let Some(leader) = self.leader() {
+            } else if let Some(leader) = self.heard_leader() {
                 let body = encoded.get_or_insert_with(|| request::encode(&requests));
                 match self.write_there(leader, body.clone(), priority).await {
                     Ok(mut written) => {
@@ -437,7 +437,7 @@ impl Engine {
                     return Err(StoreError::Refused { cause });
                 }
                 (Failed::Untouched { .. }, None)
-                    if Instant::now() < deadline && self.failure.text().is_none() => {}
+                    if !wait.is_over() && self.failure.text().is_none() => {}
                 (failed, _) => return Err(self.error(failed)),
             }
             // A leader that could not be reached may come back without any change here.
@@ -468,9 +468,14 @@ impl Engine {
             priority: priority as u32,
             ..RaftRequest::default()
         };
-        let sent = self.mail.deliver(leader, request);
-        // Longer than the leader waits itself.
-        let answer = timeout_at(Instant::now() + PATIENCE * 2, sent.boxed()).await;
+        let sent = self.mail.deliver(leader.clone(), request).boxed();
+        let answer = tokio::select! {
+            biased;
+            answer = self.while_quorum_works(sent) => answer,
+            () = self.replaced_and_silent(&leader).boxed() => return Err(Failed::Unknown {
+                cause: format!("member {id} lost leadership, and does not respond"),
+            }),
+        };
         match answer {
             Ok(Ok(body)) => match message::decode_proposed(body) {
                 Ok((index, outcomes)) => Ok(Written { index, outcomes }),

@@ -1,44 +1,26 @@
-//! What happens in a group because of silence: heartbeats, elections, and the end of leading.
+//! The timer of a group: sends heartbeats, notices silence and pauses, and makes an unfit leader step down.
 //!
-//! Watches openraft's metrics and how long the leader has not been heard; changes nothing but
-//! [`super::group`]; openraft reacts to what is triggered. It exists for a group of more than
-//! one: alone, it waits for the membership to change and costs nothing.
+//! It changes nothing but [`super::group`]; [`super::election`] and openraft react. In a group of one it waits for the
+//! membership to change and costs nothing.
 //!
 //! ```text
-//!   leader     a heartbeat per beat; without answers of a quorum for a lease it does not lead
-//!   follower   the leader unheard for a lease and a random while ─▶ would a quorum vote for me?
-//!              ─▶ yes: stand    no: ask again after a random while
-//!   either     its disk is stalled or full, or its server hangs ─▶ rather not
+//!   leader     a heartbeat per beat; it leads while a quorum responded within the election timeout
+//!   candidate  a heartbeat per beat
+//!   follower   no heartbeat within the election timeout ─▶ it has no leader
+//!   any        the timer fires late ─▶ this process was paused, and that time is nobody's silence
 //! ```
-//! Asking first keeps a member that was cut off from disturbing the others with ever higher
-//! terms when it comes back. Who says yes does not stand itself for a while, and of two that ask each
-//! other only one is told so: two that stood at once would get one vote each, and nobody would lead. The
-//! lease in which a voter turns candidates away is openraft's.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
-use openraft::raft::VoteRequest;
-use openraft::{ServerState, Vote};
-use pintle_proto::raft::{Kind, Reason};
-use tokio::time::{Instant, sleep_until, timeout};
+use openraft::Vote;
+use tokio::time::{Instant, sleep_until};
 
-use super::Engine;
-use super::group::{BEAT, LEASE};
-use super::message;
-use super::network::MailError;
-use super::types::log_id;
-use super::{ServerMetrics, peer};
+use super::group::BEAT;
+use super::heartbeat::{DiskState, Heartbeats};
+use super::{Engine, ServerMetrics, election, is_majority};
 
-/// Members that have not heard the leader stand after a random time up to this, so that two
-/// rarely stand at once.
-const SPREAD: Duration = Duration::from_millis(100);
-/// How long the others have to say whether they would vote.
-const CANVASS: Duration = Duration::from_millis(120);
-/// Pause of a member that the group refuses.
-const REFUSED_PAUSE: Duration = Duration::from_secs(5);
+/// A timer that fires no later than this is on time.
+const TIMER_SLACK: Duration = Duration::from_millis(10);
 
 /// Runs until the future is dropped.
 pub(crate) async fn run(engine: Engine) {
@@ -46,6 +28,7 @@ pub(crate) async fn run(engine: Engine) {
         biased;
         () = relay(&engine) => {}
         () = beat(&engine) => {}
+        () = Box::pin(election::run(&engine)) => {}
         () = engine.finish_changes() => {}
     }
 }
@@ -60,88 +43,35 @@ async fn relay(engine: &Engine) {
 }
 
 async fn beat(engine: &Engine) {
-    let mut turns = engine.group.turns();
-    let mut metrics = engine.raft.metrics();
-    let mut looked = Instant::now();
-    let mut acknowledged: Option<Instant> = None;
-    let mut next_beat = Instant::now();
-    let mut next_try = Instant::now();
-    let random = |up_to: Duration| {
-        let micros = u64::try_from(up_to.as_micros()).unwrap_or(u64::MAX);
-        Duration::from_micros(engine.group.random(micros))
+    let group = &engine.group;
+    let (mut turns, mut heard) = (group.turns(), group.heartbeats());
+    let mut sender = Sender {
+        engine,
+        heartbeats: Heartbeats::default(),
+        metrics: engine.raft.metrics(),
+        looked: Instant::now(),
+        acknowledged: None,
+        next_beat: Instant::now(),
+        resigned: false,
     };
-    let mut spread = random(SPREAD);
-    let mut resigned = false;
-    let mut newest = 0;
+    let mut due: Option<Instant> = None;
     loop {
-        let now = Instant::now();
+        let late = due.map_or(Duration::ZERO, |due| due.elapsed());
+        if late > TIMER_SLACK {
+            group.discount(late);
+            sender.heartbeats.discount(late);
+        }
         let shape = engine.server_metrics();
-        let me = engine.node_id;
-        let has_peers = shape.membership_config.nodes().any(|(id, _)| *id != me);
-        let leads = shape.state == ServerState::Leader && shape.current_leader == Some(me);
-        let due = if leads && has_peers {
-            if metrics.has_changed().unwrap_or(false) {
-                let millis = metrics.borrow_and_update().millis_since_quorum_ack;
-                // The number is as of some time after the last look.
-                acknowledged =
-                    millis.and_then(|ago| looked.checked_sub(Duration::from_millis(ago)));
-            }
-            looked = now;
-            let fresh = engine.is_quorum(&shape)
-                || acknowledged.is_some_and(|at| now.duration_since(at) <= LEASE);
-            // A fenced leader keeps sending heartbeats, so that the rest of its group elects no other.
-            let fresh = fresh && engine.group.expire_refusal();
-            engine
-                .group
-                .set_fresh(fresh && !engine.group.is_handing_over());
-            if now >= next_beat {
-                next_beat = now + BEAT;
-                engine.step_aside(&mut resigned);
-                if !engine.group.is_handing_over()
-                    && engine.raft.trigger().heartbeat().await.is_err()
-                {
-                    // The engine has stopped, and says for ever that this member leads.
-                    engine.group.set_fresh(false);
-                    return std::future::pending().await;
-                }
-            }
-            Some(next_beat)
+        let has_peers = (shape.membership_config.nodes()).any(|(id, _)| *id != engine.node_id);
+        let vote = engine.own_vote().filter(|_| has_peers);
+        let next_beat = sender.turn(&shape, vote).await;
+        let is_alone = !has_peers && engine.is_leader();
+        let next_check = if is_alone {
+            None
         } else {
-            acknowledged = None;
-            engine.group.set_fresh(false);
-            let votes = shape.membership_config.voter_ids().any(|id| id == me);
-            if votes && !leads {
-                resigned &= engine.machine.space().is_full();
-                let silent = engine.group.contact() + LEASE + spread;
-                let mut due = silent.max(next_try).max(engine.group.gives_way_until());
-                if engine.machine.space().is_full() || !has_peers {
-                    // Rather one that can write; but any one is better than none. One that is left
-                    // alone while it follows has nobody to be quick for, and one that starts so
-                    // is elected already.
-                    due += LEASE * 6;
-                }
-                if now >= due && (engine.log.is_stalled() || engine.group.is_hung()) {
-                    next_try = now + LEASE;
-                    continue;
-                }
-                if now >= due {
-                    engine.group.set_canvassing(true);
-                    let stood = engine.stand(&shape, &mut newest).await;
-                    engine.group.set_canvassing(false);
-                    spread = random(SPREAD);
-                    let pause = match stood {
-                        Stood::Refused => REFUSED_PAUSE,
-                        Stood::Yes => LEASE,
-                        Stood::No | Stood::Behind => BEAT / 2,
-                    };
-                    next_try = Instant::now() + pause + random(SPREAD);
-                    continue;
-                }
-                Some(due)
-            } else {
-                None
-            }
+            group.check_silence()
         };
+        due = next_beat.into_iter().chain(next_check).min();
         let timer = async {
             match due {
                 Some(due) => sleep_until(due).await,
@@ -151,113 +81,131 @@ async fn beat(engine: &Engine) {
         tokio::select! {
             biased;
             () = turns.changed() => {}
+            // Moves the timer, so that it does not fire while heartbeats arrive.
+            () = heard.changed() => {}
+            () = sender.heartbeats.receive(engine) => {}
             () = timer => {}
         }
     }
 }
 
-enum Stood {
-    Yes,
-    No,
-    /// Others are in a newer term; this election only makes it this member's own.
-    Behind,
-    Refused,
+/// This member as leader or candidate.
+struct Sender<'a> {
+    engine: &'a Engine,
+    heartbeats: Heartbeats,
+    metrics: tokio::sync::watch::Receiver<openraft::RaftMetrics<u64, openraft::BasicNode>>,
+    /// When `metrics` was last read.
+    looked: Instant,
+    /// When the last append that a quorum acknowledged was sent.
+    acknowledged: Option<Instant>,
+    next_beat: Instant,
+    /// It has stepped down since its disk filled.
+    resigned: bool,
+}
+
+impl Sender<'_> {
+    /// Decides whether this member leads, and sends the heartbeats that are due. Returns when the next ones are.
+    async fn turn(&mut self, shape: &ServerMetrics, vote: Option<Vote<u64>>) -> Option<Instant> {
+        let (engine, now) = (self.engine, Instant::now());
+        let group = &engine.group;
+        self.resigned &= engine.machine.space().is_full();
+        self.heartbeats
+            .enter(vote.map_or(0, |vote| vote.leader_id().term));
+        let Some(vote) = vote else {
+            self.acknowledged = None;
+            group.set_fresh(false);
+            return None;
+        };
+        group.timings.set_catching_up(false);
+        let (leads, limit) = (vote.is_committed(), group.timings.election_timeout());
+        // A fenced leader keeps sending heartbeats, so that the rest of its group elects no other.
+        let is_fresh = leads && self.has_quorum(shape, limit) && group.expire_refusal();
+        let is_due = now >= self.next_beat;
+        if is_due && leads && !group.is_handing_over() {
+            self.step_down_if_unfit(shape, limit);
+        }
+        let is_silent = leads && group.is_handing_over();
+        group.set_fresh(is_fresh && !is_silent);
+        if is_due {
+            self.next_beat = now + BEAT;
+        }
+        if is_due && !is_silent {
+            let disk = engine.disk_state();
+            let is_working = disk != DiskState::Stalled
+                && (is_fresh
+                    || !leads
+                        && (disk == DiskState::Syncing || self.heartbeats.is_any_syncing(limit)));
+            if is_working {
+                group.progress.advance();
+                if !leads {
+                    group.election.progress.advance();
+                }
+            }
+            self.heartbeats.send(engine, shape, vote, is_working);
+            // A stalled core would only queue them.
+            if leads && disk != DiskState::Stalled && self.heartbeats.wants_append(limit) {
+                // The next turn notices an engine that has stopped.
+                drop(engine.raft.trigger().heartbeat().await);
+            }
+        }
+        Some(self.next_beat)
+    }
+
+    /// Whether a quorum responded within `limit`. Members of 0.3.0 acknowledge only appends.
+    fn has_quorum(&mut self, shape: &ServerMetrics, limit: Duration) -> bool {
+        if self.metrics.has_changed().unwrap_or(false) {
+            let millis = self.metrics.borrow_and_update().millis_since_quorum_ack;
+            // The number is as of some time after the last look.
+            self.acknowledged =
+                millis.and_then(|ago| self.looked.checked_sub(Duration::from_millis(ago)));
+        }
+        self.looked = Instant::now();
+        let appends = || {
+            let limit = self.engine.group.timings.response_timeout();
+            self.acknowledged.is_some_and(|at| at.elapsed() <= limit)
+        };
+        (self.heartbeats).has_quorum(shape, self.engine.node_id, limit)
+            || self.heartbeats.has_legacy(limit) && appends()
+    }
+
+    /// Falls silent, so that another member is elected: if this one's disk is stalled or its server hangs, and the
+    /// others do better; and once if its disk is full. If no member takes over, it goes on as well as it can.
+    fn step_down_if_unfit(&mut self, shape: &ServerMetrics, limit: Duration) {
+        let (engine, others) = (self.engine, &self.heartbeats);
+        let group = &engine.group;
+        let is_faster = |id| {
+            others.reports(id, limit, |it| {
+                it.disk != DiskState::Stalled && group.timings.is_stalled_beside(it.latest_sync)
+            })
+        };
+        let runs = |id| others.reports(id, limit, |it| !it.is_hung);
+        let is_full = engine.machine.space().is_full();
+        let why =
+            if group.timings.is_stalled_beside(Duration::ZERO) && is_majority(shape, is_faster) {
+                "its disk is stalled"
+            } else if group.is_hung() && shape.membership_config.voter_ids().any(runs) {
+                "its API threads do not respond"
+            } else if is_full && !self.resigned {
+                "its disk is full"
+            } else {
+                return;
+            };
+        self.resigned = is_full;
+        tracing::warn!(why, "stepping down as leader");
+        group.hand_over(Some(Instant::now() + limit * 2));
+    }
 }
 
 impl Engine {
-    /// As leader: lets another member lead if this one hangs, or its disk is stalled, or full, in that case
-    /// once. Should nobody take over, it goes on as well as it can.
-    fn step_aside(&self, resigned: &mut bool) {
-        if self.group.is_handing_over() {
-            return;
+    /// The vote in whose name this member sends heartbeats, if it leads or campaigns.
+    fn own_vote(&self) -> Option<Vote<u64>> {
+        // The metrics of an engine that has stopped say for ever that this member leads.
+        if self.failure.text().is_some() || self.raft.server_metrics().has_changed().is_err() {
+            return None;
         }
-        let full = self.machine.space().is_full();
-        let why = if self.log.is_stalled() {
-            "its disk is stalled"
-        } else if self.group.is_hung() {
-            "its API threads do not respond"
-        } else if full && !*resigned {
-            "its disk is full"
-        } else {
-            *resigned &= full;
-            return;
-        };
-        *resigned = full;
-        tracing::warn!(why, "stepping down as leader");
-        self.group.hand_over(Some(Instant::now() + LEASE * 4));
-        self.group.set_fresh(false);
-    }
-
-    /// Asks whether a quorum would vote for this member, and if so calls an election. `newest`
-    /// is the newest term that anybody told: without it, one with a longer log and one with a
-    /// newer term would refuse each other for ever.
-    async fn stand(&self, shape: &ServerMetrics, newest: &mut u64) -> Stood {
-        let own = shape.vote.leader_id().term;
-        let term = own.max(*newest) + 1;
-        let request = VoteRequest::new(
-            Vote::new(term, self.node_id),
-            self.log.last_position().map(log_id),
-        );
-        let body = message::encode_vote(&request);
-        let membership = shape.membership_config.membership();
-        let mut answers = FuturesUnordered::new();
-        for id in membership.voter_ids().filter(|id| *id != self.node_id) {
-            let Some(peer) = peer(shape, id) else {
-                continue;
-            };
-            let asked = self.mail.send(peer, Kind::PreVote, body.clone());
-            answers.push(async move { (id, timeout(CANVASS, asked).await) });
+        match self.leading_term() {
+            Some(term) => Some(Vote::new_committed(term, self.node_id)),
+            None => (self.group.election.campaign()).map(|term| Vote::new(term, self.node_id)),
         }
-        let mut granted = BTreeSet::from([self.node_id]);
-        let is_quorum = |granted: &BTreeSet<u64>| {
-            membership.get_joint_config().iter().all(|voters| {
-                let of_them = voters.intersection(granted).count();
-                of_them * 2 > voters.len()
-            })
-        };
-        while !is_quorum(&granted) {
-            let Some((id, answer)) = answers.next().await else {
-                return Stood::No;
-            };
-            match answer {
-                Ok(Ok(body)) => {
-                    if let Ok(voted) = message::decode_voted(body) {
-                        *newest = voted.vote.leader_id().term.max(*newest);
-                        granted.extend(voted.vote_granted.then_some(id));
-                    }
-                }
-                Ok(Err(MailError::Refused { refusal, .. }))
-                    if refusal.reason() == Reason::Removed =>
-                {
-                    return Stood::Refused;
-                }
-                _ => {}
-            }
-        }
-        if Instant::now() < self.group.gives_way_until() {
-            return Stood::No;
-        }
-        tracing::info!(term, "starting an election");
-        match self.raft.trigger().elect().await {
-            // openraft counts from its own term, and learns of the newer one by being refused.
-            Ok(()) if term > own + 1 => Stood::Behind,
-            Ok(()) => Stood::Yes,
-            Err(_) => Stood::No,
-        }
-    }
-
-    /// Whether this member would vote for a candidate.
-    pub(crate) fn would_vote(&self, request: &VoteRequest<u64>) -> bool {
-        let led = if self.is_leader() {
-            self.group.is_fresh() && !self.group.is_handing_over()
-        } else {
-            self.group.hears_leader()
-        };
-        let term = self.server_metrics().vote.leader_id().term;
-        let last = self.log.last_position().map(log_id);
-        let is_first = !self.group.is_canvassing()
-            || (request.last_log_id, request.vote.leader_id().voted_for())
-                > (last, Some(self.node_id));
-        !led && request.vote.leader_id().term > term && request.last_log_id >= last && is_first
     }
 }

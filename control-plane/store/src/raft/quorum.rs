@@ -44,7 +44,8 @@ impl Engine {
         let written = self.write_here(empty.into(), Priority::Cleanup).await;
         let no_leader = || StoreError::NotLeader { leader: None };
         let index = written.map_err(|_failed| no_leader())?.index;
-        let deadline = Instant::now() + PATIENCE / 2;
+        let deadline =
+            Instant::now() + (PATIENCE / 2).max(self.group.timings.response_timeout() * 2);
         while self.is_leader() {
             let matched = self.matched();
             let faults: Vec<_> = (remaining.iter())

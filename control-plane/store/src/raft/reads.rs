@@ -3,7 +3,7 @@
 //! Watches reads that wait; changes nothing; they go on when the local state has caught up.
 //! The leader confirms with a round of heartbeats that it leads, then its commit index answers
 //! every read that was waiting before the round began: one round serves them all. A follower
-//! asks the leader, likewise once for all that wait.
+//! asks the leader, likewise once for all that wait. No clock takes part, so members may disagree about timeouts.
 
 use std::sync::Arc;
 
@@ -11,10 +11,9 @@ use openraft::error::{CheckIsLeaderError, RaftError};
 use parking_lot::Mutex;
 use pintle_proto::raft::{Kind, Reason};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout};
 
 use super::Engine;
-use super::group::{ANSWER, BEAT, PATIENCE};
+use super::group::BEAT;
 use super::message;
 use super::network::MailError;
 use super::runtime;
@@ -110,7 +109,7 @@ async fn rounds(mut runner: Runner) {
 impl Engine {
     /// Finds the read index here or on the leader, waiting for one for a while.
     async fn find_read_index(&self) -> Result<u64, Unready> {
-        let deadline = Instant::now() + PATIENCE;
+        let mut wait = self.leader_wait();
         let mut changes = self.changes();
         loop {
             let hint = if self.is_leader() {
@@ -118,16 +117,16 @@ impl Engine {
                     Err(Unready::NoLeader(hint)) => hint,
                     found => return found,
                 }
-            } else if let Some(leader) = self.leader() {
+            } else if let Some(leader) = self.heard_leader() {
                 let id = leader.id;
-                let asked = self.mail.send(leader, Kind::ReadIndex, bytes::Bytes::new());
-                match timeout(ANSWER * 2, asked).await {
-                    Ok(Ok(body)) => {
+                let asked = self.ask_leader(leader, Kind::ReadIndex, bytes::Bytes::new());
+                match asked.await {
+                    Some(Ok(body)) => {
                         if let Ok(index) = message::decode_number(body) {
                             return Ok(index);
                         }
                     }
-                    Ok(Err(MailError::Refused { refusal, .. }))
+                    Some(Err(MailError::Refused { refusal, .. }))
                         if refusal.reason() != Reason::NotLeader
                             && refusal.reason() != Reason::Failed =>
                     {
@@ -145,7 +144,7 @@ impl Engine {
             if let Some(refusal) = self.group.refusal() {
                 return Err(Unready::Refused(refusal));
             }
-            if Instant::now() >= deadline {
+            if wait.is_over() {
                 return Err(Unready::NoLeader(hint));
             }
             changes.changed_within(BEAT / 2).await;
@@ -171,9 +170,21 @@ impl Engine {
             // It would be a heartbeat, and keep the others from electing another.
             return Err(Unready::NoLeader(None));
         }
+        if self.group.has_peers() && !self.group.is_fresh() {
+            // The round would only wait for its connections to fail.
+            return Err(Unready::NoLeader(None));
+        }
         // Asked for before: meanwhile this member may vote for another, in a newer term.
         let resumed = self.resumed();
-        match self.raft.get_read_log_id().await {
+        let (mut fresh, confirmed) = (self.group.freshness(), self.raft.get_read_log_id());
+        let lost = async { while fresh.changed().await {} };
+        let confirmed = tokio::select! {
+            biased;
+            confirmed = self.while_quorum_works(confirmed) => confirmed.ok(),
+            // The next attempt may find another leader.
+            () = lost => None,
+        };
+        match confirmed.ok_or(Unready::NoLeader(None))? {
             Ok((read, _)) => Ok(read.map_or(0, |read| read.index).max(resumed)),
             Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(forward))) => {
                 Err(Unready::NoLeader(forward.leader_id))

@@ -3,7 +3,8 @@
 //! Watches and changes nothing. openraft would wake a few times per second for heartbeats and
 //! elections, in a group of one too, and holds its timing fixed from its start; this store
 //! drives both itself (see [`super::pulse`]), only while there are other members. openraft's
-//! ticker is the one user of [`AsyncRuntime::sleep_until`], so that sleep simply never ends.
+//! ticker is the one user of [`AsyncRuntime::sleep_until`], so that sleep simply never ends. Nor do openraft's
+//! fixed timeouts of appends and votes: the transport fails a call when its connection makes no progress.
 
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, resume_unwind};
@@ -16,6 +17,9 @@ use tokio_util::sync::CancellationToken;
 
 /// Longer than any process lives, and within what the timer takes.
 const NEVER: Duration = Duration::from_hours(24 * 365);
+
+/// The timeouts that follow from openraft's configuration are shorter than this, and no other is.
+const CONFIGURED: Duration = Duration::from_millis(10);
 
 thread_local! {
     /// Cancelled when a task of the member on this thread panics.
@@ -80,7 +84,8 @@ impl AsyncRuntime for Untimed {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration, future)
+        let is_lifted = duration < CONFIGURED;
+        TokioRuntime::timeout(if is_lifted { NEVER } else { duration }, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + Send>(

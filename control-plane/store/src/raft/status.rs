@@ -6,18 +6,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use pintle_progress::timeout;
 use pintle_proto::raft::{Kind, Reason};
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
 
 use super::Engine;
 use super::members::Member;
 use super::network::MailError;
 use super::transport::Peer;
+use crate::health::Timing;
 
-/// How long a member tries to show that it is current.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a member tries to show that it is current, on fast and on the slowest machines.
+const MIN_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_CHECK_TIMEOUT: Duration = Duration::from_secs(8);
+/// The time for its report to arrive, besides round trips and pauses.
+const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
 
 /// The state of a member, as seen from this one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,6 +67,8 @@ pub struct MemberStatus {
     pub health: MemberHealth,
     /// Log entries that it is behind the most advanced member; `None` if neither it nor the leader says.
     pub lag: Option<u64>,
+    /// What it has recently measured; `None` if it does not respond, or is of 0.3.0.
+    pub timing: Option<Timing>,
 }
 
 /// The response to [`Kind::Status`], in JSON.
@@ -73,6 +78,8 @@ pub(super) struct Report {
     applied: Option<u64>,
     /// From the leader: the last entry that each member has acknowledged.
     matched: BTreeMap<u64, u64>,
+    #[serde(default)]
+    timing: Option<Timing>,
 }
 
 impl Report {
@@ -98,6 +105,7 @@ impl Engine {
             MemberStatus {
                 member,
                 health: report.health,
+                timing: report.timing,
                 lag: newest
                     .zip(index)
                     .map(|(newest, index)| newest.saturating_sub(index)),
@@ -115,7 +123,9 @@ impl Engine {
             address: member.address.clone(),
         };
         let sent = self.mail.send(peer, Kind::Status, Bytes::new());
-        let health = match timeout(RESPONSE_TIMEOUT, sent).await {
+        let worst = self.group.timings.worst();
+        let limit = self.check_timeout() + RESPONSE_MARGIN + worst.round_trip * 2 + worst.pause;
+        let health = match timeout(limit, sent).await {
             Ok(Ok(body)) => match serde_json::from_slice(&body) {
                 Ok(report) => return report,
                 Err(_) => MemberHealth::Unknown,
@@ -131,20 +141,29 @@ impl Engine {
             health,
             applied: None,
             matched: BTreeMap::new(),
+            timing: None,
         }
+    }
+
+    /// A read needs two round trips, and waits for the syncs in flight.
+    fn check_timeout(&self) -> Duration {
+        let worst = self.group.timings.worst();
+        (MIN_CHECK_TIMEOUT + (worst.sync + worst.round_trip) * 3 + worst.pause)
+            .min(MAX_CHECK_TIMEOUT)
     }
 
     /// Examines this member.
     pub(super) async fn report(&self) -> Report {
+        let limit = self.check_timeout();
         let (read, ping) = tokio::join!(
-            timeout(CHECK_TIMEOUT, self.read_barrier()),
-            timeout(CHECK_TIMEOUT, self.ping()),
+            timeout(limit, self.read_barrier()),
+            timeout(limit, self.ping()),
         );
         let health = if self.failure.text().is_some() || ping == Ok(false) {
             MemberHealth::Failed
         } else if self.machine.space().is_full() {
             MemberHealth::DiskFull
-        } else if ping.is_err() || self.log.is_stalled() {
+        } else if self.log.is_stalled() || ping.is_err() && !self.group.timings.is_syncing() {
             MemberHealth::Stalled
         } else if matches!(read, Ok(Ok(()))) {
             MemberHealth::Healthy
@@ -157,6 +176,7 @@ impl Engine {
             health,
             applied: Some(self.machine.applied_next().saturating_sub(1)),
             matched: self.matched(),
+            timing: Some(self.group.timings.report()),
         }
     }
 

@@ -1,6 +1,7 @@
 //! Whether this member can serve, found without a lock that a stalled disk could hold.
 
 use super::Store;
+use crate::health::Timing;
 
 /// The part of [`StoreHealth`](crate::StoreHealth) that decides whether a member can serve.
 #[derive(Debug, Clone)]
@@ -37,6 +38,23 @@ impl Store {
     /// Whether the log makes progress. Stays pending while a write blocks the store's thread.
     pub async fn is_responsive(&self) -> bool {
         self.inner.engine.ping().await && !self.inner.engine.log().is_stalled()
+    }
+
+    /// What this member has recently measured. Never blocks.
+    pub fn timing(&self) -> Timing {
+        self.inner.engine.group().timings.report()
+    }
+
+    /// Rises when this member's log or state advances, with every heartbeat while it is part of a group that can commit,
+    /// and while an election syncs its votes. Never blocks.
+    pub fn progress(&self) -> u64 {
+        self.inner.engine.progress()
+    }
+
+    /// How long a write may take with the recent syncs, round trips and pauses of all members. An outage does not raise it.
+    pub fn write_latency(&self) -> std::time::Duration {
+        let worst = self.inner.engine.group().timings.worst();
+        (worst.sync + worst.round_trip) * 3 + worst.pause
     }
 
     /// Waits until the disk is full.

@@ -535,7 +535,7 @@ async fn a_member_votes_for_one_candidate_per_term() {
     let cluster = Cluster::start(3, 10, usual).await;
     let voter = &cluster.stores[&2];
     cluster.network.isolate(2);
-    sleep(LEASE * 2).await;
+    is_leaderless(voter).await;
     let mut granted = Vec::new();
     for candidate in [1, 3, 1] {
         let longer = Position {

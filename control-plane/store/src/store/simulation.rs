@@ -48,6 +48,8 @@ struct State {
     lost: u32,
     messages: BTreeMap<i32, u64>,
     delivered_bytes: usize,
+    hidden: Option<Kind>,
+    frozen: Option<u64>,
 }
 
 impl Network {
@@ -62,6 +64,8 @@ impl Network {
             lost: 0,
             messages: BTreeMap::new(),
             delivered_bytes: 0,
+            hidden: None,
+            frozen: None,
         };
         Self {
             state: Arc::new(Mutex::new(state)),
@@ -83,6 +87,21 @@ impl Network {
     /// Bytes of the requests that reached a member since the last call.
     pub(crate) fn take_delivered_bytes(&self) -> usize {
         std::mem::take(&mut self.state.lock().delivered_bytes)
+    }
+
+    /// This kind arrives as an unknown one, as at a member of an older release.
+    pub(crate) fn hide(&self, kind: Option<Kind>) {
+        self.state.lock().hidden = kind;
+    }
+
+    /// Messages to and from this member wait, without an error.
+    pub(crate) fn freeze(&self, id: Option<u64>) {
+        self.state.lock().frozen = id;
+    }
+
+    fn is_frozen(&self, from: u64, to: u64) -> bool {
+        let frozen = self.state.lock().frozen;
+        frozen.is_some_and(|id| id == from || id == to)
     }
 
     /// Cuts a member off from all others.
@@ -158,7 +177,7 @@ async fn carry(
     network: Network,
     from: u64,
     peer: Peer,
-    request: RaftRequest,
+    mut request: RaftRequest,
 ) -> Result<RaftResponse, TransportError> {
     *network
         .state
@@ -168,8 +187,14 @@ async fn carry(
         .or_default() += 1;
     let protocol = matches!(
         request.kind(),
-        Kind::Append | Kind::Vote | Kind::PreVote | Kind::Snapshot
+        Kind::Append | Kind::Vote | Kind::PreVote | Kind::Snapshot | Kind::Heartbeat
     );
+    if network.state.lock().hidden == Some(request.kind()) {
+        request.kind = i32::MAX;
+    }
+    while network.is_frozen(from, peer.id) {
+        sleep(Duration::from_millis(50)).await;
+    }
     sleep(network.pause()).await;
     if network.is_cut(from, peer.id) {
         sleep(LOST).await;
