@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::Node;
 use pintle_api::stream::NodeProxy as _;
 use pintle_client::{Client, ListParams};
 use pintle_datastore::Datastore;
+use pintle_progress::Progress;
 use pintle_proto::admin::{
     CallNodeRequest, Check, Health, LockRequest, Machine, SurveyResponse, UpgradeState,
 };
@@ -31,7 +32,10 @@ const STATE: &str = "/pintle/upgrade/state";
 /// Holds the node name of the server on which the command runs.
 const LOCK: &str = "/pintle/upgrade/lock";
 const LOCK_TTL: Duration = Duration::from_mins(1);
-const CHUNK_BYTES: usize = 256 << 10;
+/// A node counts each chunk as progress.
+const CHUNK_BYTES: usize = 64 << 10;
+/// Since the last chunk of a file. The node then syncs and hashes it.
+const STALL_TIMEOUT: Duration = Duration::from_mins(30);
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
 /// The summary of an upgrade that could still be rolled back. No new replicated format may be written meanwhile.
@@ -163,16 +167,22 @@ impl Upgrades {
         let target = Target::Upgrade(UpgradeTarget { request });
         let opened = self.sessions.open(&call.node, target).await;
         let mut stream = opened.map_err(|status| Status::unavailable(status.to_string()))?;
+        let progress = Progress::default();
         tokio::select! {
-            Err(error) = send_file(&call.file, &stream.frames_out) => {
+            Err(error) = send_file(&call.file, &stream.frames_out, &progress) => {
                 Err(Status::failed_precondition(format!("failed to read {}: {error}", call.file)))
             }
             response = response(&mut stream.frames_in) => response,
+            stalled = progress.stalled(STALL_TIMEOUT) => Err(Status::unavailable(stalled.to_string())),
         }
     }
 }
 
-async fn send_file(path: &str, frames: &mpsc::Sender<StreamFrame>) -> std::io::Result<()> {
+async fn send_file(
+    path: &str,
+    frames: &mpsc::Sender<StreamFrame>,
+    progress: &Progress,
+) -> std::io::Result<()> {
     let send = |frame| frames.send(StreamFrame { frame: Some(frame) });
     let channel = Channel::Stdin.into();
     if !path.is_empty() {
@@ -185,6 +195,7 @@ async fn send_file(path: &str, frames: &mpsc::Sender<StreamFrame>) -> std::io::R
             if length == 0 || send(frame).await.is_err() {
                 break;
             }
+            progress.advance();
         }
     }
     let _disconnected = send(Frame::Close(channel)).await;

@@ -22,7 +22,7 @@ use crate::snapshot::{self, SnapshotCommand};
 const SNAPSHOT: &str = "before-upgrade.pintle";
 const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// For requests that copy a binary.
+/// For requests that copy a binary within a machine.
 const WRITE_TIMEOUT: Duration = Duration::from_mins(30);
 
 pub(super) struct Link<'a> {
@@ -46,7 +46,7 @@ impl<'a> Link<'a> {
         limit: Duration,
         send: impl AsyncFnOnce(UpgradesClient<Channel>) -> Result<Response<T>, Status>,
     ) -> Result<T> {
-        let response = tokio::time::timeout(limit, async {
+        let response = pintle_progress::timeout(limit, async {
             match admin::channel(&self.instance.run_dir).await {
                 Ok(Some(channel)) => send(UpgradesClient::new(channel)).await,
                 _ => Err(Status::unavailable("this server is not running")),
@@ -108,7 +108,9 @@ impl Cluster for Link<'_> {
 
     async fn call(&self, node: &str, request: &Request, file: &str) -> Result<Report> {
         let limit = match request {
-            Request::Stage { .. } | Request::CheckInstall | Request::Install => WRITE_TIMEOUT,
+            // The server and the node end a copy that makes no progress.
+            Request::Stage { .. } => Duration::MAX,
+            Request::CheckInstall | Request::Install => WRITE_TIMEOUT,
             _ => READ_TIMEOUT,
         };
         let call = CallNodeRequest {

@@ -7,13 +7,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pintle_agent::stream::upgrade::Call;
+use pintle_progress::timeout;
 use pintle_proto::admin::StatusResponse;
 use pintle_util::error::chain;
 use tokio::io::AsyncWriteExt as _;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{OnceCell, mpsc};
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 
 use crate::error::{Error, Result, ensure};
 use crate::staged::build::{self, Build};
@@ -23,7 +23,8 @@ use crate::staged::{Slot, installed};
 
 /// What the staged binary must leave free for the store and the pods.
 const SPARE_BYTES: u64 = 256 << 20;
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
+/// A chunk shares a thin link with the node's state and images. A broken session ends the copy at once.
+const CHUNK_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// The running instance.
 #[tonic::async_trait]

@@ -67,6 +67,17 @@ async fn retry<T>(limit: Duration, attempt: impl AsyncFn() -> Result<T>) -> Resu
     }
 }
 
+/// As [`retry`] for [`RETRY_TIMEOUT`], counted from the first failure: an attempt can advance for longer than that.
+async fn persist<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+    match Box::pin(attempt()).await {
+        Err(it) if it.is_transient() => {
+            sleep(POLL_INTERVAL).await;
+            retry(RETRY_TIMEOUT, attempt).await
+        }
+        outcome => outcome,
+    }
+}
+
 fn require_healthy(report: &Report) -> Result<()> {
     match &report.problem {
         Some(problem) => Err(Transient(problem.clone())),
@@ -434,17 +445,12 @@ impl Roll<'_> {
 
     async fn send(&self, machine: &Machine, request: &Request, file: &str) -> Result<Report> {
         let call = async || self.cluster.call(&machine.name, request, file).await;
-        retry(RETRY_TIMEOUT, call)
-            .await
-            .map_err(|it| it.at(&machine.name))
+        persist(call).await.map_err(|it| it.at(&machine.name))
     }
 
     /// [`Cluster::lock`], with retries.
     pub async fn lock(&self, state: Option<UpgradeState>) -> Result<()> {
-        retry(RETRY_TIMEOUT, async || {
-            self.cluster.lock(state.clone()).await
-        })
-        .await
+        persist(async || self.cluster.lock(state.clone()).await).await
     }
 
     async fn record(&self, summary: String, hint: &str, finalizing: bool) -> Result<()> {

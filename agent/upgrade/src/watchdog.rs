@@ -12,13 +12,14 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use pintle_progress::timeout;
 use pintle_proto::admin::StatusResponse;
 use pintle_util::duration;
 use pintle_util::error::chain;
 use tokio::net::UnixDatagram;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::error::{Error, HostError, Result};
 use crate::staged::Slot;
