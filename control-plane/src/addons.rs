@@ -25,10 +25,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use pintle_client::Client;
 use pintle_datastore::Datastore;
+use pintle_progress::timeout;
 use pintle_proto::admin::Check;
 use pintle_util::backoff::Backoff;
 use tokio::task::{JoinError, spawn_blocking};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use self::directory::Directory;
 use self::inventory::{Server, Shared};
@@ -113,6 +114,7 @@ impl Addons {
                 *self.report.lock() = Some(report);
             }
             let wait = due.map_or(POLL, |at| at.saturating_duration_since(Instant::now()));
+            // A pause of this machine also pauses whatever is moving the files, so it must not use up the delay.
             if timeout(wait, directory.changed()).await.is_ok() {
                 // Bounds the cost of a busy file that is not a manifest.
                 sleep(APPLY_DELAY / 5).await;

@@ -211,7 +211,12 @@ impl Encryption {
                     .into_iter()
                     .filter(|secret| KeyId::of(&secret.value) != active.id);
                 let rewrites = stale.map(|secret| self.rewrite(active, secret));
+                let began = tokio::time::Instant::now();
                 is_done &= !try_join_all(rewrites).await?.contains(&false);
+                let rest = pintle_progress::rest_after(began.elapsed());
+                if !rest.is_zero() {
+                    tokio::time::sleep(rest).await;
+                }
             }
             if is_done {
                 return Ok(());

@@ -12,7 +12,7 @@ use ::http::{HeaderValue, Method, Request, Response, Uri, Version};
 use axum::body::Body;
 use base64::Engine as _;
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use http_body_util::BodyExt as _;
 use pintle_kube_types::Object;
 use serde_json::Value;
 use tokio_rustls::rustls::client::ResolvesClientCert;
@@ -220,16 +220,42 @@ impl Client {
         timeout: Duration,
         limit: usize,
     ) -> Result<Response<Bytes>, Error> {
-        let call = async {
-            let (head, body) = self.send(request).await?.into_parts();
-            match Limited::new(body, limit).collect().await {
-                Ok(body) => Ok(Response::from_parts(head, body.to_bytes())),
-                Err(error) if error.is::<LengthLimitError>() => Err(Error::TooLarge(limit)),
-                Err(error) => Err(Error::transport(&*error)),
-            }
-        };
-        let result = tokio::time::timeout(timeout, call).await;
+        let result = tokio::time::timeout(timeout, self.read(request, limit, || ())).await;
         result.unwrap_or(Err(Error::Timeout))
+    }
+
+    /// As [`fetch`](Self::fetch), for as long as a part of the response arrives every `timeout`.
+    pub async fn download(
+        &self,
+        request: Request<Body>,
+        timeout: Duration,
+        limit: usize,
+    ) -> Result<Response<Bytes>, Error> {
+        let progress = pintle_progress::Progress::default();
+        let call = self.read(request, limit, || progress.advance());
+        let result = progress.timeout(timeout, call).await;
+        result.unwrap_or(Err(Error::Timeout))
+    }
+
+    async fn read(
+        &self,
+        request: Request<Body>,
+        limit: usize,
+        advance: impl Fn() + Send + Sync,
+    ) -> Result<Response<Bytes>, Error> {
+        let (head, mut body) = self.send(request).await?.into_parts();
+        let mut whole = Vec::new();
+        advance();
+        while let Some(frame) = body.frame().await {
+            let frame = frame.map_err(|error| Error::transport(&error))?;
+            let data = frame.into_data().unwrap_or_default();
+            if whole.len() + data.len() > limit {
+                return Err(Error::TooLarge(limit));
+            }
+            whole.extend_from_slice(&data);
+            advance();
+        }
+        Ok(Response::from_parts(head, whole.into()))
     }
 
     /// GETs `url`, following redirects to HTTPS URLs, and returns the body of a 2xx response, all within `timeout`.

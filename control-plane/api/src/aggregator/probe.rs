@@ -20,7 +20,7 @@ use super::{Aggregator, discovery, openapi};
 use crate::auth::{GROUP_MASTERS, UserInfo, front_proxy};
 use crate::discovery::content_hash;
 
-/// For each request of a probe, and for a client's discovery request.
+/// For each part of a probe's responses, and for a client's discovery request.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 const PERIOD: Duration = Duration::from_secs(30);
 /// The least time between two probes, and the first delay of the backoff.
@@ -244,7 +244,7 @@ impl Probe {
         let user = UserInfo::new("system:kube-aggregator", &[GROUP_MASTERS]);
         front_proxy::set_user(headers, &user).map_err(|status| status.message)?;
         let client = &self.backend.client;
-        let response = client.fetch(request, TIMEOUT, MAX_DOCUMENT_BYTES).await;
+        let response = client.download(request, TIMEOUT, MAX_DOCUMENT_BYTES).await;
         response.map_err(|error| error.to_string())
     }
 }
