@@ -5,12 +5,12 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use hickory_proto::op::{Edns, Message, OpCode, Query, ResponseCode};
+use pintle_progress::timeout;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::time::timeout;
 
-/// How long one server may take.
-const TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a response is waited for: the default of resolv.conf.
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Largest response requested over UDP; passes every path without fragments.
 const PAYLOAD: u16 = 1_232;
 
@@ -33,11 +33,14 @@ pub(super) async fn ask_server(
     edns.set_dnssec_ok(dnssec);
     request.set_edns(edns);
     let bytes = request.to_vec().map_err(io::Error::other)?;
-    let answer = timeout(TIMEOUT, ask_udp(server, &request, &bytes)).await??;
+    let timed_out = |_stalled| io::ErrorKind::TimedOut;
+    let answer = timeout(TIMEOUT, ask_udp(server, &request, &bytes)).await;
+    let answer = answer.map_err(timed_out)??;
     if !answer.metadata.truncation {
         return Ok(answer);
     }
-    timeout(TIMEOUT, ask_tcp(server, &request, &bytes)).await?
+    let answer = timeout(TIMEOUT, ask_tcp(server, &request, &bytes)).await;
+    answer.map_err(timed_out)?
 }
 
 async fn ask_udp(server: SocketAddr, request: &Message, bytes: &[u8]) -> io::Result<Message> {

@@ -6,6 +6,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{LowerName, RData, RecordType};
 use parking_lot::Mutex;
@@ -17,7 +19,9 @@ use super::resolv::Upstreams;
 
 /// Each server is asked so often before the client is told.
 const ROUNDS: usize = 2;
-/// Distinct queries in flight, each of which holds a socket. kubeadm gives CoreDNS the same limit.
+/// When the next server is queried too. The first final response wins.
+const NEXT_AFTER: Duration = Duration::from_secs(2);
+/// Distinct queries in flight, each of which holds up to three sockets. kubeadm gives CoreDNS the same limit.
 const MAX_IN_FLIGHT: usize = 1_000;
 /// Nothing is remembered longer.
 const LONGEST: u32 = 30;
@@ -149,7 +153,7 @@ impl Forwarder {
         if servers.is_empty() {
             return Err(ForwardError::NoServers);
         }
-        let mut refusal = None;
+        let (mut pending, mut refusal) = (FuturesUnordered::new(), None);
         for round in 1..=ROUNDS {
             let (down, mut order): (Vec<_>, Vec<_>) =
                 servers.iter().partition(|server| server.skips(query));
@@ -157,18 +161,29 @@ impl Forwarder {
                 order.extend(down);
             }
             for server in order {
-                match server.query(query, dnssec).await {
-                    Ok(message) if is_final(message.metadata.response_code) => return Ok(message),
-                    Ok(message) => refusal = Some(message),
-                    Err(_logged) => {}
+                pending.push(server.query(query, dnssec));
+                match pintle_progress::timeout(NEXT_AFTER, pending.next()).await {
+                    Ok(Some(Ok(message))) if is_final(message.metadata.response_code) => {
+                        return Ok(message);
+                    }
+                    Ok(Some(Ok(message))) => refusal = Some(message),
+                    Ok(_logged) => {}
+                    Err(_overdue) => server.suspect(query),
                 }
             }
             // A server that answers with a failure will do so again.
-            if let Some(message) = refusal {
-                return Ok(message);
+            if refusal.is_some() {
+                break;
             }
         }
-        Err(ForwardError::NoAnswer)
+        while let Some(late) = pending.next().await {
+            match late {
+                Ok(message) if is_final(message.metadata.response_code) => return Ok(message),
+                Ok(message) => refusal = Some(message),
+                Err(_logged) => {}
+            }
+        }
+        refusal.ok_or(ForwardError::NoAnswer)
     }
 }
 

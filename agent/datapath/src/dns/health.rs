@@ -65,13 +65,18 @@ impl Upstream {
         let result = self.exchange(query, dnssec).await;
         if let Err(error) = &result {
             tracing::debug!(server = %self.server, %error, name = %query.name(), "upstream DNS query failed");
-            let mut state = self.state.lock();
-            state.missed = Some(query.clone());
-            if !std::mem::replace(&mut state.is_checking, true) {
-                tokio::spawn(check_until_up(Arc::downgrade(self)));
-            }
+            self.suspect(query);
         }
         result
+    }
+
+    /// Starts health checks because `query` has failed or is overdue.
+    pub(super) fn suspect(self: &Arc<Self>, query: &Query) {
+        let mut state = self.state.lock();
+        state.missed = Some(query.clone());
+        if !std::mem::replace(&mut state.is_checking, true) {
+            tokio::spawn(check_until_up(Arc::downgrade(self)));
+        }
     }
 
     async fn exchange(&self, query: &Query, dnssec: bool) -> io::Result<Message> {

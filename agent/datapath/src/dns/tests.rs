@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::*;
 use crate::service::cluster::fixtures::{endpoint, service, slice};
 
-const WAIT: Duration = Duration::from_secs(10);
+const WAIT: Duration = Duration::from_secs(30);
 
 /// A server of the host's: knows one name, and answers `big.example.com.` only by TCP.
 struct Upstream {

@@ -112,3 +112,19 @@ async fn a_resolver_that_forwards_back_causes_no_storm() {
         () = reflect => panic!("one query became fifty"),
     }
 }
+
+#[tokio::test]
+async fn a_response_still_counts_after_the_next_server_was_queried() {
+    let slow = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let silent = Flaky::start(|_| false);
+    let running = start(vec![slow.local_addr().unwrap(), silent.address]).await;
+    let respond_once = async {
+        let mut buffer = [0; 512];
+        let (length, client) = slow.recv_from(&mut buffer).await.unwrap();
+        until(|| silent.count("slow") > 0).await;
+        let response = upstream_answer(&buffer[..length]).to_vec().unwrap();
+        slow.send_to(&response, client).await.unwrap();
+    };
+    let (code, ()) = tokio::join!(resolve(&running, "slow."), respond_once);
+    assert_eq!(code, ResponseCode::NXDomain);
+}
