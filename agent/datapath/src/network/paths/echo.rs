@@ -9,13 +9,14 @@ use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::time::Duration;
 
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg, setsockopt, sockopt};
+use pintle_progress::timeout;
 use rustix::net::sockopt::{
     Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery, set_ip_mtu_discover, set_ipv6_mtu_discover,
 };
 use socket2::{Domain, Protocol, SockFilter, SockRef, Socket, Type};
 use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 use tokio::net::TcpSocket;
-use tokio::time::timeout;
 
 use crate::network::checksum::checksum;
 use crate::sys;
@@ -25,6 +26,10 @@ pub(crate) const SMALL: u32 = 64;
 const ATTEMPTS: usize = 3;
 /// Of one attempt. A late reply counts during the next ones.
 const TIMEOUT: Duration = Duration::from_millis(400);
+/// How long a reply counts after the last attempt if the round trip is unknown. On a slow path, address resolution
+/// takes a round trip too.
+pub(crate) const LATE: Duration = Duration::from_secs(2);
+const MAX_LATE: Duration = Duration::from_secs(10);
 /// The discard service, which is usually closed.
 const TCP_PORT: u16 = 9;
 pub(super) const ECHO_REQUEST: u8 = 8;
@@ -48,24 +53,45 @@ pub(crate) struct Probe {
     pub(crate) destination: IpAddr,
 }
 
+/// How long a reply counts after the last attempt, if another probe of the same host has just taken this long.
+pub(crate) fn late_after(took: Duration) -> Duration {
+    took.saturating_mul(3).min(MAX_LATE)
+}
+
 impl Probe {
-    /// Sends small packets.
-    pub(crate) async fn reach(self) -> io::Result<Response> {
-        match self.echo(SMALL).await {
+    /// Sends small packets. A reply counts until `late` after the last attempt.
+    pub(crate) async fn reach(self, late: Duration) -> io::Result<Response> {
+        let echo = self.echo(SMALL)?;
+        match echo.send().await {
             // Not after an ICMP error: the same error for a SYN would look like the destination's reset.
-            Err(error) if error.kind() == ErrorKind::TimedOut => {
-                self.connect().await.map(|()| Response::Tcp)
-            }
-            result => result.map(Response::Echo),
+            Err(error) if error.kind() == ErrorKind::TimedOut => {}
+            result => return result.map(Response::Echo),
         }
+        let either = async {
+            tokio::select! {
+                biased;
+                index = echo.reply() => index.map(Response::Echo),
+                connected = self.connect() => connected.map(|()| Response::Tcp),
+            }
+        };
+        let response = timeout(late.max(TIMEOUT), either).await;
+        response.map_err(|_stalled| ErrorKind::TimedOut)?
     }
 
     /// Whether an IP packet of this size gets a reply. It is not fragmented, whatever the route's MTU.
-    pub(crate) async fn carries(self, size: u32) -> bool {
-        self.echo(size).await.is_ok()
+    pub(crate) async fn carries(self, size: u32, late: Duration) -> bool {
+        let Ok(echo) = self.echo(size) else {
+            return false;
+        };
+        match echo.send().await {
+            Err(error) if error.kind() == ErrorKind::TimedOut => {
+                matches!(timeout(late, echo.reply()).await, Ok(Ok(_)))
+            }
+            result => result.is_ok(),
+        }
     }
 
-    async fn echo(self, size: u32) -> io::Result<u32> {
+    fn echo(self, size: u32) -> io::Result<Echo> {
         let is_ipv4 = self.destination.is_ipv4();
         let (header, request, reply) = if is_ipv4 {
             (20, ECHO_REQUEST, ECHO_REPLY)
@@ -87,19 +113,7 @@ impl Probe {
         let mut packet = message(request, token, &[]);
         // Zeros leave the checksum as it is.
         packet.resize((size.max(SMALL) - header) as usize, 0);
-        let mut failure = io::Error::from(ErrorKind::TimedOut);
-        for _ in 0..ATTEMPTS {
-            let sent = SockRef::from(socket.get_ref()).send(&packet);
-            // This also reports an ICMP error about the previous attempt.
-            failure = sent.err().unwrap_or(failure);
-            match timeout(TIMEOUT, socket.async_io(Interest::READABLE, arrival)).await {
-                Ok(Ok(index)) => return Ok(index),
-                Ok(Err(error)) => failure = error,
-                Err(_) => {}
-            }
-        }
-        // On a starved CPU the timer can fire before the reply is noticed.
-        arrival(socket.get_ref()).or(Err(failure))
+        Ok(Echo { socket, packet })
     }
 
     pub(super) fn address(self, socket: &Socket) -> io::Result<()> {
@@ -117,15 +131,40 @@ impl Probe {
         if let Some(source) = self.source {
             socket.bind(SocketAddr::new(source, 0))?;
         }
-        match timeout(
-            TIMEOUT,
-            socket.connect(SocketAddr::new(self.destination, TCP_PORT)),
-        )
-        .await?
-        {
+        let discard = SocketAddr::new(self.destination, TCP_PORT);
+        match socket.connect(discard).await {
             Err(error) if error.kind() != ErrorKind::ConnectionRefused => Err(error),
             _ => Ok(()),
         }
+    }
+}
+
+/// An echo request and the socket for its replies.
+struct Echo {
+    socket: AsyncFd<OwnedFd>,
+    packet: Vec<u8>,
+}
+
+impl Echo {
+    /// Makes all attempts, or returns the index of the link on which a reply arrived.
+    async fn send(&self) -> io::Result<u32> {
+        let mut failure = io::Error::from(ErrorKind::TimedOut);
+        for _ in 0..ATTEMPTS {
+            let sent = SockRef::from(self.socket.get_ref()).send(&self.packet);
+            // This also reports an ICMP error about the previous attempt.
+            failure = sent.err().unwrap_or(failure);
+            match timeout(TIMEOUT, self.reply()).await {
+                Ok(Ok(index)) => return Ok(index),
+                Ok(Err(error)) => failure = error,
+                Err(_) => {}
+            }
+        }
+        // On a starved CPU the timer can fire before the reply is noticed.
+        arrival(self.socket.get_ref()).or(Err(failure))
+    }
+
+    async fn reply(&self) -> io::Result<u32> {
+        self.socket.async_io(Interest::READABLE, arrival).await
     }
 }
 

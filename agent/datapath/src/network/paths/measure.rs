@@ -1,10 +1,12 @@
 //! Sends the probes of one path: to the node, over the route in use, over each transport, and at full size.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::time::Instant;
 
-use super::echo::{Probe, Response, SMALL};
+use super::echo::{LATE, Probe, Response, SMALL, late_after};
 use super::{Mode, Path, Transport, gateway};
 
 /// The sizes that one round of the MTU search tries at once.
@@ -32,27 +34,27 @@ pub(super) struct Measurement {
 
 pub(super) async fn measure(path: &Path) -> Measurement {
     // First, so that an ARP request has the node's address as its sender, and passes anti-spoofing filters.
-    let destination = IpAddr::V4(path.address);
-    let node = reach(
-        path,
-        Probe {
-            source: None,
-            destination,
-        },
-    )
-    .await;
+    let probe = Probe {
+        source: None,
+        destination: IpAddr::V4(path.address),
+    };
+    let began = Instant::now();
+    let node = reach(path, probe, LATE).await;
+    // The others wait in proportion, so a slow link does not look like one that drops pod addresses.
+    let late = node.map_or(Duration::ZERO, |_| late_after(began.elapsed()));
     let probe = Probe {
         source: Some(gateway(path.own_pods)),
         destination: gateway(path.pods),
     };
     let (pods, direct_works, vxlan_works) = tokio::join!(
-        reach(path, probe),
-        works(path, Transport::Direct),
-        works(path, Transport::Vxlan)
+        reach(path, probe, late),
+        works(path, Transport::Direct, late),
+        works(path, Transport::Vxlan, late)
     );
     let mtu = match pods {
         Some(Reply::Echo(_)) => {
-            find_mtu(path.link_mtu, path.choice.mtu, |size| probe.carries(size)).await
+            let carries = |size| probe.carries(size, late);
+            find_mtu(path.link_mtu, path.choice.mtu, carries).await
         }
         _ => None,
     };
@@ -65,8 +67,8 @@ pub(super) async fn measure(path: &Path) -> Measurement {
     }
 }
 
-async fn reach(path: &Path, probe: Probe) -> Option<Reply> {
-    let response = probe.reach().await;
+async fn reach(path: &Path, probe: Probe, late: Duration) -> Option<Reply> {
+    let response = probe.reach(late).await;
     let response = response.inspect_err(|error| tracing::debug!(?probe, %error, "a probe failed"));
     Some(match response.ok()? {
         Response::Echo(index) if path.overlay == Some(index) => Reply::Echo(Transport::Vxlan),
@@ -75,7 +77,7 @@ async fn reach(path: &Path, probe: Probe) -> Option<Reply> {
     })
 }
 
-async fn works(path: &Path, transport: Transport) -> bool {
+async fn works(path: &Path, transport: Transport, late: Duration) -> bool {
     if path.choice.mode == Mode::Default || !path.is_on_link {
         return false;
     }
@@ -83,7 +85,7 @@ async fn works(path: &Path, transport: Transport) -> bool {
         source: Some(transport.probe_address(path.own_pods)),
         destination: transport.probe_address(path.pods),
     };
-    reach(path, probe)
+    reach(path, probe, late)
         .await
         .is_some_and(|reply| reply == Reply::Tcp || reply == Reply::Echo(transport))
 }

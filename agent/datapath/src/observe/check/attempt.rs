@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 
 use super::plan::{Action, Test};
 use super::{Finding, Verdict};
-use crate::network::paths::echo::{Probe, Response};
+use crate::network::paths::echo::{LATE, Probe, Response, late_after};
 
 const IN_FLIGHT: usize = 64;
 /// Covers two retransmissions of a SYN.
@@ -60,7 +60,7 @@ async fn attempt(action: Action) -> io::Result<(Verdict, String)> {
         Action::Skip(reason) => return Ok((Verdict::Skipped, reason.to_owned())),
         Action::Fail(problem) => return Ok((Verdict::Failed, problem)),
         Action::FullSize(address) => return full_size(probe(address)).await,
-        Action::Ping(address) => _ = probe(address).reach().await?,
+        Action::Ping(address) => _ = probe(address).reach(LATE).await?,
         Action::Connect(address) => _ = timeout(TIMEOUT, TcpStream::connect(address)).await??,
         Action::Resolve {
             server,
@@ -73,11 +73,13 @@ async fn attempt(action: Action) -> io::Result<(Verdict, String)> {
 
 /// Path MTU discovery as a pod does it: a packet must get a reply, or an ICMP error with a smaller MTU.
 async fn full_size(probe: Probe) -> io::Result<(Verdict, String)> {
-    if probe.reach().await? == Response::Tcp {
+    let began = Instant::now();
+    if probe.reach(LATE).await? == Response::Tcp {
         return Ok((Verdict::Skipped, "the node ignores ICMP echo".to_owned()));
     }
+    let late = late_after(began.elapsed());
     let mut size = known_mtu(probe.destination).await?;
-    while !probe.carries(size).await {
+    while !probe.carries(size, late).await {
         let learned = known_mtu(probe.destination).await?;
         if learned >= size {
             return Ok((

@@ -4,9 +4,11 @@ use std::process::Command;
 use std::time::Instant;
 
 use pintle_view::{Clock, ClusterState, EventSink};
+use socket2::{Domain, Protocol, Socket, Type};
 use tokio::sync::oneshot;
 
 use super::*;
+use crate::network::checksum::checksum;
 use crate::network::paths::{Mode, PathStatus, Transport};
 use crate::network::{PathReport, PeerRoute6, Prober};
 
@@ -138,6 +140,28 @@ impl Host {
         self.wait(|[v4, _]| v4.problem.as_ref().is_some_and(|it| it.contains(text)));
     }
 
+    /// Replies to each echo request for an address after `delay`.
+    fn reply_late(&self, address: Ipv4Addr, delay: Duration) {
+        let open = || Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4));
+        let socket = self.netns.run(open).unwrap();
+        socket.bind(&SocketAddr::from((address, 0)).into()).unwrap();
+        let socket = UdpSocket::from(socket);
+        thread::spawn(move || {
+            let mut buffer = [0; 1_500];
+            while let Ok((length, sender)) = socket.recv_from(&mut buffer) {
+                let (mut reply, socket) =
+                    (buffer[20..length].to_vec(), socket.try_clone().unwrap());
+                reply[..4].fill(0);
+                let sum = checksum(&reply);
+                reply[2..4].copy_from_slice(&sum);
+                thread::spawn(move || {
+                    thread::sleep(delay);
+                    drop(socket.send_to(&reply, sender));
+                });
+            }
+        });
+    }
+
     fn has_overlay(&self) -> bool {
         names(&self.netns).contains(&overlay_name(INSTANCE))
     }
@@ -198,6 +222,29 @@ fn a_peer_without_an_agent_that_ignores_echo_is_healthy() {
         detail.ends_with("2 direct, 1 with small packets only"),
         "{detail}"
     );
+    assert!(!hosts[0].has_overlay());
+}
+
+#[test]
+fn a_slow_path_stays_direct_at_its_full_mtu() {
+    let Some(mut hosts) = hosts(1_500) else {
+        return;
+    };
+    hosts[1].shell("echo 1 >/proc/sys/net/ipv4/icmp_echo_ignore_all");
+    hosts[1].filter(&["meta l4proto tcp drop"]);
+    hosts[1].start();
+    hosts[1].stop();
+    for address in [peer(2).address, Ipv4Addr::new(10, 244, 2, 1)] {
+        hosts[1].reply_late(address, Duration::from_millis(1_800));
+    }
+    hosts[0].start();
+    hosts[0].wait(|[v4, _]| v4.is_up == Some(true) && v4.is_mtu_measured);
+    let v4 = &hosts[0].report.all()[0];
+    assert_eq!(
+        (v4.path.transport, v4.path.mtu()),
+        (Transport::Direct, 1_500)
+    );
+    assert_eq!(v4.problem, None);
     assert!(!hosts[0].has_overlay());
 }
 
