@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use pintle_ebpf_abi::Connection;
+use pintle_progress::timeout;
 use pintle_view::ClusterChange;
 use tokio::net::TcpSocket;
 
@@ -31,8 +32,10 @@ use super::stranded::processes;
 use super::table::Table;
 use crate::netns::within;
 
-/// For how long an endpoint may be silent at each port: the kernel asks once more after a second.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// How long an endpoint may be silent at each port. The kernel repeats the SYN after a second.
+const MIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// The limit for a slow endpoint, which gets two of its connections' round trips.
+const MAX_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Endpoints that have left an EndpointSlice, by the key of its Service.
 #[derive(Debug, Default)]
@@ -187,8 +190,15 @@ impl Suspects {
     /// Ends those to endpoints that are.
     async fn end(mut self) {
         let asked = Instant::now();
-        let ask = |(questions, connected): (Questions, _)| async move {
-            questions.find_nobody().await.then_some(connected)
+        let round_trips = match self.connections.round_trips() {
+            Ok(round_trips) => round_trips,
+            Err(error) => return warn(&error),
+        };
+        let ask = |(questions, connected): (Questions, _)| {
+            let round_trip = round_trips.get(&questions.0[0].0).copied();
+            let [first, second] = questions.0.map(|(to, socket)| is_unanswered(to, socket));
+            let is_gone = is_gone(first, second, round_trip.unwrap_or_default());
+            async move { is_gone.await.then_some(connected) }
         };
         let silent = join_all(self.endpoints.into_iter().map(ask)).await;
         let mut silent: Vec<Connected> = silent.into_iter().flatten().flatten().collect();
@@ -222,25 +232,37 @@ impl Questions {
         let other = SocketAddr::new(peer.ip(), unused);
         Ok(Self([(peer, socket()?), (other, socket()?)]))
     }
+}
 
-    async fn find_nobody(self) -> bool {
-        let [first, second] = self.0.map(|(to, socket)| is_unanswered(to, socket));
-        first.await && second.await
-    }
+/// Whether both connections fail. The second starts when the first has failed or is overdue, and a late response to the
+/// first still counts.
+async fn is_gone<F: Future<Output = bool>>(first: F, second: F, round_trip: Duration) -> bool {
+    let limit = (2 * round_trip).clamp(MIN_TIMEOUT, MAX_TIMEOUT);
+    let mut first = std::pin::pin!(first);
+    let is_overdue = match timeout(limit, &mut first).await {
+        Ok(false) => return false,
+        outcome => outcome.is_err(),
+    };
+    let either = async {
+        tokio::select! {
+            biased;
+            is_gone = first, if is_overdue => is_gone,
+            is_gone = second => is_gone,
+        }
+    };
+    timeout(limit, either).await.unwrap_or(true)
 }
 
 async fn is_unanswered(to: SocketAddr, socket: TcpSocket) -> bool {
-    match tokio::time::timeout(PATIENCE, socket.connect(to)).await {
-        Ok(Ok(_connected)) => false,
-        // Any other error is an answer, or the client's own trouble.
-        Ok(Err(error)) => matches!(
+    // Any other error is an answer, or the client's own trouble.
+    socket.connect(to).await.is_err_and(|error| {
+        matches!(
             error.kind(),
             io::ErrorKind::HostUnreachable
                 | io::ErrorKind::NetworkUnreachable
                 | io::ErrorKind::TimedOut
-        ),
-        Err(_elapsed) => true,
-    }
+        )
+    })
 }
 
 fn warn(error: &io::Error) {
@@ -254,6 +276,24 @@ mod tests {
     use super::*;
 
     const PORTS: &[(&str, i32, &str)] = &[("", 80, "TCP")];
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_endpoint_is_not_gone() {
+        let responds_after = |seconds| async move {
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            false
+        };
+        for (delay, known, expected) in [
+            (3, 0, false),
+            (9, 5, false),
+            (600, 0, true),
+            (600, 90, true),
+        ] {
+            let (first, second) = (responds_after(delay), responds_after(delay));
+            let found = is_gone(first, second, Duration::from_secs(known)).await;
+            assert_eq!(found, expected, "{delay} s, after round trips of {known} s");
+        }
+    }
 
     #[test]
     fn only_those_who_came_by_the_service_that_an_endpoint_left_lose_it() {

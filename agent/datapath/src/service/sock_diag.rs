@@ -3,7 +3,7 @@
 //! Watches nothing. Changes the sockets that it is told to end, which takes a kernel with
 //! `CONFIG_INET_DIAG_DESTROY`. Who reacts next: their processes, whose calls fail with ECONNABORTED.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io;
 use std::mem::offset_of;
@@ -86,6 +86,8 @@ struct Message {
     subject: Connected,
     /// For how long the other side has acknowledged nothing.
     silence: Option<Duration>,
+    /// The longest round trip that TCP expects.
+    round_trip: Option<Duration>,
 }
 
 impl Message {
@@ -97,10 +99,14 @@ impl Message {
                 family: *family,
                 id: *id,
             };
-            Some((subject, rest.get(REST..).and_then(silence)))
+            let attributes = rest.get(REST..);
+            Some(Self {
+                subject,
+                silence: attributes.and_then(silence),
+                round_trip: attributes.and_then(round_trip),
+            })
         };
-        let (subject, silence) = read().ok_or(io::ErrorKind::InvalidData)?;
-        Ok(Self { subject, silence })
+        Ok(read().ok_or(io::ErrorKind::InvalidData)?)
     }
 }
 
@@ -109,6 +115,16 @@ fn silence(attributes: &[u8]) -> Option<Duration> {
     let info = raw::attribute(attributes, 0, INFO)?;
     let milliseconds = raw::u32_at(info, offset_of!(libc::tcp_info, tcpi_last_ack_recv))?;
     Some(Duration::from_millis(milliseconds.into()))
+}
+
+/// As the retransmission timeout of RFC 6298, without its backoff, which also grows for a dead peer.
+fn round_trip(attributes: &[u8]) -> Option<Duration> {
+    let info = raw::attribute(attributes, 0, INFO)?;
+    let smoothed = raw::u32_at(info, offset_of!(libc::tcp_info, tcpi_rtt))?;
+    let variation = raw::u32_at(info, offset_of!(libc::tcp_info, tcpi_rttvar))?;
+    Some(Duration::from_micros(
+        u64::from(smoothed) + 4 * u64::from(variation),
+    ))
 }
 
 /// The connections of one network namespace: that of the thread that opened it.
@@ -138,6 +154,16 @@ impl Connections {
         answers.retain(|answer| answer.silence.is_some_and(|silence| silence < within));
         let peers = answers.iter().map(|answer| answer.subject.peer().ip());
         Ok(peers.collect())
+    }
+
+    /// For each peer, the longest round trip that a connection to it expects.
+    pub(super) fn round_trips(&mut self) -> io::Result<HashMap<SocketAddr, Duration>> {
+        let mut longest = HashMap::<_, Duration>::new();
+        for message in self.of_both(OPEN)? {
+            let known = longest.entry(message.subject.peer()).or_default();
+            *known = message.round_trip.unwrap_or_default().max(*known);
+        }
+        Ok(longest)
     }
 
     fn of_both(&mut self, states: u32) -> io::Result<Vec<Message>> {
