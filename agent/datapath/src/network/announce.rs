@@ -5,6 +5,7 @@
 
 mod conflicts;
 mod election;
+mod pace;
 mod plan;
 mod responder;
 
@@ -13,7 +14,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
 use std::time::Duration;
 
-use pintle_ebpf_abi::announce::BALLOT_BYTES;
+use pintle_ebpf_abi::announce::{BALLOT_BYTES, REPLY};
 use pintle_kube_types::announce::Report;
 use pintle_util::error::chain;
 use tokio::time::Instant;
@@ -24,14 +25,12 @@ use crate::netlink::Netlink;
 use crate::sys::clock::monotonic_nanoseconds;
 use conflicts::Conflicts;
 use election::Election;
+use pace::Pace;
 use responder::{Responder, decode, encode};
 
 pub use plan::{Condition, Fitness, Plan, Situation, is_local};
 pub use responder::AnnounceError;
 
-/// The interval of rounds while a decision is pending, and otherwise.
-const ROUND: Duration = Duration::from_millis(100);
-const QUIET_ROUND: Duration = Duration::from_millis(400);
 /// A full ring buffer, so that a flood cannot hold the task.
 const MAX_MESSAGES: u32 = BALLOT_BYTES / 64;
 
@@ -42,6 +41,7 @@ pub struct Speaker {
     conflicts: Conflicts,
     plan: Plan,
     mark: u32,
+    pace: Pace,
     last_round: Instant,
     next_round: Instant,
     /// The held addresses with their terms.
@@ -68,6 +68,7 @@ impl Speaker {
             conflicts: Conflicts::default(),
             plan: Plan::default(),
             mark: route_metric(instance),
+            pace: Pace::new(),
             last_round: Instant::now(),
             next_round: Instant::now(),
             held: BTreeMap::new(),
@@ -95,6 +96,11 @@ impl Speaker {
         }
     }
 
+    /// When [`Self::step`] returns at the latest; `None` without elections.
+    pub fn next_round(&self) -> Option<Instant> {
+        (!self.election.is_empty()).then_some(self.next_round)
+    }
+
     /// Waits for messages or the next round, and handles them. Cancel safe.
     pub async fn step(&mut self) {
         tokio::select! {
@@ -108,6 +114,9 @@ impl Speaker {
             if self.responder.lease(message.address()).is_none() {
                 self.election.revoked(message.address());
             }
+            if message.kind == REPLY {
+                self.pace.replied(message.round);
+            }
             self.election.receive(ifindex, &message);
         }
         if Instant::now() >= self.next_round {
@@ -118,7 +127,7 @@ impl Speaker {
 
     fn tick(&mut self) -> Result<(), AnnounceError> {
         self.last_round = Instant::now();
-        self.next_round = self.last_round + ROUND;
+        self.next_round = self.last_round + self.pace.round();
         for address in self.held.keys().copied().map(encode) {
             if self.responder.lease(address).is_none() {
                 self.election.revoked(address);
@@ -126,6 +135,7 @@ impl Speaker {
         }
         let now = monotonic_nanoseconds()?;
         self.election.tick(now);
+        self.pace.begin(self.election.round());
         self.responder.heartbeat(now, self.election.round())?;
         Ok(self
             .conflicts
@@ -159,11 +169,12 @@ impl Speaker {
     /// Each node keeps its own phase, so that nodes which react to one event do not claim at the same instant.
     fn schedule(&mut self) {
         let now = Instant::now();
-        let into_round = (now - self.last_round).subsec_nanos() % ROUND.subsec_nanos();
-        let soon = now + ROUND.saturating_sub(Duration::from_nanos(into_round.into()));
+        let (round, quiet_round) = (self.pace.round(), self.pace.quiet_round());
+        let into_round = (now - self.last_round).as_secs_f64() % round.as_secs_f64();
+        let soon = now + round.saturating_sub(Duration::from_secs_f64(into_round));
         self.next_round = if !self.election.is_busy() {
-            self.last_round + QUIET_ROUND
-        } else if self.next_round + QUIET_ROUND < now {
+            self.last_round + quiet_round
+        } else if self.next_round + quiet_round < now {
             soon
         } else {
             soon.min(self.next_round)

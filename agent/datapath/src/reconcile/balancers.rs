@@ -90,6 +90,11 @@ impl Debounced {
         }
     }
 
+    /// Leaves out time in which this process did not run, and so could not see the value change back.
+    fn discount(&mut self, lost: Duration) {
+        self.since += lost;
+    }
+
     fn sample(&mut self, value: bool) -> Condition {
         if std::mem::replace(&mut self.value, value) != value {
             self.since = Instant::now();
@@ -165,6 +170,7 @@ impl Task {
                 self.api_address.map(|it| it.ip()),
             );
             let mut is_stale = true;
+            let due = speaker.next_round().map(|it| it.max(Instant::now()));
             tokio::select! {
                 () = shutdown.cancelled() => break,
                 Ok(()) = keys.changed() => return Ok(()),
@@ -188,6 +194,10 @@ impl Task {
                 Ok(()) = health.changed() => is_stale = false,
                 Ok(()) = session.changed() => is_stale = false,
                 Ok(()) = backend.changed() => is_stale = false,
+            }
+            if let Some(lost) = due.map(|it| it.elapsed()) {
+                self.health.discount(lost);
+                self.api_health.discount(lost);
             }
             if std::mem::replace(&mut fitness, self.fitness()) != fitness || is_stale {
                 speaker.set(self.plan(fitness, key.is_some()));
@@ -288,5 +298,22 @@ impl Task {
             backend,
             is_local,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pause_neither_settles_nor_unsettles_a_condition() {
+        let (mut health, pause) = (Debounced::new(HEALTH_HYSTERESIS), Duration::from_mins(1));
+        for expected in [Condition::Unsure, Condition::Fails] {
+            assert_eq!(health.sample(false), expected);
+            tokio::time::advance(pause).await;
+            health.discount(pause);
+            assert_eq!(health.sample(false), expected);
+            tokio::time::advance(HEALTH_HYSTERESIS).await;
+        }
     }
 }
