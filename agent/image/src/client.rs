@@ -19,7 +19,6 @@ use super::error::printable;
 use super::hosts::{self, Endpoint};
 use super::types::{LoginKind, RegistryLogin};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Requests for one object, counting redirects and those repeated with a token.
 const MAX_HOPS: usize = 12;
 /// Consecutive failures after which a request is given up.
@@ -51,6 +50,7 @@ pub(super) enum Kind {
 pub(super) struct Failure {
     pub(super) kind: Kind,
     pub(super) message: String,
+    pub(super) is_timeout: bool,
     retry_after: Option<Duration>,
 }
 
@@ -59,6 +59,7 @@ impl Failure {
         Self {
             kind,
             message: message.into(),
+            is_timeout: false,
             retry_after: None,
         }
     }
@@ -86,6 +87,7 @@ impl Failure {
         Self {
             kind,
             message,
+            is_timeout: false,
             retry_after,
         }
     }
@@ -113,7 +115,10 @@ impl Failure {
             ""
         };
         let host = hosts::host_of(url);
-        Self::new(kind, format!("{host}: {action}: {cause}{hint}"))
+        Self {
+            is_timeout: error.is_timeout(),
+            ..Self::new(kind, format!("{host}: {action}: {cause}{hint}"))
+        }
     }
 }
 
@@ -203,12 +208,12 @@ impl Backoff {
 pub(super) fn connections(
     endpoint: &Endpoint,
     tls: rustls::ClientConfig,
-    read_timeout: Duration,
+    [connect_timeout, read_timeout]: [Duration; 2],
 ) -> reqwest::Result<reqwest::Client> {
     let mut builder = reqwest::Client::builder()
         .tls_backend_preconfigured(tls)
         .redirect(reqwest::redirect::Policy::none())
-        .connect_timeout(CONNECT_TIMEOUT)
+        .connect_timeout(connect_timeout)
         .read_timeout(read_timeout)
         .user_agent(concat!("pintle/", env!("CARGO_PKG_VERSION")));
     if hosts::is_loopback(&endpoint.url("")) {
@@ -241,6 +246,10 @@ impl<'a> Client<'a> {
             has_used_login: AtomicBool::new(false),
             authorizations: Mutex::default(),
         }
+    }
+
+    pub(super) fn host(&self) -> String {
+        self.endpoint.host()
     }
 
     /// The login, if the registry has asked for one.

@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, try_join_all};
 use http::header::{ACCEPT, CONTENT_RANGE, RANGE};
 use http::{HeaderMap, HeaderValue, Method};
+use pintle_progress::RetryLimits;
 use pintle_util::reason;
 use reqwest::Response;
 use tokio::io::{AsyncWriteExt, BufWriter};
@@ -34,7 +35,11 @@ use pintle_util::error::chain;
 
 /// Layers that are downloaded at a time.
 const PARALLEL_DOWNLOADS: usize = 3;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 const READ_TIMEOUT: Duration = Duration::from_mins(1);
+/// Both grow for a host with each pull that they end: a congested link delays the handshake, and a pull-through cache
+/// may be silent until it has the whole blob.
+static LIMITS: RetryLimits = RetryLimits::new();
 const MAX_MANIFEST_BYTES: usize = 4 << 20;
 
 /// Downloads and unpacks an image, trying each endpoint with each of its logins. Also
@@ -49,7 +54,8 @@ pub(super) async fn fetch(
         .map_err(|error| settings_error(reference, &reference.registry, &error))?;
     let mut errors = Vec::new();
     for (position, endpoint) in endpoints.iter().enumerate() {
-        let (http, own_login) = match connect(config, endpoint, reference).await {
+        let is_last = position + 1 == endpoints.len();
+        let (http, own_login) = match connect(config, endpoint, reference, is_last).await {
             Ok(connected) => connected,
             Err(error) => {
                 errors.push(error);
@@ -67,7 +73,7 @@ pub(super) async fn fetch(
                 lease: &installer.lease,
                 reference,
             };
-            let retry = if position + 1 == endpoints.len() {
+            let retry = if is_last {
                 Retry::Transient
             } else {
                 Retry::Throttled
@@ -100,9 +106,14 @@ async fn connect(
     config: &ImageConfig,
     endpoint: &Endpoint,
     reference: &Reference,
+    is_last: bool,
 ) -> Result<(reqwest::Client, Option<RegistryLogin>), ImageError> {
     let (endpoint, reference) = (endpoint.clone(), reference.clone());
-    let read_timeout = config.read_timeout.unwrap_or(READ_TIMEOUT);
+    let mut timeouts = [CONNECT_TIMEOUT, config.read_timeout.unwrap_or(READ_TIMEOUT)];
+    // A dead mirror must not hold up the endpoints after it for longer and longer.
+    if is_last {
+        timeouts = timeouts.map(|first| LIMITS.limit(&endpoint.host(), first));
+    }
     blocking(move || {
         let host = endpoint.host();
         let failed = |error: &dyn std::error::Error| settings_error(&reference, &host, error);
@@ -110,7 +121,7 @@ async fn connect(
         let tls = tls::config(&endpoint.settings, system).map_err(|error| failed(&error))?;
         let login = endpoint.settings.login(&host);
         let login = login.map_err(|error| failed(&error))?;
-        let http = client::connections(&endpoint, tls, read_timeout);
+        let http = client::connections(&endpoint, tls, timeouts);
         Ok((http.map_err(|error| failed(&error))?, login))
     })
     .await
@@ -390,9 +401,13 @@ impl Source<'_> {
 
     /// Waits for the next attempt, or turns the failure into the pull's error.
     async fn wait(&self, backoff: &mut Backoff, failure: Failure) -> Result<(), ImageError> {
-        let Err(Failure { kind, message, .. }) = backoff.wait(failure).await else {
+        let Err(failure) = backoff.wait(failure).await else {
             return Ok(());
         };
+        if failure.is_timeout {
+            LIMITS.back_off(&self.client.host());
+        }
+        let Failure { kind, message, .. } = failure;
         let reference = self.reference.to_string();
         Err(match kind {
             Kind::NotFound => ImageError::RegistryNotFound { reference, message },

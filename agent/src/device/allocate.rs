@@ -12,14 +12,14 @@ use pintle_proto::deviceplugin::{
     AllocateRequest, ContainerAllocateRequest, ContainerPreferredAllocationRequest,
     PreferredAllocationRequest,
 };
-use pintle_volumes::sockets::client::call;
+use pintle_volumes::sockets::client::call_with_backoff;
 
 use super::inventory::Link;
 use super::ledger::{self, Grant, Picker, Request, Shortage};
 use super::registration::Plugin;
 use super::{CheckpointError, DeviceSet, Devices};
 
-/// The limit of each call. The kubelet has none.
+/// The first limit of a call. The kubelet has none.
 const CALL_TIMEOUT: Duration = Duration::from_mins(2);
 /// How long an allocation waits for a plugin or a terminating pod before it reports that.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,6 +36,9 @@ pub enum AllocateError {
     /// Pods that are deleted or have ended still have the devices.
     #[error("waiting for terminating pods to release devices of {0}")]
     NotReleased(String),
+    /// The plugin is slow or hangs. The next attempt waits longer.
+    #[error("timed out waiting for the device plugin of {0}")]
+    TimedOut(String),
     /// The allocation is not durable.
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
@@ -69,7 +72,9 @@ impl Devices {
             loop {
                 match Box::pin(self.allocate_resource(uid, &resource, &requests)).await {
                     Ok(()) => break,
-                    Err(error @ AllocateError::Rejected(_)) => return Err(error),
+                    Err(error @ (AllocateError::Rejected(_) | AllocateError::TimedOut(_))) => {
+                        return Err(error);
+                    }
                     Err(error) => tokio::select! {
                         _ = inventory.changed() => {}
                         _ = ledger.changed() => {}
@@ -163,7 +168,7 @@ impl Devices {
 
 impl Plan {
     async fn grant(&mut self, resource: &str, request: &Request) -> Result<Grant, AllocateError> {
-        let preferred = self.preferred(request).await?;
+        let preferred = self.preferred(resource, request).await?;
         let picked = self.picker.pick(request, &preferred);
         let picked = picked.map_err(|it| shortage(resource, it))?;
         let device_ids = picked.iter().cloned().collect();
@@ -172,8 +177,13 @@ impl Plan {
             self.plugin.client.clone(),
             AllocateRequest { container_requests },
         );
-        let response = call(message, CALL_TIMEOUT, |it| client.allocate(it)).await;
-        let response = response.map_err(|it| AllocateError::Rejected(it.to_string()))?;
+        let response = call_with_backoff(resource, message, CALL_TIMEOUT, |it| client.allocate(it));
+        let response = response.await.map_err(|error| {
+            if error.is_timeout() {
+                return AllocateError::TimedOut(resource.to_owned());
+            }
+            AllocateError::Rejected(error.to_string())
+        })?;
         let Some(response) = response.container_responses.into_iter().next() else {
             let why = "no containers return in allocation response";
             return Err(AllocateError::Rejected(why.to_owned()));
@@ -191,7 +201,11 @@ impl Plan {
         })
     }
 
-    async fn preferred(&self, request: &Request) -> Result<Vec<String>, AllocateError> {
+    async fn preferred(
+        &self,
+        resource: &str,
+        request: &Request,
+    ) -> Result<Vec<String>, AllocateError> {
         let has_call = self.plugin.options.get_preferred_allocation_available;
         let offer = has_call.then(|| self.picker.offer(request)).flatten();
         let Some((available_device_ids, must_include_device_ids)) = offer else {
@@ -204,11 +218,14 @@ impl Plan {
         }];
         let message = PreferredAllocationRequest { container_requests };
         let mut client = self.plugin.client.clone();
-        let response = call(message, CALL_TIMEOUT, |it| {
+        let response = call_with_backoff(resource, message, CALL_TIMEOUT, |it| {
             client.get_preferred_allocation(it)
         })
         .await;
         let response = response.map_err(|error| {
+            if error.is_timeout() {
+                return AllocateError::TimedOut(resource.to_owned());
+            }
             AllocateError::Rejected(format!(
                 "device plugin GetPreferredAllocation rpc failed with err: {error}"
             ))

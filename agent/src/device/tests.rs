@@ -226,6 +226,25 @@ async fn a_hung_or_failed_allocation_holds_nothing() {
 }
 
 #[tokio::test]
+async fn an_allocation_that_times_out_is_retried() {
+    let (bench, plugin) = Bench::with_plugin("a").await;
+    plugin.state().allocate_hangs = true;
+    let slow = pod("slow", GPU, 0, 1);
+    let hasten = async {
+        until(|| plugin.state().calls.len() == 2).await;
+        tokio::time::pause();
+    };
+    let (result, ()) = tokio::join!(bench.devices.allocate(&slow), hasten);
+    assert!(
+        matches!(result, Err(AllocateError::TimedOut(_))),
+        "{result:?}"
+    );
+    tokio::time::resume();
+    plugin.state().allocate_hangs = false;
+    bench.admit(&slow).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_bad_registration_is_refused_with_a_reason() {
     let mut bench = Bench::new();
     bench.start().await;

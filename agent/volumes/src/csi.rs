@@ -43,7 +43,7 @@ use crate::plugin::{
     Plan, PluginError, Publication, Published, Source, Stats, Target, Volume, VolumePlugin,
     blocking,
 };
-use crate::sockets::client::{CallError, call};
+use crate::sockets::client::{CallError, call, call_with_backoff};
 use client::{Capabilities, TIMEOUT};
 use files::DataFile;
 use registration::{Driver, Registry};
@@ -328,7 +328,9 @@ impl VolumePlugin for Csi {
             secrets: secrets.clone(),
             volume_context: spec.attributes(),
         };
-        let result = call(request, TIMEOUT, |it| client.node_stage_volume(it)).await;
+        let key = format!("stage {}", volume.unique_name);
+        let result =
+            call_with_backoff(&key, request, TIMEOUT, |it| client.node_stage_volume(it)).await;
         let result = result.map_err(|error| error.redact(secrets.values()).into());
         data.remove_after_failure(result.map(drop))
     }
@@ -344,7 +346,10 @@ impl VolumePlugin for Csi {
                 volume_id: spec.handle.clone(),
                 staging_target_path: self.for_driver(path),
             };
-            let result = call(request, TIMEOUT, |it| client.node_unstage_volume(it)).await;
+            let key = format!("unstage {}", volume.unique_name);
+            let result =
+                call_with_backoff(&key, request, TIMEOUT, |it| client.node_unstage_volume(it))
+                    .await;
             unmount_if_unknown(result.map(drop), path).await?;
         }
         DataFile::of_staging(self.kubelet_dir.path(), &volume.source, path).remove()
@@ -389,7 +394,9 @@ impl VolumePlugin for Csi {
         };
         let data = DataFile::of_target(self.kubelet_dir.path(), &volume.source, publication);
         data.write(&spec, &self.node_name)?;
-        let result = call(request, TIMEOUT, |it| client.node_publish_volume(it)).await;
+        let key = format!("publish {}", volume.unique_name);
+        let result =
+            call_with_backoff(&key, request, TIMEOUT, |it| client.node_publish_volume(it)).await;
         let result = result.map_err(|error| error.redact(&sensitive).into());
         data.remove_after_failure(result.map(drop))?;
         Ok(Published {
@@ -409,7 +416,11 @@ impl VolumePlugin for Csi {
             volume_id: spec.handle.clone(),
             target_path: self.for_driver(publication.target.path()),
         };
-        let result = call(request, TIMEOUT, |it| client.node_unpublish_volume(it)).await;
+        let key = format!("unpublish {}", volume.unique_name);
+        let result = call_with_backoff(&key, request, TIMEOUT, |it| {
+            client.node_unpublish_volume(it)
+        })
+        .await;
         unmount_if_unknown(result.map(drop), publication.target.path()).await?;
         self.tokens.forget(&publication.pod_uid);
         DataFile::of_target(self.kubelet_dir.path(), &volume.source, publication).remove()
@@ -441,7 +452,9 @@ impl VolumePlugin for Csi {
             volume_capability: Some(spec.capability(&capabilities, None)),
             secrets: secrets.clone(),
         };
-        let result = call(request, TIMEOUT, |it| client.node_expand_volume(it)).await;
+        let key = format!("expand {}", volume.unique_name);
+        let result =
+            call_with_backoff(&key, request, TIMEOUT, |it| client.node_expand_volume(it)).await;
         match result.map_err(|error| error.redact(secrets.values())) {
             Ok(_) => Ok(()),
             Err(error) if error.is_infeasible() => Err(PluginError::Infeasible(error.to_string())),

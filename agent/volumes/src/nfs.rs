@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{NFSVolumeSource, Pod};
 use pintle_macros::async_trait;
+use pintle_progress::{RetryLimits, Stalled};
 
 use crate::bind;
 use crate::helper::Helper;
@@ -16,6 +17,8 @@ use crate::plugin::{
 
 /// A little longer than `mount.nfs` retries an unreachable server by default.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(150);
+/// By export.
+static LIMITS: RetryLimits = RetryLimits::new();
 
 /// The plugin.
 #[derive(Debug)]
@@ -89,12 +92,10 @@ impl VolumePlugin for Nfs {
             "-o".as_ref(),
             options.as_ref(),
         ];
-        let Ok(result) = tokio::time::timeout(MOUNT_TIMEOUT, helper.run(&args)).await else {
-            return Err(PluginError::Uncertain(format!(
-                "mounting {device} timed out after {MOUNT_TIMEOUT:?}"
-            )));
-        };
-        result?;
+        let mounted = LIMITS.timeout(&device, MOUNT_TIMEOUT, helper.run(&args));
+        mounted.await.map_err(|Stalled(limit)| {
+            PluginError::Uncertain(format!("mounting {device} timed out after {limit:?}"))
+        })??;
         if !bind::is_mounted(target)? {
             return Err(PluginError::Uncertain(format!(
                 "mount.nfs reported success, but {device} is not mounted"

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
+use pintle_progress::{RetryLimits, Stalled};
 use pintle_util::reason::{NO_PLUGIN, PLUGIN_FAILED};
 use serde_json::Value;
 use tokio::io::AsyncWriteExt;
@@ -16,6 +17,8 @@ use super::PluginError;
 
 /// What of a plugin's messages is shown.
 const SHOWN: usize = 400;
+/// By command, plugin and container.
+static LIMITS: RetryLimits = RetryLimits::new();
 
 /// A plugin that did not do what it was asked. Reads like what other runtimes say.
 #[derive(Debug, thiserror::Error)]
@@ -61,7 +64,7 @@ pub struct Caller<'a> {
     pub folders: &'a [PathBuf],
     /// Variables of the environment besides those of every call.
     pub variables: &'a [(&'static str, String)],
-    /// How long each may take.
+    /// How long each may take. A call that has timed out gets longer when it is retried.
     pub patience: Duration,
 }
 
@@ -134,16 +137,18 @@ impl Caller<'_> {
             }
             child.wait_with_output().await
         };
-        match tokio::time::timeout(self.patience, work).await {
+        let container = self.variables.iter().find(|it| it.0 == "CNI_CONTAINERID");
+        let key = format!("{command} {plugin} {}", container.map_or("", |it| &it.1));
+        match LIMITS.timeout(&key, self.patience, Box::pin(work)).await {
             Ok(output) => answer(&output.map_err(CallFailure::Run)?),
-            Err(_late) => {
+            Err(Stalled(limit)) => {
                 // Plugins start others, which would go on.
                 if let Some(group) = group
                     && let Err(error) = killpg(Pid::from_raw(group), Signal::SIGKILL)
                 {
                     tracing::debug!(plugin, %error, "failed to kill a CNI plugin that timed out");
                 }
-                Err(CallFailure::Late(self.patience))
+                Err(CallFailure::Late(limit))
             }
         }
     }

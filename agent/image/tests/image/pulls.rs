@@ -169,6 +169,21 @@ async fn broken_downloads_resume() {
     );
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_silent_registry_gets_longer_at_the_next_pull() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let image = format!("{}/demo:1", silent.local_addr().unwrap());
+    let mut took = Vec::new();
+    for _ in 0..2 {
+        let began = tokio::time::Instant::now();
+        pull_fresh(json!({}), request(image.clone()))
+            .await
+            .unwrap_err();
+        took.push(began.elapsed().as_secs());
+    }
+    assert!(took[0] >= 15 && took[1] > took[0] * 3 / 2, "{took:?}");
+}
+
 #[tokio::test]
 async fn a_cancelled_pull_leaves_no_partial_file() {
     let dir = tempfile::tempdir().unwrap();

@@ -6,7 +6,7 @@ use pintle_metrics::node::DRA_CALLS;
 use pintle_proto::dra::v1::dra_plugin_client::DraPluginClient as V1;
 use pintle_proto::dra::v1::{Claim, ClaimsRequest};
 use pintle_proto::dra::v1beta1::dra_plugin_client::DraPluginClient as V1beta1;
-use pintle_volumes::sockets::client::{CallError, call};
+use pintle_volumes::sockets::client::{CallError, call_with_backoff};
 use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
@@ -86,7 +86,8 @@ impl Client {
         send: impl FnOnce(Channel, Request<ClaimsRequest>) -> F,
     ) -> Result<R, ClaimError> {
         let began = Instant::now();
-        let result = call(request(batch), CALL_TIMEOUT, |it| {
+        let key = format!("{method} {}", self.driver);
+        let result = call_with_backoff(&key, request(batch), CALL_TIMEOUT, |it| {
             send(self.channel.clone(), it)
         })
         .await;

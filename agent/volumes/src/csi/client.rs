@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 use crate::plugin::PluginError;
 use crate::sockets::client::{CallError, call, connect};
 
-/// The limit of each call to a driver (the kubelet's `csiTimeout`).
+/// The first limit of a call to a driver (the kubelet's `csiTimeout`).
 pub(super) const TIMEOUT: Duration = Duration::from_mins(2);
 
 impl From<CallError> for PluginError {

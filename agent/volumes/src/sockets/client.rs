@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use pintle_progress::RetryLimits;
 use pintle_util::error::chain;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, timeout_at};
@@ -17,6 +18,7 @@ use crate::mounted;
 const CONNECT_TIMEOUT: Duration = Duration::from_mins(2);
 /// Shorter secrets are not removed from messages: they would match ordinary words.
 const MIN_REDACTED: usize = 4;
+static LIMITS: RetryLimits = RetryLimits::new();
 
 /// A failed call, displayed as grpc-go does.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -24,6 +26,7 @@ const MIN_REDACTED: usize = 4;
 pub struct CallError {
     code: Code,
     message: String,
+    is_timeout: bool,
 }
 
 impl From<Status> for CallError {
@@ -35,6 +38,7 @@ impl From<Status> for CallError {
             None => Self {
                 code: status.code(),
                 message: status.message().to_owned(),
+                is_timeout: false,
             },
         }
     }
@@ -42,13 +46,21 @@ impl From<Status> for CallError {
 
 impl CallError {
     fn unavailable(message: String) -> Self {
-        let code = Code::Unavailable;
-        Self { code, message }
+        Self {
+            code: Code::Unavailable,
+            message,
+            is_timeout: false,
+        }
     }
 
     /// The gRPC status.
     pub fn code(&self) -> Code {
         self.code
+    }
+
+    /// Whether the caller's limit expired, rather than one of the plugin's own.
+    pub fn is_timeout(&self) -> bool {
+        self.is_timeout
     }
 
     /// Whether the call is certainly over (`isFinalError` in the kubelet's csi_client.go).
@@ -124,8 +136,24 @@ pub async fn call<Q, R, F: Future<Output = Result<Response<R>, Status>>>(
         _ => Err(CallError {
             code: Code::DeadlineExceeded,
             message: "context deadline exceeded".to_owned(),
+            is_timeout: true,
         }),
     }
+}
+
+/// Like [`call`], for one that is retried after a timeout. A driver that stops at the deadline starts from zero, so the
+/// limit doubles for the next call with this `key`.
+pub async fn call_with_backoff<Q, R, F: Future<Output = Result<Response<R>, Status>>>(
+    key: &str,
+    message: Q,
+    first_timeout: Duration,
+    send: impl FnOnce(Request<Q>) -> F,
+) -> Result<R, CallError> {
+    let result = call(message, LIMITS.limit(key, first_timeout), send).await;
+    if result.as_ref().is_err_and(CallError::is_timeout) {
+        LIMITS.back_off(key);
+    }
+    result
 }
 
 #[cfg(test)]
@@ -144,6 +172,19 @@ mod tests {
         let text = "rpc error: code = DeadlineExceeded desc = context deadline exceeded";
         assert_eq!(error.to_string(), text);
         assert!(!error.is_final());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_of_five_minutes_succeeds_at_the_third_attempt() {
+        let slow = |_| async {
+            tokio::time::sleep(Duration::from_mins(5)).await;
+            Ok(Response::new(()))
+        };
+        let attempt = |key| call_with_backoff(key, (), Duration::from_mins(2), slow);
+        for key in ["a", "a", "b"] {
+            assert!(attempt(key).await.unwrap_err().is_timeout());
+        }
+        attempt("a").await.unwrap();
     }
 
     #[test]

@@ -201,3 +201,18 @@ async fn a_plugin_that_hangs_is_ended_with_all_that_it_started() {
         tokio::task::yield_now().await;
     }
 }
+
+#[tokio::test]
+async fn a_slow_plugin_gets_longer_at_each_retry() {
+    let plugins = Plugins::new();
+    plugins.put("first", "sleep 1000");
+    let mut joined = plugins.joined("1.0.0");
+    joined.container = "slow".to_owned();
+    for expected in [20, 40, 80] {
+        let added = joined
+            .add(Path::new("/ns"), Duration::from_millis(20))
+            .await;
+        let error = added.unwrap_err().reason.to_string();
+        assert_eq!(error, format!("timed out after {expected}ms"));
+    }
+}
