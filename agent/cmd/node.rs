@@ -11,6 +11,7 @@ use anyhow::{Context, Result, bail};
 use nix::fcntl::{Flock, FlockArg};
 use nix::unistd::Pid;
 use pintle_agent::{Agent, AgentConfig};
+use pintle_progress::{Stalled, timeout};
 use pintle_proto::admin::{Health, StatusRequest};
 use pintle_supervisor::Supervisor;
 use pintle_upgrade::machine::Machine;
@@ -24,7 +25,7 @@ use crate::instance::Running;
 use crate::server::Launch;
 use crate::{addresses, admin, components, erase, notify, start_flags};
 
-/// How long the parts may take to end after a signal.
+/// How long the next part may take to end after a signal.
 const DRAIN: Duration = Duration::from_secs(10);
 
 /// How long an instance that is ending may take to let go of its run directory.
@@ -239,7 +240,7 @@ async fn supervise(
                 pintle_agent::sys::release_idle_memory();
             }
             _ = terminate.recv() => {
-                crate::shutdown::on_sigterm(&agent, DRAIN).await;
+                crate::shutdown::on_sigterm(&agent, 2 * DRAIN).await;
                 break Ok(());
             }
             _ = interrupt.recv() => break Ok(()),
@@ -248,11 +249,12 @@ async fn supervise(
     };
     shutdown.cancel();
     let drain = async {
-        while node.join_next().await.is_some() {}
+        while timeout(DRAIN, node.join_next()).await?.is_some() {}
         control_stop.cancel();
-        while control.join_next().await.is_some() {}
+        while timeout(DRAIN, control.join_next()).await?.is_some() {}
+        Ok::<_, Stalled>(())
     };
-    if tokio::time::timeout(DRAIN, drain).await.is_err() {
+    if drain.await.is_err() {
         tracing::warn!("some components did not stop within {DRAIN:?}; exiting anyway");
     }
     let socket = admin::socket_path(&settings.run_dir);

@@ -57,6 +57,8 @@ use registration::Plugin;
 
 /// How often an expired resource is checked for pods that still request it.
 const FORGET_INTERVAL: Duration = Duration::from_mins(1);
+/// A timer that fires later than this means that the process was paused.
+const PAUSE: Duration = Duration::from_secs(1);
 
 /// What [`Devices`] needs.
 #[derive(Clone, Debug, Default)]
@@ -153,6 +155,9 @@ impl Devices {
                 _ = changes.changed() => drop(workers.send(Message::Devices)),
                 _ = drivers.changed() => drop(workers.send(Message::Devices)),
                 () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                    if let Some(lost) = due.map(|it| it.elapsed()).filter(|it| *it > PAUSE) {
+                        self.change(|inventory| inventory.extend(Instant::now(), lost));
+                    }
                     self.change(|inventory| inventory.expire(Instant::now(), |name| self.is_obsolete(name)));
                     self.save_or_warn().await;
                 }

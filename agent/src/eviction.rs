@@ -27,6 +27,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use pintle_metrics::node::EVICTIONS;
+use pintle_progress::Stalled;
 use tokio::sync::mpsc;
 
 pub use threshold::{EvictionConfig, EvictionSettings};
@@ -35,7 +36,7 @@ use self::disk::Scope;
 use self::measure::Meter;
 use self::monitor::{Breach, MAX_INTERVAL, Monitor, Verdict};
 use self::rank::Notice;
-use self::threshold::Resource;
+use self::threshold::{Resource, Signal};
 use crate::image::ImageStore;
 use crate::pod::machine::Disruption;
 use crate::pod::{Message, PodEntry, PodTable};
@@ -48,7 +49,7 @@ use pintle_volumes::logs;
 pub const REASON: &str = "Evicted";
 /// Grace period under a hard threshold or a storage limit.
 const IMMEDIATE: Duration = Duration::from_secs(1);
-/// How long an evicted pod may take, after its grace period, to release its resources.
+/// How long the cleanup of an evicted pod, after its grace period, may free none of the scarce resource.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The kernel frees mounts and memory asynchronously. An earlier observation could evict a second pod.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
@@ -191,10 +192,13 @@ impl Evictor {
         let mut changes = self.table.watch();
         let released =
             changes.wait_for(|_| self.table.get(entry.uid()).is_none_or(|it| it.is_released));
-        let timeout = grace.saturating_add(CLEANUP_TIMEOUT);
-        if tokio::time::timeout(timeout, released).await.is_err() {
-            let pod = &entry.summary.name;
-            tracing::warn!(pod, "timed out waiting for an evicted pod to be cleaned up");
+        tokio::select! {
+            biased;
+            _ = released => {}
+            () = cleanup_stalled(grace, breach.signal, || self.observe(monitor).breach) => {
+                let pod = &entry.summary.name;
+                tracing::warn!(pod, "timed out waiting for an evicted pod to be cleaned up");
+            }
         }
         SETTLE_TIME
     }
@@ -238,6 +242,23 @@ impl Evictor {
             disruption,
         });
     }
+}
+
+/// Returns once `signal` stops reaching new highs. Those count only while it is the most urgent breach, so a slow disk
+/// does not delay an eviction for memory.
+async fn cleanup_stalled(
+    grace: Duration,
+    signal: Signal,
+    mut observe: impl FnMut() -> Option<Breach>,
+) {
+    pintle_progress::sleep(grace).await;
+    let mut highest = None;
+    Stalled::when_constant(CLEANUP_TIMEOUT, || {
+        let breach = observe().filter(|it| it.signal == signal);
+        highest = highest.max(breach.map(|it| it.available));
+        highest
+    })
+    .await;
 }
 
 /// Disk space that no running pod needs.

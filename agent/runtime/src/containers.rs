@@ -171,7 +171,7 @@ impl Runtime {
     ) -> T {
         let mut lock = std::pin::pin!(lock);
         loop {
-            if let Ok(guard) = tokio::time::timeout(CANCEL_TIMEOUT, &mut lock).await {
+            if let Ok(guard) = pintle_progress::timeout(CANCEL_TIMEOUT, &mut lock).await {
                 return guard;
             }
             let Ok(handle) = self.handle(pod_uid) else {

@@ -6,10 +6,12 @@
 use std::path::Path;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use pintle_datapath::{dns, network, service};
+use pintle_progress::Stalled;
 use pintle_util::error::chain;
 use pintle_view::formats;
 use pintle_volumes::plugin::blocking;
@@ -26,7 +28,7 @@ const TERM: i32 = 15;
 /// Grace of containers when the whole node goes.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// How long `pintle down` waits for the plugins before it unmounts without them.
+/// How long `pintle down` waits for progress of the plugins before it unmounts without them.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The servers may have no quorum.
@@ -68,11 +70,10 @@ impl Agent {
             return;
         }
         progress(format!("marking {} pods as not ready", pods.len()));
-        let stored = join_all(pods.iter().map(|uid| inner.status.flushed(uid)));
-        if tokio::time::timeout(WITHDRAW_TIMEOUT, stored)
-            .await
-            .is_err()
-        {
+        let steps = pintle_progress::Progress::default();
+        let flushes = pods.iter().map(|uid| inner.status.flushed(uid));
+        let stored = join_all(flushes.map(|it| it.inspect(|()| steps.advance())));
+        if steps.timeout(WITHDRAW_TIMEOUT, stored).await.is_err() {
             return tracing::warn!("timed out marking the pods as not ready");
         }
         tokio::time::sleep(ENDPOINT_DRAIN).await;
@@ -88,7 +89,7 @@ impl Agent {
         }
         // Workers would restart the containers, or report their pods as completed.
         inner.stop_workers.cancel();
-        let workers = tokio::time::timeout(RELEASE_TIMEOUT, inner.workers_stopped.cancelled());
+        let workers = pintle_progress::timeout(RELEASE_TIMEOUT, inner.workers_stopped.cancelled());
         if workers.await.is_err() {
             return;
         }
@@ -114,7 +115,16 @@ impl Agent {
             drop(health.wait_for(|it| !it.has_stored_volumes).await);
             Ok(())
         };
-        match tokio::time::timeout(RELEASE_TIMEOUT, released).await {
+        // Each pod whose volumes are released is progress.
+        let stalled = Stalled::when_constant(RELEASE_TIMEOUT, || {
+            (inner.runtime.list().len(), manager.pods().len())
+        });
+        let outcome = tokio::select! {
+            biased;
+            released = released => Ok(released),
+            stalled = stalled => Err(stalled),
+        };
+        match outcome {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(error, "failed to release the volumes"),
             Err(_) => tracing::warn!("timed out waiting for the volumes to be released"),

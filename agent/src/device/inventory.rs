@@ -146,6 +146,18 @@ impl<P> Inventory<P> {
         times.min()
     }
 
+    /// This process has just lost so much time, in which no plugin could register. Each gets that much from `now` on.
+    pub(super) fn extend(&mut self, now: Instant, lost: Duration) -> bool {
+        let mut is_changed = false;
+        for resource in self.resources.values_mut() {
+            if let Link::Awaited(until) = &mut resource.link {
+                *until = (now + lost.min(GRACE_PERIOD)).max(*until);
+                is_changed = true;
+            }
+        }
+        is_changed
+    }
+
     /// Ends the grace periods that are over, and forgets obsolete resources that expired earlier.
     pub(super) fn expire(&mut self, now: Instant, is_obsolete: impl Fn(&str) -> bool) -> bool {
         let mut is_changed = false;
@@ -199,7 +211,9 @@ mod tests {
         assert_eq!(inventory.health("r", "a"), "Unknown");
         let end = inventory.next_expiry(now).unwrap();
         assert_eq!(end, now + GRACE_PERIOD);
-        assert!(!inventory.expire(now, |_| true));
+        assert!(inventory.extend(end, GRACE_PERIOD * 9));
+        assert!(!inventory.expire(end, |_| true));
+        let end = end + GRACE_PERIOD;
         assert_eq!(counts(&inventory), Some((3, 0)));
         assert!(inventory.expire(end, |_| true) && !inventory.expire(end, |_| false));
         assert_eq!(counts(&inventory), Some((0, 0)));

@@ -392,3 +392,38 @@ proptest! {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_next_eviction_waits_while_a_cleanup_frees_the_scarce_resource() {
+    type Available = fn(u64) -> u64;
+    let cases: [(&str, Signal, Available, u64); 4] = [
+        (
+            "ten minutes of deleting",
+            Signal::NodeFs,
+            |second| second.min(600),
+            630,
+        ),
+        ("a cleanup that hangs", Signal::NodeFs, |_| 5, 30),
+        (
+            "another pod fills the disk",
+            Signal::NodeFs,
+            |second| 999 - second,
+            30,
+        ),
+        ("memory runs out too", Signal::Memory, |second| second, 30),
+    ];
+    for (name, signal, available, seconds) in cases {
+        let began = tokio::time::Instant::now();
+        let observe = || {
+            Some(Breach {
+                signal,
+                threshold: 1000,
+                available: available(began.elapsed().as_secs()),
+                deficit: 1,
+                is_hard: true,
+            })
+        };
+        super::cleanup_stalled(Duration::ZERO, Signal::NodeFs, observe).await;
+        assert_eq!(began.elapsed().as_secs(), seconds, "{name}");
+    }
+}

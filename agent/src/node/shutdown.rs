@@ -80,7 +80,7 @@ impl ShutdownPolicy {
                 }
             };
             let timeout = grace.saturating_add(KILL_TIMEOUT);
-            if tokio::time::timeout(timeout, stopped).await.is_err() {
+            if pintle_progress::timeout(timeout, stopped).await.is_err() {
                 tracing::warn!(priority = group, "timed out waiting for pods to stop");
             }
         }

@@ -26,7 +26,7 @@ impl Worker {
         self.tasks.spawn(async move {
             let overdue = async {
                 ending.cancelled().await;
-                tokio::time::sleep(TIMEOUT).await;
+                pintle_progress::sleep(TIMEOUT).await;
             };
             tokio::select! {
                 biased;

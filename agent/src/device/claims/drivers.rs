@@ -4,6 +4,7 @@
 //! During a rolling update a driver has several sockets, of which the newest that accepts a connection is used.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -110,24 +111,30 @@ impl DraDrivers {
     /// Runs for ever, without a timer while the node has no driver.
     pub async fn run(self) {
         let mut endpoints = self.devices.0.endpoints.subscribe();
-        let mut absent_since = BTreeMap::new();
+        let (mut absent_for, mut probed) = (BTreeMap::new(), Instant::now());
         loop {
+            // A driver's return goes unnoticed while this process is paused, so that time does not count.
+            let observed = probed.elapsed().min(PROBE_INTERVAL);
+            probed = Instant::now();
             let registered = endpoints.borrow_and_update().clone();
             let mut present = BTreeSet::new();
             for endpoint in &registered {
-                if dial(&endpoint.path).await.is_ok() {
+                let failure = dial(&endpoint.path).await.err();
+                // A full backlog means a busy driver.
+                if failure.is_none_or(|it| it.kind() == ErrorKind::WouldBlock) {
                     self.set_known(&endpoint.driver, true).await;
                     present.insert(endpoint.driver.clone());
                 }
             }
             let absent = &self.devices.0.claims.borrow().drivers - &present;
-            absent_since.retain(|driver, _| absent.contains(driver));
+            absent_for.retain(|driver, _| absent.contains(driver));
             for driver in &absent {
-                let since = absent_since
-                    .entry(driver.clone())
-                    .or_insert_with(Instant::now);
-                if since.elapsed() >= WIPE_DELAY {
-                    *since = Instant::now();
+                let absence = absent_for.entry(driver.clone());
+                let absence = absence
+                    .and_modify(|it: &mut Duration| *it += observed)
+                    .or_default();
+                if *absence >= WIPE_DELAY {
+                    *absence = Duration::ZERO;
                     self.wipe(driver).await;
                 }
             }
