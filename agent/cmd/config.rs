@@ -79,6 +79,8 @@ pub(crate) struct ConfigFile {
     strict_network_policy: Option<bool>,
     #[serde(rename = "denyServiceExternalIPs")]
     deny_external_ips: Option<bool>,
+    #[serde(default, deserialize_with = "parsed")]
+    store_quota: Option<pintle_control_plane::QuotaSetting>,
     cluster_domain: Option<String>,
     etcd_listen: Option<EtcdListen>,
     #[serde(default, deserialize_with = "parsed")]
@@ -346,6 +348,8 @@ pub(crate) struct Settings {
     /// Admission refuses new `externalIPs`.
     #[serde(skip)]
     pub(crate) deny_external_ips: bool,
+    #[serde(skip)]
+    pub(crate) store_quota: Option<pintle_control_plane::QuotaSetting>,
     /// The OIDC issuers, as read at startup.
     #[serde(skip)]
     pub(crate) jwt: JwtAuthenticators,
@@ -493,6 +497,7 @@ impl Settings {
             forwarding: file.forwarding.unwrap_or_default(),
             strict_network_policy: file.strict_network_policy.unwrap_or_default(),
             deny_external_ips: file.deny_external_ips.unwrap_or_default(),
+            store_quota: file.store_quota,
             jwt: authentication::load(file.authentication.as_deref())?,
             audit: file.audit.map(|audit| audit.resolve()).transpose()?,
             backup: file.backup.map(|it| it.resolve(instance)).transpose()?,
@@ -554,6 +559,7 @@ impl Settings {
             forwarding: defaults.forwarding,
             strict_network_policy: defaults.strict_network_policy,
             deny_external_ips: false,
+            store_quota: None,
             jwt: JwtAuthenticators::default(),
             audit: None,
             backup: None,
@@ -607,6 +613,7 @@ impl Settings {
             forwarding: self.forwarding,
             strict_network_policy: self.strict_network_policy,
             deny_external_ips: self.deny_external_ips,
+            store_quota: self.store_quota,
             jwt: self.jwt.clone(),
             audit: self.audit.clone(),
             backup: self.backup.clone(),
@@ -615,6 +622,7 @@ impl Settings {
             kubeconfig: self.kubeconfig.clone(),
             etcd_listen: self.etcd_listen,
             write_out: Some(pintle_agent::sys::write_out),
+            prioritize_thread: Some(pintle_agent::sys::prioritize_thread),
             #[cfg(feature = "jemalloc")]
             keep_memory: Some(pintle_agent::sys::keep_memory),
             #[cfg(not(feature = "jemalloc"))]
@@ -850,6 +858,7 @@ impl ConfigFile {
             ("anonymousAuth", file.anonymous_auth.is_some()),
             ("wireGuard", file.wire_guard.is_some()),
             ("denyServiceExternalIPs", file.deny_external_ips.is_some()),
+            ("storeQuota", file.store_quota.is_some()),
             ("authenticationConfigFile", file.authentication.is_some()),
             ("audit", file.audit.is_some()),
             ("backup", file.backup.is_some()),

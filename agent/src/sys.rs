@@ -10,10 +10,12 @@
 mod allocator;
 #[cfg(target_env = "gnu")]
 mod nss;
+mod priority;
 mod writeback;
 
 #[cfg(feature = "jemalloc")]
 pub use allocator::{keep_memory, release_idle_memory};
 #[cfg(target_env = "gnu")]
 pub use nss::use_builtin_nss;
+pub use priority::{lock_code, prioritize_thread};
 pub use writeback::write_out;

@@ -3,6 +3,10 @@
 //! Watches and changes no state. [`crate::run`] reads it at start; every refusal names the
 //! command-line option it is about.
 
+mod quota;
+
+pub use quota::{InvalidQuota, QuotaSetting};
+
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -59,6 +63,8 @@ pub struct ControlPlaneConfig {
     pub strict_network_policy: bool,
     /// `denyServiceExternalIPs`: admission refuses new `externalIPs`.
     pub deny_external_ips: bool,
+    /// `storeQuota`; `None` follows the machine's memory and disk.
+    pub store_quota: Option<QuotaSetting>,
     /// Receives `HOST:PORT` of the Raft members once the store is open, before the server waits for a quorum.
     pub raft_members: tokio::sync::watch::Sender<Vec<String>>,
     /// Shared with the process while the control plane is built.
@@ -90,6 +96,8 @@ pub struct ControlPlaneConfig {
     pub write_out: Option<WriteOut>,
     /// How the allocator is told that this server is one of several.
     pub keep_memory: Option<KeepMemory>,
+    /// Gives one of the store's threads a raised CPU and I/O priority, or the normal one.
+    pub prioritize_thread: Option<fn(bool)>,
     /// The commit that `/version` reports; `None`: unknown.
     pub commit: Option<&'static str>,
     /// The components of this process.
@@ -119,6 +127,7 @@ impl Default for ControlPlaneConfig {
             forwarding: Forwarding::default(),
             strict_network_policy: false,
             deny_external_ips: false,
+            store_quota: None,
             raft_members: tokio::sync::watch::Sender::default(),
             startup: crate::startup::Startup::default(),
             cluster_domain: "cluster.local".to_owned(),
@@ -134,6 +143,7 @@ impl Default for ControlPlaneConfig {
             etcd_listen: None,
             write_out: None,
             keep_memory: None,
+            prioritize_thread: None,
             commit: None,
             components: pintle_supervisor::Registry::default(),
         }

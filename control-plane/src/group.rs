@@ -43,6 +43,7 @@ impl Group {
             data_dir: config.state_dir(),
             write_out: config.write_out,
             keep_memory: config.keep_memory,
+            prioritize_thread: config.prioritize_thread,
             ..StoreConfig::default()
         };
         if let Some(joins) = &config.joins {

@@ -1,4 +1,4 @@
-//! The agent's own OOM score, page size and open-file limit. Shims and containers inherit the limit.
+//! The agent's own OOM score, resident code, page size and open-file limit. Shims and containers inherit the limit.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -12,6 +12,9 @@ const OPEN_FILES: u64 = 1 << 20;
 pub fn protect() {
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE_ADJ) {
         tracing::debug!(%error, "failed to lower the OOM score");
+    }
+    if let Err(error) = crate::sys::lock_code() {
+        tracing::debug!(%error, "failed to lock the program's code in memory");
     }
     // With `always`, each thread's stack and each sparse table would take 2 MiB. Shims inherit this, so it holds from
     // their first instruction, and undo it for containers.

@@ -50,6 +50,8 @@ pub struct StoreConfig {
     pub write_out: Option<WriteOut>,
     /// Has the allocator keep memory for a member among others; `None` leaves it as it is.
     pub keep_memory: Option<KeepMemory>,
+    /// Gives the calling thread a raised CPU and I/O priority, or the normal one; `None` changes no priority.
+    pub prioritize_thread: Option<fn(bool)>,
     /// How long superseded versions are kept for watches and reads at a revision; `None`
     /// keeps them until [`Store::compact`](crate::Store::compact) is called.
     pub history_retention: Option<Duration>,
@@ -79,6 +81,7 @@ impl Default for StoreConfig {
             checkpoint_delay: Duration::from_secs(30),
             write_out: None,
             keep_memory: None,
+            prioritize_thread: None,
             history_retention: Some(Duration::from_mins(5)),
             watch_buffer: 4096,
             watch_ring_events: 4096,

@@ -12,6 +12,7 @@ boot_1() {
     check pods-are-created create cgroups.yaml
     check pods-start ready guaranteed burstable besteffort
     verify_pods start
+    verify server-is-protected-beside-the-pods prints '200,0' paste -d , /sys/fs/cgroup/pintle.service/{cpu.weight,memory.swap.max}
     snapshot >before
 
     local action
