@@ -483,7 +483,7 @@ impl Agent {
             let (streams, requests) = &mut *state;
             streams.run(requests).await;
         });
-        self.start_heartbeat(control_plane, supervisor, clock);
+        self.start_heartbeat(supervisor, clock);
         self.start_readiness(|it| it.announced, supervisor);
         Ok(())
     }
@@ -642,12 +642,7 @@ impl Agent {
         }
     }
 
-    fn start_heartbeat(
-        &self,
-        control_plane: Arc<dyn ControlPlane>,
-        supervisor: &Supervisor,
-        clock: Clock,
-    ) {
+    fn start_heartbeat(&self, supervisor: &Supervisor, clock: Clock) {
         let inner = &self.inner;
         let missing = inner.runtime.cgroups().missing_controllers();
         if !missing.is_empty() {
@@ -676,7 +671,7 @@ impl Agent {
             inner.view.health.clone(),
             inner.images.clone(),
             inner.view.events.clone(),
-            control_plane,
+            &inner.session,
             inner.view.state.clone(),
             clock,
         );

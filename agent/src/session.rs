@@ -16,14 +16,18 @@ pub mod channel;
 mod election_key;
 pub mod identity;
 pub mod join;
+mod known;
+pub(crate) mod lag;
 pub mod link;
 pub mod membership;
 pub mod pin;
 mod renewal;
 pub mod requests;
+mod retry;
 mod servers;
 pub(crate) mod trust;
 mod watchdog;
+mod wire;
 
 pub use link::{DeltaFilter, Link, LinkBuildError, LinkConfig};
 pub use requests::SessionHandle;

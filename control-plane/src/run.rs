@@ -6,6 +6,7 @@
 
 mod backups;
 mod components;
+mod heartbeats;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -57,6 +58,7 @@ use crate::join_server::ServerJoiner;
 use crate::kubeconfig::KubeconfigError;
 use crate::members::Members;
 use crate::peers::PeerError;
+use crate::quota::StoreQuota;
 use crate::signer::ClusterSigner;
 use crate::snapshot::{self, SnapshotError};
 use crate::state::{State, instead};
@@ -82,6 +84,7 @@ struct Inner {
     store: Datastore,
     state: Arc<State>,
     api: ApiServer,
+    quota: StoreQuota,
     config_file: ConfigFile,
     addons: Option<Addons>,
     api_address: ApiAddress,
@@ -278,6 +281,7 @@ impl ControlPlane {
         let public = config.public_endpoint(address.port());
         let servers = api_servers::in_order(public, endpoint, &known);
         let backups = backups::open(&config, &store).map_err(refused)?;
+        let quota = Box::pin(StoreQuota::open(&config, &store, &api, state.server())).await;
         unless_built.disarm();
         Ok(Self {
             inner: Arc::new(Inner {
@@ -287,6 +291,7 @@ impl ControlPlane {
                 store,
                 state: Arc::new(state),
                 api,
+                quota,
                 config_file,
                 addons,
                 api_address,
@@ -498,6 +503,10 @@ impl ControlPlane {
         let store = self.inner.state.status();
         let sessions = self.inner.failover.status(&self.connected_nodes());
         let mut checks = vec![api, store, sessions];
+        checks.extend(self.inner.quota.status());
+        checks.extend(self.inner.sessions.checks());
+        let own = self.inner.store.own();
+        checks.extend(own.and_then(|it| crate::slow::check(&it.timing(), it.members().len())));
         checks.push(self.inner.certificates.status(clock::now()));
         checks.extend(self.inner.ca.status());
         checks.push(self.inner.encryption.status());
@@ -537,6 +546,7 @@ impl ControlPlane {
             node_cidr_mask: config.node_cidr_mask(),
             components: config.components.clone(),
             can_commit: self.inner.failover.can_commit.subscribe(),
+            heartbeats: Some(Arc::new(self.clone())),
             root_ca_pem: self.inner.ca.root_bundle.subscribe(),
             signer: Some(Arc::new(ClusterSigner {
                 ca: Arc::clone(&self.inner.ca),
@@ -569,6 +579,7 @@ impl ControlPlane {
             trust: self.inner.ca.node_trust.subscribe(),
             client: self.client(UserInfo::apiserver()),
             sessions: self.inner.sessions.clone(),
+            own_node: config.node_name.clone(),
             strict_dns: config.strict_network_policy.then(|| config.dns_peer()),
             tokens: Arc::clone(&self.inner.tokens),
             keys: self.inner.node_keys.clone(),

@@ -20,6 +20,7 @@ use hyper_util::service::TowerToHyperService;
 use pintle_api::audit::PeerAddress;
 use pintle_api::auth::impersonate;
 use pintle_api::http::Reconnect;
+use pintle_progress::{Metered, Progress};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
@@ -30,12 +31,18 @@ use tower::ServiceExt as _;
 use crate::connections::{Connection, Connections};
 use crate::trust::{Credential, ListenerTls};
 
-/// A client that does not finish its handshake in this time is cut off.
+/// A client that sends nothing for this long during its handshake is cut off.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long connections may finish their requests after a stop.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// HTTP/2 pings find peers that vanished, nodes above all.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
+/// An HTTP/2 client has vanished if no byte arrives for this long, despite a ping.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// hyper's limit ignores the bytes that arrive while a ping waits behind data, so it is only a backstop.
+const PING_TIMEOUT: Duration = Duration::from_mins(5);
+/// Bytes of one response that HTTP/2 buffers. A node's responses wait behind that much of a delta.
+const SEND_BUFFER: usize = 64 << 10;
 const REVOKED_NODE: &str = "a CA rotation has revoked this certificate; to rejoin with the node's pods and volumes, delete DATA_DIR/agent/cluster.json and start the agent with --join, a new --token and the same --node-name";
 const BACKLOG: i32 = 1024;
 /// Requests at one time on one connection.
@@ -136,7 +143,9 @@ async fn connection(
     services: Services,
     shutdown: CancellationToken,
 ) {
-    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream));
+    let received = Progress::default();
+    let stream = Metered::new(stream, received.clone());
+    let handshake = received.timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream));
     let (stream, credential) = match handshake.await {
         Ok(Ok(accepted)) => accepted,
         Ok(Err(error)) => {
@@ -157,7 +166,12 @@ async fn connection(
     let expired = client.clone();
     let closing = shutdown.child_token();
     let close = Arc::new(closing.clone());
+    let is_http2 = CancellationToken::new();
+    let uses_http2 = is_http2.clone();
     let service = tower::service_fn(move |mut request: Request<hyper::body::Incoming>| {
+        if request.version() == http::Version::HTTP_2 {
+            uses_http2.cancel();
+        }
         if let Some(certificate) = &certificate {
             request.extensions_mut().insert(certificate.clone());
         }
@@ -198,7 +212,8 @@ async fn connection(
         .http2()
         .timer(TokioTimer::new())
         .keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE)
+        .keep_alive_timeout(PING_TIMEOUT)
+        .max_send_buf_size(SEND_BUFFER)
         .max_concurrent_streams(STREAMS)
         .initial_stream_window_size(WINDOW)
         // Room for all of them: a node's heartbeats come beside logs that go to a paused terminal,
@@ -207,12 +222,24 @@ async fn connection(
     let connection = builder
         .serve_connection_with_upgrades(TokioIo::new(stream), TowerToHyperService::new(service));
     let mut connection = std::pin::pin!(connection);
-    let served = tokio::select! {
-        served = connection.as_mut() => served,
-        _ = closing.run_until_cancelled(expired.expired()) => {
-            connection.as_mut().graceful_shutdown();
-            connection.as_mut().await
+    let serve = async {
+        tokio::select! {
+            served = connection.as_mut() => served,
+            _ = closing.run_until_cancelled(expired.expired()) => {
+                connection.as_mut().graceful_shutdown();
+                connection.as_mut().await
+            }
         }
+    };
+    // HTTP/1.1 has no pings, so its clients may be silent.
+    let silence = async {
+        is_http2.cancelled().await;
+        received.stalled(SILENCE_TIMEOUT).await
+    };
+    let served = tokio::select! {
+        biased;
+        served = serve => served,
+        stalled = silence => Err(stalled.into()),
     };
     if let Err(error) = served {
         tracing::debug!(error, "connection failed");

@@ -9,11 +9,22 @@ use bytes::{Bytes, BytesMut};
 use prost::{DecodeError, Message as _};
 
 use crate::node::server_message::Message;
-use crate::node::{Piece, ServerMessage};
+use crate::node::{Change, Delta, Piece, ServerMessage};
 
 /// Longest encoding that is sent as one message. With the frames around it it fits the 8 KiB that
 /// a stream's buffer begins with.
 const LONGEST: usize = 8000;
+/// The first byte of a `ServerMessage` with a delta: field 2, length-delimited.
+const DELTA_KEY: u8 = 0x12;
+
+/// The length of each digest in `Hello.known_objects`.
+pub const DIGEST_BYTES: usize = 16;
+/// A shorter object is not worth a digest.
+pub const MIN_KNOWN_BYTES: usize = 256;
+/// The most digests in `Hello.known_objects`. The session's receive buffer keeps their size.
+pub const MAX_KNOWN_OBJECTS: usize = 4096;
+/// The metadata in which a busy server says when to return, as in gRPC's retry design (gRFC A6).
+pub const PUSHBACK: &str = "grpc-retry-pushback-ms";
 
 /// What a message is sent as, in this order: itself, or its pieces.
 #[derive(Debug, Default)]
@@ -78,12 +89,34 @@ impl Joined {
             message => Ok(message),
         }
     }
+
+    /// If a delta has arrived in part, its length and the bytes so far.
+    fn delta(&self) -> Option<(usize, &[u8])> {
+        let mut rest = self.encoding.strip_prefix(&[DELTA_KEY])?;
+        let length = prost::decode_length_delimiter(&mut rest).ok()?;
+        Some((length, rest))
+    }
+
+    /// If a delta has arrived in part, the number of its bytes that have and that have not.
+    pub fn partial(&self) -> Option<(usize, usize)> {
+        let (length, received) = self.delta()?;
+        Some((received.len(), length.saturating_sub(received.len())))
+    }
+
+    /// The whole changes of a delta that has arrived in part.
+    pub fn salvage(&self) -> Vec<Change> {
+        let mut delta = Delta::default();
+        if let Some((_, received)) = self.delta() {
+            // It fails at the cut, and keeps the fields before that.
+            drop(delta.merge(received));
+        }
+        delta.changes
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::{Change, Delta};
 
     fn delta(bytes: usize) -> Message {
         Message::Delta(Delta {
@@ -95,6 +128,35 @@ mod tests {
             }],
             ..Delta::default()
         })
+    }
+
+    #[test]
+    fn a_partial_delta_has_a_size_and_whole_changes_and_can_be_overtaken() {
+        let change = |byte| Change {
+            object: vec![byte; 10_000].into(),
+            ..Change::default()
+        };
+        let changes = vec![change(1), change(2), change(3)];
+        let whole = Delta {
+            changes: changes.clone(),
+            ..Delta::default()
+        };
+        let message = Some(Message::Delta(whole.clone()));
+        let (mut pieces, mut joined) = (Pieces::from(ServerMessage { message }), Joined::default());
+        for piece in pieces.by_ref().take(3) {
+            assert_eq!(joined.take(piece).unwrap(), None);
+        }
+        let (received, missing) = joined.partial().unwrap();
+        assert_eq!(
+            (received, received + missing),
+            (23_996, whole.encoded_len())
+        );
+        assert_eq!(joined.salvage(), changes[..2]);
+        let message = Some(delta(1));
+        assert_eq!(joined.take(ServerMessage { message }), Ok(Some(delta(1))));
+        let last = joined.take(pieces.next().unwrap());
+        assert_eq!(last, Ok(Some(Message::Delta(whole))));
+        assert_eq!(joined.partial(), None);
     }
 
     #[test]

@@ -69,7 +69,11 @@ impl Agent {
     fn session_check(&self) -> Check {
         let inner = &self.inner;
         let connected = inner.session.client().is_some();
-        let (health, detail, hint) = if connected {
+        let lag = *inner.session.lag.borrow();
+        let (health, detail, hint) = if let Some(lag) = lag.filter(|_| connected) {
+            let hint = "pods keep running, but changes arrive late; check the link to the servers";
+            (Health::Degraded, format!("connected, but {lag}"), hint)
+        } else if connected {
             let pods = inner.view.state.pods().len();
             (Health::Ok, format!("connected, {pods} pods"), "")
         } else if let Some(refusal) = inner.session.refusal() {

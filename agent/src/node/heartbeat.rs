@@ -10,9 +10,11 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ContainerImage, NodeStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
+use pintle_progress::Stalled;
+use pintle_util::backoff::Backoff;
 use pintle_view::health::{State, Subsystem};
 use pintle_view::{Clock, ClusterState, ControlPlane, EventSink, Health, RequestError};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -20,6 +22,8 @@ use super::NodeAddress;
 use super::object::{self, NodeFacts};
 use crate::huge_pages;
 use crate::image::ImageStore;
+use crate::session::SessionHandle;
+use crate::session::lag::{self, Lag};
 
 const LEASE_DURATION_SECONDS: u32 = 40;
 /// A Lease is renewed by this part later, at most.
@@ -30,9 +34,10 @@ const LEASE_JITTER: f64 = 0.04;
 const LEASE_SLOT_MICROS: u32 = 250_000;
 /// A status is sent by this part earlier or later, at most.
 const STATUS_JITTER: f64 = 0.5;
-const RETRY: Duration = Duration::from_millis(500);
-/// How long a restarted agent may take to become ready before it reports that it is not.
-const RESTART_GRACE: Duration = Duration::from_secs(5);
+/// Servers that fail writes because they are overloaded must not get more of them.
+const RETRY: Backoff = Backoff::from_millis(500, 5_000);
+/// How long a restarted agent may go without another subsystem becoming ready before it reports that it is not.
+const RESTART_GRACE: Duration = Duration::from_secs(10);
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// What the heartbeat is told once.
@@ -117,6 +122,8 @@ pub struct Heartbeat {
     images: ImageStore,
     events: EventSink,
     control_plane: Arc<dyn ControlPlane>,
+    is_connected: watch::Receiver<bool>,
+    lag: watch::Receiver<Option<Lag>>,
     state: ClusterState,
     clock: Clock,
     sent: Option<NodeStatus>,
@@ -132,7 +139,7 @@ impl Heartbeat {
         health: Health,
         images: ImageStore,
         events: EventSink,
-        control_plane: Arc<dyn ControlPlane>,
+        session: &SessionHandle,
         state: ClusterState,
         clock: Clock,
     ) -> Self {
@@ -141,7 +148,9 @@ impl Heartbeat {
             health,
             images,
             events,
-            control_plane,
+            control_plane: Arc::new(session.clone()),
+            is_connected: session.is_connected.clone(),
+            lag: session.lag.clone(),
             state,
             clock,
             sent: None,
@@ -155,11 +164,23 @@ impl Heartbeat {
         let (control_plane, periods) = (self.control_plane.clone(), self.config.periods);
         let (registered, (results, mut renewals)) = (Notify::new(), mpsc::channel(1));
         let renew = || control_plane.renew_lease(LEASE_DURATION_SECONDS);
+        let (mut is_connected, state) = (self.is_connected.clone(), self.state.clone());
+        // The Lease has aged without a session, and the server admits the next node once it is renewed.
+        let reconnecting = async {
+            while is_connected.changed().await.is_ok() {
+                if *is_connected.borrow_and_update() && state.node().is_some() {
+                    registered.notify_one();
+                }
+            }
+            std::future::pending::<()>().await;
+        };
         let reporting = async {
             self.finish_restart().await;
             let mut warned: Option<Instant> = None;
+            let mut pause = Duration::ZERO;
             loop {
                 control_plane.connected().await;
+                let began = Instant::now();
                 let error = Box::pin(self.beat(&registered, &mut renewals)).await;
                 tracing::debug!(%error, "failed to update node status");
                 if matches!(error, RequestError::Refused { code: 410, .. }) {
@@ -169,13 +190,17 @@ impl Heartbeat {
                         warned = Some(Instant::now());
                         tracing::warn!(%error, "failed to write the Node or its Lease; retrying");
                     }
-                    tokio::time::sleep(RETRY).await;
+                    let has_worked = began.elapsed() >= periods.lease;
+                    pause = RETRY.after(if has_worked { Duration::ZERO } else { pause });
+                    let jitter = rand::random_range(0.8..1.2);
+                    tokio::time::sleep(pause.mul_f64(jitter)).await;
                 }
             }
         };
         tokio::select! {
             () = shutdown.cancelled() => {}
             () = renew_leases(renew, periods, &registered, results) => {}
+            () = reconnecting => {}
             () = reporting => {}
         }
     }
@@ -187,7 +212,15 @@ impl Heartbeat {
         if stored.is_some_and(|status| is_true(&status, "Ready")) {
             let mut health = self.health.watch();
             let ready = health.wait_for(|it| it.problems().is_empty());
-            drop(tokio::time::timeout(RESTART_GRACE, ready).await);
+            let mut fewest = usize::MAX;
+            let problems = || {
+                fewest = fewest.min(self.health.now().problems().len());
+                fewest
+            };
+            tokio::select! {
+                _ = ready => {}
+                _ = Stalled::when_constant(RESTART_GRACE, problems) => {}
+            }
         }
     }
 
@@ -197,7 +230,7 @@ impl Heartbeat {
         self.health.fail(Subsystem::Registration, message);
         self.health.announce(false);
         // The deletion may not have reached the node's copy yet.
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY.first).await;
         let mut changes = self.state.watch_node();
         while self.state.node().is_none() && changes.changed().await.is_ok() {}
     }
@@ -228,6 +261,7 @@ impl Heartbeat {
                 // The stored Node may be older than the last status, or missing.
                 Ok(()) = resyncs.changed() => return RequestError::Disconnected,
                 Ok(()) = moves.changed() => true,
+                Ok(()) = self.lag.changed() => false,
                 changed = health.changed() => {
                     if changed.is_err() {
                         return RequestError::Disconnected;
@@ -259,6 +293,10 @@ impl Heartbeat {
             before,
             self.clock.now(),
         );
+        let behind = lag::condition(*self.lag.borrow(), before, self.clock.now());
+        if let Some(behind) = behind {
+            status.conditions.get_or_insert_default().insert(0, behind);
+        }
         status.volumes_in_use = health.volumes_in_use.map(Vec::from_iter);
         huge_pages::advertise(&huge_pages::pools(), &mut status);
         status

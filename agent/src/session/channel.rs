@@ -2,21 +2,66 @@
 //!
 //! Watches and changes nothing: it is the wire under [`link`](super::link) and the streams.
 
+use std::error::Error;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use http::Uri;
 use http::uri::Authority;
 use hyper_util::rt::TokioIo;
+use pintle_progress::{Metered, Progress, Stalled};
 use rustls::crypto::CryptoProvider;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use socket2::SockRef;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
 
 use super::identity::Identity;
 use super::pin::PinnedCa;
+
+/// For resolving the name and for TCP's handshake, which the server's kernel completes however busy the server is.
+const TCP_TIMEOUT: Duration = Duration::from_secs(5);
+/// A connection on which nothing has arrived for this long is pinged. Heartbeats are more frequent.
+const PING_INTERVAL: Duration = Duration::from_secs(12);
+/// Unsent bytes that the socket holds (`TCP_NOTSENT_LOWAT`). A heartbeat waits behind them.
+const UNSENT_BYTES: u32 = 32 << 10;
+/// Bytes of one stream in flight. On a thin link they queue in a router, ahead of every response.
+const WINDOW: u32 = 512 << 10;
+
+/// How a connection tells a slow server from a dead one.
+#[derive(Clone, Debug)]
+pub(super) struct Liveness {
+    /// Advances when bytes arrive.
+    received: Progress,
+    /// How long the server may be silent during the TLS handshake.
+    tls_timeout: Duration,
+    ping_timeout: Duration,
+}
+
+impl Default for Liveness {
+    fn default() -> Self {
+        Self {
+            received: Progress::default(),
+            tls_timeout: Duration::from_secs(10),
+            ping_timeout: Duration::from_secs(30),
+        }
+    }
+}
+
+impl Liveness {
+    /// For a caller that watches `received`. hyper's limit ignores the bytes that arrive while a ping waits behind
+    /// data, so it is then only a backstop.
+    pub(super) fn watched(received: Progress, tls_timeout: Duration) -> Self {
+        Self {
+            received,
+            tls_timeout,
+            ping_timeout: Duration::from_mins(2),
+        }
+    }
+}
 
 /// Why there is no connection.
 #[derive(Debug, thiserror::Error)]
@@ -48,6 +93,14 @@ pub enum ChannelError {
     },
 }
 
+impl ChannelError {
+    /// Whether the server's machine accepted the connection, and the server was silent.
+    pub(super) fn is_stalled(&self) -> bool {
+        let mut chain = std::iter::successors(self.source(), |&error| error.source());
+        chain.any(<dyn Error>::is::<Stalled>)
+    }
+}
+
 /// Connects to `server` (HOST:PORT), whose certificate `ca_pem` must have signed; with
 /// `identity` as the client's certificate.
 pub async fn connect(
@@ -55,7 +108,17 @@ pub async fn connect(
     ca_pem: &str,
     identity: Option<&Identity>,
 ) -> Result<Channel, ChannelError> {
-    dial(server, client_config(ca_pem, identity)?).await
+    connect_with(server, ca_pem, identity, Liveness::default()).await
+}
+
+/// Like [`connect`], with the caller's timeouts.
+pub(super) async fn connect_with(
+    server: &str,
+    ca_pem: &str,
+    identity: Option<&Identity>,
+    liveness: Liveness,
+) -> Result<Channel, ChannelError> {
+    dial(server, client_config(ca_pem, identity)?, liveness).await
 }
 
 /// Connects to `server` (HOST:PORT), known only by the hash of its CA.
@@ -71,10 +134,14 @@ pub async fn connect_pinned(
         .dangerous()
         .with_custom_certificate_verifier(verifier)
         .with_no_client_auth();
-    dial(server, config).await
+    dial(server, config, Liveness::default()).await
 }
 
-async fn dial(server: &str, mut config: rustls::ClientConfig) -> Result<Channel, ChannelError> {
+async fn dial(
+    server: &str,
+    mut config: rustls::ClientConfig,
+    liveness: Liveness,
+) -> Result<Channel, ChannelError> {
     let bad = || ChannelError::Address {
         server: server.to_owned(),
     };
@@ -89,21 +156,26 @@ async fn dial(server: &str, mut config: rustls::ClientConfig) -> Result<Channel,
     let config = Arc::new(config);
     let endpoint = Endpoint::from_shared(format!("https://{server}"))
         .map_err(|_error: tonic::transport::Error| bad())?
-        .connect_timeout(Duration::from_secs(5))
-        .http2_keep_alive_interval(Duration::from_secs(20))
-        .keep_alive_timeout(Duration::from_secs(10))
+        .http2_keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(liveness.ping_timeout)
         .keep_alive_while_idle(true)
-        .initial_stream_window_size(1 << 20)
+        .initial_stream_window_size(WINDOW)
         // No limit but that of each stream: what the node is told comes beside the input of
         // commands, which may be long in reading it.
         .initial_connection_window_size(i32::MAX.unsigned_abs());
     let connector = tower::service_fn(move |_: Uri| {
         let (config, host, name) = (config.clone(), host.clone(), name.clone());
+        let (received, tls_timeout) = (liveness.received.clone(), liveness.tls_timeout);
         async move {
-            let tcp = TcpStream::connect((host.as_str(), port)).await?;
+            let tcp = TcpStream::connect((host.as_str(), port));
+            let tcp = pintle_progress::timeout(TCP_TIMEOUT, tcp).await;
+            let tcp = tcp.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
             tcp.set_nodelay(true)?;
-            let tls = TlsConnector::from(config).connect(name, tcp).await?;
-            Ok::<_, std::io::Error>(TokioIo::new(tls))
+            SockRef::from(&tcp).set_tcp_notsent_lowat(UNSENT_BYTES)?;
+            let tcp = Metered::new(tcp, received.clone());
+            let handshake = TlsConnector::from(config).connect(name, tcp);
+            let tls = received.timeout(tls_timeout, handshake).await??;
+            Ok::<_, Box<dyn Error + Send + Sync>>(TokioIo::new(tls))
         }
     });
     endpoint

@@ -2,7 +2,7 @@
 //!
 //! Watches the stream of the control plane and the requests of the rooms; changes the local
 //! copy ([`ClusterState`]) and its checkpoint. After a break it tries every server it knows,
-//! again and again with a back-off from 50 ms to 5 s, and asks for what it missed. A server that
+//! as [`Retry`] paces it, and asks for what it missed. A server that
 //! cannot serve nodes breaks the session itself, and says why; the [`Watchdog`] covers one that cannot.
 
 use std::collections::HashMap;
@@ -11,39 +11,41 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use pintle_progress::{Latency, Progress, Stalled};
 use pintle_proto::node::join_client::JoinClient;
 use pintle_proto::node::node_session_client::NodeSessionClient;
 use pintle_proto::node::{
-    AgentMessage, Delta, Hello, JoinRequest, OpenStream, Request, Response, ServerMessage, Welcome,
-    agent_message, request, response, server_message,
+    Delta, Hello, JoinRequest, OpenStream, Request, Response, Welcome, agent_message, request,
+    response, server_message,
 };
 use pintle_proto::pieces::Joined;
 use pintle_util::atomic::{self, Durability};
-use pintle_util::backoff::Backoff;
 use pintle_util::error::chain;
 use pintle_view::checkpoint::{Checkpoint, CheckpointError};
 use pintle_view::desired::RESOURCES;
 use pintle_view::{Clock, ClusterState, RequestError};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
-use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::sync::CancellationToken;
+use tonic::Code;
 use tonic::transport::Channel;
-use tonic::{Code, Streaming};
 
-use super::channel::{self, ChannelError};
+use super::channel::{self, ChannelError, Liveness};
 use super::election_key::ElectionKey;
 use super::identity::{self, Identity, IdentityError, IdentityStore, Validity};
+use super::known::Known;
+use super::lag::Transfers;
 use super::membership::{Membership, MembershipError};
 use super::renewal;
 use super::requests::{Pending, SessionHandle, StreamRequests};
+use super::retry::{BACKOFF, Failure, Retry};
 use super::servers::Servers;
 use super::trust::NodeTrust;
-use super::watchdog::{RENEWAL_TIMEOUT, Watchdog};
+use super::watchdog::Watchdog;
+use super::wire::{Incoming, Outgoing};
 
-const BACKOFF: Backoff = Backoff::from_millis(50, 5_000);
-/// From connecting to the Welcome. The server may wait for a leader, and probe the previous agent.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
+/// A session ends when no byte has arrived for this many of the watchdog's timeouts, despite a ping.
+const SILENCE_FACTOR: u32 = 3;
 
 /// Why the session broke or did not come about.
 #[derive(Debug, thiserror::Error)]
@@ -83,11 +85,28 @@ pub enum LinkError {
     #[error("the control plane did not complete the session handshake")]
     NoWelcome,
     /// The server stores no heartbeats, and there is another one.
-    #[error("the server did not renew the node's Lease within {RENEWAL_TIMEOUT:?}")]
-    Stalled,
+    #[error("the server did not renew the node's Lease")]
+    Stalled(#[source] Stalled),
+    /// No byte arrives.
+    #[error("the server stopped responding")]
+    Silent(#[source] Stalled),
+    /// A delta names an object by a digest that the agent did not send.
+    #[error("invalid delta: expected only the digests of objects that this node has")]
+    UnknownObject,
     /// The connection may use an address that is gone.
     #[error("the node IP has changed")]
     AddressChanged,
+}
+
+impl LinkError {
+    fn failure(&self) -> Failure {
+        match self {
+            Self::Stream(status) => Failure::from(&**status),
+            Self::Channel(error) if error.is_stalled() => Failure::Timeout,
+            Self::NoWelcome => Failure::Timeout,
+            _ => Failure::Other,
+        }
+    }
 }
 
 /// Why the link cannot be built.
@@ -150,7 +169,11 @@ pub struct Link {
     known: watch::Sender<Vec<String>>,
     /// The servers that the cluster listed last; empty before the first session.
     listed: Vec<String>,
-    watchdog: Watchdog,
+    retry: Retry,
+    /// Of the Lease renewals, for the watchdog of each session.
+    renewals: Arc<Latency>,
+    objects: Known,
+    transfers: Transfers,
     address_changed: Arc<Notify>,
     /// From the last delta. It spares the agent a copy of all other nodes after a failover.
     peers_digest: Bytes,
@@ -217,7 +240,9 @@ impl Link {
         let refusal = watch::Sender::new(None);
         let election_key = Arc::new(ElectionKey::load(&config.identity_dir));
         let known = watch::Sender::new(config.servers.clone());
+        let transfers = Transfers::default();
         let handle = SessionHandle {
+            lag: transfers.lag.subscribe(),
             requests,
             channel: published.channel.subscribe(),
             is_connected: published.is_connected.subscribe(),
@@ -247,7 +272,10 @@ impl Link {
             trust: handle.trust.clone(),
             known,
             listed: Vec::new(),
-            watchdog: Watchdog::default(),
+            retry: Retry::default(),
+            renewals: Arc::new(Latency::new(Duration::from_mins(1))),
+            objects: Known::default(),
+            transfers,
             address_changed: handle.address_changed.clone(),
             peers_digest: Bytes::new(),
             filter: None,
@@ -266,7 +294,6 @@ impl Link {
             tracing::warn!("{}", chain(&error));
         }
         self.fail_waiting();
-        let mut backoff = BACKOFF.first;
         loop {
             let mut began = None;
             let ended = shutdown
@@ -276,9 +303,10 @@ impl Link {
             let Some(Err(error)) = ended else { return };
             // One that breaks as soon as it begins is a failure like any other.
             if began.is_some_and(|began: Instant| began.elapsed() >= BACKOFF.max) {
-                backoff = BACKOFF.first;
+                self.retry.backoff = BACKOFF.first;
                 self.servers.works();
             }
+            let backoff = self.retry.backoff;
             report(&error, backoff);
             if backoff >= BACKOFF.max && self.listed.is_empty() && self.membership.is_none() {
                 // The server in this process does not become ready, but the others may be.
@@ -286,31 +314,25 @@ impl Link {
                 self.servers
                     .set(stored.lines().map(str::to_owned).collect());
             }
-            if !self.servers.fails() {
-                continue;
-            }
-            let jitter = rand::random_range(0.8..1.2);
-            if shutdown
-                .run_until_cancelled(tokio::time::sleep(backoff.mul_f64(jitter)))
-                .await
-                .is_none()
-            {
+            let pause = self.retry.failed(error.failure(), &mut self.servers);
+            let pause = shutdown.run_until_cancelled(tokio::time::sleep(pause));
+            if pause.await.is_none() {
                 return;
             }
-            backoff = BACKOFF.after(backoff);
         }
     }
 
     /// Connects to the current server, and exchanges Hello and Welcome.
     async fn open(
         &mut self,
-        outgoing: &mpsc::UnboundedSender<AgentMessage>,
-        messages: mpsc::UnboundedReceiver<AgentMessage>,
-    ) -> Result<(Channel, Incoming, Validity), LinkError> {
+        received: &Progress,
+    ) -> Result<(Channel, Outgoing, Incoming, Validity), LinkError> {
         let (mut identity, validity) = self.identify().await?;
         identity.certificate_pem += &self.identity.issuer();
         let server = self.servers.current().to_owned();
-        let channel = channel::connect(&server, &self.config.ca_pem, Some(&identity)).await?;
+        let liveness = Liveness::watched(received.clone(), self.retry.tls_timeout());
+        let channel =
+            channel::connect_with(&server, &self.config.ca_pem, Some(&identity), liveness).await?;
         let hello = Hello {
             node_name: self.config.node_name.clone(),
             agent_version: self.config.version.clone(),
@@ -325,12 +347,15 @@ impl Link {
             standby: self.is_standby,
             peers_digest: self.peers_digest.clone(),
             accepts_settings: true,
+            known_objects: self.objects.offer(&self.state),
+            accepts_pushback: true,
         };
-        post(outgoing, agent_message::Message::Hello(hello))?;
+        let (outgoing, messages) = Outgoing::new();
+        post(&outgoing, agent_message::Message::Hello(hello))?;
         let mut client = NodeSessionClient::new(channel.clone())
             .max_decoding_message_size(pintle_proto::MAX_MESSAGE_BYTES)
             .max_encoding_message_size(pintle_proto::MAX_MESSAGE_BYTES);
-        let mut incoming = match client.session(UnboundedReceiverStream::new(messages)).await {
+        let mut incoming = match client.session(messages).await {
             Ok(response) => Incoming {
                 stream: response.into_inner(),
                 joined: Joined::default(),
@@ -354,16 +379,24 @@ impl Link {
                 return Err(LinkError::Stream(Box::new(status)));
             }
         };
-        let Some(server_message::Message::Welcome(welcome)) = incoming.next().await? else {
-            return Err(LinkError::NoWelcome);
-        };
-        self.welcome(&welcome);
-        Ok((channel, incoming, validity))
+        loop {
+            let message = incoming.stream.message().await;
+            let message = message.map_err(|status| LinkError::Stream(Box::new(status)))?;
+            match incoming.joined.take(message.ok_or(LinkError::Closed)?)? {
+                Some(server_message::Message::Welcome(welcome)) => {
+                    self.welcome(&welcome);
+                    return Ok((channel, outgoing, incoming, validity));
+                }
+                Some(_) => return Err(LinkError::NoWelcome),
+                None => {}
+            }
+        }
     }
 
     /// Gives up the pods and addresses of a node that another machine runs. Volumes keep their data.
     fn stand_by(&mut self) {
         self.is_standby = true;
+        self.objects = Known::default();
         // Keeps the storage objects, without which the volumes would be reported as orphans.
         self.state.set_served(&[]);
         self.apply(&Delta {
@@ -388,29 +421,59 @@ impl Link {
         &mut self,
         began: &mut Option<Instant>,
     ) -> Result<std::convert::Infallible, LinkError> {
-        let (outgoing, messages) = mpsc::unbounded_channel();
-        let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.open(&outgoing, messages));
-        let (channel, mut incoming, validity) = handshake.await.or(Err(LinkError::NoWelcome))??;
-        (self.is_standby, self.watchdog) = (false, Watchdog::default());
+        let (received, start) = (Progress::default(), Instant::now());
+        let limit = self.retry.handshake_timeout();
+        let handshake = pintle_progress::timeout(limit, Box::pin(self.open(&received))).await;
+        let (channel, outgoing, mut incoming, validity) =
+            handshake.or(Err(LinkError::NoWelcome))??;
+        self.retry.established(start.elapsed());
+        self.is_standby = false;
         self.refusal.send_replace(None);
         *began = Some(Instant::now());
+        let Err(error) = self
+            .exchange(channel, &outgoing, &mut incoming, validity, &received)
+            .await;
+        self.transfers.interrupted();
+        self.objects.salvage(&self.state, incoming.joined.salvage());
+        Err(error)
+    }
+
+    /// Carries messages both ways until the session breaks.
+    async fn exchange(
+        &mut self,
+        channel: Channel,
+        outgoing: &Outgoing,
+        incoming: &mut Incoming,
+        validity: Validity,
+        received: &Progress,
+    ) -> Result<std::convert::Infallible, LinkError> {
         let published = self.published.clone();
         published.set(Some(channel.clone()));
         let mut renewed = Box::pin(self.renewal(validity, &channel));
         let mut trust = self.trust.subscribe();
         let mut waiting = HashMap::new();
         let mut address_changed = Box::pin(self.address_changed.clone().notified_owned());
+        let mut watchdog = Watchdog::new(Arc::clone(&self.renewals), received.clone());
+        let mut silence = Box::pin(received.stalled(watchdog.timeout() * SILENCE_FACTOR));
         loop {
-            let deadline = self.watchdog.deadline().filter(|_| self.listed.len() > 1);
             tokio::select! {
-                () = tokio::time::sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
-                    return Err(LinkError::Stalled);
+                stalled = watchdog.expired(), if self.listed.len() > 1 => {
+                    return Err(LinkError::Stalled(stalled));
                 }
+                stalled = &mut silence => return Err(LinkError::Silent(stalled)),
+                () = self.transfers.report() => {}
                 () = &mut address_changed => return Err(LinkError::AddressChanged),
-                message = incoming.next() => match message? {
-                    Some(message) => self.received(message, &mut waiting),
-                    None => return Err(LinkError::Closed),
-                },
+                message = incoming.stream.message() => {
+                    let message = message.map_err(|status| LinkError::Stream(Box::new(status)))?;
+                    if let Some(whole) = incoming.joined.take(message.ok_or(LinkError::Closed)?)? {
+                        self.received(whole, &mut waiting, &mut watchdog)?;
+                    }
+                    let partial = incoming.joined.partial();
+                    watchdog.set_receiving(partial.is_some());
+                    if let Some(bytes) = partial {
+                        self.transfers.receiving(bytes);
+                    }
+                }
                 Ok(()) = trust.changed() => renewed = Box::pin(self.renewal(validity, &channel)),
                 validity = &mut renewed => {
                     let validity = validity.map_err(LinkError::Ended)?;
@@ -419,11 +482,11 @@ impl Link {
                 Some((request, answer)) = self.requests.recv() => {
                     self.next_id += 1;
                     if matches!(request, request::Request::RenewLease(_)) {
-                        self.watchdog.sent(self.next_id, Instant::now());
+                        watchdog.sent(self.next_id);
                     }
                     let request = Request { id: self.next_id, request: Some(request) };
                     waiting.insert(self.next_id, answer);
-                    post(&outgoing, agent_message::Message::Request(request))?;
+                    post(outgoing, agent_message::Message::Request(request))?;
                 }
             }
         }
@@ -556,17 +619,20 @@ impl Link {
         &mut self,
         message: server_message::Message,
         waiting: &mut HashMap<u64, oneshot::Sender<Result<Bytes, RequestError>>>,
-    ) {
+        watchdog: &mut Watchdog,
+    ) -> Result<(), LinkError> {
         match message {
-            server_message::Message::Delta(mut delta) => {
+            server_message::Message::Delta(delta) => {
+                let mut delta = self.objects.expand(delta).ok_or(LinkError::UnknownObject)?;
                 if let Some(filter) = &mut self.filter {
                     filter.filter(&mut delta);
                 }
                 self.apply(&delta);
+                self.transfers.applied();
             }
             server_message::Message::Response(Response { id, result }) => {
                 let Some(answer) = waiting.remove(&id) else {
-                    return;
+                    return Ok(());
                 };
                 let result = match result {
                     Some(response::Result::Object(object)) => Ok(object),
@@ -574,7 +640,7 @@ impl Link {
                     None => Ok(Bytes::new()),
                 };
                 let is_server_error = result.as_ref().is_err_and(RequestError::is_retryable);
-                self.watchdog.responded(id, is_server_error);
+                watchdog.responded(id, is_server_error);
                 if answer.send(result).is_err() {
                     tracing::trace!(id, "dropping the response to a cancelled request");
                 }
@@ -587,10 +653,12 @@ impl Link {
             server_message::Message::Welcome(welcome) => self.welcome(&welcome),
             server_message::Message::Servers(servers) => self.set_servers(&servers),
             server_message::Message::Trust(trust) => self.trust.set(trust),
+            server_message::Message::Queued(_) => watchdog.queued(),
             server_message::Message::Piece(_) => {
                 tracing::debug!("ignoring a nested message fragment");
             }
         }
+        Ok(())
     }
 
     /// Requests that arrived while the session broke.
@@ -603,42 +671,14 @@ impl Link {
     }
 }
 
-fn post(
-    outgoing: &mpsc::UnboundedSender<AgentMessage>,
-    message: agent_message::Message,
-) -> Result<(), LinkError> {
-    outgoing
-        .send(AgentMessage {
-            message: Some(message),
-        })
-        .map_err(|_error: mpsc::error::SendError<AgentMessage>| LinkError::Closed)
-}
-
-/// What comes from the server.
-struct Incoming {
-    stream: Streaming<ServerMessage>,
-    joined: Joined,
-}
-
-impl Incoming {
-    /// The next message, whole; `None` when the server ended the stream. Cancelling loses nothing.
-    async fn next(&mut self) -> Result<Option<server_message::Message>, LinkError> {
-        loop {
-            match self.stream.message().await {
-                Ok(Some(message)) => {
-                    if let Some(message) = self.joined.take(message)? {
-                        return Ok(Some(message));
-                    }
-                }
-                Ok(None) => return Ok(None),
-                Err(status) => return Err(LinkError::Stream(Box::new(status))),
-            }
-        }
-    }
+fn post(outgoing: &Outgoing, message: agent_message::Message) -> Result<(), LinkError> {
+    let is_posted = outgoing.post(message);
+    is_posted.then_some(()).ok_or(LinkError::Closed)
 }
 
 fn report(error: &LinkError, backoff: Duration) {
-    let is_routine = backoff <= BACKOFF.first && !matches!(error, LinkError::Stalled);
+    let is_routine =
+        backoff <= BACKOFF.first && !matches!(error, LinkError::Stalled(_) | LinkError::Silent(_));
     let error = chain(error);
     if is_routine {
         tracing::debug!("{error}");

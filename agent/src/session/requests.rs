@@ -11,6 +11,7 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tonic::transport::Channel;
 
 use super::election_key::{ElectionKey, Key};
+use super::lag::Lag;
 use super::trust::NodeTrust;
 
 /// A request on its way, and who waits for the answer.
@@ -25,6 +26,7 @@ pub struct SessionHandle {
     pub(super) requests: mpsc::UnboundedSender<Pending>,
     pub(super) channel: watch::Receiver<Option<Channel>>,
     pub(crate) is_connected: watch::Receiver<bool>,
+    pub(crate) lag: watch::Receiver<Option<Lag>>,
     pub(super) refusal: watch::Receiver<Option<String>>,
     pub(super) election_key: Arc<ElectionKey>,
     pub(crate) trust: Arc<NodeTrust>,

@@ -9,7 +9,6 @@
 //! admission webhook may be reachable only through the session that is being opened.
 
 use std::net::IpAddr;
-use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, ObjectReference};
 use pintle_api::storage::key;
@@ -26,8 +25,6 @@ use tonic::Status;
 use crate::caller::unavailable;
 
 const PREFIX: &str = "/pintle/agents/";
-/// How long a holder with an open session may take to respond.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_ID_BYTES: usize = 64;
 /// How many records of deleted Nodes are kept. An agent needs its record until it has learnt of the deletion.
 const MAX_TOMBSTONES: usize = 1024;
@@ -235,14 +232,14 @@ impl Holders {
     }
 }
 
-/// Whether an agent of the node opens a stream, via any server. The page need not exist.
+/// Whether an agent of the node opens a stream, via any server. The page need not exist. The wait is that of any stream,
+/// so it lasts longer for a slow agent that is sending requests.
 async fn responds(nodes: &dyn NodeProxy, node: &str) -> bool {
     let page = Target::Metrics(MetricsTarget {
         path: "/healthz".to_owned(),
         query: String::new(),
     });
-    let opened = tokio::time::timeout(PROBE_TIMEOUT, nodes.open(node, page)).await;
-    matches!(opened, Ok(Ok(_)))
+    nodes.open(node, page).await.is_ok()
 }
 
 /// Whether the node controller has stopped receiving the node's heartbeats.

@@ -5,6 +5,7 @@
 //!
 //! - [`node_keys`]: which keys may act as which node.
 //! - [`holder`]: which agent process does.
+//! - [`admission`]: how many sessions start at a time.
 //! - [`table`]: who is connected; the API's way to a node.
 //! - [`board`]: what changes, looked at once for all sessions.
 //! - [`view`]: pure; what a node should know and what it was told.
@@ -17,9 +18,10 @@
 //! - [`relay`]: the same to nodes that have their session with another server.
 //!
 //! A session that breaks leaves its view behind; an agent that comes back with the same
-//! revision gets the difference, any other a snapshot.
+//! revision gets the difference, any other a snapshot without the objects that it has ([`known`]).
 
 // Layer: which agents are admitted
+mod admission;
 pub mod caller;
 mod holder;
 pub mod node_keys;
@@ -29,13 +31,16 @@ pub mod version_skew;
 mod board;
 mod compat;
 mod feed;
+mod known;
 mod requests;
 mod view;
 
 // Layer: open sessions and their streams
+mod checks;
 mod outage;
 mod relay;
 mod replaced;
+mod sending;
 mod streams;
 mod table;
 

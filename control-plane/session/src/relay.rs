@@ -20,6 +20,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use hyper_util::rt::TokioIo;
 use pintle_api::stream::NodeStream;
+use pintle_progress::Latency;
 use pintle_proto::MAX_MESSAGE_BYTES;
 use pintle_proto::node::node_relay_client::NodeRelayClient;
 use pintle_proto::node::open_stream::Target;
@@ -30,6 +31,7 @@ use pintle_util::error::chain;
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -39,10 +41,13 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::streams::{FRAMES, OpenError, pass_on};
 
-/// How long connecting to a server may take; the others are asked meanwhile.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long connecting to a server may take, unless it has recently been slow; the others are asked meanwhile.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// HTTP/2 pings find a server that vanished under a stream.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
+/// A ping waits behind at most the stream's window, which a thin link takes a while to carry.
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// Bytes of a stream under way from the other server.
 const WINDOW: u32 = 1 << 20;
 
@@ -78,6 +83,7 @@ pub(crate) struct Relay {
     cluster: Cluster,
     servers: watch::Receiver<Vec<String>>,
     tls: TlsConnector,
+    connecting: Arc<Latency>,
     shutdown: CancellationToken,
     tasks: TaskTracker,
 }
@@ -102,6 +108,7 @@ impl Relay {
             cluster,
             servers,
             tls: TlsConnector::from(Arc::new(tls)),
+            connecting: Arc::new(Latency::new(Duration::from_mins(5))),
             shutdown,
             tasks,
         }
@@ -140,11 +147,13 @@ impl Relay {
             node: node.clone(),
             cause: format!("{server}: {cause}"),
         };
-        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.connect(server));
-        let channel = connecting
+        let limit = (self.connecting).timeout(CONNECT_TIMEOUT, MAX_CONNECT_TIMEOUT);
+        let began = Instant::now();
+        let channel = pintle_progress::timeout(limit, self.connect(server))
             .await
             .map_err(|_elapsed| unasked("timed out connecting".to_owned()))?
             .map_err(|error| unasked(chain(&error)))?;
+        self.connecting.record(began.elapsed());
         let mut client = NodeRelayClient::new(channel)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
@@ -175,7 +184,7 @@ impl Relay {
             .initial_stream_window_size(WINDOW)
             .initial_connection_window_size(WINDOW)
             .http2_keep_alive_interval(KEEP_ALIVE)
-            .keep_alive_timeout(KEEP_ALIVE)
+            .keep_alive_timeout(PING_TIMEOUT)
             .connect_with_connector(tower::service_fn(move |_| {
                 let (tls, server) = (tls.clone(), server.clone());
                 async move {

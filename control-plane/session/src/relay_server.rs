@@ -40,7 +40,7 @@ impl NodeRelay for RelayServer {
         verify_member(certificate.as_ref())
             .map_err(|error| Status::permission_denied(error.to_string()))?;
         let mut inbound = request.into_inner();
-        let first = tokio::time::timeout(OPEN_TIMEOUT, inbound.message())
+        let first = pintle_progress::timeout(OPEN_TIMEOUT, inbound.message())
             .await
             .map_err(|_elapsed| Status::deadline_exceeded("timed out waiting for the request"))??;
         let Some(Frame::Relay(request)) = first.and_then(|first| first.frame) else {

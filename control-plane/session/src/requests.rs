@@ -24,7 +24,7 @@ use pintle_client::{Client, DeleteParams, EventRecorder, Patch};
 use pintle_kube_codec::Codec;
 use pintle_kube_types::Object;
 use pintle_kube_types::gvk::GroupResource;
-use pintle_kube_types::node_session::NodeReport;
+use pintle_kube_types::node_session::{BEHIND_CONDITION, NodeReport};
 use pintle_kube_types::status::Status;
 use pintle_pki::clock;
 use pintle_pki::service_account::{Reference, ServiceAccountTokens, TokenSubject};
@@ -459,6 +459,8 @@ pub(super) fn merge_node_status(stored: NodeStatus, mut reported: NodeStatus) ->
         .unwrap_or_default()
         .into_iter()
         .filter(|old| conditions.iter().all(|new| new.type_ != old.type_))
+        // The agent's own, which a restarted or older one omits.
+        .filter(|old| old.type_ != BEHIND_CONDITION)
         .collect();
     conditions.extend(theirs);
     reported.conditions = Some(conditions).filter(|c| !c.is_empty());

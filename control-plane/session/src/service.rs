@@ -2,52 +2,56 @@
 
 use std::collections::VecDeque;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use bytes::Bytes;
 use pintle_api::audit::PeerAddress;
 use pintle_api::auth::UserInfo;
 use pintle_client::Client;
 use pintle_datastore::Datastore;
 use pintle_kube_types::cluster_dns::ClusterDns;
 use pintle_pki::service_account::ServiceAccountTokens;
+use pintle_progress::Progress;
 use pintle_proto::MAX_MESSAGE_BYTES;
 use pintle_proto::node::node_relay_server::NodeRelayServer;
 use pintle_proto::node::node_session_server::{NodeSession, NodeSessionServer};
+use pintle_proto::node::request::Request as Body;
+use pintle_proto::node::response::Result as Answer;
 use pintle_proto::node::server_message::Message as ToAgent;
 use pintle_proto::node::{
-    AgentMessage, ClusterSettings, Hello, ServerMessage, Servers, StreamFrame, Trust, Welcome,
-    agent_message,
+    AgentMessage, ClusterSettings, Hello, Queued, ServerMessage, Servers, StreamFrame, Trust,
+    Welcome, agent_message,
 };
-use pintle_proto::pieces::Pieces;
 use pintle_supervisor::Supervisor;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::admission::{Admission, FIRST_HEARTBEAT_TIMEOUT, Slot};
 use crate::board::Board;
 use crate::caller::{admits, knows, peer_node, replaced};
 use crate::feed::Feed;
 use crate::holder::Holders;
+use crate::known;
 use crate::node_keys::NodeKeys;
 use crate::outage::Outage;
 use crate::relay::{Cluster, Relay};
 use crate::relay_server::RelayServer;
 use crate::replaced::end_replaced;
 use crate::requests::{LANES, Requests};
+use crate::sending::Sending;
 use crate::table::{Outbox, Sessions, message};
 use crate::version_skew;
 use crate::view::{Resources, View};
 
 /// An agent that does not greet in this time is cut off.
-const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// Messages to an agent in flight; a slow agent gets fewer and bigger deltas.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(30);
+/// Messages to an agent that wait, other than deltas.
 const OUTBOUND: usize = 32;
 /// Waiting requests before the session's stream is no longer read. An agent has only a few for each pod, so
 /// a stalled lane does not keep its heartbeats from being read.
@@ -59,6 +63,8 @@ pub struct SessionConfig {
     pub client: Client,
     /// The table of connected nodes.
     pub sessions: Sessions,
+    /// The node of this process, which never waits for admission.
+    pub own_node: String,
     /// Cluster DNS, if egress policies cover it.
     pub strict_dns: Option<ClusterDns>,
     /// Signs the tokens that pods get.
@@ -91,6 +97,7 @@ pub fn serve(config: SessionConfig) -> Routes {
     let (shutdown, tasks) = (supervisor.shutdown(), supervisor.requests());
     let board = Board::new(&config.client, config.strict_dns);
     board.supervise(supervisor);
+    config.sessions.report_on(board.informers().nodes.clone());
     let (client, keys, sessions) = (
         config.client.clone(),
         config.keys.clone(),
@@ -98,6 +105,9 @@ pub fn serve(config: SessionConfig) -> Routes {
     );
     let component = supervisor.component("server/session-keys");
     component.restart(move || end_replaced(client.clone(), keys.clone(), sessions.clone()));
+    let (sessions, nodes) = (config.sessions.clone(), board.informers().nodes.clone());
+    let component = supervisor.component("server/session-table");
+    component.restart(move || sessions.clone().follow_deletions(nodes.clone()));
     let outage = Outage(config.outage.clone());
     let holders = Holders::new(config.store.clone(), config.client.clone());
     let collector = holders.clone();
@@ -159,15 +169,26 @@ impl NodeSession for SessionServer {
     ) -> Result<Response<Outbound>, Status> {
         let config = &self.config;
         let (node, key) = peer_node(&request)?;
+        let admission = config.sessions.admission();
+        let is_own = node == config.own_node;
         if let Some(refusal) = self.outage.refusal() {
-            return Err(refusal);
-        }
-        if !admits(&config.keys, &node, &key).await? {
-            return Err(replaced(&node));
+            return Err(if is_own {
+                refusal
+            } else {
+                admission.pace(refusal)
+            });
         }
         let address = request.extensions().get().map(|it: &PeerAddress| it.0);
         let mut inbound = request.into_inner();
-        let hello = read_hello(&mut inbound, &node).await?;
+        let mut hello = read_hello(&mut inbound, &node).await?;
+        let slot = if is_own {
+            None
+        } else {
+            Some(Arc::new(admission.enter(hello.accepts_pushback).await?))
+        };
+        if !admits(&config.keys, &node, &key).await? {
+            return Err(replaced(&node));
+        }
         version_skew::check(&hello.agent_version)
             .map_err(|error| Status::failed_precondition(error.to_string()))?;
         let claim = Box::pin(self.holders.claim(&hello, address, &config.sessions)).await?;
@@ -224,27 +245,29 @@ impl NodeSession for SessionServer {
         tasks.spawn(serve_requests(
             inbound,
             requests,
+            Lanes::new(Arc::clone(admission), slot.clone()),
+            place.activity.requests.clone(),
             outbound.clone(),
             self.outage.clone(),
             cancel.clone(),
         ));
+        // Only one waits, so a slow agent gets fewer and bigger deltas.
+        let (deltas, delta_receiver) = mpsc::channel(1);
         let (board, stop) = (self.board.clone(), cancel.clone());
         tasks.spawn(async move {
+            let first = Some((std::mem::take(&mut hello.known_objects), slot));
             let start = Feed::start(&board, &hello, resumed, resources);
             if let Some(feed) = stop.run_until_cancelled(start).await {
-                place.told = send_deltas(feed, servers, trust, &outbound, &stop).await;
+                let queues = [&outbound, &deltas];
+                place.told = send_deltas(feed, first, servers, trust, queues, &stop).await;
                 place.told.agent_version = hello.agent_version;
             }
             drop(place);
             tracing::info!(node, "node session ended");
         });
-        Ok(Response::new(Box::pin(Sending {
-            messages: ReceiverStream::new(receiver),
-            pieces: Pieces::default(),
-            has_given: false,
-            outage: Box::pin(self.outage.clone().begins()),
-            _guard: cancel.drop_guard(),
-        })))
+        let outage = Box::pin(self.outage.clone().begins());
+        let sending = Sending::new(receiver, delta_receiver, outage, cancel.drop_guard());
+        Ok(Response::new(Box::pin(sending)))
     }
 
     async fn stream(
@@ -270,7 +293,7 @@ impl NodeSession for SessionServer {
 }
 
 async fn read_hello(inbound: &mut Streaming<AgentMessage>, node: &str) -> Result<Hello, Status> {
-    let first = tokio::time::timeout(HELLO_TIMEOUT, inbound.message())
+    let first = pintle_progress::timeout(HELLO_TIMEOUT, inbound.message())
         .await
         .map_err(|_elapsed| Status::deadline_exceeded("timed out waiting for Hello"))??;
     let Some(agent_message::Message::Hello(hello)) = first.and_then(|m| m.message) else {
@@ -288,12 +311,14 @@ async fn read_hello(inbound: &mut Streaming<AgentMessage>, node: &str) -> Result
     }
 }
 
-/// Sends what changes until the session ends; gives what the node knows then.
+/// Sends what changes until the session ends; gives what the node knows then. `first` is kept until the first delta:
+/// `Hello.known_objects` and the session's slot.
 async fn send_deltas(
     mut feed: Feed,
+    mut first: Option<(Bytes, Option<Arc<Slot>>)>,
     mut servers: watch::Receiver<Vec<String>>,
     mut trust: watch::Receiver<Trust>,
-    outbound: &Outbox,
+    [outbound, deltas]: [&Outbox; 2],
     stop: &CancellationToken,
 ) -> View {
     loop {
@@ -316,13 +341,16 @@ async fn send_deltas(
             }
             permit = async {
                 feed.changed().await;
-                outbound.reserve().await
+                deltas.reserve().await
             } => permit,
         };
         let Ok(permit) = permit else {
             return feed.into_view();
         };
-        if let Some(delta) = feed.compose() {
+        if let Some(mut delta) = feed.compose() {
+            if let Some((known_objects, _slot)) = first.take() {
+                known::abbreviate(&mut delta, &known_objects);
+            }
             permit.send(message(ToAgent::Delta(delta)));
         }
     }
@@ -332,11 +360,13 @@ async fn send_deltas(
 async fn serve_requests(
     mut inbound: Streaming<AgentMessage>,
     requests: Requests,
+    mut lanes: Lanes,
+    activity: Progress,
     outbound: Outbox,
     outage: Outage,
     stop: CancellationToken,
 ) {
-    let mut lanes = Lanes::default();
+    let mut no_heartbeat = Box::pin(pintle_progress::sleep(FIRST_HEARTBEAT_TIMEOUT));
     loop {
         let next = tokio::select! {
             Some(lane) = lanes.running.join_next() => {
@@ -346,8 +376,13 @@ async fn serve_requests(
                 break;
             }
             next = inbound.message(), if lanes.have_room() => next,
+            () = &mut no_heartbeat, if lanes.slot.is_some() => {
+                lanes.slot = None;
+                continue;
+            }
             () = stop.cancelled() => break,
         };
+        activity.advance();
         match next {
             Ok(Some(_)) if requests.is_displaced() => break,
             Ok(Some(AgentMessage {
@@ -362,6 +397,7 @@ async fn serve_requests(
         }
     }
     stop.cancel();
+    lanes.slot = None;
     if outage.refusal().is_some() {
         // The agent asks another server for it, and then for newer things: done here as soon as there
         // is a leader again, it would undo those.
@@ -375,8 +411,12 @@ async fn serve_requests(
 
 /// Requests under way, one of each lane at a time, and those that wait. Holds nothing while none
 /// are: most of a thousand sessions are idle at any time.
-#[derive(Default)]
 struct Lanes {
+    admission: Arc<Admission>,
+    /// Passes to the first heartbeat.
+    slot: Option<Arc<Slot>>,
+    /// A registration that begins while the session has its slot keeps it too.
+    starting: Weak<Slot>,
     running: JoinSet<usize>,
     /// Lanes with a request under way.
     busy: [bool; LANES],
@@ -384,6 +424,17 @@ struct Lanes {
 }
 
 impl Lanes {
+    fn new(admission: Arc<Admission>, slot: Option<Arc<Slot>>) -> Self {
+        Self {
+            admission,
+            starting: slot.as_ref().map(Arc::downgrade).unwrap_or_default(),
+            slot,
+            running: JoinSet::new(),
+            busy: [false; LANES],
+            waiting: Default::default(),
+        }
+    }
+
     fn have_room(&self) -> bool {
         self.waiting.iter().map(VecDeque::len).sum::<usize>() < MAX_WAITING
     }
@@ -411,8 +462,23 @@ impl Lanes {
     ) {
         self.busy[lane] = true;
         let (requests, outbound) = (requests.clone(), outbound.clone());
+        let (slot, heartbeat) = match request.request {
+            Some(Body::RenewLease(_)) => (self.slot.take(), Some(Arc::clone(&self.admission))),
+            Some(Body::RegisterNode(_)) => (std::mem::take(&mut self.starting).upgrade(), None),
+            _ => (None, None),
+        };
         self.running.spawn(async move {
-            let response = requests.perform(request).await;
+            let perform = requests.perform(request);
+            let response = if let Some(admission) = heartbeat {
+                let is_written = |response: &pintle_proto::node::Response| {
+                    matches!(response.result, Some(Answer::Object(_)))
+                };
+                let queued = || drop(outbound.try_send(message(ToAgent::Queued(Queued {}))));
+                admission.heartbeat(perform, is_written, queued).await
+            } else {
+                perform.await
+            };
+            drop(slot);
             if outbound
                 .send(message(ToAgent::Response(response)))
                 .await
@@ -447,43 +513,5 @@ impl Lanes {
             self.waiting[lane] = VecDeque::new();
         }
         true
-    }
-}
-
-/// The response stream; when the connection drops it, the session ends.
-struct Sending {
-    messages: ReceiverStream<Box<ServerMessage>>,
-    pieces: Pieces,
-    /// One was given since the last pause.
-    has_given: bool,
-    /// Ends when the agent has to go to another server.
-    outage: BoxFuture<'static, Status>,
-    _guard: DropGuard,
-}
-
-impl Stream for Sending {
-    type Item = Result<ServerMessage, Status>;
-
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        // tonic gathers what is ready in the stream's buffer, which then stays as large. It sends
-        // what it has when there is nothing more for the moment.
-        if std::mem::take(&mut self.has_given) {
-            context.waker().wake_by_ref();
-            return Poll::Pending;
-        }
-        loop {
-            if let Some(piece) = self.pieces.next() {
-                self.has_given = true;
-                return Poll::Ready(Some(Ok(piece)));
-            }
-            match Pin::new(&mut self.messages).poll_next(context) {
-                Poll::Ready(Some(message)) => self.pieces = (*message).into(),
-                Poll::Ready(None) => return Poll::Ready(None),
-                Poll::Pending => {
-                    let outage = self.outage.as_mut().poll(context);
-                    return outage.map(|refusal| Some(Err(refusal)));
-                }
-            }
-        }
     }
 }

@@ -11,14 +11,17 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use pintle_api::stream::NodeStream;
 use pintle_kube_types::status::Status as ApiStatus;
+use pintle_progress::Progress;
 use pintle_proto::node::StreamFrame;
 use pintle_proto::node::stream_frame::Frame;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-/// How long an agent may take to answer an OpenStream.
+/// How long a silent agent may take to answer an OpenStream.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same for one that keeps sending requests.
+const MAX_OPEN_TIME: Duration = Duration::from_secs(30);
 /// Frames in flight per direction; a slow reader stops the writer, not the server.
 pub(super) const FRAMES: usize = 16;
 
@@ -79,11 +82,10 @@ impl Awaited {
     }
 
     /// The stream, or `None` when the agent did not answer in time.
-    pub(super) async fn ready(mut self) -> Option<NodeStream> {
-        match tokio::time::timeout(OPEN_TIMEOUT, &mut self.ready).await {
-            Ok(Ok(stream)) => Some(stream),
-            _ => None,
-        }
+    pub(super) async fn ready(mut self, requests: &Progress) -> Option<NodeStream> {
+        let ready = requests.timeout(OPEN_TIMEOUT, &mut self.ready);
+        let ready = pintle_progress::timeout(MAX_OPEN_TIME, ready).await;
+        ready.ok()?.ok()?.ok()
     }
 }
 

@@ -300,6 +300,7 @@ impl View {
             peers_digest: self.peers_digest.to_vec().into(),
             keeps_peers: news.keeps_peers,
             settings: news.settings,
+            known: Vec::new(),
             changes: changes
                 .into_iter()
                 .map(|((kind, key), object)| Change {

@@ -175,7 +175,7 @@ impl Session {
                 self.deltas.push(delta);
             }
             FromServer::OpenStream(stream) => self.streams.push(stream),
-            FromServer::Servers(_) | FromServer::Trust(_) => {}
+            FromServer::Servers(_) | FromServer::Trust(_) | FromServer::Queued(_) => {}
             FromServer::Welcome(_) => panic!("a second greeting"),
             FromServer::Piece(_) => panic!("a piece within a message"),
         }
@@ -279,7 +279,8 @@ async fn node_with_pod(control_plane: &ControlPlane, session: &mut Session) -> S
     }
     admin
         .create(&json::<k8s_openapi::api::core::v1::ConfigMap>(
-            json!({"metadata": {"name": "used", "namespace": "default"}, "data": {"a": "1"}}),
+            json!({"metadata": {"name": "used", "namespace": "default"},
+                "data": {"a": "1", "padding": "x".repeat(256)}}),
         ))
         .await
         .unwrap();
@@ -336,6 +337,43 @@ async fn agents_and_servers_of_other_versions_are_refused() {
         }
     }
     assert_eq!(control_plane.members().unwrap().len(), 1);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_omits_the_objects_that_the_node_has() {
+    use sha2::{Digest as _, Sha256};
+
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::start(dir.path(), [78, 68]).await;
+    let control_plane = &server.control_plane;
+    let channel = join(control_plane, "node-a").await;
+    let first = Session::open(&channel, hello(control_plane, 0)).await;
+    node_with_pod(control_plane, &mut first.unwrap()).await;
+    let snapshot = async |known_objects| {
+        let hello = Hello {
+            known_objects,
+            ..hello(control_plane, 0)
+        };
+        let mut session = Session::open(&channel, hello).await.unwrap();
+        while session.deltas.is_empty() {
+            session.receive().await;
+        }
+        let delta = session.deltas.remove(0);
+        let at = delta
+            .changes
+            .iter()
+            .position(|it| it.key == "default/used")?;
+        let is_known = delta.known.contains(&at.try_into().unwrap());
+        Some((delta.changes[at].object.clone(), is_known))
+    };
+    let (object, _) = until("the ConfigMap is sent", async || {
+        snapshot(Bytes::new()).await
+    })
+    .await;
+    let digest = Bytes::copy_from_slice(&Sha256::digest(&object)[..16]);
+    assert_eq!(snapshot(digest.clone()).await, Some((digest, true)));
+    assert_eq!(snapshot(vec![1; 17].into()).await, Some((object, false)));
     server.stop().await;
 }
 

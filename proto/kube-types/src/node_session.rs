@@ -11,6 +11,10 @@ use crate::bgp::SessionState;
 use crate::external::{API_ADDRESS, SERVER_ENDPOINTS};
 use crate::{announce, bgp, wireguard};
 
+/// The Node condition that is true while the node's state takes long to reach it. The node stays Ready, as a kubelet
+/// with a slow watch does.
+pub const BEHIND_CONDITION: &str = "StateBehind";
+
 /// The network settings on which all nodes must agree.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NetworkSettings {

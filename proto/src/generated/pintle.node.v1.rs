@@ -162,10 +162,16 @@ pub struct Hello {
     /// The agent understands Delta.settings. False before 0.4.0.
     #[prost(bool, tag = "9")]
     pub accepts_settings: bool,
+    /// Digests of objects that the agent has, back to back: the first 16 bytes of the SHA-256 of each Change.object.
+    #[prost(bytes = "bytes", tag = "10")]
+    pub known_objects: ::prost::bytes::Bytes,
+    /// The agent honors `grpc-retry-pushback-ms`. False before 0.4.0.
+    #[prost(bool, tag = "11")]
+    pub accepts_pushback: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ServerMessage {
-    #[prost(oneof = "server_message::Message", tags = "1, 2, 3, 4, 5, 6, 20")]
+    #[prost(oneof = "server_message::Message", tags = "1, 2, 3, 4, 5, 6, 7, 20")]
     pub message: ::core::option::Option<server_message::Message>,
 }
 /// Nested message and enum types in `ServerMessage`.
@@ -185,13 +191,18 @@ pub mod server_message {
         Servers(super::Servers),
         #[prost(message, tag = "6")]
         Piece(super::Piece),
+        #[prost(message, tag = "7")]
+        Queued(super::Queued),
         /// After the Welcome, whenever it has changed.
         #[prost(message, tag = "20")]
         Trust(super::Trust),
     }
 }
-/// Part of the encoding of a ServerMessage that is too long to be sent as one. Its pieces follow
-/// each other with nothing between them.
+/// The node's RenewLease is not written yet, but the server is completing those of other nodes. Since 0.4.0.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Queued {}
+/// Part of the encoding of a ServerMessage that is too long to be sent as one. Whole messages may come
+/// between its pieces, but no pieces of another.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Piece {
     #[prost(bytes = "bytes", tag = "1")]
@@ -247,6 +258,9 @@ pub struct Delta {
     /// With Hello.accepts_settings: in the first batch of a session, in each snapshot, and when they have changed.
     #[prost(message, optional, tag = "6")]
     pub settings: ::core::option::Option<NodeSettings>,
+    /// Indexes of the changes that have one of Hello.known_objects in place of their object. Only in the first batch.
+    #[prost(uint32, repeated, tag = "7")]
+    pub known: ::prost::alloc::vec::Vec<u32>,
 }
 /// All the settings of one node that can change. Holds secrets: never log it.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1710,7 +1724,8 @@ pub mod node_session_client {
             self
         }
         /// One per node, opened by the agent, held for as long as it lives. The first
-        /// agent message is Hello, the first server message is Welcome.
+        /// agent message is Hello, the first server message is Welcome. A busy server refuses with UNAVAILABLE, and says
+        /// in `grpc-retry-pushback-ms` when to return.
         pub async fn session(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::AgentMessage>,
@@ -1783,7 +1798,8 @@ pub mod node_session_server {
             + std::marker::Send
             + 'static;
         /// One per node, opened by the agent, held for as long as it lives. The first
-        /// agent message is Hello, the first server message is Welcome.
+        /// agent message is Hello, the first server message is Welcome. A busy server refuses with UNAVAILABLE, and says
+        /// in `grpc-retry-pushback-ms` when to return.
         async fn session(
             &self,
             request: tonic::Request<tonic::Streaming<super::AgentMessage>>,

@@ -55,6 +55,9 @@ reasons! {
     NO_PLUGIN = "not found in {directories}";
     NO_INGRESS_RULE = "no ingress rule of {policies} allows it";
 
+    // The agent: its session
+    BEHIND = "behind on its state for {time}: {missing} still to receive at {rate}/s";
+
     // The scheduler
     NO_NODES = "0/{nodes} nodes are available: {reasons}";
     PREEMPTION = "{failure} preemption: {outcome}";

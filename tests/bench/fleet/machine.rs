@@ -50,7 +50,6 @@ pub(crate) struct Fleet {
 
 /// One machine, which runs until it is dropped.
 pub(crate) struct Machine {
-    name: String,
     health: Health,
     tasks: JoinSet<()>,
 }
@@ -100,7 +99,7 @@ impl Machine {
         } else {
             periods.status = STATUS_PERIOD;
         }
-        let control_plane: Arc<dyn ControlPlane> = Arc::new(session);
+        let control_plane: Arc<dyn ControlPlane> = Arc::new(session.clone());
         let status = StatusPublisher::new();
         let health = Health::default();
         for (subsystem, _) in health::Subsystem::REQUIRED {
@@ -164,7 +163,7 @@ impl Machine {
             health.clone(),
             fleet.images.clone(),
             sink,
-            control_plane.clone(),
+            &session,
             state.clone(),
             fleet.clock.clone(),
         );
@@ -192,20 +191,12 @@ impl Machine {
             };
             manager.run(&mut inputs, shutdown).await;
         });
-        Ok(Self {
-            name: name.to_owned(),
-            health,
-            tasks,
-        })
+        Ok(Self { health, tasks })
     }
 
-    /// Waits until the cluster shows the node as Ready.
-    pub(crate) async fn wait_ready(&mut self, patience: Duration) -> Result<()> {
-        let mut reports = self.health.watch();
-        tokio::time::timeout(patience, reports.wait_for(|report| report.announced))
-            .await
-            .with_context(|| format!("{} is not Ready after {patience:?}", self.name))??;
-        Ok(())
+    /// Whether the cluster shows the node as Ready.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.health.watch().borrow().announced
     }
 
     /// Waits until everything of the machine has ended.

@@ -37,6 +37,9 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Machines that join at the same time.
 const JOINING: usize = 32;
+/// How long the fleet waits for any further node to become Ready, and a machine for its join.
+const PROGRESS_TIMEOUT: Duration = Duration::from_mins(5);
+const JOIN_RETRY: Duration = Duration::from_secs(2);
 /// Open files the process wants: a connection and a checkpoint for each machine, and some.
 const FILES_PER_NODE: u64 = 3;
 
@@ -77,10 +80,16 @@ async fn run(servers: &str, token: &str, nodes: u16, dir: PathBuf, is_light: boo
         joining.spawn(async move {
             let _turn = turns.acquire_owned().await?;
             let name = format!("hollow-{number:05}");
-            anyhow::Ok((
-                number,
-                Machine::join(&fleet, &server, &name, address(number)).await?,
-            ))
+            let began = Instant::now();
+            loop {
+                match Machine::join(&fleet, &server, &name, address(number)).await {
+                    Err(error) if began.elapsed() < PROGRESS_TIMEOUT => {
+                        println!("progress {error:#}; retrying");
+                        tokio::time::sleep(JOIN_RETRY).await;
+                    }
+                    joined => return anyhow::Ok((number, joined?)),
+                }
+            }
         });
     }
     let mut machines = Vec::with_capacity(usize::from(nodes));
@@ -91,9 +100,7 @@ async fn run(servers: &str, token: &str, nodes: u16, dir: PathBuf, is_light: boo
         }
     }
     println!("joined {}", started.elapsed().as_millis());
-    for (_, machine) in &mut machines {
-        machine.wait_ready(Duration::from_mins(5)).await?;
-    }
+    wait_ready(&machines).await?;
     println!("ready {}", started.elapsed().as_millis());
     let mut commands = BufReader::new(tokio::io::stdin()).lines();
     while let Some(line) = commands.next_line().await? {
@@ -106,6 +113,32 @@ async fn run(servers: &str, token: &str, nodes: u16, dir: PathBuf, is_light: boo
         machine.end().await;
     }
     Ok(())
+}
+
+/// Waits until every node has been Ready, for as long as their number grows.
+async fn wait_ready(machines: &[(u16, Machine)]) -> Result<()> {
+    let mut waiting: Vec<_> = machines.iter().map(|(_, machine)| machine).collect();
+    let (mut advanced, mut printed) = (Instant::now(), Instant::now());
+    loop {
+        let before = waiting.len();
+        waiting.retain(|machine| !machine.is_ready());
+        let left = waiting.len();
+        if left == 0 {
+            return Ok(());
+        }
+        if left < before {
+            advanced = Instant::now();
+        }
+        ensure!(
+            advanced.elapsed() < PROGRESS_TIMEOUT,
+            "none of the last {left} nodes became Ready in {PROGRESS_TIMEOUT:?}"
+        );
+        if printed.elapsed() >= Duration::from_secs(10) {
+            printed = Instant::now();
+            println!("progress {left} nodes are not Ready yet");
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
 }
 
 /// The machines' addresses, from 198.18.4.1 on.

@@ -1,14 +1,15 @@
 //! Nodes that are lost, not ready or under pressure.
 
 use pintle_kube_types::lookup::text;
+use pintle_kube_types::node_session::BEHIND_CONDITION;
 use pintle_kube_types::{cluster_config, wireguard};
 use pintle_util::reason;
 
 use super::announcement::CONFIG;
-use super::document::{Document, describe};
+use super::document::{Document, describe, has_ended};
 use super::inquiry::{Event, Inquiry, Lookup, Need};
 use super::{Cause, Code, Finding, Link};
-use crate::{ApiError, ApiPath, Resource};
+use crate::{ApiError, ApiPath, Object, Resource};
 
 const CHECK_MACHINE: &str =
     "Check the machine's power and its route to the servers, then run `pintle status` on it";
@@ -25,6 +26,40 @@ pub(super) fn is_ready(node: &Document) -> bool {
     node.condition("Ready")["status"] == "True"
 }
 
+/// The cause, if the node reports that its state takes long to reach it.
+fn behind(node: &Document) -> Option<Cause> {
+    let condition = node.condition(BEHIND_CONDITION);
+    if condition["status"] != "True" || !is_ready(node) {
+        return None;
+    }
+    let [time, missing, rate] = reason::BEHIND.find(text(&condition["message"]))?;
+    let summary = format!(
+        "node {} has been behind on its state for {time}",
+        node.name()
+    );
+    let cause = Cause::problem(Code::NodeBehind, summary)
+        .fact(format!("it has {missing} still to receive, at {rate}/s"))
+        .fact("its pods keep running, but new pods and other changes reach it late")
+        .advise("Check the node's link to the servers, and the size of the ConfigMaps and Secrets that its pods use");
+    Some(cause)
+}
+
+/// The cause for a pod whose node is behind. A user who may not read the node loses only this hint.
+pub(super) async fn behind_for(inquiry: &mut Inquiry<'_>, pod: &Document) -> Option<Cause> {
+    let name = text(&pod["spec"]["nodeName"]);
+    if name.is_empty() || has_ended(pod) {
+        return None;
+    }
+    let node = if inquiry.is_survey() {
+        let listed = inquiry.get(&Resource::NODE, "", name, Need::Detail).await;
+        behind(&listed.found()?)
+    } else {
+        let body = inquiry.body(&Resource::NODE.object("", name)).await;
+        behind(&Document::new(&Resource::NODE, &body.and_then(Object::new).ok()?).ok()?)
+    };
+    Some(node?.at(Link::new("Node", "", name)))
+}
+
 pub(super) async fn explain(inquiry: &mut Inquiry<'_>, node: &Document) -> Finding {
     let name = node.name();
     let mut causes = Vec::new();
@@ -34,10 +69,14 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, node: &Document) -> Findi
     } else if let Some(cause) = disconnected(inquiry, name).await {
         causes.push(cause);
         "Ready at its last report"
+    } else if let Some(cause) = behind(node) {
+        causes.push(cause);
+        "Ready, but behind on its state"
     } else {
         causes.extend(without_key(inquiry, node).await);
         "Ready"
     };
+    causes.extend(super::server::slow(inquiry, node).await);
     for (type_, what) in PRESSURE {
         if node.condition(type_)["status"] == "True" {
             let cause = Cause::problem(Code::NodePressure, format!("node {name} {what}"))

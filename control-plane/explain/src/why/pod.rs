@@ -70,6 +70,10 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, pod: &Document) -> Findin
     for symptom in &found {
         causes.extend(examine(inquiry, pod, symptom, 1).await);
     }
+    if found.is_empty() && !inquiry.is_survey() {
+        causes.extend(node::behind_for(inquiry, pod).await);
+        demote(&mut causes);
+    }
     // Several containers may wait for one volume.
     causes.dedup();
     let has_host_port = (items(&pod["spec"]["containers"]).iter())
@@ -257,6 +261,11 @@ async fn examine(
             )]
         }
     };
+    if matches!(symptom, Symptom::Creating | Symptom::Deleted { .. })
+        && let Some(cause) = node::behind_for(inquiry, pod).await
+    {
+        causes.insert(0, cause);
+    }
     for cause in causes.iter_mut().filter(|cause| cause.pods == 0) {
         cause.pods = pods;
     }

@@ -314,6 +314,29 @@ fn a_lost_node_outweighs_the_last_status_of_its_pod() {
 }
 
 #[test]
+fn a_node_that_is_behind_explains_a_pod_that_has_not_started() {
+    let message = pintle_util::reason::BEHIND.with([&"20s", &"1.1MiB", &"117.2KiB"]);
+    let condition =
+        format!("conditions: [{{type: StateBehind, status: 'True', message: '{message}'}}, ");
+    let behind = node("n1", "", "True").replace("conditions: [", &condition);
+    let bound = Pod {
+        spec: "nodeName: n1,",
+        ..POD
+    };
+    let new = bound.with_status("new", "phase: Pending");
+    let fake = cluster(&[&behind, &new, &POD.ready("old")]);
+    let figures = ["behind on its state for 20s", "1.1MiB", "117.2KiB/s"];
+    problem(&fake, "node/n1", &[Code::NodeBehind], &figures);
+    problem(
+        &fake,
+        "pod/new",
+        &[Code::NodeBehind, Code::Starting],
+        &figures,
+    );
+    healthy(&fake, "pod/old", &[Code::NodeBehind]);
+}
+
+#[test]
 fn the_json_has_the_documented_shape() {
     let fake = cluster(&[&POD.waiting("p", "ErrImagePull", "not found")]);
     fake.refuse("events", 403);
