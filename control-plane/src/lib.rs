@@ -19,6 +19,7 @@ pub mod cidr;
 pub mod config;
 mod endpoints;
 mod health;
+mod slow;
 mod startup;
 
 // Layer: listeners
@@ -41,6 +42,7 @@ mod guards;
 pub mod joined;
 mod leader;
 pub mod members;
+mod quota;
 pub mod snapshot;
 pub mod upgrade;
 pub mod volume_backups;
@@ -69,7 +71,9 @@ mod state;
 mod testing;
 
 pub use cidr::ClusterCidr;
-pub use config::{ControlPlaneConfig, DatastoreConfig, GivenRange, Joins};
+pub use config::{
+    ControlPlaneConfig, DatastoreConfig, GivenRange, InvalidQuota, Joins, QuotaSetting,
+};
 pub use error::{BuildError, MoveError, RunError};
 pub use pintle_api::audit;
 pub use pintle_api::auth::jwt::JwtAuthenticators;

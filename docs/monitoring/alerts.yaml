@@ -37,6 +37,20 @@ groups:
         annotations:
           summary: A server's disk is full.
           description: "{{ $labels.instance }} accepts no new data until its data directory has space."
+      - alert: PintleStoreQuotaAlmostFull
+        expr: store_quota_used_bytes / store_quota_bytes >= 0.8
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The store is near its quota.
+          description: "Over 80% of the {{ $labels.limit }} quota is used. `pintle status` names the kind and namespace that hold most."
+      - alert: PintleStoreQuotaExceeded
+        expr: store_quota_used_bytes >= store_quota_bytes
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The store has reached its quota.
+          description: "{{ $labels.instance }} refuses new data. Delete objects, or raise storeQuota."
       - alert: PintleStoreDiskSlow
         expr: histogram_quantile(0.99, rate(store_log_sync_duration_seconds_bucket[5m])) > 0.5
         for: 10m

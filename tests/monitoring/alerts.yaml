@@ -61,6 +61,19 @@ tests:
           - {labels: '{alertname="PintleNoServerReady"}', value: 1}
           - {labels: '{alertname="PintleServerNotReady"}', value: 1}
           - {labels: '{alertname="PintleStoreVotersMissing"}', value: 1}
+  - name: one limit of the store's quota is near, and the other reached
+    interval: 1m
+    input_series:
+      - {series: 'store_quota_bytes{limit="disk"}', values: '100x30'}
+      - {series: 'store_quota_used_bytes{limit="disk"}', values: '85x30'}
+      - {series: 'store_quota_bytes{limit="memory"}', values: '100x30'}
+      - {series: 'store_quota_used_bytes{limit="memory"}', values: '101x30'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="PintleStoreQuotaAlmostFull"}', value: 2}
+          - {labels: '{alertname="PintleStoreQuotaExceeded"}', value: 1}
   - name: a bad disk
     interval: 1m
     input_series:

@@ -207,6 +207,10 @@ fn patience_with_nodes_is_a_setting() {
         let error = resolve(text).expect_err("refused").to_string();
         assert!(error.starts_with(want), "{error}");
     }
+    let quota = resolve("storeQuota: 4Gi").expect("resolves").store_quota;
+    assert_eq!(quota, "4096Mi".parse().ok());
+    let error = resolve("storeQuota: 1Mi").expect_err("refused").to_string();
+    assert!(error.contains("expected at least 16Mi"), "{error}");
     let error = resolve("nodeMonitorGracePeriod: soon")
         .expect_err("refused")
         .to_string();

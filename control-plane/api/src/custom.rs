@@ -15,10 +15,9 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use parking_lot::{Mutex, MutexGuard};
 use pintle_kube_types::{GroupVersionResource, Status};
+use tokio::time::Instant;
 
 use crate::outbound::Outbound;
 use crate::registry::{Attributes, Resource, SharedRegistry};
@@ -37,9 +36,9 @@ mod webhook;
 
 use definition::{Definition, Parsed};
 
-/// Longest wait for the watch cache or for a quorum, where stale definitions are better than a failure.
+/// The usual wait for the watch cache or for a quorum, where stale definitions are better than a failure.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long watchers have to read the last events of a deleted CRD's objects.
+/// How long watchers have at least to read the last events of a deleted CRD's objects.
 const HISTORY_TTL: Duration = Duration::from_mins(1);
 
 /// The established CRDs, and their descriptors in the registry.
@@ -104,35 +103,47 @@ impl Definitions {
         let hub = self.storage.hub();
         let mut cursor = cache(&self.storage).cursor();
         let mut revision = cursor.snapshot().revision;
-        let mut expiring = FuturesUnordered::new();
+        let (mut sweep_at, mut unserved) = (None, HashSet::new());
         loop {
             while !hub.reached(revision, CATCH_UP_TIMEOUT).await {}
             drop(self.refresh());
             let change = tokio::select! {
                 change = cursor.next_batch() => change,
-                Some(()) = expiring.next() => continue,
+                () = tokio::time::sleep_until(sweep_at.unwrap_or_else(Instant::now)), if sweep_at.is_some() => {
+                    unserved = self.release_caches(&unserved);
+                    sweep_at = (!unserved.is_empty()).then(|| Instant::now() + HISTORY_TTL);
+                    continue;
+                }
             };
+            sweep_at.get_or_insert_with(|| Instant::now() + HISTORY_TTL);
             revision = match change {
                 Change::Closed => return,
                 Change::Lost => cursor.snapshot().revision,
-                Change::Events { events, revision } => {
-                    for event in events.iter().filter(|event| event.deleted) {
-                        let name = event.entry().object_key();
-                        let objects = hub.resource(&key::resource("", name));
-                        expiring.push(async move {
-                            tokio::time::sleep(HISTORY_TTL).await;
-                            objects.drop_history_if_empty();
-                        });
-                    }
-                    revision
-                }
+                Change::Events { revision, .. } => revision,
             };
         }
     }
 
+    /// Frees the caches of resources that are not served and were not at the last call. Returns those that remain.
+    fn release_caches(&self, unserved_before: &HashSet<String>) -> HashSet<String> {
+        let (hub, served) = (self.storage.hub(), self.resources());
+        let unserved = || {
+            let mut prefixes = hub.prefixes();
+            for resource in &served {
+                prefixes.remove(&resource.prefix);
+            }
+            prefixes
+        };
+        for prefix in unserved().intersection(unserved_before) {
+            hub.release(prefix);
+        }
+        unserved()
+    }
+
     /// Includes the CRDs that other servers have acknowledged; false if quorum is lost.
     pub(crate) async fn catch_up(&self) -> bool {
-        let result = tokio::time::timeout(CATCH_UP_TIMEOUT, self.storage.catch_up()).await;
+        let limit = self.storage.store().timeout(CATCH_UP_TIMEOUT);
+        let result = pintle_progress::timeout(limit, Box::pin(self.storage.catch_up())).await;
         drop(self.refresh());
         matches!(result, Ok(Ok(())))
     }

@@ -21,6 +21,7 @@ use pintle_api::serving::Serving;
 use pintle_api::storage::hub::Hub;
 use pintle_api::storage::lister::{HubSource, Lister};
 use pintle_api::storage::persist::Storage;
+use pintle_api::storage::quota::Quota;
 use pintle_client::{Client, Informers};
 use pintle_kube_types::Status;
 use pintle_store::StoreError;
@@ -192,6 +193,16 @@ impl ApiServer {
     /// Whether this server is current and can commit.
     pub fn serving(&self) -> &Serving {
         &self.core.serving
+    }
+
+    /// The longest that a recent write of a node's Lease has taken here, including those in flight.
+    pub fn heartbeat_latency(&self) -> std::time::Duration {
+        self.core.storage.heartbeat_latency()
+    }
+
+    /// The store's quota.
+    pub fn quota(&self) -> &Quota {
+        self.core.storage.quota()
     }
 
     /// Makes HTTPS clients of Services and URLs.

@@ -68,6 +68,7 @@ mod rbac;
 mod registry;
 mod services;
 mod stale;
+mod store_quota;
 mod streams;
 mod subresources;
 mod tables;

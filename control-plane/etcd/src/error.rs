@@ -69,6 +69,10 @@ pub(super) fn stopped() -> Status {
     Status::unavailable("etcdserver: server stopped")
 }
 
+pub(super) fn no_space() -> Status {
+    Status::resource_exhausted("etcdserver: mvcc: database space exceeded")
+}
+
 pub(super) fn stalled() -> Status {
     Status::deadline_exceeded(
         "etcdserver: timed out waiting for the client to read the snapshot; try again",
@@ -91,9 +95,7 @@ pub(super) fn from_store(error: &StoreError) -> Status {
         StoreError::Members { cause } | StoreError::Refused { cause } => {
             Status::failed_precondition(format!("etcdserver: {cause}"))
         }
-        StoreError::DiskFull { .. } => {
-            Status::resource_exhausted("etcdserver: mvcc: database space exceeded")
-        }
+        StoreError::DiskFull { .. } => no_space(),
         other => {
             let error = other as &dyn std::error::Error;
             tracing::error!(error, "etcd API request failed");

@@ -56,6 +56,7 @@ impl pb::kv_server::Kv for Etcd {
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> Answer<pb::TxnResponse> {
         let (txn, branches) = txn::plan(request.into_inner())?;
+        self.check_quota(&txn)?;
         let response = self.store().txn(txn).await;
         let response = response.map_err(|error| from_store(&error))?;
         let header = self.header(response.revision);
@@ -100,6 +101,7 @@ impl Etcd {
             success: ops,
             ..Txn::default()
         };
+        self.check_quota(&txn)?;
         let response = self.store().txn(txn).await;
         response.map_err(|error| from_store(&error))
     }

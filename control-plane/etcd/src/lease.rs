@@ -37,6 +37,9 @@ impl pb::lease_server::Lease for Etcd {
         if request.ttl > MAX_TTL {
             return Err(lease_ttl_too_large());
         }
+        if self.is_over_quota() {
+            return Err(super::error::no_space());
+        }
         let seconds = request.ttl.max(MIN_TTL);
         let ttl = Duration::from_secs(seconds.unsigned_abs());
         let id = match request.id {

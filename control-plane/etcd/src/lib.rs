@@ -39,6 +39,7 @@ mod calls;
 // Layer: translation between etcd's messages and the store's
 mod error;
 mod keyspace;
+mod quota;
 mod range;
 mod snapshot;
 mod txn;
@@ -70,6 +71,7 @@ use tonic::Status;
 
 pub use address::{EtcdListen, EtcdListenError};
 pub use calls::{Beside, Calls};
+pub use quota::stored_size;
 
 /// Version of the API: of etcd, whose clients look at it to know what a server can, and, as build
 /// metadata, Pintle's.
@@ -94,6 +96,7 @@ pub type Registrations =
 #[derive(Clone, Debug)]
 pub struct Etcd {
     inner: Arc<Inner>,
+    is_over_quota: Option<tokio::sync::watch::Receiver<bool>>,
 }
 
 #[derive(Debug)]
@@ -128,6 +131,7 @@ impl Etcd {
                 tasks,
                 shutdown,
             }),
+            is_over_quota: None,
         }
     }
 

@@ -42,8 +42,8 @@ impl pb::maintenance_server::Maintenance for Etcd {
                 };
                 if alarms.iter().any(stands) {
                     return Err(Status::failed_precondition(
-                        "etcdserver: the alarm cannot be disarmed while its cause persists: free \
-                         disk space or repair the disk, then restart that member",
+                        "etcdserver: the alarm cannot be disarmed while its cause persists: delete \
+                         data or free disk space, and it ends by itself",
                     ));
                 }
                 alarms.clear();
@@ -170,10 +170,10 @@ impl Etcd {
         members.iter().any(|it| it.id == own && !it.voter)
     }
 
-    /// One for each member whose disk is full.
+    /// One for each member whose disk is full, and for all of them past the store's quota.
     async fn alarms(&self) -> Result<Vec<pb::AlarmMember>, Status> {
         let servers = self.servers().await?.into_iter();
-        let full = servers.filter(|(_, server)| server.is_full);
+        let full = servers.filter(|(_, server)| server.is_full || self.is_over_quota());
         let alarms = full.map(|(member_id, _)| pb::AlarmMember {
             member_id,
             alarm: pb::AlarmType::Nospace.into(),

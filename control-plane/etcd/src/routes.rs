@@ -73,13 +73,16 @@ impl Etcd {
     }
 
     pub(super) async fn health(&self) -> (http::StatusCode, axum::Json<serde_json::Value>) {
-        let read = tokio::time::timeout(Duration::from_secs(2), self.store().linearizable());
+        let limit = Duration::from_secs(2) + self.store().write_latency() * 2;
+        let read = tokio::time::timeout(limit, self.store().linearizable());
         let is_current = matches!(read.await, Ok(Ok(_)));
         let health = self.store().condition();
         let reason = match (&health.failure, health.leader) {
             (Some(failure), _) => failure.clone(),
             (None, None) => "no leader".to_owned(),
-            (None, Some(_)) if health.full.is_some() => "ALARM NOSPACE".to_owned(),
+            (None, Some(_)) if health.full.is_some() || self.is_over_quota() => {
+                "ALARM NOSPACE".to_owned()
+            }
             (None, Some(_)) if !is_current => "a linearizable read failed".to_owned(),
             (None, Some(_)) => String::new(),
         };

@@ -33,6 +33,7 @@ struct Server {
     _dir: tempfile::TempDir,
     store: Store,
     etcd: Etcd,
+    is_over_quota: tokio::sync::watch::Sender<bool>,
     channel: Channel,
     stop: CancellationToken,
 }
@@ -60,12 +61,15 @@ impl Server {
         let tasks = TaskTracker::new();
         let alone: Registrations = |_| Box::pin(async { Ok(BTreeMap::new()) });
         let etcd = Etcd::new(store.clone(), "n1", url.clone(), alone, tasks, stop.clone());
+        let is_over_quota = tokio::sync::watch::Sender::new(false);
+        let etcd = etcd.with_quota(is_over_quota.subscribe());
         tokio::spawn(listen(listener, etcd.clone()));
         let channel = Channel::from_shared(url).unwrap().connect().await.unwrap();
         Self {
             _dir: dir,
             store,
             etcd,
+            is_over_quota,
             channel,
             stop,
         }

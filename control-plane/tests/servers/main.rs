@@ -14,6 +14,7 @@ mod etcd;
 mod group;
 mod harness;
 mod kubectl;
+mod quota;
 mod session;
 
 use pintle_control_plane::EtcdAddress;

@@ -36,7 +36,8 @@ impl<T: Clone, const N: usize> Table<T, N> {
         self.0.read().clone()
     }
 
-    pub(crate) fn retain(&self, keep: impl Fn(&[String; N]) -> bool) {
+    /// Removes the other series.
+    pub fn retain(&self, keep: impl Fn(&[String; N]) -> bool) {
         self.0.write().retain(|row| keep(&row.0));
     }
 }

@@ -145,6 +145,11 @@ impl Aggregator {
         Some(self.route(path)?.group.clone())
     }
 
+    /// Whether a backend serves a version of this API group.
+    pub(crate) fn serves_group(&self, group: &str) -> bool {
+        self.backends.read().values().any(|it| it.group == group)
+    }
+
     /// Authorizes a request, and replaces its credentials with the user's identity.
     pub(super) async fn prepare(
         &self,

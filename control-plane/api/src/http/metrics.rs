@@ -22,6 +22,7 @@ use crate::pipeline::Core;
 use crate::serving::State;
 
 mod requests;
+mod storage;
 
 pub use requests::exclude_wait;
 pub(super) use requests::{Observation, left_queue};
@@ -121,7 +122,9 @@ impl Metrics {
 
 /// `/metrics`. It reads only this server's state, so it works without a quorum.
 pub(super) fn page(frontend: &Frontend) -> Response<Body> {
+    requests::prune(frontend);
     let mut current = store_state(&frontend.core);
+    storage::register(&mut current, &frontend.core);
     process::register(&mut current, &frontend.core.config.version.git_version);
     let mut components = frontend.core.config.components.reports();
     components.retain(|it| it.id.starts_with("server/"));

@@ -100,6 +100,11 @@ impl Fence {
         CURRENT.try_with(Clone::clone).ok()
     }
 
+    /// Whether its holder maintains a fixed set of objects, unlike the controllers and the scheduler.
+    pub(super) fn is_of_own_records(&self) -> bool {
+        !self.key.ends_with(b"/controllers") && !self.key.ends_with(b"/scheduler")
+    }
+
     /// Holds as long as nobody raised another one.
     pub(crate) fn compare(&self) -> Compare {
         Compare::mod_revision(self.key.clone(), self.revision)

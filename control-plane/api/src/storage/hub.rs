@@ -8,12 +8,12 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Bound;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use pintle_datastore::Datastore;
 use pintle_kube_types::object::Object;
 use pintle_kube_types::status::Status;
@@ -34,8 +34,11 @@ use crate::storage::timeline::{Arrival, CommitClock, Timeline};
 use crate::storage::value::Encoded;
 
 mod select;
+mod usage;
 
 pub(crate) use select::Query;
+use usage::Ledger;
+pub use usage::{Largest, ROW_BYTES, Size, Usage};
 
 /// Most events kept per resource.
 const HISTORY_EVENTS: usize = 4096;
@@ -268,6 +271,7 @@ pub struct ResourceCache {
 #[derive(Debug)]
 struct Cached {
     objects: BTreeMap<Bytes, Arc<Entry>>,
+    ledger: Ledger,
     indexes: Vec<select::Index>,
     history: VecDeque<Arc<Event>>,
     history_bytes: usize,
@@ -284,6 +288,7 @@ impl ResourceCache {
         Self {
             inner: RwLock::new(Cached {
                 objects: BTreeMap::new(),
+                ledger: Ledger::default(),
                 indexes: Vec::new(),
                 history: VecDeque::new(),
                 history_bytes: 0,
@@ -354,14 +359,15 @@ impl ResourceCache {
         })
     }
 
-    /// Frees the history of a resource that has no objects left.
-    pub(crate) fn drop_history_if_empty(&self) {
+    /// Frees the history of a resource that has no objects left, and returns the revision of its last event.
+    fn drop_history_if_empty(&self) -> Option<u64> {
         let mut cached = self.inner.write();
-        if cached.objects.is_empty() {
+        cached.objects.is_empty().then(|| {
             cached.history = VecDeque::new();
             cached.history_bytes = 0;
             cached.floor = cached.last;
-        }
+            cached.last
+        })
     }
 
     /// Applies the changes of whole revisions, objects and history under one lock, so that a
@@ -371,6 +377,12 @@ impl ResourceCache {
             let mut cached = self.inner.write();
             for change in changes {
                 if let Some(event) = cached.change(change, arrival) {
+                    if !event.deleted {
+                        cached.ledger.add(&event.entry);
+                    }
+                    if let Some(prev) = &event.prev {
+                        cached.ledger.remove(prev);
+                    }
                     for index in &mut cached.indexes {
                         index.apply(&event);
                     }
@@ -523,8 +535,9 @@ impl Cursor {
 pub struct Hub {
     resources: RwLock<HashMap<String, Arc<ResourceCache>>>,
     revision: watch::Sender<u64>,
-    /// Revision of the initial load.
-    loaded: u64,
+    /// A resource without a cache has had no event after this revision.
+    floor: AtomicU64,
+    usage: Mutex<Usage>,
     /// Whether it stopped following the store although nobody asked it to.
     failed: AtomicBool,
     keyring: Keyring,
@@ -542,7 +555,8 @@ impl Hub {
         let hub = Self {
             resources: RwLock::default(),
             revision: watch::Sender::new(response.revision),
-            loaded: response.revision,
+            floor: AtomicU64::new(response.revision),
+            usage: Mutex::default(),
             failed: AtomicBool::new(false),
             keyring,
         };
@@ -553,12 +567,11 @@ impl Hub {
                 continue;
             };
             let cache = hub.resource(&String::from_utf8_lossy(&entry.key[..entry.prefix]));
-            cache
-                .inner
-                .write()
-                .objects
-                .insert(entry.key.clone(), Arc::new(entry));
+            let mut cached = cache.inner.write();
+            cached.ledger.add(&entry);
+            cached.objects.insert(entry.key.clone(), Arc::new(entry));
         }
+        hub.recount();
         Ok(hub)
     }
 
@@ -575,7 +588,10 @@ impl Hub {
         self.resources
             .write()
             .entry(prefix.to_owned())
-            .or_insert_with(|| Arc::new(ResourceCache::new(self.loaded, self.revision.subscribe())))
+            .or_insert_with(|| {
+                let floor = self.floor.load(Ordering::Relaxed);
+                Arc::new(ResourceCache::new(floor, self.revision.subscribe()))
+            })
             .clone()
     }
 
@@ -694,6 +710,7 @@ impl Hub {
         for mut event in events {
             self.keyring.decrypt_or_log(&mut event.kv);
             let Some(prefix) = key::resource_of(&event.kv.key) else {
+                self.usage.lock().count_other(&event.kv);
                 continue;
             };
             let cache = self.resource(prefix);
@@ -706,7 +723,10 @@ impl Hub {
             }
         }
         for (cache, changes) in by_resource {
+            let before = cache.inner.read().ledger.usage;
             cache.apply(changes, arrival);
+            let after = cache.inner.read().ledger.usage;
+            self.usage.lock().follow(before, after);
         }
         self.revision.send_if_modified(|known| {
             let newer = revision > *known;
@@ -734,8 +754,10 @@ impl Hub {
         prefixes.dedup();
         for prefix in prefixes {
             let cache = self.resource(&prefix);
-            let now = fresh.resource(&prefix).snapshot("").entries;
+            let loaded = fresh.resource(&prefix);
+            let now = loaded.snapshot("").entries;
             let mut cached = cache.inner.write();
+            cached.ledger = std::mem::take(&mut loaded.inner.write().ledger);
             cached.objects = now
                 .into_iter()
                 .map(|entry| (entry.key.clone(), entry))
@@ -750,6 +772,8 @@ impl Hub {
             drop(cached);
             cache.changed.send_replace(revision);
         }
+        self.floor.store(revision, Ordering::Relaxed);
+        self.recount();
         self.revision.send_replace(revision);
         Ok(())
     }

@@ -15,10 +15,13 @@ use pintle_kube_types::depth::{MAX_DEPTH, TooDeep};
 use pintle_kube_types::patch::apply::ManagedFields;
 use pintle_kube_types::status::{Reason, Status};
 use pintle_kube_types::{Object, depth};
+use pintle_progress::Stalled;
 use pintle_store::{Compare, Op, Priority, Rejection, StoreError, Txn};
 
 use super::encryption::{ActiveKey, EncryptionError, SECRETS};
 use super::fence::deposed;
+use super::quota::{Quota, Write};
+use super::window::{Lane, Window};
 use crate::clock::SharedClock;
 use crate::storage::fence::Fence;
 use crate::storage::hub::Hub;
@@ -70,6 +73,7 @@ impl Current {
 pub struct Put<'a> {
     key: &'a Bytes,
     value: Encoded,
+    old: Option<Encoded>,
     revision: u64,
     priority: Priority,
 }
@@ -89,6 +93,7 @@ impl<'a> Put<'a> {
         Ok(Self {
             key,
             value,
+            old: current.map(|current| current.value.clone()),
             revision: current.map_or(0, |current| current.revision),
             priority,
         })
@@ -116,12 +121,14 @@ impl Effects {
 pub struct Storage {
     store: Datastore,
     hub: Arc<Hub>,
+    quota: Quota,
     clock: SharedClock,
     /// The current lease of each TTL, and when it was granted.
     leases: tokio::sync::Mutex<HashMap<Duration, (u64, Timestamp)>>,
+    window: Window,
 }
 
-/// Longest wait for the caches, or for a revision that is still to come.
+/// The usual wait for caches that make no progress, or for a revision that is still to come.
 const FRESH: Duration = Duration::from_secs(3);
 
 impl Storage {
@@ -129,9 +136,11 @@ impl Storage {
     pub fn new(store: Datastore, hub: Arc<Hub>, clock: SharedClock) -> Self {
         Self {
             store,
+            quota: Quota::new(hub.clone()),
             hub,
             clock,
             leases: tokio::sync::Mutex::default(),
+            window: Window::new(),
         }
     }
 
@@ -145,6 +154,11 @@ impl Storage {
         self.clock.now()
     }
 
+    /// The store's quota.
+    pub fn quota(&self) -> &Quota {
+        &self.quota
+    }
+
     /// The watch cache.
     pub fn hub(&self) -> &Arc<Hub> {
         &self.hub
@@ -156,9 +170,30 @@ impl Storage {
         self.wait_for(revision).await
     }
 
+    /// The longest that a recent write of a node's Lease has taken here, including those in flight.
+    pub fn heartbeat_latency(&self) -> Duration {
+        self.window.heartbeat_latency()
+    }
+
+    async fn reached(&self, revision: u64) -> bool {
+        if self.hub.revision() >= revision {
+            return true;
+        }
+        // Other writes are no progress towards a revision that may never come.
+        let position = || (self.store.revision() >= revision).then(|| self.hub.revision());
+        Box::pin(async {
+            tokio::select! {
+                biased;
+                is_reached = self.hub.reached(revision, Duration::MAX) => is_reached,
+                _ = Stalled::when_constant(self.store.timeout(FRESH), position) => false,
+            }
+        })
+        .await
+    }
+
     /// Waits until the caches hold `revision`.
     pub async fn wait_for(&self, revision: u64) -> Result<(), Status> {
-        if self.hub().reached(revision, FRESH).await {
+        if self.reached(revision).await {
             return Ok(());
         }
         Err(store_failed(StoreError::FutureRevision {
@@ -219,6 +254,7 @@ impl Storage {
         let Put {
             key,
             value,
+            old,
             revision,
             priority,
         } = put;
@@ -226,6 +262,12 @@ impl Storage {
             let is_latest = self.is_latest(key, revision).await?;
             return Ok(is_latest.then(|| Stored::new(value, revision)));
         }
+        self.quota.admit(&Write {
+            key,
+            old: old.as_ref(),
+            new: &value,
+            priority,
+        })?;
         let lease = match ttl {
             Some(ttl) => self.lease(ttl).await?,
             None => 0,
@@ -266,7 +308,7 @@ impl Storage {
         if super::key::resource_of(key).is_some_and(|prefix| prefix.ends_with(ADMISSION))
             && let Some(revision) = revision
         {
-            self.hub.reached(revision, FRESH).await;
+            self.reached(revision).await;
         }
     }
 
@@ -298,6 +340,7 @@ impl Storage {
         success: Vec<Op>,
         priority: Priority,
     ) -> Result<Committed, StoreError> {
+        let _in_flight = self.window.enter(Lane::of(&success)).await;
         let fence = Fence::current();
         compares.extend(fence.as_ref().map(Fence::compare));
         let failure = fence.as_ref().map(Fence::read).into_iter().collect();

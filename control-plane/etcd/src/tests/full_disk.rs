@@ -79,6 +79,40 @@ async fn the_alarm_stands_and_puts_are_refused_while_the_disk_is_full() {
     assert!(alarm(AlarmAction::Deactivate).await.unwrap().is_empty());
 }
 
+#[tokio::test]
+async fn past_the_quota_only_growth_is_refused() {
+    let server = Server::start().await;
+    server.put("a", "12345").await;
+    server.put_own("/registry/other").await;
+    let size = "/etcd/a12345".len() as u64;
+    assert_eq!(crate::stored_size(&server.store).unwrap(), (1, size));
+
+    server.is_over_quota.send_replace(true);
+    for (key, value) in [("a", "123456"), ("b", "")] {
+        let refusal = refused(server.kv().put(put(key, value)).await);
+        assert_eq!(refusal.0, Code::ResourceExhausted);
+    }
+    let lease = server
+        .lease()
+        .lease_grant(pb::LeaseGrantRequest::default())
+        .await;
+    assert_eq!(refused(lease).0, Code::ResourceExhausted);
+    let alarms = server
+        .maintenance()
+        .alarm(pb::AlarmRequest::default())
+        .await;
+    assert_eq!(alarms.unwrap().into_inner().alarms.len(), 1);
+    server.put("a", "54321").await;
+    let delete = pb::DeleteRangeRequest {
+        key: "a".into(),
+        ..pb::DeleteRangeRequest::default()
+    };
+    server.kv().delete_range(delete).await.unwrap();
+
+    server.is_over_quota.send_replace(false);
+    server.put("b", "again").await;
+}
+
 /// Runs a test in a process whose temporary files lie on a file system of a few MiB, in a mount
 /// namespace of its own.
 fn on_a_small_disk(test: &str) {

@@ -335,6 +335,19 @@ impl View {
         Ok((hash, revision.unwrap_or(current)))
     }
 
+    /// The number of keys in `start..end`, and the bytes of those keys and their newest values.
+    pub(crate) fn size(&self, start: &[u8], end: &[u8]) -> Result<(u64, u64), StoreError> {
+        let (mut keys, mut bytes) = (0, 0);
+        let count = |key: &Key, version: &Version| -> Read<()> {
+            keys += 1;
+            bytes += (key.bytes().len() + self.layers.value(version)?.bytes(version)?.len()) as u64;
+            Ok(())
+        };
+        let read = self.layers.scan(start, end, self.state.revision, count);
+        read.map_err(failed)?;
+        Ok((keys, bytes))
+    }
+
     /// Runs a transaction that writes in neither branch.
     pub(crate) fn read_txn(&self, txn: &Txn) -> Result<TxnResponse, StoreError> {
         let revision = self.state.revision;

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use ::http::{Request, StatusCode};
@@ -24,6 +25,9 @@ const LABELS: [&str; 4] = ["verb", "group", "resource", "subresource"];
 const SLI_BUCKETS: [f64; 13] = [
     0.001, 0.005, 0.025, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0,
 ];
+
+/// New entries after which those of deleted resources are removed, should there be no scrape.
+const PRUNE_AFTER: usize = 64;
 
 /// The series with the same values of [`LABELS`].
 #[derive(Debug, Default)]
@@ -46,11 +50,36 @@ impl Series {
 
 /// The request metrics of one server.
 #[derive(Debug, Default)]
-pub(super) struct Requests(Table<Arc<Mutex<Series>>, 4>);
+pub(super) struct Requests {
+    table: Table<Arc<Mutex<Series>>, 4>,
+    /// Entries added since the last [`prune`].
+    added: AtomicUsize,
+}
+
+/// Removes the series of deleted CRDs and APIServices.
+pub(super) fn prune(frontend: &Frontend) {
+    let (requests, registry) = (
+        &frontend.metrics.requests,
+        frontend.core.registry.snapshot(),
+    );
+    requests.added.store(0, Ordering::Relaxed);
+    requests.table.retain(|[_, group, resource, _]| {
+        if resource.is_empty() {
+            group.is_empty() || frontend.aggregator.serves_group(group)
+        } else {
+            registry
+                .resources_of(group)
+                .any(|it| it.plural == **resource)
+        }
+    });
+}
 
 impl Requests {
     fn series(&self, labels: [&str; 4]) -> Arc<Mutex<Series>> {
-        self.0.get_or_insert_with(labels, Arc::default)
+        self.table.get_or_insert_with(labels, || {
+            self.added.fetch_add(1, Ordering::Relaxed);
+            Arc::default()
+        })
     }
 
     /// Encodes a metric that has one label besides [`LABELS`].
@@ -61,7 +90,7 @@ impl Requests {
         select: fn(&Series) -> &BTreeMap<K, M>,
     ) -> fmt::Result {
         let mut family = encoder.encode_descriptor(name, help, None, M::TYPE)?;
-        for (values, series) in self.0.rows() {
+        for (values, series) in self.table.rows() {
             let common: Vec<_> = LABELS.into_iter().zip(values).collect();
             let metrics = select(&series.lock()).clone();
             for (value, metric) in metrics {
@@ -98,7 +127,7 @@ impl Collector for Requests {
             None,
             Histogram::TYPE,
         )?;
-        for (values, series) in self.0.rows() {
+        for (values, series) in self.table.rows() {
             let labels: Vec<_> = LABELS.into_iter().zip(values).collect();
             let duration = series.lock().duration.clone();
             if let Some(duration) = duration {
@@ -155,7 +184,7 @@ pub(in crate::http) struct Observation<'a> {
 }
 
 impl<'a> Observation<'a> {
-    /// Only names that are served become labels: a series is never freed, and any client can choose a path.
+    /// Only names that are served become labels: any client can choose a path.
     pub(in crate::http) fn begin(
         frontend: &'a Frontend,
         request: &Request<Body>,
@@ -181,6 +210,9 @@ impl<'a> Observation<'a> {
             }
         }
         let requests = &*frontend.metrics.requests;
+        if requests.added.load(Ordering::Relaxed) >= PRUNE_AFTER {
+            prune(frontend);
+        }
         Self {
             requests,
             series: requests.series(labels),

@@ -132,7 +132,8 @@ fn empty_hub() -> Arc<Hub> {
     Arc::new(Hub {
         resources: RwLock::default(),
         revision: watch::Sender::new(0),
-        loaded: 0,
+        floor: AtomicU64::new(0),
+        usage: Mutex::default(),
         failed: AtomicBool::new(false),
         keyring: Keyring::default(),
     })
@@ -185,6 +186,32 @@ async fn an_informer_that_lost_the_history_decodes_only_what_changed() {
     hub.resource(PODS).inner.write().reloads += 1;
     overrun();
     assert_eq!(relisted().await, 3, "after a reload");
+}
+
+#[test]
+fn a_released_cache_is_gone_and_its_successor_claims_none_of_its_history() {
+    let hub = empty_hub();
+    write(&hub, "a", Some("n1"));
+    write(&hub, "a", Some("a-longer-name"));
+    hub.release(PODS);
+    let live = hub.usage().live;
+    let stored = hub.resource(PODS).snapshot("").entries[0].value().len();
+    assert_eq!((live.objects, live.bytes), (1, stored as u64));
+    assert_eq!(
+        hub.largest(Size::disk).unwrap().namespace,
+        Some(("a".into(), live))
+    );
+
+    write(&hub, "a", None);
+    assert_eq!(hub.usage().live, Size::default());
+    let in_use = hub.resource(PODS);
+    hub.release(PODS);
+    assert_eq!(hub.prefixes().len(), 1);
+    drop(in_use);
+    hub.release(PODS);
+    assert!(hub.prefixes().is_empty());
+    assert!(hub.resource(PODS).cursor_at(2).is_none());
+    assert!(hub.resource(PODS).cursor_at(3).is_some());
 }
 
 #[test]
