@@ -125,7 +125,9 @@ impl Registry {
                 ..State::default()
             }),
         });
-        self.0.lock().insert(id, Arc::downgrade(&component));
+        let mut components = self.0.lock();
+        components.retain(|_, it| it.strong_count() > 0);
+        components.insert(id, Arc::downgrade(&component));
         component
     }
 }

@@ -27,7 +27,7 @@ mod metrics;
 mod protocol;
 
 pub(crate) use metrics::Metrics;
-use metrics::Outcome;
+use metrics::{Outcome, Series};
 use protocol::Verdict;
 
 /// The supported versions of `AdmissionReview`.
@@ -43,13 +43,13 @@ pub(crate) enum Phase {
 pub(crate) struct Webhooks {
     phase: Phase,
     configurations: Configurations<Vec<Webhook>>,
-    metrics: Metrics,
 }
 
 struct Webhook {
     configuration: String,
     name: String,
     phase: Phase,
+    series: Arc<Series>,
     matcher: Matcher,
     conditions: MatchConditions,
     client: Client,
@@ -80,13 +80,20 @@ pub(crate) fn match_conditions(webhook: &Value) -> Vec<MatchCondition> {
 }
 
 impl Webhook {
-    fn compile(configuration: &Object, webhook: &Value, phase: Phase, outbound: &Outbound) -> Self {
+    fn compile(
+        configuration: &Object,
+        webhook: &Value,
+        phase: Phase,
+        outbound: &Outbound,
+        metrics: &Metrics,
+    ) -> Self {
         let mut versions = items(&webhook["admissionReviewVersions"]).iter().map(text);
         let version = versions.find(|version| REVIEW_VERSIONS.contains(version));
         Self {
             configuration: configuration.name().unwrap_or_default().to_owned(),
             name: text(&webhook["name"]).to_owned(),
             phase,
+            series: metrics.series(text(&webhook["name"]), phase),
             matcher: Matcher::webhook(webhook),
             conditions: MatchConditions::compile(&match_conditions(webhook)),
             client: outbound.webhook(&webhook["clientConfig"]),
@@ -193,13 +200,12 @@ impl Webhooks {
         let compile = move |configuration: &Object| {
             let webhooks = items(at(configuration, "/webhooks")).iter();
             webhooks
-                .map(|webhook| Webhook::compile(configuration, webhook, phase, &outbound))
+                .map(|webhook| Webhook::compile(configuration, webhook, phase, &outbound, &metrics))
                 .collect()
         };
         Self {
             phase,
             configurations: Configurations::new(lister, plural, compile),
-            metrics,
         }
     }
 
@@ -294,7 +300,9 @@ impl Webhooks {
             Err(_) => Outcome::FailedClosed,
         };
         pintle_api::http::metrics::exclude_wait(started);
-        (self.metrics).observe(webhook, review.operation, outcome, started.elapsed());
+        webhook
+            .series
+            .observe(review.operation, outcome, started.elapsed());
         match result {
             Ok(Verdict {
                 result,

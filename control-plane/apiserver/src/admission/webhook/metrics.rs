@@ -1,7 +1,10 @@
 //! The metrics of admission webhooks, under Kubernetes' names.
 
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pintle_api::admission::Operation;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -9,7 +12,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-use super::{Phase, Webhook};
+use super::Phase;
 
 type Labels = Vec<(&'static str, String)>;
 
@@ -29,6 +32,36 @@ pub(crate) struct Metrics {
     /// Gauges, because the library would append `_total` to the name of a counter.
     rejections: Family<Labels, Gauge>,
     failed_open: Family<Labels, Gauge>,
+    webhooks: Arc<Mutex<HashMap<Identity, Weak<Series>>>>,
+}
+
+/// The labels `name` and `type`.
+type Identity = (String, &'static str);
+
+/// The series of the webhooks with one name and phase. They end with the last of those.
+pub(super) struct Series {
+    metrics: Metrics,
+    identity: Identity,
+    used: Mutex<HashSet<Labels>>,
+}
+
+impl Drop for Series {
+    fn drop(&mut self) {
+        let metrics = &self.metrics;
+        for labels in self.used.get_mut().drain() {
+            metrics.durations.remove(&labels);
+            metrics.requests.remove(&labels);
+            metrics.rejections.remove(&labels);
+            metrics.failed_open.remove(&labels);
+        }
+        let mut webhooks = metrics.webhooks.lock();
+        if webhooks
+            .get(&self.identity)
+            .is_some_and(|it| it.strong_count() == 0)
+        {
+            webhooks.remove(&self.identity);
+        }
+    }
 }
 
 impl Default for Metrics {
@@ -40,6 +73,7 @@ impl Default for Metrics {
             requests: Family::default(),
             rejections: Family::default(),
             failed_open: Family::default(),
+            webhooks: Arc::default(),
         }
     }
 }
@@ -57,22 +91,37 @@ impl Metrics {
         registry.register("fail_open_count", help, metrics.failed_open);
     }
 
-    pub(super) fn observe(
-        &self,
-        webhook: &Webhook,
-        operation: Operation,
-        outcome: Outcome,
-        elapsed: Duration,
-    ) {
-        let phase = match webhook.phase {
+    pub(super) fn series(&self, name: &str, phase: Phase) -> Arc<Series> {
+        let phase = match phase {
             Phase::Mutating => "admit",
             Phase::Validating => "validating",
         };
+        let identity = (name.to_owned(), phase);
+        let mut webhooks = self.webhooks.lock();
+        let known = webhooks.entry(identity.clone()).or_default();
+        known.upgrade().unwrap_or_else(|| {
+            let series = Arc::new(Series {
+                metrics: self.clone(),
+                identity,
+                used: Mutex::default(),
+            });
+            *known = Arc::downgrade(&series);
+            series
+        })
+    }
+}
+
+impl Series {
+    pub(super) fn observe(&self, operation: Operation, outcome: Outcome, elapsed: Duration) {
+        let (metrics, (name, phase)) = (&self.metrics, &self.identity);
         let labels = |more: &[(&'static str, &str)]| -> Labels {
-            let own = [("name", webhook.name.as_str()), ("type", phase)];
+            let own = [("name", name.as_str()), ("type", *phase)];
             let all = own.iter().chain(more);
-            all.map(|(key, value)| (*key, (*value).to_owned()))
-                .collect()
+            let labels: Labels = all
+                .map(|(key, value)| (*key, (*value).to_owned()))
+                .collect();
+            self.used.lock().insert(labels.clone());
+            labels
         };
         let (code, error_type) = match outcome {
             Outcome::Allowed => (200, None),
@@ -82,17 +131,17 @@ impl Metrics {
         };
         let (code, rejected) = (code.to_string(), error_type.is_some().to_string());
         let (operation, rejected) = (("operation", operation.as_str()), ("rejected", &*rejected));
-        let durations = self
+        let durations = metrics
             .durations
             .get_or_create_owned(&labels(&[operation, rejected]));
         durations.observe(elapsed.as_secs_f64());
         let request = labels(&[operation, ("code", &code), rejected]);
-        self.requests.get_or_create(&request).inc();
+        metrics.requests.get_or_create(&request).inc();
         if let Some(error) = error_type {
             let rejection = labels(&[operation, ("error_type", error), ("rejection_code", &code)]);
-            self.rejections.get_or_create(&rejection).inc();
+            metrics.rejections.get_or_create(&rejection).inc();
         } else if matches!(outcome, Outcome::FailedOpen) {
-            self.failed_open.get_or_create(&labels(&[])).inc();
+            metrics.failed_open.get_or_create(&labels(&[])).inc();
         }
     }
 }

@@ -71,16 +71,21 @@ async fn only_a_failed_call_can_be_ignored() {
                 let warnings: Vec<_> = answer.headers.get_all("warning").iter().collect();
                 assert_eq!(warnings, ["299 - \"a\""]);
             }
+            let counted = match (path, policy) {
+                ("uid", "Ignore") => Some(("fail_open_count", "}")),
+                ("deny", _) => Some((
+                    "rejection_count",
+                    r#",operation="CREATE",error_type="no_error",rejection_code="403"}"#,
+                )),
+                _ => None,
+            };
+            if let Some((name, more)) = counted {
+                let name = format!("apiserver_admission_webhook_{name}");
+                let labels = format!(r#"{{name="{path}.example.org",type="admit"{more}"#);
+                assert_eq!(api.metric(&name, &labels).await, Some(1.0), "{name}");
+            }
             assert_eq!(api.delete(&format!("{MUTATING}/a")).await.code, 200);
         }
-    }
-    let metrics = api.get("/metrics").await.body;
-    for line in [
-        "apiserver_admission_webhook_fail_open_count{name=\"uid.example.org\",type=\"admit\"} 1",
-        "apiserver_admission_webhook_rejection_count{name=\"deny.example.org\",type=\"admit\",operation=\"CREATE\",\
-         error_type=\"no_error\",rejection_code=\"403\"} 2",
-    ] {
-        assert!(metrics.as_str().unwrap().contains(line), "{line}");
     }
 }
 
