@@ -36,6 +36,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use pintle_progress::Stalled;
 use pintle_store::{
     KeyValue, LeaseId, Op, RangeRequest, RangeResponse, Rejection, Revision, StoreError, Txn,
     TxnResponse, WatchRequest,
@@ -65,7 +66,7 @@ const BOOKMARK: &[u8] = b"/pintle/bookmark";
 const LAG: Duration = Duration::from_millis(20);
 /// The same after a write, which the watch surely tells of unless it deleted nothing.
 const WRITE_LAG: Duration = Duration::from_secs(1);
-/// How long the mirror may take to have what etcd has.
+/// How long a mirror that is behind may make no progress.
 const CATCH_UP: Duration = Duration::from_secs(5);
 /// Most keys read at a time.
 const PAGE: usize = 512;
@@ -398,13 +399,21 @@ impl EtcdStore {
             Ok(())
         };
         // All who wait give up after the same time, also those who are waiting for their turn.
-        timeout(CATCH_UP, marked).await.unwrap_or_else(|_elapsed| {
-            Err(StoreError::Unavailable {
+        let limit = crate::stretch(CATCH_UP, self.latency());
+        tokio::select! {
+            biased;
+            marked = marked => marked,
+            _ = Stalled::when_constant(limit, || mirror.revision()) => Err(StoreError::Unavailable {
                 cause: self.inner.client.trouble().unwrap_or_else(|| {
                     "etcd is reachable, but its watch is not making progress".to_owned()
                 }),
-            })
-        })
+            }),
+        }
+    }
+
+    /// See [`Datastore::latency`](crate::Datastore::latency).
+    pub(crate) fn latency(&self) -> Duration {
+        self.inner.client.latency()
     }
 
     /// Writes the bookmark and answers the revision of that.

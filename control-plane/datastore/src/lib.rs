@@ -33,6 +33,9 @@ pub use address::{AddressError, EtcdAddress};
 pub use etcd::{EtcdConfig, EtcdStore, EtcdTls, OpenError, TlsError};
 pub use probe::{Probe, State};
 
+/// No wait grows beyond this, however slow the datastore is.
+const MAX_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// See the crate. Clones share it.
 #[derive(Clone, Debug)]
 pub enum Datastore {
@@ -75,6 +78,27 @@ impl Datastore {
     /// Whether no other server can commit, so that local reads are linearizable.
     pub fn is_alone(&self) -> bool {
         self.own().is_some_and(Store::is_alone)
+    }
+
+    /// How long a write has recently taken at worst. Only completed operations count, so an outage does not raise it.
+    pub fn latency(&self) -> Duration {
+        match self {
+            Self::Own(store) => store.write_latency(),
+            Self::Etcd(store) => store.latency(),
+        }
+    }
+
+    /// The timeout of a wait for the datastore: `usual`, or more while it is slow.
+    pub fn timeout(&self, usual: Duration) -> Duration {
+        stretch(usual, self.latency())
+    }
+
+    /// A number that changes for as long as the datastore works for this server, however slowly.
+    pub fn progress(&self) -> u64 {
+        match self {
+            Self::Own(store) => store.progress(),
+            Self::Etcd(store) => store.revision(),
+        }
     }
 
     /// The newest revision that is here.
@@ -208,6 +232,11 @@ impl Datastore {
             Self::Etcd(store) => Box::pin(store.shutdown()).await,
         }
     }
+}
+
+/// A write may wait for the one before it.
+fn stretch(usual: Duration, latency: Duration) -> Duration {
+    latency.saturating_mul(2).min(MAX_TIMEOUT).max(usual)
 }
 
 /// One subscription; dropping it ends it.

@@ -91,7 +91,7 @@ impl Probe {
         let (_, since) = *self
             .lagging
             .insert(lagging.unwrap_or((committed, Instant::now())));
-        if since.elapsed() > MIRROR_LAG_LIMIT {
+        if since.elapsed() > MIRROR_LAG_LIMIT + store.latency() {
             store.linearizable().await?;
         }
         Ok(store.full().await?.map_or(State::Ready, State::ReadOnly))

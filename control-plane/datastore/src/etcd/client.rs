@@ -4,6 +4,8 @@
 //! it does not. What it knows of the cluster's reachability is what `/readyz` and `pintle status`
 //! show. Reads are tried at every member; a write goes to another one only while it was surely
 //! not sent.
+//!
+//! The limits below are the least. They grow with the calls' durations, and after a call has timed out.
 
 use std::error::Error as _;
 use std::future::Future;
@@ -12,11 +14,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use http::Uri;
+use pintle_progress::Latency;
 use pintle_proto::etcd::etcdserverpb as pb;
 use pintle_proto::etcd::etcdserverpb::kv_client::KvClient;
 use pintle_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use pintle_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 
 use super::connection::{Connection, Member, Use};
@@ -28,6 +32,8 @@ const READ_LIMIT: Duration = Duration::from_secs(3);
 const PAGE_LIMIT: Duration = Duration::from_secs(6);
 /// How long a write may take. etcd itself gives up after seven seconds, and says why.
 const WRITE_LIMIT: Duration = Duration::from_secs(8);
+/// How fast a slow call loses its weight.
+const HALF_LIFE: Duration = Duration::from_secs(15);
 /// etcd does not limit what it sends, nor may who reads pages of large values.
 pub(super) const MAX_MESSAGE: usize = 0x7fff_ffff;
 
@@ -50,6 +56,10 @@ pub(super) struct Client {
     current: AtomicUsize,
     /// Why the last call failed, if it did.
     trouble: watch::Sender<Option<String>>,
+    /// Of the calls that succeeded.
+    completed: Latency,
+    /// Of those, and of the calls that timed out.
+    attempted: Latency,
 }
 
 impl Client {
@@ -62,7 +72,14 @@ impl Client {
                 .collect(),
             current: AtomicUsize::new(0),
             trouble: watch::Sender::default(),
+            completed: Latency::new(HALF_LIFE),
+            attempted: Latency::new(HALF_LIFE),
         }
+    }
+
+    /// The longest recent call that succeeded.
+    pub(super) fn latency(&self) -> Duration {
+        self.completed.peak()
     }
 
     /// Why etcd cannot be reached, when that is so.
@@ -239,6 +256,7 @@ impl Client {
         let mut causes = Vec::new();
         let mut was_sent = false;
         let mut refused = None;
+        let limit = self.attempted.timeout(limit, crate::MAX_TIMEOUT);
         for index in self.in_order() {
             let member = &self.members[index];
             let connection = match member.connection(Use::Calls).await {
@@ -248,9 +266,15 @@ impl Client {
                     continue;
                 }
             };
-            let answer = tokio::time::timeout(limit, send(connection, member.origin.clone()));
+            let sent = Instant::now();
+            let answer = Box::pin(send(connection, member.origin.clone()));
+            let answer = pintle_progress::timeout(limit, answer);
             let cause = match answer.await {
                 Ok(Ok(response)) => {
+                    // What exceeds the limit was a pause of this process.
+                    let took = sent.elapsed().min(limit);
+                    self.completed.record(took);
+                    self.attempted.record(took);
                     self.current.store(index, Ordering::Relaxed);
                     self.works();
                     return Ok(response.into_inner());
@@ -271,7 +295,8 @@ impl Client {
                     cause
                 }
                 Ok(Err(status)) => return Err(CallError::Refused(status)),
-                Err(_elapsed) => {
+                Err(_stalled) => {
+                    self.attempted.record(limit);
                     was_sent = true;
                     format!("no response within {}s", limit.as_secs())
                 }

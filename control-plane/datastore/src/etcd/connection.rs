@@ -19,15 +19,16 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2 as client;
 use hyper::rt::{Read, Write};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use pintle_progress::{Metered, Progress};
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tonic::body::Body;
 
 use super::tls::EtcdTls;
 
-/// How long a connection may take to be made.
+/// How long each round trip of a new connection may take.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 /// A silent connection with a request under way gets a ping. etcd ends connections that ping
 /// more often than every five seconds.
@@ -112,7 +113,9 @@ impl Member {
         {
             return Err(io::Error::new(*kind, cause.clone()));
         }
-        let made = timeout(CONNECT_LIMIT, self.connect()).await;
+        let progress = Progress::default();
+        let connect = Box::pin(self.connect(&progress));
+        let made = progress.timeout(CONNECT_LIMIT, connect).await;
         let made = made
             .unwrap_or_else(|_elapsed| Err(io::Error::new(io::ErrorKind::TimedOut, "no response")));
         match &made {
@@ -124,9 +127,11 @@ impl Member {
         made
     }
 
-    async fn connect(&self) -> io::Result<Connection> {
+    async fn connect(&self, progress: &Progress) -> io::Result<Connection> {
         let stream = TcpStream::connect(&self.address).await?;
         stream.set_nodelay(true)?;
+        progress.advance();
+        let stream = Metered::new(stream, progress.clone());
         match &self.tls {
             None => Connection::begin(TokioIo::new(stream)).await,
             Some(tls) => {

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::{EtcdStore, RETRY, Watcher};
 
 const KEY: &[u8] = b"/pintle/leader";
-/// How long a leader that says nothing is waited for.
+/// The TTL of the leader's lease on a fast etcd.
 const LIFE: Duration = Duration::from_secs(10);
 /// How often it says something.
 const BEAT: Duration = Duration::from_secs(3);
@@ -25,6 +25,7 @@ const BEAT: Duration = Duration::from_secs(3);
 /// Leadership that was won.
 struct Term {
     lease: LeaseId,
+    ttl: Duration,
     /// When the key was written.
     revision: Revision,
     /// Until when it is surely held.
@@ -80,8 +81,10 @@ async fn win(store: &EtcdStore, own: &Bytes) -> Result<Term, StoreError> {
             drop(changes(store, seen)?.next().await);
             continue;
         }
-        let until = Instant::now() + LIFE;
-        let lease = store.grant_lease(0, LIFE).await?;
+        // The lease must outlast its grant, the write of the key and the first renewal.
+        let ttl = LIFE.max(BEAT + store.latency() * 4);
+        let until = Instant::now() + ttl;
+        let lease = store.grant_lease(0, ttl).await?;
         let taken = store
             .txn(&Txn {
                 compares: vec![Compare::mod_revision(
@@ -99,6 +102,7 @@ async fn win(store: &EtcdStore, own: &Bytes) -> Result<Term, StoreError> {
         if taken.succeeded {
             return Ok(Term {
                 lease,
+                ttl,
                 revision: taken.revision,
                 until,
             });
@@ -123,7 +127,7 @@ async fn hold(store: &EtcdStore, mut term: Term) {
             };
             match timeout_at(term.until, beat).await {
                 Ok(Ok(begun)) => {
-                    term.until = begun + LIFE;
+                    term.until = begun + term.ttl;
                     pause = BEAT;
                 }
                 Ok(Err(StoreError::Rejected(_))) | Err(_) => return,

@@ -94,6 +94,29 @@ async fn slow_way(etcd: &Etcd, bytes_per_second: usize) -> EtcdAddress {
 }
 
 #[tokio::test]
+async fn a_read_that_timed_out_gets_more_time() {
+    let Some(etcd) = Etcd::start() else { return };
+    let near = Datastore::from(etcd.open().await);
+    let address = slow_way(&etcd, 10_000).await;
+    let store = Datastore::from(open_at(address, None, Duration::ZERO).await.unwrap());
+    // Four seconds on this link, where a read has three.
+    let revision = put(&near, "/a", &"x".repeat(40_000)).await;
+    let request = RangeRequest {
+        revision: Some(revision),
+        ..RangeRequest::key(&b"/a"[..])
+    };
+    let mut read = store.range(&request).await;
+    for _ in 0..2 {
+        if read.is_err() {
+            read = store.range(&request).await;
+        }
+    }
+    assert_eq!(read.unwrap().kvs[0].value.len(), 40_000);
+    let usual = Duration::from_secs(5);
+    assert!(store.timeout(usual) > usual);
+}
+
+#[tokio::test]
 async fn large_values_come_over_a_slow_way_too() {
     let Some(etcd) = Etcd::start() else { return };
     let near = Datastore::from(etcd.open().await);
