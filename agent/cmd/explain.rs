@@ -18,8 +18,8 @@ use crate::flags::{DATA_DIR, Instance, RUN_DIR};
 
 /// Where `pintle up` writes the administrator's kubeconfig by default.
 const ADMIN_KUBECONFIG: &str = "/etc/pintle/admin.kubeconfig";
-/// How long a running instance may take to name its kubeconfig.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a running instance may take to name its kubeconfig. Its status includes a synced write.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The flags that choose a cluster and a namespace, as kubectl's do.
 #[derive(Debug, Args)]

@@ -12,6 +12,7 @@ use std::time::Duration;
 use pintle_client::{Client, DynamicObject, Informer};
 use pintle_kube_types::cluster_config::RESOURCE;
 use pintle_pki::clock;
+use pintle_progress::{Metered, Progress};
 use pintle_proto::admin::{Check, Health};
 use pintle_util::error::chain;
 use tokio::net::TcpStream;
@@ -128,14 +129,17 @@ impl ApiAddress {
                 events.next().await;
                 continue;
             };
+            let progress = Progress::default();
             let handshake = async {
                 let stream = TcpStream::connect(endpoint).await?;
+                progress.advance();
+                let stream = Metered::new(stream, progress.clone());
                 connector
                     .connect(endpoint.ip().into(), stream)
                     .await
                     .map(drop)
             };
-            let result = timeout(PROBE_TIMEOUT, Box::pin(handshake)).await;
+            let result = progress.timeout(PROBE_TIMEOUT, Box::pin(handshake)).await;
             let error = result
                 .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
                 .err();

@@ -23,8 +23,9 @@ use tokio_util::sync::CancellationToken;
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 /// Work that has run this long after an error counts as progress.
 const RECOVERY: Duration = Duration::from_mins(1);
-/// The [grace period](Candidate::grace) of work whose restart reads every pod again and resets its timers.
-pub(crate) const GRACE: Duration = Duration::from_secs(5);
+/// The [grace period](Candidate::grace) of work whose restart reads every pod again and resets its timers. It is
+/// the lease duration of Kubernetes' controllers.
+pub(crate) const GRACE: Duration = Duration::from_secs(15);
 
 /// Who would do which work.
 pub(crate) struct Candidate {
@@ -36,8 +37,8 @@ pub(crate) struct Candidate {
     pub(crate) work: &'static str,
     /// As whom the work is done.
     pub(crate) client: Client,
-    /// How long the work continues without leadership, unless a new leader's fence ends it first. The quorum lease lapses
-    /// whenever the followers are 300 ms late. Must be zero for work that writes other than through the fenced client.
+    /// How long the work continues without leadership, unless a new leader's fence ends it first; longer on a slow
+    /// datastore. Must be zero for work that writes other than through the fenced client.
     pub(crate) grace: Duration,
 }
 
@@ -56,7 +57,12 @@ pub(crate) async fn while_leading<F, Fut, E>(
     let key = pintle_api::storage::key::fence(name);
     let (store, key, own, work) = (&candidate.store, &key, &candidate.server, &work);
     let (client, leads) = (&candidate.client, store.leadership());
-    follow(leads, candidate.grace, shutdown, name, |stop| async move {
+    let grace = || match candidate.grace {
+        Duration::ZERO => Duration::ZERO,
+        // An election takes several writes.
+        usual => store.timeout(usual / 2) * 2,
+    };
+    follow(leads, grace, shutdown, name, |stop| async move {
         let fence = Fence::raise(store, key, own).await;
         let fence = fence.map_err(Ended::Fence)?;
         let replaced = stop.child_token();
@@ -93,10 +99,11 @@ enum Ended<E: std::error::Error + 'static> {
 }
 
 /// Waits until this server has not led for `grace`, or the store has closed.
-async fn deposed(mut leads: watch::Receiver<bool>, grace: Duration) {
-    while leads.wait_for(|leads| !*leads).await.is_ok() && !grace.is_zero() {
-        let regained = tokio::time::timeout(grace, leads.wait_for(|leads| *leads));
-        if !matches!(regained.await, Ok(Ok(_))) {
+async fn deposed(mut leads: watch::Receiver<bool>, grace: &impl Fn() -> Duration) {
+    while leads.wait_for(|leads| !*leads).await.is_ok() && !grace().is_zero() {
+        let regained = async { leads.wait_for(|leads| *leads).await.map(drop) };
+        let regained = pintle_progress::timeout(grace(), regained);
+        if !matches!(regained.await, Ok(Ok(()))) {
             return;
         }
     }
@@ -113,7 +120,7 @@ async fn recover(failing: &mut Option<Busy>) {
 
 async fn follow<F, Fut, E>(
     mut leads: watch::Receiver<bool>,
-    grace: Duration,
+    grace: impl Fn() -> Duration,
     shutdown: CancellationToken,
     name: &'static str,
     work: F,
@@ -135,7 +142,7 @@ async fn follow<F, Fut, E>(
         }
         let stop = shutdown.child_token();
         let watch_leadership = async {
-            deposed(leads.clone(), grace).await;
+            deposed(leads.clone(), &grace).await;
             stop.cancel();
             std::future::pending::<()>().await;
         };
@@ -239,7 +246,7 @@ mod tests {
             shutdown.cancel();
         };
         tokio::join!(
-            follow(leads, Duration::ZERO, shutdown.clone(), "work", work),
+            follow(leads, || Duration::ZERO, shutdown.clone(), "work", work),
             drive
         );
         assert_eq!((*running.borrow(), starts.load(Ordering::Relaxed)), (0, 2));
@@ -250,7 +257,7 @@ mod tests {
         let (leader, leads) = watch::channel(true);
         let (registry, shutdown) = (Registry::default(), CancellationToken::new());
         let work = |_stop| async { Err(std::fmt::Error) };
-        let follow = follow(leads, Duration::ZERO, shutdown.clone(), "work", work);
+        let follow = follow(leads, || Duration::ZERO, shutdown.clone(), "work", work);
         Supervisor::new(registry.clone(), shutdown)
             .component("work")
             .exit(follow);
@@ -286,6 +293,9 @@ mod tests {
             assert_eq!(hold(true, GRACE / 100).await, [2, 1]);
             shutdown.cancel();
         };
-        tokio::join!(follow(leads, GRACE, shutdown.clone(), "work", work), drive);
+        tokio::join!(
+            follow(leads, || GRACE, shutdown.clone(), "work", work),
+            drive
+        );
     }
 }

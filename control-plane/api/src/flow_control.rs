@@ -16,6 +16,7 @@ use axum::body::{Body, HttpBody};
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 use parking_lot::{Mutex, RwLock};
+use pintle_datastore::Datastore;
 use pintle_kube_types::Status;
 use tokio::sync::oneshot;
 
@@ -39,8 +40,10 @@ pub(crate) const GROUP: &str = "flowcontrol.apiserver.k8s.io";
 pub(crate) const SCHEMAS: &str = "flowschemas";
 pub(crate) const LEVELS: &str = "prioritylevelconfigurations";
 
-/// How long a request keeps seats that others are waiting for.
+/// How long a request keeps seats that others are waiting for, besides the time that the datastore takes.
 const LEASE: Duration = Duration::from_secs(2);
+/// The most that a slow datastore adds to that.
+const MAX_EXTENSION: Duration = Duration::from_secs(10);
 /// The longest wait in a queue: a quarter of Kubernetes' request timeout.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often a queued request looks for expired leases.
@@ -59,6 +62,9 @@ pub struct FlowControl {
     /// Locked before `seats`, so that a request arrives at a level that exists.
     config: RwLock<Config>,
     seats: Mutex<Seats>,
+    store: Datastore,
+    /// When the lease last followed the datastore's latency; `None` if it is fixed.
+    adapted: Mutex<Option<Instant>>,
     pacer: Arc<Pacer>,
     /// Random, so that no client can choose the queues of another.
     flows: RandomState,
@@ -85,6 +91,8 @@ impl FlowControl {
         let control = Self {
             config: RwLock::default(),
             seats: Mutex::new(QueueSet::new(LEASE)),
+            store: storage.store().clone(),
+            adapted: Mutex::new(Some(Instant::now())),
             pacer: Pacer::new(workers),
             flows: RandomState::new(),
         };
@@ -100,9 +108,21 @@ impl FlowControl {
         *config = new;
     }
 
-    /// Changes how long a request keeps seats that others are waiting for.
+    /// Fixes how long a request keeps seats that others are waiting for.
     pub fn set_lease(&self, lease: Duration) {
+        *self.adapted.lock() = None;
         self.seats.lock().set_lease(lease);
+    }
+
+    /// If every write outlasted its lease, the seats would limit nothing when a limit is needed most.
+    fn adapt_lease(&self, now: Instant) {
+        if let Some(adapted) = &mut *self.adapted.lock()
+            && now.duration_since(*adapted) >= EXPIRY_INTERVAL
+        {
+            *adapted = now;
+            let lease = LEASE + self.store.latency().min(MAX_EXTENSION);
+            self.seats.lock().set_lease(lease);
+        }
     }
 
     fn with_seats<T>(&self, change: impl FnOnce(&mut Seats) -> T) -> T {
@@ -169,6 +189,7 @@ impl FlowControl {
             width = wanted.clamp(1, level.max_width);
         }
         let (since, mut queued) = (Instant::now(), None);
+        self.adapt_lease(since);
         let waiter = || {
             let (sender, receiver) = oneshot::channel();
             queued = Some(receiver);
@@ -192,8 +213,8 @@ impl FlowControl {
     async fn wait(&self, mut dispatched: oneshot::Receiver<()>) -> bool {
         // At least until the leases of the requests ahead of it can expire.
         let patience = QUEUE_TIMEOUT.max(self.seats.lock().lease());
-        let deadline = tokio::time::Instant::now() + patience;
-        while tokio::time::Instant::now() < deadline {
+        // Counted in intervals, which leaves out a pause of this process.
+        for _ in 0..patience.as_millis().div_ceil(EXPIRY_INTERVAL.as_millis()) {
             if let Ok(result) = tokio::time::timeout(EXPIRY_INTERVAL, &mut dispatched).await {
                 return result.is_ok();
             }

@@ -122,7 +122,16 @@ impl Stream {
     async fn run(mut self, mut requests: Streaming<pb::WatchRequest>, needs_leader: bool) {
         let stop = self.etcd.inner.shutdown.clone();
         let store = self.etcd.store().clone();
-        let mut leaderless = pin!(store.leaderless(LEADERLESS));
+        let mut leaderless = pin!(async {
+            loop {
+                store.leaderless(LEADERLESS).await;
+                // An election takes longer on slow disks and links.
+                let election = store.write_latency() * 2;
+                if tokio::time::timeout(election, store.led()).await.is_err() {
+                    return;
+                }
+            }
+        });
         let mut gone = pin!(self.answers.gone());
         loop {
             let done = tokio::select! {

@@ -13,12 +13,13 @@ use http_body_util::BodyExt;
 use kube_client::Config;
 use kube_client::client::{AuthError, Body};
 use kube_client::config::{KubeConfigOptions, Kubeconfig};
+use pintle_progress::Progress;
 use tokio::time::timeout;
 
 use crate::{Api, ApiError, ApiPath, ByteStream};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// For a whole response, or for the headers of a stream.
+/// For the headers of a response, and for each chunk of one that is not a stream.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_BODY_BYTES: usize = 256 << 20;
 const MAX_ERROR_BYTES: usize = 64 << 10;
@@ -152,8 +153,14 @@ impl Client {
 #[async_trait]
 impl Api for Client {
     async fn get(&self, path: &ApiPath) -> Result<Bytes, ApiError> {
-        let whole = async { collect(self.send(path).await?, MAX_BODY_BYTES).await };
-        let body = timeout(REQUEST_TIMEOUT, whole).await;
+        let progress = Progress::default();
+        let whole = async {
+            let (chunks, progress) = (self.send(path).await?, progress.clone());
+            progress.advance();
+            let chunks = chunks.inspect(move |_| progress.advance());
+            collect(chunks.boxed(), MAX_BODY_BYTES).await
+        };
+        let body = progress.timeout(REQUEST_TIMEOUT, whole).await;
         body.unwrap_or_else(|_| Err(self.timed_out()))
     }
 

@@ -25,7 +25,7 @@ pub mod rule;
 
 /// The API group of roles and bindings.
 pub const GROUP: &str = "rbac.authorization.k8s.io";
-/// Without a quorum, the local state decides after this long.
+/// Without a quorum, the local state decides after this long; later on a slow datastore.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The RBAC authorizer.
@@ -79,8 +79,8 @@ impl Rbac {
     }
 
     async fn catch_up(&self) {
-        let result =
-            tokio::time::timeout(CATCH_UP_TIMEOUT, Box::pin(self.storage.catch_up())).await;
+        let limit = self.storage.store().timeout(CATCH_UP_TIMEOUT);
+        let result = pintle_progress::timeout(limit, Box::pin(self.storage.catch_up())).await;
         if !matches!(result, Ok(Ok(()))) {
             tracing::debug!("authorizing with a policy that may be stale");
         }

@@ -16,7 +16,8 @@ use pintle_datastore::{Datastore, Trouble};
 use pintle_kube_types::{Object, Status};
 use pintle_macros::async_trait;
 use pintle_store::RangeRequest;
-use serde_json::{Value, json};
+use pintle_util::slow;
+use serde_json::{Map, Value, json};
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -34,27 +35,41 @@ impl Handler for Health {
     async fn list(&self, context: &dyn Context, _: &Attributes) -> Result<Vec<Object>, Status> {
         let store = context.storage().store();
         let health = store_health(store).await;
+        let servers = registrations(store).await;
+        let led = |component| {
+            let servers = health
+                .clone()
+                .and(servers.as_deref().map_err(Status::clone))?;
+            leader_health(store, servers, component)
+        };
+        let slow = slow_servers(servers.as_deref().unwrap_or_default());
         Ok(vec![
-            status(
-                "controller-manager",
-                health
-                    .clone()
-                    .and(leader_health(store, "controllers").await),
-            ),
-            status("etcd-0", health.clone()),
-            status(
-                "scheduler",
-                health.and(leader_health(store, "scheduler").await),
-            ),
+            status("controller-manager", led("controllers"), None),
+            status("etcd-0", health.clone(), slow),
+            status("scheduler", led("scheduler"), None),
         ])
     }
+}
+
+async fn registrations(store: &Datastore) -> Result<Vec<Value>, Status> {
+    let servers = store.range(&RangeRequest::prefix(key::SERVERS)).await;
+    let kvs = servers.map_err(store_failed)?.kvs;
+    let parsed = kvs.iter().flat_map(|kv| serde_json::from_slice(&kv.value));
+    Ok(parsed.collect())
+}
+
+/// The value of [`slow::ANNOTATION`].
+fn slow_servers(servers: &[Value]) -> Option<String> {
+    let entry = |it: &Value| Some((it["node"].as_str()?.to_owned(), it.get("slow")?.clone()));
+    let slow: Map<_, _> = servers.iter().filter_map(entry).collect();
+    (!slow.is_empty()).then(|| Value::Object(slow).to_string())
 }
 
 async fn store_health(store: &Datastore) -> Result<(), Status> {
     if let Some(Trouble::Passing(cause) | Trouble::Lasting(cause)) = store.trouble() {
         return Err(Status::service_unavailable(cause));
     }
-    match tokio::time::timeout(STORE_TIMEOUT, store.linearizable()).await {
+    match tokio::time::timeout(store.timeout(STORE_TIMEOUT), store.linearizable()).await {
         Ok(read) => read.map(drop).map_err(store_failed),
         Err(_elapsed) => Err(Status::timeout(
             "the store did not serve a linearizable read",
@@ -63,21 +78,14 @@ async fn store_health(store: &Datastore) -> Result<(), Status> {
     }
 }
 
-async fn leader_health(store: &Datastore, component: &str) -> Result<(), Status> {
+fn leader_health(store: &Datastore, servers: &[Value], component: &str) -> Result<(), Status> {
     let fence = store
         .get(key::fence(component).as_bytes())
         .map_err(store_failed)?;
     let fence = fence.ok_or_else(|| Status::service_unavailable("not running on any server"))?;
     let leader = String::from_utf8_lossy(&fence.value);
-    let servers = store
-        .range(&RangeRequest::prefix(key::SERVERS))
-        .await
-        .map_err(store_failed)?;
-    let mut registrations = servers
-        .kvs
+    let registration = servers
         .iter()
-        .flat_map(|kv| serde_json::from_slice::<Value>(&kv.value));
-    let registration = registrations
         .find(|it| it["server"] == *leader)
         .ok_or_else(|| {
             Status::service_unavailable(format!(
@@ -94,13 +102,17 @@ async fn leader_health(store: &Datastore, component: &str) -> Result<(), Status>
     }
 }
 
-fn status(name: &str, health: Result<(), Status>) -> Object {
+fn status(name: &str, health: Result<(), Status>, slow: Option<String>) -> Object {
+    let mut metadata = json!({"name": name});
+    if let Some(slow) = slow {
+        metadata["annotations"] = json!({slow::ANNOTATION: slow});
+    }
     let (status, message) = match health {
         Ok(()) => ("True", "ok".to_owned()),
         Err(failure) => ("False", failure.message),
     };
     Object::from_value(json!({
-        "kind": "ComponentStatus", "apiVersion": "v1", "metadata": {"name": name},
+        "kind": "ComponentStatus", "apiVersion": "v1", "metadata": metadata,
         "conditions": [{"type": "Healthy", "status": status, "message": message}],
     }))
     .unwrap_or_default()
