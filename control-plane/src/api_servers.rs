@@ -11,6 +11,8 @@
 //! a fence, and watches these objects as well: what an earlier leader left there, or somebody else
 //! changed, it puts right. The data path follows the endpoints.
 
+mod announce;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -19,7 +21,6 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use k8s_openapi::api::core::v1::{Endpoints, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use pintle_api::serving::State;
 use pintle_apiserver::ApiServer;
 use pintle_client::{
     Client, DynamicObject, Informer, InformerEvent, InformerEvents, Kind, object_key,
@@ -30,15 +31,16 @@ use pintle_kube_types::Status;
 use pintle_kube_types::cluster_config::{self, Spec};
 use pintle_session::version_skew::{self, PROGRAM_VERSION};
 use pintle_store::{
-    EventKind, LeaseId, Member, Op, RangeRequest, Rejection, Revision, Store, StoreError, Txn,
-    WatchError, WatchEvent, WatchRequest, prefix_end,
+    EventKind, LeaseState, Member, RangeRequest, Revision, Store, StoreError, WatchError,
+    WatchEvent, WatchRequest, prefix_end,
 };
-use pintle_supervisor::Registry;
 use pintle_util::formats::SERVER_REGISTRATION;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
+
+pub(crate) use announce::announce;
 
 const PREFIX: &str = pintle_api::storage::key::SERVERS;
 /// A server whose disk has space has a second key, with this at its end. On a full disk it can
@@ -48,9 +50,9 @@ const SPACE: &str = "/space";
 const SERVICE: &str = "default/kubernetes";
 /// Shortest time between two looks at the Service.
 const PAUSE: Duration = Duration::from_secs(1);
-/// How long a server that does not say anything is taken to be there.
+/// The TTL of a registration on a fast datastore.
 const LIFE: Duration = Duration::from_secs(15);
-/// How often it says so.
+/// How often it is renewed.
 const BEAT: Duration = Duration::from_secs(5);
 /// Pause before something that failed is tried again.
 const RETRY: Duration = Duration::from_secs(1);
@@ -77,9 +79,29 @@ pub(crate) struct Announced {
     /// The health of its components that do not work, by ID. ComponentStatus reads it on any server.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) unhealthy: BTreeMap<String, String>,
+    /// Whether it keeps nodes waiting for a session.
+    #[serde(default, rename = "backlogged", skip_serializing_if = "is_default")]
+    pub(crate) is_backlogged: bool,
+    /// How long it may hold a heartbeat back before that is stored.
+    #[serde(
+        default,
+        rename = "heartbeatDelaySeconds",
+        skip_serializing_if = "is_default"
+    )]
+    pub(crate) heartbeat_delay_seconds: u64,
+    /// What its machine can hold; see [`crate::quota`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) quota: Option<pintle_api::storage::quota::Limits>,
+    /// Its slow disk, link or CPU. ComponentStatus reads it on any server, for `pintle why`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) slow: Vec<pintle_util::slow::Slow>,
     /// Its disk is full; see [`SPACE`].
     #[serde(skip)]
     pub(crate) is_full: bool,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 impl Announced {
@@ -93,6 +115,10 @@ impl Announced {
             listeners: BTreeSet::new(),
             guards: BTreeSet::new(),
             unhealthy: BTreeMap::new(),
+            is_backlogged: false,
+            heartbeat_delay_seconds: 0,
+            quota: None,
+            slow: Vec::new(),
             is_full: false,
         }
     }
@@ -107,6 +133,27 @@ pub(crate) fn api_address(settings: &Informer<DynamicObject>) -> Option<IpAddr> 
 pub(crate) fn registration(store: &Datastore, address: &str) -> Option<Announced> {
     let stored = store.get(format!("{PREFIX}{address}").as_bytes()).ok()??;
     SERVER_REGISTRATION.decode(&stored.value).ok()
+}
+
+/// [`Heartbeats::delay`](pintle_controllers::Heartbeats::delay) of the server at `address`, from the leader's state.
+pub(crate) fn heartbeat_delay(store: &Datastore, address: &str) -> Option<Duration> {
+    let Ok(Some(stored)) = store.get(format!("{PREFIX}{address}").as_bytes()) else {
+        return Some(Duration::ZERO);
+    };
+    let lease = store.own().and_then(|own| own.lease(stored.lease));
+    if lease.is_some_and(|lease| has_missed_a_renewal(&lease)) {
+        return None;
+    }
+    match SERVER_REGISTRATION.decode::<Announced>(&stored.value) {
+        Ok(server) if server.is_backlogged => None,
+        Ok(server) => Some(Duration::from_secs(server.heartbeat_delay_seconds)),
+        Err(_) => Some(Duration::ZERO),
+    }
+}
+
+/// A server that is paused, starved or cut off cannot say so. Its nodes have until its lease ends to find another.
+fn has_missed_a_renewal(lease: &LeaseState) -> bool {
+    lease.ttl.saturating_sub(lease.left) > lease.ttl / 3 + RETRY
 }
 
 /// The servers that are there now, without the one with this id.
@@ -213,145 +260,16 @@ pub(crate) fn in_order(
         .collect()
 }
 
-/// Keeps this server's key alive until `shutdown`, then removes it. It expires while the server is unavailable.
-pub(crate) async fn announce(
-    store: Datastore,
-    mut states: watch::Receiver<State>,
-    own: SocketAddr,
-    mut announced: Announced,
-    components: &Registry,
-    shutdown: CancellationToken,
-) {
-    let mut lease = None;
-    loop {
-        // A server with a stalled disk or a one-way link could still renew its lease.
-        let available = states.wait_for(|state| !matches!(state, State::Unavailable(_)));
-        if shutdown.run_until_cancelled(available).await.is_none() {
-            break;
-        }
-        let kept = match lease {
-            Some(lease) => store.keep_lease_alive(lease).await.map(|_left| lease),
-            None => register(&store, own, &announced).await,
-        };
-        let pause = match kept {
-            Ok(kept) => {
-                lease = Some(kept);
-                if let Err(error) = tell_space(&store, own, kept).await {
-                    tracing::debug!(
-                        error = &error as &dyn std::error::Error,
-                        "failed to publish this server's disk status"
-                    );
-                }
-                if let Err(error) =
-                    publish_health(&store, own, kept, &mut announced, components).await
-                {
-                    tracing::debug!(%error, "failed to publish the health of this server's components");
-                }
-                BEAT
-            }
-            Err(error) => {
-                tracing::debug!(
-                    error = &error as &dyn std::error::Error,
-                    "failed to register this server"
-                );
-                // Else it may be there still, and a server whose disk is full gets no other one.
-                if matches!(error, StoreError::Rejected(Rejection::LeaseNotFound { .. })) {
-                    lease = None;
-                }
-                RETRY
-            }
-        };
-        tokio::select! {
-            () = shutdown.cancelled() => break,
-            () = tokio::time::sleep(pause) => {}
-            Ok(()) = states.changed() => {}
-        }
-    }
-    // A single server is there again at its next start, before anybody could mind.
-    if known(&store, own)
-        .await
-        .is_ok_and(|servers| servers.len() > 1)
-        && let Some(lease) = lease
-        && let Ok(Err(error)) = tokio::time::timeout(RETRY, store.revoke_lease(lease)).await
-    {
-        tracing::debug!(
-            error = &error as &dyn std::error::Error,
-            "failed to deregister this server"
-        );
-    }
-}
-
+/// Registers a server once.
+#[cfg(test)]
 pub(crate) async fn register(
     store: &Datastore,
     own: SocketAddr,
     announced: &Announced,
-) -> Result<LeaseId, StoreError> {
+) -> Result<pintle_store::LeaseId, StoreError> {
     let lease = store.grant_lease(0, LIFE).await?;
-    let txn = Txn {
-        success: vec![put(own, lease, announced), has_space(own, lease)],
-        ..Txn::default()
-    };
-    store.txn(txn).await?;
+    announce::write(store, own, lease, announced, false).await?;
     Ok(lease)
-}
-
-fn put(own: SocketAddr, lease: LeaseId, announced: &Announced) -> Op {
-    Op::Put {
-        key: Bytes::from(format!("{PREFIX}{own}")),
-        value: serde_json::to_vec(announced).unwrap_or_default().into(),
-        lease,
-    }
-}
-
-/// Rewrites the registration if the set of unhealthy components has changed.
-async fn publish_health(
-    store: &Datastore,
-    own: SocketAddr,
-    lease: LeaseId,
-    announced: &mut Announced,
-    components: &Registry,
-) -> Result<(), StoreError> {
-    let reports = components.reports().into_iter();
-    let unhealthy = reports.filter(|it| !it.health.is_working());
-    let current = Announced {
-        unhealthy: unhealthy.map(|it| (it.id, it.health.to_string())).collect(),
-        ..announced.clone()
-    };
-    if current.unhealthy != announced.unhealthy {
-        let txn = Txn {
-            success: vec![put(own, lease, &current)],
-            ..Txn::default()
-        };
-        store.txn(txn).await?;
-        *announced = current;
-    }
-    Ok(())
-}
-
-fn has_space(own: SocketAddr, lease: LeaseId) -> Op {
-    Op::Put {
-        key: Bytes::from(format!("{PREFIX}{own}{SPACE}")),
-        value: Bytes::new(),
-        lease,
-    }
-}
-
-/// Tells when this server's disk has become full, and when it has space again.
-async fn tell_space(store: &Datastore, own: SocketAddr, lease: LeaseId) -> Result<(), StoreError> {
-    let health = store.own().map(Store::condition);
-    let is_full = health.is_some_and(|health| health.full.is_some());
-    let key = format!("{PREFIX}{own}{SPACE}");
-    let is_told = store.get(key.as_bytes())?.is_none();
-    let news = match (is_full, is_told) {
-        (true, false) => Op::delete(key),
-        (false, true) => has_space(own, lease),
-        _ => return Ok(()),
-    };
-    let txn = Txn {
-        success: vec![news],
-        ..Txn::default()
-    };
-    store.txn(txn).await.map(drop)
 }
 
 /// Why the list of servers, or what hangs on it, cannot be followed further.
@@ -591,6 +509,7 @@ mod tests {
     use pintle_api::storage::fence::Fence;
     use pintle_client::{DeleteParams, Patch};
     use pintle_kube_types::balancing::USUAL_FORWARDING;
+    use pintle_store::{Op, Txn};
     use serde_json::json;
 
     use super::*;
@@ -699,11 +618,39 @@ mod tests {
         assert_eq!(others(&store, "1").await.unwrap().len(), 2);
         assert!(full().await.is_empty());
 
-        write(Op::delete(format!("{PREFIX}{server}{SPACE}"))).await;
-        assert_eq!(full().await, ["2"]);
-        // The disk of the store here has space.
-        tell_space(&store, server, lease).await.unwrap();
-        assert!(full().await.is_empty());
+        for (is_full, expected) in [(true, &["2"][..]), (false, &[])] {
+            let written = announce::write(&store, server, lease, &announced, is_full);
+            written.await.unwrap();
+            assert_eq!(full().await, expected);
+        }
+        let revision = store.revision();
+        let unchanged = announce::write(&store, server, lease, &announced, false);
+        unchanged.await.unwrap();
+        assert_eq!(store.revision(), revision);
+    }
+
+    #[tokio::test]
+    async fn the_nodes_of_a_silent_server_lose_no_time_until_its_lease_ends() {
+        const SERVER: &str = "192.0.2.2:6443";
+        let api = TestApi::start().await;
+        let store = Datastore::from(api.store().clone());
+        let announced = Announced::by("2".to_owned());
+        let lease = store.grant_lease(0, BEAT).await.unwrap();
+        let written = announce::write(&store, at(SERVER), lease, &announced, false);
+        written.await.unwrap();
+        let becomes = async |delay| {
+            while heartbeat_delay(&store, SERVER) != delay {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        let story = async {
+            becomes(None).await;
+            becomes(Some(Duration::ZERO)).await;
+        };
+        tokio::time::timeout(PATIENCE, story).await.unwrap();
+        assert!(registration(&store, SERVER).is_none());
+        let (ttl, left) = (LIFE, BEAT * 2);
+        assert!(!has_missed_a_renewal(&LeaseState { ttl, left }));
     }
 
     #[tokio::test]

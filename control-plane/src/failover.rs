@@ -3,18 +3,23 @@
 //! Watches the serving state and, while the server is read-only, the other servers' registrations. Node sessions, the
 //! node controllers and `pintle status` react.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pintle_api::serving::State;
 use pintle_datastore::Datastore;
 use pintle_proto::admin::Check;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::api_servers;
 use crate::health::check;
 
 /// How often a read-only server looks for a writable one.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long agents take to try again after an outage, and to send a heartbeat.
+const RECONNECT: Duration = Duration::from_secs(10);
 
 /// See the module. Clones share it.
 #[derive(Clone)]
@@ -23,6 +28,8 @@ pub(crate) struct Failover {
     pub(crate) outage: watch::Sender<Option<String>>,
     /// Whether this server leads and can record heartbeats.
     pub(crate) can_commit: watch::Sender<bool>,
+    /// When this server last became ready again.
+    recovered: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Default for Failover {
@@ -30,6 +37,7 @@ impl Default for Failover {
         Self {
             outage: watch::Sender::new(None),
             can_commit: watch::Sender::new(true),
+            recovered: Arc::default(),
         }
     }
 }
@@ -43,14 +51,25 @@ impl Failover {
         );
     }
 
+    /// Whether agents may still be on their way back after an outage. If that time counted, a series of short outages
+    /// would use up their grace periods.
+    pub(crate) fn is_recovering(&self) -> bool {
+        let recovered = *self.recovered.lock();
+        recovered.is_some_and(|at| at.elapsed() < RECONNECT)
+    }
+
     /// The controllers outlast a short lapse of leadership, which the serving state does not show.
     async fn follow_commits(
         &self,
         mut states: watch::Receiver<State>,
         mut leads: watch::Receiver<bool>,
     ) {
+        let mut was_ready = true;
         loop {
             let is_ready = *states.borrow_and_update() == State::Ready;
+            if !std::mem::replace(&mut was_ready, is_ready) && is_ready {
+                *self.recovered.lock() = Some(Instant::now());
+            }
             self.can_commit
                 .send_replace(*leads.borrow_and_update() && is_ready);
             tokio::select! {
@@ -176,7 +195,7 @@ mod tests {
         assert_eq!(failover.status(&[]).health(), Health::Failed);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn time_counts_against_nodes_only_on_a_ready_leader() {
         let failover = Failover::default();
         let (state, leads) = (watch::Sender::new(State::Ready), watch::Sender::new(true));
@@ -192,6 +211,10 @@ mod tests {
         leads.send_replace(true);
         assert!(can_commit());
         state.send_replace(State::ReadOnly("the disk is full".to_owned()));
-        assert!(!can_commit());
+        assert!(!can_commit() && !failover.is_recovering());
+        state.send_replace(State::Ready);
+        assert!(can_commit() && failover.is_recovering());
+        tokio::time::advance(RECONNECT).await;
+        assert!(!failover.is_recovering());
     }
 }

@@ -111,6 +111,9 @@ impl ControlPlane {
                 servers: inner.servers.clone(),
             })
         });
+        self.keep(supervisor, "store-quota", |Self { inner }| async move {
+            Box::pin(inner.quota.run()).await;
+        });
         self.keep(supervisor, "config-file", |it| {
             it.inner.config_file.clone().run()
         });
@@ -147,17 +150,9 @@ impl ControlPlane {
             guards: guards::enabled(&inner.config),
             ..Announced::by(inner.state.server())
         };
-        let (store, states) = (inner.store.clone(), inner.api.serving().subscribe());
-        let components = &inner.config.components;
-        api_servers::announce(
-            store,
-            states,
-            inner.endpoint,
-            announced,
-            components,
-            shutdown,
-        )
-        .await;
+        let states = inner.api.serving().subscribe();
+        let current = || self.with_state(announced.clone());
+        api_servers::announce(&inner.store, states, inner.endpoint, current, shutdown).await;
     }
 
     /// The etcd API, where it is wanted.
@@ -175,7 +170,8 @@ impl ControlPlane {
             api_servers::registrations,
             supervisor.requests().clone(),
             supervisor.shutdown(),
-        );
+        )
+        .with_quota(inner.quota.is_exceeded.subscribe());
         let tls = (!listen.plain).then(|| inner.ca.tls.clone());
         tracing::info!(address = %listen, "serving the etcd API");
         let serve = etcd_listener::serve(listener, tls, etcd, clients, supervisor.shutdown());

@@ -8,7 +8,8 @@
 //! `NoSchedule` taints follow the conditions at once; `NoExecute` taints, which cost pods, come at
 //! the pace of the node's zone ([`super::zones`]).
 //!
-//! One delayed key per node, moved ahead by each heartbeat. Silence is measured in [`Uptime`].
+//! One delayed key per node, moved ahead by each heartbeat. Silence is measured in [`Uptime`], and confirmed by a read
+//! of the Lease, because the informer may lag (kubernetes/kubernetes#85221).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Time};
 use parking_lot::Mutex;
 use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Patch};
 use serde_json::json;
@@ -53,6 +54,8 @@ pub(crate) struct NodeLifecycle {
     /// When we last heard of a node, by our own clock: a lease that was old when we started says
     /// nothing about the node.
     heard: Mutex<HashMap<String, Duration>>,
+    /// The last `renewTime` that was seen in each node's Lease.
+    renewed: Mutex<HashMap<String, MicroTime>>,
     uptime: Uptime,
     zones: Mutex<Zones>,
     clock: Clock,
@@ -70,6 +73,7 @@ impl NodeLifecycle {
             recorder: host.recorder(NAME, NAME),
             rules: Mutex::new(rules),
             heard: Mutex::default(),
+            renewed: Mutex::default(),
             uptime,
             zones: Mutex::new(Zones::new(rules)),
             clock: host.clock(),
@@ -110,13 +114,24 @@ impl NodeLifecycle {
     }
 
     fn on_lease(&self, event: &InformerEvent<Lease>) {
-        let renewed = |lease: &Lease| lease.spec.as_ref().and_then(|spec| spec.renew_time.clone());
-        let (old, new) = objects::sides(event);
-        if let Some(lease) = new
-            && objects::namespace(&lease.metadata) == LEASES
-            && old.is_none_or(|old| renewed(old) != renewed(lease))
-        {
-            self.heard_from(objects::name(&lease.metadata));
+        match objects::sides(event) {
+            (_, Some(lease)) if objects::namespace(&lease.metadata) == LEASES => self.note(lease),
+            (Some(old), None) if objects::namespace(&old.metadata) == LEASES => {
+                self.renewed.lock().remove(objects::name(&old.metadata));
+            }
+            _ => {}
+        }
+    }
+
+    /// Counts a renewal that was not seen before as a heartbeat.
+    fn note(&self, lease: &Lease) {
+        let name = objects::name(&lease.metadata);
+        if let Some(time) = lease.spec.as_ref().and_then(|it| it.renew_time.as_ref()) {
+            // Held until the heartbeat counts, or a concurrent call would return before that.
+            let mut renewed = self.renewed.lock();
+            if renewed.insert(name.to_owned(), time.clone()).as_ref() != Some(time) {
+                self.heard_from(name);
+            }
         }
     }
 
@@ -212,7 +227,7 @@ impl NodeLifecycle {
             .lock()
             .entry(objects::name(&node.metadata).to_owned())
             .or_insert_with(|| self.uptime.now());
-        self.uptime.until(heard.saturating_add(grace))
+        self.uptime.until_overdue(heard.saturating_add(grace))
     }
 
     /// Says on a silent node that nothing is known of it; gives the node as it is then.
@@ -323,7 +338,14 @@ impl Reconcile for NodeLifecycle {
         let Some(node) = self.nodes.get(key) else {
             return Ok(());
         };
-        let left = self.patience(&node);
+        let mut left = self.patience(&node);
+        if left.is_zero() && ready_status(&node) != Some("Unknown") {
+            match self.client.get::<Lease>(Some(LEASES), key).await {
+                Err(status) if status.is_not_found() => {}
+                lease => self.note(&lease?),
+            }
+            left = self.patience(&node);
+        }
         let silent = left.is_zero();
         let node = if silent {
             Arc::new(self.silence(&node).await?)

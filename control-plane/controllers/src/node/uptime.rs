@@ -1,6 +1,7 @@
-//! The clock of node grace periods and tolerations. It runs only while the leader can record heartbeats.
+//! The clock of node grace periods and tolerations. It runs only while the servers can record heartbeats.
 //!
-//! The only server stays the leader through a pause or a disk fault. That time says nothing about its nodes.
+//! The only server stays the leader through a pause or a disk fault, and any server may keep nodes waiting. That time
+//! says nothing about the nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,9 +13,15 @@ use tokio::time::Instant;
 const MIN_TICK: Duration = Duration::from_millis(250);
 const MAX_TICK: Duration = Duration::from_secs(5);
 
+/// Knows how the servers cope with their nodes.
+pub trait Heartbeats: std::fmt::Debug + Send + Sync {
+    /// How long the slowest server may have held a heartbeat back. `None` while one does not receive them all.
+    fn delay(&self) -> Option<Duration>;
+}
+
 /// See the module. Clones share it.
 #[derive(Clone)]
-pub(crate) struct Uptime(Arc<Mutex<State>>);
+pub(crate) struct Uptime(Arc<Mutex<State>>, Option<Arc<dyn Heartbeats>>);
 
 struct State {
     tick: Duration,
@@ -33,13 +40,19 @@ impl State {
 
 impl Uptime {
     /// A clock at zero.
-    pub(crate) fn new() -> Self {
-        Self(Arc::new(Mutex::new(State {
+    pub(crate) fn new(heartbeats: Option<Arc<dyn Heartbeats>>) -> Self {
+        let state = State {
             tick: MAX_TICK,
             ticked: Instant::now(),
             counted: Duration::ZERO,
             budget: MAX_TICK,
-        })))
+        };
+        Self(Arc::new(Mutex::new(state)), heartbeats)
+    }
+
+    fn delay(&self) -> Option<Duration> {
+        let heartbeats = self.1.as_ref();
+        heartbeats.map_or(Some(Duration::ZERO), |it| it.delay())
     }
 
     /// Lets a pause use up at most a fifth of this grace period.
@@ -63,21 +76,35 @@ impl Uptime {
         left
     }
 
+    /// Like [`Self::until`], for a heartbeat that was due at `deadline` and may still be in a server's hands.
+    pub(crate) fn until_overdue(&self, deadline: Duration) -> Duration {
+        let left = self.until(deadline);
+        if !left.is_zero() {
+            return left;
+        }
+        let left = self
+            .delay()
+            .map(|it| self.until(deadline.saturating_add(it)));
+        // The delay may shrink meanwhile.
+        left.unwrap_or(Duration::MAX).min(self.0.lock().tick)
+    }
+
     /// Advances the clock. Never returns.
-    pub(crate) async fn run(self, can_commit: watch::Receiver<bool>) {
+    pub(crate) async fn run(self, mut can_commit: watch::Receiver<bool>) {
         loop {
+            let can_record = *can_commit.borrow_and_update();
+            let runs = can_record && self.delay().is_some();
             let tick = {
                 let (mut state, now) = (self.0.lock(), Instant::now());
                 state.counted = state.read(now);
                 state.ticked = now;
-                state.budget = if *can_commit.borrow() {
-                    state.tick * 2
-                } else {
-                    Duration::ZERO
-                };
+                state.budget = if runs { state.tick * 2 } else { Duration::ZERO };
                 state.tick
             };
-            tokio::time::sleep(tick).await;
+            tokio::select! {
+                () = tokio::time::sleep(tick) => {}
+                Ok(()) = can_commit.changed() => {}
+            }
         }
     }
 }
@@ -88,10 +115,50 @@ mod tests {
 
     use super::*;
 
+    impl Heartbeats for Mutex<Option<Duration>> {
+        fn delay(&self) -> Option<Duration> {
+            *self.lock()
+        }
+    }
+
+    /// How long after its last heartbeat a node is overdue, if the servers have `delay` during these seconds.
+    async fn overdue_after(delay: Option<u64>, (from, to): (u64, u64)) -> u64 {
+        const GRACE: Duration = Duration::from_secs(50);
+        let servers = Arc::new(Mutex::new(Some(Duration::ZERO)));
+        let (uptime, began) = (Uptime::new(Some(servers.clone())), Instant::now());
+        let script = async {
+            sleep(Duration::from_secs(from)).await;
+            *servers.lock() = delay.map(Duration::from_secs);
+            sleep(Duration::from_secs(to - from)).await;
+            *servers.lock() = Some(Duration::ZERO);
+            std::future::pending::<()>().await;
+        };
+        let overdue = async {
+            while !uptime.until_overdue(GRACE).is_zero() {
+                sleep(uptime.until_overdue(GRACE)).await;
+            }
+        };
+        tokio::select! {
+            () = script => {}
+            () = uptime.clone().run(watch::channel(true).1) => {}
+            () = overdue => {}
+        }
+        began.elapsed().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn time_that_any_server_loses_does_not_count_against_a_node() {
+        assert_eq!(overdue_after(Some(0), (1, 1000)).await, 50, "healthy");
+        assert_eq!(overdue_after(Some(16), (1, 1000)).await, 66, "slow writes");
+        assert_eq!(overdue_after(Some(900), (1, 99)).await, 100, "a late write");
+        assert_eq!(overdue_after(None, (11, 611)).await, 650, "admission");
+        assert_eq!(overdue_after(None, (49, 99)).await, 100, "just in time");
+    }
+
     #[tokio::test(start_paused = true)]
     async fn pauses_and_outages_are_not_counted() {
         const HOUR: Duration = Duration::from_hours(1);
-        let (uptime, can_commit) = (Uptime::new(), watch::Sender::new(true));
+        let (uptime, can_commit) = (Uptime::new(None), watch::Sender::new(true));
         uptime.set_grace(Duration::from_secs(10));
         tokio::spawn(uptime.clone().run(can_commit.subscribe()));
         sleep(HOUR).await;
