@@ -8,10 +8,12 @@
 //! Nodes of the fleet send a whole status every minute, five times as often as real ones, so that
 //! a minute's measurement has its share of them.
 
+use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -193,12 +195,29 @@ fn limited(name: &str, unit: &'static str, sample: f64, aim: f64, must: f64) -> 
     }
 }
 
+/// Names of nodes. Clones share them.
+#[derive(Clone, Default)]
+pub(super) struct Names(Arc<Mutex<BTreeSet<String>>>);
+
+impl Names {
+    pub(super) fn add(&self, name: &str) {
+        let mut names = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        names.insert(name.to_owned());
+    }
+
+    pub(super) fn all(&self) -> BTreeSet<String> {
+        let names = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        names.clone()
+    }
+}
+
 /// The process of hollow nodes.
 pub(super) struct Fleet {
     child: Child,
     /// Closing it ends the fleet.
     stdin: Option<ChildStdin>,
     lines: Receiver<String>,
+    pub(super) unreachable: Names,
     log: PathBuf,
     _memory: tempfile::TempDir,
 }
@@ -215,10 +234,14 @@ impl Fleet {
         let stdin = child.stdin.take();
         let out = BufReader::new(child.stdout.take().context("its output")?);
         let (send, lines) = channel();
+        let unreachable = Names::default();
+        let marked = unreachable.clone();
         std::thread::spawn(move || {
             for line in out.lines().map_while(Result::ok) {
                 if let Some(progress) = line.strip_prefix("progress ") {
                     println!("fleet: {progress}");
+                } else if let Some(node) = line.strip_prefix("unreachable ") {
+                    marked.add(node);
                 }
                 if send.send(line).is_err() {
                     return;
@@ -229,6 +252,7 @@ impl Fleet {
             child,
             stdin,
             lines,
+            unreachable,
             log,
             _memory: memory,
         })
@@ -283,7 +307,6 @@ impl Fleet {
 
 fn check_line(line: &str) -> Result<()> {
     match line.split_once(' ') {
-        Some(("unreachable", node)) => bail!("the running node {node} was marked unreachable"),
         Some(("refused", error)) => bail!("a node's report was refused: {error}"),
         _ => Ok(()),
     }

@@ -15,12 +15,13 @@ use serde_json::{Value, json};
 
 use super::fleet::{Fleet, build_fleet, plain, seconds};
 use super::http::Request;
-use super::memory::{cpu_ticks, peak_rss_mib};
+use super::memory::{cpu_ticks, peak_rss_mib, rss_mib};
 use super::{Figure, report};
 use client::{Client, VERBS};
 use cluster::{Cluster, SERVERS, address};
 
 const APPS: &str = "/apis/apps/v1/namespaces/default";
+const FIRST_POD: &str = "/api/v1/pods?limit=1";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 /// One of them is a DaemonSet's.
 const PODS_PER_NODE: u32 = 30;
@@ -30,8 +31,10 @@ const CONCURRENCY: u32 = 8;
 /// Two heartbeats of each node.
 const IDLE: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(100);
-/// For one object to reach its state.
-const TIMEOUT: Duration = Duration::from_mins(5);
+/// How long the cluster may make no progress. Nothing limits the total time.
+const STALL_TIMEOUT: Duration = Duration::from_mins(10);
+/// Between two lines of progress, and two checks of a wait for progress.
+const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 /// Kubernetes' objective for the p99 of a request for one object.
 const P99_TARGET_MS: f64 = 1000.0;
 
@@ -51,6 +54,7 @@ pub(crate) struct Options {
 pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
     crate::cluster::need_root()?;
     let program = options.fleet.map_or_else(|| build_fleet(workspace), Ok)?;
+    let program = program.canonicalize().context("invalid --fleet")?;
     let cluster = Cluster::start(&crate::binary(workspace, options.pintle)?)?;
     let logs = crate::target_dir(workspace).join("bench/scale");
     std::fs::create_dir_all(&logs)?;
@@ -60,7 +64,7 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
         "/api/v1/namespaces/default/configmaps",
         &object,
     ))?;
-    let token = cluster.pintle(&["token", "create", "--ttl", "1h"])?;
+    let token = cluster.pintle(&["token", "create", "--ttl", "12h"])?;
     let servers: Vec<_> = (0..SERVERS).map(address).collect();
     let mut command = cluster.load.command(program);
     command.args([&servers.join(","), token.trim(), &options.nodes.to_string()]);
@@ -101,27 +105,43 @@ impl Run<'_> {
             sleep(IDLE);
             Ok(())
         })?;
-        self.phase("failover", |_| fail_over(cluster, api, nodes))?;
+        self.phase("backup", |_| cluster.pintle(&["backup", "now"]).map(drop))?;
+        self.phase("restart", |_| {
+            cluster.restart()?;
+            wait_recovery(api, "restart", nodes)
+        })?;
+        self.phase("failover", |_| {
+            cluster.kill_leader()?;
+            wait_recovery(api, "failover", nodes)
+        })?;
         self.phase("deletion", |fleet| {
+            (kept..nodes).for_each(|node| cluster.stopped.add(&format!("hollow-{node:05}")));
             fleet.stop_from(kept)?;
             delete_nodes(cluster, kept, nodes)?;
             for node in kept..nodes {
-                wait(api, &pods_of(node), |list| list["items"] == json!([]))?;
+                wait(api, &pods_of(node), items)?;
             }
             for number in 0..replicated.div_ceil(REPLICAS) {
                 wait_ready(api, &format!("load-{number}"))?;
             }
             wait_daemons(api, kept)
         })?;
-        // The pods themselves must agree with their controllers. The one that is listed makes up for the failover's.
-        wait(api, "/api/v1/pods?limit=1", |list| {
-            list["metadata"]["remainingItemCount"] == replicated + kept
+        // The pods themselves must agree with their controllers. The restart and the failover have added one each.
+        wait(api, FIRST_POD, |list| {
+            pod_count(list).abs_diff(u64::from(replicated + kept) + 2)
         })?;
         wait(
             api,
             "/api/v1/pods?fieldSelector=status.phase!=Running",
-            |list| list["items"] == json!([]),
+            items,
         )?;
+        let marked = self.fleet.unreachable.all();
+        ensure!(
+            marked.is_empty(),
+            "{} running nodes were marked NotReady, such as {:?}",
+            marked.len(),
+            marked.first()
+        );
         let memory = peak_rss_mib(self.fleet.pid())?;
         self.figures
             .push(plain("hollow nodes, peak RSS", "MiB", memory));
@@ -136,28 +156,37 @@ impl Run<'_> {
     ) -> Result<()> {
         let (cluster, nodes, pid) = (self.cluster, self.nodes, self.fleet.pid());
         let (started, done) = (Instant::now(), AtomicBool::new(false));
+        let marked = self.fleet.unreachable.clone();
         let before = (cluster.cpu_ticks()?, cpu_ticks(pid)?);
         let (took, latencies) = thread::scope(|scope| {
             let probe = scope.spawn(|| self.probe.probe(nodes, &done));
             let work = scope.spawn(|| work(&mut self.fleet).map(|()| started.elapsed()));
+            let mut report_due = Duration::ZERO;
+            let mut guard = || {
+                let (available, elapsed) = (cluster.guard()?, started.elapsed());
+                if elapsed >= report_due {
+                    report_due = elapsed + REPORT_INTERVAL;
+                    cluster.find_marked(&marked);
+                    println!(
+                        "scale: {name}: {} s; RSS of the servers {:.0?} and of the nodes {:.0} MiB, {available} MiB available; {} nodes ever marked NotReady",
+                        elapsed.as_secs(),
+                        cluster.rss()?,
+                        rss_mib(pid).context("the hollow nodes have exited")?,
+                        marked.all().len()
+                    );
+                }
+                sleep(POLL);
+                anyhow::Ok(())
+            };
             let guarded = (0_u64..)
                 .take_while(|_| !work.is_finished())
-                .try_for_each(|tick| {
-                    let available = cluster.guard_memory()?;
-                    if tick % 100 == 0 {
-                        println!(
-                            "scale: {name}: {} s, {available} MiB available",
-                            started.elapsed().as_secs()
-                        );
-                    }
-                    sleep(POLL);
-                    anyhow::Ok(())
-                });
+                .try_for_each(|_| guard());
             done.store(true, Ordering::Relaxed);
             guarded.and_then(|()| Ok((join(work)?, join(probe)?)))
         })
         .with_context(|| format!("phase {name} failed"))?;
         self.fleet.check()?;
+        cluster.find_marked(&marked);
         let peaks = cluster.take_peaks()?;
         let figure = |what: &str, unit, value| plain(&format!("{name}: {what}"), unit, value);
         let mut figures = vec![
@@ -178,6 +207,7 @@ impl Run<'_> {
                 peaks.iter().copied().fold(0.0, f64::max),
             ),
             figure("peak RSS of all servers", "MiB", peaks.iter().sum()),
+            figure("ever marked NotReady", "nodes", marked.all().len() as f64),
         ];
         for (verb, sorted) in VERBS.iter().zip(&latencies) {
             let p99 = sorted[(sorted.len() * 99).div_ceil(100) - 1];
@@ -231,22 +261,21 @@ fn start_pods(api: &mut Client<'_>, fleet: &Fleet, pods: u32) -> Result<()> {
     Ok(())
 }
 
-/// Kills the leader, and waits until a new Deployment runs and every node has renewed its Lease.
-fn fail_over(cluster: &Cluster, api: &mut Client<'_>, nodes: u32) -> Result<()> {
+/// Waits until a new Deployment runs and every node has renewed its Lease.
+fn wait_recovery(api: &mut Client<'_>, phase: &str, nodes: u32) -> Result<()> {
     let revision = |object: &Value| {
         object["metadata"]["resourceVersion"]
             .as_str()?
             .parse::<u64>()
             .ok()
     };
-    cluster.kill_leader()?;
     let started = Instant::now();
     let elected =
         revision(&api.get(&format!("{LEASES}?limit=1"))?).context("no resourceVersion")?;
-    create(api, "Deployment", "failover", Some(1))?;
-    wait_ready(api, "failover")?;
+    create(api, "Deployment", phase, Some(1))?;
+    wait_ready(api, phase)?;
     println!(
-        "scale: failover: a new Deployment is ready after {:.1?}",
+        "scale: {phase}: a new Deployment is ready after {:.1?}",
         started.elapsed()
     );
     wait(api, LEASES, |list| {
@@ -256,7 +285,8 @@ fn fail_over(cluster: &Cluster, api: &mut Client<'_>, nodes: u32) -> Result<()> 
                 .as_str()
                 .is_some_and(|it| it.starts_with("hollow-"))
         });
-        hollow.filter(|it| revision(it) > Some(elected)).count() == nodes as usize
+        let renewed = hollow.filter(|it| revision(it) > Some(elected));
+        u64::from(nodes).abs_diff(renewed.count() as u64)
     })
 }
 
@@ -311,31 +341,59 @@ fn create(api: &mut Client<'_>, kind: &str, name: &str, replicas: Option<u32>) -
 
 fn wait_ready(api: &mut Client<'_>, name: &str) -> Result<()> {
     wait(api, &format!("{APPS}/deployments/{name}"), |it| {
-        let ready = &it["status"]["readyReplicas"];
-        ready.is_number() && *ready == it["spec"]["replicas"]
+        let wanted = it["spec"]["replicas"].as_u64().unwrap_or(u64::MAX);
+        wanted.abs_diff(ready_replicas(it))
     })
 }
 
 fn wait_daemons(api: &mut Client<'_>, nodes: u32) -> Result<()> {
     wait(api, &format!("{APPS}/daemonsets/daemon"), |it| {
-        it["status"]["numberReady"] == nodes
+        let ready = it["status"]["numberReady"].as_u64();
+        ready.unwrap_or(0).abs_diff(nodes.into())
     })
 }
 
-/// Polls an object or a list. Unlike `Wait`, it gives up at the first error.
-fn wait(api: &mut Client<'_>, path: &str, holds: impl Fn(&Value) -> bool) -> Result<()> {
-    let started = Instant::now();
+fn ready_replicas(deployment: &Value) -> u64 {
+    deployment["status"]["readyReplicas"].as_u64().unwrap_or(0)
+}
+
+fn items(list: &Value) -> u64 {
+    let items = list["items"].as_array();
+    items.map_or(u64::MAX, |it| it.len() as u64)
+}
+
+/// From the response to [`FIRST_POD`].
+fn pod_count(list: &Value) -> u64 {
+    let remaining = list["metadata"]["remainingItemCount"].as_u64();
+    items(list).saturating_add(remaining.unwrap_or(0))
+}
+
+/// Polls an object or a list until nothing is `missing`. Gives up at the first error, or if neither that number nor those of
+/// all pods and of the ready ones change: the controllers may do other work first.
+fn wait(api: &mut Client<'_>, path: &str, missing: impl Fn(&Value) -> u64) -> Result<()> {
+    let (mut checked, mut advanced, mut position) = (Instant::now(), Instant::now(), None);
     loop {
         let asked = Instant::now();
-        let object = api.get(path)?;
-        if holds(&object) {
+        let missing = missing(&api.get(path)?);
+        if missing == 0 {
             return Ok(());
         }
+        sleep((3 * asked.elapsed()).clamp(POLL, 50 * POLL));
+        if checked.elapsed() < REPORT_INTERVAL {
+            continue;
+        }
+        let deployments = api.get(&format!("{APPS}/deployments"))?;
+        let deployments = deployments["items"].as_array().into_iter().flatten();
+        let ready: u64 = deployments.map(ready_replicas).sum();
+        let pods = pod_count(&api.get(FIRST_POD)?);
+        println!("scale: {pods} pods, {ready} ready replicas; waiting for {missing} of {path}");
+        checked = Instant::now();
+        if position.replace((missing, pods, ready)) != position {
+            advanced = checked;
+        }
         ensure!(
-            started.elapsed() < TIMEOUT,
-            "timed out waiting for {path}: {}",
-            object.get("status").unwrap_or(&object["metadata"])
+            advanced.elapsed() < STALL_TIMEOUT,
+            "no progress for {STALL_TIMEOUT:?} while waiting for {missing} of {path}"
         );
-        sleep((3 * asked.elapsed()).clamp(POLL, 20 * POLL));
     }
 }

@@ -8,10 +8,10 @@ use anyhow::{Context, Result, anyhow, bail};
 use serde_json::{Value, json};
 
 use super::cluster::{Cluster, SERVERS, address};
-use super::pods_of;
+use super::{STALL_TIMEOUT, pods_of};
 use crate::bench::http::{Connection, JSON, Request};
 
-/// For a request with all its retries.
+/// For one attempt.
 const TIMEOUT: Duration = Duration::from_mins(2);
 const PAUSE: Duration = Duration::from_millis(50);
 /// The probe's requests.
@@ -43,7 +43,7 @@ impl<'a> Client<'a> {
     pub(super) fn call(&mut self, request: &Request) -> Result<Vec<u8>> {
         let (started, mut is_retry) = (Instant::now(), false);
         loop {
-            self.cluster.check_memory()?;
+            self.cluster.check()?;
             let error = match self.exchange(request) {
                 Ok((200..300, body)) => return Ok(body),
                 // An earlier attempt has created or deleted the object.
@@ -52,11 +52,12 @@ impl<'a> Client<'a> {
                 Ok((code, body)) => bail!("{code}: {}", String::from_utf8_lossy(&body)),
                 Err(error) => error,
             };
-            if started.elapsed() > TIMEOUT {
+            if started.elapsed() > STALL_TIMEOUT {
                 return Err(error).context("no server responds");
             }
             (self.server, self.connection, is_retry) = ((self.server + 1) % SERVERS, None, true);
-            sleep(PAUSE);
+            // Each attempt starts a process.
+            sleep((started.elapsed() / 10).clamp(PAUSE, 40 * PAUSE));
         }
     }
 

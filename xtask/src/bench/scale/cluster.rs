@@ -2,16 +2,17 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::process::{Child, Command};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use anyhow::{Context, Result, bail};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-use pintle_lab::{Instance, Lan, Machine, Nic, SHARED_DISK};
+use pintle_lab::{Instance, Lan, Machine, Nic, SHARED_DISK, Wait};
 use serde_json::Value;
 
+use super::{POLL, STALL_TIMEOUT};
+use crate::bench::fleet::Names;
 use crate::bench::http;
-use crate::bench::memory::{cpu_ticks, peak_rss_mib, reset_peak_rss};
+use crate::bench::memory::{cpu_ticks, peak_rss_mib, reset_peak_rss, rss_mib};
 use crate::command::output;
 
 pub(super) const SERVERS: u8 = 3;
@@ -24,16 +25,57 @@ pub(super) fn address(server: u8) -> String {
 struct Server {
     machine: Machine,
     instance: Instance,
-    /// Never reaped, so a dead server's CPU time can still be read.
-    pid: u32,
+    config: String,
+    process: Mutex<Process>,
+}
+
+#[derive(Default)]
+struct Process {
+    /// `None` once it was killed.
+    child: Option<Child>,
+    /// The CPU time of the processes that were killed.
+    earlier_ticks: u64,
+}
+
+impl Server {
+    fn daemon(&self) -> Result<Command> {
+        self.instance.daemon(&["server"], &self.config)
+    }
+
+    fn process(&self) -> MutexGuard<'_, Process> {
+        self.process.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn kill(&self) -> Result<()> {
+        let mut process = self.process();
+        if let Some(mut child) = process.child.take() {
+            process.earlier_ticks += cpu_ticks(child.id())?;
+            child.kill()?;
+            child.wait()?;
+        }
+        Ok(())
+    }
+
+    /// `None` if it was killed. Fails if it has exited by itself.
+    fn measure<T>(&self, measure: impl Fn(u32) -> Result<T>) -> Result<Option<T>> {
+        let mut process = self.process();
+        let Some(child) = &mut process.child else {
+            return Ok(None);
+        };
+        if let Some(status) = child.try_wait()? {
+            bail!("{} has exited with {status}", self.machine.name());
+        }
+        measure(child.id()).map(Some)
+    }
 }
 
 pub(super) struct Cluster {
     servers: Vec<Server>,
     pub(super) load: Machine,
-    killed: OnceLock<u32>,
-    /// The available MiB when the run was stopped.
-    shortage: OnceLock<u64>,
+    /// The nodes that were stopped on purpose.
+    pub(super) stopped: Names,
+    /// Why the run was stopped.
+    failure: OnceLock<String>,
     _lan: Lan,
 }
 
@@ -48,23 +90,25 @@ impl Cluster {
             let config = format!(
                 "{SHARED_DISK}nodeName: {name}\nbind: 198.18.0.{host}\npodCidr: 10.128.0.0/9"
             );
-            let mut daemon = instance.daemon(&["server"], &config)?;
+            let server = Server {
+                machine,
+                instance,
+                config,
+                process: Mutex::default(),
+            };
+            let mut daemon = server.daemon()?;
             if let Some(first) = servers.first() {
                 first.instance.invite(&mut daemon, "server", &address(0))?;
             }
-            let pid = instance.start(daemon)?.id();
-            servers.push(Server {
-                machine,
-                instance,
-                pid,
-            });
+            server.process().child = Some(server.instance.start(daemon)?);
+            servers.push(server);
         }
         let load = Machine::on(&lan, "load", [Nic::new(0, 9)])?;
         let cluster = Self {
             servers,
             load,
-            killed: OnceLock::new(),
-            shortage: OnceLock::new(),
+            stopped: Names::default(),
+            failure: OnceLock::new(),
             _lan: lan,
         };
         let first = &cluster.servers[0].instance;
@@ -83,40 +127,69 @@ impl Cluster {
     }
 
     pub(super) fn kill_leader(&self) -> Result<()> {
-        let members: Vec<Value> =
-            serde_json::from_str(&self.pintle(&["member", "list", "-o", "json"])?)?;
-        let leads = |host| {
-            members
-                .iter()
-                .any(|it| it["leader"] == true && it["address"] == format!("198.18.0.{host}:2380"))
-        };
-        let pid = self.servers[(1..=SERVERS).position(leads).context("no leader")?].pid;
-        self.killed.get_or_init(|| pid);
-        Ok(kill(Pid::from_raw(pid.try_into()?), Signal::SIGKILL)?)
+        let wait = Wait::up_to(STALL_TIMEOUT).every(10 * POLL);
+        let leader = wait.retry("a leader", || {
+            let members: Vec<Value> =
+                serde_json::from_str(&self.pintle(&["member", "list", "-o", "json"])?)?;
+            let leads = |host| {
+                let address = format!("198.18.0.{host}:2380");
+                members
+                    .iter()
+                    .any(|it| it["leader"] == true && it["address"] == address)
+            };
+            (1..=SERVERS).position(leads).context("no leader")
+        })?;
+        self.stopped.add(self.servers[leader].machine.name());
+        self.servers[leader].kill()
+    }
+
+    /// Kills all servers, and then starts them. Does not wait until they serve.
+    pub(super) fn restart(&self) -> Result<()> {
+        self.servers.iter().try_for_each(Server::kill)?;
+        for server in &self.servers {
+            server.process().child = Some(server.instance.spawn(server.daemon()?)?);
+        }
+        Ok(())
+    }
+
+    fn measure<T>(&self, measure: impl Fn(u32) -> Result<T>) -> Result<Vec<T>> {
+        let all = self.servers.iter().map(|it| it.measure(&measure));
+        all.filter_map(Result::transpose).collect()
     }
 
     /// Of all servers together.
     pub(super) fn cpu_ticks(&self) -> Result<u64> {
-        self.servers.iter().map(|it| cpu_ticks(it.pid)).sum()
+        let earlier = self.servers.iter().map(|it| it.process().earlier_ticks);
+        Ok(self.measure(cpu_ticks)?.into_iter().chain(earlier).sum())
+    }
+
+    /// The RSS of each running server, in MiB.
+    pub(super) fn rss(&self) -> Result<Vec<f64>> {
+        self.measure(rss_mib)
     }
 
     /// The peak RSS of each running server since the last call, in MiB.
     pub(super) fn take_peaks(&self) -> Result<Vec<f64>> {
-        let running = self
-            .servers
-            .iter()
-            .filter(|it| self.killed.get() != Some(&it.pid));
-        running
-            .map(|it| {
-                let peak = peak_rss_mib(it.pid)
-                    .with_context(|| format!("{} has exited", it.machine.name()))?;
-                reset_peak_rss(it.pid).map(|()| peak)
-            })
-            .collect()
+        self.measure(|pid| {
+            let peak = peak_rss_mib(pid)?;
+            reset_peak_rss(pid).map(|()| peak)
+        })
     }
 
-    /// Kills every machine if memory is short. Returns the available MiB.
-    pub(super) fn guard_memory(&self) -> Result<u64> {
+    /// Adds the running nodes that the node controller has marked. A node without a session may never learn of that.
+    pub(super) fn find_marked(&self, marked: &Names) {
+        let stopped = self.stopped.all();
+        for server in &self.servers {
+            let log = server.instance.log();
+            let nodes = log.lines().filter_map(marked_node);
+            for node in nodes.filter(|it| !stopped.contains(*it)) {
+                marked.add(node);
+            }
+        }
+    }
+
+    /// Kills every machine if memory is short or a server has exited. Returns the available MiB.
+    pub(super) fn guard(&self) -> Result<u64> {
         let text = fs::read_to_string("/proc/meminfo")?;
         let mut words = text
             .split_whitespace()
@@ -126,16 +199,26 @@ impl Cluster {
             .context("/proc/meminfo has no MemAvailable")?
             .parse::<u64>()?
             / 1024;
-        if available < MIN_AVAILABLE_MIB && self.shortage.set(available).is_ok() {
+        let failure = if available < MIN_AVAILABLE_MIB {
+            Some(format!(
+                "only {available} MiB of memory were available; use fewer --nodes"
+            ))
+        } else {
+            self.measure(|_| Ok(())).err().map(|it| it.to_string())
+        };
+        if let Some(failure) = failure
+            && self.failure.set(failure).is_ok()
+        {
             self.load.kill()?;
             self.servers.iter().try_for_each(|it| it.machine.kill())?;
         }
-        self.check_memory().map(|()| available)
+        self.check().map(|()| available)
     }
 
-    pub(super) fn check_memory(&self) -> Result<()> {
-        if let Some(left) = self.shortage.get() {
-            bail!("stopped because only {left} MiB of memory were available; use fewer --nodes");
+    /// Fails once the [guard](Self::guard) has stopped the run.
+    pub(super) fn check(&self) -> Result<()> {
+        if let Some(failure) = self.failure.get() {
+            bail!("stopped because {failure}");
         }
         Ok(())
     }
@@ -149,4 +232,11 @@ impl Cluster {
         }
         Ok(())
     }
+}
+
+/// The node that a line of a server's log marks as unreachable.
+fn marked_node(line: &str) -> Option<&str> {
+    let (_, fields) = line.split_once("node stopped sending heartbeats")?;
+    let (_, rest) = fields.split_once("node=")?;
+    Some(rest.split_whitespace().next()?.trim_matches('"'))
 }
