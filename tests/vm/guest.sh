@@ -67,6 +67,7 @@ esac
 echo "vm: kernel $(uname -r), controllers $(cat /sys/fs/cgroup/cgroup.controllers)"
 # The kernel passes its parameter `suite` on as a variable.
 if [ "${suite:-}" = limits ]; then . /vm/limits.sh; finish; fi
+if [ "${suite:-}" = saturation ]; then . /vm/saturation.sh; fi
 if [ "${suite:-}" = wireguard ]; then . /vm/wireguard.sh; finish; fi
 if [ "${suite:-}" = arm64 ]; then . /vm/arm64.sh; fi
 if ALL_CHECKS; then . /vm/isolation.sh; fi

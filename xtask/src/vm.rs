@@ -39,7 +39,7 @@ const NEEDS: [(&str, &str); 5] = [
 ];
 
 /// What the node uses of the kernel that Debian builds as modules.
-const MODULES: [&str; 16] = [
+const MODULES: [&str; 17] = [
     // A soft dependency of netfilter, which modules.dep does not list.
     "crc32c_generic",
     "veth",
@@ -57,6 +57,7 @@ const MODULES: [&str; 16] = [
     "vxlan",
     "fuse",
     "tun",
+    "mq_deadline",
 ];
 
 /// Which checks the guest runs.
@@ -66,7 +67,9 @@ pub(crate) enum Checks {
     Default,
     /// Those of requests and limits, in a boot of their own.
     Limits,
-    /// Both, and those of isolation.
+    /// Those of three servers beside pods that saturate the machine, in a boot of their own.
+    Saturation,
+    /// All three, and those of isolation.
     All,
     /// Those of [`wireguard`], which has two guests.
     WireGuard,
@@ -98,22 +101,36 @@ pub(crate) fn run_vm(
     for kernel in kernels.unwrap_or(Kernel::value_variants()) {
         let (image, modules) = kernel.unpacked(workspace, &dir)?;
         let initrd = initramfs(workspace, &dir, &debs, &stripped, &modules, checks)?;
-        if checks != Checks::Limits {
+        if matches!(checks, Checks::Default | Checks::All) {
             let log = dir.join(format!("console-{}.log", kernel.name()));
             let mut machine = qemu::machine(workspace, &image, "")?;
             console::run(machine.arg("-initrd").arg(&initrd), &log)?;
         }
-        if checks != Checks::Default {
+        if matches!(checks, Checks::Limits | Checks::All) {
             let log = dir.join(format!("console-{}-limits.log", kernel.name()));
-            let disk = tempfile::NamedTempFile::new_in(&dir)?;
-            disk.as_file().set_len(4 << 30)?;
-            quiet(Command::new("mke2fs").args(["-t", "ext4"]).arg(disk.path()))?;
+            let disk = empty_disk(&dir)?;
             let mut machine = qemu::machine(workspace, &image, "suite=limits")?;
             qemu::add_disk(&mut machine, disk.path());
             console::run(machine.arg("-initrd").arg(&initrd), &log)?;
         }
+        if matches!(checks, Checks::Saturation | Checks::All) {
+            let log = dir.join(format!("console-{}-saturation.log", kernel.name()));
+            let disk = empty_disk(&dir)?;
+            // As on an SD card, requests wait in the kernel's queue and not in the device's.
+            let parameters = "suite=saturation nvme.io_queue_depth=4";
+            let mut machine = qemu::machine(workspace, &image, parameters)?;
+            qemu::add_slow_disk(&mut machine, disk.path());
+            console::run(machine.arg("-initrd").arg(&initrd), &log)?;
+        }
     }
     Ok(())
+}
+
+fn empty_disk(dir: &Path) -> Result<tempfile::NamedTempFile> {
+    let disk = tempfile::NamedTempFile::new_in(dir)?;
+    disk.as_file().set_len(4 << 30)?;
+    quiet(Command::new("mke2fs").args(["-t", "ext4"]).arg(disk.path()))?;
+    Ok(disk)
 }
 
 /// Whether the last guest with this kernel hit a race of QEMU before 8.1, which a busy host makes likelier: a CPU executes

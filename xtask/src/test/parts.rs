@@ -22,7 +22,7 @@ pub(crate) enum Part {
     Networks,
     /// A short seed of `cargo xtask chaos`
     Chaos,
-    /// The data path, isolation and limits on both kernels
+    /// The data path, isolation, limits and saturated servers on both kernels
     Kernels,
     /// WireGuard between two VMs, with a capture of their link
     Wireguard,

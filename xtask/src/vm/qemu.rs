@@ -53,11 +53,21 @@ fn emulator(workspace: &Path, arch: Arch, kernel: &Path) -> Result<Command> {
 
 /// Attaches a raw image as /dev/nvme0n1. Debian's cloud kernel has that driver and ext4 built in.
 pub(super) fn add_disk(machine: &mut Command, image: &Path) {
+    add_drive(machine, image, "");
+}
+
+/// The same with the write speed of an SD card.
+pub(super) fn add_slow_disk(machine: &mut Command, image: &Path) {
+    let limits = ",throttling.bps-write=20000000,throttling.iops-write=500";
+    add_drive(machine, image, limits);
+}
+
+fn add_drive(machine: &mut Command, image: &Path, options: &str) {
     let image = image.to_string_lossy().replace(',', ",,");
     machine
         .args(["-device", "nvme,drive=root,serial=root", "-drive"])
         .arg(format!(
-            "id=root,if=none,format=raw,cache=unsafe,file={image}"
+            "id=root,if=none,format=raw,cache=unsafe,file={image}{options}"
         ));
 }
 
