@@ -14,7 +14,7 @@ use crate::{admin, snapshot, table};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MemberCommand {
-    /// List the servers with their role, health and lag in log entries
+    /// List the servers with their role, health, lag in log entries, and any slow disk, link or CPU
     #[command(alias = "ls")]
     List {
         /// Output format
@@ -121,8 +121,16 @@ pub(crate) async fn warn_if_member(instance: &Instance) {
 }
 
 fn text(members: &[Member]) -> Result<()> {
-    let mut rows =
-        vec![["ID", "ADDRESS", "ROLE", "HEALTH", "LAG", "THIS SERVER"].map(str::to_owned)];
+    let header = [
+        "ID",
+        "ADDRESS",
+        "ROLE",
+        "HEALTH",
+        "LAG",
+        "THIS SERVER",
+        "WARNINGS",
+    ];
+    let mut rows = vec![header.map(str::to_owned)];
     for member in members {
         let role = match (member.leader, member.voter) {
             (true, _) => "leader",
@@ -143,6 +151,7 @@ fn text(members: &[Member]) -> Result<()> {
                 .lag
                 .map_or_else(|| "-".to_owned(), |lag| lag.to_string()),
             if member.self_ { "yes" } else { "" }.to_owned(),
+            member.slow.join(", "),
         ]);
     }
     table::print(&rows)
@@ -160,6 +169,13 @@ fn json(members: &[Member]) -> Result<()> {
                 "self": member.self_,
                 "health": health(member),
                 "lag": member.lag,
+                "slow": member.slow,
+                "timing": member.timing.map(|it| serde_json::json!({
+                    "syncSeconds": it.sync,
+                    "roundTripSeconds": it.round_trip,
+                    "pauseSeconds": it.pause,
+                    "electionTimeoutSeconds": it.election_timeout,
+                })),
             })
         })
         .collect();

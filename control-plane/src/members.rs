@@ -1,7 +1,9 @@
 //! The store's members as `pintle member` and `pintle status` show and change them.
 
-use pintle_proto::admin::{Check, Health, Member};
+use pintle_proto::admin::{Check, Health, Member, MemberTiming};
 use pintle_store::{MemberHealth, MemberStatus, Store, StoreError};
+
+use crate::slow;
 
 /// Why a member was not removed.
 #[derive(Debug, thiserror::Error)]
@@ -39,18 +41,23 @@ impl Members {
 
     /// All members, with their health and lag.
     pub async fn list(&self) -> Vec<Member> {
-        let row = |MemberStatus {
-                       member,
-                       health,
-                       lag,
-                   }| Member {
-            id: member.id,
-            address: member.address,
-            voter: member.voter,
-            leader: member.leader,
-            self_: member.id == self.0.member_id(),
-            health: health.to_string(),
-            lag,
+        let row = |status: MemberStatus| Member {
+            id: status.member.id,
+            address: status.member.address,
+            voter: status.member.voter,
+            leader: status.member.leader,
+            self_: status.member.id == self.0.member_id(),
+            health: status.health.to_string(),
+            lag: status.lag,
+            slow: (status.timing.iter().flat_map(slow::parts))
+                .map(|it| it.to_string())
+                .collect(),
+            timing: status.timing.map(|it| MemberTiming {
+                sync: it.typical_sync.as_secs_f64(),
+                round_trip: it.typical_round_trip.as_secs_f64(),
+                pause: it.pause.as_secs_f64(),
+                election_timeout: it.election_timeout.as_secs_f64(),
+            }),
         };
         self.0
             .member_statuses()
@@ -94,8 +101,9 @@ impl Members {
 }
 
 fn check(status: &MemberStatus) -> Check {
+    let parts: Vec<_> = status.timing.iter().flat_map(slow::parts).collect();
     let hint = match status.health {
-        MemberHealth::Healthy => "",
+        MemberHealth::Healthy => parts.first().map_or("", |it| it.part.advice()),
         MemberHealth::Unknown => "it responds, but runs a release that does not report its health",
         MemberHealth::Unreachable => {
             "check that the server is running and that its Raft port is reachable from here"
@@ -110,11 +118,17 @@ fn check(status: &MemberStatus) -> Check {
     let lag = status
         .lag
         .map_or_else(|| "unknown".to_owned(), |lag| lag.to_string());
+    let mut detail = vec![
+        status.member.address.clone(),
+        status.health.to_string(),
+        format!("lag {lag}"),
+    ];
+    detail.extend(parts.iter().map(ToString::to_string));
     Check {
         component: "control plane".to_owned(),
         name: format!("store member {}", status.member.id),
         health: health.into(),
-        detail: format!("{}, {}, lag {lag}", status.member.address, status.health),
+        detail: detail.join(", "),
         hint: hint.to_owned(),
     }
 }

@@ -40,6 +40,7 @@ mod referent;
 mod refusal;
 mod report;
 mod scheduling;
+mod server;
 mod service;
 mod snapshot;
 mod storage;

@@ -331,7 +331,7 @@ pub struct ListMembersResponse {
     pub members: ::prost::alloc::vec::Vec<Member>,
 }
 /// A server, as a member of the group that keeps the cluster's state.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Member {
     #[prost(uint64, tag = "1")]
     pub id: u64,
@@ -352,6 +352,28 @@ pub struct Member {
     /// Log entries behind the most advanced member; unset if unknown.
     #[prost(uint64, optional, tag = "7")]
     pub lag: ::core::option::Option<u64>,
+    /// Unset if the member does not respond, or runs a release before 0.4.0.
+    #[prost(message, optional, tag = "8")]
+    pub timing: ::core::option::Option<MemberTiming>,
+    /// Its slow disk, link or CPU, each with its figure.
+    #[prost(string, repeated, tag = "9")]
+    pub slow: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// What a member has observed recently, in seconds.
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct MemberTiming {
+    /// A typical sync of its log.
+    #[prost(double, tag = "1")]
+    pub sync: f64,
+    /// A typical round trip to the other members.
+    #[prost(double, tag = "2")]
+    pub round_trip: f64,
+    /// The longest time in which its process did not run.
+    #[prost(double, tag = "3")]
+    pub pause: f64,
+    /// How long it would wait for a silent leader.
+    #[prost(double, tag = "4")]
+    pub election_timeout: f64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveMemberRequest {

@@ -9,4 +9,5 @@ pub mod error;
 pub mod formats;
 pub mod mountinfo;
 pub mod reason;
+pub mod slow;
 pub mod text;

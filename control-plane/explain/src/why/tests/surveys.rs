@@ -57,6 +57,22 @@ fn a_fault_is_listed_once_with_all_that_it_affects() {
 }
 
 #[test]
+fn a_slow_server_is_named_with_its_figure() {
+    let server =
+        |name| node(name, "", "True").replace("disk", "node-role.kubernetes.io/control-plane");
+    let fake = cluster(&[NAMESPACE, &server("s1"), &server("s2")]);
+    let annotations = serde_json::json!({
+        pintle_util::slow::ANNOTATION: r#"{"s2": [{"part": "disk", "millis": 160}]}"#,
+    });
+    let store = serde_json::json!({"metadata": {"name": "etcd-0", "annotations": annotations}});
+    fake.serve("/api/v1/componentstatuses/etcd-0", store.to_string());
+    let report = list(&fake, "");
+    assert_eq!(codes(&report), [Code::ServerSlow], "{report}");
+    let named = "server s2 has a slow disk (a sync takes 160ms)";
+    assert!(report.to_string().contains(named), "{report}");
+}
+
+#[test]
 fn a_namespace_has_only_its_own_problems() {
     let held = format!(
         "{{apiVersion: example.com/v1, kind: Widget,
