@@ -223,6 +223,10 @@ fn the_primary_network_keeps_services_dns_and_policies() {
                 .unwrap()
         })
     };
+    // Duplicate address detection changes the source address.
+    server.wait("the IPv6 addresses", |_| {
+        web.ip("address show tentative").unwrap().is_empty()
+    });
     let before = defaults();
     assert_eq!(before[0].matches("dev lan0").count(), 2, "{before:?}");
     let check = |server: &Node| {
