@@ -256,7 +256,7 @@ impl Engine {
                 }
                 _ => {}
             }
-            responses.push(ask(voter, BEAT, *newest));
+            responses.push(ask(voter, BEAT / 2, *newest));
         }
         if self.group.election.yields_until() > Some(last_sent) || self.group.hears_leader() {
             return Canvass::Abandoned;
@@ -268,7 +268,8 @@ impl Engine {
     async fn campaign(&self, limit: Duration) {
         let (group, election) = (&self.group, &self.group.election);
         let term = group.term() + 1;
-        tracing::info!(term, "starting an election");
+        let election_timeout = group.timings.election_timeout();
+        tracing::info!(term, ?election_timeout, "starting an election");
         election.state.lock().campaign = Some(term);
         group.turned();
         let mut turns = group.turns();

@@ -15,7 +15,7 @@ use super::group::{BEAT, PATIENCE};
 use crate::health::Timing;
 
 /// The election timeout of healthy machines: it outlasts a pause of 0.5 s, and replaces a leader within 1 s.
-pub(crate) const MIN_ELECTION_TIMEOUT: Duration = Duration::from_millis(700);
+pub(crate) const MIN_ELECTION_TIMEOUT: Duration = Duration::from_millis(650);
 /// The longest election timeout, and the longest wait for a response that needs no disk.
 pub(crate) const MAX_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// A sync counts as stalled after this time, unless syncs are known to be that slow.

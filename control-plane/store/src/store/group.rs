@@ -452,6 +452,7 @@ async fn a_leader_whose_entries_a_snapshot_replaced_can_lead_again() {
         sleep(Duration::from_millis(1)).await;
     }
     leads(&cluster.stores[&1], false).await;
+    cluster.leader().await;
     for at in 0..100 {
         put(&cluster.stores[&2], &at.to_string(), &"x".repeat(1000))
             .await
