@@ -4,13 +4,16 @@ use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pintle_proto::admin::{Check, Health};
 use pintle_upgrade::staged::protocol::AGENT_CHECK;
+use pintle_util::slow::{Part, Slow};
 use tokio::sync::Mutex;
 
 const TIMEOUT: Duration = Duration::from_secs(4);
+/// One sync says less than the median that a store keeps, so only a very slow one counts.
+const SLOW_SYNC: Duration = Duration::from_secs(1);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub(crate) struct DiskProbe {
@@ -61,7 +64,10 @@ impl DiskProbe {
             tokio::task::spawn_blocking(move || write(&file)).await?
         };
         let (health, detail, hint) = match tokio::time::timeout(TIMEOUT, probe).await {
-            Ok(Ok(())) => (Health::Ok, "writable".to_owned(), ""),
+            Ok(Ok(took)) => match Slow::of(Part::Disk, took).filter(|_| took >= SLOW_SYNC) {
+                Some(slow) => (Health::Degraded, slow.to_string(), slow.part.advice()),
+                None => (Health::Ok, "writable".to_owned(), ""),
+            },
             Ok(Err(error)) => (
                 Health::Failed,
                 format!("failed to write to the data directory: {error}"),
@@ -83,9 +89,12 @@ impl DiskProbe {
     }
 }
 
-fn write(path: &Path) -> io::Result<()> {
+/// Returns how long the sync took.
+fn write(path: &Path) -> io::Result<Duration> {
     let mut file = File::create(path)?;
     std::fs::remove_file(path)?;
     file.write_all(&[1; 4096])?;
-    file.sync_data()
+    let began = Instant::now();
+    file.sync_data()?;
+    Ok(began.elapsed())
 }
