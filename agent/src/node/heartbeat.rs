@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ContainerImage, NodeStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
+use pintle_kube_types::node_session::BEHIND_CONDITION;
 use pintle_progress::Stalled;
 use pintle_util::backoff::Backoff;
 use pintle_view::health::{State, Subsystem};
@@ -355,9 +356,13 @@ impl Heartbeat {
             .as_ref()
             .is_none_or(|sent| !object::same_news(sent, &status));
         let is_stale = self.state.node().is_some_and(|node| {
-            // A write of the previous agent process can land after this one's.
-            let stored = node.status.as_ref().is_some_and(|it| is_true(it, "Ready"));
-            stored != is_true(&status, "Ready") || object::has_stale_allocatable(&node, &status)
+            // A write of the previous agent process, or via a server that was paused, can land after a newer one.
+            let differs = |type_| {
+                node.status.as_ref().is_some_and(|it| is_true(it, type_)) != is_true(&status, type_)
+            };
+            differs("Ready")
+                || differs(BEHIND_CONDITION)
+                || object::has_stale_allocatable(&node, &status)
         });
         if !news && !due && !is_stale {
             // A volume may have left the list and returned since it was sent.
