@@ -548,6 +548,34 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn reads_do_not_pile_up_at_a_member_that_does_not_answer() {
+        let messages = Arc::new(());
+        let (_dir, log, remote) = leader(Stuck(Arc::clone(&messages))).await;
+        let mail = remote.mail.clone();
+        let mut peers = Peers { mail, log };
+        let mut rounds = futures_util::stream::FuturesUnordered::new();
+        for _ in 0..300 {
+            let mut client = peers.new_client(2, &BasicNode::default()).await;
+            let rpc = AppendEntriesRequest {
+                vote: Vote::new_committed(1, 1),
+                prev_log_id: None,
+                entries: Vec::new(),
+                leader_commit: None,
+            };
+            rounds.push(async move {
+                let sent = client.append_entries(rpc, RPCOption::new(SECOND));
+                sent.await.is_err()
+            });
+        }
+        while let Ok(Some(has_failed)) = timeout(SECOND * 60, rounds.next()).await {
+            assert!(has_failed);
+        }
+        let limit = crate::raft::network::MAX_CONFIRMATIONS;
+        assert_eq!(rounds.len(), limit);
+        assert_eq!(Arc::strong_count(&messages) - 2, limit);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn commits_do_not_pile_up_at_a_member_that_does_not_answer() {
         let messages = Arc::new(());
         let (_dir, _log, mut remote) = leader(Stuck(Arc::clone(&messages))).await;

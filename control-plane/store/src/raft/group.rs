@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use pintle_progress::Progress;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::catch_up::CatchUp;
@@ -93,6 +94,8 @@ pub(crate) struct Group {
     pub(crate) unsynced: Unsynced,
     /// As leader: the members that catch up from a snapshot.
     pub(crate) catch_up: CatchUp,
+    /// As leader: limits the leadership confirmations in flight to each member.
+    pub(crate) confirmations: Mutex<BTreeMap<u64, Arc<Semaphore>>>,
     /// Where what waits for the disk runs.
     pub(crate) background: Background,
     /// Tests that let a member crash: it stops without a last checkpoint.
@@ -129,6 +132,7 @@ impl Default for Group {
             disks: Mutex::default(),
             unsynced: Unsynced::default(),
             catch_up: CatchUp::default(),
+            confirmations: Mutex::default(),
             background: Background::default(),
             #[cfg(test)]
             crashed: AtomicBool::new(false),

@@ -20,6 +20,7 @@ use openraft::{BasicNode, LogId, OptionalSend, Snapshot, Vote};
 use pintle_proto::raft::{Kind, RaftRequest, Reason, Refusal};
 use pintle_util::error::chain;
 use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -41,6 +42,9 @@ const MAX_PAUSE: Duration = Duration::from_millis(600);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_mins(5);
 /// The installation syncs the whole snapshot, and gets the time of a disk as slow as this.
 const INSTALL_BYTES_PER_SECOND: u64 = 1 << 20;
+/// Leadership confirmations in flight to one member. They wait for its disk, also after a quorum has responded, and must
+/// leave some of the connection's 200 streams to heartbeats.
+pub(super) const MAX_CONFIRMATIONS: usize = 64;
 
 fn pauses() -> impl Iterator<Item = Duration> + Send {
     std::iter::successors(Some(PAUSE), |pause| Some(MAX_PAUSE.min(*pause * 2)))
@@ -151,6 +155,8 @@ pub(crate) struct Remote {
     told: Option<LogId<u64>>,
     /// The first entry that a probe found missing at the peer.
     missing: Option<LogId<u64>>,
+    /// No append was sent yet. openraft makes a client for each leadership confirmation, and keeps one for replication.
+    is_new: bool,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Peers {
@@ -169,6 +175,7 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
             announcer: Announcer::default(),
             told: None,
             missing: None,
+            is_new: true,
         }
     }
 }
@@ -224,6 +231,18 @@ impl Remote {
 
     async fn ask(&self, kind: Kind, body: Bytes) -> Result<Bytes, MailError> {
         self.mail.send(self.peer.clone(), kind, body).await
+    }
+
+    /// Waits for one of the [`MAX_CONFIRMATIONS`], for at most the election timeout.
+    async fn confirmation_slot(&self) -> Option<OwnedSemaphorePermit> {
+        let group = &self.mail.group;
+        let slots = {
+            let mut all = group.confirmations.lock();
+            let new = || Arc::new(Semaphore::new(MAX_CONFIRMATIONS));
+            Arc::clone(all.entry(self.peer.id).or_insert_with(new))
+        };
+        let slot = timeout(group.timings.election_timeout(), slots.acquire_owned());
+        slot.await.ok()?.ok()
     }
 
     async fn heartbeat(
@@ -364,6 +383,15 @@ impl RaftNetwork<TypeConfig> for Remote {
         _option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<u64>> {
         self.check_leading(&rpc.vote)?;
+        let _slot = if std::mem::take(&mut self.is_new) && rpc.entries.is_empty() {
+            let Some(slot) = self.confirmation_slot().await else {
+                let error = TransportError::unsent(&self.peer, "too many requests in flight");
+                return Err(unreachable(&error));
+            };
+            Some(slot)
+        } else {
+            None
+        };
         rpc.leader_commit = self.committed(rpc.leader_commit).await;
         if !rpc.entries.is_empty() {
             return match self.probe(&rpc).await? {

@@ -168,8 +168,8 @@ impl Sender<'_> {
             || self.heartbeats.has_legacy(limit) && appends()
     }
 
-    /// Falls silent, so that another member is elected: if this one's disk is stalled or its server hangs, and the
-    /// others do better; and once if its disk is full. If no member takes over, it goes on as well as it can.
+    /// Falls silent, so that another member is elected: if this one's log is stalled or waits for space, or its server
+    /// hangs, and the others do better; and once if its disk is full. If no member takes over, it goes on as well as it can.
     fn step_down_if_unfit(&mut self, shape: &ServerMetrics, limit: Duration) {
         let (engine, others) = (self.engine, &self.heartbeats);
         let group = &engine.group;
@@ -179,13 +179,15 @@ impl Sender<'_> {
             })
         };
         let runs = |id| others.reports(id, limit, |it| !it.is_hung);
+        let writes = |id| others.reports(id, limit, |it| it.disk != DiskState::Stalled);
         let is_full = engine.machine.space().is_full();
+        let is_stuck = engine.machine.space().is_stuck() && is_majority(shape, writes);
         let why =
             if group.timings.is_stalled_beside(Duration::ZERO) && is_majority(shape, is_faster) {
                 "its disk is stalled"
             } else if group.is_hung() && shape.membership_config.voter_ids().any(runs) {
                 "its API threads do not respond"
-            } else if is_full && !self.resigned {
+            } else if is_stuck || is_full && !self.resigned {
                 "its disk is full"
             } else {
                 return;
