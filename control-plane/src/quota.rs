@@ -181,7 +181,7 @@ impl StoreQuota {
             if let Some(revision) = history.advance(mark, store.compacted_revision(), budget) {
                 match store.compact(revision).await {
                     Ok(()) => {
-                        tracing::info!(revision, "compacted the history early to bound its size")
+                        tracing::info!(revision, "compacted the history early to bound its size");
                     }
                     Err(error) => tracing::debug!(%error, "failed to compact the history"),
                 }
@@ -218,7 +218,7 @@ impl StoreQuota {
                         self.update().await;
                     }
                     Ok(Err(error)) => {
-                        tracing::warn!(%error, "failed to measure the etcd API's keys")
+                        tracing::warn!(%error, "failed to measure the etcd API's keys");
                     }
                     Err(error) => tracing::warn!(%error, "failed to measure the etcd API's keys"),
                 }

@@ -11,6 +11,8 @@ const BASE_MEMORY: u64 = 128 * MIB;
 const MIN_MEMORY_QUOTA: u64 = 32 * MIB;
 /// A disk that is too small for this fills up, which the store survives.
 const MIN_DISK_QUOTA: u64 = 256 * MIB;
+/// The size of a ZFS dataset drifts with every write, and each new limit costs a write and restarts the reserve.
+const DISK_QUOTA_STEP: u64 = 64 * MIB;
 
 /// The other half is for requests, the reserve past the quota, and pods.
 pub(super) fn memory_quota(memory: u64) -> u64 {
@@ -21,7 +23,7 @@ pub(super) fn memory_quota(memory: u64) -> u64 {
 pub(super) fn disk_quota(data_dir: &Path) -> u64 {
     let size =
         rustix::fs::statvfs(data_dir).map_or(0, |it| it.f_blocks.saturating_mul(it.f_frsize));
-    (size / 4).max(MIN_DISK_QUOTA)
+    (size / 4 / DISK_QUOTA_STEP * DISK_QUOTA_STEP).max(MIN_DISK_QUOTA)
 }
 
 /// A field of `/proc/meminfo` or `/proc/self/status`, in bytes.
