@@ -114,7 +114,7 @@ impl Cluster {
         let set = |delay| {
             self.servers
                 .iter()
-                .for_each(|it| it.machine().set_sync_delay(delay))
+                .for_each(|it| it.machine().set_sync_delay(delay));
         };
         set(ms(600));
         std::thread::scope(|scope| {
