@@ -147,7 +147,9 @@ async fn refused_members(
     group: &Document,
     member: Option<&Document>,
 ) -> Vec<Cause> {
-    if group.condition(SCHEDULED)["reason"] != "WaitingForPods" {
+    // The scheduler does not report on a group of which it has seen no member.
+    let condition = group.condition(SCHEDULED);
+    if !condition.is_null() && condition["reason"] != "WaitingForPods" {
         return Vec::new();
     }
     let namespace = group.namespace();
