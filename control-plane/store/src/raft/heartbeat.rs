@@ -218,6 +218,13 @@ impl Heartbeats {
             .any(|(_, it)| it.disk == DiskState::Syncing)
     }
 
+    /// Whether a member has acknowledged this term, and none runs 0.3.0, whose timeout is fixed. Members that acknowledge
+    /// have the sender's figures.
+    pub(super) fn all_follow(&self) -> bool {
+        let mut latest = self.followers.values().filter_map(|it| it.latest);
+        latest.clone().next().is_some() && latest.all(|(_, it)| it.is_some())
+    }
+
     /// Whether a member of 0.3.0 responds.
     pub(super) fn has_legacy(&self, limit: Duration) -> bool {
         self.responses(limit).any(|(_, it)| it.is_none())

@@ -4,7 +4,7 @@
 //! membership to change and costs nothing.
 //!
 //! ```text
-//!   leader     a heartbeat per beat; it leads while a quorum responded within the election timeout
+//!   leader     a heartbeat per beat, fewer while timeouts are long; it leads while a quorum responded within the election timeout
 //!   candidate  a heartbeat per beat
 //!   follower   no heartbeat within the election timeout ─▶ it has no leader
 //!   any        the timer fires late ─▶ this process was paused, and that time is nobody's silence
@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::group::BEAT;
 use super::heartbeat::{DiskState, Heartbeats};
+use super::timing::heartbeat_interval;
 use super::{Engine, ServerMetrics, election, is_majority};
 
 /// A timer that fires no later than this is on time.
@@ -52,6 +53,7 @@ async fn beat(engine: &Engine) {
         looked: Instant::now(),
         acknowledged: None,
         next_beat: Instant::now(),
+        last_sent: None,
         resigned: false,
     };
     let mut due: Option<Instant> = None;
@@ -99,6 +101,8 @@ struct Sender<'a> {
     /// When the last append that a quorum acknowledged was sent.
     acknowledged: Option<Instant>,
     next_beat: Instant,
+    /// When heartbeats were last sent. On a slow link some beats have none.
+    last_sent: Option<Instant>,
     /// It has stepped down since its disk filled.
     resigned: bool,
 }
@@ -141,6 +145,12 @@ impl Sender<'_> {
                     group.election.progress.advance();
                 }
             }
+            let is_spaced = leads && self.heartbeats.all_follow();
+            let interval = heartbeat_interval(limit);
+            if is_spaced && (self.last_sent).is_some_and(|at| now + BEAT <= at + interval) {
+                return Some(self.next_beat);
+            }
+            self.last_sent = Some(now);
             self.heartbeats.send(engine, shape, vote, is_working);
             // A stalled core would only queue them.
             if leads && disk != DiskState::Stalled && self.heartbeats.wants_append(limit) {

@@ -23,9 +23,22 @@ const MIN_STALL: Duration = Duration::from_secs(3);
 const MAX_STALL: Duration = Duration::from_secs(30);
 /// A longer pause is an outage, which no election timeout should outlast.
 const MAX_PAUSE: Duration = Duration::from_secs(5);
+/// Keeps a lost connection from going unnoticed, and measurements recent.
+const MAX_INTERVAL: Duration = Duration::from_millis(500);
+/// A full link drops heartbeats, and TCP then needs several round trips. The election timeout allows at most this for it.
+const MAX_RETRANSMISSIONS: Duration = Duration::from_secs(2);
 const HALF_LIFE: Duration = Duration::from_secs(30);
 /// The samples of which a median is taken.
 const WINDOW: usize = 7;
+
+/// The longest gap between a leader's heartbeats. At every beat they take 150 kbit/s with two followers, so they get up to
+/// half of what the election timeout has grown by. The margin for a pause then never shrinks.
+pub(crate) fn heartbeat_interval(election_timeout: Duration) -> Duration {
+    let growth = election_timeout.saturating_sub(MIN_ELECTION_TIMEOUT);
+    (BEAT + growth / 2)
+        .min(election_timeout / 8)
+        .min(MAX_INTERVAL)
+}
 
 /// The durations of one repeated operation.
 #[derive(Debug)]
@@ -225,7 +238,8 @@ impl Timings {
     /// The silence after which a follower gives up its leader, and a leader its quorum. Heartbeats wait for no disk.
     pub(crate) fn election_timeout(&self) -> Duration {
         let worst = self.worst();
-        ((worst.round_trip + worst.pause) * 2 + BEAT)
+        let retransmissions = (worst.round_trip * 4).min(MAX_RETRANSMISSIONS);
+        ((worst.round_trip + worst.pause) * 2 + retransmissions + BEAT)
             .clamp(MIN_ELECTION_TIMEOUT, MAX_ELECTION_TIMEOUT)
     }
 
@@ -293,6 +307,15 @@ mod tests {
         assert_eq!(report.typical_sync, Duration::ZERO);
     }
 
+    #[test]
+    fn heartbeats_thin_out_without_shrinking_the_margin_for_a_pause() {
+        let interval = |millis| heartbeat_interval(Duration::from_millis(millis)).as_millis();
+        assert_eq!([650, 700, 2400, 10_000].map(interval), [60, 85, 300, 500]);
+        for millis in 650..3000 {
+            assert!(u128::from(millis) - interval(millis) >= 590);
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn timeouts_follow_a_slow_spell_and_return() {
         let timings = Timings::default();
@@ -303,12 +326,12 @@ mod tests {
         let report = timings.report();
         assert_eq!(report.typical_sync, SECOND * 2);
         assert_eq!(report.typical_round_trip, SECOND);
-        assert_eq!(report.election_timeout, SECOND * 2 + BEAT);
+        assert_eq!(report.election_timeout, SECOND * 4 + BEAT);
         timings.begin_sync(1);
         advance(SECOND * 4).await;
         assert!(timings.is_syncing() && !timings.is_stalled());
         assert!(timings.is_stalled_beside(BEAT) && !timings.is_stalled_beside(SECOND * 2));
-        advance(SECOND * 56).await;
+        advance(SECOND * 116).await;
         assert!(timings.is_stalled() && !timings.is_syncing());
         assert_eq!(timings.election_timeout(), MIN_ELECTION_TIMEOUT);
     }

@@ -100,6 +100,8 @@ pub(super) fn configure(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
     socket.set_tcp_notsent_lowat(UNSENT_BYTES)?;
+    // A lost heartbeat is retransmitted without exponential backoff. This affects no connection with four packets in flight.
+    socket.set_tcp_thin_linear_timeouts(true)?;
     // For a bulk lane whose packets are dropped while the control lane works.
     socket.set_tcp_user_timeout(Some(MAX_SILENCE))
 }
