@@ -255,7 +255,7 @@ impl StoreQuota {
             Stage::Normal => (Health::Ok, ""),
             Stage::NearlyFull | Stage::Exceeded => (
                 Health::Degraded,
-                "delete objects, give that server more memory or disk, or set storeQuota; past the quota, new data is refused until then",
+                "delete objects, or restart that server with a larger storeQuota; without that setting, its memory and disk decide",
             ),
         };
         Some(Check {

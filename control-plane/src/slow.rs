@@ -57,8 +57,8 @@ mod tests {
         timing.pause = Duration::from_millis(500);
         assert_eq!(
             check(&timing, 3).unwrap().detail,
-            "slow disk (a sync takes 160ms), slow link (a round trip takes 140ms), \
-             slow CPU (paused for 500ms), election timeout 3s"
+            "slow disk (a sync takes 160ms), slow link (a round trip to another server takes 140ms), \
+             slow CPU (paused for at least 500ms), election timeout 3s"
         );
     }
 }

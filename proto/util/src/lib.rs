@@ -10,4 +10,5 @@ pub mod formats;
 pub mod mountinfo;
 pub mod reason;
 pub mod slow;
+pub mod store_quota;
 pub mod text;

@@ -35,7 +35,9 @@ impl Part {
     pub const fn advice(self) -> &'static str {
         match self {
             Self::Disk => "move --data-dir to a faster disk, or stop other writers on this one",
-            Self::Link => "check the latency and load of the network between the servers",
+            Self::Link => {
+                "check the latency and load of the network; the fault can be at either end"
+            }
             Self::Cpu => "check for CPU steal, throttling, swapping and other load on the machine",
         }
     }
@@ -71,8 +73,11 @@ impl fmt::Display for Slow {
         let figure = duration::go(Duration::from_millis(self.millis));
         match self.part {
             Part::Disk => write!(f, "slow disk (a sync takes {figure})"),
-            Part::Link => write!(f, "slow link (a round trip takes {figure})"),
-            Part::Cpu => write!(f, "slow CPU (paused for {figure})"),
+            Part::Link => write!(
+                f,
+                "slow link (a round trip to another server takes {figure})"
+            ),
+            Part::Cpu => write!(f, "slow CPU (paused for at least {figure})"),
         }
     }
 }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::RwLock;
 use pintle_kube_types::status::{Reason, Status};
+use pintle_util::store_quota::Warning;
 use pintle_util::text::bytes;
 use serde::{Deserialize, Serialize};
 
@@ -162,6 +163,16 @@ impl Quota {
         state.report(self.usage().live)
     }
 
+    /// `None` below 80 % of the quota.
+    pub fn warning(&self) -> Option<Warning> {
+        let report = self.report().filter(|it| it.stage() > Stage::Normal)?;
+        Some(Warning {
+            exceeded: report.stage() == Stage::Exceeded,
+            usage: report.to_string(),
+            largest: self.largest(&report),
+        })
+    }
+
     /// The number of writes that were refused.
     pub(crate) fn rejections(&self) -> u64 {
         self.rejections.load(Ordering::Relaxed)
@@ -215,7 +226,7 @@ impl Quota {
             _ => Reason::ServiceUnavailable,
         };
         let message = format!(
-            "exceeded the store's quota: {report}; {}; delete objects, or raise storeQuota on the servers",
+            "exceeded the store's quota: {report}; {}; delete objects, or raise storeQuota on the server that `pintle status` names",
             self.largest(&report)
         );
         Err(Status::new(reason, message))

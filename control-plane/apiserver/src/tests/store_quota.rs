@@ -63,6 +63,9 @@ async fn a_store_far_past_its_quota_refuses_growth_keeps_running_and_recovers() 
     api.create(CONFIG_MAPS, config_map("in-time")).await;
 
     api.set_quota(70).await;
+    let store = api.get("/api/v1/componentstatuses/etcd-0").await.body;
+    let warning = store["metadata"]["annotations"]["pintle.io/store-quota"].as_str();
+    assert!(warning.unwrap().contains(r#""exceeded":true"#), "{store}");
     let refused = api.post(CONFIG_MAPS, config_map("new")).await;
     assert_eq!(refused.code, 403);
     let message = refused.body["message"].as_str().unwrap();

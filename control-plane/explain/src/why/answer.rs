@@ -119,6 +119,7 @@ pub enum Code {
     NodePressure,
     NodeCordoned,
     ServerSlow,
+    StoreFull,
     WireGuardFailed,
     DrainBlocked,
     ReferenceMissing,

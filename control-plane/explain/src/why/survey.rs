@@ -9,7 +9,7 @@ use super::catalog::Catalog;
 use super::inquiry::{Inquiry, Need};
 use super::report::{Grouping, Report};
 use super::symptom::DELETION_SLACK;
-use super::{Link, generic, node};
+use super::{Link, generic, node, server};
 use crate::{Api, ApiError, Object, Resource};
 
 const PARALLEL_LISTS: usize = 8;
@@ -84,6 +84,10 @@ pub async fn survey(api: &dyn Api, namespace: &str, now: Timestamp) -> Result<Re
         }
     }
     let mut grouping = Grouping::new(controllers);
+    if namespace.is_empty() {
+        let full = server::quota(&mut inquiry).await;
+        grouping.add(&server::store(), Vec::from_iter(full));
+    }
     for (resource, objects) in &lists {
         for object in objects.iter() {
             let owner = object

@@ -45,6 +45,9 @@ pub(super) async fn below(
     if !causes.is_empty() {
         of_pods.retain(|it| !it.chain.contains(&controller.link()));
     }
+    if is_short && causes.is_empty() {
+        causes.extend(super::server::refuses_pods(inquiry).await);
+    }
     causes.extend(of_pods);
     if is_short {
         causes.extend(throttled(inquiry, controller).await);
@@ -61,7 +64,11 @@ async fn throttled(inquiry: &mut Inquiry<'_>, controller: &Document) -> Option<C
     let summary =
         "the controller creates pods slowly, because many wait for a node or were rejected";
     let cause = Cause::note(Code::CreationThrottled, summary).fact(event.describe());
-    Some(cause.advise("Check the number of replicas; creation speeds up as nodes accept the pods"))
+    Some(
+        cause.advise(
+            "Check `replicas` or `parallelism`; creation speeds up as nodes accept the pods",
+        ),
+    )
 }
 
 /// Whether a selector may match the pods that a workload of the namespace creates.

@@ -16,7 +16,7 @@ use pintle_datastore::{Datastore, Trouble};
 use pintle_kube_types::{Object, Status};
 use pintle_macros::async_trait;
 use pintle_store::RangeRequest;
-use pintle_util::slow;
+use pintle_util::{slow, store_quota};
 use serde_json::{Map, Value, json};
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -43,10 +43,13 @@ impl Handler for Health {
             leader_health(store, servers, component)
         };
         let slow = slow_servers(servers.as_deref().unwrap_or_default());
+        let quota = context.storage().quota().warning();
+        let quota = quota.and_then(|it| serde_json::to_string(&it).ok());
+        let warnings = [(slow::ANNOTATION, slow), (store_quota::ANNOTATION, quota)];
         Ok(vec![
-            status("controller-manager", led("controllers"), None),
-            status("etcd-0", health.clone(), slow),
-            status("scheduler", led("scheduler"), None),
+            status("controller-manager", led("controllers"), &[]),
+            status("etcd-0", health.clone(), &warnings),
+            status("scheduler", led("scheduler"), &[]),
         ])
     }
 }
@@ -102,10 +105,16 @@ fn leader_health(store: &Datastore, servers: &[Value], component: &str) -> Resul
     }
 }
 
-fn status(name: &str, health: Result<(), Status>, slow: Option<String>) -> Object {
+fn status(
+    name: &str,
+    health: Result<(), Status>,
+    annotations: &[(&str, Option<String>)],
+) -> Object {
     let mut metadata = json!({"name": name});
-    if let Some(slow) = slow {
-        metadata["annotations"] = json!({slow::ANNOTATION: slow});
+    for (key, value) in annotations {
+        if let Some(value) = value {
+            metadata["annotations"][key] = value.as_str().into();
+        }
     }
     let (status, message) = match health {
         Ok(()) => ("True", "ok".to_owned()),

@@ -73,6 +73,28 @@ fn a_slow_server_is_named_with_its_figure() {
 }
 
 #[test]
+fn a_full_store_is_listed_once_with_the_workloads_that_it_stops() {
+    let fake = cluster(&[NAMESPACE, &deployment(2, 0, "{type: Other}")]);
+    for (exceeded, severity, affected) in [(false, "note", 1), (true, "problem", 2)] {
+        let warning = serde_json::json!({"exceeded": exceeded, "usage": "", "largest": "kind Pod"});
+        let annotations =
+            serde_json::json!({pintle_util::store_quota::ANNOTATION: warning.to_string()});
+        let store = serde_json::json!({"metadata": {"name": "etcd-0", "annotations": annotations}});
+        fake.serve("/api/v1/componentstatuses/etcd-0", store.to_string());
+        let report = list(&fake, "");
+        let mut full = report
+            .causes
+            .iter()
+            .filter(|it| it.cause.code == Code::StoreFull);
+        let root = full.next().unwrap();
+        assert!(full.next().is_none(), "{report}");
+        assert_eq!(serde_json::to_value(root.cause.severity).unwrap(), severity);
+        assert_eq!(root.affects.len(), affected, "{report}");
+        assert!(serde_json::to_string(root).unwrap().contains("kind Pod"));
+    }
+}
+
+#[test]
 fn a_namespace_has_only_its_own_problems() {
     let held = format!(
         "{{apiVersion: example.com/v1, kind: Widget,
@@ -270,5 +292,5 @@ fn forbidden_lists_share_a_line() {
     fake.refuse("/v1/", 403);
     let report = list(&fake, "");
     assert!(report.not_checked.len() > 10);
-    assert_eq!(report.to_string().lines().count(), 4, "{report}");
+    assert_eq!(report.to_string().lines().count(), 5, "{report}");
 }
