@@ -13,10 +13,12 @@ pub mod cgroup;
 mod clock;
 mod disk;
 mod netns;
+mod packets;
 mod pauses;
 mod syncs;
 
 // Layer: networks and processes
+mod flows;
 mod host;
 mod instance;
 mod lan;
@@ -32,6 +34,7 @@ mod router;
 mod tests;
 
 pub use disk::Disk;
+pub use flows::{CLIENT_CIDR, Flood, Flows};
 pub use host::Host;
 pub use instance::{Instance, SHARED_DISK};
 pub use lan::{Lan, Nic};

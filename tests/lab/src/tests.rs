@@ -12,7 +12,10 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Result, anyhow};
 
 use crate::command::output;
-use crate::{Instance, Lan, Machine, Nic, Pressure, Relay, Shape, Tunnel, Wait, root_or_skip};
+use crate::{
+    CLIENT_CIDR, Flood, Flows, Instance, Lan, Machine, Nic, Pressure, Relay, Shape, Tunnel, Wait,
+    root_or_skip,
+};
 
 /// How long to wait for something that must not happen.
 const SILENCE: Duration = Duration::from_millis(200);
@@ -23,6 +26,42 @@ fn with_lan(test: impl FnOnce(&Lan) -> Result<()>) -> Result<()> {
 
 fn with_machine(test: impl FnOnce(Machine) -> Result<()>) -> Result<()> {
     root_or_skip().map_or(Ok(()), |()| test(Machine::new("a")?))
+}
+
+#[test]
+fn generated_connections_are_valid_and_a_changed_translation_loses_them() -> Result<()> {
+    with_lan(|lan| {
+        let client = Machine::on(lan, "client", [Nic::new(0, 1)])?;
+        let backend = Machine::on(lan, "backend", [Nic::new(0, 2)])?;
+        let (clients, backend) = (client.netns(), backend.netns());
+        backend.ip(&format!("route add {CLIENT_CIDR} via 198.18.0.1"))?;
+        let nft = |line: &str| output(backend.command("nft").arg(line));
+        // conntrack checks checksums, flags and sequence numbers.
+        nft("add table ip t; \
+             add chain ip t in { type filter hook input priority 0; }; \
+             add rule ip t in ct state invalid counter; \
+             add rule ip t in tcp flags fin ct status assured counter")?;
+        let mut flows = Flows::new(clients, std::slice::from_ref(backend), 9000..=9002)?;
+        let targets = ["198.18.0.2:9000".parse()?, "198.18.0.2:9001".parse()?];
+        assert_eq!(flows.open(&targets, 20)?, 20);
+        assert_eq!(flows.churn(&targets, 7)?, 7);
+        assert_eq!(flows.count_lost()?, 0);
+        let rules = nft("list table ip t")?;
+        assert!(rules.contains("invalid counter packets 0 "), "{rules}");
+        assert!(rules.contains("assured counter packets 7 "), "{rules}");
+
+        let sink = backend.run(|| UdpSocket::bind(targets[0]))?;
+        sink.set_read_timeout(Some(Wait::TIMEOUT))?;
+        Flood::new(clients)?.udp(&targets[..1])?;
+        assert_eq!(sink.recv(&mut [0; 64])?, 12);
+
+        let rewrite = "add table ip t; \
+            add chain ip t out { type filter hook output priority 0; }; \
+            add rule ip t out tcp dport 9001 tcp dport set 9002";
+        output(client.command("nft").arg(rewrite))?;
+        assert_eq!(flows.count_lost()?, 10);
+        Ok(())
+    })
 }
 
 /// Sends a datagram of 1400 bytes, and returns the source address with which it arrives.
