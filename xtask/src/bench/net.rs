@@ -13,6 +13,7 @@ mod cluster;
 mod frames;
 mod lab;
 mod load;
+mod loaded;
 mod meter;
 mod objects;
 pub(crate) mod paired;
@@ -25,7 +26,7 @@ mod trial;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::ValueEnum;
 use serde_json::json;
 
@@ -43,7 +44,7 @@ pub(crate) struct Options {
     /// A binary built before, instead of a fresh release build
     #[arg(long, value_name = "FILE")]
     pintle: Option<PathBuf>,
-    /// At most 200 Services and 100 policies, and few rounds
+    /// At most 200 Services, 100 policies and 60 000 connections, and few rounds
     #[arg(long)]
     quick: bool,
     /// Measure only these
@@ -80,6 +81,8 @@ enum Part {
     Policies,
     /// Queries for Service names
     Dns,
+    /// Up to a million connections, with churn and a flood; fails if a requirement is not met
+    Loaded,
 }
 
 impl Options {
@@ -113,7 +116,7 @@ impl Options {
     }
 }
 
-/// Measures and reports. A missed target is printed and is not an error.
+/// Measures and reports. A missed target is only printed, but a failed requirement of [`loaded`] is an error.
 pub(crate) fn run(workspace: &Path, options: &Options) -> Result<()> {
     need_root()?;
     let tools = Tools::install(workspace)?;
@@ -132,30 +135,45 @@ pub(crate) fn run(workspace: &Path, options: &Options) -> Result<()> {
         options.load_timeout
     );
     println!("bench net: {setting}");
-    let mut tables = plan::build(&lab, options)?;
-    let mut meter = Meter::start(&lab)?;
-    for work in Work::ALL {
-        measure(
-            &lab,
-            &mut meter,
-            &mut tables,
-            work,
-            options.rounds(work.rounds()),
-        )?;
+    let (mut tables, mut verdicts) = (Vec::new(), Vec::new());
+    if options.parts != [Part::Loaded] {
+        tables = run_trials(&lab, options)?;
+        save(workspace, "net.svg", &chart::draw(&tables))?;
     }
-    tables.push(programs::measure(&lab, &mut meter, &tables)?);
+    // Last, because its connections stay in the kernel.
+    if options.wants(Part::Loaded) {
+        let report = loaded::measure(&lab, options)?;
+        tables.push(report.table);
+        verdicts = report.verdicts;
+    }
     for table in &tables {
         println!("\n{table}");
     }
     for verdict in tables.iter().flat_map(Table::verdicts) {
         println!("{verdict}");
     }
+    for verdict in &verdicts {
+        println!("{verdict}");
+    }
     let samples: Vec<_> = tables.iter().map(Table::to_json).collect();
     let samples = json!({"setting": setting, "tables": samples});
     save(workspace, "net.json", &format!("{samples:#}\n"))?;
-    save(workspace, "net.svg", &chart::draw(&tables))?;
     println!("bench net: took {:.0?}", started.elapsed());
+    let failed = verdicts.iter().filter(|it| it.is_failure()).count();
+    ensure!(failed == 0, "requirements not met: {failed}");
     Ok(())
+}
+
+/// Measures all parts but [`Part::Loaded`].
+fn run_trials(lab: &Lab, options: &Options) -> Result<Vec<Table>> {
+    let mut tables = plan::build(lab, options)?;
+    let mut meter = Meter::start(lab)?;
+    for work in Work::ALL {
+        let rounds = options.rounds(work.rounds());
+        measure(lab, &mut meter, &mut tables, work, rounds)?;
+    }
+    tables.push(programs::measure(lab, &mut meter, &tables)?);
+    Ok(tables)
 }
 
 /// The sandbox's directory.

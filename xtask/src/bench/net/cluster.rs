@@ -25,6 +25,8 @@ use crate::command::{output, quiet};
 const WRITERS: usize = 8;
 /// How many Services must answer for all to count as loaded.
 const LOAD_SAMPLE: u16 = 20;
+/// Gives the BPF maps the same sizes on every machine.
+const FIXED_MAPS: &str = "dataPathMemory: 64Mi\n";
 
 pub(super) struct Cluster<'a> {
     pub(super) name: String,
@@ -35,6 +37,7 @@ pub(super) struct Cluster<'a> {
     pub(super) services: u16,
     lab: &'a Lab,
     binary: &'a Path,
+    settings: &'static str,
     agent: Child,
 }
 
@@ -51,13 +54,29 @@ impl<'a> Cluster<'a> {
         name: &str,
         underlay: Underlay,
     ) -> Result<Self> {
+        Self::with_settings(lab, binary, name, underlay, FIXED_MAPS)
+    }
+
+    /// Like [`Self::start`], with the default `dataPathMemory`.
+    pub(super) fn with_defaults(lab: &'a Lab, name: &str) -> Result<Self> {
+        Self::with_settings(lab, &lab.pintle, name, Underlay::default(), "")
+    }
+
+    fn with_settings(
+        lab: &'a Lab,
+        binary: &'a Path,
+        name: &str,
+        underlay: Underlay,
+        settings: &'static str,
+    ) -> Result<Self> {
         let machines = Machines::new(lab, name, underlay)?;
         let (near, far) = (&machines.near, &machines.far);
         let (server, worker) = (instance(lab, binary, far), instance(lab, binary, near));
-        let config = config("far", FAR_IP) + &format!("bind: 0.0.0.0\npodCidr: {POD_CIDR}");
+        let config =
+            config("far", FAR_IP, settings) + &format!("bind: 0.0.0.0\npodCidr: {POD_CIDR}");
         server.start(server.daemon(&["up"], &config)?)?;
         let api = Api::log_in(lab, far, &server.kubeconfig())?;
-        let mut join = agent(&worker)?;
+        let mut join = agent(&worker, settings)?;
         server.invite(&mut join, "agent", &format!("{FAR_IP}:6443"))?;
         let agent = worker.start(join)?;
         for node in [server, worker] {
@@ -88,6 +107,7 @@ impl<'a> Cluster<'a> {
             services: 0,
             lab,
             binary,
+            settings,
             agent,
         })
     }
@@ -100,7 +120,7 @@ impl<'a> Cluster<'a> {
         self.api.write(&objects::services(count, backends))?;
         self.services = count;
         let worker = instance(self.lab, self.binary, &self.site.machines.near);
-        let command = agent(&worker)?;
+        let command = agent(&worker, self.settings)?;
         let start = || worker.spawn(command);
         let (agent, took) = self.time_load(&self.site, timeout, start)?;
         self.agent = agent;
@@ -176,7 +196,7 @@ impl<'a> Cluster<'a> {
         Ok(cidr.context("a Node has no podCIDR")?.to_owned())
     }
 
-    fn backend(&self, role: Role) -> Backend {
+    pub(super) fn backend(&self, role: Role) -> Backend {
         (role, self.site.pod(role).ip)
     }
 }
@@ -187,15 +207,15 @@ fn instance(lab: &Lab, binary: &Path, node: &Host) -> Instance {
     instance
 }
 
-fn config(name: &str, ip: Ipv4Addr) -> String {
+fn config(name: &str, ip: Ipv4Addr, settings: &str) -> String {
     format!(
         "{SHARED_DISK}nodeName: {name}\nnodeIp: {ip}\n\
-         dataPathMemory: 64Mi\ndns: {{upstreams: ['127.0.0.1:53']}}\n"
+         {settings}dns: {{upstreams: ['127.0.0.1:53']}}\n"
     )
 }
 
-fn agent(near: &Instance) -> Result<Command> {
-    near.daemon(&["agent"], &config("near", NEAR_IP))
+fn agent(near: &Instance, settings: &str) -> Result<Command> {
+    near.daemon(&["agent"], &config("near", NEAR_IP, settings))
 }
 
 /// The process ID and cgroup of a pod's container.
@@ -255,7 +275,7 @@ impl Api {
         Ok(serde_json::from_slice(&body)?)
     }
 
-    fn write(&self, requests: &[Request]) -> Result<()> {
+    pub(super) fn write(&self, requests: &[Request]) -> Result<()> {
         let send = |requests: &[Request]| {
             let mut connection = self.connect()?;
             requests

@@ -37,6 +37,13 @@ pub(crate) enum Load {
     Connections { target: SocketAddr },
     /// Print the median microseconds of a one-byte exchange on an open connection
     RoundTrip { target: SocketAddr },
+    /// Print the rate of `connections`, and then the p99 of one in microseconds
+    Latency {
+        target: SocketAddr,
+        /// Time the exchanges of `round-trip` instead
+        #[arg(long)]
+        echo: bool,
+    },
     /// Print the rate at which 64-byte datagrams arrive
     Datagrams { target: SocketAddr },
     /// Serve the batched subcommands
@@ -72,7 +79,7 @@ impl Load {
             Self::Serve { answer } => serve(answer)?,
             Self::Meter { cpus } => super::meter::serve(&cpus)?,
             Self::Connections { target } => {
-                let times = repeat(|| Ok(read_answer(TcpStream::connect(target)?).map(drop)?))?;
+                let times = time_connections(target)?;
                 let took: Duration = times.iter().sum();
                 println!(
                     "{} {}",
@@ -81,17 +88,28 @@ impl Load {
                 );
             }
             Self::RoundTrip { target } => {
-                let mut stream = TcpStream::connect(target)?;
-                stream.set_nodelay(true)?;
-                let mut times = repeat(|| {
-                    stream.write_all(&[0])?;
-                    Ok(stream.read_exact(&mut [0])?)
-                })?;
+                let mut times = time_exchanges(target)?;
                 times.sort_unstable();
                 println!(
                     "{} {}",
                     times[times.len() / 2].as_secs_f64() * 1e6,
                     times.len()
+                );
+            }
+            Self::Latency { target, echo } => {
+                let trial = if echo {
+                    time_exchanges
+                } else {
+                    time_connections
+                };
+                // One trial has too few samples for a p99.
+                let mut times = [trial(target)?, trial(target)?].concat();
+                times.sort_unstable();
+                let took: Duration = times.iter().sum();
+                println!(
+                    "{} {}",
+                    times.len() as f64 / took.as_secs_f64(),
+                    times[times.len() * 99 / 100].as_secs_f64() * 1e6
                 );
             }
             Self::Datagrams { target } => {
@@ -117,6 +135,19 @@ impl Load {
         }
         Ok(())
     }
+}
+
+fn time_connections(target: SocketAddr) -> Result<Vec<Duration>> {
+    repeat(|| Ok(read_answer(TcpStream::connect(target)?).map(drop)?))
+}
+
+fn time_exchanges(target: SocketAddr) -> Result<Vec<Duration>> {
+    let mut stream = TcpStream::connect(target)?;
+    stream.set_nodelay(true)?;
+    repeat(|| {
+        stream.write_all(&[0])?;
+        Ok(stream.read_exact(&mut [0])?)
+    })
 }
 
 /// The duration of each repetition of `work` after the warm-up; there is at least one.

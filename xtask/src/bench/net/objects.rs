@@ -36,7 +36,6 @@ pub(super) const FORWARDED_NODE_PORT: u16 = 30005;
 pub(super) const BATCH_IP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 100);
 
 pub(super) const PODS: &str = "/api/v1/namespaces/default/pods";
-const SERVICES: &str = "/api/v1/namespaces/default/services";
 const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
 const POLICIES: &str = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
 
@@ -80,18 +79,7 @@ pub(super) fn services(count: u16, [server, standby, remote]: [Backend; 3]) -> V
     ];
     let mut requests = Vec::new();
     let mut add = |name: &str, spec: Value, ports: &[Value], backends: &[Backend]| {
-        let mut service =
-            json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}});
-        service["spec"] = spec;
-        let slice = json!({
-            "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
-            "metadata": {"name": name, "labels": {"kubernetes.io/service-name": name}},
-            "ports": ports, "endpoints": endpoints(backends),
-        });
-        requests.extend([
-            Request::post(SERVICES, &service),
-            Request::post(SLICES, &slice),
-        ]);
+        requests.extend(service("default", name, spec, ports, backends));
     };
     let cluster_ip = |ip: Ipv4Addr, ports: &[Value]| json!({"clusterIP": ip, "ports": ports});
     add("flows", cluster_ip(FLOWS_IP, &flows), &flows, &[server]);
@@ -139,6 +127,52 @@ pub(super) fn services(count: u16, [server, standby, remote]: [Backend; 3]) -> V
         add(&numbered_name(index), spec, &ports, &[server, standby]);
     }
     requests
+}
+
+/// A Service without a selector, and its EndpointSlice.
+fn service(
+    namespace: &str,
+    name: &str,
+    spec: Value,
+    ports: &[Value],
+    backends: &[Backend],
+) -> [Request; 2] {
+    let mut service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}});
+    service["spec"] = spec;
+    let slice = json!({
+        "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
+        "metadata": {"name": name, "labels": {"kubernetes.io/service-name": name}},
+        "ports": ports, "endpoints": endpoints(backends),
+    });
+    let services = format!("/api/v1/namespaces/{namespace}/services");
+    let slices = format!("/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices");
+    [
+        Request::post(&services, &service),
+        Request::post(&slices, &slice),
+    ]
+}
+
+pub(super) fn namespace(name: &str) -> Request {
+    let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
+    Request::post("/api/v1/namespaces", &namespace)
+}
+
+/// A NodePort for TCP and UDP of the part [`loaded`](super::loaded), which has fewer than 128.
+pub(super) fn loaded_service(
+    namespace: &str,
+    index: u16,
+    [node_port, port]: [u16; 2],
+    backend: Backend,
+) -> [Request; 2] {
+    let ports = ["TCP", "UDP"].map(
+        |protocol| json!({"name": protocol.to_lowercase(), "port": port, "protocol": protocol}),
+    );
+    let mut spec = json!({"type": "NodePort", "clusterIP": format!("10.96.0.{}", 128 + index), "ports": ports});
+    for at in 0..ports.len() {
+        spec["ports"][at]["nodePort"] = json!(node_port);
+    }
+    let name = format!("loaded-{index}");
+    service(namespace, &name, spec, &ports, &[backend])
 }
 
 /// Replaces the endpoint of the Service at [`CHANGING_IP`].

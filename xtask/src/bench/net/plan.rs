@@ -454,7 +454,12 @@ fn policies(lab: &Lab, without: &Cluster<'_>, count: u16) -> Result<Table> {
     let mut table = Table::new("NetworkPolicy", &[&with, "no policy"]);
     let sites = [Some(&isolated.site), Some(&without.site)];
     let rows = POD_WORKS.map(|(work, port)| pod_row(work, "one node", &sites, Role::Server, port));
-    table.rows.extend(rows);
+    for mut row in rows {
+        if row.figure == Work::Connections.figure() {
+            row.targets.push((Bound::AtLeast(0.95), 0..1));
+        }
+        table.rows.push(row);
+    }
     Ok(table)
 }
 

@@ -24,7 +24,7 @@ pub(super) const FAR_IP: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 2);
 pub(super) const NEAR_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
 /// The nodes' default gateway: the router or switch if there is one.
 pub(super) const GATEWAY: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 254);
-const EXTERNAL_IP: Ipv4Addr = Ipv4Addr::new(198, 18, 1, 2);
+pub(super) const EXTERNAL_IP: Ipv4Addr = Ipv4Addr::new(198, 18, 1, 2);
 /// The near node's address on the link to the external client.
 const EXTERNAL_GATEWAY: Ipv4Addr = Ipv4Addr::new(198, 18, 1, 1);
 
