@@ -109,8 +109,8 @@ impl Failure {
         let cause = printable(&cause.to_string(), EXCERPT);
         let hint = if cause.contains("InvalidContentType") {
             " (not a TLS server; set plainHttp if it serves HTTP)"
-        } else if cause.contains("UnknownIssuer") {
-            " (set caFile to trust it)"
+        } else if cause.contains(pintle_tls::UNKNOWN_AUTHORITY) {
+            " (set caFile to trust it, or install ca-certificates)"
         } else {
             ""
         };

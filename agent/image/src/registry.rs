@@ -117,7 +117,7 @@ async fn connect(
     blocking(move || {
         let host = endpoint.host();
         let failed = |error: &dyn std::error::Error| settings_error(&reference, &host, error);
-        let system = rustls_native_certs::load_native_certs().certs;
+        let system = pintle_tls::system_roots();
         let tls = tls::config(&endpoint.settings, system).map_err(|error| failed(&error))?;
         let login = endpoint.settings.login(&host);
         let login = login.map_err(|error| failed(&error))?;

@@ -25,7 +25,6 @@ mod pool;
 mod resolve;
 mod tls;
 pub mod validation;
-mod x509;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 

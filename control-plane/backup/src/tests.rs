@@ -3,6 +3,7 @@
 mod bucket;
 mod files;
 mod schedule;
+mod tls;
 
 use std::fs;
 use std::path::PathBuf;

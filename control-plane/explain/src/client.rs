@@ -1,6 +1,6 @@
 //! [`Api`] over HTTPS, configured by kubeconfig files.
 //!
-//! kube-client provides the transport: certificates, tokens, credential plugins and proxies.
+//! kube-client provides the transport: client certificates, tokens and credential plugins.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -17,6 +17,8 @@ use pintle_progress::Progress;
 use tokio::time::timeout;
 
 use crate::{Api, ApiError, ApiPath, ByteStream};
+
+mod transport;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// For the headers of a response, and for each chunk of one that is not a stream.
@@ -80,13 +82,20 @@ impl Client {
         let current = merged.current_context.as_deref();
         let context = context.or(current).filter(|name| !name.is_empty());
         let context = context.ok_or(ConnectError::NoContext)?.to_owned();
-        if !merged.contexts.iter().any(|named| named.name == context) {
+        let Some(named) = merged.contexts.iter().find(|named| named.name == context) else {
             return Err(ConnectError::UnknownContext { context });
-        }
+        };
         let unusable = |reason| ConnectError::Context {
             context: context.clone(),
             reason,
         };
+        let wanted = named.context.as_ref().map(|context| &context.cluster);
+        let cluster = (merged.clusters.iter_mut())
+            .find(|cluster| Some(&cluster.name) == wanted)
+            .and_then(|named| named.cluster.as_mut());
+        let roots = cluster.map_or(Ok(pintle_tls::Roots::System), transport::take_roots);
+        let roots = roots
+            .map_err(|error| unusable(format!("failed to load certificate-authority: {error}")))?;
         let options = KubeConfigOptions {
             context: Some(context.clone()),
             ..KubeConfigOptions::default()
@@ -95,10 +104,8 @@ impl Client {
             .await
             .map_err(|error| unusable(error.to_string()))?;
         config.connect_timeout = Some(CONNECT_TIMEOUT);
-        // A 503 is an answer: from the node proxy, it says that the node is down.
-        config.default_retry = false;
         let url = config.cluster_url.to_string();
-        let transport = kube_client::Client::try_from(config);
+        let transport = transport::build(config, roots);
         Ok(Self {
             transport: transport.map_err(|error| unusable(reason(&error)))?,
             server: url.trim_end_matches('/').to_owned(),
@@ -222,7 +229,7 @@ fn root_cause(error: &(dyn Error + 'static)) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+    use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
     use tokio::net::TcpListener;
 
     use super::*;
@@ -247,7 +254,15 @@ users: [{{name: u, user: {user}}}]"
 
     /// Answers one request and returns its head.
     async fn answer(listener: &TcpListener, status: u16, body: &str) -> String {
-        let mut socket = BufReader::new(listener.accept().await.unwrap().0);
+        respond(listener.accept().await.unwrap().0, status, body).await
+    }
+
+    async fn respond(
+        socket: impl AsyncRead + AsyncWrite + Unpin,
+        status: u16,
+        body: &str,
+    ) -> String {
+        let mut socket = BufReader::new(socket);
         let mut head = String::new();
         while socket.read_line(&mut head).await.unwrap() > 2 {}
         let length = body.len();
@@ -282,6 +297,54 @@ users: [{{name: u, user: {user}}}]"
         let error = client.get(&path).await.unwrap_err();
         assert!(matches!(error, ApiError::Unreachable { .. }), "{error}");
         assert!(error.to_string().contains(client.server()), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_self_signed_server_is_verified_directly_and_through_a_proxy() {
+        use base64::Engine as _;
+
+        let key = rcgen::KeyPair::generate().unwrap();
+        let mut params = rcgen::CertificateParams::new(["api".to_owned()]).unwrap();
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        let own = params.self_signed(&key).unwrap();
+        let key = rustls::pki_types::PrivatePkcs8KeyDer::from(key.serialize_der());
+        let tls = rustls::ServerConfig::builder().with_no_client_auth();
+        let tls = tls.with_single_cert(vec![own.der().clone()], key.into());
+        let acceptor = tokio_rustls::TlsAcceptor::from(std::sync::Arc::new(tls.unwrap()));
+        let broken = "-----BEGIN CERTIFICATE-----\n!\n-----END CERTIFICATE-----\n";
+        let bundle = base64::engine::general_purpose::STANDARD.encode(own.pem() + broken);
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let proxied = format!("tls-server-name: api, proxy-url: 'http://u:p%40@{address}'");
+        for (settings, fault) in [
+            ("tls-server-name: api", None),
+            (proxied.as_str(), None),
+            ("insecure-skip-tls-verify: true", None),
+            ("tls-server-name: other", Some("is valid for api")),
+        ] {
+            let text = (kubeconfig(&listener, "{}").replace("http:", "https:"))
+                .replace("Cg==", &format!("{bundle}, {settings}"));
+            let client = connect(&text, None).await.unwrap();
+            let server = async {
+                let mut socket = listener.accept().await.unwrap().0;
+                let mut first = [0];
+                socket.peek(&mut first).await.unwrap();
+                // `NO_PROXY` may exempt the address.
+                if first == *b"C" {
+                    let head = respond(&mut socket, 200, "").await;
+                    assert!(head.contains("Basic dTpwQA=="), "{head}");
+                }
+                if let Ok(socket) = acceptor.accept(socket).await {
+                    respond(socket, 200, "{}").await;
+                }
+            };
+            let path = ApiPath::new("/version");
+            match (tokio::join!(server, client.get(&path)).1, fault) {
+                (Ok(body), None) => assert_eq!(body, "{}"),
+                (Err(error), Some(fault)) => assert!(error.to_string().contains(fault), "{error}"),
+                (found, _) => panic!("{settings}: {found:?}"),
+            }
+        }
     }
 
     #[tokio::test]

@@ -583,19 +583,14 @@ async fn tls_settings_decide_which_registries_are_trusted() {
         (&leaf, true, mutual, ""),
         (&leaf, true, trust("ca", &ca), "failed to connect"),
         (&misnamed, false, json!({"insecureSkipVerify": true}), ""),
-        (
-            &ca,
-            false,
-            trust("leaf", &leaf),
-            "UnknownIssuer (set caFile",
-        ),
+        (&ca, false, trust("leaf", &leaf), "(set caFile"),
         (
             &misnamed,
             false,
             trust("name", &misnamed),
-            "not valid for name",
+            "not among its IP SANs",
         ),
-        (&expired, false, trust("old", &expired), "Expired"),
+        (&expired, false, trust("old", &expired), "has expired"),
     ] {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(ca.der().clone()).unwrap();

@@ -59,7 +59,7 @@ pub fn ca_bundle(pem: &[u8]) -> Result<(), String> {
     if pem.is_empty() {
         return Ok(());
     }
-    super::x509::bundle(pem).map(drop)
+    super::tls::bundle(pem).map(drop)
 }
 
 fn url(text: &str, path: &Path, errors: &mut ErrorList) {

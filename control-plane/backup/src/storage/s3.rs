@@ -19,9 +19,9 @@ use object_store::{
     StaticCredentialProvider,
 };
 use pintle_progress::Progress;
+use pintle_tls::Roots;
 use pintle_util::backoff::Backoff;
 use pintle_util::error::root_cause;
-use rustls::RootCertStore;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 use url::Url;
@@ -130,10 +130,9 @@ pub(crate) fn client(config: &S3Config, progress: Progress) -> Result<AmazonS3, 
         .map_err(|error| failed(RequestError::of(&error)))
 }
 
-fn roots(config: &S3Config, endpoint: &Url) -> Result<RootCertStore, BackupError> {
-    let mut roots = RootCertStore::empty();
+fn roots(config: &S3Config, endpoint: &Url) -> Result<Roots, BackupError> {
     let (found, expected) = match (endpoint.scheme(), config.ca_file.as_deref()) {
-        ("http", None) => return Ok(roots),
+        ("http", None) => return Ok(Roots::Bundle(Vec::new())),
         ("http", Some(_)) => {
             return Err(BackupError::invalid(
                 "s3.endpoint",
@@ -141,19 +140,18 @@ fn roots(config: &S3Config, endpoint: &Url) -> Result<RootCertStore, BackupError
             ));
         }
         (_, None) => (
-            rustls_native_certs::load_native_certs(),
+            pintle_tls::system_roots(),
             "a path, because this host has no CA bundle",
         ),
-        (_, file) => (
-            rustls_native_certs::load_certs_from_paths(file, None),
+        (_, Some(file)) => (
+            pintle_tls::certificates(&std::fs::read(file).unwrap_or_default()),
             "a readable file with certificates in PEM",
         ),
     };
-    roots.add_parsable_certificates(found.certs);
-    if roots.is_empty() {
+    if found.is_empty() {
         return Err(BackupError::invalid("s3.caFile", expected));
     }
-    Ok(roots)
+    Ok(Roots::Bundle(found))
 }
 
 pub(crate) struct Bucket {

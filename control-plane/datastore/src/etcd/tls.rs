@@ -4,8 +4,8 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
+use pintle_tls::Roots;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem};
 
@@ -51,19 +51,12 @@ pub enum TlsError {
 impl EtcdTls {
     /// Reads the files.
     pub(super) fn config(&self) -> Result<rustls::ClientConfig, TlsError> {
-        let mut roots = rustls::RootCertStore::empty();
-        for certificate in certificates("--datastore-ca", &self.ca)? {
-            roots.add(certificate)?;
-        }
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let builder = rustls::ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots);
+        let builder = Roots::Bundle(certificates("--datastore-ca", &self.ca)?).client()?;
         let mut config = match &self.identity {
             None => builder.with_no_client_auth(),
             Some((certificate, key)) => {
                 let chain = certificates("--datastore-cert", certificate)?;
-                builder.with_client_auth_cert(chain, private_key(key)?)?
+                builder.with_client_cert_resolver(pintle_tls::identity(chain, private_key(key)?)?)
             }
         };
         config.alpn_protocols = vec![b"h2".to_vec()];
@@ -75,18 +68,14 @@ fn certificates(
     option: &'static str,
     path: &Path,
 ) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let text = read(option, path)?;
-    let bad = |source| TlsError::Pem {
-        option,
-        path: path.to_owned(),
-        what: "certificate",
-        source,
-    };
-    let found: Vec<_> = CertificateDer::pem_slice_iter(&text)
-        .collect::<Result<_, _>>()
-        .map_err(bad)?;
+    let found = pintle_tls::certificates(&read(option, path)?);
     if found.is_empty() {
-        return Err(bad(pem::Error::NoItemsFound));
+        return Err(TlsError::Pem {
+            option,
+            path: path.to_owned(),
+            what: "certificate",
+            source: pem::Error::NoItemsFound,
+        });
     }
     Ok(found)
 }

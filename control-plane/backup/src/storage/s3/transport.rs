@@ -1,7 +1,6 @@
 //! The HTTP client of a bucket. Its requests time out only when no data moves.
 
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use object_store::ClientOptions;
@@ -10,7 +9,7 @@ use object_store::client::{
     HttpResponseBody, HttpService,
 };
 use pintle_progress::Progress;
-use rustls::RootCertStore;
+use pintle_tls::Roots;
 use url::{Host, Url};
 
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,16 +26,8 @@ pub(super) struct Transport {
 }
 
 impl Transport {
-    pub(super) fn new(
-        endpoint: &Url,
-        roots: RootCertStore,
-        progress: Progress,
-    ) -> io::Result<Self> {
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let tls = rustls::ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(io::Error::other)?;
-        let tls = tls.with_root_certificates(roots).with_no_client_auth();
+    pub(super) fn new(endpoint: &Url, roots: Roots, progress: Progress) -> io::Result<Self> {
+        let tls = (roots.client().map_err(io::Error::other)?).with_no_client_auth();
         let builder = || {
             let builder = reqwest::Client::builder()
                 .tls_backend_preconfigured(tls.clone())

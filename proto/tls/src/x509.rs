@@ -1,6 +1,6 @@
 //! Verifies a server's certificate chain by the rules of Go's `crypto/x509`, in its words.
 //!
-//! Webhooks are tested against Go. webpki verifies the path ([`chain`]), but knows only the name, key and name
+//! webpki verifies the path ([`chain`]), but knows only the name, key and name
 //! constraints of a root, and cannot trust a leaf directly. So the rules for a single certificate are here: validity,
 //! key usages and critical extensions.
 
@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 
 use base64::Engine as _;
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
+use rustls::pki_types::{CertificateDer, ServerName};
 use x509_parser::prelude::{
     FromDer as _, GeneralName, ParsedExtension, X509Certificate, X509Extension, X509Version,
 };
@@ -19,12 +19,12 @@ mod reduce;
 #[cfg(test)]
 mod tests;
 
-const UNKNOWN_AUTHORITY: &str = "x509: certificate signed by unknown authority";
+/// The start of the error for a certificate that no root has signed.
+pub const UNKNOWN_AUTHORITY: &str = "x509: certificate signed by unknown authority";
 
 /// The certificates of a PEM bundle. As in Go, other blocks and malformed ones are skipped.
-pub(super) fn bundle(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let text = String::from_utf8_lossy(pem);
-    let certificates: Vec<_> = text
+pub fn certificates(pem: &[u8]) -> Vec<CertificateDer<'static>> {
+    String::from_utf8_lossy(pem)
         .split("-----BEGIN CERTIFICATE-----")
         .skip(1)
         .filter_map(|block| {
@@ -34,11 +34,7 @@ pub(super) fn bundle(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String>
             der.ok().filter(|der| Certificate::parse(der).is_ok())
         })
         .map(CertificateDer::from)
-        .collect();
-    if certificates.is_empty() {
-        return Err("unable to load root certificates: unable to parse bytes as PEM block".into());
-    }
-    Ok(certificates)
+        .collect()
 }
 
 /// Verifies that `leaf` is valid for the server `host` at the Unix time `now`.

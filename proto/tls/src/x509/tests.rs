@@ -124,7 +124,7 @@ fn all_key_types_sign() {
 
 #[test]
 fn legacy_certificates_are_judged_as_in_go() {
-    let all = bundle(include_bytes!("../../../testdata/outbound/legacy.pem")).unwrap();
+    let all = certificates(include_bytes!("../../testdata/legacy.pem"));
     let (roots, leaves) = all.split_at(2);
     let faults = ["", "", "", "insecure", "not valid for any names"];
     assert_eq!(leaves.len(), faults.len());
@@ -259,9 +259,9 @@ fn a_bundle_may_hold_other_text() {
     let (first, second) = (ca("first", None, |_| {}), ca("second", None, |_| {}));
     let broken = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
     let pem = format!("\u{feff}{}# note\n{broken}{}", first.pem, second.pem);
-    let found = bundle(pem.replace('\n', "\r\n").as_bytes());
-    assert_eq!(found, Ok(vec![first.der, second.der]));
-    assert!(bundle(broken.as_bytes()).is_err());
+    let found = certificates(pem.replace('\n', "\r\n").as_bytes());
+    assert_eq!(found, [first.der, second.der]);
+    assert_eq!(certificates(broken.as_bytes()), []);
 }
 
 #[test]

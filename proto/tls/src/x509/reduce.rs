@@ -3,7 +3,7 @@
 use std::net::Ipv6Addr;
 
 use pintle_util::der::{SEQUENCE, encode, members, sequence};
-use tokio_rustls::rustls::pki_types::CertificateDer;
+use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::ParsedExtension;
 
 use super::Certificate;

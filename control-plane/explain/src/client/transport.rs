@@ -1,0 +1,90 @@
+//! kube-client's HTTP stack with our certificate verifier, which its own builder cannot take.
+
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use http::Uri;
+use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
+use hyper_util::client::legacy::connect::{Connect, HttpConnector};
+use hyper_util::client::proxy::matcher::Matcher;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use kube_client::client::{Body, ConfigExt as _};
+use kube_client::config::Cluster;
+use kube_client::{Client, Config, Error};
+use pintle_tls::{Roots, Verifier};
+use rustls::pki_types::ServerName;
+use tower::{BoxError, ServiceBuilder};
+
+/// Takes the CA out of a cluster's entry, because kube-client refuses a bundle with a malformed block.
+pub(super) fn take_roots(cluster: &mut Cluster) -> Result<Roots, BoxError> {
+    let data = cluster.certificate_authority_data.take();
+    let pem = match (data, cluster.certificate_authority.take()) {
+        _ if cluster.insecure_skip_tls_verify == Some(true) => return Ok(Roots::Any),
+        (Some(data), _) => STANDARD.decode(data)?,
+        (None, Some(file)) => std::fs::read(file)?,
+        (None, None) => return Ok(Roots::System),
+    };
+    Ok(Roots::Bundle(pintle_tls::certificates(&pem)))
+}
+
+pub(super) fn build(mut config: Config, roots: Roots) -> Result<Client, Error> {
+    // Keeps kube-client from loading the host's certificates for a verifier that is replaced.
+    config.root_cert = Some(Vec::new());
+    let mut tls = config.rustls_client_config()?;
+    (tls.dangerous()).set_certificate_verifier(Arc::new(Verifier::new(roots)));
+    let name = config.tls_server_name.clone().map(ServerName::try_from);
+    let name = (name.transpose()).map_err(|error| Error::Service(error.into()))?;
+    let mut https = HttpsConnectorBuilder::new()
+        .with_tls_config(tls.clone())
+        .https_or_http();
+    if let Some(name) = name {
+        https = https.with_server_name_resolver(FixedServerNameResolver::new(name));
+    }
+    let https = https.enable_http1();
+    let mut tcp = HttpConnector::new();
+    tcp.enforce_http(false);
+    tcp.set_connect_timeout(config.connect_timeout);
+    let Some(proxy) = config.proxy_url.clone() else {
+        return client(https.wrap_connector(tcp), &config);
+    };
+    match proxy.scheme_str() {
+        Some("socks5" | "socks5h") => {
+            client(https.wrap_connector(SocksV5::new(proxy, tcp)), &config)
+        }
+        Some("http" | "https") => {
+            let login = login(&proxy, &config.cluster_url);
+            let mut tunnel = Tunnel::new(proxy, HttpsConnector::from((tcp, tls)));
+            if let Some(login) = login {
+                tunnel = tunnel.with_auth(login);
+            }
+            client(https.wrap_connector(tunnel), &config)
+        }
+        _ => Err(Error::ProxyProtocolUnsupported {
+            proxy_url: Box::new(proxy),
+        }),
+    }
+}
+
+/// The `Proxy-Authorization` header for the user and password in a proxy's URL.
+fn login(proxy: &Uri, server: &Uri) -> Option<http::HeaderValue> {
+    let matcher = Matcher::builder().all(proxy.to_string()).build();
+    matcher.intercept(server)?.basic_auth().cloned()
+}
+
+fn client<C>(connector: C, config: &Config) -> Result<Client, Error>
+where
+    C: Connect + Clone + Send + Sync + 'static,
+{
+    let http = hyper_util::client::legacy::Client::builder(TokioExecutor::new())
+        .pool_timer(TokioTimer::new())
+        .build::<_, Body>(connector);
+    let service = ServiceBuilder::new()
+        .layer(config.base_uri_layer())
+        .option_layer(config.auth_layer()?)
+        .layer(config.extra_headers_layer()?)
+        .map_err(BoxError::from)
+        .service(http);
+    Ok(Client::new(service, config.default_namespace.clone()))
+}

@@ -1,0 +1,13 @@
+//! TLS towards servers whose CA the user supplies: webhooks, extension servers, OIDC issuers, registries, S3, etcd
+//! and the clusters of a kubeconfig.
+//!
+//! Their certificates are made for Go programs, so the [`Verifier`] accepts and refuses what Go's TLS does.
+
+// Layer: certificates
+mod x509;
+
+// Layer: handshakes
+mod verifier;
+
+pub use verifier::{Roots, Verifier, identity, system_roots};
+pub use x509::{UNKNOWN_AUTHORITY, certificates};
