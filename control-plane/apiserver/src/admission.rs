@@ -1,6 +1,7 @@
 //! The built-in admission plugins. `server/chains.rs` has their order.
 
 pub(crate) mod addresses;
+pub(crate) mod announcer;
 pub(crate) mod anonymous;
 pub(crate) mod certificate;
 pub(crate) mod claim_status;
@@ -8,6 +9,7 @@ pub(crate) mod cluster_config;
 pub(crate) mod devices;
 pub(crate) mod escalation;
 pub(crate) mod expression;
+pub(crate) mod in_use;
 pub(crate) mod ingress_class;
 pub(crate) mod limit_ranger;
 pub(crate) mod namespace;

@@ -126,6 +126,15 @@ pub fn namespace_of(key: &str) -> &str {
     key.split_once('/').map_or("", |(namespace, _)| namespace)
 }
 
+/// How a message for `namespace` refers to the Service with this key. It names none of another namespace.
+pub fn describe_service(key: &str, namespace: &str) -> String {
+    if namespace_of(key) == namespace {
+        format!("Service {key}")
+    } else {
+        "a Service of another namespace".to_owned()
+    }
+}
+
 /// The `externalIPs` and load-balancer addresses that nodes serve; one that is both is the load balancer's. A stored
 /// Service beyond [`Usage::SERVICE`] has none.
 pub fn external_addresses(service: &Service) -> BTreeMap<IpAddr, Field> {

@@ -54,6 +54,8 @@ pub const SHARED_DISK: &str = "shared";
 pub const LOCAL_OVERCOMMIT: &str = "local.pintle.io/overcommit";
 /// Annotation of a built-in volume whose data is to be restored from its backup if it is missing.
 pub const RESTORE_REQUESTED: &str = "backup.pintle.io/restore";
+/// Annotation of a volume that backups do not protect: the reason. Servers write it.
+pub const BACKUP_FAILURE: &str = "backup.pintle.io/failure";
 /// Annotation of a claim whose volume is left out of backups.
 pub const BACKUP_EXCLUDED: &str = "backup.pintle.io/exclude";
 
@@ -243,12 +245,15 @@ pub fn is_candidate(volume: &PersistentVolume, claim: &PersistentVolumeClaim) ->
         })
 }
 
-/// Whether a volume's node affinity allows a node.
+/// Whether a volume's node affinity allows a node. Nodes set their own labels, so a built-in volume also needs the name.
 pub fn is_reachable_from(
     volume: &PersistentVolume,
     node: &str,
     labels: Option<&BTreeMap<String, String>>,
 ) -> bool {
+    if local_node(volume).is_some_and(|holder| holder != node) {
+        return false;
+    }
     let affinity = volume.spec.as_ref().and_then(|s| s.node_affinity.as_ref());
     let required = affinity.and_then(|affinity| affinity.required.as_ref());
     required.is_none_or(|required| {

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use pintle_ebpf_abi::{Dropped, Reason};
+use pintle_kube_types::external::namespace_of;
 use pintle_util::reason::NO_INGRESS_RULE;
 use pintle_view::{Announcement, ClusterState, EventSink};
 
@@ -119,21 +120,29 @@ impl Denials {
         // Few, by what is said above.
         let names = Names::of(&self.state);
         let ends = (address(remote), address(dropped.destination));
-        let message = words(dropped, direction, ends, &names, &policies);
+        let message = words(dropped, direction, ends, &names, namespace, &policies);
         Some((pod, message))
     }
 }
 
+/// Names only objects of `namespace`, whose users read the Event.
 fn words(
     dropped: &Dropped,
     direction: Direction,
     (remote, destination): (IpAddr, IpAddr),
     names: &Names,
+    namespace: &str,
     policies: &[String],
 ) -> String {
     let protocol = u8::try_from(dropped.protocol).unwrap_or_default();
     let port = u16::from_be(dropped.destination_port);
-    let (kind, remote) = (protocol_name(protocol), names.describe(remote));
+    let is_foreign = |key: &str| namespace_of(key) != namespace;
+    let kind = protocol_name(protocol);
+    let remote = if names.pod(remote).is_some_and(is_foreign) {
+        format!("a Pod of another namespace ({remote})")
+    } else {
+        names.describe(remote)
+    };
     let at = match port {
         0 => String::new(),
         port => format!(" port {port}"),
@@ -141,6 +150,7 @@ fn words(
     let what = match direction {
         Direction::Ingress => {
             let service = names.service_of(destination, port, protocol);
+            let service = service.filter(|it| !is_foreign(it.trim_start_matches("Service ")));
             let service = service.map_or_else(String::new, |service| format!(" of {service}"));
             let at = if at.is_empty() {
                 at
@@ -219,6 +229,18 @@ mod tests {
         let (_, message) = said(Reason::PolicyIngress, [198, 51, 100, 9]).unwrap();
         assert!(message.starts_with("Denied TCP from 198.51.100.9 to port 80"));
         assert_eq!(said(Reason::NoEndpoints, [10, 244, 1, 3]), None);
+    }
+
+    #[test]
+    fn a_denial_names_no_object_of_another_namespace() {
+        let dropped = dropped(Reason::PolicyIngress, [10, 244, 1, 4], 80, 10);
+        let ends = (v4(dropped.source), v4(dropped.destination));
+        let names = Names::of(&cluster());
+        assert_eq!(
+            words(&dropped, Direction::Ingress, ends, &names, "other", &[]),
+            "Denied TCP from a Pod of another namespace (10.244.1.4) to port 80: \
+             NetworkPolicies do not allow it"
+        );
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Refuses Services and `hostPort`s that would capture an address of the cluster or of another namespace, and
-//! Services and endpoints that exceed the limits of the nodes' BPF maps.
+//! Services and endpoints that exceed the limits of the nodes' BPF maps. Refuses a node's report of an announced
+//! address as its own.
 //!
 //! The rules are in [`pintle_kube_types::external`]. An update is refused only for what it adds. Nodes apply the rules
 //! again, which covers stored objects and writes that race on several servers.
@@ -7,6 +8,7 @@
 mod index;
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Service};
@@ -16,6 +18,7 @@ use pintle_api::auth::UserInfo;
 use pintle_api::config::ApiConfig;
 use pintle_api::storage::lister::Lister;
 use pintle_kube_codec::Codec;
+use pintle_kube_types::cluster_config::{self, Spec};
 use pintle_kube_types::external::{
     self, API_ADDRESS, API_SERVICE, ExternalPort, Field, Refusal, Reserved, SERVER_ENDPOINTS, Usage,
 };
@@ -60,6 +63,7 @@ impl Plugin for Addresses {
             (_, ("", "endpoints", _) | ("discovery.k8s.io", "endpointslices", _)) => {
                 !ENDPOINT_CONTROLLERS.contains(&review.attributes.user.name.as_str())
             }
+            (_, ("", "nodes", _)) => review.attributes.user.node_name().is_some(),
             _ => false,
         }
     }
@@ -80,6 +84,7 @@ impl Plugin for Addresses {
         let attributes = review.attributes;
         match attributes.target().1 {
             "pods" => self.check_pod(review, new).await,
+            "nodes" => self.check_node(review, new).await,
             // A full namespace must not keep a server from starting.
             _ if new.key() == API_SERVICE && attributes.user.name == UserInfo::apiserver().name => {
                 Ok(())
@@ -171,6 +176,35 @@ impl Addresses {
         self.check_ports(review, pod, with_address).await
     }
 
+    /// Other nodes would send the address's traffic to this one as to a peer.
+    async fn check_node(&self, review: &Review<'_>, node: &Object) -> Result<(), Status> {
+        let added = &internal_ips(node) - &review.old.map(internal_ips).unwrap_or_default();
+        if added.is_empty() {
+            return Ok(());
+        }
+        self.lister.catch_up_locally().await?;
+        let (group, plural) = (cluster_config::GROUP, cluster_config::PLURAL);
+        let settings = self.lister.get(group, plural, None, cluster_config::NAME)?;
+        let settings = settings.as_ref().map(Spec::of).unwrap_or_default();
+        for address in added {
+            // Outside the ranges, another controller may have given a Service the address of this node.
+            let mut ranges = settings.load_balancer_ranges.iter();
+            let owner = if settings.api_address == Some(address) {
+                "the cluster's apiAddress"
+            } else if ranges.any(|range| range.contains(&address))
+                && self.services.lock().refresh().claims().is_balanced(address)
+            {
+                "allocated to a LoadBalancer Service"
+            } else {
+                continue;
+            };
+            let why =
+                format!("status.addresses: {address} is {owner}; give the node another address");
+            return Err(review.refuse(node, &why));
+        }
+        Ok(())
+    }
+
     async fn check_ports(
         &self,
         review: &Review<'_>,
@@ -200,7 +234,7 @@ impl Addresses {
                     .iter()
                     .flat_map(|it| it.addresses.iter().flatten());
                 let internal = addresses.filter(|it| it.type_ == "InternalIP");
-                let parsed = internal.filter_map(|it| it.address.parse::<std::net::IpAddr>().ok());
+                let parsed = internal.filter_map(|it| it.address.parse::<IpAddr>().ok());
                 reserved.peers.extend(parsed);
             }
             refused = first_refused(&reserved);
@@ -258,6 +292,13 @@ fn check_api_service(old: Option<&Object>, new: &Object) -> Result<(), String> {
         ));
     }
     Ok(())
+}
+
+fn internal_ips(node: &Object) -> BTreeSet<IpAddr> {
+    let all = items(at(node, "/status/addresses")).iter();
+    all.filter(|it| it["type"] == "InternalIP")
+        .filter_map(|it| Some(text(&it["address"]).parse::<IpAddr>().ok()?.to_canonical()))
+        .collect()
 }
 
 fn external_ips(service: &Object) -> BTreeSet<&str> {

@@ -11,10 +11,12 @@ use pintle_api::storage::lister::Lister;
 use pintle_api::storage::persist::Storage;
 
 use crate::admission::addresses::Addresses;
+use crate::admission::announcer::AnnouncerAnnotations;
 use crate::admission::anonymous::AnonymousBinding;
 use crate::admission::claim_status::ClaimStatus;
 use crate::admission::cluster_config::ClusterConfig;
 use crate::admission::devices::AdminAccess;
+use crate::admission::in_use::ClaimInUse;
 use crate::admission::ingress_class::DefaultIngressClass;
 use crate::admission::networks::SecondaryNetworks;
 use crate::admission::pod_group::PodGroupWorkloadExists;
@@ -56,6 +58,7 @@ pub(super) fn admission(
         Box::new(pod::DefaultTolerationSeconds::new(lister)),
         Box::new(DefaultStorageClass(lister.clone())),
         Box::new(InUseProtection),
+        Box::new(ClaimInUse(lister.clone(), authorizers.clone())),
         Box::new(StorageAnnotations),
         Box::new(ClaimResize(lister.clone())),
         Box::new(DefaultIngressClass(lister.clone())),
@@ -64,13 +67,14 @@ pub(super) fn admission(
             lister: lister.clone(),
             cidrs: config.service_cidrs(),
         }),
+        Box::new(AnnouncerAnnotations(authorizers.clone())),
         Box::new(ClusterConfig::new(lister, config)),
         Box::new(pod_security::PodSecurity(lister.clone())),
         Box::new(priority::Priority(lister.clone())),
         Box::new(PodGroupWorkloadExists(lister.clone())),
         Box::new(runtime_class::RuntimeClass(lister.clone())),
         Box::new(PodNode(lister.clone())),
-        Box::new(SecondaryNetworks(lister.clone())),
+        Box::new(SecondaryNetworks::new(lister, config)),
         Box::new(AdminAccess(lister.clone())),
         Box::new(ClaimStatus(authorizers.clone())),
         Box::new(certificate::Certificates(authorizers.clone())),

@@ -8,6 +8,7 @@ use super::*;
 
 mod claims;
 mod devices;
+mod inputs;
 mod networks;
 mod node_restriction;
 mod pod_updates;

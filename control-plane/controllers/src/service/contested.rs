@@ -5,7 +5,7 @@
 
 use k8s_openapi::api::core::v1::Service;
 use pintle_client::{EventRecorder, Informer, InformerEvent, object_key};
-use pintle_kube_types::external::{Claim, Claims, ExternalPort};
+use pintle_kube_types::external::{Claim, Claims, ExternalPort, describe_service, namespace_of};
 
 use crate::runtime::objects;
 
@@ -15,6 +15,16 @@ struct Loss {
     service: String,
     port: ExternalPort,
     owner: String,
+}
+
+impl Loss {
+    fn message(&self) -> String {
+        let owner = describe_service(&self.owner, namespace_of(&self.service));
+        format!(
+            "{} is already used by {owner}, which is older or has it as its ClusterIP; choose another address or port",
+            self.port
+        )
+    }
 }
 
 /// Takes note of the event, and records what a Service loses by it.
@@ -33,10 +43,7 @@ pub(super) fn report(
             objects::reference(service.as_ref()),
             "Warning",
             "AddressInUse",
-            format!(
-                "{} is already used by Service {}, which is older or has it as its ClusterIP; choose another address or port",
-                loss.port, loss.owner
-            ),
+            loss.message(),
         );
     }
 }
@@ -95,6 +102,21 @@ mod tests {
             },
         }))
         .unwrap()
+    }
+
+    #[test]
+    fn an_owner_in_another_namespace_is_not_named() {
+        for (owner, named) in [
+            ("a/old", "by Service a/old,"),
+            ("b/old", "by a Service of another namespace,"),
+        ] {
+            let loss = Loss {
+                service: "a/young".to_owned(),
+                port: ExternalPort::tcp(([198, 51, 100, 1], 80).into()),
+                owner: owner.to_owned(),
+            };
+            assert!(loss.message().contains(named), "{}", loss.message());
+        }
     }
 
     #[test]

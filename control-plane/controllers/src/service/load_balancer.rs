@@ -253,11 +253,18 @@ impl LoadBalancers {
                     .is_none_or(|with| with.contains(*name))
             })
             .collect();
-        let before = announced_by(service).filter(|name| able.contains(name));
+        // Choosing a node without a report ends the election, and any node can withhold its report.
+        let is_silent = |name: &str| {
+            let node = self.nodes.get(name);
+            node.is_none_or(|it| Report::text(&it).is_none())
+        };
+        let is_elected = !Announcer::of(service).elected.is_empty();
+        let before = announced_by(service)
+            .filter(|name| able.contains(name) && !(is_elected && is_silent(name)));
         let spread = |name: &&str| {
             let mut hasher = DefaultHasher::new();
             (address, name).hash(&mut hasher);
-            hasher.finish()
+            (is_silent(name), hasher.finish())
         };
         let chosen = before.or_else(|| able.iter().copied().min_by_key(spread));
         chosen.map(str::to_owned)

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use pintle_kube_types::cidr::{self, IpNet};
+use pintle_kube_types::external::{describe_service, namespace_of};
 
 use super::request::{Conflict, Family, Invalid, Request};
 
@@ -27,7 +28,7 @@ pub(super) enum Refused {
     Foreign(IpAddr),
     #[error("address {0} is unusable: it is {1}; request another with spec.loadBalancerIP")]
     Unusable(IpAddr, &'static str),
-    #[error("address {0} is already allocated to Service {1}, and cannot be shared: {2}")]
+    #[error("address {0} is already allocated to {1}, and cannot be shared: {2}")]
     Taken(IpAddr, String, Conflict),
     #[error(
         "the address-pool annotation is ignored: `loadBalancerRanges` has no named pools; request an address with metallb.io/loadBalancerIPs"
@@ -256,7 +257,9 @@ impl AddressPool {
         let owners = self.owners.get(&address).into_iter().flatten();
         let earlier = owners.take_while(|it| *it != key);
         for (owner, holder) in earlier.filter_map(|it| self.holders.get_key_value(it)) {
-            rule(&holder.request).map_err(|why| Refused::Taken(address, owner.clone(), why))?;
+            rule(&holder.request).map_err(|why| {
+                Refused::Taken(address, describe_service(owner, namespace_of(key)), why)
+            })?;
         }
         Ok(())
     }

@@ -14,6 +14,7 @@ mod content;
 mod snapshot;
 mod snapshot_api;
 mod snapshot_class;
+mod snapshot_lease;
 mod source;
 mod volume;
 

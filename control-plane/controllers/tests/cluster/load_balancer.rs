@@ -102,7 +102,36 @@ async fn a_pending_service_gets_an_address_once_it_is_shared_or_released() {
     cluster.stop().await;
 }
 
-/// Admission checks neither the ranges of a config file nor a node that joins later.
+#[tokio::test]
+async fn a_node_that_withholds_its_report_does_not_end_an_election() {
+    use pintle_kube_types::announce::{ANNOUNCES, ELECTED};
+
+    let cluster = start(json!({"loadBalancerRanges": ["192.0.2.40/32"]})).await;
+    cluster.add_node("node2").await;
+    let report = async |node, text: Option<&str>| {
+        let patch = json!({"metadata": {"annotations": {ANNOUNCES: text}}});
+        merge::<Node>(&cluster, node, patch).await;
+    };
+    report("node1", Some("192.0.2.1/24,192.0.2.40=1")).await;
+    cluster
+        .create::<Service>(service("a", 80, &json!({})))
+        .await;
+    for (text, holder) in [
+        (Some("192.0.2.2/24,192.0.2.40=9"), "192.0.2.40@node2"),
+        (None, "192.0.2.40@node1"),
+    ] {
+        report("node2", text).await;
+        let elected = || {
+            let service = cluster.get::<Service>("default/a")?;
+            service.metadata.annotations.as_ref()?.get(ELECTED).cloned()
+        };
+        let is_elected = || elected().as_deref() == Some(holder);
+        cluster.until(holder, is_elected).await;
+    }
+    cluster.stop().await;
+}
+
+/// Admission checks neither the ranges of a config file nor what an administrator writes to a Node.
 #[tokio::test]
 async fn a_node_inside_a_range_keeps_its_address() {
     let cluster = start(json!({"loadBalancerRanges": ["192.0.2.40/30"]})).await;

@@ -80,7 +80,8 @@ async fn a_volume_is_provisioned_expanded_and_handed_to_its_node_for_deletion() 
     let volume = || cluster.get::<PersistentVolume>(&name).unwrap();
     assert_eq!(storage::local_node(&volume()), Some("node1"));
     for (node, is_reachable) in [("node1", true), ("node2", false)] {
-        let labels = [("kubernetes.io/hostname".to_owned(), node.to_owned())].into();
+        // Any node can give itself this label.
+        let labels = [("kubernetes.io/hostname".to_owned(), "node1".to_owned())].into();
         let found = storage::is_reachable_from(&volume(), node, Some(&labels));
         assert_eq!(found, is_reachable);
     }
@@ -136,6 +137,43 @@ async fn a_volume_with_data_outlives_its_node() {
 }
 
 #[tokio::test]
+async fn a_volume_from_an_export_keeps_its_data_until_this_cluster_has_bound_it() {
+    let cluster = start().await;
+    let reference = json!({"namespace": "default", "name": "db", "uid": "of-another-cluster"});
+    let exported = json!({
+        "metadata": {
+            "name": "pvc-1", "finalizers": [LOCAL_FINALIZER],
+            "annotations": {storage::LOCAL_NODE: "node1", LOCAL_CREATED: "true"},
+        },
+        "spec": {
+            "capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "storageClassName": "local",
+            "csi": {"driver": LOCAL_DRIVER, "volumeHandle": "pvc-1"},
+            "persistentVolumeReclaimPolicy": "Delete", "claimRef": reference,
+        },
+        "status": {"phase": "Bound"},
+    });
+    cluster.create::<PersistentVolume>(exported).await;
+    let is = |phase: &str, is_deleted: bool| {
+        cluster.get::<PersistentVolume>("pvc-1").is_some_and(|it| {
+            it.status.as_ref().unwrap().phase.as_deref() == Some(phase)
+                && it.metadata.deletion_timestamp.is_some() == is_deleted
+        })
+    };
+    until_event(&cluster, "VolumeFailedDelete", "remove spec.claimRef.uid").await;
+    cluster.until("the refusal", || is("Failed", false)).await;
+
+    let mut own = claim("db", "node1");
+    own["spec"]["volumeName"] = "pvc-1".into();
+    cluster.create::<PersistentVolumeClaim>(own).await;
+    let unbound = json!({"spec": {"claimRef": {"uid": null}}});
+    merge::<PersistentVolume>(&cluster, "pvc-1", unbound).await;
+    cluster.until("the binding", || is("Bound", false)).await;
+    delete::<PersistentVolumeClaim>(&cluster, Some("default"), "db").await;
+    cluster.until("the release", || is("Released", true)).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn what_a_directory_cannot_provide_is_refused() {
     let cluster = start().await;
     for (name, field, value) in [
@@ -172,6 +210,28 @@ async fn what_a_directory_cannot_provide_is_refused() {
         claim.is_some_and(|claim| storage::annotation(&claim.metadata, SELECTED_NODE).is_none())
     };
     cluster.until("no selected node", is_rescheduled).await;
+    assert!(cluster.all::<PersistentVolume>().is_empty());
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_node_that_the_claim_selects_itself_must_suit_it() {
+    let cluster = start().await;
+    let disk = json!({"metadata": {"annotations": {storage::LOCAL_DISK: "1048576"}}});
+    merge::<Node>(&cluster, "node1", disk).await;
+    let has_disk = || storage::LocalDisk::of(&cluster.get::<Node>("node1").unwrap()).is_some();
+    cluster.until("the disk", has_disk).await;
+    let class = json!({
+        "metadata": {"name": "zonal"}, "provisioner": LOCAL_DRIVER, "volumeBindingMode": "WaitForFirstConsumer",
+        "allowedTopologies": [{"matchLabelExpressions": [{"key": "zone", "values": ["a"]}]}],
+    });
+    cluster.create::<StorageClass>(class).await;
+    for (class, words) in [("local", "a size of 1Mi"), ("zonal", "allowedTopologies")] {
+        let mut claim = claim(class, "node1");
+        claim["spec"]["storageClassName"] = class.into();
+        cluster.create::<PersistentVolumeClaim>(claim).await;
+        until_event(&cluster, "ProvisioningFailed", words).await;
+    }
     assert!(cluster.all::<PersistentVolume>().is_empty());
     cluster.stop().await;
 }

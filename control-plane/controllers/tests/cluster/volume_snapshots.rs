@@ -1,6 +1,7 @@
 //! Snapshots, restores and clones of the built-in class. The tests play the node's part.
 
 use k8s_openapi::api::core::v1::{PersistentVolume as Volume, PersistentVolumeClaim as Claim};
+use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding};
 use pintle_kube_types::snapshot::{self, COPY_BYTES, COPY_ERROR, COPY_METHOD, COPY_TIME, GROUP};
 use pintle_kube_types::storage::{self, LOCAL_DISK, LOCAL_DRIVER};
 use pintle_kube_types::{GroupVersionResource as Resource, Object, node_features, time};
@@ -289,17 +290,33 @@ async fn a_users_crds_keep_the_objects_and_their_controller_takes_over() {
         })
         .await;
     }
-    // CRDs alone stop nothing, but what may be another driver's is left alone.
+    // Neither the CRDs nor a tenant's Lease stop anything, but what may be another driver's is left alone.
+    let lease = json!({
+        "metadata": {"name": "snapshot-controller-leader", "namespace": "default"},
+        "spec": {"renewTime": time::format_micro_time(cluster.client.now())},
+    });
+    cluster.create::<Lease>(lease).await;
     let foreign = take(&cluster, "foreign", json!({"theirs": "kept"})).await;
     assert_eq!(foreign.str_at(&["spec", "theirs"]), Some("kept"));
     populate(&cluster, &volume).await;
     until(&cluster, &SNAPSHOTS, "default/first", is_ready).await;
 
-    let lease = json!({
-        "metadata": {"name": "snapshot-controller-leader", "namespace": "kube-system"},
-        "spec": {"renewTime": time::format_micro_time(cluster.client.now())},
+    // With a controller's role in its namespace, the Lease counts.
+    let rule =
+        json!({"apiGroups": [GROUP], "resources": ["volumesnapshotcontents"], "verbs": ["create"]});
+    let role = json!({"metadata": {"name": "runner"}, "rules": [rule]});
+    cluster.create::<ClusterRole>(role).await;
+    let binding = json!({
+        "metadata": {"name": "runner"},
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "runner"},
+        "subjects": [{"kind": "ServiceAccount", "namespace": "default", "name": "controller"}],
     });
-    cluster.create::<Lease>(lease).await;
+    cluster.create::<ClusterRoleBinding>(binding).await;
+    let is_cached = || {
+        cluster.get::<ClusterRole>("runner").is_some()
+            && cluster.get::<ClusterRoleBinding>("runner").is_some()
+    };
+    cluster.until("the role", is_cached).await;
     let second = take(&cluster, "second", of("db")).await;
     let uid = second.str_at(&["metadata", "uid"]);
     create_content(&cluster, json!({"volumeHandle": volume}), uid).await;
@@ -313,7 +330,7 @@ async fn a_users_crds_keep_the_objects_and_their_controller_takes_over() {
         );
     }
 
-    delete::<Lease>(&cluster, Some("kube-system"), "snapshot-controller-leader").await;
+    delete::<Lease>(&cluster, Some("default"), "snapshot-controller-leader").await;
     remove(&cluster, &CRDS, &format!("volumesnapshots.{GROUP}")).await;
     take(&cluster, "first", of("db")).await;
     cluster.stop().await;

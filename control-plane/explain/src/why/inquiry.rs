@@ -444,12 +444,17 @@ impl<'a> Inquiry<'a> {
         let path = Resource::EVENT
             .collection(object.namespace())
             .field("involvedObject.uid", &object.meta.uid);
+        let is_cluster_scoped = object.namespace().is_empty();
         let all = self.list(&Resource::EVENT, &path, need).await;
         let mut events = Vec::new();
         for object in all.as_deref().unwrap_or_default().iter().rev() {
             let Some(event) = self.decode(&Resource::EVENT, object) else {
                 continue;
             };
+            // A tenant can give an Event in its own namespace the UID of a Node.
+            if is_cluster_scoped && !matches!(event.namespace(), "default" | "kube-system") {
+                continue;
+            }
             let last = time(&event["series"]["lastObservedTime"])
                 .or_else(|| time(&event["lastTimestamp"]))
                 .or_else(|| time(&event["eventTime"]))

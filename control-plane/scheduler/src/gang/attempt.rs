@@ -251,7 +251,9 @@ impl Batch {
     /// Evicts a claim's victims and records it.
     fn act_on(&mut self, fw: &mut Framework, key: &Key, unit: &Unit, claim: Claim, is_kept: bool) {
         let first = &unit.pods[0];
-        let preemptor = match key {
+        // The Event is in the victim's namespace, so it identifies a preemptor of another by UID, as Kubernetes does.
+        let preemptor = |victim: &PodInfo| match key {
+            _ if victim.namespace() != first.namespace() => format!("pod {}", first.uid()),
             Key::Gang(name) => format!("PodGroup {name}"),
             _ => format!("pod {}/{}", first.namespace(), first.name()),
         };
@@ -264,6 +266,7 @@ impl Batch {
         let evicted: Vec<_> = evicted.cloned().collect();
         for victim in &evicted {
             let queue = self.pods.get(victim.uid()).map_or("", |it| &it.queue);
+            let preemptor = preemptor(victim);
             let (condition, event) =
                 if queue.is_empty() || unit.queue.is_empty() || *queue == *unit.queue {
                     let condition = "preempting to accommodate a higher priority pod";

@@ -370,6 +370,22 @@ fn a_queue_admits_pods_while_it_exists_is_open_and_is_below_its_cap() {
 }
 
 #[test]
+fn a_victim_learns_the_name_only_of_a_preemptor_in_its_namespace() {
+    for (namespace, event) in [
+        ("default", "Preempted by PodGroup default/high"),
+        ("other", "Preempted by pod high-2"),
+    ] {
+        let mut sim = Sim::new(1, 0);
+        sim.create(&job("low", 4), 1);
+        sim.run();
+        sim.change("low-1", |it| it.metadata.namespace = Some(namespace.into()));
+        sim.gang(&ranked(job("high", 4), 1), 1, 1);
+        sim.wait(2);
+        assert_eq!(sim.eviction, event);
+    }
+}
+
+#[test]
 fn nothing_is_reserved_for_a_gang_that_services_keep_out() {
     let mut sim = Sim::new(2, 0);
     let service = Job {

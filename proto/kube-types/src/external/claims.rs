@@ -101,6 +101,11 @@ impl<K: Clone + Ord + AsRef<str>> Claims<K> {
         Ok(())
     }
 
+    /// Whether a load balancer has the address.
+    pub fn is_balanced(&self, address: IpAddr) -> bool {
+        self.balanced.contains_key(&Balanced::Address(address))
+    }
+
     /// The objects that claim a port and may use it, by precedence: the first one owns it.
     pub fn claimants(&self, at: &ExternalPort) -> impl Iterator<Item = &K> {
         let all = self.claimants.get(at).into_iter().flatten();

@@ -142,15 +142,16 @@ impl Reserved {
     }
 
     /// Whether a node may add an address to its own and answer ARP or NDP for it, which takes all of its ports.
+    /// [`peers`](Self::peers) do not count: a node can report any address as its own.
     pub fn may_announce(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
-        !(address.is_unspecified()
-            || self.peers.contains(&address)
+        !(self.is_local(address)
             || self.cidrs.iter().any(|cidr| cidr.contains(&address))
             || self.endpoints.iter().any(|it| it.address == address))
     }
 
-    fn is_local(&self, address: IpAddr) -> bool {
+    /// Whether this node has the address.
+    pub fn is_local(&self, address: IpAddr) -> bool {
         address.is_unspecified() || address.is_loopback() || self.local.contains(&address)
     }
 
@@ -234,9 +235,10 @@ mod tests {
 
     #[test]
     fn addresses_of_the_cluster_are_not_announced() {
-        for address in ["192.0.2.2", "192.0.2.3", "10.244.1.5", "::"] {
+        for address in ["192.0.2.1", "192.0.2.2", "10.244.1.5", "::"] {
             assert!(!server().may_announce(ip(address)), "{address}");
         }
         assert!(server().may_announce(ip("192.0.2.240")));
+        assert!(server().may_announce(ip("192.0.2.3")));
     }
 }

@@ -124,7 +124,7 @@ impl Situation<'_> {
         for (key, service) in self.services {
             let announcer = Announcer::of(service);
             for address in addresses(service) {
-                if self.reserved.may_announce(address) && !self.reserved.is_node(address) {
+                if self.reserved.may_announce(address) {
                     self.add_service(&mut plan, (key, service), &announcer, address);
                 } else {
                     plan.problems.insert(
@@ -185,7 +185,7 @@ impl Situation<'_> {
     }
 
     fn add_api(&self, plan: &mut Plan, address: IpAddr, fitness: Fitness) {
-        if self.reserved.is_node(address) {
+        if self.reserved.is_local(address) {
             plan.problems.insert(
                 address,
                 format!("the API address {address} belongs to a node"),

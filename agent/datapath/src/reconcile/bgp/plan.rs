@@ -8,12 +8,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
-use pintle_bgp::{Community, Config, Password, Peer, Routes};
+use pintle_bgp::{Community, Config, Password, Peer, Routes, Status};
 use pintle_kube_types::bgp::{self, Neighbor, RouteKind, Rule, SECRET_NAMESPACE, covers};
 use pintle_kube_types::cidr::{self, IpNet};
 use pintle_kube_types::external::Reserved;
 use pintle_view::desired::BgpState;
 
+use crate::links::HostLink;
 use crate::service::{Served, ServedBy};
 
 /// How much traffic the node can take.
@@ -31,6 +32,8 @@ pub(super) struct Situation<'a> {
     pub(super) node: &'a Node,
     /// The router ID and the next hops.
     pub(super) addresses: (Ipv4Addr, Option<Ipv6Addr>),
+    /// The node's links, on one of which a router may be.
+    pub(super) links: Vec<&'a HostLink>,
     pub(super) served: &'a Served,
     pub(super) reserved: &'a Reserved,
     pub(super) standing: Standing,
@@ -54,6 +57,33 @@ impl Plan {
         all.filter(|it| it.prefix_len() == it.max_prefix_len())
             .map(IpNet::addr)
             .collect()
+    }
+
+    /// Names a route of an established session that lacks the route's family, unless another session carries it.
+    pub(super) fn unannounced(
+        &self,
+        name: &str,
+        statuses: &BTreeMap<String, Status>,
+    ) -> Option<String> {
+        let is_carried = |prefix: &IpNet| {
+            self.peers.iter().any(|(name, peer)| {
+                let has_family = |it: &Status| match prefix {
+                    IpNet::V4(_) => it.ipv4,
+                    IpNet::V6(_) => it.ipv6,
+                };
+                statuses.get(name).is_some_and(has_family) && peer.routes.contains_key(prefix)
+            })
+        };
+        let Peer { config, routes } = self.peers.get(name)?;
+        let prefix = routes.keys().find(|it| !is_carried(it))?;
+        let reason = match prefix {
+            IpNet::V4(_) => "the router has not enabled IPv4 unicast for this session",
+            IpNet::V6(_) if config.address.is_ipv4() && config.next_hop_v6.is_none() => {
+                "the node has no address of that family to use as the next hop"
+            }
+            IpNet::V6(_) => "the router has not enabled IPv6 unicast for this session",
+        };
+        Some(format!("{prefix} is not announced: {reason}"))
     }
 }
 
@@ -117,7 +147,18 @@ impl Situation<'_> {
             restart_time: neighbor.restart_time_seconds,
             next_hop_v4: Some(self.addresses.0),
             next_hop_v6: self.addresses.1,
+            link_local: self.link_local(neighbor.address),
         })
+    }
+
+    /// That of the link which has both the router and the IPv6 next hop.
+    fn link_local(&self, router: IpAddr) -> Option<Ipv6Addr> {
+        let has_next_hop = |link: &HostLink| {
+            router.is_ipv6() || self.addresses.1.is_some_and(|it| link.has(it.into()))
+        };
+        let mut links = self.links.iter();
+        let link = links.find(|it| it.is_on_link(router) && has_next_hop(it))?;
+        link.link_local()
     }
 
     fn password(&self, name: &str, secret: &str) -> Result<Password, String> {
@@ -165,14 +206,24 @@ impl Situation<'_> {
                     .flat_map(|it| it.pod_cidrs.iter().flatten());
                 let own = own.filter_map(|it| Some(cidr::parse(it)?.trunc()));
                 return own
+                    .filter(|own| {
+                        rule.cidrs.is_empty() || rule.cidrs.iter().any(|it| it.contains(own))
+                    })
                     .filter(|own| self.reserved.cidrs.iter().any(|it| it.contains(own)))
                     .collect();
             }
             _ => &[],
         };
-        let allowed = addresses
-            .iter()
-            .filter(|it| covers(&rule.cidrs, **it) && !self.reserved.is_node(**it));
+        // Another controller may give a Service the nodes' addresses. Peers can report any address, so theirs count
+        // only in CIDRs that have this node's too.
+        let own = [
+            Some(self.addresses.0.into()),
+            self.addresses.1.map(IpAddr::V6),
+        ];
+        let has_nodes = rule.kind == RouteKind::LoadBalancer
+            && own.into_iter().flatten().any(|it| covers(&rule.cidrs, it));
+        let is_node = |it| self.reserved.is_local(it) || has_nodes && self.reserved.is_node(it);
+        let allowed = (addresses.iter()).filter(|it| covers(&rule.cidrs, **it) && !is_node(**it));
         allowed.copied().map(IpNet::from).collect()
     }
 

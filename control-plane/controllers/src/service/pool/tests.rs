@@ -147,6 +147,14 @@ fn annotations_request_fixed_addresses() {
 }
 
 #[test]
+fn a_holder_in_another_namespace_is_not_named() {
+    let steps = "one/a => .16
+        one/b loadBalancerIP=.16 => ! allocated to Service one/a,
+        two/c loadBalancerIP=.16 => ! allocated to a Service of another namespace,";
+    run(&mut pool(".16/30", ".1/24"), steps);
+}
+
+#[test]
 fn services_share_an_address_by_consent() {
     let steps = "a METALLB=dns => .16
         b metallb.universe.tf/allow-shared-ip=dns protocol=UDP namespace=two => .16

@@ -123,20 +123,23 @@ impl Provisioner {
             return Ok(());
         };
         let meta = &claim.metadata;
-        let Some(node) = self.nodes.get(selected) else {
-            fail(&format!("the selected node {selected:?} does not exist"));
-            // The scheduler selects another.
-            let patch = Patch::Merge(json!({"metadata": {
-                "resourceVersion": meta.resource_version,
-                "annotations": {SELECTED_NODE: null},
-            }}));
-            let (namespace, name) = (meta.namespace.as_deref(), objects::name(meta));
-            self.client
-                .patch::<PersistentVolumeClaim>(namespace, name, &patch, None)
-                .await?;
-            return Ok(());
+        let volume = match self.volume_on(claim, &class, selected) {
+            Ok(volume) => volume,
+            Err(why) => {
+                fail(&why);
+                // The scheduler selects another.
+                let patch = Patch::Merge(json!({"metadata": {
+                    "resourceVersion": meta.resource_version,
+                    "annotations": {SELECTED_NODE: null},
+                }}));
+                let (namespace, name) = (meta.namespace.as_deref(), objects::name(meta));
+                self.client
+                    .patch::<PersistentVolumeClaim>(namespace, name, &patch, None)
+                    .await?;
+                return Ok(());
+            }
         };
-        match self.client.create(&volume_for(claim, &class, &node)).await {
+        match self.client.create(&volume).await {
             Ok(_) => {
                 let message = format!("Successfully provisioned volume {name}");
                 self.reporter
@@ -149,6 +152,24 @@ impl Provisioner {
                 Err(error.into())
             }
         }
+    }
+
+    /// The claim's volume on the selected node. A tenant can write that annotation too, so the class and the size of
+    /// the disk are checked again.
+    fn volume_on(
+        &self,
+        claim: &PersistentVolumeClaim,
+        class: &StorageClass,
+        selected: &str,
+    ) -> Result<PersistentVolume, String> {
+        let refuse = |why: &str| format!("the selected node {selected:?} {why}");
+        let node = (self.nodes.get(selected)).ok_or_else(|| refuse("does not exist"))?;
+        if !storage::allows_topology(class, node.metadata.labels.as_ref()) {
+            return Err(refuse("is not in the allowedTopologies of the class"));
+        }
+        let volume = volume_for(claim, class, &node);
+        self.exceeds_disk(claim, &volume, &[])
+            .map_or(Ok(volume), Err)
     }
 
     /// Why the volume cannot grow to the claim's request beside the other volumes of its node.

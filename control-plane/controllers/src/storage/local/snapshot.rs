@@ -4,12 +4,9 @@
 //! kubernetes-csi/external-snapshotter, so either can finish the other's work. Who reacts next: [`super::content`].
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::jiff::Timestamp;
-use parking_lot::Mutex;
-use pintle_client::{DeleteParams, Informer, InformerEvent, ListParams, object_key};
+use pintle_client::{DeleteParams, ListParams, object_key};
 use pintle_kube_types::lookup::{at, text};
 use pintle_kube_types::quantity::{Format, Quantity};
 use pintle_kube_types::snapshot::{COPY_METHOD, DataSource};
@@ -20,25 +17,19 @@ use serde_json::{Value, json};
 use super::snapshot_api::{
     self, API_VERSION, BEING_DELETED, CLASSES, CONTENTS, Halt, IS_DEFAULT, SNAPSHOTS, SnapshotApi,
 };
+use super::snapshot_lease::ControllerLease;
 use super::{RECHECK, source};
 use crate::node::uptime::Uptime;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
-use crate::runtime::objects;
 use crate::runtime::queue::WorkQueue;
 
 const FINALIZER: &str = "snapshot.storage.kubernetes.io/volumesnapshot-bound-protection";
 /// Only a user's controller adds it: a node keeps the data until the volumes restored from it are populated.
 const SOURCE_FINALIZER: &str = "snapshot.storage.kubernetes.io/volumesnapshot-as-source-protection";
-/// The Lease of a user's controller, in any namespace, and the index that finds it.
-const LEASE: &str = "snapshot-controller-leader";
-const LEASE_TIMEOUT: Duration = Duration::from_mins(1);
 
 pub(super) struct SnapshotController {
     api: SnapshotApi,
-    leases: Informer<Lease>,
-    uptime: Uptime,
-    /// The uptime at which the Lease was last seen to change. Its holder cannot renew it in time that the servers lose.
-    renewed: Mutex<Duration>,
+    lease: Arc<ControllerLease>,
     queue: WorkQueue,
 }
 
@@ -50,10 +41,7 @@ fn content_name(snapshot: &Value) -> String {
 
 impl SnapshotController {
     pub(super) fn start(host: &mut Host, api: SnapshotApi, uptime: Uptime) {
-        let (queue, leases) = (WorkQueue::new(), api.client.informer::<Lease>());
-        leases.add_index(LEASE, |it| {
-            Vec::from_iter((objects::name(&it.metadata) == LEASE).then(String::new))
-        });
+        let queue = WorkQueue::new();
         let changed = queue.clone();
         api.watch(host, &SNAPSHOTS, move |it| {
             changed.add(object_key(&it.metadata));
@@ -62,32 +50,9 @@ impl SnapshotController {
         api.watch(host, &CONTENTS, move |it| {
             changed.add(snapshot_api::key(at(&it.object, "/spec/volumeSnapshotRef")));
         });
-        let this = Arc::new(Self {
-            renewed: Mutex::new(uptime.now()),
-            api,
-            leases,
-            uptime,
-            queue,
-        });
-        host.route(&this.leases, &this, Self::note_renewal);
-        host.work(&this, &this.queue, 1, synced(&[&this.leases]));
-    }
-
-    fn note_renewal(&self, event: &InformerEvent<Lease>) {
-        if objects::latest(event).is_some_and(|it| objects::name(&it.metadata) == LEASE) {
-            *self.renewed.lock() = self.uptime.now();
-        }
-    }
-
-    fn is_lease_held(&self) -> bool {
-        let now = self.api.client.now();
-        let is_recent = self.uptime.now() < *self.renewed.lock() + LEASE_TIMEOUT;
-        self.leases.by_index(LEASE, "").iter().any(|lease| {
-            let renewed = lease.spec.as_ref().and_then(|it| it.renew_time.as_ref());
-            renewed.is_some_and(|at| {
-                is_recent || now.duration_since(at.0).unsigned_abs() < LEASE_TIMEOUT
-            })
-        })
+        let lease = ControllerLease::start(host, api.client.clone(), uptime);
+        let this = Arc::new(Self { api, lease, queue });
+        host.work(&this, &this.queue, 1, synced(&[&this.lease.leases]));
     }
 
     /// Whether no other controller can be responsible for a snapshot that has no content.
@@ -96,7 +61,7 @@ impl SnapshotController {
         let class = self.api.get(&CLASSES, class).await?.unwrap_or_default();
         Ok(class["driver"] == LOCAL_DRIVER
             || snapshot["metadata"]["annotations"][COPY_METHOD].is_string()
-            || !(self.is_lease_held() || self.api.is_installed_by_user().await?)
+            || !(self.lease.is_held().await || self.api.is_installed_by_user().await?)
             || self.source_volume(snapshot).await.is_ok())
     }
 
@@ -243,8 +208,7 @@ impl Reconcile for SnapshotController {
         let Some(mut snapshot) = self.api.get(&SNAPSHOTS, key).await? else {
             return Ok(());
         };
-        // Any tenant can create a Lease, so it counts only together with the CRDs.
-        if !(self.is_lease_held() && self.api.is_installed_by_user().await?) {
+        if !(self.lease.is_held().await && self.api.is_installed_by_user().await?) {
             match Box::pin(self.sync(&mut snapshot)).await {
                 Ok(()) => {}
                 Err(Halt::Refused(message)) => self.api.set_error(&mut snapshot, &message).await?,

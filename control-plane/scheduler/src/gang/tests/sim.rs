@@ -116,6 +116,8 @@ pub(super) struct Sim {
     /// The leader dies after so many further bindings.
     pub(super) binds_left: Option<usize>,
     pub(super) evictions: usize,
+    /// The Event of the last one.
+    pub(super) eviction: String,
     /// The last message for each pod, and the number of all.
     pub(super) messages: BTreeMap<String, String>,
     pub(super) reports: usize,
@@ -136,6 +138,7 @@ impl Sim {
             created: 0,
             binds_left: None,
             evictions: 0,
+            eviction: String::new(),
             messages: BTreeMap::new(),
             reports: 0,
         };
@@ -290,7 +293,8 @@ impl Sim {
                     });
                 }
             }
-            Action::Evict { victim, .. } => {
+            Action::Evict { victim, event, .. } => {
+                self.eviction = event;
                 self.evictions += 1;
                 self.change(victim.name(), |pod| {
                     let now = "2026-01-01T00:00:00Z".parse().unwrap();

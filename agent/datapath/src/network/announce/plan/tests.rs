@@ -5,6 +5,12 @@ use pintle_kube_types::announce::ELECTED;
 use serde_json::{Value, from_value, json};
 
 use super::*;
+
+const FIT: Fitness = Fitness {
+    can_serve: true,
+    health: Condition::Holds,
+    is_leaving: false,
+};
 use crate::links::{HostAddress, InterfaceSettings};
 
 fn link(index: u32, address: &str, is_up: bool) -> HostLink {
@@ -69,6 +75,7 @@ fn standing(
         uplink: uplink.as_ref(),
         reserved: &Reserved {
             peers: [[192, 0, 2, 2].into()].into(),
+            local: [[192, 0, 2, 1].into()].into(),
             ..Reserved::default()
         },
         services: &[(
@@ -77,11 +84,7 @@ fn standing(
         )]
         .into(),
         slices: &[Arc::new(from_value(slice).unwrap())],
-        fitness: Fitness {
-            can_serve: true,
-            health: Condition::Holds,
-            is_leaving: false,
-        },
+        fitness: FIT,
         api: None,
     };
     situation
@@ -93,13 +96,39 @@ fn standing(
 }
 
 #[test]
+fn a_peer_that_reports_an_address_does_not_withdraw_it() {
+    let reported = "192.0.2.2";
+    assert_eq!(standing(reported, None, json!({}), None), Some((1, BEST)));
+    let situation = Situation {
+        node: &Node::default(),
+        has_peers: true,
+        has_key: true,
+        bgp: &NodeConfig::default(),
+        uplink: None,
+        reserved: &Reserved {
+            peers: [[192, 0, 2, 2].into()].into(),
+            ..Reserved::default()
+        },
+        services: &BTreeMap::new(),
+        slices: &[],
+        fitness: FIT,
+        api: Some(([192, 0, 2, 2].into(), FIT)),
+    };
+    let problems: Vec<_> = situation.plan().problems.into_values().collect();
+    assert_eq!(
+        problems,
+        ["the API address 192.0.2.2 is on no link of this server"]
+    );
+}
+
+#[test]
 fn only_the_link_with_the_subnet_announces_an_elected_address() {
     for (address, assigned, expected) in [
         ("192.0.2.9", None, Some((1, BEST))),
         ("198.51.100.9", None, Some((2, BEST))),
         ("198.18.0.9", None, None),
         ("203.0.113.9", None, None),
-        ("192.0.2.2", None, None),
+        ("192.0.2.1", None, None),
         ("192.0.2.9", Some("old"), Some((1, 0))),
         ("203.0.113.9", Some("a"), Some((1, BEST))),
     ] {
