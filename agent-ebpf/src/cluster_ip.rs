@@ -7,8 +7,8 @@
 //!   backend:8080 → pod:61234        becomes   ClusterIP:80 → pod:40000    at the host side of the pod
 //!   … the pod is its own backend    becomes   ClusterIP:61234 → pod:8080  back into the pod
 //! ```
-//! The port is one that sockets do not choose for themselves. So a look at a packet's ports tells whether it
-//! may be such an answer, and all other packets between pods cost no lookup. Policies are asked about the packet
+//! As long as they last, the port is one that sockets do not choose by default ([`ports`](crate::ports)). So a packet's
+//! port tells whether it may be such an answer, and all other packets between pods cost no lookup. Policies are asked about the packet
 //! as it is between the two: a pod's request after it was translated, and the answer before.
 //! A connection stays with whom it was opened to: while an external address becomes a Service's, or is one no more,
 //! only new ones go elsewhere.
@@ -78,7 +78,7 @@ pub(crate) fn request(ctx: &TcContext, packet: &Packet) -> i32 {
             } else {
                 key.source
             };
-            let Some(flow) = remember(key, &backend, source, port, OF_POD) else {
+            let Some(flow) = remember(ctx.skb.skb, key, &backend, source, port, OF_POD) else {
                 return shot(Reason::NoPort, key, key.source, sender.ifindex);
             };
             flow
@@ -109,7 +109,7 @@ pub(crate) fn pass_on(ctx: &TcContext, packet: &Packet) -> i32 {
 
 /// The pod at an address, if the packet is from its interface. Others' packets are dropped by [`pod`](crate::pod).
 #[inline(always)]
-fn sender(ctx: &TcContext, address: u32) -> Option<&'static Pod> {
+pub(crate) fn sender(ctx: &TcContext, address: u32) -> Option<&'static Pod> {
     // SAFETY: the context is valid for the whole program.
     let ifindex = unsafe { (*ctx.skb.skb).ifindex };
     maps::pod(address).filter(|pod| pod.ifindex == ifindex)

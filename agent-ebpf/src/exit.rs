@@ -19,6 +19,7 @@ use crate::alias::NOBODY;
 use crate::ip::{IP_CHECKSUM, IP_TTL};
 use crate::mtu::TOO_BIG;
 use crate::packet::Packet;
+use crate::tag::Tag;
 use crate::{ip6, link, route};
 
 /// Bits of a slot in [`EXITS`].
@@ -32,10 +33,6 @@ pub(crate) const SHORT: u16 = 552;
 /// Results of [`Exit::find`], besides a [`TOO_BIG`] verdict.
 pub(crate) const FOUND: i32 = 0;
 const NO_ROUTE: i32 = 1;
-
-/// In `skb->cb[1]`, followed by the interface: [`Exit::take`] sent the packet. The IP stack keeps other data there,
-/// such as the length of the options, which is never this large.
-const TAG: u32 = 0xf0e9_eef4;
 
 /// By a hash of the addresses.
 #[map]
@@ -206,6 +203,7 @@ impl Exit {
     pub(crate) fn send_clone(&self, ctx: &TcContext) {
         if self.is_resolved || self.link & ETHERNET == 0 {
             _ = ctx.store(0, &self.addresses, 0);
+            Tag::Translated.set(ctx);
             _ = ctx.clone_redirect(self.interface, 0);
         }
     }
@@ -213,10 +211,8 @@ impl Exit {
     /// Transmits the frame, which must have an Ethernet header whatever the link is.
     #[inline(always)]
     pub(crate) fn take(&mut self, ctx: &TcContext) -> i32 {
+        Tag::Translated.set(ctx);
         if self.is_direct && ctx.store(0, &self.addresses, 0).is_ok() {
-            // SAFETY: the context is valid for the whole program, and `cb` is its scratch space.
-            let scratch = unsafe { &mut (*ctx.skb.skb).cb };
-            (scratch[1], scratch[2]) = (TAG, self.interface);
             // SAFETY: the helper has no preconditions; the kernel drops the packet if the interface is gone.
             return unsafe { bpf_redirect(self.interface, 0) as i32 };
         }
@@ -225,19 +221,6 @@ impl Exit {
         // SAFETY: the structure is as long as is said; the helper drops what it cannot send.
         unsafe { bpf_redirect_neigh(self.interface, &raw mut self.neighbour, length, 0) as i32 }
     }
-}
-
-/// Whether [`Exit::take`] has just redirected the packet to this link, so that it needs no further NAT. Clears the tag.
-#[inline(always)]
-pub(crate) fn take_tag(ctx: &TcContext) -> bool {
-    let interface = link::index(ctx);
-    // SAFETY: the context is valid for the whole program, and `cb` is its scratch space.
-    let scratch = unsafe { &mut (*ctx.skb.skb).cb };
-    if scratch[1] != TAG {
-        return false;
-    }
-    scratch[1] = 0;
-    scratch[2] == interface
 }
 
 /// Decrements the TTL, as a router does. Fails if it has expired.

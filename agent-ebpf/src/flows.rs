@@ -4,61 +4,69 @@
 //!   the way there   client → Service             becomes   client, or the node → backend
 //!   the way back    backend → client, or node    becomes   Service → client
 //! ```
-//! The way back is told by the port that answers are for. Where the client's own may be that of another
-//! connection, this one gets a port that no socket chooses for itself. There are a few thousand of these
-//! towards each backend, so that they pass on: each entry says when a packet went by that may have been the last
-//! one that way, and when both ways are silent after that, a new connection may have the port.
-//! The end of a TCP connection may never come by, as when a client loses its network. To note each packet's time would
-//! cost all of them something. So the first one that asks for the port of such a connection notes its own: where
-//! nothing takes that back for two hours, the connection is over.
+//! Replies are told apart by their destination port. Where the client's own may be that of another connection, this one
+//! gets a new port. Both maps evict, so they are only relied on for connections that are unanswered or closed; the others
+//! are [`established`]. Each entry has the time of its last packet, and once both directions have been silent for long
+//! enough, a new connection may have the port.
 //!
 //! Watches FRONTENDS, and changes FLOWS and POD_FLOWS. Who reacts next: [`uplink`](crate::uplink) and
 //! [`cluster_ip`](crate::cluster_ip), which translate.
 
+use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::helpers::generated::{bpf_get_prandom_u32, bpf_ktime_get_coarse_ns};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::PerCpuArray;
+use pintle_ebpf_abi::table::OWNER_SHIFT;
 use pintle_ebpf_abi::{
-    Backend, DOUBTED, ELSEWHERE, FIRST_PORT, Flow, FlowKey, Frontend, FrontendKey, LAST, OF_POD,
-    OPENING, Reason, mix,
+    Backend, ELSEWHERE, ESTABLISHED, FINISHED, FIRST_PORT, Flow, FlowKey, Frontend, FrontendKey,
+    LAST, OF_POD, OPENING, ROUTE_FLAGS, Reason, SEEN, TICK, UNTOUCHED, mix,
 };
 
-use crate::ip::{FIN, IPPROTO_TCP, RST, SYN};
+use crate::established::{Change, defer};
+use crate::ip::{FIN, IPPROTO_TCP, RST, SYN, opens};
 use crate::maps::{self, Asker};
-use crate::{choice, events};
+use crate::ports::{is_foreign, is_free};
+use crate::{choice, established, events, table};
 
-/// From [`FIRST_PORT`] on.
-const PORT_COUNT: u16 = u16::MAX - FIRST_PORT;
+/// The lowest port for SNAT.
+const LOWEST_PORT: u16 = 1_024;
 /// None of them in particular.
 pub(crate) const ANY_PORT: u16 = 0;
 /// That of the node's which no socket can have.
 pub(crate) const CLOSED_PORT: u16 = 0;
-/// Ports that are tried for a connection before it is dropped; the client tries again.
-const ATTEMPTS: u32 = 16;
+/// The search for a port. Before this attempt it takes only long-idle ports from [`FIRST_PORT`] on,
+const IDLE_ATTEMPTS: u32 = 8;
+/// then also those of closed connections,
+const HIGH_ATTEMPTS: u32 = 16;
+/// then such ports of the whole range,
+const CLOSED_ATTEMPTS: u32 = 144;
+/// and at last also those of unanswered connections. With 60 000 ports in use, one SYN in 10^8 finds none.
+const ATTEMPTS: u32 = 272;
+/// What [`probe_port`] answers: another connection has the key, or the same one does,
+const TAKEN: u32 = 0;
+const OWN: u32 = 1;
+/// or none, or one of an LRU map that has ended, or an established one that has timed out.
+const UNUSED: u32 = 2;
+const OVER: u32 = 3;
+const EXPIRED: u32 = 4;
 /// What [`turn_away`] answers.
 const SERVED: u32 = 0;
 const BARRED: u32 = 1;
 const UNSERVED: u32 = 2;
+const FULL: u32 = 3;
 /// Marks addresses among the clients of [`choice`], which are cookies otherwise.
 const ADDRESS: u64 = 1 << 63;
 
-/// The clock by which packets are noted ticks every 67 milliseconds: with each of these bits less, twice as
-/// often.
-const TICK: u32 = 26;
-/// Ticks of silence after which no datagram is to be expected, nor an answer to who opens a TCP connection,
-const IDLE: u32 = 450;
-/// or need be, where the ports run short.
+/// Ticks of silence after which the port of a connection that is not established is free: the 120 seconds of
+/// netfilter's `SYN_SENT` and `TIME_WAIT`.
+const IDLE: u32 = 1_800;
+/// The same for an unanswered connection when no other port is left.
 const SHORTAGE: u32 = 30;
-/// The same after both sides have ended a TCP connection. The one that did first remembers it for a minute, and
-/// may take another client's SYN for an old one,
-const CLOSED: u32 = 900;
-/// or need be.
+/// The same for a closed one when the ports run short. The side that closed first remembers it for a minute, and may
+/// take another client's SYN for an old one.
 const LINGER: u32 = 1;
-/// The same after somebody asked for the port of a TCP connection that went on. After two hours of silence TCP asks
-/// whether the other side is there, and no less is due to it (RFC 5382, REQ-5).
-const ABANDONED: u32 = (7_800_000_000_000_u64 >> TICK) as u32;
 
-/// After this many searches in a row without a long-idle port, a backend counts as having none until the next tick.
+/// After this many failures within a tick, a part of the search for a port is skipped until the next one.
 const EXHAUSTED: u32 = 4;
 /// Bits of a slot in [`SEARCHES`].
 const SEARCH_BITS: u32 = 6;
@@ -68,53 +76,98 @@ const SEARCH_BITS: u32 = 6;
 struct Searches {
     /// A hash of the source, the backend and the tick.
     tag: u64,
+    /// Those in a row that found no long-idle port.
     failures: u32,
+    /// Those that found none at all.
+    refusals: u32,
 }
 
 #[map]
 static SEARCHES: PerCpuArray<Searches> = PerCpuArray::with_max_entries(1 << SEARCH_BITS, 0);
 
-/// Takes note of a packet of a known connection, with these flags of TCP, if it may be the last one, or the first
-/// after those that open the connection: of datagrams each may be the last, and so may what comes after an end, in
-/// which its receiver need not believe. False: they have lost the connection's port to another one after some
-/// silence.
+/// Takes note of a packet of a known connection, with these flags of TCP. False: the connection has lost its port to
+/// another one after some silence.
 #[inline(always)]
 pub(crate) fn goes_on(key: &FlowKey, flow: &Flow, flags: u8) -> bool {
-    let last = flow.flags >> LAST;
-    if key.protocol == u32::from(IPPROTO_TCP) && last == 0 && flags & (FIN | RST) == 0 {
+    if flow.flags & ESTABLISHED != 0 {
+        return established::is_current(flow, flags)
+            || established::note_established(ends(key), ports(key), flags.into()) != 0;
+    }
+    if key.protocol != u32::from(IPPROTO_TCP)
+        && flow.flags & SEEN != 0
+        && flow.flags >> LAST == now()
+    {
         return true;
     }
-    let is_noted = last == now() && flow.flags & (OPENING | DOUBTED) == 0 && flags & RST == 0;
-    let whose = flow.flags & OF_POD;
-    is_noted || note_packet(ends(key), ports(key), whose, u32::from(flags)) != 0
+    note_packet(ends(key), ports(key), flow.flags & OF_POD, flags.into()) != 0
 }
 
+/// [`goes_on`] for a flow of an LRU map. A connection counts as answered once both directions have been [`SEEN`]. That
+/// also brings back one that outlived a RST, which its receiver need not have believed.
+///
 /// A function of its own for the reason that `slot_of` of [`choice`] is one.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn note_packet(ends: u64, ports: u64, whose: u32, flags: u32) -> u32 {
     let key = key(ends, ports);
-    let flags = flags as u8;
-    let Some(flow) = maps::flow_mut(&key, whose) else {
+    let is_tcp = key.protocol == u32::from(IPPROTO_TCP);
+    let flags = if is_tcp { flags as u8 } else { 0 };
+    let Some(flow) = maps::recent_flow(&key, whose).filter(|_| !opens(flags)) else {
         return 1;
     };
-    let back = other_way(flow, key.protocol);
-    // Over TCP nothing comes after the end that would need an answer.
-    if (key.protocol != u32::from(IPPROTO_TCP) || flow.flags & DOUBTED != 0)
-        && let Some(other) = maps::flow(&back, whose)
-        && other_way(&other, key.protocol) != key
+    let closed = |flow: &Flow| flow.flags & (ROUTE_FLAGS | FINISHED) | now() << LAST;
+    let other = if flow.flags & UNTOUCHED != 0 {
+        // No reply comes by, so the direction stands for both.
+        SEEN | FINISHED
+    } else {
+        match maps::flow_mut(&flow.reverse(key.protocol), whose) {
+            // Over TCP nothing comes after the end that would need an answer.
+            Some(other) if other.reverse(key.protocol) != key => {
+                return u32::from(is_tcp);
+            }
+            // Another CPU is promoting or demoting it.
+            Some(other) if other.flags & ESTABLISHED != 0 => 0,
+            Some(other) => {
+                if flags & RST != 0 {
+                    other.flags = closed(other);
+                }
+                other.flags
+            }
+            None => 0,
+        }
+    };
+    let is_unanswered = |flags| flags & (OPENING | SEEN) == OPENING;
+    if flags & (SYN | RST) == 0
+        && is_unanswered(flow.flags)
+        && is_unanswered(other)
+        && is_foreign(&key, flow)
     {
+        // The client's next SYN gets another port.
+        maps::forget_flow(&flow.reverse(key.protocol), whose);
+        maps::forget_flow(&key, whose);
         return 0;
     }
-    if flow.flags & (OPENING | DOUBTED) == 0 || flags & (FIN | RST) != 0 {
-        maps::set_mark(flow, now() << LAST);
-    } else if flags & SYN == 0 {
-        // Whoever opens a connection is answered. Only what comes after that shows that he is there.
-        maps::set_mark(flow, 0);
-    }
-    // Nor will the other side say any more.
-    if flags & RST != 0 {
-        maps::mark_flow(&back, whose, now() << LAST);
+    let state = if flags & RST != 0 {
+        closed(flow)
+    } else if flags & SYN != 0 {
+        flow.flags | SEEN
+    } else if flags & FIN != 0 {
+        closed(flow) | SEEN | FINISHED
+    } else if !is_tcp
+        || flow.flags & FINISHED != 0
+        || other & SEEN == 0 && is_closed(flow, key.protocol)
+    {
+        closed(flow) | SEEN
+    } else {
+        flow.flags & ROUTE_FLAGS | SEEN
+    };
+    flow.flags = state;
+    if flags & SYN == 0 && state & other & (SEEN | FINISHED) == SEEN {
+        if whose == OF_POD {
+            defer(Change::PromotePod, &key);
+        } else {
+            defer(Change::Promote, &key);
+        }
     }
     1
 }
@@ -131,13 +184,14 @@ pub(crate) fn frontend(key: &FlowKey, scope: u8) -> Option<Frontend> {
 }
 
 /// Why nobody is to answer, if that is so: the frontend is not for the client, or its connections stay on this node,
-/// where it has no endpoint, so that the client tries another one.
+/// where it has no endpoint, so that the client tries another one, or there is no room for another connection.
 #[inline(always)]
 pub(crate) fn silence(frontend: &Frontend, key: &FlowKey, asker: Asker) -> Option<Reason> {
     let Frontend { service, flags, .. } = *frontend;
     match turn_away(service, flags, key.destination, key.source, asker.0) {
         SERVED => None,
         BARRED => Some(Reason::SourceRange),
+        FULL => Some(Reason::TableFull),
         _ => Some(Reason::NoLocalEndpoints),
     }
 }
@@ -154,11 +208,19 @@ pub extern "C" fn turn_away(service: u32, flags: u32, at: u32, client: u32, aske
     if !maps::admits(&frontend, at, client) {
         return BARRED;
     }
-    if flags & ELSEWHERE == 0 {
+    let owner = match maps::pod(client) {
+        Some(_) => maps::owner_of_pod(client),
+        None => flags >> OWNER_SHIFT,
+    };
+    let verdict = if flags & ELSEWHERE != 0 {
+        UNSERVED
+    } else if Asker(asker).is_syn() && !established::has_room(owner) {
+        FULL
+    } else {
         return SERVED;
-    }
+    };
     maps::count_service(service, 1, asker);
-    UNSERVED
+    verdict
 }
 
 /// Where a known flow goes, if new connections may go there too.
@@ -230,8 +292,8 @@ pub(crate) fn same_destination(key: &FlowKey, known: Option<&Flow>) -> (Backend,
 #[inline(always)]
 fn is_closed(flow: &Flow, protocol: u32) -> bool {
     protocol == u32::from(IPPROTO_TCP)
-        && flow.flags >> LAST != 0
-        && flow.flags & (OPENING | DOUBTED) == 0
+        && (flow.flags & FINISHED != 0
+            || flow.flags >> LAST != 0 && flow.flags & (OPENING | ESTABLISHED) == 0)
 }
 
 /// The source port that a known flow has at this backend. Reusing it takes no second port, and a forged FIN and SYN
@@ -267,10 +329,33 @@ fn closed(address: u32) -> Option<Backend> {
     })
 }
 
+/// Tracks an external connection. `plan` is its flow, with the wanted source port and without flags of its state.
+#[inline(always)]
+pub(crate) fn track(skb: *mut __sk_buff, key: &FlowKey, plan: &Flow) -> Option<Flow> {
+    let backend = Backend {
+        address: plan.destination,
+        port: plan.destination_port,
+        flags: 0,
+    };
+    if plan.flags & UNTOUCHED == 0 {
+        return remember(
+            skb,
+            key,
+            &backend,
+            plan.source,
+            plan.source_port,
+            plan.flags,
+        );
+    }
+    events::tell_of_translation(key, &backend, plan.flags);
+    remember_request(key, plan).then_some(*plan)
+}
+
 /// Remembers both ways of a connection that goes on to `backend` in the name of `source`, and answers the way there.
 /// `None`: no port is left, not even the wanted one.
 #[inline(always)]
 pub(crate) fn remember(
+    skb: *mut __sk_buff,
     key: &FlowKey,
     backend: &Backend,
     source: u32,
@@ -284,23 +369,55 @@ pub(crate) fn remember(
         0
     };
     let flags = flags | opening | now() << LAST;
-    let source_port = claim(key, backend, source, wanted, flags)?;
+    let source_port = claim(skb, key, backend, source, wanted, flags)?;
     let flow = Flow {
         source,
         destination: backend.address,
         source_port,
         destination_port: backend.port,
-        flags,
+        flags: flags | if opening == 0 { SEEN } else { 0 },
     };
     events::tell_of_translation(key, backend, flags);
     // After a refusal there may be an endpoint for the next packet.
-    (is_refused || maps::remember_flow(key, &flow)).then_some(flow)
+    (is_refused || remember_request(key, &flow)).then_some(flow)
+}
+
+/// Remembers the client's direction of a new connection.
+#[inline(always)]
+pub(crate) fn remember_request(key: &FlowKey, flow: &Flow) -> bool {
+    store_request(key, flow) != 0
+}
+
+/// A global function, which the verifier checks once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn store_request(key: *const FlowKey, flow: *const Flow) -> u32 {
+    let Some((key, flow)) = &copies(key, flow) else {
+        return 0;
+    };
+    established::supersede(key, flow);
+    u32::from(maps::remember_flow(key, flow))
+}
+
+/// The map helpers of Linux 6.1 accept no pointer that is an argument of a global function.
+#[inline(always)]
+pub(crate) fn copies(key: *const FlowKey, flow: *const Flow) -> Option<(FlowKey, Flow)> {
+    // SAFETY: the callers pass references, which the verifier assumes may be null. Volatile forces the copies.
+    (!key.is_null() && !flow.is_null())
+        .then(|| unsafe { (key.read_volatile(), flow.read_volatile()) })
 }
 
 /// Remembers the way back, and answers the port by which the backend's answers are told from those
 /// to others: the wanted one, if that is free.
 #[inline(always)]
-fn claim(key: &FlowKey, backend: &Backend, source: u32, wanted: u16, flags: u32) -> Option<u16> {
+fn claim(
+    skb: *mut __sk_buff,
+    key: &FlowKey,
+    backend: &Backend,
+    source: u32,
+    wanted: u16,
+    flags: u32,
+) -> Option<u16> {
     let mut reply = FlowKey {
         source: backend.address,
         destination: source,
@@ -315,21 +432,19 @@ fn claim(key: &FlowKey, backend: &Backend, source: u32, wanted: u16, flags: u32)
         destination_port: key.source_port,
         flags,
     };
-    (claim_port(&raw mut reply, &raw const flow) != 0).then_some(reply.destination_port)
+    (claim_port(skb, &raw mut reply, &raw const flow) != 0).then_some(reply.destination_port)
 }
 
 /// Tracks a reply direction and returns 1. The key's destination port is replaced if it is taken or [`ANY_PORT`]. A
-/// global function, which the verifier checks once, like the next one.
-///
-/// The first half of the attempts accepts only long-idle ports. A busy backend has none, so it accepts others at once.
+/// global function, which the verifier checks once, like the next ones.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn claim_port(key: *mut FlowKey, flow: *const Flow) -> u32 {
+extern "C" fn claim_port(skb: *mut __sk_buff, key: *mut FlowKey, flow: *const Flow) -> u32 {
     // SAFETY: the only caller passes references. The verifier assumes that they may be null.
     let Some(key) = (unsafe { key.as_mut() }) else {
         return 0;
     };
-    if key.destination_port != ANY_PORT && take_port(key, flow, IDLE) != 0 {
+    if key.destination_port != ANY_PORT && take_port(skb, key, flow, 0) {
         return 1;
     }
     key.destination_port = ANY_PORT;
@@ -340,103 +455,125 @@ extern "C" fn claim_port(key: *mut FlowKey, flow: *const Flow) -> u32 {
     // SAFETY: this CPU's values are not used elsewhere while the program runs.
     let searches = unsafe { &mut *searches };
     if searches.tag != tag {
-        (searches.tag, searches.failures) = (tag, 0);
+        (searches.tag, searches.failures, searches.refusals) = (tag, 0, 0);
     }
     for attempt in 0..ATTEMPTS {
+        // A flood towards a backend without ports must not cost a whole search for each packet.
+        if attempt < IDLE_ATTEMPTS && searches.failures >= EXHAUSTED
+            || attempt < ATTEMPTS - HIGH_ATTEMPTS && searches.refusals >= EXHAUSTED
+        {
+            continue;
+        }
+        let first = if attempt < HIGH_ATTEMPTS {
+            FIRST_PORT
+        } else {
+            LOWEST_PORT
+        };
         // SAFETY: the helper has no preconditions.
         let random = unsafe { bpf_get_prandom_u32() };
-        key.destination_port = (FIRST_PORT + (random as u16 % PORT_COUNT)).to_be();
-        if attempt < ATTEMPTS / 2 && searches.failures < EXHAUSTED {
-            if take_port(key, flow, IDLE) != 0 {
-                searches.failures = 0;
-                return 1;
-            }
-        } else if take_port(key, flow, SHORTAGE) != 0 {
-            searches.failures += 1;
+        key.destination_port = (first + (random % u32::from(u16::MAX - first)) as u16).to_be();
+        if take_port(skb, key, flow, attempt) {
+            searches.failures = if attempt < IDLE_ATTEMPTS {
+                0
+            } else {
+                searches.failures + 1
+            };
             return 1;
         }
     }
+    searches.refusals += 1;
     0
 }
 
-/// One attempt of [`claim_port`]. It fails if another connection has the key and is not over after `timeout` ticks.
+/// One attempt of [`claim_port`]. Its steps are called one after the other, since the stack has no room to nest them.
+#[inline(always)]
+fn take_port(skb: *mut __sk_buff, key: &FlowKey, flow: *const Flow, attempt: u32) -> bool {
+    match probe_port(key, flow, attempt) {
+        TAKEN => false,
+        OWN => true,
+        state => is_free(skb, key, flow) && store_reply(key, flow, state) != 0,
+    }
+}
+
+#[inline(always)]
+fn is_same(holder: &Flow, flow: &Flow) -> bool {
+    let flags = flow.flags;
+    Flow { flags, ..*holder } == *flow
+}
+
+/// Who has the key. The lookup comes first, because even an insertion that fails takes locks and may evict other flows.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn take_port(key: *const FlowKey, flow: *const Flow, timeout: u32) -> u32 {
-    if key.is_null() || flow.is_null() {
-        return 0;
+extern "C" fn probe_port(key: *const FlowKey, flow: *const Flow, attempt: u32) -> u32 {
+    let Some((key, flow)) = &copies(key, flow) else {
+        return TAKEN;
+    };
+    match established::get(key) {
+        Some(holder) if is_same(&holder.value, flow) => OWN,
+        Some(holder) if holder.expires >= table::seconds() => TAKEN,
+        // Expired entries stay while the agent is down.
+        Some(_) => EXPIRED,
+        None => match maps::recent_flow(key, flow.flags) {
+            Some(holder) if is_same(holder, flow) => {
+                holder.flags = flow.flags;
+                OWN
+            }
+            Some(holder) if is_over(key, holder, attempt) => OVER,
+            Some(_) => TAKEN,
+            None => UNUSED,
+        },
     }
-    // SAFETY: the caller passes references. Volatile forces copies, since the map helpers of Linux 6.1 accept no
-    // pointer that is an argument of a global function.
-    let key = &unsafe { key.read_volatile() };
-    // SAFETY: as above.
-    let flow = &unsafe { flow.read_volatile() };
-    let flags = flow.flags;
-    let is_own = |holder: &Flow| Flow { flags, ..*holder } == *flow;
-    // The lookup comes first, because even an insertion that fails takes locks and may evict other flows.
-    u32::from(match maps::flow_mut(key, flags) {
-        Some(holder) if is_own(holder) => {
-            holder.flags = flags;
-            true
-        }
-        Some(holder) => is_over(key, holder, timeout) && maps::remember_flow(key, flow),
+}
+
+/// `state` is from [`probe_port`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn store_reply(key: *const FlowKey, flow: *const Flow, state: u32) -> u32 {
+    let Some((key, flow)) = &copies(key, flow) else {
+        return 0;
+    };
+    if state == EXPIRED {
+        defer(Change::Evict, key);
+    }
+    u32::from(if state == UNUSED {
         // Another CPU may be tracking the same connection.
-        None => maps::claim_flow(key, flow) || maps::flow_in_place(key, flags).is_some_and(is_own),
+        maps::claim_flow(key, flow)
+            || maps::recent_flow(key, flow.flags).is_some_and(|it| is_same(it, flow))
+    } else {
+        maps::remember_flow(key, flow)
     })
 }
 
 /// Whether the connection with this reply direction has ended.
 #[inline(always)]
-fn is_over(key: &FlowKey, reply: &mut Flow, timeout: u32) -> bool {
-    let is_silent = |flow: &mut Flow| {
-        if flow.flags >> LAST == 0 {
-            maps::set_mark(flow, now() << LAST | DOUBTED);
-            return false;
-        }
-        is_silent(flow, key.protocol, timeout)
-    };
-    match maps::flow_mut(&other_way(reply, key.protocol), reply.flags) {
+fn is_over(key: &FlowKey, reply: &Flow, attempt: u32) -> bool {
+    let is_silent = |flow: &Flow| is_silent(flow, key.protocol, attempt);
+    match maps::recent_flow(&reply.reverse(key.protocol), reply.flags) {
         // Both are checked: one direction says nothing about the other.
-        Some(flow) if other_way(flow, key.protocol) == *key => is_silent(reply) & is_silent(flow),
+        Some(flow) if flow.reverse(key.protocol) == *key => is_silent(reply) && is_silent(flow),
         // Its client has reused its port.
         Some(_) => true,
         None => is_silent(reply),
     }
 }
 
-/// What comes the other way once packets were translated like that.
-#[inline(always)]
-fn other_way(flow: &Flow, protocol: u32) -> FlowKey {
-    FlowKey {
-        source: flow.destination,
-        destination: flow.source,
-        source_port: flow.destination_port,
-        destination_port: flow.source_port,
-        protocol,
-    }
-}
-
 /// Whether nothing went by for a while after what may have been the last packet.
 #[inline(always)]
-fn is_silent(flow: &Flow, protocol: u32, patience: u32) -> bool {
-    let last = flow.flags >> LAST;
-    let silence = now().wrapping_sub(last) & (u32::MAX >> LAST);
-    let has_ended = protocol == u32::from(IPPROTO_TCP) && flow.flags & OPENING == 0;
-    let patience = if flow.flags & DOUBTED != 0 {
-        ABANDONED
-    } else if !has_ended {
-        patience
-    } else if patience == IDLE {
-        CLOSED
-    } else {
+fn is_silent(flow: &Flow, protocol: u32, attempt: u32) -> bool {
+    let silence = now().wrapping_sub(flow.flags >> LAST) & (u32::MAX >> LAST);
+    let timeout = if attempt >= IDLE_ATTEMPTS && is_closed(flow, protocol) {
         LINGER
+    } else if attempt >= CLOSED_ATTEMPTS {
+        SHORTAGE
+    } else {
+        IDLE
     };
-    last != 0 && silence > patience
+    !flow.goes_on() && silence > timeout
 }
 
 /// Ticks of the monotonic clock, as far as there is room for them, and never 0.
 #[inline(always)]
-fn now() -> u32 {
+pub(crate) fn now() -> u32 {
     // SAFETY: the helper has no preconditions.
     let ticks = (unsafe { bpf_ktime_get_coarse_ns() } >> TICK) as u32;
     (ticks & (u32::MAX >> LAST)).max(1)

@@ -1,7 +1,9 @@
 //! TCP connections that another node forwards to a local pod with SNAT. Like those between pods
 //! ([`remote`](crate::remote)), they bypass this node's routing and netfilter.
 //!
-//! They come from a node's address and a port that only NAT allocates. A pod may also connect to such a port, and must
+//! They come from a node's address and a port that only NAT allocates. Those that got a lower one look like the node's
+//! own connections, and take the stack as these do.
+//! A pod may also connect to such a port, and must
 //! then be masqueraded. So [`FORWARDED`] lists the pods' ports to which a node has forwarded, and only replies from
 //! those bypass the stack. It has no entry per connection, and losing one is harmless: the next request restores it,
 //! and the masquerade table exempts replies until then.

@@ -31,8 +31,10 @@ mod cluster_ip;
 mod deliver;
 mod dns;
 mod drops;
+mod established;
 mod events;
 mod exit;
+mod firewall;
 mod flows;
 mod forwarded;
 mod ip;
@@ -44,20 +46,25 @@ mod nat;
 mod packet;
 mod pod;
 mod policy;
+mod ports;
 mod remote;
 mod route;
 mod socket;
+mod table;
+mod tag;
 mod uplink;
 mod wireguard;
 mod zero;
 
-use aya_ebpf::bindings::{__sk_buff, TC_ACT_OK, TC_ACT_SHOT, TC_ACT_UNSPEC};
+use aya_ebpf::bindings::{__sk_buff, TC_ACT_OK, TC_ACT_SHOT, TC_ACT_UNSPEC, xdp_md};
 use aya_ebpf::macros::{cgroup_sock, cgroup_sock_addr, classifier, xdp};
 use aya_ebpf::programs::{SockAddrContext, SockContext, TcContext, XdpContext};
 use pintle_ebpf_abi::link::{CLOSED, GUARDED, KERNEL, KERNEL_6, WIREGUARD};
 use pintle_ebpf_abi::{INSIDE, OF_POD, OUTSIDE};
 
+use established::settle;
 use packet::{ICMP_ERROR, Packet, TO_CLUSTER_IP, TO_POD};
+use tag::Tag;
 
 /// `connect(2)` on an IPv4 socket.
 #[cgroup_sock_addr(connect4)]
@@ -135,9 +142,19 @@ pub fn sock_release(ctx: SockContext) -> i32 {
 /// What a pod sends, as the host side of its interface gets it; by netkit, as it is sent there.
 #[classifier]
 pub fn pod_egress(ctx: TcContext) -> i32 {
+    settle(on_pod_egress(ctx))
+}
+
+#[inline(always)]
+fn on_pod_egress(ctx: TcContext) -> i32 {
     let skb = ctx.skb.skb;
     let packet = &mut Packet::empty();
     packet.parse(&ctx);
+    // A pod with `NET_ADMIN` can set one.
+    Tag::None.set(&ctx);
+    if !ports::of_pod(&ctx, packet) {
+        return TC_ACT_SHOT;
+    }
     if noted(&ctx, u32::from(cluster_ip::is_request(packet))) != 0 {
         let verdict = if packet.is(ICMP_ERROR) {
             pod_errors(skb, packet)
@@ -151,7 +168,15 @@ pub fn pod_egress(ctx: TcContext) -> i32 {
         // Policies and routes apply to the translated headers.
         packet.parse(&ctx);
     }
-    let verdict = noted(&ctx, pod_packets(skb, packet) as u32) as i32;
+    let mut verdict = noted(&ctx, pod_packets(skb, packet) as u32) as i32;
+    if verdict == pod::MAY_BE_REPLY {
+        let outcome = if packet.is(ICMP_ERROR) {
+            pod_error_replies(skb, packet)
+        } else {
+            pod_replies(skb, packet)
+        };
+        verdict = noted(&ctx, outcome as u32) as i32;
+    }
     if verdict == TC_ACT_UNSPEC && packet.is(TO_POD) {
         pod_departures(skb, packet)
     } else if verdict == TC_ACT_UNSPEC {
@@ -181,6 +206,16 @@ fn pod_packets(skb: *mut __sk_buff, packet: &Packet) -> i32 {
 }
 
 #[inline(never)]
+fn pod_replies(skb: *mut __sk_buff, packet: &Packet) -> i32 {
+    go_on(uplink::answer(&TcContext::new(skb), packet))
+}
+
+#[inline(never)]
+fn pod_error_replies(skb: *mut __sk_buff, packet: &Packet) -> i32 {
+    go_on(uplink::answer_error(&TcContext::new(skb), packet))
+}
+
+#[inline(never)]
 fn pod_departures(skb: *mut __sk_buff, packet: &Packet) -> i32 {
     go_on(remote::leave(&TcContext::new(skb), packet))
 }
@@ -188,11 +223,19 @@ fn pod_departures(skb: *mut __sk_buff, packet: &Packet) -> i32 {
 /// What the host sends to a pod, seen there too.
 #[classifier]
 pub fn pod_answers(ctx: TcContext) -> i32 {
+    settle(on_pod_answers(ctx))
+}
+
+#[inline(always)]
+fn on_pod_answers(ctx: TcContext) -> i32 {
     if deliver::is_settled(&ctx) {
         return TC_ACT_UNSPEC;
     }
     let packet = &mut Packet::empty();
     packet.parse(&ctx);
+    if !firewall::leave(&ctx, packet) {
+        return TC_ACT_SHOT;
+    }
     if packet.may_be_reply() {
         pod_translated(ctx.skb.skb, packet)
     } else {
@@ -203,12 +246,20 @@ pub fn pod_answers(ctx: TcContext) -> i32 {
 /// The same of an isolated pod.
 #[classifier]
 pub fn pod_ingress(ctx: TcContext) -> i32 {
+    settle(on_pod_ingress(ctx))
+}
+
+#[inline(always)]
+fn on_pod_ingress(ctx: TcContext) -> i32 {
     if deliver::is_settled(&ctx) {
         return TC_ACT_UNSPEC;
     }
     let skb = ctx.skb.skb;
     let packet = &mut Packet::empty();
     packet.parse(&ctx);
+    if !firewall::leave(&ctx, packet) {
+        return TC_ACT_SHOT;
+    }
     let verdict = noted(&ctx, pod_policies(skb, packet) as u32) as i32;
     if verdict == TC_ACT_UNSPEC && packet.may_be_reply() {
         pod_translated(skb, packet)
@@ -230,6 +281,14 @@ fn pod_translated(skb: *mut __sk_buff, packet: &Packet) -> i32 {
 /// What comes in over one of the host's links.
 #[classifier]
 pub fn uplink_ingress(ctx: TcContext) -> i32 {
+    if firewall::resume(&ctx) {
+        return TC_ACT_UNSPEC;
+    }
+    settle(on_uplink_ingress(ctx))
+}
+
+#[inline(always)]
+fn on_uplink_ingress(ctx: TcContext) -> i32 {
     let skb = ctx.skb.skb;
     let packet = &mut Packet::empty();
     packet.parse_on(&ctx, link::flags(&ctx));
@@ -305,27 +364,52 @@ fn uplink_packets(skb: *mut __sk_buff, packet: &Packet, scope: u32) -> i32 {
 /// What goes out over it.
 #[classifier]
 pub fn uplink_egress(ctx: TcContext) -> i32 {
-    if exit::take_tag(&ctx) || maps::is_quiet() {
+    settle(on_uplink_egress(ctx))
+}
+
+#[inline(always)]
+fn on_uplink_egress(ctx: TcContext) -> i32 {
+    if Tag::Translated.is_on(&ctx) || maps::is_quiet() {
         return TC_ACT_UNSPEC;
     }
     let packet = &mut Packet::empty();
     packet.parse_on(&ctx, link::flags(&ctx));
-    translated(ctx.skb.skb, packet)
+    transmit(&ctx, packet)
 }
 
 /// The same while WireGuard is on.
 #[classifier]
 pub fn guarded_egress(ctx: TcContext) -> i32 {
+    settle(on_guarded_egress(ctx))
+}
+
+#[inline(always)]
+fn on_guarded_egress(ctx: TcContext) -> i32 {
     let skb = ctx.skb.skb;
     let packet = &mut Packet::empty();
     packet.parse_on(&ctx, link::flags(&ctx));
-    if !exit::take_tag(&ctx) && !maps::is_quiet() {
-        if noted(&ctx, translated(skb, packet) as u32) as i32 == TC_ACT_SHOT {
+    if !Tag::Translated.is_on(&ctx) && !maps::is_quiet() {
+        if noted(&ctx, transmit(&ctx, packet) as u32) as i32 == TC_ACT_SHOT {
             return TC_ACT_SHOT;
         }
         packet.parse_on(&ctx, packet.link);
     }
     wireguard::wireguard_egress(skb, packet)
+}
+
+/// Translates what the host's stack transmits.
+#[inline(always)]
+fn transmit(ctx: &TcContext, packet: &mut Packet) -> i32 {
+    if !firewall::leave(ctx, packet) {
+        return TC_ACT_SHOT;
+    }
+    if Tag::Translated.is_on(ctx) {
+        return TC_ACT_UNSPEC;
+    }
+    if !ports::of_host(ctx, packet) {
+        return TC_ACT_SHOT;
+    }
+    translated(ctx.skb.skb, packet)
 }
 
 #[inline(never)]
@@ -360,13 +444,23 @@ fn go_on(verdict: i32) -> i32 {
 /// What comes in there, where the interface's driver runs programs.
 #[xdp(frags)]
 pub fn uplink_xdp(ctx: XdpContext) -> u32 {
-    uplink::xdp::receive(ctx, uplink::xdp::Back::Transmitted)
+    settle(driver_frames(ctx.ctx))
 }
 
 /// The same for a veth.
 #[xdp(frags)]
 pub fn uplink_xdp_veth(ctx: XdpContext) -> u32 {
-    uplink::xdp::receive(ctx, uplink::xdp::Back::Redirected)
+    settle(veth_frames(ctx.ctx))
+}
+
+#[inline(never)]
+fn driver_frames(ctx: *mut xdp_md) -> u32 {
+    uplink::xdp::receive(XdpContext::new(ctx), uplink::xdp::Back::Transmitted)
+}
+
+#[inline(never)]
+fn veth_frames(ctx: *mut xdp_md) -> u32 {
+    uplink::xdp::receive(XdpContext::new(ctx), uplink::xdp::Back::Redirected)
 }
 
 #[panic_handler]

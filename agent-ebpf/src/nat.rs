@@ -16,6 +16,7 @@ use crate::flows::goes_on;
 use crate::ip::{IP_CHECKSUM, IP_SOURCE, IPPROTO_UDP, difference};
 use crate::packet::{FRAGMENT, HAS_TRANSPORT, LATER_FRAGMENT, Packet, VALID_LENGTH, is_elsewhere};
 use crate::route::words;
+use crate::tag::Tag;
 use crate::{ip6, maps};
 use icmp::Quoted;
 
@@ -62,17 +63,20 @@ pub(crate) fn key(ctx: &TcContext, packet: &Packet) -> Option<FlowKey> {
     Some(key)
 }
 
-/// Applies reverse NAT to what the host's stack transmits: replies of backends on the host network, refusals, and
-/// replies for a pod. `whose` is as for [`maps::flow`].
+/// Applies reverse NAT to what the host's stack transmits: replies of backends on the host network, refusals, the
+/// host's own connections that [`ports`](crate::ports) has moved, and replies for a pod. `whose` is as for [`maps::flow`].
 #[inline(always)]
 pub(crate) fn reverse(ctx: &TcContext, packet: &Packet, whose: u32) -> i32 {
     if let Some(key) = key(ctx, packet) {
         if let Some(flow) = maps::flow(&key, whose)
             && flow.flags & THROUGH == 0
             && goes_on(&key, &flow, packet.control)
-            && translate(ctx, packet, &key, &flow).is_err()
         {
-            return shot_unseen(Reason::Unwritable);
+            // A stacked device shows the packet again.
+            Tag::Translated.set(ctx);
+            if translate(ctx, packet, &key, &flow).is_err() {
+                return shot_unseen(Reason::Unwritable);
+            }
         }
     } else if let Some(quoted) = Quoted::read(ctx, packet)
         && let Some(flow) = maps::flow(&quoted.answer, whose)

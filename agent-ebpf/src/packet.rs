@@ -7,7 +7,7 @@
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::link::{ETHERNET, PLAIN};
-use pintle_ebpf_abi::{FIRST_PORT, FlowKey};
+use pintle_ebpf_abi::{FlowKey, OF_POD};
 
 use crate::alias::{self, NOBODY};
 use crate::cidr::{CLUSTER_IPS, CLUSTER_IPS_6, POD_IPS, POD_IPS_6, contains, contains_6};
@@ -16,6 +16,7 @@ use crate::ip::{
     ether_type,
 };
 use crate::ip6::{self, ETH_P_IPV6, IPPROTO_ICMPV6};
+use crate::ports;
 use crate::zero::zeroed;
 
 // The bits of `Packet::flags`.
@@ -182,11 +183,12 @@ impl Packet {
         usize::from(self.transport)
     }
 
-    /// Whether a packet for a pod may need reverse NAT: a reply to a port that only NAT allocates, an ICMP error, or
-    /// a packet whose ports are unknown.
+    /// Whether a packet for a pod may need reverse NAT: a reply to a port that NAT may have allocated, an ICMP error,
+    /// or a packet whose ports are unknown.
     #[inline(always)]
     pub(crate) fn may_be_reply(&self) -> bool {
-        self.is(FRAGMENT | ICMP_ERROR) || u16::from_be(self.key.destination_port) >= FIRST_PORT
+        self.is(FRAGMENT | ICMP_ERROR)
+            || ports::may_be_used(self.key.destination, self.key.destination_port, OF_POD)
     }
 
     #[inline(always)]

@@ -15,6 +15,7 @@ use pintle_ebpf_abi::link::ETHERNET;
 use crate::ip::{self, IPPROTO_ICMP, PLAIN, fold};
 use crate::ip6::{self, IPPROTO_ICMPV6};
 use crate::packet::{LATER_FRAGMENT, PACKET_HOST, Packet};
+use crate::tag::Tag;
 use crate::zero::zeroed;
 use crate::{link, maps, nat};
 
@@ -46,6 +47,7 @@ pub(super) extern "C" fn send_too_big(skb: *mut __sk_buff, packet: *const Packet
     if !is_unicast || packet.is(LATER_FRAGMENT) || rewrite(ctx, packet, mtu as u16).is_none() {
         return TC_ACT_SHOT;
     }
+    Tag::Translated.set(ctx);
     // SAFETY: the helper has no preconditions. It strips the Ethernet header for a link that has none.
     unsafe { bpf_redirect(link::index(ctx), 0) as i32 }
 }

@@ -4,20 +4,27 @@
 //! another backend for the next datagram; connected sockets see no program again, so they are given to
 //! [`stranded`](super::super::stranded), and over TCP to [`orphans`](super::super::orphans).
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::os::fd::AsFd;
 
 use aya::maps::MapError;
+use pintle_ebpf_abi::kept::PARKED;
 use pintle_ebpf_abi::{
-    Backend, Connection, Entry, Flow, FlowKey, FrontendKey, INSIDE, OF_POD, OUTSIDE, Peer, PeerKey,
+    Backend, Connection, Entry, Flow, FlowKey, FrontendKey, INSIDE, MOVED, OUTSIDE, Peer, PeerKey,
     UdpFlowKey, map,
 };
 
 use super::{DataPath, DataPathError, is_not_found, map_error, pins};
+use crate::service::stranded::nowhere;
+use crate::service::tables::Tables;
 use crate::sys::bpf;
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;
+
+fn socket_error(source: MapError) -> DataPathError {
+    map_error("SOCKETS", source)
+}
 
 impl DataPath {
     /// Lets datagrams that are translated one by one be sent anew where their backend is gone. Connections
@@ -43,11 +50,11 @@ impl DataPath {
                 is_valid(&frontend, backend)
             })
         };
-        let mut flows = self.entries::<FlowKey, Flow>(map::FLOWS)?;
-        flows.extend(self.entries::<FlowKey, Flow>(map::POD_FLOWS)?);
-        for (way, flow) in flows {
+        let mut gone = Vec::new();
+        self.each_flow(|way, flow| {
             // One of the two directions leads from the frontend to the backend, the other one back.
             if way.protocol != u32::from(UDP)
+                || flow.flags & MOVED != 0
                 || leads(
                     (way.destination, way.destination_port),
                     (flow.destination, flow.destination_port),
@@ -57,20 +64,17 @@ impl DataPath {
                     (way.source, way.source_port),
                 )
             {
-                continue;
+                return;
             }
-            let mut loaded = self.inner.loaded.lock();
-            let (name, flows) = if flow.flags & OF_POD == 0 {
-                (map::FLOWS, &mut loaded.maps.flows)
-            } else {
-                (map::POD_FLOWS, &mut loaded.maps.pod_flows)
-            };
-            match flows.remove(&way.to_bytes()) {
-                Err(source) if !is_not_found(&source) => return Err(map_error(name, source)),
-                _ => {}
-            }
-        }
-        Ok(())
+            gone.push((way, flow));
+        })?;
+        let removed = Tables::at(&self.inner.bpffs_dir).remove_flows(&gone);
+        removed.map_err(|source| map_error(map::FLOWS, source))
+    }
+
+    fn each_flow(&self, visit: impl FnMut(FlowKey, Flow)) -> Result<(), DataPathError> {
+        let read = Tables::at(&self.inner.bpffs_dir).each_flow(visit);
+        read.map_err(|source| map_error(map::FLOWS, source))
     }
 
     /// Lets UDP sockets choose anew where their backend is gone, and answers those that cannot: they
@@ -84,25 +88,52 @@ impl DataPath {
                 self.remove_udp_flow(&flow)?;
             }
         }
-        let mut connected = self.entries::<UdpFlowKey, Backend>(map::CONNECTED)?;
-        connected.retain(|(flow, backend)| !is_valid(flow, *backend));
-        Ok(connected)
+        // After that map, from which the programs would copy a flow back.
+        let tables = Tables::at(&self.inner.bpffs_dir);
+        let mut flows = tables.socket_flows().map_err(socket_error)?;
+        flows.retain(|(flow, backend)| !is_valid(flow, *backend));
+        tables.mark_stale(&flows).map_err(socket_error)?;
+        let mut connected = BTreeMap::new();
+        for (cookie, connection) in self.connections()? {
+            if connection.protocol != u16::from(UDP) {
+                continue;
+            }
+            let flow = UdpFlowKey {
+                cookie,
+                address: connection.asked_address,
+                port: connection.asked_port,
+                flags: 0,
+            };
+            let backend = if connection.rest == PARKED {
+                nowhere(flow.address, &self.inner.aliases)
+            } else {
+                connection.backend()
+            };
+            connected.insert(flow, backend);
+        }
+        // The programs of 0.3.0 write only this map, so it is never the older one.
+        connected.extend(self.entries::<UdpFlowKey, Backend>(map::CONNECTED)?);
+        connected.retain(|flow, backend| !is_valid(flow, *backend));
+        Ok(connected.into_iter().collect())
     }
 
     /// The connections that sockets have by way of Services, by the sockets' cookies.
     pub(in crate::service) fn connections(&self) -> Result<Vec<(u64, Connection)>, DataPathError> {
-        self.entries(map::OPEN)
+        let connections = Tables::at(&self.inner.bpffs_dir).connections();
+        Ok(connections.map_err(socket_error)?.into_iter().collect())
     }
 
     /// All addresses that are remembered of sockets and connections.
     pub(super) fn remembered(&self) -> Result<HashSet<u32>, DataPathError> {
         let mut addresses = HashSet::new();
-        for name in [map::FLOWS, map::POD_FLOWS] {
-            for (way, flow) in self.entries::<FlowKey, Flow>(name)? {
-                addresses.extend([way.source, way.destination, flow.source, flow.destination]);
-            }
+        self.each_flow(|way, flow| {
+            addresses.extend([way.source, way.destination, flow.source, flow.destination]);
+        })?;
+        let tables = Tables::at(&self.inner.bpffs_dir);
+        for (flow, backend) in tables.socket_flows().map_err(socket_error)? {
+            addresses.extend([flow.address, backend.address]);
         }
-        for (key, peer) in self.entries::<PeerKey, Peer>(map::PEERS)? {
+        for (key, peer) in tables.peers().map_err(socket_error)? {
             addresses.extend([key.address, peer.address]);
         }
         for name in [map::UDP_FLOWS, map::CONNECTED] {
@@ -119,10 +150,13 @@ impl DataPath {
 
     /// Where there are connections over TCP that are translated packet by packet.
     pub(super) fn in_use(&self) -> Result<HashSet<u32>, DataPathError> {
-        let mut flows = self.entries::<FlowKey, Flow>(map::FLOWS)?;
-        flows.extend(self.entries::<FlowKey, Flow>(map::POD_FLOWS)?);
-        flows.retain(|(way, flow)| way.protocol == u32::from(TCP) && flow.goes_on());
-        Ok(flows.iter().map(|(way, _)| way.destination).collect())
+        let mut addresses = HashSet::new();
+        self.each_flow(|way, flow| {
+            if way.protocol == u32::from(TCP) && flow.goes_on() {
+                addresses.insert(way.destination);
+            }
+        })?;
+        Ok(addresses)
     }
 
     /// Everything in a map, of which there may be very much.
@@ -132,12 +166,14 @@ impl DataPath {
         entries.map_err(|source| map_error(map, MapError::from(source)))
     }
 
-    /// Takes note that a connected socket sends to `backend` now, whatever it believes.
+    /// Takes note that a connected socket waits at `backend` for an endpoint, whatever it believes.
     pub(in crate::service) fn set_connected(
         &self,
         flow: &UdpFlowKey,
         backend: Backend,
     ) -> Result<(), DataPathError> {
+        let parked = Tables::at(&self.inner.bpffs_dir).park(flow.cookie);
+        parked.map_err(socket_error)?;
         let mut loaded = self.inner.loaded.lock();
         let maps = &mut loaded.maps;
         let named = [flow.address, backend.address];

@@ -4,6 +4,9 @@
 //!   client ── front ── near ── back ── far        each node has one pod, with an MTU of 1500
 //! ```
 
+mod firewall;
+mod ports;
+
 use std::sync::Arc;
 
 use aya::maps::{Map, MapData};
@@ -14,6 +17,7 @@ use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
 use super::ipv6::both;
 use super::uplink::NODE_PORT;
 use super::*;
+use crate::links::HostFirewall;
 use crate::service::Uplink;
 use crate::service::cluster::fixtures::{adjusted, annotated};
 use crate::service::testing::Synchroniser;
@@ -42,6 +46,8 @@ enum Kind {
     /// Passes GSO packets and unfinished checksums, as virtio does.
     Veth,
     Tun,
+    /// A veth whose second end is a port of a bridge.
+    Bridge,
     Vxlan,
 }
 
@@ -51,6 +57,11 @@ fn connect(name: &str, (kind, mtu): (Kind, u32), ends: [(&Netns, Pair); 2]) -> O
     let mut tunnel = None;
     match kind {
         Kind::Veth => one.veth(name, other, name).unwrap(),
+        Kind::Bridge => {
+            one.veth(name, other, "port").unwrap();
+            let add = format!("link add name {name} type bridge\nlink set port master {name} up");
+            other.ip(&add).unwrap();
+        }
         Kind::Tun => {
             tunnel = Some(Tunnel::new(name, mtu, [(one, &first), (other, &second)]).unwrap());
         }
@@ -138,6 +149,12 @@ fn finish_checksums(netns: &Netns, link: &str) {
     assert!(out.unwrap().status.success());
 }
 
+fn nft(netns: &Netns, command: &str) -> String {
+    let out = netns.command("nft").arg(command).output().unwrap();
+    assert!(out.status.success(), "{out:?}");
+    String::from_utf8(out.stdout).unwrap()
+}
+
 struct Site {
     host: Netns,
     node: Node,
@@ -155,6 +172,15 @@ struct Transit {
 
 impl Transit {
     fn new(name: &str, front: (Kind, u32), back: (Kind, u32)) -> Option<Self> {
+        Self::with(name, front, back, HostFirewall::Bypass)
+    }
+
+    fn with(
+        name: &str,
+        front: (Kind, u32),
+        back: (Kind, u32),
+        firewall: HostFirewall,
+    ) -> Option<Self> {
         let test = TestNode::new(name)?;
         let [client, near, far] = [(); 3].map(|()| {
             let netns = Netns::new().unwrap();
@@ -180,6 +206,7 @@ impl Transit {
             network.pod_cidr = format!("10.244.{own}.0/24").parse().unwrap();
             network.ipv6.as_mut().unwrap().pod_cidr =
                 format!("fd00:244:0:{own}::/64").parse().unwrap();
+            service.host_firewall = firewall;
             service.bpffs_dir.push(own.to_string());
             let data_path = host.run(|| DataPath::open(&service).unwrap());
             let mut services = test.synchroniser(data_path.clone());
@@ -213,19 +240,24 @@ impl Transit {
 
     /// Starts the pod of a node, and makes it the Service's backend.
     fn start_pod(&mut self, site: usize, forwarding: &str, bandwidth: Bandwidth) -> Netns {
-        let (pod, Site { host, node, .. }) = (Netns::new().unwrap(), &self.sites[site]);
         let request = PodRequest {
-            uid: "uid".to_owned(),
             bandwidth,
             ..PodRequest::default()
         };
+        let (pod, addresses) = self.attach(site, request);
+        serve(&pod);
+        self.set_backend(addresses, forwarding);
+        pod
+    }
+
+    fn attach(&self, site: usize, mut request: PodRequest) -> (Netns, Pair) {
+        let (pod, Site { host, node, .. }) = (Netns::new().unwrap(), &self.sites[site]);
+        "uid".clone_into(&mut request.uid);
         let network = host.run(|| node.attach(&request, Path::new(&pod.path())).unwrap());
         let [IpAddr::V4(v4), IpAddr::V6(v6)] = network.ips[..] else {
             panic!("expected both families: {:?}", network.ips);
         };
-        serve(&pod);
-        self.set_backend((v4, v6), forwarding);
-        pod
+        (pod, (v4, v6))
     }
 
     fn set_backend(&mut self, (v4, v6): Pair, forwarding: &str) {
@@ -388,11 +420,7 @@ fn forwarded_connections_bypass_netfilter_and_survive_the_loss_of_their_entry() 
     };
     let pod = transit.start_pod(FAR, "snat", Bandwidth::default());
     let [near, far] = &transit.sites;
-    let nft = |command| {
-        let out = far.host.command("nft").arg(command).output().unwrap();
-        assert!(out.status.success(), "{out:?}");
-        String::from_utf8(out.stdout).unwrap()
-    };
+    let nft = |command| nft(&far.host, command);
     nft("table inet t { chain c { type filter hook forward priority 0; counter; }; }");
     let is_bypassed = || nft("list table inet t").contains("packets 0 ");
     assert_eq!(transit.seen(FRONT, NODE_PORT), each(NODES[NEAR]));

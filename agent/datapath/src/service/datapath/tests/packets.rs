@@ -3,12 +3,15 @@
 
 mod affinity;
 mod big_tcp;
+mod connections;
 mod damaged;
 mod direct;
 mod fail_closed;
 mod fast_paths;
+mod kept;
 mod links;
 mod pods;
+mod ports;
 
 use std::process::Command;
 use std::thread;
@@ -18,9 +21,9 @@ use aya::programs::{ProgramError, SchedClassifier, TestRun as _, Xdp};
 use aya::{TestRunOptions, TestRunResult};
 use nix::sched::{CloneFlags, unshare};
 use pintle_ebpf_abi::{
-    DIRECT, DOUBTED, ELSEWHERE, EXTERNAL as EXTERNAL_ADDRESS, FOLLOWED_UNTIL, Flow, FlowEvent,
-    FlowKey, HASHED, INSIDE, LAST, NODE_ADDRESS, OPENED, OUTSIDE, OWN as OWN_ADDRESS, Pod, REFUSED,
-    Reason, THROUGH,
+    DIRECT, ELSEWHERE, EXTERNAL as EXTERNAL_ADDRESS, FOLLOWED_UNTIL, Flow, FlowEvent, FlowKey,
+    HASHED, INSIDE, NODE_ADDRESS, OPENED, OUTSIDE, OWN as OWN_ADDRESS, Pod, REFUSED, Reason,
+    THROUGH,
 };
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestCaseError, TestRunner};
@@ -618,43 +621,6 @@ fn a_node_leaves_the_answer_only_to_one_that_finds_the_same_endpoint() {
     });
 }
 
-#[test]
-fn connections_that_nobody_goes_on_with_give_their_ports_back() {
-    with_programs("packets-opening", |programs| {
-        serve_external(programs);
-        let open = |port| {
-            let frame = first_packet(CLIENT, EXTERNAL, port).frame();
-            programs.in_kernel(program::UPLINK_INGRESS, &frame)
-        };
-        let (verdict, out) = open(1);
-        assert_eq!(verdict, REDIRECT);
-        let acknowledgement = Packet {
-            receiver: OWN,
-            flags: ACK,
-            ..first_packet(CLIENT, EXTERNAL, 1)
-        };
-        let (verdict, _) = programs.in_driver(&acknowledgement.frame());
-        assert_eq!(verdict, TRANSMIT);
-
-        let is_dropped = |port| open(port).0 == SHOT;
-        assert!((2..20_000).any(is_dropped), "there are ports for all");
-        thread::sleep(Duration::from_millis(2_500));
-        assert!(!is_dropped(20_000));
-        // None of them gets the port of the first one.
-        (20_001..30_000).for_each(|port| _ = open(port));
-        let answer = FlowKey {
-            source: wire(BACKEND),
-            destination: wire(NODE),
-            source_port: BACKEND_PORT.to_be(),
-            destination_port: u16::from_ne_bytes([out[34], out[35]]),
-            protocol: TCP.into(),
-        };
-        let loaded = programs.data_path.inner.loaded.lock();
-        let flow = loaded.maps.flows.get(&answer.to_bytes(), 0).unwrap();
-        assert_eq!(Flow::from_bytes(flow).destination_port, 1_u16.to_be());
-    });
-}
-
 /// A load balancer's clients try the next node, and would not if they were refused.
 #[test]
 fn who_is_to_find_an_endpoint_here_gets_no_answer_where_only_others_have_one() {
@@ -686,67 +652,6 @@ fn who_is_to_find_an_endpoint_here_gets_no_answer_where_only_others_have_one() {
                 assert_eq!(out == frame, wanted == SHOT, "a refusal is the node's");
             }
         }
-    });
-}
-
-/// As when clients lose their network.
-#[test]
-fn connections_that_vanish_give_their_ports_back_after_two_hours() {
-    with_programs("packets-vanished", |programs| {
-        serve_external(programs);
-        let say = |port, flags| {
-            let packet = Packet {
-                flags,
-                ..first_packet(CLIENT, EXTERNAL, port)
-            };
-            programs.in_kernel(program::UPLINK_INGRESS, &packet.frame())
-        };
-        let open = |port| {
-            let (verdict, out) = say(port, SYN);
-            if verdict != REDIRECT {
-                return false;
-            }
-            let own = u16::from_be_bytes([out[34], out[35]]);
-            let answer = Packet {
-                ports: [BACKEND_PORT, own],
-                flags: ACK,
-                ..first_packet(BACKEND, NODE, 0)
-            };
-            let (verdict, _) = programs.in_kernel(program::UPLINK_INGRESS, &answer.frame());
-            verdict == REDIRECT && say(port, ACK).0 == REDIRECT
-        };
-        assert!(open(1));
-        let (_, out) = say(1, ACK);
-        assert!(!(2..20_000).all(open), "there are ports for all");
-        // Who asks now finds all of them in use, and has them looked at.
-        (20_000..22_000).for_each(|port| _ = open(port));
-        assert_eq!(say(1, ACK).0, REDIRECT);
-
-        let mut loaded = programs.data_path.inner.loaded.lock();
-        let flows = &mut loaded.maps.flows;
-        for (key, flow) in collect(map::FLOWS, flows.iter()).unwrap() {
-            let mut flow = Flow::from_bytes(flow);
-            if flow.flags & DOUBTED != 0 {
-                // Ticks of 67 milliseconds.
-                flow.flags = flow.flags.wrapping_sub(120_000 << LAST);
-                flows.insert(key, flow.to_bytes(), 0).unwrap();
-            }
-        }
-        drop(loaded);
-        assert!((30_000..31_000).all(open));
-        // But for the one that was heard of.
-        (32_000..42_000).for_each(|port| _ = open(port));
-        assert_eq!(say(1, ACK).1, out);
-        let answer = FlowKey {
-            source: wire(BACKEND),
-            destination: wire(NODE),
-            source_port: BACKEND_PORT.to_be(),
-            destination_port: u16::from_ne_bytes([out[34], out[35]]),
-            protocol: TCP.into(),
-        };
-        let loaded = programs.data_path.inner.loaded.lock();
-        let flow = loaded.maps.flows.get(&answer.to_bytes(), 0).unwrap();
-        assert_eq!(Flow::from_bytes(flow).destination_port, 1_u16.to_be());
     });
 }
 
