@@ -19,7 +19,8 @@
 //! be on the same node, where answers to these do not pass here. Other nodes know only one address of this node, and
 //! may return what it sends from another one. That is sent again with SNAT to the known address ([`is_returned`]).
 //! So a backend on this node sees the client's address, as `externalTrafficPolicy: Local` promises.
-//! Neither way passes the node's own stack, but for backends that are processes of the node itself. What
+//! Neither way passes the node's own stack, but for backends that are processes of the node itself, and
+//! for a first packet if the host's [`firewall`] is to see it. What
 //! goes out again does so before it costs a packet's memory, where the interface's driver can
 //! ([`xdp`]); what reaches a pod has to meet its policies like anything else.
 //! ICMP errors about such packets ([`icmp`](crate::nat::icmp)) go the same ways, or a smaller MTU on the path would be
@@ -34,7 +35,7 @@
 
 pub(crate) mod xdp;
 
-use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_RECLASSIFY, TC_ACT_REDIRECT};
+use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_RECLASSIFY, TC_ACT_REDIRECT, TC_ACT_UNSPEC};
 use aya_ebpf::helpers::generated::bpf_redirect_neigh;
 use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::link::{EXCLUDED, GUARDED, WIREGUARD};
@@ -51,7 +52,8 @@ use crate::mtu::TOO_BIG;
 use crate::nat::icmp::Quoted;
 use crate::packet::Packet;
 use crate::policy::is_isolated;
-use crate::{alias, announce, cidr, deliver, events, ip6, link, maps, nat};
+use crate::tag::Tag;
+use crate::{alias, announce, cidr, deliver, firewall, ip6, link, maps, nat};
 
 /// In place of a verdict: the packet is translated and for an isolated pod, so [`deliver::admit`] decides.
 pub(crate) const NEEDS_POLICY: i32 = TC_ACT_RECLASSIFY;
@@ -68,7 +70,7 @@ pub(crate) fn ingress(ctx: &TcContext, packet: &Packet, scope: u8) -> i32 {
         known => match open(ctx, packet, &mut key, scope, known) {
             Opened::Yes(flow) => flow,
             Opened::NotOurs => return TC_ACT_OK,
-            Opened::Draining => return TC_ACT_REDIRECT,
+            Opened::Redirected => return TC_ACT_REDIRECT,
             Opened::No(reason) => return shot(reason, &key, 0, 0),
         },
     };
@@ -138,6 +140,7 @@ fn forward(ctx: &TcContext, packet: &Packet, flow: &Flow, found: i32) -> i32 {
         return exit.take(ctx);
     }
     let uplink = link::index(ctx);
+    Tag::Translated.set(ctx);
     // SAFETY: without parameters the helper asks the routes itself; it drops what it cannot send.
     unsafe { bpf_redirect_neigh(uplink, core::ptr::null_mut(), 0, 0) as i32 }
 }
@@ -146,24 +149,40 @@ fn forward(ctx: &TcContext, packet: &Packet, flow: &Flow, found: i32) -> i32 {
 /// question came.
 #[inline(always)]
 pub(crate) fn answer(ctx: &TcContext, packet: &Packet) -> i32 {
-    if maps::is_quiet() {
+    let Some(key) = &nat::key(ctx, packet) else {
         return TC_ACT_OK;
-    }
-    let own = nat::key(ctx, packet);
-    let quoted = match own {
-        Some(_) => None,
-        None => Quoted::read(ctx, packet),
-    };
-    let key = match (&own, &quoted) {
-        (Some(key), _) => *key,
-        (None, Some(quoted)) => quoted.answer,
-        (None, None) => return TC_ACT_OK,
     };
     // What the pod itself asks for is translated before its policies are asked, or not at all.
-    let Some(flow) = maps::flow(&key, OF_OTHERS) else {
+    match maps::flow(key, OF_OTHERS) {
+        Some(flow) if goes_on(key, &flow, packet.control) => {
+            send_back(ctx, &flow, packet.length, || {
+                nat::translate(ctx, packet, key, &flow)
+            })
+        }
+        _ => TC_ACT_OK,
+    }
+}
+
+/// The same for an ICMP error about a client's packet.
+#[inline(always)]
+pub(crate) fn answer_error(ctx: &TcContext, packet: &Packet) -> i32 {
+    let Some(quoted) = Quoted::read(ctx, packet) else {
         return TC_ACT_OK;
     };
-    let length = if own.is_some() { packet.length } else { SHORT };
+    match maps::flow(&quoted.answer, OF_OTHERS) {
+        Some(flow) => send_back(ctx, &flow, SHORT, || quoted.translate(ctx, packet, &flow)),
+        None => TC_ACT_OK,
+    }
+}
+
+/// Translates and transmits a packet of this length, once its route is known.
+#[inline(always)]
+fn send_back(
+    ctx: &TcContext,
+    flow: &Flow,
+    length: u16,
+    translate: impl FnOnce() -> Result<(), i64>,
+) -> i32 {
     let found = Exit::find(ctx, flow.source, flow.destination, length);
     if found >= TOO_BIG {
         return found;
@@ -172,11 +191,7 @@ pub(crate) fn answer(ctx: &TcContext, packet: &Packet) -> i32 {
         // The stack says why, or `nat::reverse` sees it.
         return TC_ACT_OK;
     };
-    let translated = match quoted {
-        None => nat::translate(ctx, packet, &key, &flow),
-        Some(quoted) => quoted.translate(ctx, packet, &flow),
-    };
-    if translated.is_err() {
+    if translate().is_err() {
         return shot_unseen(Reason::Unwritable);
     }
     exit.take(ctx)
@@ -186,8 +201,8 @@ enum Opened {
     Yes(Flow),
     /// The node's stack takes it, and refuses what is for nobody.
     NotOurs,
-    /// It is redirected to the address's previous holder.
-    Draining,
+    /// To the address's previous holder, or on its way to the host's firewall.
+    Redirected,
     /// Nobody is to answer.
     No(Reason),
 }
@@ -277,7 +292,7 @@ fn open(
         if packet.link & (GUARDED | WIREGUARD) == 0
             && announce::announce_drain(ctx.skb.skb) == TC_ACT_REDIRECT
         {
-            return Opened::Draining;
+            return Opened::Redirected;
         }
         // Of a connection that is forgotten, or that came by way of another node. With direct server return its
         // endpoint knows it, and is found again; else none does.
@@ -325,27 +340,22 @@ fn open(
             (link::snat_source(interface, backend.address, node), THROUGH)
         }
     };
-    if flags & UNTOUCHED != 0 {
-        let flow = Flow {
-            source,
-            destination: backend.address,
-            source_port: key.source_port,
-            destination_port: backend.port,
-            flags,
-        };
-        events::tell_of_translation(key, &backend, flags);
-        return if maps::remember_flow(key, &flow) {
-            Opened::Yes(flow)
-        } else {
-            Opened::No(Reason::NoPort)
-        };
-    }
-    let port = if port == ANY_PORT && is_here {
-        key.source_port
-    } else {
-        port
+    let keeps_port = flags & UNTOUCHED != 0 || port == ANY_PORT && is_here;
+    let plan = &Flow {
+        source,
+        destination: backend.address,
+        source_port: if keeps_port { key.source_port } else { port },
+        destination_port: backend.port,
+        flags,
     };
-    match flows::remember(key, &backend, source, port, flags) {
+    if scope != INSIDE {
+        match firewall::enter(ctx, packet, key, plan) {
+            TC_ACT_UNSPEC => {}
+            TC_ACT_REDIRECT => return Opened::Redirected,
+            _ => return Opened::NotOurs,
+        }
+    }
+    match flows::track(ctx.skb.skb, key, plan) {
         Some(flow) => Opened::Yes(flow),
         None => {
             trace!(

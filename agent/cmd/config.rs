@@ -12,13 +12,14 @@ pub(crate) mod check;
 mod cidr_text;
 mod cri;
 mod datastore;
+mod dns;
 pub(crate) mod flags;
 mod images;
 mod resources;
 pub(crate) mod stored;
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -35,7 +36,7 @@ use pintle_control_plane::{
     JwtAuthenticators,
 };
 use pintle_datapath::dns::Nameserver;
-use pintle_datapath::links::{InterfacePattern, InterfaceSettings};
+use pintle_datapath::links::{HostFirewall, InterfacePattern, InterfaceSettings};
 use pintle_util::atomic::{self, Durability};
 use pintle_util::formats;
 use serde::{Deserialize, Serialize};
@@ -61,11 +62,14 @@ pub(crate) struct ConfigFile {
     port: Option<u16>,
     node_name: Option<String>,
     node_ip: Option<IpAddr>,
+    node_external_ip: Option<Ipv4Addr>,
     kubelet_port: Option<u16>,
     #[serde(default)]
     exclude_interfaces: Vec<InterfacePattern>,
     #[serde(default)]
     close_interfaces: Vec<InterfacePattern>,
+    #[serde(default)]
+    host_firewall: HostFirewall,
     #[serde(default)]
     node_labels: BTreeMap<String, String>,
     #[serde(default, deserialize_with = "parsed")]
@@ -162,7 +166,7 @@ pub(crate) struct ConfigFile {
     #[serde(deserialize_with = "duration_text")]
     image_maximum_gc_age: Option<Duration>,
     #[serde(default)]
-    dns: Dns,
+    dns: dns::Dns,
 }
 
 /// Who connects pods.
@@ -181,6 +185,7 @@ impl ConfigFile {
         ClusterSpec {
             api_address: self.api_address,
             load_balancer_ranges: self.load_balancer_ranges.clone(),
+            dns: self.dns.rules(),
             scoring: self.scheduler_scoring_strategy,
             grace: self.node_monitor_grace_period,
             startup_grace: self.node_startup_grace_period,
@@ -208,6 +213,12 @@ impl ConfigFile {
                 Ok(None)
             };
         }
+        if self.host_firewall == HostFirewall::Enforce {
+            return Err(ConfigError::Field {
+                field: "hostFirewall",
+                reason: "`enforce` is not supported with `podNetwork: cni`".to_owned(),
+            });
+        }
         let networks = self.cni_conf_dir.as_deref().unwrap_or(Path::new(NETWORKS));
         Ok(Some(PodPlugins {
             networks: absolute("config", networks)?,
@@ -227,14 +238,6 @@ impl ConfigFile {
 const NETWORKS: &str = "/etc/cni/net.d";
 /// Where their plugins are: those of Debian's package in the second one.
 const PLUGINS: [&str; 2] = ["/opt/cni/bin", "/usr/lib/cni"];
-
-/// The node's resolver.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Dns {
-    #[serde(default)]
-    upstreams: Vec<Nameserver>,
-}
 
 /// What an instance is to its cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -272,6 +275,8 @@ pub(crate) struct Settings {
     pub(crate) port: u16,
     pub(crate) node_name: String,
     pub(crate) node_ip: Option<IpAddr>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) node_external_ip: Option<Ipv4Addr>,
     #[serde(skip)]
     pub(crate) interfaces: InterfaceSettings,
     /// 0 is off, like `None`.
@@ -444,10 +449,12 @@ impl Settings {
             port: up.port.or(file.port).unwrap_or(defaults.port),
             node_name,
             node_ip: up.node_ip.or(file.node_ip),
+            node_external_ip: up.node_external_ip.or(file.node_external_ip),
             kubelet_port: up.kubelet_port.or(file.kubelet_port),
             interfaces: InterfaceSettings {
                 exclude: file.exclude_interfaces,
                 close: file.close_interfaces,
+                firewall: file.host_firewall,
             },
             node_labels: file.node_labels,
             pod_cidr: of_cluster(
@@ -491,7 +498,7 @@ impl Settings {
             cluster,
             cluster_flags: ClusterSpec {
                 api_address: up.api_address,
-                load_balancer_ranges: up.load_balancer_ranges.clone(),
+                load_balancer_ranges: up.load_balancer_ranges.concat(),
                 ..ClusterSpec::default()
             },
             forwarding: file.forwarding.unwrap_or_default(),
@@ -540,10 +547,12 @@ impl Settings {
             port: defaults.port,
             node_name: membership.node_name.clone(),
             node_ip: agent.node_ip.or(file.node_ip),
+            node_external_ip: agent.node_external_ip.or(file.node_external_ip),
             kubelet_port: agent.kubelet_port.or(file.kubelet_port),
             interfaces: InterfaceSettings {
                 exclude: file.exclude_interfaces,
                 close: file.close_interfaces,
+                firewall: file.host_firewall,
             },
             node_labels: file.node_labels,
             pod_cidr: cluster("podCidr", &membership.pod_cidr)?,
@@ -857,6 +866,7 @@ impl ConfigFile {
             ("strictNetworkPolicy", file.strict_network_policy.is_some()),
             ("anonymousAuth", file.anonymous_auth.is_some()),
             ("wireGuard", file.wire_guard.is_some()),
+            ("a rule in dns", !file.dns.rules().is_empty()),
             ("denyServiceExternalIPs", file.deny_external_ips.is_some()),
             ("storeQuota", file.store_quota.is_some()),
             ("authenticationConfigFile", file.authentication.is_some()),

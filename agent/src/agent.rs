@@ -238,6 +238,8 @@ impl Agent {
             dual_stack: config.is_dual_stack(),
             cluster_ips: network.service_cidr,
             pod_ips,
+            instance_id: config.instance_id.clone(),
+            host_firewall: config.interfaces.firewall,
         })?;
         let state = ClusterState::new();
         let (link, session, streams) =
@@ -655,6 +657,7 @@ impl Agent {
                     name: inner.config.node_name.clone(),
                     labels: inner.config.node_labels.clone(),
                     host: inner.host.clone(),
+                    external_ip: inner.config.node_external_ip,
                     withheld: resources
                         .reserved
                         .with_thresholds(&resources.eviction, &inner.host),

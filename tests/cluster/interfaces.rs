@@ -133,6 +133,58 @@ fn node_ports_are_served_on_every_link_that_is_not_excluded() {
 }
 
 #[test]
+#[ignore = "full: starts a server three times, and waits for closed ports"]
+fn a_banned_client_loses_node_ports_and_host_ports_only_with_the_setting() {
+    const BAN: &str = "table inet ban { chain c { type filter hook forward priority 0; ip saddr 198.18.0.9 drop; }; }";
+    let Some(lan) = lan() else { return };
+    let base = format!("{DUAL_STACK}\nbind: 198.18.0.1");
+    let (mut server, client) = machines(&lan, &base);
+    server.up();
+    serve(&server, false);
+    apply(
+        &server,
+        "{apiVersion: v1, kind: Pod, metadata: {name: host-port}, spec: {terminationGracePeriodSeconds: 0, \
+         containers: [{name: main, image: 'busybox:1.36', ports: [{containerPort: 80, hostPort: 8080}], \
+         command: [sh, -c, 'echo hello > /tmp/index.html; exec httpd -f -h /tmp']}]}}",
+    );
+    let nft = |server: &Node, command| {
+        let out = server
+            .machine()
+            .netns()
+            .command("nft")
+            .arg(command)
+            .output()
+            .unwrap();
+        assert!(out.status.success(), "{out:?}");
+        text(&out.stdout)
+    };
+    let wait_all = |server: &Node, wait: fn(&Node, &Machine, &str, u16)| {
+        for port in [30080, 8080] {
+            wait(server, &client, "198.18.0.1", port);
+        }
+    };
+    nft(&server, BAN);
+    wait_all(&server, wait_served);
+    says(&status(&server), "load balancers bypass the host's rules");
+
+    restart(&mut server, &format!("{base}\nhostFirewall: enforce"));
+    wait_all(&server, wait_closed);
+    server.wait("the check to name the setting's effect", |server| {
+        status(server).contains("load balancers pass the host's rules")
+    });
+    nft(&server, "flush ruleset");
+    wait_all(&server, wait_served);
+
+    nft(&server, BAN);
+    wait_all(&server, wait_closed);
+    restart(&mut server, &base);
+    wait_all(&server, wait_served);
+    server.wait("the table to be removed", |server| {
+        !nft(server, "list tables").contains("-external")
+    });
+}
+
+#[test]
 #[ignore = "full: starts a server and a pod"]
 fn the_node_and_its_host_network_pods_follow_a_new_lease() {
     let Some(lan) = lan() else { return };

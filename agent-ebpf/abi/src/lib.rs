@@ -29,7 +29,7 @@ pub const VERSION: u32 = 10;
 /// namespaces are whose. Programs of before and after an upgrade use them at the same time. What they
 /// hold must mean the same beside any other map, so no number of a rule set is in them; those of services
 /// follow from their names.
-pub const LASTING: [(&str, u32); 23] = [
+pub const LASTING: [(&str, u32); 29] = [
     (map::PEERS, 1),
     (map::UDP_FLOWS, 1),
     (map::CONNECTED, 1),
@@ -50,9 +50,15 @@ pub const LASTING: [(&str, u32); 23] = [
     (map::LOADS, 3),
     (map::AFFINITIES, 1),
     (map::QUIET, 1),
+    (map::LOW_PORTS, 1),
     (announce::ANNOUNCED, 1),
     (announce::VOTER, 1),
     (announce::BALLOTS, 1),
+    (table::TABLES, 1),
+    (table::ROOMS, 1),
+    (table::COUNTERS, 1),
+    (table::CORRECTIONS, 1),
+    (table::ALARMS, 1),
 ];
 
 /// Folder of the [`LASTING`] maps, below that of an instance.
@@ -94,16 +100,15 @@ pub const MAX_NAMESPACES: u32 = MAX_PODS + 4;
 pub const MAX_PEERS: u32 = 32_768;
 /// Unconnected UDP sockets whose choice of backend is remembered.
 pub const MAX_UDP_FLOWS: u32 = 16_384;
-/// Connected ones. Nothing uses an entry again, so the oldest go first, even of sockets that are open.
+/// Connected ones.
 pub const MAX_CONNECTED: u32 = 32_768;
-/// Connections that are remembered until they end; while there are more, those neither count for their
-/// backends nor end with them.
+/// Connections of sockets to backends. Further ones are in [`table::Table::Sockets`].
 pub const MAX_OPEN: u32 = 65_536;
 /// Backends that connections are counted for; the least recently used go first.
 pub const MAX_LOADS: u32 = 4_096;
 /// Clients whose backend is remembered for a Service with session affinity.
 pub const MAX_AFFINITIES: u32 = 16_384;
-/// Connections whose packets are translated, two for each; the least recently used go first.
+/// Unanswered and closed connections whose packets are translated, two for each; the least recently used go first.
 pub const MAX_FLOWS: u32 = 65_536;
 /// Those of pods.
 pub const MAX_POD_FLOWS: u32 = 16_384;
@@ -216,16 +221,27 @@ pub const UNTOUCHED: u32 = 2;
 pub const OF_POD: u32 = 4;
 /// Flag of a [`Flow`]: it is of a TCP connection, and nothing went that way yet but what opens one.
 pub const OPENING: u32 = 8;
-/// Flag of a [`Flow`]: it is of a TCP connection that went on, and another one asked for its port. Nothing went that
-/// way since.
-pub const DOUBTED: u32 = 16;
+/// Flag of a [`Flow`]: it is in [`table::Table::Connections`], and its time says when its timeout was renewed. Release
+/// 0.3.0 sets it in the LRU maps, likewise only for established connections.
+pub const ESTABLISHED: u32 = 16;
+/// Flag of a [`Flow`]: a packet has gone that way, other than the first SYN and since the last RST.
+pub const SEEN: u32 = 64;
+/// Flag of a [`Flow`]: a FIN has gone that way.
+pub const FINISHED: u32 = 32;
+/// Flag of a [`Flow`]: it has no Service. The node or a pod opened it from a port that SNAT uses, so it has another one.
+pub const MOVED: u32 = 128;
+/// The flags of a [`Flow`] that say where it goes, and not what state it is in.
+pub const ROUTE_FLAGS: u32 = THROUGH | UNTOUCHED | OF_POD | MOVED;
+/// The time of a [`Flow`] is in nanoseconds of the monotonic clock, shifted right by so many bits: ticks of 67 ms.
+pub const TICK: u32 = 26;
+/// Seconds of silence after which an established TCP connection is forgotten: `nf_conntrack_tcp_timeout_established`.
+pub const TCP_TIMEOUT: u32 = 432_000;
 /// Bits of [`Flow::flags`] below the time when a packet passed that may have been the last one that way: any
-/// datagram, and what opens or ends a TCP connection; or when it was [`DOUBTED`]. 0: it goes on.
+/// datagram, and what opens or ends a TCP connection. 0: it goes on.
 pub const LAST: u32 = 8;
 
-/// Ports from here on are for connections that the programs translate, where these need another one than their
-/// client's. Sockets of pods and of the node have the ones below (`net.ipv4.ip_local_port_range`), and so has
-/// what is masqueraded.
+/// SNAT prefers the ports from here on. By default, sockets (`net.ipv4.ip_local_port_range`) and masquerading use only
+/// those below.
 pub const FIRST_PORT: u16 = 61_000;
 /// The default start of `net.ipv4.ip_local_port_range`.
 pub const FIRST_EPHEMERAL_PORT: u16 = 32_768;
@@ -276,6 +292,8 @@ pub mod map {
     pub const FLOWS: &str = "FLOWS";
     /// The same of pods, `OF_POD`.
     pub const POD_FLOWS: &str = "POD_FLOWS";
+    /// A slot for the address of a pod or a backend → 1 once SNAT has used a port below `FIRST_PORT` for it.
+    pub const LOW_PORTS: &str = "LOW_PORTS";
     /// `FragmentKey` → ports of source and destination.
     pub const FRAGMENTS: &str = "FRAGMENTS";
     /// `NODE_ADDRESS`, `OVERLAY_INTERFACE` or `OVERLAY_ADDRESS` → that.
@@ -450,7 +468,10 @@ macro_rules! entry {
 }
 
 pub mod announce;
+pub mod firewall;
+pub mod kept;
 pub mod link;
+pub mod table;
 
 /// Who gives an [`alias`], and to whom.
 #[repr(u8)]
@@ -471,6 +492,13 @@ pub const ALIASES_EACH: u32 = 1 << 26;
 /// section 4).
 pub const fn alias(by: Aliases, number: u32) -> u32 {
     (((by as u32) << 24) | (number % ALIASES_EACH)).to_be()
+}
+
+/// Whether an address in the maps is the alias of an external client.
+#[inline]
+pub const fn is_client_alias(address: u32) -> bool {
+    let [first, ..] = address.to_ne_bytes();
+    first >= Aliases::Clients as u8 && first < Aliases::Remotes as u8
 }
 
 /// Whether an address in the maps is an alias.
@@ -545,7 +573,8 @@ entry! {
         /// For how many seconds after its last connection a client gets the same backend; 0: it
         /// need not.
         affinity: u32,
-        /// [`RESTRICTED`], [`IN_TURNS`], [`HASHED`], [`LEAST_USED`], [`DIRECT`], [`ELSEWHERE`].
+        /// [`RESTRICTED`], [`IN_TURNS`], [`HASHED`], [`LEAST_USED`], [`DIRECT`], [`ELSEWHERE`], and above them its
+        /// [`table::owner`].
         flags: u32,
         /// Number of places that lead to slots; 0: each slot is a place.
         places: u32,
@@ -613,7 +642,7 @@ entry! {
         asked_address: u32,
         /// Port that it asked for.
         asked_port: u16,
-        /// Reserved.
+        /// [`kept::PARKED`], or 0.
         rest: u16,
     }
 }
@@ -743,7 +772,7 @@ entry! {
         source_port: u16,
         /// Port of the destination.
         destination_port: u16,
-        /// [`THROUGH`], [`UNTOUCHED`], [`OF_POD`], [`OPENING`], [`DOUBTED`], and above them [`LAST`].
+        /// [`THROUGH`], [`UNTOUCHED`], [`OF_POD`], the flags of its state, and above them [`LAST`].
         flags: u32,
     }
 }
@@ -751,7 +780,19 @@ entry! {
 impl Flow {
     /// Whether it is of a connection that has not ended, as far as packets tell; of datagrams none does.
     pub const fn goes_on(&self) -> bool {
-        self.flags >> LAST == 0 || self.flags & DOUBTED != 0
+        self.flags >> LAST == 0 || self.flags & ESTABLISHED != 0
+    }
+
+    /// The key of the packets that come the other way.
+    #[inline]
+    pub const fn reverse(&self, protocol: u32) -> FlowKey {
+        FlowKey {
+            source: self.destination,
+            destination: self.source,
+            source_port: self.destination_port,
+            destination_port: self.source_port,
+            protocol,
+        }
     }
 }
 
@@ -839,7 +880,7 @@ entry! {
         generation: u32,
         /// When its last packet passed, in seconds of the monotonic clock.
         seen: u32,
-        /// [`POD`] or [`REMOTE`]: whose rules it has to meet.
+        /// [`POD`] or [`REMOTE`] in the lowest bit: whose rules it has to meet. The flow's state is above that.
         opener: u32,
     }
 }
@@ -936,7 +977,7 @@ pub struct Pod {
     /// In seconds of the monotonic clock. Until then a datagram of the pod may be the answer to
     /// one from before the pod was isolated, and opens nothing.
     pub settled: u32,
-    /// [`LIMITED`], [`PER_PACKET`] and [`STRICT`].
+    /// [`LIMITED`], [`PER_PACKET`] and [`STRICT`], and above them its [`table::owner`] once that is known.
     pub flags: u32,
     /// Address of the interface in the pod.
     pub pod_mac: [u8; 6],

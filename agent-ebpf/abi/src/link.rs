@@ -30,6 +30,9 @@ pub const GUARDED: u32 = 1 << 9;
 pub const WIREGUARD: u32 = 1 << 10;
 /// Flag of that device: the node has no IPv6 InternalIP, so peers accept only its pod gateway as an IPv6 source.
 pub const NO_NODE_6: u32 = 1 << 11;
+/// Flag: it is a bridge, on which `br_netfilter` may run the prerouting hook before the programs. Set only while
+/// external connections pass the host's firewall.
+pub const BRIDGE: u32 = 1 << 12;
 /// The flags of an Ethernet link without restrictions.
 pub const PLAIN: u32 = ETHERNET;
 

@@ -15,6 +15,9 @@ pub mod netlink;
 // Layer: the host's links and addresses
 pub mod links;
 
+// Layer: nftables tables
+mod nft;
+
 // Layer: BPF programs and Services
 pub mod service;
 

@@ -11,7 +11,7 @@ mod settings;
 pub(crate) mod tests;
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::IpNet;
 use netlink_packet_route::AddressFamily;
@@ -26,7 +26,7 @@ use crate::netlink::{BALANCED_PROTOCOL, Link, Netlink, NetlinkError, local_addre
 pub use link_address::LinkAddress;
 pub use node_address::{NodeAddress, Selected, routed};
 pub use node_ip::NodeRoutes;
-pub use settings::{InterfacePattern, InterfaceSettings, InvalidPattern};
+pub use settings::{HostFirewall, InterfacePattern, InterfaceSettings, InvalidPattern};
 
 /// Hardware types whose packets start at the IP header (the kernel's `dev_is_mac_header_xmit`).
 pub(crate) const LAYER_3: [u16; 9] = [
@@ -194,6 +194,18 @@ impl HostLink {
         self.addresses.iter().filter(|it| {
             let is_scoped = matches!(it.ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
             it.state != AddressState::Tentative && !it.ip.is_loopback() && !is_scoped
+        })
+    }
+
+    /// Its IPv6 link-local address, once duplicate address detection has passed.
+    pub fn link_local(&self) -> Option<Ipv6Addr> {
+        let settled = self
+            .addresses
+            .iter()
+            .filter(|it| it.state != AddressState::Tentative);
+        settled.map(|it| it.ip).find_map(|ip| match ip {
+            IpAddr::V6(ip) if ip.is_unicast_link_local() => Some(ip),
+            _ => None,
         })
     }
 

@@ -12,6 +12,7 @@ mod arp;
 mod bandwidth;
 mod blackholes;
 pub(crate) mod checksum;
+mod diverted;
 mod drift;
 mod ipam;
 mod local;
@@ -20,7 +21,6 @@ mod monitor;
 mod multihoming;
 mod named_netns;
 mod ndp;
-mod nft;
 mod node;
 mod overlay;
 pub(crate) mod paths;
@@ -49,6 +49,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 pub use bandwidth::{Bandwidth, BandwidthError};
 pub use blackholes::set_blackholes;
+pub(crate) use diverted::diverted;
 pub use drift::{Drift, DriftMonitor};
 pub use ipam::IpamError;
 pub(crate) use local::node_addresses;
@@ -73,6 +74,7 @@ use node::Node;
 use plugins::Plugins;
 
 use crate::netlink::NetlinkError;
+use crate::nft;
 use crate::service::{DataPath, DataPathError};
 
 /// How long a detached pod's interface may take to go with its namespace before it is removed.
@@ -167,11 +169,18 @@ pub struct PeerRoute {
     pub pods: Ipv4Net,
     /// Its address.
     pub address: Ipv4Addr,
+    /// Its ExternalIP, if NAT is between the two nodes.
+    pub external: Option<Ipv4Addr>,
     /// The same of IPv6.
     pub ipv6: Option<PeerRoute6>,
 }
 
 impl PeerRoute {
+    /// The destination of VXLAN and WireGuard packets.
+    pub fn endpoint(&self) -> Ipv4Addr {
+        self.external.unwrap_or(self.address)
+    }
+
     /// The node's InternalIPs.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
         let second = self.ipv6.and_then(|it| it.address).map(IpAddr::V6);

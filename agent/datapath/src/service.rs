@@ -33,6 +33,7 @@ mod sources;
 mod stranded;
 mod sync;
 mod table;
+pub(crate) mod tables;
 #[cfg(test)]
 pub(crate) mod testing;
 mod topology;
@@ -60,6 +61,7 @@ use shares::Shares;
 use sync::Synchroniser;
 
 use crate::cidr::ClusterCidr;
+use crate::links::HostFirewall;
 
 pub use api_address::ApiFrontend;
 pub use arrivals::ServiceBackends;
@@ -104,6 +106,10 @@ pub struct ServiceConfig {
     pub cluster_ips: ClusterCidr,
     /// Where the pods of all nodes are.
     pub pod_ips: ClusterCidr,
+    /// Part of the names of nftables tables.
+    pub instance_id: String,
+    /// Whether external connections pass the host's netfilter rules.
+    pub host_firewall: HostFirewall,
 }
 
 /// State of the data path, for conditions, Events and `pintle status`.
@@ -117,7 +123,7 @@ pub struct ServiceStatus {
     pub backends: usize,
     /// How clients outside the cluster are served, in one line for people; `None`: nobody is.
     pub outside: Option<String>,
-    /// Why one of the links is not served. The node stays Ready.
+    /// Why one of the links is not served, or not all backends are through the host's firewall. The node stays Ready.
     pub unattached: Option<String>,
     /// What is wrong, in one line for people.
     pub problem: Option<String>,
@@ -411,6 +417,11 @@ impl ServiceHandle {
     pub fn status(&self) -> watch::Receiver<ServiceStatus> {
         self.status.subscribe()
     }
+}
+
+/// Whether programs are attached by pins below `bpffs_dir`. None are after a reboot.
+pub fn is_pinned(bpffs_dir: &std::path::Path) -> bool {
+    std::fs::read_dir(bpffs_dir.join("links")).is_ok_and(|mut pins| pins.next().is_some())
 }
 
 /// Removes the pins below `bpffs_dir`, which ends the data path of that instance.

@@ -1,4 +1,4 @@
-//! The settings `excludeInterfaces` and `closeInterfaces`. Pure.
+//! The settings `excludeInterfaces`, `closeInterfaces` and `hostFirewall`. Pure.
 
 use serde::Deserialize;
 
@@ -38,6 +38,17 @@ impl InterfacePattern {
     }
 }
 
+/// Whether connections to NodePorts, host ports and external addresses pass the host's netfilter rules.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum HostFirewall {
+    /// They do not.
+    #[default]
+    Bypass,
+    /// The first packet of each does, as with kube-proxy.
+    Enforce,
+}
+
 /// The operator's restrictions on the host's links.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InterfaceSettings {
@@ -45,6 +56,8 @@ pub struct InterfaceSettings {
     pub exclude: Vec<InterfacePattern>,
     /// On these, only nodes reach ClusterIPs, pod addresses and VXLAN.
     pub close: Vec<InterfacePattern>,
+    /// Applies to all links.
+    pub firewall: HostFirewall,
 }
 
 impl InterfaceSettings {

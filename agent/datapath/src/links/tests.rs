@@ -52,6 +52,7 @@ pub(crate) fn settings(exclude: &str, close: &str) -> InterfaceSettings {
     InterfaceSettings {
         exclude: patterns(exclude),
         close: patterns(close),
+        ..InterfaceSettings::default()
     }
 }
 

@@ -131,7 +131,7 @@ impl DriftMonitor {
                 }
             }
             datagram = nftables => {
-                let is_own = |it: raw::Message<'_>| nft::table_of(it.payload) == Some(self.table.as_str());
+                let is_own = |it: raw::Message<'_>| nft::table_of(it.payload).is_some_and(|name| name.starts_with(&self.table));
                 self.pending.is_general |= datagram?.is_none_or(|it| raw::messages(&it).any(is_own));
             }
         }

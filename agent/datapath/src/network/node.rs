@@ -578,6 +578,9 @@ pub(super) fn cleanup(instance: &str, state_dir: &Path) -> Result<(), NetworkErr
     }
     netlink.set_solicited_groups(route_metric(instance), &[])?;
     remove_masquerade(instance);
+    if let Err(error) = nft::external::remove(&nft::external::table_name(instance)) {
+        tracing::debug!(%error, "failed to remove the table of hostFirewall");
+    }
     restore_forwarding(state_dir, FORWARDING)?;
     restore_forwarding(state_dir, FORWARDING_6)?;
     accept_ra::restore(state_dir)?;

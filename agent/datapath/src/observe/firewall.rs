@@ -20,11 +20,13 @@ use pintle_proto::admin::{Check, Health};
 use super::names::protocol_name;
 use crate::link_names::link_name;
 use crate::network::{gateway_name, next_hops, way_to};
+use crate::nft::external;
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 /// Stands for a client's port.
 const EPHEMERAL_PORT: u16 = 45_678;
+const BYPASS: &str = "NodePorts, host ports and load balancers bypass the host's rules without `hostFirewall: enforce`";
 /// Jumps that are followed. The kernel refuses loops.
 const MAX_DEPTH: usize = 64;
 
@@ -389,7 +391,11 @@ impl Firewall {
                 probes.push(("egress", to(None, Some(uplink), TCP, 443)));
             }
         }
-        (!probes.is_empty()).then(|| self.summary(&probes))
+        (!probes.is_empty()).then(|| {
+            let mut check = self.summary(&probes);
+            check.detail = format!("{}; {}", check.detail, external_clients(instance_id));
+            check
+        })
     }
 
     fn summary(&self, probes: &[(&str, Connection)]) -> Check {
@@ -415,6 +421,15 @@ impl Firewall {
             detail: details.join("; "),
             hint: commands.join(" && "),
         }
+    }
+}
+
+/// Goes by the table in the kernel, since the config file may have changed since the agent started.
+fn external_clients(instance_id: &str) -> &'static str {
+    if external::listing(&external::table_name(instance_id), false).is_some() {
+        "new connections to NodePorts, host ports and load balancers pass the host's rules"
+    } else {
+        BYPASS
     }
 }
 

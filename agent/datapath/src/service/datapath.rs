@@ -24,6 +24,7 @@ mod aliases;
 mod cgroup;
 mod counts;
 mod dns;
+mod firewall;
 mod flows;
 mod isolation;
 mod links;
@@ -40,27 +41,30 @@ use std::sync::Arc;
 use aya::maps::lpm_trie::{Key, LpmTrie};
 use aya::maps::{Array, HashMap, Map, MapData, MapError};
 use aya::programs::tc::TcAttachType;
-use aya::sys::SyscallError;
 use aya::{Ebpf, Pod as Plain};
 use ipnet::{IpNet, Ipv4Net};
 use parking_lot::Mutex;
 use pintle_ebpf_abi::{
-    Backend, BackendKey, Entry, Flow, FlowKey, Frontend, FrontendKey, LIMITED, PER_PACKET, Peer,
-    PeerKey, Pod, Range6, Source, UdpFlowKey, is_alias, map, program,
+    Backend, BackendKey, Entry, Frontend, FrontendKey, LIMITED, PER_PACKET, Peer, PeerKey, Pod,
+    Range6, Source, UdpFlowKey, is_alias, map, program,
 };
+#[cfg(test)]
+use pintle_ebpf_abi::{Flow, FlowKey};
 use tokio::sync::watch;
 
 use super::aliases::AliasBook;
-use super::error::DataPathError;
+use super::error::{DataPathError, is_not_found, os_error};
 use super::hook::{self, Hook, classifier, remove_clsact};
 use super::log::ProgramLog;
 use super::pins::{link_error, pin_error, pin_link, remove_pin, replace_program};
 use super::table::{Op, Table};
+use super::tables::Tables;
 use super::{ServiceConfig, bpffs, btf, pins, sizes};
 use crate::cidr::{Address, ClusterCidr};
 use crate::sys::{self, bpf};
 use aliases::AliasMaps;
 use counts::Counts;
+use firewall::FirewallTable;
 use isolation::{Isolated, PolicyMaps};
 pub(crate) use isolation::{Isolation, PortPrefix, RemoteRange};
 use links::LinkMaps;
@@ -116,6 +120,7 @@ struct Inner {
     tcx: bool,
     dual_stack: bool,
     aliases: AliasBook,
+    firewall: FirewallTable,
     /// Whether the maps have the pods that were connected before they were made.
     has_pods: watch::Sender<bool>,
     loaded: Mutex<Loaded>,
@@ -140,7 +145,9 @@ struct Maps {
     peers: TypedMap<PeerKey, Peer>,
     udp_flows: TypedMap<UdpFlowKey, Backend>,
     connected: TypedMap<UdpFlowKey, Backend>,
+    #[cfg(test)]
     flows: TypedMap<FlowKey, Flow>,
+    #[cfg(test)]
     pod_flows: TypedMap<FlowKey, Flow>,
     node: Array<MapData, u32>,
     node_6: Array<MapData, u32>,
@@ -248,6 +255,9 @@ impl DataPath {
         }
         let dual_stack = u32::from(config.dual_stack);
         loader.override_global(program::DUAL_STACK, &dual_stack, true);
+        let firewall = FirewallTable::new(config);
+        let is_enforced = u32::from(firewall.is_enforced);
+        loader.override_global(pintle_ebpf_abi::firewall::ENABLED, &is_enforced, true);
         let octets = |range: ClusterCidr| {
             let ClusterCidr { v4, v6 } = range;
             let v4 = [v4.network(), v4.netmask()].map(|address| address.octets());
@@ -269,6 +279,8 @@ impl DataPath {
         let mut ebpf = loader
             .load(object)
             .map_err(|source| DataPathError::Load(Box::new(source)))?;
+        let prepared = Tables::at(&config.bpffs_dir).prepare(config.map_memory);
+        prepared.map_err(|source| map_error(pintle_ebpf_abi::table::TABLES, source))?;
         let log = ProgramLog::of(&mut ebpf);
         let mut maps = Maps {
             frontends: take(&mut ebpf, map::FRONTENDS)?,
@@ -279,7 +291,9 @@ impl DataPath {
             peers: take(&mut ebpf, map::PEERS)?,
             udp_flows: take(&mut ebpf, map::UDP_FLOWS)?,
             connected: take(&mut ebpf, map::CONNECTED)?,
+            #[cfg(test)]
             flows: take(&mut ebpf, map::FLOWS)?,
+            #[cfg(test)]
             pod_flows: take(&mut ebpf, map::POD_FLOWS)?,
             node: take(&mut ebpf, map::NODE)?,
             node_6: take(&mut ebpf, map::NODE_6)?,
@@ -317,6 +331,7 @@ impl DataPath {
                 tcx,
                 dual_stack: config.dual_stack,
                 aliases,
+                firewall,
                 has_pods: watch::Sender::new(has_pods),
                 loaded: Mutex::new(Loaded {
                     log,
@@ -718,19 +733,6 @@ fn map_error(map: &'static str, source: MapError) -> DataPathError {
             source: Box::new(source),
         },
     }
-}
-
-fn os_error(error: &MapError) -> Option<i32> {
-    match error {
-        MapError::SyscallError(SyscallError { io_error, .. }) | MapError::IoError(io_error) => {
-            io_error.raw_os_error()
-        }
-        _ => None,
-    }
-}
-
-fn is_not_found(error: &MapError) -> bool {
-    matches!(error, MapError::KeyNotFound) || os_error(error) == Some(libc::ENOENT)
 }
 
 #[cfg(test)]

@@ -1,11 +1,13 @@
 //! The errors of the BPF data path.
 
 use std::io;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use aya::EbpfError;
 use aya::maps::MapError;
 use aya::programs::ProgramError;
+use aya::sys::SyscallError;
 
 /// Why there is no data path, or why a change did not get into it.
 #[derive(Debug, thiserror::Error)]
@@ -90,6 +92,21 @@ pub enum DataPathError {
     /// The monotonic clock cannot be read.
     #[error("failed to read the monotonic clock")]
     Clock(#[source] io::Error),
+    /// The kernel refuses the table of `hostFirewall: enforce`.
+    #[error(
+        "failed to update the nftables table of `hostFirewall`; hint: `enforce` needs nft_nat, nft_ct, nft_numgen and conntrack zones, and drops new external connections without them"
+    )]
+    FirewallTable(#[source] io::Error),
+    /// Two backends have the same hash there.
+    #[error(
+        "new external connections to {backend} are dropped: it has the same key as {holder} in the nftables table of `hostFirewall`; hint: recreate either pod"
+    )]
+    FirewallKey {
+        /// The one that is not in the table.
+        backend: SocketAddr,
+        /// The one that is.
+        holder: SocketAddr,
+    },
     /// A map has no room for another entry.
     #[error(
         "the BPF map {map} is full: existing entries keep working, and new entries are refused; hint: raise `dataPathMemory` and restart the agent"
@@ -106,4 +123,17 @@ pub enum DataPathError {
         /// What the kernel said.
         source: Box<MapError>,
     },
+}
+
+pub(super) fn os_error(error: &MapError) -> Option<i32> {
+    match error {
+        MapError::SyscallError(SyscallError { io_error, .. }) | MapError::IoError(io_error) => {
+            io_error.raw_os_error()
+        }
+        _ => None,
+    }
+}
+
+pub(super) fn is_not_found(error: &MapError) -> bool {
+    matches!(error, MapError::KeyNotFound) || os_error(error) == Some(libc::ENOENT)
 }

@@ -79,6 +79,8 @@ pub(crate) struct Synchroniser {
     nowhere: Option<String>,
     /// Why datagrams may go on to backends that are gone.
     unsettled: Option<String>,
+    /// Why new external connections do not get through the host's firewall.
+    firewall_error: Option<String>,
 }
 
 /// Why the maps do not say what an owner asks for.
@@ -222,6 +224,7 @@ impl Synchroniser {
             unreachable: None,
             nowhere: None,
             unsettled: None,
+            firewall_error: None,
         }
     }
 
@@ -284,6 +287,7 @@ impl Synchroniser {
             self.free_aliases();
             self.serve_outside(false);
         }
+        self.sync_firewall();
         self.tell_addresses(false);
         self.settle_datagrams();
         self.status()
@@ -318,9 +322,16 @@ impl Synchroniser {
             self.write(self.cluster.owners());
             self.free_aliases();
             self.serve_outside(false);
+            self.sync_firewall();
             self.settle_datagrams();
         }
         self.status()
+    }
+
+    fn sync_firewall(&mut self) {
+        let Some(table) = &self.table else { return };
+        let synced = self.data_path.sync_firewall(|| table.external_backends());
+        self.firewall_error = synced.err().map(|error| error::chain(&error));
     }
 
     /// Says at which addresses there are node ports and Services, if these have changed, or `anew`.
@@ -696,7 +707,7 @@ impl Synchroniser {
             frontends,
             backends,
             outside: self.outside.how.clone(),
-            unattached: self.outside.unattached.clone(),
+            unattached: (self.outside.unattached.clone()).or_else(|| self.firewall_error.clone()),
             problem: self
                 .broken
                 .clone()

@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use foldhash::HashMap;
 use ipnet::IpNet;
+use pintle_ebpf_abi::table::OWNER_SHIFT;
 use pintle_ebpf_abi::{
     ANYWHERE, ANYWHERE_6, Backend, BackendKey, DIRECT, ELSEWHERE, Frontend, FrontendKey, HASHED,
     IN_TURNS, INSIDE, LEAST_USED, MAX_PLACES, OUTSIDE, PLACES, PlaceKey, RESTRICTED, UdpFlowKey,
@@ -188,6 +189,16 @@ impl Table {
         self.external.keys().copied()
     }
 
+    /// The backends of the frontends for external clients.
+    pub(super) fn external_backends(&self) -> BTreeSet<Backend> {
+        let external = self
+            .frontends
+            .iter()
+            .filter(|(key, _)| key.scope == OUTSIDE);
+        let sets = external.filter_map(|(_, frontend)| self.sets.get(&frontend.service));
+        sets.flatten().flatten().copied().collect()
+    }
+
     /// Whether these are others than when this was asked last.
     pub(super) fn has_moved(&mut self) -> bool {
         std::mem::take(&mut self.has_moved)
@@ -298,6 +309,11 @@ impl Table {
         let mut flips = Vec::new();
         let mut removals = Vec::new();
         self.crowded.remove(owner);
+        let (namespace, name) = owner
+            .as_ref()
+            .split_once('/')
+            .unwrap_or(("", owner.as_ref()));
+        let share = pintle_ebpf_abi::table::owner(namespace, name);
         for port in desired {
             let service = before
                 .get(&port.id)
@@ -324,7 +340,8 @@ impl Table {
                     count,
                     affinity: port.affinity,
                     flags: port.sources.as_ref().map_or(0, |_| RESTRICTED)
-                        | order(port, frontend.scope, places),
+                        | order(port, frontend.scope, places)
+                        | share << OWNER_SHIFT,
                     places,
                 };
                 if self.frontends.get(frontend) != Some(&value) {
@@ -941,7 +958,7 @@ mod tests {
         let before = restricted(&["192.0.2.0/24", "198.51.100.0/24"]);
         run(&mut table, &mut maps, "a", &[before]);
         assert_eq!(
-            maps.frontends[&port(1, 6, &[]).frontends[0]].flags,
+            maps.frontends[&port(1, 6, &[]).frontends[0]].flags & RESTRICTED,
             RESTRICTED
         );
         let mut table = maps.adopted();
@@ -956,7 +973,7 @@ mod tests {
         let ops = table.plan(&owner("a"), &[port(1, 6, &[1])]);
         assert!(matches!(
             ops[0],
-            Op::PutFrontend(_, Frontend { flags: 0, .. })
+            Op::PutFrontend(_, Frontend { flags, .. }) if flags & RESTRICTED == 0
         ));
         for op in &ops {
             maps.perform(op);
@@ -983,7 +1000,7 @@ mod tests {
         assert_eq!(maps.reachable(key), None);
         run(&mut table, &mut maps, "a", &[restricted]);
         assert_eq!(maps.reachable(key), Some(BTreeSet::from([backend(1)])));
-        assert_eq!(maps.frontends[&key].flags, RESTRICTED);
+        assert_eq!(maps.frontends[&key].flags & RESTRICTED, RESTRICTED);
         // The other way round its clients of before stay.
         let ops = table.plan(&owner("a"), &[open]);
         assert!(matches!(ops[0], Op::PutBackend(..)), "{ops:?}");

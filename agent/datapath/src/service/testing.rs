@@ -56,6 +56,8 @@ impl TestNode {
             node_name: NODE.to_owned(),
             map_memory: 128 << 20,
             dual_stack: true,
+            instance_id: "7e571a9e".to_owned(),
+            host_firewall: crate::links::HostFirewall::Bypass,
             cluster_ips: "10.96.0.0/16,fd00:96::/108".parse().unwrap(),
             pod_ips: "10.244.0.0/16,fd00:244::/48".parse().unwrap(),
         }

@@ -198,6 +198,8 @@ impl Node {
         repair.note(forwarding);
         let masquerade = self.repair_masquerade(&mut desired, &mut repair.restored);
         repair.note(masquerade);
+        let external = self.repair_external_table(&mut repair.restored);
+        repair.note(external);
         let routing = self.repair_routing(&mut state, &desired, drift, &mut repair);
         repair.note(routing);
         repair
@@ -246,6 +248,15 @@ impl Node {
             .map_err(failed("install the masquerade table"))?;
         desired.tables = tables(&self.config, &desired.exempt);
         restored.insert(format!("nftables table {name}"));
+        Ok(())
+    }
+
+    fn repair_external_table(&self, restored: &mut BTreeSet<String>) -> Result<(), NetworkError> {
+        if let Some(data_path) = &self.data_path
+            && let Some(name) = data_path.repair_firewall()?
+        {
+            restored.insert(format!("nftables table {name}"));
+        }
         Ok(())
     }
 

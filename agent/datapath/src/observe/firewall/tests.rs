@@ -33,7 +33,10 @@ fn with_rules(rules: &str, test: impl FnOnce() + Send) {
 fn check() -> Check {
     let firewall = Firewall::read(vec![PODS.parse().unwrap()]);
     let dns = "10.96.0.10".parse().unwrap();
-    firewall.check("7e571a9e", dns, None).unwrap()
+    let mut check = firewall.check("7e571a9e", dns, None).unwrap();
+    let of_pods = check.detail.strip_suffix(&format!("; {BYPASS}"));
+    check.detail = of_pods.unwrap().to_owned();
+    check
 }
 
 fn assert_open() {

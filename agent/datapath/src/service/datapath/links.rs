@@ -6,13 +6,13 @@ use std::net::IpAddr;
 use aya::Ebpf;
 use aya::maps::{Array, HashMap, LpmTrie, MapData};
 use pintle_ebpf_abi::link::{
-    CLOSED, ETHERNET, EXCLUDED, GUARDED, HAS_NODES, KERNEL, KERNEL_6, Link, MAP, NO_NODE_6, PLAIN,
-    PLAIN_MAP, SLOTS, TUNNELLED_MAP, WIREGUARD,
+    BRIDGE, CLOSED, ETHERNET, EXCLUDED, GUARDED, HAS_NODES, KERNEL, KERNEL_6, Link, MAP, NO_NODE_6,
+    PLAIN, PLAIN_MAP, SLOTS, TUNNELLED_MAP, WIREGUARD,
 };
 use pintle_ebpf_abi::{Entry, FlowKey};
 
 use super::{DataPath, DataPathError, collect, map_error, remove_range, take};
-use crate::links::HostLink;
+use crate::links::{HostLink, LinkKind};
 use crate::service::uplink::{ClusterAccess, ServedLink, Uplink};
 
 /// By interface index.
@@ -110,8 +110,10 @@ impl DataPath {
                 let own = own.filter(|it| it.ip.is_ipv4() == node.is_ipv4());
                 Some(self.inner.aliases.wire(own.min_by_key(|it| it.state)?.ip))
             });
+            let is_bridge = served.link.kind == LinkKind::Bridge && self.inner.firewall.is_enforced;
+            let bridge = if is_bridge { BRIDGE } else { 0 };
             Link {
-                flags: flags(served) | restriction | guard.map_or(0, |_| GUARDED),
+                flags: flags(served) | bridge | restriction | guard.map_or(0, |_| GUARDED),
                 address: address.unwrap_or(0),
                 address_6: address_6.unwrap_or(0),
             }

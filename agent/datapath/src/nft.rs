@@ -20,16 +20,19 @@
 //!   }
 //! }
 //! ```
-//! The ports above are those of connections from outside that the BPF programs send on in the node's name:
-//! answers to them never come to the kernel's own translation. The first rule is for the backend's node, where such
+//! The ports above are those that the BPF programs prefer for SNAT, so the two rarely have to avoid each other.
+//! The first rule is for the backend's node, where such
 //! connections bypass conntrack. If a reply does pass it, it looks like the first packet of a pod's own connection.
+
+pub(crate) mod external;
+pub(crate) mod replies;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use nix::libc::{ARPHRD_ETHER, ARPHRD_LOOPBACK};
-use nix::sys::socket::{setsockopt, sockopt::ReceiveTimeout};
+use nix::sys::socket::{setsockopt, sockopt::ReceiveTimeout, sockopt::SndBufForce};
 use nix::sys::time::{TimeVal, TimeValLike};
 use pintle_ebpf_abi::{FIRST_EPHEMERAL_PORT, FIRST_PORT};
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
@@ -59,6 +62,8 @@ const GET_CHAIN: u16 = (SUBSYSTEM << 8) | 4;
 const GET_RULE: u16 = (SUBSYSTEM << 8) | 7;
 /// Bytes of `struct nfgenmsg`, which holds the ruleset's generation.
 const GENERIC_HEADER: usize = 4;
+/// Bytes that fit the default send buffer. A transaction must be a single datagram.
+const SMALL_BATCH: usize = 1 << 16;
 const IPV4: u8 = 2;
 const IPV6: u8 = 10;
 const UNSPECIFIED: u8 = 0;
@@ -82,12 +87,12 @@ const FULLY_RANDOM: u32 = 1 << 4;
 /// The first and the last port that pods may have outside.
 const PORTS: [u16; 2] = [1_024, FIRST_PORT - 1];
 
-pub(super) fn table_name(instance: &str) -> String {
+pub(crate) fn table_name(instance: &str) -> String {
     format!("pintle-{instance}")
 }
 
 /// Puts the table in place, replacing one that is there.
-pub(super) fn install<A: Address>(
+pub(crate) fn install<A: Address>(
     name: &str,
     pods: A::Net,
     cluster: A::Net,
@@ -134,7 +139,7 @@ pub(super) fn install<A: Address>(
 }
 
 /// Removes the table; one that is not there is removed already.
-pub(super) fn remove<A: Address>(name: &str) -> io::Result<()> {
+pub(crate) fn remove<A: Address>(name: &str) -> io::Result<()> {
     let mut batch = Batch {
         family: Layout::of::<A>().family,
         ..Batch::default()
@@ -146,16 +151,20 @@ pub(super) fn remove<A: Address>(name: &str) -> io::Result<()> {
 
 /// The table, its chain and its rules as the kernel lists them, to be compared with a later listing.
 /// `None` if they are not as many as [`install`] makes, or cannot be listed.
-pub(super) fn listing<A: Address>(name: &str, exempt: &[IpAddr]) -> Option<Vec<u8>> {
-    let mut request = Attributes(vec![Layout::of::<A>().family, 0, 0, 0]);
-    // Only the dump of rules is filtered by it.
-    request.string(1, name);
-    let mut listing = Vec::new();
+pub(crate) fn listing<A: Address>(name: &str, exempt: &[IpAddr]) -> Option<Vec<u8>> {
     let (chains, rules) = if of_family::<A>(exempt).is_empty() {
         (1, 3)
     } else {
         (2, 5)
     };
+    list_table(Layout::of::<A>().family, name, chains, rules)
+}
+
+fn list_table(family: u8, name: &str, chains: usize, rules: usize) -> Option<Vec<u8>> {
+    let mut request = Attributes(vec![family, 0, 0, 0]);
+    // Only the dump of rules is filtered by it.
+    request.string(1, name);
+    let mut listing = Vec::new();
     for (kind, count) in [(GET_TABLE, 1), (GET_CHAIN, chains), (GET_RULE, rules)] {
         let mut objects = raw::dump(NETLINK_NETFILTER, kind, &request.0).ok()?;
         objects.retain(|object| table_of(object) == Some(name));
@@ -170,7 +179,7 @@ pub(super) fn listing<A: Address>(name: &str, exempt: &[IpAddr]) -> Option<Vec<u
 }
 
 /// The table that a message about a table, chain or rule names.
-pub(super) fn table_of(payload: &[u8]) -> Option<&str> {
+pub(crate) fn table_of(payload: &[u8]) -> Option<&str> {
     raw::string(payload, GENERIC_HEADER, 1)
 }
 
@@ -337,6 +346,9 @@ impl Batch {
         // The kernel answers within the call; the timeout only guards against one that does
         // not know the protocol at all.
         setsockopt(&socket, ReceiveTimeout, &TimeVal::seconds(5))?;
+        if envelope.bytes.len() > SMALL_BATCH {
+            setsockopt(&socket, SndBufForce, &envelope.bytes.len())?;
+        }
         socket.send(&envelope.bytes, 0)?;
         let mut acknowledged = 0;
         while acknowledged < self.messages {

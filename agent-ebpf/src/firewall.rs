@@ -1,0 +1,171 @@
+//! Sends the first packet of an external connection through the host's netfilter rules, as with kube-proxy.
+//!
+//! ```text
+//!   uplink ──▶ prerouting ──▶ DNAT ──▶ forward ──▶ postrouting ──▶ the pod's interface, or a link
+//!   [`enter`] chooses the backend                                  [`leave`] tracks the connection
+//! ```
+//! The agent's nftables table does the DNAT, by the packet's [`priority`]. No flow exists unless the packet gets
+//! through, and then the rest of the connection bypasses netfilter as ever. While the setting is off, the verifier removes
+//! the calls.
+
+use aya_ebpf::bindings::{__sk_buff, BPF_F_INGRESS, TC_ACT_OK, TC_ACT_UNSPEC};
+use aya_ebpf::helpers::generated::{bpf_get_prandom_u32, bpf_redirect, bpf_set_hash};
+use aya_ebpf::macros::map;
+use aya_ebpf::maps::LruHashMap;
+use aya_ebpf::programs::TcContext;
+use pintle_ebpf_abi::firewall::priority;
+use pintle_ebpf_abi::link::{BRIDGE, WIREGUARD};
+use pintle_ebpf_abi::{Flow, FlowKey, Reason, THROUGH, UNTOUCHED};
+
+use crate::maps::{self, OF_OTHERS};
+use crate::packet::{LATER_FRAGMENT, Packet};
+use crate::tag::Tag;
+use crate::{drops, flows, link, nat};
+
+/// See [`pintle_ebpf_abi::firewall::ENABLED`].
+#[unsafe(no_mangle)]
+static HOST_FIREWALL: u32 = 0;
+
+/// A connection whose first packet is in the host's stack.
+#[derive(Clone, Copy)]
+#[repr(C)]
+struct Pending {
+    key: FlowKey,
+    /// As for [`flows::track`].
+    plan: Flow,
+}
+
+/// By a random number in `skb->hash`, since the host's NAT rules may change any address or port. Each entry is needed
+/// only until its packet has been routed.
+#[map]
+static PENDING: LruHashMap<u32, Pending> = LruHashMap::pinned(2_048, 0);
+
+#[inline(always)]
+fn is_enabled() -> bool {
+    // SAFETY: it is a static. Volatile, because the agent sets it before the program is loaded.
+    unsafe { (&raw const HOST_FIREWALL).read_volatile() != 0 }
+}
+
+#[inline(always)]
+fn pending(ctx: &TcContext) -> Option<Pending> {
+    // SAFETY: the context is valid for the whole program.
+    let number = unsafe { (*ctx.skb.skb).hash };
+    // SAFETY: an LRU element may be reused during the read. Its backend then differs, or the client gets no reply.
+    unsafe { PENDING.get(number) }.copied()
+}
+
+#[inline(always)]
+fn set_priority(ctx: &TcContext, priority: u32) {
+    // SAFETY: the context is valid for the whole program, which may write this field.
+    unsafe { (*ctx.skb.skb).priority = priority };
+}
+
+/// The verdict on the first packet of a connection, or `TC_ACT_UNSPEC` if the caller is to track it at once.
+#[inline(always)]
+pub(crate) fn enter(ctx: &TcContext, packet: &Packet, key: &FlowKey, plan: &Flow) -> i32 {
+    if is_enabled() {
+        firewall_enter(ctx.skb.skb, key, plan, packet.link)
+    } else {
+        TC_ACT_UNSPEC
+    }
+}
+
+/// A global function, which the verifier checks once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn firewall_enter(
+    skb: *mut __sk_buff,
+    key: *const FlowKey,
+    plan: *const Flow,
+    link: u32,
+) -> i32 {
+    let ctx = &TcContext::new(skb);
+    let Some((key, plan)) = flows::copies(key, plan) else {
+        return TC_ACT_OK;
+    };
+    // All packets for a backend on this node's network pass netfilter. WireGuard carries what another node has
+    // admitted, and the stack would take the node's own packets for spoofed.
+    if plan.flags & THROUGH == 0 && maps::pod(plan.destination).is_none_or(|it| it.ifindex == 0)
+        || link & WIREGUARD != 0
+        || maps::is_own(key.source)
+    {
+        return TC_ACT_UNSPEC;
+    }
+    // SAFETY: the helper has no preconditions.
+    let number = unsafe { bpf_get_prandom_u32() };
+    // Without the entry, the packet is dropped as it leaves.
+    _ = PENDING.insert(number, Pending { key, plan }, 0);
+    // SAFETY: the context is valid for the whole program.
+    unsafe { bpf_set_hash(skb, number) };
+    if link & BRIDGE != 0 {
+        // Only a packet that is received anew passes prerouting a second time.
+        Tag::Requeued.set(ctx);
+        // SAFETY: the helper has no preconditions.
+        return unsafe { bpf_redirect(link::index(ctx), BPF_F_INGRESS.into()) as i32 };
+    }
+    Tag::Filtered.set(ctx);
+    set_priority(ctx, priority(plan.destination, plan.destination_port));
+    TC_ACT_OK
+}
+
+/// Whether [`enter`] has requeued the packet, which is then ready for the stack.
+#[inline(always)]
+pub(crate) fn resume(ctx: &TcContext) -> bool {
+    if !is_enabled() || !Tag::Requeued.is_on(ctx) {
+        return false;
+    }
+    let Some(Pending { plan, .. }) = pending(ctx) else {
+        return false;
+    };
+    Tag::Filtered.set(ctx);
+    set_priority(ctx, priority(plan.destination, plan.destination_port));
+    true
+}
+
+/// If the packet has passed the firewall, tracks its connection, translates it and parses it again. False: it must be
+/// dropped.
+#[inline(always)]
+pub(crate) fn leave(ctx: &TcContext, packet: &mut Packet) -> bool {
+    if !is_enabled() || !Tag::Filtered.is_on(ctx) {
+        return true;
+    }
+    let is_admitted = firewall_leave(ctx.skb.skb, packet) != 0;
+    packet.parse_on(ctx, packet.link);
+    is_admitted
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn firewall_leave(skb: *mut __sk_buff, packet: *const Packet) -> u32 {
+    // SAFETY: the only caller passes a `&Packet`. The verifier assumes that it may be null.
+    let Some(packet) = (unsafe { packet.as_ref() }) else {
+        return 0;
+    };
+    let ctx = &TcContext::new(skb);
+    let Some(Pending { key, plan }) = &pending(ctx) else {
+        return 0;
+    };
+    let Some(current) = &nat::key(ctx, packet) else {
+        return 0;
+    };
+    // Without the agent's table it was not translated, and so not filtered as a packet for its backend.
+    if (current.destination, current.destination_port) != (plan.destination, plan.destination_port)
+    {
+        return 0;
+    }
+    let flow = if packet.is(LATER_FRAGMENT) {
+        maps::flow(key, OF_OTHERS)
+    } else {
+        flows::track(skb, key, plan)
+    };
+    let Some(mut flow) = flow else {
+        drops::note(Reason::NoPort, key, 0, 0);
+        return 0;
+    };
+    if flow.flags & UNTOUCHED != 0 {
+        (flow.destination, flow.destination_port) = (key.destination, key.destination_port);
+    }
+    Tag::Translated.set(ctx);
+    set_priority(ctx, 0);
+    u32::from(nat::translate(ctx, packet, current, &flow).is_ok())
+}
