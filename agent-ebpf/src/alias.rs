@@ -1,18 +1,23 @@
 //! Addresses of IPv6, which go by an alias in all other maps.
 //!
 //! The agent gives one to everything that is of the cluster, by [`ALIASES`] and [`ALIASED`]. Clients
-//! outside, and whom isolated pods talk with, get theirs here when they are first seen. These are forgotten
-//! when they are used least: then a client's connections through this node end, as they would if they were
-//! forgotten themselves, while policies judge a flow once more. So they are kept apart, and no pod can have a
-//! client forgotten. Where the cluster has no IPv6 the verifier leaves out all that is for it.
+//! outside, and whom isolated pods talk with, get theirs here when they are first seen. These are in LRU maps.
+//! A client's alias is in the keys of its connections, so it is also entered in [`Table::Clients`] when one is
+//! established, until the agent finds that none is left. Policies identify a flow by its peer's address when the alias
+//! is gone. Where the cluster has no IPv6 the verifier leaves out all that is for it.
 
 use aya_ebpf::bindings::{BPF_F_NO_PREALLOC, BPF_NOEXIST};
 use aya_ebpf::helpers::generated::bpf_get_prandom_u32;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::{HashMap, LruHashMap};
+use pintle_ebpf_abi::kept::{KeptAlias, alias_key, is_alias_key};
+use pintle_ebpf_abi::table::{NEVER, Table, Tracked};
 use pintle_ebpf_abi::{
-    Address6, Aliases, MAX_ALIASES, MAX_CLIENTS, MAX_REMOTE_ALIASES, alias, is_alias, mix,
+    Address6, Aliases, MAX_ALIASES, MAX_CLIENTS, MAX_REMOTE_ALIASES, alias, is_alias,
+    is_client_alias, mix,
 };
+
+use crate::table::{self, Share, seconds};
 
 /// Numbers that are tried for an address.
 const ATTEMPTS: u32 = 4;
@@ -74,8 +79,67 @@ pub(crate) fn of_client(address: &Address6) -> Option<u32> {
 /// The alias of an external client that has one.
 #[inline(always)]
 pub(crate) fn client(address: &Address6) -> Option<u32> {
+    if let Some(kept) = kept_alias(address) {
+        return Some(kept.alias);
+    }
     // SAFETY: LRU elements can be reused while we look; the worst is one packet that is sent astray.
     unsafe { CLIENTS.get(address) }.copied()
+}
+
+#[inline(always)]
+fn kept_alias<'a>(address: &Address6) -> Option<&'a mut KeptAlias> {
+    if is_alias_key(address) {
+        return None;
+    }
+    Some(&mut table::get(Table::Clients, address)?.value)
+}
+
+#[inline(always)]
+fn kept_address<'a>(alias: u32) -> Option<&'a Address6> {
+    Some(&table::get(Table::Clients, &alias_key(alias))?.value)
+}
+
+/// Protects an address of a connection from eviction, if it is a client's alias. False: that is not possible.
+#[inline(always)]
+pub(crate) fn keep(address: u32, owner: u32) -> bool {
+    !is_dual_stack() || !is_client_alias(address) || keep_client(address, owner) != 0
+}
+
+/// A global function, which the verifier checks once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn keep_client(alias: u32, owner: u32) -> u32 {
+    // SAFETY: as for `client`.
+    let Some(address) = kept_address(alias).or_else(|| unsafe { CLIENT_ADDRESSES.get(alias) })
+    else {
+        return 0;
+    };
+    if let Some(kept) = kept_alias(address) {
+        kept.used = seconds();
+        return u32::from(kept.alias == alias);
+    }
+    if is_alias_key(address) || !table::has_room(Table::Clients, owner, Share::Most) {
+        return 0;
+    }
+    // The address first: an alias is never found without it. The agent removes one that stays alone.
+    let reverse = Tracked {
+        value: *address,
+        expires: NEVER,
+        owner,
+    };
+    if !table::insert(Table::Clients, &alias_key(alias), &reverse) {
+        return 0;
+    }
+    let forward = Tracked {
+        value: KeptAlias {
+            alias,
+            used: seconds(),
+            rest: 0,
+        },
+        expires: NEVER,
+        owner,
+    };
+    u32::from(table::insert(Table::Clients, address, &forward))
 }
 
 /// The address behind an alias, or that of IPv6 of a pod of this node. All zeros for the node itself, which
@@ -96,7 +160,8 @@ pub(crate) fn address(known: u32) -> Option<Address6> {
         unsafe { ALIASED.get(known) }.copied()
     } else if first < Aliases::Remotes as u8 {
         // SAFETY: as for `of_client`.
-        unsafe { CLIENT_ADDRESSES.get(known) }.copied()
+        let recent = unsafe { CLIENT_ADDRESSES.get(known) };
+        recent.or_else(|| kept_address(known)).copied()
     } else {
         // SAFETY: as above.
         unsafe { REMOTE_ADDRESSES.get(known) }.copied()
@@ -156,6 +221,11 @@ fn known_or_new(
     if let Some(known) = of(&address) {
         return known;
     }
+    if by == Aliases::Clients
+        && let Some(kept) = kept_alias(&address)
+    {
+        return kept.alias;
+    }
     // SAFETY: LRU elements can be reused while we look; what it says is compared.
     if let Some(known) = unsafe { aliases.get(address) }.copied() {
         // It may be forgotten the other way, and be another's since.
@@ -168,6 +238,9 @@ fn known_or_new(
     for _ in 0..ATTEMPTS {
         // SAFETY: the helper has no preconditions.
         let new = alias(by, unsafe { bpf_get_prandom_u32() });
+        if by == Aliases::Clients && kept_address(new).is_some() {
+            continue;
+        }
         if addresses
             .insert(new, address, u64::from(BPF_NOEXIST))
             .is_ok()

@@ -3,7 +3,10 @@
 //! Watches BACKENDS and PLACES; counts in TURNS, and remembers in AFFINITIES where the clients of a
 //! Service with session affinity went. Who reacts next: [`socket`](crate::socket), which translates, and [`flows`](crate::flows).
 
+mod kept;
+
 use aya_ebpf::helpers::generated::{bpf_get_prandom_u32, bpf_ktime_get_ns};
+use pintle_ebpf_abi::table::OWNER_SHIFT;
 use pintle_ebpf_abi::{
     Affinity, AffinityKey, Backend, DIRECT, Frontend, HASHED, IN_TURNS, LEAST_USED, mix,
 };
@@ -49,10 +52,16 @@ fn pick(client: u64, connection: u64, frontend: &Frontend) -> Option<Backend> {
     };
     // SAFETY: the helper has no preconditions.
     let now = unsafe { bpf_ktime_get_ns() };
+    kept::restore_affinity(client, frontend.service);
+    let owner = frontend.flags >> OWNER_SHIFT;
+    let keep = || kept::keep_affinity(client, frontend.service, frontend.affinity, owner);
     // A new client is hashed by its address, so that all nodes pick the same backend. After the timeout that
     // hash would lead to the old backend again, so the connection is hashed.
     let hashed = match last(&key, frontend, now) {
-        Last::Backend(backend) => return Some(backend),
+        Last::Backend(backend) => {
+            keep();
+            return Some(backend);
+        }
         Last::Expired => connection,
         Last::Unknown => client,
     };
@@ -66,6 +75,7 @@ fn pick(client: u64, connection: u64, frontend: &Frontend) -> Option<Backend> {
         rest: 0,
     };
     maps::remember_affinity(&key, &affinity);
+    keep();
     Some(backend)
 }
 

@@ -18,20 +18,20 @@ use aya_ebpf::bindings::{BPF_F_NO_PREALLOC, BPF_NOEXIST};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::lpm_trie::{Key, LpmTrie};
 use aya_ebpf::maps::{Array, HashMap, LruHashMap, PerCpuArray, PerCpuHashMap, RingBuf};
+use pintle_ebpf_abi::table::{OWNER_SHIFT, UNOWNED, pod_owner};
 use pintle_ebpf_abi::{
     ANYWHERE, ANYWHERE_6, ASKED_FROM_OUTSIDE, Address6, Affinity, AffinityKey, Backend, BackendKey,
-    COUNTED, Connection, DIRECT, DOUBTED, DROPPED_BYTES, Dropped, EXTERNAL, Flow, FlowKey,
-    FragmentKey, Frontend, FrontendKey, LAST, MAX_ADDRESSES, MAX_AFFINITIES, MAX_BACKENDS,
-    MAX_CONNECTED, MAX_COUNTED, MAX_FLOWS, MAX_FRAGMENTS, MAX_FRONTENDS, MAX_LOADS, MAX_NAMESPACES,
-    MAX_OPEN, MAX_PEERS, MAX_PLACES, MAX_POD_FLOWS, MAX_PODS, MAX_PORTS, MAX_REASONS, MAX_REMOTES,
-    MAX_SOURCES, MAX_TURNS, MAX_UDP_FLOWS, MAX_VERDICTS, NO_PORT, NODE_ADDRESS, OF_POD,
-    ONLY_CLUSTER_IPS, OPENING, OUTSIDE, OVERLAY_ADDRESS, OVERLAY_INTERFACE, OWN, PEER, Peer,
-    PeerKey, PlaceKey, Pod, PortKey, RESTRICTED, Range6, Reason, RemoteKey, ServiceCount, Source,
-    UdpFlowKey, Verdict,
+    COUNTED, Connection, DIRECT, DROPPED_BYTES, Dropped, EXTERNAL, Flow, FlowKey, FragmentKey,
+    Frontend, FrontendKey, MAX_ADDRESSES, MAX_AFFINITIES, MAX_BACKENDS, MAX_CONNECTED, MAX_COUNTED,
+    MAX_FLOWS, MAX_FRAGMENTS, MAX_FRONTENDS, MAX_LOADS, MAX_NAMESPACES, MAX_OPEN, MAX_PEERS,
+    MAX_PLACES, MAX_POD_FLOWS, MAX_PODS, MAX_PORTS, MAX_REASONS, MAX_REMOTES, MAX_SOURCES,
+    MAX_TURNS, MAX_UDP_FLOWS, MAX_VERDICTS, NO_PORT, NODE_ADDRESS, OF_POD, ONLY_CLUSTER_IPS,
+    OUTSIDE, OVERLAY_ADDRESS, OVERLAY_INTERFACE, OWN, PEER, Peer, PeerKey, PlaceKey, Pod, PortKey,
+    RESTRICTED, Range6, Reason, RemoteKey, ServiceCount, Source, UdpFlowKey, Verdict,
 };
 
-use crate::alias;
 use crate::ip::{IPPROTO_TCP, opens};
+use crate::{alias, established};
 
 /// Addresses that are translated.
 #[map]
@@ -59,7 +59,7 @@ static SOURCES: LpmTrie<Source, u32> = LpmTrie::pinned(MAX_SOURCES, 0);
 #[map]
 static SOURCES_6: LpmTrie<Range6, u32> = LpmTrie::pinned(MAX_SOURCES, 0);
 
-/// The way back: what a socket believes it talks to. Of those over TCP [`OPEN`] knows it, as long as it has room.
+/// What a UDP socket believes it talks to.
 #[map]
 static PEERS: LruHashMap<PeerKey, Peer> = LruHashMap::pinned(MAX_PEERS, 0);
 
@@ -83,7 +83,7 @@ static LOADS: LruHashMap<Backend, i32> = LruHashMap::pinned(MAX_LOADS, 0);
 #[map]
 static AFFINITIES: LruHashMap<AffinityKey, Affinity> = LruHashMap::pinned(MAX_AFFINITIES, 0);
 
-/// Connections whose packets are translated, in each direction.
+/// Connections whose packets are translated, in each direction, until they are [`established`] and after their end.
 #[map]
 static FLOWS: LruHashMap<FlowKey, Flow> = LruHashMap::pinned(MAX_FLOWS, 0);
 
@@ -278,22 +278,29 @@ pub(crate) fn load(backend: &Backend) -> i32 {
 #[inline(always)]
 pub(crate) fn open(socket: u64, connection: &Connection) -> bool {
     let only_new = u64::from(BPF_NOEXIST);
-    if OPEN.insert(socket, connection, only_new).is_err() {
-        // Hardly ever, so that nobody else pays for a look at what it had before.
-        close(socket);
-        if OPEN.insert(socket, connection, only_new).is_err() {
-            // What is not remembered must not count: nobody would take it back.
-            return false;
-        }
+    if OPEN.insert(socket, connection, only_new).is_ok() {
+        return true;
     }
-    if connection.flags & COUNTED != 0 {
-        let backend = connection.backend();
-        if !add(&backend, 1) && LOADS.insert(backend, 1, only_new).is_err() {
-            // Another processor was first.
-            add(&backend, 1);
-        }
+    // Hardly ever, so that nobody else pays for a look at what it had before.
+    close(socket);
+    OPEN.insert(socket, connection, only_new).is_ok()
+}
+
+/// Counts a connection that was opened (1) or has ended (-1) for its backend, if it is [`COUNTED`].
+#[inline(always)]
+pub(crate) fn count_load(connection: &Connection, change: i32) {
+    if connection.flags & COUNTED == 0 {
+        return;
     }
-    true
+    let backend = connection.backend();
+    if change < 0 {
+        if load(&backend) > 0 {
+            add(&backend, change);
+        }
+    } else if !add(&backend, change) && LOADS.insert(backend, change, BPF_NOEXIST.into()).is_err() {
+        // Another processor was first.
+        add(&backend, change);
+    }
 }
 
 /// The connection of a socket, if it is remembered.
@@ -310,12 +317,8 @@ pub(crate) fn close(socket: u64) {
     let Some(connection) = connection(socket).copied() else {
         return;
     };
-    if OPEN.remove(socket).is_err() || connection.flags & COUNTED == 0 {
-        return;
-    }
-    let backend = connection.backend();
-    if load(&backend) > 0 {
-        add(&backend, -1);
+    if OPEN.remove(socket).is_ok() {
+        count_load(&connection, -1);
     }
 }
 
@@ -362,6 +365,16 @@ pub(crate) fn pod(address: u32) -> Option<&'static Pod> {
     unsafe { PODS.get(address) }
 }
 
+/// Whose share of the tables the pod at an address uses. The node itself, at 0, has that of [`UNOWNED`].
+#[inline(always)]
+pub(crate) fn owner_of_pod(address: u32) -> u32 {
+    match pod(address).map(|pod| pod.flags >> OWNER_SHIFT) {
+        None => UNOWNED,
+        Some(UNOWNED) => pod_owner(address),
+        Some(owner) => owner,
+    }
+}
+
 /// What a socket believes it talks to.
 #[inline(always)]
 pub(crate) fn peer(key: &PeerKey) -> Option<Peer> {
@@ -370,16 +383,31 @@ pub(crate) fn peer(key: &PeerKey) -> Option<Peer> {
     unsafe { PEERS.get(key) }.copied()
 }
 
-/// Remembers the way back. Failure costs only the reverse view of this socket.
+/// Remembers what a socket believes it talks to. False: that was known.
 #[inline(always)]
-pub(crate) fn remember_peer(key: &PeerKey, peer: &Peer) {
+pub(crate) fn remember_peer(key: &PeerKey, peer: &Peer) -> bool {
     // Each datagram comes here. A lookup keeps the entry alive too, and takes no lock.
     // SAFETY: as for `peer`.
     if unsafe { PEERS.get(key) } == Some(peer) {
-        return;
+        return false;
     }
-    // Nothing in a BPF program could do better than go on.
     _ = PEERS.insert(key, peer, 0);
+    true
+}
+
+#[inline(always)]
+pub(crate) fn forget_peer(key: &PeerKey) {
+    _ = PEERS.remove(key);
+}
+
+#[inline(always)]
+pub(crate) fn forget_udp_flow(key: &UdpFlowKey) {
+    _ = UDP_FLOWS.remove(key);
+}
+
+#[inline(always)]
+pub(crate) fn forget_connected(key: &UdpFlowKey) {
+    _ = CONNECTED.remove(key);
 }
 
 /// The backend this socket used for the frontend before.
@@ -435,35 +463,27 @@ pub(crate) fn flow(key: &FlowKey, whose: u32) -> Option<Flow> {
 /// may hand on what was never written, which the verifier refuses.
 #[inline(always)]
 pub(crate) fn flow_in_place<'a>(key: &FlowKey, whose: u32) -> Option<&'a Flow> {
-    // SAFETY: LRU elements can be reused while we look, which takes as many new connections as the
-    // map has room for; the worst is one packet that is sent astray.
-    unsafe { flows(whose).get(key) }
-}
-
-/// Replaces what is noted of a flow by this: [`DOUBTED`] or nothing, and above [`LAST`] when what may be the last
-/// packet went that way, or 0 where others will follow.
-#[inline(always)]
-pub(crate) fn mark_flow(key: &FlowKey, whose: u32, mark: u32) {
-    if let Some(flow) = flow_mut(key, whose) {
-        set_mark(flow, mark);
-    }
-}
-
-/// The same for a flow that has been looked up.
-#[inline(always)]
-pub(crate) fn set_mark(flow: &mut Flow, mark: u32) {
-    flow.flags = flow.flags & !(u32::MAX << LAST | OPENING | DOUBTED) | mark;
+    flow_mut(key, whose).map(|flow| &*flow)
 }
 
 /// A flow whose flags may be written.
 #[inline(always)]
 pub(crate) fn flow_mut<'a>(key: &FlowKey, whose: u32) -> Option<&'a mut Flow> {
-    // SAFETY: elements of a map stay readable and writable until the program ends; one that is reused costs another
-    // connection at most that its port is free too early.
+    match established::get(key) {
+        Some(entry) if (entry.value.flags ^ whose) & OF_POD == 0 => Some(&mut entry.value),
+        _ => recent_flow(key, whose),
+    }
+}
+
+/// The same in the LRU maps alone.
+#[inline(always)]
+pub(crate) fn recent_flow<'a>(key: &FlowKey, whose: u32) -> Option<&'a mut Flow> {
+    // SAFETY: elements of a map stay readable and writable until the program ends. Reusing one takes as many new
+    // connections as the map has room for; the worst is one packet that is sent astray.
     Some(unsafe { &mut *flows(whose).get_ptr_mut(key)? })
 }
 
-/// Remembers the way there.
+/// Writes one direction of a flow to its LRU map.
 #[inline(always)]
 pub(crate) fn remember_flow(key: &FlowKey, flow: &Flow) -> bool {
     flows(flow.flags).insert(key, flow, 0).is_ok()
@@ -472,6 +492,7 @@ pub(crate) fn remember_flow(key: &FlowKey, flow: &Flow) -> bool {
 /// Forgets one way of a flow.
 #[inline(always)]
 pub(crate) fn forget_flow(key: &FlowKey, whose: u32) {
+    established::defer(established::Change::Supersede, key);
     // It may be forgotten already.
     _ = flows(whose).remove(key);
 }
@@ -634,6 +655,12 @@ impl Asker {
     #[inline(always)]
     pub(crate) fn packet(protocol: u32, flags: u8) -> Self {
         Self(protocol << 8 | u32::from(flags))
+    }
+
+    /// Whether it is the SYN that opens a TCP connection.
+    #[inline(always)]
+    pub(crate) fn is_syn(self) -> bool {
+        self.0 >> 8 == u32::from(IPPROTO_TCP) && opens(self.0 as u8)
     }
 
     /// Whether it opens a connection, or may do so: of datagrams nobody can tell.

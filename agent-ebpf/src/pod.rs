@@ -7,9 +7,9 @@
 //! like a packet of the overlay between nodes: that is dropped. So is what
 //! [`policy`](crate::policy) does not permit: here for both pods when one sends to the other, and
 //! on the way from the host to an isolated pod for all others. Answers to clients outside the
-//! cluster are [`uplink`]'s, and what is for a ClusterIP has been [`cluster_ip`](crate::cluster_ip)'s before.
+//! cluster are [`uplink`](crate::uplink)'s, and what is for a ClusterIP has been [`cluster_ip`](crate::cluster_ip)'s before.
 
-use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_SHOT};
+use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_RECLASSIFY, TC_ACT_SHOT};
 use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::{FlowKey, LIMITED, OVERLAY_PORT, Reason};
 
@@ -18,8 +18,10 @@ use crate::drops::{addresses, shot, shot_unseen};
 use crate::ip::{ETHER_TYPE, IPPROTO_UDP, ether_type};
 use crate::packet::{COMMON, HAS_ADDRESSES, IPV4, LINK_LOCAL, Packet};
 use crate::policy::{Subject, Way, is_isolated, node, permits};
-use crate::{events, maps, uplink};
+use crate::{events, maps};
 
+/// In place of a verdict: policies allow the packet, and [`answer`](crate::uplink::answer) decides.
+pub(crate) const MAY_BE_REPLY: i32 = TC_ACT_RECLASSIFY;
 const ETH_P_ARP: u32 = 0x0806_u16.to_be() as u32;
 
 #[inline(always)]
@@ -83,7 +85,11 @@ pub(crate) fn egress(ctx: &TcContext, packet: &Packet) -> i32 {
             };
             return shot(Reason::Overlay, &flow, source, ifindex);
         }
-        return uplink::answer(ctx, packet);
+        return if maps::is_quiet() {
+            TC_ACT_OK
+        } else {
+            MAY_BE_REPLY
+        };
     };
     let is_straight = pod.flags & LIMITED == 0 && !packet.may_be_reply();
     enter(ctx, pod, is_straight)

@@ -1,7 +1,7 @@
 //! Services at the socket: translation when a process connects or sends.
 //!
-//! Watches FRONTENDS, BACKENDS, NAMESPACES and UDP_FLOWS. Changes the destination in `bpf_sock_addr`, and
-//! remembers what the process asked for, in PEERS for `recvfrom` and in OPEN for `getpeername`, so that they
+//! Watches FRONTENDS, BACKENDS and NAMESPACES. Changes the destination in `bpf_sock_addr`, and
+//! remembers in the socket's [`state`] what the process asked for, so that `recvfrom` and `getpeername`
 //! show it the address it knows. A Service without backends is refused here: the process sees
 //! ECONNREFUSED from the very call (bpf_set_retval, Linux 5.18). So does one whose Service stays on this node
 //! (`internalTrafficPolicy: Local`) and has endpoints only on others, though packets of such clients are dropped. A
@@ -9,18 +9,21 @@
 //! a process stays where it is. A load balancer's address that is
 //! not for this client is too: EPERM, as of a packet that the node's own firewall drops.
 
+mod state;
+
 use aya_ebpf::EbpfContext as _;
 use aya_ebpf::helpers::generated::{bpf_get_netns_cookie, bpf_get_socket_cookie, bpf_set_retval};
 use aya_ebpf::programs::{SockAddrContext, SockContext};
 use pintle_ebpf_abi::{
     Address6, Backend, COUNTED, Connection, ELSEWHERE, ENDED, FlowKey, Frontend, FrontendKey,
-    INSIDE, LEAST_USED, OPENED, PER_PACKET, Peer, PeerKey, Reason, UdpFlowKey,
+    INSIDE, LEAST_USED, OPENED, PER_PACKET, Reason,
 };
 
 use crate::alias::{self, NOBODY};
 use crate::choice::choose;
 use crate::maps::{self, Asker};
 use crate::{drops, events, ip6};
+use state::{pack, unpack};
 
 /// The system call goes on.
 pub(crate) const ALLOW: i32 = 1;
@@ -29,6 +32,7 @@ const REFUSE: i32 = 0;
 
 /// Owner of the node's own network namespace.
 const HOST: u32 = 0;
+const ENOBUFS: i32 = 105;
 const ECONNREFUSED: i32 = 111;
 const IPPROTO_TCP: u32 = 6;
 const IPPROTO_UDP: u32 = 17;
@@ -256,38 +260,23 @@ pub(crate) fn connect<const K: u8>(sock: &Sock<'_, K>) -> i32 {
     let Some(backend) = choose(client, client, &frontend, Asker::SOCKET) else {
         return refuse(&key, &frontend, owner);
     };
-    let cookie = sock.cookie();
     let is_counted = frontend.flags & LEAST_USED != 0;
-    let mut is_remembered = false;
-    if protocol == IPPROTO_TCP || is_counted {
-        let connection = Connection {
-            namespace: client,
-            service: frontend.service,
-            flags: if is_counted { COUNTED } else { 0 },
-            address: backend.address,
-            port: backend.port,
-            protocol: protocol as u16,
-            asked_address: key.address,
-            asked_port: key.port,
-            rest: 0,
-        };
-        is_remembered = maps::open(cookie, &connection) && protocol == IPPROTO_TCP;
-    }
-    if protocol == IPPROTO_UDP {
-        // It ends with no packet, so the agent must find it when the backend is gone.
-        let flow = UdpFlowKey {
-            cookie,
-            address: key.address,
-            port: key.port,
-            flags: 0,
-        };
-        maps::remember_connected(&flow, &backend);
+    let connection = Connection {
+        namespace: client,
+        service: frontend.service,
+        flags: if is_counted { COUNTED } else { 0 },
+        address: backend.address,
+        port: backend.port,
+        protocol: protocol as u16,
+        asked_address: key.address,
+        asked_port: key.port,
+        rest: 0,
+    };
+    if !state::open(sock.cookie(), &connection, owner) {
+        return refuse_for_room(&key, owner);
     }
     if events::are_followed() {
         tell(sock, &key, owner, &backend);
-    }
-    if !is_remembered {
-        remember(cookie, protocol, &key, &backend);
     }
     sock.set(backend.address, backend.port);
     ALLOW
@@ -324,18 +313,18 @@ fn tell<const K: u8>(sock: &Sock<'_, K>, key: &FrontendKey, owner: u32, backend:
 pub(crate) fn release(ctx: &SockContext) {
     // SAFETY: the helper takes this context too.
     let cookie = unsafe { bpf_get_socket_cookie(ctx.as_ptr()) };
-    if events::are_followed() {
-        tell_end(cookie);
-    }
-    maps::close(cookie);
+    state::release(cookie, |connection| {
+        // A UDP socket's is tracked for the agent, and counts as a connection only for a Service that counts them.
+        let is_told = connection.protocol == IPPROTO_TCP as u16 || connection.flags & COUNTED != 0;
+        if is_told && events::are_followed() {
+            tell_end(cookie, connection);
+        }
+    });
 }
 
 /// Tells who follows connections of the end of one by way of a Service.
 #[inline(always)]
-fn tell_end(cookie: u64) {
-    let Some(connection) = maps::connection(cookie) else {
-        return;
-    };
+fn tell_end(cookie: u64, connection: &Connection) {
     let Some(owner) = maps::owner(connection.namespace) else {
         return;
     };
@@ -359,51 +348,35 @@ pub(crate) fn send<const K: u8>(sock: &Sock<'_, K>) -> i32 {
     if !maps::admits(&frontend, key.address, owner) {
         return bar(&key, &frontend, owner);
     }
-    let cookie = sock.cookie();
-    let flow = UdpFlowKey {
-        cookie,
-        address: key.address,
-        port: key.port,
-        flags: 0,
-    };
-    let backend = match maps::udp_flow(&flow) {
-        Some(backend) => backend,
-        None => {
-            let Some(backend) = choose(client, client, &frontend, Asker::SOCKET) else {
-                return refuse(&key, &frontend, owner);
-            };
-            maps::remember_udp_flow(&flow, &backend);
-            if events::are_followed() {
-                tell(sock, &key, owner, &backend);
-            }
-            backend
+    let (cookie, asked) = (sock.cookie(), pack(key.address, key.port));
+    let mut backend = state::backend(cookie, asked, owner);
+    if backend == 0 {
+        if !state::may_send(cookie, asked, owner) {
+            return refuse_for_room(&key, owner);
         }
-    };
-    remember(cookie, IPPROTO_UDP, &key, &backend);
-    sock.set(backend.address, backend.port);
+        let Some(chosen) = choose(client, client, &frontend, Asker::SOCKET) else {
+            return refuse(&key, &frontend, owner);
+        };
+        backend = pack(chosen.address, chosen.port);
+        state::set_backend(cookie, asked, backend, owner);
+        if events::are_followed() {
+            tell(sock, &key, owner, &chosen);
+        }
+    }
+    state::set_frontend(cookie, backend, asked);
+    let Backend { address, port, .. } = unpack(backend);
+    sock.set(address, port);
     ALLOW
 }
 
 /// Shows the process the address it sent to in place of the backend's.
 #[inline(always)]
 pub(crate) fn reverse<const K: u8>(sock: &Sock<'_, K>) {
-    let key = PeerKey {
-        cookie: sock.cookie(),
-        address: sock.address(),
-        port: sock.port(),
-        protocol: sock.protocol() as u16,
-    };
-    if key.protocol == IPPROTO_TCP as u16
-        && let Some(open) = maps::connection(key.cookie)
-    {
-        // It has one peer in its life, but for one that it did not reach.
-        if (open.address, open.port) == (key.address, key.port) {
-            sock.set(open.asked_address, open.asked_port);
-        }
-        return;
-    }
-    if let Some(peer) = maps::peer(&key) {
-        sock.set(peer.address, peer.port);
+    let backend = pack(sock.address(), sock.port());
+    let frontend = state::frontend_of(sock.cookie(), backend, sock.protocol());
+    if frontend != 0 {
+        let Backend { address, port, .. } = unpack(frontend);
+        sock.set(address, port);
     }
 }
 
@@ -417,21 +390,13 @@ pub(crate) fn reverse6(ctx: &SockAddrContext) {
     }
 }
 
-/// Remembers what the process asked for.
+/// The table of sockets is full, or the client has used up its share.
 #[inline(always)]
-fn remember(cookie: u64, protocol: u32, key: &FrontendKey, backend: &Backend) {
-    let peer = PeerKey {
-        cookie,
-        address: backend.address,
-        port: backend.port,
-        protocol: protocol as u16,
-    };
-    let asked = Peer {
-        address: key.address,
-        port: key.port,
-        flags: 0,
-    };
-    maps::remember_peer(&peer, &asked);
+fn refuse_for_room(key: &FrontendKey, owner: u32) -> i32 {
+    note(Reason::TableFull, key, owner);
+    // SAFETY: the helper is there for connect and sendmsg programs since Linux 5.18.
+    unsafe { bpf_set_retval(-ENOBUFS) };
+    REFUSE
 }
 
 /// A load balancer's address that is not for this client.

@@ -2,6 +2,7 @@
 //!
 //! Watches and changes nothing. It works while no agent runs, and beside one that does.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, OwnedFd};
@@ -9,14 +10,17 @@ use std::path::{Path, PathBuf};
 
 use aya::maps::{HashMap, Map, MapData, MapError, RingBuf};
 use ipnet::IpNet;
+use pintle_ebpf_abi::table::{self, Counter};
 use pintle_ebpf_abi::{
-    ANYWHERE_6, Address6, Entry, Prefix, Prefix6, Reason, ServiceCount, is_alias, map,
+    ANYWHERE_6, Address6, Entry, Flow, FlowKey, Peer, PeerKey, Prefix, Prefix6, Reason,
+    ServiceCount, is_alias, map,
 };
 
 use crate::cidr;
 use crate::service::pins;
+use crate::service::tables::{SPECS, Tables};
 use crate::sys::bpf;
-use crate::sys::bpf::entries::{Layout, count, count_of, entries, sums};
+use crate::sys::bpf::entries::{Layout, count, entries, sums};
 
 /// Why the maps cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -34,6 +38,13 @@ pub enum MapsError {
         /// What the kernel said.
         source: io::Error,
     },
+}
+
+fn unreadable(map: &str, source: MapError) -> MapsError {
+    MapsError::Read {
+        map: map.to_owned(),
+        source: io::Error::other(source),
+    }
 }
 
 /// How full a map is.
@@ -98,7 +109,7 @@ impl LiveMaps {
     }
 
     /// What the programs write to; there may be one reader.
-    pub(super) fn ring(&self, map: &str) -> Result<RingBuf<MapData>, MapError> {
+    pub(crate) fn ring(&self, map: &str) -> Result<RingBuf<MapData>, MapError> {
         let ring = MapData::from_pin(self.pin(map))?;
         RingBuf::try_from(Map::from_map_data(ring)?)
     }
@@ -115,7 +126,8 @@ impl LiveMaps {
         }
         let known = [map::ALIASED, map::CLIENT_ADDRESSES, map::REMOTE_ADDRESSES];
         let found = known.iter().find_map(|map| self.address_6(map, wire));
-        found.unwrap_or(Ipv6Addr::UNSPECIFIED).into()
+        let kept = || Some(Tables::at(&self.bpffs_dir).client(wire)?.to_bytes().into());
+        found.or_else(kept).unwrap_or(Ipv6Addr::UNSPECIFIED).into()
     }
 
     /// The same of who asks for `destination`: a pod of this node is known by its address of IPv4.
@@ -189,19 +201,18 @@ impl LiveMaps {
         })
     }
 
-    /// How full a map is with entries that are as is asked.
-    pub(super) fn usage_by<K: Entry, V: Entry>(
-        &self,
-        map: &'static str,
-        is_meant: impl Fn(K, V) -> bool,
-    ) -> Result<MapUsage, MapsError> {
-        self.read(map, |opened| {
-            Ok(MapUsage {
-                map: map.to_owned(),
-                entries: count_of(opened.as_fd(), is_meant)?,
-                capacity: Layout::of(opened.as_fd())?.capacity as usize,
-            })
-        })
+    /// Each direction of the connections that are translated per packet.
+    pub(super) fn flows(&self) -> Result<BTreeMap<FlowKey, Flow>, MapsError> {
+        let mut flows = BTreeMap::new();
+        let read = Tables::at(&self.bpffs_dir).each_flow(|key, flow| _ = flows.insert(key, flow));
+        read.map_err(|source| unreadable(map::FLOWS, source))?;
+        Ok(flows)
+    }
+
+    /// Each socket with a backend, and the frontend that it believes it talks to.
+    pub(super) fn peers(&self) -> Result<BTreeMap<PeerKey, Peer>, MapsError> {
+        let read = Tables::at(&self.bpffs_dir).peers();
+        read.map_err(|source| unreadable(map::PEERS, source))
     }
 
     /// How full the maps are, but for those that always are.
@@ -223,6 +234,16 @@ impl LiveMaps {
                 }),
                 Err(source) => return Err(MapsError::Read { map, source }),
             }
+        }
+        // A data path of 0.3.0 has no tables.
+        for spec in SPECS.iter().filter(|_| self.pin(table::TABLES).exists()) {
+            let usage = Tables::at(&self.bpffs_dir).usage(spec);
+            let usage = usage.map_err(|source| unreadable(spec.name, source))?;
+            found.push(MapUsage {
+                map: spec.name.to_owned(),
+                entries: usage.of(Counter::Total) as usize,
+                capacity: usage.room.limit as usize,
+            });
         }
         found.sort_by(|one, other| one.map.cmp(&other.map));
         Ok(found)

@@ -8,8 +8,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use pintle_ebpf_abi::{
-    Backend, BackendKey, Connection, Flow, FlowKey, Frontend, FrontendKey, INSIDE, OF_POD, OUTSIDE,
-    POD, Peer, PeerKey, Pod, RESTRICTED, ServiceCount, Verdict, map,
+    Backend, BackendKey, FlowKey, Frontend, FrontendKey, INSIDE, OF_POD, OUTSIDE, POD, Pod,
+    RESTRICTED, ServiceCount, Verdict, map,
 };
 use pintle_view::ClusterState;
 use pintle_view::checkpoint::{self, CheckpointError};
@@ -22,8 +22,6 @@ use super::names::{Names, PortOwner, protocol_name};
 use super::rules::{Rule, RuleSets};
 use crate::network::{Direction, Explainer, isolating};
 use crate::sys;
-
-const TCP: u16 = 6;
 
 /// Why there is nothing to see.
 #[derive(Debug, thiserror::Error)]
@@ -282,14 +280,7 @@ impl View {
     /// What is remembered of sockets and connections, the oldest of which are forgotten.
     pub fn flows(&self) -> Result<Vec<FlowRow>, MapsError> {
         let mut rows = Vec::new();
-        let mut sockets = self.maps.entries::<PeerKey, Peer>(map::PEERS)?;
-        for (cookie, connection) in self.maps.entries::<u64, Connection>(map::OPEN)? {
-            // Other protocols are in the first map.
-            if connection.protocol == TCP {
-                sockets.push(connection.sides(cookie));
-            }
-        }
-        for (key, peer) in sockets {
+        for (key, peer) in self.maps.peers()? {
             rows.push(FlowRow {
                 kind: "socket",
                 protocol: protocol_name(u8::try_from(key.protocol).unwrap_or_default()),
@@ -301,9 +292,7 @@ impl View {
         }
         let frontends: BTreeSet<FrontendKey> =
             self.frontends()?.into_iter().map(|(key, _)| key).collect();
-        let mut flows = self.maps.entries::<FlowKey, Flow>(map::FLOWS)?;
-        flows.extend(self.maps.entries::<FlowKey, Flow>(map::POD_FLOWS)?);
-        for (key, flow) in flows {
+        for (key, flow) in self.maps.flows()? {
             let protocol = u8::try_from(key.protocol).unwrap_or_default();
             let asked_for = [INSIDE, OUTSIDE].map(|scope| FrontendKey {
                 address: key.destination,
@@ -331,7 +320,7 @@ impl View {
             let protocol = u16::try_from(key.protocol).unwrap_or_default();
             let pod = self.named(key.source, key.source_port, protocol);
             let remote = self.named(key.destination, key.destination_port, protocol);
-            let (from, to) = if verdict.opener == POD {
+            let (from, to) = if verdict.opener & POD != 0 {
                 (pod, remote)
             } else {
                 (remote, pod)

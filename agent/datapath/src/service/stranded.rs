@@ -12,6 +12,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use pintle_ebpf_abi::kept::DISCARD_PORT;
 use pintle_ebpf_abi::{Backend, UdpFlowKey, is_alias};
 use pintle_util::error;
 use rustix::net::sockopt::socket_cookie;
@@ -21,11 +22,8 @@ use super::aliases::AliasBook;
 use super::datapath::DataPath;
 use super::error::DataPathError;
 
-/// The discard port. Of the socket's own loopback device it leads nowhere: who listens there throws away.
-const DISCARD: u16 = 9;
-
 /// Where a socket is connected to while its Service, which is at that address, has no endpoint.
-fn nowhere(service: u32, aliases: &AliasBook) -> Backend {
+pub(super) fn nowhere(service: u32, aliases: &AliasBook) -> Backend {
     let loopback = if is_alias(service) {
         Ipv6Addr::LOCALHOST.into()
     } else {
@@ -33,14 +31,14 @@ fn nowhere(service: u32, aliases: &AliasBook) -> Backend {
     };
     Backend {
         address: aliases.wire(loopback),
-        port: DISCARD.to_be(),
+        port: DISCARD_PORT.to_be(),
         flags: 0,
     }
 }
 
 /// Whether a socket waits there.
 pub(super) fn is_nowhere(backend: Backend, aliases: &AliasBook) -> bool {
-    backend.port == DISCARD.to_be() && aliases.address(backend.address).is_loopback()
+    backend.port == DISCARD_PORT.to_be() && aliases.address(backend.address).is_loopback()
 }
 
 /// One of them.

@@ -266,10 +266,12 @@ impl Synchroniser {
             let is_strict = recipes.iter().flatten().any(Recipe::is_strict);
             let [ingress, egress] =
                 recipes.map(|recipe| recipe.map_or(0, |recipe| self.set(recipe, adopted)));
+            let name = key.rsplit('/').next().unwrap_or_default();
             let isolation = Isolation {
                 ingress,
                 egress,
                 is_strict,
+                owner: pintle_ebpf_abi::table::owner(&namespace, name),
             };
             let before = self.pods.insert(
                 uid.clone(),

@@ -13,6 +13,7 @@ use aya::maps::{Array, IterableMap as _, MapData, PerCpuHashMap};
 use aya::programs::tc::TcAttachType;
 use ipnet::{IpNet, Ipv4Net};
 use nix::net::if_::if_nametoindex;
+use pintle_ebpf_abi::table::OWNER_SHIFT;
 use pintle_ebpf_abi::{
     Address6, Entry, LOCAL_IPV4, LOCAL_IPV6, Pod, PortKey, Range6, RemoteKey, STRICT, map, program,
 };
@@ -41,6 +42,8 @@ pub(crate) struct Isolation {
     pub(crate) egress: u32,
     /// `egress` also applies to the pod's own node.
     pub(crate) is_strict: bool,
+    /// Whose share of the tables the pod uses.
+    pub(crate) owner: u32,
 }
 
 impl Isolation {
@@ -49,6 +52,7 @@ impl Isolation {
             ingress: pod.ingress,
             egress: pod.egress,
             is_strict: pod.flags & STRICT != 0,
+            owner: pod.flags >> OWNER_SHIFT,
         }
     }
 }
@@ -162,7 +166,9 @@ fn set_rules(entry: &mut Pod, rules: Isolation, is_running: bool) -> Result<(), 
         entry.settled = now.saturating_add(SETTLING);
     }
     (entry.ingress, entry.egress) = (rules.ingress, rules.egress);
-    entry.flags = entry.flags & !STRICT | if rules.is_strict { STRICT } else { 0 };
+    let strict = if rules.is_strict { STRICT } else { 0 };
+    entry.flags =
+        entry.flags & !(STRICT | u32::MAX << OWNER_SHIFT) | strict | rules.owner << OWNER_SHIFT;
     Ok(())
 }
 

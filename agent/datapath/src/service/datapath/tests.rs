@@ -3,6 +3,7 @@ mod log;
 mod packets;
 mod reserved;
 mod retry;
+mod sockets;
 mod without_btf;
 
 use std::collections::HashSet;
@@ -587,7 +588,7 @@ fn connected_udp_sockets_follow_their_service() {
         assert_eq!(exchange(&direct).unwrap(), "127.0.0.1", "left alone");
     };
     answered("127.0.0.1");
-    assert_eq!(serve(&["127.0.0.2"]), 3, "one of them is closed");
+    assert_eq!(serve(&["127.0.0.2"]), 2, "the third is closed");
     answered("127.0.0.2");
     assert_eq!(serve(&[]), 2);
     for client in &clients {

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use pintle_ebpf_abi::table::Table as Kind;
 use pintle_ebpf_abi::{Affinity, AffinityKey, IN_TURNS};
 
+use super::super::sockets::{evict, limit};
 use super::*;
 
 const FIN: u8 = 0x01;
@@ -91,6 +93,8 @@ fn a_hashed_client_gets_other_backends_only_after_the_affinity_timeout() {
         for port in 40..60 {
             let (mut map, key) = affinities(programs);
             map.remove(&key).unwrap();
+            let tables = Tables::at(programs.data_path.bpffs_dir());
+            tables.open(Kind::Affinities).unwrap().remove(&key).unwrap();
             assert_eq!(backend(port), first);
         }
 
@@ -104,6 +108,22 @@ fn a_hashed_client_gets_other_backends_only_after_the_affinity_timeout() {
         serve(programs, HASHED, 3_600);
         let last = backend(140);
         assert!((141..180).all(|port| backend(port) == last));
+    });
+}
+
+#[test]
+fn a_client_keeps_its_backend_after_a_flood_of_others() {
+    with_programs("packets-affinity-flood", |programs| {
+        serve(programs, IN_TURNS, 3_600);
+        let first = send(programs, 1, SYN).0;
+        limit(&programs.data_path, Kind::Affinities, 8);
+        for port in 2..30 {
+            let other = first_packet(Ipv4Addr::new(203, 0, 113, port), EXTERNAL, 1);
+            let (verdict, _) = programs.in_kernel(program::UPLINK_INGRESS, &other.frame());
+            assert_eq!(verdict, REDIRECT, "clients without room are served");
+            evict::<16, 24>(&programs.data_path, map::AFFINITIES);
+            assert_eq!(send(programs, port.into(), SYN).0, first);
+        }
     });
 }
 

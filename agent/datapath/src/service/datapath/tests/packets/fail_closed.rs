@@ -6,11 +6,11 @@ use super::damaged::{BACKEND_6, NODE_6, POD_6, know_ipv6, link_6};
 use super::*;
 
 /// Rule sets of `POD`.
-const INGRESS: u32 = 1;
-const EGRESS: u32 = 2;
+pub(super) const INGRESS: u32 = 1;
+pub(super) const EGRESS: u32 = 2;
 
 impl Programs {
-    fn isolate(&self, ingress: u32, egress: u32) {
+    pub(super) fn isolate(&self, ingress: u32, egress: u32) {
         know_ipv6(self);
         // Its sockets are those of this thread.
         let pod = Pod {
@@ -26,7 +26,7 @@ impl Programs {
     }
 
     /// Sets what a rule set allows with `BACKEND`.
-    fn allow(&self, rules: u32, ports: u32) {
+    pub(super) fn allow(&self, rules: u32, ports: u32) {
         for range in [BACKEND.into(), BACKEND_6.into()].map(|ip| crate::cidr::around(ip, 128)) {
             self.data_path
                 .put_remote(&RemoteRange {
@@ -39,12 +39,12 @@ impl Programs {
         self.data_path.judge_again().unwrap();
     }
 
-    fn sends(&self, frame: &[u8]) -> bool {
+    pub(super) fn sends(&self, frame: &[u8]) -> bool {
         self.in_kernel(program::POD_EGRESS, frame).0 != SHOT
     }
 
     /// Whether the pod gets a frame that the node forwards from its uplink.
-    fn receives(&self, frame: &[u8]) -> bool {
+    pub(super) fn receives(&self, frame: &[u8]) -> bool {
         let mut loaded = self.data_path.inner.loaded.lock();
         let program = classifier(&mut loaded.ebpf, program::POD_INGRESS).unwrap();
         // `struct __sk_buff`, up to `ingress_ifindex`.
@@ -53,7 +53,7 @@ impl Programs {
     }
 }
 
-fn frame_6(ends: [Ipv6Addr; 2], protocol: u8, payload: &[u8]) -> Vec<u8> {
+pub(super) fn frame_6(ends: [Ipv6Addr; 2], protocol: u8, payload: &[u8]) -> Vec<u8> {
     [
         &link_6([0; 6]),
         &header6(ends, payload.len(), protocol),

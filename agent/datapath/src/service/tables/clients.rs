@@ -1,0 +1,112 @@
+//! The aliases of IPv6 clients, which must last as long as a connection in the connection table has them.
+
+use std::os::fd::AsFd;
+
+use aya::maps::{HashMap, MapData, MapError};
+use pintle_ebpf_abi::kept::{KeptAlias, alias_key, is_alias_key};
+use pintle_ebpf_abi::table::{NEVER, Table, Tracked};
+use pintle_ebpf_abi::{Address6, Entry, Flow, FlowKey, is_client_alias, map};
+
+use super::{Opened, Raw, Tables, found};
+use crate::service::{pins, sizes};
+use crate::sys::{bpf, clock};
+
+/// Seconds before a scan of the connections in which one that it misses may have been established.
+const GRACE: u32 = 2;
+
+/// The aliases in the table, with their addresses.
+fn kept(table: &Opened) -> Result<Vec<(u32, Address6)>, MapError> {
+    let mut kept = Vec::new();
+    table.each(|key: Address6, entry: Tracked<Address6>| {
+        if is_alias_key(&key) {
+            kept.push((key.a, entry.value));
+        }
+    })?;
+    Ok(kept)
+}
+
+impl Tables {
+    /// The capacity of the LRU map of clients, if the cluster has IPv6.
+    pub(super) fn recent_clients(&self) -> Result<Option<u32>, MapError> {
+        let map = bpf::obj_get(&pins::of(&self.bpffs_dir, map::CLIENTS))?;
+        let capacity = bpf::entries::Layout::of(map.as_fd())?.capacity;
+        Ok((capacity > sizes::WITHOUT_IPV6).then_some(capacity))
+    }
+
+    /// The address of a client with established connections.
+    pub(crate) fn client(&self, alias: u32) -> Option<Address6> {
+        let entry = self.open(Table::Clients).ok()?.get(&alias_key(alias));
+        Some(entry.ok()??.value)
+    }
+
+    /// Removes the aliases that no connection has, and enters those of connections that were adopted.
+    pub(super) fn prune_clients(&self) -> Result<(), MapError> {
+        if self.recent_clients()?.is_none() {
+            return Ok(());
+        }
+        let begun = clock::monotonic_seconds()?.saturating_sub(GRACE);
+        let mut owners = foldhash::HashMap::<u32, u32>::default();
+        let connections = self.open(Table::Connections)?;
+        connections.each(|key: FlowKey, entry: Tracked<Flow>| {
+            let clients = [key.source, entry.value.destination].into_iter();
+            let clients = clients.filter(|it| is_client_alias(*it));
+            owners.extend(clients.map(|alias| (alias, entry.owner)));
+        })?;
+        let mut table = self.open(Table::Clients)?;
+        for (alias, address) in kept(&table)? {
+            if owners.remove(&alias).is_some() {
+                continue;
+            }
+            match table.get::<KeptAlias>(&address)? {
+                Some(it) if it.value.alias == alias && it.value.used >= begun => continue,
+                Some(it) if it.value.alias == alias => table.remove(&address)?,
+                _ => {}
+            }
+            table.remove(&alias_key(alias))?;
+        }
+        let recent: HashMap<MapData, u32, Raw> = self.pinned(map::CLIENT_ADDRESSES)?;
+        for (alias, owner) in owners {
+            let Some(address) = found(recent.get(&alias, 0))?.map(Address6::from_bytes) else {
+                continue;
+            };
+            if is_alias_key(&address) || table.get::<Raw>(&address)?.is_some() {
+                continue;
+            }
+            let kept = KeptAlias {
+                alias,
+                used: begun,
+                rest: 0,
+            };
+            for (key, value) in [
+                (alias_key(alias), address.to_bytes()),
+                (address, kept.to_bytes()),
+            ] {
+                let expires = NEVER;
+                table.insert(
+                    &key,
+                    &Tracked {
+                        value,
+                        expires,
+                        owner,
+                    },
+                )?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the aliases to the LRU maps, which are all that 0.3.0 knows, up to three quarters of those.
+    pub(super) fn hand_back_clients(&self) -> Result<(), MapError> {
+        let Some(capacity) = self.recent_clients()? else {
+            return Ok(());
+        };
+        let mut aliases: HashMap<MapData, Raw, u32> = self.pinned(map::CLIENTS)?;
+        let mut addresses: HashMap<MapData, u32, Raw> = self.pinned(map::CLIENT_ADDRESSES)?;
+        let kept = kept(&self.open(Table::Clients)?)?;
+        for (alias, address) in kept.into_iter().take(capacity as usize / 4 * 3) {
+            addresses.insert(alias, address.to_bytes(), 0)?;
+            aliases.insert(address.to_bytes(), alias, 0)?;
+        }
+        Ok(())
+    }
+}
