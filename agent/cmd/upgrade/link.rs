@@ -20,6 +20,7 @@ use crate::flags::{Instance, Output};
 use crate::snapshot::{self, SnapshotCommand};
 
 const SNAPSHOT: &str = "before-upgrade.pintle";
+const LATE_SNAPSHOT: &str = "before-late-upgrade.pintle";
 const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// For requests that copy a binary within a machine.
@@ -122,11 +123,12 @@ impl Cluster for Link<'_> {
         Ok(serde_json::from_slice(&response.await?.response)?)
     }
 
-    async fn snapshot(&self) -> Result<(), HostError> {
+    async fn snapshot(&self, is_late: bool) -> Result<(), HostError> {
         if !self.saves_snapshot {
             return Ok(());
         }
-        let (file, output) = (self.instance.data_dir.join(SNAPSHOT), Output::Text);
+        let name = if is_late { LATE_SNAPSHOT } else { SNAPSHOT };
+        let (file, output) = (self.instance.data_dir.join(name), Output::Text);
         let saved = snapshot::run(self.instance, SnapshotCommand::Save { file, output });
         Ok(Box::pin(saved).await?)
     }

@@ -35,8 +35,8 @@ pub trait Cluster {
     async fn lock(&self, state: Option<UpgradeState>) -> Result<()>;
     /// `file` is a path, or empty.
     async fn call(&self, node: &str, request: &Request, file: &str) -> Result<Report>;
-    /// Saves the cluster's state.
-    async fn snapshot(&self) -> Result<(), HostError>;
+    /// Saves the cluster's state. With `is_late`, a server has the new binary already, and the earlier snapshot must stay.
+    async fn snapshot(&self, is_late: bool) -> Result<(), HostError>;
     /// Prints a finished step.
     fn say(&self, line: &str);
     /// Shows the current step on a terminal.
@@ -203,7 +203,14 @@ impl Roll<'_> {
                 .map_err(|it| Error::Behind(machine.name.clone(), it.into()))?;
         }
         if saves_snapshot {
-            self.cluster.snapshot().await.map_err(Error::Snapshot)?;
+            let is_pending =
+                |server: &Machine| pending.iter().any(|(it, ..)| it.name == server.name);
+            let is_late = survey
+                .machines
+                .iter()
+                .any(|it| it.server && !is_pending(it));
+            let saved = self.cluster.snapshot(is_late).await;
+            saved.map_err(Error::Snapshot)?;
         }
         let servers = survey.machines.iter().filter(|it| it.server).count();
         if servers < 3 && pending.iter().any(|(it, ..)| it.server) {

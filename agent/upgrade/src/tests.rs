@@ -102,6 +102,7 @@ struct Fake {
     state: RefCell<UpgradeState>,
     restarts: RefCell<Vec<&'static str>>,
     has_snapshot: Cell<bool>,
+    is_snapshot_late: Cell<bool>,
     last_line: RefCell<String>,
 }
 
@@ -147,9 +148,10 @@ impl Cluster for Fake {
         Ok(node.report())
     }
 
-    async fn snapshot(&self) -> Result<(), HostError> {
+    async fn snapshot(&self, is_late: bool) -> Result<(), HostError> {
         assert!(self.nodes.borrow().iter().all(|it| !it.report().is_watched));
         self.has_snapshot.set(true);
+        self.is_snapshot_late.set(is_late);
         Ok(())
     }
 
@@ -229,6 +231,19 @@ async fn a_command_that_is_interrupted_at_any_step_is_finished_by_repeating_it()
         }
         fake.fails("rollback", "no upgrade").await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_worker_does_not_replace_the_snapshot_from_before_the_upgrade() {
+    let fake = Fake::new();
+    fake.run("0.4.0 w1").await.unwrap();
+    assert!(!fake.is_snapshot_late.get());
+    fake.run("finalize w1").await.unwrap();
+    fake.run("0.4.0").await.unwrap();
+    assert!(fake.is_snapshot_late.get());
+    fake.run("finalize").await.unwrap();
+    fake.run("0.4.1").await.unwrap();
+    assert!(!fake.is_snapshot_late.get());
 }
 
 #[tokio::test(start_paused = true)]
