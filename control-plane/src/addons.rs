@@ -17,6 +17,7 @@ mod reconciler;
 mod report;
 #[cfg(test)]
 mod tests;
+mod usage;
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -7,6 +7,7 @@ use pintle_client::{Client, DeleteParams, ListParams, Patch, PropagationPolicy, 
 use pintle_kube_types::{GroupVersionKind, GroupVersionResource, Object, Status};
 
 use super::inventory::Id;
+use super::usage::User;
 
 const FIELD_MANAGER: &str = "pintle-addons";
 /// `true` on the objects that were created from a file. A file or an administrator may override it.
@@ -147,6 +148,45 @@ impl Objects {
             .into_iter()
             .flat_map(|it| it.metadata.owner_references.unwrap_or_default());
         Ok(owners.map(|it| it.uid).collect())
+    }
+
+    /// Those of the `removed` objects that a kept one or a remaining StatefulSet depends on, each with the reason.
+    pub(super) async fn in_use(
+        &self,
+        removed: &[Id],
+        claim_owners: &BTreeSet<String>,
+    ) -> Result<BTreeMap<Id, String>, Status> {
+        // Each user, and whether it is kept from this pruning.
+        let (mut users, mut doomed) = (Vec::new(), BTreeMap::new());
+        for id in removed {
+            let Some(resource) = self.resources.get(&(id.group.clone(), id.kind.clone())) else {
+                continue;
+            };
+            match self.get(id, &resource.gvr).await? {
+                Some(live) if reason_to_keep(id, &live, claim_owners).is_some() => {
+                    users.push((User::new(live), true));
+                }
+                live => doomed.extend(live.map(|it| (id.clone(), it))),
+            }
+        }
+        // An earlier pruning may have kept the StatefulSet.
+        let gvr = GroupVersionResource::of("apps", "v1", "statefulsets");
+        let (mut sets, _) = (self.client.dyn_list(&gvr, None, &ListParams::default())).await?;
+        sets.retain(|set| {
+            set.deletion_timestamp().is_none() && !doomed.values().any(|it| it.uid() == set.uid())
+        });
+        users.extend(sets.into_iter().map(|it| (User::new(it), false)));
+        let mut used = BTreeMap::new();
+        while let Some((user, is_kept)) = users.pop() {
+            let is_used =
+                |_: &Id, it: &mut Object| user.names(it) || (is_kept && user.is_selected_by(it));
+            for (id, live) in doomed.extract_if(.., is_used) {
+                let (kind, name) = (user.object.kind(), user.object.name().unwrap_or_default());
+                used.insert(id, format!("used by {kind} {name}"));
+                users.push((User::new(live), true));
+            }
+        }
+        Ok(used)
     }
 
     /// Deletes the object, or returns why it is kept.

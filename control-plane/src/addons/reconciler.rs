@@ -25,7 +25,7 @@ const SLOW: Duration = Duration::from_secs(5);
 enum PassError {
     #[error(transparent)]
     Inventory(#[from] InventoryError),
-    #[error("failed to list claims before pruning: {0}")]
+    #[error("failed to find the objects in use before pruning: {0}")]
     Claims(#[from] Box<Status>),
 }
 
@@ -290,6 +290,9 @@ impl Reconciler {
         let mut last = withdraw.await?;
         last.sort_by_key(|id| std::cmp::Reverse(stage(id)));
         let owners = api.claim_owners().await.map_err(Box::new)?;
+        let mut used = Box::pin(api.in_use(&last, &owners))
+            .await
+            .map_err(Box::new)?;
         // A retry continues the same pruning.
         if self.last_warning.is_empty() {
             self.kept.clear();
@@ -297,7 +300,11 @@ impl Reconciler {
         let (mut deleted, mut done) = (Vec::new(), Vec::new());
         for id in last {
             let object = id.to_string();
-            match api.prune(&id, &owners).await {
+            let outcome = match used.remove(&id) {
+                Some(reason) => Ok(Some(reason)),
+                None => api.prune(&id, &owners).await,
+            };
+            match outcome {
                 Ok(Some(reason)) => {
                     tracing::info!(object, reason, "kept an object that no add-on declares");
                     self.kept.insert(id.clone(), reason);

@@ -342,6 +342,67 @@ async fn foreign_and_protected_objects_are_kept() {
         .await;
 }
 
+const DATABASE: &str = "
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: db, finalizers: [example.com/hold]}
+spec:
+  selector: {matchLabels: {app: db}}
+  template:
+    metadata: {labels: {app: db}}
+    spec:
+      serviceAccountName: db
+      containers: [{name: db, image: db, envFrom: [{secretRef: {name: login}}, {configMapRef: {name: late}}]}]
+---
+{apiVersion: v1, kind: Secret, metadata: {name: login}}
+---
+{apiVersion: v1, kind: Secret, metadata: {name: db}}
+---
+{apiVersion: v1, kind: ServiceAccount, metadata: {name: db}}
+---
+{apiVersion: v1, kind: Service, metadata: {name: sql}, spec: {selector: {app: db}, ports: [{port: 1}]}}
+---
+{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {selector: {app: web}, ports: [{port: 1}]}}
+---
+{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: deny}, spec: {podSelector: {}}}
+---
+{apiVersion: rbac.authorization.k8s.io/v1, kind: Role, metadata: {name: peers}}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {name: peers}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: peers}
+subjects: [{kind: ServiceAccount, name: db}]
+";
+
+#[tokio::test]
+async fn a_kept_stateful_set_keeps_what_it_uses() {
+    let (api, mut machine) = applied().await;
+    machine.write("db.yaml", DATABASE);
+    machine.write("late.yaml", map("late", "1"));
+    machine.settle(Health::Ok, "objects applied: 12").await;
+    machine.remove("db.yaml");
+    machine.settle(Health::Ok, "(used by StatefulSet db)").await;
+    machine.remove("late.yaml");
+    machine.remove("one.yaml");
+    machine.settle(Health::Ok, "").await;
+    assert_eq!(maps(&api).await, "late=1");
+    for (group, resource, name, is_kept) in [
+        ("", "secrets", "login", true),
+        ("", "secrets", "db", false),
+        ("", "serviceaccounts", "db", true),
+        ("", "services", "sql", true),
+        ("", "services", "web", false),
+        ("networking.k8s.io", "networkpolicies", "deny", true),
+        ("rbac.authorization.k8s.io", "rolebindings", "peers", true),
+        ("rbac.authorization.k8s.io", "roles", "peers", true),
+    ] {
+        let (client, gvr) = (api.client(), Gvr::of(group, "v1", resource));
+        let found = client.dyn_get(&gvr, Some("default"), name).await;
+        assert_eq!(found.is_ok(), is_kept, "{resource} {name}");
+    }
+}
+
 /// In the worst order, with a webhook that has no endpoints and a namespace on a cluster-scoped object.
 const OPERATOR: &str = "
 apiVersion: admissionregistration.k8s.io/v1

@@ -1,0 +1,94 @@
+//! Which objects a workload or custom resource depends on. Pure.
+//!
+//! Pruning keeps them with an object that it keeps: a database is of no use without its password.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pintle_kube_types::lookup::{at, entries, items, text};
+use pintle_kube_types::{LabelSelector, Object};
+use serde_json::Value;
+
+/// A kind, and the part of a field's name that refers to it, as in `secretKeyRef` or `imagePullSecrets`.
+const FIELDS: [(&str, &str); 7] = [
+    ("Secret", "secret"),
+    ("ConfigMap", "configmap"),
+    ("ServiceAccount", "serviceaccount"),
+    ("Service", "servicename"),
+    ("StorageClass", "storageclass"),
+    ("PriorityClass", "priorityclass"),
+    ("RuntimeClass", "runtimeclass"),
+];
+
+/// An object that stays, with the kinds and names that it refers to.
+pub(super) struct User {
+    pub(super) object: Object,
+    references: BTreeSet<(String, String)>,
+}
+
+impl User {
+    pub(super) fn new(object: Object) -> Self {
+        let mut references = BTreeSet::new();
+        for (field, value) in &object.0 {
+            if !matches!(field.as_str(), "metadata" | "status" | "data") {
+                collect(field, value, &mut references);
+            }
+        }
+        Self { object, references }
+    }
+
+    /// Whether it refers to `other` by name.
+    pub(super) fn names(&self, other: &Object) -> bool {
+        let name = other.name().unwrap_or_default();
+        let is_visible =
+            other.namespace().is_none() || other.namespace() == self.object.namespace();
+        is_visible
+            && self
+                .references
+                .contains(&(other.kind().to_owned(), name.to_owned()))
+    }
+
+    /// Whether `other` serves or isolates its pods, or grants it permissions.
+    pub(super) fn is_selected_by(&self, other: &Object) -> bool {
+        let own = &self.object;
+        let labels: BTreeMap<_, _> = entries(at(own, "/spec/template/metadata/labels"))
+            .map(|(key, value)| (key, text(value)))
+            .collect();
+        let has_pods = !labels.is_empty() && own.namespace() == other.namespace();
+        match other.kind() {
+            "Service" => {
+                let selector: Vec<_> = entries(at(other, "/spec/selector")).collect();
+                let matches = |(key, value): &(&str, &Value)| labels.get(key) == Some(&text(value));
+                has_pods && !selector.is_empty() && selector.iter().all(matches)
+            }
+            "NetworkPolicy" => {
+                let selector = serde_json::from_value(at(other, "/spec/podSelector").clone());
+                let selector = LabelSelector::from_typed(Some(&selector.unwrap_or_default()));
+                has_pods && selector.is_ok_and(|it| it.matches(&labels))
+            }
+            "RoleBinding" | "ClusterRoleBinding" => {
+                items(at(other, "/subjects")).iter().any(|it| {
+                    it["kind"] == own.kind()
+                        && it["name"].as_str() == own.name()
+                        && it["namespace"].as_str().or(other.namespace()) == own.namespace()
+                })
+            }
+            _ => false,
+        }
+    }
+}
+
+fn collect(field: &str, value: &Value, found: &mut BTreeSet<(String, String)>) {
+    if let Some(name) = value.as_str().or(value["name"].as_str()) {
+        let lowercase = field.to_ascii_lowercase();
+        let kinds = FIELDS.iter().filter(|(_, part)| lowercase.contains(part));
+        let stated = value["kind"].as_str().filter(|_| field.ends_with("Ref"));
+        let kinds = kinds.map(|(kind, _)| *kind).chain(stated);
+        found.extend(kinds.map(|kind| (kind.to_owned(), name.to_owned())));
+    }
+    for item in items(value) {
+        collect(field, item, found);
+    }
+    for (field, value) in entries(value) {
+        collect(field, value, found);
+    }
+}
