@@ -124,7 +124,9 @@ impl Local {
         let Some(volume) = self.state.persistent_volume(name) else {
             return true;
         };
-        if is_created(&volume) || self.directory_name(&volume).is_err() {
+        // The directory of a volume that was never bound may be a copy from another cluster.
+        let is_bound = volume.status.as_ref().and_then(|it| it.phase.as_deref()) == Some("Bound");
+        if !is_bound || is_created(&volume) || self.directory_name(&volume).is_err() {
             return true;
         }
         match self.on_disk(name, Store::has_record).await {

@@ -13,7 +13,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Entry, Local, Lock, Store, StoreError};
+use super::{Entry, Local, Lock, Store, StoreError, is_created};
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -141,9 +141,18 @@ impl Local {
         let Some(_held) = self.locks.try_lock(locks) else {
             return Outcome::Retry;
         };
+        // No pod of this cluster wrote the files of a volume that it has never used. They stay, as an orphan.
+        let was_used = is_created(&volume);
+        let delete = move |store: &Store, name: &str| {
+            let files = std::fs::read_dir(store.data(name));
+            if !was_used && files.is_ok_and(|mut it| it.next().is_some()) {
+                return Ok(());
+            }
+            store.delete(name)
+        };
         // A volume with an invalid handle has never had a directory.
         if self.directory_name(&volume).is_ok()
-            && let Err(error) = self.on_disk(name, Store::delete).await
+            && let Err(error) = self.on_disk(name, delete).await
         {
             self.events
                 .warning(&volume, "VolumeFailedDelete", error.to_string());

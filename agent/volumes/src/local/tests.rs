@@ -245,6 +245,17 @@ async fn only_the_servers_present_object_can_cause_a_deletion() {
 }
 
 #[tokio::test]
+async fn a_copied_directory_outlives_a_volume_that_was_never_used() {
+    let node = Fixture::used().await;
+    node.server.volume.lock()["metadata"]["annotations"] = json!({LOCAL_NODE: "node1"});
+    node.condemn();
+    assert!(node.local.restore_mark(NAME).await);
+    assert_eq!(node.local.delete(NAME).await, Outcome::Done);
+    assert!(node.file().exists());
+    assert_eq!(node.stored().metadata.finalizers.unwrap(), ["other"]);
+}
+
+#[tokio::test]
 async fn deletion_waits_for_the_last_pod() {
     let node = Fixture::used().await;
     node.condemn();

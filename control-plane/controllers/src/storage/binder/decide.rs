@@ -439,12 +439,34 @@ fn for_volume(cache: &Cache, volume: &PersistentVolume) -> Decision {
     }
 }
 
+/// Whether a built-in volume would lose data that it had before this cluster bound it, as one that is applied from an
+/// export does. The API resets the phase of a new volume, so `Bound` is the binder's own record.
+fn holds_foreign_data(volume: &PersistentVolume) -> bool {
+    let was_in_use = match volume_phase(volume) {
+        "Bound" => true,
+        // A snapshot has no claim: its controller releases it.
+        "Available" => snapshot::is_snapshot(volume),
+        _ => false,
+    };
+    !was_in_use
+        && reclaim_policy(volume) == "Delete"
+        && storage::local_node(volume).is_some()
+        && annotation(&volume.metadata, storage::LOCAL_CREATED).is_some()
+        && !snapshot::is_unpopulated(volume)
+}
+
 /// Marks a volume Released, which tells its provisioner to apply the reclaim policy. The binder
 /// itself never deletes data: without a provisioner, the volume is Failed.
 fn release(volume: &PersistentVolume) -> Decision {
     match volume_phase(volume) {
         "Failed" => return DONE,
         "Released" => {}
+        _ if holds_foreign_data(volume) => {
+            let message = "the volume names a claim that was never bound to it in this cluster. Its \
+                           data is kept: remove spec.claimRef.uid to bind it to the claim of that name";
+            let notice = Notice::warning(volume, "VolumeFailedDelete", message.to_owned());
+            return volume_status(volume, "Failed", Some(message.to_owned())).noting(notice);
+        }
         _ => return volume_status(volume, "Released", None),
     }
     let has_deleter = volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some())
