@@ -25,9 +25,10 @@ pub(super) mod list {
         deserializer: D,
     ) -> Result<Vec<IpNet>, D::Error> {
         let texts = Vec::<String>::deserialize(deserializer)?;
-        let ranges = texts
-            .iter()
-            .map(|text| cidr::parse(text).map_err(D::Error::custom));
-        ranges.collect()
+        let mut cidrs = Vec::new();
+        for text in texts {
+            cidrs.extend(cidr::parse_pool(&text).map_err(D::Error::custom)?);
+        }
+        Ok(cidrs)
     }
 }

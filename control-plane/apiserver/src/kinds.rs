@@ -44,6 +44,7 @@ pub(crate) mod certificates {
 pub(crate) mod config {
     pub(crate) mod bgp_neighbor;
     pub(crate) mod cluster_config;
+    mod ranges;
     mod schema;
 }
 pub(crate) mod coordination {

@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use ipnet::IpAdd;
+use ipnet::{IpAdd, Ipv4Subnets, Ipv6Subnets};
 
 pub use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
@@ -19,6 +19,20 @@ pub fn parse(text: &str) -> Option<IpNet> {
 /// The same, without leading zeros in the prefix length either.
 pub fn parse_strict(text: &str) -> Option<IpNet> {
     parse(text).filter(|net| text.ends_with(&format!("/{}", net.prefix_len())))
+}
+
+/// The fewest CIDRs that cover `FIRST-LAST`, in order. As in MetalLB, both ends count and may have spaces around them.
+pub fn parse_range(text: &str) -> Option<Vec<IpNet>> {
+    let (first, last) = text.split_once('-')?;
+    match (first.trim().parse().ok()?, last.trim().parse().ok()?) {
+        (IpAddr::V4(first), IpAddr::V4(last)) if first <= last => {
+            Some(Ipv4Subnets::new(first, last, 0).map(IpNet::V4).collect())
+        }
+        (IpAddr::V6(first), IpAddr::V6(last)) if first <= last => {
+            Some(Ipv6Subnets::new(first, last, 0).map(IpNet::V6).collect())
+        }
+        _ => None,
+    }
 }
 
 /// Why the kernel would not route a CIDR.
@@ -156,6 +170,32 @@ mod tests {
         }
         assert_eq!(parse("10.0.0.0/08"), parse_strict("10.0.0.0/8"));
         assert_eq!(parse_strict("10.0.0.0/08"), None);
+    }
+
+    #[test]
+    fn a_range_becomes_the_cidrs_that_cover_exactly_it() {
+        for (text, expected) in [
+            (
+                "192.0.2.240-192.0.2.250",
+                "[192.0.2.240/29, 192.0.2.248/31, 192.0.2.250/32]",
+            ),
+            ("192.0.2.255 - 192.0.3.1", "[192.0.2.255/32, 192.0.3.0/31]"),
+            ("192.0.2.7-192.0.2.7", "[192.0.2.7/32]"),
+            ("255.255.255.254-255.255.255.255", "[255.255.255.254/31]"),
+            ("fd00::10-fd00::2f", "[fd00::10/124, fd00::20/124]"),
+        ] {
+            assert_eq!(format!("{:?}", parse_range(text).unwrap()), expected);
+        }
+        for text in [
+            "192.0.2.9-192.0.2.8",
+            "192.0.2.1-fd00::1",
+            "192.0.2.1-9",
+            "192.0.2.1-",
+            "192.0.2.0/28-192.0.2.99",
+            "192.0.2.1-192.0.2.2-192.0.2.3",
+        ] {
+            assert_eq!(parse_range(text), None, "{text}");
+        }
     }
 
     #[test]

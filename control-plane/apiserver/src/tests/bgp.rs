@@ -41,7 +41,7 @@ async fn invalid_neighbors_are_refused() {
         ),
         ("announce: [{type: ExternalIP}]", "Unsupported value"),
         (
-            "announce: [{type: PodCIDR, cidrs: [10.0.0.0/8]}]",
+            "announce: [{type: APIAddress, cidrs: [10.0.0.0/8]}]",
             "requires type",
         ),
         (
@@ -63,6 +63,17 @@ async fn invalid_neighbors_are_refused() {
             "{fields}: {body}"
         );
     }
+}
+
+#[tokio::test]
+async fn a_range_in_a_rule_is_stored_as_cidrs() {
+    let api = Api::start().await;
+    let rules = "announce: [{type: LoadBalancer, cidrs: [192.0.2.8-192.0.2.10]}]";
+    let stored = api.post(NEIGHBORS, neighbor(rules)).await.body;
+    assert_eq!(
+        stored["spec"]["announce"][0]["cidrs"].to_string(),
+        r#"["192.0.2.8/31","192.0.2.10/32"]"#
+    );
 }
 
 #[tokio::test]

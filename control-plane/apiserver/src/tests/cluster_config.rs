@@ -35,6 +35,39 @@ async fn invalid_settings_other_names_and_deletion_are_refused() {
         ("loadBalancerRanges: ['fe80::/120']", "link-local"),
         ("loadBalancerRanges: [10.0.0.0/8]", "pods and ClusterIPs"),
         ("loadBalancerRanges: [192.0.2.0/24]", "node n1"),
+        ("loadBalancerRanges: [192.0.2.5-192.0.2.9]", "node n1"),
+        ("loadBalancerRanges: [192.0.2.9-192.0.2.8]", "ascending"),
+        ("dns: {hosts: [{ip: nas, hostnames: [a]}]}", "hosts[0].ip"),
+        ("dns: {hosts: [{ip: '::1'}]}", "at least one hostname"),
+        (
+            "dns: {hosts: [{ip: '::1', hostnames: ['a.*.b']}]}",
+            "hostnames[0]",
+        ),
+        (
+            "dns: {rewrites: [{from: a, to: 192.0.2.1}]}",
+            "rewrites[0].to",
+        ),
+        (
+            "dns: {rewrites: [{from: a, to: '*.b'}]}",
+            "without a wildcard",
+        ),
+        (
+            "dns: {rewrites: [{from: a, to: b}, {from: A., to: c}]}",
+            "no other rewrite",
+        ),
+        (
+            "dns: {stubDomains: [{domain: ., nameservers: [192.0.2.1]}]}",
+            "dns.upstreams",
+        ),
+        ("dns: {stubDomains: [{domain: a}]}", "1 to 8 nameservers"),
+        (
+            "dns: {stubDomains: [{domain: a, nameservers: [ns.a]}]}",
+            "unicast address",
+        ),
+        (
+            "dns: {stubDomains: [{domain: a, nameservers: [10.96.0.10]}]}",
+            "would loop",
+        ),
         ("schedulerScoringStrategy: ''", "Unsupported value"),
         ("nodeMonitorGracePeriod: soon", "expected a duration"),
         ("nodeMonitorGracePeriod: 30", "string"),
@@ -61,6 +94,41 @@ async fn invalid_settings_other_names_and_deletion_are_refused() {
     let status = json!({"status": {"configFiles": [{"node": "n1"}]}});
     let stored = api.patch(CONFIG, "merge-patch+json", status).await.body;
     assert_eq!([&stored["spec"], &stored["status"]], [&json!({}); 2]);
+}
+
+#[tokio::test]
+async fn a_range_of_addresses_is_stored_as_cidrs() {
+    let api = start().await;
+    let ranges = "loadBalancerRanges: ['192.0.2.8 - 192.0.2.10', 192.0.2.0/30, 'fd00::2-fd00::3']";
+    assert_eq!(
+        set(&api, ranges).await.body["spec"]["loadBalancerRanges"],
+        json!([
+            "192.0.2.8/31",
+            "192.0.2.10/32",
+            "192.0.2.0/30",
+            "fd00::2/127"
+        ])
+    );
+}
+
+#[tokio::test]
+async fn dns_rules_are_stored_with_a_warning_of_nodes_that_ignore_them() {
+    let api = start().await;
+    let status = json!({"nodeInfo": {"containerRuntimeVersion": "pintle://0.3.0"}});
+    let node = json!({"metadata": {"name": "old"}, "status": status});
+    api.create("/api/v1/nodes", node).await;
+    let spec = json!({"dns": {
+        "hosts": [{"ip": "192.0.2.7", "hostnames": ["nas", "*.Example.com."]}],
+        "stubDomains": [{"domain": "consul", "nameservers": ["10.96.0.10:8600", "2001:db8::53"]}],
+        "rewrites": [{"from": "*.test", "to": "*.svc.cluster.local"}],
+    }});
+    let answer = set(&api, &spec.to_string()).await;
+    assert_eq!(answer.body["spec"], spec, "{}", answer.body);
+    let warning = answer.headers["warning"].to_str().unwrap();
+    assert!(
+        warning.contains("until they are upgraded: old"),
+        "{warning}"
+    );
 }
 
 #[tokio::test]

@@ -51,7 +51,7 @@ impl Defined for BgpNeighbor {
         let strings = |about: &str| list(about, &json!({"type": "string"}));
         let rule = json!({
             "type": string("LoadBalancer, APIAddress or PodCIDR."),
-            "cidrs": strings("For LoadBalancer: only addresses in these CIDRs. Defaults to the cluster's loadBalancerRanges."),
+            "cidrs": strings("For LoadBalancer and PodCIDR: only routes within these CIDRs or ranges FIRST-LAST. For LoadBalancer, defaults to the cluster's loadBalancerRanges."),
             "communities": strings("Standard (A:B) or large (A:B:C) communities, no-export or no-advertise."),
             "localPreference": integer("LOCAL_PREF, for iBGP only. Defaults to 100."),
         });
@@ -98,6 +98,10 @@ impl Strategy for BgpNeighbor {
             "announce",
             json!([{"type": "LoadBalancer"}, {"type": "APIAddress"}]),
         );
+        let rules = spec.get_mut("announce").and_then(Value::as_array_mut);
+        for rule in rules.into_iter().flatten() {
+            super::ranges::expand(rule.get_mut("cidrs"));
+        }
     }
 
     fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
@@ -198,10 +202,10 @@ fn validate_rule(rule: &Value, is_internal: bool, path: &Path, errors: &mut Erro
         &["APIAddress", "LoadBalancer", "PodCIDR"],
     );
     let cidrs = items(&rule["cidrs"]);
-    if !cidrs.is_empty() && rule["type"] != "LoadBalancer" {
+    if !cidrs.is_empty() && rule["type"] == "APIAddress" {
         errors.push(FieldError::forbidden(
             &path.child("cidrs"),
-            "requires type LoadBalancer",
+            "requires type LoadBalancer or PodCIDR",
         ));
     }
     for (index, cidr) in cidrs.iter().enumerate() {

@@ -45,7 +45,8 @@ impl Defined for ClusterConfig {
             |about: &str| json!({"type": "number", "format": "double", "description": about});
         let settings = json!({
             config::API_ADDRESS: string("An unused IPv4 address on the servers' subnet or announced by BGP, at which a healthy server serves the API."),
-            config::RANGES: list("CIDRs of unused addresses on the nodes' link, for Services of type LoadBalancer.", &json!({"type": "string"})),
+            config::RANGES: list("Unused addresses on the nodes' link, for Services of type LoadBalancer: CIDRs, or ranges FIRST-LAST, which are stored as CIDRs.", &json!({"type": "string"})),
+            config::DNS: dns_schema(),
             config::SCORING: string("LeastAllocated (the default) spreads pods, and MostAllocated packs them."),
             config::GRACE: string("The time without a heartbeat before a node becomes Unknown. More than 10s; defaults to 50s."),
             config::STARTUP_GRACE: string("The grace period of a node that has never reported. More than 10s; defaults to 1m."),
@@ -80,9 +81,31 @@ impl Defined for ClusterConfig {
     }
 }
 
+fn dns_schema() -> Value {
+    let strings = |about: &str| list(about, &json!({"type": "string"}));
+    let host = json!({
+        "ip": string("An IPv4 or IPv6 address."),
+        "hostnames": strings("Its names. *.example.com stands for all names below example.com."),
+    });
+    let stub = json!({
+        "domain": string("The domain, which includes its subdomains."),
+        "nameservers": strings("Addresses with an optional port, tried in order."),
+    });
+    let rewrite = json!({
+        "from": string("The name in the query. *.example.com stands for all names below example.com."),
+        "to": string("The name to resolve. A leading * stands for what the * in from matched."),
+    });
+    let rules = json!({
+        "hosts": list("Names with fixed addresses.", &object("An address and its names.", &host)),
+        "stubDomains": list("Domains with nameservers of their own.", &object("A stub domain.", &stub)),
+        "rewrites": list("Names that resolve like other names.", &object("A rewrite.", &rewrite)),
+    });
+    object("Rules of cluster DNS. The most specific name wins.", &rules)
+}
+
 impl Strategy for ClusterConfig {
     fn defaults(&self, root: &mut Map<String, Value>) {
-        object_entry(root, "spec");
+        super::ranges::expand(object_entry(root, "spec").get_mut(config::RANGES));
     }
 
     fn validate(&self, new: &Object, _: Change<'_>, errors: &mut ErrorList) {
@@ -114,7 +137,11 @@ impl Strategy for ClusterConfig {
         for key in [config::LARGE_ZONE, config::TERMINATED_PODS] {
             not_negative(errors, &path(key), spec[key].as_i64().unwrap_or(0));
         }
-        for error in Spec::of(new).out_of_range() {
+        let mut settings = Spec::of(new);
+        for error in std::mem::take(&mut settings.dns).validate(&path(config::DNS)) {
+            errors.push(FieldError::invalid(&error.path, error.value, error.reason));
+        }
+        for error in settings.out_of_range() {
             errors.push(invalid(error.key, error.reason));
         }
     }
@@ -138,7 +165,8 @@ impl Strategy for ClusterConfig {
 
 fn range_error(range: &str) -> Option<String> {
     match cidr::parse_strict(range) {
-        None => Some("expected a CIDR such as 192.0.2.240/28".to_owned()),
+        None if cidr::parse_range(range).is_some() => Some("the list has too many entries".to_owned()),
+        None => Some("expected a CIDR such as 192.0.2.240/28, or an ascending range such as 192.0.2.240-192.0.2.250".to_owned()),
         Some(net) if net != net.trunc() => Some(format!(
             "expected a CIDR without host bits, such as {}",
             net.trunc()
