@@ -66,13 +66,18 @@ pub(crate) fn open(body: &[u8]) -> Result<Open, BgpOpenMessageParsingError> {
         &mut BgpParsingContext::default(),
     )?;
     let (mut asn, mut families, mut graceful_restart) = (None, None::<Vec<_>>, false);
-    let mut parameters = length_prefixed(&mut body)?;
+    // RFC 9072: the type 255 after any length but 0 selects two-octet lengths.
+    let is_extended = matches!(body.peek_array(), Ok([1..=u8::MAX, u8::MAX]));
+    if is_extended {
+        body.read_u16_be()?;
+    }
+    let mut parameters = length_prefixed(&mut body, is_extended)?;
     while !parameters.is_empty() {
         let (offset, code) = (parameters.offset(), parameters.read_u8()?);
         if code != u8::from(BgpOpenMessageParameterType::Capability) {
             return Err(BgpParameterParsingError::UndefinedParameterType { offset, code }.into());
         }
-        let mut capabilities = length_prefixed(&mut parameters)?;
+        let mut capabilities = length_prefixed(&mut parameters, is_extended)?;
         while !capabilities.is_empty() {
             let [code, length] = capabilities.peek_array()?;
             let mut bytes = capabilities.take_slice(2 + usize::from(length))?;
@@ -107,8 +112,15 @@ pub(crate) fn open(body: &[u8]) -> Result<Open, BgpOpenMessageParsingError> {
     })
 }
 
-fn length_prefixed<'a>(reader: &mut SliceReader<'a>) -> Result<SliceReader<'a>, ParseError> {
-    let length = reader.read_u8()?;
+fn length_prefixed<'a>(
+    reader: &mut SliceReader<'a>,
+    is_extended: bool,
+) -> Result<SliceReader<'a>, ParseError> {
+    let length = if is_extended {
+        reader.read_u16_be()?
+    } else {
+        reader.read_u8()?.into()
+    };
     reader.take_slice(length.into())
 }
 

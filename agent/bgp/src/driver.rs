@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::error::Error;
-use crate::peer::{Config, Peer, State, Status};
+use crate::peer::{Config, Peer, Restart, State, Status};
 use crate::session::Session;
 use crate::sys;
 
@@ -44,8 +44,8 @@ pub(crate) struct Driver {
     /// `None` ends the session with a Cease, and a closed channel without one.
     pub(crate) desired: watch::Receiver<Option<Peer>>,
     pub(crate) statuses: watch::Sender<BTreeMap<String, Status>>,
-    /// Whether this side, and not the router, ended the last established session.
-    pub(crate) is_restart: bool,
+    /// For the next OPEN.
+    pub(crate) restart: Restart,
 }
 
 impl Driver {
@@ -98,9 +98,9 @@ impl Driver {
             return Ok(());
         };
         let local = stream.local_addr().map_err(Error::Connect)?.ip();
-        let mut session = Session::new(peer, local, self.is_restart, Instant::now())?;
+        let mut session = Session::new(peer, local, self.restart, Instant::now())?;
         match self.exchange(&mut stream, &mut session).await {
-            Ok(End::Restart) => self.is_restart = true,
+            Ok(End::Restart) => self.restart.has_restarted = true,
             Ok(End::Cease) => close(stream, &session.cease()?).await,
             Err(Error::Closed) if !session.is_established() => return Err(Error::Rejected(local)),
             Err(error) => {
@@ -123,7 +123,10 @@ impl Driver {
         loop {
             let deadline = session.advance(Instant::now())?;
             if session.is_established() && session.output().is_empty() {
-                self.is_restart = false;
+                self.restart = Restart {
+                    has_restarted: false,
+                    has_forwarded: true,
+                };
                 self.report(session.status());
             }
             tokio::select! {

@@ -22,7 +22,7 @@ use netgauze_bgp_pkt::update::BgpUpdateMessage;
 use netgauze_iana::address_family::AddressType;
 
 use crate::error::Error;
-use crate::peer::{Attributes, Community, Config};
+use crate::peer::{Attributes, Community, Config, Restart};
 
 /// So many IPv6 host routes fit into one UPDATE beside the most communities.
 pub(crate) const MAX_PREFIXES: usize = 128;
@@ -37,7 +37,7 @@ pub(crate) fn family(address: IpAddr) -> AddressType {
 }
 
 /// An OPEN that offers the families of the next hops.
-pub(crate) fn open(config: &Config, next_hops: &[IpAddr], is_restart: bool) -> BgpMessage {
+pub(crate) fn open(config: &Config, next_hops: &[IpAddr], flags: Restart) -> BgpMessage {
     let families = next_hops.iter().copied().map(family);
     let mut capabilities: Vec<_> = families
         .clone()
@@ -46,14 +46,13 @@ pub(crate) fn open(config: &Config, next_hops: &[IpAddr], is_restart: bool) -> B
         .collect();
     capabilities.push(BgpCapability::RouteRefresh);
     if config.restart_time > 0 {
-        // Claiming preserved forwarding state is harmless after a reboot, since End-of-RIB follows at once.
         let preserved: Vec<_> = families
-            .map(|it| GracefulRestartAddressFamily::new(true, it))
+            .map(|it| GracefulRestartAddressFamily::new(flags.has_forwarded, it))
             .collect();
         // With the N bit (RFC 8538) the router would keep a dead node's routes after the hold time.
         let n_bit = false;
         let time = config.restart_time.min(MAX_RESTART_TIME);
-        let restart = GracefulRestartCapability::new(is_restart, n_bit, time, preserved);
+        let restart = GracefulRestartCapability::new(flags.has_restarted, n_bit, time, preserved);
         capabilities.push(BgpCapability::GracefulRestartCapability(restart));
     }
     capabilities.push(BgpCapability::FourOctetAs(FourOctetAsCapability::new(
@@ -96,7 +95,7 @@ pub(crate) fn announce(
         IpAddr::V4(address) => Value::NextHop(NextHop::new(address)),
         IpAddr::V6(address) => Value::MpReach(MpReach::Ipv6Unicast {
             next_hop_global: address,
-            next_hop_local: None,
+            next_hop_local: config.link_local,
             nlri: prefixes.iter().filter_map(ipv6).collect(),
         }),
     });

@@ -5,10 +5,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::decode;
-use crate::peer::{Config, Peer};
+use crate::peer::{Config, Peer, Restart};
 use crate::session::Session;
 
 pub(crate) const LOCAL: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+pub(crate) const RESTART: Restart = Restart {
+    has_restarted: true,
+    has_forwarded: true,
+};
 
 /// An eBGP peer in AS 64512 with a route of each family.
 pub(crate) fn peer() -> Peer {
@@ -25,6 +29,7 @@ pub(crate) fn peer() -> Peer {
             restart_time: 120,
             next_hop_v4: None,
             next_hop_v6: Some(ipv6(1)),
+            link_local: None,
         },
         routes: addresses.map(|it| (it.into(), Arc::default())).into(),
     }
@@ -39,7 +44,7 @@ pub fn session(input: &[u8]) {
         return;
     };
     let mut now = Instant::now();
-    let mut session = Session::new(peer(), LOCAL.into(), true, now).expect("a valid peer");
+    let mut session = Session::new(peer(), LOCAL.into(), RESTART, now).expect("a valid peer");
     for bytes in stream.chunks(usize::from(*size) + 1) {
         now += Duration::from_millis(50);
         match session

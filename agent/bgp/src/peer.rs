@@ -40,6 +40,17 @@ pub struct Config {
     pub next_hop_v4: Option<Ipv4Addr>,
     /// Enables IPv6 routes on an IPv4 session.
     pub next_hop_v6: Option<Ipv6Addr>,
+    /// Follows the IPv6 next hop, if that shares a subnet with the router (RFC 2545, section 3).
+    pub link_local: Option<Ipv6Addr>,
+}
+
+/// The flags of graceful restart in an OPEN (RFC 4724, section 3).
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Restart {
+    /// The R bit: this side, and not the router, ended the last established session.
+    pub(crate) has_restarted: bool,
+    /// The F bit: the node has kept forwarding since then.
+    pub(crate) has_forwarded: bool,
 }
 
 impl Config {
@@ -129,9 +140,13 @@ pub struct Status {
     pub announced: usize,
     /// Whether both sides support graceful restart.
     pub graceful_restart: bool,
+    /// Whether both sides have enabled IPv4 unicast. The session leaves out the routes of a family that they have not.
+    pub ipv4: bool,
+    /// The same for IPv6.
+    pub ipv6: bool,
     /// Why the session is down. Text from the router is escaped.
     pub error: Option<String>,
-    /// Why an established session does not carry all routes.
+    /// Why an established session does not carry all routes of its families.
     pub warning: Option<String>,
     /// How often the session has been established.
     pub established_total: u64,

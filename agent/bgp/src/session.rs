@@ -15,13 +15,12 @@ use ipnet::IpNet;
 use netgauze_bgp_pkt::BgpMessage;
 use netgauze_bgp_pkt::iana::BgpMessageType as Type;
 use netgauze_bgp_pkt::notification::{BgpNotificationMessage, CeaseError};
-use netgauze_iana::address_family::AddressType;
 use netgauze_parse_utils::WritablePdu;
 
 use crate::decode;
 use crate::encode::{self, MAX_PREFIXES, family};
 use crate::error::Error;
-use crate::peer::{Attributes, Config, MAX_COMMUNITIES, Peer, Routes, State, Status};
+use crate::peer::{Attributes, Config, MAX_COMMUNITIES, Peer, Restart, Routes, State, Status};
 
 /// The hold time until the router's OPEN arrives.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -71,11 +70,11 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Starts on a connection from the address `local`. `is_restart` is the R bit of RFC 4724.
+    /// Starts on a connection from the address `local`.
     pub(crate) fn new(
         peer: Peer,
         local: IpAddr,
-        is_restart: bool,
+        restart: Restart,
         now: Instant,
     ) -> Result<Self, Error> {
         let other = match local {
@@ -86,7 +85,7 @@ impl Session {
         let mut output = Vec::new();
         write(
             &mut output,
-            &encode::open(&peer.config, &next_hops, is_restart),
+            &encode::open(&peer.config, &next_hops, restart),
         )?;
         Ok(Self {
             config: peer.config,
@@ -121,6 +120,8 @@ impl Session {
             state: self.state,
             announced: self.ribs.iter().map(|it| it.routes.len()).sum(),
             graceful_restart: self.graceful_restart,
+            ipv4: self.ribs.iter().any(|it| it.next_hop.is_ipv4()),
+            ipv6: self.ribs.iter().any(|it| it.next_hop.is_ipv6()),
             warning: self.warning.clone(),
             ..Status::default()
         }
@@ -261,7 +262,8 @@ impl Session {
         let mut wanted = vec![Routes::new(); self.ribs.len()];
         for (prefix, attributes) in &self.desired {
             match self.rib_of(prefix, attributes) {
-                Ok(index) => drop(wanted[index].insert(*prefix, attributes.clone())),
+                Ok(Some(index)) => drop(wanted[index].insert(*prefix, attributes.clone())),
+                Ok(None) => {}
                 Err(reason) => {
                     self.warning
                         .get_or_insert_with(|| format!("{prefix} is not announced: {reason}"));
@@ -300,8 +302,12 @@ impl Session {
         Ok(())
     }
 
-    /// The index of a route's RIB, or why the route cannot be announced.
-    fn rib_of(&self, prefix: &IpNet, attributes: &Attributes) -> Result<usize, &'static str> {
+    /// The index of a route's RIB, if the session has that family, or why the route is invalid.
+    fn rib_of(
+        &self,
+        prefix: &IpNet,
+        attributes: &Attributes,
+    ) -> Result<Option<usize>, &'static str> {
         let own = family(prefix.addr());
         if !encode::is_unicast(prefix) {
             return Err("it is not a unicast prefix");
@@ -309,14 +315,7 @@ impl Session {
         if attributes.communities.len() > MAX_COMMUNITIES {
             return Err("it has too many communities");
         }
-        if !self.next_hops.iter().any(|it| family(*it) == own) {
-            return Err("the node has no address of that family to use as the next hop");
-        }
-        let index = self.ribs.iter().position(|it| family(it.next_hop) == own);
-        index.ok_or(match own {
-            AddressType::Ipv4Unicast => "the router has not enabled IPv4 unicast for this session",
-            _ => "the router has not enabled IPv6 unicast for this session",
-        })
+        Ok(self.ribs.iter().position(|it| family(it.next_hop) == own))
     }
 }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use tokio::sync::watch;
 
 use crate::driver::Driver;
-use crate::peer::{Peer, Status};
+use crate::peer::{Peer, Restart, Status};
 
 /// Keeps a session with each peer. Dropping it closes the connections as a crash would, so that routers with graceful
 /// restart keep the routes.
@@ -20,9 +20,18 @@ pub struct Speaker {
     /// Each session holds a receiver until it has ended, also that of a removed peer.
     sessions: watch::Sender<()>,
     statuses: watch::Sender<BTreeMap<String, Status>>,
+    has_forwarded: bool,
 }
 
 impl Speaker {
+    /// `has_forwarded`: the node has kept forwarding since the last speaker ended, which it has not after a reboot.
+    pub fn new(has_forwarded: bool) -> Self {
+        Self {
+            has_forwarded,
+            ..Self::default()
+        }
+    }
+
     /// Sets all peers, by name. After a restart, add a peer only once all its routes are known.
     pub fn apply(&mut self, peers: BTreeMap<String, Peer>) {
         for (_, removed) in self
@@ -50,7 +59,10 @@ impl Speaker {
                 name,
                 desired,
                 statuses: self.statuses.clone(),
-                is_restart: true,
+                restart: Restart {
+                    has_restarted: true,
+                    has_forwarded: self.has_forwarded,
+                },
             };
             let running = self.sessions.subscribe();
             pintle_supervisor::spawn(async move {

@@ -253,8 +253,12 @@ fn bird(config: &RouterConfig) -> Result<String> {
 }
 
 fn frr(config: &RouterConfig) -> Result<String> {
+    // Tests tell nodes apart by their global addresses, and FRR would use the link-local next hop.
     let mut text = format!(
-        "router bgp {}
+        "route-map global permit 10
+        set ipv6 next-hop prefer-global
+        exit
+        router bgp {}
         bgp router-id 198.18.0.254
         bgp log-neighbor-changes
         no bgp ebgp-requires-policy
@@ -268,5 +272,7 @@ fn frr(config: &RouterConfig) -> Result<String> {
     for peer in &config.peers {
         writeln!(text, "neighbor {peer} peer-group nodes")?;
     }
-    Ok(text + "address-family ipv6 unicast\nneighbor nodes activate\n")
+    Ok(
+        text + "address-family ipv6 unicast\nneighbor nodes activate\nneighbor nodes route-map global in\n"
+    )
 }

@@ -13,7 +13,7 @@ use proptest::prelude::{ProptestConfig, any, proptest};
 use proptest::test_runner::RngSeed;
 
 use super::*;
-use crate::fuzzing::{self, LOCAL, peer};
+use crate::fuzzing::{self, LOCAL, RESTART, peer};
 use crate::peer::Community;
 
 /// AS 64512 with a hold time of 90 s, both families, graceful restart and four-octet AS numbers.
@@ -67,7 +67,7 @@ struct Fixture {
 impl Fixture {
     fn new(peer: Peer) -> Self {
         let now = Instant::now();
-        let session = Session::new(peer, LOCAL.into(), true, now).unwrap();
+        let session = Session::new(peer, LOCAL.into(), RESTART, now).unwrap();
         Self { session, now }
     }
 
@@ -143,7 +143,7 @@ fn graceful_restart_and_a_family_without_a_next_hop_are_not_offered() {
     let mut it = Fixture::with(peer, OPEN);
     it.sent();
     assert!(!it.session.graceful_restart);
-    assert!(it.session.warning.unwrap().contains("next hop"));
+    assert!(!it.session.status().ipv6);
 }
 
 #[test]
@@ -160,7 +160,11 @@ fn an_old_router_gets_two_octet_paths_and_only_ipv4() {
         let mut it = Fixture::with(peer, OPEN_WITHOUT_CAPABILITIES);
         it.sends(&[&format!("02 0000 {attributes} 20c6130001"), END_V4]);
         assert!(!it.session.graceful_restart);
-        assert!(it.session.warning.unwrap().contains("not enabled IPv6"));
+        let status = it.session.status();
+        assert_eq!(
+            (status.ipv4, status.ipv6, status.warning),
+            (true, false, None)
+        );
     }
 }
 
@@ -186,6 +190,43 @@ fn unusable_capabilities_do_not_hide_later_ones() {
     let mut peer = peer();
     peer.config.peer_asn = 0x1_0000;
     Fixture::with(peer, open).sends(&[ROUTE_V6, END_V6]);
+}
+
+#[test]
+fn an_open_may_have_extended_parameter_lengths() {
+    let capabilities = "010400010001 010400020001 41040000fc00";
+    let long = format!("ef ff {}", "00".repeat(255));
+    for parameters in [
+        format!("ff ff 0015 02 0012 {capabilities}"),
+        // The one-octet length does not count.
+        format!("01 ff 0015 02 0012 {capabilities}"),
+        format!("ff ff 0116 02 0113 {long} {capabilities}"),
+        // Exactly 255 bytes in the old format.
+        format!("ff 02 fd ef e9 {} {capabilities}", "00".repeat(0xe9)),
+    ] {
+        let open = format!("01 04 fc00 005a c00002fe {parameters}");
+        Fixture::with(peer(), &open).sends(&[ROUTE_V4, END_V4, ROUTE_V6, END_V6]);
+    }
+    for truncated in ["ff ff 00", "ff ff 0004 02 0001", "ff ff 0003 02 0001"] {
+        let open = format!("01 04 fc00 005a c00002fe {truncated}");
+        let result = Fixture::new(peer()).receive(&[&open]);
+        assert!(matches!(result, Err(Error::Open(_))), "{truncated}");
+    }
+}
+
+#[test]
+fn a_link_local_address_follows_the_global_next_hop() {
+    let mut peer = peer();
+    peer.config.link_local = "fe80::1".parse().ok();
+    let route = "02 0000 0047 900e0036 000201 20 20010db8000000000000000000000001 fe800000000000000000000000000001 00 \
+        8020010db80000000000000000000000f0 40010100 40020602010000fc01";
+    Fixture::with(peer.clone(), OPEN).sends(&[ROUTE_V4, END_V4, route, END_V6]);
+    // The largest UPDATE still fits.
+    peer.routes = routes(0..128, 128);
+    assert_eq!(
+        replay(&Fixture::with(peer.clone(), OPEN).sent()),
+        peer.routes
+    );
 }
 
 #[test]

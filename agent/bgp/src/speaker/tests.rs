@@ -102,6 +102,33 @@ async fn a_new_hold_time_and_a_drop_close_without_a_notification() {
 }
 
 #[tokio::test]
+async fn only_the_first_open_after_a_reboot_lacks_the_forwarding_bit() {
+    // With the R bit in the first byte, and the F bit in the last of each family.
+    let open = |flags| {
+        format!(
+            "01 04 fc01 005a 7f000001 22 0220 010400010001 010400020001 0200 400a {flags} 41040000fc01"
+        )
+    };
+    for (has_forwarded, first) in [
+        (false, "8078 00010100 00020100"),
+        (true, "8078 00010180 00020180"),
+    ] {
+        let mut router = Router::new();
+        router.peer.config.router_id = [127, 0, 0, 1].into();
+        let mut speaker = Speaker::new(has_forwarded);
+        speaker.apply(peers(&[&router]));
+        for (total, flags) in [(1, first), (2, "0078 00010180 00020180")] {
+            let mut stream = router.accept().await;
+            read_until(&mut stream, &open(flags)).await;
+            stream.write_all(&wire(&[OPEN, KEEPALIVE])).await.unwrap();
+            router
+                .wait(&speaker, |it| it.established_total == total)
+                .await;
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_removal_a_new_as_and_a_shutdown_send_cease() {
     let (removed, mut kept) = (Router::new(), Router::new());
     let mut speaker = start(&[&removed, &kept]);

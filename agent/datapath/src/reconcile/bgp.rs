@@ -96,7 +96,9 @@ impl Bgp {
         let (mut served, mut uplink, mut reserved) =
             (services.served(), services.uplink(), services.reserved());
         let (mut health, mut backend) = (net.view.health.watch(), net.api_backend.clone());
-        let mut speaker = Speaker::default();
+        // A session that is still reported was one of this process, before the component restarted.
+        let has_spoken = self.sessions.borrow().values().any(|it| it.is_up);
+        let mut speaker = Speaker::new(net.config.was_forwarding || has_spoken);
         let mut status = speaker.status();
         // The first routes of a session replace those that the router kept of the previous agent.
         let mut ready = std::pin::pin!(until_ready(net, served.clone()));
@@ -131,12 +133,7 @@ impl Bgp {
             self.report(
                 net,
                 neighbors
-                    .map(|(name, it)| {
-                        (
-                            name.clone(),
-                            Session::of(name, it, &plan, statuses.get(name)),
-                        )
-                    })
+                    .map(|(name, it)| (name.clone(), Session::of(name, it, &plan, &statuses)))
                     .collect(),
             );
             tokio::select! {
@@ -204,6 +201,7 @@ fn decide(net: &Networking, bgp: &BgpState, served: Option<&Served>, is_leaving:
             uplink.address,
             uplink.address_6.filter(|_| net.config.is_dual_stack()),
         ),
+        links: uplink.links.values().map(|it| &it.link).collect(),
         served,
         reserved: &reserved,
         standing,

@@ -50,6 +50,8 @@ pub struct Config {
     pub agent_dir: PathBuf,
     /// Holds the pinned maps and links.
     pub bpffs_dir: PathBuf,
+    /// Whether an earlier agent had pinned the data path when this one started.
+    pub was_forwarding: bool,
 }
 
 impl Config {

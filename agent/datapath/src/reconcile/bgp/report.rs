@@ -34,7 +34,7 @@ impl Session {
         name: &str,
         neighbor: &Neighbor,
         plan: &Plan,
-        status: Option<&Status>,
+        statuses: &BTreeMap<String, Status>,
     ) -> Self {
         let mut session = Self {
             router: format!("{} (AS {})", neighbor.address, neighbor.peer_asn),
@@ -45,10 +45,13 @@ impl Session {
                 .or_else(|| plan.note.map(str::to_owned)),
             ..Self::default()
         };
-        if let Some(status) = status.filter(|_| plan.peers.contains_key(name)) {
+        if let Some(status) = statuses.get(name).filter(|_| plan.peers.contains_key(name)) {
             session.is_up = status.state == State::Established;
             session.error = status.error.clone().or(session.error);
             session.warning.clone_from(&status.warning);
+            if session.is_up && session.warning.is_none() {
+                session.warning = plan.unannounced(name, statuses);
+            }
             session.routes = status.announced;
             session.established_total = status.established_total;
             session.lacks_restart = neighbor.restart_time_seconds > 0 && !status.graceful_restart;
