@@ -333,6 +333,7 @@ pub(crate) fn offline_agent_config(
         shim_command: vec!["/proc/self/exe".into(), "shim".into()],
         keeper_command: vec!["/proc/self/exe".into(), "keep-sockets".into()],
         node_ip: settings.fixed_node_ip(),
+        node_external_ip: settings.node_external_ip,
         kubelet_port: settings.kubelet_port.filter(|port| *port != 0),
         towards: settings.advertised(),
         interfaces: settings.interfaces.clone(),

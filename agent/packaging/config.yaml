@@ -9,6 +9,8 @@
 #nodeName: node1
 # Default: the source address of the default route (on an agent, of the route to the server).
 #nodeIp: 192.0.2.10
+# The public address of a node behind NAT.
+#nodeExternalIp: 198.51.100.7
 #nodeLabels: {disk: ssd}
 #maxPods: 110
 #registries: {docker.io: {mirrors: ["https://mirror.example.com"]}}

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use crate::pod::confinement::Confinement;
@@ -86,6 +86,8 @@ pub struct AgentConfig {
     pub keeper_command: Vec<OsString>,
     /// Address of this node; `None`: found by the routes, and followed when it changes.
     pub node_ip: Option<IpAddr>,
+    /// The public address of a node behind NAT.
+    pub node_external_ip: Option<Ipv4Addr>,
     /// A server of the cluster: the node is at the address from which this is reached; `None`: at
     /// the source address of the default route.
     pub towards: Option<SocketAddr>,

@@ -247,4 +247,15 @@ exchange after-switching-back-to-vxlan
 
 switch true
 require encrypted-before-down encrypted
+
+# As behind NAT that forwards no port: the server cannot reach the worker's InternalIP, and its packets have another source.
+worker 'stop; sleep 1; ip address add 198.18.9.2/32 dev eth0; start agent --node-name worker --node-ip 198.18.9.2'
+moved() { wg show "$(device)" allowed-ips | grep 198.18.9.2; }
+require worker-behind-nat moved
+# A new route makes the agent reconcile the device.
+one_sided() {
+    ip route add 198.18.8.0/24 dev up0 && ip route delete 198.18.8.0/24 && sleep 1 &&
+        wg show "$(device)" endpoints | grep 198.18.1.2:8473 && reaches in_pod "$pod4" 7 && reaches in_pod 198.18.9.2 7
+}
+check one-reachable-end-is-enough one_sided
 check down-removes-wireguard worker 'clean && no_traces'

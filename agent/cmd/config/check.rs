@@ -128,6 +128,16 @@ fn addresses(settings: &Settings) -> Result<(), ConfigError> {
             return invalid(field, reason);
         }
     }
+    if let Some(address) = settings.node_external_ip
+        && (!cidr::is_endpoint(address)
+            || settings.pod_cidr.contains(address.into())
+            || settings.service_cidr.contains(address.into()))
+    {
+        let reason = format!(
+            "invalid address {address}: expected a routable unicast address outside the pod and Service CIDRs"
+        );
+        return invalid("nodeExternalIp (--node-external-ip)", reason);
+    }
     for upstream in &settings.dns_upstreams {
         if upstream.lacks_zone() {
             let reason = format!(

@@ -67,6 +67,7 @@ impl Settings {
             token: None,
             node_name: None,
             node_ip: None,
+            node_external_ip: None,
             reconfigure: false,
             kubelet_port: None,
             config: None,

@@ -1,10 +1,10 @@
 //! The flags of the commands that run a node. [`Settings`](super::Settings) merges them with the configuration file.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
 use clap::Args;
-use pintle_control_plane::cidr::{self, IpNet};
+use pintle_control_plane::cidr::{self, Pool};
 use pintle_control_plane::{ClusterCidr, EtcdAddress, EtcdListen};
 
 /// `pintle up`. A flag wins over the config file, then come the stored identity and the default.
@@ -66,8 +66,8 @@ pub(crate) struct Up {
     ///
     /// Replaces the cluster's loadBalancerRanges, so other servers and later starts do not need
     /// the flag.
-    #[arg(long = "load-balancer-range", value_name = "CIDR", value_parser = cidr::parse)]
-    pub(crate) load_balancer_ranges: Vec<IpNet>,
+    #[arg(long = "load-balancer-range", value_name = "CIDR|FIRST-LAST", value_parser = cidr::parse_pool)]
+    pub(crate) load_balancer_ranges: Vec<Pool>,
     /// API address advertised to nodes and pods [default: --bind, or the node IP if that is
     /// 0.0.0.0]
     #[arg(long, value_name = "ADDR")]
@@ -84,6 +84,9 @@ pub(crate) struct Up {
     /// IP address of this node [default: --bind, else the source address of the default route]
     #[arg(long, value_name = "ADDR")]
     pub(crate) node_ip: Option<IpAddr>,
+    /// Public IPv4 address of this node, if it is behind NAT; other nodes send VXLAN and WireGuard there
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) node_external_ip: Option<Ipv4Addr>,
     /// Serve the node's metrics and stats over HTTPS on this port, usually 10250 [default: off]
     #[arg(long, value_name = "PORT")]
     pub(crate) kubelet_port: Option<u16>,
@@ -148,7 +151,10 @@ pub(crate) struct Agent {
     /// IP address of this node [default: the source address of the route to the server]
     #[arg(long, value_name = "ADDR")]
     pub(crate) node_ip: Option<IpAddr>,
-    /// Drop the stored --node-ip, which otherwise applies when none is given
+    /// Public IPv4 address of this node, if it is behind NAT; other nodes send VXLAN and WireGuard there
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) node_external_ip: Option<Ipv4Addr>,
+    /// Drop the stored --node-ip and --node-external-ip, which otherwise apply when none is given
     #[arg(long)]
     pub(crate) reconfigure: bool,
     /// Serve the node's metrics and stats over HTTPS on this port, usually 10250 [default: off]
@@ -172,7 +178,7 @@ pub(crate) struct Agent {
 pub(crate) struct Cri {
     /// IPv4 CIDR from which sandboxes get their addresses [default: 10.88.0.0/24]
     #[arg(long, value_name = "CIDR", value_parser = cidr::parse)]
-    pub(crate) pod_cidr: Option<IpNet>,
+    pub(crate) pod_cidr: Option<ipnet::IpNet>,
     /// Configuration file (YAML) with registries and the pod network; see docs/runtime.md
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,

@@ -48,6 +48,7 @@ impl Stored {
         }
         if !reconfigure {
             file.node_ip = file.node_ip.or(last.node_ip);
+            file.node_external_ip = file.node_external_ip.or(last.node_external_ip);
         }
     }
 
@@ -96,6 +97,7 @@ impl Stored {
         };
         file.bind = file.bind.or(follow(Some(last.bind)));
         file.node_ip = file.node_ip.or(follow(last.node_ip));
+        file.node_external_ip = file.node_external_ip.or(last.node_external_ip);
         file.advertise = file.advertise.or(follow(last.advertise));
         file.raft_advertise = file.raft_advertise.or(follow(last.raft_advertise));
         file.port.get_or_insert(last.port);
@@ -112,7 +114,7 @@ mod tests {
     use super::*;
     use crate::config::tests::resolve_with;
 
-    const FIRST: &str = "--node-name one --bind 192.0.2.1 --node-ip 192.0.2.1 --advertise 192.0.2.9 \
+    const FIRST: &str = "--node-name one --bind 192.0.2.1 --node-ip 192.0.2.1 --node-external-ip 198.51.100.7 --advertise 192.0.2.9 \
         --port 7443 --raft-port 7380 --tls-san api.test --pod-cidr 10.1.0.0/16";
 
     fn start(flags: &str, stored: &Stored) -> Result<Settings, ConfigError> {

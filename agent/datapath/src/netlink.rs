@@ -8,6 +8,7 @@ mod big_tcp;
 mod filter;
 pub(crate) mod generic;
 mod modules;
+mod neighbours;
 pub(crate) mod path;
 mod peer_route;
 pub(crate) mod raw;
@@ -87,7 +88,7 @@ impl NetlinkError {
     }
 
     /// There is no way to an address: no route, or one that says so.
-    fn is_unreachable(&self) -> bool {
+    pub(crate) fn is_unreachable(&self) -> bool {
         matches!(
             self.source.raw_os_error(),
             Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EACCES | libc::EINVAL)
@@ -380,18 +381,24 @@ impl Netlink {
         Ok(routes)
     }
 
-    /// The route that the kernel selects for a packet, from any table.
+    /// The route that the kernel selects for a packet, from any table. With `FibMatch` it is the table's entry, and
+    /// otherwise the packet's own next hop.
     pub(crate) fn matching_routes<A: Address>(
         &mut self,
         destination: A,
         source: A,
         input: Option<u32>,
+        flags: RouteFlags,
     ) -> Result<Vec<RouteMessage>, NetlinkError> {
         let mut message = RouteMessage::default();
         message.header.address_family = family::<A>();
         message.header.destination_prefix_length = A::BITS;
         message.header.source_prefix_length = A::BITS;
-        message.header.flags = RouteFlags::FibMatch;
+        message.header.flags = flags;
+        if family::<A>() == AddressFamily::Inet {
+            // Otherwise the response always names the main table.
+            message.header.flags |= RouteFlags::LookupTable;
+        }
         message.attributes = vec![
             RouteAttribute::Destination(route_address(destination)),
             RouteAttribute::Source(route_address(source)),

@@ -8,12 +8,14 @@ mod bgp;
 mod dns;
 mod handles;
 mod interfaces;
+mod nat;
 mod network;
 mod observe;
 mod pod_cidr;
 mod repair;
 mod reserved;
 mod services;
+mod tables;
 mod wireguard;
 
 use std::sync::Arc;
@@ -97,7 +99,7 @@ impl Reconcilers {
         let node = net.view.state.node();
         add(Subsystem::Bgp, self.bgp.checks(node.as_deref()));
         let paths = net.paths.check().into_iter().chain(wireguard::status(net));
-        add(Subsystem::Network, paths.collect());
+        add(Subsystem::Network, paths.chain(nat::check(net)).collect());
         add(Subsystem::Maps, self.observer.checks(network.as_deref()));
         if let Some(network) = network {
             let count = network.containers();

@@ -1,6 +1,7 @@
 //! Facts and health → the Node object, as the kubelet writes it. Pure.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 
 use k8s_openapi::api::core::v1::{
     ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints,
@@ -9,8 +10,8 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
-use pintle_kube_types::node_features;
 use pintle_kube_types::storage::LOCAL_DISK;
+use pintle_kube_types::{nat, node_features};
 use pintle_view::HealthReport;
 use pintle_view::health::Subsystem;
 
@@ -31,6 +32,8 @@ pub struct NodeFacts {
     pub labels: BTreeMap<String, String>,
     /// The machine.
     pub host: HostInfo,
+    /// Its public address, if it is behind NAT.
+    pub external_ip: Option<Ipv4Addr>,
     /// What is not allocatable.
     pub withheld: Reserved,
     /// The value of the annotation [`LOCAL_DISK`].
@@ -156,6 +159,10 @@ pub fn status(
             address: address.to_string(),
         })
         .collect();
+    addresses.extend(facts.external_ip.map(|address| NodeAddress {
+        type_: nat::EXTERNAL_IP.to_owned(),
+        address: address.to_string(),
+    }));
     addresses.push(NodeAddress {
         type_: "Hostname".to_owned(),
         address: facts.name.clone(),
@@ -365,6 +372,7 @@ mod tests {
                 memory: 4 << 30,
                 ..HostInfo::default()
             },
+            external_ip: None,
             withheld: Reserved::default(),
             volume_disk: "shared".into(),
             kubelet_port: 0,

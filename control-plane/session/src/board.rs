@@ -19,6 +19,7 @@ mod storage;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -31,6 +32,7 @@ use parking_lot::Mutex;
 use pintle_api::auth::graph::Graph;
 use pintle_client::{Client, Informer, InformerEvent, Kind, object_key};
 use pintle_kube_types::cluster_dns::ClusterDns;
+use pintle_kube_types::nat;
 use pintle_kube_types::wireguard;
 use pintle_supervisor::{Supervisor, contain_sync};
 use sha2::{Digest as _, Sha256};
@@ -112,6 +114,8 @@ struct State {
 #[derive(Debug, Default)]
 struct Inbox {
     keys: Mutex<BTreeSet<Entry>>,
+    /// The ClusterConfig has changed.
+    has_new_config: AtomicBool,
     wake: Notify,
 }
 
@@ -333,7 +337,12 @@ impl Board {
                 inner.newest.send_replace(newest);
                 nodes
             });
-            tokio::join!(follow, board.follow_bgp(), announce);
+            tokio::join!(
+                follow,
+                board.follow_bgp(),
+                board.follow_cluster_config(),
+                announce
+            );
         });
     }
 
@@ -496,7 +505,10 @@ impl Reader {
     pub(super) async fn changed(&mut self, told: u64) {
         loop {
             let woken = self.inbox.wake.notified();
-            if !self.inbox.keys.lock().is_empty() || *self.newest.borrow_and_update() > told {
+            if !self.inbox.keys.lock().is_empty()
+                || self.inbox.has_new_config.load(Ordering::Acquire)
+                || *self.newest.borrow_and_update() > told
+            {
                 return;
             }
             tokio::select! {
@@ -515,6 +527,11 @@ impl Reader {
     /// Empties the inbox.
     pub(super) fn take(&self) -> BTreeSet<Entry> {
         std::mem::take(&mut *self.inbox.keys.lock())
+    }
+
+    /// Whether the ClusterConfig has changed since the last call.
+    pub(super) fn take_config_change(&self) -> bool {
+        self.inbox.has_new_config.swap(false, Ordering::AcqRel)
     }
 
     /// See [`Posts::news`].
@@ -595,7 +612,7 @@ fn peer(node: &Node) -> Option<Bytes> {
         .status
         .iter()
         .flat_map(|status| status.addresses.iter().flatten())
-        .filter(|address| address.type_ == "InternalIP")
+        .filter(|address| matches!(&*address.type_, "InternalIP" | nat::EXTERNAL_IP))
         .collect();
     let mut object = serde_json::json!({
         "metadata": {
@@ -606,6 +623,9 @@ fn peer(node: &Node) -> Option<Bytes> {
         "spec": {"podCIDR": spec.pod_cidr, "podCIDRs": spec.pod_cidrs},
         "status": {"addresses": addresses},
     });
+    if let Some(address) = nat::observed(node) {
+        object["metadata"]["annotations"][nat::OBSERVED] = address.to_string().into();
+    }
     if let Some(key) = wireguard::PublicKey::of(node) {
         object["metadata"]["annotations"][wireguard::KEY] = key.to_string().into();
         if wireguard::is_disconnected(node) {

@@ -11,6 +11,7 @@ mod report;
 
 use std::collections::hash_map::DefaultHasher;
 use std::hash::{Hash as _, Hasher as _};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -24,6 +25,7 @@ use pintle_client::{Client, DeleteParams, EventRecorder, Patch};
 use pintle_kube_codec::Codec;
 use pintle_kube_types::Object;
 use pintle_kube_types::gvk::GroupResource;
+use pintle_kube_types::nat;
 use pintle_kube_types::node_session::{BEHIND_CONDITION, NodeReport};
 use pintle_kube_types::status::Status;
 use pintle_pki::clock;
@@ -58,6 +60,8 @@ pub(super) struct Requests {
     claim: Arc<Claim>,
     recorder: EventRecorder,
     graph: Graph,
+    /// The source address of the session.
+    source: Option<IpAddr>,
 }
 
 impl Requests {
@@ -80,7 +84,14 @@ impl Requests {
             claim: Arc::new(claim),
             recorder,
             graph,
+            source: None,
         }
+    }
+
+    /// For a session from another machine, whose address may show that the node is behind NAT.
+    pub(super) fn with_source(mut self, source: Option<IpAddr>) -> Self {
+        self.source = source.map(|it| it.to_canonical());
+        self
     }
 
     /// Whether another agent process has taken the node, perhaps via another server.
@@ -145,17 +156,25 @@ impl Requests {
         patched.await.map(|_| Bytes::new())
     }
 
-    async fn register_node(&self, node: Node) -> Result<Bytes, Status> {
+    async fn register_node(&self, mut node: Node) -> Result<Bytes, Status> {
         if node.metadata.name.as_deref() != Some(&*self.node) {
             return Err(Status::bad_request(
                 "the Node object does not belong to this session",
             ));
         }
+        let observed = self.source.filter(|it| nat::is_translated(&node, *it));
+        let observed = observed.map(|it| it.to_string());
         // A null would remove those that others have set.
-        let patch = Patch::Merge(json!({"metadata": {
-        "labels": node.metadata.labels.clone().unwrap_or_default(),
+        let mut patch = json!({"metadata": {
+            "labels": node.metadata.labels.clone().unwrap_or_default(),
             "annotations": node.metadata.annotations.clone().unwrap_or_default(),
-        }}));
+        }});
+        patch["metadata"]["annotations"][nat::OBSERVED] = json!(observed);
+        if let Some(address) = observed {
+            let annotations = node.metadata.annotations.get_or_insert_default();
+            annotations.insert(nat::OBSERVED.to_owned(), address);
+        }
+        let patch = Patch::Merge(patch);
         let failed = |error: StoreError| Status::service_unavailable(error.to_string());
         let update = self.client.patch::<Node>(None, &self.node, &patch, None);
         // Like a kubelet, a process creates its Node at most once.

@@ -240,7 +240,8 @@ impl NodeSession for SessionServer {
             config.keys.clone(),
             claim,
             self.board.informers().graph.clone(),
-        );
+        )
+        .with_source(address.filter(|_| !is_own));
         let tasks = config.supervisor.requests().clone();
         tasks.spawn(serve_requests(
             inbound,

@@ -209,6 +209,7 @@ fn facts(name: &str, address: IpAddr, version: &str) -> NodeFacts {
     NodeFacts {
         name: name.to_owned(),
         kubelet_port: 0,
+        external_ip: None,
         labels: BTreeMap::from([("hollow".to_owned(), "true".to_owned())]),
         host: HostInfo {
             cpus: CPUS,

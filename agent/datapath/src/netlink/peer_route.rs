@@ -15,8 +15,9 @@ const LOCK_MTU: u32 = 1 << 2;
 /// The next hop of such a route.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum NextHop {
-    /// The kernel refuses an address that is on no link.
-    Neighbour(IpAddr),
+    /// A gateway, which the kernel refuses unless it is on this link. Without the index the kernel would choose one, and
+    /// could take the default route of a VPN's table.
+    Neighbour { index: u32, gateway: IpAddr },
     /// The destination is on the link with this index.
     Link(u32),
     /// A link without neighbours, and the source of the host's own packets.
@@ -43,9 +44,9 @@ impl Netlink {
             .priority(metric);
         let mut attributes = vec![RouteAttribute::Destination(destination.network().into())];
         let route = match hop {
-            NextHop::Neighbour(gateway) => {
+            NextHop::Neighbour { index, gateway } => {
                 attributes.push(RouteAttribute::Gateway(gateway.into()));
-                route
+                route.output_interface(index)
             }
             NextHop::Link(index) => route.scope(RouteScope::Link).output_interface(index),
             NextHop::Tunnel { index, source } => {

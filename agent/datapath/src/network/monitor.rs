@@ -1,4 +1,4 @@
-//! Hears of links, addresses and routes that come, go or change.
+//! Hears of links, addresses, routes and routing rules that come, go or change.
 //!
 //! Watches the kernel's notifications (rtnetlink(7)) in the namespace it was opened in; changes
 //! nothing. Who reacts next: the routes to other nodes, which the kernel drops without a word
@@ -9,18 +9,22 @@ use std::time::Duration;
 
 use netlink_packet_route::RouteNetlinkMessage::{DelLink, DelRoute, NewLink, NewRoute};
 use netlink_packet_route::route::RouteProtocol::{Boot, Dhcp, Ra, Static, Unspec};
-use rtnetlink::MulticastGroup::{self, Ipv4Ifaddr, Ipv4Route, Ipv6Ifaddr, Ipv6Route};
+use rtnetlink::MulticastGroup::{
+    self, Ipv4Ifaddr, Ipv4Route, Ipv4Rule, Ipv6Ifaddr, Ipv6Route, Ipv6Rule,
+};
 use tokio::time::Instant;
 
 use crate::link_names::link_prefix;
 use crate::netlink::{Link, Notification, Notifications};
 
-const GROUPS: [MulticastGroup; 5] = [
+const GROUPS: [MulticastGroup; 7] = [
     MulticastGroup::Link,
     Ipv4Ifaddr,
     Ipv4Route,
     Ipv6Ifaddr,
     Ipv6Route,
+    Ipv4Rule,
+    Ipv6Rule,
 ];
 /// Changes come in crowds: a link that comes up says so several times.
 const SETTLE: Duration = Duration::from_millis(100);

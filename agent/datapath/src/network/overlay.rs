@@ -127,7 +127,7 @@ impl Overlay {
         if let IpNet::V6(pods) = pods {
             netlink.add_neighbour(self.index, pods.network(), mac)?;
         }
-        netlink.add_fdb_entry(self.index, mac, peer.address)
+        netlink.add_fdb_entry(self.index, mac, peer.endpoint())
     }
 
     /// Removes the entries of all other neighbours.

@@ -87,7 +87,7 @@ pub type Choices = BTreeMap<IpNet, Choice>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Path {
     pub(crate) node: String,
-    /// The peer's InternalIP.
+    /// The peer's InternalIP, or its ExternalIP behind NAT.
     pub(crate) address: Ipv4Addr,
     pub(crate) own_pods: IpNet,
     pub(crate) pods: IpNet,

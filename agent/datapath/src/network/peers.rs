@@ -1,8 +1,9 @@
 //! The routes to the pods of other nodes, one per node and family.
 //!
-//! A route is direct, via the node's address, if the kernel accepts that as a next hop and the
-//! [probes](super::paths) have not chosen VXLAN. Otherwise it leads through the [`overlay`]. The routes also record
-//! what the probes chose, so a restarted agent keeps it. While [`wireguard`] is on, it is the only transport.
+//! A route is direct, via the node's address, if the kernel accepts that as a next hop on the link that it routes the
+//! address by, and the [probes](super::paths) have not chosen VXLAN. Otherwise it leads through the [`overlay`].
+//! The routes also record what the probes chose, so a restarted agent keeps it.
+//! While [`wireguard`] is on, it is the only transport.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -55,6 +56,7 @@ struct Target<'a> {
     peer: &'a PeerRoute,
     own_pods: IpNet,
     pods: IpNet,
+    /// The next hop of a direct route.
     address: Option<IpAddr>,
 }
 
@@ -150,13 +152,13 @@ impl Peers<'_> {
     /// A CIDR outside the cluster's or over this node's gets no route: it would capture other traffic.
     fn targets<'a>(&self, peer: &'a PeerRoute) -> Vec<Target<'a>> {
         let config = self.config;
-        let target = |[cluster, own_pods, pods]: [IpNet; 3], address| {
+        let target = |[cluster, own_pods, pods]: [IpNet; 3], address: Option<IpAddr>| {
             let is_valid = cluster.contains(&pods) && !overlaps(pods, own_pods);
             is_valid.then_some(Target {
                 peer,
                 own_pods,
                 pods,
-                address,
+                address: address.filter(|_| peer.external.is_none()),
             })
         };
         let cidrs = [config.cluster_cidr, config.pod_cidr, peer.pods];
@@ -218,7 +220,7 @@ impl Pass<'_> {
         }
         let mut path = Path {
             node: peer.name.clone(),
-            address: peer.address,
+            address: peer.endpoint(),
             own_pods,
             pods,
             transport: Transport::Direct,
@@ -244,7 +246,7 @@ impl Pass<'_> {
                 .unwrap_or((self.node.mtu, self.node.mtu));
             path.link_mtu = underlay.min(self.node.mtu).max(minimum_mtu(pods));
             let mtu = Some(path.mtu()).filter(|mtu| *mtu < device);
-            is_direct = self.add(pods, NextHop::Neighbour(address), mtu).is_ok();
+            is_direct = self.add_direct(pods, address, mtu)?;
             path.is_on_link = is_direct;
         }
         if !is_direct {
@@ -277,7 +279,7 @@ impl Pass<'_> {
         else {
             return Ok(());
         };
-        if let Some((_, underlay)) = self.mtus_to(peer.address.into())? {
+        if let Some((_, underlay)) = self.mtus_to(peer.endpoint().into())? {
             let inner = underlay.saturating_sub(wireguard::HEADERS);
             path.link_mtu = inner.min(self.node.mtu).max(minimum_mtu(pods));
         }
@@ -299,7 +301,7 @@ impl Pass<'_> {
         target: Target<'_>,
         path: &mut Path,
     ) -> Result<(), NetworkError> {
-        let (address, pods) = (target.peer.address, target.pods);
+        let (address, pods) = (target.peer.endpoint(), target.pods);
         let underlay = self.mtus_to(address.into())?;
         if underlay.is_none() {
             // The pods get their route all the same: it works as soon as the node has one.
@@ -329,8 +331,24 @@ impl Pass<'_> {
             .map(|it| IpNet::from(it.probe_address(target.pods)));
         let overlay = self.connect(target)?;
         self.add(vxlan, NextHop::Link(overlay.index), None)?;
-        let hop = target.address.map(NextHop::Neighbour);
-        Ok(hop.is_some_and(|hop| self.add(direct, hop, None).is_ok()))
+        match target.address {
+            Some(address) => Ok(self.add_direct(direct, address, None)?),
+            None => Ok(false),
+        }
+    }
+
+    /// Returns whether the kernel accepts the node as a next hop on the link that its own packets take.
+    fn add_direct(
+        &mut self,
+        destination: IpNet,
+        gateway: IpAddr,
+        mtu: Option<u32>,
+    ) -> Result<bool, NetlinkError> {
+        let Some(PathTo { index, .. }) = self.netlink.route_to(gateway)? else {
+            return Ok(false);
+        };
+        let hop = NextHop::Neighbour { index, gateway };
+        Ok(self.add(destination, hop, mtu).is_ok())
     }
 
     fn add(

@@ -14,6 +14,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
 use pintle_kube_types::cidr::overlaps;
+use pintle_kube_types::nat;
 
 pub use self::cache::PodCidrCache;
 use super::{PeerRoute, PeerRoute6};
@@ -38,6 +39,7 @@ struct Claim<'a> {
     created: Option<Timestamp>,
     cidrs: BTreeSet<IpNet>,
     addresses: Vec<IpAddr>,
+    external: Option<Ipv4Addr>,
 }
 
 impl<'a> Claim<'a> {
@@ -51,6 +53,7 @@ impl<'a> Claim<'a> {
             created: node.metadata.creation_timestamp.as_ref().map(|time| time.0),
             cidrs: cidrs.filter_map(|cidr| cidr::parse(cidr)).collect(),
             addresses: internal.filter_map(|it| it.address.parse().ok()).collect(),
+            external: nat::external_ip(node),
         }
     }
 
@@ -92,7 +95,8 @@ impl PodCidrs {
                 }
             }
         }
-        for peer in peers {
+        for mut peer in peers {
+            peer.external = all.external(&peer, own.as_ref(), cluster);
             all.route(peer);
         }
         all
@@ -140,6 +144,28 @@ impl PodCidrs {
         neighbours.find(|(other, _)| overlaps(**other, cidr))
     }
 
+    /// The peer's ExternalIP, unless both nodes are behind the same NAT. It only ever receives that peer's own traffic,
+    /// so nodes may share it.
+    fn external(
+        &mut self,
+        peer: &Claim<'_>,
+        own: Option<&Claim<'_>>,
+        cluster: &[IpNet],
+    ) -> Option<Ipv4Addr> {
+        let external = peer.external?;
+        let address = IpAddr::V4(external);
+        if !nat::is_endpoint(external) || cluster.iter().any(|it| it.contains(&address)) {
+            self.conflicts.push(format!(
+                "ignoring ExternalIP {address} of node {}: expected a routable unicast address outside the pod CIDR",
+                peer.name
+            ));
+            return None;
+        }
+        let is_shared =
+            own.is_some_and(|it| it.external == peer.external || it.addresses.contains(&address));
+        (!is_shared && !peer.addresses.contains(&address)).then_some(external)
+    }
+
     fn route(&mut self, mut peer: Claim<'_>) {
         let name = peer.name;
         peer.cidrs
@@ -173,6 +199,7 @@ impl PodCidrs {
                 name,
                 pods,
                 address,
+                external: peer.external,
                 ipv6,
             });
         }

@@ -1,11 +1,13 @@
 //! Which way packets to an address take, for people.
 //!
-//! Watches and changes nothing: it looks at the kernel's routes in the network namespace of the caller.
+//! Watches and changes nothing: it asks the kernel, in the network namespace of the caller, so routing rules apply.
 
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteType};
+use netlink_packet_route::route::{
+    RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteType,
+};
 use nix::net::if_::if_indextoname;
 
 use super::routes::{destination_of, gateway_of, is_own_route};
@@ -21,9 +23,13 @@ pub struct Way {
     pub gateway: Option<IpAddr>,
     /// The interface that they leave by; `None`: they go nowhere, and their sender is told so.
     pub interface: Option<String>,
+    /// Whether it is in the main table.
+    pub is_main: bool,
 }
 
-/// The route to an address; `None`: there is none. `from` is the packet's source and, unless it is the node's own,
+const LOOPBACK: u32 = 1;
+
+/// The route to an address; `None`: there is none, or a rule rejects the packet. `from` is the packet's source and, unless it is the node's own,
 /// its input interface.
 pub fn way_to(
     address: IpAddr,
@@ -40,14 +46,42 @@ fn way<A: Address>(
     from: Option<(IpAddr, Option<u32>)>,
 ) -> Result<Option<Way>, NetlinkError> {
     let mut netlink = Netlink::open()?;
-    // A lookup follows the routing rules, but does not name a route that rejects the packet.
-    let found = from.and_then(|(source, input)| {
-        Some(netlink.matching_routes(address, A::try_from_ip(source)?, input))
-    });
-    let routes = match found {
-        Some(Ok(routes)) => routes,
-        _ => netlink.routes_of::<A>()?,
+    let (source, input) = match from {
+        Some((source, Some(input @ 1..))) => (A::try_from_ip(source), Some(input)),
+        Some((source, _))
+            if netlink
+                .route_to(source)?
+                .is_some_and(|it| it.index == LOOPBACK) =>
+        {
+            (A::try_from_ip(source), None)
+        }
+        // The kernel looks up no packet of another host without its interface.
+        _ => (None, None),
     };
+    let source = source.unwrap_or(A::UNSPECIFIED);
+    let mut ask = |flags| match netlink.matching_routes(address, source, input, flags) {
+        Ok(mut routes) => Ok(routes.pop()),
+        Err(error) if error.is_unreachable() => Ok(None),
+        Err(error) => Err(error),
+    };
+    // The entry of a multipath route names no single next hop.
+    let Some((entry, hop)) = ask(RouteFlags::FibMatch)?.zip(ask(RouteFlags::empty())?) else {
+        return rejecting_route(&mut netlink, address);
+    };
+    Ok(Some(Way {
+        range: destination_of::<A>(&entry).into(),
+        gateway: gateway_of::<A>(&hop).map(Into::into),
+        interface: interface(&hop).filter(|_| entry.header.kind == RouteType::Unicast),
+        is_main: entry.header.table == RouteHeader::RT_TABLE_MAIN,
+    }))
+}
+
+/// A failed lookup does not name its cause. This is the main table's route to the address, if that rejects packets.
+fn rejecting_route<A: Address>(
+    netlink: &mut Netlink,
+    address: A,
+) -> Result<Option<Way>, NetlinkError> {
+    let routes = netlink.routes_of::<A>()?;
     let destination = |route: &RouteMessage| -> IpNet { destination_of::<A>(route).into() };
     let address: IpAddr = address.into();
     let matching = routes
@@ -58,12 +92,12 @@ fn way<A: Address>(
         let prefix = destination(route).prefix_len();
         (std::cmp::Reverse(prefix), metric(route))
     });
-    Ok(best.map(|route| Way {
+    let rejecting = best.filter(|route| route.header.kind != RouteType::Unicast);
+    Ok(rejecting.map(|route| Way {
         range: destination(route),
-        gateway: gateway_of::<A>(route).map(Into::into),
-        interface: (route.header.kind == RouteType::Unicast)
-            .then(|| interface(route))
-            .flatten(),
+        gateway: None,
+        interface: None,
+        is_main: true,
     }))
 }
 

@@ -44,9 +44,13 @@ pub fn device_name(instance: &str) -> String {
 pub fn sessions(instance: &str) -> BTreeSet<PublicKey> {
     let index = nix::net::if_::if_nametoindex(device_name(instance).as_str()).ok();
     let device = index.and_then(|it| Device::read(it).ok());
-    let handshakes = device.into_iter().flat_map(|it| it.handshakes);
+    device.as_ref().map(live).unwrap_or_default()
+}
+
+fn live(device: &Device) -> BTreeSet<PublicKey> {
+    let handshakes = device.handshakes.iter();
     let recent = handshakes.filter(|(_, at)| at.elapsed().unwrap_or_default() < SESSION_TTL);
-    recent.map(|(key, _)| key).collect()
+    recent.map(|(key, _)| *key).collect()
 }
 
 /// What a node needs while WireGuard is on.
@@ -72,6 +76,7 @@ pub struct Tunnel {
     /// The nodes and addresses that are left out.
     pub problems: Vec<String>,
     pub(super) addresses: Vec<IpAddr>,
+    endpoints: plan::Endpoints,
 }
 
 /// The desired state, and what the last pass made of it.
@@ -108,11 +113,13 @@ impl WireGuard {
             self.tunnel = Some(Tunnel::default());
             return Ok(());
         };
+        let before = self.tunnel.take().unwrap_or_default().endpoints;
         let tunnel = make_device(netlink, config, data_path, mtu).and_then(|index| {
-            let tunnel = configure(index, key, settings, routes).map_err(|source| NetlinkError {
-                request: format!("configure WireGuard on UDP port {WIREGUARD_PORT}"),
-                source,
-            });
+            let tunnel =
+                configure(index, key, settings, routes, &before).map_err(|source| NetlinkError {
+                    request: format!("configure WireGuard on UDP port {WIREGUARD_PORT}"),
+                    source,
+                });
             Ok(tunnel?)
         });
         self.tunnel = Some(tunnel.unwrap_or_else(|error| Tunnel {
@@ -128,9 +135,11 @@ fn configure(
     key: &KeyPair,
     settings: &Settings,
     routes: &[PeerRoute],
+    before: &plan::Endpoints,
 ) -> std::io::Result<Tunnel> {
     let mut device = Device::read(index)?;
-    let (peers, mut tunnel) = plan::peers(settings, routes, &device.peers);
+    let (mut peers, mut tunnel) = plan::peers(settings, routes, &device.peers);
+    tunnel.endpoints = plan::keep_roamed(&mut peers, &device.peers, &live(&device), before);
     if (device.key, device.port) != (Some(key.public), WIREGUARD_PORT) {
         device.reset(key.private, WIREGUARD_PORT)?;
     }

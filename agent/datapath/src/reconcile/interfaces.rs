@@ -2,27 +2,29 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::net::IpAddr;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
-use pintle_kube_types::cidr::nth;
+use pintle_kube_types::cidr::IpNet;
 use pintle_proto::admin::{Check, Health};
 use pintle_supervisor::Supervisor;
 use pintle_util::error::chain;
 use pintle_view::health::{State, Subsystem, check};
 
-use super::{Networking, wireguard};
+use super::{Networking, nat, wireguard};
 use crate::cidr::ClusterCidr;
 use crate::links::{HostLink, HostLinks, InterfaceSettings, LinkAddress, LinkKind};
 use crate::netlink::NetlinkError;
-use crate::network::{LinkMonitor, PeerRoute, overlay_name, way_to};
+use crate::network::paths::gateway;
+use crate::network::{LinkMonitor, PeerRoute, diverted, overlay_name};
 use crate::service::Uplink;
 
 const INTERFACES: &str = "interfaces";
 const RETRY: Duration = Duration::from_secs(2);
 /// Nodes that a message names.
 const NAMED: usize = 5;
+/// Paths whose routes a status request looks up. The probes cover all.
+const SAMPLED: usize = 64;
 
 /// The links to serve now; the previous ones if the kernel fails to list them.
 pub(super) fn uplink(net: &Networking) -> Option<Uplink> {
@@ -43,6 +45,9 @@ fn plan(net: &Networking) -> Result<Option<Uplink>, NetlinkError> {
         &config.interfaces,
         config.has_plugins(),
     );
+    if let Some(uplink) = &mut uplink {
+        uplink.nat_gateways = nat::admitted(net);
+    }
     if let Some(network) = net.slot.get() {
         let overlay = overlay_name(&config.instance_id);
         uplink = uplink.map(|it| it.with_overlay(&overlay, network.gateway(), network.gateway_6()));
@@ -122,7 +127,7 @@ fn restrictions(net: &Networking, links: &HostLinks) -> Option<Check> {
     (!lists.is_empty()).then(|| check("node", INTERFACES, Health::Ok, lists.join("; "), ""))
 }
 
-/// The routes to pods are in the main table, so a rule for the node's address can hide them.
+/// The routes to pods are in the main table, so a routing rule can hide them. The pod gateway stands for the pods.
 fn routing_rules(net: &Networking) -> Option<Check> {
     net.slot.get().filter(|_| !net.config.has_plugins())?;
     let own = net
@@ -135,28 +140,28 @@ fn routing_rules(net: &Networking) -> Option<Check> {
         .as_ref()?
         .join(",");
     let own = own.parse::<ClusterCidr>().ok()?.ranges();
-    let cluster = net.config.cluster_cidr.ranges();
-    let diverted = |source: IpAddr| {
-        let pod = nth(
-            *own.iter()
-                .find(|it| it.addr().is_ipv4() == source.is_ipv4())?,
-            2,
-        )?;
-        let pods = cluster.iter().find(|it| it.contains(&pod))?;
-        let route = way_to(pod, Some((source, None))).ok()??;
-        let family = if source.is_ipv4() { 4 } else { 6 };
-        (!pods.contains(&route.range)).then(|| {
-            (
-                format!(
-                    "a routing rule sends packets from {source} to pods by the route to {}",
-                    route.range
-                ),
-                format!("ip -{family} rule add to {pods} lookup main"),
-            )
-        })
-    };
-    let (found, commands): (Vec<_>, Vec<_>) =
-        net.address.all().into_iter().filter_map(diverted).unzip();
+    let mut sources = net.address.all();
+    sources.retain(|it| !it.is_loopback());
+    sources.extend(own.iter().copied().map(gateway));
+    let paths = net.paths.all().into_iter().take(SAMPLED);
+    let pod_cidrs: Vec<IpNet> = own
+        .into_iter()
+        .chain(paths.map(|it| it.path.pods))
+        .collect();
+    let (mut found, mut commands) = (Vec::new(), Vec::new());
+    for cluster in net.config.cluster_cidr.iter() {
+        let mut within = pod_cidrs.clone();
+        within.retain(|it| cluster.contains(it));
+        match diverted(&sources, &within) {
+            Ok(None) => {}
+            Ok(Some(problem)) => {
+                let family = if cluster.addr().is_ipv4() { 4 } else { 6 };
+                found.push(problem);
+                commands.push(format!("ip -{family} rule add to {cluster} lookup main"));
+            }
+            Err(error) => found.push(chain(&error)),
+        }
+    }
     (!found.is_empty())
         .then(|| degraded("policy routing", found.join("; "), &commands.join(" && ")))
 }

@@ -8,6 +8,7 @@ use std::error::Error;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use pintle_kube_types::nat::external_ip;
 use pintle_supervisor::{Supervisor, busy};
 use pintle_util::backoff::Backoff;
 use pintle_util::error::chain;
@@ -16,7 +17,7 @@ use pintle_view::health::{State, Subsystem};
 use tokio_util::sync::CancellationToken;
 
 use super::interfaces::uplink;
-use super::{Networking, Pods, pod_cidr, repair, wireguard};
+use super::{Networking, Pods, nat, pod_cidr, repair, wireguard};
 use crate::cidr::ClusterCidr;
 use crate::network::{
     Ipv6Ranges, LinkMonitor, Network, NetworkConfig, NetworkError, Policies, PolicyHandle, Prober,
@@ -202,6 +203,7 @@ fn is_new(net: &Networking, data_path: &DataPath) -> bool {
 async fn follow_peers(net: &Networking, network: &Network) {
     let mut peers = net.view.state.watch_peers();
     let mut moves = net.address.watch();
+    let mut own = net.view.state.watch_node();
     let mut reported = Vec::new();
     let View { state, events, .. } = net.view.clone();
     let mut prober = Prober::new(net.paths.clone(), state, events);
@@ -216,11 +218,13 @@ async fn follow_peers(net: &Networking, network: &Network) {
     let mut encryption = wireguard::Encryption::default();
     loop {
         peers.borrow_and_update();
+        let own_external = || net.view.state.node().and_then(|it| external_ip(&it));
+        let stated = own_external();
         // Before the first delta nothing is known, which is not the same as no peers.
         if net.view.state.revision() > 0 {
             let _busy = busy();
             let resolved = net.pod_cidrs();
-            let (routes, conflicts) = (resolved.routes.clone(), &resolved.conflicts);
+            let (routes, conflicts) = (nat::routes(net), &resolved.conflicts);
             // CNI plugins route pods themselves.
             if !net.config.has_plugins() {
                 report_conflicts(net, conflicts, &reported);
@@ -250,7 +254,15 @@ async fn follow_peers(net: &Networking, network: &Network) {
                 None => std::future::pending().await,
             }
         };
+        let restated = async {
+            while own_external() == stated {
+                if own.changed().await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            }
+        };
         tokio::select! {
+            () = restated => {}
             changed = peers.changed() => {
                 if changed.is_err() {
                     return;

@@ -60,6 +60,8 @@ pub struct Uplink {
     pub overlay: Option<(u32, Ipv4Addr, Option<Ipv6Addr>)>,
     /// Addresses of the other nodes, which may hand on what is for ports there.
     pub peers: BTreeSet<IpAddr>,
+    /// The ExternalIPs from which nodes behind NAT send VXLAN to a closed link. They reserve nothing.
+    pub nat_gateways: BTreeSet<IpAddr>,
     /// Set while WireGuard is on.
     pub guard: Option<Guard>,
 }
@@ -126,6 +128,7 @@ impl Uplink {
             links,
             addresses: host.usable().map(|(_, it)| it.ip).collect(),
             overlay: None,
+            nat_gateways: BTreeSet::new(),
             guard: None,
             peers,
         })

@@ -368,6 +368,7 @@ fn pods_of_two_nodes_reach_each_other_with_their_own_addresses() {
         name: format!("node{of}"),
         pods: ranges[of],
         address: addresses[of],
+        external: None,
         ipv6: None,
     };
     // What is not a peer's to give is not taken.

@@ -57,6 +57,37 @@ fn a_conflicting_pod_cidr_gets_no_route() {
 }
 
 #[test]
+fn an_external_ip_is_only_the_endpoint_of_its_own_node_across_nat() {
+    let behind = |node: Arc<Node>, address: &str| {
+        let mut node = Node::clone(&node);
+        let external = json!({"type": "ExternalIP", "address": address});
+        let addresses = node.status.as_mut().unwrap().addresses.as_mut().unwrap();
+        addresses.push(serde_json::from_value(external).unwrap());
+        Arc::new(node)
+    };
+    let own = behind(
+        node("own", 1, &["10.244.0.0/24"], "192.0.2.1"),
+        "203.0.113.1",
+    );
+    for (stated, endpoint, conflicts) in [
+        ("203.0.113.9", "203.0.113.9", 0),
+        ("203.0.113.1", "192.0.2.9", 0),
+        ("192.0.2.1", "192.0.2.9", 0),
+        ("192.0.2.2", "192.0.2.2", 0),
+        ("10.244.2.7", "192.0.2.9", 1),
+        ("127.0.0.1", "192.0.2.9", 1),
+        ("224.0.0.1", "192.0.2.9", 1),
+    ] {
+        let peer = behind(node("a", 2, &["10.244.9.0/24"], "192.0.2.9"), stated);
+        let all = PodCidrs::resolve(&cluster_cidrs(), Some(&own), &[peer, owner()]);
+        assert_eq!(all.routes[0].endpoint().to_string(), endpoint);
+        assert!(all.routes[0].addresses().eq([IpAddr::from([192, 0, 2, 9])]));
+        assert_eq!(all.routes[1..], resolve(&[owner()]).routes, "{stated}");
+        assert_eq!(all.conflicts.len(), conflicts, "{stated}");
+    }
+}
+
+#[test]
 fn an_ipv6_conflict_leaves_the_ipv4_route() {
     for cidr in ["fd00:244:0:2::/65", "fd00:244::/56", "fd00:96::/112"] {
         let all = resolve(&[

@@ -3,11 +3,12 @@
 //! Nodes report their own keys and InternalIPs. An InternalIP that two of them claim stays with the peer that has it in
 //! the kernel, and otherwise goes to neither.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 use pintle_ebpf_abi::link::WIREGUARD_PORT;
+use pintle_kube_types::wireguard::PublicKey;
 
 use super::{Settings, Tunnel};
 use crate::netlink::wireguard::{Peer, Peers};
@@ -40,7 +41,7 @@ pub(super) fn peers(settings: &Settings, routes: &[PeerRoute], present: &Peers) 
             continue;
         }
         let mut peer = Peer {
-            endpoint: Some((route.address, WIREGUARD_PORT).into()),
+            endpoint: Some((route.endpoint(), WIREGUARD_PORT).into()),
             allowed: [pods].into(),
         };
         peer.allowed.extend(route.ipv6.map(|it| IpNet::V6(it.pods)));
@@ -61,10 +62,30 @@ pub(super) fn peers(settings: &Settings, routes: &[PeerRoute], present: &Peers) 
     (peers, tunnel)
 }
 
+/// The endpoints that follow from the Nodes.
+pub(super) type Endpoints = BTreeMap<PublicKey, Option<SocketAddr>>;
+
+/// Keeps the endpoint that the kernel learned from a peer's packets, while the peer has a session and its Node names
+/// the same address as `before`. Behind NAT no other one may work. Returns the endpoints that were planned.
+pub(super) fn keep_roamed(
+    peers: &mut Peers,
+    present: &Peers,
+    live: &BTreeSet<PublicKey>,
+    before: &Endpoints,
+) -> Endpoints {
+    let mut planned = Endpoints::new();
+    for (key, peer) in peers {
+        planned.insert(*key, peer.endpoint);
+        if live.contains(key) && before.get(key).is_none_or(|it| *it == peer.endpoint) {
+            let learned = present.get(key).and_then(|it| it.endpoint);
+            peer.endpoint = learned.or(peer.endpoint);
+        }
+    }
+    planned
+}
+
 #[cfg(test)]
 mod tests {
-    use pintle_kube_types::wireguard::PublicKey;
-
     use super::*;
 
     /// Each node is the last byte of its address and the bytes of its key, 0 for none. This node has address 9.
@@ -81,6 +102,7 @@ mod tests {
                 name,
                 pods: format!("10.244.{number}.0/24").parse().unwrap(),
                 address: [192, 0, 2, address].into(),
+                external: None,
                 ipv6: None,
             });
         }
@@ -108,6 +130,27 @@ mod tests {
             problems,
             ["node n0 shares the InternalIP 192.0.2.2 with another node"]
         );
+    }
+
+    #[test]
+    fn a_learned_endpoint_stays_until_the_session_ends_or_the_node_moves() {
+        let key = PublicKey([1; 32]);
+        let (mut present, _) = plan(&[(1, 1)], &Peers::new());
+        let before = Endpoints::from([(key, present[&key].endpoint)]);
+        present.get_mut(&key).unwrap().endpoint = "203.0.113.1:40000".parse().ok();
+        for (address, is_live, before, expected) in [
+            (1, true, &before, "203.0.113.1:40000"),
+            // After a restart of the agent.
+            (1, true, &Endpoints::new(), "203.0.113.1:40000"),
+            (1, false, &before, "192.0.2.1:8473"),
+            (2, true, &before, "192.0.2.2:8473"),
+        ] {
+            let (mut peers, _) = plan(&[(address, 1)], &present);
+            let live = BTreeSet::from_iter(is_live.then_some(key));
+            let planned = keep_roamed(&mut peers, &present, &live, before);
+            assert_eq!(peers[&key].endpoint, expected.parse().ok());
+            assert_eq!(planned[&key].unwrap().port(), WIREGUARD_PORT);
+        }
     }
 
     #[test]

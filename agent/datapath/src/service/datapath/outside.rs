@@ -78,8 +78,10 @@ impl DataPath {
         // Only virtual machines in pods need these. The nodes' own always find room.
         let external = external.take(MAX_ADDRESSES as usize / 2);
         let external = external.map(|address| (address, EXTERNAL));
-        // An address that is also a node's is that.
-        let wanted: BTreeMap<u32, u32> = external.chain(peers).chain(own).collect();
+        let gateways = uplink.into_iter().flat_map(|uplink| &uplink.nat_gateways);
+        let gateways = gateways.map(|address| (aliases.wire(*address), PEER));
+        // An address that is also a node's is that. A node cannot take a Service's as its ExternalIP.
+        let wanted: BTreeMap<u32, u32> = gateways.chain(external).chain(peers).chain(own).collect();
         let mut loaded = self.inner.loaded.lock();
         let named = wanted.keys().copied();
         loaded.maps.aliases.write(aliases, named)?;

@@ -100,6 +100,7 @@ fn pods_reach_each_other_through_routers() {
         name: format!("node{of}"),
         pods: ranges[of],
         address: addresses[of],
+        external: None,
         ipv6: None,
     };
     for _ in 0..2 {
@@ -198,6 +199,7 @@ fn the_data_path_leads_through_routers() {
             name: format!("node{}", 1 - at),
             pods: ranges[1 - at],
             address: addresses[1 - at],
+            external: None,
             ipv6: None,
         };
         nodes.push(hosts[at].run(move || {
@@ -270,6 +272,7 @@ fn an_incremental_pass_equals_a_full_one_and_skips_unchanged_peers() {
                 name: number.to_string(),
                 pods: format!("10.244.{number}.0/24").parse().unwrap(),
                 address: (*addresses.get(usize::from(place % 4))?).into(),
+                external: None,
                 ipv6: None,
             })
         };

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use super::*;
 use crate::network::checksum::checksum;
 use crate::network::paths::{Mode, PathStatus, Transport};
-use crate::network::{PathReport, PeerRoute6, Prober};
+use crate::network::{PathReport, PeerRoute6, Prober, diverted, way_to};
 
 const DROP_PODS: &str = "iifname eth0 ip saddr 10.244.0.0/16 drop";
 const DIRECT: [Transport; 2] = [Transport::Direct; 2];
@@ -29,6 +29,7 @@ fn peer(number: u8) -> PeerRoute {
         name: format!("n{number}"),
         pods: Ipv4Addr::new(10, 244, number, 0).net(24),
         address: Ipv4Addr::new(192, 0, 2, number),
+        external: None,
         ipv6: Some(PeerRoute6 {
             pods: format!("fd00:244:0:{number}::/64").parse().unwrap(),
             address: format!("2001:db8::{number}").parse().ok(),
@@ -205,6 +206,83 @@ fn a_one_sided_ipv6_route_moves_to_vxlan_even_at_the_minimum_mtu() {
     hosts[1].start();
     converge(&hosts, [Transport::Direct, Transport::Vxlan]);
     hosts[1].wait(|[_, v6]| v6.is_mtu_measured && v6.path.mtu() == 1_280);
+}
+
+/// A tun device that is the default route of table 52.
+const VPN: &str = "ip tuntap add vpn0 mode tun; ip link set vpn0 up
+    for ip in 'ip -4' 'ip -6'; do $ip route add default dev vpn0 table 52; done";
+
+#[test]
+fn routes_to_pods_stay_on_the_link_of_their_node_beside_a_vpn() {
+    for rules in [
+        // Tailscale with an exit node.
+        "ip route add throw 192.0.2.0/24 table 52; ip -6 route add throw 2001:db8::/64 table 52
+        ip rule add pref 5270 lookup 52; ip -6 rule add pref 5270 lookup 52
+        ip rule add pref 5000 to 10.244.0.0/16 lookup main; ip -6 rule add pref 5000 to fd00:244::/48 lookup main",
+        // wg-quick.
+        "for ip in 'ip -4' 'ip -6'; do
+            $ip rule add not fwmark 52 lookup 52; $ip rule add lookup main suppress_prefixlength 0
+        done",
+    ] {
+        let Some([mut host, _other]) = hosts(1_500) else {
+            return;
+        };
+        host.start();
+        host.stop();
+        host.shell(&format!("{VPN}\n{rules}"));
+        // As the kernel bound the route of 0.3.0.
+        let metric = crate::network::routes::route_metric(INSTANCE);
+        host.shell(&format!(
+            "ip route replace 10.244.2.0/24 via 192.0.2.2 dev vpn0 onlink proto 112 metric {metric}"
+        ));
+        host.start();
+        let routes = host.shell("ip route get 10.244.2.2; ip route get fd00:244:0:2::2");
+        assert_eq!(routes.matches("dev eth0").count(), 2, "{routes}");
+        host.stop();
+    }
+}
+
+#[test]
+fn checks_follow_the_routing_rules() {
+    let Some([mut host, _other]) = hosts(1_500) else {
+        return;
+    };
+    host.start();
+    host.stop();
+    host.shell(VPN);
+    let problem = || {
+        let sources = ["192.0.2.1", "10.244.1.1", "2001:db8::1"].map(|it| it.parse().unwrap());
+        let pods =
+            ["10.244.1.0/24", "10.244.2.0/24", "fd00:244:0:2::/64"].map(|it| it.parse().unwrap());
+        host.netns.run(move || diverted(&sources, &pods)).unwrap()
+    };
+    assert_eq!(problem(), None);
+    for (family, rule, expected) in [
+        (
+            4,
+            "lookup 52",
+            "from 192.0.2.1 to the pods in 10.244.1.0/24 by the route to 0.0.0.0/0 on vpn0",
+        ),
+        (4, "from 10.244.0.0/16 lookup 52", "from 10.244.1.1"),
+        (4, "to 10.244.2.0/24 lookup 52", "in 10.244.2.0/24"),
+        (4, "to 10.244.2.0/24 prohibit", "rejects"),
+        (6, "lookup 52", "::/0 on vpn0"),
+    ] {
+        host.shell(&format!("ip -{family} rule add pref 9 {rule}"));
+        let found = problem().unwrap_or_default();
+        assert!(found.contains(expected), "{rule}: {found}");
+        host.shell(&format!("ip -{family} rule delete pref 9"));
+    }
+    let egress = || {
+        let route = host.netns.run(|| way_to([203, 0, 113, 1].into(), None));
+        route.unwrap().and_then(|it| it.interface)
+    };
+    host.shell("ip route add default nexthop via 192.0.2.8 nexthop via 192.0.2.9");
+    assert_eq!(egress().as_deref(), Some("eth0"));
+    host.shell("ip rule add pref 9 lookup 52");
+    assert_eq!(egress().as_deref(), Some("vpn0"));
+    host.shell("ip rule add pref 8 to 203.0.113.1 unreachable");
+    assert_eq!(egress(), None);
 }
 
 #[test]

@@ -70,6 +70,7 @@ fn tables_routes_addresses_neighbours_links_and_sysctls_are_restored() {
         name: format!("node{number}"),
         pods: Ipv4Addr::new(10, 244, number, 0).net(24),
         address,
+        external: None,
         ipv6: None,
     };
     let peers = [peer(8, FAR), peer(9, Ipv4Addr::new(203, 0, 113, 9))];

@@ -1,0 +1,70 @@
+//! A worker behind one-to-one NAT, whose private address the server cannot reach.
+
+use nix::sys::signal::Signal;
+use pintle_lab::{Lan, Machine, Nic};
+
+use crate::harness::node::{Node, lan, run, text};
+use crate::node_failure::join;
+
+const NAT: &str = "table ip gate {
+    chain private { type filter hook prerouting priority -300; ip daddr 198.18.1.2 drop; }
+    chain inward { type nat hook prerouting priority -100; ip daddr 198.19.2.2 dnat to 198.18.1.2; }
+    chain outward { type nat hook postrouting priority 100; ip saddr 198.18.1.2 snat to 198.19.2.2; }
+}";
+
+/// The server has closed its link, as one on the Internet should.
+fn nodes(lan: &Lan, config: &str) -> [Node; 2] {
+    lan.route(&[0, 1]).unwrap();
+    run(lan.netns().command("nft").arg(NAT));
+    let [one, two] = [("server1", 0, 1), ("node2", 1, 2)]
+        .map(|(name, link, host)| Machine::on(lan, name, [Nic::new(link, host)]).unwrap());
+    let mut server = Node::on(one, "bind: 198.18.0.1\ncloseInterfaces: [up0]");
+    server.up();
+    let worker = join(&server, Node::on(two, config));
+    server.enter();
+    [server, worker]
+}
+
+fn status_says(node: &Node, words: &str) {
+    node.wait(words, |it| {
+        text(&it.pintle(&["status"]).output().unwrap().stdout).contains(words)
+    });
+}
+
+#[test]
+fn pod_traffic_reaches_a_node_at_its_external_ip() {
+    let Some(lan) = lan() else { return };
+    let nodes = nodes(&lan, "nodeExternalIp: 198.19.2.2");
+    assert!(nodes[0].kubectl("get nodes -o wide").contains("198.19.2.2"));
+    for node in &nodes {
+        status_says(node, "verified: 1 over VXLAN");
+    }
+}
+
+#[test]
+#[ignore = "full: waits for several rounds of probes"]
+fn status_names_nat_until_the_node_states_its_address() {
+    let Some(lan) = lan() else { return };
+    let [server, mut worker] = nodes(&lan, "");
+    for node in [&server, &worker] {
+        status_says(
+            node,
+            "node node2 may be behind NAT: a server saw it connect from 198.19.2.2",
+        );
+    }
+    // The second start has the stored address.
+    for flags in [&["--node-external-ip", "198.19.2.2"][..], &[]] {
+        worker.signal(Signal::SIGTERM);
+        worker.enter();
+        worker.start_command(worker.agent_command(flags));
+        server.enter();
+        for node in [&server, &worker] {
+            status_says(node, "verified: 1 over VXLAN");
+        }
+        let node = server.kubectl("get node node2 -o yaml");
+        assert!(
+            node.contains("ExternalIP") && !node.contains("observed-address"),
+            "{node}"
+        );
+    }
+}
