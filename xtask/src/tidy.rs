@@ -12,6 +12,7 @@
 
 mod advisories;
 mod compatibility;
+mod inputs;
 mod layers;
 mod tasks;
 
@@ -35,6 +36,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (ASYNC_UTILS[0], &[]),
     (ASYNC_UTILS[1], &[]),
     ("pintle-metrics", &[]),
+    ("pintle-tls", &[]),
     ("pintle-inotify", &[]),
     ("pintle-ebpf-abi", &[]),
     ("pintle-proto", &[]),
@@ -46,10 +48,14 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("pintle-streaming", &["pintle-proto", "pintle-kube-types"]),
     ("pintle-shim", &[]),
     ("pintle-store", &["pintle-proto", "pintle-kube-types"]),
-    ("pintle-datastore", &["pintle-store", "pintle-proto"]),
+    (
+        "pintle-datastore",
+        &["pintle-store", "pintle-proto", "pintle-tls"],
+    ),
     (
         "pintle-api",
         &[
+            "pintle-tls",
             "pintle-metrics",
             "pintle-streaming",
             "pintle-cel",
@@ -97,7 +103,12 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("pintle-pki", &[]),
     (
         "pintle-backup",
-        &["pintle-store", "pintle-proto", "pintle-metrics"],
+        &[
+            "pintle-tls",
+            "pintle-store",
+            "pintle-proto",
+            "pintle-metrics",
+        ],
     ),
     ("pintle-etcd", &["pintle-store", "pintle-proto"]),
     (
@@ -138,11 +149,14 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     (
         "pintle-explain",
-        &["pintle-kube-codec", "pintle-kube-types"],
+        &["pintle-tls", "pintle-kube-codec", "pintle-kube-types"],
     ),
     ("pintle-ui", &["pintle-explain"]),
     ("pintle-host", &[]),
-    ("pintle-image", &["pintle-host", "pintle-shim"]),
+    (
+        "pintle-image",
+        &["pintle-tls", "pintle-host", "pintle-shim"],
+    ),
     (
         "pintle-runtime",
         &["pintle-metrics", "pintle-host", "pintle-shim"],
@@ -302,6 +316,7 @@ pub(crate) fn run(workspace: &Path) -> Result<()> {
     compatibility::check(&page, &mut faults);
     let counts = advisories::check(workspace, &mut faults)?;
     println!("advisories: {counts}");
+    println!("inputs: {}", inputs::check(workspace, &mut faults)?);
     if faults.is_empty() {
         return Ok(());
     }

@@ -50,6 +50,9 @@ pub(super) fn check(workspace: &Path, faults: &mut Vec<String>) -> Result<Counts
     let files = fs::read_dir(workspace.join(DIRECTORY));
     for file in files.with_context(|| format!("failed to list {DIRECTORY}"))? {
         let file = Path::new(DIRECTORY).join(file?.file_name());
+        if file == Path::new(super::inputs::LIST) {
+            continue;
+        }
         let name = file.display();
         let list = read(&workspace.join(&file)).unwrap_or_else(|error| {
             faults.push(format!("{name}: {error}"));
@@ -107,7 +110,7 @@ impl Advisory {
 }
 
 /// Works on the text, because macros such as `proptest!` hide their tests from a parser.
-fn find_test(workspace: &Path, test: &str) -> Result<()> {
+pub(super) fn find_test(workspace: &Path, test: &str) -> Result<()> {
     let (file, name) = test
         .split_once("::")
         .with_context(|| format!("invalid test {test:?}: expected FILE::FUNCTION"))?;
