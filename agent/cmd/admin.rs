@@ -20,9 +20,9 @@ use pintle_proto::admin::{
     ImportImageRequest, InjectPanicRequest, InjectPanicResponse, ListDropsRequest,
     ListImagesRequest, ListImagesResponse, ListMembersRequest, ListMembersResponse,
     ListTokensRequest, ListTokensResponse, PullImageRequest, RemoveImageRequest,
-    RemoveImageResponse, RemoveMemberRequest, RemoveMemberResponse, RevokeTokenRequest,
-    RevokeTokenResponse, SaveSnapshotRequest, SecretsRequest, SecretsResponse, SnapshotProgress,
-    StatusRequest, StatusResponse, StopProgress, StopRequest,
+    RemoveImageResponse, RemoveMemberRequest, RemoveMemberResponse, RestoreProgress,
+    RestoreRequest, RevokeTokenRequest, RevokeTokenResponse, SaveSnapshotRequest, SecretsRequest,
+    SecretsResponse, SnapshotProgress, StatusRequest, StatusResponse, StopProgress, StopRequest,
 };
 use pintle_proto::cni::container_network_server::ContainerNetworkServer;
 use tokio::net::{UnixListener, UnixStream};
@@ -157,6 +157,7 @@ type ProgressStream<T> = Pin<Box<ReceiverStream<Result<T, Status>>>>;
 impl Admin for AdminService {
     type StopStream = ProgressStream<StopProgress>;
     type SaveSnapshotStream = Pin<Box<dyn Stream<Item = Result<SnapshotProgress, Status>> + Send>>;
+    type RestoreStream = Pin<Box<dyn Stream<Item = Result<RestoreProgress, Status>> + Send>>;
     type ImportImageStream = ProgressStream<ImageProgress>;
     type PullImageStream = ProgressStream<ImageProgress>;
     type ListDropsStream = Pin<Box<dyn Stream<Item = Result<Drop, Status>> + Send>>;
@@ -240,7 +241,19 @@ impl Admin for AdminService {
             location: outcome.location,
             bytes: outcome.backup.bytes,
             errors: outcome.errors,
+            ledger: (outcome.ledger)
+                .map(|it| serde_json::json!(it).to_string().into())
+                .unwrap_or_default(),
         }))
+    }
+
+    async fn restore(
+        &self,
+        request: Request<RestoreRequest>,
+    ) -> Result<Response<Self::RestoreStream>, Status> {
+        let progress = self.running.restore(request.into_inner()).map_err(failed)?;
+        let progress = progress.map(|step| step.map_err(|error| failed(error.into())));
+        Ok(Response::new(Box::pin(progress)))
     }
 
     async fn import_image(

@@ -1,5 +1,7 @@
-//! `pintle backup`. Only `now` needs a running server; the others access the destination directly.
+//! `pintle backup`. Only `now` and `restore --namespace` need a running server; the others access the destination directly.
 
+mod ledger;
+mod partial;
 mod volumes;
 
 use std::fs::File;
@@ -10,11 +12,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use pintle_control_plane::backup::{Backup, Keys, Repository};
-use pintle_proto::admin::BackupRequest;
-use serde_json::json;
 
 use crate::flags::{Instance, Output};
-use crate::{admin, config, snapshot, table};
+use crate::{config, snapshot};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupCommand {
@@ -32,7 +32,7 @@ pub(crate) enum BackupCommand {
         #[arg(long, short, value_enum, default_value_t = Output::Text)]
         output: Output,
     },
-    /// List the backups in the destination, oldest first
+    /// List the backups in the destination, oldest first, with the state of their claims
     List {
         #[command(flatten)]
         source: Source,
@@ -41,6 +41,9 @@ pub(crate) enum BackupCommand {
         output: Output,
     },
     /// Download and decrypt a backup, and verify every byte, also of its volumes
+    ///
+    /// Fails if the backup lacks a claim that is not excluded. Damage is recorded in the destination,
+    /// and the next backup repairs it from the live volume.
     Verify {
         /// The backup's name [default: the newest]
         name: Option<String>,
@@ -50,11 +53,14 @@ pub(crate) enum BackupCommand {
         #[arg(long, short, value_enum, default_value_t = Output::Text)]
         output: Output,
     },
-    /// Restore a backup, with this machine as the cluster's only server
+    /// Restore one namespace or claim, or the whole cluster with this machine as its only server
     ///
-    /// Verifies the backup, then works as `pintle snapshot restore` does. Stop all servers first.
-    /// --data-dir must contain no cluster state. Once the cluster runs, each node restores the
-    /// volumes whose data it lacks.
+    /// With --namespace, run it on a server of the running cluster. It creates what is missing,
+    /// overwrites nothing, and continues if you repeat it after an interruption.
+    ///
+    /// Otherwise it verifies the backup, then works as `pintle snapshot restore` does. Stop all
+    /// servers first. --data-dir must contain no cluster state. Once the cluster runs, each node
+    /// restores the volumes whose data it lacks.
     Restore {
         /// The backup's name [default: the newest]
         name: Option<String>,
@@ -62,6 +68,8 @@ pub(crate) enum BackupCommand {
         source: Source,
         #[command(flatten)]
         lost: volumes::Lost,
+        #[command(flatten)]
+        part: partial::Part,
     },
 }
 
@@ -98,18 +106,30 @@ pub(crate) fn run(
 ) -> Result<()> {
     match command {
         BackupCommand::Keygen { file } => keygen(&file),
-        BackupCommand::Now { output } => runtime.block_on(now(&instance.run_dir, output)),
-        BackupCommand::List { source, output } => list(instance, &source, output),
+        BackupCommand::Now { output } => runtime.block_on(ledger::now(&instance.run_dir, output)),
+        BackupCommand::List { source, output } => {
+            let config = config::backup::load(instance, source.config.as_deref())?;
+            ledger::list(
+                &Repository::open(&config)?,
+                source.cluster.as_deref(),
+                output,
+            )
+        }
         BackupCommand::Verify {
             name,
             source,
             output,
         } => {
             let (repository, backup) = source.find(instance, name.as_deref())?;
-            snapshot::show(&repository.verify(&backup)?, output)?;
-            volumes::verify(&repository, &backup)
+            ledger::verify(&repository, &backup, output)
         }
-        BackupCommand::Restore { name, source, lost } => {
+        BackupCommand::Restore { name, part, .. } if part.namespace.is_some() => {
+            let backup = name.unwrap_or_default();
+            runtime.block_on(Box::pin(partial::restore(&instance.run_dir, backup, part)))
+        }
+        BackupCommand::Restore {
+            name, source, lost, ..
+        } => {
             let (repository, backup) = source.find(instance, name.as_deref())?;
             let extracted = repository.extract(&backup, &instance.data_dir)?;
             let mut found = Vec::new();
@@ -165,63 +185,4 @@ fn keygen(path: &Path) -> Result<()> {
         Keys::load(path)?.id()
     );
     Ok(())
-}
-
-async fn now(run_dir: &Path, output: Output) -> Result<()> {
-    let mut client = admin::connect_running(run_dir).await?;
-    let saved = client
-        .backup(BackupRequest {})
-        .await
-        .map_err(admin::refused)?
-        .into_inner();
-    let text = match output {
-        Output::Json => format!(
-            "{:#}",
-            json!({"name": saved.name, "location": saved.location, "bytes": saved.bytes})
-        ),
-        Output::Text => format!(
-            "saved and verified {}, {}",
-            saved.location,
-            pintle_util::text::bytes(saved.bytes)
-        ),
-    };
-    writeln!(stdout(), "{text}")?;
-    ensure!(saved.errors.is_empty(), "{}", saved.errors.join("\n"));
-    Ok(())
-}
-
-fn list(instance: &Instance, source: &Source, output: Output) -> Result<()> {
-    let config = config::backup::load(instance, source.config.as_deref())?;
-    let repository = Repository::open(&config)?;
-    let backups = repository.list(source.cluster.as_deref())?;
-    match output {
-        Output::Json => {
-            let items = backups.iter().map(|it| {
-                json!({
-                    "name": it.name, "created": it.time, "bytes": it.bytes,
-                    "clusterId": it.cluster, "location": repository.location(it),
-                })
-            });
-            table::print_json(&items.collect::<serde_json::Value>())
-        }
-        Output::Text if backups.is_empty() => {
-            eprintln!(
-                "no backups in {}; --config selects another destination",
-                config.destination
-            );
-            Ok(())
-        }
-        Output::Text => {
-            let mut rows = vec![["NAME", "CREATED", "SIZE", "CLUSTER"].map(str::to_owned)];
-            rows.extend(backups.into_iter().map(|it| {
-                [
-                    it.name,
-                    it.time.to_string(),
-                    pintle_util::text::bytes(it.bytes),
-                    it.cluster,
-                ]
-            }));
-            table::print(&rows)
-        }
-    }
 }

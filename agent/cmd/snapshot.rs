@@ -324,28 +324,35 @@ impl Progress {
     }
 }
 
-pub(crate) fn show(info: &SnapshotInfo, output: Output) -> Result<()> {
+fn created(info: &SnapshotInfo) -> String {
     let created = i64::try_from(info.created_unix).unwrap_or(i64::MAX);
-    let time = jiff::Timestamp::from_second(created)
-        .map_or_else(|_too_far| created.to_string(), |time| time.to_string());
+    jiff::Timestamp::from_second(created)
+        .map_or_else(|_too_far| created.to_string(), |time| time.to_string())
+}
+
+pub(crate) fn to_json(info: &SnapshotInfo) -> serde_json::Value {
+    serde_json::json!({
+        "format": info.format,
+        "clusterId": info.cluster_id,
+        "revision": info.revision,
+        "keys": info.keys,
+        "bytes": info.bytes,
+        "created": created(info),
+        "crc32c": format!("{:08x}", info.checksum),
+        "files": info.files,
+    })
+}
+
+pub(crate) fn show(info: &SnapshotInfo, output: Output) -> Result<()> {
     match output {
-        Output::Json => say(&serde_json::to_string_pretty(&serde_json::json!({
-            "format": info.format,
-            "clusterId": info.cluster_id,
-            "revision": info.revision,
-            "keys": info.keys,
-            "bytes": info.bytes,
-            "created": time,
-            "crc32c": format!("{:08x}", info.checksum),
-            "files": info.files,
-        }))?),
+        Output::Json => say(&serde_json::to_string_pretty(&to_json(info))?),
         Output::Text => table::print(&[
             ["REVISION", "KEYS", "SIZE", "CREATED", "CLUSTER"].map(str::to_owned),
             [
                 info.revision.to_string(),
                 info.keys.to_string(),
                 pintle_util::text::bytes(info.bytes),
-                time,
+                created(info),
                 info.cluster_id.clone(),
             ],
         ]),

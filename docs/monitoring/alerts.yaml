@@ -67,7 +67,7 @@ groups:
   - name: pintle-backups
     rules:
       - alert: PintleBackupFailing
-        expr: max by (cluster) (pintle_backup_failed) == 1
+        expr: max by (cluster) (pintle_backup_failed) == 1 or max by (cluster) (pintle_backup_claims{state="failed"}) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -135,11 +135,11 @@ groups:
           summary: A node does not implement every Service.
           description: "The cause is {{ $labels.cause }}. Run `pintle status` on {{ $labels.instance }}."
       - alert: PintleMapAlmostFull
-        expr: pintle_net_map_entries{map=~"FRONTENDS|BACKENDS|SOURCES|SOURCES_6|REMOTES|REMOTES_6|PORTS"} / pintle_net_map_capacity > 0.8
+        expr: pintle_net_map_entries{map=~"FRONTENDS|BACKENDS|SOURCES|SOURCES_6|REMOTES|REMOTES_6|PORTS|CONNECTIONS"} / pintle_net_map_capacity > 0.8
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: A BPF map will soon reject Services or NetworkPolicies.
+          summary: A BPF map will soon reject Services, NetworkPolicies or connections.
           description: "{{ $labels.map }} on {{ $labels.instance }} is over 80% full. Raise dataPathMemory."
       - alert: PintleSNATPortsExhausted
         expr: rate(pintle_net_dropped_total{reason="no-port"}[5m]) > 0

@@ -1,5 +1,10 @@
 //! Disaster recovery with the real restic: machines are destroyed, and new ones get the cluster and its volumes.
 
+mod ledger;
+
+mod bucket;
+mod partial;
+
 use std::fs;
 use std::net::TcpStream;
 use std::os::unix::fs::MetadataExt;
@@ -70,7 +75,7 @@ impl Offsite {
             json!({"name": name, "credentials": [credentials], "actions": actions})
         };
         let identities = [
-            identity("servers", &["Read", "Write", "List"]),
+            identity("servers", &["Admin", "Read", "Write", "List"]),
             identity(
                 "nodes",
                 &[
@@ -152,6 +157,14 @@ impl Drop for Offsite {
             let _ended = server.kill().and_then(|()| server.wait());
         }
     }
+}
+
+fn lan_with_restic() -> Option<Lan> {
+    if !target_dir().join("tools/restic/bin/restic").exists() {
+        println!("skipped: no restic");
+        return None;
+    }
+    lan()
 }
 
 fn with_restic(mut command: Command) -> Command {
@@ -253,11 +266,7 @@ fn status(server: &Node) -> String {
 
 #[test]
 fn a_destroyed_server_comes_back_with_its_secret_and_its_volume() {
-    let Some(lan) = lan() else { return };
-    if !target_dir().join("tools/restic/bin/restic").exists() {
-        println!("skipped: no restic");
-        return;
-    }
+    let Some(lan) = lan_with_restic() else { return };
     let offsite = Offsite::new(&lan);
     let settings = offsite.settings("destination: DIR/backups, volumes: {}");
     let mut old = prepare(&lan, 1, &settings).unwrap();
@@ -410,7 +419,10 @@ fn no_pod_starts_on_a_damaged_or_interrupted_restore() {
     wait_event(&new, "is being restored from its backup");
     says(&status(&new), "1 to be restored");
     // A backup meanwhile must not displace the volume's only snapshot.
-    run(&mut new.pintle(&["backup", "now"]));
+    new.wait("the damage is known", |it| {
+        status(it).contains("is damaged")
+    });
+    says(&refused(new.pintle(&["backup", "now"])), "is damaged");
     let data = data_dir(&new, &new);
     assert!(!data.exists());
 

@@ -1,13 +1,11 @@
-//! The volumes in `pintle backup verify` and `restore`.
+//! The volumes in `pintle backup restore`.
 
 use std::io::{Write, stdout};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use clap::Args;
-use pintle_control_plane::backup::{Backup, BackupConfig, Repository};
-use pintle_control_plane::volume_backups::{Replacements, Saved, Volume, volumes_in};
-use pintle_volumes::restic::Restic;
-use tokio_util::sync::CancellationToken;
+use pintle_control_plane::backup::{Backup, BackupConfig};
+use pintle_control_plane::volume_backups::{Replacements, Volume};
 
 use crate::table;
 
@@ -35,40 +33,6 @@ impl Lost {
                 .collect(),
         }
     }
-}
-
-/// Reads all volume data of a backup, with the credentials that nodes get.
-pub(super) fn verify(repository: &Repository, backup: &Backup) -> Result<()> {
-    let read = |volume: &Volume, saved: &Saved| {
-        let (_, access) =
-            repository
-                .config()
-                .restic(&backup.cluster, &volume.name, Some(&saved.repository))?;
-        let scratch = tempfile::tempdir()?;
-        Restic::new(
-            access,
-            scratch.path().join("restic"),
-            CancellationToken::new(),
-        )?
-        .verify(&saved.snapshot)?;
-        anyhow::Ok(saved.time)
-    };
-    let mut failures = 0;
-    for volume in volumes_in(repository, backup)? {
-        match volume.saved.as_ref().map(|saved| read(&volume, saved)) {
-            None => eprintln!("{volume}: no backup"),
-            Some(Ok(time)) => eprintln!("{volume}: verified, as of {time:.0}"),
-            Some(Err(error)) => {
-                eprintln!("{volume}: {error:#}");
-                failures += 1;
-            }
-        }
-    }
-    ensure!(
-        failures == 0,
-        "failed to verify {failures} of the backup's volumes"
-    );
-    Ok(())
 }
 
 /// Says what becomes of the volumes of a restored backup.

@@ -3,6 +3,9 @@
 //! restic gets an environment of its own, so no setting or credential of the host applies. Without S3 keys it would
 //! query a cloud metadata service, so it is never started without them.
 
+mod repair;
+mod space;
+mod sparse;
 #[cfg(test)]
 mod tests;
 
@@ -18,6 +21,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pintle_host::remove;
 use pintle_proto::node::ResticRepository;
 use pintle_util::error::chain;
+use pintle_util::reason::BACKUP_DESTINATION_FULL;
 use serde::Deserialize;
 use tokio_util::sync::CancellationToken;
 
@@ -28,12 +32,16 @@ use crate::sys::child;
 const MIN_VERSION: (u32, u32) = (0, 17);
 /// For the first command, while it receives no data. By itself, restic retries an unreachable endpoint for 15 minutes.
 const OPEN_TIMEOUT: Duration = Duration::from_mins(1);
+/// For the later commands of a backup, while they read nothing. On S3 it outlasts a short outage.
+const DIRECTORY_STALL_TIMEOUT: Duration = Duration::from_secs(90);
+const S3_STALL_TIMEOUT: Duration = Duration::from_mins(5);
 const POLL: Duration = Duration::from_millis(50);
 /// Reading less than this is no progress: a retry reads a few bytes too.
 const PROGRESS_BYTES: u64 = 4 << 10;
 const MAX_OUTPUT: u64 = 16 << 20;
 /// Characters of restic's messages that go into an error, from their start and from their end.
 const EXCERPT: usize = 250;
+const NO_SPACE: &str = "no space left on device";
 const INHERITED: [&str; 8] = [
     "HTTPS_PROXY",
     "HTTP_PROXY",
@@ -64,6 +72,9 @@ pub enum ResticError {
         "{0} does not exist on this machine: mount the backup directory on every node, or use S3"
     )]
     NotShared(String),
+    /// The destination has no space for the volume.
+    #[error("{}", BACKUP_DESTINATION_FULL.with([.0]))]
+    Full(String),
     /// A command failed.
     #[error("restic {command} failed ({outcome}): {output}")]
     Command {
@@ -82,6 +93,13 @@ pub enum ResticError {
     Io(#[from] io::Error),
 }
 
+impl ResticError {
+    /// Whether [`Restic::verify`] opened the repository and found damage in it.
+    pub fn is_damage(&self) -> bool {
+        matches!(self, Self::Command { command, output, .. } if command == "dump" || output.contains("is damaged"))
+    }
+}
+
 impl From<ResticError> for PluginError {
     fn from(error: ResticError) -> Self {
         Self::Failed(chain(&error))
@@ -92,6 +110,8 @@ impl From<ResticError> for PluginError {
 struct Snapshot {
     id: String,
     time: Time,
+    /// The snapshot that a repair has replaced by this one.
+    original: Option<String>,
 }
 
 /// restic and one repository.
@@ -100,6 +120,7 @@ pub struct Restic {
     repository: ResticRepository,
     scratch: PathBuf,
     cancel: CancellationToken,
+    keep_free: u64,
 }
 
 impl Restic {
@@ -141,6 +162,7 @@ impl Restic {
             repository,
             scratch,
             cancel,
+            keep_free: 0,
         };
         fs::write(this.scratch.join("ca.pem"), &this.repository.ca_pem)?;
         let printed = this.run(&mut this.command(&["version"]), OPEN_TIMEOUT)?;
@@ -152,8 +174,9 @@ impl Restic {
         Ok(this)
     }
 
-    /// Creates the repository, or removes the locks of processes that were killed.
+    /// Creates the repository, or removes the locks and temporary files of processes that were killed.
     pub(crate) fn prepare(&self, is_new: bool) -> Result<(), ResticError> {
+        self.delete_temporary()?;
         let mut command = self.command(&[if is_new { "init" } else { "unlock" }]);
         self.run(&mut command, OPEN_TIMEOUT).map(drop)
     }
@@ -169,38 +192,55 @@ impl Restic {
             self.command(&["backup", "--force", "--no-scan", "--json", "--host", host]);
         command.current_dir(directory.parent().unwrap_or(directory));
         command.args(directory.file_name());
-        let printed = self.run(&mut command, Duration::MAX)?;
+        let printed = self.or_roll_back(|| self.run(&mut command, self.stall_timeout()))?;
         let summary: Summary = serde_json::from_str(printed.lines().last().unwrap_or_default())?;
         Ok(summary.snapshot_id)
     }
 
-    /// Checks that all data of every snapshot exists, and reads a random sample of it.
-    pub(crate) fn check(&self) -> Result<(), ResticError> {
-        let mut command = self.command(&["check", "--read-data-subset=5%"]);
-        self.run(&mut command, Duration::MAX).map(drop)
+    /// Checks that all data of every snapshot exists. With `reads_sample`, also reads a random part of it.
+    pub(crate) fn check(&self, reads_sample: bool) -> Result<(), ResticError> {
+        let mut command = self.command(&["check"]);
+        command.args(reads_sample.then_some("--read-data-subset=5%"));
+        self.run(&mut command, self.stall_timeout()).map(drop)
     }
 
-    /// Deletes the snapshots that are older than all of `kept`.
-    pub(crate) fn prune(&self, kept: &[String]) -> Result<(), ResticError> {
-        let listed = self.run(&mut self.command(&["snapshots", "--json"]), Duration::MAX)?;
+    /// Deletes the snapshots that are older than all of `kept`. With `reclaims`, it deletes unfinished uploads even
+    /// if none is, and repacks nothing, which would need space.
+    pub(crate) fn prune(&self, kept: &[String], reclaims: bool) -> Result<(), ResticError> {
+        let timeout = self.stall_timeout();
+        if reclaims {
+            self.prepare(false)?;
+        }
+        let listed = self.run(&mut self.command(&["snapshots", "--json"]), timeout)?;
         let all: Vec<Snapshot> = serde_json::from_str(&listed)?;
         let expired = expired(&all, kept);
         if !expired.is_empty() {
+            let mut command = self.command(&["forget"]);
+            command.args((!reclaims).then_some("--prune"));
+            self.run(command.arg("--").args(expired), timeout)?;
+        }
+        if reclaims {
             self.run(
-                self.command(&["forget", "--prune", "--"]).args(expired),
-                Duration::MAX,
+                &mut self.command(&["prune", "--max-repack-size=0"]),
+                timeout,
             )?;
         }
         Ok(())
     }
 
+    fn stall_timeout(&self) -> Duration {
+        self.directory()
+            .map_or(S3_STALL_TIMEOUT, |_| DIRECTORY_STALL_TIMEOUT)
+    }
+
     /// Extracts a snapshot into `target`.
     pub(crate) fn restore(&self, snapshot: &str, target: &Path) -> Result<(), ResticError> {
         self.find(snapshot)?;
+        self.write_sparse(snapshot, target)?;
         // Without a lock, neither one of a lost machine nor read-only credentials are in the way.
         let mut command = self.command(&["restore", "--no-lock", "--sparse", "--target"]);
-        self.run(command.arg(target).args(["--", snapshot]), Duration::MAX)
-            .map(drop)
+        self.run(command.arg(target).args(["--", snapshot]), Duration::MAX)?;
+        Ok(sparse::punch_holes(target)?)
     }
 
     /// Reads and authenticates all data of a snapshot.
@@ -241,7 +281,10 @@ impl Restic {
         // An orphan would write into the directory of the next restore.
         child::tie_to_thread(&mut command);
         // A pod waits for a restore.
-        if matches!(args.first(), Some(&("backup" | "check" | "forget"))) {
+        if matches!(
+            args.first(),
+            Some(&("backup" | "check" | "forget" | "prune" | "repair"))
+        ) {
             child::lower_priority(&mut command);
         }
         command
@@ -249,6 +292,7 @@ impl Restic {
 
     /// Returns the standard output of a command that succeeded.
     fn run(&self, command: &mut Command, timeout: Duration) -> Result<String, ResticError> {
+        self.check_space()?;
         let mut child = command.spawn()?;
         // It must not inherit the agent's protection from the OOM killer.
         let _exited = fs::write(format!("/proc/{}/oom_score_adj", child.id()), "1000");
@@ -258,10 +302,10 @@ impl Restic {
             let first = thread::Builder::new().spawn_scoped(scope, || drain(stdout, &mut printed));
             let second =
                 thread::Builder::new().spawn_scoped(scope, || drain(stderr, &mut messages));
-            let status = first
-                .and(second)
+            let status = (first.and(second).map_err(ResticError::from))
                 .and_then(|_| self.wait(&mut child, timeout));
-            child.kill().and_then(|()| child.wait()).and(status)
+            child.kill().and_then(|()| child.wait())?;
+            status
         })?;
         let outcome = match status {
             Some(status) if status.success() => {
@@ -271,6 +315,12 @@ impl Restic {
             None if self.cancel.is_cancelled() => "cancelled".to_owned(),
             None => format!("timed out after {timeout:?} without progress"),
         };
+        let messages = String::from_utf8_lossy(&messages);
+        let is_full =
+            |line: &str| line.contains(&self.repository.location) && line.contains(NO_SPACE);
+        if messages.lines().any(is_full) {
+            return Err(ResticError::Full(NO_SPACE.to_owned()));
+        }
         Err(ResticError::Command {
             command: command
                 .get_args()
@@ -279,17 +329,22 @@ impl Restic {
                 .display()
                 .to_string(),
             outcome,
-            output: excerpt(&String::from_utf8_lossy(&messages)),
+            output: excerpt(&messages),
         })
     }
 
-    fn wait(&self, child: &mut Child, timeout: Duration) -> io::Result<Option<ExitStatus>> {
+    fn wait(
+        &self,
+        child: &mut Child,
+        timeout: Duration,
+    ) -> Result<Option<ExitStatus>, ResticError> {
         let (mut quiet, mut read) = (Duration::ZERO, 0);
         loop {
             let status = child.try_wait()?;
             if status.is_some() || self.cancel.is_cancelled() || quiet > timeout {
                 return Ok(status);
             }
+            self.check_space()?;
             thread::sleep(POLL);
             // A pause of this machine counts as one poll.
             quiet += POLL;
@@ -319,7 +374,7 @@ fn bytes_read(child: &Child) -> Option<u64> {
 fn expired<'a>(all: &'a [Snapshot], kept: &[String]) -> Vec<&'a str> {
     let oldest = all
         .iter()
-        .filter(|it| kept.contains(&it.id))
+        .filter(|it| kept.contains(&it.id) || it.original.iter().any(|id| kept.contains(id)))
         .map(|it| it.time.0)
         .min();
     let older = all.iter().filter(|it| Some(it.time.0) < oldest);

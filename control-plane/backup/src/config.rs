@@ -50,6 +50,14 @@ impl BackupConfig {
             volumes: None,
         }
     }
+
+    /// How often a server looks for the damage that `pintle backup verify` marks. Requests to S3 cost money.
+    pub fn damage_interval(&self) -> Duration {
+        match (&self.destination, &self.key_file) {
+            (Destination::Directory(_), Some(_)) => Duration::from_secs(2),
+            _ => Duration::from_mins(1),
+        }
+    }
 }
 
 /// A place for backups.

@@ -15,6 +15,7 @@ use crate::catalog::Backup;
 use crate::config::BackupConfig;
 use crate::error::BackupError;
 use crate::keys::Keys;
+use crate::ledger::Ledger;
 use crate::priority;
 use crate::repository::Repository;
 
@@ -38,6 +39,14 @@ pub trait Cluster: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Runs if the state could not be stored, with the remaining backups. It frees what space it can.
+    async fn reclaim(&self, _kept: &[Backup]) {}
+
+    /// Draws up and stores the ledger of a new backup. An error is reported.
+    async fn record(&self, _backup: &Backup) -> Result<Ledger, String> {
+        Ok(Ledger::default())
+    }
+
     /// Runs after pruning, with the remaining backups from oldest to newest. An error is reported.
     async fn after(&self, _config: &BackupConfig, _kept: &[Backup]) -> Result<(), String> {
         Ok(())
@@ -53,7 +62,9 @@ pub struct Outcome {
     pub location: String,
     /// The ID of the key that encrypts it.
     pub key: Option<String>,
-    /// The other steps that failed, such as pruning.
+    /// `None` if it could not be drawn up.
+    pub ledger: Option<Ledger>,
+    /// The other steps that failed, such as saving a claim or pruning.
     pub errors: Vec<String>,
 }
 
@@ -69,6 +80,42 @@ impl Worker {
         cluster: &Arc<dyn Cluster>,
     ) -> Result<Outcome, BackupError> {
         let before = cluster.before(config).await;
+        let mut saved = self.save(config, store, cluster).await;
+        if matches!(
+            saved,
+            Err(BackupError::Io { .. } | BackupError::Corrupt { .. })
+        ) {
+            // The destination may be full of what the next success would have deleted.
+            let id = store.cluster_id().to_owned();
+            let pruned = self.run(config, move |it| it.prune_without_new(&id));
+            if let Ok((kept, has_pruned)) = pruned.await
+                && (has_pruned || config.volumes.is_some())
+            {
+                cluster.reclaim(&kept).await;
+                saved = self.save(config, store, cluster).await;
+            }
+        }
+        let (mut outcome, kept) = saved?;
+        let mut errors = Vec::from_iter(before.err());
+        match cluster.record(&outcome.backup).await {
+            Ok(ledger) => {
+                errors.extend(ledger.failure());
+                outcome.ledger = Some(ledger);
+            }
+            Err(error) => errors.push(error),
+        }
+        errors.append(&mut outcome.errors);
+        errors.extend(cluster.after(config, &kept).await.err());
+        Ok(Outcome { errors, ..outcome })
+    }
+
+    /// Stores the state and prunes. Also returns the remaining backups.
+    async fn save(
+        &self,
+        config: &BackupConfig,
+        store: &Store,
+        cluster: &Arc<dyn Cluster>,
+    ) -> Result<(Outcome, Vec<Backup>), BackupError> {
         // A partitioned server must not store stale state as the newest backup.
         store.linearizable().await?;
         let (id, source) = (store.cluster_id().to_owned(), Arc::clone(cluster));
@@ -84,15 +131,17 @@ impl Worker {
                 location: repository.location(&backup),
                 backup,
                 key: repository.keys.as_ref().map(Keys::id),
-                errors: before.err().into_iter().chain(pruned.err()).collect(),
+                ledger: None,
+                errors: pruned.err().into_iter().collect(),
             };
             Ok((outcome, kept))
         });
-        let (mut outcome, kept) = job.await?;
-        outcome
-            .errors
-            .extend(cluster.after(config, &kept).await.err());
-        Ok(outcome)
+        job.await
+    }
+
+    /// Whether a thread runs, perhaps one that hangs in the kernel after its caller has given up.
+    pub fn is_busy(&self) -> bool {
+        self.0.try_lock().is_err()
     }
 
     /// Dropping the future cancels the repository's requests and writes.

@@ -16,14 +16,16 @@ mod error;
 mod keys;
 
 // Layer: destinations
+mod ledger;
+mod priority;
 mod repository;
+mod scrub;
 mod storage;
 mod volumes;
 
 // Layer: the schedule
 mod job;
 mod plan;
-mod priority;
 mod service;
 
 #[cfg(test)]
@@ -34,5 +36,7 @@ pub use config::{BackupConfig, Credentials, Destination, S3Config, VolumesConfig
 pub use error::BackupError;
 pub use job::{Cluster, Outcome, Worker};
 pub use keys::Keys;
+pub use ledger::{Entry, Ledger, Saved, State};
 pub use repository::{Extracted, Repository};
-pub use service::Backups;
+pub use scrub::{DAMAGED, KnownDamage, Scrub};
+pub use service::{Backups, History};

@@ -29,6 +29,13 @@ impl Write for Chunks {
     }
 }
 
+/// Nices the calling thread for good.
+pub(crate) fn lower() {
+    if let Err(error) = rustix::process::nice(NICENESS) {
+        tracing::debug!(%error, "failed to lower the priority of a backup");
+    }
+}
+
 /// Runs `store` with the output of `produce`, which starts when `store` asks for it. The calling thread stays niced.
 pub(crate) fn yielding<T>(
     produce: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send,
@@ -44,9 +51,7 @@ pub(crate) fn yielding<T>(
                 out.map_or(Ok(()), |mut out| produce(&mut out))
             });
         let mut producer = Some(producer.map_err(BackupError::io("start", "the backup thread"))?);
-        if let Err(error) = rustix::process::nice(NICENESS) {
-            tracing::debug!(%error, "failed to lower the priority of a backup");
-        }
+        lower();
         store(&mut |out| {
             let (send, chunks) = sync_channel(2);
             let ended = || io::Error::other("the snapshot thread has ended");

@@ -40,7 +40,7 @@ impl BackupConfig {
 pub struct Repository {
     pub(crate) config: BackupConfig,
     pub(crate) storage: Box<dyn Storage>,
-    cancel: CancellationToken,
+    pub(crate) cancel: CancellationToken,
     /// Advances with the data that is written or read.
     pub(crate) progress: Progress,
     pub(crate) keys: Option<Keys>,
@@ -204,7 +204,34 @@ impl Repository {
             _ => false,
         });
         backups.extend(kept);
+        self.prune_ledgers(backups)?;
+        // Only the marker of the newest backup matters to the servers.
+        if let Some(newest) = backups.last() {
+            for older in self
+                .unreadable(&newest.cluster)?
+                .iter()
+                .filter(|it| it.sequence < newest.sequence)
+            {
+                self.forget_checks(&older.cluster, &older.name)?;
+            }
+        }
         result
+    }
+
+    /// Prunes after a backup that failed. Returns the remaining backups, and whether any were deleted.
+    pub(crate) fn prune_without_new(
+        &self,
+        cluster: &str,
+    ) -> Result<(Vec<Backup>, bool), BackupError> {
+        let mut backups = self.list(Some(cluster))?;
+        let before = backups.len();
+        if catalog::expired(&backups, self.config.keep, self.half_size()) > 0
+            && backups.last().is_some_and(|it| self.verify(it).is_ok())
+        {
+            self.prune(&mut backups)?;
+        }
+        let has_pruned = backups.len() < before;
+        Ok((backups, has_pruned))
     }
 
     fn discard(&self, path: &str) {

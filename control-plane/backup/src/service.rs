@@ -18,10 +18,12 @@ use pintle_util::error::chain;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep};
 
+use crate::catalog::Backup;
 use crate::config::{BackupConfig, Destination};
 use crate::error::BackupError;
 use crate::job::{Cluster, Outcome, Worker};
 use crate::plan::{self, Failure, Plan, Record, Settings, Success};
+use crate::repository::Repository;
 
 /// Followed by the member ID.
 const RECORDS: &str = "/pintle/backup/";
@@ -29,6 +31,8 @@ const RECORDS: &str = "/pintle/backup/";
 const POLL_INTERVAL: Duration = Duration::from_mins(1);
 /// A cluster that has just been created holds nothing worth a local snapshot.
 const FIRST_LOCAL_DELAY: Duration = Duration::from_mins(10);
+/// Ends [`Settings::options`].
+const WITH_VOLUMES: &str = ", volumes";
 const RETRY: Backoff = Backoff::from_millis(10_000, 600_000);
 
 type Reply = oneshot::Sender<Result<Outcome, BackupError>>;
@@ -89,8 +93,36 @@ impl Backups {
         tokio::select! {
             () = shutdown => {}
             () = Box::pin(self.follow(&cluster)) => {}
+            () = Box::pin(self.watch_damage(cluster.as_ref())) => {}
         }
         *self.requests.lock() = None;
+    }
+
+    /// Reports it as a failure if `pintle backup verify` has found this server's last backup damaged.
+    async fn watch_damage(&self, cluster: &dyn Cluster) {
+        let worker = Worker::default();
+        loop {
+            sleep(self.config.damage_interval()).await;
+            if self.record.lock().success.is_none() {
+                continue;
+            }
+            let id = self.store.cluster_id().to_owned();
+            // A destination that is down is reported by the next backup.
+            let marked = worker.run(&self.config, move |it| it.unreadable(&id)).await;
+            let marked = marked.unwrap_or_default();
+            let mut record = self.record.lock();
+            if let (Some(success), None) = (&record.success, &record.failure)
+                && let Some(backup) = marked.iter().find(|it| it.time == success.time)
+            {
+                let (revision, message) = (
+                    success.revision,
+                    format!("the backup {} is damaged", backup.name),
+                );
+                cluster.warn("BackupFailed", &message);
+                record.failure = Some(Failure { revision, message });
+                self.requested.notify_one();
+            }
+        }
     }
 
     async fn follow(&self, cluster: &Arc<dyn Cluster>) {
@@ -161,6 +193,7 @@ impl Backups {
                 location,
                 key,
                 errors,
+                ..
             }) => {
                 tracing::info!(
                     location,
@@ -206,7 +239,7 @@ impl Backups {
         let key = self.config.keys().map(|keys| keys.map(|it| it.id()));
         let key = key.unwrap_or_else(|_| Some("(unreadable)".to_owned()));
         let max_size = max_size.map(|it| format!(", maxSize {}Mi", it >> 20));
-        let volumes = self.config.volumes.as_ref().map_or("", |_| ", volumes");
+        let volumes = self.config.volumes.as_ref().map_or("", |_| WITH_VOLUMES);
         let options = format!("keep {keep}{}{volumes}", max_size.unwrap_or_default());
         let settings = Settings {
             target: key.map(|key| self.target(&key)),
@@ -266,6 +299,30 @@ impl Backups {
         if let Err(error) = write.await {
             tracing::debug!(%error, "failed to publish the backup status");
         }
+    }
+}
+
+/// What the servers' records in a backup say about the circumstances in which it was taken.
+#[derive(Clone, Copy, Debug)]
+pub struct History {
+    /// Whether any server had `backup.volumes`.
+    pub has_volumes: bool,
+    /// The time of the backup before.
+    pub previous: Option<Timestamp>,
+}
+
+impl History {
+    /// Downloads the backup. Blocks.
+    pub fn of(repository: &Repository, backup: &Backup) -> Result<Self, BackupError> {
+        let mut records = Vec::new();
+        for json in repository.scan(backup, RECORDS)? {
+            records.extend(decode(&json)?);
+        }
+        let successes = records.iter().filter_map(|it| it.success.as_ref());
+        Ok(Self {
+            has_volumes: (records.iter()).any(|it| it.settings.options.ends_with(WITH_VOLUMES)),
+            previous: successes.max_by_key(|it| it.revision).map(|it| it.time),
+        })
     }
 }
 

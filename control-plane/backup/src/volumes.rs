@@ -3,6 +3,7 @@
 //! Each has a password of its own, so a node can read only the volumes that it holds. A new key starts new
 //! repositories, because a new password would not change restic's master key.
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirBuilderExt;
@@ -16,10 +17,13 @@ use crate::catalog::Backup;
 use crate::config::{BackupConfig, Credentials, Destination};
 use crate::error::BackupError;
 use crate::repository::Repository;
+use crate::storage::directory::reserve;
 
 const ID_BYTES: usize = 4;
 /// restic's deepest files are in `data/XX`.
 const DEPTH: u8 = 2;
+/// For a state that has grown since the last backup, and for ledgers.
+const MIN_HEADROOM: u64 = 4 << 20;
 
 fn path(cluster: &str, name: &str) -> String {
     format!("{cluster}/volumes/{name}")
@@ -35,6 +39,8 @@ impl BackupConfig {
     ) -> Result<(String, ResticRepository), BackupError> {
         let unset = || BackupError::invalid("backup.volumes", "this setting on every server");
         let (keys, volumes) = self.keys()?.zip(self.volumes.as_ref()).ok_or_else(unset)?;
+        // A restored claim has a new volume, whose backup is that of the old one until it has its own.
+        let volume = (name.and_then(|it| it.rsplit_once('.'))).map_or(volume, |(owner, _)| owner);
         let mut candidates = keys
             .derive(&path(cluster, volume))
             .into_iter()
@@ -75,10 +81,19 @@ impl BackupConfig {
 impl Repository {
     /// The values of a backup's keys that start with `prefix`.
     pub fn scan(&self, backup: &Backup, prefix: &str) -> Result<Vec<Bytes>, BackupError> {
-        let (location, mut input) = (self.location(backup), self.plaintext(backup)?);
-        let found =
-            pintle_store::scan_snapshot(Path::new(&location), &mut input, prefix.as_bytes())?;
+        let found = self.select(backup, &|key| key.starts_with(prefix.as_bytes()))?;
         Ok(found.into_values().collect())
+    }
+
+    /// The keys of a backup that are `wanted`, with their values.
+    pub fn select(
+        &self,
+        backup: &Backup,
+        wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<BTreeMap<Vec<u8>, Bytes>, BackupError> {
+        let (location, mut input) = (self.location(backup), self.plaintext(backup)?);
+        let found = pintle_store::scan_snapshot(Path::new(&location), &mut input, wanted);
+        Ok(found?)
     }
 
     /// The names of a cluster's restic repositories.
@@ -92,6 +107,22 @@ impl Repository {
                 && name.bytes().all(|it| it.is_ascii_graphic())
         });
         Ok(names)
+    }
+
+    /// The bytes of a directory that volumes must leave free, so that the state still fits above the reserve.
+    pub fn keep_free(&self, cluster: &str) -> Result<u64, BackupError> {
+        let Destination::Directory(root) = &self.config.destination else {
+            return Ok(0);
+        };
+        let stats = rustix::fs::statvfs(root).map_err(io::Error::from);
+        let reserve = reserve(&stats.map_err(BackupError::io("measure", root.display()))?);
+        if reserve == 0 {
+            return Ok(0);
+        }
+        let state = self.list(Some(cluster))?.last().map_or(0, |it| it.bytes);
+        Ok(state
+            .saturating_mul(2)
+            .saturating_add(reserve + MIN_HEADROOM))
     }
 
     /// Returns whether the repository needs `restic init`, and then clears what an interrupted one has left.
@@ -109,7 +140,7 @@ impl Repository {
         if !self.entries(&format!("{path}/snapshots"))?.files.is_empty() {
             return Err(BackupError::corrupt(
                 &location,
-                "its file `config` is missing",
+                "its file `config` is missing; delete the repository to start anew",
             ));
         }
         self.delete_restic(cluster, name)?;
@@ -133,11 +164,10 @@ impl Repository {
             Destination::S3(_) => self.delete_objects(&path, DEPTH),
         };
         match deleted {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            result => result.map_err(BackupError::io(
-                "delete",
-                format!("{}/{path}", self.config.destination),
-            )),
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                Err(self.failed("delete", &path)(error))
+            }
+            _ => self.forget_checks(cluster, name),
         }
     }
 
@@ -181,7 +211,8 @@ mod tests {
             old.password,
             config.restic("c", "b", None).unwrap().1.password
         );
-        assert!(config.restic("c", "b", Some(&name)).is_err());
+        assert_eq!(config.restic("c", "b", Some(&name)).unwrap().1, old);
+        assert!(config.restic("c", "b", Some("../a.0123abcd")).is_err());
 
         let keys = [Keys::generate(), fs::read_to_string(&file).unwrap()];
         fs::write(&file, keys.join("\n")).unwrap();

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use k8s_openapi::api::core::v1::ObjectReference;
 use pintle_api::auth::UserInfo;
-use pintle_backup::{Backup, BackupConfig, Backups, Cluster};
+use pintle_backup::{Backup, BackupConfig, Backups, Cluster, Ledger};
 use pintle_client::EventRecorder;
 use pintle_datastore::Datastore;
 use pintle_store::StoreError;
@@ -43,7 +43,7 @@ impl ControlPlane {
     }
 }
 
-fn settings(config: &ControlPlaneConfig) -> BackupConfig {
+pub(super) fn settings(config: &ControlPlaneConfig) -> BackupConfig {
     (config.backup.clone()).unwrap_or_else(|| BackupConfig::local(&config.data_dir))
 }
 
@@ -80,6 +80,14 @@ pub(super) async fn run(server: ControlPlane, shutdown: CancellationToken) {
 impl Cluster for Source {
     async fn before(&self, _: &BackupConfig) -> Result<(), String> {
         self.server.volume_backups().back_up().await
+    }
+
+    async fn reclaim(&self, kept: &[Backup]) {
+        self.server.volume_backups().reclaim(kept).await;
+    }
+
+    async fn record(&self, backup: &Backup) -> Result<Ledger, String> {
+        self.server.volume_backups().record(backup).await
     }
 
     async fn after(&self, _: &BackupConfig, kept: &[Backup]) -> Result<(), String> {

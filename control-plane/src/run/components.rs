@@ -295,13 +295,14 @@ impl ControlPlane {
             },
         );
         if self.backups().is_some() {
-            // Restores are idempotent, so they need no fence.
+            // Restores are idempotent and notes are conditional, so they need no fence.
             self.lead(
                 supervisor,
                 ("volume-restore", GRACE),
                 move |it, stop, _| async move {
-                    stop.run_until_cancelled(it.volume_backups().restore())
-                        .await;
+                    let volumes = it.volume_backups();
+                    let both = async { tokio::join!(volumes.restore(), volumes.note_failures()) };
+                    stop.run_until_cancelled(Box::pin(both)).await;
                     done
                 },
             );

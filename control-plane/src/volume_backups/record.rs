@@ -4,28 +4,13 @@ use std::fmt;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume};
-use pintle_api::storage::key;
-use pintle_api::storage::value::Encoded;
-use pintle_backup::{Backup, BackupError, Repository};
-use pintle_client::from_object;
+use pintle_backup::Saved;
 use pintle_kube_types::snapshot::{is_snapshot, is_unpopulated};
-use pintle_kube_types::storage::{self, LOCAL_CREATED, RESTORE_REQUESTED};
+use pintle_kube_types::storage::{self, BACKUP_FAILURE, LOCAL_CREATED, RESTORE_REQUESTED};
 use pintle_util::formats::{Newer, VOLUME_BACKUP};
-use serde::{Deserialize, Serialize};
 
 /// Annotation of a volume: a [`Saved`] as JSON.
-pub(super) const LAST_BACKUP: &str = "backup.pintle.io/last";
-
-/// A volume's last good backup.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Saved {
-    /// The name of the restic repository.
-    pub repository: String,
-    /// The ID of the restic snapshot.
-    pub snapshot: String,
-    /// When it began, by the server's clock.
-    pub time: Timestamp,
-}
+pub(crate) const LAST_BACKUP: &str = "backup.pintle.io/last";
 
 /// A built-in volume that has data. It displays as its claim and node.
 #[derive(Clone, Debug)]
@@ -40,6 +25,8 @@ pub struct Volume {
     pub saved: Option<Saved>,
     /// An error if a newer release wrote [`LAST_BACKUP`]: the volume then has a backup that `saved` does not name.
     pub(super) format: Result<(), Newer>,
+    /// Why backups do not protect it.
+    pub(super) failure: Option<String>,
     pub(super) uid: Option<String>,
     /// The object that gets its Events.
     pub(super) regarding: ObjectReference,
@@ -51,7 +38,7 @@ pub struct Volume {
 
 impl Volume {
     /// `None` for a volume of another class, one that no pod has used, and one that is being reclaimed.
-    pub(super) fn of(volume: &PersistentVolume) -> Option<Self> {
+    pub(crate) fn of(volume: &PersistentVolume) -> Option<Self> {
         let meta = &volume.metadata;
         let annotation = |key| storage::annotation(meta, key);
         let is_bound = volume.status.as_ref().and_then(|it| it.phase.as_deref()) == Some("Bound");
@@ -76,6 +63,7 @@ impl Volume {
                 .and_then(|it| Some(format!("{}/{}", it.namespace.as_ref()?, it.name.as_ref()?))),
             saved: VOLUME_BACKUP.decode(last_backup).ok(),
             format: VOLUME_BACKUP.check_json(last_backup),
+            failure: annotation(BACKUP_FAILURE).map(str::to_owned),
             uid: meta.uid.clone(),
             regarding: claim.unwrap_or_else(|| ObjectReference {
                 api_version: Some("v1".to_owned()),
@@ -109,22 +97,6 @@ impl fmt::Display for Volume {
             None => write!(f, "volume {} on node {node}", self.name),
         }
     }
-}
-
-/// Downloads a backup and returns its volumes. Blocks.
-pub fn volumes_in(repository: &Repository, backup: &Backup) -> Result<Vec<Volume>, BackupError> {
-    let mut volumes = Vec::new();
-    for value in repository.scan(backup, &key::resource("", "persistentvolumes"))? {
-        let object = Encoded::from_stored(value).and_then(|it| it.object()).ok();
-        let volume = object.and_then(|it| from_object(&it).ok());
-        volumes.extend(Volume::of(&volume.ok_or_else(|| BackupError::Corrupt {
-            location: repository.location(backup),
-            reason: "failed to decode a PersistentVolume".to_owned(),
-        })?));
-    }
-    let formats = volumes.iter().try_for_each(|it| it.format);
-    formats.map_err(pintle_store::StoreError::from)?;
-    Ok(volumes)
 }
 
 #[cfg(test)]

@@ -1,16 +1,20 @@
-//! Which volumes belong in backups, and the age of the oldest in `pintle status` and the metrics.
+//! Which volumes belong in backups, and their ledger and age in `pintle status` and the metrics.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use pintle_backup::{Entry, Ledger, State};
 use pintle_kube_types::storage::{BACKUP_EXCLUDED, annotation};
-use pintle_metrics::server::VOLUME_BACKUP_TIME;
+use pintle_metrics::server::{BACKUP_CLAIMS, VOLUME_BACKUP_TIME};
 use pintle_proto::admin::{Check, Health};
+use pintle_util::reason::NO_BACKUP_YET;
 
+use super::ledger::{self, Basis, VOLUMES_OFF};
 use super::{Volume, VolumeBackups};
 
-const EXPORT_INTERVAL: Duration = Duration::from_secs(30);
+const EXPORT_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_SKEW_SECONDS: i64 = 300;
 
 impl VolumeBackups {
@@ -44,36 +48,89 @@ impl VolumeBackups {
             .collect()
     }
 
+    /// The ledger of the running cluster: a claim counts as saved if its last attempt succeeded.
+    pub(super) fn ledger(&self) -> Ledger {
+        let volumes = self.client.informer::<PersistentVolume>().list();
+        let claims = self.client.informer::<PersistentVolumeClaim>().list();
+        let basis = (self.config.volumes.as_ref()).map_or(Basis::Off, |_| Basis::Since(None));
+        ledger::derive(
+            &mut volumes.iter().map(Arc::as_ref),
+            &mut claims.iter().map(Arc::as_ref),
+            basis,
+        )
+    }
+
     pub(super) fn export(&self) {
         let oldest = self.included().iter().map(Volume::unprotected_since).min();
         VOLUME_BACKUP_TIME
             .with([])
             .set(oldest.unwrap_or_else(Timestamp::now).as_second());
+        let ledger = self.ledger();
+        let pending = ledger.claims.iter().filter(|it| is_pending(it)).count();
+        for (state, count) in [
+            ("saved", ledger.with(State::Saved).count()),
+            ("excluded", ledger.with(State::Excluded).count()),
+            ("failed", ledger.with(State::Failed).count() - pending),
+            ("pending", pending),
+        ] {
+            BACKUP_CLAIMS
+                .with([state])
+                .set(count.try_into().unwrap_or(i64::MAX));
+        }
     }
 
-    /// Keeps the metric current, if backups include volumes.
+    /// Keeps the metrics current, if backups include volumes.
     pub(crate) async fn measure(&self) {
         VOLUME_BACKUP_TIME.with([]).set(0);
-        while self.config.volumes.is_some() {
+        for state in ["saved", "excluded", "failed", "pending"] {
+            BACKUP_CLAIMS.with([state]).set(0);
+        }
+        // With any destination, the status reads the informers.
+        if self.config.key_file.is_some() {
             self.synced().await;
+        }
+        while self.config.volumes.is_some() {
             self.export();
             tokio::time::sleep(EXPORT_INTERVAL).await;
         }
     }
 
-    /// The line of `pintle status`, if backups include volumes.
+    /// The line of `pintle status`, if backups include volumes, or have a destination and leave out claims with data.
     pub(crate) fn status(&self, now: Timestamp) -> Option<Check> {
-        let (timeout, interval) = (self.config.volumes.as_ref()?.timeout, self.config.interval);
-        let limit =
-            (!interval.is_zero()).then(|| interval.saturating_add(timeout).saturating_mul(2));
-        let (health, detail, hint) = if self.client.informer::<PersistentVolume>().has_synced() {
-            assess(&self.included(), limit, now)
-        } else {
-            (
+        self.config.key_file.as_ref()?;
+        let (ledger, interval) = (self.ledger(), self.config.interval);
+        let is_listed = self.client.informer::<PersistentVolume>().has_synced()
+            && self.client.informer::<PersistentVolumeClaim>().has_synced();
+        let (health, detail, hint) = match &self.config.volumes {
+            None => {
+                let mut left_out = ledger
+                    .claims
+                    .iter()
+                    .filter(|it| it.reason.as_deref() == Some(VOLUMES_OFF));
+                let first = left_out.next()?;
+                (
+                    Health::Degraded,
+                    format!(
+                        "{} volumes with data are in no backup, such as {first}",
+                        1 + left_out.count()
+                    ),
+                    "set backup.volumes, or annotate the claims with backup.pintle.io/exclude=true",
+                )
+            }
+            Some(settings) if is_listed => {
+                let limit = interval.saturating_add(settings.timeout).saturating_mul(2);
+                assess(
+                    &self.included(),
+                    &ledger,
+                    (!interval.is_zero()).then_some(limit),
+                    now,
+                )
+            }
+            Some(_) => (
                 Health::Degraded,
                 "the volumes are not listed yet".to_owned(),
                 "try again",
-            )
+            ),
         };
         Some(Check {
             health: health.into(),
@@ -82,8 +139,14 @@ impl VolumeBackups {
     }
 }
 
+/// Whether a volume has not met a backup yet.
+fn is_pending(entry: &Entry) -> bool {
+    entry.state == State::Failed && entry.reason.as_deref() == Some(NO_BACKUP_YET.text())
+}
+
 fn assess(
     volumes: &[Volume],
+    ledger: &Ledger,
     limit: Option<Duration>,
     now: Timestamp,
 ) -> (Health, String, &'static str) {
@@ -105,6 +168,18 @@ fn assess(
         verdict = (
             Health::Degraded,
             "wait for the next backup, or run `pintle backup now`",
+        );
+    }
+    let mut failed = ledger.with(State::Failed).filter(|it| !is_pending(it));
+    if let Some(first) = failed.next() {
+        let (count, reason) = (
+            1 + failed.count(),
+            first.reason.as_deref().unwrap_or_default(),
+        );
+        details.push(format!("{count} failed, such as {first}: {reason}"));
+        verdict = (
+            Health::Degraded,
+            "fix the cause, then run `pintle backup now`",
         );
     }
     if volumes.iter().any(|it| age(it) < -MAX_SKEW_SECONDS) {

@@ -1,23 +1,49 @@
 //! A real API and destination, and nodes that only respond.
 
+mod ledger;
+
 use std::io;
+use std::path::Path;
 use std::time::SystemTime;
 
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
 use pintle_api::storage::key;
 use pintle_api::storage::value::Encoded;
 use pintle_api::stream::NodeStream;
-use pintle_backup::{Backups, Cluster, Keys, VolumesConfig};
+use pintle_backup::{Backup, Backups, Cluster, Keys, Ledger, VolumesConfig};
 use pintle_kube_types::Object;
 use pintle_kube_types::storage::{self, LOCAL_CREATED, LOCAL_DRIVER, LOCAL_NODE};
 use pintle_proto::admin::Health;
 use pintle_proto::node::{StreamData, StreamFrame};
 use pintle_store::{Op, Txn};
 use pintle_wait::until;
+use sha2::{Digest, Sha256};
 use tokio::sync::mpsc;
 
 use super::*;
 use crate::testing::TestApi;
+
+/// Stores a file under its hash unless it exists, as restic does, and returns that.
+fn store(repository: &Path, kind: &str, contents: &[u8]) -> String {
+    let (id, directory) = (hex::encode(Sha256::digest(contents)), repository.join(kind));
+    std::fs::create_dir_all(&directory).unwrap();
+    if !directory.join(&id).exists() {
+        std::fs::write(directory.join(&id), contents).unwrap();
+    }
+    id
+}
+
+/// Returns the snapshot's ID. Every snapshot of a volume has the same pack.
+fn upload(request: &VolumeTarget) -> String {
+    let repository = Path::new(&request.repository.as_ref().unwrap().location);
+    std::fs::write(repository.join("config"), "").unwrap();
+    for pack in &request.damaged_packs {
+        std::fs::remove_file(repository.join("data/00").join(pack)).unwrap();
+    }
+    store(repository, "data/00", b"rows");
+    store(repository, "snapshots", &rand::random::<[u8; 32]>())
+}
 
 /// A node's name selects its behaviour.
 #[derive(Default)]
@@ -29,12 +55,19 @@ impl NodeProxy for Nodes {
         let Target::Volume(request) = target else {
             panic!("unexpected stream")
         };
-        self.0.lock().push(request);
         let mut id = hex::encode(rand::random::<[u8; 32]>());
+        let is_upload = matches!(request.action(), Action::Backup | Action::Repair);
+        if is_upload && !["hung", "full", "old", "forgetful"].contains(&node) {
+            id = upload(&request);
+        }
+        self.0.lock().push(request);
         let mut status = json!({"status": "Success"});
         match node {
             "hung" => std::future::pending::<()>().await,
             "full" => status = json!({"code": 500, "message": "no\u{1b} space"}),
+            "large" if is_upload => {
+                status = json!({"code": 500, "message": "the backup destination is full: 1 MiB"})
+            }
             "old" => status = json!({"code": 400}),
             "wrong" => id = "-".repeat(ID_DIGITS),
             _ => {}
@@ -79,6 +112,14 @@ impl Cluster for Fixture {
 
     async fn before(&self, _: &BackupConfig) -> Result<(), String> {
         self.volumes.back_up().await
+    }
+
+    async fn reclaim(&self, kept: &[Backup]) {
+        self.volumes.reclaim(kept).await;
+    }
+
+    async fn record(&self, backup: &Backup) -> Result<Ledger, String> {
+        self.volumes.record(backup).await
     }
 
     async fn after(&self, _: &BackupConfig, kept: &[Backup]) -> Result<(), String> {
@@ -190,6 +231,7 @@ async fn a_snapshot_is_kept_while_a_backup_names_it() {
         ("full", ": no space"),
         ("old", "upgrade it"),
         ("wrong", "a snapshot ID"),
+        ("forgetful", "not in the destination"),
     ] {
         it.place("db", node).await;
         let error = it.back_up().await;
@@ -197,7 +239,7 @@ async fn a_snapshot_is_kept_while_a_backup_names_it() {
             error.contains("claim default/db") && error.ends_with(expected),
             "{error}"
         );
-        it.last_request(Action::Backup);
+        assert!(it.last_request(Action::Prune).contains(&first));
     }
     it.place("db", "a").await;
     for is_named in [true, false] {
@@ -227,7 +269,8 @@ async fn a_snapshot_is_kept_while_a_backup_names_it() {
 async fn an_unreadable_backup_stops_pruning() {
     let it = Fixture::new(60).await;
     it.place("db", "a").await;
-    std::fs::write(it.backups.now().await.unwrap().location, "damaged").unwrap();
+    let outcome = it.backups.now().await.unwrap();
+    std::fs::write(&outcome.location, "damaged").unwrap();
     it.volumes.references.lock().await.clear();
     assert!(it.back_up().await.starts_with("failed to prune"));
     it.last_request(Action::Backup);

@@ -69,6 +69,14 @@ pub static VOLUME_BACKUP_TIME: Family<Gauge, 0> = Family::new(
     Gauge::default,
 );
 
+/// All zero unless backups include volumes.
+pub static BACKUP_CLAIMS: Family<Gauge, 1> = Family::new(
+    "pintle_backup_claims",
+    "Claims by their state in the backup ledger",
+    ["state"],
+    Gauge::default,
+);
+
 /// After compression.
 pub static BACKUP_SIZE: Family<Gauge, 0> = Family::new(
     "pintle_backup_size_bytes",
@@ -126,6 +134,7 @@ pub fn register(registry: &mut Registry) {
     BACKUP_INTERVAL.register(registry);
     BACKUP_FAILED.register(registry);
     VOLUME_BACKUP_TIME.register(registry);
+    BACKUP_CLAIMS.register(registry);
     QUEUE_ADDS.register(registry);
     QUEUE_DEPTH.register(registry);
     QUEUE_WAIT.register(registry);

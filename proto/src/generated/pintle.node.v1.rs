@@ -277,6 +277,9 @@ pub struct NodeSettings {
         ::prost::alloc::string::String,
         ::prost::bytes::Bytes,
     >,
+    /// JSON: `dns` and `loadBalancerRanges` of the ClusterConfig's spec. Empty if unknown: the node keeps what it has.
+    #[prost(string, tag = "8")]
+    pub cluster_config: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `NodeSettings`.
 pub mod node_settings {
@@ -680,6 +683,14 @@ pub struct VolumeTarget {
     pub create: bool,
     #[prost(string, repeated, tag = "5")]
     pub snapshots: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// For a backup to a directory: the bytes that must stay free there. Servers that set it read the data back themselves.
+    #[prost(uint64, optional, tag = "10")]
+    pub keep_free: ::core::option::Option<u64>,
+    #[prost(string, repeated, tag = "11")]
+    pub damaged_packs: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// For pruning: also delete unfinished uploads, and use no further space.
+    #[prost(bool, tag = "12")]
+    pub reclaim: bool,
 }
 /// Nested message and enum types in `VolumeTarget`.
 pub mod volume_target {
@@ -702,6 +713,8 @@ pub mod volume_target {
         Prune = 2,
         /// Restores the only entry of `snapshots`, unless the volume has data.
         Restore = 3,
+        /// A backup that first rebuilds the index without `damaged_packs`, and so uploads their data again.
+        Repair = 10,
     }
     impl Action {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -714,6 +727,7 @@ pub mod volume_target {
                 Self::Backup => "ACTION_BACKUP",
                 Self::Prune => "ACTION_PRUNE",
                 Self::Restore => "ACTION_RESTORE",
+                Self::Repair => "ACTION_REPAIR",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -723,6 +737,7 @@ pub mod volume_target {
                 "ACTION_BACKUP" => Some(Self::Backup),
                 "ACTION_PRUNE" => Some(Self::Prune),
                 "ACTION_RESTORE" => Some(Self::Restore),
+                "ACTION_REPAIR" => Some(Self::Repair),
                 _ => None,
             }
         }

@@ -54,6 +54,8 @@ formats! {
     NODE_HOLDER = "nodeHolder", 1, "keys `/pintle/agents/`", FORMAT_FIELD;
     ADDONS = "addons", 1, "key `/pintle/addons`", FORMAT_FIELD;
     BACKUP_STATUS = "backupStatus", 1, "keys `/pintle/backup/`", FORMAT_FIELD;
+    BACKUP_LEDGER = "backupLedger", 1, "`CLUSTER_ID/ledgers/` in a backup destination", FORMAT_FIELD;
+    BACKUP_CHECKS = "backupChecks", 1, "`CLUSTER_ID/checks/` in a backup destination", FORMAT_FIELD;
     UPGRADE_STATE = "upgradeState", 1, "key `/pintle/upgrade/state`", "none: protobuf, which only gains fields";
     VOLUME_BACKUP = "volumeBackup", 1, "annotation `backup.pintle.io/last`", FORMAT_FIELD;
     GANG_PROGRESS = "gangProgress", 1, "annotation `scheduling.pintle.io/progress`", FORMAT_FIELD;

@@ -44,12 +44,14 @@ reasons! {
     VOLUME_FAILED = r#"{operation} failed for volume "{name}" "#;
     NO_CONFIG_ITEM = "references non-existent config key: {key}";
     NO_SECRET_ITEM = "references non-existent secret key: {key}";
+    BACKUP_DESTINATION_FULL = "the backup destination is full: {why}";
 
     // The agent: networks
     INVALID_ANNOTATION = "invalid annotation {key}: {why}";
     INVALID_BANDWIDTH = "reading pod bandwidth annotations: {why}";
     NETWORK_FAILED = r#"NetworkAttachmentDefinition "{name}""#;
     NO_NETWORK = r#"NetworkAttachmentDefinition "{name}" not found"#;
+    NETWORK_NOT_SHARED = r#"NetworkAttachmentDefinition "{name}" does not exist, or its annotation pintle.io/shared-with does not list namespace "{namespace}""#;
     NO_NETWORK_DEVICE = r#"NetworkAttachmentDefinition "{name}": each attachment needs a device of "{resource}" in a container's resources.limits"#;
     PLUGIN_FAILED = r#"plugin type="{plugin}" failed ({command}): {why}"#;
     NO_PLUGIN = "not found in {directories}";
@@ -84,6 +86,7 @@ reasons! {
     NEEDED_BY_OTHERS = "the pod's other requests need the matching devices that are free";
 
     // Controllers
+    NO_BACKUP_YET = "it has no backup yet";
     COMBINED = "(combined from similar events): {message}";
     CREATE_FAILED = "Error creating: {why}";
     CREATE_JOB_FAILED = "Error creating job: {why}";

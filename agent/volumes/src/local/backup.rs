@@ -31,10 +31,10 @@ impl Local {
         let (this, runtime, cancel) = (self.clone(), Handle::current(), CancellationToken::new());
         let _cancel_on_drop = cancel.clone().drop_guard();
         blocking(move || match (request.action(), &request.snapshots[..]) {
-            (Action::Backup, []) => this.back_up(&request, &runtime, &cancel),
+            (Action::Backup | Action::Repair, []) => this.back_up(&request, &runtime, &cancel),
             (Action::Prune, kept) => {
-                let (_turn, restic) = this.restic("backup", &request, cancel)?;
-                restic.prune(kept)?;
+                let (_turn, restic) = this.restic_for_backup(&request, cancel)?;
+                restic.prune(kept, request.reclaim)?;
                 Ok(String::new())
             }
             (Action::Restore, [snapshot]) => this.restore(&request, snapshot),
@@ -73,6 +73,29 @@ impl Local {
         Ok((turn, Restic::new(repository, path, cancel)?))
     }
 
+    /// Each volume has a turn of its own, so that one that hangs holds up no other. The server paces them.
+    fn restic_for_backup(
+        &self,
+        request: &VolumeTarget,
+        cancel: CancellationToken,
+    ) -> Result<(Held, Restic), PluginError> {
+        // The caches of an agent that crashed.
+        let caches = fs::read_dir(self.store.root().with_file_name("agent/restic"));
+        for entry in caches.into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if name.starts_with("backup")
+                && let Some(_held) = self.locks.try_lock(vec![format!("agent/restic/{name}")])
+                && let Err(error) = pintle_host::remove::tree(&entry.path())
+            {
+                tracing::warn!(%error, "failed to delete restic's cache");
+            }
+        }
+        let purpose = format!("backup-{}", request.volume);
+        let (turn, mut restic) = self.restic(&purpose, request, cancel)?;
+        restic.keep_free(request.keep_free.unwrap_or_default());
+        Ok((turn, restic))
+    }
+
     fn back_up(
         &self,
         request: &VolumeTarget,
@@ -80,17 +103,25 @@ impl Local {
         cancel: &CancellationToken,
     ) -> Result<String, PluginError> {
         let name = &request.volume;
-        let (_turn, restic) = self.restic("backup", request, cancel.clone())?;
+        let (_turn, restic) = self.restic_for_backup(request, cancel.clone())?;
+        let is_repair = request.action() == Action::Repair;
         // First, so that no pod is frozen for a backup that cannot be stored.
         restic.prepare(request.create)?;
         let capture = runtime.block_on(cancel.run_until_cancelled(self.capture(name)));
         let capture = capture.ok_or_else(|| PluginError::Failed("cancelled".to_owned()))??;
+        // Only now: without a copy of the volume, a damaged repository is still the best there is.
+        if is_repair {
+            restic.drop_damaged(&request.damaged_packs)?;
+        }
         let snapshot = restic.back_up(capture.path(), &self.node_name);
         drop(capture);
         // Waits until it is deleted: the next volume's copy may need the space.
         drop(self.locks.lock(vec![Lock::Capture.of(name)]));
         let snapshot = snapshot?;
-        restic.check()?;
+        if is_repair {
+            restic.replace_incomplete()?;
+        }
+        restic.check(request.keep_free.is_none())?;
         Ok(snapshot)
     }
 

@@ -116,11 +116,56 @@ fn a_hung_command_is_killed() {
     restic.cancel.cancel();
     assert!(
         restic
-            .check()
+            .check(true)
             .unwrap_err()
             .to_string()
             .contains("cancelled")
     );
+}
+
+#[test]
+fn an_upload_that_fills_the_disk_leaves_nothing_behind() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().join("repository");
+    for kind in ["data/00", "index"] {
+        fs::create_dir_all(root.join(kind)).unwrap();
+    }
+    let exists = |file: &str| root.join(file).exists();
+    for file in ["data/00/old", "data/00/a-tmp-1"] {
+        fs::write(root.join(file), "").unwrap();
+    }
+    let body = r#"[ $1 = backup ] || exit 0; cd "$RESTIC_REPOSITORY"; touch data/00/new index/new
+        [ -e full ] && echo "write $RESTIC_REPOSITORY/data/00/b: no space left on device" >&2; exit 1"#;
+    let repository = ResticRepository {
+        location: root.display().to_string(),
+        ..s3()
+    };
+    let mut restic = fake(dir.path(), "0.18.0", body, repository).unwrap();
+    restic.prepare(false).unwrap();
+    assert!(!exists("data/00/a-tmp-1"));
+
+    fs::write(root.join("full"), "").unwrap();
+    let error = restic.back_up(dir.path(), "node").unwrap_err().to_string();
+    assert!(BACKUP_DESTINATION_FULL.parse(&error).is_some(), "{error}");
+    assert!(exists("data/00/old") && !exists("data/00/new") && !exists("index/new"));
+
+    // After any other failure, the next backup continues the upload.
+    fs::remove_file(root.join("full")).unwrap();
+    restic.back_up(dir.path(), "node").unwrap_err();
+    assert!(exists("data/00/new"));
+    restic.keep_free(u64::MAX);
+    assert!(matches!(restic.prepare(false), Err(ResticError::Full(_))));
+}
+
+#[test]
+fn what_a_repair_has_left_of_a_kept_snapshot_stays() {
+    let all: Vec<Snapshot> = serde_json::from_str(
+        r#"[{"id": "a", "time": "2020-01-01T00:00:00Z"},
+            {"id": "rest", "original": "b", "time": "2021-01-01T00:00:00Z"},
+            {"id": "c", "time": "2022-01-01T00:00:00Z"}]"#,
+    )
+    .unwrap();
+    assert_eq!(expired(&all, &["b".into(), "c".into()]), ["a"]);
 }
 
 proptest! {
@@ -129,6 +174,7 @@ proptest! {
         let snapshot = |(id, (year, _)): (usize, &(i32, bool))| Snapshot {
             id: id.to_string(),
             time: Time(format!("202{year}-01-01T00:00:00.5+02:00").parse().unwrap()),
+            original: None,
         };
         let all: Vec<_> = history.iter().enumerate().map(snapshot).collect();
         let kept = (0..all.len()).filter(|id| history[*id].1);

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use pintle_util::atomic::{self, Durability};
-use rustix::fs::{Advice, fadvise, fstatvfs};
+use rustix::fs::{Advice, StatVfs, fadvise, fstatvfs};
 
 use super::{Checked, Contents, Listing, Storage};
 
@@ -94,11 +94,18 @@ fn create(directory: &Path) -> io::Result<()> {
     }
 }
 
+/// The bytes that a backup leaves free. Some FUSE file systems report no size, and get no reserve.
+pub(crate) fn reserve(stats: &StatVfs) -> u64 {
+    let size = stats.f_blocks.saturating_mul(stats.f_frsize);
+    (size / 100 * RESERVE_PERCENT).min(MAX_RESERVE)
+}
+
 fn check_space(file: &File, bytes: u64) -> io::Result<()> {
     let stats = fstatvfs(file)?;
-    let [size, free] = [stats.f_blocks, stats.f_bavail].map(|it| it.saturating_mul(stats.f_frsize));
-    // Some FUSE file systems report no size, and get no reserve.
-    let reserve = (size / 100 * RESERVE_PERCENT).min(MAX_RESERVE);
+    let (free, reserve) = (
+        stats.f_bavail.saturating_mul(stats.f_frsize),
+        reserve(&stats),
+    );
     if free.saturating_sub(bytes) < reserve {
         let message = format!(
             "it would leave less than {} MiB of the file system free",

@@ -3,7 +3,8 @@
 use pintle_kube_types::Quantity;
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::storage::{
-    BETA_CLASS, LOCAL_NODE, NO_PROVISIONER, RESTORE_REQUESTED, SELECTED_NODE,
+    BACKUP_EXCLUDED, BACKUP_FAILURE, BETA_CLASS, LOCAL_NODE, NO_PROVISIONER, RESTORE_REQUESTED,
+    SELECTED_NODE,
 };
 use pintle_util::reason;
 
@@ -103,10 +104,16 @@ async fn missing_node(inquiry: &mut Inquiry<'_>, claim: &Document) -> Option<Cau
 pub(super) async fn claim(inquiry: &mut Inquiry<'_>, claim: &Document) -> Finding {
     let volume = text(&claim["spec"]["volumeName"]);
     match text(&claim["status"]["phase"]) {
-        "Bound" => Finding::new(
-            format!("Bound to volume {volume}"),
-            expansion(inquiry, claim).await,
-        ),
+        "Bound" => {
+            let causes = [
+                expansion(inquiry, claim).await,
+                backup(inquiry, claim).await,
+            ];
+            Finding::new(
+                format!("Bound to volume {volume}"),
+                causes.into_iter().flatten(),
+            )
+        }
         "Lost" => {
             let summary = format!("the claim has lost its volume {volume}");
             let cause = Cause::problem(Code::VolumeFailed, summary)
@@ -122,6 +129,39 @@ pub(super) async fn claim(inquiry: &mut Inquiry<'_>, claim: &Document) -> Findin
             Finding::new("Pending", causes)
         }
     }
+}
+
+/// A bound claim that backups should protect and do not.
+async fn backup(inquiry: &mut Inquiry<'_>, claim: &Document) -> Option<Cause> {
+    let name = claim["spec"]["volumeName"].as_str()?;
+    let cause = match inquiry
+        .get(&Resource::PERSISTENT_VOLUME, "", name, Need::Detail)
+        .await
+    {
+        Lookup::Found(volume) => unprotected(&volume)?,
+        Lookup::Missing => return None,
+        // A tenant cannot read volumes, and an Event may predate a backup that succeeded.
+        Lookup::NotChecked => {
+            let events = inquiry.events(claim, Need::Detail).await;
+            let event = events.iter().find(|it| it.reason == "VolumeBackupFailed")?;
+            Cause::note(Code::NotBackedUp, "a recent backup of the claim failed")
+                .fact(event.describe())
+        }
+    };
+    let exclude = claim.kubectl("annotate", &[&format!("{BACKUP_EXCLUDED}=true")]);
+    Some(cause.step("If the claim needs no backup, exclude it", exclude))
+}
+
+fn unprotected(volume: &Document) -> Option<Cause> {
+    let why = volume["metadata"]["annotations"][BACKUP_FAILURE].as_str()?;
+    if why == reason::NO_BACKUP_YET.text() {
+        let cause = Cause::note(Code::NotBackedUp, "the volume has no backup yet");
+        return Some(
+            cause.advise("Wait for the next backup, or run `pintle backup now` on a server"),
+        );
+    }
+    let cause = Cause::problem(Code::NotBackedUp, "backups do not protect the volume").fact(why);
+    Some(cause.advise("Fix the cause, then run `pintle backup now` on a server"))
 }
 
 /// A bound claim that is smaller than it requests, after a failed attempt to expand it.
@@ -297,7 +337,9 @@ pub(super) async fn volume(inquiry: &mut Inquiry<'_>, volume: &Document) -> Find
                 volume.kubectl("patch", &patch),
             )
         }
-        _ => return Finding::new(phase, None),
+        // A survey reports it for the claim.
+        _ if inquiry.is_survey() => return Finding::new(phase, None),
+        _ => return Finding::new(phase, unprotected(volume)),
     };
     Finding::new(phase, [cause])
 }

@@ -36,6 +36,26 @@ fn a_claim_may_wait_for_its_consumer() {
 }
 
 #[test]
+fn a_claim_that_backups_do_not_protect_has_a_problem() {
+    let fake = cluster(&[
+        "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data}, spec: {volumeName: disk}, status: {phase: Bound}}",
+    ]);
+    let annotate = |annotations: &str| {
+        fake.apply(&format!(
+            "{{apiVersion: v1, kind: PersistentVolume, metadata: {{name: disk, annotations: {{{annotations}}}}}}}"
+        ));
+    };
+    let claim = "persistentvolumeclaim/data";
+    annotate("backup.pintle.io/failure: the node disconnected");
+    let parts = ["the node disconnected", "backup.pintle.io/exclude=true"];
+    problem(&fake, claim, &[Code::NotBackedUp], &parts);
+    annotate("backup.pintle.io/failure: it has no backup yet");
+    healthy(&fake, claim, &[Code::NotBackedUp]);
+    annotate("");
+    healthy(&fake, claim, &[]);
+}
+
+#[test]
 fn a_volume_on_a_deleted_node_leads_to_its_backup() {
     let fake = cluster(&[
         "{apiVersion: v1, kind: PersistentVolume, metadata: {name: disk, annotations: {local.pintle.io/node: gone}}}",

@@ -1,0 +1,160 @@
+//! Derives the ledger from claims and volumes: those in a backup, or those of the running cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use pintle_api::storage::key;
+use pintle_api::storage::value::Encoded;
+use pintle_backup::{Backup, BackupError, Entry, History, Ledger, Repository, State};
+use pintle_client::from_object;
+use pintle_kube_types::snapshot::is_snapshot;
+use pintle_kube_types::storage::{self, BACKUP_EXCLUDED};
+use pintle_store::StoreError;
+use pintle_util::reason::NO_BACKUP_YET;
+
+use super::Volume;
+
+/// The reason of a claim with data if backups hold only the state.
+pub const VOLUMES_OFF: &str = "backup.volumes is not set";
+const ANNOTATED: &str = "the claim has the annotation backup.pintle.io/exclude";
+const OTHER_DRIVER: &str = "only volumes of the built-in class can be saved; back it up otherwise, \
+    and annotate the claim with backup.pintle.io/exclude=true";
+
+/// Which snapshots count as saved.
+#[derive(Clone, Copy)]
+pub(super) enum Basis<'a> {
+    /// None: backups hold only the state.
+    Off,
+    /// Those with these IDs.
+    Taken(&'a BTreeSet<String>),
+    /// Those that began at this time or later, or all.
+    Since(Option<Timestamp>),
+}
+
+/// The ledger of a backup. Without a stored copy, as in 0.3.0, it downloads the backup, and a snapshot counts as saved
+/// if it is newer than the backup before. Blocks.
+pub fn ledger_of(repository: &Repository, backup: &Backup) -> Result<Ledger, BackupError> {
+    if let Some(ledger) = repository.stored_ledger(backup)? {
+        return Ok(ledger);
+    }
+    let history = History::of(repository, backup)?;
+    let basis = if history.has_volumes {
+        Basis::Since(history.previous)
+    } else {
+        Basis::Off
+    };
+    of_backup(repository, backup, basis)
+}
+
+/// Downloads the backup. Blocks.
+pub(super) fn of_backup(
+    repository: &Repository,
+    backup: &Backup,
+    basis: Basis<'_>,
+) -> Result<Ledger, BackupError> {
+    let prefixes = ["persistentvolumes", "persistentvolumeclaims"].map(|it| key::resource("", it));
+    let is_wanted = |key: &[u8]| prefixes.iter().any(|it| key.starts_with(it.as_bytes()));
+    let invalid = || BackupError::Corrupt {
+        location: repository.location(backup),
+        reason: "failed to decode a claim or volume".to_owned(),
+    };
+    let (mut volumes, mut claims) = (Vec::new(), Vec::new());
+    for (key, value) in repository.select(backup, &is_wanted)? {
+        let object = Encoded::from_stored(value).and_then(|it| it.object()).ok();
+        let object = object.ok_or_else(invalid)?;
+        if key.starts_with(prefixes[0].as_bytes()) {
+            volumes.push(from_object(&object).ok().ok_or_else(invalid)?);
+        } else {
+            claims.push(from_object(&object).ok().ok_or_else(invalid)?);
+        }
+    }
+    // Pruning goes by the ledger, which would not name such a volume's snapshot.
+    let mut built_in = volumes.iter().filter_map(Volume::of);
+    (built_in.try_for_each(|it| it.format)).map_err(StoreError::from)?;
+    Ok(derive(&mut volumes.iter(), &mut claims.iter(), basis))
+}
+
+pub(super) fn derive(
+    volumes: &mut dyn Iterator<Item = &PersistentVolume>,
+    claims: &mut dyn Iterator<Item = &PersistentVolumeClaim>,
+    basis: Basis<'_>,
+) -> Ledger {
+    let mut is_excluded = BTreeMap::new();
+    for PersistentVolumeClaim { metadata, .. } in claims {
+        let annotated = storage::annotation(metadata, BACKUP_EXCLUDED) == Some("true");
+        let key = claim_key(metadata.namespace.as_deref(), metadata.name.as_deref());
+        is_excluded.extend(key.map(|it| (it, annotated)));
+    }
+    let mut entries = Vec::new();
+    for object in volumes.filter(|it| !is_snapshot(it)) {
+        let (claim, volume) = (bound_claim(object), Volume::of(object));
+        if claim.is_none() && volume.is_none() {
+            continue;
+        }
+        let node = storage::local_node(object);
+        let (state, reason) = match &volume {
+            _ if claim.as_ref().and_then(|it| is_excluded.remove(it)) == Some(true) => {
+                (State::Excluded, Some(ANNOTATED.to_owned()))
+            }
+            None if node.is_some() => (State::Excluded, Some("it has no data yet".to_owned())),
+            _ if matches!(basis, Basis::Off) => (State::Excluded, Some(VOLUMES_OFF.to_owned())),
+            None => (State::Failed, Some(OTHER_DRIVER.to_owned())),
+            Some(volume) => match failure(volume, basis) {
+                None => (State::Saved, None),
+                reason => (State::Failed, reason),
+            },
+        };
+        entries.push(Entry {
+            claim,
+            volume: object.metadata.name.clone(),
+            node: node.map(str::to_owned),
+            state,
+            reason,
+            saved: volume.and_then(|it| it.saved),
+        });
+    }
+    entries.extend(is_excluded.into_keys().map(|claim| Entry {
+        claim: Some(claim),
+        volume: None,
+        node: None,
+        state: State::Excluded,
+        reason: Some("it has no volume".to_owned()),
+        saved: None,
+    }));
+    entries.sort_by(|a, b| (&a.claim, &a.volume).cmp(&(&b.claim, &b.volume)));
+    Ledger { claims: entries }
+}
+
+fn claim_key(namespace: Option<&str>, name: Option<&str>) -> Option<String> {
+    Some(format!("{}/{}", namespace?, name?))
+}
+
+fn bound_claim(volume: &PersistentVolume) -> Option<String> {
+    let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
+    let is_bound = volume.status.as_ref()?.phase.as_deref() == Some("Bound");
+    claim_key(claim.namespace.as_deref(), claim.name.as_deref()).filter(|_| is_bound)
+}
+
+/// Why a built-in volume with data does not count as saved.
+fn failure(volume: &Volume, basis: Basis<'_>) -> Option<String> {
+    if let Err(newer) = volume.format {
+        return Some(newer.to_string());
+    }
+    // A server of 0.3.0 saves a volume and leaves the annotation.
+    let noted = volume.failure.clone();
+    if let Some(reason) = noted.filter(|it| it != NO_BACKUP_YET.text()) {
+        return Some(reason);
+    }
+    let Some(saved) = &volume.saved else {
+        return Some(NO_BACKUP_YET.text().to_owned());
+    };
+    let is_current = match basis {
+        Basis::Off => false,
+        Basis::Taken(ids) => ids.contains(&saved.snapshot),
+        Basis::Since(time) => time.is_none_or(|it| saved.time >= it),
+    };
+    // Until its restore ends, a volume has nothing that its snapshot lacks.
+    (!is_current && !volume.is_restoring)
+        .then(|| format!("only its snapshot of {:.0} is saved", saved.time))
+}

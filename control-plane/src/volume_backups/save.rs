@@ -1,0 +1,236 @@
+//! Saves the volumes before a backup reads the state, and draws up its ledger afterwards.
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+use pintle_backup::{Backup, Ledger, Repository, Saved, Scrub};
+use pintle_kube_types::storage::BACKUP_FAILURE;
+use pintle_proto::node::volume_target::Action;
+use pintle_util::error::chain;
+use pintle_util::reason::BACKUP_DESTINATION_FULL;
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::ledger::{self, Basis};
+use super::pacing::for_each;
+use super::record::LAST_BACKUP;
+use super::{CONNECT_GRACE, Round, Volume, VolumeBackups, VolumeError};
+
+/// How S3 services say that a bucket or their disk is full, in lower case.
+const S3_FULL: [&str; 3] = ["quota", "minimum free", "insufficient storage"];
+
+// Nodes report failures as text, and much of it is restic's.
+impl VolumeError {
+    fn is_full(&self) -> bool {
+        matches!(self, Self::Node(text) if BACKUP_DESTINATION_FULL.is_in(text)
+            || S3_FULL.iter().any(|it| text.to_lowercase().contains(it)))
+    }
+
+    fn is_failed_check(&self) -> bool {
+        matches!(self, Self::Node(text) if text.starts_with("restic check failed")
+            && text.contains("repository contains errors"))
+    }
+
+    /// Whether the node is absent or slow, so that its upload may still be continued.
+    fn is_interruption(&self) -> bool {
+        match self {
+            Self::Timeout | Self::Disconnected | Self::NotConnected(_) => true,
+            Self::Node(text) => text.contains("without progress"),
+            _ => false,
+        }
+    }
+}
+
+impl VolumeBackups {
+    /// Backs up every volume. One that fails keeps its previous snapshot, and gets the reason as an annotation.
+    pub(crate) async fn back_up(&self) -> Result<(), String> {
+        let Some(settings) = &self.config.volumes else {
+            return Ok(());
+        };
+        *self.round.lock() = Round::default();
+        let failed = |error| format!("failed to back up the volumes: {}", chain(&error));
+        let mut due = self.due().await.map_err(failed)?;
+        let (deadline, patience) = (
+            Instant::now() + settings.timeout,
+            Instant::now() + CONNECT_GRACE,
+        );
+        let save = |volume| self.save(volume, patience);
+        let known: BTreeSet<_> = due.iter().map(|it| it.name.clone()).collect();
+        let mut failures = for_each(due, deadline, &save).await;
+
+        // Leftovers, or a larger volume on another node, may have taken the space. So each gets a turn alone.
+        let full: Vec<_> = failures.extract_if(.., |(_, it)| it.is_full()).collect();
+        if !full.is_empty() {
+            let kept = self.at_destination(|it, cluster| it.list(Some(cluster)));
+            if let Ok(kept) = kept.await {
+                self.reclaim(&kept).await;
+            }
+        }
+        for (volume, error) in full {
+            if Instant::now() < deadline {
+                failures.extend(for_each(vec![volume], deadline, &save).await);
+            } else {
+                failures.push((volume, error));
+            }
+        }
+        // Those that got their first data meanwhile. If this fails, the ledger lists them as failed.
+        due = self.due().await.unwrap_or_default();
+        due.retain(|it| !known.contains(&it.name));
+        failures.extend(for_each(due, deadline, &save).await);
+
+        for (volume, error) in failures {
+            self.fail(&volume, &error).await;
+        }
+        Ok(())
+    }
+
+    /// Draws up the ledger of a new backup from the objects in it, and stores it.
+    pub(crate) async fn record(&self, backup: &Backup) -> Result<Ledger, String> {
+        let (backup, is_on) = (backup.clone(), self.config.volumes.is_some());
+        let taken: BTreeSet<_> = (self.round.lock().saved.values())
+            .map(|it| it.snapshot.clone())
+            .collect();
+        let recorded = self.at_destination(move |repository, _| {
+            let basis = if is_on {
+                Basis::Taken(&taken)
+            } else {
+                Basis::Off
+            };
+            let ledger = ledger::of_backup(repository, &backup, basis)?;
+            if let Err(error) = repository.store_ledger(&backup, &ledger) {
+                // Its readers derive it from the backup.
+                tracing::warn!(error = chain(&error), "failed to store a backup's ledger");
+            }
+            Ok(ledger)
+        });
+        (recorded.await).map_err(|error| format!("failed to draw up the ledger: {}", chain(&error)))
+    }
+
+    async fn due(&self) -> Result<Vec<Volume>, VolumeError> {
+        // A destination that is down fails once, not for each volume.
+        self.at_destination(Repository::list_restic).await?;
+        let mut volumes = self.list_all().await?;
+        for volume in &volumes {
+            if volume.saved.is_some()
+                && !volume.is_restoring
+                && self.is_excluded(volume)
+                && let Err(error) = self.annotate(volume, LAST_BACKUP, None).await
+            {
+                tracing::warn!(%volume, %error, "failed to release the snapshot of an excluded claim");
+            }
+        }
+        volumes.retain(|it| self.is_included(it) && !it.is_restoring);
+        // A huge volume must not use up the time of the others.
+        volumes.sort_by_key(|it| it.capacity);
+        Ok(volumes)
+    }
+
+    async fn fail(&self, volume: &Volume, error: &VolumeError) {
+        if self.current(&volume.name).is_none() {
+            return;
+        }
+        if error.is_interruption() {
+            self.round.lock().interrupted.insert(volume.name.clone());
+        }
+        self.report("VolumeBackupFailed", "back up", volume, error);
+        // Without the annotation the ledger still says failed, with a vaguer reason.
+        if let Err(error) = self
+            .annotate(volume, BACKUP_FAILURE, Some(chain(error)))
+            .await
+        {
+            tracing::warn!(%volume, %error, "failed to record why a volume was not saved");
+        }
+    }
+
+    async fn save(&self, volume: Volume, patience: Instant) -> Result<(), VolumeError> {
+        volume.format?;
+        let mut attempt = self.attempt(&volume, patience).await;
+        if matches!(attempt, Err(VolumeError::Damaged)) {
+            attempt = self.attempt(&volume, patience).await;
+        }
+        let saved = attempt?;
+        let annotations = json!({LAST_BACKUP: json!(saved).to_string(), BACKUP_FAILURE: null});
+        let metadata = json!({"uid": volume.uid, "annotations": annotations});
+        self.patch(&volume.name, metadata).await?;
+        self.round.lock().saved.insert(volume.name, saved);
+        Ok(())
+    }
+
+    /// Repairs the repository if it is marked as damaged, saves the volume, and reads the new data back.
+    async fn attempt(&self, volume: &Volume, patience: Instant) -> Result<Saved, VolumeError> {
+        let (repository, mut request) = self.request(Action::Backup, volume, None)?;
+        let prepared = self.at_repository(&repository, move |it, cluster, name| {
+            request.create = it.prepare_restic(cluster, name)?;
+            request.keep_free = Some(it.keep_free(cluster)?);
+            if it.damaged(cluster)?.contains(name) {
+                request.set_action(Action::Repair);
+                request.damaged_packs = it.prepare_repair(cluster, name)?;
+            }
+            Ok(request)
+        });
+        let request = prepared.await?;
+        let (is_repair, time) = (request.action() == Action::Repair, Timestamp::now());
+        let snapshot = match self.call(volume, request, patience).await {
+            Ok(snapshot) => snapshot.ok_or(VolumeError::Response)?,
+            Err(error @ VolumeError::Node(_)) if !error.is_full() && !error.is_interruption() => {
+                return Err(self.diagnose(&repository, error, is_repair).await);
+            }
+            Err(error) => return Err(error),
+        };
+        let scrub = if is_repair {
+            Scrub::Repaired
+        } else {
+            Scrub::Sample
+        };
+        let checked = self.at_repository(&repository, move |it, cluster, name| {
+            let damaged = it.scrub(cluster, name, scrub, Timestamp::now())?;
+            Ok((damaged, it.snapshots(cluster, name)?))
+        });
+        let (damaged, snapshots) = checked.await?;
+        if !damaged.is_empty() {
+            self.warn_of_damage(volume, &damaged[0]);
+            return Err(VolumeError::Damaged);
+        }
+        if !snapshots.contains(&snapshot) {
+            return Err(VolumeError::NotStored);
+        }
+        if is_repair {
+            let message = format!("Repaired the backups of {volume} from the live volume");
+            let regarding = volume.regarding.clone();
+            self.events
+                .record(regarding, "Normal", "VolumeBackupRepaired", message);
+        }
+        Ok(Saved {
+            repository,
+            snapshot,
+            time,
+        })
+    }
+
+    /// Finds out whether damage made restic fail.
+    async fn diagnose(&self, repository: &str, error: VolumeError, is_repair: bool) -> VolumeError {
+        if is_repair {
+            return VolumeError::Repair(Box::new(error));
+        }
+        let is_reported = error.is_failed_check();
+        let is_damaged = self.at_repository(repository, move |it, cluster, name| {
+            if is_reported {
+                return it.mark_damaged(cluster, name).map(|()| true);
+            }
+            let damaged = it.scrub(cluster, name, Scrub::Sample, Timestamp::now())?;
+            Ok(!damaged.is_empty())
+        });
+        match is_damaged.await {
+            Ok(true) => VolumeError::Damaged,
+            Ok(false) | Err(_) => error,
+        }
+    }
+
+    fn warn_of_damage(&self, volume: &Volume, file: &str) {
+        let message = format!("the file {file} in the backups of {volume} is damaged");
+        tracing::warn!("{message}");
+        let regarding = volume.regarding.clone();
+        self.events
+            .record(regarding, "Warning", "VolumeBackupDamaged", message);
+    }
+}
