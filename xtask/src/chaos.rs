@@ -1,10 +1,11 @@
 //! `cargo xtask chaos`: three servers and two workers under a seeded schedule of faults. See docs/chaos.md.
 //!
 //! A `trial` injects the `faults` of a `schedule` into a `cluster`, while `client`s record what they observe. Each of
-//! the `invariants` then judges its part of that record.
+//! the `invariants` then judges its part of that record. After that, backups go to a faulty `destination`.
 
 mod client;
 mod cluster;
+mod destination;
 mod equipment;
 mod faults;
 mod invariants;
@@ -38,6 +39,9 @@ pub(crate) struct Options {
     /// Only these kinds of faults
     #[arg(long, value_name = "KIND,…", value_delimiter = ',')]
     kinds: Vec<Kind>,
+    /// Only the faults of the backup destination, which --kinds leaves out
+    #[arg(long, conflicts_with = "kinds")]
+    backups: bool,
     /// Seeds that run side by side
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     jobs: u8,
@@ -86,7 +90,7 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
         ("kubectl", "kubernetes-client"),
     ])?;
     let current = crate::binary(workspace, options.pintle)?;
-    let upgrades = seeds.clone().any(|it| plan(it)[0].kind == Kind::Upgrade);
+    let upgrades = !options.backups && seeds.clone().any(|it| plan(it)[0].kind == Kind::Upgrade);
     let build_driver = || build::example(workspace, "pintle", "dra-driver");
     let find = |file: &Path| {
         file.canonicalize()
@@ -96,6 +100,7 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
         current: find(&current)?,
         dra_driver: find(&options.dra_driver.map_or_else(build_driver, Ok)?)?,
         routers: setup::routers(workspace)?,
+        restic: crate::peers::restic(workspace)?,
         released: upgrades
             .then(|| released::binary(workspace, &released::LAST))
             .transpose()?,
@@ -110,7 +115,14 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
             scope.spawn(|| {
                 while let Some(seed) = next() {
                     let dir = target_dir(workspace).join(format!("chaos/{seed}"));
-                    if let Err(error) = trial::run(seed, &plan(seed), &programs, &dir) {
+                    let mut outcome = Ok(());
+                    if !options.backups {
+                        outcome = trial::run(seed, &plan(seed), &programs, &dir);
+                    }
+                    if options.kinds.is_empty() {
+                        outcome = outcome.and(destination::run(seed, &programs, &dir));
+                    }
+                    if let Err(error) = outcome {
                         println!("seed {seed} FAILED: {error:#}; see {}", dir.display());
                         lock(&failed).push(seed);
                     }

@@ -62,15 +62,28 @@ pub(crate) fn coredns(workspace: &Path) -> Result<PathBuf> {
     Ok(program)
 }
 
+/// The directory of conda-forge's restic, which is installed on first use.
+pub(crate) fn restic(workspace: &Path) -> Result<PathBuf> {
+    let dir = target_dir(workspace).join("tools/restic");
+    if !dir.join("bin/restic").exists() {
+        setup::conda(&dir, "restic")?;
+    }
+    Ok(dir.join("bin"))
+}
+
 /// Installs the programs of the restore drill.
 pub(crate) fn backup_tools(workspace: &Path) -> Result<()> {
-    for (package, program) in [("restic", "bin/restic"), ("seaweedfs", "bin/weed")] {
+    for (package, program) in [
+        ("restic", "bin/restic"),
+        ("seaweedfs", "bin/weed"),
+        ("rclone", "bin/rclone"),
+    ] {
         let dir = target_dir(workspace).join("tools").join(package);
         if !dir.join(program).exists() {
             setup::conda(&dir, package)?;
         }
     }
-    setup::require(&[("openssl", "openssl")])
+    setup::require(&[("openssl", "openssl"), ("curl", "curl")])
 }
 
 /// The path of a program of a Debian package, which is unpacked on first use. Installing a server's package would

@@ -29,6 +29,8 @@ pub(crate) struct Programs {
     pub(crate) dra_driver: PathBuf,
     /// The directory that BIRD is unpacked in.
     pub(crate) routers: PathBuf,
+    /// The directory that has restic.
+    pub(crate) restic: PathBuf,
 }
 
 pub(crate) struct Node {

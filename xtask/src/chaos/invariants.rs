@@ -1,6 +1,7 @@
 //! The record of a seed. Each module has one invariant: the clients that observe it, and a pure `check` of their
 //! observations. A check returns what it counted, and fails if nothing was observed.
 
+pub(super) mod backups;
 pub(super) mod bystanders;
 pub(super) mod convergence;
 pub(super) mod devices;
