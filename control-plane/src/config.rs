@@ -18,6 +18,7 @@ use pintle_kube_types::cidr::{self, IpNet, Ipv4Net};
 use pintle_kube_types::cluster_config::OutOfRange;
 pub use pintle_kube_types::cluster_config::{Scoring, Spec as ClusterSpec};
 use pintle_kube_types::cluster_dns::ClusterDns;
+pub use pintle_kube_types::dns_rules;
 use pintle_store::{KeepMemory, WriteOut};
 
 use crate::cidr::ClusterCidr;

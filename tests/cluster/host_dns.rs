@@ -1,4 +1,4 @@
-//! Cluster DNS beside other resolvers on the host, and behind a link-local one.
+//! Cluster DNS beside other resolvers on the host, behind a link-local one, and with rules.
 
 use std::net::{TcpListener, UdpSocket};
 
@@ -60,6 +60,49 @@ fn port_53_belongs_to_the_host() {
     });
     dns::serves_cluster_names().unwrap();
     pod.run(dns::serves_cluster_names).unwrap();
+}
+
+const STUB_DOMAIN: &str = "
+apiVersion: v1
+kind: Service
+metadata: {name: resolver}
+spec: {clusterIP: 10.96.0.53, selector: {app: resolver}, ports: [{port: 8600, targetPort: 53, protocol: UDP}]}
+---
+apiVersion: config.pintle.io/v1alpha1
+kind: ClusterConfig
+metadata: {name: cluster}
+spec:
+  dns:
+    stubDomains: [{domain: consul, nameservers: ['10.96.0.53:8600']}]
+    rewrites: [{from: '*.api.test', to: kubernetes.default.svc.cluster.local}]
+";
+
+#[test]
+fn rules_come_from_the_file_and_change_with_the_cluster_config() {
+    let config =
+        "dns: {upstreams: ['127.0.0.1:5353'], hosts: [{ip: 192.0.2.7, hostnames: [nas.test]}]}";
+    let Some(node) = Node::start_with(config) else {
+        return;
+    };
+    dns::serve(UdpSocket::bind("127.0.0.1:5353").unwrap(), FROM_HOST);
+    let resolves = |name: &str, expected: [u8; 4]| {
+        node.wait(name, |_| {
+            resolve(CLUSTER_DNS, name).is_ok_and(|it| it == expected)
+        });
+    };
+    resolves("nas.test", [192, 0, 2, 7]);
+    node.import_busybox();
+    apply(&node, POD);
+    node.kubectl("label pod resolver app=resolver");
+    node.kubectl("wait --for=condition=Ready pod/resolver --timeout=60s");
+    let pod = place_of(&node, "resolver", &node);
+    dns::serve(pod.run(|| UdpSocket::bind("0.0.0.0:53")).unwrap(), FROM_POD);
+    apply(&node, STUB_DOMAIN);
+    resolves("db.service.consul", FROM_POD);
+    resolves("a.b.api.test", API_IP);
+    resolves("example.test", FROM_HOST);
+    node.kubectl(r#"patch clusterconfig cluster --type=merge -p {"spec":{"dns":null}}"#);
+    resolves("nas.test", FROM_HOST);
 }
 
 #[test]

@@ -9,7 +9,8 @@
 //! for the host.
 //!
 //! ```text
-//! query ──▶ handler ──▶ zone (pure)             <domain>, in-addr.arpa of the cluster
+//! query ──▶ handler ──▶ rules                   hosts, rewrites and stub domains of the ClusterConfig
+//!              ├──────▶ zone (pure)             <domain>, in-addr.arpa of the cluster
 //!              └──────▶ forward ──▶ upstreams   everything else
 //! ```
 
@@ -20,6 +21,7 @@ mod health;
 mod keeper;
 mod nameserver;
 mod resolv;
+mod rules;
 mod stub;
 mod udp;
 mod zone;
@@ -30,11 +32,13 @@ use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hickory_proto::rr::Name;
 use hickory_server::Server;
 use hickory_server::net::NetError;
 use ipnet::IpNet;
 use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, SockaddrStorage, sockopt};
 use parking_lot::RwLock;
+use pintle_kube_types::dns_rules::DnsRules;
 use pintle_view::ClusterChange;
 use tokio::net::{TcpListener, TcpSocket, UdpSocket};
 use tokio::sync::{mpsc, watch};
@@ -45,6 +49,7 @@ use forward::Forwarder;
 use handler::Handler;
 use keeper::Keeper;
 use resolv::Upstreams;
+use rules::Rules;
 use udp::Udp;
 use zone::Zone;
 
@@ -128,6 +133,8 @@ struct Sockets {
 pub struct DnsHandle {
     changes: mpsc::UnboundedSender<ClusterChange>,
     upstreams: Arc<Upstreams>,
+    rules: Arc<RwLock<Rules>>,
+    domain: Name,
 }
 
 impl Dns {
@@ -174,6 +181,7 @@ impl Dns {
             None => Upstreams::from_host(address),
         };
         let (sender, changes) = mpsc::unbounded_channel();
+        let domain = zone.domain.clone();
         Ok(Self {
             sockets: Sockets { udp, tcp },
             retiring,
@@ -183,6 +191,8 @@ impl Dns {
             handle: DnsHandle {
                 changes: sender,
                 upstreams: Arc::new(upstreams),
+                rules: Arc::default(),
+                domain,
             },
             changes,
         })
@@ -204,6 +214,7 @@ impl Dns {
         let synced = watch::Sender::new(false);
         let handler = Handler::new(
             self.zone.clone(),
+            self.handle.rules.clone(),
             synced.subscribe(),
             Forwarder::new(self.handle.upstreams.clone()),
         );
@@ -255,10 +266,17 @@ impl Sockets {
 }
 
 impl DnsHandle {
-    /// The upstream nameservers that are down, each with the reason.
+    /// The upstream nameservers and those of stub domains that are down, each with the reason.
     pub fn upstream_problems(&self) -> Vec<String> {
-        let servers = self.upstreams.servers();
-        servers.iter().filter_map(|it| it.problem()).collect()
+        let mut problems = self.upstreams.problems();
+        problems.extend(self.rules.read().problems());
+        problems
+    }
+
+    /// Replaces the rules, from the next query on.
+    pub fn set_rules(&self, rules: &DnsRules) {
+        let new = self.rules.read().replaced(rules, &self.domain);
+        *self.rules.write() = new;
     }
 
     /// Takes one change; never blocks.

@@ -5,6 +5,7 @@
 //! ([`ClusterChange`]), the pod network ([`ClusterState::watch_peers`], [`PolicyChange`]).
 
 mod bgp;
+mod cluster_config;
 mod policies;
 mod settings;
 mod static_pods;
@@ -62,6 +63,7 @@ struct Inner {
     storage: Storage,
     bgp: bgp::Bgp,
     settings: Settings,
+    cluster_config: cluster_config::ClusterConfig,
     /// The server sends them. Otherwise they are read from the objects.
     receives_settings: bool,
     cluster_subscribers: Vec<mpsc::UnboundedSender<ClusterChange>>,
@@ -284,6 +286,7 @@ impl ClusterState {
             drop(pintle_supervisor::contain_sync(&change.key, apply));
         }
         inner.apply_settings(delta, &mut news);
+        inner.apply_cluster_config(delta);
         inner.revision = if delta.snapshot {
             delta.revision
         } else {

@@ -74,7 +74,10 @@ impl Source for Objects<'_> {
 pub(super) fn entries(edges: Edges) -> BTreeSet<Entry> {
     let entry = |(target, key): (Target, String)| {
         let kind = match target {
-            Target::ServiceAccount | Target::Network | Target::ResourceClaim => return None,
+            Target::ServiceAccount
+            | Target::Namespace
+            | Target::Network
+            | Target::ResourceClaim => return None,
             Target::ConfigMap => Watched::ConfigMap,
             Target::Secret => Watched::Secret,
             Target::Claim => Watched::Claim,
@@ -117,7 +120,7 @@ pub(super) struct Feed {
 struct SentSettings {
     /// `None` until this session has sent any.
     last: Option<NodeSettings>,
-    /// The node's share of the BGPNeighbors may have changed since.
+    /// The ClusterConfig or the node's share of the BGPNeighbors may have changed since.
     is_stale: bool,
 }
 
@@ -148,7 +151,8 @@ impl Feed {
 
     /// Waits until there may be something to send. Cancelling loses nothing.
     pub(super) async fn changed(&mut self) {
-        while !self.snapshot_due && !self.is_first && !self.view.is_dirty() {
+        let is_stale = |it: &Self| it.settings.as_ref().is_some_and(|sent| sent.is_stale);
+        while !self.snapshot_due && !self.is_first && !self.view.is_dirty() && !is_stale(self) {
             let told = self.view.told();
             self.reader.changed(told).await;
             self.take();
@@ -224,6 +228,11 @@ impl Feed {
             node: &self.node,
             informers: self.board.informers(),
         };
+        if self.reader.take_config_change()
+            && let Some(sent) = &mut self.settings
+        {
+            sent.is_stale = true;
+        }
         for (kind, key) in self.reader.take() {
             match (kind, &mut self.settings) {
                 (Watched::BgpPasswords, Some(_)) => continue,

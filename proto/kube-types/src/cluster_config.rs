@@ -4,12 +4,13 @@ use std::fmt::Display;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use crate::cidr::{self, IpNet};
+use crate::dns_rules::DnsRules;
 use crate::lookup::{at, items, text};
 use crate::time::parse_duration;
-use crate::{GroupVersionResource, Object};
+use crate::{GroupVersionResource, Object, Path};
 
 /// The API group.
 pub const GROUP: &str = "config.pintle.io";
@@ -28,6 +29,8 @@ pub const NAME: &str = "cluster";
 pub const API_ADDRESS: &str = "apiAddress";
 /// The key of [`Spec::load_balancer_ranges`].
 pub const RANGES: &str = "loadBalancerRanges";
+/// The key of [`Spec::dns`].
+pub const DNS: &str = "dns";
 /// The key of [`Spec::scoring`].
 pub const SCORING: &str = "schedulerScoringStrategy";
 /// The key of [`Spec::grace`].
@@ -98,6 +101,8 @@ pub struct Spec {
     pub api_address: Option<IpAddr>,
     /// The addresses for Services of type LoadBalancer, in the order of allocation.
     pub load_balancer_ranges: Vec<IpNet>,
+    /// The fixed hosts, stub domains and rewrites of cluster DNS.
+    pub dns: DnsRules,
     /// Whether pods are spread or packed.
     pub scoring: Option<Scoring>,
     /// The time without a heartbeat before a node becomes Unknown.
@@ -155,6 +160,7 @@ impl Spec {
         Self {
             api_address: text(&spec[API_ADDRESS]).parse().ok(),
             load_balancer_ranges: ranges.filter_map(|it| cidr::parse(text(it))).collect(),
+            dns: DnsRules::from_json(&spec[DNS]),
             scoring: text(&spec[SCORING]).parse().ok(),
             grace: parse_duration(text(&spec[GRACE])),
             startup_grace: parse_duration(text(&spec[STARTUP_GRACE])),
@@ -198,6 +204,8 @@ impl Spec {
             (WIREGUARD, self.wireguard.into()),
         ];
         let set = all.into_iter().filter(|(_, value)| !value.is_null());
+        let dns = (!self.dns.is_empty()).then(|| (DNS, json!(self.dns)));
+        let set = set.chain(dns);
         set.map(|(key, value)| (key.to_owned(), value)).collect()
     }
 
@@ -230,6 +238,10 @@ impl Spec {
                 let reason = "expected nodes per second, such as 0.1; 0 disables evictions";
                 refuse(key, &rate, reason);
             }
+        }
+        for error in self.dns.validate(&Path::new(DNS)) {
+            let value = format!("{:?} at {}", error.value, error.path);
+            refuse(DNS, &value, error.reason);
         }
         let fraction = self.unhealthy_zone_threshold;
         if let Some(fraction) = fraction.filter(|it| !(0.0..=1.0).contains(it)) {

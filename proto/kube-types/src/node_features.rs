@@ -2,6 +2,8 @@
 
 use k8s_openapi::api::core::v1::Node;
 
+/// Applies the `dns` setting of the ClusterConfig.
+pub const DNS_RULES: &str = "DNSRules";
 /// Prepares ResourceClaims. A kubelet does so without declaring it.
 pub const RESOURCE_CLAIMS: &str = "DynamicResourceAllocation";
 /// Runs ephemeral containers. A kubelet does so without declaring it.
@@ -18,7 +20,8 @@ pub const VOLUME_COPIES: &str = "LocalVolumeCopies";
 pub const SECONDARY_NETWORKS: &str = "SecondaryNetworks";
 
 /// What this version's agent declares, sorted.
-pub const DECLARED: [&str; 7] = [
+pub const DECLARED: [&str; 8] = [
+    DNS_RULES,
     RESOURCE_CLAIMS,
     EPHEMERAL_CONTAINERS,
     RESIZE_POD_LEVEL,
@@ -30,9 +33,14 @@ pub const DECLARED: [&str; 7] = [
 
 /// Whether the node would start a pod without its secondary networks. A kubelet leaves them to its CNI plugin.
 pub fn ignores_networks(node: &Node) -> bool {
+    lacks(node, SECONDARY_NETWORKS)
+}
+
+/// Whether the node runs a release of Pintle without a feature.
+pub fn lacks(node: &Node, feature: &str) -> bool {
     node.status.as_ref().is_some_and(|status| {
         let mut declared = status.declared_features.iter().flatten();
         (status.node_info.iter()).any(|it| it.container_runtime_version.starts_with("pintle://"))
-            && !declared.any(|it| it == SECONDARY_NETWORKS)
+            && !declared.any(|it| it == feature)
     })
 }

@@ -6,6 +6,7 @@ use std::panic::catch_unwind;
 use std::time::Duration;
 
 use pintle_kube_types::cluster_config::{self, Scoring, Spec};
+use pintle_kube_types::dns_rules::DnsRules;
 use pintle_util::formats::{ALL, BPF_MAPS, CLUSTER_CONFIG, JOINED};
 use serde::Deserialize;
 
@@ -141,6 +142,11 @@ fn samples_of_the_cluster_config() {
     let spec = Spec {
         api_address: Some([192, 0, 2, 10].into()),
         load_balancer_ranges: vec!["192.0.2.128/25".parse().unwrap()],
+        dns: DnsRules::from_json(&json!({
+            "hosts": [{"ip": "192.0.2.7", "hostnames": ["nas.example.com"]}],
+            "stubDomains": [{"domain": "consul", "nameservers": ["192.0.2.53:8600"]}],
+            "rewrites": [{"from": "*.example.com", "to": "web.default.svc.cluster.local"}],
+        })),
         scoring: Some(Scoring::MostAllocated),
         grace: Some(Duration::from_secs(50)),
         startup_grace: Some(Duration::from_millis(90_500)),
@@ -163,6 +169,11 @@ fn samples_of_the_cluster_config() {
     let samples = samples::of(CLUSTER_CONFIG, "json");
     samples.assert_written_json(written.to_string().as_bytes());
     for sample in samples.read() {
-        assert_eq!(Spec::from_json(&value(&sample)["spec"]), spec);
+        let (sample, mut expected) = (value(&sample), spec.clone());
+        // 0.3.0 has no such setting.
+        if sample["spec"][cluster_config::DNS].is_null() {
+            expected.dns = DnsRules::default();
+        }
+        assert_eq!(Spec::from_json(&sample["spec"]), expected);
     }
 }

@@ -27,6 +27,8 @@ const MAX_IN_FLIGHT: usize = 1_000;
 const LONGEST: u32 = 30;
 /// Answers remembered at most.
 const CACHE_SIZE: usize = 10_000;
+/// Each stub domain has this fraction of both limits to itself, so that a silent one delays no other name.
+const STUB_DIVISOR: usize = 4;
 
 /// Why a name could not be resolved.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -44,7 +46,9 @@ type Outcome = Arc<OnceCell<Result<Message, ForwardError>>>;
 /// Asks the host's servers.
 #[derive(Debug)]
 pub(super) struct Forwarder {
-    upstreams: Arc<Upstreams>,
+    pub(super) upstreams: Arc<Upstreams>,
+    max_in_flight: usize,
+    cache_size: usize,
     /// Equal queries share one exchange. That also ends a loop through a resolver that forwards to this server.
     in_flight: Mutex<HashMap<Key, Outcome>>,
     cache: Mutex<HashMap<Key, Entry>>,
@@ -68,8 +72,18 @@ impl Forwarder {
     pub(super) fn new(upstreams: Arc<Upstreams>) -> Self {
         Self {
             upstreams,
+            max_in_flight: MAX_IN_FLIGHT,
+            cache_size: CACHE_SIZE,
             in_flight: Mutex::default(),
             cache: Mutex::new(HashMap::new()),
+        }
+    }
+
+    pub(super) fn of_stub_domain(servers: Upstreams) -> Self {
+        Self {
+            max_in_flight: MAX_IN_FLIGHT / STUB_DIVISOR,
+            cache_size: CACHE_SIZE / STUB_DIVISOR,
+            ..Self::new(Arc::new(servers))
         }
     }
 
@@ -89,7 +103,7 @@ impl Forwarder {
         }
         let outcome = {
             let mut in_flight = self.in_flight.lock();
-            if in_flight.len() >= MAX_IN_FLIGHT && !in_flight.contains_key(&key) {
+            if in_flight.len() >= self.max_in_flight && !in_flight.contains_key(&key) {
                 return Err(ForwardError::Overloaded);
             }
             in_flight.entry(key.clone()).or_default().clone()
@@ -130,11 +144,11 @@ impl Forwarder {
             return;
         };
         let mut cache = self.cache.lock();
-        if cache.len() >= CACHE_SIZE {
+        if cache.len() >= self.cache_size {
             cache.retain(|_, entry| {
                 entry.stored.elapsed() < Duration::from_secs(entry.lifetime.into())
             });
-            if cache.len() >= CACHE_SIZE {
+            if cache.len() >= self.cache_size {
                 cache.clear();
             }
         }

@@ -1,4 +1,4 @@
-//! One DNS request: from the zone, or forwarded, and the response written.
+//! One DNS request: from the rules or the zone, or forwarded, and the response written.
 //!
 //! Watches the zone; changes nothing. Who reacts next: the client.
 
@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::forward::Forwarder;
+use super::rules::{Rules, Verdict};
 use super::zone::{Answer, Reply, Zone};
 
 /// How long a question about the cluster waits after a start for the Services to be known.
@@ -30,6 +31,7 @@ const MAX_ALIASES: usize = 8;
 #[derive(Clone, Debug)]
 pub(super) struct Handler {
     zone: Arc<RwLock<Zone>>,
+    rules: Arc<RwLock<Rules>>,
     synced: watch::Receiver<bool>,
     forwarder: Arc<Forwarder>,
 }
@@ -43,11 +45,13 @@ struct Outcome {
 impl Handler {
     pub(super) fn new(
         zone: Arc<RwLock<Zone>>,
+        rules: Arc<RwLock<Rules>>,
         synced: watch::Receiver<bool>,
         forwarder: Forwarder,
     ) -> Self {
         Self {
             zone,
+            rules,
             synced,
             forwarder: Arc::new(forwarder),
         }
@@ -55,21 +59,28 @@ impl Handler {
 
     /// Answers one question, following aliases to their end: stub resolvers do not.
     async fn answer(&self, query: &Query, dnssec: bool) -> Outcome {
-        let mut aliases = Vec::new();
+        let (mut aliases, kind) = (Vec::new(), query.query_type());
         let mut name = query.name().clone();
         for _ in 0..MAX_ALIASES {
-            match self.look_up(&name, query.query_type()).await {
+            let (verdict, original) = self.apply_rules(&mut name, kind);
+            let (answer, stub) = match verdict {
+                Some(Verdict::Reply(reply)) => (Ok(Answer::Reply(reply)), None),
+                Some(Verdict::Delegated(stub)) => (Ok(Answer::Foreign), Some(stub)),
+                Some(Verdict::Stub(stub)) => (self.look_up(&name, kind).await, Some(stub)),
+                Some(Verdict::Rewrite(_)) | None => (self.look_up(&name, kind).await, None),
+            };
+            let mut outcome = match answer {
                 Err(code) => return failure(code),
-                Ok(Answer::Reply(mut reply)) => {
-                    reply.answers.splice(0..0, aliases);
-                    return Outcome {
-                        reply,
-                        authoritative: true,
-                    };
-                }
-                Ok(Answer::Alias(record, target)) => {
+                Ok(Answer::Reply(reply)) => Outcome {
+                    reply,
+                    authoritative: true,
+                },
+                Ok(Answer::Alias(mut record, target)) => {
+                    if let Some(original) = original {
+                        record.name = original;
+                    }
                     aliases.push(*record);
-                    if query.query_type() == RecordType::CNAME {
+                    if kind == RecordType::CNAME {
                         return Outcome {
                             reply: Reply {
                                 answers: aliases,
@@ -79,16 +90,36 @@ impl Handler {
                         };
                     }
                     name = target;
+                    continue;
                 }
                 Ok(Answer::Foreign) => {
-                    let mut outcome = self.forward(name, query, dnssec).await;
+                    let forwarder = stub.as_ref().unwrap_or(&self.forwarder);
+                    // Signatures do not hold under another name.
+                    let dnssec = dnssec && original.is_none();
+                    let mut outcome = forward(forwarder, name.clone(), query, dnssec).await;
                     outcome.authoritative = !aliases.is_empty();
-                    outcome.reply.answers.splice(0..0, aliases);
-                    return outcome;
+                    outcome
                 }
+            };
+            if let Some(original) = original {
+                rename(&mut outcome.reply, &name, &original);
             }
+            outcome.reply.answers.splice(0..0, aliases);
+            return outcome;
         }
         failure(ResponseCode::ServFail)
+    }
+
+    /// Rewrites `name` if a rule says so. Returns the verdict on the result, and the name that it replaced.
+    fn apply_rules(&self, name: &mut Name, kind: RecordType) -> (Option<Verdict>, Option<Name>) {
+        let rules = self.rules.read();
+        match rules.find(name, kind, true) {
+            Some(Verdict::Rewrite(target)) => {
+                let original = std::mem::replace(name, target);
+                (rules.find(name, kind, false), Some(original))
+            }
+            verdict => (verdict, None),
+        }
     }
 
     /// What the zone says, once it is known.
@@ -104,26 +135,35 @@ impl Handler {
         }
         Ok(self.zone.read().answer(name, kind))
     }
+}
 
-    async fn forward(&self, name: Name, query: &Query, dnssec: bool) -> Outcome {
-        let mut question = query.clone();
-        question.set_name(name);
-        match self.forwarder.resolve(&question, dnssec).await {
-            Ok(message) => Outcome {
-                reply: Reply {
-                    code: message.metadata.response_code,
-                    answers: message.answers,
-                    authorities: message.authorities,
-                    additionals: message.additionals,
-                },
-                authoritative: false,
+async fn forward(forwarder: &Forwarder, name: Name, query: &Query, dnssec: bool) -> Outcome {
+    let mut question = query.clone();
+    question.set_name(name);
+    match forwarder.resolve(&question, dnssec).await {
+        Ok(message) => Outcome {
+            reply: Reply {
+                code: message.metadata.response_code,
+                answers: message.answers,
+                authorities: message.authorities,
+                additionals: message.additionals,
             },
-            Err(error) => {
-                tracing::debug!(name = %question.name(), %error, "failed to resolve name");
-                failure(ResponseCode::ServFail)
-            }
+            authoritative: false,
+        },
+        Err(error) => {
+            tracing::debug!(name = %question.name(), %error, "failed to resolve name");
+            failure(ResponseCode::ServFail)
         }
     }
+}
+
+/// Gives the records of a rewrite's target the original name, since glibc discards others.
+fn rename(reply: &mut Reply, target: &Name, original: &Name) {
+    for record in reply.answers.iter_mut().filter(|it| it.name == *target) {
+        record.name.clone_from(original);
+    }
+    // The authority section is of the target's zone.
+    reply.authorities.retain(|it| it.name.zone_of(original));
 }
 
 #[async_trait::async_trait]

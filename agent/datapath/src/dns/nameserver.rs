@@ -63,6 +63,15 @@ impl Nameserver {
     }
 }
 
+impl From<SocketAddr> for Nameserver {
+    fn from(address: SocketAddr) -> Self {
+        Self {
+            address,
+            zone: None,
+        }
+    }
+}
+
 impl FromStr for Nameserver {
     type Err = InvalidNameserver;
 

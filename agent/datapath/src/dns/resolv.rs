@@ -57,6 +57,12 @@ impl Upstreams {
         }
     }
 
+    /// The servers that are down, each with the reason.
+    pub(super) fn problems(&self) -> Vec<String> {
+        let servers = self.servers();
+        servers.iter().filter_map(|it| it.problem()).collect()
+    }
+
     /// The servers as of now, best first.
     pub(super) fn servers(&self) -> Arc<[Arc<Upstream>]> {
         let mut current = self.current.lock();

@@ -1,5 +1,6 @@
 //! The server as clients meet it, with a server of the host's behind it.
 
+mod rules;
 mod upstreams;
 
 use std::net::Ipv4Addr;

@@ -19,7 +19,7 @@ use super::{DnsConfig, DnsError};
 use crate::service::cluster::{ClusterServices, Owner};
 
 /// How long an answer may be kept. Services change and their names must follow.
-const TTL: u32 = 5;
+pub(super) const TTL: u32 = 5;
 const SCHEMA_VERSION: &str = "1.1.0";
 
 /// An answer to one question.
@@ -45,7 +45,7 @@ pub(super) struct Reply {
 /// The zone of the cluster.
 #[derive(Debug)]
 pub(super) struct Zone {
-    domain: Name,
+    pub(super) domain: Name,
     labels: Vec<String>,
     own_address: IpAddr,
     service_ranges: Vec<IpNet>,
@@ -478,7 +478,7 @@ fn reversed<'a>(labels: &[&'a str]) -> Vec<&'a str> {
 }
 
 /// The record that an address is.
-fn address_data(address: IpAddr) -> RData {
+pub(super) fn address_data(address: IpAddr) -> RData {
     match address {
         IpAddr::V4(address) => RData::A(A(address)),
         IpAddr::V6(address) => RData::AAAA(AAAA(address)),

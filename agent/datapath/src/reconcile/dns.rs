@@ -1,4 +1,4 @@
-//! Runs the node's DNS server, feeds it Services and EndpointSlices, and reports its upstream nameservers.
+//! Runs the node's DNS server, feeds it Services, EndpointSlices and rules, and reports its upstream nameservers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -55,9 +55,16 @@ async fn run(
     };
     let (handle, mut changes) = (dns.handle(), net.view.state.subscribe_cluster());
     *upstreams.0.lock() = Some(dns.handle());
+    // Before the first query, so that none of a stub domain goes upstream.
+    let mut config = net.view.state.watch_cluster_config();
+    handle.set_rules(&config.borrow_and_update().dns);
     pintle_supervisor::spawn(async move {
-        while let Some(change) = changes.recv().await {
-            handle.apply(change);
+        loop {
+            tokio::select! {
+                Some(change) = changes.recv() => handle.apply(change),
+                Ok(()) = config.changed() => handle.set_rules(&config.borrow_and_update().dns),
+                else => return,
+            }
         }
     });
     health.set(Subsystem::Dns, State::Ok);
@@ -93,7 +100,7 @@ impl Upstreams {
     /// A line of `pintle status` while an upstream nameserver is down. It does not affect readiness.
     pub(super) fn check(&self) -> Option<Check> {
         let problems = self.0.lock().as_ref()?.upstream_problems();
-        let hint = "check the nameservers in `dns.upstreams` or /etc/resolv.conf";
+        let hint = "check the nameservers in `dns.upstreams`, /etc/resolv.conf or the ClusterConfig's `dns.stubDomains`";
         let detail = (!problems.is_empty()).then(|| problems.join("; "))?;
         Some(check(
             "node",

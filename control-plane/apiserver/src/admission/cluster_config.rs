@@ -1,6 +1,6 @@
 //! Keeps the ClusterConfig from being deleted, and its `loadBalancerRanges` and `apiAddress` off the cluster's own addresses.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
@@ -12,9 +12,10 @@ use pintle_api::table::format::first_three;
 use pintle_kube_codec::Codec;
 use pintle_kube_types::announce::Report;
 use pintle_kube_types::cluster_config::{API_ADDRESS, GROUP, NAME, PLURAL, RANGES, Spec};
+use pintle_kube_types::dns_rules::{self, DnsRules};
 use pintle_kube_types::external::{self, API_SERVICE, Reserved};
 use pintle_kube_types::lookup::{at, items, text};
-use pintle_kube_types::{Object, Status, bgp, cidr};
+use pintle_kube_types::{Object, Status, bgp, cidr, cluster_dns, node_features};
 use pintle_macros::async_trait;
 use serde_json::Value;
 
@@ -22,6 +23,8 @@ pub(crate) struct ClusterConfig {
     lister: Lister,
     /// Of pods and ClusterIPs.
     cidrs: Vec<IpNet>,
+    /// The address of cluster DNS.
+    dns: Option<IpAddr>,
 }
 
 #[async_trait]
@@ -58,6 +61,10 @@ impl Plugin for ClusterConfig {
             let warning = "the pods of a node are cut off unless it runs this release, has the wireguard module and receives UDP 8473; see `pintle status`";
             review.warnings.push(warning.to_owned());
         }
+        if after.dns != before.dns && !after.dns.is_empty() {
+            self.lister.catch_up().await?;
+            self.check_dns(review, new, &after.dns)?;
+        }
         let api_address = before.api_address;
         let (before, after) = (before.load_balancer_ranges, after.load_balancer_ranges);
         // A server has checked its config file, and must be able to import what an earlier release accepted.
@@ -84,10 +91,43 @@ fn address(value: &Value) -> Option<IpAddr> {
 
 impl ClusterConfig {
     pub(crate) fn new(lister: &Lister, config: &ApiConfig) -> Self {
+        let reserved = Reserved::of_cidrs(&config.pod_cidr, &config.service_cidr);
         Self {
             lister: lister.clone(),
-            cidrs: Reserved::of_cidrs(&config.pod_cidr, &config.service_cidr).cidrs,
+            cidrs: reserved.cidrs,
+            dns: reserved.dns,
         }
+    }
+
+    /// Refuses a forwarding loop, and names the nodes that would ignore the rules.
+    fn check_dns(
+        &self,
+        review: &mut Review<'_>,
+        new: &Object,
+        rules: &DnsRules,
+    ) -> Result<(), Status> {
+        let own = self.dns.map(|it| SocketAddr::new(it, cluster_dns::PORT));
+        for server in rules.stub_domains.iter().flat_map(|it| &it.nameservers) {
+            if own.is_some() && dns_rules::nameserver(server) == own {
+                let why = format!(
+                    "spec.dns.stubDomains: {server} is cluster DNS itself, so queries would loop; use a rewrite"
+                );
+                return Err(review.refuse(new, &why));
+            }
+        }
+        let mut outdated = Vec::new();
+        for node in self.lister.list_decoded("", "nodes", None)? {
+            let typed = Node::from_json(&node.to_vec()).map_err(Status::internal_error)?;
+            if node_features::lacks(&typed, node_features::DNS_RULES) {
+                outdated.push(node.key());
+            }
+        }
+        if !outdated.is_empty() {
+            let names = first_three(&outdated, "");
+            let warning = format!("these nodes ignore spec.dns until they are upgraded: {names}");
+            review.warnings.push(warning);
+        }
+        Ok(())
     }
 
     /// Why the servers could not announce an address.

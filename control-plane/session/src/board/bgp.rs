@@ -22,7 +22,7 @@ use crate::view::{Current, Entry, Watched};
 
 pub(crate) struct Bgp {
     neighbors: Informer<DynamicObject>,
-    settings: Informer<DynamicObject>,
+    pub(super) settings: Informer<DynamicObject>,
     /// `None` until the informers have synced. An incomplete one would make nodes withdraw their routes.
     snapshot: watch::Sender<Option<Arc<Snapshot>>>,
 }

@@ -1,13 +1,29 @@
 //! The settings of one node, as a message of its session.
 
+use std::sync::atomic::Ordering;
+
 use pintle_kube_types::balancing::Forwarding;
+use pintle_kube_types::cluster_config::{self, DNS, RANGES};
 use pintle_kube_types::external::API_SERVICE;
+use pintle_kube_types::lookup::at;
 use pintle_kube_types::node_session::NetworkSettings;
 use pintle_proto::node::{NodeSettings, node_settings};
+use serde_json::json;
 
 use super::Board;
 
 impl Board {
+    /// Wakes all sessions whenever the ClusterConfig changes.
+    pub(super) async fn follow_cluster_config(&self) {
+        let mut events = self.informers().bgp.settings.subscribe();
+        while events.next().await.is_some() {
+            for (_, inbox) in self.inner.state.lock().readers.values() {
+                inbox.has_new_config.store(true, Ordering::Release);
+                inbox.wake.notify_one();
+            }
+        }
+    }
+
     /// The current settings of a node.
     pub(crate) fn settings(&self, node: &str) -> NodeSettings {
         let informers = self.informers();
@@ -23,7 +39,12 @@ impl Board {
         });
         let node = informers.nodes.get(node);
         let passwords = node.iter().flat_map(|it| informers.bgp.passwords(it));
+        let config = informers.bgp.settings.get(cluster_config::NAME).map(|it| {
+            let spec = at(&it.object, "/spec");
+            json!({DNS: spec[DNS], RANGES: spec[RANGES]}).to_string()
+        });
         NodeSettings {
+            cluster_config: config.unwrap_or_default(),
             network,
             strict_dns: self.inner.strict_dns.map(|dns| node_settings::StrictDns {
                 address: dns.address.to_string(),

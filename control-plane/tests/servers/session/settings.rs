@@ -2,8 +2,8 @@
 
 use k8s_openapi::api::core::v1::{Secret, Service};
 use pintle_client::Patch;
-use pintle_kube_types::Object;
 use pintle_kube_types::bgp::{GROUP_RESOURCE, RESOURCE};
+use pintle_kube_types::{Object, cluster_config};
 use pintle_proto::node::{BgpSession, NodeSettings, ReportAnnouncements, ReportBgpSessions};
 
 use super::*;
@@ -86,6 +86,13 @@ async fn agents_of_both_releases_receive_the_settings_in_their_form() {
     new.settings(|it| it.bgp_passwords["tor"] == "b").await;
     let mut changes = new.deltas.iter().flat_map(|it| &it.changes);
     assert!(changes.all(|it| it.resource() != Resource::Secret));
+
+    let rewrite = json!({"spec": {"dns": {"rewrites": [{"from": "a.test", "to": "b.test"}]}}});
+    let (resource, patch) = (cluster_config::RESOURCE, Patch::Merge(rewrite));
+    let patched = admin.dyn_patch(&resource, None, cluster_config::NAME, &patch, None);
+    patched.await.unwrap();
+    new.settings(|it| it.cluster_config.contains("b.test"))
+        .await;
 
     // Whether or not it resumes, a session begins with the settings.
     let revision = new.last_revision;

@@ -79,6 +79,7 @@ fn typed(password: Option<&'static str>) -> Delta {
             pod_cidr: "10.244.0.0/16".into(),
         }),
         bgp_passwords: passwords.into_iter().collect(),
+        ..NodeSettings::default()
     };
     Delta {
         revision: 2,

@@ -1,0 +1,96 @@
+//! The part of the ClusterConfig that nodes use.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::ConfigMap;
+use pintle_kube_types::cluster_config::Spec;
+use pintle_proto::node::Delta;
+use tokio::sync::watch;
+
+use super::{ClusterState, Inner};
+
+/// The checkpoint has only objects, so that 0.3.0 can read it. No real ConfigMap has this key.
+const KEY: &str = ":settings/cluster";
+const FIELD: &str = "spec";
+
+#[derive(Debug, Default)]
+pub(super) struct ClusterConfig {
+    /// Empty while unknown.
+    json: String,
+    spec: watch::Sender<Arc<Spec>>,
+}
+
+impl ClusterState {
+    /// Follows `dns` and `loadBalancerRanges`. The other settings are unset.
+    pub fn watch_cluster_config(&self) -> watch::Receiver<Arc<Spec>> {
+        self.0.lock().cluster_config.spec.subscribe()
+    }
+}
+
+impl Inner {
+    /// Applies a batch whose objects are applied. A server of 0.3.0 sends nothing, and what is known stays in force.
+    pub(super) fn apply_cluster_config(&mut self, delta: &Delta) {
+        if delta.settings.is_none() && !delta.snapshot {
+            return;
+        }
+        let known = &mut self.cluster_config;
+        let sent = delta.settings.as_ref().map(|it| &it.cluster_config);
+        let stored = || self.config_maps.get(KEY)?.data.as_ref()?.get(FIELD);
+        let json = sent.filter(|it| !it.is_empty()).or_else(stored);
+        if let Some(json) = json.filter(|it| **it != known.json) {
+            match serde_json::from_str(json) {
+                Ok(spec) => {
+                    known.spec.send_replace(Arc::new(Spec::from_json(&spec)));
+                    known.json.clone_from(json);
+                }
+                Err(error) => {
+                    tracing::error!(%error, "failed to decode the cluster settings; keeping the previous ones")
+                }
+            }
+        }
+        if !known.json.is_empty() {
+            let object = ConfigMap {
+                data: Some([(FIELD.to_owned(), known.json.clone())].into()),
+                ..ConfigMap::default()
+            };
+            self.config_maps.insert(KEY.to_owned(), Arc::new(object));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pintle_proto::node::NodeSettings;
+
+    use super::*;
+
+    #[test]
+    fn rules_outlast_a_restart_and_a_server_that_sends_none() {
+        let snapshot = |json: Option<&str>| Delta {
+            snapshot: true,
+            settings: json.map(|it| NodeSettings {
+                cluster_config: it.to_owned(),
+                ..NodeSettings::default()
+            }),
+            ..Delta::default()
+        };
+        let rewrites = |state: &ClusterState| {
+            let config = state.watch_cluster_config();
+            config.borrow().dns.rewrites.len()
+        };
+        let state = ClusterState::new();
+        let one = r#"{"dns": {"rewrites": [{"from": "a", "to": "b"}]}}"#;
+        for (json, expected) in [
+            (Some(one), 1),
+            (None, 1),
+            (Some(""), 1),
+            (Some("{"), 1),
+            (Some(r#"{"dns": null}"#), 0),
+        ] {
+            state.apply(&snapshot(json));
+            let restarted = ClusterState::new();
+            restarted.recall(&state.snapshot());
+            assert_eq!([rewrites(&state), rewrites(&restarted)], [expected; 2]);
+        }
+    }
+}
