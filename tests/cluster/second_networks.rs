@@ -1,7 +1,7 @@
 //! Secondary networks with Debian's CNI plugins.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -182,6 +182,100 @@ fn a_macvlan_pod_is_reached_from_the_lan_also_after_a_reboot() {
     assert_eq!(server.traces(), Vec::<String>::new());
 }
 
+/// Whether a datagram comes back from the address that it was sent to. The `client` may have asked others before.
+fn echoes(client: &UdpSocket, to: &str) -> bool {
+    client.connect(to).unwrap();
+    let timeout = Some(Duration::from_millis(500));
+    client.set_read_timeout(timeout).unwrap();
+    let mut reply = [0; 64];
+    let length = client
+        .send(to.as_bytes())
+        .and_then(|_| client.recv(&mut reply));
+    length.is_ok_and(|it| reply[..it] == *to.as_bytes())
+}
+
+#[test]
+fn a_shared_network_serves_udp_and_takes_no_address_of_the_cluster() {
+    let Some(lan) = lan() else { return };
+    let (mut server, client) = prepare(&lan);
+    start(&mut server);
+    let host = server.machine().netns();
+    host.ip("route replace default via 198.18.0.9").unwrap();
+    let ranges = json!({"spec": {"loadBalancerRanges": ["198.18.0.100/32"]}});
+    server.kubectl(&format!(
+        "patch clusterconfig cluster --type=merge -p {ranges}"
+    ));
+    define(&server, "leased", &[macvlan(&server, 100)]);
+    // As home clusters write it, here even without `cniVersion`.
+    let config = json!({"plugins": [
+        {"type": "macvlan", "master": "up0", "capabilities": {"ips": true}, "ipam": {"type": "static"}},
+        {"type": "tuning", "capabilities": {"mac": true}, "dataDir": server.path("tuning")},
+    ]});
+    let definition = json!({
+        "apiVersion": "k8s.cni.cncf.io/v1", "kind": "NetworkAttachmentDefinition",
+        "metadata": {"name": "lan", "namespace": "kube-system"}, "spec": {"config": config.to_string()},
+    });
+    apply(&server, &definition.to_string());
+    let select = |ips: &[&str], mac: &str| {
+        let selection = json!([{
+            "name": "lan", "namespace": "kube-system", "ips": ips, "mac": mac,
+            "gateway": ["198.18.0.9"], "org.example.rack": "a",
+        }]);
+        selection.to_string()
+    };
+    let link = host.ip("link show up0").unwrap();
+    let mut words = link.split_whitespace().skip_while(|it| *it != "link/ether");
+    let node_mac = words.nth(1).unwrap();
+    let both = ["198.18.0.50/24", "2001:db8::50/64"];
+    create(&server, "web", &select(&both, "02:00:00:00:00:50"));
+    create(&server, "balancer", "leased");
+    create(&server, "router", &select(&["198.18.0.9/24"], ""));
+    create(&server, "twin", &select(&["198.18.0.51/24"], node_mac));
+    apply(
+        &server,
+        &SERVICE.replace("port: 80,", "port: 80, protocol: UDP,"),
+    );
+
+    let web = ready(&server, "web");
+    assert_eq!(status(&server, "web")[1]["name"], "kube-system/lan");
+    let socket = web.run(|| UdpSocket::bind("[::]:80")).unwrap();
+    std::thread::spawn(move || {
+        let mut buffer = [0; 64];
+        while let Ok((length, from)) = socket.recv_from(&mut buffer) {
+            let _client_reports = socket.send_to(&buffer[..length], from);
+        }
+    });
+    for (from, service, direct) in [
+        ("0.0.0.0:0", "198.18.0.1:30080", "198.18.0.50:80"),
+        ("[::]:0", "[2001:db8::1]:30080", "[2001:db8::50]:80"),
+    ] {
+        let socket = client.netns().run(|| UdpSocket::bind(from)).unwrap();
+        for to in [service, direct, service] {
+            server.wait(&format!("a reply from {to}"), |_| echoes(&socket, to));
+        }
+    }
+    await_event(&server, "balancer", "198.18.0.100 is reserved for load");
+    await_event(&server, "router", "is reserved for a gateway");
+    await_event(&server, "twin", "is reserved for a node");
+
+    // A tenant's namespace needs the annotation, although the node may read the definition for `web`.
+    server.kubectl("create namespace tenant");
+    server.kubectl("label namespace tenant pod-security.kubernetes.io/enforce=baseline");
+    let mut tenant = pod("tenant", &select(&["198.18.0.52/24"], ""));
+    tenant["metadata"]["namespace"] = "tenant".into();
+    server.wait("the ServiceAccount", |it| {
+        it.field("serviceaccounts -n tenant", "{..name}")
+            .contains("default")
+    });
+    apply(&server, &tenant.to_string());
+    server.wait("the refusal", |it| {
+        let events = it.field("events -n tenant", "{..message}");
+        events.contains("pintle.io/shared-with")
+    });
+    server.kubectl("annotate -n kube-system net-attach-def lan pintle.io/shared-with=tenant");
+    reaches(&server, client.netns(), "198.18.0.52:80", "tenant");
+}
+
 #[test]
 #[ignore = "full: restarts a node"]
 fn the_primary_network_keeps_services_dns_and_policies() {
@@ -321,11 +415,7 @@ fn a_pod_never_starts_without_its_interfaces() {
         ("subnet", "subnet", "invalid CIDR"),
         ("dhcp", "dhcp", "`dhcp daemon`"),
         ("device", "device", "Request the device"),
-        (
-            "foreign",
-            "kube-system/lan",
-            "copy lan to namespace default",
-        ),
+        ("foreign", "kube-system/lan", "pintle.io/shared-with"),
         ("host", "lan", "hostNetwork"),
         (
             "gateway",

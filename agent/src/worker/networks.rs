@@ -5,16 +5,19 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Namespace, Pod};
 use pintle_datapath::network::PodRequest;
 use pintle_datapath::network::secondary::{SecondaryError, Wanted};
-use pintle_kube_types::lookup::text;
-use pintle_kube_types::networks::{self, NETWORKS, RESOURCE_NAME, STATUS, SelectionError};
+use pintle_kube_types::Object;
+use pintle_kube_types::lookup::{at, text};
+use pintle_kube_types::networks::{
+    self, NETWORKS, RESOURCE_NAME, ReservedAddresses, STATUS, Selection, SelectionError,
+};
 use pintle_util::error::chain;
 use pintle_util::reason;
-use pintle_view::RequestError;
 use pintle_view::requests::{ApiRequest, Verb};
-use serde_json::{Value, json};
+use pintle_view::{ClusterChange, ClusterState, RequestError};
+use serde_json::json;
 
 use super::Handles;
 
@@ -30,6 +33,8 @@ pub(super) enum Error {
     NoSandbox,
     #[error("{}", reason::NO_NETWORK.with([.0]))]
     NotFound(String),
+    #[error("{}", reason::NETWORK_NOT_SHARED.with([.0, .1]))]
+    NotShared(String, String),
     #[error("failed to get the definition of network {0:?}")]
     Get(String, #[source] RequestError),
     #[error("{}", reason::NO_NETWORK_DEVICE.with([.0, .1]))]
@@ -81,7 +86,9 @@ pub(super) async fn attach(handles: &Handles, pod: &Pod, ips: &[IpAddr]) -> Resu
             secondary.detach(uid).await?;
             if is_requested {
                 let wanted = resolve(handles, pod, &id).await?;
-                status = Some(Box::pin(secondary.attach(&id, &netns, ips, &wanted)).await?);
+                let reserved = reserved(&handles.cluster.state, &id.namespace);
+                let attached = secondary.attach(&id, &netns, ips, &wanted, reserved);
+                status = Some(Box::pin(attached).await?);
             }
         }
     }
@@ -102,21 +109,9 @@ pub(super) async fn attach(handles: &Handles, pod: &Pod, ips: &[IpAddr]) -> Resu
 async fn resolve(handles: &Handles, pod: &Pod, id: &PodRequest) -> Result<Vec<Wanted>, Error> {
     let (mut wanted, mut unused) = (Vec::new(), HashMap::new());
     for selection in networks::of_pod(pod)? {
-        let name = selection.name.clone();
-        let request = ApiRequest {
-            group: networks::GROUP,
-            resource: networks::PLURAL,
-            ..ApiRequest::new::<Pod>(Verb::Get, Some(&id.namespace), &name)
-        };
-        let decode = |json: Bytes| {
-            serde_json::from_slice(&json).map_err(|it| RequestError::Codec(it.into()))
-        };
-        let definition: Value = match call(handles, request).await.and_then(decode) {
-            Ok(definition) => definition,
-            Err(error) if error.is_gone() => return Err(Error::NotFound(name)),
-            Err(error) => return Err(Error::Get(name, error)),
-        };
-        let device = match text(&definition["metadata"]["annotations"][RESOURCE_NAME]) {
+        let name = selection.reference(&id.namespace);
+        let definition = Box::pin(definition(handles, &selection, &id.namespace)).await?;
+        let device = match definition.annotation(RESOURCE_NAME).unwrap_or_default() {
             "" => None,
             resource => {
                 let all = || handles.backends.devices.ids(&id.uid, resource);
@@ -127,7 +122,7 @@ async fn resolve(handles: &Handles, pod: &Pod, id: &PodRequest) -> Result<Vec<Wa
                 Some(next.ok_or_else(|| Error::NoDevice(name, resource.to_owned()))?)
             }
         };
-        let config = text(&definition["spec"]["config"]).to_owned();
+        let config = text(at(&definition, "/spec/config")).to_owned();
         wanted.push(Wanted {
             selection,
             config,
@@ -135,6 +130,70 @@ async fn resolve(handles: &Handles, pod: &Pod, id: &PodRequest) -> Result<Vec<Wa
         });
     }
     Ok(wanted)
+}
+
+/// The definition, if the pods of `namespace` may use it. The node may be allowed to read it for another pod.
+async fn definition(
+    handles: &Handles,
+    selection: &Selection,
+    namespace: &str,
+) -> Result<Object, Error> {
+    let name = selection.reference(namespace);
+    let request = ApiRequest {
+        group: networks::GROUP,
+        resource: networks::PLURAL,
+        ..ApiRequest::new::<Pod>(Verb::Get, Some(&selection.namespace), &selection.name)
+    };
+    let definition = get(handles, request).await;
+    if selection.namespace == namespace {
+        return match definition {
+            Err(error) if error.is_gone() => Err(Error::NotFound(name)),
+            result => result.map_err(|error| Error::Get(name, error)),
+        };
+    }
+    let own = get(
+        handles,
+        ApiRequest::new::<Namespace>(Verb::Get, None, namespace),
+    )
+    .await;
+    match (definition, own) {
+        (Ok(definition), Ok(own)) if networks::may_use(&definition, &own) => Ok(definition),
+        // One message for all three, so that it does not tell what exists in another namespace.
+        (Ok(_), Ok(_))
+        | (
+            Err(RequestError::Refused {
+                code: 403 | 404, ..
+            }),
+            _,
+        ) => Err(Error::NotShared(name, namespace.to_owned())),
+        (Err(error), _) | (_, Err(error)) => Err(Error::Get(name, error)),
+    }
+}
+
+/// The addresses of the cluster, as this node knows them.
+fn reserved(state: &ClusterState, namespace: &str) -> ReservedAddresses {
+    let config = state.watch_cluster_config().borrow().clone();
+    let mut reserved = ReservedAddresses {
+        ranges: config.load_balancer_ranges.clone(),
+        ..ReservedAddresses::default()
+    };
+    for node in state.peers().into_iter().chain(state.node()) {
+        reserved.add_node(&node);
+    }
+    for change in state.cluster() {
+        match change {
+            ClusterChange::Settings(settings) => reserved.add_servers(&settings),
+            ClusterChange::Service(_, Some(service)) => reserved.add_service(&service, namespace),
+            _ => {}
+        }
+    }
+    reserved
+}
+
+async fn get(handles: &Handles, request: ApiRequest) -> Result<Object, RequestError> {
+    let json = call(handles, request).await?;
+    let object = serde_json::from_slice(&json).map(Object);
+    object.map_err(|it| RequestError::Codec(it.into()))
 }
 
 async fn call(handles: &Handles, request: ApiRequest) -> Result<Bytes, RequestError> {

@@ -1,5 +1,8 @@
 //! A pod's selection of secondary networks, by the Network Plumbing Working Group's specification.
 
+mod addresses;
+mod sharing;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -10,6 +13,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::names;
+
+pub use addresses::{ReservedAddress, ReservedAddresses};
+pub use sharing::{SHARED_WITH, may_use};
 
 /// The API group of `NetworkAttachmentDefinition`.
 pub const GROUP: &str = "k8s.cni.cncf.io";
@@ -40,11 +46,12 @@ pub enum SelectionError {
 
 /// One attachment. An empty string is an absent key, as in Go.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+#[serde(default, rename_all = "kebab-case")]
 pub struct Selection {
-    /// The definition, in the pod's namespace.
+    /// The definition.
     pub name: String,
-    namespace: String,
+    /// The definition's namespace; the pod's by default.
+    pub namespace: String,
     /// The name in the pod; `netN` by default.
     pub interface: String,
     /// Addresses, with or without a prefix length.
@@ -59,11 +66,14 @@ pub struct Selection {
     pub cni_args: Option<Map<String, Value>>,
     /// The gateways of the pod's default routes. An empty list selects those that the plugins return.
     pub default_route: Option<Vec<IpAddr>>,
+    /// The other keys, in lower case. Multus ignores those that it does not know.
+    #[serde(flatten)]
+    others: Map<String, Value>,
 }
 
 /// Rates in bits per second and bursts in bits.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+#[serde(default, rename_all = "camelCase")]
 pub struct Bandwidth {
     ingress_rate: u64,
     ingress_burst: u64,
@@ -119,7 +129,7 @@ pub fn parse(text: &str, namespace: &str) -> Result<Vec<Selection>, SelectionErr
     let mut all: Vec<Selection> = if is_empty(text) {
         Vec::new()
     } else if text.contains(['[', '{', '"']) {
-        serde_json::from_str(text).map_err(|error| SelectionError::Invalid(error.to_string()))?
+        from_json(text).map_err(|error| SelectionError::Invalid(error.to_string()))?
     } else {
         let items = text.split(',').take(MAX_SELECTIONS + 1);
         items.map(Selection::from_short).collect()
@@ -136,11 +146,19 @@ pub fn parse(text: &str, namespace: &str) -> Result<Vec<Selection>, SelectionErr
     }
     let mut interfaces = BTreeSet::from(["eth0".to_owned(), "lo".to_owned()]);
     for (index, selection) in all.iter_mut().enumerate() {
+        if selection.namespace.is_empty() {
+            namespace.clone_into(&mut selection.namespace);
+        }
+        // The key's name before Multus 3.2.
+        let earlier = selection.others.remove("interfacerequest");
         if selection.interface.is_empty() {
-            selection.interface = format!("net{}", index + 1);
+            let earlier = earlier.as_ref().and_then(Value::as_str);
+            let earlier = earlier.filter(|it| !it.is_empty());
+            selection.interface =
+                earlier.map_or_else(|| format!("net{}", index + 1), str::to_owned);
         }
         for address in [&mut selection.mac, &mut selection.infiniband_guid] {
-            *address = address.to_ascii_lowercase().replace('-', ":");
+            *address = hardware_address(address);
         }
         selection
             .check(namespace)
@@ -155,6 +173,26 @@ pub fn parse(text: &str, namespace: &str) -> Result<Vec<Selection>, SelectionErr
     Ok(all)
 }
 
+/// As Go decodes it: keys in any case, and `null` for an absent one.
+fn from_json(text: &str) -> Result<Vec<Selection>, serde_json::Error> {
+    let all: Vec<Map<String, Value>> = serde_json::from_str(text)?;
+    let decode = |keys: Map<String, Value>| {
+        let given = keys.into_iter().filter(|(_, value)| !value.is_null());
+        let given = given.map(|(key, value)| (key.to_ascii_lowercase(), value));
+        serde_json::from_value(Value::Object(given.collect()))
+    };
+    all.into_iter().map(decode).collect()
+}
+
+/// In lower case with colons, from the notations of Go's `net.ParseMAC`.
+fn hardware_address(text: &str) -> String {
+    let text = text.to_ascii_lowercase();
+    let groups = text.split([':', '-', '.']);
+    let octets = groups.flat_map(|it| it.as_bytes().chunks(2));
+    let octets: Vec<_> = octets.map(String::from_utf8_lossy).collect();
+    octets.join(":")
+}
+
 /// The address in `IP` or `IP/LENGTH`.
 pub fn address(text: &str) -> Option<IpAddr> {
     let cidr = text.parse::<IpNet>().ok();
@@ -162,6 +200,44 @@ pub fn address(text: &str) -> Option<IpAddr> {
 }
 
 impl Selection {
+    /// The definition as a pod of `namespace` names it.
+    pub fn reference(&self, namespace: &str) -> String {
+        if self.namespace == namespace {
+            self.name.clone()
+        } else {
+            format!("{}/{}", self.namespace, self.name)
+        }
+    }
+
+    /// The keys without effect, except those of vendors, which have a dot.
+    pub fn unknown_keys(&self) -> impl Iterator<Item = &String> {
+        self.others.keys().filter(|it| !it.contains('.'))
+    }
+
+    /// The addresses that the pod asks for, in `ips` or through `cni-args`.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let listed = self.arguments("ips").filter_map(Value::as_str);
+        let all = self.ips.iter().map(String::as_str).chain(listed);
+        all.filter_map(address)
+    }
+
+    /// The same for MAC addresses, in the notation of [`mac`](Self::mac).
+    pub fn macs(&self) -> impl Iterator<Item = String> {
+        let listed = self.arguments("mac").filter_map(Value::as_str);
+        let all = listed.chain([self.mac.as_str()]);
+        all.filter(|it| !it.is_empty()).map(hardware_address)
+    }
+
+    /// The value or list items under a key of `cni-args`, in any case.
+    fn arguments(&self, key: &'static str) -> impl Iterator<Item = &Value> {
+        let all = self.cni_args.iter().flatten();
+        let found = all.filter(move |(name, it)| name.eq_ignore_ascii_case(key) && !it.is_null());
+        found.flat_map(|(_, it)| {
+            it.as_array()
+                .map_or(std::slice::from_ref(it), Vec::as_slice)
+        })
+    }
+
     fn from_short(item: &str) -> Self {
         let (namespace, item) = item.split_once('/').unwrap_or(("", item));
         let (name, interface) = item.split_once('@').unwrap_or((item, ""));
@@ -184,9 +260,18 @@ impl Selection {
                 "the name of a NetworkAttachmentDefinition",
             );
         }
-        if !self.namespace.is_empty() && self.namespace != namespace {
-            let expected = format!("the pod's own; copy {} to namespace {namespace}", self.name);
-            return invalid("namespace", &self.namespace, &expected);
+        if self.namespace != namespace && !names::dns1123_label(&self.namespace).is_empty() {
+            return invalid("namespace", &self.namespace, "the name of a namespace");
+        }
+        // Multus passes these on. They would open ports of the node past Pod Security, or take a device of the host.
+        for (key, instead) in [
+            ("portMappings", "a hostPort"),
+            ("deviceID", "a device plugin's resource"),
+        ] {
+            let value = self.others.get(&key.to_ascii_lowercase());
+            if value.is_some_and(|it| *it != "" && *it != Value::Array(Vec::new())) {
+                return Err(format!("{key} is not supported: use {instead}"));
+            }
         }
         if self.interface.len() > 15 || !names::label_value(&self.interface).is_empty() {
             return invalid(
@@ -197,6 +282,11 @@ impl Selection {
         }
         if let Some(ip) = self.ips.iter().find(|it| address(it).is_none()) {
             return invalid("ips", ip, "an IP address with an optional prefix length");
+        }
+        // An address that only the plugin can parse would not be checked.
+        let is_address = |it: &&Value| it.as_str().and_then(address).is_some();
+        if let Some(ip) = self.arguments("ips").find(|it| !is_address(it)) {
+            return Err(format!("cni-args.ips {ip}: expected an IP address"));
         }
         for (key, value, length) in [
             ("mac", &self.mac, 6),
@@ -241,10 +331,28 @@ mod tests {
     }
 
     #[test]
+    fn what_multus_accepts_is_accepted() {
+        let json = r#"[{"Name": "a", "namespace": "network", "IPs": ["192.0.2.7/24"], "mac": "0200.5E00.5301",
+            "interface": null, "interfaceRequest": "lan0", "gateway": ["192.0.2.1"], "org.example.rack": "a",
+            "cni-args": {"IPS": ["192.0.2.8"], "Mac": "02-00-00-00-00-AA"}}]"#;
+        let selection = parse(json, "ns").unwrap().remove(0);
+        assert_eq!(selection.reference("ns"), "network/a");
+        assert_eq!(selection.interface, "lan0");
+        assert!(selection.unknown_keys().eq(["gateway"]));
+        let addresses = selection.addresses().map(|it| it.to_string());
+        assert!(addresses.eq(["192.0.2.7", "192.0.2.8"]));
+        assert!(
+            selection
+                .macs()
+                .eq(["02:00:00:00:00:aa", "02:00:5e:00:53:01"])
+        );
+    }
+
+    #[test]
     fn what_cannot_be_honoured_is_refused() {
         let with = |keys: &str| format!(r#"[{{"name": "a", {keys}}}]"#);
         for (text, reason) in [
-            ("other/a".to_owned(), "copy a to namespace ns"),
+            ("../a".to_owned(), "the name of a namespace"),
             ("ns/../a".to_owned(), "the name of a"),
             ("a,".to_owned(), "the name of a"),
             ("a@eth0".to_owned(), "in use"),
@@ -252,9 +360,11 @@ mod tests {
             ("a@..".to_owned(), "at most 15"),
             ("a,".repeat(40), "at most 32"),
             (r#"{"name": "a"}"#.to_owned(), "expected a sequence"),
+            (with(r#""portMappings": [{}]"#), "use a hostPort"),
+            (with(r#""DeviceId": "0000:03:02.0""#), "deviceID is not"),
             (
-                with(r#""portMappings": []"#),
-                "unknown field `portMappings`",
+                with(r#""cni-args": {"IPs": ["0300.0.2.1"]}"#),
+                "an IP address",
             ),
             (with(r#""ips": ["192.0.2.1;A=b"]"#), "an IP address"),
             (with(r#""mac": "02:00:00:00:00""#), "6 hexadecimal"),

@@ -98,6 +98,17 @@ impl NetworkList {
         Ok((path, list))
     }
 
+    /// The configuration in a folder that has this `name`.
+    pub(crate) fn document_named(folder: &Path, name: &str) -> Result<Option<Value>, ListError> {
+        for path in files(folder, &[&[LIST], &SINGLE[..]].concat())? {
+            let document = read(&path)?;
+            if document["name"] == name {
+                return Ok(Some(document));
+            }
+        }
+        Ok(None)
+    }
+
     /// Reads a list of plugins.
     pub fn parse(document: &Value) -> Result<Self, String> {
         let flag = |key: &str| match document.get(key) {

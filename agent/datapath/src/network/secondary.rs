@@ -5,6 +5,7 @@
 //! Only the pod's worker calls in, so a hung plugin delays no other pod.
 
 mod definition;
+mod guard;
 mod outcome;
 mod release;
 
@@ -16,6 +17,7 @@ use std::sync::{Arc, Weak};
 
 use futures_util::future::join_all;
 use ipnet::IpNet;
+use pintle_kube_types::networks::{ReservedAddress, ReservedAddresses};
 use pintle_util::atomic::{self, Durability};
 use pintle_util::error;
 use pintle_util::formats::NETWORKS;
@@ -25,10 +27,11 @@ use serde_json::Value;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 pub use definition::Wanted;
+use guard::Guard;
 
 use super::plugins::{self, PATIENCE, PluginsConfig, PluginsError, file};
 use super::pod::{INSIDE, Inside};
-use super::{NetworkError, PodRequest, blocking, multihoming, named_netns};
+use super::{NetworkError, PodRequest, blocking, multihoming, named_netns, nft};
 use crate::cni::NetworkList;
 use crate::cni::chain::{Joined, kind};
 use crate::cni::exec::CallError;
@@ -46,6 +49,9 @@ pub enum SecondaryError {
     /// The pod's network namespace.
     #[error(transparent)]
     Network(#[from] NetworkError),
+    /// The kernel refused the nf_tables rules in the pod.
+    #[error("failed to install the pod's rules for UDP replies")]
+    Replies(#[source] std::io::Error),
 }
 
 /// Why one attachment failed.
@@ -60,6 +66,12 @@ pub enum Failure {
     /// ADD succeeded without a part of the selection.
     #[error("the plugins did not provide {0}")]
     Missing(String),
+    /// The pod asks for an address of the cluster, or a plugin gave it one.
+    #[error(transparent)]
+    Reserved(#[from] ReservedAddress),
+    /// The pod asks for the MAC address of a node or gateway.
+    #[error("MAC address {0} is reserved for a node or its gateway")]
+    ReservedMac(String),
     /// DEL would remove an interface that ADD did not create.
     #[error("the pod already has an interface {0}")]
     Exists(String),
@@ -123,18 +135,21 @@ impl Secondary {
         status.filter(|_| named_netns::is_same(&self.config.netns_dir.join(uid), netns))
     }
 
-    /// Attaches all networks or none, in place of any earlier ones. `ips` are those of the primary network. Returns the
-    /// network-status annotation.
+    /// Attaches all networks or none, in place of any earlier ones. `ips` are those of the primary network. The pod and
+    /// Service CIDRs are added to `reserved`. Returns the network-status annotation.
     pub async fn attach(
         &self,
         pod: &PodRequest,
         netns: &Path,
         ips: &[IpAddr],
         wanted: &[Wanted],
+        mut reserved: ReservedAddresses,
     ) -> Result<String, SecondaryError> {
         let _lock = self.lock(&pod.uid).await;
         self.release(&pod.uid, None).await?;
-        let result = Box::pin(self.add(pod, netns, ips, wanted)).await;
+        reserved.cidrs.extend(&self.cidrs);
+        let guard = Guard::new(reserved).map_err(NetworkError::from)?;
+        let result = Box::pin(self.add(pod, netns, ips, wanted, &guard)).await;
         let failed_add = match &result {
             Ok(_) => return result,
             Err(SecondaryError::Attachment(_, Failure::Plugin(error))) => Some(error),
@@ -187,13 +202,20 @@ impl Secondary {
         Ok((socket, status))
     }
 
+    fn pin_replies(&self, netns: &Path, ips: &[IpAddr]) -> std::io::Result<()> {
+        crate::netns::within(&fs::File::open(netns)?, || {
+            ips.iter()
+                .try_for_each(|ip| nft::replies::install(*ip, &self.cidrs))
+        })?
+    }
+
     fn plan(
         &self,
         socket: &mut Netlink,
         pod: &PodRequest,
         wanted: &Wanted,
     ) -> Result<Joined, Failure> {
-        let joined = wanted.plan(pod, &self.config.folders)?;
+        let joined = wanted.plan(pod, &self.config.folders, Path::new(definition::MULTUS_DIR))?;
         joined.check_plugins()?;
         for ipam in joined.network.plugins.iter().filter_map(definition::ipam) {
             joined.caller(&[], PATIENCE).check(ipam)?;
@@ -210,13 +232,18 @@ impl Secondary {
         netns: &Path,
         ips: &[IpAddr],
         wanted: &[Wanted],
+        guard: &Guard,
     ) -> Result<String, SecondaryError> {
         let failed = |wanted: &Wanted, failure| {
-            SecondaryError::Attachment(wanted.selection.name.as_str().into(), failure)
+            SecondaryError::Attachment(wanted.selection.reference(&pod.namespace).into(), failure)
         };
         let (mut socket, primary) = self.enter(netns, ips)?;
+        self.pin_replies(netns, ips)
+            .map_err(SecondaryError::Replies)?;
         let mut plans = Vec::new();
         for wanted in wanted {
+            let verdict = guard.check_request(&wanted.selection);
+            verdict.map_err(|it| failed(wanted, it))?;
             plans.push(
                 self.plan(&mut socket, pod, wanted)
                     .map_err(|it| failed(wanted, it))?,
@@ -231,7 +258,7 @@ impl Secondary {
         for (index, (wanted, joined)) in wanted.iter().zip(plans).enumerate() {
             record
                 .attachments
-                .push((wanted.selection.name.clone(), joined));
+                .push((wanted.selection.reference(&pod.namespace), joined));
             self.write(&pod.uid, &record).await?;
             if index == 0 {
                 fs::create_dir_all(&self.config.netns_dir)
@@ -242,7 +269,10 @@ impl Secondary {
             let result = joined
                 .add(&plugins::cni_netns(&self.config, joined), PATIENCE)
                 .await;
-            joined.result = Some(result.map_err(|it| failed(wanted, it.into()))?);
+            let result = result.map_err(|it| failed(wanted, it.into()))?;
+            let verdict = guard.check_result(&result, &joined.interface);
+            joined.result = Some(result);
+            verdict.map_err(|it| failed(wanted, it))?;
         }
         // After all plugins, any of which may add a default route.
         let results = record
@@ -252,7 +282,8 @@ impl Secondary {
         let others = wanted.iter().zip(results).map(|(wanted, result)| {
             let mut status =
                 outcome::complete(&mut socket, wanted, result).map_err(|it| failed(wanted, it))?;
-            status["name"] = format!("{}/{}", pod.namespace, wanted.selection.name).into();
+            status["name"] =
+                format!("{}/{}", wanted.selection.namespace, wanted.selection.name).into();
             Ok(status)
         });
         let all: Result<Value, SecondaryError> = [Ok(primary)].into_iter().chain(others).collect();

@@ -40,9 +40,11 @@ pub enum Target {
     ResourceClaim,
     /// A NetworkAttachmentDefinition, which is read in the same way.
     Network,
+    /// The Namespace of a pod that selects a definition of another one.
+    Namespace,
 }
 
-/// Objects by kind and key: `namespace/name`, or the name of a volume.
+/// Objects by kind and key: `namespace/name`, or the name of a volume or namespace.
 pub type Edges = BTreeSet<(Target, String)>;
 
 /// The objects that a pod names.
@@ -64,7 +66,12 @@ pub fn pod_edges(pod: &Pod) -> Edges {
         found.add(Target::ResourceClaim, claim.as_ref());
     }
     for network in networks::of_pod(pod).unwrap_or_default() {
-        found.add(Target::Network, Some(&network.name));
+        if network.namespace != found.namespace {
+            let own = found.namespace.to_owned();
+            found.edges.insert((Target::Namespace, own));
+        }
+        let key = format!("{}/{}", network.namespace, network.name);
+        found.edges.insert((Target::Network, key));
     }
     found.edges
 }
@@ -126,15 +133,27 @@ impl Graph {
         secrets.chain([(Target::Volume, name)]).collect()
     }
 
-    /// Whether a path leads from a pod on the node to the object.
-    pub(crate) fn reaches(&self, node: &str, target: Target, key: String) -> bool {
+    fn pods_on(&self, node: &str) -> Vec<Arc<Pod>> {
         // Added at first use: a server that only serves sessions does not pay for it.
         self.pods.add_index(PODS_BY_NODE, |pod| {
             let nodes = pod.spec.iter().filter_map(|spec| spec.node_name.clone());
             nodes.collect()
         });
+        self.pods.by_index(PODS_BY_NODE, node)
+    }
+
+    /// The namespaces of the node's pods that select a NetworkAttachmentDefinition.
+    pub(crate) fn network_users(&self, node: &str, key: String) -> BTreeSet<String> {
+        let (pods, wanted) = (self.pods_on(node), (Target::Network, key));
+        let users = pods.iter().filter(|pod| pod_edges(pod).contains(&wanted));
+        let namespaces = users.filter_map(|pod| pod.metadata.namespace.clone());
+        namespaces.collect()
+    }
+
+    /// Whether a path leads from a pod on the node to the object.
+    pub(crate) fn reaches(&self, node: &str, target: Target, key: String) -> bool {
         let wanted = (target, key);
-        self.pods.by_index(PODS_BY_NODE, node).iter().any(|pod| {
+        self.pods_on(node).iter().any(|pod| {
             let edges = pod_edges(pod);
             let mut claims = edges.iter().filter(|(kind, _)| *kind == Target::Claim);
             edges.contains(&wanted)

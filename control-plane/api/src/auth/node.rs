@@ -114,8 +114,12 @@ async fn node_may(lister: &Lister, access: &Access<'_>, node: &str) -> Result<()
                 )
             }
         }
+        (networks::GROUP, networks::PLURAL, None) => {
+            plain(verb == "get")?;
+            related(uses_network(lister, access, node).await)
+        }
+        ("", "namespaces", None) => plain(verb == "get" && used(lister, access, node).await),
         ("", "secrets" | "configmaps" | "serviceaccounts", None)
-        | (networks::GROUP, networks::PLURAL, None)
         | ("resource.k8s.io", "resourceclaims", None) => {
             plain(verb == "get")?;
             related(used(lister, access, node).await)
@@ -168,15 +172,37 @@ async fn used(lister: &Lister, access: &Access<'_>, node: &str) -> bool {
         "persistentvolumeclaims" => Target::Claim,
         "persistentvolumes" => Target::Volume,
         "resourceclaims" => Target::ResourceClaim,
-        networks::PLURAL => Target::Network,
+        "namespaces" => Target::Namespace,
         _ => Target::ServiceAccount,
     };
     let key = match (access.namespace, access.name) {
+        (_, Some(name)) if target == Target::Namespace => name.to_owned(),
         (None, Some(name)) if target == Target::Volume => name.to_owned(),
         (Some(namespace), Some(name)) => format!("{namespace}/{name}"),
         _ => return false,
     };
     Graph::synced(lister).await.reaches(node, target, key)
+}
+
+/// Whether a pod on the node selects the definition that the request names, and may use it.
+async fn uses_network(lister: &Lister, access: &Access<'_>, node: &str) -> bool {
+    let (Some(home), Some(name)) = (access.namespace, access.name) else {
+        return false;
+    };
+    let graph = Graph::synced(lister).await;
+    let users = graph.network_users(node, format!("{home}/{name}"));
+    users
+        .iter()
+        .any(|user| user == home || is_network_shared(lister, home, name, user))
+}
+
+/// Whether the NetworkAttachmentDefinition `home/name` exists, and the pods of namespace `user` may use it.
+pub fn is_network_shared(lister: &Lister, home: &str, name: &str, user: &str) -> bool {
+    let definition = lister.get(networks::GROUP, networks::PLURAL, Some(home), name);
+    match (definition, lister.get("", "namespaces", None, user)) {
+        (Ok(Some(definition)), Ok(Some(namespace))) => networks::may_use(&definition, &namespace),
+        _ => false,
+    }
 }
 
 /// What a node may do with claims, volumes and the kinds of `storage.k8s.io`.

@@ -1,6 +1,7 @@
 //! A pod that waits for a secondary network. No default role reads definitions, so the node's message decides.
 
 use pintle_kube_types::lookup::text;
+use pintle_kube_types::networks::SHARED_WITH;
 use pintle_util::reason;
 
 use super::document::Document;
@@ -12,10 +13,22 @@ const KIND: &str = "NetworkAttachmentDefinition";
 
 /// The cause, if the message of a failed sandbox names a definition.
 pub(super) fn in_sandbox(pod: &Document, message: &str) -> Option<Cause> {
-    let [name] = reason::NETWORK_FAILED.find(message)?;
+    let [reference] = reason::NETWORK_FAILED.find(message)?;
     let (namespace, node) = (pod.namespace(), text(&pod["spec"]["nodeName"]));
+    let (home, name) = reference.split_once('/').unwrap_or((namespace, reference));
     let problem =
-        |code, summary: String| Cause::problem(code, summary).at(Link::new(KIND, namespace, name));
+        |code, summary: String| Cause::problem(code, summary).at(Link::new(KIND, home, name));
+    let edit = kubectl(&["edit", &format!("net-attach-def/{name}")], home, &[]);
+    if reason::NETWORK_NOT_SHARED.is_in(message) {
+        let summary = format!(
+            "{KIND} {reference} does not exist or is not shared with namespace {namespace}"
+        );
+        let change = format!(
+            "As an administrator, add {namespace} to its annotation {SHARED_WITH}; the pod then starts by itself"
+        );
+        let cause = problem(Code::NetworkMissing, summary).step(change, edit);
+        return Some(fix(cause, pod, "Or correct the name"));
+    }
     if reason::NO_NETWORK.first(message) == Some(name) {
         let cause = problem(
             Code::NetworkMissing,
@@ -28,9 +41,8 @@ pub(super) fn in_sandbox(pod: &Document, message: &str) -> Option<Cause> {
     }
     let cause = problem(
         Code::NetworkFailed,
-        format!("the node cannot attach the pod to network {name}"),
+        format!("the node cannot attach the pod to network {reference}"),
     );
-    let edit = kubectl(&["edit", &format!("net-attach-def/{name}")], namespace, &[]);
     let failure = reason::PLUGIN_FAILED.last(message).unwrap_or_default();
     // The quoted phrases are those of the CNI plugins.
     Some(if reason::NO_PLUGIN.parse(failure).is_some() {
@@ -41,6 +53,13 @@ pub(super) fn in_sandbox(pod: &Document, message: &str) -> Option<Cause> {
         cause.advise(format!("Run the CNI plugins' `dhcp daemon` on node {node}"))
     } else if reason::NO_NETWORK_DEVICE.is_in(message) {
         fix(cause, pod, "Request the device")
+    } else if message.contains(" is reserved for ") {
+        fix(
+            cause,
+            pod,
+            "Ask for an address that the cluster does not use",
+        )
+        .step("Or exclude it from the definition's ipam", edit)
     } else if message.contains("Link not found") {
         let cause = cause.step(
             format!("Create the definition's parent interface on node {node}, or correct its name"),

@@ -7,8 +7,12 @@ use pintle_kube_types::networks::address;
 use serde_json::{Value, json};
 
 use super::{Failure, Wanted};
-use crate::netlink::{Link, Netlink};
+use crate::netlink::{Link, Mac, Netlink};
 use crate::network::{multihoming, plugins};
+
+pub(super) fn mac_text(mac: Mac) -> String {
+    mac.map(|it| format!("{it:02x}")).join(":")
+}
 
 /// An entry of the annotation, without its name.
 pub(super) fn status(interface: &str, link: Option<&Link>, ips: &[IpAddr]) -> Value {
@@ -17,7 +21,7 @@ pub(super) fn status(interface: &str, link: Option<&Link>, ips: &[IpAddr]) -> Va
         status["ips"] = json!(ips);
     }
     if let Some(mac) = link.and_then(|it| it.address) {
-        status["mac"] = mac.map(|it| format!("{it:02x}")).join(":").into();
+        status["mac"] = mac_text(mac).into();
     }
     status
 }
