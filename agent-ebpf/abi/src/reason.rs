@@ -51,6 +51,7 @@ reasons! {
     ClosedInterface = 14, "closed-interface", "traffic for a pod, a ClusterIP or VXLAN arrived on an interface in closeInterfaces";
     TooBig = 15, "too-big", "the packet exceeds the MTU of its route, and cannot be fragmented";
     Unencrypted = 16, "unencrypted", "WireGuard is on, and traffic between nodes arrived or would have left in clear";
+    TableFull = 17, "table-full", "the connection table is full, or the Service or namespace has used up its share";
 }
 
 impl Reason {
@@ -68,6 +69,7 @@ impl Reason {
                 | Self::NoEndpoints
                 | Self::SourceRange
                 | Self::NoPort
+                | Self::TableFull
                 | Self::NoLocalEndpoints
         )
     }

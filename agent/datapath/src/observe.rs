@@ -10,7 +10,7 @@
 //! - [`flows`]: connections, as they are opened, refused and ended.
 //! - [`traffic`]: counts of connections and drops, for the `/flows` page.
 //! - [`metrics`]: the data path in numbers.
-//! - [`crowding`]: maps that connections leave hardly any room.
+//! - `crowding`: tables that are nearly full, and who fills them.
 //! - [`view`]: the data path as tables; [`rules`]: those of policies.
 //! - [`trace`]: what would happen to a connection.
 //! - [`check`]: real traffic from a temporary client, for `pintle net check`.
@@ -29,7 +29,7 @@ pub mod trace;
 pub mod traffic;
 pub mod view;
 
-pub mod crowding;
+pub(crate) mod crowding;
 pub mod denials;
 
 pub use drops::{Drops, Seen};

@@ -1,101 +1,152 @@
-//! Maps in which connections leave hardly any room for new ones.
-//!
-//! Watches what the programs remember of connections, every few minutes: they cannot tell when it is forgotten.
-//! How full these maps are says nothing. Connections that have ended stay there until their room is needed, so that
-//! on every node the maps are full after a while. What counts is how many go on. Changes nothing. Who reacts next:
-//! the agent, which makes Events of it.
+//! Says which table is nearly full or refuses entries, and who fills it. Pure.
 
-use std::collections::BTreeSet;
-use std::path::Path;
+use std::fmt::Write as _;
+use std::sync::Arc;
 use std::time::Duration;
 
-use pintle_ebpf_abi::{Connection, Flow, FlowKey, map};
+use k8s_openapi::api::core::v1::Service;
+use pintle_ebpf_abi::table::{self, Counter};
+use pintle_view::ClusterChange;
+use tokio::time::Instant;
 
-use super::maps::{LiveMaps, MapUsage, MapsError};
+use crate::service::tables::Usage;
 
-/// Between two looks, each of which reads all that is remembered.
-pub const INTERVAL: Duration = Duration::from_mins(10);
-const TCP: u32 = 6;
+/// How long a refusal is reported.
+pub(crate) const RECENT: Duration = Duration::from_mins(1);
 
-/// How much room connections that go on take. Blocks for milliseconds where there are many.
-pub fn read(bpffs_dir: &Path) -> Result<Vec<MapUsage>, MapsError> {
-    let maps = LiveMaps::open(bpffs_dir)?;
-    // Of datagrams nobody knows which is the last one. The next one may find another endpoint, and that is all.
-    let goes_on = |way: FlowKey, flow: Flow| way.protocol == TCP && flow.goes_on();
-    Ok(vec![
-        maps.usage_by(map::FLOWS, goes_on)?,
-        maps.usage_by(map::POD_FLOWS, goes_on)?,
-        // Those that end leave it.
-        maps.usage_by(map::OPEN, |_: u64, _: Connection| true)?,
-    ])
-}
-
-/// The maps that have hardly any room left, by name.
+/// The refusals of one table.
 #[derive(Debug, Default)]
-pub struct Crowded(BTreeSet<String>);
+pub(crate) struct Refusals {
+    /// The counter at the last look.
+    count: Option<u32>,
+    last: Option<Instant>,
+}
 
-impl Crowded {
-    /// Takes note of how full the maps are, and answers what is to be told. Of each map that is told when three
-    /// quarters are taken, and again only after half of it was free.
-    pub fn note(&mut self, maps: &[MapUsage]) -> Vec<String> {
-        let mut news = Vec::new();
-        for usage in maps {
-            let (entries, capacity) = (usage.entries, usage.capacity);
-            if entries < capacity / 2 {
-                self.0.remove(&usage.map);
-            } else if entries >= capacity - capacity / 4 && self.0.insert(usage.map.clone()) {
-                news.push(describe(&usage.map));
-            }
+impl Refusals {
+    /// Whether there was one within [`RECENT`].
+    pub(crate) fn note(&mut self, usage: &Usage, now: Instant) -> bool {
+        let count = usage.of(Counter::Refusals);
+        if self
+            .count
+            .replace(count)
+            .is_some_and(|before| before != count)
+        {
+            self.last = Some(now);
         }
-        news
-    }
-
-    /// What holds now, in one line for people; empty where there is room.
-    pub fn words(&self) -> String {
-        let words: Vec<String> = self.0.iter().map(|map| describe(map)).collect();
-        words.join("; ")
+        self.last.is_some_and(|last| now - last < RECENT)
     }
 }
 
-fn describe(name: &str) -> String {
-    if name == map::OPEN {
-        // Its size is no setting.
-        return format!(
-            "the BPF map {name} is nearly full: TCP connections via Services that do not fit hang until \
-             the TCP timeout when their backend is lost; hint: move some clients to other nodes"
+/// A table that needs attention.
+#[derive(Debug)]
+pub(crate) struct Crowded {
+    /// For the node's administrator.
+    pub(crate) message: String,
+    /// The Service with the most entries, and a message that names no other.
+    pub(crate) service: Option<(Arc<Service>, String)>,
+}
+
+/// `None` while the table refuses nothing and is below three quarters of its limit.
+pub(crate) fn describe(
+    usage: &Usage,
+    is_refusing: bool,
+    cluster: impl FnOnce() -> Vec<ClusterChange>,
+) -> Option<Crowded> {
+    let (used, limit, title) = (usage.of(Counter::Total), usage.room.limit, usage.spec.title);
+    if !is_refusing && used < limit / 4 * 3 {
+        return None;
+    }
+    let condition = if is_refusing {
+        "has no room for some new entries"
+    } else {
+        "is nearly full"
+    };
+    let summary = format!("the {title} {condition}: {used} of {limit} entries are in use");
+    let mut message = summary.clone();
+    let percent = |count: u32| u64::from(count) * 100 / u64::from(used.max(count).max(1));
+    let largest = |is_meant: &dyn Fn(&Counter) -> bool| {
+        let counters = usage
+            .counters
+            .iter()
+            .filter(|(counter, _)| is_meant(counter));
+        counters
+            .max_by_key(|(_, count)| **count)
+            .map(|(counter, count)| (*counter, *count))
+    };
+    let (holders, mut service) = (holders(cluster()), None);
+    if let Some((Counter::Namespace(owner), count)) =
+        largest(&|it| matches!(it, Counter::Namespace(_)))
+    {
+        let key = Counter::Namespace(owner).key(0);
+        let is_member = |member: u32| Counter::Namespace(member).key(0) == key;
+        let member = largest(&|it| matches!(it, Counter::Member(it) if is_member(*it)));
+        let holder = member.and_then(|(member, count)| {
+            let holder = holders
+                .iter()
+                .find(|it| Counter::Member(it.owner) == member)?;
+            Some((holder, percent(count)))
+        });
+        if let Some((holder, share)) = holder {
+            // Writing to a string cannot fail.
+            _ = write!(message, "; {} holds {share} %", holder.name);
+            if percent(count) > share {
+                _ = write!(message, ", and {} {} %", holder.group, percent(count));
+            }
+            let own = format!("{summary}; this Service holds {share} %");
+            service = holder.service.clone().map(|it| (it, own));
+        }
+    }
+    message.push_str(if usage.room.capacity < limit {
+        "; hint: it is growing"
+    } else {
+        "; hint: raise `dataPathMemory` and restart Pintle, which keeps open connections"
+    });
+    Some(Crowded { message, service })
+}
+
+/// A Service or a pod of this node, under one of its owner numbers.
+struct Holder {
+    owner: u32,
+    name: String,
+    /// Those with whom it has a common share.
+    group: String,
+    service: Option<Arc<Service>>,
+}
+
+fn holders(cluster: Vec<ClusterChange>) -> Vec<Holder> {
+    let mut holders = Vec::new();
+    for change in cluster {
+        let (kind, key, service, address) = match change {
+            ClusterChange::Service(key, service @ Some(_)) => ("Service", key, service, None),
+            ClusterChange::Pod(key, Some(pod)) => {
+                let address = pod
+                    .status
+                    .as_ref()
+                    .and_then(|it| it.pod_ip.as_deref()?.parse().ok());
+                ("Pod", key, None, address)
+            }
+            _ => continue,
+        };
+        let (namespace, name) = key.split_once('/').unwrap_or(("", &key));
+        let by_name = (
+            table::owner(namespace, name),
+            format!("namespace {namespace}"),
+        );
+        let by_address = address.map(|address: std::net::Ipv4Addr| {
+            let owner = table::pod_owner(u32::from_ne_bytes(address.octets()));
+            (owner, "all pods together".to_owned())
+        });
+        holders.extend(
+            [by_name]
+                .into_iter()
+                .chain(by_address)
+                .map(|(owner, group)| Holder {
+                    owner,
+                    name: format!("{kind} {key}"),
+                    group,
+                    service: service.clone(),
+                }),
         );
     }
-    format!(
-        "the BPF map {name} is nearly full of live connections: once it is full, the least recently used \
-         are evicted and break; hint: raise `dataPathMemory`, which takes effect for this \
-         map after a reboot or `pintle down`"
-    )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_map_is_told_of_once_until_it_has_had_room() {
-        let mut crowded = Crowded::default();
-        for (entries, news) in [
-            (74, 0),
-            (75, 1),
-            (100, 0),
-            (50, 0),
-            (80, 0),
-            (49, 0),
-            (80, 1),
-        ] {
-            let usage = MapUsage {
-                map: map::FLOWS.to_owned(),
-                entries,
-                capacity: 100,
-            };
-            assert_eq!(crowded.note(&[usage]).len(), news, "{entries} of 100");
-            assert_eq!(crowded.words().is_empty(), [49, 74].contains(&entries));
-        }
-        assert!(crowded.words().contains("`dataPathMemory`"));
-    }
+    holders
 }

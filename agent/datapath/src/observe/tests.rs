@@ -5,17 +5,17 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::time::Duration;
 
-use aya::maps::{Array, HashMap, Map, MapData};
-use pintle_ebpf_abi::{DOUBTED, Dropped, Entry, FOLLOWED_UNTIL, Flow, FlowKey, LAST, Reason, map};
+use aya::maps::{Array, Map, MapData};
+use pintle_ebpf_abi::{Dropped, Entry, FOLLOWED_UNTIL, Reason, map};
 use pintle_view::{Clock, ClusterChange, ClusterState};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tokio_stream::StreamExt as _;
 
-use super::{Flows, LiveMaps, crowding};
+use super::{Flows, LiveMaps};
 use crate::service::cluster::fixtures::{adjusted, balanced, endpoint, service, slice};
 use crate::service::testing::TestNode;
-use crate::service::{DataPath, ServiceConfig, pins};
+use crate::service::{DataPath, ServiceConfig};
 
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 96, 77, 1);
 /// Of a load balancer.
@@ -166,48 +166,6 @@ fn maps_grow_at_a_start_and_lose_nothing() {
     TcpStream::connect(vip()).unwrap();
     assert_eq!(synchroniser.apply(changes).backends, 1);
     TcpStream::connect(vip()).unwrap();
-}
-
-#[test]
-fn connections_that_have_ended_crowd_no_map() {
-    let Some(node) = TestNode::new("crowded") else {
-        return;
-    };
-    let config = node.config();
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = listener.local_addr().unwrap().port();
-    let mut synchroniser = node.synchroniser(DataPath::open(&config).unwrap());
-    assert_eq!(synchroniser.apply(web(port)).problem, None);
-    let flows = pins::of(&config.bpffs_dir, map::FLOWS);
-    let flows = Map::from_map_data(MapData::from_pin(flows).unwrap()).unwrap();
-    let mut flows = HashMap::<_, [u8; 16], [u8; 16]>::try_from(flows).unwrap();
-    for (source_port, protocol, flags) in [
-        (1, 6, 0),
-        (2, 6, (1 << LAST) | DOUBTED),
-        (3, 6, 1 << LAST),
-        (4, 17, 1 << LAST),
-    ] {
-        let way = FlowKey {
-            source: 0,
-            destination: 0,
-            source_port,
-            destination_port: 0,
-            protocol,
-        };
-        let flow = Flow {
-            flags,
-            ..Flow::default()
-        };
-        flows.insert(way.to_bytes(), flow.to_bytes(), 0).unwrap();
-    }
-    let taken = || -> Vec<usize> {
-        let maps = crowding::read(&config.bpffs_dir).unwrap();
-        maps.iter().map(|usage| usage.entries).collect()
-    };
-    let connection = TcpStream::connect(vip()).unwrap();
-    assert_eq!(taken(), [2, 0, 1]);
-    drop(connection);
-    assert_eq!(taken(), [2, 0, 0]);
 }
 
 /// When the programs stop telling of connections; 0: they do not.

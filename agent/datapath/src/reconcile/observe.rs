@@ -8,15 +8,13 @@ use std::path::PathBuf;
 
 use pintle_proto::admin::{Check, Drop, Health as CheckHealth};
 use pintle_supervisor::Supervisor;
-use pintle_util::error::chain;
 use pintle_view::health::{self, Subsystem};
 use pintle_view::{Clock, View};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{mpsc, watch};
-use tokio::task::spawn_blocking;
 
+use super::tables::{self, MAP_FULL};
 use crate::network::Network;
-use crate::observe::crowding::{self, Crowded};
 use crate::observe::denials::Denials;
 use crate::observe::flows::FlowReader;
 use crate::observe::names::FreshNames;
@@ -25,8 +23,6 @@ use crate::service::{ServiceHandle, ServiceStatus, has_tcx, probe_ending};
 
 /// Drops that may wait for who follows them.
 const WAITING: usize = 64;
-/// The reason of Events about maps that are full, or nearly.
-const MAP_FULL: &str = "DataPathMapFull";
 
 /// The handles of the tasks that observe the data path. Cheap to clone.
 #[derive(Clone)]
@@ -42,7 +38,7 @@ pub struct Observer {
 }
 
 impl Observer {
-    /// Reports drops, full maps and, by `flows`, connections. Their failure does not affect traffic.
+    /// Reports drops, full maps and, by `flows`, connections, and keeps the tables.
     pub(super) fn start(
         &self,
         service: &ServiceHandle,
@@ -55,13 +51,14 @@ impl Observer {
         component.restart_with((flows, self.bpffs_dir.clone()), |state| async move {
             state.0.run(&state.1, &Clock::system()).await
         });
-        let state = (self.clone(), service.status(), Crowded::default());
+        let state = (self.clone(), service.status());
         let component = supervisor.component("node/map-usage");
         component.restart_with(state, |mut state| async move {
-            let (this, status, crowded) = &mut *state;
+            let (this, status) = &mut *state;
             let _running = this.view.health.running(Subsystem::Maps);
-            tokio::join!(this.report_full(status), this.report_pressure(crowded));
+            this.report_full(status).await;
         });
+        tables::start(self.bpffs_dir.clone(), self.view.clone(), supervisor);
     }
 
     async fn read_drops(&self) -> Result<(), Box<dyn Error + Send + Sync>> {
@@ -79,25 +76,6 @@ impl Observer {
                 .set(Subsystem::Maps, shortage.clone().into());
             if let Some(shortage) = shortage {
                 self.view.warn(MAP_FULL, shortage);
-            }
-        }
-    }
-
-    /// Connection maps evict entries instead of refusing any, so nothing else reports them.
-    async fn report_pressure(&self, crowded: &mut Crowded) {
-        loop {
-            tokio::time::sleep(crowding::INTERVAL).await;
-            let (dir, _busy) = (self.bpffs_dir.clone(), pintle_supervisor::busy());
-            let read = spawn_blocking(move || crowding::read(&dir).map_err(|it| chain(&it)));
-            match read.await.unwrap_or_else(|error| Err(chain(&error))) {
-                Ok(maps) => {
-                    for news in crowded.note(&maps) {
-                        self.view.warn(MAP_FULL, news);
-                    }
-                    let problem = Some(crowded.words()).filter(|it| !it.is_empty());
-                    self.view.health.set(Subsystem::MapPressure, problem.into());
-                }
-                Err(error) => tracing::warn!("failed to read connection map usage: {error}"),
             }
         }
     }

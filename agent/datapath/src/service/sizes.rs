@@ -104,6 +104,16 @@ pub(super) fn within(bytes: u64, dual_stack: bool) -> Sizes {
     of_both.chain(of_ipv6).collect()
 }
 
+/// The most entries of a [table](super::tables) that may take so many quarters of `bytes`.
+pub(super) fn table_limit(bytes: u64, quarters: u64) -> u32 {
+    /// An element, and its bucket.
+    const ENTRY: u64 = 96 + 16;
+    /// The kernel limits the buckets of a map to 4 GiB.
+    const LARGEST: u32 = 1 << 27;
+    let entries = (bytes.max(LEAST) / 4).saturating_mul(quarters) / ENTRY;
+    u32::try_from(entries).unwrap_or(LARGEST).min(LARGEST)
+}
+
 /// What the maps of a machine with so much memory may take, unless its settings say otherwise.
 pub fn default_memory(machine: u64) -> u64 {
     (machine / PART).clamp(LEAST, MOST)
@@ -137,6 +147,14 @@ mod tests {
         assert!(of(map::FLOWS) >= 65_536);
         assert_eq!(parse_memory("64Mi"), Ok(64 << 20));
         assert!(parse_memory("1Mi").is_err() && parse_memory("much").is_err());
+    }
+
+    /// kube-proxy allows 32 768 connections per core, and at least 131 072. One Service gets 8/9 of the table.
+    #[test]
+    fn one_service_holds_what_kube_proxy_does_on_a_small_machine_and_a_million_on_a_large_one() {
+        let connections = |machine| table_limit(default_memory(machine), 16) / 2 / 9 * 8;
+        assert!(connections(1 << 30) >= 131_072);
+        assert!(connections(16 << 30) >= 1_000_000);
     }
 
     proptest! {

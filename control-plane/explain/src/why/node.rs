@@ -15,6 +15,8 @@ const CHECK_MACHINE: &str =
     "Check the machine's power and its route to the servers, then run `pintle status` on it";
 /// Seconds that a new node may take to publish its WireGuard key.
 const KEY_TIMEOUT: i64 = 30;
+/// Seconds for which an Event about a full table is current. Nodes repeat it every minute.
+const TABLE_EVENT_AGE: i64 = 150;
 const PRESSURE: [(&str, &str); 4] = [
     ("MemoryPressure", "is low on memory, and evicts pods"),
     ("DiskPressure", "is low on disk space, and evicts pods"),
@@ -77,6 +79,7 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, node: &Document) -> Findi
         "Ready"
     };
     causes.extend(super::server::slow(inquiry, node).await);
+    causes.extend(full_table(inquiry, node).await);
     for (type_, what) in PRESSURE {
         if node.condition(type_)["status"] == "True" {
             let cause = Cause::problem(Code::NodePressure, format!("node {name} {what}"))
@@ -95,6 +98,19 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, node: &Document) -> Findi
         causes.extend(super::budget::of_node(inquiry, node).await);
     }
     Finding::new(summary, causes)
+}
+
+/// The cause for a node whose connection table refuses entries, or for the Service that fills it.
+pub(super) async fn full_table(inquiry: &mut Inquiry<'_>, object: &Document) -> Option<Cause> {
+    let events = inquiry.events(object, Need::Detail).await;
+    let mut recent = events.iter().filter(|it| it.age < TABLE_EVENT_AGE);
+    let event = recent.find(|it| it.reason == "ConnectionTableFull")?;
+    let summary = "a node's connection table has no room for some new connections";
+    let cause = Cause::problem(Code::ConnectionTableFull, summary)
+        .fact(event.describe())
+        .fact("established connections are not affected")
+        .advise("Raise `dataPathMemory` on the node, or spread the clients over more nodes");
+    Some(cause)
 }
 
 /// A node that fails to create its WireGuard device stays Ready, and publishes no key.

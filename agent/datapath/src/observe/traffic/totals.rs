@@ -195,6 +195,7 @@ impl<'a> Resolver<'a> {
                     | Reason::NoLocalEndpoints
                     | Reason::SourceRange
                     | Reason::NoPort
+                    | Reason::TableFull
             )
         });
         let mut source = self.host(key.source);

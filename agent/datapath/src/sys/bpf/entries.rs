@@ -11,12 +11,14 @@ use pintle_ebpf_abi::Entry;
 
 use super::info;
 
+const BPF_MAP_DELETE_ELEM: libc::c_long = 3;
 const BPF_MAP_LOOKUP_BATCH: libc::c_long = 24;
 const BPF_MAP_UPDATE_BATCH: libc::c_long = 26;
 const ARRAY: u32 = 2;
 const PER_PROCESSOR_HASH: u32 = 5;
 const PER_PROCESSOR_ARRAY: u32 = 6;
 const PER_PROCESSOR_LRU: u32 = 10;
+const ARRAY_OF_MAPS: u32 = 12;
 /// Entries asked for at once, at first, and bytes that they may take.
 const BATCH: usize = 4_096;
 const BATCH_BYTES: usize = 1 << 20;
@@ -70,7 +72,7 @@ impl Layout {
 
     /// Whether the map has entries that come and go: an array always has all, and a buffer none.
     pub(crate) fn fills(&self) -> bool {
-        self.kind != ARRAY && self.kind != PER_PROCESSOR_ARRAY && self.key_size > 0
+        ![ARRAY, PER_PROCESSOR_ARRAY, ARRAY_OF_MAPS].contains(&self.kind) && self.key_size > 0
     }
 }
 
@@ -141,17 +143,48 @@ pub(crate) fn count(map: BorrowedFd<'_>) -> io::Result<usize> {
     Ok(count)
 }
 
-/// How many entries a map has that are as is asked.
-pub(crate) fn count_of<K: Entry, V: Entry>(
+/// Visits the entries that [`entries`] would return.
+pub(crate) fn visit<K: Entry, V: Entry>(
     map: BorrowedFd<'_>,
-    is_meant: impl Fn(K, V) -> bool,
-) -> io::Result<usize> {
-    let mut count = 0;
+    mut visit: impl FnMut(K, V),
+) -> io::Result<()> {
     each::<K, V>(map, |key, values| {
-        let value = values.next();
-        count += usize::from(value.is_some_and(|value| is_meant(key, value)));
-    })?;
-    Ok(count)
+        if let Some(value) = values.next() {
+            visit(key, value);
+        }
+    })
+}
+
+/// Empties a slot of an array of maps.
+pub(crate) fn clear_slot(map: BorrowedFd<'_>, slot: u32) -> io::Result<()> {
+    /// The first members of `union bpf_attr` for `BPF_MAP_DELETE_ELEM`.
+    #[repr(C)]
+    struct Delete {
+        map_fd: u32,
+        padding: u32,
+        key: u64,
+    }
+    if Layout::of(map)?.key_size != size_of_val(&slot) {
+        return Err(io::Error::from(io::ErrorKind::InvalidInput));
+    }
+    let attr = Delete {
+        map_fd: map.as_raw_fd().cast_unsigned(),
+        padding: 0,
+        key: &raw const slot as u64,
+    };
+    // SAFETY: `attr` and the key, which has the size of the map's keys, outlive the call, which writes nothing.
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_bpf,
+            BPF_MAP_DELETE_ELEM,
+            &raw const attr,
+            size_of::<Delete>(),
+        )
+    };
+    if result < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(())
 }
 
 fn each<K: Entry, V: Entry>(

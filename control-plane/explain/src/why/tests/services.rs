@@ -259,6 +259,14 @@ fn an_address_that_nodes_withhold_is_noted() {
 }
 
 #[test]
+fn a_service_that_fills_a_connection_table_is_told() {
+    let fake = cluster(&[&service("ports: [{port: 80}]"), SLICE, &POD.ready("p")]);
+    let message = "this Service holds 99 %";
+    fake.apply(&event("service-web", "ConnectionTableFull", message));
+    problem(&fake, "svc/web", &[Code::ConnectionTableFull], &[message]);
+}
+
+#[test]
 fn without_sockets_or_declared_ports_nothing_is_known() {
     for status in [403, 503] {
         let bare = Pod {

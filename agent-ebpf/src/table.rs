@@ -1,0 +1,169 @@
+//! The tables that never evict; see [`pintle_ebpf_abi::table`].
+//!
+//! While the agent copies a table into a larger map, an entry may be in both. Lookups try the current map first and
+//! removals the previous one, so that the agent can tell when it has copied an entry that is gone.
+//!
+//! The `extern` functions are global, so that the verifier checks each of them once.
+
+use core::intrinsics::{AtomicOrdering, atomic_xadd};
+
+use aya_ebpf::bindings::{BPF_F_NO_PREALLOC, BPF_NOEXIST};
+use aya_ebpf::btf_maps::{self, ArrayOfMaps};
+use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
+use aya_ebpf::macros::{btf_map, map};
+use aya_ebpf::maps::{Array, HashMap, RingBuf};
+use pintle_ebpf_abi::DROPPED_BYTES;
+use pintle_ebpf_abi::table::{Counter, MAX_COUNTERS, MAX_TABLES, Room, Table, Tracked};
+
+type Key = [u32; 4];
+type Value = [u32; 6];
+type Map = btf_maps::HashMap<Key, Value, 1, { BPF_F_NO_PREALLOC as usize }>;
+
+const EEXIST: i32 = -17;
+
+#[btf_map]
+static TABLES: ArrayOfMaps<Map, { 2 * MAX_TABLES as usize }> = ArrayOfMaps::new();
+
+#[map]
+static ROOMS: Array<Room> = Array::pinned(MAX_TABLES, 0);
+
+#[map]
+static COUNTERS: HashMap<u32, i32> = HashMap::pinned(MAX_COUNTERS, BPF_F_NO_PREALLOC);
+
+#[map]
+static CORRECTIONS: HashMap<u32, i32> = HashMap::pinned(MAX_COUNTERS, BPF_F_NO_PREALLOC);
+
+/// It has the size of the other ring buffer, which suits every page size.
+#[map]
+static ALARMS: RingBuf = RingBuf::pinned(DROPPED_BYTES, 0);
+
+/// How much of a table an owner may take: 2^n times what is left free, and its namespace twice that.
+#[derive(Clone, Copy)]
+pub(crate) enum Share {
+    /// Up to a half, for entries that the programs cannot remove by themselves.
+    Half = 0,
+    /// Up to eight ninths.
+    Most = 3,
+}
+
+#[inline(always)]
+fn raw<K>(key: &K) -> &Key {
+    const { assert!(size_of::<K>() == size_of::<Key>() && align_of::<K>() >= align_of::<Key>()) };
+    // SAFETY: size and alignment fit, and keys of maps have no padding.
+    unsafe { &*core::ptr::from_ref(key).cast() }
+}
+
+/// An entry, which may be changed in place. `V` must be what was inserted.
+#[inline(always)]
+pub(crate) fn get<'a, K, V>(table: Table, key: &K) -> Option<&'a mut Tracked<V>> {
+    const { assert!(size_of::<Tracked<V>>() == size_of::<Value>()) };
+    let entry = match TABLES.get_value_ptr_mut(table.current(), raw(key)) {
+        Some(entry) => entry,
+        None => TABLES.get_value_ptr_mut(table.previous(), raw(key))?,
+    };
+    // SAFETY: the size fits, and values of maps are aligned to 8 bytes and stay accessible until the program ends. One
+    // that is removed meanwhile may be reused, which at worst misroutes one packet or changes another entry's timeout.
+    Some(unsafe { &mut *entry.cast() })
+}
+
+/// Adds an entry that [`get`] did not find, whatever its owner's share. False: the table is full. An entry that
+/// another CPU has just added stays as it is.
+#[inline(always)]
+pub(crate) fn insert<K, V>(table: Table, key: &K, entry: &Tracked<V>) -> bool {
+    const { assert!(size_of::<Tracked<V>>() == size_of::<Value>()) };
+    let Some(map) = TABLES.get(table.current()) else {
+        return false;
+    };
+    // SAFETY: the size fits, the alignment is at least that of its `u32`s, and values of maps have no padding.
+    let value: &Value = unsafe { &*core::ptr::from_ref(entry).cast() };
+    match map.insert(raw(key), value, BPF_NOEXIST.into()) {
+        Ok(()) => {
+            count_entries(table as u32, entry.owner, 1);
+            true
+        }
+        Err(error) => error == EEXIST,
+    }
+}
+
+/// Removes an entry of this owner, if it is there.
+#[inline(always)]
+pub(crate) fn remove<K>(table: Table, key: &K, owner: u32) {
+    let remove = |slot| {
+        TABLES
+            .get(slot)
+            .is_some_and(|it| it.remove(raw(key)).is_ok())
+    };
+    let previous = remove(table.previous());
+    if remove(table.current()) || previous {
+        count_entries(table as u32, owner, -1);
+    }
+}
+
+/// Whether the owner may add entries. A refusal is counted for `pintle status`.
+#[inline(always)]
+pub(crate) fn has_room(table: Table, owner: u32, share: Share) -> bool {
+    check_room(table as u32, owner, share as u32) != 0
+}
+
+/// The clock of [`Tracked::expires`].
+#[inline(always)]
+pub(crate) fn seconds() -> u32 {
+    // SAFETY: the helper has no preconditions.
+    (unsafe { bpf_ktime_get_coarse_ns() } / 1_000_000_000) as u32
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn count_entries(table: u32, owner: u32, change: i32) -> u32 {
+    add(Counter::Total.key(table), change);
+    add(Counter::Namespace(owner).key(table), change);
+    add(Counter::Member(owner).key(table), change);
+    0
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn check_room(table: u32, owner: u32, shift: u32) -> u32 {
+    let Some(room) = ROOMS.get_ptr_mut(table) else {
+        return 0;
+    };
+    // SAFETY: the elements of an array are always there. Two CPUs may both raise the alarm, which is harmless.
+    let room = unsafe { &mut *room };
+    let total = used(Counter::Total.key(table));
+    let free = u64::from(room.capacity).saturating_sub(total);
+    if total < free {
+        return 1;
+    }
+    if room.alarmed == 0 {
+        room.alarmed = 1;
+        // A full buffer has woken the agent already.
+        _ = ALARMS.output::<u32>(table, 0);
+    }
+    let share = free << (shift & 7);
+    if used(Counter::Member(owner).key(table)) < share
+        && used(Counter::Namespace(owner).key(table)) < 2 * share
+    {
+        return 1;
+    }
+    add(Counter::Refusals.key(table), 1);
+    0
+}
+
+#[inline(always)]
+fn used(key: u32) -> u64 {
+    // SAFETY: the element stays readable until the program ends.
+    let read = |map: &HashMap<u32, i32>| unsafe { map.get(key) }.copied().unwrap_or_default();
+    read(&COUNTERS).wrapping_sub(read(&CORRECTIONS)).max(0) as u64
+}
+
+#[inline(always)]
+fn add(key: u32, change: i32) {
+    match COUNTERS.get_ptr_mut(key) {
+        // SAFETY: the element stays writable until the program ends.
+        Some(count) => {
+            _ = unsafe { atomic_xadd::<i32, i32, { AtomicOrdering::Relaxed }>(count, change) }
+        }
+        // The agent's next sweep makes up for a failure.
+        None => _ = COUNTERS.insert(key, change, BPF_NOEXIST.into()),
+    }
+}

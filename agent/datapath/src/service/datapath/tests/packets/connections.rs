@@ -1,0 +1,373 @@
+//! The life of connections: promotion, expiry, growth, shares, ports, and what an earlier release needs of them.
+
+use pintle_ebpf_abi::table::{Counter, OWNER_SHIFT, Table as Kind, Tracked, owner};
+use pintle_ebpf_abi::{LAST, OPENING, TCP_TIMEOUT};
+
+use super::*;
+use crate::observe::crowding;
+use crate::service::cluster::fixtures::service;
+use crate::service::tables::{SPECS, Tables, Usage};
+use crate::sys::clock::monotonic_seconds;
+
+const FIN: u8 = 0x01;
+const RST: u8 = 0x04;
+
+/// A client of the external address, by its number.
+#[derive(Clone, Copy)]
+struct Client<'a> {
+    programs: &'a Programs,
+    number: u32,
+    port: u16,
+    protocol: u8,
+}
+
+impl<'a> Client<'a> {
+    fn new(programs: &'a Programs, number: u32) -> Self {
+        Self {
+            programs,
+            number,
+            port: SERVICE_PORT,
+            protocol: TCP,
+        }
+    }
+
+    fn address(self) -> Ipv4Addr {
+        Ipv4Addr::from_bits(CLIENT.to_bits() + self.number / 50_000)
+    }
+
+    fn own_port(self) -> u16 {
+        u16::try_from(self.number % 50_000 + 1).unwrap()
+    }
+
+    fn key(self) -> FlowKey {
+        FlowKey {
+            source: wire(self.address()),
+            destination: wire(EXTERNAL),
+            source_port: self.own_port().to_be(),
+            destination_port: self.port.to_be(),
+            protocol: self.protocol.into(),
+        }
+    }
+
+    /// The source port with which the backend gets the packet.
+    fn send(self, flags: u8) -> Option<u16> {
+        let packet = Packet {
+            flags,
+            protocol: self.protocol,
+            ports: [self.own_port(), self.port],
+            ..first_packet(self.address(), EXTERNAL, 0)
+        };
+        let (verdict, out) = self
+            .programs
+            .in_kernel(program::UPLINK_INGRESS, &packet.frame());
+        let is_passed = verdict == REDIRECT && out[30..34] == BACKEND.octets();
+        is_passed.then(|| u16::from_be_bytes([out[34], out[35]]))
+    }
+
+    /// Whether the backend's packet to that port reaches this client.
+    fn receives(self, port: u16, flags: u8) -> bool {
+        let packet = Packet {
+            flags,
+            protocol: self.protocol,
+            ports: [BACKEND_PORT, port],
+            ..first_packet(BACKEND, NODE, 0)
+        };
+        let (_, out) = self
+            .programs
+            .in_kernel(program::UPLINK_INGRESS, &packet.frame());
+        out[30..34] == self.address().octets() && out[36..38] == self.own_port().to_be_bytes()
+    }
+
+    fn connect(self) -> Option<u16> {
+        let port = self.send(SYN)?;
+        assert!(self.receives(port, SYN | ACK));
+        assert_eq!(self.send(ACK), Some(port));
+        Some(port)
+    }
+
+    fn talks(self, port: u16) -> bool {
+        self.receives(port, ACK) && self.send(ACK) == Some(port)
+    }
+
+    fn entry(self) -> Option<Tracked<Flow>> {
+        let table = tables(self.programs).open(Kind::Connections).unwrap();
+        table.get(&self.key()).unwrap()
+    }
+
+    fn seconds_left(self) -> u32 {
+        self.entry().unwrap().expires - monotonic_seconds().unwrap()
+    }
+}
+
+fn tables(programs: &Programs) -> Tables {
+    Tables::at(&programs.data_path.inner.bpffs_dir)
+}
+
+fn usage(programs: &Programs) -> Usage {
+    tables(programs).usage(&SPECS[0]).unwrap()
+}
+
+fn used(programs: &Programs) -> u32 {
+    usage(programs).of(Counter::Total)
+}
+
+/// Serves a Service at a port of the external address.
+fn serve(programs: &Programs, port: u16, (namespace, name): (&str, &str)) {
+    for protocol in [TCP, UDP] {
+        let key = FrontendKey {
+            address: wire(EXTERNAL),
+            port: port.to_be(),
+            protocol,
+            scope: OUTSIDE,
+        };
+        programs.serve(key, 1, owner(namespace, name) << OWNER_SHIFT);
+    }
+}
+
+/// Empties the LRU map, as a flood would.
+fn evict(programs: &Programs) {
+    let mut loaded = programs.data_path.inner.loaded.lock();
+    let flows = &mut loaded.maps.flows;
+    for key in collect(map::FLOWS, flows.keys()).unwrap() {
+        flows.remove(&key).unwrap();
+    }
+}
+
+/// Lets all established connections time out.
+fn expire(programs: &Programs) {
+    let mut table = tables(programs).open(Kind::Connections).unwrap();
+    let mut all = Vec::new();
+    table
+        .each(|key: FlowKey, entry: Tracked<Flow>| all.push((key, entry)))
+        .unwrap();
+    for (key, entry) in all {
+        table
+            .insert(
+                &key,
+                &Tracked {
+                    expires: 0,
+                    ..entry
+                },
+            )
+            .unwrap();
+    }
+}
+
+fn with_service(name: &str, test: impl FnOnce(&Programs) + Send) {
+    with_programs(name, |programs| {
+        serve(programs, SERVICE_PORT, ("default", "web"));
+        test(programs);
+    });
+}
+
+#[test]
+fn only_answered_connections_are_kept_and_only_until_they_close() {
+    with_service("connections-life", |programs| {
+        let [quiet, blind, reset] = [1, 2, 3].map(|it| Client::new(programs, it));
+        blind.send(SYN).unwrap();
+        blind.send(ACK).unwrap();
+        assert_eq!(used(programs), 0, "the backend has not answered");
+        let port = quiet.connect().unwrap();
+        assert!(quiet.seconds_left() >= TCP_TIMEOUT);
+        assert_eq!(
+            usage(programs).of(Counter::Member(owner("default", "web"))),
+            2
+        );
+        evict(programs);
+        assert_eq!(quiet.send(SYN), Some(port), "a forged SYN moves nothing");
+        assert_eq!(quiet.send(FIN | ACK), Some(port));
+        evict(programs);
+        assert!(quiet.talks(port), "it is half open");
+        assert!(quiet.receives(port, FIN | ACK));
+        assert_eq!(used(programs), 0);
+        assert!(quiet.talks(port), "the last packets pass");
+        assert_eq!(used(programs), 0);
+
+        let port = reset.connect().unwrap();
+        reset.send(RST).unwrap();
+        assert_eq!(used(programs), 0);
+        assert!(reset.talks(port));
+        assert_eq!(used(programs), 2, "the backend did not believe the RST");
+        assert!(reset.receives(port, RST));
+        assert_eq!(used(programs), 0);
+    });
+}
+
+#[test]
+fn a_udp_flow_is_kept_from_its_first_answer_until_it_expires() {
+    with_service("connections-udp", |programs| {
+        let client = Client {
+            protocol: UDP,
+            ..Client::new(programs, 1)
+        };
+        let port = client.send(0).unwrap();
+        assert_eq!(client.send(0), Some(port));
+        assert_eq!(used(programs), 0);
+        assert!(client.receives(port, 0));
+        assert!((30..120).contains(&client.seconds_left()));
+        evict(programs);
+        assert!(client.talks(port));
+        assert!(client.seconds_left() >= 120);
+        tables(programs).sweep(Kind::Connections).unwrap();
+        assert_eq!(used(programs), 2);
+        expire(programs);
+        tables(programs).sweep(Kind::Connections).unwrap();
+        assert_eq!((used(programs), client.entry()), (0, None));
+        assert!(client.talks(client.send(0).unwrap()));
+        assert_eq!(used(programs), 2);
+    });
+}
+
+#[test]
+fn a_table_grows_without_losing_a_connection_even_if_the_agent_dies() {
+    with_service("connections-growth", |programs| {
+        let tables = tables(programs);
+        tables.replace(Kind::Connections, 1_024).unwrap();
+        tables.sweep(Kind::Connections).unwrap();
+        tables.prepare(0).unwrap();
+        let clients = || (0..).map(|it| Client::new(programs, it));
+        let ports: Vec<u16> = clients().map_while(Client::connect).collect();
+        assert_eq!(ports.len(), 1_024 / 2 * 8 / 9 + 1);
+        assert_eq!(usage(programs).room.alarmed, 1);
+        evict(programs);
+
+        // It has died before copying.
+        tables.replace(Kind::Connections, 2_048).unwrap();
+        assert!(
+            clients()
+                .zip(&ports)
+                .all(|(client, port)| client.talks(*port))
+        );
+        Client::new(programs, 0).send(RST).unwrap();
+        tables.resize(&SPECS[0]).unwrap();
+        evict(programs);
+        assert_eq!(Client::new(programs, 0).entry(), None);
+        assert!(
+            clients()
+                .zip(&ports)
+                .skip(1)
+                .all(|(client, port)| client.talks(*port))
+        );
+        assert_eq!(used(programs) as usize, 2 * (ports.len() - 1));
+        assert!(
+            clients()
+                .skip(1_000)
+                .take(100)
+                .all(|it| it.connect().is_some())
+        );
+    });
+}
+
+#[test]
+fn a_service_or_namespace_at_its_share_is_refused_and_named_while_others_connect() {
+    with_service("connections-shares", |programs| {
+        let tables = tables(programs);
+        tables.replace(Kind::Connections, 4_096).unwrap();
+        tables.sweep(Kind::Connections).unwrap();
+        tables.prepare(0).unwrap();
+        let fill = |port, key| {
+            serve(programs, port, key);
+            let clients = (0..).map(|it| Client {
+                port,
+                ..Client::new(programs, it)
+            });
+            clients.map_while(Client::connect).count()
+        };
+        assert_eq!(fill(SERVICE_PORT, ("default", "web")), 2_048 * 8 / 9 + 1);
+        let cluster = || vec![service("web", "10.96.0.9", &[("", 80, "TCP")])];
+        let crowded = crowding::describe(&usage(programs), true, cluster).unwrap();
+        assert!(
+            crowded.message.contains("Service default/web holds 100 %"),
+            "{crowded:?}"
+        );
+        assert!(crowded.service.is_some());
+
+        assert!(fill(90, ("default", "db")) > 100);
+        assert_eq!(fill(91, ("default", "third")), 0);
+        assert!(fill(92, ("other", "web")) > 100);
+        assert_eq!(usage(programs).of(Counter::Refusals), 4);
+        let reasons = crate::observe::LiveMaps::open(&programs.data_path.inner.bpffs_dir);
+        assert!(
+            reasons
+                .unwrap()
+                .reasons()
+                .unwrap()
+                .contains(&(Reason::TableFull, 4))
+        );
+    });
+}
+
+#[test]
+fn a_backend_has_sixty_thousand_ports_and_expired_ones_are_reused_without_the_agent() {
+    with_service("connections-ports", |programs| {
+        let tables = tables(programs);
+        tables.replace(Kind::Connections, 1 << 18).unwrap();
+        tables.sweep(Kind::Connections).unwrap();
+        tables.prepare(1 << 30).unwrap();
+        let clients = || (0..).map(|it| Client::new(programs, it));
+        let ports: Vec<u16> = clients().map_while(Client::connect).collect();
+        assert!(ports.len() >= 60_000, "{}", ports.len());
+        assert!(Client::new(programs, 0).talks(ports[0]));
+        expire(programs);
+        // Until the next tick, the search is cut short.
+        thread::sleep(Duration::from_millis(100));
+        assert!(
+            clients()
+                .skip(70_000)
+                .take(5_000)
+                .all(|it| it.connect().is_some())
+        );
+    });
+}
+
+#[test]
+fn connections_of_the_last_release_are_adopted_and_handed_back() {
+    with_service("connections-releases", |programs| {
+        let [old, closed, new] = [1, 2, 3].map(|it| Client::new(programs, it));
+        let write = |client: Client<'_>, port: u16, [request, reply]: [u32; 2]| {
+            let key = client.key();
+            let flow = Flow {
+                source: wire(NODE),
+                destination: wire(BACKEND),
+                source_port: port.to_be(),
+                destination_port: BACKEND_PORT.to_be(),
+                flags: THROUGH | request,
+            };
+            let back = Flow {
+                source: key.destination,
+                destination: key.source,
+                source_port: key.destination_port,
+                destination_port: key.source_port,
+                flags: THROUGH | reply,
+            };
+            let mut loaded = programs.data_path.inner.loaded.lock();
+            for (key, flow) in [(key, flow), (flow.reverse(key.protocol), back)] {
+                loaded
+                    .maps
+                    .flows
+                    .insert(key.to_bytes(), flow.to_bytes(), 0)
+                    .unwrap();
+            }
+        };
+        write(old, 61_001, [0, OPENING | 1 << LAST]);
+        write(closed, 61_002, [0, 1 << LAST]);
+        let port = new.connect().unwrap();
+        let tables = tables(programs);
+        tables.adopt().unwrap();
+        tables.sweep(Kind::Connections).unwrap();
+        assert_eq!((used(programs), closed.entry()), (4, None));
+        evict(programs);
+        assert!(old.talks(61_001));
+
+        tables.hand_back().unwrap();
+        let loaded = programs.data_path.inner.loaded.lock();
+        let flows = collect(map::FLOWS, loaded.maps.flows.iter()).unwrap();
+        let flows = flows.into_iter().map(|(_, flow)| Flow::from_bytes(flow));
+        let flows: Vec<Flow> = flows.collect();
+        assert_eq!(
+            flows.iter().map(|it| it.flags).collect::<Vec<_>>(),
+            [THROUGH; 4]
+        );
+        assert!(flows.iter().any(|it| it.source_port == port.to_be()));
+    });
+}
