@@ -15,16 +15,18 @@ use anyhow::{Context, Result};
 use pintle_agent::Agent;
 use pintle_agent::image::{ImageRecord, Progress, ProgressFn, PullRequest};
 use pintle_agent::pod::seams::NetworkSlot;
-use pintle_control_plane::ControlPlane;
 use pintle_control_plane::members::Members;
 use pintle_control_plane::token::Role;
+use pintle_control_plane::{ControlPlane, RestoreError};
 use pintle_datapath::observe::FlowStream;
 use pintle_proto::admin::{
     CaResponse, Check, CreateKubeconfigRequest, CreateTokenRequest, CreateTokenResponse, Drop,
-    Image, SecretsResponse, SnapshotProgress, SnapshotSummary, StatusResponse, Token,
+    Image, RestoreProgress, RestoreRequest, SecretsResponse, SnapshotProgress, SnapshotSummary,
+    StatusResponse, Token,
 };
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
+use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
@@ -279,6 +281,16 @@ impl Running {
         let refusal = "the cluster state is stored in etcd; use `etcdctl snapshot save`";
         let backups = self.control_plane()?.backups().context(refusal)?;
         Ok(backups.now().await?)
+    }
+
+    pub(crate) fn restore(
+        &self,
+        request: RestoreRequest,
+    ) -> Result<impl Stream<Item = Result<RestoreProgress, RestoreError>> + use<>> {
+        let control_plane = self.control_plane()?;
+        let refusal = "the cluster state is stored in etcd, so Pintle has no backups of it";
+        control_plane.backups().context(refusal)?;
+        Ok(control_plane.restore(request, self.inner.shutdown.clone()))
     }
 
     pub(crate) async fn create_token(

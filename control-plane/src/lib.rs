@@ -42,6 +42,7 @@ mod guards;
 pub mod joined;
 mod leader;
 pub mod members;
+mod partial_restore;
 mod quota;
 pub mod snapshot;
 pub mod upgrade;
@@ -75,6 +76,7 @@ pub use config::{
     ControlPlaneConfig, DatastoreConfig, GivenRange, InvalidQuota, Joins, QuotaSetting,
 };
 pub use error::{BuildError, MoveError, RunError};
+pub use partial_restore::RestoreError;
 pub use pintle_api::audit;
 pub use pintle_api::auth::jwt::JwtAuthenticators;
 pub use pintle_backup as backup;

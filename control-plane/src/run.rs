@@ -7,6 +7,7 @@
 mod backups;
 mod components;
 mod heartbeats;
+mod restores;
 
 use std::collections::BTreeSet;
 use std::io;

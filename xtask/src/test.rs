@@ -212,6 +212,10 @@ fn run_steps(workspace: &Path, options: &Options, report: &mut Report) -> Result
         step("PostgreSQL image", || {
             images::build_if_missing(workspace, &images::postgres::RECIPE)
         })?;
+        let last = step("last release", || {
+            released::binary(workspace, &released::LAST)
+        })?;
+        env.push((released::LAST.variable, last));
     }
     if options.full && options.includes(Part::Upgrade) {
         for release in released::ALL {

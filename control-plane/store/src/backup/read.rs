@@ -71,11 +71,11 @@ pub fn read_snapshot(path: &Path) -> Result<(SnapshotInfo, Vec<SnapshotFile>), S
     Ok((info, files))
 }
 
-/// As [`verify_snapshot_from`], and returns the keys that start with `prefix`, with their values.
+/// As [`verify_snapshot_from`], and returns the keys that are `wanted`, with their values.
 pub fn scan_snapshot(
     path: &Path,
     source: &mut dyn Read,
-    prefix: &[u8],
+    wanted: &dyn Fn(&[u8]) -> bool,
 ) -> Result<BTreeMap<Vec<u8>, Bytes>, StoreError> {
     let mut found = BTreeMap::new();
     // The keys that exist come first, and later all versions from the oldest on.
@@ -83,7 +83,7 @@ pub fn scan_snapshot(
         while !rows.is_empty() {
             let table = take_byte(&mut rows).ok()?;
             let (key, row) = (take_bytes(&mut rows).ok()?, take_bytes(&mut rows).ok()?);
-            if table == NEWEST_VERSIONS && key.starts_with(prefix) {
+            if table == NEWEST_VERSIONS && wanted(&key) {
                 found.insert(key.to_vec(), Bytes::new());
             } else if table == VERSIONS {
                 let version = VersionRow::decode(0, &row).ok()?;

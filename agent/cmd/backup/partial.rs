@@ -1,0 +1,132 @@
+//! `pintle backup restore --namespace`: the request to the running server, and its progress.
+
+use std::io::{Write, stdout};
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use pintle_explain::text;
+use pintle_proto::admin::{RestoreRequest, RestoredObject};
+use serde_json::json;
+
+use crate::flags::Output;
+use crate::{admin, table};
+
+const INTERRUPTED: &str = "the restore was interrupted; repeat the command to continue";
+
+/// The part of a backup to restore into the running cluster.
+#[derive(Debug, Args)]
+pub(crate) struct Part {
+    /// Restore only this namespace, into the running cluster; needs NAME
+    #[arg(
+        long,
+        short,
+        requires = "name",
+        conflicts_with_all = ["config", "cluster", "replace", "replace_all"]
+    )]
+    pub(super) namespace: Option<String>,
+    /// Restore only this claim of the namespace, with its data
+    #[arg(long, value_name = "CLAIM", requires = "namespace", value_parser = non_empty())]
+    claim: Option<String>,
+    /// The new name of the namespace, or [NAMESPACE/]NAME of the claim
+    #[arg(long = "as", value_name = "NEW", requires = "namespace", value_parser = non_empty())]
+    new_name: Option<String>,
+    /// Put the volumes of node OLD, or all, on node NEW; repeatable
+    #[arg(
+        long,
+        value_name = "[OLD=]NEW",
+        value_delimiter = ',',
+        requires = "namespace"
+    )]
+    node: Vec<String>,
+    /// Show what would be restored, and change nothing
+    #[arg(long, requires = "namespace")]
+    dry_run: bool,
+    /// Output format, with --namespace [default: text]
+    #[arg(long, short, value_enum, requires = "namespace")]
+    output: Option<Output>,
+}
+
+/// An unset shell variable must not widen the restore to the whole namespace.
+fn non_empty() -> clap::builder::NonEmptyStringValueParser {
+    clap::builder::NonEmptyStringValueParser::new()
+}
+
+pub(super) async fn restore(run_dir: &Path, backup: String, part: Part) -> Result<()> {
+    let (is_dry_run, is_json) = (part.dry_run, matches!(part.output, Some(Output::Json)));
+    let request = RestoreRequest {
+        backup,
+        namespace: part.namespace.unwrap_or_default(),
+        claim: part.claim.unwrap_or_default(),
+        new_name: part.new_name.unwrap_or_default(),
+        nodes: part.node,
+        dry_run: is_dry_run,
+    };
+    let mut client = admin::connect_running(run_dir).await?;
+    let mut steps = (client.restore(request).await.map_err(admin::refused)?).into_inner();
+    let style = ProgressStyle::with_template("{elapsed:>4} {bar:20} {pos}/{len} {wide_msg}")?;
+    let bar = ProgressBar::new(0)
+        .with_style(style)
+        .with_finish(ProgressFinish::AndClear);
+    bar.enable_steady_tick(Duration::from_millis(500));
+    let (mut objects, mut shown) = (Vec::new(), String::new());
+    loop {
+        let progress = match steps.message().await {
+            Err(status) if status.code() == tonic::Code::FailedPrecondition => {
+                return Err(admin::refused(status));
+            }
+            received => received.context(INTERRUPTED)?.context(INTERRUPTED)?,
+        };
+        if progress.finished {
+            break;
+        }
+        let step = text::line(&progress.step).into_owned();
+        if bar.is_hidden() && !step.is_empty() && step != shown {
+            eprintln!("[{}/{}] {step}", progress.done, progress.total);
+            shown.clone_from(&step);
+        }
+        bar.set_length(progress.total);
+        bar.set_position(progress.done);
+        bar.set_message(step);
+        if let Some(object) = progress.object {
+            if !is_json {
+                bar.suspend(|| writeln!(stdout(), "{}", line(&object, is_dry_run)))?;
+            }
+            objects.push(object);
+        }
+    }
+    bar.finish_and_clear();
+    let count = |result: &str| objects.iter().filter(|it| it.result == result).count();
+    let [created, exists, skipped, failed] = ["created", "exists", "skipped", "failed"].map(count);
+    if is_json {
+        let objects: Vec<_> = (objects.iter())
+            .map(|it| json!({"kind": it.kind, "name": it.name, "result": it.result, "detail": it.detail}))
+            .collect();
+        table::print_json(&json!({"dryRun": is_dry_run, "objects": objects}))?;
+    } else {
+        let suffix = if is_dry_run { " (dry run)" } else { "" };
+        writeln!(
+            stdout(),
+            "{created} created, {exists} existing, {skipped} skipped, {failed} failed{suffix}"
+        )?;
+    }
+    ensure!(
+        failed == 0,
+        "the restore is incomplete; fix the causes and repeat the command"
+    );
+    Ok(())
+}
+
+fn line(object: &RestoredObject, is_dry_run: bool) -> String {
+    let result = match object.result.as_str() {
+        "created" if is_dry_run => "create",
+        result => result,
+    };
+    let separator = if object.detail.is_empty() { "" } else { ": " };
+    let RestoredObject {
+        kind, name, detail, ..
+    } = object;
+    text::line(&format!("{result:<7} {kind} {name}{separator}{detail}")).into_owned()
+}

@@ -1,0 +1,409 @@
+//! Restores a claim, with a new volume that its node fills from the old volume's backup.
+//!
+//! The claim is created first and names its volume, so no provisioner gives it an empty one, and an interruption leaves
+//! no volume without a claim.
+
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use k8s_openapi::api::storage::v1::StorageClass;
+use pintle_client::{ListParams, Patch, from_object, to_object};
+use pintle_kube_types::lookup::{at, text};
+use pintle_kube_types::storage::{
+    self, BACKUP_EXCLUDED, BETA_STORAGE_PROVISIONER, BIND_COMPLETED, BOUND_BY_CONTROLLER,
+    LOCAL_CREATED, LOCAL_DRIVER, LOCAL_FINALIZER, LOCAL_NODE, LocalDisk, PROVISIONED_BY,
+    RESTORE_REQUESTED, SELECTED_NODE, STORAGE_PROVISIONER, annotation,
+};
+use pintle_kube_types::{GroupVersionResource as Gvr, Object, Status};
+use serde_json::json;
+use sha2::{Digest, Sha256};
+
+use super::rules::remove_annotation;
+use super::{NAMESPACES, Outcome, POLL, Refusal, Run, name_of, optional};
+use crate::volume_backups::{LAST_BACKUP, Saved, Volume};
+
+static CLAIMS: Gvr = Gvr::of("", "v1", "persistentvolumeclaims");
+static VOLUMES: Gvr = Gvr::of("", "v1", "persistentvolumes");
+const VOLUME_NAME: &[&str] = &["spec", "volumeName"];
+/// Failed attempts of the leader after which the command no longer waits for a volume.
+const MAX_FAILURES: u64 = 3;
+
+/// A volume whose data is on its way.
+pub(super) struct Download<'a> {
+    source: &'a Object,
+    volume: String,
+    claim_uid: String,
+    detail: String,
+    /// The failures that preceded this command.
+    earlier_failures: u64,
+}
+
+impl<'a> Run<'a> {
+    pub(super) async fn restore_claim(
+        &mut self,
+        source: &'a Object,
+        mut claim: Object,
+        live: Option<Object>,
+    ) -> Result<Outcome, Refusal> {
+        if self.scope.claim.is_some() {
+            // A dry run must notice that it is missing.
+            let client = &self.server.client;
+            client.dyn_get(&NAMESPACES, None, &self.scope.to).await?;
+        }
+        claim.remove_path(&["metadata", "finalizers"]);
+        for key in [
+            BIND_COMPLETED,
+            BOUND_BY_CONTROLLER,
+            SELECTED_NODE,
+            STORAGE_PROVISIONER,
+            BETA_STORAGE_PROVISIONER,
+        ] {
+            remove_annotation(&mut claim, key);
+        }
+        let was_bound = source.annotation(BIND_COMPLETED).is_some();
+        if was_bound {
+            for field in ["volumeName", "dataSource", "dataSourceRef"] {
+                claim.remove_path(&["spec", field]);
+            }
+        }
+        // A tenant can name any volume in a claim, but only the binder writes the volume's side.
+        let is_own = |volume: &&PersistentVolume| {
+            let reference = volume.spec.as_ref().and_then(|it| it.claim_ref.as_ref());
+            was_bound && reference.is_some_and(|it| it.uid.as_deref() == source.uid())
+        };
+        let archive = self.archive;
+        let old = (source
+            .str_at(VOLUME_NAME)
+            .and_then(|it| archive.volumes.get(it)))
+        .filter(is_own);
+        if let Some((old, saved)) = old.and_then(|it| Some((it, Volume::of(it)?.saved?))) {
+            return Box::pin(self.with_data(source, claim, live, old, &saved)).await;
+        }
+        if let Some(live) = live {
+            let is_requested = self.scope.claim.is_some() && !self.is_restored(&live);
+            return Ok(if is_requested {
+                occupied()
+            } else {
+                Outcome::Exists
+            });
+        }
+        let detail = match old {
+            None if !was_bound => "it had no volume".to_owned(),
+            Some(old) if Box::pin(self.reserve(old, &mut claim)).await? => {
+                let name = text(at(&claim, "/spec/volumeName"));
+                format!("with the retained volume {name}, as it is now")
+            }
+            Some(old) if storage::local_node(old).is_some() && Volume::of(old).is_none() => {
+                "empty: no pod had used it".to_owned()
+            }
+            _ if self.scope.claim.is_none()
+                && source.annotation(BACKUP_EXCLUDED) == Some("true") =>
+            {
+                "empty: it was excluded from backups".to_owned()
+            }
+            _ => {
+                return Err(Refusal::permanent(
+                    "the backup does not contain its data: choose another backup, or create the claim yourself"
+                        .to_owned(),
+                ));
+            }
+        };
+        if !self.scope.is_dry_run {
+            Box::pin(self.create(&CLAIMS, source, claim)).await?;
+        }
+        Ok(Outcome::Created(detail))
+    }
+
+    /// Reserves a volume that has outlived its claim for the new claim. Returns false if it is gone or in use.
+    async fn reserve(&self, old: &PersistentVolume, claim: &mut Object) -> Result<bool, Status> {
+        let (client, old) = (&self.server.client, to_object(old)?);
+        let Some(volume) = self.live(&VOLUMES, &old).await? else {
+            return Ok(false);
+        };
+        if volume.uid() != old.uid()
+            || volume.deletion_timestamp().is_some()
+            || at(&volume, "/spec/persistentVolumeReclaimPolicy") != "Retain"
+        {
+            return Ok(false);
+        }
+        let holder = |volume: &Object| {
+            let reference = at(volume, "/spec/claimRef");
+            [text(&reference["namespace"]), text(&reference["name"])].map(str::to_owned)
+        };
+        let (current, new) = (
+            holder(&volume),
+            [self.scope.to.clone(), name_of(claim).to_owned()],
+        );
+        if !current[1].is_empty() && current != new {
+            let held = client.dyn_get(&CLAIMS, Some(&current[0]), &current[1]);
+            if current != holder(&old) || optional(held.await)?.is_some() {
+                return Ok(false);
+            }
+        }
+        claim.set_path(VOLUME_NAME, name_of(&volume).into());
+        if !self.scope.is_dry_run {
+            let reference =
+                json!({"namespace": new[0], "name": new[1], "uid": null, "resourceVersion": null});
+            let patch = Patch::Merge(json!({
+                "metadata": {"resourceVersion": volume.resource_version()},
+                "spec": {"claimRef": reference},
+            }));
+            (client.dyn_patch(&VOLUMES, None, name_of(&volume), &patch, None)).await?;
+        }
+        Ok(true)
+    }
+
+    async fn with_data(
+        &mut self,
+        source: &'a Object,
+        mut claim: Object,
+        live: Option<Object>,
+        old: &PersistentVolume,
+        saved: &Saved,
+    ) -> Result<Outcome, Refusal> {
+        let name = match &live {
+            None => volume_name(&format!("{:08x}", rand::random::<u32>()), &claim, saved),
+            Some(live) => {
+                let name = live.str_at(VOLUME_NAME).unwrap_or_default();
+                if name != volume_name(name.split('-').nth(1).unwrap_or_default(), live, saved) {
+                    let is_original = self.scope.claim.is_none() && live.uid() == source.uid();
+                    return Ok(if is_original {
+                        Outcome::Exists
+                    } else {
+                        occupied()
+                    });
+                }
+                name.to_owned()
+            }
+        };
+        let client = &self.server.client;
+        let existing = optional(client.dyn_get(&VOLUMES, None, &name).await)?;
+        let (claim, node) = match (live, existing) {
+            (Some(live), Some(volume)) if volume.annotation(RESTORE_REQUESTED).is_some() => (
+                live,
+                volume.annotation(LOCAL_NODE).unwrap_or_default().to_owned(),
+            ),
+            (Some(_), Some(_)) => return Ok(Outcome::Exists),
+            (Some(live), None) if live.annotation(BIND_COMPLETED).is_some() => {
+                return Ok(occupied());
+            }
+            (live, _) => {
+                self.check_backup(&name, saved)?;
+                let bytes = storage::requested(&from_object(&claim)?).max(storage::capacity(old));
+                let node = Box::pin(self.place(old, bytes)).await?;
+                if !self.scope.is_dry_run {
+                    claim.set_path(VOLUME_NAME, name.as_str().into());
+                    claim = match live {
+                        Some(live) => live,
+                        None => Box::pin(self.create(&CLAIMS, source, claim)).await?,
+                    };
+                    let volume = new_volume(&name, old, &claim, &node)?;
+                    (client.dyn_create(&VOLUMES, None, Some(&name), None, volume)).await?;
+                }
+                (claim, node)
+            }
+        };
+        let detail = format!("data as of {:.0}, on node {node}", saved.time);
+        if self.scope.is_dry_run {
+            return Ok(Outcome::Created(detail));
+        }
+        let mut download = Download {
+            source,
+            volume: name,
+            claim_uid: claim.uid().unwrap_or_default().to_owned(),
+            detail,
+            earlier_failures: 0,
+        };
+        download.earlier_failures = Box::pin(self.failures(&download)).await?.0;
+        self.downloads.push(download);
+        Ok(Outcome::Downloading)
+    }
+
+    fn check_backup(&self, volume: &str, saved: &Saved) -> Result<(), Refusal> {
+        let (server, name) = (self.server, &saved.repository);
+        let access = server.config.restic(&server.cluster, volume, Some(name));
+        let message = match access {
+            Err(error) => error.to_string(),
+            Ok(_) if self.archive.repositories.contains(name) => return Ok(()),
+            Ok(_) => format!("the destination no longer has its repository {name}"),
+        };
+        Err(Refusal::permanent(message))
+    }
+
+    /// The node for a new volume, which must be Ready and have the capacity.
+    async fn place(&mut self, old: &PersistentVolume, bytes: i64) -> Result<String, Refusal> {
+        let (client, scope) = (&self.server.client, self.scope);
+        let name = scope.node_for(storage::local_node(old).unwrap_or_default());
+        let refuse = |why: &str| {
+            Refusal::permanent(format!("node {name} {why}: choose another with --node"))
+        };
+        let node = optional(client.get::<Node>(None, name).await)?;
+        let node = node.ok_or_else(|| refuse("does not exist"))?;
+        if !is_ready(&node) {
+            return Err(refuse("is not Ready"));
+        }
+        let class = match storage::volume_class(old) {
+            "" => None,
+            class => optional(client.get::<StorageClass>(None, class).await)?,
+        };
+        let planned = self.planned.entry(name.to_owned()).or_default();
+        if let Some(disk) = LocalDisk::of(&node)
+            && class.is_none_or(|it| storage::reserves_disk(&it))
+        {
+            let (all, _) = client
+                .list::<PersistentVolume>(None, &ListParams::default())
+                .await?;
+            // The volume of a claim that was just deleted is about to free its space.
+            let others = all.iter().filter(|it| {
+                storage::local_node(it) == Some(name) && it.metadata.deletion_timestamp.is_none()
+            });
+            let reserved = others
+                .map(storage::capacity)
+                .fold(*planned, i64::saturating_add);
+            let free = disk.bytes.saturating_sub(reserved).max(0);
+            if bytes > free {
+                return Err(refuse(&format!(
+                    "has only {}Mi that no volume reserves",
+                    free >> 20
+                )));
+            }
+        }
+        if scope.is_dry_run {
+            *planned = planned.saturating_add(bytes);
+        }
+        Ok(name.to_owned())
+    }
+
+    /// Waits for as long as the nodes work, and reports each claim.
+    pub(super) async fn await_downloads(&mut self) {
+        while !self.downloads.is_empty() {
+            let mut problem = None;
+            for download in std::mem::take(&mut self.downloads) {
+                match Box::pin(self.poll(&download)).await {
+                    Ok(outcome) => self.finish(download.source, outcome).await,
+                    Err(last) => {
+                        problem = problem.or(last);
+                        self.downloads.push(download);
+                    }
+                }
+            }
+            if let Some(first) = self.downloads.first() {
+                let (claim, count) = (self.scope.name_for(first.source), self.downloads.len());
+                let step = match problem {
+                    Some(problem) => format!("retrying: {problem}"),
+                    None => format!("downloading the data of {claim}; volumes left: {count}"),
+                };
+                self.report(step, None).await;
+                pintle_progress::sleep(POLL).await;
+            }
+        }
+    }
+
+    /// The claim's outcome, or else the last error of a download that continues.
+    async fn poll(&self, download: &Download<'_>) -> Result<Outcome, Option<String>> {
+        let volume = self.server.client.dyn_get(&VOLUMES, None, &download.volume);
+        let volume = optional(volume.await).map_err(|it| Some(it.message))?;
+        let is_released =
+            |it: &Object| matches!(text(at(it, "/status/phase")), "Released" | "Failed");
+        let Some(volume) = volume.filter(|it| !is_released(it)) else {
+            return Ok(Outcome::Failed(
+                "it was deleted during the restore".to_owned(),
+            ));
+        };
+        if volume.annotation(RESTORE_REQUESTED).is_none() {
+            return Ok(Outcome::Created(download.detail.clone()));
+        }
+        let failures = Box::pin(self.failures(download)).await;
+        match failures.map_err(|it| Some(it.message))? {
+            (count, Some(last)) if count >= MAX_FAILURES && count > download.earlier_failures => {
+                Ok(Outcome::Failed(format!(
+                    "{last}; the cluster keeps trying, and its pods wait"
+                )))
+            }
+            (_, last) => Err(last),
+        }
+    }
+
+    /// How often the leader has failed to restore the volume, and its last message.
+    async fn failures(&self, download: &Download<'_>) -> Result<(u64, Option<String>), Status> {
+        let params = ListParams::default().fields("reason=VolumeRestoreFailed");
+        let gvr = Gvr::of("", "v1", "events");
+        let (mut events, _) = self.server.client.dyn_list(&gvr, None, &params).await?;
+        events.retain(|it| {
+            let regarding = at(it, "/involvedObject");
+            regarding["uid"] == download.claim_uid || regarding["name"] == download.volume
+        });
+        let counts = events
+            .iter()
+            .map(|it| at(it, "/count").as_u64().unwrap_or(1));
+        let last = events
+            .iter()
+            .max_by_key(|it| text(at(it, "/lastTimestamp")));
+        Ok((
+            counts.sum(),
+            last.map(|it| text(at(it, "/message")).to_owned()),
+        ))
+    }
+}
+
+fn is_ready(node: &Node) -> bool {
+    let mut conditions = node
+        .status
+        .iter()
+        .flat_map(|it| it.conditions.iter().flatten());
+    conditions.any(|it| it.type_ == "Ready" && it.status == "True")
+}
+
+fn occupied() -> Outcome {
+    Outcome::Failed(
+        "a claim of this name exists and is not overwritten: use --as, or stop its pods and delete it"
+            .to_owned(),
+    )
+}
+
+/// The name proves which claim and snapshot a volume is for, so a tenant's claim cannot lead a repeated restore to
+/// another's directory. `nonce` keeps it apart from the volumes of earlier restores.
+fn volume_name(nonce: &str, claim: &Object, saved: &Saved) -> String {
+    let digest = Sha256::digest(format!("{nonce} {} {}", claim.key(), saved.snapshot));
+    format!("restored-{nonce}-{}", hex::encode(&digest[..12]))
+}
+
+fn new_volume(
+    name: &str,
+    old: &PersistentVolume,
+    claim: &Object,
+    node: &str,
+) -> Result<Object, Status> {
+    let mut volume = to_object(old)?;
+    volume.remove_path(&["status"]);
+    let annotations = json!({
+        PROVISIONED_BY: LOCAL_DRIVER,
+        LOCAL_NODE: node,
+        // It keeps the node from creating an empty directory.
+        LOCAL_CREATED: "true",
+        RESTORE_REQUESTED: "true",
+        // It also keeps the snapshot from being pruned.
+        LAST_BACKUP: annotation(&old.metadata, LAST_BACKUP),
+    });
+    let metadata = volume.metadata_mut();
+    metadata.retain(|key, _| key == "labels");
+    metadata.insert("annotations".to_owned(), annotations);
+    volume.set_name(name);
+    volume.set_finalizers(&[LOCAL_FINALIZER]);
+    let reference = json!({
+        "apiVersion": "v1", "kind": claim.kind(),
+        "namespace": claim.namespace(), "name": claim.name(), "uid": claim.uid(),
+    });
+    volume.set_path(&["spec", "claimRef"], reference);
+    let csi = json!({"driver": LOCAL_DRIVER, "volumeHandle": name});
+    volume.set_path(&["spec", "csi"], csi);
+    if storage::requested(&from_object(claim)?) > storage::capacity(old) {
+        let size = at(claim, "/spec/resources/requests/storage").clone();
+        volume.set_path(&["spec", "capacity", "storage"], size);
+    }
+    if storage::local_node(old) != Some(node) {
+        let term =
+            json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]});
+        let affinity = json!({"required": {"nodeSelectorTerms": [term]}});
+        volume.set_path(&["spec", "nodeAffinity"], affinity);
+    }
+    Ok(volume)
+}

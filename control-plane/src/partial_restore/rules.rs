@@ -1,0 +1,263 @@
+//! Which objects are restored, in which order, and without which fields. Pure.
+
+use pintle_kube_types::Object;
+use pintle_kube_types::lookup::{at, items, text};
+use serde_json::Value;
+
+use super::{Scope, name_of};
+
+/// Annotation of a restored object: the backup's name.
+pub(super) const RESTORED_FROM: &str = "backup.pintle.io/restored-from";
+
+/// An API group and a kind.
+type Kind = (&'static str, &'static str);
+pub(super) const NAMESPACE: Kind = ("", "Namespace");
+pub(super) const CLAIM: Kind = ("", "PersistentVolumeClaim");
+pub(super) const POD: Kind = ("", "Pod");
+pub(super) const SERVICE: Kind = ("", "Service");
+pub(super) const REPLICA_SET: Kind = ("apps", "ReplicaSet");
+const ACCOUNT: Kind = ("", "ServiceAccount");
+const SECRET: Kind = ("", "Secret");
+const CONFIG_MAP: Kind = ("", "ConfigMap");
+const ENDPOINTS: Kind = ("", "Endpoints");
+const SLICE: Kind = ("discovery.k8s.io", "EndpointSlice");
+const POLICY: Kind = ("networking.k8s.io", "NetworkPolicy");
+const STATEFUL_SET: Kind = ("apps", "StatefulSet");
+const JOB: Kind = ("batch", "Job");
+const RBAC: &str = "rbac.authorization.k8s.io";
+const NAMESPACE_LABEL: &str = "kubernetes.io/metadata.name";
+
+pub(super) fn group(object: &Object) -> &str {
+    object.api_version().split_once('/').map_or("", |it| it.0)
+}
+
+pub(super) fn is(object: &Object, kind: Kind) -> bool {
+    (group(object), object.kind()) == kind
+}
+
+/// The order of creation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Stage {
+    Namespace,
+    /// A token Secret without its account is deleted.
+    Accounts,
+    Settings,
+    /// Later stages wait for the volumes' data.
+    Claims,
+    /// They were admitted once, perhaps before the quota existed.
+    Pods,
+    /// Before tenants get access, and before controllers create pods.
+    Limits,
+    Access,
+    ReplicaSets,
+    Workloads,
+    /// Custom resources, whose webhooks may be among the workloads.
+    Others,
+}
+
+pub(super) fn stage(object: &Object) -> Stage {
+    match (group(object), object.kind()) {
+        NAMESPACE => Stage::Namespace,
+        ACCOUNT => Stage::Accounts,
+        SECRET | CONFIG_MAP | SERVICE | ENDPOINTS | SLICE | POLICY => Stage::Settings,
+        CLAIM => Stage::Claims,
+        POD => Stage::Pods,
+        ("", "ResourceQuota" | "LimitRange") => Stage::Limits,
+        (RBAC, _) => Stage::Access,
+        REPLICA_SET => Stage::ReplicaSets,
+        ("apps" | "batch", _) | ("", "ReplicationController") => Stage::Workloads,
+        _ => Stage::Others,
+    }
+}
+
+/// Whether `object` must not be created without `other`, because its controller would put an empty one in that place.
+pub(super) fn needs(object: &Object, other: &Object) -> bool {
+    let is_from_template = |template: &Value| {
+        let prefix = format!(
+            "{}-{}-",
+            text(&template["metadata"]["name"]),
+            name_of(object)
+        );
+        let ordinal = name_of(other).strip_prefix(&prefix);
+        ordinal.is_some_and(|it| it.parse::<u32>().is_ok())
+    };
+    let templates = items(at(object, "/spec/volumeClaimTemplates"));
+    is(other, NAMESPACE)
+        || (other.owner_references().iter()).any(|it| Some(it.uid.as_str()) == object.uid())
+        || (is(object, STATEFUL_SET) && is(other, CLAIM) && templates.iter().any(is_from_template))
+}
+
+/// Why an object is not restored. `all` are the objects of the namespace.
+pub(super) fn skip(object: &Object, scope: &Scope, all: &[Object]) -> Option<&'static str> {
+    const GENERATED: &str = "its controller creates it";
+    if scope.claim.is_some() {
+        return None;
+    }
+    let owners = object.owner_references();
+    let controller = owners.iter().find(|it| it.controller == Some(true));
+    let controller = controller.map(|it| it.kind.as_str());
+    let is_finished =
+        |it: &Value| matches!(text(&it["type"]), "Complete" | "Failed") && it["status"] == "True";
+    let has_selector = |it: &Object| {
+        is(it, SERVICE) && it.name() == object.name() && at(it, "/spec/selector").is_object()
+    };
+    let manager = object.label("endpointslice.kubernetes.io/managed-by");
+    let is_api = object.key() == "default/kubernetes";
+    match (group(object), object.kind()) {
+        _ if matches!(controller, Some("Pod" | "CronJob")) => Some(GENERATED),
+        // A deleted claim keeps its data while a pod uses it.
+        CLAIM => None,
+        _ if object.deletion_timestamp().is_some() => Some("it was being deleted"),
+        POD if controller.is_some() => Some(GENERATED),
+        POD if matches!(text(at(object, "/status/phase")), "Succeeded" | "Failed") => {
+            Some("it had finished, and would run again")
+        }
+        JOB if items(at(object, "/status/conditions"))
+            .iter()
+            .any(is_finished) =>
+        {
+            Some("it had finished, and would run again")
+        }
+        SERVICE | ENDPOINTS | SLICE if is_api => Some(GENERATED),
+        ENDPOINTS if all.iter().any(has_selector) => Some(GENERATED),
+        SLICE if manager.is_some_and(|it| it.ends_with("-controller.k8s.io")) => Some(GENERATED),
+        CONFIG_MAP if object.name() == Some("kube-root-ca.crt") => Some(GENERATED),
+        ("apps", "ControllerRevision") | ("storage.k8s.io", "CSIStorageCapacity") => {
+            Some(GENERATED)
+        }
+        ("coordination.k8s.io", "Lease") => Some("its holder creates it"),
+        ("snapshot.storage.k8s.io", "VolumeSnapshot") => Some("backups do not contain its data"),
+        _ => None,
+    }
+}
+
+/// The object to create, and what the user should know about it.
+pub(super) fn prepare(source: &Object, scope: &Scope, backup: &str) -> (Object, Vec<String>) {
+    let (mut object, mut notes) = (source.clone(), Vec::new());
+    // The garbage collector would delete an object whose owner has another UID now, or does not exist yet.
+    let kept = ["labels", "annotations", "finalizers", "generateName"];
+    (object.metadata_mut()).retain(|key, _| kept.contains(&key.as_str()));
+    object.set_name(scope.name_for(source));
+    object.set_namespace(source.namespace().map(|_| scope.to.as_str()));
+    object.set_annotation(RESTORED_FROM, backup);
+    // Without the status subresource, a custom resource's status is ordinary data.
+    if stage(source) != Stage::Others {
+        object.remove_path(&["status"]);
+    }
+    match (group(source), source.kind()) {
+        NAMESPACE => object.set_label(NAMESPACE_LABEL, &scope.to),
+        SECRET if at(source, "/type") == "kubernetes.io/service-account-token" => {
+            remove_annotation(&mut object, "kubernetes.io/service-account.uid");
+            for key in ["token", "ca.crt", "namespace"] {
+                object.remove_path(&["data", key]);
+            }
+            object.remove_path(&["immutable"]);
+            notes.push("it gets a new token".to_owned());
+        }
+        POD => prepare_pod(&mut object, source),
+        JOB => notes.extend(prepare_job(&mut object)),
+        (RBAC, "RoleBinding") => {
+            let subjects = object
+                .pointer_mut("/subjects")
+                .and_then(Value::as_array_mut);
+            for subject in subjects.into_iter().flatten() {
+                rename_subject(subject, scope);
+            }
+        }
+        POLICY => {
+            if let Some(spec) = object.pointer_mut("/spec") {
+                rename_selectors(spec, scope);
+            }
+        }
+        ("networking.k8s.io", "Ingress") if scope.is_renamed() => {
+            notes.push("it has the hosts of the original".to_owned());
+        }
+        _ => {}
+    }
+    (object, notes)
+}
+
+pub(super) fn remove_annotation(object: &mut Object, key: &str) {
+    object.remove_path(&["metadata", "annotations", key]);
+}
+
+fn prepare_pod(pod: &mut Object, source: &Object) {
+    // Admission derives these from the classes, and refuses other values.
+    for field in [
+        "priority",
+        "preemptionPolicy",
+        "overhead",
+        "ephemeralContainers",
+    ] {
+        pod.remove_path(&["spec", field]);
+    }
+    // The scheduler's choice has no field manager, unlike that of the pod's author.
+    let mut entries = items(at(source, "/metadata/managedFields")).iter();
+    if !entries.any(|it| it["fieldsV1"]["f:spec"]["f:nodeName"].is_object()) {
+        pod.remove_path(&["spec", "nodeName"]);
+    }
+}
+
+fn prepare_job(job: &mut Object) -> Option<String> {
+    if at(job, "/spec/manualSelector") != true {
+        job.remove_path(&["spec", "selector"]);
+        for label in ["controller-uid", "batch.kubernetes.io/controller-uid"] {
+            job.remove_path(&["metadata", "labels", label]);
+            job.remove_path(&["spec", "template", "metadata", "labels", label]);
+        }
+    }
+    let was_suspended = at(job, "/spec/suspend") == true;
+    job.set_path(&["spec", "suspend"], true.into());
+    (!was_suspended).then(|| "suspended, because it may have finished after the backup".to_owned())
+}
+
+fn rename_subject(subject: &mut Value, scope: &Scope) {
+    let (from, to, name) = (&scope.from, &scope.to, text(&subject["name"]));
+    let account = name.strip_prefix(&format!("system:serviceaccount:{from}:"));
+    let (field, value) = match (text(&subject["kind"]), account) {
+        ("ServiceAccount", _) if subject["namespace"] == *from => ("namespace", to.clone()),
+        ("User", Some(account)) => ("name", format!("system:serviceaccount:{to}:{account}")),
+        ("Group", _) if name == format!("system:serviceaccounts:{from}") => {
+            ("name", format!("system:serviceaccounts:{to}"))
+        }
+        _ => return,
+    };
+    subject[field] = value.into();
+}
+
+/// Makes the selectors that name the old namespace name the new one.
+fn rename_selectors(value: &mut Value, scope: &Scope) {
+    let rename = |name: &mut Value| {
+        if *name == scope.from {
+            *name = scope.to.as_str().into();
+        }
+    };
+    match value {
+        Value::Array(list) => {
+            for item in list {
+                rename_selectors(item, scope);
+            }
+        }
+        Value::Object(fields) => {
+            let is_expression = fields.get("key").is_some_and(|it| it == NAMESPACE_LABEL);
+            for (key, field) in fields {
+                match field {
+                    Value::Array(names) if is_expression => names.iter_mut().for_each(rename),
+                    _ if key == NAMESPACE_LABEL => rename(field),
+                    _ => rename_selectors(field, scope),
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Whether this is the ServiceAccount `default` as its controller creates it.
+pub(super) fn is_empty_default_account(object: &Object) -> bool {
+    let is_header = |key: &String| matches!(key.as_str(), "apiVersion" | "kind" | "metadata");
+    is(object, ACCOUNT)
+        && object.name() == Some("default")
+        && object.0.keys().all(is_header)
+        && object.labels().is_empty()
+        && object.annotations().is_empty()
+}

@@ -1,0 +1,111 @@
+//! What a restore is asked to bring back, and under which names.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pintle_kube_types::Object;
+use pintle_proto::admin::RestoreRequest;
+
+use super::rules::{NAMESPACE, is};
+use super::{RestoreError, name_of};
+use crate::config::is_dns_subdomain;
+
+/// They hold join tokens and node keys, which must stay revoked.
+const SYSTEM: [&str; 3] = ["kube-system", "kube-node-lease", "kube-public"];
+
+#[derive(Clone, Debug)]
+pub(super) struct Scope {
+    /// The namespace in the backup.
+    pub(super) from: String,
+    /// The namespace in the cluster.
+    pub(super) to: String,
+    /// The old and the new name, if only a claim is restored.
+    pub(super) claim: Option<(String, String)>,
+    /// From old to new; `None` stands for all other nodes.
+    nodes: BTreeMap<Option<String>, String>,
+    pub(super) is_dry_run: bool,
+}
+
+fn require(holds: bool, flag: &'static str, expected: &str) -> Result<(), RestoreError> {
+    if holds {
+        return Ok(());
+    }
+    Err(RestoreError::Invalid {
+        flag,
+        expected: expected.to_owned(),
+    })
+}
+
+impl Scope {
+    pub(super) fn parse(request: &RestoreRequest) -> Result<Self, RestoreError> {
+        let (from, old) = (request.namespace.as_str(), request.claim.as_str());
+        let (to, new) = match request.new_name.as_str() {
+            "" => (from, old),
+            name if old.is_empty() => (name, old),
+            name => name.split_once('/').unwrap_or((from, name)),
+        };
+        require(!request.backup.is_empty(), "NAME", "a backup's name")?;
+        for (flag, namespace) in [("--namespace", from), ("--as", to)] {
+            let is_label =
+                is_dns_subdomain(namespace) && namespace.len() <= 63 && !namespace.contains('.');
+            require(
+                is_label,
+                flag,
+                "a namespace that is a lowercase RFC 1123 label",
+            )?;
+            require(
+                !old.is_empty() || !SYSTEM.contains(&namespace),
+                flag,
+                "a namespace other than those of the control plane, or --claim",
+            )?;
+        }
+        for (flag, claim) in [("--claim", old), ("--as", new)] {
+            let expected = "a name that is a lowercase RFC 1123 subdomain";
+            require(old.is_empty() || is_dns_subdomain(claim), flag, expected)?;
+        }
+        let mut nodes = BTreeMap::new();
+        for pair in &request.nodes {
+            let (old, new) = match pair.split_once('=') {
+                Some((old, new)) => (Some(old.to_owned()), new),
+                None => (None, pair.as_str()),
+            };
+            let is_valid = is_dns_subdomain(new) && nodes.insert(old, new.to_owned()).is_none();
+            require(is_valid, "--node", "[OLD=]NEW, and each OLD once")?;
+        }
+        Ok(Self {
+            from: from.to_owned(),
+            to: to.to_owned(),
+            claim: (!old.is_empty()).then(|| (old.to_owned(), new.to_owned())),
+            nodes,
+            is_dry_run: request.dry_run,
+        })
+    }
+
+    /// Refuses a `--node` that applies to none of the nodes that hold the volumes.
+    pub(super) fn check_nodes(&self, holders: &BTreeSet<&str>) -> Result<(), RestoreError> {
+        let applies = |old: &Option<String>| match old {
+            Some(old) => holders.contains(old.as_str()),
+            None => !holders.is_empty(),
+        };
+        let expected = format!("a node that holds one of these volumes: {holders:?}");
+        require(self.nodes.keys().all(applies), "--node", &expected)
+    }
+
+    pub(super) fn is_renamed(&self) -> bool {
+        self.from != self.to
+    }
+
+    /// The name that an object of the backup gets.
+    pub(super) fn name_for<'a>(&'a self, source: &'a Object) -> &'a str {
+        match &self.claim {
+            Some((_, new)) => new,
+            None if is(source, NAMESPACE) => &self.to,
+            None => name_of(source),
+        }
+    }
+
+    /// The node that gets the volumes of `old`.
+    pub(super) fn node_for<'a>(&'a self, old: &'a str) -> &'a str {
+        let new = self.nodes.get(&Some(old.to_owned()));
+        new.or(self.nodes.get(&None)).map_or(old, String::as_str)
+    }
+}

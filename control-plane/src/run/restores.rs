@@ -1,0 +1,33 @@
+//! Runs a restore of one namespace or claim for a client of the admin socket.
+
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, future};
+use pintle_proto::admin::{RestoreProgress, RestoreRequest};
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use super::{ControlPlane, backups};
+use crate::partial_restore::{self, RETRIES, RestoreError, Restorer};
+
+impl ControlPlane {
+    /// The restore advances while the stream is polled, and ends with it or at `shutdown`.
+    pub fn restore(
+        &self,
+        request: RestoreRequest,
+        shutdown: CancellationToken,
+    ) -> BoxStream<'static, Result<RestoreProgress, RestoreError>> {
+        let restorer = Restorer {
+            client: self.client(partial_restore::user()),
+            config: backups::settings(&self.inner.config),
+            cluster: self.inner.settings.cluster_id.clone(),
+            keyring: self.inner.encryption.keyring(),
+            retries: RETRIES,
+        };
+        let (sender, mut receiver) = mpsc::channel(64);
+        let work = Box::pin(async move { restorer.run(&request, &sender).await });
+        let work = stream::once(work).filter_map(|()| future::ready(None));
+        let reports = stream::poll_fn(move |context| receiver.poll_recv(context));
+        let both = stream::select(reports, work);
+        both.take_until(shutdown.cancelled_owned()).boxed()
+    }
+}
