@@ -159,8 +159,8 @@ fn used(key: u32) -> u64 {
 #[inline(always)]
 fn add(key: u32, change: i32) {
     match COUNTERS.get_ptr_mut(key) {
-        // SAFETY: the element stays writable until the program ends.
         Some(count) => {
+            // SAFETY: the element stays writable until the program ends.
             _ = unsafe { atomic_xadd::<i32, i32, { AtomicOrdering::Relaxed }>(count, change) }
         }
         // The agent's next sweep makes up for a failure.
