@@ -7,6 +7,7 @@
 
 mod addresses;
 mod ca;
+mod connections;
 mod features;
 mod inventory;
 mod networks;

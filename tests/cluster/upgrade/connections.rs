@@ -1,0 +1,124 @@
+//! Open connections across `pintle upgrade` from the last release and its rollback.
+
+use std::net::SocketAddr;
+
+use super::Release;
+use super::rolling::Builds;
+use crate::connections::{Connections, PORT, Pod, connects};
+use crate::harness::node::{Node, lan};
+use crate::network_policy::apply;
+use crate::node_failure::join;
+use crate::servers::prepare;
+
+/// The release's maps have the same sizes on every machine.
+const CONFIG: &str = "dataPathMemory: 64Mi";
+
+/// The isolated pods may open no other connections, so their replies pass only as those of a tracked one.
+const OBJECTS: &str = r"
+apiVersion: v1
+kind: Service
+metadata: {name: open}
+spec: {type: NodePort, selector: {app: open}, ports: [{port: 7000, nodePort: 30070}]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: guarded}
+spec: {type: NodePort, selector: {app: guarded}, ports: [{port: 7000, nodePort: 30071}]}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: guarded}
+spec:
+  podSelector: {matchLabels: {app: guarded}}
+  policyTypes: [Ingress, Egress]
+  ingress:
+    - from: [{podSelector: {matchLabels: {app: confined}}}, {ipBlock: {cidr: 198.18.0.9/32}}]
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: confined}
+spec:
+  podSelector: {matchLabels: {app: confined}}
+  policyTypes: [Ingress, Egress]
+  egress: [{to: [{podSelector: {matchLabels: {app: guarded}}}]}]
+";
+
+#[test]
+#[ignore = "full: needs the released binary"]
+fn an_upgrade_and_its_rollback_keep_4000_open_connections() {
+    let Some(lan) = lan() else { return };
+    let builds = Builds::after(&Release::Last.binary());
+    let external = Node::prepare_on(&lan, "client", 9, "").unwrap();
+    let external = external.machine().netns();
+    let mut server = prepare(&lan, 1, CONFIG).unwrap();
+    server.install_from(&builds.path("old"));
+    server.up();
+    server.import_busybox();
+    let mut agent = Node::prepare_on(&lan, "node2", 2, CONFIG).unwrap();
+    agent.install_from(&builds.path("old"));
+    let agent = join(&server, agent);
+    let nodes = [server, agent];
+    let [server, agent] = &nodes;
+
+    server.enter();
+    apply(server, OBJECTS);
+    let [open, guarded] = ["open", "guarded"].map(|name| Pod::start(server, server, name));
+    let [plain, confined] = ["plain", "confined"].map(|name| Pod::start(server, agent, name));
+    let at = |ip: &str, port| SocketAddr::new(ip.parse().unwrap(), port);
+    let [open_ip, guarded_ip] = ["service/open", "service/guarded"]
+        .map(|service| at(&server.field(service, "{.spec.clusterIP}"), PORT));
+    let paths = [
+        ("external client", external, at("198.18.0.1", 30_070), &open),
+        ("external client", external, at("198.18.0.2", 30_070), &open),
+        (
+            "external client",
+            external,
+            at("198.18.0.1", 30_071),
+            &guarded,
+        ),
+        ("pod", &plain.netns, open_ip, &open),
+        ("isolated pod", &confined.netns, guarded_ip, &guarded),
+    ];
+    // Sockets use the Services of the node whose cgroup the test is in.
+    let assert_paths_work = || {
+        agent.enter();
+        for (name, client, target, _) in paths {
+            agent.wait(name, |_| connects(client, target));
+        }
+        for (client, target) in [(&plain.netns, guarded_ip), (&confined.netns, open_ip)] {
+            agent.wait("a policy denies the pod", |_| !connects(client, target));
+        }
+    };
+    let open_on_each_path = |count| {
+        paths.map(|(name, client, target, pod)| Connections::open(name, client, target, pod, count))
+    };
+    let assert_alive = |groups: &[&[Connections]], when: &str| {
+        for connections in groups.iter().copied().flatten() {
+            connections.assert_alive(when);
+        }
+    };
+
+    assert_paths_work();
+    let used = open_on_each_path(400);
+    // The new build sees no packet of these.
+    let quiet = open_on_each_path(400);
+
+    builds.succeeds(server, "new --timeout 3m");
+    builds.assert_all(&nodes, "new", "old");
+    assert_paths_work();
+    let (later_used, later_quiet) = (open_on_each_path(100), open_on_each_path(100));
+    assert_alive(&[&used, &later_used], "after the upgrade");
+
+    builds.succeeds(server, "--rollback --timeout 3m");
+    builds.assert_all(&nodes, "old", "old");
+    assert_paths_work();
+    let all = [&used, &quiet, &later_used, &later_quiet].map(|it| &it[..]);
+    assert_alive(&all, "after the rollback");
+
+    // Whatever the first upgrade left in the kernel is stale now.
+    let last = open_on_each_path(100);
+    builds.succeeds(server, "new --timeout 3m");
+    builds.assert_all(&nodes, "new", "old");
+    assert_alive(&all, "after the second upgrade");
+    assert_alive(&[&last], "after the second upgrade");
+}
