@@ -450,3 +450,11 @@
   guard: The node refuses the first three. The others are validated, and change only the pod.
   tests:
     - proto/kube-types/src/networks.rs::what_cannot_be_honoured_is_refused
+
+# Restores
+- input: PersistentVolumeClaim spec.volumeName and backup.pintle.io/restored-from
+  writer: tenant
+  used_for: the name of the volume that a repeated restore of a namespace creates
+  guard: The name must be the hash of that claim's namespace, name and snapshot.
+  tests:
+    - control-plane/src/partial_restore/tests.rs::what_is_in_the_cluster_stays
