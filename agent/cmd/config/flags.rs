@@ -178,7 +178,7 @@ pub(crate) struct Agent {
 pub(crate) struct Cri {
     /// IPv4 CIDR from which sandboxes get their addresses [default: 10.88.0.0/24]
     #[arg(long, value_name = "CIDR", value_parser = cidr::parse)]
-    pub(crate) pod_cidr: Option<ipnet::IpNet>,
+    pub(crate) pod_cidr: Option<pintle_control_plane::cidr::IpNet>,
     /// Configuration file (YAML) with registries and the pod network; see docs/runtime.md
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
