@@ -143,7 +143,7 @@ fn a_banned_client_loses_node_ports_and_host_ports_only_with_the_setting() {
     serve(&server, false);
     apply(
         &server,
-        "{apiVersion: v1, kind: Pod, metadata: {name: host-port}, spec: {terminationGracePeriodSeconds: 0, \
+        "---\n{apiVersion: v1, kind: Pod, metadata: {name: host-port}, spec: {terminationGracePeriodSeconds: 0, \
          containers: [{name: main, image: 'busybox:1.36', ports: [{containerPort: 80, hostPort: 8080}], \
          command: [sh, -c, 'echo hello > /tmp/index.html; exec httpd -f -h /tmp']}]}}",
     );

@@ -12,8 +12,7 @@ nodeIp: 0.0.0.0 => nodeIp (--node-ip): invalid address 0.0.0.0
 nodeExternalIp: 127.0.0.1 => nodeExternalIp (--node-external-ip): invalid address 127.0.0.1
 nodeIp: 224.0.0.1 => nodeIp (--node-ip): invalid address 224.0.0.1
 closeInterfaces: ["eth0,eth1"] => invalid interface "eth0,eth1"
-hostFirewall: drop => expected `bypass` or `enforce`
-{hostFirewall: enforce, podNetwork: cni} => hostFirewall: `enforce` is not supported with
+hostFirewall: drop => expected one of bypass, enforce
 podPidsLimit: 0 => podPidsLimit: invalid value 0
 podPidsLimit: 4194305 => podPidsLimit: invalid value 4194305
 dns: {upstreams: ["[fe80::1]:53"]} => dns.upstreams: invalid address [fe80::1]:53: expected an interface
@@ -62,6 +61,10 @@ fn invalid_settings_are_refused_by_name() {
         valid,
     );
     check("nodeIp: 203.0.113.9", "no interface of this host");
+    check(
+        "hostFirewall: enforce\npodNetwork: cni",
+        "hostFirewall: `enforce` is not supported",
+    );
     check("maxPods: 1\nmaxPods: 2", "`maxPods` is not allowed here");
     check(&format!("nodeName: {0}.{0}", "n".repeat(31)), valid);
     check(
