@@ -1,6 +1,24 @@
 # What a tenant or a node can write and Pintle acts on for others; docs/security.md has the threat model.
 # A row has `input`, `writer` (tenant or node), `used_for`, `guard` and `tests` (FILE::FUNCTION).
-# `accepted` is the risk that remains. `affected: true` means that a release had no such guard.
+# `accepted` is the risk that remains, and why. `affected: true` means that a release had no such guard.
+
+# Volume backups
+- input: the snapshot ID that a node reports for a backup
+  writer: node
+  used_for: calling the backup good
+  guard: The server requires that snapshot in the repository, and checks each new file against its hash.
+  accepted: A node can store wrong contents for its own volumes.
+  affected: true
+  tests:
+    - control-plane/src/volume_backups/tests.rs::a_snapshot_is_kept_while_a_backup_names_it
+- input: the size of a volume, and the time that its backup takes
+  writer: tenant
+  used_for: sharing the destination and backup.volumes.timeout with the state and other volumes
+  guard: An upload to a directory stops at the reserve and is deleted. Each volume has a latest start.
+  affected: true
+  tests:
+    - agent/volumes/src/restic/tests.rs::an_upload_that_fills_the_disk_leaves_nothing_behind
+    - control-plane/src/volume_backups/tests/ledger.rs::hung_volumes_leave_time_for_the_others
 
 # Nodes
 - input: Node status.addresses, set to the apiAddress
@@ -14,7 +32,8 @@
 - input: Node status.addresses, set to a LoadBalancer address
   writer: node
   used_for: announcing Services by ARP and BGP
-  guard: Admission refuses it. Announcers ignore it, except in a BGP CIDR that also has their own address.
+  guard: Admission keeps a registered node's stored addresses. Announcers ignore it, except in a BGP CIDR that also has their own address.
+  accepted: A new Node may have one, so that no Service keeps a machine from joining. No check can tell which of the two is mistaken.
   affected: true
   tests:
     - control-plane/apiserver/src/tests/admission/inputs.rs::a_node_cannot_report_an_announced_address_as_its_own
@@ -23,9 +42,11 @@
 - input: Node status.addresses and the links in pintle.io/announces, set to free addresses
   writer: node
   used_for: allocating LoadBalancer addresses, and checking a new apiAddress
-  guard: An allocated address stays with its Service.
-  accepted: A node can keep free addresses from being allocated, as any host on the LAN can occupy them.
+  guard: An allocated address stays with its Service, and a node keeps at most four of each family from being allocated.
+  accepted: Those four are unavoidable, because only a machine knows its addresses, and allocating one would cut it off.
+  affected: true
   tests:
+    - control-plane/controllers/src/service/pool/tests.rs::a_nodes_report_keeps_only_a_few_addresses_from_services
     - control-plane/controllers/tests/cluster/load_balancer.rs::a_node_inside_a_range_keeps_its_address
 - input: Node status.addresses, inside a podCIDR
   writer: node
@@ -36,11 +57,27 @@
 - input: Node status.addresses, set to another node's
   writer: node
   used_for: the allowed IPs of WireGuard peers
-  guard: The address stays with the peer that has it in the kernel.
-  accepted: A peer that starts meanwhile gives it to neither node, and reports that.
+  guard: Admission marks the later report. The address stays with the peer that has it in the kernel, or goes to the first node.
+  affected: true
   tests:
+    - control-plane/apiserver/src/tests/admission/inputs.rs::the_later_report_of_an_address_is_marked_until_the_first_is_withdrawn
+    - agent/datapath/src/network/wireguard/plan.rs::a_new_peer_gives_a_contested_address_to_the_node_that_had_it_first
     - agent/datapath/src/network/wireguard/plan.rs::an_older_node_cannot_take_an_address_even_during_a_rotation
     - agent/datapath/src/network/wireguard/plan.rs::contested_addresses_and_keys_go_to_no_new_peer
+- input: Node annotation pintle.io/contested-addresses
+  writer: node
+  used_for: which of two nodes keeps an InternalIP
+  guard: Admission derives it from the stored Nodes at each write of the node.
+  tests:
+    - control-plane/apiserver/src/tests/admission/inputs.rs::the_later_report_of_an_address_is_marked_until_the_first_is_withdrawn
+- input: Node status.addresses, set to that of a host outside the cluster
+  writer: node
+  used_for: the allowed IPs of WireGuard peers, and serving certificates
+  guard: Peers use one InternalIP of each family. A certificate is valid for a day, and never for a server's address.
+  accepted: The node gets pods' traffic to that host. This is unavoidable behind NAT, where no server can observe a node's address.
+  tests:
+    - control-plane/src/signer/approval.rs::a_node_gets_a_certificate_only_for_itself
+    - control-plane/tests/servers/kubectl/access.rs::signers_issue_no_identity_of_another_node_or_a_server
 - input: Node status.addresses of type ExternalIP
   writer: node
   used_for: the destination of that node's VXLAN and WireGuard packets
@@ -56,9 +93,10 @@
 - input: names and addresses in a CertificateSigningRequest
   writer: node
   used_for: serving and client certificates
-  guard: Admission checks the subject, and the approver and signer the names of other nodes and of servers.
-  accepted: A node that reports another's address holds up that node's serving certificate.
+  guard: Admission checks the subject, and the approver and signer the names of other nodes and of servers. An InternalIP belongs to the node that reported it first.
+  affected: true
   tests:
+    - control-plane/src/signer/approval.rs::a_later_report_does_not_hold_up_the_first_nodes_certificate
     - control-plane/apiserver/src/tests/admission/node_restriction.rs::leases_slices_and_signing_requests_name_their_node
     - control-plane/src/signer/approval.rs::a_node_gets_a_certificate_only_for_itself
     - control-plane/tests/servers/kubectl/access.rs::signers_issue_no_identity_of_another_node_or_a_server
@@ -86,7 +124,7 @@
   writer: node
   used_for: node selectors of pods and BGPNeighbors
   guard: Admission refuses roles and node-restriction.kubernetes.io.
-  accepted: Other labels attract pods, and the passwords of the BGPNeighbors that select them.
+  accepted: Other labels attract pods, and the passwords of the BGPNeighbors that select them. Kubernetes has the same, and kubelets and CSI drivers set such labels.
   tests:
     - control-plane/apiserver/src/tests/nodes.rs::a_node_does_not_choose_its_workloads
 - input: Node label kubernetes.io/hostname, set to another node's
@@ -113,23 +151,30 @@
 - input: the subnets and terms in pintle.io/announces, and the session report that sets it
   writer: node
   used_for: whether an address is elected, and the name in pintle.io/announced-by
-  guard: The nodes of a link elect the holder themselves; only reports of Ready nodes name it.
-  accepted: A node can misname the holder, and withdraw an address that is in no node's subnet and that BGP does not announce.
+  guard: The nodes of a link elect the holder themselves. Once a node has the label node-restriction.kubernetes.io/announcer, only the subnets of such nodes count.
+  accepted: >-
+    A node can misname the holder. Without that label it can also stop the ARP replies for an address that is in no node's subnet.
+    This is unavoidable, because only a machine knows its links, and its report is the same as that of an honest node with a link of its own.
+  affected: true
   tests:
+    - control-plane/controllers/src/service/load_balancer.rs::with_trusted_nodes_a_false_subnet_or_term_takes_no_address
     - proto/kube-types/src/announce.rs::the_controller_assigns_only_what_nodes_cannot_elect
     - agent/datapath/src/network/announce/plan/tests.rs::only_the_link_with_the_subnet_announces_an_elected_address
 - input: Node annotation pintle.io/bgp, and the session report that sets it
   writer: node
   used_for: whether a cordoned node may withdraw its routes
-  guard: Only cordoned nodes act on it, and for a Local Service only if the reporter has an endpoint.
-  accepted: While all other speakers are cordoned, a false report withdraws their routes.
+  guard: Only cordoned nodes act on it, only if the BGPNeighbor selects the reporter, and for a Local Service only if the reporter has an endpoint.
+  accepted: >-
+    While all other speakers are cordoned, a selected node's false report withdraws their routes. This is unavoidable, because only
+    the router knows its sessions, and that node could as well open one and drop the traffic.
   tests:
+    - control-plane/tests/servers/session/bgp.rs::only_selected_nodes_get_the_password_and_only_cordoned_ones_their_successors
     - agent/datapath/src/reconcile/bgp/plan/tests.rs::a_cordoned_node_keeps_the_routes_that_no_other_node_has
 - input: Node conditions and zone labels
   writer: node
   used_for: the rate of evictions in a zone
   guard: Each Node counts once.
-  accepted: With a join token, enough NotReady Nodes slow or stop evictions, as in Kubernetes.
+  accepted: With a join token, enough NotReady Nodes slow or stop evictions. Kubernetes has the same, and relies on it in a partition.
   tests:
     - control-plane/controllers/src/node/zones.rs::a_zone_that_mostly_failed_waits_or_goes_slowly_when_it_is_large
 - input: Node status.volumesInUse
@@ -143,14 +188,14 @@
   writer: node
   used_for: placing pods and volumes, and the shares of Queues
   guard: A size limits only what is placed on that node.
-  accepted: False sizes attract pods, and change which resource dominates a share.
+  accepted: False sizes attract pods, and change which resource dominates a share. This is unavoidable, because only a machine knows its size.
   tests:
     - control-plane/controllers/tests/cluster/local.rs::of_two_expansions_only_the_one_that_fits_the_disk_is_carried_out
 - input: a node's version and upgrade reports
   writer: node
   used_for: the order and completion of an upgrade
   guard: A failed or absent worker stops the command, which changes nothing else.
-  accepted: The administrator must pass --skip for that worker.
+  accepted: The administrator must pass --skip for that worker. This is unavoidable, because a false failure looks like a real one.
   tests:
     - agent/upgrade/src/tests.rs::a_failed_machine_stops_the_roll_and_can_be_retried
     - agent/upgrade/src/tests.rs::a_wait_for_an_offline_worker_is_explained_and_ends_when_it_returns
@@ -171,10 +216,19 @@
 - input: pod status.podIPs
   writer: node
   used_for: NetworkPolicy identities and endpoints
-  guard: An address in another node's podCIDR gets no identity.
-  accepted: The pod's own Services send its share of their traffic to that address.
+  guard: Admission refuses the apiAddress and the Service CIDR. An address in another node's podCIDR gets no identity.
+  accepted: The pod's own Services send its share of their traffic to any other address. Kubernetes has the same, and CNI plugins with their own IPAM depend on it.
+  affected: true
   tests:
+    - control-plane/apiserver/src/tests/admission/node_restriction.rs::a_node_cannot_give_a_pod_the_address_of_a_service_or_the_api
     - agent/datapath/src/network/policy/compile/tests/examples.rs::a_pod_has_no_identity_in_another_nodes_cidr
+- input: pod status.podIPs, set to a loopback or link-local address
+  writer: node
+  used_for: the EndpointSlices and Endpoints that also hold the pods of other nodes
+  guard: The controllers leave the pod out, so the API does not refuse the whole object.
+  affected: true
+  tests:
+    - control-plane/controllers/src/service/membership.rs::an_address_that_the_api_would_refuse_makes_no_endpoint
 - input: pod status.resourceClaimStatuses
   writer: node
   used_for: which ResourceClaims a node may read and reserve
@@ -184,9 +238,11 @@
 - input: mirror pods
   writer: node
   used_for: what a node may read, and the pods of controllers
-  guard: Admission requires the Node as the only owner, and refuses references to API objects.
-  accepted: A mirror pod with matching labels becomes an endpoint of a Service in any namespace, as in Kubernetes.
+  guard: Admission requires the Node as the only owner, and refuses references to API objects. A tenant's namespace must list the worker in pintle.io/static-pod-nodes.
+  accepted: In other namespaces a mirror pod can join a Service. Kubernetes has the same, and static pods behind a Service depend on it.
+  affected: true
   tests:
+    - control-plane/apiserver/src/tests/admission/node_restriction.rs::a_tenants_namespace_has_mirror_pods_only_of_servers_and_invited_nodes
     - control-plane/apiserver/src/tests/admission/node_restriction.rs::only_its_node_owns_a_mirror_pod
     - control-plane/apiserver/src/tests/admission/node_restriction.rs::a_mirror_pod_refers_to_no_api_object
 - input: PersistentVolumeClaim status
@@ -201,6 +257,14 @@
   guard: Admission allows only local.pintle.io/ on volumes that it holds, without local.pintle.io/node, and deletion once Released.
   tests:
     - control-plane/apiserver/src/tests/nodes/storage.rs::a_node_manages_only_its_own_built_in_volumes
+- input: the files of volume backups, with the nodes' credentials
+  writer: node
+  used_for: restoring the volumes of other nodes
+  guard: Each volume has its own password. In a bucket that is set up as in docs/volume-backups.md, a node cannot delete earlier versions.
+  accepted: Without that set-up a worker can delete the backups of all volumes. Only the destination can prevent it, because restic must delete files.
+  affected: true
+  tests:
+    - tests/cluster/drill/bucket.rs::backups_survive_whatever_the_nodes_credentials_can_delete
 - input: token requests, also in a session
   writer: node
   used_for: service account tokens
@@ -255,7 +319,7 @@
   writer: tenant
   used_for: reserving a node's disk
   guard: The provisioner checks the class's topology and the size of the disk again.
-  accepted: A tenant can still choose the node, and fill its disk up to the namespace's quota.
+  accepted: A tenant can still choose the node, and fill its disk up to the namespace's quota. Kubernetes has the same, and other schedulers set the annotation.
   affected: true
   tests:
     - control-plane/controllers/tests/cluster/local.rs::a_node_that_the_claim_selects_itself_must_suit_it
@@ -289,7 +353,7 @@
   writer: tenant
   used_for: the nodes' frontends
   guard: Admission and the nodes both apply the rules of address ownership.
-  accepted: Without denyServiceExternalIPs, externalIPs captures unreserved addresses.
+  accepted: Without denyServiceExternalIPs, externalIPs captures unreserved addresses. Kubernetes has the same, and the field has no other use.
   tests:
     - control-plane/apiserver/src/tests/addresses.rs::reserved_addresses_are_refused_in_every_field
     - control-plane/apiserver/src/tests/addresses.rs::a_load_balancer_address_belongs_to_one_namespace
@@ -298,7 +362,7 @@
   writer: tenant
   used_for: allocating LoadBalancer addresses
   guard: The first holder keeps its address and ports, and must have the same sharing key.
-  accepted: MetalLB's key is valid across namespaces, so a tenant that guesses it gets the address's free ports.
+  accepted: MetalLB's key is valid across namespaces, so a tenant that guesses it gets the address's free ports. Manifests for MetalLB depend on that; Cilium's key is confined to a namespace.
   tests:
     - control-plane/controllers/src/service/pool/tests.rs::an_address_moves_only_on_request_or_if_another_service_had_it_first
     - control-plane/controllers/src/service/pool/tests.rs::services_share_an_address_by_consent
@@ -327,7 +391,7 @@
   writer: tenant
   used_for: preemption and eviction
   guard: A ResourceQuota with a PriorityClass scope limits it.
-  accepted: Without one a tenant can use any class, as in Kubernetes.
+  accepted: Without one a tenant can use any class. Kubernetes has the same, and add-ons use the system classes in their own namespaces.
   tests:
     - control-plane/apiserver/src/tests/admission/quota.rs::scopes_select_pods
 - input: ownerReferences and ControllerRevisions
@@ -341,15 +405,16 @@
   writer: tenant
   used_for: shares and reclaim
   guard: Reclaim stops at the victim queue's fair share.
-  accepted: Any namespace can use any Queue unless an admission policy forbids it.
+  accepted: Any namespace can use any Queue unless an admission policy forbids it. Queues belong to no namespace, as in Volcano, and existing workloads depend on that.
   tests:
     - control-plane/scheduler/src/gang/tests.rs::reclaim_stops_at_the_fair_share_whatever_the_priorities
 - input: PodGroup minCount, scheduling.pintle.io/progress, and members with a nodeName
   writer: tenant
   used_for: reserving nodes, and scheduling incomplete gangs first
-  guard: Nothing is reserved for a gang that cannot fit, and an incomplete one is released.
-  accepted: A member with a nodeName takes its gang past the Queue's order and cap, as nodeName takes any pod past the scheduler.
+  guard: Nothing is reserved for a gang that cannot fit, and an incomplete one is released. Admission refuses a nodeName in a Queue's gang, and in a capped or closed Queue.
+  affected: true
   tests:
+    - control-plane/apiserver/src/tests/admission/inputs.rs::a_node_name_takes_no_pod_past_its_queue
     - control-plane/scheduler/src/gang/tests.rs::nothing_is_reserved_for_a_gang_that_services_keep_out
     - control-plane/scheduler/src/gang/tests.rs::the_next_leader_completes_a_gang_before_anything_else_or_releases_it
 - input: labels, annotations, owners and finalizers of objects from add-ons
@@ -368,7 +433,7 @@
   writer: tenant
   used_for: the facts that pintle why shows
   guard: It reads them only in the object's namespace, or in default and kube-system for a cluster-scoped one. No controller reads Events.
-  accepted: As in Kubernetes, a node can write Events in any namespace, and one with an eventTime can name any object, which the web page then lists.
+  accepted: As in Kubernetes, a node can write Events in any namespace, and one with an eventTime can name any object, which the web page then lists. Kubelets and CSI drivers depend on the former.
   affected: true
   tests:
     - control-plane/apiserver/src/tests/admission/inputs.rs::an_event_stays_in_the_namespace_of_its_object
@@ -415,7 +480,7 @@
   writer: tenant
   used_for: the pod's address on a second network
   guard: Admission refuses an address of a node, the API, a load balancer or the cluster's CIDRs. The node checks again before ADD, also against its gateway.
-  accepted: Other hosts on that network are not protected, and a pod with NET_RAW can forge ARP.
+  accepted: Other hosts on that network are not protected, and a pod with NET_RAW can forge ARP. This is unavoidable on a shared link, whose other hosts the cluster does not know.
   affected: true
   tests:
     - control-plane/apiserver/src/tests/admission/networks.rs::a_pod_cannot_ask_for_an_address_of_the_cluster
@@ -431,7 +496,7 @@
   writer: tenant
   used_for: the pod's MAC address on a second network
   guard: The node refuses its own, and those of the nodes and gateways in its neighbour cache.
-  accepted: A node that is not in that cache is not protected.
+  accepted: A node that is not in that cache is not protected. As on any shared link, a pod with NET_RAW can forge a MAC address anyway.
   affected: true
   tests:
     - tests/cluster/second_networks.rs::a_shared_network_serves_udp_and_takes_no_address_of_the_cluster
