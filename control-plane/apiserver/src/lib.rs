@@ -12,5 +12,6 @@ mod server;
 #[cfg(test)]
 mod tests;
 
+pub use admission::reported::reported_late;
 pub use kinds::registry;
 pub use server::{ApiError, ApiServer};

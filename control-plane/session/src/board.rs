@@ -45,6 +45,8 @@ const DELETIONS: usize = 4096;
 
 /// Key of what is said of all objects of a kind.
 const ALL: &str = "";
+/// Annotation of a Node: its InternalIPs that another Node had first.
+const CONTESTED: &str = "pintle.io/contested-addresses";
 
 /// The board. Cheap to clone; clones are the same board.
 #[derive(Clone)]
@@ -625,6 +627,10 @@ fn peer(node: &Node) -> Option<Bytes> {
     });
     if let Some(address) = nat::observed(node) {
         object["metadata"]["annotations"][nat::OBSERVED] = address.to_string().into();
+    }
+    let annotations = node.metadata.annotations.as_ref();
+    if let Some((key, list)) = annotations.and_then(|it| it.get_key_value(CONTESTED)) {
+        object["metadata"]["annotations"][key] = list.as_str().into();
     }
     if let Some(key) = wireguard::PublicKey::of(node) {
         object["metadata"]["annotations"][wireguard::KEY] = key.to_string().into();

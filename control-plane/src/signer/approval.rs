@@ -11,6 +11,7 @@ use k8s_openapi::api::certificates::v1::CertificateSigningRequestSpec;
 use k8s_openapi::api::core::v1::Node;
 use pintle_api::auth::NODE_USER_PREFIX;
 use pintle_api::auth::pkcs10::CertificateRequest;
+use pintle_apiserver::reported_late;
 use rcgen::SanType;
 
 use crate::cidr::ClusterCidr;
@@ -68,27 +69,25 @@ fn check_address(
     if let Some(cidr) = cluster.iter().find(|cidr| cidr.contains(address)) {
         return Err(format!("address {address} is in the cluster CIDR {cidr}"));
     }
-    let reports = |node: &Node| {
-        let mut all = node
-            .status
-            .iter()
-            .flat_map(|status| status.addresses.iter().flatten());
-        all.any(|it| {
-            it.address
-                .parse()
-                .is_ok_and(|it: IpAddr| it.to_canonical() == address)
-        })
+    let reports = |node: &Node, only_internal: bool| {
+        let all = node.status.iter().flat_map(|it| &it.addresses).flatten();
+        all.filter(|it| !only_internal || it.type_ == "InternalIP")
+            .filter_map(|it| it.address.parse::<IpAddr>().ok())
+            .any(|it| it.to_canonical() == address)
     };
-    let owners = nodes.iter().filter(|node| reports(node));
-    let owners: Vec<&str> = owners
-        .filter_map(|node| node.metadata.name.as_deref())
-        .collect();
-    match owners.iter().find(|owner| **owner != name) {
+    let is_own = |node: &Node| node.metadata.name.as_deref() == Some(name);
+    let own = nodes.iter().find(|node| is_own(node));
+    // The first node with an InternalIP keeps it, against later reports and against the ExternalIPs of nodes behind it.
+    let is_first = own.is_some_and(|node| reports(node, true) && !reported_late(node, address));
+    let rival = nodes.iter().find(|node| {
+        !is_own(node) && reports(node, is_first) && !(is_first && reported_late(node, address))
+    });
+    match rival.and_then(|node| node.metadata.name.as_deref()) {
         Some(other) => Err(format!("address {address} belongs to node {other}")),
-        None if owners.is_empty() => Err(format!(
+        None if own.is_some_and(|node| reports(node, false)) => Ok(()),
+        None => Err(format!(
             "address {address} is not in the status of node {name}"
         )),
-        None => Ok(()),
     }
 }
 
@@ -130,6 +129,28 @@ mod tests {
         };
         let verdict = check(&spec, &nodes, &["10.244.0.0/16".parse().unwrap()]);
         verdict.err().unwrap_or_else(|| "approved".to_owned())
+    }
+
+    #[test]
+    fn a_later_report_does_not_hold_up_the_first_nodes_certificate() {
+        let nodes = [
+            ("first", "InternalIP", ""),
+            ("late", "InternalIP", "192.0.2.1"),
+            ("behind", "ExternalIP", ""),
+        ];
+        let nodes = nodes.map(|(name, kind, contested)| {
+            let node = json!({
+                "metadata": {"name": name, "annotations": {"pintle.io/contested-addresses": contested}},
+                "status": {"addresses": [{"type": kind, "address": "192.0.2.1"}]},
+            });
+            Arc::new(Node::from_json_value(&node).unwrap())
+        });
+        let check = |name, nodes| check_address([192, 0, 2, 1].into(), name, nodes, &[]);
+        assert_eq!(check("first", &nodes), Ok(()));
+        for name in ["late", "behind"] {
+            assert!(check(name, &nodes).unwrap_err().contains("node first"));
+        }
+        assert_eq!(check("late", &nodes[1..2]), Ok(()));
     }
 
     #[test]

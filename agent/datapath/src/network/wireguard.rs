@@ -62,6 +62,8 @@ pub struct Settings {
     pub addresses: Vec<IpAddr>,
     /// The other nodes' keys, by name.
     pub peers: BTreeMap<String, PublicKey>,
+    /// The InternalIPs that a node reported while another had them, each with its name.
+    pub late: Vec<(String, IpAddr)>,
 }
 
 /// The result of a pass.

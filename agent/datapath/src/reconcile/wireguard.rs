@@ -2,6 +2,7 @@
 //!
 //! It has no task. The loop that keeps the routes to other nodes calls it before and after each pass.
 
+use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::{BoxFuture, OptionFuture};
@@ -26,6 +27,15 @@ const GUARD_POLL: Duration = Duration::from_millis(20);
 /// Problems that the check names.
 const NAMED: usize = 5;
 const HINT: &str = "traffic that cannot be encrypted is dropped; each node needs a running agent of this release, the wireguard module and UDP 8473 (docs/wireguard.md)";
+
+/// The InternalIPs that another Node had first, as the API server has recorded them.
+fn late_addresses(node: &Node) -> Vec<(String, IpAddr)> {
+    let annotations = node.metadata.annotations.as_ref();
+    let list = annotations.and_then(|it| it.get("pintle.io/contested-addresses"));
+    let all = list.into_iter().flat_map(|list| list.split(','));
+    all.filter_map(|it| node.metadata.name.clone().zip(it.parse().ok()))
+        .collect()
+}
 
 pub(super) fn is_on(net: &Networking) -> bool {
     let was_on = || Keys::exist(&net.config.agent_dir);
@@ -102,6 +112,9 @@ impl Encryption {
                 addresses: net.address.all(),
                 peers: (net.view.state.peers().iter())
                     .filter_map(|it| it.metadata.name.clone().zip(PublicKey::of(it)))
+                    .collect(),
+                late: (net.view.state.peers().iter())
+                    .flat_map(|it| late_addresses(it))
                     .collect(),
             }
         }));

@@ -1,5 +1,5 @@
 //! Refuses Services and `hostPort`s that would capture an address of the cluster or of another namespace, and
-//! Services and endpoints that exceed the limits of the nodes' BPF maps. Refuses a node's report of an announced
+//! Services and endpoints that exceed the limits of the nodes' BPF maps. Keeps a node from taking an announced
 //! address as its own.
 //!
 //! The rules are in [`pintle_kube_types::external`]. An update is refused only for what it adds. Nodes apply the rules
@@ -70,6 +70,9 @@ impl Plugin for Addresses {
 
     /// Refuses a Service with too many ports before they are validated.
     async fn mutate(&self, review: &mut Review<'_>, new: &mut Object) -> Result<(), Status> {
+        if review.attributes.target().1 == "nodes" {
+            return self.check_node(review, new).await;
+        }
         let least = |object: &Object| Usage {
             frontends: items(at(object, "/spec/ports")).len(),
             ..Usage::default()
@@ -84,7 +87,7 @@ impl Plugin for Addresses {
         let attributes = review.attributes;
         match attributes.target().1 {
             "pods" => self.check_pod(review, new).await,
-            "nodes" => self.check_node(review, new).await,
+            "nodes" => Ok(()),
             // A full namespace must not keep a server from starting.
             _ if new.key() == API_SERVICE && attributes.user.name == UserInfo::apiserver().name => {
                 Ok(())
@@ -176,8 +179,9 @@ impl Addresses {
         self.check_ports(review, pod, with_address).await
     }
 
-    /// Other nodes would send the address's traffic to this one as to a peer.
-    async fn check_node(&self, review: &Review<'_>, node: &Object) -> Result<(), Status> {
+    /// Other nodes would send the address's traffic to this one as to a peer. A tenant can request the address of
+    /// a machine that joins later, so a Service keeps no node from registering or from reporting its other status.
+    async fn check_node(&self, review: &mut Review<'_>, node: &mut Object) -> Result<(), Status> {
         let added = &internal_ips(node) - &review.old.map(internal_ips).unwrap_or_default();
         if added.is_empty() {
             return Ok(());
@@ -186,21 +190,31 @@ impl Addresses {
         let (group, plural) = (cluster_config::GROUP, cluster_config::PLURAL);
         let settings = self.lister.get(group, plural, None, cluster_config::NAME)?;
         let settings = settings.as_ref().map(Spec::of).unwrap_or_default();
-        for address in added {
-            // Outside the ranges, another controller may have given a Service the address of this node.
-            let mut ranges = settings.load_balancer_ranges.iter();
-            let owner = if settings.api_address == Some(address) {
-                "the cluster's apiAddress"
-            } else if ranges.any(|range| range.contains(&address))
-                && self.services.lock().refresh().claims().is_balanced(address)
-            {
-                "allocated to a LoadBalancer Service"
-            } else {
-                continue;
-            };
-            let why =
-                format!("status.addresses: {address} is {owner}; give the node another address");
+        if let Some(address) = settings.api_address.filter(|it| added.contains(it)) {
+            let why = format!(
+                "status.addresses: {address} is the cluster's apiAddress; give the node another address"
+            );
             return Err(review.refuse(node, &why));
+        }
+        // Outside the ranges, another controller may have given a Service the address of this node.
+        let allocated = added.into_iter().find(|address| {
+            let mut ranges = settings.load_balancer_ranges.iter();
+            ranges.any(|range| range.contains(address))
+                && self
+                    .services
+                    .lock()
+                    .refresh()
+                    .claims()
+                    .is_balanced(*address)
+        });
+        if let Some(address) = allocated {
+            review.warnings.push(format!(
+                "status.addresses: {address} is allocated to a LoadBalancer Service; give the node another address"
+            ));
+            if let Some(old) = review.old {
+                let stored = at(old, "/status/addresses").clone();
+                node.set_path(&["status", "addresses"], stored);
+            }
         }
         Ok(())
     }
@@ -294,7 +308,7 @@ fn check_api_service(old: Option<&Object>, new: &Object) -> Result<(), String> {
     Ok(())
 }
 
-fn internal_ips(node: &Object) -> BTreeSet<IpAddr> {
+pub(super) fn internal_ips(node: &Object) -> BTreeSet<IpAddr> {
     let all = items(at(node, "/status/addresses")).iter();
     all.filter(|it| it["type"] == "InternalIP")
         .filter_map(|it| Some(text(&it["address"]).parse::<IpAddr>().ok()?.to_canonical()))

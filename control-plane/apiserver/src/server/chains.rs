@@ -24,6 +24,8 @@ use crate::admission::pod_node::PodNode;
 use crate::admission::policy::access::ParamAccess;
 use crate::admission::policy::{mutating::MutatingPolicies, validating::ValidatingPolicies};
 use crate::admission::policy_dns::PolicyDns;
+use crate::admission::queue::QueueBypass;
+use crate::admission::reported::ReportedAddresses;
 use crate::admission::service_addresses::ServiceAddresses;
 use crate::admission::storage::{ClaimResize, DefaultStorageClass, InUseProtection};
 use crate::admission::storage_annotations::StorageAnnotations;
@@ -54,6 +56,10 @@ pub(super) fn admission(
         Box::new(node::NodeRestriction(lister.clone(), authorizers.clone())),
         Box::new(node::TaintNodesByCondition),
         Box::new(WireGuardKey(lister.clone())),
+        Box::new(ReportedAddresses {
+            lister: lister.clone(),
+            service_cidrs: config.service_cidrs(),
+        }),
         Box::new(service_account::ServiceAccount(lister.clone())),
         Box::new(pod::DefaultTolerationSeconds::new(lister)),
         Box::new(DefaultStorageClass(lister.clone())),
@@ -72,6 +78,7 @@ pub(super) fn admission(
         Box::new(pod_security::PodSecurity(lister.clone())),
         Box::new(priority::Priority(lister.clone())),
         Box::new(PodGroupWorkloadExists(lister.clone())),
+        Box::new(QueueBypass(lister.clone(), authorizers.clone())),
         Box::new(runtime_class::RuntimeClass(lister.clone())),
         Box::new(PodNode(lister.clone())),
         Box::new(SecondaryNetworks::new(lister, config)),

@@ -39,6 +39,8 @@ const OURS: &str = "load-balanced";
 const NAME: &str = "service-controller";
 /// Index of Services by the fixed addresses that they request.
 const REQUESTED: &str = "requested-address";
+/// A label that no node can give itself. Once a node has it, only such nodes are believed about their subnets.
+const TRUSTED: &str = "node-restriction.kubernetes.io/announcer";
 const LIST_RETRY: Duration = Duration::from_secs(1);
 
 /// The controller; see the module documentation.
@@ -94,6 +96,7 @@ impl LoadBalancers {
                 this.observe_node(objects::name(&node.metadata));
             }
             if old.is_some_and(is_eligible) != new.is_some_and(is_eligible)
+                || old.is_some_and(is_trusted) != new.is_some_and(is_trusted)
                 || old.and_then(Report::text) != new.and_then(Report::text)
             {
                 this.look_at_all();
@@ -243,7 +246,7 @@ impl LoadBalancers {
             spec.and_then(|spec| spec.external_traffic_policy.as_deref()) == Some("Local");
         let with_endpoints = stays_local.then(|| self.with_endpoints(service));
         let nodes = self.nodes.list();
-        let able: Vec<&str> = nodes
+        let mut able: Vec<&str> = nodes
             .iter()
             .filter(|node| is_eligible(node))
             .map(|node| objects::name(&node.metadata))
@@ -253,6 +256,10 @@ impl LoadBalancers {
                     .is_none_or(|with| with.contains(*name))
             })
             .collect();
+        let has_label = |name: &&str| self.nodes.get(name).is_some_and(|it| is_trusted(&it));
+        if able.iter().any(has_label) {
+            able.retain(has_label);
+        }
         // Choosing a node without a report ends the election, and any node can withhold its report.
         let is_silent = |name: &str| {
             let node = self.nodes.get(name);
@@ -350,6 +357,30 @@ fn is_eligible(node: &Node) -> bool {
         && !labels.is_some_and(|labels| labels.contains_key(EXCLUDED))
 }
 
+fn is_trusted(node: &Node) -> bool {
+    objects::label(&node.metadata, TRUSTED).is_some()
+}
+
+/// A false subnet would leave an address to an election without candidates, and a false term would assign the
+/// Service's other addresses to the reporter.
+fn choose(addresses: &[IpAddr], assigned: Option<String>, nodes: &[Arc<Node>]) -> Announcer {
+    let all = nodes.iter().map(AsRef::as_ref);
+    let trusted: Vec<&Node> = all.clone().filter(|it| is_trusted(it)).collect();
+    if trusted.is_empty() {
+        return Announcer::choose(addresses, assigned, all);
+    }
+    let reports = trusted.iter().filter_map(|it| Report::of(it));
+    let links: Vec<IpNet> = reports.flat_map(|it| it.links).collect();
+    let mut on_link = addresses.to_vec();
+    on_link.retain(|address| links.iter().any(|link| link.contains(address)));
+    let mut chosen = Announcer::choose(&on_link, assigned.clone(), all);
+    let is_holder_trusted = trusted.iter().any(|it| it.metadata.name == chosen.node);
+    if chosen.elected.len() < addresses.len() && !is_holder_trusted {
+        chosen.node = assigned;
+    }
+    chosen
+}
+
 /// A node's addresses with their prefix lengths. An agent of 0.2.0 reports only its InternalIPs.
 fn subnets(node: &Node) -> Vec<IpNet> {
     let all = node
@@ -359,7 +390,7 @@ fn subnets(node: &Node) -> Vec<IpNet> {
     let internal = all.filter(|it| it.type_ == "InternalIP");
     let internal = internal.filter_map(|it| it.address.parse::<IpAddr>().ok());
     let links = Report::of(node).into_iter().flat_map(|it| it.links);
-    links.chain(internal.map(IpNet::from)).collect()
+    internal.map(IpNet::from).chain(links).collect()
 }
 
 /// The addresses it has.
@@ -408,7 +439,7 @@ impl Reconcile for LoadBalancers {
             return Ok(());
         };
         let node = given.first().and_then(|it| self.announcer(&service, *it));
-        let chosen = Announcer::choose(&given, node, self.nodes.list().iter().map(AsRef::as_ref));
+        let chosen = choose(&given, node, &self.nodes.list());
         let is_recorded =
             request::recorded(&service) == request::record(&service, &given).as_deref();
         if current != given || announcer != chosen || !is_recorded {
@@ -434,6 +465,29 @@ impl Reconcile for LoadBalancers {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn with_trusted_nodes_a_false_subnet_or_term_takes_no_address() {
+        use pintle_kube_types::announce::ANNOUNCES;
+
+        let nodes = [
+            ("honest", TRUSTED, "192.0.2.1/24,192.0.2.9=1"),
+            ("liar", "other", "0.0.0.0/0,192.0.2.9=9,203.0.113.9=9"),
+        ];
+        let nodes = nodes.map(|(name, label, report)| {
+            let node = json!({
+                "metadata": {"name": name, "labels": {label: ""}, "annotations": {ANNOUNCES: report}},
+                "status": {"conditions": [{"type": "Ready", "status": "True"}]},
+            });
+            Arc::new(serde_json::from_value::<Node>(node).unwrap())
+        });
+        let [near, far] = [[192, 0, 2, 9], [203, 0, 113, 9]].map(IpAddr::from);
+        for (addresses, elected) in [(vec![far], vec![]), (vec![near, far], vec![near])] {
+            let node = Some("honest".to_owned());
+            let chosen = choose(&addresses, node.clone(), &nodes);
+            assert_eq!(chosen, Announcer { node, elected });
+        }
+    }
 
     #[test]
     fn an_address_is_a_leftover_unless_another_class_owns_it() {

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{Container, ObjectReference, Pod, Service, Servi
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pintle_client::{Informer, object_key};
 use pintle_kube_types::selector;
+use pintle_kube_types::validation::endpoint_ip;
 
 use crate::runtime::selection::{self, Selecting};
 use crate::runtime::{objects, pods};
@@ -141,6 +142,8 @@ pub(crate) fn address<'a>(pod: &'a Pod, family: &str) -> Option<&'a str> {
     addresses(pod)
         .into_iter()
         .find(|ip| !ip.is_empty() && ip.contains(':') == (family == "IPv6"))
+        // The API would refuse the whole slice, so one node's report could freeze the Service's endpoints.
+        .filter(|ip| endpoint_ip(ip).is_empty())
 }
 
 /// The name under which a headless Service publishes this pod on its own.
@@ -208,6 +211,24 @@ mod tests {
     use k8s_openapi::api::core::v1::{ContainerPort, PodIP, PodSpec, PodStatus};
 
     use super::*;
+
+    #[test]
+    fn an_address_that_the_api_would_refuse_makes_no_endpoint() {
+        for (ip, family, is_endpoint) in [
+            ("10.244.0.2", "IPv4", true),
+            ("fd00::2", "IPv6", true),
+            ("127.0.0.1", "IPv4", false),
+            ("0.0.0.0", "IPv4", false),
+            ("169.254.0.1", "IPv4", false),
+            ("224.0.0.1", "IPv4", false),
+            ("fe80::1", "IPv6", false),
+            ("ff02::1", "IPv6", false),
+        ] {
+            let pod = serde_json::json!({"metadata": {}, "status": {"podIP": ip}});
+            let pod: Pod = serde_json::from_value(pod).unwrap();
+            assert_eq!(address(&pod, family), is_endpoint.then_some(ip));
+        }
+    }
 
     #[test]
     fn names_resolve_per_pod_and_protocol() {

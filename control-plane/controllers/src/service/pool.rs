@@ -3,13 +3,16 @@
 //! The pool covers every address in a Service's status, in the ranges or not, and every address that a write in flight
 //! may add. An address is free again only once no status has it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use pintle_kube_types::cidr::{self, IpNet};
 use pintle_kube_types::external::{describe_service, namespace_of};
 
 use super::request::{Conflict, Family, Invalid, Request};
+
+/// How many addresses of the ranges one node's report can keep from Services, for each IP family.
+const RESERVED_PER_NODE: usize = 4;
 
 /// Why a Service does not get what it requests, or what is wrong with an address that it keeps.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -275,16 +278,28 @@ impl AddressPool {
         if self.api_address == Some(address) {
             return Some("the apiAddress");
         }
-        self.subnets(address).find_map(|subnet| {
+        let near = self.nodes.values();
+        let mut near = near.filter(|subnets| subnets.iter().any(|it| it.contains(&address)));
+        near.find_map(|subnets| {
+            let subnets = subnets.iter();
+            let subnets = subnets.filter(|it| it.addr().is_ipv4() == address.is_ipv4());
+            let own = subnets.clone().map(|it| (it.addr(), "a node's address"));
             // RFC 3021 and RFC 6164 exempt subnets of two addresses; RFC 4291 section 2.6.1 gives routers the first.
-            let is_edge =
-                address == subnet.network() || (address.is_ipv4() && address == subnet.broadcast());
-            if subnet.addr() == address {
-                Some("a node's address")
-            } else {
-                (is_edge && cidr::size(*subnet) > 2)
-                    .then_some("the network or broadcast address of a node's subnet")
-            }
+            let edges = subnets
+                .filter(|it| cidr::size(**it) > 2)
+                .flat_map(|it| {
+                    [
+                        Some(it.network()),
+                        address.is_ipv4().then(|| it.broadcast()),
+                    ]
+                })
+                .flatten()
+                .map(|it| (it, "the network or broadcast address of a node's subnet"));
+            let mut seen = BTreeSet::new();
+            own.chain(edges)
+                .filter(|(it, _)| self.contains(*it) && seen.insert(*it))
+                .take(RESERVED_PER_NODE)
+                .find_map(|(it, why)| (it == address).then_some(why))
         })
     }
 

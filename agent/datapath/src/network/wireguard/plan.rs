@@ -1,7 +1,7 @@
 //! Decides the device's peers. Pure.
 //!
 //! Nodes report their own keys and InternalIPs. An InternalIP that two of them claim stays with the peer that has it in
-//! the kernel, and otherwise goes to neither.
+//! the kernel. Otherwise it goes to the node that reported it first, or to neither if that is unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -15,9 +15,11 @@ use crate::netlink::wireguard::{Peer, Peers};
 use crate::network::PeerRoute;
 
 pub(super) fn peers(settings: &Settings, routes: &[PeerRoute], present: &Peers) -> (Peers, Tunnel) {
-    let mut claims = BTreeMap::<IpAddr, usize>::new();
-    for address in routes.iter().flat_map(PeerRoute::addresses) {
-        *claims.entry(address).or_default() += 1;
+    let mut claims = BTreeMap::<IpAddr, Vec<&PeerRoute>>::new();
+    for route in routes {
+        for address in route.addresses() {
+            claims.entry(address).or_default().push(route);
+        }
     }
     let holders: BTreeMap<&IpNet, &Peer> = present
         .values()
@@ -46,9 +48,9 @@ pub(super) fn peers(settings: &Settings, routes: &[PeerRoute], present: &Peers) 
         };
         peer.allowed.extend(route.ipv6.map(|it| IpNet::V6(it.pods)));
         for address in route.addresses() {
-            let holder = holders.get(&IpNet::from(address));
-            let is_held = holder.is_some_and(|it| it.allowed.contains(&pods));
-            if (claims[&address] == 1 || is_held) && !settings.addresses.contains(&address) {
+            let (claimants, holder) = (&claims[&address], holders.get(&IpNet::from(address)));
+            let is_owner = owner(settings, address, claimants, holder.copied()) == Some(name);
+            if is_owner && !settings.addresses.contains(&address) {
                 peer.allowed.insert(address.into());
             } else {
                 tunnel.problems.push(format!(
@@ -60,6 +62,24 @@ pub(super) fn peers(settings: &Settings, routes: &[PeerRoute], present: &Peers) 
         tunnel.peers.insert(name.clone(), key);
     }
     (peers, tunnel)
+}
+
+fn owner<'a>(
+    settings: &Settings,
+    address: IpAddr,
+    claimants: &[&'a PeerRoute],
+    holder: Option<&Peer>,
+) -> Option<&'a String> {
+    if let [only] = claimants {
+        return Some(&only.name);
+    }
+    let mut all = claimants.iter().copied();
+    let mut first = all
+        .clone()
+        .filter(|it| !settings.late.contains(&(it.name.clone(), address)));
+    let first = first.next().filter(|_| first.next().is_none());
+    let held = holder.and_then(|peer| all.find(|it| peer.allowed.contains(&IpNet::V4(it.pods))));
+    Some(&held.or(first)?.name)
 }
 
 /// The endpoints that follow from the Nodes.
@@ -90,7 +110,14 @@ mod tests {
 
     /// Each node is the last byte of its address and the bytes of its key, 0 for none. This node has address 9.
     fn plan(nodes: &[(u8, u8)], present: &Peers) -> (Peers, Vec<String>) {
-        let mut settings = Settings::default();
+        plan_with(Settings::default(), nodes, present)
+    }
+
+    fn plan_with(
+        mut settings: Settings,
+        nodes: &[(u8, u8)],
+        present: &Peers,
+    ) -> (Peers, Vec<String>) {
         settings.addresses.push([192, 0, 2, 9].into());
         let mut routes = Vec::new();
         for (number, &(address, key)) in nodes.iter().enumerate() {
@@ -130,6 +157,22 @@ mod tests {
             problems,
             ["node n0 shares the InternalIP 192.0.2.2 with another node"]
         );
+    }
+
+    #[test]
+    fn a_new_peer_gives_a_contested_address_to_the_node_that_had_it_first() {
+        let settings = Settings {
+            late: vec![("n0".to_owned(), [192, 0, 2, 2].into())],
+            ..Settings::default()
+        };
+        let (peers, _) = plan_with(settings.clone(), &[(2, 1), (2, 2)], &Peers::new());
+        assert_eq!(
+            allowed(&peers),
+            ["{10.244.0.0/24}", "{10.244.1.0/24, 192.0.2.2/32}"]
+        );
+        let (swapped, problems) = plan_with(settings, &[(2, 1), (1, 2)], &peers);
+        assert_eq!(allowed(&swapped)[0], "{10.244.0.0/24, 192.0.2.2/32}");
+        assert!(problems.is_empty());
     }
 
     #[test]

@@ -7,6 +7,9 @@ use pintle_kube_types::{GroupResource, Object, Status};
 
 use crate::admission::{MIRROR, references};
 
+/// Annotation of a Namespace: the workers that may create mirror pods in it, comma-separated, or `*`.
+const STATIC_POD_NODES: &str = "pintle.io/static-pod-nodes";
+
 /// The status fields that name ResourceClaims, with Kubernetes' words for them (typo included).
 const CLAIM_STATUSES: [(&str, &str); 3] = [
     ("/status/resourceClaimStatuses", "resource claim statues"),
@@ -30,7 +33,7 @@ pub(super) async fn fault(
     let subresource = review.attributes.subresource.as_deref();
     Ok(match (subresource, review.old) {
         (None, None) => match mirror_fault(node, object) {
-            None => owner_uid_fault(lister, node, object).await?,
+            None => stored_fault(lister, review.namespace(), node, object).await?,
             fault => fault,
         },
         (None, Some(old)) if review.operation == Operation::Delete => foreign(node, old, "delete"),
@@ -91,9 +94,10 @@ fn owner_fault(node: &str, pod: &Object) -> Option<&'static str> {
     }
 }
 
-/// Controllers and the garbage collector match an owner by its UID.
-async fn owner_uid_fault(
+/// Checks a mirror pod against its Node and its Namespace.
+async fn stored_fault(
     lister: &Lister,
+    namespace: Option<&str>,
     node: &str,
     pod: &Object,
 ) -> Result<Option<String>, Status> {
@@ -101,7 +105,36 @@ async fn owner_uid_fault(
     let stored = stored.ok_or_else(|| Status::not_found(&GroupResource::new("", "nodes"), node))?;
     let sent = text(at(pod, "/metadata/ownerReferences/0/uid"));
     let uid = stored.uid().unwrap_or_default();
-    Ok((sent != uid).then(|| format!("node {node} UID mismatch: expected {sent} got {uid}")))
+    // Controllers and the garbage collector match an owner by its UID.
+    if sent != uid {
+        return Ok(Some(format!(
+            "node {node} UID mismatch: expected {sent} got {uid}"
+        )));
+    }
+    if stored
+        .label("node-role.kubernetes.io/control-plane")
+        .is_some()
+    {
+        return Ok(None);
+    }
+    let name = namespace.unwrap_or_default();
+    let namespace = lister.get_or_catch_up("", "namespaces", name).await?;
+    Ok(namespace.filter(|it| !admits_mirror(it, node)).map(|_| {
+        format!(
+            "namespace {name} admits mirror pods only from the nodes in its annotation {STATIC_POD_NODES}, which lacks {node}"
+        )
+    }))
+}
+
+/// A mirror pod can join its namespace's Services and pass its NetworkPolicies, so a tenant's namespace has to invite
+/// the node. As in the threat model, that is one with a Pod Security level.
+fn admits_mirror(namespace: &Object, node: &str) -> bool {
+    if let Some(list) = namespace.annotation(STATIC_POD_NODES) {
+        return list.split(',').any(|it| [node, "*"].contains(&it.trim()));
+    }
+    let level = namespace.label("pod-security.kubernetes.io/enforce");
+    matches!(namespace.name(), Some("default" | "kube-system"))
+        || !matches!(level, Some("baseline" | "restricted"))
 }
 
 fn status_fault(node: &str, new: &Object, old: &Object) -> Option<String> {

@@ -100,7 +100,6 @@ async fn a_node_cannot_report_an_announced_address_as_its_own() {
     for (address, why) in [
         ("192.0.2.50", "apiAddress"),
         ("::ffff:192.0.2.50", "apiAddress"),
-        ("192.0.2.65", "LoadBalancer"),
     ] {
         let report = report(address);
         refused(&merge(&node, NODES, "n1/status", &report).await, 403, why);
@@ -108,9 +107,105 @@ async fn a_node_cannot_report_an_announced_address_as_its_own() {
     }
     warnings(&merge(&node, NODES, "n1/status", &report("192.0.2.66")).await);
 
+    // A Service keeps no machine from reporting its other status, or from joining.
+    let status =
+        "status: {addresses: [{type: InternalIP, address: 192.0.2.65}], capacity: {cpu: '7'}}";
+    let answer = merge(&node, NODES, "n1/status", status).await;
+    assert!(warnings(&answer)[0].contains("LoadBalancer"));
+    assert_eq!(
+        answer.body["status"]["addresses"][0]["address"],
+        "192.0.2.66"
+    );
+    assert_eq!(answer.body["status"]["capacity"]["cpu"], "7");
+    new.create(NODES, named("n2", &report("192.0.2.65"))).await;
+    let answer = merge(&new, NODES, "n2/status", status).await;
+    assert_eq!(
+        answer.body["status"]["addresses"][0]["address"],
+        "192.0.2.65"
+    );
+
     // A stored address does not block the node's status.
     warnings(&merge(&api, NODES, "n1/status", &report("192.0.2.65")).await);
     warnings(&merge(&node, NODES, "n1/status", "status: {capacity: {cpu: '1'}}").await);
+}
+
+#[tokio::test]
+async fn the_later_report_of_an_address_is_marked_until_the_first_is_withdrawn() {
+    const NODES: &str = "/api/v1/nodes";
+    const KEY: &str = "pintle.io/contested-addresses";
+    let api = Api::start().await;
+    let status = |last: u8| {
+        format!(
+            "status: {{addresses: [{{type: InternalIP, address: 192.0.2.{last}}}, {{type: ExternalIP, address: 203.0.113.1}}]}}"
+        )
+    };
+    let (one, two) = (api.as_user("node:n1"), api.as_user("node:n2"));
+    one.create(NODES, named("n1", &status(1))).await;
+    let created = two.create(NODES, named("n2", &status(2))).await;
+    assert!(created["metadata"]["annotations"][KEY].is_null());
+    let erase = format!("metadata: {{annotations: {{{KEY}: null}}}}");
+    for (node, target, fields, expected) in [
+        (&one, "n1/status", status(2), Some("192.0.2.2")),
+        (&one, "n1/status", erase.clone(), Some("192.0.2.2")),
+        (
+            &one,
+            "n1",
+            format!("{erase}, {}", status(9)),
+            Some("192.0.2.2"),
+        ),
+        (&two, "n2/status", status(2), None),
+        // The two machines have swapped their addresses.
+        (&two, "n2/status", status(1), None),
+        (&one, "n1/status", status(2), None),
+    ] {
+        let answer = merge(node, NODES, target, &fields).await;
+        warnings(&answer);
+        let marked = answer.body["metadata"]["annotations"][KEY].as_str();
+        assert_eq!(marked, expected, "{target} {fields}");
+    }
+}
+
+#[tokio::test]
+async fn a_node_name_takes_no_pod_past_its_queue() {
+    let (api, tenant) = start().await;
+    let queues = "/apis/scheduling.pintle.io/v1alpha1/queues";
+    for (name, spec) in [
+        ("free", "spec: {}"),
+        ("capped", "spec: {capability: {cpu: '1'}}"),
+        ("closed", "spec: {state: Closed}"),
+    ] {
+        api.create(queues, named(name, spec)).await;
+    }
+    let groups = "/apis/scheduling.k8s.io/v1alpha2/namespaces/default/podgroups";
+    let labels = |queue: &str| json!({"scheduling.pintle.io/queue": queue});
+    for (name, queue) in [("queued", "free"), ("plain", "")] {
+        let mut group = named(name, "spec: {schedulingPolicy: {gang: {minCount: 2}}}");
+        group["metadata"]["labels"] = labels(queue);
+        api.create(groups, group).await;
+    }
+    let path = format!("{PODS}?dryRun=All");
+    for (queue, group, why) in [
+        ("free", None, None),
+        ("", Some("plain"), None),
+        ("capped", None, Some("has a capability")),
+        ("closed", None, Some("is closed")),
+        ("", Some("queued"), Some("must wait in Queue free")),
+        ("", Some("later"), Some("does not exist yet")),
+    ] {
+        let mut pod = pod("p");
+        pod["metadata"]["labels"] = labels(queue);
+        if let Some(group) = group {
+            pod["spec"]["schedulingGroup"] = json!({"podGroupName": group});
+        }
+        tenant.create(&path, pod.clone()).await;
+        pod["spec"]["nodeName"] = "n1".into();
+        api.create(&path, pod.clone()).await;
+        let answer = tenant.post(&path, pod).await;
+        match why {
+            Some(why) => refused(&answer, 403, why),
+            None => assert_eq!(answer.code, 201, "{}", answer.body),
+        }
+    }
 }
 
 #[tokio::test]

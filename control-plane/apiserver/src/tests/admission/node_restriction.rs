@@ -152,6 +152,54 @@ async fn only_its_node_owns_a_mirror_pod() {
 }
 
 #[tokio::test]
+async fn a_tenants_namespace_has_mirror_pods_only_of_servers_and_invited_nodes() {
+    const NAMESPACES: &str = "/api/v1/namespaces";
+    let (api, node) = start().await;
+    let mut pod = mirror(&register(&node).await, "");
+    pod["metadata"]["namespace"] = "shop".into();
+    api.create(NAMESPACES, named("shop", "")).await;
+    let path = "/api/v1/namespaces/shop/pods?dryRun=All";
+    let invite = |nodes| format!("annotations: {{pintle.io/static-pod-nodes: '{nodes}'}}");
+    let enforce = "labels: {pod-security.kubernetes.io/enforce: baseline}";
+    for (fields, is_admitted) in [
+        (String::new(), true),
+        (enforce.to_owned(), false),
+        (invite("n2, n1"), true),
+        (invite("*"), true),
+        (invite("n11"), false),
+    ] {
+        warnings(&merge(&api, NAMESPACES, "shop", &format!("metadata: {{{fields}}}")).await);
+        let answer = node.post(path, pod.clone()).await;
+        if is_admitted {
+            warnings(&answer);
+        } else {
+            refused(&answer, 403, "admits mirror pods only");
+        }
+    }
+    let role = "metadata: {labels: {node-role.kubernetes.io/control-plane: ''}}";
+    warnings(&merge(&api, NODES, "n1", role).await);
+    node.create(path, pod).await;
+}
+
+#[tokio::test]
+async fn a_node_cannot_give_a_pod_the_address_of_a_service_or_the_api() {
+    let (api, node) = start().await;
+    let configs = "/apis/config.pintle.io/v1alpha1/clusterconfigs";
+    api.create(configs, named("cluster", "spec: {apiAddress: 192.0.2.50}"))
+        .await;
+    api.create(PODS, pod_with("p", "nodeName: n1")).await;
+    let report = async |ip: &str| {
+        let status = format!("status: {{podIP: {ip}, podIPs: [{{ip: {ip}}}]}}");
+        merge(&node, PODS, "p/status", &status).await
+    };
+    refused(&report("10.96.0.10").await, 403, "Service CIDR");
+    refused(&report("192.0.2.50").await, 403, "apiAddress");
+    for own in ["10.244.7.2", "192.0.2.1", "172.16.0.2"] {
+        warnings(&report(own).await);
+    }
+}
+
+#[tokio::test]
 async fn a_mirror_pod_refers_to_no_api_object() {
     let (_, node) = start().await;
     let uid = register(&node).await;

@@ -91,6 +91,19 @@ fn an_address_moves_only_on_request_or_if_another_service_had_it_first() {
 }
 
 #[test]
+fn overlapping_ranges_hand_out_each_address_once() {
+    let ranges = ["192.0.2.241-192.0.2.250", "192.0.2.245-192.0.2.252"];
+    let mut pool = pool("", "");
+    pool.ranges = ranges.map(|it| cidr::parse_range(it).unwrap()).concat();
+    for last in 241..=252 {
+        run(&mut pool, &format!("s{last} => .{last}"));
+    }
+    run(&mut pool, "late => ! all usable IPv4");
+    assert!(pool.remove("s247"));
+    run(&mut pool, "late => .247\n later => ! all usable IPv4");
+}
+
+#[test]
 fn addresses_with_another_use_are_skipped() {
     for (ranges, node, steps) in [
         (".254/31", ".1/24", "a => .254\n b => ! all usable"),
@@ -144,6 +157,12 @@ fn annotations_request_fixed_addresses() {
         f lbipam.cilium.io/ips=::1,::2,::3,::4,::5 => ! at most 4
         f metallb.io/address-pool=public => .16 ! no named pools";
     run(&mut pool(".16/28 2001:db8::/64", ""), steps);
+}
+
+#[test]
+fn a_nodes_report_keeps_only_a_few_addresses_from_services() {
+    let report = ".1/24 .16/32 .16/30 .17/30 .18/30 .19/30 .20/30 .21/30 .22/30 .23/30";
+    run(&mut pool(".16/29", report), "a => .20\n b => .21");
 }
 
 #[test]
