@@ -148,7 +148,7 @@ async fn a_volume_from_an_export_keeps_its_data_until_this_cluster_has_bound_it(
         "spec": {
             "capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "storageClassName": "local",
             "csi": {"driver": LOCAL_DRIVER, "volumeHandle": "pvc-1"},
-            "persistentVolumeReclaimPolicy": "Delete", "claimRef": reference,
+            "persistentVolumeReclaimPolicy": "Retain", "claimRef": reference,
         },
         "status": {"phase": "Bound"},
     });
@@ -161,6 +161,8 @@ async fn a_volume_from_an_export_keeps_its_data_until_this_cluster_has_bound_it(
     };
     until_event(&cluster, "VolumeFailedDelete", "remove spec.claimRef.uid").await;
     cluster.until("the refusal", || is("Failed", false)).await;
+    let policy = json!({"spec": {"persistentVolumeReclaimPolicy": "Delete"}});
+    merge::<PersistentVolume>(&cluster, "pvc-1", policy).await;
 
     let mut own = claim("db", "node1");
     own["spec"]["volumeName"] = "pvc-1".into();

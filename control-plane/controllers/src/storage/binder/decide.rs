@@ -448,8 +448,8 @@ fn holds_foreign_data(volume: &PersistentVolume) -> bool {
         "Available" => snapshot::is_snapshot(volume),
         _ => false,
     };
+    // The policy does not matter: that of a Released volume can still be changed to Delete.
     !was_in_use
-        && reclaim_policy(volume) == "Delete"
         && storage::local_node(volume).is_some()
         && annotation(&volume.metadata, storage::LOCAL_CREATED).is_some()
         && !snapshot::is_unpopulated(volume)
