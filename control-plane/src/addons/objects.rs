@@ -175,7 +175,9 @@ impl Objects {
         sets.retain(|set| {
             set.deletion_timestamp().is_none() && !doomed.values().any(|it| it.uid() == set.uid())
         });
-        users.extend(sets.into_iter().map(|it| (User::new(it), false)));
+        // A tenant may own these, so they keep no binding. The stack yields them last.
+        let remaining = sets.into_iter().map(|it| (User::new(it), false));
+        let mut users: Vec<_> = remaining.chain(users).collect();
         let mut used = BTreeMap::new();
         while let Some((user, is_kept)) = users.pop() {
             let is_used =
@@ -183,7 +185,7 @@ impl Objects {
             for (id, live) in doomed.extract_if(.., is_used) {
                 let (kind, name) = (user.object.kind(), user.object.name().unwrap_or_default());
                 used.insert(id, format!("used by {kind} {name}"));
-                users.push((User::new(live), true));
+                users.push((User::new(live), is_kept));
             }
         }
         Ok(used)

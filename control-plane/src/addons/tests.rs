@@ -403,6 +403,29 @@ async fn a_kept_stateful_set_keeps_what_it_uses() {
     }
 }
 
+#[tokio::test]
+async fn a_tenants_stateful_set_keeps_no_binding_of_an_account_that_it_names() {
+    let (api, mut machine) = applied().await;
+    let (set, rest) = DATABASE.split_once("---").unwrap();
+    let set = Object::from_value(serde_saphyr::from_str(set).unwrap()).unwrap();
+    let (client, sets) = (api.client(), Gvr::of("apps", "v1", "statefulsets"));
+    let created = client.dyn_create(&sets, Some("default"), None, None, set);
+    created.await.unwrap();
+    machine.write("db.yaml", rest);
+    machine.settle(Health::Ok, "objects applied: 10").await;
+    machine.remove("db.yaml");
+    machine.settle(Health::Ok, "(used by StatefulSet db)").await;
+    for (group, resource, name, is_kept) in [
+        ("", "serviceaccounts", "db", true),
+        ("rbac.authorization.k8s.io", "rolebindings", "peers", false),
+        ("rbac.authorization.k8s.io", "roles", "peers", false),
+    ] {
+        let gvr = Gvr::of(group, "v1", resource);
+        let found = client.dyn_get(&gvr, Some("default"), name).await;
+        assert_eq!(found.is_ok(), is_kept, "{resource} {name}");
+    }
+}
+
 /// In the worst order, with a webhook that has no endpoints and a namespace on a cluster-scoped object.
 const OPERATOR: &str = "
 apiVersion: admissionregistration.k8s.io/v1

@@ -81,7 +81,9 @@ fn collect(field: &str, value: &Value, found: &mut BTreeSet<(String, String)>) {
     if let Some(name) = value.as_str().or(value["name"].as_str()) {
         let lowercase = field.to_ascii_lowercase();
         let kinds = FIELDS.iter().filter(|(_, part)| lowercase.contains(part));
-        let stated = value["kind"].as_str().filter(|_| field.ends_with("Ref"));
+        // A tenant can name any kind in a claim template, such as a binding that is being revoked.
+        let is_reference = field.ends_with("Ref") && field != "dataSourceRef";
+        let stated = value["kind"].as_str().filter(|_| is_reference);
         let kinds = kinds.map(|(kind, _)| *kind).chain(stated);
         found.extend(kinds.map(|kind| (kind.to_owned(), name.to_owned())));
     }
@@ -90,5 +92,20 @@ fn collect(field: &str, value: &Value, found: &mut BTreeSet<(String, String)>) {
     }
     for (field, value) in entries(value) {
         collect(field, value, found);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_data_source_keeps_no_object() {
+        let reference = serde_json::json!({"kind": "ClusterRoleBinding", "name": "admin"});
+        for (field, count) in [("dataSourceRef", 0), ("targetRef", 1)] {
+            let mut found = BTreeSet::new();
+            collect(field, &reference, &mut found);
+            assert_eq!(found.len(), count, "{field}");
+        }
     }
 }
