@@ -45,6 +45,9 @@ pub enum RestoreError {
         /// A valid value.
         expected: String,
     },
+    /// The cluster has no backup of that name.
+    #[error("no backup {0:?} of this cluster; `pintle backup list` shows the names")]
+    NoBackup(String),
     /// The backup lacks the object.
     #[error("backup {backup} has no {object}; choose another from `pintle backup list`")]
     Missing {
@@ -91,6 +94,8 @@ pub(crate) struct Restorer {
 enum Outcome {
     Created(String),
     Exists,
+    /// It exists, and differs from the request.
+    Kept(String),
     Skipped(&'static str),
     Failed(String),
     /// A claim, which is reported once its volume has the data.
@@ -135,6 +140,8 @@ struct Run<'a> {
     /// The addresses and ports of the cluster's Services, read once for each pass.
     taken: Option<services::Taken>,
     downloads: Vec<claims::Download<'a>>,
+    /// Those that have ended, in any way.
+    downloaded: Vec<claims::Download<'a>>,
     /// By node, the bytes of the volumes that a dry run would have created.
     planned: BTreeMap<String, i64>,
 }
@@ -171,6 +178,7 @@ impl Restorer {
             done: 0,
             taken: None,
             downloads: Vec::new(),
+            downloaded: Vec::new(),
             planned: BTreeMap::new(),
         };
         Box::pin(run.create_all()).await;
@@ -207,7 +215,13 @@ impl<'a> Run<'a> {
                     None => Box::pin(self.create_one(object)).await,
                 };
                 match result {
-                    Ok(outcome) => self.finish(object, outcome).await,
+                    Ok(outcome) => {
+                        // Another claim has its name, and may be empty.
+                        if matches!(outcome, Outcome::Failed(_)) {
+                            refused.insert(index, false);
+                        }
+                        self.finish(object, outcome).await;
+                    }
                     Err(refusal) if refusal.is_temporary && !is_last => {
                         let message = refusal.message;
                         reason.get_or_insert_with(|| format!("{}: {message}", describe(object)));
@@ -244,6 +258,9 @@ impl<'a> Run<'a> {
             .as_ref()
             .is_some_and(|it| it.deletion_timestamp().is_some())
         {
+            if is(source, CLAIM) {
+                Box::pin(self.check_unused(name_of(&object))).await?;
+            }
             return Err(Refusal {
                 message: "it is still being deleted".to_owned(),
                 is_temporary: true,
@@ -255,6 +272,7 @@ impl<'a> Run<'a> {
         if let Some(live) = live {
             return Box::pin(self.keep(&gvr, object, &live)).await;
         }
+        Box::pin(self.check_claims(source)).await?;
         if is(source, rules::REPLICA_SET) && Box::pin(self.has_own_controller(source)).await? {
             return Ok(Outcome::Skipped("its Deployment exists"));
         }
@@ -358,6 +376,7 @@ impl<'a> Run<'a> {
         let (result, detail) = match outcome {
             Outcome::Created(detail) => ("created", detail),
             Outcome::Exists => ("exists", String::new()),
+            Outcome::Kept(detail) => ("exists", detail),
             Outcome::Skipped(detail) => ("skipped", detail.to_owned()),
             Outcome::Failed(detail) => ("failed", detail),
             Outcome::Downloading => return,

@@ -5,8 +5,10 @@
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use k8s_openapi::api::storage::v1::StorageClass;
+use pintle_backup::DAMAGED;
 use pintle_client::{ListParams, Patch, from_object, to_object};
-use pintle_kube_types::lookup::{at, text};
+use pintle_kube_types::lookup::{at, items, text};
+use pintle_kube_types::snapshot::is_unpopulated;
 use pintle_kube_types::storage::{
     self, BACKUP_EXCLUDED, BETA_STORAGE_PROVISIONER, BIND_COMPLETED, BOUND_BY_CONTROLLER,
     LOCAL_CREATED, LOCAL_DRIVER, LOCAL_FINALIZER, LOCAL_NODE, LocalDisk, PROVISIONED_BY,
@@ -16,8 +18,8 @@ use pintle_kube_types::{GroupVersionResource as Gvr, Object, Status};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use super::rules::remove_annotation;
-use super::{NAMESPACES, Outcome, POLL, Refusal, Run, name_of, optional};
+use super::rules::{needs, remove_annotation};
+use super::{NAMESPACES, Outcome, POLL, Refusal, Run, describe, name_of, optional};
 use crate::volume_backups::{LAST_BACKUP, Saved, Volume};
 
 static CLAIMS: Gvr = Gvr::of("", "v1", "persistentvolumeclaims");
@@ -91,7 +93,11 @@ impl<'a> Run<'a> {
                 let name = text(at(&claim, "/spec/volumeName"));
                 format!("with the retained volume {name}, as it is now")
             }
-            Some(old) if storage::local_node(old).is_some() && Volume::of(old).is_none() => {
+            Some(old)
+                if storage::local_node(old).is_some()
+                    && Volume::of(old).is_none()
+                    && !is_unpopulated(old) =>
+            {
                 "empty: no pod had used it".to_owned()
             }
             _ if self.scope.claim.is_none()
@@ -165,11 +171,11 @@ impl<'a> Run<'a> {
                 let name = live.str_at(VOLUME_NAME).unwrap_or_default();
                 if name != volume_name(name.split('-').nth(1).unwrap_or_default(), live, saved) {
                     let is_original = self.scope.claim.is_none() && live.uid() == source.uid();
-                    return Ok(if is_original {
-                        Outcome::Exists
-                    } else {
-                        occupied()
-                    });
+                    if !is_original {
+                        return Ok(occupied());
+                    }
+                    let note = self.unmoved(old, storage::local_node(old));
+                    return Ok(note.map_or(Outcome::Exists, Outcome::Kept));
                 }
                 name.to_owned()
             }
@@ -181,7 +187,10 @@ impl<'a> Run<'a> {
                 live,
                 volume.annotation(LOCAL_NODE).unwrap_or_default().to_owned(),
             ),
-            (Some(_), Some(_)) => return Ok(Outcome::Exists),
+            (Some(_), Some(volume)) => {
+                let note = self.unmoved(old, volume.annotation(LOCAL_NODE));
+                return Ok(note.map_or(Outcome::Exists, Outcome::Kept));
+            }
             (Some(live), None) if live.annotation(BIND_COMPLETED).is_some() => {
                 return Ok(occupied());
             }
@@ -201,8 +210,11 @@ impl<'a> Run<'a> {
                 (claim, node)
             }
         };
-        let detail = format!("data as of {:.0}, on node {node}", saved.time);
+        let mut details = vec![format!("data as of {:.0}, on node {node}", saved.time)];
+        details.extend(self.unmoved(old, Some(&node)));
+        let detail = details.join("; ");
         if self.scope.is_dry_run {
+            self.check_backup(&name, saved)?;
             return Ok(Outcome::Created(detail));
         }
         let mut download = Download {
@@ -217,12 +229,55 @@ impl<'a> Run<'a> {
         Ok(Outcome::Downloading)
     }
 
+    /// Says so if `--node` names another node than the one that has the existing volume.
+    fn unmoved(&self, old: &PersistentVolume, node: Option<&str>) -> Option<String> {
+        let (chosen, node) = (self.scope.chosen_node(storage::local_node(old)?)?, node?);
+        (chosen != node).then(|| {
+            format!("--node has no effect: its volume stays on node {node}; delete the claim first, or use --as")
+        })
+    }
+
+    /// Refuses a deleted claim that a pod keeps in existence.
+    pub(super) async fn check_unused(&self, claim: &str) -> Result<(), Refusal> {
+        let (gvr, all) = (Gvr::of("", "v1", "pods"), ListParams::default());
+        let (pods, _) = (self
+            .server
+            .client
+            .dyn_list(&gvr, Some(&self.scope.to), &all))
+        .await?;
+        let user = pods.iter().find(|pod| {
+            let mut volumes = items(at(pod, "/spec/volumes")).iter();
+            pod.deletion_timestamp().is_none()
+                && !text(at(pod, "/spec/nodeName")).is_empty()
+                && volumes.any(|it| it["persistentVolumeClaim"]["claimName"] == claim)
+        });
+        let Some(pod) = user.map(name_of) else {
+            return Ok(());
+        };
+        Err(Refusal {
+            message: format!(
+                "it is being deleted, and pod {pod} still uses it: scale its workload to 0 or delete the pod, or use --as"
+            ),
+            // The pods of a namespace that is being deleted go by themselves.
+            is_temporary: self.scope.claim.is_none(),
+        })
+    }
+
     fn check_backup(&self, volume: &str, saved: &Saved) -> Result<(), Refusal> {
         let (server, name) = (self.server, &saved.repository);
         let access = server.config.restic(&server.cluster, volume, Some(name));
         let message = match access {
             Err(error) => error.to_string(),
-            Ok(_) if self.archive.repositories.contains(name) => return Ok(()),
+            Ok(_) if self.archive.repositories.contains(name) => {
+                match self.archive.damage.get(&saved.snapshot).copied() {
+                    Some(DAMAGED) if self.scope.is_dry_run => format!(
+                        "{DAMAGED}, so the download may fail: `pintle backup now` repairs it if the original volume exists"
+                    ),
+                    // The damage may spare this snapshot, and a deleted claim's repository is never repaired.
+                    None | Some(DAMAGED) => return Ok(()),
+                    Some(reason) => format!("{reason}: choose another backup"),
+                }
+            }
             Ok(_) => format!("the destination no longer has its repository {name}"),
         };
         Err(Refusal::permanent(message))
@@ -278,7 +333,10 @@ impl<'a> Run<'a> {
             let mut problem = None;
             for download in std::mem::take(&mut self.downloads) {
                 match Box::pin(self.poll(&download)).await {
-                    Ok(outcome) => self.finish(download.source, outcome).await,
+                    Ok(outcome) => {
+                        self.finish(download.source, outcome).await;
+                        self.downloaded.push(download);
+                    }
                     Err(last) => {
                         problem = problem.or(last);
                         self.downloads.push(download);
@@ -297,13 +355,34 @@ impl<'a> Run<'a> {
         }
     }
 
+    /// Refuses an object whose restored claim has been deleted since: an empty one could take its place.
+    pub(super) async fn check_claims(&self, object: &Object) -> Result<(), Refusal> {
+        for download in &self.downloaded {
+            if needs(object, download.source) && self.is_deleted(download).await? {
+                let claim = describe(download.source);
+                return Err(Refusal::permanent(format!("needs {claim}")));
+            }
+        }
+        Ok(())
+    }
+
+    async fn is_deleted(&self, download: &Download<'_>) -> Result<bool, Status> {
+        let name = self.scope.name_for(download.source);
+        let claim = (self.server.client).dyn_get(&CLAIMS, Some(&self.scope.to), name);
+        Ok(optional(claim.await)?.is_none_or(|it| {
+            it.uid() != Some(download.claim_uid.as_str()) || it.deletion_timestamp().is_some()
+        }))
+    }
+
     /// The claim's outcome, or else the last error of a download that continues.
     async fn poll(&self, download: &Download<'_>) -> Result<Outcome, Option<String>> {
         let volume = self.server.client.dyn_get(&VOLUMES, None, &download.volume);
         let volume = optional(volume.await).map_err(|it| Some(it.message))?;
+        let is_deleted = Box::pin(self.is_deleted(download)).await;
+        let is_deleted = is_deleted.map_err(|it| Some(it.message))?;
         let is_released =
             |it: &Object| matches!(text(at(it, "/status/phase")), "Released" | "Failed");
-        let Some(volume) = volume.filter(|it| !is_released(it)) else {
+        let Some(volume) = volume.filter(|it| !is_deleted && !is_released(it)) else {
             return Ok(Outcome::Failed(
                 "it was deleted during the restore".to_owned(),
             ));

@@ -70,7 +70,18 @@ pub(super) fn stage(object: &Object) -> Stage {
     }
 }
 
-/// Whether `object` must not be created without `other`, because its controller would put an empty one in that place.
+/// Whether the pods of `object` mount a claim.
+fn mounts(object: &Object, claim: &str) -> bool {
+    let lists = [
+        "/spec/volumes",
+        "/spec/template/spec/volumes",
+        "/spec/jobTemplate/spec/template/spec/volumes",
+    ];
+    let mut volumes = lists.into_iter().flat_map(|it| items(at(object, it)));
+    volumes.any(|it| it["persistentVolumeClaim"]["claimName"] == claim)
+}
+
+/// Whether `object` must not be created without `other`, because an empty one could take that place.
 pub(super) fn needs(object: &Object, other: &Object) -> bool {
     let is_from_template = |template: &Value| {
         let prefix = format!(
@@ -84,6 +95,7 @@ pub(super) fn needs(object: &Object, other: &Object) -> bool {
     let templates = items(at(object, "/spec/volumeClaimTemplates"));
     is(other, NAMESPACE)
         || (other.owner_references().iter()).any(|it| Some(it.uid.as_str()) == object.uid())
+        || (is(other, CLAIM) && mounts(object, name_of(other)))
         || (is(object, STATEFUL_SET) && is(other, CLAIM) && templates.iter().any(is_from_template))
 }
 

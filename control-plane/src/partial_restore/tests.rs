@@ -194,9 +194,11 @@ impl Fixture {
                 .config
                 .restic(&server.cluster, &volume, None)
                 .unwrap();
-            std::fs::create_dir_all(access.location).unwrap();
+            let (snapshots, id) = (format!("{}/snapshots", access.location), "ab".repeat(32));
+            std::fs::create_dir_all(&snapshots).unwrap();
+            std::fs::write(format!("{snapshots}/{id}"), "").unwrap();
             let saved =
-                json!({"repository": repository, "snapshot": "ab", "time": "2026-01-01T00:00:00Z"});
+                json!({"repository": repository, "snapshot": id, "time": "2026-01-01T00:00:00Z"});
             annotations[LAST_BACKUP] = saved.to_string().into();
         }
         let volume = json!({
@@ -447,6 +449,50 @@ async fn a_copy_refers_to_itself_and_takes_nothing_from_the_original() {
 }
 
 #[tokio::test]
+async fn known_damage_an_unused_node_and_a_blocking_pod_are_reported() {
+    let mut it = Box::pin(Fixture::new()).await;
+    it.back_up().await;
+    let namespace = "{apiVersion: v1, kind: Namespace, metadata: {name: shop}}";
+    it.create(&NAMESPACES, "", namespace).await;
+    let claim = |new_name: &str, node: &str, dry_run| RestoreRequest {
+        backup: "latest".to_owned(),
+        claim: "data-db-0".to_owned(),
+        new_name: new_name.to_owned(),
+        nodes: vec![node.to_owned()],
+        dry_run,
+        ..it.request()
+    };
+    let (config, cluster) = (&it.restorer.config, &it.restorer.cluster);
+    let (name, access) = config.restic(cluster, "pv-data-db-0", None).unwrap();
+    let repository = pintle_backup::Repository::open(config).unwrap();
+    repository.mark_damaged(cluster, &name).unwrap();
+    for (node, dry_run, expected) in [
+        ("one", true, ["failed ", "its repository is damaged"]),
+        ("one", false, ["created ", "on node one"]),
+        ("small", false, ["exists ", "--node has no effect"]),
+    ] {
+        says(&it.run(&claim("a", node, dry_run), true).await, &expected);
+    }
+    std::fs::remove_dir_all(format!("{}/snapshots", access.location)).unwrap();
+    let report = it.run(&claim("b", "one", false), true).await;
+    says(&report, &["failed ", "its snapshot was lost"]);
+
+    let deleted = json!({"kind": "PersistentVolumeClaim", "metadata": {"name": "c", "deletionTimestamp": "2026-01-01T00:00:00Z"}});
+    let spec = json!({"nodeName": "one", "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]});
+    let pod = json!({"kind": "Pod", "metadata": {"name": "web"}, "spec": spec});
+    for (resource, object) in [("persistentvolumeclaims", deleted), ("pods", pod)] {
+        store(&it.new, &Keyring::default(), resource, object).await;
+    }
+    let report = it.run(&claim("c", "one", false), true).await;
+    says(&report, &["failed ", "pod web still uses it"]);
+    let unknown = RestoreRequest {
+        backup: "typo".to_owned(),
+        ..it.request()
+    };
+    says(&it.run(&unknown, true).await, &["no backup \"typo\""]);
+}
+
+#[tokio::test]
 async fn what_is_in_the_cluster_stays() {
     let mut it = Box::pin(Fixture::new()).await;
     it.back_up().await;
@@ -475,6 +521,7 @@ async fn what_is_in_the_cluster_stays() {
             "exists Namespace shop",
             "created Service sql: a new ClusterIP replaces 10.96.7.7; a new NodePort replaces 30777",
             "failed PersistentVolumeClaim data-db-0: a claim of this name exists",
+            "failed StatefulSet db: needs PersistentVolumeClaim data-db-0",
         ],
     );
     assert_eq!(it.get(&SECRETS, "shop/login").await, before);
@@ -524,6 +571,96 @@ async fn a_claim_without_its_data_or_its_node_holds_back_its_stateful_set() {
     says(
         &it.run(&on("one=two"), true).await,
         &["on node two", "created StatefulSet db"],
+    );
+}
+
+#[tokio::test]
+async fn a_claim_that_is_deleted_during_its_download_holds_back_its_stateful_set() {
+    let mut it = Box::pin(Fixture::new()).await;
+    it.back_up().await;
+    let (request, (sender, mut receiver)) = (it.request(), mpsc::channel(1));
+    let work = Box::pin(it.restorer.run(&request, &sender));
+    let user = Box::pin(async {
+        let (mut lines, mut is_deleted) = (Vec::new(), false);
+        loop {
+            let progress = receiver.recv().await.unwrap().unwrap();
+            if progress.finished {
+                return lines.join("\n");
+            }
+            if progress.step.starts_with("downloading") && !is_deleted {
+                let (client, params) = (&it.restorer.client, DeleteParams::default());
+                let deleted = client.dyn_delete(&CLAIMS, Some("shop"), "data-db-0", &params);
+                deleted.await.unwrap();
+                is_deleted = true;
+            }
+            let line = |it: RestoredObject| format!("{} {}: {}", it.result, it.name, it.detail);
+            lines.extend(progress.object.map(line));
+        }
+    });
+    says(
+        &tokio::join!(work, user).1,
+        &[
+            "failed data-db-0: it was deleted during the restore",
+            "failed db: needs PersistentVolumeClaim data-db-0",
+            "created running",
+        ],
+    );
+    assert!(it.list(&SETS).await.is_empty());
+}
+
+#[tokio::test]
+async fn a_clone_that_was_saved_before_its_copy_is_not_restored_as_empty() {
+    let mut it = Box::pin(Fixture::new()).await;
+    for (name, attributes) in [
+        ("clone", json!({"source": "pv-data-db-0"})),
+        ("unused", json!({})),
+    ] {
+        let mut volume = it.put_claim(name, false, json!({})).await;
+        volume["metadata"]["annotations"] = json!({LOCAL_NODE: "one"});
+        volume["spec"]["csi"]["volumeAttributes"] = attributes;
+        it.put("persistentvolumes", volume).await;
+    }
+    it.back_up().await;
+    says(
+        &it.run(&it.request(), true).await,
+        &[
+            "failed PersistentVolumeClaim clone: the backup does not contain its data",
+            "created PersistentVolumeClaim unused: empty",
+        ],
+    );
+}
+
+#[tokio::test]
+async fn a_custom_resource_is_restored_and_owns_its_dependents_again() {
+    let mut it = Box::pin(Fixture::new()).await;
+    let widget = json!({"kind": "Widget", "metadata": {"name": "w"}, "spec": {"size": 3}});
+    it.put("widgets.example.com", widget).await;
+    let owner = json!({"apiVersion": "example.com/v1", "kind": "Widget", "name": "w", "uid": "w"});
+    let secret = json!({"kind": "Secret", "metadata": {"name": "key", "ownerReferences": [owner]}});
+    it.put("secrets", secret).await;
+    it.back_up().await;
+    let definitions = Gvr::of("apiextensions.k8s.io", "v1", "customresourcedefinitions");
+    let definition = "{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: widgets.example.com},
+      spec: {group: example.com, scope: Namespaced, names: {plural: widgets, kind: Widget}, versions: [{name: v1, served: true,
+      storage: true, schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}]}}";
+    it.create(&definitions, "", definition).await;
+    let client = &it.restorer.client;
+    pintle_wait::until(|| !client.mappings("example.com", "Widget").is_empty()).await;
+    for result in ["created Widget w", "exists Widget w"] {
+        let report = it.run(&it.request(), true).await;
+        assert!(
+            report.contains(result) && !report.contains("failed"),
+            "{report}"
+        );
+    }
+    let widget = it
+        .get(&Gvr::of("example.com", "v1", "widgets"), "shop/w")
+        .await;
+    assert_eq!(widget["spec"]["size"], 3);
+    let secret = it.get(&SECRETS, "shop/key").await;
+    assert_eq!(
+        secret["metadata"]["ownerReferences"][0]["uid"],
+        widget["metadata"]["uid"]
     );
 }
 
