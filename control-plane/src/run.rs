@@ -511,7 +511,8 @@ impl ControlPlane {
         checks.push(self.inner.certificates.status(clock::now()));
         checks.extend(self.inner.ca.status());
         checks.push(self.inner.encryption.status());
-        checks.extend(self.inner.backups.as_ref().map(Backups::status));
+        let backups = self.inner.backups.as_ref().map(Backups::status);
+        checks.extend(backups.map(|it| self.volume_backups().qualify(it)));
         checks.extend(self.volume_backups().status(jiff::Timestamp::now()));
         let mut addresses = BTreeSet::from([self.inner.endpoint.to_string()]);
         addresses.extend(self.inner.servers.borrow().iter().cloned());

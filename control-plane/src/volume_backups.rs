@@ -36,7 +36,7 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
-pub use ledger::{VOLUMES_OFF, ledger_of};
+pub use ledger::ledger_of;
 pub use pintle_backup::Saved;
 pub(crate) use record::LAST_BACKUP;
 pub use record::Volume;
@@ -44,6 +44,7 @@ pub use relocate::Replacements;
 
 /// A backup can be due as a server starts, before its nodes have reconnected.
 const CONNECT_GRACE: Duration = Duration::from_secs(30);
+const AWAITS_RESTORE: &str = "it awaits a restore, and its node may have newer data";
 const ID_DIGITS: usize = 64;
 const MAX_MESSAGE_CHARS: usize = 700;
 
@@ -75,6 +76,8 @@ enum VolumeError {
     Damaged,
     #[error("failed to repair its damaged repository")]
     Repair(#[source] Box<VolumeError>),
+    #[error("{AWAITS_RESTORE}")]
+    Unrestored(#[source] Box<VolumeError>),
 }
 
 /// What the backup in progress has done, by volume.
@@ -83,6 +86,8 @@ struct Round {
     saved: BTreeMap<String, Saved>,
     /// Those whose upload the next backup can continue.
     interrupted: BTreeSet<String>,
+    /// The IDs of the snapshots that are being restored to a node without the volume's data.
+    restoring: BTreeSet<String>,
 }
 
 /// One server's part in backing up and restoring volumes.

@@ -5,10 +5,10 @@ use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
 use pintle_control_plane::backup::{
-    Backup, BackupError, KnownDamage, Ledger, Repository, Saved, Scrub, State,
+    Backup, BackupError, KnownDamage, Ledger, Repository, Saved, Scrub, State, VOLUMES_OFF,
 };
-use pintle_control_plane::volume_backups::{VOLUMES_OFF, ledger_of};
-use pintle_proto::admin::BackupRequest;
+use pintle_control_plane::volume_backups::ledger_of;
+use pintle_proto::admin::{BackupRequest, BackupResponse};
 use pintle_util::error::chain;
 use pintle_util::text::bytes;
 use pintle_volumes::restic::{Restic, ResticError};
@@ -18,17 +18,10 @@ use tokio_util::sync::CancellationToken;
 use crate::flags::Output;
 use crate::{admin, snapshot, table};
 
-fn left_out(ledger: &Ledger) -> usize {
-    let claims = ledger.claims.iter();
-    claims
-        .filter(|it| it.reason.as_deref() == Some(VOLUMES_OFF))
-        .count()
-}
-
 fn status(ledger: &Ledger) -> &'static str {
     if ledger.failure().is_some() {
         "failed"
-    } else if left_out(ledger) > 0 {
+    } else if ledger.left_out() > 0 {
         "state-only"
     } else {
         "ok"
@@ -36,8 +29,26 @@ fn status(ledger: &Ledger) -> &'static str {
 }
 
 fn warn_if_state_only(ledger: &Ledger) {
-    if let count @ 1.. = left_out(ledger) {
+    if let count @ 1.. = ledger.left_out() {
         eprintln!("warning: the backup lacks the data of {count} claims: {VOLUMES_OFF}");
+    }
+}
+
+/// The line of `pintle backup now`.
+fn summary(saved: &BackupResponse, ledger: Option<&Ledger>) -> String {
+    let place = format!("{}, {}", saved.location, bytes(saved.bytes));
+    match ledger {
+        Some(ledger) if ledger.failure().is_some() => {
+            format!("incomplete backup {place}; claims: {ledger}")
+        }
+        Some(ledger) if ledger.left_out() > 0 => {
+            format!("saved only the state in {place}; claims: {ledger}")
+        }
+        Some(ledger) if !ledger.claims.is_empty() => {
+            format!("saved and verified {place}; claims: {ledger}")
+        }
+        None if !saved.errors.is_empty() => format!("saved the state in {place}; claims: unknown"),
+        _ => format!("saved and verified {place}"),
     }
 }
 
@@ -47,7 +58,6 @@ pub(super) async fn now(run_dir: &Path, output: Output) -> Result<()> {
     let saved = saved.map_err(admin::refused)?.into_inner();
     // A server of 0.3.0 sends none.
     let ledger = serde_json::from_slice::<Ledger>(&saved.ledger).ok();
-    let (location, size) = (&saved.location, bytes(saved.bytes));
     let text = match output {
         Output::Json => {
             let status = if saved.errors.is_empty() {
@@ -56,18 +66,12 @@ pub(super) async fn now(run_dir: &Path, output: Output) -> Result<()> {
                 "failed"
             };
             let report = json!({
-                "name": saved.name, "location": location, "bytes": saved.bytes,
+                "name": saved.name, "location": saved.location, "bytes": saved.bytes,
                 "status": status, "errors": saved.errors, "claims": ledger.as_ref().map(|it| &it.claims),
             });
             format!("{report:#}")
         }
-        Output::Text => match ledger.as_ref().filter(|it| !it.claims.is_empty()) {
-            Some(ledger) if ledger.failure().is_some() => {
-                format!("incomplete backup {location}, {size}; claims: {ledger}")
-            }
-            Some(ledger) => format!("saved and verified {location}, {size}; claims: {ledger}"),
-            None => format!("saved and verified {location}, {size}"),
-        },
+        Output::Text => summary(&saved, ledger.as_ref()),
     };
     writeln!(stdout(), "{text}")?;
     ledger.iter().for_each(warn_if_state_only);
@@ -117,11 +121,7 @@ pub(super) fn list(repository: &Repository, cluster: Option<&str>, output: Outpu
 /// Reads the state and all volume data, the latter with the credentials that nodes get.
 pub(super) fn verify(repository: &Repository, backup: &Backup, output: Output) -> Result<()> {
     let info = repository.verify(backup).inspect_err(|error| {
-        // If the key opens the ledger, it is the right one, and the backup's header is damaged.
-        let has_key = || matches!(repository.stored_ledger(backup), Ok(Some(_)));
-        if matches!(error, BackupError::Corrupt { .. })
-            || (matches!(error, BackupError::WrongKey(_)) && has_key())
-        {
+        if repository.is_damage(backup, error) {
             warn_if_unrecorded(repository.mark_unreadable(backup));
         }
     })?;
@@ -143,6 +143,7 @@ pub(super) fn verify(repository: &Repository, backup: &Backup, output: Output) -
         }
         match (&entry.reason, saved) {
             (None, Some(saved)) => eprintln!("{entry}: verified, as of {:.0}", saved.time),
+            _ if entry.is_left_out() => eprintln!("{entry}: not backed up: {VOLUMES_OFF}"),
             (reason, _) => eprintln!(
                 "{entry}: {}: {}",
                 entry.state,
@@ -159,7 +160,9 @@ pub(super) fn verify(repository: &Repository, backup: &Backup, output: Output) -
     warn_if_state_only(&ledger);
     match ledger.with(State::Failed).count() {
         0 => Ok(()),
-        count => bail!("failed to verify {count} of the backup's volumes"),
+        count => bail!(
+            "failed to verify {count} of the backup's volumes; `pintle backup now` saves them again, and repairs damaged data from the live volumes"
+        ),
     }
 }
 
@@ -173,10 +176,21 @@ fn read(repository: &Repository, backup: &Backup, volume: &str, saved: &Saved) -
         CancellationToken::new(),
     );
     let result = restic.and_then(|it| it.verify(&saved.snapshot));
-    if let Err(error) = &result {
-        warn_if_unrecorded(remember(repository, backup, saved, error));
+    let Err(error) = result else { return Ok(()) };
+    if let Some(found) = repository.unrepairable(cluster, name, &error.to_string()) {
+        warn_if_unrecorded(repository.mark_damaged(cluster, name));
+        return Err(found.into());
     }
-    Ok(result?)
+    warn_if_unrecorded(remember(repository, backup, saved, &error));
+    let snapshots = repository.snapshots(cluster, name);
+    if matches!(error, ResticError::Command { .. })
+        && snapshots.is_ok_and(|it| !it.contains(&saved.snapshot))
+    {
+        bail!(
+            "its snapshot was lost to damage, or deleted; after a repair, what is left of it is a restic snapshot with the tag `repaired` in the repository {name} (see docs/volume-backups.md)"
+        );
+    }
+    Err(error.into())
 }
 
 /// Marks the repository for repair, unless the fault may be this machine's.
@@ -205,6 +219,52 @@ fn warn_if_unrecorded(result: Result<(), BackupError>) {
         eprintln!(
             "warning: failed to record the damage in the destination, so the servers do not know of it: {}",
             chain(&error)
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_complete_backup_reads_as_one() {
+        let mut saved = BackupResponse::default();
+        assert!(summary(&saved, None).starts_with("saved and verified"));
+        for (state, reason, verdict, start, claims) in [
+            (
+                "excluded",
+                "annotated",
+                "ok",
+                "saved and verified",
+                "0 saved, 1 excluded",
+            ),
+            (
+                "failed",
+                "no space",
+                "failed",
+                "incomplete backup",
+                "0 excluded, 1 failed",
+            ),
+            (
+                "excluded",
+                VOLUMES_OFF,
+                "state-only",
+                "saved only the state",
+                "1 not backed up (backup.volumes is not set), 0 saved, 0 excluded",
+            ),
+        ] {
+            let ledger = json!({"claims": [{"state": state, "reason": reason}]});
+            let ledger: Ledger = serde_json::from_value(ledger).unwrap();
+            let line = summary(&saved, Some(&ledger));
+            assert!(line.starts_with(start) && line.contains(claims), "{line}");
+            assert_eq!(status(&ledger), verdict);
+        }
+        saved.errors.push("failed to draw up the ledger".to_owned());
+        let line = summary(&saved, None);
+        assert!(
+            !line.contains("verified") && line.ends_with("claims: unknown"),
+            "{line}"
         );
     }
 }

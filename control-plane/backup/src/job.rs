@@ -106,6 +106,22 @@ impl Worker {
         }
         errors.append(&mut outcome.errors);
         errors.extend(cluster.after(config, &kept).await.err());
+        let checked = self.run(config, move |repository| {
+            let mut damaged = Vec::new();
+            let result = repository.scrub_states(&kept, Timestamp::now(), &mut |it| {
+                damaged.push(it.name.clone());
+            });
+            Ok((damaged, result))
+        });
+        let (damaged, result) = (checked.await).unwrap_or_else(|error| (Vec::new(), Err(error)));
+        // No failure of this backup, which supersedes them.
+        for name in damaged {
+            let message = format!("the backup {name} is damaged");
+            tracing::warn!("{message}");
+            cluster.warn("BackupDamaged", &message);
+        }
+        let failed = |error| format!("failed to check the kept backups: {}", chain(&error));
+        errors.extend(result.err().map(failed));
         Ok(Outcome { errors, ..outcome })
     }
 

@@ -18,6 +18,9 @@ use crate::repository::Repository;
 /// The limit of a ledger or a record of checks.
 const MAX_RECORD_BYTES: u64 = 256 << 20;
 
+/// The reason of a claim with data if backups hold only the state.
+pub const VOLUMES_OFF: &str = "backup.volumes is not set";
+
 /// A volume's last good backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Saved {
@@ -69,6 +72,11 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Whether it has data, and is excluded only because backups hold no volumes.
+    pub fn is_left_out(&self) -> bool {
+        self.state == State::Excluded && self.reason.as_deref() == Some(VOLUMES_OFF)
+    }
+
     /// Changes the verdict to [`State::Failed`].
     pub fn fail(&mut self, reason: impl Into<String>) {
         (self.state, self.reason) = (State::Failed, Some(reason.into()));
@@ -101,6 +109,11 @@ impl Ledger {
         self.claims.iter().filter(move |it| it.state == state)
     }
 
+    /// The number of entries that are [left out](Entry::is_left_out).
+    pub fn left_out(&self) -> usize {
+        self.claims.iter().filter(|it| it.is_left_out()).count()
+    }
+
     /// A message about the failed entries, if there are any.
     pub fn failure(&self) -> Option<String> {
         let mut failed = self.with(State::Failed);
@@ -118,6 +131,11 @@ impl fmt::Display for Ledger {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [saved, excluded, failed] =
             [State::Saved, State::Excluded, State::Failed].map(|it| self.with(it).count());
+        let left_out = self.left_out();
+        if left_out > 0 {
+            write!(f, "{left_out} not backed up ({VOLUMES_OFF}), ")?;
+        }
+        let excluded = excluded - left_out;
         write!(f, "{saved} saved, {excluded} excluded, {failed} failed")
     }
 }

@@ -36,7 +36,7 @@ pub use config::{BackupConfig, Credentials, Destination, S3Config, VolumesConfig
 pub use error::BackupError;
 pub use job::{Cluster, Outcome, Worker};
 pub use keys::Keys;
-pub use ledger::{Entry, Ledger, Saved, State};
+pub use ledger::{Entry, Ledger, Saved, State, VOLUMES_OFF};
 pub use repository::{Extracted, Repository};
 pub use scrub::{DAMAGED, KnownDamage, Scrub};
 pub use service::{Backups, History};

@@ -4,6 +4,7 @@
 //! `CLUSTER/checks/REPOSITORY` records when each file was last read. The empty file `REPOSITORY.damaged` beside it
 //! exists from the discovery of damage until its repair. Being in the destination, both outlive any server.
 
+mod states;
 #[cfg(test)]
 mod tests;
 
@@ -38,6 +39,7 @@ const ID_DIGITS: usize = 64;
 /// Digits of a file's name that identify it in the record.
 const KEY_DIGITS: usize = 16;
 const PACKS: &str = "data/";
+const METADATA: [&str; 3] = ["keys", "index", "snapshots"];
 
 /// The reason of a claim whose repository is marked as damaged.
 pub const DAMAGED: &str = "its repository is damaged, and has not been repaired yet";
@@ -49,6 +51,8 @@ pub enum Scrub {
     New,
     /// Also all metadata, and the packs whose turn it is.
     Sample,
+    /// As `Sample`, for a repository that no node prunes or checks any more: a missing file is damage.
+    Abandoned,
     /// No others, and if all are intact the repository is no longer marked as damaged.
     Repaired,
 }
@@ -60,6 +64,9 @@ struct Record {
     read: BTreeMap<String, i64>,
     /// Whether all those reads followed the discovery of the present damage.
     since_damage: bool,
+    /// In the record of the states, the backups whose damage has been reported.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    damaged: BTreeSet<String>,
 }
 
 /// A file that is named by its hash.
@@ -99,7 +106,7 @@ fn due<'a>(files: &'a [File], record: &Record, sample: Option<(i64, Duration)>) 
     let mut budget = total.div_ceil(ROUNDS).max(MIN_SAMPLE_BYTES);
     known.sort_by_key(|it| last_read(it));
     for file in known {
-        if !file.path.starts_with(PACKS) {
+        if METADATA.iter().any(|it| file.path.starts_with(it)) {
             due.push(file);
         } else if budget > 0 || !last_read(file).is_some_and(|it| recent.contains(&it)) {
             budget = budget.saturating_sub(file.bytes);
@@ -157,10 +164,7 @@ impl Repository {
     ) -> Result<Vec<String>, BackupError> {
         priority::lower();
         let (root, path) = (root(cluster, name), record_path(cluster, name));
-        let json = self.read_record(&path)?.unwrap_or_default();
-        BACKUP_CHECKS.check_json(&json).map_err(StoreError::from)?;
-        // If it is damaged itself, everything is read again.
-        let mut record: Record = serde_json::from_slice(&json).unwrap_or_default();
+        let mut record = self.load_checks(&path)?;
         let is_marked = self.damaged(cluster)?.contains(name);
         if is_marked && !record.since_damage {
             record.read.clear();
@@ -168,10 +172,19 @@ impl Repository {
         record.since_damage = is_marked;
         let files = self.hashed_files(&root)?;
         let present: BTreeSet<_> = files.iter().map(File::key).collect();
+        let mut known = record.read.keys();
+        if scrub == Scrub::Abandoned
+            && !files.is_empty()
+            && let Some(key) = known.find(|it| !present.contains(it.as_str()))
+        {
+            self.mark_damaged(cluster, name)?;
+            return Ok(vec![format!("{key}*")]);
+        }
         record.read.retain(|key, _| present.contains(key.as_str()));
 
         let now = now.as_millisecond();
-        let sample = (scrub == Scrub::Sample).then_some((now, self.config.interval));
+        let is_sampled = matches!(scrub, Scrub::Sample | Scrub::Abandoned);
+        let sample = is_sampled.then_some((now, self.config.interval));
         let (mut damaged, mut checkpoint) = (Vec::new(), Instant::now());
         for file in due(&files, &record, sample) {
             let location = format!("{root}/{}", file.path);
@@ -218,9 +231,7 @@ impl Repository {
                 self.delete_file(&path)?;
             } else if !file.starts_with("index/") {
                 let location = format!("{}/{root}", self.config.destination);
-                let reason =
-                    format!("{file} cannot be repaired; delete the repository to start anew");
-                return Err(BackupError::corrupt(&location, reason));
+                return Err(BackupError::Unrepairable(location));
             }
         }
         Ok(packs)
@@ -231,6 +242,13 @@ impl Repository {
         let listing = self.entries(&format!("{}/snapshots", root(cluster, name)))?;
         let names = listing.files.into_iter().map(|(file, _)| file);
         Ok(names.filter(|it| it.len() == ID_DIGITS).collect())
+    }
+
+    fn load_checks(&self, path: &str) -> Result<Record, BackupError> {
+        let json = self.read_record(path)?.unwrap_or_default();
+        BACKUP_CHECKS.check_json(&json).map_err(StoreError::from)?;
+        // If it is damaged itself, everything is read again.
+        Ok(serde_json::from_slice(&json).unwrap_or_default())
     }
 
     /// Losing it costs only repeated reads.
@@ -247,7 +265,7 @@ impl Repository {
     fn hashed_files(&self, root: &str) -> Result<Vec<File>, BackupError> {
         let packs = self.entries(&format!("{root}/data"))?.directories;
         let packs = packs.iter().map(|it| format!("{PACKS}{it}"));
-        let metadata = ["keys", "index", "snapshots"].map(str::to_owned);
+        let metadata = METADATA.map(str::to_owned);
         let mut files = Vec::new();
         for directory in metadata.into_iter().chain(packs) {
             for (id, bytes) in self.entries(&format!("{root}/{directory}"))?.files {
@@ -316,7 +334,12 @@ impl<'a> KnownDamage<'a> {
         Ok(())
     }
 
-    fn of(&mut self, cluster: &str, saved: &Saved) -> Result<Option<&'static str>, BackupError> {
+    /// Why a snapshot may not restore.
+    pub fn of(
+        &mut self,
+        cluster: &str,
+        saved: &Saved,
+    ) -> Result<Option<&'static str>, BackupError> {
         let root = root(cluster, &saved.repository);
         if !self.marked.contains_key(cluster) {
             let marked = self.repository.damaged(cluster)?;

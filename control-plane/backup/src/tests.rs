@@ -3,6 +3,7 @@
 mod bucket;
 mod files;
 mod schedule;
+mod states;
 mod tls;
 
 use std::fs;

@@ -96,6 +96,11 @@ pub fn vacant(node: &str, uid: &str) -> ConfigMap {
     object
 }
 
+/// Whether a record is still as [`vacant`] made it.
+pub fn is_vacant(record: &ConfigMap) -> bool {
+    Record::read(record).keys == [VACANT]
+}
+
 /// The node whose record an object is, if it is one.
 pub(crate) fn node_of_record(metadata: &ObjectMeta) -> Option<&str> {
     let is_here = metadata.namespace.as_deref() == Some(NAMESPACE);

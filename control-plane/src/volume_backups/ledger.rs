@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use pintle_api::storage::key;
 use pintle_api::storage::value::Encoded;
-use pintle_backup::{Backup, BackupError, Entry, History, Ledger, Repository, State};
+use pintle_backup::{Backup, BackupError, Entry, History, Ledger, Repository, State, VOLUMES_OFF};
 use pintle_client::from_object;
 use pintle_kube_types::snapshot::is_snapshot;
 use pintle_kube_types::storage::{self, BACKUP_EXCLUDED};
@@ -15,9 +15,8 @@ use pintle_util::reason::NO_BACKUP_YET;
 
 use super::Volume;
 
-/// The reason of a claim with data if backups hold only the state.
-pub const VOLUMES_OFF: &str = "backup.volumes is not set";
 const ANNOTATED: &str = "the claim has the annotation backup.pintle.io/exclude";
+const LOST: &str = "the claim has lost its PersistentVolume";
 const OTHER_DRIVER: &str = "only volumes of the built-in class can be saved; back it up otherwise, \
     and annotate the claim with backup.pintle.io/exclude=true";
 
@@ -80,10 +79,16 @@ pub(super) fn derive(
     claims: &mut dyn Iterator<Item = &PersistentVolumeClaim>,
     basis: Basis<'_>,
 ) -> Ledger {
-    let mut is_excluded = BTreeMap::new();
-    for PersistentVolumeClaim { metadata, .. } in claims {
+    let (mut is_excluded, mut lost) = (BTreeMap::new(), BTreeSet::new());
+    for claim in claims {
+        let metadata = &claim.metadata;
         let annotated = storage::annotation(metadata, BACKUP_EXCLUDED) == Some("true");
         let key = claim_key(metadata.namespace.as_deref(), metadata.name.as_deref());
+        // Its directory may still exist, and its pods may still write to it.
+        let phase = claim.status.as_ref().and_then(|it| it.phase.as_deref());
+        if phase == Some("Lost") && !annotated && !matches!(basis, Basis::Off) {
+            lost.extend(key.clone());
+        }
         is_excluded.extend(key.map(|it| (it, annotated)));
     }
     let mut entries = Vec::new();
@@ -114,14 +119,21 @@ pub(super) fn derive(
             saved: volume.and_then(|it| it.saved),
         });
     }
-    entries.extend(is_excluded.into_keys().map(|claim| Entry {
-        claim: Some(claim),
-        volume: None,
-        node: None,
-        state: State::Excluded,
-        reason: Some("it has no volume".to_owned()),
-        saved: None,
-    }));
+    for claim in is_excluded.into_keys() {
+        let (state, reason) = if lost.contains(&claim) {
+            (State::Failed, LOST)
+        } else {
+            (State::Excluded, "it has no volume")
+        };
+        entries.push(Entry {
+            claim: Some(claim),
+            volume: None,
+            node: None,
+            state,
+            reason: Some(reason.to_owned()),
+            saved: None,
+        });
+    }
     entries.sort_by(|a, b| (&a.claim, &a.volume).cmp(&(&b.claim, &b.volume)));
     Ledger { claims: entries }
 }
@@ -143,7 +155,7 @@ fn failure(volume: &Volume, basis: Basis<'_>) -> Option<String> {
     }
     // A server of 0.3.0 saves a volume and leaves the annotation.
     let noted = volume.failure.clone();
-    if let Some(reason) = noted.filter(|it| it != NO_BACKUP_YET.text()) {
+    if let Some(reason) = noted.filter(|it| it != NO_BACKUP_YET.text() && it != VOLUMES_OFF) {
         return Some(reason);
     }
     let Some(saved) = &volume.saved else {
@@ -154,7 +166,5 @@ fn failure(volume: &Volume, basis: Basis<'_>) -> Option<String> {
         Basis::Taken(ids) => ids.contains(&saved.snapshot),
         Basis::Since(time) => time.is_none_or(|it| saved.time >= it),
     };
-    // Until its restore ends, a volume has nothing that its snapshot lacks.
-    (!is_current && !volume.is_restoring)
-        .then(|| format!("only its snapshot of {:.0} is saved", saved.time))
+    (!is_current).then(|| format!("only its snapshot of {:.0} is saved", saved.time))
 }

@@ -17,10 +17,10 @@ use super::VolumeBackups;
 const LIST_TIMEOUT: Duration = Duration::from_mins(1);
 
 impl VolumeBackups {
-    /// Runs until it is dropped. If backups hold no volumes, it only removes the annotations, and returns.
+    /// Runs until it is dropped. Without a destination, it returns after one complete pass.
     pub(crate) async fn note_failures(&self) {
         self.synced().await;
-        while !self.update_notes().await || self.config.volumes.is_some() {
+        while !self.update_notes().await || self.config.key_file.is_some() {
             sleep(self.config.damage_interval()).await;
         }
     }
@@ -40,7 +40,10 @@ impl VolumeBackups {
         }
         let mut notes = BTreeMap::new();
         for entry in &ledger.claims {
-            notes.insert(entry.volume.as_deref(), note(entry, &damaged));
+            // A cluster that never had a destination needs no writes: `pintle why` sees that no snapshot is named.
+            if self.config.key_file.is_some() || entry.saved.is_some() {
+                notes.insert(entry.volume.as_deref(), note(entry, &damaged));
+            }
         }
         let mut is_complete = true;
         for volume in volumes {
@@ -57,7 +60,7 @@ impl VolumeBackups {
 
 fn note<'a>(entry: &'a Entry, damaged: &BTreeSet<String>) -> Option<&'a str> {
     match entry.state {
-        State::Excluded => None,
+        State::Excluded => entry.reason.as_deref().filter(|_| entry.is_left_out()),
         State::Failed => entry.reason.as_deref(),
         State::Saved => (damaged.contains(&entry.saved.as_ref()?.repository)).then_some(DAMAGED),
     }

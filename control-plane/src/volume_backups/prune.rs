@@ -164,8 +164,11 @@ impl VolumeBackups {
             if marked.contains(&name) {
                 continue;
             }
+            let volume = name.rsplit_once('.').map_or("", |(it, _)| it);
             let scrub = if sampled.contains(&name) {
                 Scrub::New
+            } else if self.current(volume).is_none() {
+                Scrub::Abandoned
             } else {
                 Scrub::Sample
             };

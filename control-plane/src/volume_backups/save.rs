@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
-use pintle_backup::{Backup, Ledger, Repository, Saved, Scrub};
+use pintle_backup::{Backup, KnownDamage, Ledger, Repository, Saved, Scrub};
 use pintle_kube_types::storage::BACKUP_FAILURE;
 use pintle_proto::node::volume_target::Action;
 use pintle_util::error::chain;
@@ -48,8 +48,14 @@ impl VolumeBackups {
             return Ok(());
         };
         *self.round.lock() = Round::default();
-        let failed = |error| format!("failed to back up the volumes: {}", chain(&error));
-        let mut due = self.due().await.map_err(failed)?;
+        let mut due = match self.due().await {
+            Ok(due) => due,
+            Err(error) => {
+                let reason = chain(&error);
+                Box::pin(self.fail_all(&reason)).await;
+                return Err(format!("failed to back up the volumes: {reason}"));
+            }
+        };
         let (deadline, patience) = (
             Instant::now() + settings.timeout,
             Instant::now() + CONNECT_GRACE,
@@ -73,7 +79,8 @@ impl VolumeBackups {
                 failures.push((volume, error));
             }
         }
-        // Those that got their first data meanwhile. If this fails, the ledger lists them as failed.
+        Box::pin(self.account_for_restores(patience, settings.timeout)).await;
+        // Those that got their first data or ended their restore meanwhile. If this fails, the ledger lists them as failed.
         due = self.due().await.unwrap_or_default();
         due.retain(|it| !known.contains(&it.name));
         failures.extend(for_each(due, deadline, &save).await);
@@ -87,20 +94,24 @@ impl VolumeBackups {
     /// Draws up the ledger of a new backup from the objects in it, and stores it.
     pub(crate) async fn record(&self, backup: &Backup) -> Result<Ledger, String> {
         let (backup, is_on) = (backup.clone(), self.config.volumes.is_some());
-        let taken: BTreeSet<_> = (self.round.lock().saved.values())
-            .map(|it| it.snapshot.clone())
-            .collect();
-        let recorded = self.at_destination(move |repository, _| {
+        let taken: BTreeSet<_> = {
+            let round = self.round.lock();
+            let saved = round.saved.values().map(|it| &it.snapshot);
+            saved.chain(&round.restoring).cloned().collect()
+        };
+        let recorded = self.at_destination(move |repository, cluster| {
             let basis = if is_on {
                 Basis::Taken(&taken)
             } else {
                 Basis::Off
             };
-            let ledger = ledger::of_backup(repository, &backup, basis)?;
+            let mut ledger = ledger::of_backup(repository, &backup, basis)?;
             if let Err(error) = repository.store_ledger(&backup, &ledger) {
                 // Its readers derive it from the backup.
                 tracing::warn!(error = chain(&error), "failed to store a backup's ledger");
             }
+            // Not in the stored copy: a repair heals the backup.
+            KnownDamage::new(repository).apply(cluster, &mut ledger)?;
             Ok(ledger)
         });
         (recorded.await).map_err(|error| format!("failed to draw up the ledger: {}", chain(&error)))
@@ -125,7 +136,21 @@ impl VolumeBackups {
         Ok(volumes)
     }
 
-    async fn fail(&self, volume: &Volume, error: &VolumeError) {
+    /// Records that no volume was attempted. The backup's own Event stands for those of the claims.
+    async fn fail_all(&self, reason: &str) {
+        for volume in self.included() {
+            if volume.is_restoring || volume.failure.as_deref() == Some(reason) {
+                continue;
+            }
+            let noted = self.annotate(&volume, BACKUP_FAILURE, Some(reason.to_owned()));
+            if let Err(error) = noted.await {
+                tracing::warn!(%volume, %error, "failed to record why a volume was not saved");
+                break;
+            }
+        }
+    }
+
+    pub(super) async fn fail(&self, volume: &Volume, error: &VolumeError) {
         if self.current(&volume.name).is_none() {
             return;
         }
@@ -209,6 +234,17 @@ impl VolumeBackups {
 
     /// Finds out whether damage made restic fail.
     async fn diagnose(&self, repository: &str, error: VolumeError, is_repair: bool) -> VolumeError {
+        let failure = error.to_string();
+        let unrepairable = self.at_repository(repository, move |it, cluster, name| {
+            let found = it.unrepairable(cluster, name, &failure);
+            if found.is_some() {
+                it.mark_damaged(cluster, name)?;
+            }
+            Ok(found)
+        });
+        if let Ok(Some(found)) = unrepairable.await {
+            return found.into();
+        }
         if is_repair {
             return VolumeError::Repair(Box::new(error));
         }

@@ -5,17 +5,18 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use pintle_backup::{Entry, Ledger, State};
+use pintle_backup::{DAMAGED, Entry, Ledger, State, VOLUMES_OFF};
 use pintle_kube_types::storage::{BACKUP_EXCLUDED, annotation};
 use pintle_metrics::server::{BACKUP_CLAIMS, VOLUME_BACKUP_TIME};
 use pintle_proto::admin::{Check, Health};
 use pintle_util::reason::NO_BACKUP_YET;
 
-use super::ledger::{self, Basis, VOLUMES_OFF};
+use super::ledger::{self, Basis};
 use super::{Volume, VolumeBackups};
 
 const EXPORT_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_SKEW_SECONDS: i64 = 300;
+const REPAIR_HINT: &str = "run `pintle backup now`, which repairs it from the live volume";
 
 impl VolumeBackups {
     pub(super) async fn synced(&self) {
@@ -40,7 +41,7 @@ impl VolumeBackups {
         !volume.is_snapshot && !self.is_excluded(volume)
     }
 
-    fn included(&self) -> Vec<Volume> {
+    pub(super) fn included(&self) -> Vec<Volume> {
         let all = self.client.informer::<PersistentVolume>().list();
         all.iter()
             .filter_map(|it| Volume::of(it))
@@ -61,38 +62,44 @@ impl VolumeBackups {
     }
 
     pub(super) fn export(&self) {
-        let oldest = self.included().iter().map(Volume::unprotected_since).min();
-        VOLUME_BACKUP_TIME
-            .with([])
-            .set(oldest.unwrap_or_else(Timestamp::now).as_second());
-        let ledger = self.ledger();
-        let pending = ledger.claims.iter().filter(|it| is_pending(it)).count();
-        for (state, count) in [
-            ("saved", ledger.with(State::Saved).count()),
-            ("excluded", ledger.with(State::Excluded).count()),
-            ("failed", ledger.with(State::Failed).count() - pending),
-            ("pending", pending),
-        ] {
+        let mut time = 0;
+        if self.config.volumes.is_some() {
+            let oldest = self.included().iter().map(Volume::unprotected_since).min();
+            time = oldest.unwrap_or_else(Timestamp::now).as_second();
+        }
+        VOLUME_BACKUP_TIME.with([]).set(time);
+        for (state, count) in counts(&self.ledger()) {
             BACKUP_CLAIMS
                 .with([state])
                 .set(count.try_into().unwrap_or(i64::MAX));
         }
     }
 
-    /// Keeps the metrics current, if backups include volumes.
+    /// Keeps the metrics current.
     pub(crate) async fn measure(&self) {
         VOLUME_BACKUP_TIME.with([]).set(0);
-        for state in ["saved", "excluded", "failed", "pending"] {
-            BACKUP_CLAIMS.with([state]).set(0);
-        }
-        // With any destination, the status reads the informers.
-        if self.config.key_file.is_some() {
-            self.synced().await;
-        }
-        while self.config.volumes.is_some() {
+        self.synced().await;
+        loop {
             self.export();
             tokio::time::sleep(EXPORT_INTERVAL).await;
         }
+    }
+
+    /// Adds to the line of the backups that they hold only the state, if claims have data, or that they are damaged.
+    pub(crate) fn qualify(&self, mut backups: Check) -> Check {
+        let ledger = self.ledger();
+        if backups.health() == Health::Ok
+            && let Some(first) = ledger.claims.iter().find(|it| is_damaged(it))
+        {
+            backups.set_health(Health::Degraded);
+            backups.detail = format!("{}; the backups of {first} are damaged", backups.detail);
+            REPAIR_HINT.clone_into(&mut backups.hint);
+        }
+        if let count @ 1.. = ledger.left_out() {
+            let detail = format!("; state only: {count} claims are not backed up ({VOLUMES_OFF})");
+            backups.detail.push_str(&detail);
+        }
+        backups
     }
 
     /// The line of `pintle status`, if backups include volumes, or have a destination and leave out claims with data.
@@ -103,16 +110,12 @@ impl VolumeBackups {
             && self.client.informer::<PersistentVolumeClaim>().has_synced();
         let (health, detail, hint) = match &self.config.volumes {
             None => {
-                let mut left_out = ledger
-                    .claims
-                    .iter()
-                    .filter(|it| it.reason.as_deref() == Some(VOLUMES_OFF));
-                let first = left_out.next()?;
+                let first = ledger.claims.iter().find(|it| it.is_left_out())?;
                 (
                     Health::Degraded,
                     format!(
-                        "{} volumes with data are in no backup, such as {first}",
-                        1 + left_out.count()
+                        "{} claims are not backed up ({VOLUMES_OFF}), such as {first}",
+                        ledger.left_out()
                     ),
                     "set backup.volumes, or annotate the claims with backup.pintle.io/exclude=true",
                 )
@@ -137,6 +140,23 @@ impl VolumeBackups {
             ..crate::health::check("control plane", "volume backups", false, detail, hint)
         })
     }
+}
+
+/// The series of `pintle_backup_claims`.
+pub(super) fn counts(ledger: &Ledger) -> [(&'static str, usize); 5] {
+    let pending = ledger.claims.iter().filter(|it| is_pending(it)).count();
+    let left_out = ledger.left_out();
+    [
+        ("saved", ledger.with(State::Saved).count()),
+        ("excluded", ledger.with(State::Excluded).count() - left_out),
+        ("failed", ledger.with(State::Failed).count() - pending),
+        ("pending", pending),
+        ("unprotected", left_out),
+    ]
+}
+
+fn is_damaged(entry: &Entry) -> bool {
+    entry.reason.as_deref() == Some(DAMAGED)
 }
 
 /// Whether a volume has not met a backup yet.
@@ -193,10 +213,13 @@ fn assess(
         ));
         verdict = (
             Health::Degraded,
-            "join the node; `kubectl describe pvc` shows errors",
+            "`pintle why pvc/NAME -n NAMESPACE` shows what the restore waits for",
         );
     }
-    let oldest = volumes.iter().filter(|it| !it.is_restoring).map(age).max();
+    if ledger.claims.iter().any(is_damaged) {
+        verdict = (Health::Degraded, REPAIR_HINT);
+    }
+    let oldest = volumes.iter().map(age).max();
     if oldest
         .zip(limit)
         .is_some_and(|(age, limit)| age.max(0).unsigned_abs() > limit.as_secs())

@@ -66,8 +66,9 @@ impl NodeProxy for Nodes {
             "hung" => std::future::pending::<()>().await,
             "full" => status = json!({"code": 500, "message": "no\u{1b} space"}),
             "large" if is_upload => {
-                status = json!({"code": 500, "message": "the backup destination is full: 1 MiB"})
+                status = json!({"code": 500, "message": "the backup destination is full: 1 MiB"});
             }
+            "panics" => status = json!({"code": 500, "message": "restic unlock failed: panic"}),
             "old" => status = json!({"code": 400}),
             "wrong" => id = "-".repeat(ID_DIGITS),
             _ => {}

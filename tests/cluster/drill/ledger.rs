@@ -71,6 +71,33 @@ fn damage_outlives_a_restart_and_is_repaired_from_the_live_volume() {
 }
 
 #[test]
+#[ignore = "full: starts a server for a message that unit tests cover"]
+fn without_the_setting_every_reader_shows_a_claim_as_not_backed_up() {
+    let Some(lan) = lan() else { return };
+    let offsite = Offsite::new(&lan);
+    let mut server = prepare(&lan, 1, &offsite.settings("destination: DIR/backups")).unwrap();
+    start(&mut server);
+    server.import_busybox();
+    create_files(&server, &server);
+    server.wait("the metric", |it| {
+        it.kubectl("get --raw /metrics")
+            .contains("pintle_backup_claims{state=\"unprotected\"} 1")
+    });
+    let expected = "not backed up (backup.volumes is not set)";
+    says(&run(&mut server.pintle(&["backup", "now"])), expected);
+    says(&run(&mut offsite.command(&server, "list")), expected);
+    says(&status(&server), expected);
+    says(
+        &run(&mut offsite.command(&server, "verify -o json")),
+        "state-only",
+    );
+    server.wait("the annotation", |it| {
+        let why = run(&mut it.pintle(&["why", "pvc/files"]));
+        why.contains("backup.volumes is not set") && !why.contains("is new")
+    });
+}
+
+#[test]
 #[ignore = "full: needs restic"]
 fn a_volume_that_is_not_saved_fails_alone_and_fails_its_backup() {
     let Some(lan) = lan() else { return };

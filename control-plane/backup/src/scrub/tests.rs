@@ -58,6 +58,20 @@ fn every_pack_is_read_within_twenty_backups_and_seven_days() {
 }
 
 #[test]
+fn a_missing_file_is_damage_once_no_node_prunes() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let scrub = |it| open(dir).scrub("c", NAME, it, Timestamp::now()).unwrap();
+    let [pruned, lost, _] = ["a", "b", "c"].map(|it| add(dir, "data/00", it).1);
+    assert!(scrub(Scrub::New).is_empty());
+    fs::remove_file(pruned).unwrap();
+    assert!(scrub(Scrub::New).is_empty() && scrub(Scrub::Abandoned).is_empty());
+    fs::remove_file(lost).unwrap();
+    assert_eq!(scrub(Scrub::Abandoned).len(), 1);
+    assert!(open(dir).damaged("c").unwrap().contains(NAME));
+}
+
+#[test]
 fn damage_is_remembered_until_it_is_repaired() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();

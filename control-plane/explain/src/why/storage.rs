@@ -3,8 +3,8 @@
 use pintle_kube_types::Quantity;
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::storage::{
-    BACKUP_EXCLUDED, BACKUP_FAILURE, BETA_CLASS, LOCAL_NODE, NO_PROVISIONER, RESTORE_REQUESTED,
-    SELECTED_NODE,
+    BACKUP_EXCLUDED, BACKUP_FAILURE, BETA_CLASS, LOCAL_CREATED, LOCAL_NODE, NO_PROVISIONER,
+    RESTORE_REQUESTED, SELECTED_NODE,
 };
 use pintle_util::reason;
 
@@ -131,29 +131,84 @@ pub(super) async fn claim(inquiry: &mut Inquiry<'_>, claim: &Document) -> Findin
     }
 }
 
-/// A bound claim that backups should protect and do not.
+/// The ledger's reason if backups hold only the state.
+const VOLUMES_OFF: &str = "backup.volumes is not set";
+const RESTORE_FAILED: &str = "VolumeRestoreFailed";
+const LAST_BACKUP: &str = "backup.pintle.io/last";
+
+/// A bound claim that awaits a restore, or that backups neither exclude nor protect.
 async fn backup(inquiry: &mut Inquiry<'_>, claim: &Document) -> Option<Cause> {
+    let is_excluded = claim["metadata"]["annotations"][BACKUP_EXCLUDED] == "true";
     let name = claim["spec"]["volumeName"].as_str()?;
     let cause = match inquiry
         .get(&Resource::PERSISTENT_VOLUME, "", name, Need::Detail)
         .await
     {
-        Lookup::Found(volume) => unprotected(&volume)?,
+        Lookup::Found(volume)
+            if volume["metadata"]["annotations"][RESTORE_REQUESTED].is_string() =>
+        {
+            return Some(restore(inquiry, claim, &volume).await);
+        }
+        Lookup::Found(volume) => unprotected(&volume).or_else(|| never_saved(&volume))?,
         Lookup::Missing => return None,
         // A tenant cannot read volumes, and an Event may predate a backup that succeeded.
         Lookup::NotChecked => {
             let events = inquiry.events(claim, Need::Detail).await;
+            if !events.iter().any(|it| it.reason == "VolumeRestored")
+                && let Some(event) = events.iter().find(|it| it.reason == RESTORE_FAILED)
+            {
+                let cause = Cause::note(Code::VolumeFailed, "a recent restore of the claim failed");
+                return Some(cause.fact(event.describe()));
+            }
             let event = events.iter().find(|it| it.reason == "VolumeBackupFailed")?;
             Cause::note(Code::NotBackedUp, "a recent backup of the claim failed")
                 .fact(event.describe())
         }
     };
+    if is_excluded {
+        return None;
+    }
     let exclude = claim.kubectl("annotate", &[&format!("{BACKUP_EXCLUDED}=true")]);
     Some(cause.step("If the claim needs no backup, exclude it", exclude))
 }
 
+async fn restore(inquiry: &mut Inquiry<'_>, claim: &Document, volume: &Document) -> Cause {
+    let node = text(&volume["metadata"]["annotations"][LOCAL_NODE]);
+    if let Lookup::Missing = inquiry.get(&Resource::NODE, "", node, Need::Detail).await {
+        let summary = format!("the restore waits for node {node}, which does not exist");
+        return Cause::problem(Code::VolumeFailed, summary)
+            .advise(format!("Join that machine, or a new one, as {node}"));
+    }
+    let events = inquiry.events(claim, Need::Verdict).await;
+    let Some(event) = events.iter().find(|it| it.reason == RESTORE_FAILED) else {
+        let summary = format!("the volume is being restored on node {node}");
+        return Cause::progressing(Code::VolumeRestoring, summary);
+    };
+    let summary = "the restore of the volume has failed, and is being retried";
+    Cause::problem(Code::VolumeFailed, summary)
+        .fact(event.describe())
+        .advise("Fix the cause; `pintle backup now` repairs a damaged repository if the original volume exists")
+        .advise("Or delete the claim, and restore it from another backup")
+}
+
+fn volumes_off(fact: &str) -> Cause {
+    Cause::note(Code::NotBackedUp, "the volume is not backed up")
+        .fact(fact)
+        .advise("Set backup.destination and backup.volumes on every server")
+}
+
+/// Without a destination, no server annotates a volume.
+fn never_saved(volume: &Document) -> Option<Cause> {
+    let annotations = &volume["metadata"]["annotations"];
+    (annotations[LOCAL_CREATED].is_string() && annotations[LAST_BACKUP].is_null())
+        .then(|| volumes_off(&format!("{VOLUMES_OFF}, or the volume is new")))
+}
+
 fn unprotected(volume: &Document) -> Option<Cause> {
     let why = volume["metadata"]["annotations"][BACKUP_FAILURE].as_str()?;
+    if why == VOLUMES_OFF {
+        return Some(volumes_off(why));
+    }
     if why == reason::NO_BACKUP_YET.text() {
         let cause = Cause::note(Code::NotBackedUp, "the volume has no backup yet");
         return Some(

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use pintle_backup::{DAMAGED, KnownDamage, State};
+use pintle_backup::{DAMAGED, KnownDamage, State, VOLUMES_OFF};
 
 use super::*;
 
@@ -35,6 +35,15 @@ impl Fixture {
             check.health() == health && check.detail.contains(part)
         })
         .await;
+    }
+
+    /// Moves `db` to a node, and asks for its restore there.
+    async fn request_restore(&self, node: &str) {
+        self.place("db", node).await;
+        let (volume, value) = (self.volumes.current("db").unwrap(), "true".to_owned());
+        let requested = (self.volumes).annotate(&volume, storage::RESTORE_REQUESTED, Some(value));
+        requested.await.unwrap();
+        until(|| self.volumes.current("db").unwrap().is_restoring).await;
     }
 
     async fn claim(&self, name: &str, is_excluded: bool) {
@@ -130,6 +139,11 @@ async fn damage_is_reported_everywhere_until_a_backup_repairs_it() {
     it.until_status(Health::Ok, "1 of 1").await;
     assert!(it.volumes.update_notes().await);
     it.until_status(Health::Degraded, DAMAGED).await;
+    let volumes = it.volumes.status(Timestamp::now()).unwrap();
+    for check in [volumes, it.volumes.qualify(it.backups.status())] {
+        assert_eq!(check.health(), Health::Degraded);
+        assert!(check.hint.contains("which repairs it"), "{check:?}");
+    }
     assert_eq!(it.listed().await, [[State::Failed]]);
     it.place("db", "full").await;
     assert!(it.back_up().await.contains("failed to repair"));
@@ -143,6 +157,128 @@ async fn damage_is_reported_everywhere_until_a_backup_repairs_it() {
     assert_eq!(it.back_up().await, "");
     assert_eq!(fs::read(&pack).unwrap(), b"rows");
     assert_eq!(it.listed().await, [[State::Saved]; 2]);
+}
+
+#[tokio::test]
+async fn a_volume_that_awaits_its_restore_fails_with_its_repository() {
+    let it = Fixture::new(60).await;
+    it.place("db", "a").await;
+    assert_eq!(it.back_up().await, "");
+    it.request_restore("full").await;
+    let name = it.saved("db").await.unwrap().repository;
+    let mark = it.volumes.at_repository(&name, Repository::mark_damaged);
+    mark.await.unwrap();
+    assert!(it.back_up().await.ends_with(DAMAGED));
+
+    // The backup of the original claim repairs the repository that its copy is restored from.
+    it.until_status(Health::Degraded, "to be restored").await;
+    until(|| it.volumes.current("db").unwrap().failure.is_none()).await;
+    assert!(it.volumes.update_notes().await);
+    it.until_status(Health::Degraded, DAMAGED).await;
+    fs::remove_file(it.in_destination(&format!("checks/{name}.damaged"))).unwrap();
+    assert_eq!(it.back_up().await, "");
+    until(|| (it.volumes.status(Timestamp::now()).unwrap().hint).contains("pintle why")).await;
+}
+
+#[tokio::test]
+async fn a_damaged_config_is_marked_and_its_remedy_works() {
+    let it = Fixture::new(60).await;
+    it.place("db", "a").await;
+    assert_eq!(it.back_up().await, "");
+    let name = it.saved("db").await.unwrap().repository;
+    // The `config` of these nodes is empty. The second backup is a repair.
+    it.place("db", "panics").await;
+    for _ in 0..2 {
+        let error = it.back_up().await;
+        assert!(
+            error.contains(&name) && error.contains("delete it"),
+            "{error}"
+        );
+        assert_eq!(it.listed().await, [[State::Failed]; 2]);
+    }
+    fs::remove_dir_all(it.in_destination(&format!("volumes/{name}"))).unwrap();
+    it.place("db", "a").await;
+    assert_eq!(it.back_up().await, "");
+    assert_eq!(it.listed().await, [[State::Failed], [State::Saved]]);
+}
+
+#[tokio::test]
+async fn a_volume_that_awaits_its_restore_is_saved_only_if_its_node_has_no_data() {
+    let it = Fixture::new(4).await;
+    it.place("db", "a").await;
+    assert_eq!(it.back_up().await, "");
+    it.request_restore("hung").await;
+    let error = it.back_up().await;
+    assert!(error.contains(AWAITS_RESTORE), "{error}");
+    it.until_status(Health::Degraded, AWAITS_RESTORE).await;
+    let later = Timestamp::now() + Duration::from_hours(13);
+    assert_eq!(it.volumes.status(later).unwrap().health(), Health::Failed);
+
+    let record = pintle_session::node_keys::vacant("hung", "uid");
+    it.put("ConfigMap", json!(record)).await;
+    assert_eq!(it.back_up().await, "");
+    assert_eq!(it.listed().await, [[State::Failed], [State::Saved]]);
+}
+
+#[tokio::test]
+async fn without_the_setting_claims_are_shown_as_not_backed_up() {
+    let it = Fixture::new(60).await;
+    it.place("db", "a").await;
+    for key_file in [None, it.volumes.config.key_file.clone()] {
+        let has_destination = key_file.is_some();
+        let config = BackupConfig {
+            key_file,
+            ..BackupConfig::local(it.api.directory())
+        };
+        let off = VolumeBackups::new(config, "c", it.api.client(), it.nodes.clone());
+        off.synced().await;
+        let counts = status::counts(&off.ledger());
+        let counts: Vec<_> = counts.into_iter().filter(|it| it.1 > 0).collect();
+        assert_eq!(counts, [("unprotected", 1)]);
+        let expected = "1 claims are not backed up (backup.volumes is not set)";
+        assert!(off.qualify(it.backups.status()).detail.ends_with(expected));
+        let line = off.status(Timestamp::now());
+        assert_eq!(
+            line.is_some_and(|it| it.detail.starts_with(expected)),
+            has_destination
+        );
+        assert!(off.update_notes().await);
+        let volume = Volume::of(&it.api.client().get(None, "db").await.unwrap());
+        assert_eq!(
+            volume.unwrap().failure.as_deref(),
+            has_destination.then_some(VOLUMES_OFF)
+        );
+    }
+    // Once it is set, the annotation is no failure.
+    until(|| it.volumes.current("db").unwrap().failure.is_some()).await;
+    assert!(status::counts(&it.volumes.ledger()).contains(&("pending", 1)));
+}
+
+#[tokio::test]
+async fn a_backup_finds_a_flipped_bit_in_a_kept_state() {
+    let it = Fixture::new(60).await;
+    let old = it.backups.now().await.unwrap();
+    let mut bytes = fs::read(&old.location).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    fs::write(&old.location, bytes).unwrap();
+    assert_eq!(it.back_up().await, "");
+    let listed =
+        (it.volumes).at_destination(move |repository, _| ledger_of(repository, &old.backup));
+    listed.await.unwrap_err();
+}
+
+#[tokio::test]
+async fn a_lost_claim_and_a_destination_that_is_gone_are_failures() {
+    let it = Fixture::new(60).await;
+    it.place("db", "a").await;
+    let metadata = json!({"namespace": "default", "name": "lost"});
+    let claim = json!({"metadata": metadata, "status": {"phase": "Lost"}});
+    it.put("PersistentVolumeClaim", claim).await;
+    assert!(it.back_up().await.ends_with("lost its PersistentVolume"));
+    fs::remove_dir_all(it.api.directory().join("backups")).unwrap();
+    assert!(it.volumes.back_up().await.is_err());
+    it.until_status(Health::Degraded, "2 failed, such as claim default/db")
+        .await;
 }
 
 #[tokio::test]

@@ -51,8 +51,40 @@ fn a_claim_that_backups_do_not_protect_has_a_problem() {
     problem(&fake, claim, &[Code::NotBackedUp], &parts);
     annotate("backup.pintle.io/failure: it has no backup yet");
     healthy(&fake, claim, &[Code::NotBackedUp]);
+    for annotations in [
+        "backup.pintle.io/failure: backup.volumes is not set, backup.pintle.io/last: old",
+        "local.pintle.io/created: 'true'",
+    ] {
+        annotate(annotations);
+        let parts = ["is not backed up", "backup.volumes is not set"];
+        expect(&fake, claim, Verdict::Healthy, &[Code::NotBackedUp], &parts);
+    }
+    annotate("local.pintle.io/created: 'true', backup.pintle.io/last: new");
+    healthy(&fake, claim, &[]);
     annotate("");
     healthy(&fake, claim, &[]);
+}
+
+#[test]
+fn a_claim_that_awaits_its_restore_says_why() {
+    let fake = cluster(&[
+        "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data, uid: data}, spec: {volumeName: disk}, status: {phase: Bound}}",
+        "{apiVersion: v1, kind: PersistentVolume, metadata: {name: disk, annotations: {local.pintle.io/node: spare,
+          backup.pintle.io/restore: 'true', backup.pintle.io/failure: damaged}}}",
+    ]);
+    let claim = "pvc/data";
+    problem(&fake, claim, &[Code::VolumeFailed], &["as spare"]);
+    fake.apply("{apiVersion: v1, kind: Node, metadata: {name: spare}}");
+    expect(
+        &fake,
+        claim,
+        Verdict::Progressing,
+        &[Code::VolumeRestoring],
+        &[],
+    );
+    fake.apply(&event("data", "VolumeRestoreFailed", "bad pack"));
+    let text = problem(&fake, claim, &[Code::VolumeFailed], &["bad pack"]);
+    assert!(!text.contains("exclude"), "{text}");
 }
 
 #[test]
