@@ -9,9 +9,10 @@ use std::io::{IsTerminal, Write, stdin, stdout};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Args, Subcommand};
 use pintle_control_plane::backup::{Backup, Keys, Repository};
+use pintle_control_plane::snapshot::SnapshotError;
 
 use crate::flags::{Instance, Output};
 use crate::{config, snapshot};
@@ -62,7 +63,7 @@ pub(crate) enum BackupCommand {
     /// servers first. --data-dir must contain no cluster state. Once the cluster runs, each node
     /// restores the volumes whose data it lacks.
     Restore {
-        /// The backup's name [default: the newest]
+        /// The backup's name, or `latest` [default: the newest]
         name: Option<String>,
         #[command(flatten)]
         source: Source,
@@ -141,7 +142,13 @@ pub(crate) fn run(
                     found = runtime.block_on(lost.replacements().apply(state))?;
                     Ok(())
                 },
-            )?;
+            )
+            .map_err(|error| match error.downcast_ref() {
+                Some(SnapshotError::Running(_)) => anyhow!(
+                    "a server is running: pass --namespace to restore one namespace or claim into it; to roll the whole cluster back, stop all servers first"
+                ),
+                _ => error,
+            })?;
             volumes::show(repository.config(), &backup, &found)
         }
     }

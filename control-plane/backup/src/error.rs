@@ -37,6 +37,11 @@ pub enum BackupError {
         /// What gave it away.
         reason: String,
     },
+    /// restic cannot open a repository any more. Its data is kept, since a copy of the file makes it readable again.
+    #[error(
+        "the repository {0} is damaged beyond repair, in its config or key file: delete it or move it away, then run `pintle backup now` to start anew"
+    )]
+    Unrepairable(String),
     /// No backup matches.
     #[error(
         "no matching backup in {0}; `pintle backup list` shows the names, and --config selects another destination"

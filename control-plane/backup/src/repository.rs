@@ -116,6 +116,7 @@ impl Repository {
     /// The backup with this name, file name or location, or else the newest. It never guesses the cluster.
     pub fn find(&self, cluster: Option<&str>, name: Option<&str>) -> Result<Backup, BackupError> {
         let mut found = self.list(cluster)?;
+        let name = name.filter(|it| *it != "latest");
         found.retain(|it| {
             name.is_none_or(|name| {
                 it.name == name.trim_end_matches(self.extension()) || self.location(it) == name

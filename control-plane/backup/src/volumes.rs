@@ -22,6 +22,8 @@ use crate::storage::directory::reserve;
 const ID_BYTES: usize = 4;
 /// restic's deepest files are in `data/XX`.
 const DEPTH: u8 = 2;
+/// The nonce and MAC of an encrypted file. restic panics on a shorter `config`.
+const MIN_CONFIG_BYTES: u64 = 32;
 /// For a state that has grown since the last backup, and for ledgers.
 const MIN_HEADROOM: u64 = 4 << 20;
 
@@ -138,10 +140,8 @@ impl Repository {
             return Ok(false);
         }
         if !self.entries(&format!("{path}/snapshots"))?.files.is_empty() {
-            return Err(BackupError::corrupt(
-                &location,
-                "its file `config` is missing; delete the repository to start anew",
-            ));
+            self.mark_damaged(cluster, name)?;
+            return Err(BackupError::Unrepairable(location));
         }
         self.delete_restic(cluster, name)?;
         if let Destination::Directory(root) = &self.config.destination {
@@ -153,6 +153,22 @@ impl Repository {
             created.map_err(BackupError::io("create", location))?;
         }
         Ok(true)
+    }
+
+    /// The error to report instead of restic's `failure`, if the repository's `config` or key file is the cause.
+    pub fn unrepairable(&self, cluster: &str, name: &str, failure: &str) -> Option<BackupError> {
+        let path = path(cluster, name);
+        // Later commands quote file names, which tenants choose.
+        let opening = ["restic unlock failed", "restic cat failed"];
+        if !opening.iter().any(|it| failure.starts_with(it)) {
+            return None;
+        }
+        let files = self.entries(&path).ok()?.files;
+        let is_damaged = match files.iter().find(|(file, _)| file == "config") {
+            Some((_, bytes)) => *bytes < MIN_CONFIG_BYTES || failure.contains("config or key"),
+            None => !self.snapshots(cluster, name).ok()?.is_empty(),
+        };
+        is_damaged.then(|| BackupError::Unrepairable(format!("{}/{path}", self.config.destination)))
     }
 
     /// Deletes a whole repository.
@@ -240,8 +256,23 @@ mod tests {
         assert!(prepare().unwrap() && !key.exists());
         let snapshot = touch("snapshots/1");
         assert!(prepare().is_err() && snapshot.exists());
-        touch("config");
+        assert!(repository.damaged("c").unwrap().contains("a.0123abcd"));
+        let config = touch("config");
         assert!(!prepare().unwrap());
+        for (bytes, failure, expected) in [
+            (5, "restic cat failed: panic", true),
+            (
+                155,
+                "restic unlock failed: config or key 1 is damaged",
+                true,
+            ),
+            (155, "restic unlock failed: timeout", false),
+            (155, "restic backup failed: open /config or key", false),
+        ] {
+            fs::write(&config, vec![0; bytes]).unwrap();
+            let error = repository.unrepairable("c", "a.0123abcd", failure);
+            assert_eq!(error.is_some(), expected, "{failure}");
+        }
 
         let foreign = touch("../notes/file");
         std::os::unix::fs::symlink("../../notes", snapshot.with_file_name("link")).unwrap();

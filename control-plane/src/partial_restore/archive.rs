@@ -8,13 +8,14 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use pintle_api::storage::encryption::Keyring;
 use pintle_api::storage::key;
 use pintle_api::storage::value::Encoded;
-use pintle_backup::Worker;
+use pintle_backup::{BackupError, KnownDamage, Repository, Worker};
 use pintle_client::from_object;
 use pintle_kube_types::{Object, storage};
 use pintle_store::KeyValue;
 
 use super::rules::{self, CLAIM, NAMESPACE, is};
 use super::{RestoreError, Restorer, Scope};
+use crate::volume_backups::Volume;
 
 const VOLUMES: &str = "/registry/persistentvolumes/";
 /// Longer chains of owners, and cycles, are in no particular order.
@@ -28,6 +29,8 @@ pub(super) struct Archive {
     pub(super) volumes: BTreeMap<String, PersistentVolume>,
     /// The restic repositories in the destination.
     pub(super) repositories: Vec<String>,
+    /// By ID, why a snapshot of the volumes may not restore.
+    pub(super) damage: BTreeMap<String, &'static str>,
 }
 
 fn is_wanted(scope: &Scope, stored: &[u8]) -> bool {
@@ -75,7 +78,10 @@ impl Archive {
         let (cluster, keyring) = (server.cluster.clone(), server.keyring.clone());
         let (name, scope, worker) = (name.to_owned(), scope.clone(), Worker::default());
         let read = worker.run(&server.config, move |repository| {
-            let backup = repository.find(Some(&cluster), Some(&name))?;
+            let backup = match repository.find(Some(&cluster), Some(&name)) {
+                Err(BackupError::NotFound(_)) => return Ok(Err(RestoreError::NoBackup(name))),
+                found => found?,
+            };
             let stored = repository.select(&backup, &|key| is_wanted(&scope, key))?;
             let repositories = match repository.config().volumes {
                 Some(_) => repository.list_restic(&cluster)?,
@@ -86,10 +92,24 @@ impl Archive {
                 objects: Vec::new(),
                 volumes: BTreeMap::new(),
                 repositories,
+                damage: BTreeMap::new(),
             };
-            Ok(archive.with(&stored, &keyring, &scope))
+            let archive = archive.with(&stored, &keyring, &scope);
+            Ok(archive.and_then(|it| it.with_damage(repository, &cluster)))
         });
         read.await?
+    }
+
+    fn with_damage(mut self, repository: &Repository, cluster: &str) -> Result<Self, RestoreError> {
+        let mut known = KnownDamage::new(repository);
+        for saved in self.volumes.values().filter_map(|it| Volume::of(it)?.saved) {
+            if self.repositories.contains(&saved.repository)
+                && let Some(reason) = known.of(cluster, &saved)?
+            {
+                self.damage.insert(saved.snapshot, reason);
+            }
+        }
+        Ok(self)
     }
 
     fn with(

@@ -105,7 +105,12 @@ impl Scope {
 
     /// The node that gets the volumes of `old`.
     pub(super) fn node_for<'a>(&'a self, old: &'a str) -> &'a str {
+        self.chosen_node(old).unwrap_or(old)
+    }
+
+    /// The node that `--node` names for the volumes of `old`.
+    pub(super) fn chosen_node(&self, old: &str) -> Option<&str> {
         let new = self.nodes.get(&Some(old.to_owned()));
-        new.or(self.nodes.get(&None)).map_or(old, String::as_str)
+        new.or(self.nodes.get(&None)).map(String::as_str)
     }
 }

@@ -61,6 +61,7 @@ pub enum Code {
     ClaimUnbound,
     VolumeFailed,
     NotBackedUp,
+    VolumeRestoring,
     DeviceUnavailable,
     DeviceNotPrepared,
     QuotaExceeded,
