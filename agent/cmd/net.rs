@@ -13,7 +13,7 @@ use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use pintle_datapath::observe::view::{Isolation, PolicyRow};
+use pintle_datapath::observe::view::{FlowRow, Isolation, PolicyRow};
 use pintle_datapath::observe::{Firewall, Outcome, Trace, View};
 use pintle_proto::admin::{Drop, FlowEnd, ListDropsRequest};
 use serde::Serialize;
@@ -36,7 +36,7 @@ pub(crate) enum NetCommand {
     ///
     /// The data path tracks sockets that use a Service (TCP sockets while they are open),
     /// connections from external clients and from VMs in pods, and connections of pods isolated by
-    /// NetworkPolicies. Other connections are not listed, and the oldest entries are evicted.
+    /// NetworkPolicies. Other connections are not listed, and closed ones stay until they are evicted.
     ///
     /// --follow prints a line when a connection is opened, refused or closed, with its client,
     /// destination and selected backend. It covers connections from and to pods, via a Service or
@@ -103,6 +103,13 @@ pub(crate) struct NetList {
     pub(crate) output: Output,
 }
 
+impl NetList {
+    fn matches(&self, cells: &[String]) -> bool {
+        let filter = self.filter.as_deref().unwrap_or_default();
+        cells.iter().any(|cell| cell.contains(filter))
+    }
+}
+
 /// Runs a command on the node of `instance`.
 pub(crate) async fn run(instance: &Instance, command: NetCommand) -> Result<()> {
     match command {
@@ -166,20 +173,15 @@ fn view(instance: &Instance) -> Result<View> {
 fn print<T: Serialize, const N: usize>(
     list: &NetList,
     head: [&str; N],
-    rows: Vec<T>,
+    mut rows: Vec<T>,
     cells: impl Fn(&T) -> [String; N],
 ) -> Result<()> {
-    let fits = |row: &T| {
-        let filter = list.filter.as_deref().unwrap_or_default();
-        cells(row).iter().any(|cell| cell.contains(filter))
-    };
-    let rows: Vec<T> = rows.into_iter().filter(fits).collect();
+    rows.retain(|row| list.filter.is_none() || list.matches(&cells(row)));
     if list.output == Output::Json {
         return table::print_json(&rows);
     }
-    let mut lines = vec![head.map(str::to_owned)];
-    lines.extend(rows.iter().map(cells));
-    table::print(&lines)
+    let head = std::iter::once(head.map(str::to_owned));
+    table::print_each::<N>(head.chain(rows.iter().map(&cells)))
 }
 
 fn services(view: &View, list: &NetList) -> Result<()> {
@@ -219,7 +221,7 @@ fn backends(view: &View, list: &NetList) -> Result<()> {
 
 fn flows(view: &View, list: &NetList) -> Result<()> {
     let head = ["KIND", "PROTOCOL", "FROM", "TO", "ENDPOINT", "IDLE"];
-    print(list, head, view.flows()?, |row| {
+    let cells = |row: &FlowRow| {
         let idle = row.idle_seconds.map(|seconds| format!("{seconds}s"));
         [
             row.kind.to_owned(),
@@ -229,7 +231,9 @@ fn flows(view: &View, list: &NetList) -> Result<()> {
             row.endpoint.clone(),
             idle.unwrap_or_default(),
         ]
-    })
+    };
+    let rows = view.flows(|row| list.filter.is_none() || list.matches(&cells(row)))?;
+    print(list, head, rows, cells)
 }
 
 fn policy(view: &View, list: &NetList) -> Result<()> {

@@ -98,6 +98,17 @@ impl Site {
         self.metric(&format!("pintle_net_map_{metric}"), r#"map="CONNECTIONS""#)
     }
 
+    /// The number of rows of `pintle net flows FILTER`.
+    fn flows_with(&self, filter: &str) -> usize {
+        let out = self
+            .node
+            .pintle(&["net", "flows", filter])
+            .output()
+            .unwrap();
+        assert!(out.status.success(), "{}", text(&out.stderr));
+        text(&out.stdout).lines().count() - 1
+    }
+
     fn wait_for_output(&self, args: &[&str], phrases: &[&str]) {
         let mut command = self.node.pintle(args);
         command.env("KUBECONFIG", self.node.path("kubeconfig"));
@@ -183,9 +194,24 @@ fn quiet_connections_outlive_closed_ones() {
     };
     let quiet = site.open(site.web, 4);
     site.hold(100);
+    assert_eq!(site.flows_with(&site.web.generated.to_string()), 100);
     let closed = site.flows.churn(&[site.web.generated], 12_000).unwrap();
     assert_eq!(closed, 12_000);
     site.assert_none_lost(&quiet, "after the churn");
+
+    // Closed connections are listed until they are evicted.
+    let to = format!("{} (Service default/web)", site.web.generated);
+    let listed = site.flows_with(&to);
+    assert!(listed >= 100, "{listed}");
+    assert_eq!(site.flows_with("default/none"), 0);
+    let limit = site.table("capacity") / 2;
+    site.wait_for_output(
+        &["status"],
+        &[&format!("104 of at most {limit} connections")],
+    );
+    let status = text(&site.node.pintle(&["status"]).output().unwrap().stdout);
+    let fullest = status.split_once("highest usage: ").unwrap().1;
+    assert!(!fullest.starts_with("FLOWS"), "{status}");
 }
 
 #[test]
@@ -250,6 +276,7 @@ fn the_table_grows_without_losing_a_connection() {
     site.node.up();
     site.hold(100_000);
     site.assert_none_lost(&sockets, "beyond the earlier limit");
+    assert!(site.flows_with(&site.web.generated.to_string()) >= 200_000);
     site.node.wait("the gauges show two entries each", |_| {
         (401_000..site.table("capacity")).contains(&site.table("entries"))
     });

@@ -56,6 +56,8 @@ pub struct MapUsage {
     pub entries: usize,
     /// Entries it has room for.
     pub capacity: usize,
+    /// Whether it is an LRU map, for which being full is normal.
+    pub evicts: bool,
 }
 
 /// The maps of one instance.
@@ -130,6 +132,17 @@ impl LiveMaps {
         found.or_else(kept).unwrap_or(Ipv6Addr::UNSPECIFIED).into()
     }
 
+    /// The IPv6 addresses by their aliases, for a caller of [`Self::address`] that has very many.
+    pub(super) fn aliases(&self) -> Result<foldhash::HashMap<u32, Address6>, MapsError> {
+        let kept = Tables::at(&self.bpffs_dir).clients();
+        let kept = kept.map_err(|source| unreadable(map::CLIENT_ADDRESSES, source))?;
+        let mut aliases: foldhash::HashMap<_, _> = kept.into_iter().collect();
+        for map in [map::REMOTE_ADDRESSES, map::CLIENT_ADDRESSES, map::ALIASED] {
+            aliases.extend(self.entries::<u32, Address6>(map)?);
+        }
+        Ok(aliases)
+    }
+
     /// The same of who asks for `destination`: a pod of this node is known by its address of IPv4.
     pub(super) fn address_towards(&self, wire: u32, destination: IpAddr) -> IpAddr {
         let address = self.address(wire);
@@ -201,10 +214,17 @@ impl LiveMaps {
         })
     }
 
-    /// Each direction of the connections that are translated per packet.
-    pub(super) fn flows(&self) -> Result<BTreeMap<FlowKey, Flow>, MapsError> {
-        let mut flows = BTreeMap::new();
-        let read = Tables::at(&self.bpffs_dir).each_flow(|key, flow| _ = flows.insert(key, flow));
+    /// The wanted directions of the connections that are translated per packet.
+    pub(super) fn flows(
+        &self,
+        is_wanted: impl Fn(&FlowKey) -> bool,
+    ) -> Result<foldhash::HashMap<FlowKey, Flow>, MapsError> {
+        let mut flows = foldhash::HashMap::default();
+        let read = Tables::at(&self.bpffs_dir).each_flow(|key, flow| {
+            if is_wanted(&key) {
+                flows.insert(key, flow);
+            }
+        });
         read.map_err(|source| unreadable(map::FLOWS, source))?;
         Ok(flows)
     }
@@ -219,18 +239,19 @@ impl LiveMaps {
     pub fn usage(&self) -> Result<Vec<MapUsage>, MapsError> {
         let mut found = Vec::new();
         for (map, pin) in pins::present(&self.bpffs_dir).unwrap_or_default() {
-            let read = || -> io::Result<Option<(usize, usize)>> {
+            let read = || -> io::Result<Option<(usize, Layout)>> {
                 let map = bpf::obj_get(&pin)?;
                 let layout = Layout::of(map.as_fd())?;
                 let entries = layout.fills().then(|| count(map.as_fd())).transpose()?;
-                Ok(entries.map(|entries| (entries, layout.capacity as usize)))
+                Ok(entries.map(|entries| (entries, layout)))
             };
             match read() {
                 Ok(None) => {}
-                Ok(Some((entries, capacity))) => found.push(MapUsage {
+                Ok(Some((entries, layout))) => found.push(MapUsage {
                     map,
                     entries,
-                    capacity,
+                    capacity: layout.capacity as usize,
+                    evicts: layout.evicts(),
                 }),
                 Err(source) => return Err(MapsError::Read { map, source }),
             }
@@ -243,6 +264,7 @@ impl LiveMaps {
                 map: spec.name.to_owned(),
                 entries: usage.of(Counter::Total) as usize,
                 capacity: usage.room.limit as usize,
+                evicts: false,
             });
         }
         found.sort_by(|one, other| one.map.cmp(&other.map));

@@ -3,25 +3,26 @@
 //! Watches and changes nothing: reads the pinned maps, and names what is in them by the node's own copy of
 //! the cluster, so that it works while no agent and no server runs.
 
+mod tracked;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use pintle_ebpf_abi::{
-    Backend, BackendKey, FlowKey, Frontend, FrontendKey, INSIDE, OF_POD, OUTSIDE, POD, Pod,
-    RESTRICTED, ServiceCount, Verdict, map,
+    Backend, BackendKey, Frontend, FrontendKey, OUTSIDE, Pod, RESTRICTED, ServiceCount, map,
 };
 use pintle_view::ClusterState;
 use pintle_view::checkpoint::{self, CheckpointError};
 use pintle_view::formats::{self, FormatError};
 use serde::Serialize;
 
+pub use self::tracked::FlowRow;
 use super::firewall::Firewall;
 use super::maps::{LiveMaps, MapsError};
 use super::names::{Names, PortOwner, protocol_name};
 use super::rules::{Rule, RuleSets};
 use crate::network::{Direction, Explainer, isolating};
-use crate::sys;
 
 /// Why there is nothing to see.
 #[derive(Debug, thiserror::Error)]
@@ -81,26 +82,6 @@ pub struct BackendRow {
     pub endpoint: String,
     /// The pod at that address.
     pub pod: String,
-}
-
-/// Something that the data path remembers of who talks with whom.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct FlowRow {
-    /// `socket`: a socket here and the Service it asked for; `packets`: a connection of a pod to a ClusterIP by a
-    /// socket that is not seen here, as that of a virtual machine; `outside`: one from outside; `policy`: one
-    /// of a pod with NetworkPolicies that they let pass.
-    pub kind: &'static str,
-    /// `TCP`, ….
-    pub protocol: String,
-    /// Who opened it.
-    pub from: String,
-    /// What he asked for.
-    pub to: String,
-    /// The endpoint that it goes to, where that is another address.
-    pub endpoint: String,
-    /// Seconds since the last packet, where that is known.
-    pub idle_seconds: Option<u32>,
 }
 
 /// A pod of this node and what NetworkPolicies make of it.
@@ -275,81 +256,6 @@ impl View {
             });
         }
         Ok(rows.into_iter().collect())
-    }
-
-    /// What is remembered of sockets and connections, the oldest of which are forgotten.
-    pub fn flows(&self) -> Result<Vec<FlowRow>, MapsError> {
-        let mut rows = Vec::new();
-        for (key, peer) in self.maps.peers()? {
-            rows.push(FlowRow {
-                kind: "socket",
-                protocol: protocol_name(u8::try_from(key.protocol).unwrap_or_default()),
-                from: format!("socket {}", key.cookie),
-                to: self.named(peer.address, peer.port, key.protocol),
-                endpoint: self.named(key.address, key.port, key.protocol),
-                idle_seconds: None,
-            });
-        }
-        let frontends: BTreeSet<FrontendKey> =
-            self.frontends()?.into_iter().map(|(key, _)| key).collect();
-        for (key, flow) in self.maps.flows()? {
-            let protocol = u8::try_from(key.protocol).unwrap_or_default();
-            let asked_for = [INSIDE, OUTSIDE].map(|scope| FrontendKey {
-                address: key.destination,
-                port: key.destination_port,
-                protocol,
-                scope,
-            });
-            // The other entry of a connection is the way back.
-            if asked_for.iter().any(|key| frontends.contains(key)) {
-                let is_pods = flow.flags & OF_POD != 0;
-                let name = protocol_name(protocol);
-                let protocol = u16::from(protocol);
-                rows.push(FlowRow {
-                    kind: if is_pods { "packets" } else { "outside" },
-                    protocol: name,
-                    from: self.named(key.source, key.source_port, protocol),
-                    to: self.named(key.destination, key.destination_port, protocol),
-                    endpoint: self.named(flow.destination, flow.destination_port, protocol),
-                    idle_seconds: None,
-                });
-            }
-        }
-        let now = sys::clock::monotonic_seconds().unwrap_or_default();
-        for (key, verdict) in self.maps.entries::<FlowKey, Verdict>(map::VERDICTS)? {
-            let protocol = u16::try_from(key.protocol).unwrap_or_default();
-            let pod = self.named(key.source, key.source_port, protocol);
-            let remote = self.named(key.destination, key.destination_port, protocol);
-            let (from, to) = if verdict.opener & POD != 0 {
-                (pod, remote)
-            } else {
-                (remote, pod)
-            };
-            rows.push(FlowRow {
-                kind: "policy",
-                protocol: protocol_name(u8::try_from(protocol).unwrap_or_default()),
-                from,
-                to,
-                endpoint: String::new(),
-                idle_seconds: Some(now.saturating_sub(verdict.seen)),
-            });
-        }
-        rows.sort();
-        Ok(rows)
-    }
-
-    /// Address and port, with the name of who is there.
-    fn named(&self, address: u32, port: u16, protocol: u16) -> String {
-        let (address, port) = (self.maps.address(address), u16::from_be(port));
-        let protocol = u8::try_from(protocol).unwrap_or_default();
-        let service = self.names.port(address, port, protocol);
-        let name = match (service, self.names.pod(address), self.names.node(address)) {
-            (Some(service), ..) => format!(" ({service})"),
-            (None, Some(pod), _) => format!(" (Pod {pod})"),
-            (None, None, Some(node)) => format!(" (Node {node})"),
-            (None, None, None) => String::new(),
-        };
-        format!("{}{name}", SocketAddr::new(address, port))
     }
 
     /// What NetworkPolicies make of the pods here.

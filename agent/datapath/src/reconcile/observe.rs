@@ -19,6 +19,7 @@ use crate::observe::denials::Denials;
 use crate::observe::flows::FlowReader;
 use crate::observe::names::FreshNames;
 use crate::observe::{Drops, Flows, LiveMaps, Names};
+use crate::service::tables::CONNECTIONS;
 use crate::service::{ServiceHandle, ServiceStatus, has_tcx, probe_ending};
 
 /// Drops that may wait for who follows them.
@@ -58,7 +59,8 @@ impl Observer {
             let _running = this.view.health.running(Subsystem::Maps);
             this.report_full(status).await;
         });
-        tables::start(self.bpffs_dir.clone(), self.view.clone(), supervisor);
+        let (bpffs_dir, view) = (self.bpffs_dir.clone(), self.view.clone());
+        tables::start(bpffs_dir, view, service.status(), supervisor);
     }
 
     async fn read_drops(&self) -> Result<(), Box<dyn Error + Send + Sync>> {
@@ -165,17 +167,23 @@ impl Observer {
             let degraded = |detail| check(name, CheckHealth::Degraded, detail, "");
             checks.extend(report.problem(subsystem).map(degraded));
         }
+        let usage = LiveMaps::open(&self.bpffs_dir).and_then(|maps| maps.usage());
+        let usage = usage.unwrap_or_default();
+        if report.problem(Subsystem::MapPressure).is_none()
+            && let Some(table) = usage.iter().find(|it| it.map == CONNECTIONS)
+        {
+            // Each direction has an entry.
+            let (used, limit) = (table.entries.div_ceil(2), table.capacity / 2);
+            let detail = format!("{used} of at most {limit} connections");
+            checks.push(check("connection table", CheckHealth::Ok, detail, ""));
+        }
         if let Some(shortage) = report.problem(Subsystem::Maps) {
             checks.push(check("maps", CheckHealth::Degraded, shortage, ""));
             return checks;
         }
-        let usage = LiveMaps::open(&self.bpffs_dir).and_then(|maps| maps.usage());
-        let fullest = usage.ok().and_then(|usage| {
-            let fullness = |usage: &crate::observe::maps::MapUsage| {
-                usage.entries.saturating_mul(1_000) / usage.capacity.max(1)
-            };
-            usage.into_iter().max_by_key(fullness)
-        });
+        let limited = usage.iter().filter(|it| !it.evicts);
+        let fullest =
+            limited.max_by_key(|it| it.entries.saturating_mul(1_000) / it.capacity.max(1));
         if let Some(usage) = fullest {
             let detail = format!(
                 "highest usage: {}, {} of {} entries",

@@ -40,11 +40,14 @@ pub(crate) struct Spec {
     quarters: u64,
 }
 
+/// The connection table's name in metrics.
+pub(crate) const CONNECTIONS: &str = "CONNECTIONS";
+
 /// All tables.
 pub(crate) const SPECS: &[Spec] = &[
     Spec {
         table: Table::Connections,
-        name: "CONNECTIONS",
+        name: CONNECTIONS,
         title: "connection table",
         first: 131_072,
         quarters: 16,

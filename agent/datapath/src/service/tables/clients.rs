@@ -39,6 +39,11 @@ impl Tables {
         Some(entry.ok()??.value)
     }
 
+    /// The aliases and addresses of all such clients. A data path of 0.3.0 has none.
+    pub(crate) fn clients(&self) -> Result<Vec<(u32, Address6)>, MapError> {
+        found(self.open(Table::Clients))?.map_or(Ok(Vec::new()), |table| kept(&table))
+    }
+
     /// Removes the aliases that no connection has, and enters those of connections that were adopted.
     pub(super) fn prune_clients(&self) -> Result<(), MapError> {
         if self.recent_clients()?.is_none() {

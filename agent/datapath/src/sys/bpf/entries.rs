@@ -17,6 +17,7 @@ const BPF_MAP_UPDATE_BATCH: libc::c_long = 26;
 const ARRAY: u32 = 2;
 const PER_PROCESSOR_HASH: u32 = 5;
 const PER_PROCESSOR_ARRAY: u32 = 6;
+const LRU: u32 = 9;
 const PER_PROCESSOR_LRU: u32 = 10;
 const ARRAY_OF_MAPS: u32 = 12;
 /// Entries asked for at once, at first, and bytes that they may take.
@@ -68,6 +69,11 @@ impl Layout {
             stride,
             processors,
         })
+    }
+
+    /// Whether a new entry evicts an old one when the map is full.
+    pub(crate) fn evicts(&self) -> bool {
+        [LRU, PER_PROCESSOR_LRU].contains(&self.kind)
     }
 
     /// Whether the map has entries that come and go: an array always has all, and a buffer none.
