@@ -135,6 +135,9 @@ fn node_ports_are_served_on_every_link_that_is_not_excluded() {
 #[test]
 #[ignore = "full: starts a server three times, and waits for closed ports"]
 fn a_banned_client_loses_node_ports_and_host_ports_only_with_the_setting() {
+    const BY_PORT: &str = "table inet ban { chain c { type filter hook forward priority 0; \
+        meta l4proto tcp ct original proto-dst 30080 drop; }; }";
+    const IN_INPUT: &str = "table inet input { chain c { type filter hook input priority 0; ip saddr 198.18.0.9 drop; }; }";
     const BAN: &str = "table inet ban { chain c { type filter hook forward priority 0; ip saddr 198.18.0.9 drop; }; }";
     let Some(lan) = lan() else { return };
     let base = format!("{DUAL_STACK}\nbind: 198.18.0.1");
@@ -170,10 +173,17 @@ fn a_banned_client_loses_node_ports_and_host_ports_only_with_the_setting() {
     restart(&mut server, &format!("{base}\nhostFirewall: enforce"));
     wait_all(&server, wait_closed);
     server.wait("the check to name the setting's effect", |server| {
-        status(server).contains("load balancers pass the host's rules")
+        status(server)
+            .contains("pass the host's rules in the prerouting and forward hooks, but not in input")
     });
     nft(&server, "flush ruleset");
+    nft(&server, IN_INPUT);
     wait_all(&server, wait_served);
+    nft(&server, "delete table inet input");
+
+    nft(&server, BY_PORT);
+    wait_closed(&server, &client, "198.18.0.1", 30080);
+    wait_served(&server, &client, "198.18.0.1", 8080);
 
     nft(&server, BAN);
     wait_all(&server, wait_closed);

@@ -36,9 +36,29 @@ fn pod_traffic_reaches_a_node_at_its_external_ip() {
     let Some(lan) = lan() else { return };
     let nodes = nodes(&lan, "nodeExternalIp: 198.19.2.2");
     assert!(nodes[0].kubectl("get nodes -o wide").contains("198.19.2.2"));
+    status_says(&nodes[1], "ExternalIP 198.19.2.2");
     for node in &nodes {
         status_says(node, "verified: 1 over VXLAN");
     }
+}
+
+#[test]
+#[ignore = "full: starts two nodes, and one of them again"]
+fn status_names_an_external_ip_of_another_node_until_it_is_removed() {
+    let Some(lan) = lan() else { return };
+    let [server, mut worker] = nodes(&lan, "nodeExternalIp: 198.18.0.1");
+    for node in [&server, &worker] {
+        status_says(node, "of node node2 is the InternalIP of node server1");
+    }
+    worker.signal(Signal::SIGTERM);
+    worker.enter();
+    worker.configure("");
+    worker.start_command(worker.agent_command(&["--reconfigure"]));
+    server.enter();
+    server.wait("the ExternalIP is gone", |it| {
+        !it.field("node/node2", "{.status.addresses}")
+            .contains("ExternalIP")
+    });
 }
 
 #[test]

@@ -427,7 +427,7 @@ impl Firewall {
 /// Goes by the table in the kernel, since the config file may have changed since the agent started.
 fn external_clients(instance_id: &str) -> &'static str {
     if external::listing(&external::table_name(instance_id), false).is_some() {
-        "new connections to NodePorts, host ports and load balancers pass the host's rules"
+        "new connections to NodePorts, host ports and load balancers pass the host's rules in the prerouting and forward hooks, but not in input, where fail2ban and ufw ban by default"
     } else {
         BYPASS
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
 use pintle_kube_types::cidr::IpNet;
+use pintle_kube_types::nat::external_ip;
 use pintle_proto::admin::{Check, Health};
 use pintle_supervisor::Supervisor;
 use pintle_util::error::chain;
@@ -186,6 +187,8 @@ fn node_ip(net: &Networking, links: &HostLinks) -> Option<Check> {
             None => return unreachable(format!("no interface has {ip}")),
         }
     }
+    let external = net.view.state.node().and_then(|it| external_ip(&it));
+    found.extend(external.map(|it| format!("ExternalIP {it}")));
     Some(check("node", NAME, Health::Ok, found.join(", "), ""))
 }
 

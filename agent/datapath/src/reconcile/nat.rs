@@ -1,7 +1,8 @@
 //! Nodes behind NAT: which address of a peer this node sends to, and the check that names NAT when pod traffic fails.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 use pintle_kube_types::nat::{external_ip, observed};
@@ -10,7 +11,7 @@ use pintle_view::health;
 
 use super::{Networking, wireguard};
 use crate::links::HostLinks;
-use crate::network::PeerRoute;
+use crate::network::{PeerRoute, internal_ips};
 
 /// Nodes that the check names.
 const NAMED: usize = 5;
@@ -51,8 +52,35 @@ pub(super) fn admitted(net: &Networking) -> BTreeSet<IpAddr> {
         .collect()
 }
 
-/// `None` unless a path has failed, and a server saw one of its ends connect from an address that it does not report.
+/// `None` while nothing is wrong.
 pub(super) fn check(net: &Networking) -> Option<Check> {
+    let mut nodes = Vec::from_iter(net.view.state.node());
+    nodes.extend(net.view.state.peers().iter().cloned());
+    misdirected(&nodes).or_else(|| unstated(net))
+}
+
+/// Names the ExternalIPs that are another node's InternalIP. Third nodes still send there, since otherwise a node
+/// could cut another off by reporting its address.
+fn misdirected(nodes: &[Arc<Node>]) -> Option<Check> {
+    let mut owners = BTreeMap::new();
+    for node in nodes {
+        owners.extend(internal_ips(node).into_iter().map(|it| (it, name(node))));
+    }
+    let found = nodes.iter().filter_map(|node| {
+        let address = IpAddr::V4(external_ip(node)?);
+        let owner = owners.get(&address)?;
+        (!internal_ips(node).contains(&address)).then(|| {
+            let node = name(node);
+            format!("the ExternalIP {address} of node {node} is the InternalIP of node {owner}, so tunnel traffic sent there does not reach {node}")
+        })
+    });
+    let detail = found.take(NAMED).collect::<Vec<_>>().join("; ");
+    let hint = "correct that node's nodeExternalIp, or remove it and start the node once with --reconfigure (docs/networking.md)";
+    (!detail.is_empty()).then(|| health::check("data path", "NAT", Health::Degraded, detail, hint))
+}
+
+/// `None` unless a path has failed, and a server saw one of its ends connect from an address that it does not report.
+fn unstated(net: &Networking) -> Option<Check> {
     let paths = net.paths.all();
     let failed = paths.iter().filter(|it| it.is_up == Some(false));
     let failed: BTreeSet<&str> = failed.map(|it| it.path.node.as_str()).collect();
@@ -79,4 +107,32 @@ pub(super) fn check(net: &Networking) -> Option<Check> {
 
 fn name(node: &Node) -> &str {
     node.metadata.name.as_deref().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_external_ip_that_is_another_nodes_internal_ip_is_reported() {
+        let node = |name: &str, internal: &str, external: &str| -> Arc<Node> {
+            let node = json!({"metadata": {"name": name}, "status": {"addresses": [
+                {"type": "InternalIP", "address": internal}, {"type": "ExternalIP", "address": external}]}});
+            Arc::new(serde_json::from_value(node).unwrap())
+        };
+        let check = |external| {
+            misdirected(&[
+                node("a", "192.0.2.1", "203.0.113.1"),
+                node("b", "192.0.2.2", external),
+            ])
+        };
+        for external in ["203.0.113.1", "203.0.113.2", "192.0.2.2"] {
+            assert_eq!(check(external), None, "{external}");
+        }
+        let detail = check("192.0.2.1").unwrap().detail;
+        let expected = "192.0.2.1 of node b is the InternalIP of node a";
+        assert!(detail.contains(expected), "{detail}");
+    }
 }
