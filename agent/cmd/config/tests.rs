@@ -153,6 +153,40 @@ fn bin_packing_is_a_setting() {
 }
 
 #[test]
+fn the_flag_and_the_file_take_address_ranges() {
+    const FLAG: &str = "--load-balancer-range";
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let from_file = |entries: &str| {
+        std::fs::write(&file, format!("loadBalancerRanges: [{entries}]")).unwrap();
+        resolve(&["--config", file.path().to_str().unwrap()])
+    };
+    for settings in [
+        resolve(&[FLAG, "192.0.2.8-192.0.2.10", FLAG, "192.0.2.64/28"]),
+        from_file("192.0.2.8 - 192.0.2.10, 192.0.2.64/28"),
+    ] {
+        let settings = settings.unwrap();
+        let cidrs: Vec<_> = settings
+            .load_balancer_ranges()
+            .map(|it| it.to_string())
+            .collect();
+        assert_eq!(cidrs, ["192.0.2.8/31", "192.0.2.10/32", "192.0.2.64/28"]);
+    }
+    for invalid in [
+        "192.0.2.9-192.0.2.8",
+        "192.0.2.8-2001:db8::1",
+        "192.0.2.8-10",
+    ] {
+        let of_flag = Cli::try_parse_from(["pintle", "up", FLAG, invalid]).unwrap_err();
+        for error in [
+            of_flag.to_string(),
+            from_file(invalid).unwrap_err().to_string(),
+        ] {
+            assert!(error.contains("invalid address range"), "{error}");
+        }
+    }
+}
+
+#[test]
 fn patience_with_nodes_is_a_setting() {
     let dir = tempfile::tempdir().expect("a folder");
     let file = dir.path().join("config.yaml");

@@ -12,7 +12,7 @@ use pintle_api::table::format::first_three;
 use pintle_kube_codec::Codec;
 use pintle_kube_types::announce::Report;
 use pintle_kube_types::cluster_config::{API_ADDRESS, GROUP, NAME, PLURAL, RANGES, Spec};
-use pintle_kube_types::dns_rules::{self, DnsRules};
+use pintle_kube_types::dns_rules::{self, DnsRules, Pattern};
 use pintle_kube_types::external::{self, API_SERVICE, Reserved};
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::{Object, Status, bgp, cidr, cluster_dns, node_features};
@@ -25,6 +25,7 @@ pub(crate) struct ClusterConfig {
     cidrs: Vec<IpNet>,
     /// The address of cluster DNS.
     dns: Option<IpAddr>,
+    domain: String,
 }
 
 #[async_trait]
@@ -75,8 +76,15 @@ impl Plugin for ClusterConfig {
         for (taken, owner) in self.taken(api_address)? {
             let mut added = after.iter().filter(|range| !before.contains(range));
             if let Some(range) = added.find(|range| cidr::overlaps(**range, taken)) {
-                let why =
-                    format!("spec.{RANGES}: {range} overlaps {taken}, which belongs to {owner}");
+                let range = as_written(*range, &after);
+                let why = if cidr::size(taken) == 1 {
+                    format!(
+                        "spec.{RANGES}: {range} contains {}, an address of {owner}",
+                        taken.addr()
+                    )
+                } else {
+                    format!("spec.{RANGES}: {range} overlaps {taken}, which belongs to {owner}")
+                };
                 return Err(review.refuse(new, &why));
             }
         }
@@ -89,6 +97,37 @@ fn address(value: &Value) -> Option<IpAddr> {
     text(value).parse().ok()
 }
 
+/// `FIRST-LAST` for a CIDR that adjoins its neighbours in the list, since such a range has been expanded by now.
+fn as_written(net: IpNet, list: &[IpNet]) -> String {
+    let adjoins = |one: &IpNet, next: &IpNet| match (one.broadcast(), next.network()) {
+        (IpAddr::V4(last), IpAddr::V4(first)) => {
+            last.to_bits().checked_add(1) == Some(first.to_bits())
+        }
+        (IpAddr::V6(last), IpAddr::V6(first)) => {
+            last.to_bits().checked_add(1) == Some(first.to_bits())
+        }
+        _ => false,
+    };
+    match list.chunk_by(adjoins).find(|run| run.contains(&net)) {
+        Some([first, .., last]) => format!("{}-{}", first.network(), last.broadcast()),
+        _ => net.to_string(),
+    }
+}
+
+/// Whether a host or a stub domain has the name.
+fn is_covered(rules: &DnsRules, name: &str) -> bool {
+    let is_below = |domain: &str| {
+        name.strip_suffix(domain)
+            .is_some_and(|it| it.ends_with('.'))
+    };
+    let hosts = rules.hosts.iter().flat_map(|it| &it.hostnames);
+    let stubs = rules.stub_domains.iter().map(|it| &it.domain);
+    let mut hosts = hosts.filter_map(|it| Pattern::parse(it));
+    let mut stubs = stubs.filter_map(|it| Pattern::parse(it));
+    hosts.any(|it| it.name == name || it.is_wildcard && is_below(&it.name))
+        || stubs.any(|it| it.name == name || is_below(&it.name))
+}
+
 impl ClusterConfig {
     pub(crate) fn new(lister: &Lister, config: &ApiConfig) -> Self {
         let reserved = Reserved::of_cidrs(&config.pod_cidr, &config.service_cidr);
@@ -96,7 +135,32 @@ impl ClusterConfig {
             lister: lister.clone(),
             cidrs: reserved.cidrs,
             dns: reserved.dns,
+            domain: config.cluster_domain.clone(),
         }
+    }
+
+    /// Warns of the first rewrite to a name that would need a pod's search domains. An upstream may still know it.
+    fn unqualified(&self, rules: &DnsRules) -> Result<Option<String>, Status> {
+        for (index, rewrite) in rules.rewrites.iter().enumerate() {
+            let Some(Pattern { name, .. }) = Pattern::parse(&rewrite.to) else {
+                continue;
+            };
+            let is_short = match name.split('.').collect::<Vec<_>>()[..] {
+                [_] | [.., "svc" | "pod"] => true,
+                [.., service, namespace] => self
+                    .lister
+                    .get("", "services", Some(namespace), service)?
+                    .is_some(),
+                [] => false,
+            };
+            if is_short && !name.ends_with(&self.domain) && !is_covered(rules, &name) {
+                return Ok(Some(format!(
+                    "spec.dns.rewrites[{index}].to: {} is resolved without search domains; for a Service, write NAME.NAMESPACE.svc.{}",
+                    rewrite.to, self.domain
+                )));
+            }
+        }
+        Ok(None)
     }
 
     /// Refuses a forwarding loop, and names the nodes that would ignore the rules.
@@ -115,6 +179,7 @@ impl ClusterConfig {
                 return Err(review.refuse(new, &why));
             }
         }
+        review.warnings.extend(self.unqualified(rules)?);
         let mut outdated = Vec::new();
         for node in self.lister.list_decoded("", "nodes", None)? {
             let typed = Node::from_json(&node.to_vec()).map_err(Status::internal_error)?;

@@ -34,8 +34,14 @@ async fn invalid_settings_other_names_and_deletion_are_refused() {
         ("loadBalancerRanges: [192.0.2.241/28]", "without host bits"),
         ("loadBalancerRanges: ['fe80::/120']", "link-local"),
         ("loadBalancerRanges: [10.0.0.0/8]", "pods and ClusterIPs"),
-        ("loadBalancerRanges: [192.0.2.0/24]", "node n1"),
-        ("loadBalancerRanges: [192.0.2.5-192.0.2.9]", "node n1"),
+        (
+            "loadBalancerRanges: [192.0.2.0/24]",
+            "192.0.2.0/24 contains",
+        ),
+        (
+            "loadBalancerRanges: [192.0.2.1/32, 192.0.2.5-192.0.2.20, 192.0.2.64/28]",
+            " 192.0.2.5-192.0.2.20 contains 192.0.2.7, an address of node n1",
+        ),
         ("loadBalancerRanges: [192.0.2.9-192.0.2.8]", "ascending"),
         ("dns: {hosts: [{ip: nas, hostnames: [a]}]}", "hosts[0].ip"),
         ("dns: {hosts: [{ip: '::1'}]}", "at least one hostname"),
@@ -129,6 +135,34 @@ async fn dns_rules_are_stored_with_a_warning_of_nodes_that_ignore_them() {
         warning.contains("until they are upgraded: old"),
         "{warning}"
     );
+}
+
+#[tokio::test]
+async fn a_rewrite_to_a_name_that_needs_search_domains_gets_a_warning() {
+    let api = start().await;
+    let web = json!({"metadata": {"name": "web"}, "spec": {"ports": [{"port": 80}]}});
+    api.create(SERVICES, web).await;
+    for (to, is_short) in [
+        ("w0.default.svc", true),
+        ("*.Default.svc.", true),
+        ("web.default", true),
+        ("web", true),
+        ("web.default.svc.cluster.local", false),
+        ("example.com", false),
+        ("nas", false),
+        ("db.corp.svc", false),
+    ] {
+        let spec = json!({"dns": {
+            "hosts": [{"ip": "192.0.2.7", "hostnames": ["nas"]}],
+            "stubDomains": [{"domain": "corp.svc", "nameservers": ["192.0.2.53"]}],
+            "rewrites": [{"from": "*.test", "to": to}],
+        }});
+        let answer = set(&api, &spec.to_string()).await;
+        assert_eq!(answer.code, 200, "{}", answer.body);
+        let warning = answer.headers.get("warning").map(|it| it.to_str().unwrap());
+        let advises = warning.map(|it| it.contains(to) && it.contains(".svc.cluster.local"));
+        assert_eq!(advises, is_short.then_some(true), "{to}: {warning:?}");
+    }
 }
 
 #[tokio::test]

@@ -93,7 +93,7 @@ fn dns_schema() -> Value {
     });
     let rewrite = json!({
         "from": string("The name in the query. *.example.com stands for all names below example.com."),
-        "to": string("The name to resolve. A leading * stands for what the * in from matched."),
+        "to": string("The fully qualified name to resolve. A leading * stands for what the * in from matched."),
     });
     let rules = json!({
         "hosts": list("Names with fixed addresses.", &object("An address and its names.", &host)),
