@@ -41,11 +41,10 @@ impl LazyQueue {
         self.used.cancel();
     }
 
-    /// Completes when there is work, and the caches of pods and claims are filled.
-    fn ready(&self, host: &Host) -> impl Future<Output = ()> + use<> {
-        let (used, client) = (self.used.clone(), host.client(ACCOUNT));
+    /// Completes when the caches of pods and claims are filled.
+    fn ready(host: &Host) -> impl Future<Output = ()> + use<> {
+        let client = host.client(ACCOUNT);
         async move {
-            used.cancelled().await;
             client.informer::<Pod>().synced().await;
             client.informer::<ResourceClaim>().synced().await;
         }

@@ -87,8 +87,9 @@ impl Reservations {
                 this.queue.add(key);
             }
         });
-        let (ready, pods) = (this.queue.ready(host), this.pods.clone());
-        host.work(&this, &this.queue.keys, WORKERS, async move {
+        let (ready, pods) = (LazyQueue::ready(host), this.pods.clone());
+        let needed = this.queue.used.clone();
+        host.work_once_needed(&this, &this.queue.keys, WORKERS, needed, async move {
             ready.await;
             pods.add_index(BY_CLAIM, needed_keys);
         });

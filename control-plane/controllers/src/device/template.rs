@@ -122,8 +122,8 @@ impl Templates {
                 }
             }
         });
-        let (ready, sources) = (queue.ready(host), this.sources.clone());
-        host.work(&this, &queue.keys, WORKERS, async move {
+        let (ready, sources) = (LazyQueue::ready(host), this.sources.clone());
+        host.work_once_needed(&this, &queue.keys, WORKERS, queue.used, async move {
             ready.await;
             sources.synced().await;
         });

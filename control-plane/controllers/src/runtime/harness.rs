@@ -217,8 +217,22 @@ impl Host {
         workers: usize,
         ready: impl Future<Output = ()> + Send + 'static,
     ) {
-        let reconciler = Arc::clone(reconciler);
-        self.start_workers(R::NAME, reconciler, queue.clone(), workers, Box::pin(ready));
+        let needed = CancellationToken::new();
+        needed.cancel();
+        self.work_once_needed(reconciler, queue, workers, needed, ready);
+    }
+
+    /// As [`Self::work`], but only once `needed` is cancelled. Waiting for that is no stall, as waiting for `ready` is.
+    pub(crate) fn work_once_needed<R: Reconcile>(
+        &mut self,
+        reconciler: &Arc<R>,
+        queue: &WorkQueue,
+        workers: usize,
+        needed: CancellationToken,
+        ready: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let (reconciler, ready) = (Arc::clone(reconciler), Box::pin(ready));
+        self.start_workers(R::NAME, reconciler, queue.clone(), workers, needed, ready);
     }
 
     fn start_workers(
@@ -227,6 +241,7 @@ impl Host {
         reconciler: Arc<dyn DynReconcile>,
         queue: WorkQueue,
         workers: usize,
+        needed: CancellationToken,
         ready: BoxFuture<'static, ()>,
     ) {
         let failed = queue.clone();
@@ -240,9 +255,16 @@ impl Host {
             .supervisor
             .component(format!("server/controllers/{name}"));
         component.graceful().restart(move || {
-            let (shutdown, ready) = (shutdown.clone(), ready.clone());
+            let (shutdown, needed, ready) = (shutdown.clone(), needed.clone(), ready.clone());
             let (reconciler, queue) = (Arc::clone(&reconciler), queue.clone());
             async move {
+                if shutdown
+                    .run_until_cancelled(needed.cancelled())
+                    .await
+                    .is_none()
+                {
+                    return;
+                }
                 let syncing = busy();
                 if shutdown.run_until_cancelled(ready).await.is_none() {
                     return;

@@ -25,6 +25,39 @@ async fn before_the_retry(cluster: &Cluster, what: &str, test: impl Fn() -> bool
     wait.await.expect(what);
 }
 
+#[tokio::test]
+async fn no_controller_of_an_idle_cluster_counts_as_stalled() {
+    use pintle_supervisor::{Health, STALL_TIMEOUT};
+
+    let mut cluster = Cluster::start().await;
+    cluster.controllers.cancel();
+    let config = ControllersConfig::new(cluster.client.clone(), "10.244.0.0/16", "PEM");
+    let (components, stop) = (config.components.clone(), cluster.stop.clone());
+    let controllers = async move { pintle_controllers::run(config, stop).await.unwrap() };
+    cluster.tasks.spawn(controllers);
+    while components.reports().is_empty() {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    tokio::time::pause();
+    tokio::time::advance(2 * STALL_TIMEOUT).await;
+    tokio::time::resume();
+    let stalled = || {
+        let mut reports = components.reports();
+        reports.retain(|it| matches!(it.health, Health::Stalled(_)));
+        reports
+    };
+    // One that was working during the jump recovers with its next step.
+    for _ in 0..300 {
+        if stalled().is_empty() {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    assert!(stalled().is_empty(), "{:?}", stalled());
+    cluster.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refused_workload_follows_its_service_account_class_and_quota() {
     let cluster = Cluster::start().await;
