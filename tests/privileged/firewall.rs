@@ -70,6 +70,8 @@ fn a_blocking_chain_is_named_and_a_flushed_table_comes_back() {
     node.kubectl("exec client -- nslookup kubernetes.default.svc.cluster.local kube-dns.kube-system.svc.cluster.local");
 
     assert!(!node.log().contains("restored what"), "{}", node.log());
+    // People save their firewall this way.
+    shell("nft list ruleset | sed -n '/^table ip pintle/,/^}/p' | unshare --net nft -f -");
     shell("nft flush ruleset");
     node.wait("the table and its Event", |node| {
         shell("nft list ruleset").contains("masquerade")

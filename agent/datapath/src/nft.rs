@@ -11,7 +11,7 @@
 //!     ip daddr @nodes accept                only with WireGuard
 //!     ip saddr <pod_cidr> tcp sport < 32768 tcp dport >= 61000 tcp flags & ack != 0 accept
 //!     ip saddr <pod_cidr> ip daddr != <cluster_cidr> ip daddr != 224.0.0.0/4 \
-//!       th sport >= 1024 masquerade to :1024-60999 fully-random
+//!       tcp sport >= 1024 masquerade to :1024-60999 fully-random      and the same for UDP
 //!     ip saddr <pod_cidr> ip daddr != <cluster_cidr> ip daddr != 224.0.0.0/4 masquerade fully-random
 //!   }
 //!   chain wireguard {                       only with WireGuard
@@ -67,6 +67,8 @@ const SMALL_BATCH: usize = 1 << 16;
 const IPV4: u8 = 2;
 const IPV6: u8 = 10;
 const UNSPECIFIED: u8 = 0;
+const TCP: u8 = 6;
+const UDP: u8 = 17;
 
 const CHAIN: &str = "postrouting";
 const HOOK_POSTROUTING: u32 = 4;
@@ -119,7 +121,8 @@ pub(crate) fn install<A: Address>(
         });
     });
     // Who has a port below keeps one there, as NFS servers want it.
-    for is_usual in [true, false] {
+    // Without a protocol, `nft` could not load its own listing of a rule with ports.
+    for protocol in [Some(TCP), Some(UDP), None] {
         batch.message(NEW_RULE, NLM_F_CREATE | NLM_F_APPEND, |rule| {
             rule.string(1, name);
             rule.string(2, CHAIN);
@@ -127,7 +130,8 @@ pub(crate) fn install<A: Address>(
                 list.compare(layout.source, EQUAL, pods);
                 list.compare(layout.destination, NOT_EQUAL, cluster);
                 list.compare(layout.destination, NOT_EQUAL, multicast);
-                if is_usual {
+                if let Some(protocol) = protocol {
+                    list.require_protocol(protocol);
                     list.masquerade_usual();
                 } else {
                     list.expression("masq", |masquerade| masquerade.word(1, FULLY_RANDOM));
@@ -153,9 +157,9 @@ pub(crate) fn remove<A: Address>(name: &str) -> io::Result<()> {
 /// `None` if they are not as many as [`install`] makes, or cannot be listed.
 pub(crate) fn listing<A: Address>(name: &str, exempt: &[IpAddr]) -> Option<Vec<u8>> {
     let (chains, rules) = if of_family::<A>(exempt).is_empty() {
-        (1, 3)
+        (1, 4)
     } else {
-        (2, 5)
+        (2, 6)
     };
     list_table(Layout::of::<A>().family, name, chains, rules)
 }
@@ -450,14 +454,8 @@ impl Attributes {
 
     /// Accepts TCP segments from a server's port to one of the BPF programs' SNAT ports, unless they open a connection.
     fn accept_forwarded_replies(&mut self) {
-        const META_L4PROTO: u32 = 16;
-        const TCP: u8 = 6;
         const ACK: u8 = 0x10;
-        self.expression("meta", |meta| {
-            meta.word(1, REGISTER);
-            meta.word(2, META_L4PROTO);
-        });
-        self.require(EQUAL, &[TCP]);
+        self.require_protocol(TCP);
         self.load(TRANSPORT_HEADER, 0, 2);
         self.require(BELOW, &FIRST_EPHEMERAL_PORT.to_be_bytes());
         self.load(TRANSPORT_HEADER, 2, 2);
@@ -466,6 +464,15 @@ impl Attributes {
         self.mask(1, &[ACK]);
         self.require(NOT_EQUAL, &[0]);
         self.verdict(ACCEPT);
+    }
+
+    fn require_protocol(&mut self, protocol: u8) {
+        const META_L4PROTO: u32 = 16;
+        self.expression("meta", |meta| {
+            meta.word(1, REGISTER);
+            meta.word(2, META_L4PROTO);
+        });
+        self.require(EQUAL, &[protocol]);
     }
 
     /// Ends the rule unless the output link is of a type that gets no BPF programs, such as InfiniBand.

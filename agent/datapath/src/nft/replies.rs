@@ -116,17 +116,11 @@ pub(crate) fn install(pod_ip: IpAddr, cidrs: &[IpNet]) -> io::Result<()> {
 }
 
 fn udp_rule(batch: &mut Batch, chain: &str, fill: impl FnOnce(&mut Attributes)) {
-    const META_L4PROTO: u32 = 16;
-    const UDP: u8 = 17;
     batch.message(NEW_RULE, NLM_F_CREATE | NLM_F_APPEND, |rule| {
         rule.string(1, TABLE);
         rule.string(2, chain);
         rule.nested(4, |list| {
-            list.expression("meta", |meta| {
-                meta.word(1, REGISTER);
-                meta.word(2, META_L4PROTO);
-            });
-            list.require(EQUAL, &[UDP]);
+            list.require_protocol(super::UDP);
             fill(list);
         });
     });
