@@ -18,7 +18,7 @@ use pintle_ebpf_abi::{
 };
 
 use crate::flows::{self, ends, now, ports};
-use crate::ip::{FIN, IPPROTO_TCP, RST, SYN};
+use crate::ip::{FIN, IPPROTO_TCP, PSH, RST, SYN};
 use crate::policy::established::update_policy_flow;
 use crate::table::{self, Share, seconds};
 use crate::{alias, maps};
@@ -27,8 +27,8 @@ use crate::{alias, maps};
 const RENEWAL: u32 = 7;
 /// so each is longer by this many seconds.
 const SLACK: u32 = 10;
-/// The timeout of a TCP connection after one FIN, or of which one direction bypasses this node. It lasts until the
-/// first keepalive (RFC 5382, REQ-5).
+/// The timeout of a TCP connection after one FIN, with unacknowledged data, or of which one direction bypasses this
+/// node. It lasts until the first keepalive (RFC 5382, REQ-5).
 pub(crate) const PARTIAL_TIMEOUT: u32 = 7_800;
 /// `nf_conntrack_udp_timeout`, for one request and its reply.
 pub(crate) const UDP_TIMEOUT: u32 = 30;
@@ -190,6 +190,10 @@ pub extern "C" fn note_established(ends: u64, ports: u64, flags: u32) -> u32 {
             Some(other) if other.flags & ESTABLISHED != 0 => {
                 is_closed |= state & other.flags & FINISHED != 0;
                 state |= other.flags;
+                // A sender gives up on a vanished peer without a FIN or RST. A live peer's ACK renews the timeout.
+                if flags & PSH != 0 && period().wrapping_sub(other.flags >> LAST) > 1 {
+                    state |= FINISHED;
+                }
             }
             // The LRU entries take over, if they are still there.
             _ => defer(Change::Evict, key),

@@ -41,7 +41,7 @@ struct Pending {
 static PENDING: LruHashMap<u32, Pending> = LruHashMap::pinned(2_048, 0);
 
 #[inline(always)]
-fn is_enabled() -> bool {
+pub(crate) fn is_enabled() -> bool {
     // SAFETY: it is a static. Volatile, because the agent sets it before the program is loaded.
     unsafe { (&raw const HOST_FIREWALL).read_volatile() != 0 }
 }

@@ -26,7 +26,7 @@ use crate::established::{Change, defer};
 use crate::ip::{FIN, IPPROTO_TCP, RST, SYN, opens};
 use crate::maps::{self, Asker};
 use crate::ports::{is_foreign, is_free};
-use crate::{choice, established, events, table};
+use crate::{choice, established, events, firewall, table};
 
 /// The lowest port for SNAT.
 const LOWEST_PORT: u16 = 1_024;
@@ -136,6 +136,14 @@ pub extern "C" fn note_packet(ends: u64, ports: u64, whose: u32, flags: u32) -> 
             None => 0,
         }
     };
+    // After such a silence a datagram opens a new flow, which has to pass the host's firewall.
+    if firewall::is_enabled()
+        && !is_tcp
+        && is_silent(flow, key.protocol, 0)
+        && (other >> LAST == 0 || silence_of(other) > IDLE)
+    {
+        return 0;
+    }
     let is_unanswered = |flags| flags & (OPENING | SEEN) == OPENING;
     if flags & (SYN | RST) == 0
         && is_unanswered(flow.flags)
@@ -560,7 +568,7 @@ fn is_over(key: &FlowKey, reply: &Flow, attempt: u32) -> bool {
 /// Whether nothing went by for a while after what may have been the last packet.
 #[inline(always)]
 fn is_silent(flow: &Flow, protocol: u32, attempt: u32) -> bool {
-    let silence = now().wrapping_sub(flow.flags >> LAST) & (u32::MAX >> LAST);
+    let silence = silence_of(flow.flags);
     let timeout = if attempt >= IDLE_ATTEMPTS && is_closed(flow, protocol) {
         LINGER
     } else if attempt >= CLOSED_ATTEMPTS {
@@ -569,6 +577,12 @@ fn is_silent(flow: &Flow, protocol: u32, attempt: u32) -> bool {
         IDLE
     };
     !flow.goes_on() && silence > timeout
+}
+
+/// Ticks since the time in these flags.
+#[inline(always)]
+fn silence_of(flags: u32) -> u32 {
+    now().wrapping_sub(flags >> LAST) & (u32::MAX >> LAST)
 }
 
 /// Ticks of the monotonic clock, as far as there is room for them, and never 0.

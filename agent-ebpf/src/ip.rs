@@ -21,6 +21,7 @@ pub(crate) const IP_SOURCE: usize = 12;
 pub(crate) const FIN: u8 = 0x01;
 pub(crate) const SYN: u8 = 0x02;
 pub(crate) const RST: u8 = 0x04;
+pub(crate) const PSH: u8 = 0x08;
 pub(crate) const ACK: u8 = 0x10;
 /// Bits of [`Header::fragment`] that say where in the datagram it belongs; none in the first one.
 pub(crate) const OFFSET: u16 = 0x1fff_u16.to_be();

@@ -313,7 +313,9 @@ fn tell<const K: u8>(sock: &Sock<'_, K>, key: &FrontendKey, owner: u32, backend:
 pub(crate) fn release(ctx: &SockContext) {
     // SAFETY: the helper takes this context too.
     let cookie = unsafe { bpf_get_socket_cookie(ctx.as_ptr()) };
-    state::release(cookie, |connection| {
+    // SAFETY: the context is valid for the whole program.
+    let protocol = unsafe { (&raw const (*ctx.sock).protocol).read_volatile() };
+    state::release(cookie, protocol, |connection| {
         // A UDP socket's is tracked for the agent, and counts as a connection only for a Service that counts them.
         let is_told = connection.protocol == IPPROTO_TCP as u16 || connection.flags & COUNTED != 0;
         if is_told && events::are_followed() {

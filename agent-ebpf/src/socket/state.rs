@@ -279,7 +279,7 @@ pub(super) extern "C" fn frontend_of(cookie: u64, backend: u64, protocol: u32) -
 
 /// Removes all that belongs to a socket. `ended` is called with its connection.
 #[inline(always)]
-pub(super) fn release(cookie: u64, ended: impl Fn(&Connection)) {
+pub(super) fn release(cookie: u64, protocol: u32, ended: impl Fn(&Connection)) {
     let end = |connection: &Connection| {
         ended(connection);
         if connection.protocol == u16::from(IPPROTO_UDP) {
@@ -297,6 +297,9 @@ pub(super) fn release(cookie: u64, ended: impl Fn(&Connection)) {
         end(connection);
         close_in_table(cookie);
     });
+    if protocol == u32::from(IPPROTO_TCP) {
+        return;
+    }
     let Some(head) = get::<SocketEntry>(cookie, 0, HEAD) else {
         return;
     };

@@ -106,9 +106,9 @@ fn send_on(ctx: &mut XdpContext, back: Back) -> Option<u32> {
             if flags & LIMITS != 0 {
                 return None;
             }
-            translate::<TCP_WORDS>(ctx, &key, TCP_CHECKSUM, back)
+            translate::<TCP_WORDS>(ctx, &key, flags, TCP_CHECKSUM, back)
         }
-        IPPROTO_UDP => translate::<UDP_WORDS>(ctx, &key, UDP_CHECKSUM, back),
+        IPPROTO_UDP => translate::<UDP_WORDS>(ctx, &key, 0, UDP_CHECKSUM, back),
         _ => None,
     }
 }
@@ -117,10 +117,11 @@ fn send_on(ctx: &mut XdpContext, back: Back) -> Option<u32> {
 fn translate<const COUNT: usize>(
     ctx: &mut XdpContext,
     key: &FlowKey,
+    flags: u8,
     checksum: usize,
     back: Back,
 ) -> Option<u32> {
-    let way = way::find(ctx, key)?;
+    let way = way::find(ctx, key, flags)?;
     let mut flow = way.flow;
     if flow.flags & UNTOUCHED != 0 {
         flow.destination = key.destination;

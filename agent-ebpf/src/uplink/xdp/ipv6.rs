@@ -44,15 +44,20 @@ pub(super) fn send_on(ctx: &mut XdpContext, back: Back) -> Option<u32> {
             if flags & LIMITS != 0 {
                 return None;
             }
-            translate::<TCP_WORDS>(ctx, TCP_CHECKSUM, back)
+            translate::<TCP_WORDS>(ctx, flags, TCP_CHECKSUM, back)
         }
-        IPPROTO_UDP => translate::<UDP_WORDS>(ctx, UDP_CHECKSUM, back),
+        IPPROTO_UDP => translate::<UDP_WORDS>(ctx, 0, UDP_CHECKSUM, back),
         _ => None,
     }
 }
 
 #[inline(always)]
-fn translate<const COUNT: usize>(ctx: &mut XdpContext, checksum: usize, back: Back) -> Option<u32> {
+fn translate<const COUNT: usize>(
+    ctx: &mut XdpContext,
+    flags: u8,
+    checksum: usize,
+    back: Back,
+) -> Option<u32> {
     let frame = words::<COUNT>(ctx)?;
     let [protocol, life] = frame[NEXT].to_ne_bytes();
     let before = addresses(frame);
@@ -69,7 +74,7 @@ fn translate<const COUNT: usize>(ctx: &mut XdpContext, checksum: usize, back: Ba
         destination_port: frame[PORTS + 1],
         protocol: u32::from(protocol),
     };
-    let way = way::find(ctx, &key)?;
+    let way = way::find(ctx, &key, flags)?;
     let flow = way.flow;
     let source = route::words(alias::address(flow.source)?);
     let destination = route::words(alias::address(flow.destination)?);

@@ -43,7 +43,7 @@ pub(super) struct Way {
 
 /// `None`: it does not go on, or not like that. A packet that exceeds the route's MTU is left to TC.
 #[inline(always)]
-pub(super) fn find(ctx: &XdpContext, key: &FlowKey) -> Option<&'static Way> {
+pub(super) fn find(ctx: &XdpContext, key: &FlowKey, flags: u8) -> Option<&'static Way> {
     let interface = ctx.ingress_ifindex() as u32;
     // SAFETY: the helper has no preconditions.
     let tick = unsafe { bpf_jiffies64() };
@@ -59,7 +59,7 @@ pub(super) fn find(ctx: &XdpContext, key: &FlowKey) -> Option<&'static Way> {
         return Some(known);
     }
     let flow = maps::flow(key, OF_OTHERS).filter(|flow| flow.flags & THROUGH != 0)?;
-    if !goes_on(key, &flow, 0) {
+    if !goes_on(key, &flow, flags) {
         return None;
     }
     // Connections to one backend share its next hop.

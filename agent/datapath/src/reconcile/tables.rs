@@ -13,12 +13,14 @@ use pintle_util::error::chain;
 use pintle_view::View;
 use pintle_view::health::Subsystem;
 use tokio::io::Interest;
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::observe::LiveMaps;
 use crate::observe::crowding::{self, Crowded, Refusals};
+use crate::service::ServiceStatus;
 use crate::service::tables::{SPECS, Tables, Usage};
 use crate::sys;
 
@@ -30,22 +32,28 @@ const TABLE_FULL: &str = "ConnectionTableFull";
 const CROWDED: Duration = Duration::from_secs(2);
 /// and otherwise. It is also the least time between two sweeps of a table,
 const INTERVAL: Duration = Duration::from_secs(15);
-/// which is also at least so many times as long as a sweep takes.
+/// which is also at least so many times as long as its scan takes. Removals do not count: to defer them saves nothing.
 const REST: u32 = 100;
-/// After a start, the programs of an earlier release may run for a while. So long each round adopts their connections,
+/// After the first sync, pods may have the programs of an earlier release for a while. So long each round adopts their
+/// connections,
 const TAKEOVER: Duration = Duration::from_mins(1);
 /// and later this often, which is also when a table that counts as empty is swept.
 const THOROUGH: Duration = Duration::from_mins(10);
 
 type Failure = Box<dyn Error + Send + Sync>;
 
-pub(super) fn start(bpffs_dir: PathBuf, view: View, supervisor: &Supervisor) {
+pub(super) fn start(
+    bpffs_dir: PathBuf,
+    view: View,
+    status: watch::Receiver<ServiceStatus>,
+    supervisor: &Supervisor,
+) {
     let component = supervisor.component("node/tables").graceful();
     component.restart_with(
-        (bpffs_dir, view, supervisor.shutdown()),
+        (bpffs_dir, view, status, supervisor.shutdown()),
         |state| async move {
-            let (bpffs_dir, view, shutdown) = &*state;
-            run(bpffs_dir, view, shutdown).await
+            let (bpffs_dir, view, status, shutdown) = &*state;
+            run(bpffs_dir, view, status.clone(), shutdown).await
         },
     );
 }
@@ -54,7 +62,9 @@ pub(super) fn start(bpffs_dir: PathBuf, view: View, supervisor: &Supervisor) {
 #[derive(Clone)]
 struct Keeper {
     tables: Tables,
-    started: Instant,
+    /// When the links got this release's programs. Those of 0.3.0 would close an adopted connection and reuse its port
+    /// without changing the table.
+    synced: Option<Instant>,
     next_adoption: Instant,
     /// For each of [`SPECS`].
     next_sweeps: Vec<Instant>,
@@ -65,36 +75,44 @@ impl Keeper {
         let tables = &self.tables;
         // Growth comes first: new connections wait for it.
         SPECS.iter().try_for_each(|spec| tables.resize(spec))?;
-        let is_thorough = Instant::now() >= self.next_adoption;
+        let is_thorough = self.synced.is_some() && Instant::now() >= self.next_adoption;
         if is_thorough {
-            let is_new = self.started.elapsed() < TAKEOVER;
+            let is_new = self.synced.is_some_and(|it| it.elapsed() < TAKEOVER);
             self.next_adoption = Instant::now() + if is_new { INTERVAL } else { THOROUGH };
             tables.adopt()?;
         }
         for (spec, next) in SPECS.iter().zip(&mut self.next_sweeps) {
             let begun = Instant::now();
             if begun >= *next && (is_thorough || tables.usage(spec)?.of(Counter::Total) > 0) {
-                tables.sweep(spec.table)?;
-                *next = begun + INTERVAL.max(begun.elapsed() * REST);
+                let removals = tables.sweep(spec.table)?;
+                *next = begun + INTERVAL.max(begun.elapsed().saturating_sub(removals) * REST);
             }
         }
         SPECS.iter().map(|spec| tables.usage(spec)).collect()
     }
 }
 
-async fn run(bpffs_dir: &Path, view: &View, shutdown: &CancellationToken) -> Result<(), Failure> {
+async fn run(
+    bpffs_dir: &Path,
+    view: &View,
+    mut status: watch::Receiver<ServiceStatus>,
+    shutdown: &CancellationToken,
+) -> Result<(), Failure> {
     let mut alarms = LiveMaps::open(bpffs_dir)?.ring(table::ALARMS)?;
     let watched = sys::watch(alarms.as_fd().try_clone_to_owned()?, Interest::READABLE)?;
     let now = Instant::now();
     let mut keeper = Keeper {
         tables: Tables::at(bpffs_dir),
-        started: now,
+        synced: None,
         next_adoption: now,
         next_sweeps: vec![now; SPECS.len()],
     };
     let mut reporter = Reporter::default();
     loop {
         while alarms.next().is_some() {}
+        if status.borrow_and_update().synced {
+            keeper.synced.get_or_insert_with(Instant::now);
+        }
         let busy = pintle_supervisor::busy();
         let usage;
         (usage, keeper) = spawn_blocking(move || (keeper.round(), keeper)).await?;
@@ -111,6 +129,7 @@ async fn run(bpffs_dir: &Path, view: &View, shutdown: &CancellationToken) -> Res
         tokio::select! {
             () = shutdown.cancelled() => break,
             () = tokio::time::sleep(if is_alarmed { CROWDED } else { INTERVAL }) => {}
+            Ok(()) = status.changed(), if keeper.synced.is_none() => {}
             ready = watched.readable() => ready?.clear_ready(),
         }
     }

@@ -44,7 +44,7 @@ impl Inner {
                     known.json.clone_from(json);
                 }
                 Err(error) => {
-                    tracing::error!(%error, "failed to decode the cluster settings; keeping the previous ones")
+                    tracing::error!(%error, "failed to decode the cluster settings; keeping the previous ones");
                 }
             }
         }

@@ -13,6 +13,7 @@ use pintle_ebpf_abi::{
     Backend, Connection, Entry, Flow, FlowKey, FrontendKey, INSIDE, MOVED, OUTSIDE, Peer, PeerKey,
     UdpFlowKey, map,
 };
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::{DataPath, DataPathError, is_not_found, map_error, pins};
 use crate::service::stranded::nowhere;
@@ -24,6 +25,14 @@ const UDP: u8 = 17;
 
 fn socket_error(source: MapError) -> DataPathError {
     map_error("SOCKETS", source)
+}
+
+/// Hands the worker's other tasks to another thread during a scan, which may visit millions of entries.
+fn off_runtime<T>(scan: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|it| it.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(scan),
+        _ => scan(),
+    }
 }
 
 impl DataPath {
@@ -68,12 +77,12 @@ impl DataPath {
             }
             gone.push((way, flow));
         })?;
-        let removed = Tables::at(&self.inner.bpffs_dir).remove_flows(&gone);
+        let removed = off_runtime(|| Tables::at(&self.inner.bpffs_dir).remove_flows(&gone));
         removed.map_err(|source| map_error(map::FLOWS, source))
     }
 
     fn each_flow(&self, visit: impl FnMut(FlowKey, Flow)) -> Result<(), DataPathError> {
-        let read = Tables::at(&self.inner.bpffs_dir).each_flow(visit);
+        let read = off_runtime(|| Tables::at(&self.inner.bpffs_dir).each_flow(visit));
         read.map_err(|source| map_error(map::FLOWS, source))
     }
 
@@ -90,7 +99,7 @@ impl DataPath {
         }
         // After that map, from which the programs would copy a flow back.
         let tables = Tables::at(&self.inner.bpffs_dir);
-        let mut flows = tables.socket_flows().map_err(socket_error)?;
+        let mut flows = off_runtime(|| tables.socket_flows()).map_err(socket_error)?;
         flows.retain(|(flow, backend)| !is_valid(flow, *backend));
         tables.mark_stale(&flows).map_err(socket_error)?;
         let mut connected = BTreeMap::new();
@@ -119,7 +128,7 @@ impl DataPath {
 
     /// The connections that sockets have by way of Services, by the sockets' cookies.
     pub(in crate::service) fn connections(&self) -> Result<Vec<(u64, Connection)>, DataPathError> {
-        let connections = Tables::at(&self.inner.bpffs_dir).connections();
+        let connections = off_runtime(|| Tables::at(&self.inner.bpffs_dir).connections());
         Ok(connections.map_err(socket_error)?.into_iter().collect())
     }
 
@@ -148,11 +157,17 @@ impl DataPath {
         Ok(addresses)
     }
 
-    /// Where there are connections over TCP that are translated packet by packet.
-    pub(super) fn in_use(&self) -> Result<HashSet<u32>, DataPathError> {
+    /// The addresses, among the `candidates`, that have TCP connections which are translated per packet.
+    pub(super) fn in_use(
+        &self,
+        candidates: &BTreeMap<u32, u32>,
+    ) -> Result<HashSet<u32>, DataPathError> {
         let mut addresses = HashSet::new();
         self.each_flow(|way, flow| {
-            if way.protocol == u32::from(TCP) && flow.goes_on() {
+            if way.protocol == u32::from(TCP)
+                && flow.goes_on()
+                && candidates.contains_key(&way.destination)
+            {
                 addresses.insert(way.destination);
             }
         })?;

@@ -10,6 +10,7 @@ use std::path::Path;
 
 use aya::maps::{HashMap, IterableMap as _, MapData};
 use aya::programs::tc::TcAttachType;
+use parking_lot::MutexGuard;
 use pintle_ebpf_abi::link::{CLOSED, GUARDED, GUARDED_EGRESS, WIREGUARD};
 use pintle_ebpf_abi::{
     EXTERNAL, MAX_ADDRESSES, NODE_ADDRESS, ONLY_CLUSTER_IPS, OVERLAY_ADDRESS, OVERLAY_INTERFACE,
@@ -97,11 +98,11 @@ impl DataPath {
         }
         if gone.iter().any(|(_, whose)| *whose == EXTERNAL) {
             // Pods go on with connections to a Service that has lost the address.
-            let in_use = self.in_use()?;
+            let in_use = MutexGuard::unlocked(&mut loaded, || self.in_use(&gone))?;
             gone.retain(|address, whose| *whose != EXTERNAL || !in_use.contains(address));
         }
         for (address, _) in gone {
-            if let Err(source) = known.remove(&address)
+            if let Err(source) = loaded.maps.addresses.remove(&address)
                 && !is_not_found(&source)
             {
                 return Err(map_error(map::ADDRESSES, source));
@@ -216,11 +217,8 @@ impl DataPath {
         &self,
         addresses: &HashMap<MapData, u32, u32>,
     ) -> Result<bool, DataPathError> {
-        let in_use = self.in_use()?;
-        let addresses = read_addresses(addresses)?;
-        Ok(addresses
-            .iter()
-            .any(|(address, _)| in_use.contains(address)))
+        let addresses = BTreeMap::from_iter(read_addresses(addresses)?);
+        Ok(!self.in_use(&addresses)?.is_empty())
     }
 
     /// Says which addresses of IPv6 the node has, and on the overlay's interface.

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::AsFd;
+use std::time::{Duration, Instant};
 
 use aya::maps::{HashMap, MapData, MapError};
 use pintle_ebpf_abi::Entry;
@@ -125,8 +126,8 @@ impl Tables {
         Ok(bpf::entries::clear_slot(slots.as_fd(), table.previous())?)
     }
 
-    /// Removes what has expired, and sets the counters to what is left.
-    pub(crate) fn sweep(&self, table: Table) -> Result<(), MapError> {
+    /// Removes what has expired, and sets the counters to what is left. Returns the time that the removals took.
+    pub(crate) fn sweep(&self, table: Table) -> Result<Duration, MapError> {
         self.finish_copy(table)?;
         match table {
             Table::Policies => self.prune_policies()?,
@@ -144,6 +145,7 @@ impl Tables {
             }
         })?;
         let after = self.counters(table::COUNTERS, table)?;
+        let scanned = Instant::now();
         for key in expired {
             // A packet may have renewed it since.
             if opened.get::<Raw>(&key)?.is_some_and(|it| it.expires < now) {
@@ -153,6 +155,7 @@ impl Tables {
                 opened.remove(&key)?;
             }
         }
+        let removals = scanned.elapsed();
         let mut live = BTreeMap::<Counter, u32>::new();
         for (owner, count) in owners {
             for counter in [
@@ -164,7 +167,8 @@ impl Tables {
                 *live.entry(counter).or_default() += count;
             }
         }
-        self.correct(table, &live, [&before, &after])
+        self.correct(table, &live, [&before, &after])?;
+        Ok(removals)
     }
 
     /// The scan has seen about half of the changes that the programs counted meanwhile.

@@ -11,6 +11,7 @@ use crate::sys::clock::monotonic_seconds;
 
 const FIN: u8 = 0x01;
 const RST: u8 = 0x04;
+const PSH: u8 = 0x08;
 
 /// A client of the external address, by its number.
 #[derive(Clone, Copy)]
@@ -190,6 +191,26 @@ fn only_answered_connections_are_kept_and_only_until_they_close() {
         assert_eq!(used(programs), 2, "the backend did not believe the RST");
         assert!(reset.receives(port, RST));
         assert_eq!(used(programs), 0);
+    });
+}
+
+#[test]
+fn unacknowledged_data_shortens_the_timeout_until_the_peer_responds() {
+    with_service("connections-vanished", |programs| {
+        let client = Client::new(programs, 1);
+        let port = client.connect().unwrap();
+        // Both directions have been silent for long.
+        let mut table = tables(programs).open(Kind::Connections).unwrap();
+        let back = client.entry().unwrap().value.reverse(TCP.into());
+        for key in [client.key(), back] {
+            let mut entry: Tracked<Flow> = table.get(&key).unwrap().unwrap();
+            entry.value.flags |= u32::MAX << (LAST + 1);
+            table.insert(&key, &entry).unwrap();
+        }
+        assert!(client.receives(port, PSH | ACK));
+        assert!(client.seconds_left() < 8_000);
+        assert_eq!(client.send(ACK), Some(port));
+        assert!(client.seconds_left() >= TCP_TIMEOUT);
     });
 }
 
