@@ -19,7 +19,7 @@ use aya_ebpf::maps::PerCpuArray;
 use pintle_ebpf_abi::table::OWNER_SHIFT;
 use pintle_ebpf_abi::{
     Backend, ELSEWHERE, ESTABLISHED, FINISHED, FIRST_PORT, Flow, FlowKey, Frontend, FrontendKey,
-    LAST, OF_POD, OPENING, ROUTE_FLAGS, Reason, SEEN, TICK, UNTOUCHED, mix,
+    LAST, LOWEST_PORT, OF_POD, OPENING, ROUTE_FLAGS, Reason, SEEN, TICK, UNTOUCHED, mix,
 };
 
 use crate::established::{Change, defer};
@@ -28,20 +28,18 @@ use crate::maps::{self, Asker};
 use crate::ports::{is_foreign, is_free};
 use crate::{choice, established, events, firewall, table};
 
-/// The lowest port for SNAT.
-const LOWEST_PORT: u16 = 1_024;
 /// None of them in particular.
 pub(crate) const ANY_PORT: u16 = 0;
 /// That of the node's which no socket can have.
 pub(crate) const CLOSED_PORT: u16 = 0;
 /// The search for a port. Before this attempt it takes only long-idle ports from [`FIRST_PORT`] on,
 const IDLE_ATTEMPTS: u32 = 8;
-/// then also those of closed connections,
-const HIGH_ATTEMPTS: u32 = 16;
+/// then also those of closed connections, which finds one until about 4 000 are in use,
+const HIGH_ATTEMPTS: u32 = 80;
 /// then such ports of the whole range,
-const CLOSED_ATTEMPTS: u32 = 144;
+const CLOSED_ATTEMPTS: u32 = 208;
 /// and at last also those of unanswered connections. With 60 000 ports in use, one SYN in 10^8 finds none.
-const ATTEMPTS: u32 = 272;
+const ATTEMPTS: u32 = 336;
 /// What [`probe_port`] answers: another connection has the key, or the same one does,
 const TAKEN: u32 = 0;
 const OWN: u32 = 1;
@@ -78,6 +76,8 @@ struct Searches {
     tag: u64,
     /// Those in a row that found no long-idle port.
     failures: u32,
+    /// Those that found none from [`FIRST_PORT`] on.
+    overflows: u32,
     /// Those that found none at all.
     refusals: u32,
 }
@@ -463,12 +463,14 @@ extern "C" fn claim_port(skb: *mut __sk_buff, key: *mut FlowKey, flow: *const Fl
     // SAFETY: this CPU's values are not used elsewhere while the program runs.
     let searches = unsafe { &mut *searches };
     if searches.tag != tag {
-        (searches.tag, searches.failures, searches.refusals) = (tag, 0, 0);
+        (searches.tag, searches.failures) = (tag, 0);
+        (searches.overflows, searches.refusals) = (0, 0);
     }
     for attempt in 0..ATTEMPTS {
         // A flood towards a backend without ports must not cost a whole search for each packet.
         if attempt < IDLE_ATTEMPTS && searches.failures >= EXHAUSTED
-            || attempt < ATTEMPTS - HIGH_ATTEMPTS && searches.refusals >= EXHAUSTED
+            || attempt < HIGH_ATTEMPTS && searches.overflows != 0
+            || attempt < ATTEMPTS - 2 * IDLE_ATTEMPTS && searches.refusals >= EXHAUSTED
         {
             continue;
         }
@@ -486,6 +488,7 @@ extern "C" fn claim_port(skb: *mut __sk_buff, key: *mut FlowKey, flow: *const Fl
             } else {
                 searches.failures + 1
             };
+            searches.overflows += u32::from(attempt >= HIGH_ATTEMPTS);
             return 1;
         }
     }

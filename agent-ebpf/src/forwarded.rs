@@ -1,12 +1,13 @@
 //! TCP connections that another node forwards to a local pod with SNAT. Like those between pods
 //! ([`remote`](crate::remote)), they bypass this node's routing and netfilter.
 //!
-//! They come from a node's address and a port that only NAT allocates. Those that got a lower one look like the node's
-//! own connections, and take the stack as these do.
-//! A pod may also connect to such a port, and must
-//! then be masqueraded. So [`FORWARDED`] lists the pods' ports to which a node has forwarded, and only replies from
-//! those bypass the stack. It has no entry per connection, and losing one is harmless: the next request restores it,
-//! and the masquerade table exempts replies until then.
+//! They come from a node's address and, at first, a port that only NAT allocates. A pod may also connect to such a port,
+//! and must then be masqueraded. So [`FORWARDED`] lists the pods' ports to which a node has forwarded, and only replies
+//! from those bypass the stack. It has no entry per connection, and losing one is harmless: the next request restores
+//! it, and the masquerade table exempts replies until then.
+//!
+//! Beyond a few thousand, SNAT uses lower ports too. These also bypass the stack for a listed port, or they would fill
+//! conntrack, unless the pod is a [`CLIENT`] of that node from the same port.
 //!
 //! The `extern` functions are global, so that the verifier checks each of them once.
 
@@ -15,7 +16,7 @@ use aya_ebpf::macros::map;
 use aya_ebpf::maps::LruHashMap;
 use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::link::{KERNEL, WIREGUARD};
-use pintle_ebpf_abi::{FIRST_EPHEMERAL_PORT, FIRST_PORT};
+use pintle_ebpf_abi::{FIRST_EPHEMERAL_PORT, FIRST_PORT, LOWEST_PORT};
 
 use crate::exit::{Exit, FOUND, hop};
 use crate::ip::opens;
@@ -25,6 +26,9 @@ use crate::packet::{FRAGMENT, FROM_POD, Packet, TO_POD, VALID_LENGTH, is_elsewhe
 /// In place of an interface: the paths are asymmetric, so both directions are left to the stack and its `rp_filter`.
 const STACK: u32 = 0;
 
+/// Beside the port in a key: the pod has opened a connection from it to a low port of that node.
+const CLIENT: u32 = 1 << 16;
+
 /// The other node, the pod and the pod's port → the interface of both directions.
 #[map]
 static FORWARDED: LruHashMap<[u32; 3], u32> = LruHashMap::pinned(4_096, 0);
@@ -33,6 +37,11 @@ static FORWARDED: LruHashMap<[u32; 3], u32> = LruHashMap::pinned(4_096, 0);
 fn interface(key: &[u32; 3]) -> Option<&'static u32> {
     // SAFETY: an LRU element may be reused during the read, which at worst sends a packet along the other path.
     unsafe { FORWARDED.get(key) }
+}
+
+#[inline(always)]
+fn is_client([node, pod, port]: [u32; 3]) -> bool {
+    interface(&[node, pod, port | CLIENT]).is_some()
 }
 
 /// Ephemeral ports are left out: a stray packet to one must not end the masquerading of the pod's own connection.
@@ -59,7 +68,8 @@ extern "C" fn forwarded_request(skb: *mut __sk_buff, packet: *const Packet) -> u
     };
     let ctx = &TcContext::new(skb);
     let (node, pod) = (packet.key.source, packet.key.destination);
-    if u16::from_be(packet.key.source_port) < FIRST_PORT
+    let node_port = u16::from_be(packet.key.source_port);
+    if node_port < LOWEST_PORT
         || !is_eligible(packet, packet.key.destination_port)
         || is_elsewhere(ctx)
         || !maps::is_peer(node)
@@ -67,6 +77,9 @@ extern "C" fn forwarded_request(skb: *mut __sk_buff, packet: *const Packet) -> u
         return 0;
     }
     let key = [node, pod, packet.key.destination_port.into()];
+    if node_port < FIRST_PORT && (interface(&key).is_none() || is_client(key)) {
+        return 0;
+    }
     // SAFETY: the context is valid for the whole program.
     let index = unsafe { &raw const (*skb).ifindex };
     // SAFETY: as above. Volatile, or the compiler merges the two loads below, which the verifier refuses.
@@ -97,7 +110,7 @@ extern "C" fn forwarded_request(skb: *mut __sk_buff, packet: *const Packet) -> u
 /// Transmits a pod's packet, which its policies allow, if it is a reply. Returns `TC_ACT_UNSPEC` otherwise.
 #[inline(always)]
 pub(crate) fn reply(ctx: &TcContext, packet: &Packet) -> i32 {
-    if u16::from_be(packet.key.destination_port) < FIRST_PORT {
+    if u16::from_be(packet.key.destination_port) < LOWEST_PORT {
         return TC_ACT_UNSPEC;
     }
     forwarded_reply(ctx.skb.skb, packet)
@@ -120,7 +133,17 @@ fn transmit(ctx: &TcContext, packet: &Packet) -> Option<i32> {
     }
     let (pod, node) = (packet.key.source, packet.key.destination);
     let key = [node, pod, packet.key.source_port.into()];
+    let is_low = u16::from_be(packet.key.destination_port) < FIRST_PORT;
+    if is_low && opens(packet.control) {
+        if maps::is_peer(node) {
+            _ = FORWARDED.insert([node, pod, key[2] | CLIENT], STACK, 0);
+        }
+        return None;
+    }
     let known = *interface(&key)?;
+    if is_low && is_client(key) {
+        return None;
+    }
     // The stack returns the ICMP error for a packet that is too big or has expired.
     if known == STACK || Exit::find(ctx, pod, node, packet.length) != FOUND {
         return None;

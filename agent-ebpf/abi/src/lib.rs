@@ -243,6 +243,8 @@ pub const LAST: u32 = 8;
 /// SNAT prefers the ports from here on. By default, sockets (`net.ipv4.ip_local_port_range`) and masquerading use only
 /// those below.
 pub const FIRST_PORT: u16 = 61_000;
+/// The lowest port that they take once those are used up.
+pub const LOWEST_PORT: u16 = 1_024;
 /// The default start of `net.ipv4.ip_local_port_range`.
 pub const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 

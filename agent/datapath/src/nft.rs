@@ -9,7 +9,7 @@
 //!   chain postrouting {
 //!     type nat hook postrouting priority srcnat; policy accept;
 //!     ip daddr @nodes accept                only with WireGuard
-//!     ip saddr <pod_cidr> tcp sport < 32768 tcp dport >= 61000 tcp flags & ack != 0 accept
+//!     ip saddr <pod_cidr> tcp sport < 32768 tcp dport >= 1024 tcp flags & ack != 0 accept
 //!     ip saddr <pod_cidr> ip daddr != <cluster_cidr> ip daddr != 224.0.0.0/4 \
 //!       tcp sport >= 1024 masquerade to :1024-60999 fully-random      and the same for UDP
 //!     ip saddr <pod_cidr> ip daddr != <cluster_cidr> ip daddr != 224.0.0.0/4 masquerade fully-random
@@ -34,7 +34,7 @@ use ipnet::IpNet;
 use nix::libc::{ARPHRD_ETHER, ARPHRD_LOOPBACK};
 use nix::sys::socket::{setsockopt, sockopt::ReceiveTimeout, sockopt::SndBufForce};
 use nix::sys::time::{TimeVal, TimeValLike};
-use pintle_ebpf_abi::{FIRST_EPHEMERAL_PORT, FIRST_PORT};
+use pintle_ebpf_abi::{FIRST_EPHEMERAL_PORT, FIRST_PORT, LOWEST_PORT};
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 
 use crate::cidr::Address;
@@ -87,7 +87,7 @@ const AT_LEAST: u32 = 5;
 const PORTS_GIVEN: u32 = 1 << 1;
 const FULLY_RANDOM: u32 = 1 << 4;
 /// The first and the last port that pods may have outside.
-const PORTS: [u16; 2] = [1_024, FIRST_PORT - 1];
+const PORTS: [u16; 2] = [LOWEST_PORT, FIRST_PORT - 1];
 
 pub(crate) fn table_name(instance: &str) -> String {
     format!("pintle-{instance}")
@@ -459,7 +459,7 @@ impl Attributes {
         self.load(TRANSPORT_HEADER, 0, 2);
         self.require(BELOW, &FIRST_EPHEMERAL_PORT.to_be_bytes());
         self.load(TRANSPORT_HEADER, 2, 2);
-        self.require(AT_LEAST, &FIRST_PORT.to_be_bytes());
+        self.require(AT_LEAST, &LOWEST_PORT.to_be_bytes());
         self.load(TRANSPORT_HEADER, 13, 1);
         self.mask(1, &[ACK]);
         self.require(NOT_EQUAL, &[0]);

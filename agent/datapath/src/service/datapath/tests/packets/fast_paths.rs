@@ -91,6 +91,24 @@ fn only_connections_that_a_node_forwards_bypass_the_stack() {
         assert!(enters(&request(80)) && leaves(OPEN, 80, SYN | ACK) && !leaves(OPEN, 81, ACK));
         assert!(!leaves(OPEN, 80, SYN) && !leaves(OPEN, 80, ACK), "a client");
 
+        // SNAT's lower ports follow, until the pod connects to such a port from the same one.
+        let low = Packet {
+            ports: [2_000, 86],
+            ..request(86)
+        };
+        let answers = |flags| {
+            let packet = Packet {
+                ports: [86, 2_000],
+                flags,
+                ..first_packet(OPEN, OTHER_NODE, 0)
+            };
+            programs.in_kernel(program::POD_EGRESS, &packet.frame()).0 == REDIRECT
+        };
+        assert!(!enters(&low) && !answers(ACK));
+        assert!(enters(&request(86)) && enters(&low) && answers(ACK));
+        assert!(!answers(SYN) && !answers(ACK) && !enters(&low));
+        assert!(enters(&request(86)) && leaves(OPEN, 86, ACK));
+
         // Loopback is not the route to the node, whether or not the port is known.
         assert!(enters(&request(82)));
         for port in [82, 83] {
