@@ -99,6 +99,8 @@ fi
 
 # Connections to echo servers, which stay open to the end.
 mkdir /tmp/in /tmp/echo
+# `nc` listens with a backlog of 2. With SYN cookies, the kernel resets some of the connections that overflow it.
+both 'sysctl -qw net.ipv4.tcp_syncookies=0 && in_pod sysctl -qw net.ipv4.tcp_syncookies=0'
 connect() { # NAME WRAPPER ADDRESS PORT
     mkfifo "/tmp/in/$1"
     # Opened before the fork, or the first payload could be lost.
