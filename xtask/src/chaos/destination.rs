@@ -156,7 +156,7 @@ impl Drill<'_> {
         match fault {
             Some(Fault::Fill) => disk.fill()?,
             Some(Fault::Outgrow) => {
-                fs::write(&film, noise(&mut self.rng, (DISK_MIB as usize) << 20))?
+                fs::write(&film, noise(&mut self.rng, (DISK_MIB as usize) << 20))?;
             }
             Some(Fault::Corrupt) => self.corrupt()?,
             Some(Fault::Stall) | None => {}
