@@ -144,6 +144,21 @@ async fn the_later_report_of_an_address_is_marked_until_the_first_is_withdrawn()
     let created = two.create(NODES, named("n2", &status(2))).await;
     assert!(created["metadata"]["annotations"][KEY].is_null());
     let erase = format!("metadata: {{annotations: {{{KEY}: null}}}}");
+    // Admission reads the other Nodes from the shared informer.
+    let admin = pintle_client::UserInfo::new("admin", &["system:masters"]);
+    let client = api.server.client(admin);
+    let nodes = client.informer::<k8s_openapi::api::core::v1::Node>();
+    let is_current = async |node: &Value| {
+        let (name, version) = (
+            &node["metadata"]["name"],
+            &node["metadata"]["resourceVersion"],
+        );
+        let known = || nodes.get(name.as_str()?)?.metadata.resource_version.clone();
+        while known().as_deref() != version.as_str() {
+            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+        }
+    };
+    is_current(&created).await;
     for (node, target, fields, expected) in [
         (&one, "n1/status", status(2), Some("192.0.2.2")),
         (&one, "n1/status", erase.clone(), Some("192.0.2.2")),
@@ -162,6 +177,7 @@ async fn the_later_report_of_an_address_is_marked_until_the_first_is_withdrawn()
         warnings(&answer);
         let marked = answer.body["metadata"]["annotations"][KEY].as_str();
         assert_eq!(marked, expected, "{target} {fields}");
+        is_current(&answer.body).await;
     }
 }
 
