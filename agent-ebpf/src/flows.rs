@@ -76,10 +76,10 @@ struct Searches {
     tag: u64,
     /// Those in a row that found no long-idle port.
     failures: u32,
-    /// Those that found none from [`FIRST_PORT`] on.
-    overflows: u32,
+    /// 1 once one has found none from [`FIRST_PORT`] on.
+    overflows: u16,
     /// Those that found none at all.
-    refusals: u32,
+    refusals: u16,
 }
 
 #[map]
@@ -470,7 +470,7 @@ extern "C" fn claim_port(skb: *mut __sk_buff, key: *mut FlowKey, flow: *const Fl
         // A flood towards a backend without ports must not cost a whole search for each packet.
         if attempt < IDLE_ATTEMPTS && searches.failures >= EXHAUSTED
             || attempt < HIGH_ATTEMPTS && searches.overflows != 0
-            || attempt < ATTEMPTS - 2 * IDLE_ATTEMPTS && searches.refusals >= EXHAUSTED
+            || attempt < ATTEMPTS - 2 * IDLE_ATTEMPTS && u32::from(searches.refusals) >= EXHAUSTED
         {
             continue;
         }
@@ -488,7 +488,7 @@ extern "C" fn claim_port(skb: *mut __sk_buff, key: *mut FlowKey, flow: *const Fl
             } else {
                 searches.failures + 1
             };
-            searches.overflows += u32::from(attempt >= HIGH_ATTEMPTS);
+            searches.overflows |= u16::from(attempt >= HIGH_ATTEMPTS);
             return 1;
         }
     }
