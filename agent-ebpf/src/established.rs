@@ -44,7 +44,7 @@ pub(crate) enum Change {
     PromotePod,
     /// Moves a closed one to the LRU maps.
     Close,
-    /// Removes one whose client's ports are used anew.
+    /// Removes one whose client's ports are reused.
     Supersede,
     /// Updates the NetworkPolicy flow of the pod that sends the packet.
     Egress,

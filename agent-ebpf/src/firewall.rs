@@ -98,7 +98,7 @@ extern "C" fn firewall_enter(
     // SAFETY: the context is valid for the whole program.
     unsafe { bpf_set_hash(skb, number) };
     if link & BRIDGE != 0 {
-        // Only a packet that is received anew passes prerouting a second time.
+        // Only a packet that is received again passes prerouting a second time.
         Tag::Requeued.set(ctx);
         // SAFETY: the helper has no preconditions.
         return unsafe { bpf_redirect(link::index(ctx), BPF_F_INGRESS.into()) as i32 };

@@ -16,7 +16,7 @@ pub const PEERS: &str = "PEERS";
 pub const UDP_FLOWS: &str = "UDP_FLOWS";
 /// The same of connected ones, which were translated once, when they were.
 pub const CONNECTED: &str = "CONNECTED";
-/// Cookie of a socket → `Connection` that it has by way of a service.
+/// Cookie of a socket → `Connection` that it has through a Service.
 pub const OPEN: &str = "OPEN";
 /// `Backend` → connections that are open; below 0 means none.
 pub const LOADS: &str = "LOADS";

@@ -117,7 +117,7 @@ extern "C" fn open_in_table(cookie: u64, connection: *const Connection, pod: u32
     // SAFETY: the only caller passes a reference, to 32 bytes without padding that are aligned to 8.
     let [client, server] = unsafe { connection.cast::<[Half; 2]>().read() };
     let owner = maps::owner_of_pod(pod);
-    // A socket that connects anew needs no more room.
+    // A socket that reconnects needs no more room.
     let is_known = close_in_table(cookie) != 0;
     if !is_known && !has_room(pod) || !insert(&key(cookie, 0, CLIENT), client, owner) {
         return 0;
@@ -292,7 +292,7 @@ pub(super) fn release(cookie: u64, protocol: u32, ended: impl Fn(&Connection)) {
         end(connection);
         maps::close(cookie);
     }
-    // One that has connected anew may be in both.
+    // One that has reconnected may be in both.
     with_overflow(cookie, |connection, _| {
         end(connection);
         close_in_table(cookie);

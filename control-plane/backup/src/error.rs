@@ -39,7 +39,7 @@ pub enum BackupError {
     },
     /// restic cannot open a repository any more. Its data is kept, since a copy of the file makes it readable again.
     #[error(
-        "the repository {0} is damaged beyond repair, in its config or key file: delete it or move it away, then run `pintle backup now` to start anew"
+        "the repository {0} is damaged beyond repair, in its config or key file: delete it or move it away, then run `pintle backup now` to create a new one"
     )]
     Unrepairable(String),
     /// No backup matches.

@@ -69,7 +69,7 @@ pub static VOLUME_BACKUP_TIME: Family<Gauge, 0> = Family::new(
     Gauge::default,
 );
 
-/// All zero unless backups include volumes.
+/// Without `backup.volumes`, claims count as `unprotected`.
 pub static BACKUP_CLAIMS: Family<Gauge, 1> = Family::new(
     "pintle_backup_claims",
     "Claims by their state in the backup ledger",

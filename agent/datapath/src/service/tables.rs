@@ -86,7 +86,7 @@ pub(crate) const SPECS: &[Spec] = &[
 type Raw = [u8; 16];
 type Inner = HashMap<MapData, Raw, [u8; 24]>;
 
-/// The tables of one instance, by way of their pins.
+/// The tables of one instance, opened from their pins.
 #[derive(Clone, Debug)]
 pub(crate) struct Tables {
     bpffs_dir: PathBuf,

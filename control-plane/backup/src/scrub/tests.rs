@@ -98,7 +98,7 @@ fn damage_is_remembered_until_it_is_repaired() {
     fs::write(add(dir, "keys", "key").1, "damaged").unwrap();
     assert!(scrub(Scrub::New).len() == 1 && is_marked());
     let error = open(dir).prepare_repair("c", NAME).unwrap_err();
-    assert!(error.to_string().contains("start anew"), "{error}");
+    assert!(error.to_string().contains("create a new one"), "{error}");
     open(dir).delete_restic("c", NAME).unwrap();
     assert!(!is_marked());
 }
