@@ -1,10 +1,6 @@
 //! Decodes only some fields of a JSON object; skipping the others allocates nothing.
 
-use std::fmt;
-
 use pintle_kube_types::{Object, Status};
-use serde::Deserializer;
-use serde::de::{self, DeserializeSeed, Visitor};
 use serde_json::{Map, Value};
 
 use super::scan::Scanner;
@@ -65,29 +61,6 @@ impl Projection {
             }
             _ => serde_json::from_slice(json.skip()?).ok(),
         }
-    }
-}
-
-/// Passes the key of a JSON member to a function without copying it.
-pub(crate) struct Key<F>(pub(crate) F);
-
-impl<'de, T, F: FnOnce(&str) -> T> DeserializeSeed<'de> for Key<F> {
-    type Value = T;
-
-    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<T, D::Error> {
-        json.deserialize_str(self)
-    }
-}
-
-impl<T, F: FnOnce(&str) -> T> Visitor<'_> for Key<F> {
-    type Value = T;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a string")
-    }
-
-    fn visit_str<E: de::Error>(self, key: &str) -> Result<T, E> {
-        Ok((self.0)(key))
     }
 }
 

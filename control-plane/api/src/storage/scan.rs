@@ -19,7 +19,10 @@ impl<'a> Scanner<'a> {
 
     /// The first byte of the next token.
     pub(crate) fn peek(&mut self) -> Option<u8> {
-        self.rest = self.rest.trim_ascii_start();
+        if *self.rest.first()? <= b' ' {
+            std::hint::cold_path();
+            self.rest = self.rest.trim_ascii_start();
+        }
         self.rest.first().copied()
     }
 
@@ -30,7 +33,7 @@ impl<'a> Scanner<'a> {
     /// Consumes the next value and returns its text.
     pub(crate) fn skip(&mut self) -> Option<&'a [u8]> {
         let length = match self.peek()? {
-            b'"' => string_length(self.rest)?.0,
+            b'"' => string_length(self.rest)?,
             b'{' | b'[' => container_length(self.rest)?,
             _ => {
                 let is_inside = |byte: &&u8| !matches!(byte, b',' | b'}' | b']' | ..=b' ');
@@ -40,21 +43,36 @@ impl<'a> Scanner<'a> {
         self.rest.split_off(..length).filter(|it| !it.is_empty())
     }
 
+    /// Consumes a string and returns its contents, unescaped.
+    #[expect(clippy::inline_always, reason = "a call costs more than most strings")]
+    #[inline(always)]
+    pub(crate) fn text(&mut self) -> Option<Cow<'a, [u8]>> {
+        self.peek().filter(|it| *it == b'"')?;
+        let stop = next_stop(self.rest, 1)?;
+        if self.rest[stop] == b'\\' {
+            std::hint::cold_path();
+            return self.unescape().map(Cow::Owned);
+        }
+        Some(Cow::Borrowed(&self.rest.split_off(..=stop)?[1..stop]))
+    }
+
+    #[inline(never)]
+    fn unescape(&mut self) -> Option<Vec<u8>> {
+        let mut strings = serde_json::Deserializer::from_slice(self.rest).into_iter::<String>();
+        let text = strings.next()?.ok()?;
+        self.rest = self.rest.get(strings.byte_offset()..)?;
+        Some(text.into_bytes())
+    }
+
     /// Consumes an object. `visit` gets the name of each member, and must consume its value.
     pub(crate) fn members(
         &mut self,
         mut visit: impl FnMut(&mut Self, &[u8]) -> Option<()>,
     ) -> Option<()> {
         self.sequence(*b"{}", |this| {
-            this.peek().filter(|it| *it == b'"')?;
-            let (length, has_escapes) = string_length(this.rest)?;
-            let quoted = this.rest.split_off(..length)?;
+            let name = this.text()?;
             this.expect(b':')?;
-            if has_escapes {
-                visit(this, string(quoted)?.as_bytes())
-            } else {
-                visit(this, &quoted[1..length - 1])
-            }
+            visit(this, &name)
         })
     }
 
@@ -142,6 +160,11 @@ fn word(json: &[u8], at: usize) -> Option<u64> {
     if let Some(bytes) = rest.first_chunk() {
         return Some(u64::from_le_bytes(*bytes));
     }
+    last_word(rest)
+}
+
+#[cold]
+fn last_word(rest: &[u8]) -> Option<u64> {
     let bytes = rest.iter().rev().map(|byte| u64::from(*byte));
     bytes.reduce(|word, byte| word << 8 | byte)
 }
@@ -158,22 +181,31 @@ fn first(flags: u64) -> usize {
     flags.trailing_zeros() as usize / 8
 }
 
-/// The length of the string that `json` begins with, and whether it has escapes.
-fn string_length(json: &[u8]) -> Option<(usize, bool)> {
-    let (mut at, mut has_escapes) = (1, false);
+/// The index of the first quote or backslash from `at` on.
+#[inline]
+fn next_stop(json: &[u8], mut at: usize) -> Option<usize> {
     loop {
         let word = word(json, at)?;
-        let stops = equal(word, b'"') | equal(word, b'\\');
-        if stops == 0 {
-            at += 8;
-            continue;
+        // Cheaper than `equal`, and exact up to the first match.
+        let matches = |byte: u8| {
+            let difference = word ^ (ONES * u64::from(byte));
+            difference.wrapping_sub(ONES) & !difference
+        };
+        let stops = (matches(b'"') | matches(b'\\')) & (ONES * 0x80);
+        if stops != 0 {
+            return Some(at + first(stops));
         }
-        at += first(stops);
-        if json[at] == b'"' {
-            return Some((at + 1, has_escapes));
-        }
-        (at, has_escapes) = (at + 2, true);
+        at += 8;
     }
+}
+
+/// The length of the string that `json` begins with.
+fn string_length(json: &[u8]) -> Option<usize> {
+    let mut at = next_stop(json, 1)?;
+    while json[at] == b'\\' {
+        at = next_stop(json, at + 2)?;
+    }
+    Some(at + 1)
 }
 
 /// The length of the object or array that `json` begins with.
@@ -258,6 +290,15 @@ pub(super) mod tests {
                     prop_assert_eq!(text.as_deref(), decoded.as_ref().and_then(Value::as_str));
                 }
             }
+        }
+
+        #[test]
+        fn the_text_of_a_string_equals_decoding(text in r#"["\\#\]!\x01 aÜ¢😁]{0,20}"#) {
+            let json = format!("{},\"", Value::from(&*text));
+            let mut scanner = Scanner::new(json.as_bytes());
+            let found = scanner.text();
+            prop_assert_eq!(found.as_deref(), Some(text.as_bytes()));
+            prop_assert_eq!(scanner.peek(), Some(b','));
         }
 
         #[test]

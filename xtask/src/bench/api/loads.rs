@@ -109,9 +109,11 @@ pub(super) const ROWS: &[Row] = &[
         list(server, JSON, size.lists)
     }),
     // Pintle encodes each revision once.
-    row("list of all pods, protobuf, first", None, |server, _| {
-        list(server, PROTOBUF, 1)
-    }),
+    row(
+        "list of all pods, protobuf, first",
+        Some(0.5),
+        |server, _| list(server, PROTOBUF, 1),
+    ),
     row("list of all pods, protobuf, again", None, |server, size| {
         list(server, PROTOBUF, size.lists)
     }),

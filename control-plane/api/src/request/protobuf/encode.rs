@@ -4,36 +4,32 @@
 //! message of its own; protobuf decoders merge them. A field that the JSON lacks is left out, where Go writes a
 //! zero value. Both decode to the same object.
 
-use std::collections::{BTreeMap, HashMap};
-use std::fmt;
+use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 use parking_lot::Mutex;
 use pintle_kube_types::Status;
 use pintle_kube_types::schema::{self, Schema, Shape};
-use pintle_kube_types::time::parse_time;
 use prost::encoding::{encode_varint, encoded_len_varint};
-use serde::de::{self, DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor};
-use serde::{Deserialize, Deserializer};
-use serde_json::value::RawValue;
 
 use super::{Entry, MAGIC, MESSAGES, json_schema};
-use crate::storage::projection::Key;
 
 mod discovery;
+mod transcode;
 
 const VARINT: u64 = 0;
 const FIXED64: u64 = 1;
 const DELIMITED: u64 = 2;
 
 /// A protobuf message: the number and type of each JSON member.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Message {
-    fields: BTreeMap<&'static str, Field>,
+    /// A hash table of the fields by name, with a power of two of buckets.
+    buckets: Box<[Box<[Named]>]>,
 }
+
+type Named = (&'static str, Field);
 
 #[derive(Debug)]
 struct Field {
@@ -59,7 +55,42 @@ type Compiled = HashMap<Box<str>, Arc<Message>>;
 
 static COMPILED: LazyLock<Mutex<Compiled>> = LazyLock::new(Mutex::default);
 
+/// The bucket of a name among `count`. The hash is weak, which is safe because the tables never change.
+fn bucket(name: &[u8], count: usize) -> usize {
+    let byte = |it: Option<&u8>| it.map_or(0, |byte| usize::from(*byte));
+    (name.len() * 11 + byte(name.first()) * 5 + byte(name.last())) & (count - 1)
+}
+
+/// `a == b`, without a call to `memcmp` for the lengths that most names have.
+fn is_equal(a: &[u8], b: &[u8]) -> bool {
+    fn ends<const N: usize>(a: &[u8], b: &[u8]) -> bool {
+        a.first_chunk::<N>() == b.first_chunk() && a.last_chunk::<N>() == b.last_chunk()
+    }
+    match a.len() {
+        length if length != b.len() => false,
+        4..8 => ends::<4>(a, b),
+        8..=16 => ends::<8>(a, b),
+        _ => a == b,
+    }
+}
+
 impl Message {
+    fn new(fields: Vec<Named>) -> Self {
+        let count = (fields.len() * 2).next_power_of_two();
+        let mut buckets: Vec<_> = (0..count).map(|_| Vec::new()).collect();
+        for field in fields {
+            buckets[bucket(field.0.as_bytes(), count)].push(field);
+        }
+        Self {
+            buckets: buckets.into_iter().map(Vec::into_boxed_slice).collect(),
+        }
+    }
+
+    fn field(&self, name: &[u8]) -> Option<&Named> {
+        let mut fields = self.buckets[bucket(name, self.buckets.len())].iter();
+        fields.find(|field| is_equal(field.0.as_bytes(), name))
+    }
+
     /// The message of a built-in type.
     pub fn of(schema: &Schema) -> Arc<Self> {
         Self::compile(schema, &mut COMPILED.lock())
@@ -79,11 +110,7 @@ impl Message {
     pub fn partial() -> &'static Self {
         static PARTIAL: LazyLock<Message> = LazyLock::new(|| {
             let type_ = Type::Message(Message::of(&schema::of::<meta::ObjectMeta>()));
-            let mut message = Message::default();
-            message
-                .fields
-                .insert("metadata", Field { number: 1, type_ });
-            message
+            Message::new(vec![("metadata", Field { number: 1, type_ })])
         });
         &PARTIAL
     }
@@ -92,30 +119,20 @@ impl Message {
         if let Some(message) = compiled.get(&schema.name) {
             return message.clone();
         }
-        let fields = fields(schema, &schema.name, compiled).into_iter().collect();
-        let message = Arc::new(Self { fields });
+        let message = Arc::new(Self::new(fields(schema, &schema.name, compiled)));
         compiled.insert(schema.name.clone(), message.clone());
         message
     }
 
-    /// Encodes a JSON object. Members that the message lacks are dropped, as Go's decoder drops them.
+    /// Encodes a JSON object that this server wrote; it is not fully validated. Members that the message lacks are
+    /// dropped, as Go's decoder drops them.
     pub fn encode(&self, json: &[u8]) -> Result<Vec<u8>, Status> {
-        let mut out = Vec::with_capacity(json.len());
-        let members = Members {
-            message: self,
-            out: &mut out,
-        };
-        serde_json::Deserializer::from_slice(json)
-            .deserialize_map(members)
-            .map_err(|error| {
-                Status::internal_error(format!("failed to encode the object as protobuf: {error}"))
-            })?;
-        Ok(out)
+        transcode::transcode(self, json)
     }
 }
 
 /// The fields of `message`, which is the struct's own or is inlined in it.
-fn fields(schema: &Schema, message: &str, compiled: &mut Compiled) -> Vec<(&'static str, Field)> {
+fn fields(schema: &Schema, message: &str, compiled: &mut Compiled) -> Vec<Named> {
     let mut found = Vec::new();
     for (&number, entry) in MESSAGES.get(message).into_iter().flatten() {
         match *entry {
@@ -158,13 +175,30 @@ impl Type {
     }
 }
 
+/// Appends two varints: a field's key, and its value or length.
+#[inline]
+fn write_pair(key: u64, value: u64, out: &mut Vec<u8>) {
+    if let (Ok(key @ ..0x80), Ok(value @ ..0x80)) = (u8::try_from(key), u8::try_from(value)) {
+        out.extend_from_slice(&[key, value]);
+    } else {
+        write_long_pair(key, value, out);
+    }
+}
+
+#[inline(never)]
+fn write_long_pair(key: u64, value: u64, out: &mut Vec<u8>) {
+    encode_varint(key, out);
+    encode_varint(value, out);
+}
+
 /// Appends the key and length of a length-delimited field.
+#[inline]
 pub fn write_header(number: u64, length: usize, out: &mut Vec<u8>) {
-    encode_varint((number << 3) | DELIMITED, out);
-    encode_varint(length as u64, out);
+    write_pair((number << 3) | DELIMITED, length as u64, out);
 }
 
 /// Appends a length-delimited field.
+#[inline]
 pub fn write_bytes(number: u64, bytes: &[u8], out: &mut Vec<u8>) {
     write_header(number, bytes.len(), out);
     out.extend_from_slice(bytes);
@@ -177,13 +211,25 @@ pub fn field_size(length: usize) -> usize {
 
 /// The start of a `runtime.Unknown` envelope, which a message of `length` bytes completes.
 pub fn envelope(api_version: &str, kind: &str, length: usize) -> Vec<u8> {
-    let mut out = MAGIC.to_vec();
-    nested(1, &mut out, |out| {
+    let mut out = Vec::with_capacity(envelope_size(api_version, kind, length) - length);
+    write_envelope(api_version, kind, length, &mut out);
+    out
+}
+
+/// Appends what [`envelope`] returns.
+pub fn write_envelope(api_version: &str, kind: &str, length: usize, out: &mut Vec<u8>) {
+    out.extend_from_slice(MAGIC);
+    nested(1, out, |out| {
         write_bytes(1, api_version.as_bytes(), out);
         write_bytes(2, kind.as_bytes(), out);
     });
-    write_header(2, length, &mut out);
-    out
+    write_header(2, length, out);
+}
+
+/// The size of an envelope together with its message of `length` bytes.
+pub fn envelope_size(api_version: &str, kind: &str, length: usize) -> usize {
+    let type_meta = field_size(api_version.len()) + field_size(kind.len());
+    MAGIC.len() + field_size(type_meta) + field_size(length)
 }
 
 pub(super) fn write_double(number: u64, value: f64, out: &mut Vec<u8>) {
@@ -192,8 +238,7 @@ pub(super) fn write_double(number: u64, value: f64, out: &mut Vec<u8>) {
 }
 
 pub(super) fn write_integer(number: u64, value: i64, out: &mut Vec<u8>) {
-    encode_varint((number << 3) | VARINT, out);
-    encode_varint(value.cast_unsigned(), out);
+    write_pair((number << 3) | VARINT, value.cast_unsigned(), out);
 }
 
 /// Appends the message that `write` writes.
@@ -202,206 +247,29 @@ pub(super) fn nested<T>(
     out: &mut Vec<u8>,
     write: impl FnOnce(&mut Vec<u8>) -> T,
 ) -> T {
-    write_header(number, 0, out);
-    let start = out.len();
+    let start = begin(number, out);
     let result = write(out);
-    let (end, length) = (out.len(), (out.len() - start) as u64);
-    // One byte was reserved for the length.
-    let extra = encoded_len_varint(length) - 1;
-    if extra > 0 {
-        out.resize(end + extra, 0);
-        out.copy_within(start..end, start + extra);
-    }
-    encode_varint(length, &mut &mut out[start - 1..]);
+    finish(start, out);
     result
 }
 
-/// Writes the members of a JSON object as the fields of a message.
-struct Members<'a> {
-    message: &'a Message,
-    out: &'a mut Vec<u8>,
+/// Begins a message, with one byte reserved for its length, and returns where its fields start.
+#[inline]
+fn begin(number: u64, out: &mut Vec<u8>) -> usize {
+    write_header(number, 0, out);
+    out.len()
 }
 
-impl<'de> Visitor<'de> for Members<'_> {
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object")
+/// Ends the message whose fields begin at `start`, and moves them if the length needs more bytes.
+#[inline]
+fn finish(start: usize, out: &mut Vec<u8>) {
+    let (end, length) = (out.len(), (out.len() - start) as u64);
+    if let Ok(length @ ..0x80) = u8::try_from(length) {
+        out[start - 1] = length;
+        return;
     }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        let fields = &self.message.fields;
-        while let Some(field) = map.next_key_seed(Key(|name: &str| fields.get(name)))? {
-            if let Some(field) = field {
-                map.next_value_seed(Writer::new(field.number, &field.type_, self.out))?;
-            } else {
-                map.next_value::<IgnoredAny>()?;
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Writes one JSON value as a field.
-struct Writer<'a> {
-    number: u64,
-    type_: &'a Type,
-    out: &'a mut Vec<u8>,
-}
-
-impl<'a> Writer<'a> {
-    fn new(number: u64, type_: &'a Type, out: &'a mut Vec<u8>) -> Self {
-        Self { number, type_, out }
-    }
-}
-
-impl<'de> DeserializeSeed<'de> for Writer<'_> {
-    type Value = ();
-
-    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
-        match self.type_ {
-            Type::Json => {
-                let raw = <&RawValue>::deserialize(json)?.get();
-                if raw != "null" {
-                    nested(self.number, self.out, |out| {
-                        write_bytes(1, raw.as_bytes(), out);
-                    });
-                }
-                Ok(())
-            }
-            Type::JsonSchema => {
-                let schema = serde_json::Value::deserialize(json)?;
-                json_schema::encode(self.number, &schema, self.out);
-                Ok(())
-            }
-            Type::Wrapper(field) => nested(self.number, self.out, |out| {
-                Writer::new(field.number, &field.type_, out).deserialize(json)
-            }),
-            _ => json.deserialize_any(self),
-        }
-    }
-}
-
-impl<'de> Visitor<'de> for Writer<'_> {
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.type_ {
-            Type::Scalar(shape) => write!(f, "{shape:?}"),
-            Type::Repeated(_) => f.write_str("an array"),
-            _ => f.write_str("an object"),
-        }
-    }
-
-    fn visit_unit<E: de::Error>(self) -> Result<(), E> {
-        Ok(())
-    }
-
-    fn visit_bool<E: de::Error>(self, value: bool) -> Result<(), E> {
-        let Type::Scalar(Shape::Bool) = self.type_ else {
-            return Err(E::invalid_type(de::Unexpected::Bool(value), &self));
-        };
-        write_integer(self.number, value.into(), self.out);
-        Ok(())
-    }
-
-    fn visit_u64<E: de::Error>(self, value: u64) -> Result<(), E> {
-        self.visit_i64(i64::try_from(value).map_err(E::custom)?)
-    }
-
-    fn visit_i64<E: de::Error>(self, value: i64) -> Result<(), E> {
-        match self.type_ {
-            Type::Scalar(Shape::Int32 | Shape::Int64) => {
-                write_integer(self.number, value, self.out);
-            }
-            Type::Scalar(Shape::IntOrString) => {
-                nested(self.number, self.out, |out| write_integer(2, value, out));
-            }
-            #[expect(clippy::cast_precision_loss, reason = "the field is a double")]
-            _ => return self.visit_f64(value as f64),
-        }
-        Ok(())
-    }
-
-    fn visit_f64<E: de::Error>(self, value: f64) -> Result<(), E> {
-        match self.type_ {
-            Type::Scalar(Shape::Float) => {
-                write_double(self.number, value, self.out);
-                Ok(())
-            }
-            Type::Scalar(Shape::Quantity) => self.visit_str(&value.to_string()),
-            _ => Err(E::invalid_type(de::Unexpected::Float(value), &self)),
-        }
-    }
-
-    fn visit_str<E: de::Error>(self, text: &str) -> Result<(), E> {
-        let number = self.number;
-        match self.type_ {
-            Type::Scalar(Shape::String) => write_bytes(number, text.as_bytes(), self.out),
-            Type::Scalar(Shape::Bytes) => {
-                nested(number, self.out, |out| STANDARD.decode_vec(text, out))
-                    .map_err(E::custom)?;
-            }
-            Type::Scalar(Shape::Quantity) => {
-                nested(number, self.out, |out| write_bytes(1, text.as_bytes(), out));
-            }
-            Type::Scalar(Shape::IntOrString) => nested(number, self.out, |out| {
-                write_integer(1, 1, out);
-                write_bytes(3, text.as_bytes(), out);
-            }),
-            Type::Scalar(Shape::Time | Shape::MicroTime) => {
-                let time = parse_time(text).ok_or_else(|| E::custom("invalid time"))?;
-                // Before 1970 the nanoseconds still count forward.
-                let borrow = i64::from(time.subsec_nanosecond() < 0);
-                let nanos = i64::from(time.subsec_nanosecond()) + borrow * 1_000_000_000;
-                nested(number, self.out, |out| {
-                    write_integer(1, time.as_second() - borrow, out);
-                    write_integer(2, nanos, out);
-                });
-            }
-            // The value may be secret.
-            _ => return Err(E::invalid_type(de::Unexpected::Other("string"), &self)),
-        }
-        Ok(())
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
-        let Type::Repeated(item) = self.type_ else {
-            return Err(de::Error::invalid_type(de::Unexpected::Seq, &self));
-        };
-        loop {
-            let before = self.out.len();
-            let writer = Writer::new(self.number, item, self.out);
-            if items.next_element_seed(writer)?.is_none() {
-                return Ok(());
-            }
-            // A null element stands for the zero value.
-            if self.out.len() == before {
-                match **item {
-                    Type::Scalar(Shape::Int32 | Shape::Int64 | Shape::Bool) => {
-                        write_integer(self.number, 0, self.out);
-                    }
-                    _ => write_header(self.number, 0, self.out),
-                }
-            }
-        }
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        match self.type_ {
-            Type::Message(message) => nested(self.number, self.out, |out| {
-                Members { message, out }.visit_map(map)
-            }),
-            Type::Map(values) => {
-                while let Some(key) = map.next_key::<String>()? {
-                    nested(self.number, self.out, |out| {
-                        write_bytes(1, key.as_bytes(), out);
-                        map.next_value_seed(Writer::new(2, values, out))
-                    })?;
-                }
-                Ok(())
-            }
-            _ => Err(de::Error::invalid_type(de::Unexpected::Map, &self)),
-        }
-    }
+    let extra = encoded_len_varint(length) - 1;
+    out.resize(end + extra, 0);
+    out.copy_within(start..end, start + extra);
+    encode_varint(length, &mut &mut out[start - 1..]);
 }

@@ -4,6 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_pb::api::core::v1 as core;
+use k8s_pb::apimachinery::pkg::apis::meta::v1 as meta;
 use pintle_api::request::protobuf::encode::{Message, envelope};
 use pintle_api::request::protobuf::supports;
 use pintle_kube_types::Status;
@@ -88,9 +89,12 @@ fn every_field_of_every_kind_survives_a_round_trip() {
     }
 }
 
+fn pod_bytes(json: &str) -> Result<Vec<u8>, Status> {
+    Message::of(KindSchema::of::<Pod>().get()).encode(json.as_bytes())
+}
+
 fn pod(json: &Value) -> Result<core::Pod, Status> {
-    let message = Message::of(KindSchema::of::<Pod>().get());
-    let raw = message.encode(json.to_string().as_bytes())?;
+    let raw = pod_bytes(&json.to_string())?;
     Ok(core::Pod::decode(&raw[..]).unwrap())
 }
 
@@ -126,6 +130,88 @@ fn another_decoder_reads_zeros_nulls_and_inlined_messages() {
     assert_eq!(*common, Some(debug));
     let source = spec.volumes[0].volume_source.as_ref().unwrap();
     assert!(source.empty_dir.is_some());
+}
+
+#[test]
+fn the_bytes_are_exact_and_truncated_json_is_an_error() {
+    let cases: [(&str, &[u8]); 12] = [
+        ("{}", b""),
+        (r#"{"metadata":null,"":1,"spek":[{"y":"]}\""}]}"#, b""),
+        // Each differs from a field's name only in the middle.
+        (
+            r#"{"metadata":{"nome":1,"genera-ion":"","creation-imestamp":1}}"#,
+            b"\x0a\0",
+        ),
+        (" {\n\"metadata\" : { } , \"spec\":\t{}}", b"\x0a\0\x12\0"),
+        (
+            r#"{"metadata":{"n\u0061me":"\ud83d\ude01\u00e9\/\u0000"}}"#,
+            b"\x0a\x0a\x0a\x08\xf0\x9f\x98\x81\xc3\xa9/\0",
+        ),
+        (
+            r#"{"metadata":{"generation":-1}}"#,
+            b"\x0a\x0b\x38\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01",
+        ),
+        (
+            r#"{"metadata":{"labels":{"\"":"","a":null}}}"#,
+            b"\x0a\x0c\x5a\x05\x0a\x01\"\x12\0\x5a\x03\x0a\x01a",
+        ),
+        (
+            r#"{"metadata":{"finalizers":[null,""],"ownerReferences":[]}}"#,
+            b"\x0a\x04\x72\0\x72\0",
+        ),
+        (
+            r#"{"metadata":{"managedFields":[{"fieldsV1":{"k:{\"}":{}}}]}}"#,
+            b"\x0a\x14\x8a\x01\x11\x3a\x0f\x0a\x0d{\"k:{\\\"}\":{}}",
+        ),
+        (
+            r#"{"metadata":{"creationTimestamp":"1969-12-31T23:59:59Z"}}"#,
+            b"\x0a\x0f\x42\x0d\x08\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01\x10\0",
+        ),
+        (
+            r#"{"spec":{"overhead":{"cpu":1.5}}}"#,
+            b"\x12\x0f\x82\x02\x0c\x0a\x03cpu\x12\x05\x0a\x031.5",
+        ),
+        (
+            r#"{"spec":{"volumes":[{"emptyDir":{}}]}}"#,
+            b"\x12\x06\x0a\x04\x12\x02\x12\0",
+        ),
+    ];
+    for (json, bytes) in cases {
+        assert_eq!(pod_bytes(json).unwrap(), bytes, "{json}");
+        for end in 0..json.len() {
+            assert!(pod_bytes(&json[..end]).is_err(), "{}", &json[..end]);
+        }
+    }
+    let error = pod_bytes(r#"{"metadata":{"name":"\ud83d"}}"#).unwrap_err();
+    assert!(error.to_string().contains("invalid name"), "{error}");
+}
+
+/// The lengths are those at which a varint grows. Recursion would overflow the stack at the last.
+#[test]
+fn long_and_deeply_nested_values_have_the_bytes_of_another_encoder() {
+    for depth in (55..66).chain(8180..8195).chain([100_000]) {
+        let raw = "[".repeat(depth) + &"]".repeat(depth);
+        for name in ["", "a"] {
+            let entries = format!(r#"[{{"manager":"{name}","fieldsV1":{raw}}}]"#);
+            let json = format!(r#"{{"unknown":{raw},"metadata":{{"managedFields":{entries}}}}}"#);
+            let entry = meta::ManagedFieldsEntry {
+                manager: Some(name.to_owned()),
+                fields_v1: Some(meta::FieldsV1 {
+                    raw: Some(raw.clone().into()),
+                }),
+                ..Default::default()
+            };
+            let expected = core::Pod {
+                metadata: Some(meta::ObjectMeta {
+                    managed_fields: vec![entry],
+                    ..Default::default()
+                }),
+                ..Default::default()
+            };
+            let is_equal = pod_bytes(&json).unwrap() == expected.encode_to_vec();
+            assert!(is_equal, "depth {depth}");
+        }
+    }
 }
 
 #[test]

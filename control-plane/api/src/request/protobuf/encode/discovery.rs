@@ -12,9 +12,7 @@ const TEXT: Type = Type::Scalar(Shape::String);
 fn message<const N: usize>(fields: [(&'static str, Type); N]) -> Arc<Message> {
     let numbered = (1..).zip(fields);
     let fields = numbered.map(|(number, (name, type_))| (name, Field { number, type_ }));
-    Arc::new(Message {
-        fields: fields.collect(),
-    })
+    Arc::new(Message::new(fields.collect()))
 }
 
 fn list(message: Arc<Message>) -> Type {
