@@ -63,7 +63,9 @@ impl Encoder {
             return entry.protobuf(|json| self.encode(json));
         }
         let mut json = Vec::new();
-        entry.stored().write_partial(&self.api_version, &mut json);
+        entry
+            .resident_stored()
+            .write_partial(&self.api_version, &mut json);
         self.encode(&json).map(Bytes::from)
     }
 
@@ -75,15 +77,15 @@ impl Encoder {
         Ok(out)
     }
 
-    /// The start of a list of these messages; each follows as [`Self::write_item`] writes it.
+    /// The start of a list of messages with these lengths; each follows as [`Self::write_item`] writes it.
     pub(super) fn list_head(
         &self,
         list_kind: &str,
         metadata: &Value,
-        items: &[Bytes],
+        lengths: impl Iterator<Item = usize>,
     ) -> Result<Vec<u8>, Status> {
         let metadata = Message::list_metadata().encode(metadata.to_string().as_bytes())?;
-        let lengths = items.iter().map(Bytes::len).chain([metadata.len()]);
+        let lengths = lengths.chain([metadata.len()]);
         let kind = match self.message {
             Some(_) => list_kind,
             None => "PartialObjectMetadataList",
@@ -107,16 +109,16 @@ impl Encoder {
 
     /// Appends a `WatchEvent` with this message, after its length in four bytes.
     pub(super) fn write_event(&self, type_: &str, message: &[u8], out: &mut Vec<u8>) {
-        let envelope = encode::envelope(&self.api_version, &self.kind, message.len());
-        let object = envelope.len() + message.len();
+        let object = encode::envelope_size(&self.api_version, &self.kind, message.len());
         let extension = encode::field_size(object);
         let length = encode::field_size(type_.len()) + encode::field_size(extension);
+        out.reserve(size_of::<u32>() + length);
         // Objects are limited to a few MiB.
         out.extend_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes());
         encode::write_bytes(1, type_.as_bytes(), out);
         encode::write_header(2, extension, out);
         encode::write_header(1, object, out);
-        out.extend_from_slice(&envelope);
+        encode::write_envelope(&self.api_version, &self.kind, message.len(), out);
         out.extend_from_slice(message);
     }
 }

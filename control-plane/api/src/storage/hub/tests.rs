@@ -5,9 +5,8 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
-use pintle_client::Informers;
 use pintle_client::transport::Source;
+use pintle_client::{Informers, PodView};
 use pintle_datastore::{Datastore, EtcdAddress, EtcdConfig, EtcdStore};
 use pintle_kube_types::GroupVersionResource;
 use pintle_store::{Op, Txn};
@@ -136,6 +135,7 @@ fn empty_hub() -> Arc<Hub> {
         usage: Mutex::default(),
         failed: AtomicBool::new(false),
         keyring: Keyring::default(),
+        bodies: None,
     })
 }
 
@@ -163,7 +163,7 @@ async fn an_informer_that_lost_the_history_decodes_only_what_changed() {
     for name in ["busy", "deleted", "kept"] {
         write(&hub, name, Some("n1"));
     }
-    let pods = Informers::new(source).typed::<Pod>();
+    let pods = Informers::new(source).typed::<PodView>();
     pods.synced().await;
     assert_eq!(relisted().await, 3);
 
@@ -181,11 +181,45 @@ async fn an_informer_that_lost_the_history_decodes_only_what_changed() {
             .filter_map(|it| it.node_name.as_ref())
             .eq(["n2", "n1", "n3"])
     );
-    assert!(specs().all(|it| it.containers.capacity() == 1));
+    let entry = &hub.resource(PODS).snapshot("").entries[0];
+    assert_eq!(
+        pods[0].json(),
+        entry.resident().json_unmanaged(entry.revision())
+    );
 
     hub.resource(PODS).inner.write().reloads += 1;
     overrun();
     assert_eq!(relisted().await, 3, "after a reload");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_protobuf_message_is_shared_while_in_use_and_then_freed() {
+    let hub = empty_hub();
+    write(&hub, "idle", Some("n1"));
+    write(&hub, "polled", Some("n1"));
+    let entries = hub.resource(PODS).snapshot("").entries;
+    // An entry keeps the first message that it was given.
+    let read = |at: usize, given: u8| entries[at].protobuf(|_| Ok(vec![given])).unwrap();
+    let wait = |sweeps| tokio::time::sleep(protobuf::SWEEP_INTERVAL * sweeps);
+    let scenario = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let [idle, polled] = [0, 1].map(|at| read(at, 1));
+        for is_freed in [false, true, true] {
+            wait(1).await;
+            assert_eq!(idle.is_unique(), is_freed);
+            assert_eq!(read(1, 2)[..], [1]);
+        }
+        wait(3).await;
+        assert!(polled.is_unique());
+        let again = read(0, 3);
+        assert_eq!((&again[..], again.is_unique()), (&[3][..], false));
+        wait(2).await;
+        assert!(again.is_unique());
+    };
+    tokio::select! {
+        () = hub.expire_protobuf() => unreachable!(),
+        () = scenario => {}
+    }
 }
 
 #[test]
@@ -195,7 +229,7 @@ fn a_released_cache_is_gone_and_its_successor_claims_none_of_its_history() {
     write(&hub, "a", Some("a-longer-name"));
     hub.release(PODS);
     let live = hub.usage().live;
-    let stored = hub.resource(PODS).snapshot("").entries[0].value().len();
+    let stored = hub.resource(PODS).snapshot("").entries[0].stored_len();
     assert_eq!((live.objects, live.bytes), (1, stored as u64));
     assert_eq!(
         hub.largest(Size::disk).unwrap().namespace,
