@@ -204,6 +204,8 @@ impl FlowControl {
             width,
             since,
             state: State::Arrived,
+            writes: matches!(access.verb, "create" | "update" | "patch" | "delete")
+                && !access.is_long_running(),
             paced: is_limited.then(|| self.pacer.pace(&level.lane, flow, ticket.id)),
         };
         Ok((permit, queued))
@@ -253,6 +255,7 @@ pub(crate) struct Permit {
     state: State,
     /// When it arrived or, once executing, when it started.
     since: Instant,
+    writes: bool,
     /// `None` at an exempt level.
     paced: Option<Paced>,
 }
@@ -283,17 +286,26 @@ impl Permit {
         (self.state, self.since) = (State::Executing, now);
     }
 
-    /// Runs the request's handler.
+    /// Runs the request's handler. The store expects a write while that runs or waits for its turn, but not while it
+    /// waits for a client, a webhook or the store itself.
     pub(crate) fn run<F: Future + Unpin>(
         &mut self,
         mut handler: F,
     ) -> impl Future<Output = F::Output> {
+        let mut expected = None;
         poll_fn(move |context| {
+            if self.writes && expected.is_none() {
+                expected = self.control.store.expect_write();
+            }
             let mut poll = |context: &mut Context<'_>| Pin::new(&mut handler).poll(context);
-            match &mut self.paced {
+            let result = match &mut self.paced {
                 Some(paced) => paced.poll(context, poll).unwrap_or(Poll::Pending),
                 None => poll(context),
+            };
+            if !self.paced.as_ref().is_some_and(Paced::is_parked) {
+                expected = None;
             }
+            result
         })
     }
 

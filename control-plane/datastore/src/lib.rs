@@ -24,8 +24,8 @@ mod tests;
 use std::time::Duration;
 
 use pintle_store::{
-    KeyValue, LeaseId, Priority, RangeRequest, RangeResponse, Revision, Store, StoreError, Txn,
-    TxnResponse, WatchBatch, WatchError, WatchRequest,
+    ExpectedWrite, KeyValue, LeaseId, Priority, RangeRequest, RangeResponse, Revision, Store,
+    StoreError, Txn, TxnResponse, WatchBatch, WatchError, WatchRequest,
 };
 use tokio::sync::watch;
 
@@ -145,6 +145,14 @@ impl Datastore {
         match self {
             Self::Own(store) => store.txn_with(txn, priority).await,
             Self::Etcd(store) => Box::pin(store.txn(&txn)).await,
+        }
+    }
+
+    /// See [`Store::expect_write`]. etcd makes its own batches.
+    pub fn expect_write(&self) -> Option<ExpectedWrite> {
+        match self {
+            Self::Own(store) => Some(store.expect_write()),
+            Self::Etcd(_) => None,
         }
     }
 

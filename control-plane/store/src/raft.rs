@@ -19,7 +19,7 @@
 //! |---|---|---|
 //! | [`propose`] | submitted requests | the log, here or on the leader |
 //! | [`commit`] | batches that all members propose | the log of the leader |
-//! | [`rhythm`] | sizes and times of batches | nothing: says how long the next one waits for more |
+//! | [`rhythm`], [`expected`] | sizes and times of batches; requests in progress | nothing: say how long the next batch waits for more |
 //! | [`reads`] | linearizable reads that wait | nothing: finds how far they must have applied |
 //! | [`pulse`], [`heartbeat`] | silence, while there are other members | heartbeats, whether there is a leader |
 //! | [`election`] | the loss of the leader | pre-votes, campaigns |
@@ -36,6 +36,7 @@ pub(crate) mod appends;
 mod catch_up;
 pub(crate) mod commit;
 mod election;
+pub(crate) mod expected;
 pub(crate) mod group;
 pub(crate) mod grpc;
 pub(crate) mod heartbeat;

@@ -260,6 +260,11 @@ impl Store {
         }
     }
 
+    /// Announces a write that is about to be submitted, so that it shares a commit with earlier ones.
+    pub fn expect_write(&self) -> crate::raft::expected::ExpectedWrite {
+        self.inner.submitter.expected.add()
+    }
+
     /// Starts a watch.
     pub fn watch(&self, request: WatchRequest) -> Result<Watcher, StoreError> {
         Watcher::start(&self.inner.machine, request)

@@ -199,6 +199,11 @@ impl Parked {
 }
 
 impl Paced {
+    /// Whether it waits for its turn.
+    pub(super) fn is_parked(&self) -> bool {
+        self.is_parked
+    }
+
     /// Calls `poll` when it is this request's turn, and returns its result; `None` until then.
     pub(super) fn poll<T>(
         &mut self,

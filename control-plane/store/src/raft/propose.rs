@@ -5,7 +5,7 @@
 //! one before it applied, everything that arrives waits and becomes the next entry, so a sync
 //! serves as many requests as arrived during the last one.
 //!
-//! In a group a batch also waits for requests that are about to come (see [`super::rhythm`]).
+//! A batch also waits for requests that are about to come: see [`super::rhythm`] in a group, else [`super::expected`].
 //! A member that does not lead sends its batches to the leader, where they become one entry with
 //! others' (see [`super::commit`]). A batch is proposed at most once: it is sent again only while it is
 //! certain that it got into nobody's log; otherwise its submitters learn that the outcome is unknown.
@@ -26,6 +26,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::Engine;
+use super::expected::Expected;
 use super::group::{BEAT, PATIENCE};
 use super::message;
 use super::network::MailError;
@@ -53,6 +54,7 @@ const QUEUE: usize = 4096;
 pub(crate) struct Submitter {
     queue: mpsc::Sender<Submitted>,
     arrived: Arc<Notify>,
+    pub(crate) expected: Expected,
 }
 
 #[derive(Debug)]
@@ -68,6 +70,7 @@ pub(crate) struct Proposer {
     queue: mpsc::Receiver<Submitted>,
     /// There is more in it.
     arrived: Arc<Notify>,
+    expected: Expected,
 }
 
 /// Makes both ends.
@@ -77,10 +80,12 @@ pub(crate) fn queue() -> (Submitter, Proposer) {
     let submitter = Submitter {
         queue: sender,
         arrived: Arc::clone(&arrived),
+        expected: Expected::default(),
     };
     let proposer = Proposer {
         queue: receiver,
         arrived,
+        expected: submitter.expected.clone(),
     };
     (submitter, proposer)
 }
@@ -120,9 +125,7 @@ impl Proposer {
                 Some(took) = in_flight.next(), if !in_flight.is_empty() => rhythm.answered(took),
                 submitted = self.queue.recv(), if in_flight.len() < IN_FLIGHT => {
                     let Some(first) = submitted else { return };
-                    if !engine.group.is_alone() {
-                        self.wait_for_more(&mut rhythm, &mut in_flight).await;
-                    }
+                    self.wait_for_more(engine.group.is_alone(), &mut rhythm, &mut in_flight).await;
                     let (requests, answers) = self.gather(first);
                     rhythm.left(requests.len());
                     let started = Instant::now();
@@ -136,10 +139,18 @@ impl Proposer {
     /// Lets requests arrive that are about to, after the first one. What is in flight goes on meanwhile.
     async fn wait_for_more(
         &self,
+        is_alone: bool,
         rhythm: &mut Rhythm,
         in_flight: &mut FuturesOrdered<impl Future<Output = Duration>>,
     ) {
-        let mut wait = pin!(rhythm.wait(|| 1 + self.queue.len(), &self.arrived));
+        let (last, waiting) = (*rhythm, || 1 + self.queue.len());
+        let mut wait = pin!(async {
+            if is_alone {
+                self.expected.wait(waiting()).await;
+            } else {
+                last.wait(waiting, &self.arrived).await;
+            }
+        });
         loop {
             tokio::select! {
                 biased;
