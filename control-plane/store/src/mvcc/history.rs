@@ -16,6 +16,8 @@ use crate::watch::{EventKind, WatchEvent};
 
 /// Keys looked at at once of what is in memory.
 const CHUNK: usize = 256;
+/// A stretch ends once its values take this much.
+const STRETCH_BYTES: usize = 4 << 20;
 
 /// A stretch of the past.
 #[derive(Debug)]
@@ -56,6 +58,7 @@ impl Machine {
             limit,
             changes: Vec::new(),
             events: 0,
+            bytes: 0,
             scanned: 0,
             at: 0,
         };
@@ -80,6 +83,7 @@ struct Gatherer<'a> {
     limit: usize,
     changes: Vec<Change>,
     events: usize,
+    bytes: usize,
     scanned: usize,
     /// The revision that is being looked at.
     at: Revision,
@@ -121,7 +125,8 @@ impl Gatherer<'_> {
     fn take(&mut self, revision: Revision, key: &[u8], deleted: bool) -> Gathered<bool> {
         let begins = std::mem::replace(&mut self.at, revision) != revision;
         self.scanned += 1;
-        if begins && (self.events >= self.limit || self.scanned > self.limit * 64) {
+        let is_full = self.events >= self.limit || self.bytes >= STRETCH_BYTES;
+        if begins && (is_full || self.scanned > self.limit * 64) {
             return Ok(false);
         }
         if !contains(self.range.0, self.range.1, key) {
@@ -132,6 +137,7 @@ impl Gatherer<'_> {
             self.changes.push(Change::new(revision));
         }
         let event = self.event(key, revision, deleted)?;
+        self.bytes += event.kv.value.len() + event.prev.as_ref().map_or(0, |it| it.value.len());
         if let Some(change) = self.changes.last_mut() {
             change.events.push(event);
         }
