@@ -3,6 +3,7 @@
 //! Each server derives limits from its machine and publishes them in its registration. Each takes the lowest of
 //! those that it knows, hands them to the API, which refuses growth past them, and compacts the history once that
 //! outgrows its part of the disk. A server that publishes none, as 0.3.0, neither limits the others nor refuses.
+//! But 0.3.0 keeps every object in memory, so objects count as they do there for as long as it runs or may return.
 
 mod capacity;
 mod history;
@@ -41,6 +42,9 @@ struct State {
     /// The size of the etcd API's keys at their last scan.
     etcd_api: u64,
     stage: Stage,
+    has_old_server: bool,
+    /// Whether no upgrade was open at some time since the start. A later one is not from 0.3.0.
+    is_finalized: bool,
 }
 
 /// See the module.
@@ -117,7 +121,7 @@ impl StoreQuota {
                 disk: has_disk.then_some(bytes),
             };
         }
-        let (memory, used) = (state.memory.limit(), self.quota().usage().live.memory);
+        let (memory, used) = (state.memory.limit(), self.quota().memory());
         Limits {
             memory: state.backstop.quota(memory, capacity::resident(), used),
             disk: has_disk.then(|| capacity::disk_quota(&self.state_dir)),
@@ -132,6 +136,7 @@ impl StoreQuota {
             Ok(registered) => {
                 let is_member = |id: &str| members.iter().any(|it| it.id.to_string() == id);
                 state.servers.retain(|id, _| is_member(id));
+                state.has_old_server = registered.iter().any(|(_, it)| it.quota.is_none());
                 for (_, other) in registered {
                     match other.quota {
                         Some(limits) => state.servers.insert(other.server, (other.node, limits)),
@@ -141,6 +146,9 @@ impl StoreQuota {
             }
             Err(error) => tracing::debug!(%error, "failed to read the other servers' quotas"),
         }
+        state.is_finalized |= matches!(crate::upgrade::unfinalized(&self.store), Ok(None));
+        let has_old_servers = state.has_old_server || !state.is_finalized;
+        self.quota().allow_for_old_servers(has_old_servers);
         let own = self.own_limits(&mut state);
         self.own.send_replace(Some(own));
         state

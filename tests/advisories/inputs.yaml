@@ -20,6 +20,14 @@
     - agent/volumes/src/restic/tests.rs::an_upload_that_fills_the_disk_leaves_nothing_behind
     - control-plane/src/volume_backups/tests/ledger.rs::hung_volumes_leave_time_for_the_others
 
+# Store
+- input: the data of a large ConfigMap or Secret, and the pace at which a client reads a list or watch of them
+  writer: tenant
+  used_for: reads from the store on threads that all clients and node sessions share
+  guard: A request has one read at a time, in a FIFO queue, and a client that stops reading holds no thread.
+  tests:
+    - control-plane/api/src/storage/hub/cold/tests.rs::a_load_gives_the_same_version_or_an_error_and_an_idle_reader_holds_no_thread
+
 # Volumes
 - input: the fields and the Secret of an inline iscsi volume
   writer: tenant
@@ -602,10 +610,11 @@
 - input: the images in a node's announcement, and its claim to download one
   writer: node
   used_for: which nodes others fetch from or wait for
-  guard: Records, holders, tags and claims are bounded, also per node. A peer that is dead or slow is left for the registry.
+  guard: Records, holders, tags and claims are bounded, also per node, as is the rate of announcements. A peer that is dead or slow is left for the registry.
   accepted: A node that reports false progress delays another's pull of a new image by up to ten minutes.
   tests:
     - control-plane/session/src/images/record.rs::a_thousand_holders_change_the_record_a_few_times
+    - control-plane/session/src/images/limit.rs::a_node_that_floods_is_slowed_and_others_are_not
     - control-plane/session/src/images/record.rs::a_worker_cannot_crowd_out_a_servers_tag_and_deleted_nodes_leave_nothing
     - agent/image/tests/image/sharing.rs::the_registry_replaces_a_faulty_peer_and_a_slow_one_is_better_than_none
 - input: the content that a peer sends

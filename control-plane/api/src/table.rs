@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use crate::storage::hub::Entry;
 use crate::storage::projection::Projection;
 use crate::storage::stored::Stored;
+use crate::storage::value::Encoded;
 
 pub use columns::PrinterColumn;
 
@@ -285,12 +286,13 @@ pub(crate) fn write_entry(
     now: Timestamp,
     out: &mut Vec<u8>,
 ) -> Result<(), Status> {
+    let (value, revision) = (shown(entry, include)?, entry.revision());
     let Some(cells) = printer.cached() else {
-        return write_row(printer, api_version, &entry.stored(), include, now, out);
+        let stored = entry.resident_stored();
+        return write_row(printer, api_version, &stored, include, now, out);
     };
-    let (value, revision) = (entry.value(), entry.revision());
     let row = entry.row(|| {
-        let object = decode(printer, &entry.stored())?;
+        let object = decode(printer, &entry.resident_stored())?;
         cached::print(
             &cells(&object),
             printer.conditions(&object),
@@ -310,6 +312,14 @@ pub(crate) fn write_entry(
     }
     out.push(b'}');
     Ok(())
+}
+
+/// What a row needs of an entry. No column shows the data of a ConfigMap or Secret.
+pub(crate) fn shown(entry: &Entry, include: IncludeObject) -> Result<&Encoded, Status> {
+    match include {
+        IncludeObject::Object => entry.value(),
+        IncludeObject::None | IncludeObject::Metadata => Ok(entry.resident()),
+    }
 }
 
 fn decode(printer: &dyn Table, stored: &Stored) -> Result<Object, Status> {

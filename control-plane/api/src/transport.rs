@@ -2,6 +2,7 @@
 //!
 //! Like informers, it returns objects without `managedFields`. An update that omits them keeps them.
 
+use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 
@@ -81,11 +82,17 @@ fn request_uri(attributes: &Attributes) -> String {
 
 /// Runs a write behind its client's fence and within its audit record.
 async fn write<T>(
+    core: &Core,
     request: &Request<'_>,
     record: Option<Arc<Record>>,
-    work: Pin<&mut impl Future<Output = Result<T, Status>>>,
+    mut work: Pin<&mut impl Future<Output = Result<T, Status>>>,
     response: fn(&T) -> Option<&Stored>,
 ) -> Result<T, Status> {
+    let work = poll_fn(|context| {
+        // Controllers and the scheduler write in bursts, which then share commits.
+        let _expected = core.store().expect_write();
+        work.as_mut().poll(context)
+    });
     let result = Fence::around(request.fence, audit::scope(record.clone(), work)).await;
     match (record, result.as_ref().map(response)) {
         (None, _) => {}
@@ -114,9 +121,16 @@ impl Transport for InProcess {
         params: &ListParams,
     ) -> Result<(Items<Bytes>, u64), Status> {
         let attributes = self.attributes(&request, Verb::List).await?;
-        let page = self.0.list(&attributes, &list_options(params)).await?;
+        let mut page = self.0.list(&attributes, &list_options(params)).await?;
+        if !params.omits_large_data {
+            for entry in &mut page.items {
+                if entry.is_cold() {
+                    *entry = entry.load().await?;
+                }
+            }
+        }
         Ok((
-            Box::new(page.items.into_iter().map(|entry| entry.json_unmanaged())),
+            Box::new(page.items.into_iter().map(|entry| entry.resident_json())),
             page.revision,
         ))
     }
@@ -138,15 +152,17 @@ impl Transport for InProcess {
             send_initial_events: (!resumed).then_some(true),
             ..WatchOptions::default()
         };
-        Ok(Box::new(Watch(self.0.watch(&attributes, &options).await?)))
+        let events = self.0.watch(&attributes, &options).await?;
+        Ok(Box::new(Watch(events.with_data(!params.omits_large_data))))
     }
 
     async fn create(&self, request: Request<'_>, object: Object) -> Result<Bytes, Status> {
         let attributes = self.attributes(&request, Verb::Create).await?;
         let options = options_of(&attributes);
         let record = self.audit(&attributes, |record| record.request_object(&object));
-        let work = pin!(self.0.create(&attributes, &options, object));
-        let stored = write(&request, record, work, |stored| Some(stored)).await?;
+        let again = || Ok(object.clone());
+        let work = pin!(self.0.create(&attributes, &options, object.clone(), &again));
+        let stored = write(&self.0, &request, record, work, |stored| Some(stored)).await?;
         Ok(stored.json_unmanaged())
     }
 
@@ -155,7 +171,7 @@ impl Transport for InProcess {
         let options = options_of(&attributes);
         let record = self.audit(&attributes, |record| record.request_object(&object));
         let work = pin!(self.0.update(&attributes, &options, object));
-        let stored = write(&request, record, work, |stored| Some(stored)).await?;
+        let stored = write(&self.0, &request, record, work, |stored| Some(stored)).await?;
         Ok(stored.json_unmanaged())
     }
 
@@ -163,7 +179,7 @@ impl Transport for InProcess {
         let attributes = self.attributes(&request, Verb::Update).await?;
         let (options, record) = (options_of(&attributes), self.audit(&attributes, |_| {}));
         let work = pin!(self.0.modify(&attributes, &options, edit));
-        write(&request, record, work, |stored| Some(stored))
+        write(&self.0, &request, record, work, |stored| Some(stored))
             .await
             .map(drop)
     }
@@ -188,7 +204,7 @@ impl Transport for InProcess {
         let record = self.audit(&attributes, |it| it.request_body(|| Some(body.clone())));
         let body = PatchBody::Value(body);
         let work = pin!(self.0.patch(&attributes, &options, kind, body));
-        let stored = write(&request, record, work, |stored| Some(stored)).await?;
+        let stored = write(&self.0, &request, record, work, |stored| Some(stored)).await?;
         Ok(stored.json_unmanaged())
     }
 
@@ -197,7 +213,7 @@ impl Transport for InProcess {
         let record = self.audit(&attributes, |record| describe_delete(record, params));
         let options = delete_options(params);
         let work = pin!(self.0.delete(&attributes, &options));
-        write(&request, record, work, |deletion| match deletion {
+        write(&self.0, &request, record, work, |deletion| match deletion {
             Deletion::Pending(stored) => Some(stored),
             Deletion::Removed(_) => None,
         })
@@ -215,7 +231,9 @@ impl Transport for InProcess {
         let (list, options) = (list_options(list), delete_options(params));
         let record = self.audit(&attributes, |record| describe_delete(record, params));
         let work = pin!(self.0.delete_collection(&attributes, &list, &options));
-        write(&request, record, work, |_| None).await.map(drop)
+        write(&self.0, &request, record, work, |_| None)
+            .await
+            .map(drop)
     }
 
     fn resources(&self) -> Vec<ResourceInfo> {
@@ -266,7 +284,7 @@ impl ObjectWatch for Watch {
                 key: event.key().to_owned(),
                 object: event
                     .entry()
-                    .map(|entry| entry.json_unmanaged())
+                    .map(|entry| entry.resident_json())
                     .unwrap_or_default(),
             }
         }))

@@ -52,6 +52,7 @@ mod impersonation;
 mod informers;
 mod input;
 mod journeys;
+mod large_objects;
 mod lists;
 mod managed_fields;
 mod metrics;

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use k8s_openapi::api::core::v1::{Binding, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_kube_codec::Codec;
 use pintle_kube_types::gvk::GroupVersionResource;
 use pintle_kube_types::object::Object;
 use pintle_kube_types::status::Status;
 
+use crate::cached::Cached;
 use crate::informer::{Informer, Informers};
-use crate::kind::{DynamicObject, Kind, to_object};
+use crate::kind::{DynamicObject, Kind, View, object_key, to_object};
 use crate::params::{DeleteParams, ListParams, Patch, ResourceInfo};
 use crate::transport::{Edit, FencingToken, ObjectWatch, Request, Transport};
 use crate::user::UserInfo;
@@ -79,23 +79,20 @@ impl Client {
     }
 
     /// Reads one object.
-    pub async fn get<K: Kind>(&self, namespace: Option<&str>, name: &str) -> Result<K, Status> {
+    pub async fn get<K: View>(&self, namespace: Option<&str>, name: &str) -> Result<K, Status> {
         let request = self.typed::<K>(namespace, Some(name), None);
-        typed(&self.transport.get(request).await?)
+        typed(self.transport.get(request).await?)
     }
 
     /// Lists objects, with the resourceVersion the list is of.
-    pub async fn list<K: Kind>(
+    pub async fn list<K: View>(
         &self,
         namespace: Option<&str>,
         params: &ListParams,
     ) -> Result<(Vec<K>, u64), Status> {
         let request = self.typed::<K>(namespace, None, None);
         let (items, revision) = self.transport.list(request, params).await?;
-        Ok((
-            items.map(|json| typed(&json)).collect::<Result<_, _>>()?,
-            revision,
-        ))
+        Ok((items.map(typed).collect::<Result<_, _>>()?, revision))
     }
 
     /// Creates an object in the namespace its metadata names.
@@ -107,7 +104,7 @@ impl Client {
             None,
         );
         let body = to_object(object)?;
-        typed(&self.transport.create(request, body).await?)
+        typed(self.transport.create(request, body).await?)
     }
 
     /// Replaces an object; its resourceVersion, when set, must be the stored one.
@@ -128,11 +125,11 @@ impl Client {
             subresource,
         );
         let body = to_object(object)?;
-        typed(&self.transport.update(request, body).await?)
+        typed(self.transport.update(request, body).await?)
     }
 
     /// Patches an object or one of its subresources (`status`, `scale`).
-    pub async fn patch<K: Kind>(
+    pub async fn patch<K: View>(
         &self,
         namespace: Option<&str>,
         name: &str,
@@ -140,8 +137,7 @@ impl Client {
         subresource: Option<&str>,
     ) -> Result<K, Status> {
         typed(
-            &self
-                .patch_raw::<K>(namespace, name, patch, subresource)
+            self.patch_raw::<K>(namespace, name, patch, subresource)
                 .await?,
         )
     }
@@ -158,7 +154,7 @@ impl Client {
     }
 
     /// As [`patch`](Self::patch). Returns the stored JSON without decoding it.
-    pub async fn patch_raw<K: Kind>(
+    pub async fn patch_raw<K: View>(
         &self,
         namespace: Option<&str>,
         name: &str,
@@ -183,7 +179,7 @@ impl Client {
     }
 
     /// Deletes an object.
-    pub async fn delete<K: Kind>(
+    pub async fn delete<K: View>(
         &self,
         namespace: Option<&str>,
         name: &str,
@@ -377,8 +373,29 @@ impl Client {
     }
 
     /// The shared informer of a kind; it starts when it is first asked for.
-    pub fn informer<K: Kind>(&self) -> Informer<K> {
+    pub fn informer<K: View>(&self) -> Informer<K> {
         self.informers.typed()
+    }
+
+    /// As [`informer`](Self::informer), but also of whole pods, which no server can afford: for tests.
+    pub fn whole_informer<K: Kind>(&self) -> Informer<K> {
+        self.informers.whole()
+    }
+
+    /// The whole object of an informer's entry. A large one is read from this server's store, so it may be newer, or
+    /// `None` if it was just deleted. Like informers, this is not authorized.
+    pub async fn load<K: Kind>(&self, cached: &Cached<K>) -> Result<Option<K>, Status> {
+        self.load_json(cached).await?.map(typed).transpose()
+    }
+
+    /// As [`load`](Self::load), not decoded.
+    pub async fn load_json<K: Kind>(&self, cached: &Cached<K>) -> Result<Option<Bytes>, Status> {
+        if let Some(json) = cached.json() {
+            return Ok(Some(json));
+        }
+        let gvr = GroupVersionResource::of(K::GROUP, K::VERSION, K::PLURAL);
+        let key = object_key(&cached.metadata);
+        self.informers.source.read(&gvr, &key).await
     }
 
     /// The shared informer of any resource.
@@ -390,13 +407,13 @@ impl Client {
         self.informers.source.spawn(Box::pin(task));
     }
 
-    fn typed<'a, K: Kind>(
+    fn typed<'a, K: View>(
         &'a self,
         namespace: Option<&'a str>,
         name: Option<&'a str>,
         subresource: Option<&'a str>,
     ) -> Request<'a> {
-        let gvr = GroupVersionResource::of(K::GROUP, K::VERSION, K::PLURAL);
+        let gvr = GroupVersionResource::of(K::GROUP, K::VERSION, K::URL_PATH_SEGMENT);
         self.dynamic(&gvr, namespace, name, subresource)
     }
 
@@ -418,8 +435,8 @@ impl Client {
     }
 }
 
-fn typed<T: Codec>(json: &[u8]) -> Result<T, Status> {
-    T::from_json(json).map_err(|error| {
+fn typed<T: View>(json: Bytes) -> Result<T, Status> {
+    T::from_response(json).map_err(|error| {
         Status::internal_error(format!("failed to decode a stored object: {error}"))
     })
 }

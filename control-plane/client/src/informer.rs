@@ -15,13 +15,13 @@ use std::marker::PhantomData;
 use std::ops::Bound;
 use std::sync::{Arc, Weak};
 
-use bytes::Bytes;
+use k8s_openapi::api::core::v1::Pod;
 use parking_lot::{Mutex, RwLock};
 use pintle_kube_types::GroupVersionResource;
 use tokio::sync::{Notify, watch};
 
-use crate::kind::{Cacheable, DynamicObject, Kind};
-use crate::transport::{Batch, Source};
+use crate::kind::{Cacheable, DynamicObject, View};
+use crate::transport::{Batch, Body, Source};
 
 /// An object of any kind.
 type Shared = Arc<dyn Cacheable>;
@@ -85,7 +85,7 @@ struct Inner {
     synced: watch::Sender<bool>,
 }
 
-type Decode = fn(&[u8]) -> serde_json::Result<Shared>;
+type Decode = fn(Body) -> serde_json::Result<Shared>;
 
 #[derive(Default)]
 struct State {
@@ -291,7 +291,7 @@ impl Queue {
                 }
                 (None, Some(new)) => return Some(InformerEvent::Added(new)),
                 (Some(old), None) => return Some(InformerEvent::Deleted(old)),
-                (Some(old), Some(new)) if old.meta().uid == new.meta().uid => {
+                (Some(old), Some(new)) if old.meta().uid() == new.meta().uid() => {
                     return Some(InformerEvent::Updated { old, new });
                 }
                 // Deleted and made anew under the same name: two changes, in this order.
@@ -407,7 +407,7 @@ impl Index {
 }
 
 fn controller_uid(object: &Shared) -> Vec<String> {
-    let owners = object.meta().owner_references.iter().flatten();
+    let owners = object.meta().owners().iter();
     owners
         .filter(|owner| owner.controller == Some(true))
         .map(|owner| owner.uid.clone())
@@ -432,9 +432,24 @@ impl Informers {
         }
     }
 
-    /// The informer of a kind.
-    pub fn typed<K: Kind>(&self) -> Informer<K> {
-        self.get(&GroupVersionResource::of(K::GROUP, K::VERSION, K::PLURAL))
+    /// The informer of a kind. For pods, only that of [`PodView`](crate::PodView) compiles.
+    pub fn typed<K: View>(&self) -> Informer<K> {
+        const {
+            assert!(
+                !matches!(K::KIND.as_bytes(), b"Pod") || size_of::<K>() < size_of::<Pod>(),
+                "a decoded Pod takes 16 KiB: use PodView, or `whole_informer` in a test"
+            );
+            assert!(
+                !matches!(K::KIND.as_bytes(), b"ConfigMap" | b"Secret") || K::SKIPS_DATA,
+                "the data of a large ConfigMap or Secret is not in memory: use Cached"
+            );
+        }
+        self.whole()
+    }
+
+    pub(crate) fn whole<K: View>(&self) -> Informer<K> {
+        let gvr = GroupVersionResource::of(K::GROUP, K::VERSION, K::URL_PATH_SEGMENT);
+        self.get(&gvr)
     }
 
     /// The informer of any resource.
@@ -443,7 +458,7 @@ impl Informers {
     }
 
     fn get<K: Cacheable>(&self, gvr: &GroupVersionResource) -> Informer<K> {
-        let decode: Decode = |json| Ok(Arc::new(K::decode(json)?));
+        let decode: Decode = |body| Ok(Arc::new(K::decode(body)?));
         Informer {
             inner: self.start(gvr, TypeId::of::<K>(), std::any::type_name::<K>(), decode),
             kind: PhantomData,
@@ -491,7 +506,7 @@ impl Inner {
 
     fn apply(&self, batch: Batch) {
         // Decoded before the lock is taken, so that readers do not wait for it.
-        let decode = |(key, json): (_, Option<Bytes>)| (key, json.map(|it| (self.decode)(&it)));
+        let decode = |(key, body): (_, Option<Body>)| (key, body.map(self.decode));
         let changes: Vec<_> = batch.changes.map(decode).collect();
         let mut gone = HashSet::new();
         if batch.relist {
@@ -508,7 +523,7 @@ impl Inner {
                 Some(Ok(object)) => {
                     let unchanged = batch.relist
                         && state.objects.get(&key).is_some_and(|known| {
-                            known.meta().resource_version == object.meta().resource_version
+                            known.meta().resource_version() == object.meta().resource_version()
                         });
                     if !unchanged {
                         // It runs the index functions of every controller.

@@ -3,10 +3,14 @@
 use std::any::Any;
 use std::fmt::Debug;
 
+use bytes::Bytes;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_kube_codec::Codec;
+use pintle_kube_types::access::Meta;
 use pintle_kube_types::{Object, Status};
 use serde_json::Value;
+
+use crate::transport::Body;
 
 /// A kind the API serves, as its typed view.
 pub trait Kind:
@@ -37,10 +41,27 @@ where
     const PLURAL: &'static str = T::URL_PATH_SEGMENT;
 }
 
+/// A type that the objects of a kind can be read as: any [`Kind`], or a projection. Only a `Kind` can be written.
+pub trait View:
+    k8s_openapi::Resource + k8s_openapi::Metadata<Ty: Meta> + Cacheable + Clone + Debug
+{
+    /// Whether it decodes from the [outline](crate::transport::OUTLINE_END) of a ConfigMap or Secret.
+    const SKIPS_DATA: bool = false;
+
+    /// Decodes a response of the API.
+    fn from_response(json: Bytes) -> serde_json::Result<Self>;
+}
+
+impl<K: Kind> View for K {
+    fn from_response(json: Bytes) -> serde_json::Result<Self> {
+        K::from_json(&json)
+    }
+}
+
 /// `"namespace/name"`, or `"name"` for a cluster-scoped object.
-pub fn object_key(metadata: &ObjectMeta) -> String {
-    let name = metadata.name.as_deref().unwrap_or_default();
-    match metadata.namespace.as_deref() {
+pub fn object_key(metadata: &(impl Meta + ?Sized)) -> String {
+    let name = metadata.name().unwrap_or_default();
+    match metadata.namespace() {
         Some(namespace) if !namespace.is_empty() => format!("{namespace}/{name}"),
         _ => name.to_owned(),
     }
@@ -57,23 +78,23 @@ pub fn from_object<T: Codec>(object: &Object) -> Result<T, Status> {
     T::from_json_map(&object.0).map_err(|error| Status::bad_request(error.to_string()))
 }
 
-/// An object that an informer can hold: any [`Kind`], or a [`DynamicObject`].
+/// An object that an informer can hold: any [`View`], or a [`DynamicObject`].
 pub trait Cacheable: Any + Send + Sync {
     /// Decodes the object.
-    fn decode(json: &[u8]) -> serde_json::Result<Self>
+    fn decode(body: Body) -> serde_json::Result<Self>
     where
         Self: Sized;
     /// Its metadata.
-    fn meta(&self) -> &ObjectMeta;
+    fn meta(&self) -> &dyn Meta;
 }
 
 impl<K: Kind> Cacheable for K {
-    fn decode(json: &[u8]) -> serde_json::Result<Self> {
+    fn decode(body: Body) -> serde_json::Result<Self> {
         // A decoded `Vec` has room for at least four items, and a Container takes 2 KiB. A clone has none to spare.
-        Ok(K::clone(&K::from_json(json)?))
+        Ok(K::clone(&K::from_json(&body.json())?))
     }
 
-    fn meta(&self) -> &ObjectMeta {
+    fn meta(&self) -> &dyn Meta {
         self.metadata()
     }
 }
@@ -88,15 +109,15 @@ pub struct DynamicObject {
 }
 
 impl Cacheable for DynamicObject {
-    fn decode(json: &[u8]) -> serde_json::Result<Self> {
-        let value = Value::from_json(json)?;
+    fn decode(body: Body) -> serde_json::Result<Self> {
+        let value = Value::from_json(&body.json())?;
         Ok(Self {
             metadata: ObjectMeta::from_json_value(&value["metadata"])?,
             object: Object::from_value(value).unwrap_or_default(),
         })
     }
 
-    fn meta(&self) -> &ObjectMeta {
+    fn meta(&self) -> &dyn Meta {
         &self.metadata
     }
 }

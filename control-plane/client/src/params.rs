@@ -16,9 +16,19 @@ pub struct ListParams {
     pub continue_token: Option<String>,
     /// For a watch: events after this revision; unset starts with the present objects.
     pub resource_version: Option<u64>,
+    /// Large ConfigMaps and Secrets may come as [outlines](crate::transport::OUTLINE_END), which saves reading them.
+    pub omits_large_data: bool,
 }
 
 impl ListParams {
+    /// Everything, for a caller that does not look at the data of ConfigMaps and Secrets.
+    pub fn without_data() -> Self {
+        Self {
+            omits_large_data: true,
+            ..Self::default()
+        }
+    }
+
     /// Selects by labels.
     #[must_use]
     pub fn labels(mut self, selector: impl Into<String>) -> Self {

@@ -139,8 +139,14 @@ pub trait ObjectWatch: Send {
     async fn next(&mut self) -> Option<Result<ObjectEvent, Status>>;
 }
 
+/// Ends the JSON of an outline: a large ConfigMap or Secret that has `0` for each value of its data.
+pub const OUTLINE_END: &[u8] = br#","cold":true}"#;
+
 /// Supplies informers with objects.
+#[async_trait]
 pub trait Source: Send + Sync {
+    /// The whole JSON of an object that a feed gave as an outline, at that revision or a later one. It needs no quorum.
+    async fn read(&self, gvr: &GroupVersionResource, key: &str) -> Result<Option<Bytes>, Status>;
     /// Opens the feed of a resource.
     fn feed(&self, gvr: &GroupVersionResource) -> Box<dyn Feed>;
     /// Runs a task until it ends or the server shuts down.
@@ -154,12 +160,54 @@ pub trait Feed: Send {
     async fn next(&mut self) -> Option<Batch>;
 }
 
+/// One revision of an object, as its source keeps it. Cheap to clone.
+#[derive(Clone)]
+pub struct Body {
+    stored: Bytes,
+    revision: u64,
+    render: fn(&Bytes, u64) -> Bytes,
+}
+
+impl Body {
+    /// `render` makes the object's JSON of the stored bytes and the revision.
+    pub fn new(stored: Bytes, revision: u64, render: fn(&Bytes, u64) -> Bytes) -> Self {
+        Self {
+            stored,
+            revision,
+            render,
+        }
+    }
+
+    /// The object's JSON.
+    pub fn json(&self) -> Bytes {
+        (self.render)(&self.stored, self.revision)
+    }
+}
+
+impl From<Bytes> for Body {
+    fn from(json: Bytes) -> Self {
+        Self::new(json, 0, |json, _| json.clone())
+    }
+}
+
+impl From<String> for Body {
+    fn from(json: String) -> Self {
+        Bytes::from(json).into()
+    }
+}
+
+impl std::fmt::Debug for Body {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Body").finish_non_exhaustive()
+    }
+}
+
 /// Changes up to one revision.
 pub struct Batch {
     /// Whether `changes` holds every object, so that all others are gone.
     pub relist: bool,
-    /// Keys with the object's JSON, or `None` for a deletion. In a relist, `None` means unchanged since the last batch.
-    pub changes: Items<(Arc<str>, Option<Bytes>)>,
+    /// Keys with the object, or `None` for a deletion. In a relist, `None` means unchanged since the last batch.
+    pub changes: Items<(Arc<str>, Option<Body>)>,
     /// The revision.
     pub revision: u64,
 }

@@ -12,6 +12,7 @@
 //!   sessions as keys.
 
 mod bgp;
+mod data;
 mod pacing;
 mod peers;
 mod settings;
@@ -24,13 +25,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream, SelectAll};
-use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Pod, Secret, Service};
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{NetworkPolicy, ServiceCIDR};
 use k8s_openapi::api::storage::v1::{CSINode, VolumeAttachment};
 use parking_lot::Mutex;
 use pintle_api::auth::graph::Graph;
-use pintle_client::{Client, Informer, InformerEvent, Kind, object_key};
+use pintle_client::{Cached, Client, Informer, InformerEvent, Kind, PodView, View, object_key};
 use pintle_kube_types::cluster_dns::ClusterDns;
 use pintle_kube_types::nat;
 use pintle_kube_types::wireguard;
@@ -45,8 +46,6 @@ const DELETIONS: usize = 4096;
 
 /// Key of what is said of all objects of a kind.
 const ALL: &str = "";
-/// Annotation of a Node: its InternalIPs that another Node had first.
-const CONTESTED: &str = "pintle.io/contested-addresses";
 
 /// The board. Cheap to clone; clones are the same board.
 #[derive(Clone)]
@@ -67,14 +66,15 @@ struct Inner {
 
 /// The objects as they are now.
 pub(super) struct Informers {
+    client: Client,
     pub(super) nodes: Informer<Node>,
-    pub(super) pods: Informer<Pod>,
+    pub(super) pods: Informer<PodView>,
     pub(super) services: Informer<Service>,
     pub(super) endpoint_slices: Informer<EndpointSlice>,
     pub(super) network_policies: Informer<NetworkPolicy>,
     pub(super) namespaces: Informer<Namespace>,
-    pub(super) config_maps: Informer<ConfigMap>,
-    pub(super) secrets: Informer<Secret>,
+    pub(super) config_maps: Informer<Cached<ConfigMap>>,
+    pub(super) secrets: Informer<Cached<Secret>>,
     pub(super) graph: Graph,
     pub(super) attachments: Informer<VolumeAttachment>,
     pub(super) csi_nodes: Informer<CSINode>,
@@ -291,6 +291,7 @@ impl Board {
             inner: Arc::new(Inner {
                 strict_dns,
                 informers: Informers {
+                    client: client.clone(),
                     nodes: client.informer(),
                     pods: client.informer(),
                     services: client.informer(),
@@ -383,7 +384,7 @@ impl Board {
         ])
     }
 
-    fn handle<K: Kind>(
+    fn handle<K: View>(
         &self,
         informer: &Informer<K>,
         handle: fn(&Self, &str, &InformerEvent<K>),
@@ -412,7 +413,7 @@ impl Board {
         }
     }
 
-    fn pod(&self, key: &str, event: &InformerEvent<Pod>) {
+    fn pod(&self, key: &str, event: &InformerEvent<PodView>) {
         let (old, new) = match event {
             InformerEvent::Added(new) => (None, Some(new)),
             InformerEvent::Updated { old, new } => (Some(old), Some(new)),
@@ -593,7 +594,7 @@ fn present<K>(event: &InformerEvent<K>) -> Option<&K> {
     }
 }
 
-fn node_of(pod: &Pod) -> Option<&str> {
+fn node_of(pod: &PodView) -> Option<&str> {
     pod.spec.as_ref()?.node_name.as_deref()
 }
 
@@ -631,7 +632,7 @@ fn peer(node: &Node) -> Option<Bytes> {
         object["metadata"]["annotations"][nat::OBSERVED] = address.to_string().into();
     }
     let annotations = node.metadata.annotations.as_ref();
-    if let Some((key, list)) = annotations.and_then(|it| it.get_key_value(CONTESTED)) {
+    if let Some((key, list)) = annotations.and_then(|it| it.get_key_value(nat::CONTESTED)) {
         object["metadata"]["annotations"][key] = list.as_str().into();
     }
     if let Some(key) = wireguard::PublicKey::of(node) {
@@ -644,7 +645,7 @@ fn peer(node: &Node) -> Option<Bytes> {
     Some(Bytes::from(object.to_string()))
 }
 
-fn key<K: Kind>(event: &InformerEvent<K>) -> Option<String> {
+fn key<K: View>(event: &InformerEvent<K>) -> Option<String> {
     match event {
         InformerEvent::Added(object)
         | InformerEvent::Deleted(object)

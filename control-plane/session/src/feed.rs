@@ -6,15 +6,19 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
+use bytes::Bytes;
 use pintle_api::auth::graph::{Edges, Target, pod_edges};
-use pintle_client::Kind;
+use pintle_client::{Cached, Kind, PodView};
+use pintle_kube_types::access::Meta;
 use pintle_kube_types::external::API_SERVICE;
 use pintle_kube_types::storage::local_node;
-use pintle_proto::node::{Delta, Hello, NodeSettings};
+use pintle_proto::node::{Delta, Hello, NodeSettings, Resource};
 
 use super::board::{Board, Informers, Reader, json};
 use super::view::{Current, Entry, News, Resources, Source, View, Watched};
+
+/// Stands for an object whose data is only in the store, until [`Feed::next_delta`] has read it.
+const UNREAD: &[u8] = b"unread";
 
 /// The objects as the informers hold them, seen by one node.
 struct Objects<'a> {
@@ -23,7 +27,7 @@ struct Objects<'a> {
 }
 
 impl Source for Objects<'_> {
-    fn pod(&self, key: &str) -> Option<Arc<Pod>> {
+    fn pod(&self, key: &str) -> Option<Arc<PodView>> {
         let pod = self.informers.pods.get(key)?;
         let node = pod.spec.as_ref()?.node_name.as_deref();
         (node == Some(self.node)).then_some(pod)
@@ -32,9 +36,12 @@ impl Source for Objects<'_> {
     fn current(&self, kind: Watched, key: &str) -> Option<Current> {
         match kind {
             Watched::Node => encode(self.informers.nodes.get(key)),
-            Watched::ConfigMap => encode(self.informers.config_maps.get(key)),
-            Watched::Secret => encode(self.informers.secrets.get(key)),
-            Watched::Pod => encode(self.pod(key)),
+            Watched::ConfigMap => self.informers.config_maps.get(key).as_deref().map(cached),
+            Watched::Secret => self.informers.secrets.get(key).as_deref().map(cached),
+            Watched::Pod => self.pod(key).map(|pod| Current {
+                version: version(&pod.metadata),
+                object: pod.json(),
+            }),
             Watched::Claim => encode(self.informers.graph.claims.get(key)),
             Watched::Volume => encode(self.informers.graph.volumes.get(key)),
             Watched::CsiNode => encode(self.informers.csi_nodes.get(key)),
@@ -88,15 +95,22 @@ pub(super) fn entries(edges: Edges) -> BTreeSet<Entry> {
     edges.into_iter().filter_map(entry).collect()
 }
 
+fn version(metadata: &impl Meta) -> String {
+    let parts = [metadata.uid(), metadata.resource_version()];
+    parts.map(Option::unwrap_or_default).join("/")
+}
+
+fn cached<K>(object: &Cached<K>) -> Current {
+    Current {
+        version: version(&object.metadata),
+        object: object.json().unwrap_or_else(|| Bytes::from_static(UNREAD)),
+    }
+}
+
 fn encode<K: Kind>(object: Option<Arc<K>>) -> Option<Current> {
     let object = object?;
-    let metadata = object.metadata();
     Some(Current {
-        version: format!(
-            "{}/{}",
-            metadata.uid.as_deref().unwrap_or_default(),
-            metadata.resource_version.as_deref().unwrap_or_default()
-        ),
+        version: version(object.metadata()),
         object: json(&*object)?,
     })
 }
@@ -162,8 +176,26 @@ impl Feed {
         }
     }
 
-    /// The next delta, if the changes so far amount to one, or it is the first.
-    pub(super) fn compose(&mut self) -> Option<Delta> {
+    /// The next delta, if the changes so far amount to one, or it is the first. Cancelling loses it, as a broken
+    /// connection would.
+    pub(super) async fn next_delta(&mut self) -> Option<Delta> {
+        let mut delta = self.compose()?;
+        let informers = self.board.informers();
+        for change in delta.changes.iter_mut().filter(|it| it.object == UNREAD) {
+            let json = if change.resource() == Resource::Secret {
+                informers.read(&informers.secrets, &change.key).await
+            } else {
+                informers.read(&informers.config_maps, &change.key).await
+            };
+            change.object = json.unwrap_or_default();
+        }
+        if delta.snapshot {
+            delta.changes.retain(|change| !change.object.is_empty());
+        }
+        Some(delta)
+    }
+
+    fn compose(&mut self) -> Option<Delta> {
         self.take();
         let known_peers = std::mem::take(&mut self.known_peers);
         let is_due = std::mem::take(&mut self.snapshot_due);

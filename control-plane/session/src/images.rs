@@ -5,6 +5,7 @@
 //! where the server gets no response from it, two nodes that each pulled the tag for a pod.
 
 mod announce;
+mod limit;
 mod pods;
 mod record;
 mod records;
@@ -13,9 +14,9 @@ use std::fmt::Debug;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 use pintle_api::auth::authenticate::PeerCertificate;
-use pintle_client::Client;
+use pintle_client::{Client, PodView};
 use pintle_datastore::Datastore;
 use pintle_pki::clock;
 use pintle_proto::node::image_directory_server::ImageDirectory;
@@ -32,6 +33,7 @@ use crate::board::Board;
 use crate::caller::{certificate_node, knows, peer_node, unavailable};
 use crate::node_keys::{KeyHash, NodeKeys};
 use announce::Checks;
+use limit::RateLimit;
 use record::{NodeState, Record};
 use records::Records;
 
@@ -80,6 +82,7 @@ pub(crate) struct Directory {
     own_node: String,
     proof_key: [u8; 16],
     checks: Checks,
+    limit: RateLimit,
 }
 
 fn now() -> u64 {
@@ -111,6 +114,7 @@ impl Directory {
             own_node,
             proof_key,
             checks: Checks::default(),
+            limit: RateLimit::default(),
         }
     }
 
@@ -218,7 +222,7 @@ impl Directory {
         let Some((namespace, name)) = pod.split_once('/').filter(|it| !it.1.is_empty()) else {
             return Ok(Vec::new());
         };
-        let pod = match self.client.get::<Pod>(Some(namespace), name).await {
+        let pod = match self.client.get::<PodView>(Some(namespace), name).await {
             Err(status) if status.is_not_found() => return Ok(Vec::new()),
             pod => pod.map_err(unavailable)?,
         };
@@ -229,11 +233,12 @@ impl Directory {
         if !pods::is_active_on(&pod, node) || !pods::images(&pod).any(is_named) {
             return Ok(Vec::new());
         }
-        let secrets = pods::pull_secrets(&pod, &self.board.informers().secrets);
-        Ok(secrets
-            .iter()
-            .flat_map(|it| self.registries.grants(it))
-            .collect())
+        let mut grants = Vec::new();
+        for cached in pods::pull_secrets(&pod, &self.board.informers().secrets) {
+            let secret = self.client.load(&cached).await.map_err(unavailable)?;
+            grants.extend(secret.iter().flat_map(|it| self.registries.grants(it)));
+        }
+        Ok(grants)
     }
 }
 

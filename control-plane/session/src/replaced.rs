@@ -6,14 +6,14 @@
 //! back, and is refused with a sentence.
 
 use k8s_openapi::api::core::v1::ConfigMap;
-use pintle_client::{Client, InformerEvent};
+use pintle_client::{Cached, Client, InformerEvent};
 
 use super::table::Sessions;
 use crate::node_keys::{NodeKeys, node_of_record};
 
 /// Follows the records until `shutdown`.
 pub(crate) async fn end_replaced(client: Client, keys: NodeKeys, sessions: Sessions) {
-    let mut records = client.informer::<ConfigMap>().subscribe();
+    let mut records = client.informer::<Cached<ConfigMap>>().subscribe();
     while let Some(event) = records.next().await {
         let (InformerEvent::Added(record) | InformerEvent::Updated { new: record, .. }) = event
         else {

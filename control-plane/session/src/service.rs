@@ -369,7 +369,7 @@ async fn send_deltas(
         let Ok(permit) = permit else {
             return feed.into_view();
         };
-        if let Some(mut delta) = feed.compose() {
+        if let Some(mut delta) = stop.run_until_cancelled(feed.next_delta()).await.flatten() {
             if let Some((known_objects, _slot)) = first.take() {
                 known::abbreviate(&mut delta, &known_objects);
             }

@@ -1,8 +1,9 @@
 //! Several servers of one cluster: the API works on each, and outlives any of them.
 
 use k8s_openapi::api::apps::v1::Deployment;
-use k8s_openapi::api::core::v1::{ConfigMap, Pod};
+use k8s_openapi::api::core::v1::ConfigMap;
 use pintle_api::auth::UserInfo;
+use pintle_client::PodView;
 use serde_json::json;
 
 use crate::harness::{Server, until};
@@ -40,7 +41,7 @@ async fn three_servers_serve_and_outlive_one() {
         .await
         .unwrap();
     assert_eq!(read.data.unwrap()["a"], "1");
-    let informer = second.informer::<ConfigMap>();
+    let informer = second.informer::<pintle_client::Cached<ConfigMap>>();
     until("an informer of a follower is in step", async || {
         informer.has_synced().then_some(())
     })
@@ -74,7 +75,7 @@ async fn three_servers_serve_and_outlive_one() {
     .unwrap();
     second.create(&deployment).await.unwrap();
     let third = admin(&others[1]);
-    let pods = third.informer::<Pod>();
+    let pods = third.informer::<PodView>();
     until("the new leader's controllers make pods", async || {
         (pods.has_synced() && pods.list().len() == 2).then_some(())
     })

@@ -23,7 +23,7 @@ async fn a_small_server_joins_a_larger_store_and_sets_the_quota_of_all() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let large = Server::start(dirs[0].path(), [98, 1]).await;
     let client = large.control_plane.client(UserInfo::apiserver());
-    for index in 0..12 {
+    for index in 0..20 {
         client.create(&config_map(index)).await.unwrap();
     }
     assert_eq!(check(&large).health(), Health::Ok);
@@ -48,9 +48,9 @@ async fn a_small_server_joins_a_larger_store_and_sets_the_quota_of_all() {
             assert!(check.detail.contains(part), "{}", check.detail);
         }
     }
-    assert_eq!(client.create(&config_map(12)).await.unwrap_err().code, 403);
+    assert_eq!(client.create(&config_map(20)).await.unwrap_err().code, 403);
 
-    for index in 0..12 {
+    for index in 0..20 {
         let name = format!("c{index}");
         let params = DeleteParams::default();
         client
@@ -58,7 +58,7 @@ async fn a_small_server_joins_a_larger_store_and_sets_the_quota_of_all() {
             .await
             .unwrap();
     }
-    until("space", async || client.create(&config_map(12)).await.ok()).await;
+    until("space", async || client.create(&config_map(20)).await.ok()).await;
     assert_eq!(check(&large).health(), Health::Ok);
     small.stop().await;
     large.stop().await;

@@ -4,6 +4,7 @@
 mod bgp;
 mod holder;
 mod images;
+mod large;
 mod restriction;
 mod settings;
 mod storage;

@@ -309,7 +309,7 @@ pub(crate) fn response_object(stored: &Stored) {
     }
 }
 
-pub(crate) fn response_list(
+pub(crate) async fn response_list(
     api_version: &str,
     kind: &str,
     metadata: &Value,
@@ -327,14 +327,21 @@ pub(crate) fn response_list(
     let Some(record) = current().filter(|it| it.treatment.level == Level::RequestResponse) else {
         return;
     };
-    if entries.iter().map(|it| it.value().len()).sum::<usize>() > MAX_LIST_BYTES {
+    if entries.iter().map(|it| it.stored_len()).sum::<usize>() > MAX_LIST_BYTES {
         return annotate(TRUNCATED, "true");
+    }
+    let mut items = Vec::with_capacity(entries.len());
+    for entry in entries {
+        let Ok(whole) = entry.load().await else {
+            return annotate(TRUNCATED, "true");
+        };
+        items.push(record.json(&whole.resident_stored()));
     }
     let list = List {
         kind,
         api_version,
         metadata,
-        items: entries.iter().map(|it| record.json(&it.stored())).collect(),
+        items,
     };
     record.edit(|event| event.response_object = to_raw_value(&list).ok());
 }

@@ -164,7 +164,7 @@ impl State {
 }
 
 fn apply(index: &mut Index, entry: &Entry, present: bool) {
-    match entry.value().object() {
+    match entry.resident().object() {
         Ok(mut object) => {
             // The key decides the scope, whatever the metadata says.
             object.set_namespace(

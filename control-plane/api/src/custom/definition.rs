@@ -102,7 +102,7 @@ pub(super) struct FieldSpec {
 impl Parsed {
     /// `None` unless the CRD is established.
     pub(super) fn established(entry: &Entry) -> Option<Self> {
-        let crd: Self = serde_json::from_slice(&entry.value().json_unversioned())
+        let crd: Self = serde_json::from_slice(&entry.resident().json_unversioned())
             .inspect_err(|error| {
                 tracing::error!(name = entry.object_key(), %error, "failed to decode CustomResourceDefinition");
             })
@@ -158,7 +158,7 @@ impl Definition {
             spec,
             status,
         } = crd;
-        let stored = Arc::new(Mutex::new(entry.value().clone()));
+        let stored = Arc::new(Mutex::new(entry.resident().clone()));
         let revision = format!("{}/{}", metadata.uid, metadata.generation);
         let version = |(index, version): (usize, VersionSpec)| {
             let kind = status.accepted_names.kind.clone();
@@ -195,7 +195,7 @@ impl Definition {
             && crd.metadata.generation == self.generation
             && crd.status.accepted_names == self.names;
         if is_same {
-            *self.stored.lock() = entry.value().clone();
+            *self.stored.lock() = entry.resident().clone();
             let terminating = crd.metadata.deletion_timestamp.is_some();
             self.terminating.store(terminating, Ordering::Relaxed);
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use ::http::{Response, StatusCode};
 use axum::body::Body;
 use bytes::Bytes;
-use futures_util::stream;
+use futures_util::{StreamExt as _, stream};
 use pintle_kube_types::Status;
 use serde_json::{Map, Value};
 
@@ -49,17 +49,23 @@ pub(super) async fn respond(
         &resource.list_kind,
         metadata,
         &items,
-    );
+    )
+    .await;
+    let loads = wanted.needs_data() && items.iter().any(|entry| entry.is_cold());
     if let Some(encoder) = Encoder::of(&resource.schema, wanted.format) {
+        if loads {
+            return Box::pin(send_cold_protobuf(encoder, resource, metadata, items)).await;
+        }
         // The envelope begins with the length of the whole list.
         let mut messages = Vec::with_capacity(items.len());
         for entry in items {
             messages.push(encoder.entry(&entry)?);
             tokio::task::coop::consume_budget().await;
         }
-        let size = messages.iter().map(Bytes::len).sum();
+        let lengths = messages.iter().map(Bytes::len);
+        let size = lengths.clone().sum();
         let chunks = Chunks {
-            buffer: encoder.list_head(&resource.list_kind, metadata, &messages)?,
+            buffer: encoder.list_head(&resource.list_kind, metadata, lengths)?,
             items: messages.into_iter(),
             write: move |message: &Bytes, out: &mut Vec<u8>| {
                 encoder.write_item(message, out);
@@ -85,29 +91,32 @@ pub(super) async fn respond(
             }
             let head = table::head(&*resource.table, version, metadata);
             let (resource, now) = (resource.clone(), core.clock().now());
-            send_json(head, items, move |entry, out| {
+            send_json(head, items, loads, move |entry, out| {
                 table::write_entry(&*resource.table, version, entry, wanted.include, now, out)
             })
+            .await
         }
         Form::PartialMetadata => {
             let head = head("PartialObjectMetadataList", version);
-            send_json(head, items, move |entry, out| {
-                entry.stored().write_partial(version, out);
+            send_json(head, items, loads, move |entry, out| {
+                entry.resident_stored().write_partial(version, out);
                 Ok(())
             })
+            .await
         }
         _ => {
             let head = head(&resource.list_kind, &resource.api_version());
             // Only the items of Kubernetes' own kinds leave their type to the list.
             let is_typed = resource.is_custom() || resource.group.ends_with(".pintle.io");
-            send_json(head, items, move |entry, out| {
+            send_json(head, items, loads, move |entry, out| {
                 if is_typed {
-                    entry.value().write_json(entry.revision(), out);
+                    entry.value()?.write_json(entry.revision(), out);
                 } else {
-                    entry.value().write_untyped(entry.revision(), out);
+                    entry.value()?.write_untyped(entry.revision(), out);
                 }
                 Ok(())
             })
+            .await
         }
     }
 }
@@ -146,12 +155,84 @@ impl<T, W: FnMut(&T, &mut Vec<u8>) -> Result<(), Status>> Iterator for Chunks<T,
     }
 }
 
-fn send_json(
+impl<W> Chunks<Arc<Entry>, W>
+where
+    W: FnMut(&Arc<Entry>, &mut Vec<u8>) -> Result<(), Status> + Send + 'static,
+{
+    /// As [`next`](Self::next), and loads cold entries, one at a time.
+    async fn next_loaded(mut self) -> Result<Option<(Vec<u8>, Self)>, Status> {
+        let mut chunk = std::mem::take(&mut self.buffer);
+        while chunk.len() < CHUNK {
+            let Some(item) = self.items.next() else {
+                chunk.extend_from_slice(std::mem::take(&mut self.tail));
+                break;
+            };
+            let whole = item.load().await.inspect_err(|status| {
+                tracing::warn!(key = item.object_key(), %status, "failed to read an item of a list");
+            })?;
+            (self.write)(&whole, &mut chunk)?;
+            if !self.items.as_slice().is_empty() {
+                chunk.extend_from_slice(self.separator);
+            }
+        }
+        Ok((!chunk.is_empty()).then_some((chunk, self)))
+    }
+
+    /// A failure in the first chunk is the response. A later one aborts the body, which then lacks its end.
+    async fn send_loaded(
+        self,
+        content_type: &'static str,
+        size: usize,
+    ) -> Result<Response<Body>, Status> {
+        let mut chunks = Box::pin(stream::try_unfold(self, Self::next_loaded));
+        let first = chunks.next().await.transpose()?;
+        let body = Body::from_stream(stream::iter(first.map(Ok)).chain(chunks));
+        Ok(streamed(content_type, size, body))
+    }
+}
+
+/// Encodes each cold entry twice, first for the length in the envelope, so that no message has to be kept.
+async fn send_cold_protobuf(
+    encoder: Encoder,
+    resource: &Resource,
+    metadata: &Value,
+    items: Vec<Arc<Entry>>,
+) -> Result<Response<Body>, Status> {
+    let mut lengths = Vec::with_capacity(items.len());
+    for entry in &items {
+        let measure = |whole: &Entry| encoder.entry(whole).map(|message| message.len());
+        lengths.push(entry.message_len(measure).await?);
+        tokio::task::coop::consume_budget().await;
+    }
+    let size = lengths.iter().sum();
+    let chunks = Chunks {
+        buffer: encoder.list_head(&resource.list_kind, metadata, lengths.into_iter())?,
+        items: items.into_iter(),
+        write: move |entry: &Arc<Entry>, out: &mut Vec<u8>| {
+            encoder.write_item(&encoder.entry(entry)?, out);
+            Ok(())
+        },
+        separator: b"",
+        tail: b"",
+    };
+    chunks.send_loaded(PROTOBUF, size).await
+}
+
+/// With `loads`, `write` gets cold entries with their data.
+async fn send_json(
     head: Vec<u8>,
     items: Vec<Arc<Entry>>,
+    loads: bool,
     write: impl FnMut(&Arc<Entry>, &mut Vec<u8>) -> Result<(), Status> + Send + 'static,
 ) -> Result<Response<Body>, Status> {
-    let size = items.iter().map(|entry| entry.value().len()).sum();
+    let lengths = items.iter().map(|entry| {
+        if loads {
+            entry.stored_len()
+        } else {
+            entry.resident().len()
+        }
+    });
+    let size = lengths.sum();
     let chunks = Chunks {
         buffer: head,
         items: items.into_iter(),
@@ -159,6 +240,9 @@ fn send_json(
         separator: b",",
         tail: b"]}\n",
     };
+    if loads {
+        return Box::pin(chunks.send_loaded(JSON, size)).await;
+    }
     send(JSON, size, chunks)
 }
 
@@ -178,9 +262,13 @@ fn send(
         ));
     }
     let body = Body::from_stream(stream::iter(chunks));
+    Ok(streamed(content_type, size, body))
+}
+
+fn streamed(content_type: &'static str, size: usize, body: Body) -> Response<Body> {
     let mut response = respond::with_type(StatusCode::OK, content_type, body);
     response
         .extensions_mut()
         .insert(super::compress::Size(size));
-    Ok(response)
+    response
 }

@@ -17,6 +17,8 @@ use crate::table;
 use crate::table::IncludeObject;
 
 pub(super) const JSON: &str = "application/json";
+/// A larger list stays compact JSON, which is YAML too, because restyling holds all of it in memory.
+const MAX_RESTYLED_BYTES: usize = 64 << 20;
 
 /// How a client wants its answer.
 #[derive(Debug, Clone, Copy, Default)]
@@ -44,6 +46,15 @@ impl Wanted {
             }
         };
         Ok(Self { format, include })
+    }
+
+    /// Whether the response shows more of an object than its metadata and its table row.
+    pub(super) fn needs_data(self) -> bool {
+        match self.format.form {
+            Form::PartialMetadata | Form::PartialProtobuf => false,
+            Form::Table => self.include == IncludeObject::Object,
+            _ => true,
+        }
     }
 }
 
@@ -167,6 +178,14 @@ pub(super) async fn restyle(response: Response<Body>, style: Style) -> Response<
         return response;
     }
     let (mut head, body) = response.into_parts();
+    if style == Style::Yaml {
+        head.headers
+            .insert(CONTENT_TYPE, HeaderValue::from_static("application/yaml"));
+    }
+    let size = head.extensions.get::<super::compress::Size>();
+    if size.is_some_and(|size| size.0 > MAX_RESTYLED_BYTES) {
+        return Response::from_parts(head, body);
+    }
     let json = match axum::body::to_bytes(body, usize::MAX).await {
         Ok(json) => json,
         Err(error) => return failure(&Status::internal_error(error)),
@@ -174,8 +193,6 @@ pub(super) async fn restyle(response: Response<Body>, style: Style) -> Response<
     // A list that is too deep to parse stays as it is, which is YAML too.
     let value = serde_json::from_slice::<Value>(&json).ok();
     let text = if style == Style::Yaml {
-        head.headers
-            .insert(CONTENT_TYPE, HeaderValue::from_static("application/yaml"));
         value.and_then(|value| serde_saphyr::to_string(&value).ok())
     } else {
         value.map(|value| format!("{value:#}\n"))

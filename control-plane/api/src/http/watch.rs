@@ -27,6 +27,7 @@ use crate::pipeline::Core;
 use crate::registry::Resource;
 use crate::request::negotiate::Form;
 use crate::request::options::WatchOptions;
+use crate::storage::stored::Stored;
 use crate::storage::watch::{ObjectEvent, ObjectWatch};
 use crate::table;
 
@@ -77,7 +78,7 @@ pub(super) fn respond(
         protobuf: Encoder::of(&resource.schema, wanted.format),
         resource,
         wanted,
-        events,
+        events: events.with_data(wanted.needs_data()),
         bookmarks: options.allow_bookmarks,
         next_bookmark: now,
         end,
@@ -187,15 +188,20 @@ impl Frames {
         let version = self.wanted.format.meta_version;
         match (event.entry(), self.wanted.format.form) {
             (None, _) => out.extend(self.bookmark(event)),
-            (Some(entry), Form::PartialMetadata) => entry.stored().write_partial(version, out),
+            (Some(entry), Form::PartialMetadata) => {
+                entry.resident_stored().write_partial(version, out);
+            }
             (Some(entry), Form::Table) => out.extend(table::single(
                 &*self.resource.table,
                 version,
-                &entry.stored(),
+                &Stored::new(
+                    table::shown(entry, self.wanted.include)?.clone(),
+                    entry.revision(),
+                ),
                 self.wanted.include,
                 self.core.clock().now(),
             )?),
-            (Some(entry), _) => entry.value().write_json(entry.revision(), out),
+            (Some(entry), _) => entry.value()?.write_json(entry.revision(), out),
         }
         out.extend_from_slice(b"}\n");
         Ok(())

@@ -1,6 +1,5 @@
 //! Delete: at once, or in steps that others take (a grace period, finalizers).
 
-use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
 use pintle_client::PropagationPolicy;
 use pintle_kube_types::patch::apply::ManagedFields;
@@ -95,10 +94,18 @@ impl Core {
                     .await
             };
             match deletion.await {
-                Ok(Deletion::Removed(stored) | Deletion::Pending(stored)) => {
+                Ok(deletion) => {
+                    let is_removed = matches!(deletion, Deletion::Removed(_));
+                    let (Deletion::Removed(stored) | Deletion::Pending(stored)) = deletion;
+                    let (key, prefix) = (entry.store_key(), attributes.resource.prefix.len());
                     let (value, revision) = (stored.value().clone(), stored.revision());
-                    page.items
-                        .push(Entry::new(Bytes::new(), 0, value, revision).into());
+                    let last = Entry::new(key.clone(), prefix, value, revision);
+                    page.items.push(if options.dry_run {
+                        last.into()
+                    } else {
+                        let current_at = revision.saturating_sub(is_removed.into());
+                        self.hub().without_data(last, current_at)
+                    });
                 }
                 Err(status) if status.is_not_found() => {}
                 Err(status) => return Err(status),

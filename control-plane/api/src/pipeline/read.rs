@@ -223,12 +223,15 @@ impl Core {
                     end: end.clone(),
                     revision: Some(revision),
                     limit: CHUNK,
+                    keys_only: self.hub().may_be_cold(filter.scope.as_bytes()),
                     ..RangeRequest::default()
                 })
                 .await
                 .map_err(|error| range_failed(error, start))?;
             let mut remaining = response.count;
             for mut kv in response.kvs {
+                let filled = self.hub().fill(&mut kv, revision).await;
+                filled.map_err(|error| range_failed(error, start))?;
                 let decrypted = self.config.keyring.decrypt(&mut kv);
                 decrypted.map_err(Status::internal_error)?;
                 next = kv.key.to_vec();
@@ -240,7 +243,7 @@ impl Core {
                 if !filter.matches(&entry) {
                     continue;
                 }
-                let entry = Arc::new(entry);
+                let entry = self.hub().without_data(entry, revision);
                 items.push(entry.clone());
                 if limit > 0 && items.len() == limit {
                     let more = remaining > 0;

@@ -107,10 +107,10 @@ impl Converter {
         const BATCH_BYTES: usize = 2 << 20;
         let (mut batch, mut bytes) = (Vec::new(), 0);
         for entry in entries {
-            if self.is_current(entry.value(), entry.revision()) || self.recall(entry) {
+            if self.is_current(entry.value()?, entry.revision()) || self.recall(entry) {
                 continue;
             }
-            bytes += entry.value().len();
+            bytes += entry.stored_len();
             batch.push(entry);
             if batch.len() == BATCH || bytes >= BATCH_BYTES {
                 self.convert_batch(std::mem::take(&mut batch)).await?;
@@ -144,7 +144,7 @@ impl Converter {
         self.conversion.convert(&mut objects, &self.served).await?;
         for (entry, object) in batch.into_iter().zip(&objects) {
             let value = Encoded::encode(object);
-            let view = (value != *entry.value()).then(|| {
+            let view = (value != *entry.value()?).then(|| {
                 let key = entry.store_key().clone();
                 let prefix = key::resource_of(&key).map_or(0, str::len);
                 Arc::new(Entry::new(key, prefix, value, entry.revision()))

@@ -17,9 +17,7 @@ use parking_lot::{Mutex, RwLock};
 use pintle_datastore::Datastore;
 use pintle_kube_types::object::Object;
 use pintle_kube_types::status::Status;
-use pintle_store::{
-    ALL_KEYS_END, EventKind, RangeRequest, StoreError, WatchError, WatchEvent, WatchRequest,
-};
+use pintle_store::{ALL_KEYS_END, EventKind, StoreError, WatchError, WatchEvent, WatchRequest};
 use pintle_supervisor::Supervisor;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -33,9 +31,13 @@ use crate::storage::stored::Stored;
 use crate::storage::timeline::{Arrival, CommitClock, Timeline};
 use crate::storage::value::Encoded;
 
+mod cold;
+mod load;
+mod protobuf;
 mod select;
 mod usage;
 
+use cold::{Bodies, Cold};
 pub(crate) use select::Query;
 use usage::Ledger;
 pub use usage::{Largest, ROW_BYTES, Size, Usage};
@@ -49,8 +51,6 @@ const HISTORY_BYTES: usize = 3 << 20;
 const HISTORY_OBJECTS: usize = 10_000;
 /// Most events a cursor takes at a time.
 const BATCH: usize = 512;
-/// Pause before the store is asked again.
-const RETRY: Duration = Duration::from_secs(1);
 
 /// A revision's table row without its ages, which depend on the time of the request.
 #[derive(Debug)]
@@ -67,7 +67,7 @@ pub(crate) struct Row {
 #[derive(Debug, Default)]
 struct Derived {
     selectable: OnceLock<Selectable>,
-    protobuf: OnceLock<Bytes>,
+    protobuf: protobuf::Slot,
     views: Views,
     row: OnceLock<Row>,
 }
@@ -78,7 +78,9 @@ pub struct Entry {
     key: Bytes,
     /// Length of the resource's prefix in `key`.
     prefix: usize,
+    /// Only an outline if the entry is cold.
     value: Encoded,
+    cold: Option<Box<Cold>>,
     revision: u64,
     derived: OnceLock<Box<Derived>>,
     /// Set for the revisions that the hub saw committed.
@@ -91,6 +93,7 @@ impl Entry {
             key,
             prefix,
             value,
+            cold: None,
             revision,
             derived: OnceLock::new(),
             timeline: None,
@@ -99,7 +102,10 @@ impl Entry {
 
     /// The same object at a later revision: how a deletion shows the last state.
     pub(super) fn at(&self, revision: u64) -> Self {
-        Self::new(self.key.clone(), self.prefix, self.value.clone(), revision)
+        Self {
+            cold: self.cold.as_ref().map(|it| Box::new(it.duplicate())),
+            ..Self::new(self.key.clone(), self.prefix, self.value.clone(), revision)
+        }
     }
 
     /// `"namespace/name"` or `"name"`.
@@ -117,42 +123,43 @@ impl Entry {
         self.revision
     }
 
-    /// The encoded object.
-    pub fn value(&self) -> &Encoded {
+    /// The encoded object. It fails for a cold entry, which must be [loaded](Self::load) first.
+    pub fn value(&self) -> Result<&Encoded, Status> {
+        match self.cold {
+            None => Ok(&self.value),
+            Some(_) => Err(Status::internal_error("the object's data was not loaded")),
+        }
+    }
+
+    /// What is in memory: the encoded object, but of a large ConfigMap or Secret only an outline without its data.
+    pub fn resident(&self) -> &Encoded {
         &self.value
     }
 
-    /// The object's JSON with its resourceVersion.
-    pub fn json(&self) -> Bytes {
-        self.value.json(self.revision)
+    /// The length of the encoded object, whether or not it is in memory.
+    pub(crate) fn stored_len(&self) -> usize {
+        self.cold.as_ref().map_or(self.value.len(), |it| it.len)
     }
 
-    /// As [`json`](Self::json), without `managedFields`.
-    pub fn json_unmanaged(&self) -> Bytes {
+    /// The object's JSON with its resourceVersion.
+    pub fn json(&self) -> Result<Bytes, Status> {
+        Ok(self.value()?.json(self.revision))
+    }
+
+    /// The JSON of what is [resident](Self::resident), with its resourceVersion and without `managedFields`.
+    pub fn resident_json(&self) -> Bytes {
         self.value.json_unmanaged(self.revision)
     }
 
-    pub(crate) fn stored(&self) -> Stored {
+    /// What is [resident](Self::resident), as the result of a read.
+    pub(crate) fn resident_stored(&self) -> Stored {
         Stored::new(self.value.clone(), self.revision)
-    }
-
-    /// The object's protobuf message, which `encode` makes of its JSON at first use.
-    pub(crate) fn protobuf(
-        &self,
-        encode: impl FnOnce(&[u8]) -> Result<Vec<u8>, Status>,
-    ) -> Result<Bytes, Status> {
-        let slot = &self.derived().protobuf;
-        if let Some(cached) = slot.get() {
-            return Ok(cached.clone());
-        }
-        let encoded = encode(&self.json())?.into_boxed_slice();
-        Ok(slot.get_or_init(|| encoded.into()).clone())
     }
 
     /// Decodes the object, with its resourceVersion.
     pub fn object_with_version(&self) -> Result<Object, Status> {
         let mut object = self
-            .value
+            .value()?
             .object()
             .map_err(|error| Status::internal_error(error.to_string()))?;
         object.set_resource_version(Some(&self.revision.to_string()));
@@ -281,6 +288,7 @@ struct Cached {
     last: u64,
     /// How often the objects were replaced without events.
     reloads: u64,
+    bodies: Option<Arc<Bodies>>,
 }
 
 impl ResourceCache {
@@ -295,6 +303,7 @@ impl ResourceCache {
                 floor,
                 last: floor,
                 reloads: 0,
+                bodies: None,
             }),
             changed: watch::Sender::new(floor),
             hub,
@@ -327,7 +336,7 @@ impl ResourceCache {
     /// A constant-time estimate of the bytes in a list of at most `limit` objects.
     pub(crate) fn estimate_bytes(&self, limit: usize) -> usize {
         let objects = &self.inner.read().objects;
-        let sample = objects.values().take(8).map(|entry| entry.value.len());
+        let sample = objects.values().take(8).map(|entry| entry.stored_len());
         let sampled = sample.len().max(1);
         sample.sum::<usize>() / sampled * objects.len().min(limit)
     }
@@ -422,6 +431,9 @@ impl Cached {
                 );
                 let mut entry = decode_entry(key, change.kv.value, revision)?;
                 entry.timeline = Timeline::after(before, &entry, arrival.of(revision));
+                if let Some(bodies) = &self.bodies {
+                    bodies.admit(&mut entry);
+                }
                 let entry = Arc::new(entry);
                 let prev = match slot {
                     Some(slot) => Some(std::mem::replace(slot, entry.clone())),
@@ -541,40 +553,11 @@ pub struct Hub {
     /// Whether it stopped following the store although nobody asked it to.
     failed: AtomicBool,
     keyring: Keyring,
+    /// `None` with an external etcd.
+    bodies: Option<Arc<Bodies>>,
 }
 
 impl Hub {
-    /// Loads every object of the store.
-    pub async fn load(store: &Datastore, keyring: Keyring) -> Result<Self, StoreError> {
-        let all = RangeRequest {
-            start: Bytes::from_static(key::REGISTRY.as_bytes()),
-            end: pintle_store::prefix_end(key::REGISTRY.as_bytes()),
-            ..RangeRequest::default()
-        };
-        let response = store.range(&all).await?;
-        let hub = Self {
-            resources: RwLock::default(),
-            revision: watch::Sender::new(response.revision),
-            floor: AtomicU64::new(response.revision),
-            usage: Mutex::default(),
-            failed: AtomicBool::new(false),
-            keyring,
-        };
-        for mut kv in response.kvs {
-            hub.keyring.decrypt_or_log(&mut kv);
-            let key = Bytes::copy_from_slice(&kv.key);
-            let Some(entry) = decode_entry(key, kv.value, kv.mod_revision) else {
-                continue;
-            };
-            let cache = hub.resource(&String::from_utf8_lossy(&entry.key[..entry.prefix]));
-            let mut cached = cache.inner.write();
-            cached.ledger.add(&entry);
-            cached.objects.insert(entry.key.clone(), Arc::new(entry));
-        }
-        hub.recount();
-        Ok(hub)
-    }
-
     /// Root keys for the Secrets in the store; those in the caches are decrypted.
     pub(crate) fn keyring(&self) -> &Keyring {
         &self.keyring
@@ -590,7 +573,9 @@ impl Hub {
             .entry(prefix.to_owned())
             .or_insert_with(|| {
                 let floor = self.floor.load(Ordering::Relaxed);
-                Arc::new(ResourceCache::new(floor, self.revision.subscribe()))
+                let mut cache = ResourceCache::new(floor, self.revision.subscribe());
+                cache.inner.get_mut().bodies.clone_from(&self.bodies);
+                Arc::new(cache)
             })
             .clone()
     }
@@ -625,6 +610,7 @@ impl Hub {
             biased;
             () = clock.track(&store, self.revision.subscribe()) => {}
             () = self.follow(&store, &clock, &shutdown) => {}
+            () = self.expire_protobuf() => {}
         }
         if !shutdown.is_cancelled() {
             self.failed.store(true, Ordering::Relaxed);
@@ -733,49 +719,6 @@ impl Hub {
             *known = revision.max(*known);
             newer
         });
-    }
-
-    /// What is here may itself be older than what was compacted away.
-    async fn reload_when_there(&self, store: &Datastore) -> Result<(), StoreError> {
-        while let Err(error) = store.linearizable().await {
-            tracing::warn!(%error, "the watch cache is waiting for the store");
-            tokio::time::sleep(RETRY).await;
-        }
-        self.reload(store).await
-    }
-
-    /// After the store compacted away what the hub had not yet seen: compares the objects.
-    async fn reload(&self, store: &Datastore) -> Result<(), StoreError> {
-        let fresh = Self::load(store, self.keyring.clone()).await?;
-        let revision = fresh.revision();
-        let mut prefixes: Vec<String> = self.resources.read().keys().cloned().collect();
-        prefixes.extend(fresh.resources.read().keys().cloned());
-        prefixes.sort();
-        prefixes.dedup();
-        for prefix in prefixes {
-            let cache = self.resource(&prefix);
-            let loaded = fresh.resource(&prefix);
-            let now = loaded.snapshot("").entries;
-            let mut cached = cache.inner.write();
-            cached.ledger = std::mem::take(&mut loaded.inner.write().ledger);
-            cached.objects = now
-                .into_iter()
-                .map(|entry| (entry.key.clone(), entry))
-                .collect();
-            cached.reloads += 1;
-            cached.indexes.clear();
-            // Every cursor is behind the new floor, so each takes a new snapshot.
-            cached.history.clear();
-            cached.history_bytes = 0;
-            cached.floor = revision;
-            cached.last = revision;
-            drop(cached);
-            cache.changed.send_replace(revision);
-        }
-        self.floor.store(revision, Ordering::Relaxed);
-        self.recount();
-        self.revision.send_replace(revision);
-        Ok(())
     }
 }
 

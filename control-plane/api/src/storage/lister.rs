@@ -3,26 +3,29 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
-use pintle_client::transport::{Batch, Feed, Source};
-use pintle_client::{Informer, Informers, Kind};
+use pintle_client::transport::{Batch, Body, Feed, Source};
+use pintle_client::{Informer, Informers, View};
 use pintle_kube_types::cluster_config::{self, Spec};
 use pintle_kube_types::{GroupVersionResource, Object, Status};
 use pintle_macros::async_trait;
 use pintle_supervisor::Supervisor;
 use tokio::sync::mpsc;
 
-use super::decoded::Decoded;
+use super::decoded::{Decoded, Records};
 use super::hub::{Change, Cursor};
 use crate::storage::hub::{Entry, Hub, ResourceCache, Snapshot};
 use crate::storage::key;
 use crate::storage::persist::{Current, Storage, store_failed};
+use crate::storage::value::Encoded;
 
 /// Reads objects without authorization. Cheap to clone.
 #[derive(Clone)]
 pub struct Lister {
     storage: Arc<Storage>,
     informers: Informers,
+    records: Arc<Records>,
     decoded: Arc<Decoded>,
     /// A revision of the ClusterConfig and its settings.
     settings: Arc<Mutex<(u64, Arc<Spec>)>>,
@@ -34,6 +37,7 @@ impl Lister {
         Self {
             storage,
             informers,
+            records: Arc::default(),
             decoded: Arc::default(),
             settings: Arc::default(),
         }
@@ -82,12 +86,14 @@ impl Lister {
     /// The cluster's settings, which are decoded once for each revision.
     pub fn settings(&self) -> Result<Arc<Spec>, Status> {
         let (group, plural) = (cluster_config::GROUP, cluster_config::PLURAL);
-        let Some(current) = self.current(group, plural, None, cluster_config::NAME)? else {
+        let key = key::object(&key::resource(group, plural), None, cluster_config::NAME);
+        let Some(record) = self.record(&key)? else {
             return Ok(Arc::default());
         };
         let mut cached = self.settings.lock();
-        if cached.0 != current.revision {
-            *cached = (current.revision, Arc::new(Spec::of(&current.object()?)));
+        if cached.0 != record.mod_revision {
+            let spec = Spec::of(&*self.decode(&record)?);
+            *cached = (record.mod_revision, Arc::new(spec));
         }
         Ok(cached.1.clone())
     }
@@ -102,7 +108,8 @@ impl Lister {
 
     /// The store's record of a key.
     pub fn record(&self, key: &[u8]) -> Result<Option<pintle_store::KeyValue>, Status> {
-        self.storage.store().get(key).map_err(store_failed)
+        let record = self.records.get(self.storage.store(), key);
+        record.map_err(store_failed)
     }
 
     /// The objects of one namespace or of all, from the watch cache.
@@ -160,7 +167,7 @@ impl Lister {
     }
 
     /// The shared informer of a kind: decoded and indexed, but it may lag behind the watch cache.
-    pub fn informer<K: Kind>(&self) -> Informer<K> {
+    pub fn informer<K: View>(&self) -> Informer<K> {
         self.informers.typed()
     }
 }
@@ -185,7 +192,17 @@ impl HubSource {
     }
 }
 
+#[async_trait]
 impl Source for HubSource {
+    async fn read(&self, gvr: &GroupVersionResource, key: &str) -> Result<Option<Bytes>, Status> {
+        let prefix = key::resource(&gvr.group, &gvr.resource);
+        let key = key::object(&prefix, None, key);
+        let Some(entry) = self.hub.resource(&prefix).get(&key) else {
+            return Ok(None);
+        };
+        Ok(Some(entry.load().await?.resident_json()))
+    }
+
     fn feed(&self, gvr: &GroupVersionResource) -> Box<dyn Feed> {
         let cursor = self
             .hub
@@ -202,6 +219,18 @@ impl Source for HubSource {
         // It fails only after the shutdown.
         drop(self.tasks.send(task));
     }
+}
+
+/// Shares the entry's bytes.
+fn body(entry: &Entry) -> Body {
+    Body::new(
+        entry.resident().stored(),
+        entry.revision(),
+        |stored, revision| {
+            let value = Encoded::from_stored(stored.clone());
+            value.map_or_else(|_| Bytes::new(), |it| it.json_unmanaged(revision))
+        },
+    )
 }
 
 struct HubFeed {
@@ -225,7 +254,7 @@ impl Feed for HubFeed {
                         let entry = event.entry();
                         (
                             entry.object_key().into(),
-                            (!event.deleted).then(|| entry.json_unmanaged()),
+                            (!event.deleted).then(|| body(entry)),
                         )
                     });
                     return Some(Batch {
@@ -244,10 +273,7 @@ impl Feed for HubFeed {
             .filter(|_| reloads == self.cursor.reloads());
         let changes = snapshot.entries.into_iter().map(move |entry| {
             let is_new = known.is_none_or(|known| entry.revision() > known);
-            (
-                entry.object_key().into(),
-                is_new.then(|| entry.json_unmanaged()),
-            )
+            (entry.object_key().into(), is_new.then(|| body(&entry)))
         });
         Some(Batch {
             relist: true,

@@ -127,7 +127,7 @@ impl Kind {
 
 /// Decodes the few fields that `T` names, and skips the others without allocating.
 pub fn project<'a, T: Deserialize<'a>>(entry: &'a Entry) -> Option<T> {
-    let decoded = serde_json::from_str(entry.value().text()?);
+    let decoded = serde_json::from_str(entry.resident().text()?);
     let log = |error: &serde_json::Error| {
         tracing::warn!(key = %entry.object_key(), %error, "failed to decode a stored object");
     };

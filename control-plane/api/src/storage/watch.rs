@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use pintle_client::ObjectEventKind;
 use pintle_datastore::Watcher;
 use pintle_kube_types::status::Status;
@@ -89,7 +90,7 @@ impl Filter {
             return false;
         }
         if self.terminating_only
-            && (entry.value().object()).is_ok_and(|it| it.deletion_timestamp().is_none())
+            && (entry.resident().object()).is_ok_and(|it| it.deletion_timestamp().is_none())
         {
             return false;
         }
@@ -147,6 +148,15 @@ enum Source {
     },
 }
 
+/// The data of a cold entry on its way from the store.
+struct Loading(BoxFuture<'static, Result<Arc<Entry>, Status>>);
+
+impl std::fmt::Debug for Loading {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Loading").finish_non_exhaustive()
+    }
+}
+
 /// One client's watch.
 #[derive(Debug)]
 pub struct ObjectWatch {
@@ -155,6 +165,10 @@ pub struct ObjectWatch {
     ready: VecDeque<ObjectEvent>,
     /// Events on their way from `ready` to the client, if the resource has a converter.
     converting: Converting,
+    /// Whether cold entries are loaded before they are delivered.
+    needs_data: bool,
+    /// Belongs to the first event of `ready`.
+    loading: Option<Loading>,
     /// Why the watch ends, once what is ready was delivered.
     failure: Option<Status>,
     ended: bool,
@@ -168,6 +182,8 @@ impl ObjectWatch {
             source: Source::Hub(cursor),
             ready: VecDeque::new(),
             converting: Converting::default(),
+            needs_data: true,
+            loading: None,
             failure: None,
             ended: false,
         }
@@ -224,9 +240,16 @@ impl ObjectWatch {
             },
             ready: VecDeque::new(),
             converting: Converting::default(),
+            needs_data: true,
+            loading: None,
             failure: None,
             ended: false,
         }
+    }
+
+    /// Without `needs_data`, cold entries are delivered as they are.
+    pub(crate) fn with_data(self, needs_data: bool) -> Self {
+        Self { needs_data, ..self }
     }
 
     /// A bookmark for everything delivered so far.
@@ -278,6 +301,24 @@ impl ObjectWatch {
                     }
                 }
             }
+            if self.needs_data
+                && let Some(entry) = self.ready.front_mut().and_then(|it| it.entry.as_mut())
+                && entry.is_cold()
+            {
+                let loading = self.loading.get_or_insert_with(|| {
+                    let entry = entry.clone();
+                    Loading(Box::pin(async move { entry.load().await }))
+                });
+                let loaded = loading.0.as_mut().await;
+                self.loading = None;
+                match loaded {
+                    Ok(whole) => *entry = whole,
+                    Err(failure) => {
+                        self.ready.clear();
+                        self.failure = Some(failure);
+                    }
+                }
+            }
             if let Some(event) = self.ready.pop_front() {
                 return Some(Ok(event));
             }
@@ -312,9 +353,8 @@ impl ObjectWatch {
                                 continue;
                             }
                             *reached = batch.revision.max(*reached);
-                            let prefix = self.filter.prefix;
                             for event in batch.events {
-                                if let Some(event) = stored_event(event, prefix)
+                                if let Some(event) = stored_event(event)
                                     && let Some(event) = self.filter.event(&event)
                                 {
                                     self.ready.push_back(event);
@@ -343,7 +383,7 @@ impl ObjectWatch {
     }
 }
 
-fn stored_event(event: pintle_store::WatchEvent, prefix: usize) -> Option<Event> {
+fn stored_event(event: pintle_store::WatchEvent) -> Option<Event> {
     let prev = event
         .prev
         .and_then(|kv| decode_entry(kv.key, kv.value, kv.mod_revision).map(Arc::new));
@@ -355,12 +395,7 @@ fn stored_event(event: pintle_store::WatchEvent, prefix: usize) -> Option<Event>
         }
         EventKind::Delete => {
             let prev = prev?;
-            let entry = Entry::new(
-                prev.store_key().clone(),
-                prefix,
-                prev.value().clone(),
-                event.kv.mod_revision,
-            );
+            let entry = prev.at(event.kv.mod_revision);
             Some(Event::new(true, Arc::new(entry), Some(prev)))
         }
     }

@@ -124,7 +124,15 @@ mod tests {
             ] {
                 let (mut cached, mut new) = (Vec::new(), Vec::new());
                 write_entry(&table, "v1", &entry, include, now, &mut cached).unwrap();
-                write_row(&&PRINTER, "v1", &entry.stored(), include, now, &mut new).unwrap();
+                write_row(
+                    &&PRINTER,
+                    "v1",
+                    &entry.resident_stored(),
+                    include,
+                    now,
+                    &mut new,
+                )
+                .unwrap();
                 serde_json::from_slice::<Value>(&cached).unwrap();
                 assert_eq!(String::from_utf8(cached), String::from_utf8(new));
             }

@@ -89,7 +89,7 @@ impl ClaimInUse {
         }
         self.0.catch_up().await?;
         for entry in self.0.list("", "pods", old.namespace()) {
-            let pod = Pod::from_json(&entry.json_unmanaged()).map_err(Status::internal_error)?;
+            let pod = Pod::from_json(&entry.resident_json()).map_err(Status::internal_error)?;
             let phase = pod.status.as_ref().and_then(|it| it.phase.as_deref());
             if pod.spec.as_ref().is_some_and(|it| it.node_name.is_some())
                 && !matches!(phase, Some("Succeeded" | "Failed"))

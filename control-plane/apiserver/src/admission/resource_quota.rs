@@ -153,7 +153,11 @@ impl ResourceQuota {
             |group: &str, plural: &str| self.lister.list_decoded(group, plural, quota.namespace());
         let name = resource.group_resource().to_string();
         if !(["pods", quota::DEVICE_CLAIMS].contains(&&*name) && quota::limits_extended(quota)) {
-            let objects = list(&resource.group, &resource.plural)?;
+            // Usage does not depend on the data of a ConfigMap or Secret.
+            let entries = (self.lister).list(&resource.group, &resource.plural, quota.namespace());
+            let objects: Result<Vec<_>, _> =
+                entries.iter().map(|it| it.resident().object()).collect();
+            let objects = objects.map_err(Status::internal_error)?;
             return Ok(quota::used(quota, &name, &objects, now));
         }
         let (pods, claims) = (list("", "pods")?, list(DEVICES, "resourceclaims")?);

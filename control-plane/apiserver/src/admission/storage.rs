@@ -31,7 +31,7 @@ impl Plugin for DefaultStorageClass {
         let entries = self.0.list(GROUP, CLASSES, None);
         let classes: Vec<_> = entries
             .iter()
-            .map(|entry| StorageClass::from_json(&entry.json_unmanaged()))
+            .map(|entry| StorageClass::from_json(&entry.resident_json()))
             .collect::<Result<_, _>>()
             .map_err(|error| {
                 Status::internal_error(format!("failed to decode StorageClass: {error}"))

@@ -33,7 +33,7 @@ impl Plugin for WireGuardKey {
         self.0.catch_up().await?;
         for entry in self.0.list("", "nodes", None) {
             // All nodes publish at once, so only a match is decoded.
-            if !String::from_utf8_lossy(&entry.json_unmanaged()).contains(key) {
+            if !String::from_utf8_lossy(&entry.resident_json()).contains(key) {
                 continue;
             }
             let other = entry.object_with_version()?;

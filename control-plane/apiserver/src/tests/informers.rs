@@ -80,7 +80,7 @@ async fn an_informer_follows_and_indexes() {
     let api = Api::start().await;
     let client = client(&api);
     client.create(&owned("a", "u1")).await.unwrap();
-    let informer = client.informer::<ConfigMap>();
+    let informer = client.whole_informer::<ConfigMap>();
     informer.synced().await;
     let mut events = informer.subscribe();
     assert_eq!(next(&mut events).await, "added a");
@@ -112,7 +112,7 @@ async fn an_informer_follows_and_indexes() {
 async fn a_slow_subscriber_sees_the_last_state_and_what_came_and_went() {
     let api = Api::start().await;
     let client = client(&api);
-    let informer = client.informer::<ConfigMap>();
+    let informer = client.whole_informer::<ConfigMap>();
     let mut slow = informer.subscribe();
     assert_eq!(next(&mut slow).await, "synced");
     let mut quick = informer.subscribe();

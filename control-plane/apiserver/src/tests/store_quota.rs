@@ -23,11 +23,12 @@ impl Api {
         );
     }
 
-    /// Sets the memory quota to this percentage of what is in use.
+    /// Sets the memory quota to this percentage of what is in use, with the data of large ConfigMaps.
     async fn set_quota(&self, percent: u64) {
         self.counted().await;
         let quota = self.server.quota();
-        let memory = quota.usage().live.memory * percent / 100;
+        quota.allow_for_old_servers(true);
+        let memory = quota.memory() * percent / 100;
         quota.set(Limits { memory, disk: None }, 0);
     }
 

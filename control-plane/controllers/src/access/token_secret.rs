@@ -8,7 +8,7 @@ use std::sync::Arc;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
 use pintle_client::user::GROUP_AUTHENTICATED;
-use pintle_client::{Client, DeleteParams, Informer, UserInfo, object_key};
+use pintle_client::{Cached, Client, DeleteParams, Informer, UserInfo, object_key};
 use tokio::sync::watch;
 
 use super::Signer;
@@ -22,7 +22,7 @@ const BY_ACCOUNT: &str = "token-account";
 
 pub(crate) struct TokenSecrets {
     client: Client,
-    secrets: Informer<Secret>,
+    secrets: Informer<Cached<Secret>>,
     signer: Arc<dyn Signer>,
     root_ca: watch::Receiver<String>,
 }
@@ -36,7 +36,7 @@ impl TokenSecrets {
         // As in Kubernetes, the controller that issues tokens has no service account.
         let user = UserInfo::new("system:kube-controller-manager", &[GROUP_AUTHENTICATED]);
         let client = host.client(Self::NAME).impersonate(user);
-        let secrets: Informer<Secret> = client.informer();
+        let secrets: Informer<Cached<Secret>> = client.informer();
         secrets.add_index(BY_ACCOUNT, |secret| {
             account_name(secret)
                 .map(|name| objects::sibling(&secret.metadata, name))
@@ -101,12 +101,12 @@ impl TokenSecrets {
     }
 }
 
-fn annotation<'a>(secret: &'a Secret, key: &str) -> Option<&'a str> {
+fn annotation<'a>(secret: &'a Cached<Secret>, key: &str) -> Option<&'a str> {
     let value = secret.metadata.annotations.as_ref()?.get(key)?;
     (!value.is_empty()).then_some(value.as_str())
 }
 
-fn account_name(secret: &Secret) -> Option<&str> {
+fn account_name(secret: &Cached<Secret>) -> Option<&str> {
     annotation(secret, ACCOUNT_NAME)
         .filter(|_| secret.type_.as_deref() == Some("kubernetes.io/service-account-token"))
 }
@@ -116,19 +116,24 @@ impl Reconcile for TokenSecrets {
 
     async fn reconcile(&self, key: &str) -> Result<(), ReconcileError> {
         let secret = self.secrets.get(key);
-        let Some((secret, name)) = secret
+        let Some((cached, name)) = secret
             .as_deref()
             .and_then(|secret| Some((secret, account_name(secret)?)))
         else {
             return Ok(());
         };
-        let (meta, uid) = (&secret.metadata, annotation(secret, ACCOUNT_UID));
+        let (meta, uid) = (&cached.metadata, annotation(cached, ACCOUNT_UID));
         let namespace = meta.namespace.as_deref();
         // A live read: the account may be newer than the cache.
         match self.client.get::<ServiceAccount>(namespace, name).await {
             Ok(account) if uid.is_none_or(|uid| uid == objects::uid(&account.metadata)) => {
-                let next = self.filled(secret, &account)?;
-                if next != *secret && secret.immutable != Some(true) {
+                // A later revision has its own event.
+                let is_same = |it: &Secret| it.metadata.resource_version == meta.resource_version;
+                let Some(secret) = self.client.load(cached).await?.filter(is_same) else {
+                    return Ok(());
+                };
+                let next = self.filled(&secret, &account)?;
+                if next != secret && secret.immutable != Some(true) {
                     self.client.update(&next).await?;
                 }
             }

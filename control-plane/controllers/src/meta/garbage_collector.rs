@@ -135,7 +135,7 @@ impl GarbageCollector {
             let watch = if is_custom && served.as_deref() != Some(resource) {
                 Err(Status::no_such_resource())
             } else {
-                let params = ListParams::default();
+                let params = ListParams::without_data();
                 self.client.watch_raw(&resource.gvr, None, &params).await
             };
             let mut watch = match watch {

@@ -147,7 +147,7 @@ impl Namespaces {
         } else {
             format!("{}.{}", gvr.resource, gvr.group)
         };
-        let params = ListParams::default();
+        let params = ListParams::without_data();
         let options = DeleteParams {
             propagation_policy: Some(PropagationPolicy::Background),
             ..DeleteParams::default()

@@ -150,7 +150,7 @@ impl ResourceQuotas {
         loop {
             match self
                 .client
-                .watch_raw(&gvr, None, &ListParams::default())
+                .watch_raw(&gvr, None, &ListParams::without_data())
                 .await
             {
                 Ok(mut watch) => {
@@ -215,7 +215,7 @@ impl ResourceQuotas {
             }
             let (objects, _) = self
                 .client
-                .dyn_list(&gvr, Some(namespace), &ListParams::default())
+                .dyn_list(&gvr, Some(namespace), &ListParams::without_data())
                 .await?;
             let now = self.client.now();
             for (quota, used) in quotas.iter().zip(&mut usage) {

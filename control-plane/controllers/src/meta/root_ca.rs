@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_client::{Client, Informer};
+use pintle_client::{Cached, Client, Informer};
 use tokio::sync::watch;
 
 use super::namespace::is_active;
@@ -30,7 +30,7 @@ const DESCRIPTION: (&str, &str) = (
 pub(crate) struct RootCa {
     client: Client,
     namespaces: Informer<Namespace>,
-    config_maps: Informer<ConfigMap>,
+    config_maps: Informer<Cached<ConfigMap>>,
     pem: watch::Receiver<String>,
 }
 
@@ -80,7 +80,11 @@ impl Reconcile for RootCa {
             return Ok(());
         }
         let (annotation, text) = DESCRIPTION;
-        let written = match self.config_maps.get(&format!("{key}/{CONFIG_MAP}")) {
+        let stored = match self.config_maps.get(&format!("{key}/{CONFIG_MAP}")) {
+            Some(cached) => self.client.load(&cached).await?,
+            None => None,
+        };
+        let written = match stored {
             None => {
                 let map = ConfigMap {
                     metadata: ObjectMeta {
@@ -94,7 +98,7 @@ impl Reconcile for RootCa {
                 };
                 self.client.create(&map).await
             }
-            Some(map) => {
+            Some(mut map) => {
                 let described = map
                     .metadata
                     .annotations
@@ -104,7 +108,6 @@ impl Reconcile for RootCa {
                 if described && map.data.as_ref() == Some(&self.data()) {
                     return Ok(());
                 }
-                let mut map = ConfigMap::clone(&map);
                 map.data = Some(self.data());
                 map.metadata
                     .annotations

@@ -180,7 +180,12 @@ struct Watched {
     watch: Option<Box<dyn ObjectWatch>>,
 }
 
+#[async_trait]
 impl Source for Watches {
+    async fn read(&self, _: &GroupVersionResource, key: &str) -> Result<Option<Bytes>, Status> {
+        panic!("{key} was fed whole")
+    }
+
     fn feed(&self, gvr: &GroupVersionResource) -> Box<dyn Feed> {
         Box::new(Watched {
             client: self.0.clone(),
@@ -207,7 +212,7 @@ impl Feed for Watched {
             let event = self.watch.as_mut()?.next().await?.ok()?;
             let is_object = !event.key.is_empty();
             if is_object {
-                let object = (event.kind != ObjectEventKind::Deleted).then_some(event.object);
+                let object = (event.kind != ObjectEventKind::Deleted).then(|| event.object.into());
                 changes.push((Arc::from(event.key), object));
             }
             if relist != is_object {

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::Node;
-use pintle_client::{Client, DynamicObject, Informer, InformerEvent, object_key};
+use k8s_openapi::api::core::v1::{Node, Secret};
+use pintle_client::{Client, DynamicObject, Informer, InformerEvent, View as _, object_key};
 use pintle_kube_types::bgp::{
     self, Neighbor, NodeConfig, RouteKind, SECRET_NAMESPACE, SESSION_KEY, Successors,
 };
@@ -83,7 +83,7 @@ impl Bgp {
 }
 
 impl Snapshot {
-    fn read(informers: &Informers) -> Self {
+    async fn read(informers: &Informers) -> Self {
         let settings = informers.bgp.settings.get(cluster_config::NAME);
         let settings = settings.map(|it| Spec::of(&it.object)).unwrap_or_default();
         let nodes = informers.nodes.list();
@@ -98,8 +98,10 @@ impl Snapshot {
                 tracing::error!(name, "failed to decode a BGPNeighbor");
                 continue;
             };
-            let secret = secret_key(&neighbor).and_then(|it| informers.secrets.get(&it));
-            if let Some(password) = secret.and_then(|it| it.data.as_ref()?.get("password").cloned())
+            if let Some(key) = secret_key(&neighbor)
+                && let Some(json) = informers.read(&informers.secrets, &key).await
+                && let Ok(secret) = Secret::from_response(json)
+                && let Some(password) = secret.data.and_then(|mut it| it.remove("password"))
             {
                 snapshot.passwords.insert(name.clone(), password);
             }
@@ -191,7 +193,7 @@ impl Board {
             while let Some(event) = nodes.try_next() {
                 changed.extend(affected(&event));
             }
-            let snapshot = Arc::new(Snapshot::read(informers));
+            let snapshot = Arc::new(Snapshot::read(informers).await);
             self.publish_bgp(&snapshot, std::mem::take(&mut changed));
             let used: BTreeSet<_> = snapshot.neighbors.values().filter_map(secret_key).collect();
             // The board's other futures share this task.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use k8s_openapi::api::core::v1::Secret;
 use parking_lot::Mutex;
+use pintle_client::Cached;
 use pintle_proto::node::announce_images_request::Image;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -14,7 +15,8 @@ use tonic::Status;
 
 use super::record::{self, Announced, MAX_TAGS, Record};
 use super::records::MAX_RECORDS;
-use super::{Directory, MAX_LIST, Name, now, pods};
+use super::{Directory, MAX_LIST, Name, limit, now, pods};
+use crate::caller::unavailable;
 
 /// Requests to registries at a time.
 const PARALLEL_CHECKS: usize = 4;
@@ -60,7 +62,7 @@ struct Check<'a> {
     repository: &'a str,
     digest: &'a str,
     tag: &'a str,
-    secrets: Vec<Arc<Secret>>,
+    secrets: Vec<Arc<Cached<Secret>>>,
 }
 
 impl Directory {
@@ -71,6 +73,7 @@ impl Directory {
         is_server: bool,
         images: Vec<Image>,
     ) -> Result<u32, Status> {
+        self.limit.charge(node, limit::ANNOUNCEMENT)?;
         let images = images.into_iter().take(MAX_LIST);
         let images: BTreeMap<String, Image> = images.filter_map(|it| self.validate(it)).collect();
         let stored = self.records.scan("").await?;
@@ -99,10 +102,15 @@ impl Directory {
                 revision: self.records.revision(),
             };
             let change = |record: &mut Record| {
+                let before = record.clone();
                 record.prune(&|node| self.state(node), now());
                 record.announce(&announced, &|node| self.state(node));
+                *record != before
             };
-            self.records.update(name, &change).await?;
+            // The node's next attempt continues with the records that still differ.
+            if self.records.update(name, &change).await? {
+                self.limit.charge(node, limit::WRITE)?;
+            }
         }
         let checks = self.due_checks(node, &images).await?;
         let checks = checks.iter().map(|check| Box::pin(self.check(node, check)));
@@ -193,7 +201,12 @@ impl Directory {
         if record::verified(&records, tag) == Some(digest) {
             return Ok(());
         }
-        let resolving = self.registries.resolve(&reference, &check.secrets);
+        let mut secrets = Vec::new();
+        for cached in &check.secrets {
+            let secret = self.client.load(cached).await.map_err(unavailable)?;
+            secrets.extend(secret.map(Arc::new));
+        }
+        let resolving = self.registries.resolve(&reference, &secrets);
         let resolved = pintle_progress::timeout(CHECK_TIMEOUT, resolving).await;
         let (resolved, revision) = (resolved.ok().flatten(), self.records.revision());
         tracing::debug!(node, reference, digest, resolved, "checked an image tag");

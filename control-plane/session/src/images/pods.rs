@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Pod, Secret};
-use pintle_client::Informer;
+use k8s_openapi::api::core::v1::Secret;
+use pintle_client::{Cached, Informer, PodView};
 
 /// The references of its containers and `image` volumes.
-pub(super) fn images(pod: &Pod) -> impl Iterator<Item = &str> {
+pub(super) fn images(pod: &PodView) -> impl Iterator<Item = &str> {
     pod.spec.iter().flat_map(|spec| {
         let containers = spec
             .init_containers
@@ -22,13 +22,13 @@ pub(super) fn images(pod: &Pod) -> impl Iterator<Item = &str> {
 }
 
 /// A node creates its own mirror pods, so they prove nothing.
-pub(super) fn is_mirror(pod: &Pod) -> bool {
+pub(super) fn is_mirror(pod: &PodView) -> bool {
     let mut annotations = pod.metadata.annotations.iter();
     annotations.any(|it| it.contains_key("kubernetes.io/config.mirror"))
 }
 
 /// Whether `node` may still start a container of the pod.
-pub(super) fn is_active_on(pod: &Pod, node: &str) -> bool {
+pub(super) fn is_active_on(pod: &PodView, node: &str) -> bool {
     let phase = pod.status.as_ref().and_then(|it| it.phase.as_deref());
     pod.spec.as_ref().and_then(|it| it.node_name.as_deref()) == Some(node)
         && !matches!(phase, Some("Succeeded" | "Failed"))
@@ -36,7 +36,10 @@ pub(super) fn is_active_on(pod: &Pod, node: &str) -> bool {
 }
 
 /// Those of its `imagePullSecrets` that exist.
-pub(super) fn pull_secrets(pod: &Pod, secrets: &Informer<Secret>) -> Vec<Arc<Secret>> {
+pub(super) fn pull_secrets(
+    pod: &PodView,
+    secrets: &Informer<Cached<Secret>>,
+) -> Vec<Arc<Cached<Secret>>> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let specs = pod.spec.iter();
     let names = specs.flat_map(|it| it.image_pull_secrets.iter().flatten());

@@ -40,7 +40,7 @@ impl Running {
     /// Waits until an object, or null if it is absent, satisfies `test`.
     async fn until<K: Kind>(&self, key: &str, test: fn(&Value) -> bool) -> Value {
         let client = self.server.control_plane.client(UserInfo::apiserver());
-        let mut events = client.informer::<K>().subscribe();
+        let mut events = client.whole_informer::<K>().subscribe();
         let (namespace, name) = key.split_once('/').unwrap_or(("", key));
         loop {
             let object = client.get::<K>(Some(namespace), name).await;

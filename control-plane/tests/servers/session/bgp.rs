@@ -40,7 +40,7 @@ async fn only_selected_nodes_get_the_password_and_only_cordoned_ones_their_succe
             .await
             .unwrap();
     };
-    let secret = json!({"metadata": {"name": "md5", "namespace": "kube-system"}, "data": {"password": "YQ==", "other": "Yg=="}});
+    let secret = json!({"metadata": {"name": "md5", "namespace": "kube-system"}, "data": {"password": "YQ==", "other": "YmJi".repeat(8000)}});
     admin.create::<Secret>(&json(secret)).await.unwrap();
     let neighbor = json!({"metadata": {"name": "tor"}, "spec": {
         "address": "192.0.2.1", "peerASN": 1, "localASN": 2, "passwordSecret": "md5",

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use pintle_metrics::register_gauges;
 use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
 use crate::pipeline::Core;
@@ -55,6 +56,18 @@ pub(super) fn register(registry: &mut Registry, core: &Core) {
             "Size of the storage database file",
             ["storage_cluster_id"],
             [(["etcd-0"], number(bytes))],
+        );
+    }
+    if let Some((reads, in_flight)) = core.hub().cold_reads() {
+        registry.register(
+            "store_cold_reads",
+            "Reads of large ConfigMaps and Secrets, whose data the watch cache does not hold",
+            ConstCounter::new(reads),
+        );
+        registry.register(
+            "store_cold_reads_in_flight",
+            "Such reads that are in flight; at 4, further ones wait",
+            ConstGauge::new(number(in_flight)),
         );
     }
 

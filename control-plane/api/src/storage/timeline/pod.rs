@@ -69,7 +69,7 @@ impl PodSteps {
             ..Self::default()
         };
         // A create resets the status, so a pod without a node has taken no other step and needs no decoding.
-        if entry.value().text()?.contains(r#""nodeName":"#) {
+        if entry.resident().text()?.contains(r#""nodeName":"#) {
             steps.after(entry, commit)
         } else {
             Some(steps)
@@ -88,7 +88,7 @@ impl PodSteps {
     }
 
     pub(super) fn after(&self, entry: &Entry, commit: Step) -> Option<Self> {
-        let [deleted, node, phase, conditions] = scan::pick(entry.value().as_json(), &READS)?
+        let [deleted, node, phase, conditions] = scan::pick(entry.resident().as_json(), &READS)?
             .try_into()
             .ok()?;
         let [node, phase] = [node, phase].map(|it| it.and_then(scan::string).unwrap_or_default());

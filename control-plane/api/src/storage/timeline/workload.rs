@@ -56,7 +56,7 @@ struct Metadata {
 
 impl WorkloadSteps {
     pub(super) fn created(entry: &Entry, commit: Step) -> Option<Self> {
-        let object = entry.value().object().ok()?;
+        let object = entry.resident().object().ok()?;
         let mut steps = Self {
             created: commit,
             creator: writer(None, &object),
@@ -86,7 +86,10 @@ impl WorkloadSteps {
         let is_deleting = metadata.deletion_timestamp.is_some();
         steps.deleting.reach(is_deleting, commit);
         if metadata.generation != steps.generation {
-            let (old, new) = (prev.value().object().ok()?, entry.value().object().ok()?);
+            let (old, new) = (
+                prev.resident().object().ok()?,
+                entry.resident().object().ok()?,
+            );
             steps.add_generation(Some(&old), &new, commit);
         }
         Some(steps)

@@ -71,7 +71,7 @@ pub(super) struct Index {
 impl Index {
     pub(super) fn of_services(lister: &Lister) -> Self {
         Self::new(lister.cache("", "services").cursor(), |entry| {
-            let service = Service::from_json(&entry.json_unmanaged()).ok()?;
+            let service = Service::from_json(&entry.resident_json()).ok()?;
             let mut claim = Claim::of(&service);
             claim.ports.retain(|_, field| *field == Field::LoadBalancer);
             Some(Record {
@@ -84,7 +84,7 @@ impl Index {
     pub(super) fn of_slices(lister: &Lister) -> Self {
         let cache = lister.cache("discovery.k8s.io", "endpointslices");
         Self::new(cache.cursor(), |entry| {
-            let slice = Object::from_slice(&entry.json_unmanaged()).ok()?;
+            let slice = Object::from_slice(&entry.resident_json()).ok()?;
             Some(Record::backends(&slice))
         })
     }

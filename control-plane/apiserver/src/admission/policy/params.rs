@@ -100,6 +100,9 @@ impl ParamRef {
                 "no params found for policy binding with `Deny` parameterNotFoundAction",
             ));
         }
+        for entry in &mut entries {
+            *entry = entry.load().await?;
+        }
         if let Some(converter) = &resource.converter {
             converter.serve(&mut entries).await?;
         }

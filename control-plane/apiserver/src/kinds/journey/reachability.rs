@@ -209,7 +209,7 @@ impl Plan {
 fn is_headless(hub: &Hub, namespace: &str, name: &str) -> Option<bool> {
     let prefix = key::resource("", "services");
     let key = key::object(&prefix, Some(namespace), name);
-    let service = hub.resource(&prefix).get(&key)?.value().object().ok()?;
+    let service = hub.resource(&prefix).get(&key)?.resident().object().ok()?;
     let address = service.str_at(&["spec", "clusterIP"]);
     let proxy = service.label(PROXY_NAME);
     Some(proxy.is_some() || matches!(address, None | Some("" | "None")))

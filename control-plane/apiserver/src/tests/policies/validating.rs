@@ -191,7 +191,9 @@ async fn parameters_are_selected_by_name_or_labels() {
     };
     let missing = "failed to configure binding: no params found for policy binding with `Deny` parameterNotFoundAction";
     refused(1, missing).await;
-    api.create(CONFIG_MAPS, config_map("limit")).await;
+    let mut large = config_map("limit");
+    large["data"]["padding"] = "x".repeat(20_000).into();
+    api.create(CONFIG_MAPS, large).await;
     admitted(1).await;
     refused(2, "above limit").await;
     let elsewhere =

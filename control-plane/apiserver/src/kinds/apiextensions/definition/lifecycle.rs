@@ -81,7 +81,7 @@ pub(crate) async fn run(storage: Arc<Storage>) {
 async fn start(storage: &Arc<Storage>, entry: &Arc<Entry>) -> (u64, Option<AbortOnDropHandle<()>>) {
     // At startup there may be hundreds of megabytes to scan.
     tokio::task::yield_now().await;
-    let summary = SUMMARY.decode(&entry.value().json_unversioned());
+    let summary = SUMMARY.decode(&entry.resident().json_unversioned());
     let summary = summary.inspect_err(|error| {
         tracing::error!(name = entry.object_key(), %error, "failed to decode a CustomResourceDefinition");
     });
@@ -103,7 +103,7 @@ async fn start(storage: &Arc<Storage>, entry: &Arc<Entry>) -> (u64, Option<Abort
 fn current(entry: &Entry) -> Current {
     Current {
         key: entry.store_key().clone(),
-        value: entry.value().clone(),
+        value: entry.resident().clone(),
         revision: entry.revision(),
     }
 }

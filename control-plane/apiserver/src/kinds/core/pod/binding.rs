@@ -49,7 +49,7 @@ impl Handler for Bind {
             .and_then(|entry| {
                 let current = Current {
                     key: key.clone(),
-                    value: entry.value().clone(),
+                    value: entry.resident().clone(),
                     revision: entry.revision(),
                 };
                 assign(&key, &current, &binding, node, &now).ok()

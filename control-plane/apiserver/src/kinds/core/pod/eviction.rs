@@ -144,7 +144,7 @@ async fn budget_of(
         }
         let current = Current {
             key: entry.store_key().clone(),
-            value: entry.value().clone(),
+            value: entry.resident().clone(),
             revision: entry.revision(),
         };
         let name = budget.name().unwrap_or_default().to_owned();
