@@ -22,6 +22,7 @@ mod dist;
 mod fuzz;
 mod images;
 mod journey;
+mod layout;
 mod manual;
 mod operators;
 mod oracle;
@@ -145,8 +146,12 @@ enum Task {
         #[arg(long, value_name = "FILE", requires = "target")]
         input: Option<PathBuf>,
     },
-    #[command(hide = true)]
-    Layout,
+    /// Record which code a node rarely runs into agent/cmd/layout.ld, so that release builds keep it apart
+    Layout {
+        /// A binary built before with the variable `PINTLE_LINK_MAP` set to FILE.map
+        #[arg(long, value_name = "FILE")]
+        pintle: Option<PathBuf>,
+    },
     /// Build a release for the upgrade tests and print its path
     #[command(hide = true)]
     Released {
@@ -188,6 +193,9 @@ enum Bench {
         /// 600 pods instead of 10 000, and fewer requests
         #[arg(long)]
         quick: bool,
+        /// Instead: a server's memory with 1.2 GB of ConfigMaps, or a tenth of that with --quick
+        #[arg(long, conflicts_with = "rounds")]
+        config_maps: bool,
         /// Repetitions, each on new servers
         #[arg(long, value_name = "N", default_value_t = 3, default_value_if("quick", "true", "1"), value_parser = clap::value_parser!(u8).range(1..))]
         rounds: u8,
@@ -249,6 +257,9 @@ enum Bench {
         /// How many nodes join
         #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=5000))]
         nodes: u32,
+        /// Measure instead what a node's join and leave cost a real agent, among 100, 1 000 and 5 000 nodes
+        #[arg(long, conflicts_with_all = ["fleet", "nodes"])]
+        agent: bool,
     },
     /// 5 000 hollow nodes and 150 000 pods on three servers, with the leader's death and the deletion of 1 000 nodes
     Scale(bench::scale::Options),
@@ -377,9 +388,13 @@ fn run(task: Task) -> Result<()> {
                 Bench::Api {
                     pintle,
                     quick,
+                    config_maps,
                     rounds,
                 },
-        } => bench::api::run(&workspace, &binary(&workspace, pintle)?, quick, rounds),
+        } => match binary(&workspace, pintle)? {
+            pintle if config_maps => bench::api::config_maps::run(&workspace, &pintle, quick),
+            pintle => bench::api::run(&workspace, &pintle, quick, rounds),
+        },
         Task::Bench {
             bench: Bench::Compare(options),
         } => bench::compare::run(&workspace, options),
@@ -447,8 +462,12 @@ fn run(task: Task) -> Result<()> {
                     pintle,
                     fleet,
                     nodes,
+                    agent,
                 },
         } => {
+            if agent {
+                return bench::fleet::agent::run(&workspace, &binary(&workspace, pintle)?);
+            }
             let fleet = fleet.map_or_else(|| bench::fleet::build_fleet(&workspace), Ok)?;
             bench::fleet::run_fleet(&workspace, &binary(&workspace, pintle)?, &fleet, nodes)
         }
@@ -477,10 +496,7 @@ fn run(task: Task) -> Result<()> {
             seconds,
             input,
         } => fuzz::run(&workspace, target.as_deref(), seconds, input.as_deref()),
-        Task::Layout => {
-            println!("layout: not needed; the binary is linked without a recorded function order");
-            Ok(())
-        }
+        Task::Layout { pintle } => layout::run(&workspace, pintle),
         Task::Released { version } => {
             let release = released::ALL.into_iter().find(|it| it.version == version);
             let Some(release) = release else {

@@ -4,6 +4,7 @@
 //! RBAC authorizes. Pintle's cost includes its controllers, scheduler and node; the peer runs none of those.
 //! CPU time, unlike latency, does not depend on the load generator's speed.
 
+pub(crate) mod config_maps;
 mod custom;
 mod loads;
 pub(super) mod paired;
