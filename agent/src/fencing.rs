@@ -289,7 +289,7 @@ impl Fencing {
             .collect();
         let node = self.config.cluster.node();
         let is_armed = node.and_then(|it| Record::of(&it)?.armed(Report::of(&it).as_ref()));
-        let is_needed = self.config.cluster.pods().iter().any(|it| is_protected(it));
+        let is_needed = self.config.cluster.pods().iter().any(is_protected);
         let firewall = format!("allow UDP port {FENCING_PORT} between the nodes");
         let (is_ok, detail, hint) = match &status {
             Err(problem)

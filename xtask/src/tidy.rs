@@ -37,7 +37,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (ASYNC_UTILS[1], &[]),
     ("pintle-metrics", &[]),
     ("pintle-tls", &[]),
-    ("pintle-fencing", &[]),
+    ("pintle-fencing", &["pintle-kube-types"]),
     ("pintle-inotify", &[]),
     ("pintle-ebpf-abi", &[]),
     ("pintle-proto", &[]),

@@ -1,8 +1,8 @@
 //! The ResourceClaim controller: one loop creates pods' claims, another keeps their reservations and releases them.
 //! The scheduler allocates them in between. A third loop evicts pods from tainted devices.
 
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::ResourceClaim;
+use pintle_client::PodView;
 use tokio_util::sync::CancellationToken;
 
 use crate::runtime::harness::Host;
@@ -47,7 +47,7 @@ impl LazyQueue {
     fn ready(host: &Host) -> impl Future<Output = ()> + use<> {
         let client = host.client(ACCOUNT);
         async move {
-            client.informer::<Pod>().synced().await;
+            client.informer::<PodView>().synced().await;
             client.informer::<ResourceClaim>().synced().await;
         }
     }

@@ -304,6 +304,9 @@ impl Cluster {
         for rs in self.all::<ReplicaSet>() {
             lines.push(format!("{:?} {:?}", rs.metadata.name, rs.status));
         }
+        for slice in self.all::<EndpointSlice>() {
+            lines.push(format!("{:?} {:?}", slice.metadata.name, slice.endpoints));
+        }
         for deployment in self.all::<Deployment>() {
             lines.push(format!(
                 "{:?} {:?}",
@@ -331,11 +334,11 @@ impl Cluster {
     }
 
     fn get<K: Kind>(&self, key: &str) -> Option<Arc<K>> {
-        self.client.informer::<K>().get(key)
+        self.client.whole_informer::<K>().get(key)
     }
 
     fn all<K: Kind>(&self) -> Vec<Arc<K>> {
-        self.client.informer::<K>().list()
+        self.client.whole_informer::<K>().list()
     }
 
     async fn create<K: Kind>(&self, object: Value) -> K {
@@ -476,7 +479,7 @@ fn follow<K: Kind>(
     stop: &CancellationToken,
     tasks: &mut JoinSet<()>,
 ) {
-    let mut events = client.informer::<K>().subscribe();
+    let mut events = client.whole_informer::<K>().subscribe();
     let (sender, stop) = (Arc::clone(sender), stop.clone());
     tasks.spawn(async move {
         let forward = async {
@@ -510,7 +513,7 @@ async fn beat(client: Client, alive: Alive, stop: CancellationToken) {
 /// Runs every bound pod, at once and successfully; ends deleted ones. Of nodes that have ever been
 /// alive it acts for those that are.
 async fn agent(client: Client, alive: Alive, stop: CancellationToken) {
-    let mut pods = client.informer::<Pod>().subscribe();
+    let mut pods = client.whole_informer::<Pod>().subscribe();
     let leases = client.informer::<Lease>();
     loop {
         let event = tokio::select! {

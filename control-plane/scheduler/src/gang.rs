@@ -20,7 +20,7 @@ use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pintle_kube_types::scheduling::{group_name, is_preempted, queue_name};
+use pintle_kube_types::scheduling::{group_name, queue_name};
 use tokio::time::Instant;
 
 use self::api::{Api, Update};
@@ -185,7 +185,7 @@ impl Batch {
             accounts.add(pod, order, node, leaving);
             if let Some(entry) = entry {
                 entry.add_placed(pod, order, leaving);
-                entry.preempted |= leaving && is_preempted(&pod.pod);
+                entry.preempted |= leaving && pod.pod.is_preempted();
             }
             State::Placed
         } else {

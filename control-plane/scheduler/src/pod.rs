@@ -5,12 +5,12 @@ use std::hash::{BuildHasher, Hash, Hasher};
 use std::sync::{Arc, LazyLock};
 
 use k8s_openapi::api::core::v1::{
-    ObjectReference, Pod, PodAffinityTerm, PodResourceClaim, PodSpec, Toleration,
-    TopologySpreadConstraint,
+    ObjectReference, PodAffinityTerm, PodResourceClaim, Toleration, TopologySpreadConstraint,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
+use pintle_client::PodView;
+use pintle_client::pod::SpecView;
 use pintle_kube_types::device_claims::{self, ClaimName};
-use pintle_kube_types::resource_list::is_sidecar;
 use pintle_kube_types::selector::Operator;
 use pintle_kube_types::{LabelSelector, networks, placement};
 
@@ -104,8 +104,8 @@ impl Term {
     }
 }
 
-fn terms(spec: &PodSpec, namespace: &str) -> Vec<Term> {
-    let Some(affinity) = &spec.affinity else {
+fn terms(spec: &SpecView, namespace: &str) -> Vec<Term> {
+    let Some(affinity) = spec.affinity.as_ref() else {
         return Vec::new();
     };
     let near = affinity.pod_affinity.as_ref().map(|it| {
@@ -144,7 +144,7 @@ pub(crate) struct Constraint {
 }
 
 impl Constraint {
-    pub(crate) fn new(constraint: &TopologySpreadConstraint, pod: &Pod) -> Self {
+    pub(crate) fn new(constraint: &TopologySpreadConstraint, pod: &PodView) -> Self {
         let mut selector = constraint.label_selector.clone();
         for key in constraint.match_label_keys.iter().flatten() {
             let value = pod.metadata.labels.as_ref().and_then(|it| it.get(key));
@@ -174,7 +174,7 @@ impl Constraint {
 /// A pod with what scheduling needs of it, computed once.
 #[derive(Debug)]
 pub(crate) struct PodInfo {
-    pub(crate) pod: Arc<Pod>,
+    pub(crate) pod: Arc<PodView>,
     pub(crate) priority: i32,
     pub(crate) requests: Resources,
     /// CPU and memory for scoring, with defaults for containers that request none.
@@ -187,7 +187,7 @@ pub(crate) struct PodInfo {
 }
 
 impl PodInfo {
-    pub(crate) fn new(pod: Arc<Pod>) -> Self {
+    pub(crate) fn new(pod: Arc<PodView>) -> Self {
         let spec = pod.spec.as_ref();
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let labels = pod.metadata.labels.iter().flatten();
@@ -240,7 +240,7 @@ impl PodInfo {
         self.spec().and_then(|it| it.preemption_policy.as_deref()) != Some("Never")
     }
 
-    pub(crate) fn spec(&self) -> Option<&PodSpec> {
+    pub(crate) fn spec(&self) -> Option<&SpecView> {
         self.pod.spec.as_ref()
     }
 
@@ -297,7 +297,7 @@ pub(crate) struct Parser {
 }
 
 impl Parser {
-    pub(crate) fn parse(&mut self, pod: Arc<Pod>) -> Arc<PodInfo> {
+    pub(crate) fn parse(&mut self, pod: Arc<PodView>) -> Arc<PodInfo> {
         let mut info = PodInfo::new(pod);
         intern(&mut self.terms, &mut info.terms);
         intern(&mut self.constraints, &mut info.constraints);
@@ -318,21 +318,21 @@ fn intern<T: Eq + Hash>(known: &mut foldhash::HashSet<Arc<[T]>>, list: &mut Arc<
     known.insert(Arc::clone(list));
 }
 
-pub(crate) fn node_name(pod: &Pod) -> Option<&str> {
+pub(crate) fn node_name(pod: &PodView) -> Option<&str> {
     let name = pod.spec.as_ref()?.node_name.as_deref();
     name.filter(|name| !name.is_empty())
 }
 
 /// Whether a claim has yet to be made from a template. As in Kubernetes, such a pod is not queued.
-pub(crate) fn awaits_claims(pod: &Pod) -> bool {
+pub(crate) fn awaits_claims(pod: &PodView) -> bool {
     device_claims::of_pod(pod)
         .iter()
         .any(|it| it.1 == ClaimName::Pending)
 }
 
-fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
+fn host_ports(spec: &SpecView) -> Vec<HostPort> {
     let init = spec.init_containers.iter().flatten();
-    let sidecars = init.filter(|container| is_sidecar(container));
+    let sidecars = init.filter(|container| container.is_sidecar());
     (spec.containers.iter().chain(sidecars))
         .flat_map(|container| container.ports.iter().flatten())
         .filter_map(|port| {

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{
-    Container, ContainerStatus, Pod, PodStatus, ResourceRequirements,
-};
+use k8s_openapi::api::core::v1::ResourceRequirements;
 use k8s_openapi::apimachinery::pkg::api::resource;
+use pintle_client::PodView;
+use pintle_client::pod::{ContainerStatusView, ContainerView, StatusView};
 use pintle_kube_types::Quantity;
-use pintle_kube_types::resource_list::{Amount, typed_container_total};
+use pintle_kube_types::resource_list::{Amount, peak};
 
 /// Counted for scoring when a container asks for no CPU, so that such pods spread too.
 const DEFAULT_MILLI_CPU: i64 = 100;
@@ -125,7 +125,7 @@ fn requested(resources: Option<&ResourceRequirements>) -> Option<&Quantities> {
     resources?.requests.as_ref()
 }
 
-fn resize_is_infeasible(status: &PodStatus) -> bool {
+fn resize_is_infeasible(status: &StatusView) -> bool {
     status.conditions.iter().flatten().any(|condition| {
         condition.type_ == "PodResizePending" && condition.reason.as_deref() == Some("Infeasible")
     })
@@ -134,8 +134,8 @@ fn resize_is_infeasible(status: &PodStatus) -> bool {
 /// During a resize a container holds the largest of its desired, allocated and actual requests. An
 /// infeasible resize will not happen, so the desired requests do not count then.
 fn requests(
-    container: &Container,
-    status: Option<&ContainerStatus>,
+    container: &ContainerView,
+    status: Option<&ContainerStatusView>,
     is_infeasible: bool,
     defaults: bool,
 ) -> Resources {
@@ -161,7 +161,7 @@ fn requests(
     amounts
 }
 
-fn aggregate(pod: &Pod, defaults: bool) -> Resources {
+fn aggregate(pod: &PodView, defaults: bool) -> Resources {
     let Some(spec) = &pod.spec else {
         return Resources::default();
     };
@@ -178,7 +178,8 @@ fn aggregate(pod: &Pod, defaults: bool) -> Resources {
     {
         statuses.entry(&status.name).or_insert(status);
     }
-    let mut total = typed_container_total(spec, |it| {
+    let init = spec.init_containers.as_deref().unwrap_or_default();
+    let mut total = peak(init, &spec.containers, ContainerView::is_sidecar, |it| {
         requests(it, statuses.get(&it.name).copied(), is_infeasible, defaults)
     });
     // Requests of the pod as a whole take the place of its containers'.
@@ -213,22 +214,26 @@ fn aggregate(pod: &Pod, defaults: bool) -> Resources {
 }
 
 /// What the pod needs on a node.
-pub(crate) fn pod_requests(pod: &Pod) -> Resources {
+pub(crate) fn pod_requests(pod: &PodView) -> Resources {
     aggregate(pod, false)
 }
 
 /// What the pod counts for when nodes are compared: like its requests, with defaults where it asks
 /// for nothing.
-pub(crate) fn pod_weight(pod: &Pod) -> (i64, i64) {
+pub(crate) fn pod_weight(pod: &PodView) -> (i64, i64) {
     let amounts = aggregate(pod, true);
     (amounts.milli_cpu, amounts.memory)
 }
 
 #[cfg(test)]
 mod tests {
-    use k8s_openapi::api::core::v1::PodSpec;
+    use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, PodStatus};
 
     use super::*;
+
+    fn pod_requests(pod: &Pod) -> Resources {
+        super::pod_requests(&PodView::of(pod).unwrap())
+    }
 
     fn container(cpu: &str, sidecar: bool) -> Container {
         Container {
@@ -332,7 +337,10 @@ mod tests {
             ..Pod::default()
         };
         assert_eq!(pod_requests(&pod).milli_cpu, 1050);
-        assert_eq!(pod_weight(&pod), (1150, 2 * DEFAULT_MEMORY));
+        assert_eq!(
+            pod_weight(&PodView::of(&pod).unwrap()),
+            (1150, 2 * DEFAULT_MEMORY)
+        );
     }
 
     #[test]

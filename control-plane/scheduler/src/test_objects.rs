@@ -1,12 +1,20 @@
 //! Pods and nodes for tests, said briefly.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{
     Container, ContainerPort, Node, NodeSpec, NodeStatus, Pod, PodSpec, ResourceRequirements, Taint,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use pintle_client::PodView;
+
+/// A pod as the informer has it.
+#[expect(clippy::needless_pass_by_value, reason = "callers build it in place")]
+pub(crate) fn view(pod: Pod) -> Arc<PodView> {
+    Arc::new(PodView::of(&pod).unwrap())
+}
 
 pub(crate) struct PodBuilder(Pod);
 

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use k8s_openapi::api::core::v1::Pod;
+use pintle_client::PodView;
 use pintle_proto::node::{Change, Delta, NodeSettings, Resource};
 
 /// No delta of ours has a number beyond this: an agent that names one is taken at no word.
@@ -150,7 +150,7 @@ pub(super) struct Current {
 /// Where the view looks up the present state.
 pub(super) trait Source {
     /// The pod of this key if it is bound to the node.
-    fn pod(&self, key: &str) -> Option<Arc<Pod>>;
+    fn pod(&self, key: &str) -> Option<Arc<PodView>>;
     /// Any object; pods of other nodes are as good as absent.
     fn current(&self, kind: Watched, key: &str) -> Option<Current>;
     /// What a pod of the node or a claim leads to in the [graph](pintle_api::auth::graph).
@@ -396,7 +396,7 @@ mod tests {
 
     #[derive(Default)]
     struct World {
-        pods: HashMap<String, Arc<Pod>>,
+        pods: HashMap<String, Arc<PodView>>,
         others: HashMap<(Watched, String), String>,
         /// The volume of each claim.
         bound: HashMap<&'static str, &'static str>,
@@ -424,7 +424,7 @@ mod tests {
     }
 
     impl Source for World {
-        fn pod(&self, key: &str) -> Option<Arc<Pod>> {
+        fn pod(&self, key: &str) -> Option<Arc<PodView>> {
             self.pods.get(key).cloned()
         }
 

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use k8s_openapi::api::core::v1::Pod;
 use pintle_api::auth::UserInfo;
+use pintle_client::PodView;
 use pintle_control_plane::{BuildError, ControlPlane, ControlPlaneConfig};
 
 use crate::harness::{self, Server};
@@ -180,7 +180,7 @@ async fn a_deployment_is_applied_patched_and_shown() {
         .server
         .control_plane
         .client(UserInfo::apiserver())
-        .informer::<Pod>();
+        .informer::<PodView>();
     let mut events = informer.subscribe();
     while informer.list().len() < 3 {
         events.next().await.unwrap();

@@ -2,8 +2,9 @@
 
 use std::net::Ipv4Addr;
 
-use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
+use k8s_openapi::api::core::v1::{Node, Taint, Toleration};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use pintle_kube_types::access::{PodFields, VolumeFields};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -129,14 +130,9 @@ pub fn is_own_taint(taint: &Taint) -> bool {
 }
 
 /// Whether a pod moves only after its node is fenced: it has an ordinal or a persistent volume, and the taint evicts it.
-pub fn is_protected(pod: &Pod) -> bool {
-    let Some(spec) = &pod.spec else { return false };
-    let is_owned_by = |kind: &str| {
-        let mut owners = pod.metadata.owner_references.iter().flatten();
-        owners.any(|it| it.kind == kind)
-    };
-    let has_volume = (spec.volumes.iter().flatten())
-        .any(|it| it.persistent_volume_claim.is_some() || it.iscsi.is_some());
+pub fn is_protected(pod: &impl PodFields) -> bool {
+    let is_owned_by = |kind: &str| pod.meta().owners().iter().any(|it| it.kind == kind);
+    let has_volume = (pod.volumes().iter()).any(|it| it.claim().is_some() || it.is_iscsi());
     let stays = |it: &Toleration| {
         let is_unset_or = |field: &Option<String>, value: &str| {
             (field.as_deref()).is_none_or(|it| it.is_empty() || it == value)
@@ -147,14 +143,14 @@ pub fn is_protected(pod: &Pod) -> bool {
                 || it.value.as_deref() == Some(TAINT_VALUE))
             && it.toleration_seconds.is_none()
     };
-    let phase = pod.status.as_ref().and_then(|it| it.phase.as_deref());
     (is_owned_by("StatefulSet") || (has_volume && !is_owned_by("DaemonSet")))
-        && !matches!(phase, Some("Succeeded" | "Failed"))
-        && !spec.tolerations.iter().flatten().any(stays)
+        && !matches!(pod.phase(), Some("Succeeded" | "Failed"))
+        && !pod.tolerations().iter().any(stays)
 }
 
 #[cfg(test)]
 mod tests {
+    use k8s_openapi::api::core::v1::Pod;
     use serde_json::{Value, json};
 
     use super::*;
@@ -182,7 +178,7 @@ mod tests {
             spec["containers"] = json!([]);
             let owner = json!({"apiVersion": "apps/v1", "kind": kind, "name": "o", "uid": "u"});
             let pod = json!({"metadata": {"ownerReferences": [owner]}, "spec": spec, "status": {"phase": phase}});
-            let typed = serde_json::from_value(pod.clone()).unwrap();
+            let typed: Pod = serde_json::from_value(pod.clone()).unwrap();
             assert_eq!(is_protected(&typed), expected, "{pod}");
         }
     }

@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 
-use k8s_openapi::api::core::v1::{Pod, PodExtendedResourceClaimStatus, PodResourceClaim};
+use k8s_openapi::api::core::v1::{PodExtendedResourceClaimStatus, PodResourceClaim};
 use k8s_openapi::api::resource::v1::{DeviceTaint, DeviceToleration, ResourceClaim};
 
+use crate::access::PodFields;
 use crate::hash;
 
 /// Keeps an allocated claim until its last consumer has ended.
@@ -44,16 +45,13 @@ impl<'a> ClaimName<'a> {
 }
 
 /// A pod's `spec.resourceClaims`.
-pub fn entries(pod: &Pod) -> &[PodResourceClaim] {
-    let spec = pod.spec.as_ref();
-    spec.and_then(|it| it.resource_claims.as_deref())
-        .unwrap_or_default()
+pub fn entries(pod: &impl PodFields) -> &[PodResourceClaim] {
+    pod.resource_claims()
 }
 
 /// Each of a pod's [`entries`] with its claim.
-pub fn of_pod(pod: &Pod) -> Vec<(&PodResourceClaim, ClaimName<'_>)> {
-    let generated: HashMap<_, _> = (pod.status.iter())
-        .flat_map(|status| status.resource_claim_statuses.iter().flatten())
+pub fn of_pod(pod: &impl PodFields) -> Vec<(&PodResourceClaim, ClaimName<'_>)> {
+    let generated: HashMap<_, _> = (pod.resource_claim_statuses().iter())
         .map(|it| (&it.name, it.resource_claim_name.as_deref()))
         .collect();
     let named = entries(pod).iter().map(|entry| {
@@ -72,9 +70,9 @@ pub fn of_pod(pod: &Pod) -> Vec<(&PodResourceClaim, ClaimName<'_>)> {
 }
 
 /// Whether the pod is the claim's controller.
-pub fn is_for_pod(claim: &ResourceClaim, pod: &Pod) -> bool {
+pub fn is_for_pod(claim: &ResourceClaim, pod: &impl PodFields) -> bool {
     let mut owners = claim.metadata.owner_references.iter().flatten();
-    owners.any(|it| it.controller == Some(true) && Some(&it.uid) == pod.metadata.uid.as_ref())
+    owners.any(|it| it.controller == Some(true) && Some(&*it.uid) == pod.meta().uid())
 }
 
 /// The name of the claim that is generated for an entry of a pod's `spec.resourceClaims`.
@@ -99,12 +97,12 @@ fn hashed_name(parts: [&str; 2], identity: &str) -> String {
 }
 
 /// The claim that serves a pod's extended resources. It counts only if it [is for the pod](is_for_pod).
-pub fn extended(pod: &Pod) -> Option<&PodExtendedResourceClaimStatus> {
-    pod.status.as_ref()?.extended_resource_claim_status.as_ref()
+pub fn extended(pod: &impl PodFields) -> Option<&PodExtendedResourceClaimStatus> {
+    pod.extended_claim()
 }
 
 /// Whether that claim, and not the node's allocatable amount, provides a resource to the pod.
-pub fn serves(pod: &Pod, resource: &str) -> bool {
+pub fn serves(pod: &impl PodFields, resource: &str) -> bool {
     let mut mappings = extended(pod)
         .into_iter()
         .flat_map(|it| &it.request_mappings);

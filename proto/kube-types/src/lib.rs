@@ -40,6 +40,7 @@ pub mod selector;
 pub mod status;
 
 // Layer: rules that components share
+pub mod access;
 pub mod announce;
 pub mod balancing;
 pub mod bgp;

@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::Pod;
 use pintle_util::reason;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use crate::access::PodFields;
 use crate::names;
 
 pub use addresses::{ReservedAddress, ReservedAddresses};
@@ -97,15 +97,15 @@ pub fn is_requested(annotations: Option<&BTreeMap<String, String>>) -> bool {
 }
 
 /// The attachments of a pod, in order.
-pub fn of_pod(pod: &Pod) -> Result<Vec<Selection>, SelectionError> {
-    let meta = &pod.metadata;
-    let annotation = |key: &str| meta.annotations.as_ref()?.get(key);
+pub fn of_pod(pod: &impl PodFields) -> Result<Vec<Selection>, SelectionError> {
+    let meta = pod.meta();
+    let annotation = |key: &str| meta.annotations()?.get(key);
     if annotation(DEFAULT_NETWORK).is_some_and(|it| !is_empty(it)) {
         return Err(SelectionError::DefaultNetwork);
     }
     let all = parse(
         annotation(NETWORKS).map_or("", String::as_str),
-        meta.namespace.as_deref().unwrap_or_default(),
+        meta.namespace().unwrap_or_default(),
     )?;
     // A node chooses its static pods, so they must not grant it access to definitions.
     let is_static = annotation("kubernetes.io/config.mirror").is_some()
@@ -114,7 +114,7 @@ pub fn of_pod(pod: &Pod) -> Result<Vec<Selection>, SelectionError> {
         return Ok(all);
     } else if is_static {
         "static pod"
-    } else if pod.spec.as_ref().and_then(|it| it.host_network) == Some(true) {
+    } else if pod.host_network() {
         "pod with hostNetwork"
     } else {
         return Ok(all);
@@ -313,6 +313,7 @@ impl Selection {
 
 #[cfg(test)]
 mod tests {
+    use k8s_openapi::api::core::v1::Pod;
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
 

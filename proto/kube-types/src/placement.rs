@@ -2,14 +2,15 @@
 //! must agree.
 
 use k8s_openapi::api::core::v1::{
-    NodeAffinity, NodeSelectorRequirement, NodeSelectorTerm, Pod, Taint, Toleration,
+    NodeAffinity, NodeSelectorRequirement, NodeSelectorTerm, Taint, Toleration,
 };
 
+use crate::access::PodFields;
 use crate::selector::{Labels, Operator, contains_all, label};
 
 /// The pod's node affinity.
-pub fn affinity(pod: &Pod) -> Option<&NodeAffinity> {
-    pod.spec.as_ref()?.affinity.as_ref()?.node_affinity.as_ref()
+pub fn affinity(pod: &impl PodFields) -> Option<&NodeAffinity> {
+    pod.affinity()?.node_affinity.as_ref()
 }
 
 fn requirement(requirement: &NodeSelectorRequirement, value: Option<&str>) -> bool {
@@ -39,8 +40,8 @@ pub fn term(term: &NodeSelectorTerm, name: &str, labels: Option<&Labels>) -> boo
 }
 
 /// Whether the pod's node selector and required affinity allow the node.
-pub fn allows(pod: &Pod, name: &str, labels: Option<&Labels>) -> bool {
-    let selector = pod.spec.as_ref().and_then(|it| it.node_selector.as_ref());
+pub fn allows(pod: &impl PodFields, name: &str, labels: Option<&Labels>) -> bool {
+    let selector = pod.node_selector();
     let selected = selector.is_none_or(|wanted| contains_all(wanted, labels));
     let required = affinity(pod).and_then(|affinity| {
         affinity
@@ -78,10 +79,9 @@ pub fn tolerated_by(toleration: &Toleration, taint: &Taint) -> bool {
 }
 
 /// Whether one of the pod's tolerations covers the taint.
-pub fn tolerates(pod: &Pod, taint: &Taint) -> bool {
-    pod.spec
+pub fn tolerates(pod: &impl PodFields, taint: &Taint) -> bool {
+    pod.tolerations()
         .iter()
-        .flat_map(|spec| spec.tolerations.iter().flatten())
         .any(|toleration| tolerated_by(toleration, taint))
 }
 

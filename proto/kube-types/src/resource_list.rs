@@ -128,8 +128,8 @@ pub fn is_sidecar(container: &Container) -> bool {
     container.restart_policy.as_deref() == Some("Always")
 }
 
-/// Each init container runs alone with the sidecars that were started before it.
-fn peak<C, A: Amount>(
+/// The same for containers of any type. Each init container runs alone with the sidecars that were started before it.
+pub fn peak<C, A: Amount>(
     init: &[C],
     main: &[C],
     is_sidecar: fn(&C) -> bool,

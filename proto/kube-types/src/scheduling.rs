@@ -1,10 +1,9 @@
 //! The names by which pods, Jobs and PodGroups join gangs and queues.
 
 use k8s_openapi::api::batch::v1::{Job, JobStatus};
-use k8s_openapi::api::core::v1::Pod;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::GroupVersionResource;
+use crate::access::{Meta, PodFields};
 use crate::job::IndexSet;
 
 /// The API group of the Queue kind.
@@ -21,15 +20,14 @@ pub const GANG_ANNOTATION: &str = "scheduling.pintle.io/gang";
 pub const SCHEDULED: &str = "PodGroupScheduled";
 
 /// The Queue that an object names.
-pub fn queue_name(metadata: &ObjectMeta) -> Option<&str> {
-    let name = metadata.labels.as_ref()?.get(QUEUE_LABEL)?;
+pub fn queue_name(metadata: &impl Meta) -> Option<&str> {
+    let name = metadata.labels()?.get(QUEUE_LABEL)?;
     (!name.is_empty()).then_some(name.as_str())
 }
 
 /// The PodGroup that a pod names.
-pub fn group_name(pod: &Pod) -> Option<&str> {
-    let group = pod.spec.as_ref()?.scheduling_group.as_ref()?;
-    group.pod_group_name.as_deref()
+pub fn group_name(pod: &impl PodFields) -> Option<&str> {
+    pod.scheduling_group()?.pod_group_name.as_deref()
 }
 
 /// The value of a Job's gang annotation.
@@ -68,14 +66,4 @@ pub fn finished_members(status: &JobStatus) -> usize {
     let uncounted = status.uncounted_terminated_pods.iter();
     let uncounted = uncounted.flat_map(|pods| &pods.succeeded).flatten();
     usize::try_from(counted).unwrap_or(0) + uncounted.count()
-}
-
-/// Whether the scheduler has preempted the pod.
-pub fn is_preempted(pod: &Pod) -> bool {
-    let conditions = pod.status.iter().flat_map(|status| &status.conditions);
-    conditions.flatten().any(|condition| {
-        condition.type_ == "DisruptionTarget"
-            && condition.status == "True"
-            && condition.reason.as_deref() == Some("PreemptionByScheduler")
-    })
 }

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+use crate::access::{PodFields, VolumeFields};
 use crate::{LabelSelector, Quantity, placement};
 
 /// Annotation of a claim whose binding is complete.
@@ -154,30 +155,24 @@ pub fn allows_topology(class: &StorageClass, labels: Option<&BTreeMap<String, St
 }
 
 /// The name of the claim behind one volume of a pod, if there is one.
-pub fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
-    if let Some(source) = &volume.persistent_volume_claim {
-        return Some(source.claim_name.clone());
+pub fn claim_name<P: PodFields>(pod: &P, volume: &P::Volume) -> Option<String> {
+    if let Some(claim) = volume.claim() {
+        return Some(claim.to_owned());
     }
-    let pod = pod.metadata.name.as_deref().unwrap_or_default();
-    let ephemeral = volume.ephemeral.as_ref();
-    ephemeral.map(|_| format!("{pod}-{}", volume.name))
+    let pod = pod.meta().name().unwrap_or_default();
+    (volume.is_ephemeral()).then(|| format!("{pod}-{}", volume.name()))
 }
 
 /// The volumes of a pod that have a claim, generic ephemeral ones included, each with the claim's name.
-pub fn pod_claims(pod: &Pod) -> impl Iterator<Item = (&Volume, String)> {
-    let volumes = pod
-        .spec
-        .iter()
-        .flat_map(|spec| spec.volumes.iter().flatten());
+pub fn pod_claims<P: PodFields>(pod: &P) -> impl Iterator<Item = (&P::Volume, String)> {
+    let volumes = pod.volumes().iter();
     volumes.filter_map(move |volume| Some((volume, claim_name(pod, volume)?)))
 }
 
 /// Whether a claim was made for this pod, as that of a generic ephemeral volume must be.
-pub fn is_for_pod(claim: &PersistentVolumeClaim, pod: &Pod) -> bool {
+pub fn is_for_pod(claim: &PersistentVolumeClaim, pod: &impl PodFields) -> bool {
     let mut owners = claim.metadata.owner_references.iter().flatten();
-    owners.any(|owner| {
-        owner.controller == Some(true) && Some(&owner.uid) == pod.metadata.uid.as_ref()
-    })
+    owners.any(|owner| owner.controller == Some(true) && Some(&*owner.uid) == pod.meta().uid())
 }
 
 /// The volume that a claim names.

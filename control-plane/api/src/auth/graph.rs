@@ -11,11 +11,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{
-    EnvFromSource, EnvVar, PersistentVolume, PersistentVolumeClaim, Pod, PodSpec, Volume,
-};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use k8s_openapi::api::storage::v1::CSIDriver;
-use pintle_client::Informer;
+use pintle_client::pod::{ContainerView, SpecView, VolumeView};
+use pintle_client::{Informer, PodView};
+use pintle_kube_types::access::PodFields;
 use pintle_kube_types::{networks, storage};
 
 use crate::storage::lister::Lister;
@@ -48,7 +48,7 @@ pub enum Target {
 pub type Edges = BTreeSet<(Target, String)>;
 
 /// The objects that a pod names.
-pub fn pod_edges(pod: &Pod) -> Edges {
+pub fn pod_edges(pod: &PodView) -> Edges {
     let mut found = Collector {
         namespace: pod.metadata.namespace.as_deref().unwrap_or_default(),
         edges: Edges::new(),
@@ -59,9 +59,9 @@ pub fn pod_edges(pod: &Pod) -> Edges {
     for (_, claim) in storage::pod_claims(pod) {
         found.add(Target::Claim, Some(&claim));
     }
-    let named = pod.spec.iter().flat_map(|it| &it.resource_claims).flatten();
-    let generated = pod.status.iter().flat_map(|it| &it.resource_claim_statuses);
-    let generated = generated.flatten().map(|it| &it.resource_claim_name);
+    let named = pod.resource_claims().iter();
+    let generated = pod.resource_claim_statuses().iter();
+    let generated = generated.map(|it| &it.resource_claim_name);
     for claim in named.map(|it| &it.resource_claim_name).chain(generated) {
         found.add(Target::ResourceClaim, claim.as_ref());
     }
@@ -92,7 +92,7 @@ pub fn claim_key(volume: &PersistentVolume) -> Option<String> {
 #[derive(Clone, Debug)]
 pub struct Graph {
     /// All pods.
-    pub pods: Informer<Pod>,
+    pub pods: Informer<PodView>,
     /// All claims.
     pub claims: Informer<PersistentVolumeClaim>,
     /// All volumes.
@@ -141,7 +141,7 @@ impl Graph {
     }
 
     /// The pods that are bound to a node.
-    pub fn pods_on(&self, node: &str) -> Vec<Arc<Pod>> {
+    pub fn pods_on(&self, node: &str) -> Vec<Arc<PodView>> {
         // Added at first use: a server that only serves sessions does not pay for it.
         self.pods.add_index(PODS_BY_NODE, |pod| {
             let nodes = pod.spec.iter().filter_map(|spec| spec.node_name.clone());
@@ -223,7 +223,7 @@ struct Collector<'a> {
 }
 
 impl Collector<'_> {
-    fn spec(&mut self, spec: &PodSpec) {
+    fn spec(&mut self, spec: &SpecView) {
         self.add(Target::ServiceAccount, spec.service_account_name.as_ref());
         for reference in spec.image_pull_secrets.iter().flatten() {
             self.add(Target::Secret, Some(&reference.name));
@@ -231,33 +231,28 @@ impl Collector<'_> {
         for volume in spec.volumes.iter().flatten() {
             self.volume(volume);
         }
-        let containers = spec
-            .containers
+        let others = spec
+            .init_containers
             .iter()
-            .chain(spec.init_containers.iter().flatten())
-            .map(|c| (c.env.as_deref(), c.env_from.as_deref()));
-        let ephemeral = spec
-            .ephemeral_containers
-            .iter()
-            .flatten()
-            .map(|c| (c.env.as_deref(), c.env_from.as_deref()));
-        for (env, env_from) in containers.chain(ephemeral) {
-            self.environment(env.unwrap_or_default(), env_from.unwrap_or_default());
+            .chain(&spec.ephemeral_containers);
+        for container in spec.containers.iter().chain(others.flatten()) {
+            self.environment(container);
         }
     }
 
-    fn environment(&mut self, env: &[EnvVar], env_from: &[EnvFromSource]) {
+    fn environment(&mut self, container: &ContainerView) {
+        let env = container.env.as_deref().unwrap_or_default();
         for source in env.iter().filter_map(|e| e.value_from.as_ref()) {
             self.config_map(source.config_map_key_ref.as_ref().map(|r| &r.name));
             self.secret(source.secret_key_ref.as_ref().map(|r| &r.name));
         }
-        for source in env_from {
+        for source in container.env_from.iter().flatten() {
             self.config_map(source.config_map_ref.as_ref().map(|r| &r.name));
             self.secret(source.secret_ref.as_ref().map(|r| &r.name));
         }
     }
 
-    fn volume(&mut self, volume: &Volume) {
+    fn volume(&mut self, volume: &VolumeView) {
         self.config_map(volume.config_map.as_ref().map(|s| &s.name));
         self.secret(volume.secret.as_ref().and_then(|s| s.secret_name.as_ref()));
         let projected = volume
@@ -301,7 +296,7 @@ mod tests {
 
     #[test]
     fn every_way_to_refer_is_found() {
-        let pod: Pod = serde_json::from_value(json!({
+        let pod: PodView = serde_json::from_value(json!({
             "metadata": {"namespace": "shop", "name": "web"},
             "spec": {
                 "serviceAccountName": "builder",

@@ -5,11 +5,13 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::core::v1::{Node, Service};
 use pintle_api::admission::{Plugin, Review, display_name};
 use pintle_api::config::ApiConfig;
 use pintle_api::storage::key;
 use pintle_api::storage::lister::Lister;
+use pintle_client::PodView;
+use pintle_kube_types::access::Meta;
 use pintle_kube_types::announce::Report;
 use pintle_kube_types::cluster_config::RANGES;
 use pintle_kube_types::external::{self, API_SERVICE, Reserved};
@@ -191,13 +193,13 @@ impl ServiceAddresses {
     /// The addresses in `cidr` that CNI plugins gave to pods, and the external ones of Services.
     async fn of_workloads(&self, cidr: IpNet) -> Vec<(IpNet, String)> {
         let (pods, services) = (
-            self.lister.informer::<Pod>(),
+            self.lister.informer::<PodView>(),
             self.lister.informer::<Service>(),
         );
         pods.synced().await;
         services.synced().await;
         let mut used = Vec::new();
-        let mut add = |address: IpAddr, kind: &str, meta| {
+        let mut add = |address: IpAddr, kind: &str, meta: &dyn Meta| {
             if cidr.contains(&address) {
                 let key = pintle_client::object_key(meta);
                 used.push((IpNet::from(address), format!("{kind} {key}")));

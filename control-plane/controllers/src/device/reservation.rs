@@ -10,12 +10,12 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::resource::v1::{
     AllocationResult, ResourceClaim, ResourceClaimConsumerReference as Consumer,
     ResourceClaimStatus,
 };
-use pintle_client::{Client, DeleteParams, Informer, object_key};
+use pintle_client::{Client, DeleteParams, Informer, PodView, object_key};
 use pintle_kube_types::device_claims::{self, ClaimName, FINALIZER, MAX_CONSUMERS};
 use pintle_kube_types::{Status, placement};
 
@@ -31,18 +31,18 @@ const NODE_RECHECK: Duration = Duration::from_secs(10);
 /// The controller. Its keys are claims.
 pub(super) struct Reservations {
     client: Client,
-    pods: Informer<Pod>,
+    pods: Informer<PodView>,
     nodes: Informer<Node>,
     claims: Informer<ResourceClaim>,
     queue: LazyQueue,
 }
 
 /// Whether a pod uses no device and never will. A node unprepares a pod's claims before it reports the final phase.
-fn is_done(pod: &Pod) -> bool {
+fn is_done(pod: &PodView) -> bool {
     pods::is_terminal(pod) || (pods::is_terminating(pod) && pods::node_name(pod).is_none())
 }
 
-fn claim_keys(pod: &Pod) -> Vec<String> {
+fn claim_keys(pod: &PodView) -> Vec<String> {
     let named = device_claims::of_pod(pod).into_iter();
     let extended = device_claims::extended(pod).map(|it| it.resource_claim_name.as_str());
     let names = named.filter_map(|(_, name)| name.get()).chain(extended);
@@ -52,7 +52,7 @@ fn claim_keys(pod: &Pod) -> Vec<String> {
 }
 
 /// The claims that must be reserved for a pod to start.
-fn needed_keys(pod: &Pod) -> Vec<String> {
+fn needed_keys(pod: &PodView) -> Vec<String> {
     if pods::node_name(pod).is_some() && pods::is_active(pod) {
         claim_keys(pod)
     } else {
@@ -61,7 +61,7 @@ fn needed_keys(pod: &Pod) -> Vec<String> {
 }
 
 /// A pod's status can name any claim, but only its own counts.
-fn may_use(pod: &Pod, claim: &ResourceClaim) -> bool {
+fn may_use(pod: &PodView, claim: &ResourceClaim) -> bool {
     let shared = ClaimName::Shared(objects::name(&claim.metadata));
     device_claims::is_for_pod(claim, pod)
         || device_claims::of_pod(pod).iter().any(|it| it.1 == shared)
@@ -98,7 +98,7 @@ impl Reservations {
     }
 
     /// The claims that a pod's change concerns.
-    fn affected(&self, old: Option<&Pod>, new: Option<&Pod>) -> Vec<String> {
+    fn affected(&self, old: Option<&PodView>, new: Option<&PodView>) -> Vec<String> {
         let Some(pod) = new.or(old) else {
             return Vec::new();
         };
@@ -132,7 +132,7 @@ impl Reservations {
         }
         match self
             .client
-            .get::<Pod>(meta.namespace.as_deref(), name)
+            .get::<PodView>(meta.namespace.as_deref(), name)
             .await
         {
             Ok(pod) => Ok(objects::uid(&pod.metadata) != uid || is_done(&pod)),
@@ -142,7 +142,7 @@ impl Reservations {
     }
 
     /// Kubernetes does not check this, and a driver on another node may then prepare its own device of that name.
-    fn reaches(&self, pod: &Pod, allocation: &AllocationResult) -> bool {
+    fn reaches(&self, pod: &PodView, allocation: &AllocationResult) -> bool {
         let name = pods::node_name(pod).unwrap_or_default();
         allocation.node_selector.as_ref().is_none_or(|selector| {
             self.nodes.get(name).is_some_and(|node| {

@@ -9,11 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{
     DeviceRequestAllocationResult, DeviceTaint, ResourceClaim, ResourceSlice,
 };
-use pintle_client::{Client, EventRecorder, Informer, object_key};
+use pintle_client::{Client, EventRecorder, Informer, PodView, object_key};
 use pintle_kube_types::device_claims::tolerates;
 
 use super::LazyQueue;
@@ -35,7 +34,7 @@ const WORKERS: usize = 8;
 /// The controller. Its keys are claims.
 pub(super) struct DeviceTaints {
     client: Client,
-    pods: Informer<Pod>,
+    pods: Informer<PodView>,
     claims: Informer<ResourceClaim>,
     slices: Informer<ResourceSlice>,
     recorder: EventRecorder,

@@ -7,11 +7,11 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use pintle_client::{Client, Informer, InformerEvent, Patch, object_key};
+use pintle_client::{Client, Informer, InformerEvent, Patch, PodView, object_key};
 use pintle_kube_types::Status;
+use pintle_kube_types::access::Meta;
 use pintle_kube_types::device_claims::{self, ClaimName, ENTRY_ANNOTATION};
 use pintle_util::reason;
 use serde_json::json;
@@ -36,24 +36,24 @@ enum CreateError {
 /// The controller. Its keys are pods.
 pub(super) struct Templates {
     client: Client,
-    pods: Informer<Pod>,
+    pods: Informer<PodView>,
     claims: Informer<ResourceClaim>,
     sources: Informer<ResourceClaimTemplate>,
     reporter: Reporter,
 }
 
-fn template_keys(pod: &Pod) -> Vec<String> {
+fn template_keys(pod: &PodView) -> Vec<String> {
     (device_claims::entries(pod).iter())
         .filter_map(|entry| entry.resource_claim_template_name.as_ref())
         .map(|name| objects::sibling(&pod.metadata, name))
         .collect()
 }
 
-fn claim_name(pod: &ObjectMeta, entry: &str) -> String {
+fn claim_name(pod: &impl Meta, entry: &str) -> String {
     device_claims::generated_name(objects::name(pod), objects::uid(pod), entry)
 }
 
-fn new_claim(pod: &Pod, entry: &str, template: &ResourceClaimTemplate) -> ResourceClaim {
+fn new_claim(pod: &PodView, entry: &str, template: &ResourceClaimTemplate) -> ResourceClaim {
     let meta = template.spec.metadata.clone().unwrap_or_default();
     let mut annotations = meta.annotations.unwrap_or_default();
     annotations.insert(ENTRY_ANNOTATION.to_owned(), entry.to_owned());
@@ -119,12 +119,17 @@ impl Templates {
         });
     }
 
-    fn cached(&self, pod: &Pod, name: &str) -> Option<Arc<ResourceClaim>> {
+    fn cached(&self, pod: &PodView, name: &str) -> Option<Arc<ResourceClaim>> {
         self.claims.get(&objects::sibling(&pod.metadata, name))
     }
 
     /// Returns the name of the entry's claim, once that exists.
-    async fn ensure(&self, pod: &Pod, entry: &str, template: &str) -> Result<String, CreateError> {
+    async fn ensure(
+        &self,
+        pod: &PodView,
+        entry: &str,
+        template: &str,
+    ) -> Result<String, CreateError> {
         let name = claim_name(&pod.metadata, entry);
         let claim = if let Some(claim) = self.cached(pod, &name) {
             claim
@@ -189,7 +194,7 @@ impl Reconcile for Templates {
             let (namespace, name) = (meta.namespace.as_deref(), objects::name(meta));
             let write = self
                 .client
-                .patch_raw::<Pod>(namespace, name, &patch, Some("status"));
+                .patch_raw::<PodView>(namespace, name, &patch, Some("status"));
             if let Err(error) = write.await
                 && !error.is_not_found()
             {

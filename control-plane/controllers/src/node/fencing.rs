@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use jiff::SignedDuration;
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{Node, Pod, Taint};
+use k8s_openapi::api::core::v1::{Node, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
-use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Patch};
+use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Patch, PodView};
 use pintle_fencing::inquiry::{Inquiry, Verdict};
 use pintle_fencing::message::{Key, Kind, LENGTH, Message};
 use pintle_fencing::planning::{Facts, Roster, next};
@@ -73,7 +73,7 @@ struct Suspect {
 pub(crate) struct Fencing {
     client: Client,
     nodes: Informer<Node>,
-    pods: Informer<Pod>,
+    pods: Informer<PodView>,
     recorder: EventRecorder,
     context: Arc<dyn FencingContext>,
     is_enabled: AtomicBool,
@@ -170,9 +170,9 @@ impl Fencing {
         }
     }
 
-    fn on_pod(&self, event: &InformerEvent<Pod>) {
-        fn protected_on(pod: Option<&Pod>) -> Option<&str> {
-            pods::node_name(pod.filter(|it| is_protected(it))?)
+    fn on_pod(&self, event: &InformerEvent<PodView>) {
+        fn protected_on(pod: Option<&PodView>) -> Option<&str> {
+            pods::node_name(pod.filter(|it| is_protected(*it))?)
         }
         if !self.is_enabled() {
             return;
@@ -368,7 +368,7 @@ impl Reconcile for Fencing {
         let (heard, is_renewal) = *self.heard.lock().entry(key.to_owned()).or_insert(first);
         let silence = heard.elapsed();
         let (record, report) = (Record::of(&node), Report::of(&node));
-        let is_needed = (pods::on_node(&self.pods, key).iter()).any(|it| is_protected(it));
+        let is_needed = (pods::on_node(&self.pods, key).iter()).any(is_protected);
         let facts = Facts {
             is_on: self.is_enabled() && !self.context.is_upgrading(),
             witnesses: is_needed.then(|| self.witnesses(key)),

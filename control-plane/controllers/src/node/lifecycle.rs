@@ -17,10 +17,10 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
+use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Time};
 use parking_lot::Mutex;
-use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Patch};
+use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Patch, PodView};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -48,7 +48,7 @@ const EXCLUDED: &str = "node.kubernetes.io/exclude-disruption";
 pub(crate) struct NodeLifecycle {
     client: Client,
     nodes: Informer<Node>,
-    pods: Informer<Pod>,
+    pods: Informer<PodView>,
     recorder: EventRecorder,
     rules: Mutex<NodeLife>,
     /// When we last heard of a node, by our own clock: a lease that was old when we started says
@@ -166,7 +166,7 @@ impl NodeLifecycle {
     }
 
     /// A pod that arrives on a node that is silent already.
-    fn on_pod(&self, event: &InformerEvent<Pod>) {
+    fn on_pod(&self, event: &InformerEvent<PodView>) {
         let (old, new) = objects::sides(event);
         if let Some(pod) = new
             && let Some(node) = pods::node_name(pod)

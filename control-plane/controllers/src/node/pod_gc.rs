@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
-use pintle_client::{Client, DeleteParams, Informer, InformerEvent, object_key};
+use pintle_client::{Client, DeleteParams, Informer, InformerEvent, PodView, object_key};
 use serde_json::json;
 
 use crate::NodeLife;
@@ -34,7 +34,7 @@ const FINISHED: &str = "";
 /// The controller; see the module documentation.
 pub(crate) struct PodGc {
     client: Client,
-    pods: Informer<Pod>,
+    pods: Informer<PodView>,
     nodes: Informer<Node>,
     /// Keys of the pods that have finished.
     finished: Mutex<BTreeSet<String>>,
@@ -87,7 +87,7 @@ impl PodGc {
         host.work(&this, &queue, WORKERS, synced(&[&this.pods, &this.nodes]));
     }
 
-    fn on_pod(&self, event: &InformerEvent<Pod>) {
+    fn on_pod(&self, event: &InformerEvent<PodView>) {
         let (old, new) = objects::sides(event);
         let Some(pod) = new.or(old) else { return };
         let key = object_key(&pod.metadata);
@@ -150,7 +150,7 @@ impl PodGc {
     }
 
     /// Whether the pod goes, and why.
-    async fn cause(&self, pod: &Pod) -> Result<Option<Cause>, ReconcileError> {
+    async fn cause(&self, pod: &PodView) -> Result<Option<Cause>, ReconcileError> {
         let Some(node) = pods::node_name(pod) else {
             return Ok(pods::is_terminating(pod).then_some(Cause::Unscheduled));
         };
@@ -163,7 +163,7 @@ impl PodGc {
     }
 
     /// A pod that is taken away from outside ends as Failed, so that its controllers count it so.
-    async fn fail(&self, pod: &Pod, cause: Cause) -> Result<(), ReconcileError> {
+    async fn fail(&self, pod: &PodView, cause: Cause) -> Result<(), ReconcileError> {
         if pods::is_terminal(pod) {
             return Ok(());
         }
@@ -182,10 +182,10 @@ impl PodGc {
         Ok(())
     }
 
-    async fn delete(&self, pod: &Pod) -> Result<(), ReconcileError> {
+    async fn delete(&self, pod: &PodView) -> Result<(), ReconcileError> {
         let deleted = self
             .client
-            .delete::<Pod>(
+            .delete::<PodView>(
                 pod.metadata.namespace.as_deref(),
                 objects::name(&pod.metadata),
                 &DeleteParams {
@@ -238,7 +238,7 @@ fn is_out_of_service(node: &Node) -> bool {
 
 /// The finished pods that go so that `threshold` stay: first those evicted by their node, then the
 /// oldest.
-fn excess(mut finished: Vec<Arc<Pod>>, threshold: usize) -> Vec<Arc<Pod>> {
+fn excess(mut finished: Vec<Arc<PodView>>, threshold: usize) -> Vec<Arc<PodView>> {
     let excess = finished.len().saturating_sub(threshold);
     finished.sort_by_cached_key(|pod| {
         let evicted = pod.status.as_ref().is_some_and(|status| {
@@ -263,7 +263,7 @@ mod tests {
         .expect("a node")
     }
 
-    fn pod(name: &str, created: &str, reason: &str) -> Arc<Pod> {
+    fn pod(name: &str, created: &str, reason: &str) -> Arc<PodView> {
         let pod = serde_json::from_value(json!({
             "metadata": {"name": name, "creationTimestamp": created},
             "status": {"phase": "Failed", "reason": reason},

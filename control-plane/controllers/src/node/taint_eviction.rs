@@ -10,9 +10,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node, Pod, Taint};
+use k8s_openapi::api::core::v1::{Node, Taint};
 use parking_lot::Mutex;
-use pintle_client::{Client, EventRecorder, Informer, InformerEvent, object_key};
+use pintle_client::{Client, EventRecorder, Informer, InformerEvent, PodView, object_key};
 use pintle_kube_types::placement::tolerated_by;
 
 use super::uptime::Uptime;
@@ -27,7 +27,7 @@ const NAME: &str = "taint-eviction-controller";
 pub(crate) struct TaintEviction {
     client: Client,
     nodes: Informer<Node>,
-    pods: Informer<Pod>,
+    pods: Informer<PodView>,
     recorder: EventRecorder,
     /// Since when a pod is exposed to taints it tolerates only for a while, by uid.
     exposed: Mutex<HashMap<String, Duration>>,
@@ -79,7 +79,7 @@ impl TaintEviction {
         }
     }
 
-    fn on_pod(&self, event: &InformerEvent<Pod>) {
+    fn on_pod(&self, event: &InformerEvent<PodView>) {
         let (old, new) = objects::sides(event);
         let Some(pod) = new else {
             if let Some(old) = old {
@@ -87,8 +87,8 @@ impl TaintEviction {
             }
             return;
         };
-        let relevant = |pod: &Pod| {
-            let tolerations = pod.spec.as_ref().and_then(|spec| spec.tolerations.clone());
+        let relevant = |pod: &PodView| {
+            let tolerations = pod.spec.as_ref().map(|spec| spec.tolerations.clone());
             (pods::node_name(pod).map(str::to_owned), tolerations)
         };
         if old.map(relevant) == Some(relevant(pod)) {
@@ -167,7 +167,7 @@ fn evicting(node: &Node) -> Vec<Taint> {
 
 /// Of the tolerations that apply, the shortest decides; to each taint the first that fits applies, as
 /// in Kubernetes.
-fn verdict(pod: &Pod, taints: &[Taint]) -> Verdict {
+fn verdict(pod: &PodView, taints: &[Taint]) -> Verdict {
     let tolerations = pod
         .spec
         .as_ref()
@@ -191,19 +191,20 @@ fn verdict(pod: &Pod, taints: &[Taint]) -> Verdict {
 
 #[cfg(test)]
 mod tests {
-    use k8s_openapi::api::core::v1::PodSpec;
     use k8s_openapi::api::core::v1::Toleration;
+    use k8s_openapi::api::core::v1::{Pod, PodSpec};
 
     use super::*;
 
-    fn pod(tolerations: Vec<Toleration>) -> Pod {
-        Pod {
+    fn pod(tolerations: Vec<Toleration>) -> PodView {
+        let pod = Pod {
             spec: Some(PodSpec {
                 tolerations: Some(tolerations),
                 ..PodSpec::default()
             }),
             ..Pod::default()
-        }
+        };
+        PodView::of(&pod).unwrap()
     }
 
     fn exists(key: &str, seconds: Option<i64>) -> Toleration {

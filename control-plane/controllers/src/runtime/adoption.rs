@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use pintle_client::{Client, Informer, InformerEvent, Kind, Patch, object_key};
+use pintle_client::{Client, Informer, InformerEvent, Kind, Patch, View, object_key};
 use pintle_kube_types::GroupVersionResource;
+use pintle_kube_types::access::Meta;
 use serde_json::json;
 
 use super::harness::{Host, ReconcileError};
@@ -62,12 +63,12 @@ impl<'a> Owner<'a> {
 
 /// Queues a workload of kind `O` when one of its dependents of kind `K` changes, or an orphan that it
 /// selects appears. Updates that `ignores` accepts queue nothing. Required before [`claim`].
-pub(crate) fn watch<O: Kind, K: Kind>(
+pub(crate) fn watch<O: Kind, K: View>(
     host: &mut Host,
     owners: &Informer<O>,
     dependents: &Informer<K>,
     queue: &WorkQueue,
-    selects: fn(&O, &ObjectMeta) -> bool,
+    selects: fn(&O, &dyn Meta) -> bool,
     ignores: fn(&K, &K) -> bool,
 ) {
     dependents.add_index(ORPHANS, |object| {
@@ -88,7 +89,7 @@ pub(crate) fn watch<O: Kind, K: Kind>(
                 queue.add(objects::sibling(meta, &owner.name));
             }
         }
-        if let Some(meta) = new.filter(|new| became_adoptable(old, new)) {
+        if let Some(meta) = new.filter(|new| became_adoptable(old, *new)) {
             for candidate in owners.list_namespace(objects::namespace(meta)) {
                 if selects(&candidate, meta) {
                     queue.add(object_key(candidate.metadata()));
@@ -98,17 +99,17 @@ pub(crate) fn watch<O: Kind, K: Kind>(
     });
 }
 
-fn became_adoptable(old: Option<&ObjectMeta>, new: &ObjectMeta) -> bool {
+fn became_adoptable<M: Meta>(old: Option<&M>, new: &M) -> bool {
     owner::controller_of(new).is_none()
-        && new.deletion_timestamp.is_none()
-        && old.is_none_or(|old| owner::controller_of(old).is_some() || old.labels != new.labels)
+        && !new.is_deleting()
+        && old.is_none_or(|old| owner::controller_of(old).is_some() || old.labels() != new.labels())
 }
 
 /// The dependents of `owner` in the order of names, including finished and terminating ones.
 ///
 /// `selects` returns `None` for objects to leave alone. `finalizer` is added on adoption and removed
 /// on release.
-pub(crate) async fn claim<K: Kind>(
+pub(crate) async fn claim<K: View>(
     client: &Client,
     dependents: &Informer<K>,
     owner: &Owner<'_>,
@@ -120,12 +121,12 @@ pub(crate) async fn claim<K: Kind>(
     let mut found = dependents.by_index(ORPHANS, objects::namespace(owner.meta));
     found.retain(|orphan| selects(orphan) == Some(true));
     let mut candidates = dependents.by_owner(uid);
-    candidates.retain(|object| object.metadata().namespace == owner.meta.namespace);
+    candidates.retain(|object| object.metadata().namespace() == owner.meta.namespace());
     if !found.is_empty() {
         // The sort is stable, so the later read of an object wins.
         candidates.extend(found);
-        candidates.sort_by(|a, b| a.metadata().name.cmp(&b.metadata().name));
-        candidates.dedup_by(|a, b| a.metadata().name == b.metadata().name);
+        candidates.sort_by(|a, b| a.metadata().name().cmp(&b.metadata().name()));
+        candidates.dedup_by(|a, b| a.metadata().name() == b.metadata().name());
     }
     let mut claimed = Vec::with_capacity(candidates.len());
     let mut checked = false;
@@ -160,7 +161,7 @@ pub(crate) async fn claim<K: Kind>(
         }
         let patch = Patch::Strategic(patch);
         match client
-            .patch::<K>(meta.namespace.as_deref(), objects::name(meta), &patch, None)
+            .patch::<K>(meta.namespace(), objects::name(meta), &patch, None)
             .await
         {
             Ok(adopted) if selected => claimed.push(Arc::new(adopted)),

@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
-use k8s_openapi::api::core::v1::Pod;
 use pintle_client::{
-    Client, EventRecorder, Informer, InformerEvent, InformerEvents, Kind, UserInfo, object_key,
+    Client, EventRecorder, Informer, InformerEvent, InformerEvents, PodView, UserInfo, View,
+    object_key,
 };
 use pintle_kube_types::Status;
 use pintle_kube_types::cluster_config::{self, Spec};
@@ -79,7 +79,7 @@ pub(crate) trait AnyInformer {
     fn initial_list(&self) -> BoxFuture<'static, ()>;
 }
 
-impl<K: Kind> AnyInformer for Informer<K> {
+impl<K: View> AnyInformer for Informer<K> {
     fn initial_list(&self) -> BoxFuture<'static, ()> {
         let informer = self.clone();
         Box::pin(async move { informer.synced().await })
@@ -100,8 +100,8 @@ pub(crate) struct Host {
     /// Stops the controllers if the component that runs them fails.
     _running: DropGuard,
     /// Most controllers watch pods. They share a subscription, so that a pod's change wakes one task.
-    pod_events: InformerEvents<Pod>,
-    pod_handlers: Vec<Handler<Pod>>,
+    pod_events: InformerEvents<PodView>,
+    pod_handlers: Vec<Handler<PodView>>,
 }
 
 impl Host {
@@ -148,7 +148,7 @@ impl Host {
     }
 
     /// Calls `handle` for every change of a kind, beginning with all that exists.
-    pub(crate) fn watch<K: Kind>(
+    pub(crate) fn watch<K: View>(
         &mut self,
         informer: &Informer<K>,
         handle: impl FnMut(InformerEvent<K>) + Send + 'static,
@@ -157,7 +157,7 @@ impl Host {
     }
 
     /// As [`Self::watch`], with a method of `controller` as the handler.
-    pub(crate) fn route<K: Kind, C: Send + Sync + 'static>(
+    pub(crate) fn route<K: View, C: Send + Sync + 'static>(
         &mut self,
         informer: &Informer<K>,
         controller: &Arc<C>,
@@ -168,7 +168,7 @@ impl Host {
     }
 
     /// Adds to `queue` the key that each change of a kind maps to, if any.
-    pub(crate) fn enqueue<K: Kind>(
+    pub(crate) fn enqueue<K: View>(
         &mut self,
         informer: &Informer<K>,
         queue: &WorkQueue,
@@ -182,7 +182,7 @@ impl Host {
         });
     }
 
-    fn watch_boxed<K: Kind>(&mut self, informer: &Informer<K>, handle: Handler<K>) {
+    fn watch_boxed<K: View>(&mut self, informer: &Informer<K>, handle: Handler<K>) {
         match (&mut self.pod_handlers as &mut dyn Any).downcast_mut::<Vec<Handler<K>>>() {
             Some(shared) => shared.push(handle),
             None => self.spawn(dispatch(informer.subscribe(), vec![handle])),
@@ -294,7 +294,7 @@ impl Host {
     }
 }
 
-async fn dispatch<K: Kind>(mut events: InformerEvents<K>, mut handlers: Vec<Handler<K>>) {
+async fn dispatch<K: View>(mut events: InformerEvents<K>, mut handlers: Vec<Handler<K>>) {
     while let Some(event) = events.next().await {
         let object = fmt::from_fn(|f| match &event {
             InformerEvent::Added(it)

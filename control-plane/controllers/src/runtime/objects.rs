@@ -3,41 +3,40 @@
 
 use k8s_openapi::Metadata;
 use k8s_openapi::api::core::v1::ObjectReference;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_client::{InformerEvent, Kind, object_key};
+use pintle_client::{InformerEvent, Kind, View, object_key};
+use pintle_kube_types::access::Meta;
 
 /// The key of a name in the same namespace as `meta`.
-pub(crate) fn sibling(meta: &ObjectMeta, name: &str) -> String {
-    match meta.namespace.as_deref() {
+pub(crate) fn sibling(meta: &impl Meta, name: &str) -> String {
+    match meta.namespace() {
         Some(namespace) if !namespace.is_empty() => format!("{namespace}/{name}"),
         _ => name.to_owned(),
     }
 }
 
 /// The object's name, empty if it has none.
-pub(crate) fn name(meta: &ObjectMeta) -> &str {
-    meta.name.as_deref().unwrap_or_default()
+pub(crate) fn name(meta: &impl Meta) -> &str {
+    meta.name().unwrap_or_default()
 }
 
 /// The object's namespace, empty if it has none.
-pub(crate) fn namespace(meta: &ObjectMeta) -> &str {
-    meta.namespace.as_deref().unwrap_or_default()
+pub(crate) fn namespace(meta: &impl Meta) -> &str {
+    meta.namespace().unwrap_or_default()
 }
 
 /// The object's uid, empty if it has none.
-pub(crate) fn uid(meta: &ObjectMeta) -> &str {
-    meta.uid.as_deref().unwrap_or_default()
+pub(crate) fn uid(meta: &impl Meta) -> &str {
+    meta.uid().unwrap_or_default()
 }
 
 /// The value of one of the object's labels.
-pub(crate) fn label<'a>(meta: &'a ObjectMeta, key: &str) -> Option<&'a str> {
-    meta.labels.as_ref()?.get(key).map(String::as_str)
+pub(crate) fn label<'a>(meta: &'a impl Meta, key: &str) -> Option<&'a str> {
+    meta.labels()?.get(key).map(String::as_str)
 }
 
 /// The revision the object was last changed at.
-pub(crate) fn revision(meta: &ObjectMeta) -> u64 {
-    meta.resource_version
-        .as_deref()
+pub(crate) fn revision(meta: &impl Meta) -> u64 {
+    meta.resource_version()
         .and_then(|version| version.parse().ok())
         .unwrap_or(0)
 }
@@ -45,22 +44,22 @@ pub(crate) fn revision(meta: &ObjectMeta) -> u64 {
 /// What an event says it is about.
 pub(crate) fn reference<K>(object: &K) -> ObjectReference
 where
-    K: k8s_openapi::Resource + Metadata<Ty = ObjectMeta>,
+    K: k8s_openapi::Resource + Metadata<Ty: Meta>,
 {
     let meta = object.metadata();
     ObjectReference {
         api_version: Some(K::API_VERSION.to_owned()),
         kind: Some(K::KIND.to_owned()),
-        name: meta.name.clone(),
-        namespace: meta.namespace.clone(),
-        uid: meta.uid.clone(),
-        resource_version: meta.resource_version.clone(),
+        name: meta.name().map(str::to_owned),
+        namespace: meta.namespace().map(str::to_owned),
+        uid: meta.uid().map(str::to_owned),
+        resource_version: meta.resource_version().map(str::to_owned),
         field_path: None,
     }
 }
 
 /// The object before and after the change.
-pub(crate) fn sides<K: Kind>(event: &InformerEvent<K>) -> (Option<&K>, Option<&K>) {
+pub(crate) fn sides<K: View>(event: &InformerEvent<K>) -> (Option<&K>, Option<&K>) {
     match event {
         InformerEvent::Added(object) => (None, Some(object.as_ref())),
         InformerEvent::Updated { old, new } => (Some(old.as_ref()), Some(new.as_ref())),
@@ -70,18 +69,18 @@ pub(crate) fn sides<K: Kind>(event: &InformerEvent<K>) -> (Option<&K>, Option<&K
 }
 
 /// The object as it is now, or was last.
-pub(crate) fn latest<K: Kind>(event: &InformerEvent<K>) -> Option<&K> {
+pub(crate) fn latest<K: View>(event: &InformerEvent<K>) -> Option<&K> {
     let (old, new) = sides(event);
     new.or(old)
 }
 
 /// The key of the object that changed.
-pub(crate) fn latest_key<K: Kind>(event: &InformerEvent<K>) -> Option<String> {
+pub(crate) fn latest_key<K: View>(event: &InformerEvent<K>) -> Option<String> {
     latest(event).map(|object| object_key(object.metadata()))
 }
 
 /// The key of the object that changed, unless it was deleted.
-pub(crate) fn current_key<K: Kind>(event: &InformerEvent<K>) -> Option<String> {
+pub(crate) fn current_key<K: View>(event: &InformerEvent<K>) -> Option<String> {
     sides(event).1.map(|object| object_key(object.metadata()))
 }
 

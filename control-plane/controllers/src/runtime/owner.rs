@@ -1,13 +1,13 @@
 //! Controller references: who manages an object, and how an object is adopted or let go.
 
 use k8s_openapi::Metadata;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use pintle_kube_types::access::Meta;
 use serde_json::{Value, json};
 
 /// The owner that manages the object, if one does.
-pub(crate) fn controller_of(meta: &ObjectMeta) -> Option<&OwnerReference> {
-    meta.owner_references
-        .as_ref()?
+pub(crate) fn controller_of(meta: &impl Meta) -> Option<&OwnerReference> {
+    meta.owners()
         .iter()
         .find(|owner| owner.controller == Some(true))
 }
@@ -15,13 +15,13 @@ pub(crate) fn controller_of(meta: &ObjectMeta) -> Option<&OwnerReference> {
 /// A reference that makes `owner` the managing owner.
 pub(crate) fn controller_reference<K>(owner: &K) -> OwnerReference
 where
-    K: k8s_openapi::Resource + Metadata<Ty = ObjectMeta>,
+    K: k8s_openapi::Resource + Metadata<Ty: Meta>,
 {
     OwnerReference {
         api_version: K::API_VERSION.to_owned(),
         kind: K::KIND.to_owned(),
-        name: owner.metadata().name.clone().unwrap_or_default(),
-        uid: owner.metadata().uid.clone().unwrap_or_default(),
+        name: owner.metadata().name().unwrap_or_default().to_owned(),
+        uid: owner.metadata().uid().unwrap_or_default().to_owned(),
         controller: Some(true),
         block_owner_deletion: Some(true),
     }
@@ -57,7 +57,7 @@ pub(crate) enum Claim {
 /// Decides on an object from its metadata, the uid of the would-be owner, whether that owner is
 /// being deleted, and whether the owner's selector matches.
 pub(crate) fn claim(
-    meta: &ObjectMeta,
+    meta: &impl Meta,
     owner_uid: &str,
     owner_deleting: bool,
     selected: bool,
@@ -67,7 +67,7 @@ pub(crate) fn claim(
         Some(_) if selected => Claim::Keep,
         Some(_) if owner_deleting => Claim::Ignore,
         Some(_) => Claim::Release,
-        None if owner_deleting || !selected || meta.deletion_timestamp.is_some() => Claim::Ignore,
+        None if owner_deleting || !selected || meta.is_deleting() => Claim::Ignore,
         None => Claim::Adopt,
     }
 }
@@ -75,6 +75,7 @@ pub(crate) fn claim(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
     fn owned_by(uid: Option<&str>) -> ObjectMeta {
         ObjectMeta {

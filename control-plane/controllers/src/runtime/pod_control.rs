@@ -6,7 +6,10 @@ use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_client::{Client, DeleteParams, EventRecorder, Informer, Kind, object_key, to_object};
+use pintle_client::{
+    Client, DeleteParams, EventRecorder, Informer, Kind, PodView, object_key, to_object,
+};
+use pintle_kube_types::access::Meta;
 use pintle_kube_types::{Object, Status};
 use pintle_util::reason;
 use serde::Deserialize;
@@ -39,7 +42,7 @@ struct Identity {
 /// One controller's access to pods.
 pub(crate) struct PodControl {
     pub(crate) client: Client,
-    pub(crate) pods: Informer<Pod>,
+    pub(crate) pods: Informer<PodView>,
     pub(crate) recorder: EventRecorder,
     expectations: Expectations,
 }
@@ -68,11 +71,11 @@ impl PodControl {
         host: &mut Host,
         owners: &Informer<O>,
         queue: &WorkQueue,
-        selects: fn(&O, &ObjectMeta) -> bool,
+        selects: fn(&O, &dyn Meta) -> bool,
     ) {
         // A sync reads all pods of the workload, and only a DaemonSet cares where they are.
         let ignores =
-            |old: &Pod, new: &Pod| O::KIND != "DaemonSet" && pods::was_only_bound(old, new);
+            |old: &PodView, new: &PodView| O::KIND != "DaemonSet" && pods::was_only_bound(old, new);
         adoption::watch(host, owners, &self.pods, queue, selects, ignores);
         let queue = queue.clone();
         host.watch(owners, move |event| {
@@ -103,9 +106,9 @@ impl PodControl {
     pub(crate) async fn claim(
         &self,
         owner: &Owner<'_>,
-        selects: &(dyn Fn(&Pod) -> Option<bool> + Sync),
+        selects: &(dyn Fn(&PodView) -> Option<bool> + Sync),
         finalizer: Option<&str>,
-    ) -> Result<Vec<Arc<Pod>>, ReconcileError> {
+    ) -> Result<Vec<Arc<PodView>>, ReconcileError> {
         adoption::claim(&self.client, &self.pods, owner, selects, finalizer).await
     }
 
@@ -151,12 +154,16 @@ impl PodControl {
     }
 
     /// Deletes pods concurrently, each by its UID, and returns the first failure.
-    pub(crate) async fn delete(&self, owner: &Owner<'_>, pods: &[Arc<Pod>]) -> Result<(), Status> {
+    pub(crate) async fn delete(
+        &self,
+        owner: &Owner<'_>,
+        pods: &[Arc<PodView>],
+    ) -> Result<(), Status> {
         let results = join_all(pods.iter().map(|pod| self.delete_one(owner, pod))).await;
         results.into_iter().collect()
     }
 
-    async fn delete_one(&self, owner: &Owner<'_>, pod: &Pod) -> Result<(), Status> {
+    async fn delete_one(&self, owner: &Owner<'_>, pod: &PodView) -> Result<(), Status> {
         let meta = &pod.metadata;
         let params = DeleteParams {
             precondition_uid: meta.uid.clone(),
@@ -164,7 +171,7 @@ impl PodControl {
         };
         match self
             .client
-            .delete::<Pod>(meta.namespace.as_deref(), objects::name(meta), &params)
+            .delete::<PodView>(meta.namespace.as_deref(), objects::name(meta), &params)
             .await
         {
             Ok(()) => self.record(owner, Verb::Delete, objects::name(meta), None),
@@ -242,6 +249,12 @@ pub(crate) fn new_pod(owner: &Owner<'_>, template: &PodTemplateSpec) -> Pod {
         spec: template.spec.clone(),
         status: None,
     }
+}
+
+/// The node that a new pod names itself.
+pub(crate) fn pinned_to(pod: &Pod) -> Option<&str> {
+    let name = pod.spec.as_ref()?.node_name.as_deref();
+    name.filter(|name| !name.is_empty())
 }
 
 #[cfg(test)]

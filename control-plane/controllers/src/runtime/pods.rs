@@ -4,14 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use pintle_client::{Client, DeleteParams, Informer, Patch};
+use pintle_client::{Client, DeleteParams, Informer, Patch, PodView};
 use pintle_kube_types::Status;
 use serde_json::json;
 
 /// The pods bound to a node. The index is built at first use.
-pub(crate) fn on_node(pods: &Informer<Pod>, node: &str) -> Vec<Arc<Pod>> {
+pub(crate) fn on_node(pods: &Informer<PodView>, node: &str) -> Vec<Arc<PodView>> {
     const BY_NODE: &str = "node";
     pods.add_index(BY_NODE, |pod| {
         node_name(pod).map(str::to_owned).into_iter().collect()
@@ -20,7 +19,7 @@ pub(crate) fn on_node(pods: &Informer<Pod>, node: &str) -> Vec<Arc<Pod>> {
 }
 
 /// Whether the pod was bound and has not changed otherwise, as far as a count of pods can tell.
-pub(crate) fn was_only_bound(old: &Pod, new: &Pod) -> bool {
+pub(crate) fn was_only_bound(old: &PodView, new: &PodView) -> bool {
     let (before, after) = (&old.metadata, &new.metadata);
     node_name(old).is_none()
         && node_name(new).is_some()
@@ -33,20 +32,10 @@ pub(crate) fn was_only_bound(old: &Pod, new: &Pod) -> bool {
         && before.owner_references == after.owner_references
 }
 
-/// A condition of the pod by type.
-pub(crate) fn condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {
-    pod.status
-        .as_ref()?
-        .conditions
-        .as_ref()?
-        .iter()
-        .find(|condition| condition.type_ == type_)
-}
-
 /// Sets the condition `DisruptionTarget` with this reason and message, and deletes the pod.
 pub(crate) async fn disrupt(
     client: &Client,
-    pod: &Pod,
+    pod: &PodView,
     (reason, message): (&str, &str),
     now: Timestamp,
 ) -> Result<(), Status> {
@@ -55,7 +44,8 @@ pub(crate) async fn disrupt(
         meta.namespace.as_deref(),
         meta.name.as_deref().unwrap_or_default(),
     );
-    let is_set = condition(pod, "DisruptionTarget")
+    let is_set = pod
+        .condition("DisruptionTarget")
         .is_some_and(|it| it.status == "True" && it.reason.as_deref() == Some(reason));
     if !is_set {
         let patch = Patch::Strategic(json!({
@@ -69,18 +59,18 @@ pub(crate) async fn disrupt(
             }]},
         }));
         client
-            .patch_raw::<Pod>(namespace, name, &patch, Some("status"))
+            .patch_raw::<PodView>(namespace, name, &patch, Some("status"))
             .await?;
     }
     let options = DeleteParams {
         precondition_uid: meta.uid.clone(),
         ..DeleteParams::default()
     };
-    client.delete::<Pod>(namespace, name, &options).await
+    client.delete::<PodView>(namespace, name, &options).await
 }
 
 /// The pod's phase, `Pending` while none is reported.
-pub(crate) fn phase(pod: &Pod) -> &str {
+pub(crate) fn phase(pod: &PodView) -> &str {
     pod.status
         .as_ref()
         .and_then(|status| status.phase.as_deref())
@@ -88,28 +78,29 @@ pub(crate) fn phase(pod: &Pod) -> &str {
 }
 
 /// Whether the pod has ended for good.
-pub(crate) fn is_terminal(pod: &Pod) -> bool {
+pub(crate) fn is_terminal(pod: &PodView) -> bool {
     matches!(phase(pod), "Succeeded" | "Failed")
 }
 
 /// Whether the pod is being deleted.
-pub(crate) fn is_terminating(pod: &Pod) -> bool {
+pub(crate) fn is_terminating(pod: &PodView) -> bool {
     pod.metadata.deletion_timestamp.is_some()
 }
 
 /// Whether the pod counts towards a workload's replicas.
-pub(crate) fn is_active(pod: &Pod) -> bool {
+pub(crate) fn is_active(pod: &PodView) -> bool {
     !is_terminal(pod) && !is_terminating(pod)
 }
 
 /// Whether the pod's Ready condition is true.
-pub(crate) fn is_ready(pod: &Pod) -> bool {
-    condition(pod, "Ready").is_some_and(|ready| ready.status == "True")
+pub(crate) fn is_ready(pod: &PodView) -> bool {
+    pod.condition("Ready")
+        .is_some_and(|ready| ready.status == "True")
 }
 
 /// Since when the pod is ready.
-pub(crate) fn ready_since(pod: &Pod) -> Option<Timestamp> {
-    condition(pod, "Ready")
+pub(crate) fn ready_since(pod: &PodView) -> Option<Timestamp> {
+    pod.condition("Ready")
         .filter(|ready| ready.status == "True")
         .and_then(|ready| ready.last_transition_time.as_ref())
         .map(|time| time.0)
@@ -118,7 +109,7 @@ pub(crate) fn ready_since(pod: &Pod) -> Option<Timestamp> {
 /// How long until the pod has been ready for `min_ready_seconds`: zero when it is available, `None`
 /// while it is not ready.
 pub(crate) fn until_available(
-    pod: &Pod,
+    pod: &PodView,
     min_ready_seconds: i32,
     now: Timestamp,
 ) -> Option<Duration> {
@@ -138,7 +129,7 @@ pub(crate) fn until_available(
 
 /// When the next ready pod becomes available.
 pub(crate) fn next_available(
-    active: &[Arc<Pod>],
+    active: &[Arc<PodView>],
     min_ready: i32,
     now: Timestamp,
 ) -> Option<Duration> {
@@ -150,7 +141,7 @@ pub(crate) fn next_available(
 }
 
 /// The node the pod is bound to.
-pub(crate) fn node_name(pod: &Pod) -> Option<&str> {
+pub(crate) fn node_name(pod: &PodView) -> Option<&str> {
     pod.spec
         .as_ref()
         .and_then(|spec| spec.node_name.as_deref())
@@ -159,10 +150,14 @@ pub(crate) fn node_name(pod: &Pod) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
-    use k8s_openapi::api::core::v1::PodStatus;
+    use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
     use super::*;
+
+    fn until_available(pod: &Pod, seconds: i32, now: Timestamp) -> Option<Duration> {
+        super::until_available(&PodView::of(pod).unwrap(), seconds, now)
+    }
 
     fn ready_at(second: i64) -> Pod {
         Pod {

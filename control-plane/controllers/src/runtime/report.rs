@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ObjectReference;
 use parking_lot::Mutex;
-use pintle_client::{EventRecorder, Kind};
+use pintle_client::{EventRecorder, View};
 use tokio::time::Instant;
 
 use crate::runtime::objects;
@@ -25,7 +25,7 @@ pub(crate) struct Notice {
 }
 
 impl Notice {
-    pub(crate) fn normal<K: Kind>(object: &K, reason: &'static str, message: String) -> Self {
+    pub(crate) fn normal<K: View>(object: &K, reason: &'static str, message: String) -> Self {
         Self {
             regarding: objects::reference(object),
             type_: "Normal",
@@ -34,7 +34,7 @@ impl Notice {
         }
     }
 
-    pub(crate) fn warning<K: Kind>(object: &K, reason: &'static str, message: String) -> Self {
+    pub(crate) fn warning<K: View>(object: &K, reason: &'static str, message: String) -> Self {
         Self {
             type_: "Warning",
             ..Self::normal(object, reason, message)

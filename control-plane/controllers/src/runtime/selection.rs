@@ -4,9 +4,8 @@
 use std::hash::{BuildHasher, Hash, RandomState};
 use std::sync::{Arc, LazyLock};
 
-use k8s_openapi::api::core::v1::Pod;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_client::{Informer, Kind};
+use pintle_client::{Informer, Kind, PodView};
+use pintle_kube_types::access::Meta;
 use pintle_kube_types::selector::Labels;
 
 use super::objects;
@@ -20,10 +19,10 @@ fn label_key(namespace: &str, (key, value): (&String, &String)) -> String {
 
 /// The pods of a namespace that have the rarest of the `required` labels.
 pub(crate) fn pods<'a>(
-    pods: &Informer<Pod>,
+    pods: &Informer<PodView>,
     namespace: &str,
     required: impl IntoIterator<Item = (&'a String, &'a String)>,
-) -> Vec<Arc<Pod>> {
+) -> Vec<Arc<PodView>> {
     pods.add_index(BY_LABEL, |pod| {
         let labels = pod.metadata.labels.iter().flatten();
         labels
@@ -62,11 +61,11 @@ fn path<K: Selecting>(object: &K) -> Vec<String> {
 }
 
 /// The end marks of the paths that consist of the pod's labels.
-fn ends(pod: &ObjectMeta, exists: impl Fn(&str) -> bool) -> Vec<String> {
+fn ends(pod: &impl Meta, exists: impl Fn(&str) -> bool) -> Vec<String> {
     let mut ends = Vec::new();
     let mut open = vec![(
         objects::namespace(pod).to_owned(),
-        pod.labels.iter().flatten(),
+        pod.labels().into_iter().flatten(),
     )];
     while let Some((node, mut later)) = open.pop() {
         if exists(&node) {
@@ -80,12 +79,12 @@ fn ends(pod: &ObjectMeta, exists: impl Fn(&str) -> bool) -> Vec<String> {
 }
 
 /// The objects in the pod's namespace whose required labels it has.
-pub(crate) fn selecting<K: Selecting>(all: &Informer<K>, pod: &ObjectMeta) -> Vec<Arc<K>> {
+pub(crate) fn selecting<K: Selecting>(all: &Informer<K>, pod: &impl Meta) -> Vec<Arc<K>> {
     all.add_index(BY_SELECTOR, path);
     let mut found: Vec<_> = ends(pod, |node| all.count_by_index(BY_SELECTOR, node) > 0)
         .iter()
         .flat_map(|end| all.by_index(BY_SELECTOR, end))
-        .filter(|object| object.metadata().namespace == pod.namespace)
+        .filter(|object| object.metadata().namespace() == pod.namespace())
         .collect();
     found.sort_by(|a, b| a.metadata().name.cmp(&b.metadata().name));
     found.dedup_by(|a, b| a.metadata().name == b.metadata().name);
@@ -94,6 +93,7 @@ pub(crate) fn selecting<K: Selecting>(all: &Informer<K>, pod: &ObjectMeta) -> Ve
 
 #[cfg(test)]
 mod tests {
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
     use std::cell::Cell;
     use std::collections::HashSet;
 

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
 use parking_lot::Mutex;
-use pintle_client::{EventRecorder, Informer, InformerEvent};
+use pintle_client::{EventRecorder, Informer, InformerEvent, PodView};
 use pintle_kube_types::quantity::Quantity;
 use pintle_kube_types::scheduling::group_name;
 use tokio::time::Instant;
 
 use super::adoption::Owner;
 use super::harness::Host;
-use super::pod_control::PodControl;
+use super::pod_control::{PodControl, pinned_to};
 use super::queue::WorkQueue;
 use super::{objects, owner, pods};
 
@@ -73,7 +73,7 @@ pub(crate) struct Batch<'a> {
 pub(crate) struct Throttle {
     kind: &'static str,
     backlog: Backlog,
-    pods: Informer<Pod>,
+    pods: Informer<PodView>,
     groups: Informer<PodGroup>,
     recorder: EventRecorder,
     queue: WorkQueue,
@@ -120,7 +120,7 @@ impl Throttle {
             return 0;
         }
         let sample = batch.sample.filter(|_| batch.count > 0);
-        let is_pinned = sample.and_then(pods::node_name).is_some();
+        let is_pinned = sample.and_then(pinned_to).is_some();
         let census = Census::of(&self.pods.by_owner(&owner.reference.uid), is_pinned);
         // Rejected pods matter only while they are being replaced.
         let rejected = sample.map_or(0, |_| census.rejected);
@@ -186,7 +186,7 @@ struct Census {
 
 impl Census {
     /// Pods that are `pinned` by `nodeName` bypass the scheduler, so they wait until their node reports on them.
-    fn of(all: &[Arc<Pod>], is_pinned: bool) -> Self {
+    fn of(all: &[Arc<PodView>], is_pinned: bool) -> Self {
         let (mut census, mut newest_kept, mut rejected) = (Self::default(), None, Vec::new());
         for pod in all {
             let (status, created) = (pod.status.as_ref(), &pod.metadata.creation_timestamp);
@@ -222,13 +222,13 @@ mod tests {
 
     use super::*;
 
-    fn pod(second: u8, node: &str, status: &Value) -> Arc<Pod> {
+    fn pod(second: u8, node: &str, status: &Value) -> Arc<PodView> {
         let pod = json!({
             "metadata": {"creationTimestamp": format!("2026-01-01T00:00:0{second}Z")},
             "spec": {"nodeName": node, "containers": []},
             "status": status,
         });
-        Arc::new(pintle_kube_codec::Codec::from_json_value(&pod).unwrap())
+        Arc::new(serde_json::from_value(pod).unwrap())
     }
 
     #[test]

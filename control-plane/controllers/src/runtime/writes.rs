@@ -1,8 +1,7 @@
 //! Writes to an object that may be gone, or replaced by another of its name.
 
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_client::{Client, DeleteParams, Kind, Patch};
+use pintle_client::{Client, DeleteParams, Kind, Patch, PodView};
 use pintle_kube_types::Status;
 use serde_json::Value;
 
@@ -22,10 +21,14 @@ pub(crate) async fn delete<K: Kind>(client: &Client, meta: &ObjectMeta) -> Resul
 }
 
 /// Sends a strategic merge patch to a pod's status. Returns whether the pod exists.
-pub(crate) async fn patch_status(client: &Client, pod: &Pod, patch: Value) -> Result<bool, Status> {
+pub(crate) async fn patch_status(
+    client: &Client,
+    pod: &PodView,
+    patch: Value,
+) -> Result<bool, Status> {
     let (meta, patch) = (&pod.metadata, Patch::Strategic(patch));
     let (namespace, name) = (meta.namespace.as_deref(), objects::name(meta));
-    let patched = client.patch_raw::<Pod>(namespace, name, &patch, Some("status"));
+    let patched = client.patch_raw::<PodView>(namespace, name, &patch, Some("status"));
     match patched.await {
         Err(error) if !error.is_not_found() => Err(error),
         result => Ok(result.is_ok()),

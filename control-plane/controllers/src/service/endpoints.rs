@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{
-    EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Node, Pod, Service,
+    EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Node, Service,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_client::{Client, EventRecorder, Informer};
+use pintle_client::{Client, EventRecorder, Informer, PodView};
 use pintle_kube_types::reachability::is_unreachable;
 
 use super::membership::{self, Unreachable};
@@ -29,7 +29,7 @@ const CAPACITY: usize = 1000;
 pub(crate) struct EndpointsController {
     client: Client,
     services: Informer<Service>,
-    pods: Informer<Pod>,
+    pods: Informer<PodView>,
     nodes: Informer<Node>,
     endpoints: Informer<Endpoints>,
     recorder: EventRecorder,
@@ -172,7 +172,7 @@ fn family(service: &Service) -> &str {
 /// The pods of a Service in the packed form: pods with the same ports share a subset.
 fn subsets(
     service: &Service,
-    members: &[Arc<Pod>],
+    members: &[Arc<PodView>],
     unreachable: &Unreachable<'_>,
 ) -> Vec<EndpointSubset> {
     let everyone = membership::publishes_not_ready(service);
@@ -265,7 +265,7 @@ fn truncate(mut subsets: Vec<EndpointSubset>) -> (Vec<EndpointSubset>, bool) {
 
 #[cfg(test)]
 mod tests {
-    use k8s_openapi::api::core::v1::{PodCondition, PodStatus, ServicePort, ServiceSpec};
+    use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus, ServicePort, ServiceSpec};
 
     use super::*;
 
@@ -282,8 +282,8 @@ mod tests {
         }
     }
 
-    fn pod(number: usize, ready: bool) -> Arc<Pod> {
-        Arc::new(Pod {
+    fn pod(number: usize, ready: bool) -> Arc<PodView> {
+        let pod = Pod {
             status: Some(PodStatus {
                 pod_ip: Some(format!("10.0.{}.{}", number / 250, number % 250)),
                 conditions: Some(vec![PodCondition {
@@ -294,7 +294,8 @@ mod tests {
                 ..PodStatus::default()
             }),
             ..Pod::default()
-        })
+        };
+        Arc::new(PodView::of(&pod).unwrap())
     }
 
     fn counts(subsets: &[EndpointSubset]) -> Vec<(usize, usize)> {

@@ -4,9 +4,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Container, Node, ObjectReference, Pod, Service, ServicePort};
+use k8s_openapi::api::core::v1::{Node, ObjectReference, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use pintle_client::{Informer, object_key};
+use pintle_client::pod::ContainerView;
+use pintle_client::{Informer, PodView, object_key};
 use pintle_kube_types::reachability::is_unreachable;
 use pintle_kube_types::selector;
 use pintle_kube_types::validation::endpoint_ip;
@@ -65,10 +66,10 @@ impl Selecting for Service {
 
 /// The pods that a Service's selector matches, in the order of names.
 pub(crate) fn members(
-    pods: &Informer<Pod>,
+    pods: &Informer<PodView>,
     service: &Service,
     wanted: &selector::Labels,
-) -> Vec<Arc<Pod>> {
+) -> Vec<Arc<PodView>> {
     let mut members = selection::pods(pods, objects::namespace(&service.metadata), wanted);
     members.retain(|pod| selector::contains_all(wanted, pod.metadata.labels.as_ref()));
     members
@@ -80,7 +81,7 @@ pub(crate) struct Unreachable<'a>(BTreeSet<&'a str>);
 
 impl<'a> Unreachable<'a> {
     /// Among the members that have an address of a family.
-    pub(crate) fn of(nodes: &Informer<Node>, members: &'a [Arc<Pod>], family: &str) -> Self {
+    pub(crate) fn of(nodes: &Informer<Node>, members: &'a [Arc<PodView>], family: &str) -> Self {
         let (mut lost, mut has_others) = (BTreeSet::new(), false);
         for pod in members {
             let Some(name) = pods::node_name(pod).filter(|_| pods::is_ready(pod)) else {
@@ -99,7 +100,7 @@ impl<'a> Unreachable<'a> {
     }
 
     /// Whether a member is ready and not one of them.
-    pub(crate) fn serves(&self, pod: &Pod) -> bool {
+    pub(crate) fn serves(&self, pod: &PodView) -> bool {
         pods::is_ready(pod) && pods::node_name(pod).is_none_or(|it| !self.0.contains(it))
     }
 }
@@ -107,7 +108,7 @@ impl<'a> Unreachable<'a> {
 /// The keys of the Services that select a pod on a node.
 pub(crate) fn on_node(
     services: &Informer<Service>,
-    pods: &Informer<Pod>,
+    pods: &Informer<PodView>,
     node: &str,
 ) -> BTreeSet<String> {
     let pods = pods::on_node(pods, node);
@@ -119,8 +120,8 @@ pub(crate) fn on_node(
 /// The keys of the Services that must be looked at again because a pod changed.
 pub(crate) fn concerned(
     services: &Informer<Service>,
-    old: Option<&Pod>,
-    new: Option<&Pod>,
+    old: Option<&PodView>,
+    new: Option<&PodView>,
 ) -> BTreeSet<String> {
     let mut keys = BTreeSet::new();
     let Some(pod) = new.or(old) else {
@@ -156,7 +157,7 @@ pub(crate) fn concerned(
 }
 
 /// Everything of a pod that an endpoint shows.
-fn view(pod: &Pod) -> impl PartialEq + '_ {
+fn view(pod: &PodView) -> impl PartialEq + '_ {
     let spec = pod.spec.as_ref();
     (
         addresses(pod),
@@ -170,7 +171,7 @@ fn view(pod: &Pod) -> impl PartialEq + '_ {
 }
 
 /// The addresses of a pod.
-pub(crate) fn addresses(pod: &Pod) -> Vec<&str> {
+pub(crate) fn addresses(pod: &PodView) -> Vec<&str> {
     let Some(status) = &pod.status else {
         return Vec::new();
     };
@@ -181,7 +182,7 @@ pub(crate) fn addresses(pod: &Pod) -> Vec<&str> {
 }
 
 /// The pod's first address of a family, `IPv4` or `IPv6`.
-pub(crate) fn address<'a>(pod: &'a Pod, family: &str) -> Option<&'a str> {
+pub(crate) fn address<'a>(pod: &'a PodView, family: &str) -> Option<&'a str> {
     addresses(pod)
         .into_iter()
         .find(|ip| !ip.is_empty() && ip.contains(':') == (family == "IPv6"))
@@ -190,7 +191,7 @@ pub(crate) fn address<'a>(pod: &'a Pod, family: &str) -> Option<&'a str> {
 }
 
 /// The name under which a headless Service publishes this pod on its own.
-pub(crate) fn published_hostname(pod: &Pod, service: &Service) -> Option<String> {
+pub(crate) fn published_hostname(pod: &PodView, service: &Service) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     let subdomain = spec.subdomain.as_deref()?;
     if subdomain != objects::name(&service.metadata) {
@@ -202,7 +203,7 @@ pub(crate) fn published_hostname(pod: &Pod, service: &Service) -> Option<String>
 }
 
 /// The reference from an endpoint to its pod.
-pub(crate) fn target(pod: &Pod) -> ObjectReference {
+pub(crate) fn target(pod: &PodView) -> ObjectReference {
     ObjectReference {
         kind: Some("Pod".to_owned()),
         namespace: pod.metadata.namespace.clone(),
@@ -213,7 +214,7 @@ pub(crate) fn target(pod: &Pod) -> ObjectReference {
 }
 
 /// The container port a Service port leads to on this pod; `None` if the pod has no such port.
-pub(crate) fn target_port(pod: &Pod, port: &ServicePort) -> Option<i32> {
+pub(crate) fn target_port(pod: &PodView, port: &ServicePort) -> Option<i32> {
     match &port.target_port {
         None | Some(IntOrString::Int(0)) => Some(port.port),
         Some(IntOrString::Int(number)) => Some(*number),
@@ -237,7 +238,7 @@ pub(crate) fn protocol(port: &ServicePort) -> &str {
     port.protocol.as_deref().unwrap_or("TCP")
 }
 
-fn named_port(container: &Container, name: &str, protocol: &str) -> Option<i32> {
+fn named_port(container: &ContainerView, name: &str, protocol: &str) -> Option<i32> {
     container
         .ports
         .iter()
@@ -251,7 +252,7 @@ fn named_port(container: &Container, name: &str, protocol: &str) -> Option<i32> 
 
 #[cfg(test)]
 mod tests {
-    use k8s_openapi::api::core::v1::{ContainerPort, PodIP, PodSpec, PodStatus};
+    use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, PodIP, PodSpec, PodStatus};
 
     use super::*;
 
@@ -268,7 +269,7 @@ mod tests {
             ("ff02::1", "IPv6", false),
         ] {
             let pod = serde_json::json!({"metadata": {}, "status": {"podIP": ip}});
-            let pod: Pod = serde_json::from_value(pod).unwrap();
+            let pod: PodView = serde_json::from_value(pod).unwrap();
             assert_eq!(address(&pod, family), is_endpoint.then_some(ip));
         }
     }
@@ -296,6 +297,7 @@ mod tests {
             }),
             ..Pod::default()
         };
+        let pod = PodView::of(&pod).unwrap();
         let port = |target: Option<IntOrString>, protocol: Option<&str>| ServicePort {
             port: 80,
             target_port: target,
@@ -331,8 +333,12 @@ mod tests {
             }),
             ..Pod::default()
         };
+        let pod = PodView::of(&pod).unwrap();
         assert_eq!(address(&pod, "IPv4"), Some("10.0.0.1"));
         assert_eq!(address(&pod, "IPv6"), Some("fd00::1"));
-        assert_eq!(address(&Pod::default(), "IPv4"), None);
+        assert_eq!(
+            address(&PodView::of(&Pod::default()).unwrap(), "IPv4"),
+            None
+        );
     }
 }

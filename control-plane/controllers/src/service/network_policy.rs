@@ -9,10 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
-use pintle_client::{EventRecorder, Informer, InformerEvent, object_key};
+use pintle_client::{EventRecorder, Informer, InformerEvent, PodView, object_key};
 use pintle_kube_types::selector;
 
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
@@ -29,7 +28,7 @@ const NEW: SignedDuration = SignedDuration::from_secs(60);
 /// The controller; see the module documentation.
 pub(crate) struct NetworkPolicies {
     policies: Informer<NetworkPolicy>,
-    pods: Informer<Pod>,
+    pods: Informer<PodView>,
     recorder: EventRecorder,
 }
 
@@ -97,13 +96,13 @@ fn pod_selector(policy: &NetworkPolicy) -> Option<&LabelSelector> {
 }
 
 /// Whether who wrote the selector meant pods that are not there. One without requirements is for those to come.
-fn is_in_vain(wanted: Option<&LabelSelector>, pods: &[Arc<Pod>]) -> bool {
+fn is_in_vain(wanted: Option<&LabelSelector>, pods: &[Arc<PodView>]) -> bool {
     wanted.is_some_and(|wanted| !selector::is_empty(wanted))
         && !pods.iter().any(|pod| selects(wanted, pod))
 }
 
 /// Whether a policy with that selector is for the pod. One in its node's network is an address to policies.
-fn selects(wanted: Option<&LabelSelector>, pod: &Pod) -> bool {
+fn selects(wanted: Option<&LabelSelector>, pod: &PodView) -> bool {
     let has_nodes_network = pod.spec.as_ref().and_then(|spec| spec.host_network) == Some(true);
     let labels = pod.metadata.labels.as_ref();
     !has_nodes_network
@@ -134,7 +133,7 @@ mod tests {
 
     #[test]
     fn a_policy_is_for_the_pods_with_a_network_of_their_own() {
-        let pod = |app: &str, host_network: bool, phase: &str| -> Pod {
+        let pod = |app: &str, host_network: bool, phase: &str| -> PodView {
             serde_json::from_value(json!({
                 "metadata": {"labels": {"app": app}},
                 "spec": {"containers": [], "hostNetwork": host_network},

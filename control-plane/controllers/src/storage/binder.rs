@@ -9,10 +9,10 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use parking_lot::Mutex;
-use pintle_client::{Client, Informer, InformerEvent, Kind, object_key};
+use pintle_client::{Client, Informer, InformerEvent, Kind, PodView, object_key};
 use pintle_kube_types::Status;
 use tokio_util::sync::CancellationToken;
 
@@ -41,7 +41,7 @@ type Store<K> = fn(&mut Cache, &str, Option<Arc<K>>) -> Vec<String>;
 pub(super) struct Binder {
     client: Client,
     cache: Mutex<Cache>,
-    pods: Informer<Pod>,
+    pods: Informer<PodView>,
     reporter: Reporter,
     queue: WorkQueue,
 }

@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimTemplate, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimTemplate};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_client::{Client, Informer, InformerEvent, object_key};
+use pintle_client::{Client, Informer, InformerEvent, PodView, object_key};
 use pintle_kube_types::storage;
 
 use super::shared::{self, BY_CLAIM};
@@ -18,13 +18,15 @@ use crate::runtime::{objects, owner, pods};
 /// The controller. Its keys are pods.
 pub(super) struct EphemeralVolumes {
     client: Client,
-    pods: Informer<Pod>,
+    pods: Informer<PodView>,
     claims: Informer<PersistentVolumeClaim>,
     reporter: Reporter,
 }
 
 /// The name of each ephemeral volume, of its claim, and the claim's template.
-fn templates(pod: &Pod) -> impl Iterator<Item = (&str, String, &PersistentVolumeClaimTemplate)> {
+fn templates(
+    pod: &PodView,
+) -> impl Iterator<Item = (&str, String, &PersistentVolumeClaimTemplate)> {
     storage::pod_claims(pod).filter_map(|(volume, claim)| {
         let template = volume.ephemeral.as_ref()?.volume_claim_template.as_ref()?;
         Some((volume.name.as_str(), claim, template))
@@ -32,7 +34,7 @@ fn templates(pod: &Pod) -> impl Iterator<Item = (&str, String, &PersistentVolume
 }
 
 fn new_claim(
-    pod: &Pod,
+    pod: &PodView,
     name: &str,
     template: &PersistentVolumeClaimTemplate,
 ) -> PersistentVolumeClaim {
@@ -61,7 +63,7 @@ impl EphemeralVolumes {
             client,
         });
         let keys = queue.clone();
-        let enqueue = move |pod: &Pod| {
+        let enqueue = move |pod: &PodView| {
             if templates(pod).next().is_some() {
                 keys.add(object_key(&pod.metadata));
             }

@@ -7,9 +7,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::VolumeAttributesClass;
-use pintle_client::{Client, Informer, Kind, ListParams, object_key};
+use pintle_client::{Client, Informer, Kind, ListParams, PodView, object_key};
 use pintle_kube_types::Status;
 use pintle_kube_types::storage::{
     self, ATTRIBUTES_CLASS_PROTECTION, CLAIM_PROTECTION, VOLUME_PROTECTION,
@@ -131,7 +131,7 @@ impl<G: Guard> Reconcile for Protection<G> {
 
 struct Claims {
     client: Client,
-    pods: Informer<Pod>,
+    pods: Informer<PodView>,
     listed: tokio::sync::Mutex<Listed>,
 }
 
@@ -156,14 +156,14 @@ impl Listed {
 }
 
 /// Whether a pod has been removed but for its finalizers.
-fn is_shut_down(pod: &Pod) -> bool {
+fn is_shut_down(pod: &PodView) -> bool {
     pods::is_terminating(pod) && pod.metadata.deletion_grace_period_seconds == Some(0)
 }
 
 /// The names of the claims that a pod keeps, each with whether it is ephemeral. An unscheduled pod
 /// keeps none: no node mounts a claim that is being deleted. A pod that has shut down lets go of its
 /// ephemeral claims, which a foreground deletion waits for.
-fn kept_by(pod: &Pod) -> impl Iterator<Item = (String, bool)> {
+fn kept_by(pod: &PodView) -> impl Iterator<Item = (String, bool)> {
     storage::pod_claims(pod)
         .map(|(volume, name)| (name, volume.ephemeral.is_some()))
         .filter(|(_, ephemeral)| {
@@ -178,7 +178,7 @@ impl Guard for Claims {
 
     async fn in_use(&self, claim: &PersistentVolumeClaim) -> Result<bool, Status> {
         let meta = &claim.metadata;
-        let keeps = |pod: &Arc<Pod>| {
+        let keeps = |pod: &Arc<PodView>| {
             shared::uses(pod, claim) && kept_by(pod).any(|(name, _)| name == objects::name(meta))
         };
         // A cache that is as recent as the claim's deletion has every pod that may have mounted it.
@@ -195,7 +195,7 @@ impl Guard for Claims {
             || listed.uses(claim)
         {
             let all = ListParams::default();
-            let (pods, revision) = self.client.list::<Pod>(Some(namespace), &all).await?;
+            let (pods, revision) = self.client.list::<PodView>(Some(namespace), &all).await?;
             let mut users: HashMap<_, Vec<_>> = HashMap::new();
             for pod in &pods {
                 for (name, ephemeral) in kept_by(pod) {

@@ -1,7 +1,7 @@
 //! What several storage controllers need: phases, keys, the pods of a claim, and live reads.
 
-use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod};
-use pintle_client::{Client, Informer, Kind};
+use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
+use pintle_client::{Client, Informer, Kind, PodView};
 use pintle_kube_types::{Status, storage};
 
 use crate::runtime::harness::ReconcileError;
@@ -11,21 +11,21 @@ use crate::runtime::objects;
 pub(super) const BY_CLAIM: &str = "claim";
 
 /// The pod informer, with the index [`BY_CLAIM`].
-pub(super) fn pods_by_claim(client: &Client) -> Informer<Pod> {
+pub(super) fn pods_by_claim(client: &Client) -> Informer<PodView> {
     let pods = client.informer();
     pods.add_index(BY_CLAIM, claim_keys);
     pods
 }
 
 /// The keys of a pod's claims.
-pub(super) fn claim_keys(pod: &Pod) -> Vec<String> {
+pub(super) fn claim_keys(pod: &PodView) -> Vec<String> {
     storage::pod_claims(pod)
         .map(|(_, name)| objects::sibling(&pod.metadata, &name))
         .collect()
 }
 
 /// Whether a pod of the claim's namespace uses it. An ephemeral volume uses only the pod's own claim.
-pub(super) fn uses(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
+pub(super) fn uses(pod: &PodView, claim: &PersistentVolumeClaim) -> bool {
     storage::pod_claims(pod).any(|(volume, name)| {
         name == objects::name(&claim.metadata)
             && (volume.ephemeral.is_none() || storage::is_for_pod(claim, pod))

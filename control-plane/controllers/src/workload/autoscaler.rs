@@ -16,9 +16,8 @@ use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::autoscaling::v2::{
     HorizontalPodAutoscaler as Hpa, HorizontalPodAutoscalerSpec, HorizontalPodAutoscalerStatus,
 };
-use k8s_openapi::api::core::v1::Pod;
 use pintle_client::{
-    Client, EventRecorder, Informer, InformerEvent, from_object, object_key, to_object,
+    Client, EventRecorder, Informer, InformerEvent, PodView, from_object, object_key, to_object,
 };
 use pintle_kube_types::selector::Operator;
 use pintle_kube_types::{GroupVersionResource, LabelSelector, Status};
@@ -53,7 +52,7 @@ const STAGGER: Duration = Duration::from_millis(10);
 /// The controller; see the module documentation.
 pub(crate) struct Autoscalers {
     client: Client,
-    pods: Informer<Pod>,
+    pods: Informer<PodView>,
     selectors: Selectors,
     recorder: EventRecorder,
     clock: Clock,
@@ -243,7 +242,7 @@ impl Autoscalers {
         report.recommend(spec, current, proposals.collect(), history, Instant::now())
     }
 
-    fn selected(&self, namespace: &str, selector: &LabelSelector) -> Vec<Arc<Pod>> {
+    fn selected(&self, namespace: &str, selector: &LabelSelector) -> Vec<Arc<PodView>> {
         let required = selector
             .requirements()
             .iter()

@@ -11,7 +11,8 @@ use std::time::Duration;
 use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetSpec, DaemonSetStatus};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_client::{Informer, object_key};
+use pintle_client::{Informer, PodView, object_key};
+use pintle_kube_types::access::Meta;
 use pintle_kube_types::selector;
 use tokio::time::Instant;
 
@@ -87,7 +88,7 @@ impl DaemonSets {
 
     async fn sync(&self, set: &DaemonSet, spec: &DaemonSetSpec) -> Result<(), ReconcileError> {
         let owner = Owner::of(set);
-        let selected = |pod: &Pod| Some(selects(set, &pod.metadata));
+        let selected = |pod: &PodView| Some(selects(set, &pod.metadata));
         let claimed = self.control.claim(&owner, &selected, None).await?;
         let mut status = set.status.clone().unwrap_or_default();
         let collisions = status.collision_count.unwrap_or(0);
@@ -156,7 +157,7 @@ impl DaemonSets {
     }
 
     /// Whether the backoff for a finished pod is over. If not, the set is queued for then.
-    fn may_replace(&self, owner: &Owner<'_>, pod: &Pod, node: &str) -> bool {
+    fn may_replace(&self, owner: &Owner<'_>, pod: &PodView, node: &str) -> bool {
         let slot = backoff_slot(owner.meta, node, self.nodes.get(node).as_deref());
         if let Some(wait) = self.backoff.delay(&owner.key, &slot, Instant::now()) {
             self.queue.add_after(owner.key.clone(), wait);
@@ -202,10 +203,10 @@ fn backoff_slot(set: &ObjectMeta, name: &str, node: Option<&Node>) -> String {
     format!("{}/{name}/{has_pressure}", set.generation.unwrap_or(0))
 }
 
-fn selects(set: &DaemonSet, meta: &ObjectMeta) -> bool {
+fn selects(set: &DaemonSet, meta: &dyn Meta) -> bool {
     set.spec
         .as_ref()
-        .is_some_and(|spec| selector::matches(&spec.selector, meta.labels.as_ref()))
+        .is_some_and(|spec| selector::matches(&spec.selector, meta.labels()))
 }
 
 fn hash_of(revision: &ObjectMeta) -> &str {
@@ -228,8 +229,11 @@ fn daemon_pod(owner: &Owner<'_>, spec: &DaemonSetSpec, hash: &str) -> Pod {
 
 /// The pods of each node (active, bound and oldest first), and the pending pods of nodes that are gone.
 /// Pods that were bound to those are left to the pod garbage collector.
-fn by_node(nodes: &[Arc<Node>], claimed: &[Arc<Pod>]) -> (Vec<Vec<Arc<Pod>>>, Vec<Arc<Pod>>) {
-    let mut targets: HashMap<&str, Vec<Arc<Pod>>> = HashMap::new();
+fn by_node(
+    nodes: &[Arc<Node>],
+    claimed: &[Arc<PodView>],
+) -> (Vec<Vec<Arc<PodView>>>, Vec<Arc<PodView>>) {
+    let mut targets: HashMap<&str, Vec<Arc<PodView>>> = HashMap::new();
     for pod in claimed {
         // A deleted pod that has finished holds nothing on its node, whatever finalizers keep it.
         if let Some(node) = placement::target(pod)

@@ -8,9 +8,9 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet, ReplicaSetSpec};
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_client::{Client, EventRecorder, Informer, InformerEvent, object_key};
+use pintle_client::{Client, EventRecorder, Informer, InformerEvent, PodView, object_key};
+use pintle_kube_types::access::Meta;
 use pintle_kube_types::{hash, selector};
 
 use crate::runtime::adoption::{self, Owner};
@@ -34,7 +34,7 @@ pub(crate) struct Deployments {
     client: Client,
     cache: Informer<Deployment>,
     sets: Informer<ReplicaSet>,
-    pods: Informer<Pod>,
+    pods: Informer<PodView>,
     recorder: EventRecorder,
     clock: Clock,
     queue: WorkQueue,
@@ -85,7 +85,7 @@ impl Deployments {
     }
 
     /// A deployment that recreates its pods waits for the last old one to go.
-    fn on_pod(&self, event: &InformerEvent<Pod>) {
+    fn on_pod(&self, event: &InformerEvent<PodView>) {
         let InformerEvent::Deleted(pod) = event else {
             return;
         };
@@ -534,10 +534,9 @@ impl Reconcile for Deployments {
     }
 }
 
-fn selects(deployment: &Deployment, set: &ObjectMeta) -> bool {
+fn selects(deployment: &Deployment, set: &dyn Meta) -> bool {
     deployment.spec.as_ref().is_some_and(|spec| {
-        !selector::is_empty(&spec.selector)
-            && selector::matches(&spec.selector, set.labels.as_ref())
+        !selector::is_empty(&spec.selector) && selector::matches(&spec.selector, set.labels())
     })
 }
 

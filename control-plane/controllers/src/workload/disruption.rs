@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
-use k8s_openapi::api::core::v1::{Pod, ReplicationController};
+use k8s_openapi::api::core::v1::ReplicationController;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
-use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Kind, object_key};
+use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Kind, PodView, object_key};
 use pintle_kube_types::Status;
 use serde_json::json;
 
@@ -42,7 +42,7 @@ const STALE_TARGET: Duration = Duration::from_mins(2);
 pub(crate) struct Disruption {
     client: Client,
     budgets: Informer<PodDisruptionBudget>,
-    pods: Informer<Pod>,
+    pods: Informer<PodView>,
     sets: Informer<ReplicaSet>,
     deployments: Informer<Deployment>,
     stateful_sets: Informer<StatefulSet>,
@@ -123,7 +123,7 @@ impl Disruption {
         StaleTargets::start(host);
     }
 
-    fn on_pod(&self, event: &InformerEvent<Pod>) {
+    fn on_pod(&self, event: &InformerEvent<PodView>) {
         let (old, new) = objects::sides(event);
         if old
             .zip(new)
@@ -174,7 +174,7 @@ impl Disruption {
         });
     }
 
-    fn budgets_of(&self, pod: &Pod) -> Vec<Arc<PodDisruptionBudget>> {
+    fn budgets_of(&self, pod: &PodView) -> Vec<Arc<PodDisruptionBudget>> {
         let mut budgets = selection::selecting(&self.budgets, &pod.metadata);
         budgets.retain(|budget| figures::covers(budget, pod));
         budgets
@@ -182,7 +182,7 @@ impl Disruption {
 
     /// The pods' controllers and how many pods each is to have; also the names of the pods that have
     /// none.
-    async fn scales(&self, covered: &[Arc<Pod>]) -> Result<(i32, Vec<String>), FiguresError> {
+    async fn scales(&self, covered: &[Arc<PodView>]) -> Result<(i32, Vec<String>), FiguresError> {
         let mut scales: BTreeMap<String, i32> = BTreeMap::new();
         let (mut unmanaged, mut owners) = (Vec::new(), HashSet::new());
         for pod in covered {
@@ -318,7 +318,7 @@ impl Reconcile for Disruption {
 /// Takes back what a pod says about its coming end when the end did not come.
 struct StaleTargets {
     client: Client,
-    pods: Informer<Pod>,
+    pods: Informer<PodView>,
     clock: Clock,
     queue: WorkQueue,
 }
@@ -345,8 +345,8 @@ impl StaleTargets {
 }
 
 /// How long until the pod's `DisruptionTarget` is stale; `None` when it never will be.
-fn stale_in(pod: &Pod, now: Timestamp) -> Option<Duration> {
-    let target = pods::condition(pod, "DisruptionTarget")?;
+fn stale_in(pod: &PodView, now: Timestamp) -> Option<Duration> {
+    let target = pod.condition("DisruptionTarget")?;
     // The node's agent takes its time between saying so and the end.
     if target.status != "True"
         || target.reason.as_deref() == Some("TerminationByKubelet")
@@ -402,7 +402,7 @@ impl Reconcile for StaleTargets {
 mod tests {
     use super::*;
 
-    fn pod(status: &serde_json::Value) -> Pod {
+    fn pod(status: &serde_json::Value) -> PodView {
         serde_json::from_value(json!({"metadata": {"name": "web"}, "status": status}))
             .expect("a pod")
     }

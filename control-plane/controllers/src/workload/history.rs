@@ -6,10 +6,10 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::ControllerRevision;
-use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
+use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
-use pintle_client::{Client, Informer, object_key};
+use pintle_client::{Client, Informer, PodView, object_key};
 use pintle_kube_codec::Codec;
 use pintle_kube_types::{Status, hash, selector};
 use serde_json::json;
@@ -200,7 +200,7 @@ pub(crate) fn template_of(revision: &ControllerRevision) -> Option<PodTemplateSp
 }
 
 /// Whether the pod's [`REVISION_LABEL`] is `revision`.
-pub(crate) fn is_at(pod: &Pod, revision: &str) -> bool {
+pub(crate) fn is_at(pod: &PodView, revision: &str) -> bool {
     objects::label(&pod.metadata, REVISION_LABEL) == Some(revision)
 }
 

@@ -14,11 +14,10 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec};
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
-use pintle_client::{Client, Informer, ListParams};
+use pintle_client::{Client, Informer, ListParams, PodView};
+use pintle_kube_types::access::Meta;
 use pintle_kube_types::scheduling::gang_size;
 use pintle_kube_types::{LabelSelector, Status, selector};
 use pintle_util::reason;
@@ -116,7 +115,7 @@ impl Jobs {
             progress.verified = true;
         }
         let owner = Owner::of(&*job);
-        let selected = |pod: &Pod| Some(selects(&job, &pod.metadata));
+        let selected = |pod: &PodView| Some(selects(&job, &pod.metadata));
         let pods = self
             .control
             .claim(&owner, &selected, Some(finalizer::NAME))
@@ -202,8 +201,12 @@ impl Jobs {
             job.metadata.namespace.as_deref(),
             objects::uid(&job.metadata),
         );
-        let (stored, revision) = self.control.client.list::<Pod>(namespace, &params).await?;
-        let version = |pod: &Pod| {
+        let (stored, revision) = self
+            .control
+            .client
+            .list::<PodView>(namespace, &params)
+            .await?;
+        let version = |pod: &PodView| {
             let meta = &pod.metadata;
             let ours =
                 owner::controller_of(meta)?.uid == uid && meta.namespace.as_deref() == namespace;
@@ -247,11 +250,11 @@ impl Reconcile for Jobs {
 /// The stored Job of this name and UID in the namespace of `neighbor`.
 pub(super) async fn live(
     client: &Client,
-    neighbor: &ObjectMeta,
+    neighbor: &impl Meta,
     name: &str,
     uid: &str,
 ) -> Result<Option<Box<Job>>, Status> {
-    match client.get::<Job>(neighbor.namespace.as_deref(), name).await {
+    match client.get::<Job>(neighbor.namespace(), name).await {
         Ok(job) if objects::uid(&job.metadata) == uid => Ok(Some(Box::new(job))),
         Err(error) if !error.is_not_found() => Err(error),
         _ => Ok(None),
@@ -275,7 +278,7 @@ fn is_managed(job: &Job) -> bool {
     !is_external(job) && finished(job).is_none()
 }
 
-fn selects(job: &Job, pod: &ObjectMeta) -> bool {
+fn selects(job: &Job, pod: &dyn Meta) -> bool {
     let wanted = job.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-    wanted.is_some_and(|wanted| selector::matches(wanted, pod.labels.as_ref()))
+    wanted.is_some_and(|wanted| selector::matches(wanted, pod.labels()))
 }

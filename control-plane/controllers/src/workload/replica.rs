@@ -4,9 +4,8 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use pintle_client::{Client, Kind};
+use pintle_client::{Client, Kind, PodView};
 use pintle_kube_types::Status;
 
 use super::deployment::rolling;
@@ -34,7 +33,7 @@ pub(super) struct Replica {
 }
 
 impl Replica {
-    pub(super) fn of(pod: &Pod, newest: &str, min_ready: i32, now: Timestamp) -> Self {
+    pub(super) fn of(pod: &PodView, newest: &str, min_ready: i32, now: Timestamp) -> Self {
         let state = if pods::is_terminating(pod) {
             State::Terminating
         } else if pods::is_terminal(pod) {

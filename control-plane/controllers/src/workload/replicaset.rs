@@ -7,9 +7,9 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetStatus};
-use k8s_openapi::api::core::v1::{Pod, ReplicationController};
+use k8s_openapi::api::core::v1::ReplicationController;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_client::Informer;
+use pintle_client::{Informer, PodView};
 use pintle_kube_types::Status;
 
 use crate::runtime::adoption::Owner;
@@ -68,7 +68,8 @@ impl<K: Replicated> Replicas<K> {
             // The counts would be outdated, and a pod event follows.
             return Ok(());
         }
-        let selects = |pod: &Pod| (!pods::is_terminal(pod)).then(|| object.selects(&pod.metadata));
+        let selects =
+            |pod: &PodView| (!pods::is_terminal(pod)).then(|| object.selects(&pod.metadata));
         let claimed = self.control.claim(&owner, &selects, None).await?;
         let (active, terminating): (Vec<_>, Vec<_>) =
             claimed.into_iter().partition(|pod| pods::is_active(pod));
@@ -128,7 +129,7 @@ impl<K: Replicated> Replicas<K> {
     }
 
     /// The pods of all replica sets that have the same controller as this one.
-    fn related_pods(&self, set: &ObjectMeta) -> Vec<Arc<Pod>> {
+    fn related_pods(&self, set: &ObjectMeta) -> Vec<Arc<PodView>> {
         let pods_of = |set: &ObjectMeta| self.control.pods.by_owner(objects::uid(set));
         match owner::controller_of(set) {
             Some(owner) => self

@@ -16,7 +16,9 @@ use k8s_openapi::api::apps::v1::{
 };
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_client::{Informer, InformerEvent, Patch};
+use pintle_client::pod::PodMeta;
+use pintle_client::{Informer, InformerEvent, Patch, PodView};
+use pintle_kube_types::access::Meta;
 use pintle_kube_types::{Status, selector};
 use serde_json::json;
 use tokio::time::Instant;
@@ -30,7 +32,7 @@ use crate::runtime::pod_control::{PodControl, new_pod};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::replacement::Backoff;
 use crate::runtime::throttle::{Backlog, Batch, Throttle};
-use crate::runtime::{objects, pods};
+use crate::runtime::{objects, owner, pods};
 
 mod claims;
 mod plan;
@@ -61,7 +63,7 @@ struct Observed<'a> {
     owner: Owner<'a>,
     spec: &'a StatefulSetSpec,
     goal: Goal,
-    pods: BTreeMap<usize, Arc<Pod>>,
+    pods: BTreeMap<usize, Arc<PodView>>,
     members: Members,
 }
 
@@ -110,7 +112,7 @@ impl StatefulSets {
 
     async fn sync(&self, set: &StatefulSet, spec: &StatefulSetSpec) -> Result<(), ReconcileError> {
         let owner = Owner::of(set);
-        let is_member = |pod: &Pod| {
+        let is_member = |pod: &PodView| {
             let named = identity(&pod.metadata)
                 .is_some_and(|(name, _)| name == objects::name(&set.metadata));
             Some(named && selects(set, &pod.metadata))
@@ -136,7 +138,7 @@ impl StatefulSets {
         if let Some(wait) = pods::next_available(&claimed, min_ready, now) {
             self.queue.add_after(owner.key.clone(), wait);
         }
-        let pods: BTreeMap<usize, Arc<Pod>> = claimed
+        let pods: BTreeMap<usize, Arc<PodView>> = claimed
             .iter()
             .filter_map(|pod| Some((identity(&pod.metadata)?.1, Arc::clone(pod))))
             .collect();
@@ -195,7 +197,10 @@ impl StatefulSets {
                 &*revisions.newest
             };
             let pod = set.new_member(ordinal, revision)?;
-            match self.provide_claims(set, &pod).await {
+            match self
+                .provide_claims(set, &owner::controller_reference(&pod))
+                .await
+            {
                 Ok(ready) => create.extend(ready.then_some(pod)),
                 Err(error) => {
                     provided = Err(error);
@@ -256,7 +261,7 @@ impl StatefulSets {
     }
 
     /// Services select single pods by these labels, which an adopted or edited pod may lack.
-    async fn restore_labels(&self, ordinal: usize, pod: &ObjectMeta) -> Result<(), Status> {
+    async fn restore_labels(&self, ordinal: usize, pod: &PodMeta) -> Result<(), Status> {
         let (name, index) = (objects::name(pod), ordinal.to_string());
         if objects::label(pod, NAME_LABEL) == Some(name)
             && objects::label(pod, INDEX_LABEL) == Some(index.as_str())
@@ -268,7 +273,7 @@ impl StatefulSets {
         match self
             .control
             .client
-            .patch::<Pod>(pod.namespace.as_deref(), name, &patch, None)
+            .patch::<PodView>(pod.namespace.as_deref(), name, &patch, None)
             .await
         {
             Err(error) if !error.is_not_found() => Err(error),
@@ -346,14 +351,14 @@ impl Observed<'_> {
     }
 }
 
-fn selects(set: &StatefulSet, meta: &ObjectMeta) -> bool {
+fn selects(set: &StatefulSet, meta: &dyn Meta) -> bool {
     set.spec
         .as_ref()
-        .is_some_and(|spec| selector::matches(&spec.selector, meta.labels.as_ref()))
+        .is_some_and(|spec| selector::matches(&spec.selector, meta.labels()))
 }
 
 /// The set and the ordinal in a pod's name. `web-01` has none: it would be a second `web-1`.
-fn identity(pod: &ObjectMeta) -> Option<(&str, usize)> {
+fn identity(pod: &impl Meta) -> Option<(&str, usize)> {
     let (set, digits) = objects::name(pod).rsplit_once('-')?;
     let ordinal = digits.parse().ok()?;
     (digits == "0" || !digits.starts_with('0')).then_some((set, ordinal))

@@ -127,7 +127,7 @@ fn on_exit(code: i32, action: &str) -> Value {
 async fn restarts_during_a_job_lose_and_double_no_completion() {
     for mode in ["NonIndexed", "Indexed"] {
         let mut cluster = Cluster::start().await;
-        let mut events = cluster.client.informer::<Pod>().subscribe();
+        let mut events = cluster.client.whole_informer::<Pod>().subscribe();
         let spec = json!({"completions": 12, "parallelism": 3, "completionMode": mode});
         create::<Job>(&cluster, "j", with_template(spec)).await;
         for round in 0..16 {
@@ -328,7 +328,7 @@ async fn overdue(cluster: &Cluster, name: &str, hours: i64, mut spec: Value) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarts_at_a_tick_double_no_run() {
     let mut cluster = Cluster::start().await;
-    let mut events = cluster.client.informer::<Pod>().subscribe();
+    let mut events = cluster.client.whole_informer::<Pod>().subscribe();
     for round in 0..8 {
         let name = format!("c{round}");
         let job = with_template(json!({"ttlSecondsAfterFinished": 0}));

@@ -14,6 +14,7 @@ use crate::cluster::{Cluster, NodeInfo};
 use crate::plugins::{Unfit, node_resources, node_rules, pod_topology_spread};
 use crate::pod::{Constraint, Effect, Namespaces, PodInfo, Term};
 use crate::resources::Resources;
+use crate::test_objects::view;
 use crate::test_random::{Dice, NAMESPACES, NODES};
 
 type Placed = (Arc<PodInfo>, String);
@@ -216,10 +217,10 @@ impl Naive {
         reason = "small numbers"
     )]
     fn image_score(&self, pod: &PodInfo, node: &str) -> i64 {
-        let wanted = pod.spec().unwrap().containers[0].image.clone().unwrap();
+        let wanted = pod.spec().unwrap().containers[0].image.as_ref().unwrap();
         let size = |node: &Arc<Node>| {
             let mut images = node.status.as_ref()?.images.iter().flatten();
-            let found = images.find(|it| it.names.as_ref().unwrap().contains(&wanted));
+            let found = images.find(|it| it.names.as_ref().unwrap().contains(wanted));
             found?.size_bytes
         };
         let having = count(self.nodes.values().filter_map(size));
@@ -326,20 +327,20 @@ fn run(seed: u64) {
                 naive.pods.remove(pod.uid());
             }
             (8, Some((old, node))) => {
-                let mut pod = (*old.pod).clone();
+                let mut pod = old.pod.whole().unwrap();
                 pod.metadata.labels = Some(dice.labels());
                 let now = Time(k8s_openapi::jiff::Timestamp::UNIX_EPOCH);
                 pod.metadata.deletion_timestamp = dice.one_in(2).then_some(now);
-                placement = Some((Arc::new(PodInfo::new(Arc::new(pod))), node));
+                placement = Some((Arc::new(PodInfo::new(view(pod))), node));
             }
-            (9, _) => placement = Some((Arc::new(PodInfo::new(Arc::new(pod))), name.into())),
+            (9, _) => placement = Some((Arc::new(PodInfo::new(view(pod))), name.into())),
             (10, _) if naive.nominated.len() < 2 && naive.nodes.contains_key(name) => {
-                let pod = Arc::new(PodInfo::new(Arc::new(pod)));
+                let pod = Arc::new(PodInfo::new(view(pod)));
                 cluster.nominate(Arc::clone(&pod), cluster.node_id(name).unwrap());
                 naive.nominated.insert(pod.uid().into(), (pod, name.into()));
             }
             _ => {
-                let pod = Arc::new(PodInfo::new(Arc::new(pod)));
+                let pod = Arc::new(PodInfo::new(view(pod)));
                 placement = compare(&mut cluster, &naive, &pod, step).map(|node| (pod, node));
             }
         }

@@ -12,7 +12,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use super::*;
 use crate::Scoring;
-use crate::test_objects::{node, pod};
+use crate::test_objects::{node, pod, view};
 
 /// A cache with short forms of its methods.
 struct Cache(Cluster);
@@ -38,7 +38,7 @@ fn cluster(nodes: Vec<Node>) -> Cache {
 }
 
 fn info(pod: Pod) -> Arc<PodInfo> {
-    Arc::new(PodInfo::new(Arc::new(pod)))
+    Arc::new(PodInfo::new(view(pod)))
 }
 
 fn place(Cache(cluster): &mut Cache, pod: Pod) -> String {

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use foldhash::{HashMap, HashSet};
-use k8s_openapi::api::core::v1::{Node, NodeSelector, Pod, PodExtendedResourceClaimStatus};
+use k8s_openapi::api::core::v1::{Node, NodeSelector, PodExtendedResourceClaimStatus};
 use k8s_openapi::api::resource::v1::{AllocationResult, DeviceClass, ResourceClaim, ResourceSlice};
-use pintle_client::object_key;
+use pintle_client::{PodView, object_key};
 use pintle_kube_types::device_claims::{self, is_for_pod};
 use pintle_kube_types::node_features;
 use pintle_util::reason;
@@ -44,7 +44,7 @@ type Variant = Result<Arc<Needs>, String>;
 
 /// The result of PreFilter.
 pub(super) struct Plan {
-    pod: Arc<Pod>,
+    pod: Arc<PodView>,
     /// Of its known claims.
     keys: BTreeSet<String>,
     /// For `spec.resourceClaims`.
@@ -251,7 +251,7 @@ impl Cache {
 
     /// The pod's needs on the nodes where a claim must serve `resources`.
     fn variant(&self, plan: &Plan, name: &str, resources: &[&Resource]) -> Result<Needs, String> {
-        let overhead = plan.pod.spec.iter().flat_map(|it| &it.overhead).flatten();
+        let overhead = plan.pod.spec.iter().flat_map(|it| &*it.overhead).flatten();
         for (resource, _) in overhead {
             // No container could be given these devices.
             if resources.iter().any(|it| it.0 == *resource) {

@@ -4,13 +4,13 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use foldhash::HashMap;
-use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, Node, Pod};
+use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, Node};
 use k8s_openapi::api::resource::v1::{
     DeviceClaim, DeviceClass, DeviceRequest, ExactDeviceRequest, ResourceClaim, ResourceClaimSpec,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use pintle_client::PodView;
 use pintle_kube_types::device_claims::{self, CLASS_PREFIX, EXTENDED_ANNOTATION};
-use pintle_kube_types::resource_list::is_sidecar;
 
 use super::amounts::amount;
 use crate::pod::PodInfo;
@@ -64,10 +64,10 @@ struct Need<'a> {
 }
 
 /// In the order in which the containers start. The requests have Kubernetes' names.
-fn needs<'a>(pod: &'a Pod, resource: &str) -> Vec<Need<'a>> {
+fn needs<'a>(pod: &'a PodView, resource: &str) -> Vec<Need<'a>> {
     let init = pod.spec.iter().flat_map(|it| &it.init_containers).flatten();
     let regular = pod.spec.iter().flat_map(|it| &it.containers);
-    let all = (init.map(|it| (it, !is_sidecar(it)))).chain(regular.map(|it| (it, false)));
+    let all = (init.map(|it| (it, !it.is_sidecar()))).chain(regular.map(|it| (it, false)));
     let needs = all.enumerate().filter_map(|(index, (it, is_transient))| {
         let mut requests = it.resources.as_ref()?.requests.as_ref()?.iter().enumerate();
         let (position, (_, count)) = requests.find(|(_, (name, _))| *name == resource)?;
@@ -84,7 +84,7 @@ fn needs<'a>(pod: &'a Pod, resource: &str) -> Vec<Need<'a>> {
 /// A claim for these resources, and the requests of it that each container gets. An init container borrows the devices
 /// of the containers that start after it, so the claim has no more than the pod's effective request.
 pub(super) fn claim(
-    pod: &Pod,
+    pod: &PodView,
     name: &str,
     resources: &[&Resource],
 ) -> (ResourceClaim, Vec<ContainerExtendedResourceRequest>) {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 use pintle_client::Cacheable;
+use pintle_client::transport::Body;
 use pintle_kube_types::device_claims::FINALIZER;
 use pintle_kube_types::node_features;
 use serde_json::{Value, json};
@@ -18,7 +19,7 @@ mod oracle;
 mod preemption;
 
 fn decode<K: Cacheable>(object: &Value) -> Arc<K> {
-    Arc::new(K::decode(object.to_string().as_bytes()).unwrap())
+    Arc::new(K::decode(Body::from(object.to_string())).unwrap())
 }
 
 fn selectors(expression: &str) -> Value {

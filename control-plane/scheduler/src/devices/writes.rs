@@ -5,12 +5,11 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Pod, PodExtendedResourceClaimStatus};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimConsumerReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use pintle_client::{Client, DeleteParams, ListParams, Patch, object_key};
+use pintle_client::{Client, DeleteParams, ListParams, Patch, PodView, object_key};
 use pintle_kube_types::Status;
 use serde_json::json;
 
 use super::ledger::{Verb, Write, WriteError};
-use crate::pod::node_name;
 
 const CATCH_UP_POLL: Duration = Duration::from_millis(2);
 /// Attempts at a write to a pod, which can conflict with the scheduler's own report.
@@ -106,7 +105,7 @@ async fn attempt(client: &Client, write: &Write) -> Result<(), WriteError> {
 /// Tells the node which claim serves a pod's extended resources, or that none does.
 pub(super) async fn record_extended(
     client: &Client,
-    pod: &Pod,
+    pod: &PodView,
     claim: Option<&PodExtendedResourceClaimStatus>,
 ) -> Result<(), String> {
     let meta = &pod.metadata;
@@ -139,7 +138,8 @@ async fn fence_bindings(
             Err(error) if !error.is_not_found() => return Err(error),
             _ => return Ok(()),
         };
-        if node_name(&pod).is_some() {
+        let node = pod.spec.as_ref().and_then(|it| it.node_name.as_deref());
+        if node.is_some_and(|it| !it.is_empty()) {
             return Err(Status::bad_request("it is bound"));
         }
         let now = client.now();

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
-use k8s_openapi::api::core::v1::{Namespace, Node, Pod, ReplicationController, Service};
+use k8s_openapi::api::core::v1::{Namespace, Node, ReplicationController, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use pintle_client::{
-    Cacheable, Client, DynamicObject, Informer, InformerEvent, InformerEvents, Kind, object_key,
+    Cacheable, Client, DynamicObject, Informer, InformerEvent, InformerEvents, PodView, View,
+    object_key,
 };
 use pintle_kube_types::cluster_config::{self, Spec};
 
@@ -23,7 +24,7 @@ struct Source<K> {
     convert: Convert<K>,
 }
 
-impl<K: Kind> Source<K> {
+impl<K: View> Source<K> {
     async fn synced(client: &Client, convert: Convert<K>) -> Self {
         Self::of(client.informer(), convert).await
     }
@@ -67,7 +68,7 @@ fn controller(metadata: &ObjectMeta, selector: Option<LabelSelector>, exists: bo
 }
 
 pub(super) struct Inputs {
-    cache: Informer<Pod>,
+    cache: Informer<PodView>,
     settings: Source<DynamicObject>,
     namespaces: Source<Namespace>,
     nodes: Source<Node>,
@@ -76,7 +77,7 @@ pub(super) struct Inputs {
     stateful_sets: Source<StatefulSet>,
     replication_controllers: Source<ReplicationController>,
     budgets: Source<PodDisruptionBudget>,
-    pods: Source<Pod>,
+    pods: Source<PodView>,
 }
 
 impl Inputs {
@@ -170,7 +171,7 @@ impl Inputs {
     }
 
     /// The informer's version of a pod, unless it is deleted.
-    pub(super) fn latest(&self, pod: &Pod) -> Option<Arc<Pod>> {
+    pub(super) fn latest(&self, pod: &PodView) -> Option<Arc<PodView>> {
         let latest = self.cache.get(&object_key(&pod.metadata));
         latest.filter(|it| it.metadata.uid == pod.metadata.uid)
     }

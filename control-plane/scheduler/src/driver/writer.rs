@@ -9,8 +9,7 @@ use std::sync::Arc;
 
 use foldhash::HashMap;
 use futures_util::future::try_join_all;
-use k8s_openapi::api::core::v1::Pod;
-use pintle_client::Client;
+use pintle_client::{Client, PodView};
 use pintle_kube_types::Status;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
@@ -30,7 +29,7 @@ const MAX_EVENTS: usize = 65_536;
 
 /// A write that the framework must hear of.
 pub(super) enum Failed {
-    Binding { pod: Arc<Pod>, error: String },
+    Binding { pod: Arc<PodView>, error: String },
     Eviction { uid: String },
 }
 

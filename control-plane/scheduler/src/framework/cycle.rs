@@ -3,9 +3,10 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use pintle_client::PodView;
 use pintle_util::reason;
 use tokio::time::Instant;
 
@@ -21,8 +22,8 @@ pub(crate) enum Input {
     Scoring(crate::Scoring),
     Node(Arc<Node>),
     NodeDeleted(String),
-    Pod(Arc<Pod>),
-    PodDeleted(Arc<Pod>),
+    Pod(Arc<PodView>),
+    PodDeleted(Arc<PodView>),
     /// `labels` is `None` once it is deleted.
     Namespace {
         name: String,
@@ -45,7 +46,7 @@ pub(crate) enum Input {
     Plugin,
     /// `pod` is its latest version.
     BindFailed {
-        pod: Arc<Pod>,
+        pod: Arc<PodView>,
         error: String,
     },
     EvictionFailed {
@@ -101,7 +102,7 @@ impl Framework {
         }
     }
 
-    fn is_pending(&self, pod: &Pod) -> bool {
+    fn is_pending(&self, pod: &PodView) -> bool {
         pod.spec.as_ref().is_some_and(|spec| {
             let name = spec.scheduler_name.as_deref();
             name.unwrap_or(crate::DEFAULT_NAME) == self.name
@@ -111,7 +112,7 @@ impl Framework {
         })
     }
 
-    fn set_pod(&mut self, pod: Arc<Pod>, policy: MaybePolicy<'_>) {
+    fn set_pod(&mut self, pod: Arc<PodView>, policy: MaybePolicy<'_>) {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let status = pod.status.as_ref();
         if let Some("Succeeded" | "Failed") = status.and_then(|it| it.phase.as_deref()) {
@@ -196,7 +197,7 @@ impl Framework {
         }
     }
 
-    fn bind_failed(&mut self, pod: Arc<Pod>, error: String, policy: MaybePolicy<'_>) {
+    fn bind_failed(&mut self, pod: Arc<PodView>, error: String, policy: MaybePolicy<'_>) {
         // The pod may have been bound or deleted all the same.
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let is_assumed = |it: &Self| {

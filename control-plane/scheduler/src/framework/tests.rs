@@ -11,7 +11,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::core::oracle::Naive;
-use crate::test_objects::{PodBuilder, node, pod};
+use crate::test_objects::{PodBuilder, node, pod, view};
 use crate::test_random::{Dice, NAMESPACES, NODES};
 
 fn framework(nodes: &[&str]) -> Framework {
@@ -28,7 +28,7 @@ fn sized(name: &str, cpu: &str, priority: i32) -> PodBuilder {
 
 impl Framework {
     fn add(&mut self, pod: PodBuilder) {
-        self.apply(Input::Pod(Arc::new(pod.build())), None);
+        self.apply(Input::Pod(view(pod.build())), None);
     }
 
     fn add_on(&mut self, node: &str, pod: PodBuilder) {
@@ -36,7 +36,7 @@ impl Framework {
     }
 
     fn delete(&mut self, name: &str) {
-        self.apply(Input::PodDeleted(Arc::new(pod(name).build())), None);
+        self.apply(Input::PodDeleted(view(pod(name).build())), None);
     }
 
     /// Lets every backoff pass, schedules until idle, and describes the actions.
@@ -144,7 +144,7 @@ fn a_failed_binding_frees_the_node_and_is_retried_after_a_backoff() {
     let mut it = framework(&["n1"]);
     it.add(sized("a", "4", 0));
     assert_eq!(it.run(), ["bind a n1"]);
-    let (pod, error) = (Arc::new(sized("a", "4", 0).build()), "no".to_owned());
+    let (pod, error) = (view(sized("a", "4", 0).build()), "no".to_owned());
     it.apply(Input::BindFailed { pod, error }, None);
     assert_eq!(it.cluster.node(0).pod_count, 0);
     assert!(!it.step(None));
@@ -219,7 +219,7 @@ fn a_failed_eviction_is_repeated_and_a_nomination_survives_a_new_leader() {
     it.add_on("n2", sized("other", "1", 1));
     let mut high = sized("high", "1", 9).build();
     high.status.get_or_insert_default().nominated_node_name = Some("n2".into());
-    it.apply(Input::Pod(Arc::new(high)), None);
+    it.apply(Input::Pod(view(high)), None);
     assert_eq!(it.run(), ["bind high n2"]);
 }
 
@@ -227,7 +227,7 @@ fn a_failed_eviction_is_repeated_and_a_nomination_survives_a_new_leader() {
 fn a_what_if_is_rolled_back_or_bound_as_a_set() {
     let mut it = framework(&["n1"]);
     it.add_on("n1", sized("old", "2", 0));
-    let info = |name| Arc::new(PodInfo::new(Arc::new(sized(name, "1", 1).build())));
+    let info = |name| Arc::new(PodInfo::new(view(sized(name, "1", 1).build())));
     let mut trial = it.what_if();
     assert_eq!(trial.place(&info("a")), Ok(0));
     assert!(trial.place_on(&info("b"), 0));
@@ -371,7 +371,7 @@ fn simulate(seed: u64) -> Vec<String> {
                 let mut pod = templates[dice.below(templates.len())].clone();
                 pod.metadata.uid = Some(step.to_string());
                 pod.metadata.name = Some(step.to_string());
-                let pod = Arc::new(pod);
+                let pod = view(pod);
                 pending.insert(step.to_string(), Arc::new(PodInfo::new(Arc::clone(&pod))));
                 Input::Pod(pod)
             }

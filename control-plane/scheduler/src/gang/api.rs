@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::{ObjectReference, Pod};
+use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pintle_client::{
-    Client, DynamicObject, EventRecorder, InformerEvent, InformerEvents, Patch, object_key,
+    Client, DynamicObject, EventRecorder, InformerEvent, InformerEvents, Patch, PodView, object_key,
 };
 use pintle_kube_types::Status;
 use pintle_kube_types::scheduling::{
@@ -55,7 +55,7 @@ pub(crate) trait Api: Send {
     fn next(&mut self) -> Option<Update>;
 
     /// A group's succeeded members that still exist.
-    fn succeeded(&self, group: &str) -> Vec<Arc<Pod>>;
+    fn succeeded(&self, group: &str) -> Vec<Arc<PodView>>;
 
     /// The UIDs of a group's Jobs, and how many members of each have finished for good.
     fn jobs(&self, group: &str) -> Vec<(String, usize)>;
@@ -79,7 +79,7 @@ pub(crate) struct Live {
 
 impl Live {
     pub(crate) fn new(client: &Client, scheduler_name: &str) -> Self {
-        client.informer::<Pod>().add_index(SUCCEEDED, |pod| {
+        client.informer::<PodView>().add_index(SUCCEEDED, |pod| {
             let phase = pod.status.as_ref().and_then(|it| it.phase.as_deref());
             let restart = pod
                 .spec
@@ -176,7 +176,7 @@ impl Api for Live {
         self.received.take()
     }
 
-    fn succeeded(&self, group: &str) -> Vec<Arc<Pod>> {
+    fn succeeded(&self, group: &str) -> Vec<Arc<PodView>> {
         self.client.informer().by_index(SUCCEEDED, group)
     }
 

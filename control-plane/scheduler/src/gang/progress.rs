@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
+use pintle_client::PodView;
 use pintle_util::formats::{GANG_PROGRESS, Newer};
 use serde_json::{Value, json};
 
@@ -27,11 +27,11 @@ pub(super) fn check(group: &PodGroup) -> Result<(), Newer> {
     stored(group).map_or(Ok(()), |it| GANG_PROGRESS.check_json(it.as_bytes()))
 }
 
-fn uid(pod: &Pod) -> &str {
+fn uid(pod: &PodView) -> &str {
     pod.metadata.uid.as_deref().unwrap_or_default()
 }
 
-fn owner(pod: &Pod) -> &str {
+fn owner(pod: &PodView) -> &str {
     let mut owners = pod.metadata.owner_references.iter().flatten();
     let controller = owners.find(|it| it.controller == Some(true));
     controller.map_or(uid(pod), |it| &it.uid)
@@ -87,14 +87,14 @@ impl Progress {
         self.succeeded = self.succeeded.max(succeeded);
     }
 
-    pub(super) fn join(&mut self, pod: &Pod) {
+    pub(super) fn join(&mut self, pod: &PodView) {
         let members = self.present.entry(owner(pod).to_owned()).or_default();
         *members += 1;
         self.joined
             .extend((*members == 1).then(|| owner(pod).to_owned()));
     }
 
-    pub(super) fn leave(&mut self, pod: &Pod) {
+    pub(super) fn leave(&mut self, pod: &PodView) {
         match self.present.get_mut(owner(pod)) {
             Some(members) if *members > 1 => *members -= 1,
             _ => drop(self.present.remove(owner(pod))),
@@ -119,7 +119,7 @@ impl Progress {
     }
 
     /// Counts the run's pods among those that have succeeded. A Job's own count is exact even for pods that no leader saw.
-    pub(super) fn count(&mut self, succeeded: &[Arc<Pod>], jobs: &[(String, usize)]) {
+    pub(super) fn count(&mut self, succeeded: &[Arc<PodView>], jobs: &[(String, usize)]) {
         if self.seen.is_none() && self.present.is_empty() {
             return;
         }

@@ -4,10 +4,11 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{
     CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
 };
+use pintle_client::PodView;
 use pintle_kube_types::{LabelSelector, Quantity, storage};
 
 use super::disks::Disks;
@@ -151,13 +152,13 @@ pub(super) fn reserved_for(volume: &PersistentVolume) -> Option<String> {
     Some(format!("{namespace}/{}", claim.name.as_deref()?))
 }
 
-pub(super) fn claim_key(pod: &Pod, claim: &str) -> String {
+pub(super) fn claim_key(pod: &PodView, claim: &str) -> String {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     format!("{namespace}/{claim}")
 }
 
 /// The targets of a pod's inline `iscsi` volumes, each with whether the pod may write to it.
-pub(super) fn iscsi_targets(pod: &Pod) -> impl Iterator<Item = (&str, bool)> {
+pub(super) fn iscsi_targets(pod: &PodView) -> impl Iterator<Item = (&str, bool)> {
     let volumes = pod.spec.iter().flat_map(|it| &it.volumes).flatten();
     let sources = volumes.filter_map(|it| it.iscsi.as_ref());
     sources.map(|it| (it.iqn.as_str(), it.read_only != Some(true)))
@@ -310,15 +311,15 @@ impl Cache {
             .set(&capacity.storage_class_name, label, entry, add);
     }
 
-    pub(super) fn add_pod(&mut self, pod: &Pod, node: &str) {
+    pub(super) fn add_pod(&mut self, pod: &PodView, node: &str) {
         self.count_pod(pod, node, true);
     }
 
-    pub(super) fn remove_pod(&mut self, pod: &Pod, node: &str) {
+    pub(super) fn remove_pod(&mut self, pod: &PodView, node: &str) {
         self.count_pod(pod, node, false);
     }
 
-    fn count_pod(&mut self, pod: &Pod, node: &str, add: bool) {
+    fn count_pod(&mut self, pod: &PodView, node: &str, add: bool) {
         for (_, claim) in storage::pod_claims(pod) {
             let key = claim_key(pod, &claim);
             self.users.set(&key, node, add);
@@ -344,7 +345,7 @@ impl Cache {
         self.reserve_disk(claim);
     }
 
-    pub(super) fn unreserve(&mut self, pod: &Pod) {
+    pub(super) fn unreserve(&mut self, pod: &PodView) {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         for (_, claim) in storage::pod_claims(pod) {
             let key = claim_key(pod, &claim);

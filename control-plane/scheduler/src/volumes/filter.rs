@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use pintle_client::PodView;
 use pintle_kube_types::{snapshot, storage};
 use pintle_util::reason;
 
@@ -52,7 +53,7 @@ pub(super) struct Plan {
 
 impl Cache {
     /// `None` for a pod that no volume concerns. An error rejects the pod on every node.
-    pub(super) fn plan(&self, pod: &Pod, ephemeral: i64) -> Result<Option<Plan>, String> {
+    pub(super) fn plan(&self, pod: &PodView, ephemeral: i64) -> Result<Option<Plan>, String> {
         let mut plan = Plan::default();
         let mut seen = BTreeSet::new();
         for (volume, name) in storage::pod_claims(pod) {
@@ -100,7 +101,7 @@ impl Cache {
 
     fn usable(
         &self,
-        pod: &Pod,
+        pod: &PodView,
         key: &str,
         name: &str,
         ephemeral: bool,

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, Pod};
-use pintle_client::{Kind, object_key};
+use k8s_openapi::api::core::v1::Node;
+use pintle_client::{Kind, PodView, object_key};
 use pintle_kube_types::storage;
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -58,14 +58,13 @@ fn volume(name: &str, size: u32, nodes: &[&str]) -> Value {
             "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}}})
 }
 
-fn pod(name: &str, claims: &[&str]) -> Pod {
+fn pod(name: &str, claims: &[&str]) -> PodView {
     let volumes: Vec<_> = (claims.iter())
         .map(|claim| json!({"name": claim, "persistentVolumeClaim": {"claimName": claim}}))
         .collect();
-    typed(
-        &json!({"metadata": {"namespace": "d", "name": name, "uid": name},
-        "spec": {"containers": [], "volumes": volumes}}),
-    )
+    let pod = json!({"metadata": {"namespace": "d", "name": name, "uid": name},
+        "spec": {"containers": [], "volumes": volumes}});
+    serde_json::from_value(pod).expect("a pod")
 }
 
 fn node(name: &str) -> Node {
@@ -74,7 +73,7 @@ fn node(name: &str) -> Node {
 }
 
 /// Why nodes `a` and `b` are rejected; empty where the pod fits.
-fn verdicts(cache: &Cache, pod: &Pod) -> [String; 2] {
+fn verdicts(cache: &Cache, pod: &PodView) -> [String; 2] {
     ["a", "b"].map(|name| match cache.plan(pod, 0) {
         Ok(plan) => (plan.and_then(|plan| cache.filter(&plan, &node(name))))
             .map_or_else(String::new, |rejection| rejection.reasons.join(", ")),
@@ -82,7 +81,7 @@ fn verdicts(cache: &Cache, pod: &Pod) -> [String; 2] {
     })
 }
 
-fn reserve(cache: &mut Cache, pod: &Pod, on: &str) -> Result<(), String> {
+fn reserve(cache: &mut Cache, pod: &PodView, on: &str) -> Result<(), String> {
     let plan = cache.plan(pod, 0)?.expect("a pod with claims");
     cache.reserve(
         &plan,
@@ -93,9 +92,9 @@ fn reserve(cache: &mut Cache, pod: &Pod, on: &str) -> Result<(), String> {
 
 #[test]
 fn pods_on_a_node_share_an_inline_iscsi_target_only_to_read() {
-    let pod = |iqn: &str, read_only: bool| -> Pod {
+    let pod = |iqn: &str, read_only: bool| -> PodView {
         let volume = json!({"name": "v", "iscsi": {"iqn": iqn, "readOnly": read_only}});
-        typed(&json!({"metadata": {}, "spec": {"containers": [], "volumes": [volume]}}))
+        serde_json::from_value(json!({"spec": {"volumes": [volume]}})).expect("a pod")
     };
     let (mut cache, reader, writer) = (cache(), pod("t", true), pod("t", false));
     cache.add_pod(&reader, "a");
@@ -122,10 +121,11 @@ fn a_claim_that_cannot_be_used_rejects_every_node() {
         r#"persistentvolumeclaim "c" is being deleted"#
     );
 
-    let ephemeral = typed(
-        &json!({"metadata": {"namespace": "d", "name": "p", "uid": "p"},
+    let ephemeral = serde_json::from_value(
+        json!({"metadata": {"namespace": "d", "name": "p", "uid": "p"},
         "spec": {"containers": [], "volumes": [{"name": "v", "ephemeral": {}}]}}),
-    );
+    )
+    .expect("a pod");
     let mut object = claim("p-v", "csi", 1);
     put(&mut cache, Event::Claim, &object);
     assert!(verdicts(&cache, &ephemeral)[0].ends_with("(pod is not owner)"));

@@ -6,9 +6,9 @@
 //! node's agent, which compiles the policies of its pods.
 
 use bytes::Bytes;
-use k8s_openapi::api::core::v1::{Namespace, Pod};
+use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use pintle_client::InformerEvent;
+use pintle_client::{InformerEvent, PodView};
 use serde_json::{Value, json};
 
 use super::super::view::Watched;
@@ -93,7 +93,7 @@ fn namespace(namespace: &Namespace) -> Bytes {
 }
 
 /// `None` for a pod that has no address, has its node's, or has given it back.
-fn pod(pod: &Pod) -> Option<Bytes> {
+fn pod(pod: &PodView) -> Option<Bytes> {
     let (spec, status) = (pod.spec.as_ref()?, pod.status.as_ref()?);
     let mut addresses: Vec<&str> = status.pod_ips.iter().flatten().map(|ip| &*ip.ip).collect();
     if addresses.is_empty() {
@@ -139,6 +139,7 @@ fn pod(pod: &Pod) -> Option<Bytes> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use k8s_openapi::api::core::v1::Pod;
 
     #[expect(clippy::needless_pass_by_value, reason = "callers write it in place")]
     fn told(status: Value, spec: Value) -> Option<Pod> {
@@ -157,7 +158,7 @@ mod tests {
         if spec.is_object() {
             object["spec"]["hostNetwork"] = spec["hostNetwork"].clone();
         }
-        let object: Pod = serde_json::from_value(object).unwrap();
+        let object: PodView = serde_json::from_value(object).unwrap();
         pod(&object).map(|told| serde_json::from_slice(&told).unwrap())
     }
 

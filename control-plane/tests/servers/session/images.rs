@@ -1,7 +1,7 @@
 //! The image directory, as workers call it.
 
 use k8s_openapi::api::core::v1::Secret;
-use pintle_client::{Client, DeleteParams};
+use pintle_client::{Client, DeleteParams, PodView};
 use pintle_control_plane::images::{Name, Registries};
 use pintle_kube_types::cluster_config::Spec;
 use pintle_proto::node::announce_images_request::Image;
@@ -176,7 +176,7 @@ async fn pod(admin: &Client, name: &str, node: &str, image: &str, secret: &str) 
         "containers": [{"name": "c", "image": image}],
     }});
     admin.create::<Pod>(&json(pod)).await.unwrap();
-    let known = async || admin.informer::<Pod>().get(&format!("default/{name}"));
+    let known = async || admin.informer::<PodView>().get(&format!("default/{name}"));
     until("the pod is cached", known).await;
 }
 

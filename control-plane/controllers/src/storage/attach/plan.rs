@@ -9,8 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Node, PersistentVolume, Pod};
+use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Node, PersistentVolume};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
+use pintle_client::PodView;
 use pintle_kube_types::storage;
 
 use crate::runtime::objects;
@@ -29,7 +30,7 @@ pub(super) struct Site {
     pub(super) attachment: Option<Arc<VolumeAttachment>>,
     /// The PersistentVolume through which pods here need the volume; `None` if none does.
     pub(super) wanted: Option<Arc<PersistentVolume>>,
-    pub(super) pods: Vec<Arc<Pod>>,
+    pub(super) pods: Vec<Arc<PodView>>,
     /// For how long it has been attached and not wanted.
     pub(super) unwanted_for: Duration,
 }
@@ -186,7 +187,7 @@ impl Plan {
             || (!node.is_some_and(is_healthy) && self.is_over(UNMOUNT_TIMEOUT, site.unwanted_for))
     }
 
-    fn failed(&mut self, site: &Site, message: impl Fn(&Pod) -> String) {
+    fn failed(&mut self, site: &Site, message: impl Fn(&PodView) -> String) {
         for pod in &site.pods {
             let notice = Notice::warning(&**pod, "FailedAttachVolume", message(pod));
             self.notices.push(notice);

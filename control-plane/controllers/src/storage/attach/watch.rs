@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
-use pintle_client::{Client, Informer, Kind};
+use pintle_client::{Client, Informer, PodView, View};
 use pintle_kube_types::storage;
 
 use super::plan::{self, Sites, source};
@@ -26,7 +26,7 @@ const BY_NODE: &str = "attach-node";
 
 #[derive(Clone)]
 pub(super) struct Informers {
-    pods: Informer<Pod>,
+    pods: Informer<PodView>,
     claims: Informer<PersistentVolumeClaim>,
     volumes: Informer<PersistentVolume>,
     drivers: Informer<CSIDriver>,
@@ -51,7 +51,7 @@ fn is_of(attachment: &VolumeAttachment, volume: &PersistentVolume) -> bool {
 }
 
 /// The node on which a pod needs its volumes: none once its containers have ended for good.
-fn needed_on(pod: &Pod) -> Option<&str> {
+fn needed_on(pod: &PodView) -> Option<&str> {
     let runs = || {
         let status = pod.status.iter();
         let lists = status.flat_map(|status| {
@@ -71,7 +71,7 @@ fn needed_on(pod: &Pod) -> Option<&str> {
 }
 
 /// Queues the volumes that `concerned` finds for each change of a kind.
-fn follow<K: Kind>(
+fn follow<K: View>(
     (host, all, queue): (&mut Host, &Informers, &WorkQueue),
     informer: &Informer<K>,
     concerned: fn(&Informers, Option<&K>, Option<&K>) -> Vec<String>,
@@ -153,7 +153,7 @@ impl Informers {
         unique_name(&*self.volumes.get(storage::volume_name(claim)?)?)
     }
 
-    fn of_pod(&self, pod: &Pod) -> Vec<String> {
+    fn of_pod(&self, pod: &PodView) -> Vec<String> {
         let keys = shared::claim_keys(pod).into_iter();
         keys.filter_map(|key| self.of_claim(&*self.claims.get(&key)?))
             .collect()

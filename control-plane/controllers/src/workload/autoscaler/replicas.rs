@@ -16,8 +16,9 @@ use k8s_openapi::api::autoscaling::v2::{
     HorizontalPodAutoscalerSpec, MetricIdentifier, MetricStatus, MetricTarget, MetricValueStatus,
     ObjectMetricStatus, PodsMetricStatus, ResourceMetricStatus,
 };
-use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
+use k8s_openapi::api::core::v1::ResourceRequirements;
 use k8s_openapi::apimachinery::pkg::api::resource;
+use pintle_client::PodView;
 use pintle_kube_codec::Codec as _;
 use pintle_kube_types::quantity::Format;
 use pintle_kube_types::{Quantity, resource_list};
@@ -59,7 +60,7 @@ impl Tolerance {
 /// The scaled object and its pods.
 pub(super) struct Workload<'a> {
     pub(super) namespace: &'a str,
-    pub(super) pods: &'a [Arc<Pod>],
+    pub(super) pods: &'a [Arc<PodView>],
     pub(super) replicas: i32,
     pub(super) status_replicas: i32,
     pub(super) tolerance: Tolerance,
@@ -321,7 +322,7 @@ impl Workload<'_> {
         if self.pods.is_empty() && !self.tolerance.covers(ratio) {
             return Err(Error::NoPodsToCount);
         }
-        let is_ready = |pod: &&Arc<Pod>| pods::phase(pod) == "Running" && pods::is_ready(pod);
+        let is_ready = |pod: &&Arc<PodView>| pods::phase(pod) == "Running" && pods::is_ready(pod);
         let ready = self.pods.iter().filter(is_ready).count();
         current.value = Some(quantity(total, false));
         Ok((self.unless_tolerated(ratio, ratio * ready as f64), current))
@@ -336,9 +337,9 @@ impl Workload<'_> {
     }
 
     /// Whether a CPU sample may include the pod's start-up.
-    fn is_starting(&self, pod: &Pod, sample: &Sample) -> bool {
+    fn is_starting(&self, pod: &PodView, sample: &Sample) -> bool {
         let started = pod.status.as_ref().and_then(|it| it.start_time.as_ref());
-        let (Some(started), Some(ready)) = (started, pods::condition(pod, "Ready")) else {
+        let (Some(started), Some(ready)) = (started, pod.condition("Ready")) else {
             return true;
         };
         let changed = ready.last_transition_time.as_ref();
@@ -399,7 +400,7 @@ impl Goal<'_> {
 }
 
 /// The request of one container, or of the pod: its own, or else the sum over its containers and sidecars.
-fn request(pod: &Pod, resource: &str, container: Option<&str>) -> Result<i64, Error> {
+fn request(pod: &PodView, resource: &str, container: Option<&str>) -> Result<i64, Error> {
     let name = || objects::name(&pod.metadata).to_owned();
     let spec = pod.spec.as_ref().ok_or(Error::NoMatch)?;
     let own = spec
@@ -407,8 +408,8 @@ fn request(pod: &Pod, resource: &str, container: Option<&str>) -> Result<i64, Er
         .iter()
         .flat_map(|it| it.requests.iter().flatten());
     if container.is_none() && own.count() > 0 {
-        let spec = spec.to_json_value().unwrap_or_default();
-        let total = resource_list::pod_requests(&spec);
+        let whole = serde_json::Value::from_json(&pod.json()).unwrap_or_default();
+        let total = resource_list::pod_requests(&whole["spec"]);
         let request = total.get(resource).map(Quantity::milli_value);
         return request.ok_or_else(|| Error::NoPodRequest {
             resource: resource.to_owned(),
@@ -417,7 +418,7 @@ fn request(pod: &Pod, resource: &str, container: Option<&str>) -> Result<i64, Er
     }
     let of = |it: &ResourceRequirements| milli(it.requests.as_ref()?.get(resource));
     let sidecars = spec.init_containers.iter().flatten();
-    let sidecars = sidecars.filter(|it| resource_list::is_sidecar(it));
+    let sidecars = sidecars.filter(|it| it.is_sidecar());
     let mut total = None;
     for it in spec.containers.iter().chain(sidecars) {
         if container.is_none_or(|name| name == it.name) {

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
+use pintle_client::PodView;
 use pintle_kube_types::LabelSelector;
 
 use crate::runtime::objects::{name, namespace};
@@ -41,7 +41,7 @@ impl Selectors {
     }
 
     /// Up to two autoscalers that select one of the pods, as Go prints their keys.
-    pub(super) fn selecting(&self, namespace: &str, pods: &[Arc<Pod>]) -> Vec<String> {
+    pub(super) fn selecting(&self, namespace: &str, pods: &[Arc<PodView>]) -> Vec<String> {
         let selects = |selector: &LabelSelector| {
             let mut labels = pods.iter().map(|pod| pod.metadata.labels.as_ref());
             labels.any(|labels| selector.matches_labels(labels))

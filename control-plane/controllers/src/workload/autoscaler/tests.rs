@@ -58,7 +58,7 @@ fn propose_for(
     for (index, (pod, value)) in pods.iter().enumerate() {
         let name = format!("p{index}");
         let pod = with(pod.clone(), "metadata", "name", json!(name));
-        typed.push(Arc::new(Pod::from_json_value(&pod).unwrap()));
+        typed.push(Arc::new(serde_json::from_value::<PodView>(pod).unwrap()));
         let since = time(15);
         samples.extend(value.map(|value| Sample { name, value, since }));
     }

@@ -3,8 +3,10 @@
 use k8s_openapi::api::core::v1::{
     Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod, Taint, Toleration,
 };
+use pintle_client::PodView;
 use pintle_kube_types::placement;
 
+use crate::runtime::pod_control::pinned_to;
 use crate::runtime::{objects, pods};
 
 const NODE_NAME: &str = "metadata.name";
@@ -25,7 +27,7 @@ pub(super) fn fit(pod: &Pod, node: &Node) -> Fit {
             .iter()
             .any(|taint| taint.effect == effect && !placement::tolerates(pod, taint))
     };
-    if pods::node_name(pod).is_some_and(|only| only != name)
+    if pinned_to(pod).is_some_and(|only| only != name)
         || !placement::allows(pod, name, node.metadata.labels.as_ref())
         || repels("NoExecute")
     {
@@ -104,7 +106,7 @@ pub(super) fn pinned(pod: &Pod, node: &str) -> Pod {
 }
 
 /// The node that a pod is bound or pinned to.
-pub(super) fn target(pod: &Pod) -> Option<&str> {
+pub(super) fn target(pod: &PodView) -> Option<&str> {
     pods::node_name(pod).or_else(|| {
         let required = placement::affinity(pod)?
             .required_during_scheduling_ignored_during_execution
@@ -154,8 +156,9 @@ mod tests {
         ] {
             assert_eq!(fit(&pod, &tainted(key, effect)), expected, "{key}");
         }
-        assert_eq!(target(&pod), None);
-        assert_eq!(target(&pinned(&pod, "a")), Some("a"));
+        let view = |pod: &Pod| PodView::of(pod).unwrap();
+        assert_eq!(target(&view(&pod)), None);
+        assert_eq!(target(&view(&pinned(&pod, "a"))), Some("a"));
     }
 
     #[test]

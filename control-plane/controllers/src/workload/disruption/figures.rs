@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use pintle_client::PodView;
 use pintle_kube_types::selector;
 
 use crate::runtime::{objects, pods};
@@ -31,7 +31,7 @@ pub(super) struct Figures {
 }
 
 /// Whether the budget is about the pod: no selector selects nothing, an empty one everything.
-pub(super) fn covers(budget: &PodDisruptionBudget, pod: &Pod) -> bool {
+pub(super) fn covers(budget: &PodDisruptionBudget, pod: &PodView) -> bool {
     budget
         .spec
         .as_ref()
@@ -75,9 +75,9 @@ pub(super) fn desired(budget: &PodDisruptionBudget, expected: i32) -> i32 {
 /// pods that stayed.
 pub(super) fn still_disrupted(
     budget: &PodDisruptionBudget,
-    covered: &[Arc<Pod>],
+    covered: &[Arc<PodView>],
     now: Timestamp,
-    mut late: impl FnMut(&Pod),
+    mut late: impl FnMut(&PodView),
 ) -> (Disrupted, Option<Duration>) {
     let mut kept = Disrupted::new();
     let mut again: Option<Duration> = None;
@@ -106,7 +106,7 @@ pub(super) fn still_disrupted(
 }
 
 /// How many pods are ready and not about to go.
-pub(super) fn healthy(covered: &[Arc<Pod>], disrupted: &Disrupted) -> i32 {
+pub(super) fn healthy(covered: &[Arc<PodView>], disrupted: &Disrupted) -> i32 {
     let count = covered
         .iter()
         .filter(|pod| {
@@ -236,7 +236,7 @@ mod tests {
         .expect("a budget")
     }
 
-    fn pod(name: &str, ready: &str) -> Arc<Pod> {
+    fn pod(name: &str, ready: &str) -> Arc<PodView> {
         let pod = serde_json::from_value(json!({
             "metadata": {"name": name, "labels": {"app": "web"}},
             "status": {"phase": "Running", "conditions": [{"type": "Ready", "status": ready}]},

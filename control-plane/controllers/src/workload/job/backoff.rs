@@ -1,9 +1,8 @@
 //! The delay before a failed pod is replaced: 10 seconds, doubling up to 10 minutes. Times are Unix seconds.
 
-use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod};
+use pintle_client::PodView;
+use pintle_client::pod::{ContainerStatusView, TerminatedView};
 use pintle_util::backoff;
-
-use crate::runtime::pods;
 
 const DELAYS: backoff::Backoff = backoff::Backoff::from_millis(10_000, 600_000);
 
@@ -39,7 +38,7 @@ impl Backoff {
 }
 
 /// The statuses of a pod's containers, then of its init containers.
-pub(super) fn containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
+pub(super) fn containers(pod: &PodView) -> impl Iterator<Item = &ContainerStatusView> {
     pod.status.iter().flat_map(|status| {
         status
             .container_statuses
@@ -49,17 +48,19 @@ pub(super) fn containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
     })
 }
 
-pub(super) fn terminated(container: &ContainerStatus) -> Option<&ContainerStateTerminated> {
-    container.state.as_ref()?.terminated.as_ref()
+pub(super) fn terminated(container: &ContainerStatusView) -> Option<&TerminatedView> {
+    container.state.as_ref()?.terminated.as_deref()
 }
 
 /// The best estimate of when a finished or terminating pod stopped.
-pub(super) fn finish_time(pod: &Pod) -> i64 {
+pub(super) fn finish_time(pod: &PodView) -> i64 {
     let meta = &pod.metadata;
     let exits: Option<Vec<_>> = containers(pod)
         .map(|container| terminated(container)?.finished_at.as_ref())
         .collect();
-    let unready = pods::condition(pod, "Ready").filter(|ready| ready.status == "False");
+    let unready = pod
+        .condition("Ready")
+        .filter(|ready| ready.status == "False");
     let stopped = exits
         .into_iter()
         .flatten()

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::{Namespace, Pod};
-use pintle_client::{Client, Informer, Patch, object_key};
+use k8s_openapi::api::core::v1::Namespace;
+use pintle_client::{Client, Informer, Patch, PodView, object_key};
 use pintle_kube_types::Status;
 use serde_json::json;
 
@@ -18,7 +18,7 @@ use crate::runtime::{objects, owner, pods};
 
 pub(super) const NAME: &str = "batch.kubernetes.io/job-tracking";
 
-pub(super) fn is_set(pod: &Pod) -> bool {
+pub(super) fn is_set(pod: &PodView) -> bool {
     pod.metadata
         .finalizers
         .iter()
@@ -28,7 +28,7 @@ pub(super) fn is_set(pod: &Pod) -> bool {
 
 /// Removes the finalizer and returns the pod's revision. Conflicts if the pod may have finished or been
 /// adopted since it was read.
-pub(super) async fn remove(client: &Client, pod: &Pod) -> Result<u64, Status> {
+pub(super) async fn remove(client: &Client, pod: &PodView) -> Result<u64, Status> {
     let meta = &pod.metadata;
     let mut patch =
         json!({"metadata": {"uid": meta.uid, "$deleteFromPrimitiveList/finalizers": [NAME]}});
@@ -37,7 +37,7 @@ pub(super) async fn remove(client: &Client, pod: &Pod) -> Result<u64, Status> {
     }
     let patch = Patch::Strategic(patch);
     match client
-        .patch::<Pod>(meta.namespace.as_deref(), objects::name(meta), &patch, None)
+        .patch::<PodView>(meta.namespace.as_deref(), objects::name(meta), &patch, None)
         .await
     {
         // A patch that completes a deletion may return the pod at its previous revision.
@@ -51,7 +51,7 @@ pub(super) async fn remove(client: &Client, pod: &Pod) -> Result<u64, Status> {
 pub(super) struct Orphans {
     client: Client,
     jobs: Informer<Job>,
-    pods: Informer<Pod>,
+    pods: Informer<PodView>,
     namespaces: Informer<Namespace>,
     queue: WorkQueue,
 }
@@ -93,7 +93,7 @@ impl Orphans {
         host.work(&this, &this.queue, 5, synced(&[&this.jobs]));
     }
 
-    fn enqueue(&self, pod: &Pod) {
+    fn enqueue(&self, pod: &PodView) {
         if is_set(pod) {
             self.queue.add(object_key(&pod.metadata));
         }

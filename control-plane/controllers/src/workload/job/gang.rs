@@ -8,10 +8,10 @@ use k8s_openapi::api::scheduling::v1alpha2::{
     GangSchedulingPolicy, PodGroup, PodGroupSchedulingPolicy, PodGroupSpec,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_client::{Client, Informer, InformerEvent, Patch, object_key};
+use pintle_client::{Client, Informer, InformerEvent, Patch, PodView, object_key};
 use pintle_kube_types::Status;
 use pintle_kube_types::scheduling::{
-    QUEUE_LABEL, gang_size, group_name, is_preempted, job_group_name, queue_name,
+    QUEUE_LABEL, gang_size, group_name, job_group_name, queue_name,
 };
 use serde_json::json;
 
@@ -28,8 +28,8 @@ fn queue(job: &Job) -> Option<&str> {
 
 /// Whether the scheduler took a member of a gang or queue away. Counted as failures, they would exhaust
 /// `backoffLimit` and delay their replacements by minutes.
-pub(super) fn is_preempted_member(pod: &Pod) -> bool {
-    (group_name(pod).is_some() || queue_name(&pod.metadata).is_some()) && is_preempted(pod)
+pub(super) fn is_preempted_member(pod: &PodView) -> bool {
+    (group_name(pod).is_some() || queue_name(&pod.metadata).is_some()) && pod.is_preempted()
 }
 
 /// Queues a Job whose PodGroup is deleted.
@@ -91,9 +91,9 @@ pub(super) async fn sync(
 }
 
 /// Puts the pods to be created in the Job's queue and gang. `existing` are the Job's pods.
-pub(super) fn join(job: &Job, existing: &[Arc<Pod>], new: &mut [Pod]) {
+pub(super) fn join(job: &Job, existing: &[Arc<PodView>], new: &mut [Pod]) {
     // A pod that was adopted, or created by an older release, holds a slot that the gang would wait for.
-    let is_outside = |pod: &Arc<Pod>| pods::is_active(pod) && group_name(pod).is_none();
+    let is_outside = |pod: &Arc<PodView>| pods::is_active(pod) && group_name(pod).is_none();
     let group = gang_size(job)
         .filter(|_| !new.is_empty() && !existing.iter().any(is_outside))
         .map(|_| PodSchedulingGroup {

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::{LimitRange, Pod, ResourceQuota};
+use k8s_openapi::api::core::v1::{LimitRange, ResourceQuota};
 use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
-use pintle_client::{Client, Informer, ListParams, to_object};
+use pintle_client::{Client, Informer, ListParams, PodView, to_object};
 use pintle_kube_types::lookup::at;
 use pintle_kube_types::resource_list::{self, ResourceList};
 use pintle_kube_types::scheduling::{finished_members, gang_size, group_name};
@@ -30,7 +30,7 @@ const SAMPLE_TTL: Duration = Duration::from_mins(5);
 
 /// A pod of the gang, as admitted.
 pub(super) struct Sample {
-    pod: Arc<Pod>,
+    pod: Arc<PodView>,
     expires: Instant,
     /// The Job's generation and the revisions of the LimitRanges.
     inputs: (Option<i64>, Vec<u64>),
@@ -67,7 +67,7 @@ impl GangQuota {
     pub(super) async fn check(
         &self,
         job: &Job,
-        own: &[Arc<Pod>],
+        own: &[Arc<PodView>],
         plan: &mut Plan,
         sample: &mut Option<Sample>,
     ) -> Result<Decision<'_>, Status> {
@@ -100,7 +100,8 @@ impl GangQuota {
         let Some(sample) = sample else {
             return Ok(Decision::Proceed(Some(guard)));
         };
-        let (pod, all) = (to_object(&*sample.pod)?, ListParams::default());
+        let pod = Object::from_slice(&sample.pod.json()).map_err(Status::internal_error)?;
+        let all = ListParams::default();
         let (quotas, _) = self
             .client
             .list::<ResourceQuota>(Some(namespace), &all)
@@ -124,13 +125,13 @@ impl GangQuota {
     }
 
     /// How many more pods the gang needs; `None` if it has one on a node, or this Job cannot complete it.
-    fn missing(&self, job: &Job, active: &[Arc<Pod>], plan: &Plan) -> Option<usize> {
+    fn missing(&self, job: &Job, active: &[Arc<PodView>], plan: &Plan) -> Option<usize> {
         let name = group_name(plan.create.first()?)?;
         let (size, members) = if let Some(size) = gang_size(job) {
             (size, active.to_vec())
         } else {
             let group = self.groups.get(&objects::sibling(&job.metadata, name))?;
-            let cache = self.client.informer::<Pod>();
+            let cache = self.client.informer::<PodView>();
             let mut members = cache.list_namespace(objects::namespace(&job.metadata));
             members.retain(|pod| group_name(pod) == Some(name) && pods::is_active(pod));
             (

@@ -3,6 +3,7 @@
 
 use k8s_openapi::api::batch::v1::JobSpec;
 use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, ObjectFieldSelector, Pod};
+use pintle_client::PodView;
 
 const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 const COUNTED: &str = "batch.kubernetes.io/job-index-failure-count";
@@ -11,13 +12,13 @@ const VARIABLE: &str = "JOB_COMPLETION_INDEX";
 /// The API truncates a longer `generateName`, which would cut off the index.
 const MAX_PREFIX: usize = 58;
 
-fn number(pod: &Pod, annotation: &str) -> Option<i32> {
+fn number(pod: &PodView, annotation: &str) -> Option<i32> {
     let text = pod.metadata.annotations.as_ref()?.get(annotation)?;
     text.parse::<i32>().ok().filter(|number| *number >= 0)
 }
 
 /// The pod's index, if the Job is indexed and has that index.
-pub(super) fn index(spec: &JobSpec, pod: &Pod) -> Option<i32> {
+pub(super) fn index(spec: &JobSpec, pod: &PodView) -> Option<i32> {
     number(pod, INDEX)
         .filter(|index| pintle_kube_types::job::is_indexed(spec) && Some(*index) < spec.completions)
 }
@@ -30,7 +31,7 @@ pub(super) struct Failures {
 }
 
 impl Failures {
-    pub(super) fn before(pod: &Pod) -> Self {
+    pub(super) fn before(pod: &PodView) -> Self {
         Self {
             counted: number(pod, COUNTED).unwrap_or(0),
             ignored: number(pod, IGNORED).unwrap_or(0),

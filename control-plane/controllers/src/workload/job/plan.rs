@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use pintle_client::PodView;
 use pintle_kube_types::job::{IndexSet, condition, is_indexed};
 
 use super::backoff::{Backoff, finish_time};
@@ -30,8 +31,8 @@ pub(super) struct Plan {
     /// Type, reason and message.
     pub(super) event: Option<(&'static str, String, String)>,
     /// Pods that lose the finalizer.
-    pub(super) release: Vec<Arc<Pod>>,
-    pub(super) delete: Vec<Arc<Pod>>,
+    pub(super) release: Vec<Arc<PodView>>,
+    pub(super) delete: Vec<Arc<PodView>>,
     pub(super) create: Vec<Pod>,
     pub(super) backoff: Backoff,
     /// When to sync again, in Unix seconds.
@@ -40,8 +41,8 @@ pub(super) struct Plan {
 
 struct Planner<'a> {
     spec: &'a JobSpec,
-    pods: &'a [Arc<Pod>],
-    active: Vec<Arc<Pod>>,
+    pods: &'a [Arc<PodView>],
+    active: Vec<Arc<PodView>>,
     now: Timestamp,
     plan: Plan,
 }
@@ -49,7 +50,7 @@ struct Planner<'a> {
 pub(super) fn plan(
     job: &Job,
     spec: &JobSpec,
-    pods: &[Arc<Pod>],
+    pods: &[Arc<PodView>],
     backoff: Backoff,
     now: Timestamp,
 ) -> Plan {
@@ -343,12 +344,9 @@ impl Planner<'_> {
     fn create(&mut self, tally: &Tally<'_>, owner: &Owner<'_>, missing: usize) {
         let spec = self.spec;
         let mut template = new_pod(owner, &spec.template);
-        if !finalizer::is_set(&template) {
-            template
-                .metadata
-                .finalizers
-                .get_or_insert_default()
-                .push(finalizer::NAME.to_owned());
+        let finalizers = template.metadata.finalizers.get_or_insert_default();
+        if !finalizers.iter().any(|it| it == finalizer::NAME) {
+            finalizers.push(finalizer::NAME.to_owned());
         }
         if !is_indexed(spec) {
             self.plan.create = vec![template; missing.min(BURST)];

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::batch::v1::{JobSpec, PodFailurePolicyRule};
-use k8s_openapi::api::core::v1::Pod;
-use pintle_client::object_key;
+use pintle_client::{PodView, object_key};
 use pintle_kube_types::job::IndexSet;
 
 use super::backoff::{containers, terminated};
@@ -22,7 +21,7 @@ pub(super) enum Action {
 }
 
 /// The action of the first rule that a failed pod matches.
-pub(super) fn on_failure(spec: &JobSpec, pod: &Pod) -> Action {
+pub(super) fn on_failure(spec: &JobSpec, pod: &PodView) -> Action {
     let rules = spec
         .pod_failure_policy
         .iter()
@@ -41,7 +40,7 @@ pub(super) fn on_failure(spec: &JobSpec, pod: &Pod) -> Action {
     }
 }
 
-fn cause(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
+fn cause(rule: &PodFailurePolicyRule, pod: &PodView) -> Option<String> {
     let key = object_key(&pod.metadata);
     if let Some(codes) = &rule.on_exit_codes {
         return containers(pod).find_map(|container| {
@@ -56,7 +55,7 @@ fn cause(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
         });
     }
     rule.on_pod_conditions.iter().flatten().find_map(|pattern| {
-        let found = pods::condition(pod, &pattern.type_)?;
+        let found = pod.condition(&pattern.type_)?;
         (pattern.status.as_ref() == Some(&found.status))
             .then(|| format!("Pod {key} has condition {}", found.type_))
     })
@@ -77,7 +76,7 @@ pub(super) fn success_rule(spec: &JobSpec, completed: &IndexSet) -> Option<usize
 }
 
 /// With `restartPolicy: OnFailure`, container restarts count towards `backoffLimit`.
-pub(super) fn restarts_exceed(spec: &JobSpec, pods: &[Arc<Pod>], limit: i32) -> bool {
+pub(super) fn restarts_exceed(spec: &JobSpec, pods: &[Arc<PodView>], limit: i32) -> bool {
     let policy = spec
         .template
         .spec

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::batch::v1::{JobSpec, JobStatus};
-use k8s_openapi::api::core::v1::Pod;
+use pintle_client::PodView;
 use pintle_kube_types::job::{IndexSet, is_indexed};
 
 use super::finalizer;
@@ -23,7 +23,7 @@ pub(super) enum Outcome {
 /// A pod that has the finalizer.
 #[derive(Clone)]
 pub(super) struct Tracked<'a> {
-    pub(super) pod: &'a Arc<Pod>,
+    pub(super) pod: &'a Arc<PodView>,
     pub(super) index: Option<i32>,
     pub(super) outcome: Outcome,
     /// False if `uncountedTerminatedPods` lists the pod already, or its index is out of range.
@@ -46,7 +46,7 @@ pub(super) fn awaits_termination(spec: &JobSpec) -> bool {
 }
 
 /// Turns the uncounted UIDs of pods that have lost their finalizer into counts.
-pub(super) fn settle(status: &mut JobStatus, pods: &[Arc<Pod>]) {
+pub(super) fn settle(status: &mut JobStatus, pods: &[Arc<PodView>]) {
     let held: HashSet<&str> = pods
         .iter()
         .filter(|pod| finalizer::is_set(pod))
@@ -68,7 +68,7 @@ pub(super) fn settle(status: &mut JobStatus, pods: &[Arc<Pod>]) {
 }
 
 impl<'a> Tally<'a> {
-    pub(super) fn new(spec: &JobSpec, status: &JobStatus, pods: &'a [Arc<Pod>]) -> Self {
+    pub(super) fn new(spec: &JobSpec, status: &JobStatus, pods: &'a [Arc<PodView>]) -> Self {
         let uncounted = status.uncounted_terminated_pods.clone().unwrap_or_default();
         let [succeeded, failed] = [uncounted.succeeded, uncounted.failed]
             .map(|uids| uids.into_iter().flatten().collect::<HashSet<String>>());

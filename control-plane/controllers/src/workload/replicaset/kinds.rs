@@ -9,8 +9,9 @@ use k8s_openapi::api::apps::v1::{
 use k8s_openapi::api::core::v1::{
     ReplicationController, ReplicationControllerCondition, ReplicationControllerStatus,
 };
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use pintle_client::Kind;
+use pintle_kube_types::access::Meta;
 use pintle_kube_types::selector;
 
 /// A kind that asks for a number of identical pods.
@@ -20,7 +21,7 @@ pub(crate) trait Replicated: Kind {
     /// Its service account and the source of its events.
     const ACCOUNT: &'static str;
 
-    fn selects(&self, pod: &ObjectMeta) -> bool;
+    fn selects(&self, pod: &dyn Meta) -> bool;
 
     fn as_replica_set(&self) -> Cow<'_, ReplicaSet>;
 
@@ -32,10 +33,9 @@ impl Replicated for ReplicaSet {
     const NAME: &'static str = "replicaset";
     const ACCOUNT: &'static str = "replicaset-controller";
 
-    fn selects(&self, pod: &ObjectMeta) -> bool {
+    fn selects(&self, pod: &dyn Meta) -> bool {
         self.spec.as_ref().is_some_and(|spec| {
-            !selector::is_empty(&spec.selector)
-                && selector::matches(&spec.selector, pod.labels.as_ref())
+            !selector::is_empty(&spec.selector) && selector::matches(&spec.selector, pod.labels())
         })
     }
 
@@ -80,9 +80,9 @@ impl Replicated for ReplicationController {
     const NAME: &'static str = "replicationcontroller";
     const ACCOUNT: &'static str = "replication-controller";
 
-    fn selects(&self, pod: &ObjectMeta) -> bool {
+    fn selects(&self, pod: &dyn Meta) -> bool {
         let wanted = self.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-        wanted.is_some_and(|wanted| selector::contains_all(wanted, pod.labels.as_ref()))
+        wanted.is_some_and(|wanted| selector::contains_all(wanted, pod.labels()))
     }
 
     fn as_replica_set(&self) -> Cow<'_, ReplicaSet> {

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
+use pintle_client::PodView;
 
 use crate::runtime::pods;
 
@@ -25,7 +25,7 @@ struct Rank {
 }
 
 impl Rank {
-    fn of(pod: &Pod, neighbours: &HashMap<&str, usize>) -> Self {
+    fn of(pod: &PodView, neighbours: &HashMap<&str, usize>) -> Self {
         let node = pods::node_name(pod);
         Self {
             assigned: node.is_some(),
@@ -74,7 +74,7 @@ impl Rank {
 }
 
 /// The most restarts of a regular container, then of a sidecar.
-fn restarts(pod: &Pod) -> (i32, i32) {
+fn restarts(pod: &PodView) -> (i32, i32) {
     let Some(status) = &pod.status else {
         return (0, 0);
     };
@@ -119,11 +119,11 @@ fn by_age(mine: Timestamp, theirs: Timestamp, now: Timestamp) -> Ordering {
 /// The `count` pods of `pods` to delete. `related` are the pods of all replica sets with the same
 /// controller: a node that has many of them gives one up first.
 pub(crate) fn victims(
-    pods: &[Arc<Pod>],
-    related: &[Arc<Pod>],
+    pods: &[Arc<PodView>],
+    related: &[Arc<PodView>],
     count: usize,
     now: Timestamp,
-) -> Vec<Arc<Pod>> {
+) -> Vec<Arc<PodView>> {
     if count >= pods.len() {
         return pods.to_vec();
     }
@@ -133,7 +133,7 @@ pub(crate) fn victims(
             *neighbours.entry(node).or_default() += 1;
         }
     }
-    let mut ranked: Vec<(Rank, &Arc<Pod>)> = pods
+    let mut ranked: Vec<(Rank, &Arc<PodView>)> = pods
         .iter()
         .map(|pod| (Rank::of(pod, &neighbours), pod))
         .collect();
@@ -147,7 +147,7 @@ pub(crate) fn victims(
 
 #[cfg(test)]
 mod tests {
-    use k8s_openapi::api::core::v1::{ContainerStatus, PodCondition, PodSpec, PodStatus};
+    use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodCondition, PodSpec, PodStatus};
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
     use proptest::prelude::*;
 
@@ -184,8 +184,12 @@ mod tests {
         }
     }
 
+    fn view(pod: &Pod) -> Arc<PodView> {
+        Arc::new(PodView::of(pod).unwrap())
+    }
+
     fn order(pods: Vec<Pod>) -> Vec<String> {
-        let mut pods: Vec<Arc<Pod>> = pods.into_iter().map(Arc::new).collect();
+        let mut pods: Vec<Arc<PodView>> = pods.into_iter().map(|it| view(&it)).collect();
         let related = pods.clone();
         let mut names = Vec::new();
         while !pods.is_empty() {
@@ -233,9 +237,9 @@ mod tests {
 
     #[test]
     fn crowded_nodes_give_first() {
-        let pods: Vec<Arc<Pod>> = [("a", "n1"), ("b", "n2"), ("c", "n2")]
+        let pods: Vec<Arc<PodView>> = [("a", "n1"), ("b", "n2"), ("c", "n2")]
             .into_iter()
-            .map(|(name, node)| Arc::new(pod(name, Some(node), "Running", Some(10), 0)))
+            .map(|(name, node)| view(&pod(name, Some(node), "Running", Some(10), 0)))
             .collect();
         let gone = victims(&pods, &pods, 1, at(1000));
         assert_eq!(gone[0].metadata.name.as_deref(), Some("b"));
@@ -256,12 +260,12 @@ mod tests {
             count in 0_usize..12,
             turn in 0_usize..12,
         ) {
-            let pods: Vec<Arc<Pod>> = seeds
+            let pods: Vec<Arc<PodView>> = seeds
                 .iter()
                 .enumerate()
                 .map(|(index, (node, created, ready, bound))| {
                     let node = format!("n{node}");
-                    Arc::new(pod(
+                    view(&pod(
                         &index.to_string(),
                         bound.then_some(node.as_str()),
                         if *bound { "Running" } else { "Pending" },
@@ -272,7 +276,7 @@ mod tests {
                 .collect();
             let mut turned = pods.clone();
             turned.rotate_left(turn % pods.len());
-            let names = |picked: Vec<Arc<Pod>>| {
+            let names = |picked: Vec<Arc<PodView>>| {
                 let mut names: Vec<_> = picked.iter().filter_map(|pod| pod.metadata.name.clone()).collect();
                 names.sort();
                 names

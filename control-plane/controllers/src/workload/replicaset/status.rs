@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus};
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use pintle_client::PodView;
 use pintle_kube_types::selector;
 
 use crate::runtime::pods;
@@ -28,7 +28,7 @@ fn or_none(count: usize) -> Option<i32> {
 /// The status for these active and terminating pods.
 pub(crate) fn calculate(
     rs: &ReplicaSet,
-    active: &[Arc<Pod>],
+    active: &[Arc<PodView>],
     terminating: usize,
     failure: Option<&Failure>,
     now: Timestamp,
@@ -40,7 +40,7 @@ pub(crate) fn calculate(
         .and_then(|template| template.metadata.as_ref())
         .and_then(|meta| meta.labels.clone())
         .unwrap_or_default();
-    let count = |test: &dyn Fn(&Pod) -> bool| active.iter().filter(|pod| test(pod)).count();
+    let count = |test: &dyn Fn(&PodView) -> bool| active.iter().filter(|pod| test(pod)).count();
     let mut conditions: Vec<ReplicaSetCondition> = rs
         .status
         .as_ref()
@@ -85,7 +85,7 @@ pub(crate) fn calculate(
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::apps::v1::ReplicaSetSpec;
-    use k8s_openapi::api::core::v1::{PodCondition, PodStatus};
+    use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
 
     use super::*;
 
@@ -93,8 +93,8 @@ mod tests {
         Timestamp::from_second(second).unwrap_or_default()
     }
 
-    fn ready(since: i64) -> Arc<Pod> {
-        Arc::new(Pod {
+    fn ready(since: i64) -> Arc<PodView> {
+        let pod = Pod {
             status: Some(PodStatus {
                 conditions: Some(vec![PodCondition {
                     type_: "Ready".into(),
@@ -105,7 +105,8 @@ mod tests {
                 ..PodStatus::default()
             }),
             ..Pod::default()
-        })
+        };
+        Arc::new(PodView::of(&pod).unwrap())
     }
 
     #[test]
@@ -117,7 +118,11 @@ mod tests {
             }),
             ..ReplicaSet::default()
         };
-        let pods = [ready(0), ready(80), Arc::new(Pod::default())];
+        let pods = [
+            ready(0),
+            ready(80),
+            Arc::new(PodView::of(&Pod::default()).unwrap()),
+        ];
         let status = calculate(&rs, &pods, 1, None, at(100));
         assert_eq!(status.replicas, 3);
         assert_eq!(status.ready_replicas, Some(2));

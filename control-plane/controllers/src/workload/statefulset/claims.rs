@@ -3,7 +3,7 @@
 
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec};
 use k8s_openapi::api::core::v1::{
-    PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod, PodSpec, Volume,
+    PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, PodSpec, Volume,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use pintle_client::{Informer, object_key};
@@ -142,16 +142,19 @@ fn new_owners(
 }
 
 impl Observed<'_> {
-    fn claim_key(&self, template: &PersistentVolumeClaim, pod: &Pod) -> String {
-        let name = claim_name(template, objects::name(&pod.metadata));
-        objects::sibling(self.owner.meta, &name)
+    fn claim_key(&self, template: &PersistentVolumeClaim, pod: &str) -> String {
+        objects::sibling(self.owner.meta, &claim_name(template, pod))
     }
 
-    fn new_claim(&self, template: &PersistentVolumeClaim, pod: &Pod) -> PersistentVolumeClaim {
+    fn new_claim(
+        &self,
+        template: &PersistentVolumeClaim,
+        pod: &OwnerReference,
+    ) -> PersistentVolumeClaim {
         let mut labels = template.metadata.labels.clone().unwrap_or_default();
         labels.extend(self.spec.selector.match_labels.clone().unwrap_or_default());
         let mut meta = ObjectMeta {
-            name: Some(claim_name(template, objects::name(&pod.metadata))),
+            name: Some(claim_name(template, &pod.name)),
             namespace: self.owner.meta.namespace.clone(),
             labels: Some(labels),
             annotations: template.metadata.annotations.clone(),
@@ -159,7 +162,7 @@ impl Observed<'_> {
             owner_references: template.metadata.owner_references.clone(),
             ..ObjectMeta::default()
         };
-        let owners = [&self.owner.reference, &owner::controller_reference(pod)];
+        let owners = [&self.owner.reference, pod];
         if let Some(owners) = new_owners(&meta, owners, Retention::of(self.spec), false) {
             meta.owner_references = Some(owners);
         }
@@ -177,11 +180,10 @@ impl StatefulSets {
     pub(super) async fn provide_claims(
         &self,
         set: &Observed<'_>,
-        pod: &Pod,
+        pod: &OwnerReference,
     ) -> Result<bool, ReconcileError> {
         let client = &self.control.client;
-        let pod_reference = owner::controller_reference(pod);
-        let (pod_name, set_name) = (&pod_reference.name, &set.owner.reference.name);
+        let (pod_name, set_name) = (&pod.name, &set.owner.reference.name);
         let record = |type_: &str, reason: &str, message: String| {
             let recorder = &self.control.recorder;
             recorder.record(set.owner.subject.clone(), type_, reason, message);
@@ -193,7 +195,7 @@ impl StatefulSets {
                 let message = reason::STATEFUL_SET_FAILED.with([&action, &set_name, why]);
                 record("Warning", "FailedCreate", message);
             };
-            let key = set.claim_key(template, pod);
+            let key = set.claim_key(template, pod_name);
             let Some(claim) = live::<PersistentVolumeClaim>(client, &key).await? else {
                 match client.create(&set.new_claim(template, pod)).await {
                     Ok(_) => record(
@@ -215,7 +217,7 @@ impl StatefulSets {
                 failed(&format_args!("pvc {name} is being deleted"));
                 return Ok(false);
             }
-            if is_stale(&claim.metadata, &set.owner.reference, &pod_reference) {
+            if is_stale(&claim.metadata, &set.owner.reference, pod) {
                 return Ok(false);
             }
         }
@@ -225,12 +227,14 @@ impl StatefulSets {
     /// Recreates the missing claims of pods that have not started.
     pub(super) async fn restore_claims(&self, set: &Observed<'_>) -> Result<(), ReconcileError> {
         for pod in set.pods.range(set.goal.ordinals.clone()).map(|it| it.1) {
-            let is_missing = |template| self.claims.get(&set.claim_key(template, pod)).is_none();
+            let name = objects::name(&pod.metadata);
+            let is_missing = |template| self.claims.get(&set.claim_key(template, name)).is_none();
             if pods::phase(pod) == "Pending"
                 && !pods::is_terminating(pod)
                 && templates(set.spec).iter().any(is_missing)
             {
-                self.provide_claims(set, pod).await?;
+                let pod = owner::controller_reference(&**pod);
+                self.provide_claims(set, &pod).await?;
             }
         }
         Ok(())
@@ -254,7 +258,7 @@ impl StatefulSets {
             let condemned = !set.goal.ordinals.contains(ordinal);
             let pod_reference = owner::controller_reference(&**pod);
             for template in templates {
-                let key = set.claim_key(template, pod);
+                let key = set.claim_key(template, &pod_reference.name);
                 let claim = if deleting.contains(ordinal) {
                     live(client, &key).await?.map(std::sync::Arc::new)
                 } else {

@@ -7,7 +7,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use pintle_client::{Cacheable, DynamicObject};
+use pintle_client::transport::Body;
+use pintle_client::{Cacheable, DynamicObject, PodView};
 use pintle_kube_types::scheduling::{QUEUE_LABEL, group_name};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -20,7 +21,7 @@ use crate::gang::{Batch, progress};
 use crate::test_objects::node;
 
 pub(super) fn decode<K: Cacheable>(object: &Value) -> Arc<K> {
-    Arc::new(K::decode(object.to_string().as_bytes()).unwrap())
+    Arc::new(K::decode(Body::from(object.to_string())).unwrap())
 }
 
 #[derive(Default)]
@@ -29,7 +30,7 @@ pub(super) struct Store {
     pub(super) groups: BTreeMap<String, Value>,
     pub(super) queues: BTreeMap<String, Value>,
     /// By group.
-    pub(super) succeeded: BTreeMap<String, Vec<Arc<Pod>>>,
+    pub(super) succeeded: BTreeMap<String, Vec<Arc<PodView>>>,
     /// `status.succeeded` by group and Job.
     jobs: BTreeMap<String, BTreeMap<String, usize>>,
     pub(super) writes: usize,
@@ -48,7 +49,7 @@ impl Api for Arc<Mutex<Store>> {
         self.lock().unwrap().updates.pop_front()
     }
 
-    fn succeeded(&self, group: &str) -> Vec<Arc<Pod>> {
+    fn succeeded(&self, group: &str) -> Vec<Arc<PodView>> {
         let store = self.lock().unwrap();
         store.succeeded.get(group).cloned().unwrap_or_default()
     }
@@ -111,7 +112,7 @@ pub(super) struct Sim {
     seed: u64,
     pub(super) store: Arc<Mutex<Store>>,
     nodes: Vec<Arc<Node>>,
-    pub(super) pods: BTreeMap<String, (Job, Arc<Pod>)>,
+    pub(super) pods: BTreeMap<String, (Job, Arc<PodView>)>,
     created: usize,
     /// The leader dies after so many further bindings.
     pub(super) binds_left: Option<usize>,
@@ -222,7 +223,7 @@ impl Sim {
                 let source = json!({"claimName": claim});
                 pod["spec"]["volumes"] = json!([{"name": "v", "persistentVolumeClaim": source}]);
             }
-            let pod = decode::<Pod>(&pod);
+            let pod = decode::<PodView>(&pod);
             self.pods.insert(name, (job.clone(), pod.clone()));
             self.apply(Input::Pod(pod));
         }
@@ -230,7 +231,9 @@ impl Sim {
 
     pub(super) fn change(&mut self, name: &str, change: impl FnOnce(&mut Pod)) {
         let (_, pod) = self.pods.get_mut(name).unwrap();
-        change(Arc::make_mut(pod));
+        let mut whole = pod.whole().unwrap();
+        change(&mut whole);
+        *pod = Arc::new(PodView::of(&whole).unwrap());
         let input = Input::Pod(pod.clone());
         self.apply(input);
     }
@@ -351,7 +354,7 @@ impl Sim {
     }
 
     /// The pods on nodes, including terminating ones.
-    pub(super) fn bound(&self) -> impl Iterator<Item = (&Job, &Pod, &str)> {
+    pub(super) fn bound(&self) -> impl Iterator<Item = (&Job, &PodView, &str)> {
         let pods = self.pods.values();
         pods.filter_map(|(job, pod)| Some((job, &**pod, pod.spec.as_ref()?.node_name.as_deref()?)))
     }

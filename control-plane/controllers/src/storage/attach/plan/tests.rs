@@ -263,7 +263,7 @@ fn a_pod_learns_why_its_volume_is_not_attached() {
             node: Some(node(Status::default(), true).into()),
             attachment,
             wanted: Some(volume("ReadWriteOnce")),
-            pods: vec![Arc::new(Pod::from_json_value(&pod).unwrap())],
+            pods: vec![Arc::new(serde_json::from_value(pod).unwrap())],
             unwanted_for: Duration::ZERO,
         }
     };

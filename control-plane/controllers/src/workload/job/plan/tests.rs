@@ -12,7 +12,7 @@ use crate::workload::job::finished;
 struct World {
     job: Job,
     spec: JobSpec,
-    pods: Vec<Arc<Pod>>,
+    pods: Vec<Arc<PodView>>,
     backoff: Backoff,
     now: Timestamp,
     created: i32,
@@ -29,7 +29,7 @@ impl World {
         }
     }
 
-    fn pod(&mut self, pod: &Pod) -> &mut Pod {
+    fn pod(&mut self, pod: &PodView) -> &mut PodView {
         Arc::make_mut(
             self.pods
                 .iter_mut()
@@ -47,7 +47,7 @@ impl World {
         (self.job.status, self.backoff) = (Some(plan.status), plan.backoff);
         let mut budget = 0..writes;
         for (pod, _) in plan.release.iter().zip(&mut budget) {
-            self.pod(pod).metadata.finalizers = None;
+            self.pod(pod).metadata.finalizers = pintle_client::Shared::default();
         }
         for (pod, _) in plan.delete.iter().zip(&mut budget) {
             self.delete(pod);
@@ -55,7 +55,7 @@ impl World {
         for (mut pod, _) in plan.create.into_iter().zip(budget) {
             self.created += 1;
             pod.metadata.uid = Some(self.created.to_string());
-            self.pods.push(Arc::new(pod));
+            self.pods.push(Arc::new(PodView::of(&pod).unwrap()));
         }
         self.pods
             .retain(|pod| finalizer::is_set(pod) || !pods::is_terminal(pod));
@@ -69,7 +69,7 @@ impl World {
         self.sync(usize::MAX)
     }
 
-    fn delete(&mut self, pod: &Pod) {
+    fn delete(&mut self, pod: &PodView) {
         self.pod(pod).metadata.deletion_timestamp = Some(Time(self.now));
     }
 
@@ -84,7 +84,7 @@ impl World {
 
     fn report(&mut self, position: usize, status: &Value) {
         Arc::make_mut(&mut self.pods[position]).status =
-            Some(Codec::from_json_value(status).unwrap());
+            serde_json::from_str(&status.to_string()).unwrap();
     }
 
     fn advance(&mut self, seconds: i64) {
@@ -259,7 +259,7 @@ fn a_preempted_pod_is_a_failure_only_outside_queues() {
         json!({"type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler"});
     let action = |labels: Value| {
         let pod = json!({"metadata": {"labels": labels}, "status": {"conditions": [condition]}});
-        let pod: Pod = pintle_kube_codec::Codec::from_json_value(&pod).unwrap();
+        let pod: PodView = serde_json::from_value(pod).unwrap();
         on_failure(&k8s_openapi::api::batch::v1::JobSpec::default(), &pod)
     };
     assert!(matches!(action(json!({})), Action::Count));
