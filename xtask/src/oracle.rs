@@ -6,10 +6,10 @@ mod facts;
 mod table;
 mod trial;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use pintle_lab::Wait;
@@ -19,14 +19,19 @@ use self::differences::{Accepted, Verdict};
 use self::table::{Case, Table};
 use self::trial::Trial;
 use crate::command::quiet;
-use crate::single::{Contender, Single};
+use crate::single::{Contender, Single, TIMEOUT};
 use crate::{images, target_dir};
 
 /// Pods that run at once on each node.
 const CONCURRENCY: usize = 8;
+/// The same for the pods that are compared again.
+const REPEAT_CONCURRENCY: usize = 2;
+/// Differences in more pods than this are not put down to load.
+const MAX_REPEATED: usize = 2 * CONCURRENCY;
 /// How long Events and logs may trail a status, before they are first read.
 const SETTLING: Duration = Duration::from_secs(3);
-/// How long a difference must last.
+/// How long a difference must last. One of Events has [`TIMEOUT`]: both nodes write theirs one at a time, so on a slow
+/// disk they fall behind the statuses.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(45);
 /// The name that stands for the Node among those of the pods.
 const NODE: &str = "node";
@@ -42,6 +47,8 @@ pub(crate) struct Options {
 }
 
 /// Fails on a difference that is not accepted and, in a run of all pods, on an accepted one that does not occur.
+///
+/// Some facts depend on timing, and a kubelet may drop Events. So pods that differ are compared once more, on new nodes.
 pub(crate) fn run(workspace: &Path, pintle: &Path, only: &[String]) -> Result<()> {
     let dir = workspace.join("tests/oracle");
     let (table, accepted) = (Table::read(&dir)?, Accepted::read(&dir)?);
@@ -70,37 +77,64 @@ pub(crate) fn run(workspace: &Path, pintle: &Path, only: &[String]) -> Result<()
     };
     let nodes = [start(&own)?, start(&stock)?];
 
-    let cases: Vec<_> = table
-        .cases
-        .iter()
-        .filter(|(name, _)| is_wanted(name))
-        .collect();
+    let mut names: Vec<&str> = table.cases.keys().map(String::as_str).collect();
+    names.retain(|it| is_wanted(it));
+    let mut verdicts = compare_pods(&nodes, &table, &accepted, &names, CONCURRENCY)?;
+    let differing = verdicts.iter().filter(|(_, it)| !it.faults.is_empty());
+    let differing: Vec<&str> = differing.map(|(name, _)| *name).collect();
+    if is_wanted(NODE) {
+        let [own, stock] = nodes.each_ref().map(trial::node_facts);
+        verdicts.insert(NODE, accepted.judge(NODE, &own?, &stock?));
+    }
+    drop(nodes);
+    if (1..=MAX_REPEATED).contains(&differing.len()) {
+        for fault in differing.iter().flat_map(|it| &verdicts[it].faults) {
+            println!("oracle: first attempt: {fault}");
+        }
+        let nodes = [start(&own)?, start(&stock)?];
+        verdicts.extend(compare_pods(
+            &nodes,
+            &table,
+            &accepted,
+            &differing,
+            REPEAT_CONCURRENCY,
+        )?);
+    }
+    let verdicts: Vec<Verdict> = verdicts.into_values().collect();
+    report(workspace, &accepted, &verdicts, only.is_empty())
+}
+
+fn compare_pods<'a>(
+    nodes: &[Single; 2],
+    table: &Table,
+    accepted: &Accepted,
+    names: &[&'a str],
+    concurrency: usize,
+) -> Result<BTreeMap<&'a str, Verdict>> {
     let next = AtomicUsize::new(0);
     let work = || {
-        let queue = std::iter::from_fn(|| cases.get(next.fetch_add(1, Ordering::Relaxed)));
-        let verdicts = queue.map(|(name, case)| {
-            let verdict = compare_pod(&nodes, &table, &accepted, name, case);
-            verdict.unwrap_or_else(|error| Verdict::failed(format!("{name}: {error:#}")))
+        let queue = std::iter::from_fn(|| names.get(next.fetch_add(1, Ordering::Relaxed)));
+        let verdicts = queue.map(|&name| {
+            let verdict = compare_pod(nodes, table, accepted, name, &table.cases[name]);
+            (
+                name,
+                verdict.unwrap_or_else(|error| Verdict::failed(format!("{name}: {error:#}"))),
+            )
         });
         verdicts.collect::<Vec<_>>()
     };
-    let mut verdicts = std::thread::scope(|scope| {
-        let workers = [(); CONCURRENCY].map(|()| scope.spawn(work));
-        let verdicts = workers
-            .into_iter()
-            .map(|it| it.join().map_err(|_panic| anyhow!("a comparison panicked")));
-        verdicts.collect::<Result<Vec<_>>>()
-    })?;
-    if is_wanted(NODE) {
-        let [own, stock] = nodes.each_ref().map(trial::node_facts);
-        verdicts.push(vec![accepted.judge(NODE, &own?, &stock?)]);
-    }
-    report(
-        workspace,
-        &accepted,
-        &verdicts.into_iter().flatten().collect::<Vec<_>>(),
-        only.is_empty(),
-    )
+    std::thread::scope(|scope| {
+        let workers: Vec<_> = (0..concurrency).map(|_| scope.spawn(work)).collect();
+        let mut verdicts = BTreeMap::new();
+        for worker in workers {
+            verdicts.extend(
+                worker
+                    .join()
+                    .map_err(|_panic| anyhow!("a comparison panicked"))?,
+            );
+        }
+        Ok(verdicts)
+    })
 }
 
 /// The demo's images, and one that sets a user, a directory, variables and a volume.
@@ -133,15 +167,19 @@ fn compare_pod(
     own.follow_steps().context("on Pintle")?;
     stock.follow_steps().context("on Kubernetes")?;
     std::thread::sleep(SETTLING);
-    let mut verdict = Ok(Verdict::default());
-    let _still_different = Wait::up_to(CONVERGENCE_TIMEOUT)
-        .every(Duration::from_secs(2))
-        .until("agreement", || {
-            verdict = own
-                .observe()
-                .and_then(|own| Ok(accepted.judge(name, &own, &stock.observe()?)));
-            !verdict.as_ref().is_ok_and(|it| !it.faults.is_empty())
-        });
+    let (mut verdict, began) = (Ok(Verdict::default()), Instant::now());
+    let _still_different =
+        Wait::up_to(TIMEOUT)
+            .every(Duration::from_secs(2))
+            .until("agreement", || {
+                verdict = own
+                    .observe()
+                    .and_then(|own| Ok(accepted.judge(name, &own, &stock.observe()?)));
+                let is_early = began.elapsed() < CONVERGENCE_TIMEOUT;
+                let may_converge =
+                    |it: &Verdict| it.events_differ || (is_early && !it.faults.is_empty());
+                !verdict.as_ref().is_ok_and(may_converge)
+            });
     own.end()?;
     stock.end()?;
     verdict

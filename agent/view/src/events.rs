@@ -1,8 +1,8 @@
 //! Events, with the agent as their source.
 //!
 //! Watches what the rooms announce; changes Event objects through the session. The control
-//! plane names, counts and rate-limits them. While there is no session the newest few hundred
-//! wait; Events are news, not state, so older ones are dropped.
+//! plane names, counts and rate-limits them. While there is no session a few hundred wait,
+//! and further ones are dropped.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -36,6 +36,8 @@ pub(super) struct Verdict {
     /// The entries that explain its differences.
     pub(super) used: BTreeSet<usize>,
     pub(super) faults: Vec<String>,
+    /// Whether one of the faults is about an Event.
+    pub(super) events_differ: bool,
 }
 
 impl Verdict {
@@ -75,11 +77,12 @@ impl Accepted {
                     patterns.is_empty() || patterns.iter().any(|it| matches(it, text))
                 })
             };
-            match self.0.iter().position(explains) {
-                Some(index) => verdict.used.extend([index]),
-                None => verdict
-                    .faults
-                    .push(format!("{pod}: {key}: Pintle {own:?}, stock {stock:?}")),
+            if let Some(index) = self.0.iter().position(explains) {
+                verdict.used.insert(index);
+            } else {
+                verdict.events_differ |= key.starts_with("events.");
+                let fault = format!("{pod}: {key}: Pintle {own:?}, stock {stock:?}");
+                verdict.faults.push(fault);
             }
         }
         verdict
@@ -114,5 +117,9 @@ mod tests {
             ["stale"]
         );
         assert_eq!(accepted.judge("other", &own, &stock).faults.len(), 2);
+
+        let mut later = own.clone();
+        later.add_lines("events", "c.Started: ok");
+        assert!(!verdict.events_differ && accepted.judge("p", &own, &later).events_differ);
     }
 }
