@@ -3,14 +3,14 @@
 //! Watches: Services, Pods, Nodes (for their zone and its share of the cluster's CPU) and its own
 //! EndpointSlices. Changes: EndpointSlices. Who reacts next: every node's Service data path and DNS.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
-use pintle_client::{Client, EventRecorder, Informer, InformerEvent, object_key};
+use pintle_client::{Client, EventRecorder, Informer, InformerEvent, PodView, object_key};
 use pintle_kube_types::reachability::is_unreachable;
 use pintle_kube_types::{Status, selector};
 use tokio::sync::Notify;
@@ -27,6 +27,9 @@ mod topology;
 
 const NAME: &str = "endpointslice-controller";
 const WORKERS: usize = 5;
+/// Our slices by the key of their Service. An index that a handler kept could lack a slice that the informer has, and a
+/// sync would then create it again.
+const BY_SERVICE: &str = "managed-service";
 pub(super) const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "endpointslice-controller.k8s.io";
 pub(super) const SERVICE_NAME: &str = "kubernetes.io/service-name";
@@ -36,11 +39,9 @@ const ZONE: &str = "topology.kubernetes.io/zone";
 pub(crate) struct EndpointSlices {
     client: Client,
     services: Informer<Service>,
-    pods: Informer<Pod>,
+    pods: Informer<PodView>,
     nodes: Informer<Node>,
     slices: Informer<EndpointSlice>,
-    /// Keys of our slices by the key of their Service.
-    index: Mutex<HashMap<String, BTreeSet<String>>>,
     /// The revision of our last write of each slice, to notice a cache that is behind.
     written: Mutex<HashMap<String, u64>>,
     expectations: Expectations,
@@ -61,7 +62,6 @@ impl EndpointSlices {
             pods: client.informer(),
             nodes: client.informer(),
             slices: client.informer(),
-            index: Mutex::default(),
             written: Mutex::default(),
             expectations: Expectations::default(),
             topology: Mutex::default(),
@@ -70,6 +70,8 @@ impl EndpointSlices {
             queue: queue.clone(),
             client,
         });
+        this.slices
+            .add_index(BY_SERVICE, |slice| Vec::from_iter(service_key(slice)));
         host.enqueue(&this.services, &queue, objects::latest_key);
         host.route(&this.pods, &this, |this, event| {
             let (old, new) = objects::sides(event);
@@ -109,7 +111,7 @@ impl EndpointSlices {
         }
     }
 
-    /// Puts back what somebody else changed or deleted, and keeps the index.
+    /// Puts back what somebody else changed or deleted.
     fn on_slice(&self, event: &InformerEvent<EndpointSlice>) {
         let (old, new) = objects::sides(event);
         let Some(slice) = new.or(old) else {
@@ -118,24 +120,6 @@ impl EndpointSlices {
         let key = object_key(&slice.metadata);
         let before = old.and_then(service_key);
         let after = new.and_then(service_key);
-        {
-            let mut index = self.index.lock();
-            if before != after
-                && let Some(service) = &before
-                && let Some(slices) = index.get_mut(service)
-            {
-                slices.remove(&key);
-                if slices.is_empty() {
-                    index.remove(service);
-                }
-            }
-            if let Some(service) = &after {
-                index
-                    .entry(service.clone())
-                    .or_default()
-                    .insert(key.clone());
-            }
-        }
         let mut written = self.written.lock();
         let own = written
             .get(&key)
@@ -178,19 +162,8 @@ impl EndpointSlices {
         }
         let members = membership::members(&self.pods, &service, wanted);
         self.queue.pace(key, members.len());
-        let slice_keys: Vec<String> = self
-            .index
-            .lock()
-            .get(key)
-            .into_iter()
-            .flatten()
-            .cloned()
-            .collect();
-        let slices: Vec<Arc<EndpointSlice>> = slice_keys
-            .iter()
-            .filter_map(|key| self.slices.get(key))
-            .filter(|slice| slice.metadata.deletion_timestamp.is_none())
-            .collect();
+        let mut slices = self.slices.by_index(BY_SERVICE, key);
+        slices.retain(|slice| slice.metadata.deletion_timestamp.is_none());
         {
             let written = self.written.lock();
             let behind = slices.iter().any(|slice| {
@@ -261,7 +234,12 @@ impl EndpointSlices {
     }
 
     /// The endpoints of one family, grouped by the ports they resolve to.
-    fn groups(&self, service: &Service, members: &[Arc<Pod>], family: &str) -> Vec<plan::Group> {
+    fn groups(
+        &self,
+        service: &Service,
+        members: &[Arc<PodView>],
+        family: &str,
+    ) -> Vec<plan::Group> {
         let mut groups: BTreeMap<Vec<i32>, plan::Group> = BTreeMap::new();
         let unreachable = membership::Unreachable::of(&self.nodes, members, family);
         for pod in members {
@@ -374,7 +352,7 @@ fn labels(service: &Service) -> selector::Labels {
     membership::labels(service, &[(SERVICE_NAME, name), (MANAGED_BY, MANAGER)])
 }
 
-fn ports(service: &Service, pod: &Pod) -> Vec<EndpointPort> {
+fn ports(service: &Service, pod: &PodView) -> Vec<EndpointPort> {
     service
         .spec
         .iter()
@@ -392,7 +370,7 @@ fn ports(service: &Service, pod: &Pod) -> Vec<EndpointPort> {
 
 fn endpoint(
     service: &Service,
-    pod: &Pod,
+    pod: &PodView,
     node: Option<&Node>,
     address: &str,
     serving: bool,
