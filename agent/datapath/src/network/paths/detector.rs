@@ -20,9 +20,11 @@ use ipnet::IpNet;
 use k8s_openapi::jiff::Timestamp;
 use pintle_kube_types::reachability::{MAX_REPORTED, Report};
 use pintle_progress::{Hint, Latency, Unreachable};
+use pintle_view::journal::Changes;
 use tokio::time::Instant;
 
 use super::echo::{Probe, Reply};
+use super::schedule::Schedule;
 
 /// The attempts that are spread over a timeout.
 pub(crate) const ATTEMPTS: u8 = 13;
@@ -43,6 +45,8 @@ const UNVERIFIED_GAP: Duration = Duration::from_secs(5);
 const MIN_HOLD: Duration = Duration::from_secs(1);
 const MAX_HOLD: Duration = Duration::from_secs(32);
 const STABLE: Duration = Duration::from_mins(2);
+/// How long a target stays down while this node cannot probe it.
+const MAX_VOID: Duration = Duration::from_secs(30);
 /// The nodes after this one, by name, that it watches. Those that are down do not count.
 const WATCHED: usize = 3;
 /// The least time between two probes, and the most in flight, of the background and of the urgent class.
@@ -54,7 +58,6 @@ const LIMITS: [(Duration, usize); 2] = [
 /// Another node.
 #[derive(Clone, Debug)]
 pub(crate) struct Peer {
-    pub(crate) name: String,
     /// Each probe with the addresses that it stands for. The first that has responded stands for the node.
     pub(crate) targets: Vec<(IpNet, Probe)>,
     /// Watched wherever its name sorts.
@@ -99,12 +102,13 @@ struct Target {
     last_latency: Duration,
     hold: Duration,
     restored: Option<Instant>,
+    /// Since when all probes have been void.
+    void_since: Option<Instant>,
     /// When the last probe ended.
     probed: Option<Instant>,
     /// When the next one is due, and whether it is urgent.
     due: Option<(Instant, bool)>,
     is_in_flight: bool,
-    is_watched: bool,
 }
 
 impl Target {
@@ -117,10 +121,10 @@ impl Target {
             last_latency: Duration::ZERO,
             hold: MIN_HOLD,
             restored: None,
+            void_since: None,
             probed: None,
             due: Some((now, false)),
             is_in_flight: false,
-            is_watched: false,
         }
     }
 
@@ -163,6 +167,14 @@ impl Target {
         }
     }
 
+    /// A verdict that cannot be checked expires. The target is then up, so that it can be found down again.
+    fn voided(&mut self, now: Instant) {
+        let since = *self.void_since.get_or_insert(now);
+        if matches!(self.state, State::Down { .. }) && now >= since + MAX_VOID {
+            self.state = State::Up;
+        }
+    }
+
     fn missed(&mut self, now: Instant, time: Timestamp) {
         let since = match self.state {
             State::Unverified => return,
@@ -181,79 +193,166 @@ impl Target {
     }
 }
 
+/// A node's position in the ring: the order of names, from the one after this node's.
+type Rank = (bool, String);
+
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Detector {
-    /// In the order of names, from the one after this node's.
-    ring: Vec<Peer>,
+    own: String,
+    ring: BTreeMap<Rank, Peer>,
+    /// The peers of each target. If they share an address, the first one owns it.
+    claims: BTreeSet<(IpNet, Rank)>,
     targets: BTreeMap<IpNet, Target>,
+    /// The peers with a target that has responded.
+    verified: BTreeSet<Rank>,
+    /// Those with [`Peer::is_watched`].
+    pinned: BTreeSet<Rank>,
+    watched: BTreeSet<IpNet>,
+    down: Unreachable,
+    schedule: Schedule,
     /// The earliest start and the probes in flight, by class.
     classes: [(Instant, usize); 2],
 }
 
 impl Detector {
-    pub(crate) fn new(now: Instant) -> Self {
+    /// For the node with this name.
+    pub(crate) fn new(own: String, now: Instant) -> Self {
         Self {
-            ring: Vec::new(),
+            own,
+            ring: BTreeMap::new(),
+            claims: BTreeSet::new(),
             targets: BTreeMap::new(),
+            verified: BTreeSet::new(),
+            pinned: BTreeSet::new(),
+            watched: BTreeSet::new(),
+            down: Unreachable::default(),
+            schedule: Schedule::default(),
             classes: [(now, 0); 2],
         }
     }
 
-    /// Replaces the other nodes. An unchanged target keeps its state.
-    pub(crate) fn set_peers(&mut self, own: &str, mut peers: Vec<Peer>, now: Instant) {
-        peers.sort_by(|a, b| {
-            (a.name.as_str() < own, &a.name).cmp(&(b.name.as_str() < own, &b.name))
+    /// Replaces other nodes. An unchanged target keeps its state.
+    pub(crate) fn set_peers(&mut self, peers: Changes<String, Peer>, now: Instant) {
+        let mut touched = BTreeSet::new();
+        for (name, peer) in peers.against(self.ring.keys().map(|it| &it.1)) {
+            let rank = (name < self.own, name);
+            for (cidr, _) in self
+                .ring
+                .remove(&rank)
+                .into_iter()
+                .flat_map(|it| it.targets)
+            {
+                self.claims.remove(&(cidr, rank.clone()));
+                touched.insert(cidr);
+            }
+            self.verified.remove(&rank);
+            self.pinned.remove(&rank);
+            let Some(peer) = peer else { continue };
+            for &(cidr, _) in &peer.targets {
+                self.claims.insert((cidr, rank.clone()));
+                touched.insert(cidr);
+            }
+            self.pinned.extend(peer.is_watched.then(|| rank.clone()));
+            self.ring.insert(rank, peer);
+        }
+        for &cidr in &touched {
+            self.assign(cidr, now);
+        }
+        for cidr in touched {
+            self.verify(cidr);
+        }
+        self.watch(now);
+    }
+
+    fn claimants(&self, cidr: IpNet) -> impl Iterator<Item = &Rank> {
+        let claims = self.claims.range((cidr, Rank::default())..);
+        claims.take_while(move |it| it.0 == cidr).map(|it| &it.1)
+    }
+
+    /// Gives a target to its owner, or removes it.
+    fn assign(&mut self, cidr: IpNet, now: Instant) {
+        let known = self.targets.remove(&cidr);
+        let owner = self.claimants(cidr).next().and_then(|rank| {
+            let (_, probe) = self
+                .ring
+                .get(rank)?
+                .targets
+                .iter()
+                .find(|it| it.0 == cidr)?;
+            Some((rank.1.clone(), *probe))
         });
-        let mut before = std::mem::take(&mut self.targets);
-        for peer in &peers {
-            for &(cidr, probe) in &peer.targets {
-                self.targets.entry(cidr).or_insert_with(|| {
-                    let known = before.remove(&cidr);
-                    let known = known.filter(|it| it.probe == probe && it.node == peer.name);
-                    known.unwrap_or_else(|| Target::new(peer.name.clone(), probe, now))
-                });
+        if let Some((node, probe)) = owner {
+            let known = known.filter(|it| it.probe == probe && it.node == node);
+            let target = known.unwrap_or_else(|| Target::new(node, probe, now));
+            self.targets.insert(cidr, target);
+        }
+        self.index(cidr);
+    }
+
+    /// Updates `schedule` and `down` after a change of a target.
+    fn index(&mut self, cidr: IpNet) {
+        let target = self.targets.get(&cidr);
+        self.schedule.set(cidr, target.and_then(|it| it.due));
+        match target.filter(|it| matches!(it.state, State::Down { .. })) {
+            Some(target) => self.down.0.insert(cidr, target.node.clone()),
+            None => self.down.0.remove(&cidr),
+        };
+    }
+
+    /// Updates `verified` for the peers of a target.
+    fn verify(&mut self, cidr: IpNet) {
+        let peers: Vec<Rank> = self.claimants(cidr).cloned().collect();
+        for rank in peers {
+            if self.representative(&rank).is_some() {
+                self.verified.insert(rank);
+            } else {
+                self.verified.remove(&rank);
             }
         }
-        self.ring = peers;
-        self.watch(now);
+    }
+
+    /// The first of a peer's targets that has responded.
+    fn representative(&self, rank: &Rank) -> Option<(IpNet, State)> {
+        self.ring.get(rank)?.targets.iter().find_map(|(cidr, _)| {
+            let state = self.targets.get(cidr)?.state;
+            (state != State::Unverified).then_some((*cidr, state))
+        })
     }
 
     /// The target that stands for each watched node.
     fn watched(&self) -> Vec<(&str, IpNet)> {
-        let (mut watched, mut up) = (Vec::new(), 0);
-        for peer in &self.ring {
-            let is_next = up < WATCHED && watched.len() < MAX_REPORTED / 2;
-            if !is_next && !peer.is_watched {
-                continue;
+        let (mut watched, mut up, mut last) = (Vec::new(), 0, None);
+        for rank in &self.verified {
+            if up == WATCHED || watched.len() == MAX_REPORTED / 2 {
+                break;
             }
-            let mut targets = peer.targets.iter();
-            let verified = targets.find_map(|(cidr, _)| {
-                let state = self.targets.get(cidr)?.state;
-                (state != State::Unverified).then_some((*cidr, state))
-            });
-            if let Some((cidr, state)) = verified {
+            last = Some(rank);
+            if let Some((cidr, state)) = self.representative(rank) {
                 up += usize::from(state == State::Up);
-                watched.push((peer.name.as_str(), cidr));
+                watched.push((rank.1.as_str(), cidr));
             }
         }
+        let pinned = self.pinned.iter().filter(|it| Some(*it) > last);
+        watched.extend(pinned.filter_map(|it| Some((it.1.as_str(), self.representative(it)?.0))));
         watched.truncate(MAX_REPORTED);
         watched
     }
 
     fn watch(&mut self, now: Instant) {
-        let watched: BTreeSet<IpNet> = self.watched().into_iter().map(|it| it.1).collect();
-        for (cidr, target) in &mut self.targets {
-            target.is_watched = watched.contains(cidr);
-            if target.is_watched && !target.is_in_flight {
+        self.watched = self.watched().into_iter().map(|it| it.1).collect();
+        for cidr in &self.watched {
+            if let Some(target) = self.targets.get_mut(cidr).filter(|it| !it.is_in_flight) {
                 target.schedule(GAP, true, now);
+                self.schedule.set(*cidr, target.due);
             }
         }
     }
 
     pub(crate) fn hint(&mut self, address: IpAddr, hint: Hint, now: Instant) {
         let before = self.targets.range_mut(..=IpNet::from(address)).next_back();
-        let Some((_, target)) = before.filter(|it| it.0.contains(&address) && !it.1.is_in_flight)
+        let Some((cidr, target)) =
+            before.filter(|it| it.0.contains(&address) && !it.1.is_in_flight)
         else {
             return;
         };
@@ -266,22 +365,21 @@ impl Detector {
             (State::Unverified, _) => target.schedule(UNVERIFIED_GAP, false, now),
             (State::Up | State::Down { .. }, _) => {}
         }
+        self.schedule.set(*cidr, target.due);
     }
 
     /// When to [`start`](Self::start) which probe.
     pub(crate) fn next(&self) -> Option<(Instant, IpNet)> {
-        let starts = self.targets.iter().filter_map(|(cidr, target)| {
-            let (due, is_urgent) = target.due?;
-            let class = usize::from(is_urgent);
+        self.schedule.first([0, 1].map(|class| {
             let (earliest, in_flight) = self.classes[class];
-            (in_flight < LIMITS[class].1).then_some((due.max(earliest), due, *cidr))
-        });
-        starts.min().map(|(start, _, cidr)| (start, cidr))
+            (in_flight < LIMITS[class].1).then_some(earliest)
+        }))
     }
 
     pub(crate) fn start(&mut self, cidr: IpNet, now: Instant) -> Option<Attempt> {
         let target = self.targets.get_mut(&cidr)?;
         let (_, is_urgent) = target.due.take()?;
+        self.schedule.set(cidr, None);
         target.is_in_flight = true;
         let class = usize::from(is_urgent);
         self.classes[class] = (now + LIMITS[class].0, self.classes[class].1 + 1);
@@ -307,10 +405,11 @@ impl Detector {
         };
         (target.is_in_flight, target.probed) = (false, Some(now));
         let before = std::mem::discriminant(&target.state);
+        target.void_since.take_if(|_| outcome != Outcome::Void);
         match outcome {
             Outcome::Replied(reply) => target.replied(reply, attempt.interval, now),
             Outcome::Silent => target.missed(now, time),
-            Outcome::Void => {}
+            Outcome::Void => target.voided(now),
         }
         if let State::Down {
             responding_since, ..
@@ -318,20 +417,20 @@ impl Detector {
         {
             target.schedule(SLOW_INTERVAL, responding_since.is_some(), now);
         }
-        if target.is_watched {
+        if self.watched.contains(&attempt.target) {
             target.schedule(GAP, true, now);
         }
         let has_changed = before != std::mem::discriminant(&target.state);
+        self.index(attempt.target);
         if has_changed {
+            self.verify(attempt.target);
             self.watch(now);
         }
         has_changed
     }
 
     pub(crate) fn unreachable(&self) -> Unreachable {
-        let targets = self.targets.iter();
-        let down = targets.filter(|(_, it)| matches!(it.state, State::Down { .. }));
-        Unreachable(down.map(|(cidr, it)| (*cidr, it.node.clone())).collect())
+        self.down.clone()
     }
 
     /// The watched nodes that are down.

@@ -1,5 +1,8 @@
 //! The detector under loss, delay and flapping, in virtual time.
 
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
 use super::*;
 
 /// A detector on a simulated network.
@@ -24,14 +27,14 @@ impl Simulation {
                 source: None,
                 destination: pod(node),
             };
-            Peer {
-                name: format!("n{node:04}"),
+            let peer = Peer {
                 targets: vec![(IpNet::new(pod(node), 24).unwrap().trunc(), probe)],
                 is_watched: false,
-            }
+            };
+            (format!("n{node:04}"), peer)
         };
-        let mut detector = Detector::new(Instant::now());
-        detector.set_peers("n0000", (1..nodes).map(peer).collect(), Instant::now());
+        let mut detector = Detector::new("n0000".to_owned(), Instant::now());
+        detector.set_peers(Changes::complete((1..nodes).map(peer)), Instant::now());
         let mut this = Self {
             detector,
             in_flight: Vec::new(),
@@ -141,6 +144,26 @@ async fn each_relapse_doubles_the_hold_until_the_peer_is_stable() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_verdict_expires_while_this_node_cannot_probe() {
+    let mut cluster = Simulation::of(2, |_| Some(0)).await;
+    cluster.run(4_000, None, |_| None).await;
+    let (detector, began) = (&mut cluster.detector, Instant::now());
+    let mut attempt = cluster.in_flight.pop().unwrap().1;
+    let mut now = began;
+    while !detector.finish(attempt, Outcome::Void, (now, Timestamp::UNIX_EPOCH)) {
+        assert!(detector.unreachable().contains(pod(1)) && now < began + MAX_VOID);
+        let cidr;
+        (now, cidr) = detector.next().unwrap();
+        attempt = detector.start(cidr, now).unwrap();
+    }
+    assert_eq!(now - began, MAX_VOID);
+    assert_eq!(detector.unreachable(), Unreachable::default());
+
+    cluster.run(35_000, None, |_| None).await;
+    assert!(cluster.detector.unreachable().contains(pod(1)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_fault_of_this_node_changes_no_verdict() {
     let mut detector = Simulation::of(2, |_| Some(0)).await.detector;
     for _ in 0..10 {
@@ -149,4 +172,93 @@ async fn a_fault_of_this_node_changes_no_verdict() {
         detector.finish(attempt, Outcome::Void, (now, Timestamp::UNIX_EPOCH));
     }
     assert_eq!(detector.unreachable(), Unreachable::default());
+}
+
+/// Computes from all peers and targets what the detector keeps in indexes.
+fn check_indexes(detector: &Detector, peers: &BTreeMap<String, Peer>, seed: u64) {
+    let mut ring = Vec::from_iter(peers);
+    ring.sort_by_key(|(name, _)| **name < detector.own);
+    let (mut owners, mut watched, mut up) = (BTreeMap::new(), Vec::new(), 0);
+    for (name, peer) in ring {
+        for (cidr, _) in &peer.targets {
+            owners.entry(cidr).or_insert(name);
+        }
+        let mut states = peer
+            .targets
+            .iter()
+            .map(|it| (it.0, detector.targets[&it.0].state));
+        if let Some((cidr, state)) = states.find(|it| it.1 != State::Unverified)
+            && (up < WATCHED || peer.is_watched)
+        {
+            up += usize::from(state == State::Up);
+            watched.push((name.as_str(), cidr));
+        }
+    }
+    let targets = || detector.targets.iter();
+    assert!(
+        targets().map(|(cidr, it)| (cidr, &it.node)).eq(owners),
+        "seed {seed}"
+    );
+    assert_eq!(detector.watched(), watched, "seed {seed}");
+    let down = targets().filter(|(_, it)| matches!(it.state, State::Down { .. }));
+    assert!(
+        down.map(|(cidr, it)| (cidr, &it.node)).eq(&detector.down.0),
+        "seed {seed}"
+    );
+    let starts = targets().filter_map(|(cidr, it)| {
+        let (due, is_urgent) = it.due?;
+        Some((
+            due.max(detector.classes[usize::from(is_urgent)].0),
+            due,
+            *cidr,
+        ))
+    });
+    assert_eq!(
+        detector.next(),
+        starts.min().map(|it| (it.0, it.2)),
+        "seed {seed}"
+    );
+}
+
+#[test]
+fn the_indexes_equal_a_scan_while_peers_join_leave_fail_and_share_addresses() {
+    for seed in 0..20 {
+        let (mut random, mut now) = (StdRng::seed_from_u64(seed), Instant::now());
+        let (mut detector, mut peers) = (Detector::new("n5-own".to_owned(), now), BTreeMap::new());
+        for _ in 0..400 {
+            now += Duration::from_millis(100);
+            if random.random_ratio(1, 4) {
+                let name = format!("n{}", random.random_range(0..10));
+                let targets = [0, 20].map(|first| {
+                    let destination = pod(first + random.random_range(0..12));
+                    (
+                        IpNet::from(destination),
+                        Probe {
+                            source: None,
+                            destination,
+                        },
+                    )
+                });
+                let peer = Peer {
+                    targets: targets.into(),
+                    is_watched: random.random_ratio(1, 5),
+                };
+                let peer = random.random_ratio(3, 4).then_some(peer);
+                peers.remove(&name);
+                peers.extend(peer.clone().map(|it| (name.clone(), it)));
+                detector.set_peers(Changes::partial([(name, peer)]), now);
+            } else if let Some((_, cidr)) = detector.next() {
+                let attempt = detector.start(cidr, now).unwrap();
+                detector.hint(pod(random.random_range(0..32)), Hint::Unanswered, now);
+                check_indexes(&detector, &peers, seed);
+                let outcome = if random.random_ratio(1, 4) {
+                    Outcome::Silent
+                } else {
+                    Outcome::Replied(Reply { lost: 0, waited: 0 })
+                };
+                detector.finish(attempt, outcome, (now, Timestamp::UNIX_EPOCH));
+            }
+            check_indexes(&detector, &peers, seed);
+        }
+    }
 }
