@@ -186,6 +186,47 @@ pub(crate) async fn mount(
     Helper::find("mount", "util-linux")?.run(&args).await
 }
 
+/// The staging path of a file system. Without its mount, a pod would write to the node's own disk.
+pub(crate) fn staged(volume: &Volume) -> Result<PathBuf, PluginError> {
+    let staging = volume.staging_path.clone().unwrap_or_default();
+    if bind::is_mounted(&staging)? {
+        return Ok(staging);
+    }
+    let message = format!("{} is no longer mounted", staging.display());
+    Err(PluginError::Failed(message))
+}
+
+/// Bind-mounts a directory or a device for a pod.
+pub(crate) async fn publish(
+    source: PathBuf,
+    publication: &Publication,
+    options: Vec<String>,
+) -> Result<Published, PluginError> {
+    let (target, read_only) = (publication.target.clone(), publication.read_only);
+    blocking(move || bind::publish(&source, target.path(), read_only, &options)).await?;
+    Ok(Published {
+        apply_fs_group: true,
+        republish_after: None,
+    })
+}
+
+pub(crate) async fn unpublish(publication: &Publication) -> Result<(), PluginError> {
+    let target = publication.target.clone();
+    blocking(move || bind::unmount(target.path())).await
+}
+
+/// `None` for a block volume.
+pub(crate) async fn stats(
+    volume: &Volume,
+    publication: &Publication,
+) -> Result<Option<Stats>, PluginError> {
+    if volume.source.is_block() {
+        return Ok(None);
+    }
+    let target = publication.target.clone();
+    blocking(move || bind::file_system_stats(target.path()).map(Some)).await
+}
+
 #[async_trait]
 impl VolumePlugin for Disk {
     fn name(&self) -> &'static str {
@@ -253,24 +294,13 @@ impl VolumePlugin for Disk {
                 self.1.pod_warning(pod, "MountOptionsIgnored", message);
             }
         } else if !volume.source.is_block() {
-            source = volume.staging_path.clone().unwrap_or_default();
-            // The pod would write to the node's own disk.
-            if !bind::is_mounted(&source)? {
-                let message = format!("{} is no longer mounted", source.display());
-                return Err(PluginError::Failed(message));
-            }
+            source = staged(volume)?;
         }
-        let (target, read_only) = (publication.target.clone(), publication.read_only);
-        blocking(move || bind::publish(&source, target.path(), read_only, &options)).await?;
-        Ok(Published {
-            apply_fs_group: true,
-            republish_after: None,
-        })
+        publish(source, publication, options).await
     }
 
     async fn unpublish(&self, _: &Volume, publication: &Publication) -> Result<(), PluginError> {
-        let target = publication.target.clone();
-        blocking(move || bind::unmount(target.path())).await
+        unpublish(publication).await
     }
 
     async fn stats(
@@ -278,11 +308,7 @@ impl VolumePlugin for Disk {
         volume: &Volume,
         publication: &Publication,
     ) -> Result<Option<Stats>, PluginError> {
-        if volume.source.is_block() {
-            return Ok(None);
-        }
-        let target = publication.target.clone();
-        blocking(move || bind::file_system_stats(target.path()).map(Some)).await
+        stats(volume, publication).await
     }
 }
 

@@ -6,10 +6,12 @@
 //!
 //! - `lun`: a volume's definition, checked (pure).
 //! - `admin`: login and logout.
+//! - `owned`: which sessions and devices are the plugin's.
 //! - `sessions`: sessions and their devices in sysfs.
 
 mod admin;
 mod lun;
+mod owned;
 mod sessions;
 
 use std::ffi::OsStr;
@@ -26,6 +28,7 @@ use rustix::fs::StatVfsMountFlags;
 
 use self::admin::{Admin, Chap};
 use self::lun::Lun;
+use self::owned::Owned;
 use self::sessions::Session;
 use crate::bind::{self, failed, uncertain};
 use crate::helper::Helper;
@@ -61,6 +64,10 @@ pub struct Iscsi {
 }
 
 impl Iscsi {
+    fn directory(&self) -> PathBuf {
+        self.kubelet_dir.path().join("plugins").join(self.name())
+    }
+
     fn chap(&self, lun: &Lun, source: &Source, first: &Publication) -> Result<Chap, PluginError> {
         if !lun.chap_discovery && !lun.chap_session {
             return Ok(Chap::default());
@@ -79,11 +86,16 @@ impl Iscsi {
 }
 
 /// The sessions through which the volume reaches its LUN. One of its portals is enough.
-async fn connect(lun: &Lun, admin: &Admin, chap: &Chap) -> Result<Vec<Session>, PluginError> {
+async fn connect(
+    lun: &Lun,
+    admin: &Admin,
+    chap: &Chap,
+    owned: &Owned,
+) -> Result<Vec<Session>, PluginError> {
     let _target = lock(lun.target_key()).await?;
     let (mut paths, mut errors) = (Vec::new(), Vec::new());
     for portal in lun.addresses(&mut errors).await {
-        match connect_to(portal, lun, admin, chap).await {
+        match Box::pin(connect_to(portal, lun, admin, chap, owned)).await {
             Ok(session) => paths.push(session),
             Err(error) => errors.push(format!("{portal}: {error}")),
         }
@@ -109,7 +121,12 @@ async fn connect_to(
     lun: &Lun,
     admin: &Admin,
     chap: &Chap,
+    owned: &Owned,
 ) -> Result<Session, PluginError> {
+    let own = |key: String| {
+        let owned = owned.clone();
+        blocking(move || owned.add(&key, portal))
+    };
     let sessions = sessions::of(lun).await?;
     let is_first = sessions.is_empty();
     let at_portal = |it: &Session| it.portal == Some(portal);
@@ -124,11 +141,16 @@ async fn connect_to(
         if is_first {
             admin.create_interface(lun).await?;
         }
-        admin.log_in(portal, lun, chap).await?;
+        let tag = Box::pin(admin.discover(portal, lun, chap)).await?;
+        own(lun.target_key()).await?;
+        admin.log_in((portal, tag), lun, chap).await?;
         let created = sessions::of(lun).await?.into_iter().find(at_portal);
         created.ok_or_else(|| PluginError::Failed("no session after the login".to_owned()))?
     };
     let number = lun.number;
+    if session.device(number).is_none() {
+        own(lun.key()).await?;
+    }
     blocking(move || session.scan(number).map(|()| session)).await
 }
 
@@ -197,10 +219,12 @@ fn remove_staging(staging: &Path) -> Result<(), PluginError> {
     Ok(())
 }
 
-/// Removes the LUN's devices, and the sessions that have no other.
-async fn disconnect(lun: &Lun) -> Result<(), PluginError> {
-    let (sessions, number) = (sessions::of(lun).await?, lun.number);
-    for disk in sessions.iter().filter_map(|it| it.disk(number)) {
+/// Removes the LUN's devices, and the sessions that have no other. Those of the host stay.
+async fn disconnect(lun: &Lun, owned: &Owned) -> Result<(), PluginError> {
+    let ((own, of_host), number) = (owned.partition(lun, sessions::of(lun).await?)?, lun.number);
+    let has_host_path = of_host.iter().any(|it| it.disk(number).is_some());
+    let disks = own.iter().chain(&of_host).filter_map(|it| it.disk(number));
+    for disk in disks.collect::<Vec<_>>() {
         let multipath = sessions::multipath(&disk);
         // Mounts are detached lazily. No other node may get the volume while one still writes to it.
         let device = multipath.clone().unwrap_or(disk);
@@ -208,25 +232,35 @@ async fn disconnect(lun: &Lun) -> Result<(), PluginError> {
             let message = format!("{} is still in use on the node", device.display());
             return Err(PluginError::Uncertain(message));
         }
-        if let Some(map) = multipath {
+        if let Some(map) = multipath.filter(|_| !has_host_path) {
             multipath_tool()?
                 .run(&["-f".as_ref(), map.as_ref()])
                 .await?;
         }
     }
-    blocking(move || sessions.iter().try_for_each(|it| it.remove(number))).await?;
+    blocking(move || own.iter().try_for_each(|it| it.remove(number))).await?;
+    for portal in owned.portals(&lun.key())? {
+        owned.remove(&lun.key(), portal)?;
+    }
     let _target = lock(lun.target_key()).await?;
-    let (unused, used): (Vec<_>, Vec<_>) =
-        (sessions::of(lun).await?.into_iter()).partition(Session::is_unused);
+    let sessions = sessions::of(lun).await?;
+    let unused = owned.unused(lun, &sessions)?;
     let admin = match Admin::find() {
         Err(_) if unused.is_empty() => return Ok(()),
         admin => admin?,
     };
-    for session in unused {
-        admin.log_out(lun, &session).await?;
+    for &portal in &unused {
+        for session in &sessions {
+            if session.portal == Some(portal) {
+                admin.log_out(lun, session).await?;
+            }
+        }
+        admin.delete_record(lun, portal).await?;
+        owned.remove(&lun.target_key(), portal)?;
     }
-    if used.is_empty() {
-        admin.delete_records(lun).await?;
+    let has_ended = |it: &Session| it.portal.is_some_and(|portal| unused.contains(&portal));
+    if sessions.iter().all(has_ended) {
+        admin.delete_interface(lun).await?;
     }
     Ok(())
 }
@@ -266,7 +300,7 @@ impl VolumePlugin for Iscsi {
         let attachable = attached.is_some();
         let unique_name = attached.unwrap_or_else(|| source.unique_name(self.name(), pod));
         let (root, uid) = (self.kubelet_dir.path(), pod.metadata.uid.as_deref());
-        let of_lun = root.join("plugins").join(self.name()).join(lun.key());
+        let of_lun = self.directory().join(lun.key());
         let target = pod_volume_dir(root, uid.unwrap_or_default(), self.name(), source);
         Ok(Plan {
             staging_path: Some(of_lun.join(lun::digest(&unique_name))),
@@ -292,8 +326,9 @@ impl VolumePlugin for Iscsi {
         let (lun, admin) = (Lun::of(&volume.source)?, Admin::find()?);
         let chap = self.chap(&lun, &volume.source, first)?;
         let _lun = lock(lun.key()).await?;
+        let owned = Owned(self.directory());
         let staged = Box::pin(async {
-            let device = device(&connect(&lun, &admin, &chap).await?, lun.number).await?;
+            let device = device(&connect(&lun, &admin, &chap, &owned).await?, lun.number).await?;
             if volume.source.is_block() {
                 let marker = staging.join(BLOCK_MARKER);
                 return fs::write(&marker, "")
@@ -314,7 +349,7 @@ impl VolumePlugin for Iscsi {
         if blocking(move || remove_staging(&staging).and_then(|()| is_shared(&staging))).await? {
             return Ok(());
         }
-        Box::pin(disconnect(&lun)).await
+        Box::pin(disconnect(&lun, &Owned(self.directory()))).await
     }
 
     async fn publish(
@@ -323,9 +358,7 @@ impl VolumePlugin for Iscsi {
         publication: &Publication,
         _pod: &Pod,
     ) -> Result<Published, PluginError> {
-        let (target, read_only) = (publication.target.clone(), publication.read_only);
-        let mut source = volume.staging_path.clone().unwrap_or_default();
-        if volume.source.is_block() {
+        let source = if volume.source.is_block() {
             let lun = Lun::of(&volume.source)?;
             let (portals, mut paths) = (
                 lun.addresses(&mut Vec::new()).await,
@@ -335,25 +368,21 @@ impl VolumePlugin for Iscsi {
             let disks: Vec<_> = paths.iter().filter_map(|it| it.disk(lun.number)).collect();
             let found = disks.iter().find_map(|it| sessions::multipath(it));
             let gone = || PluginError::Failed(format!("LUN {} has no device", lun.number));
-            source = found
+            found
                 .or_else(|| disks.into_iter().next())
-                .ok_or_else(gone)?;
-        } else if !bind::is_mounted(&source)? {
-            let message = format!("{} is no longer mounted", source.display());
-            return Err(PluginError::Failed(message));
-        } else if !read_only && !disk::has_ro(&volume.source.joined_options(false)) {
-            make_writable(&source).await?;
-        }
-        blocking(move || bind::publish(&source, target.path(), read_only, &[])).await?;
-        Ok(Published {
-            apply_fs_group: true,
-            republish_after: None,
-        })
+                .ok_or_else(gone)?
+        } else {
+            let staging = disk::staged(volume)?;
+            if !publication.read_only && !disk::has_ro(&volume.source.joined_options(false)) {
+                make_writable(&staging).await?;
+            }
+            staging
+        };
+        disk::publish(source, publication, Vec::new()).await
     }
 
     async fn unpublish(&self, _: &Volume, publication: &Publication) -> Result<(), PluginError> {
-        let target = publication.target.clone();
-        blocking(move || bind::unmount(target.path())).await
+        disk::unpublish(publication).await
     }
 
     async fn stats(
@@ -361,10 +390,6 @@ impl VolumePlugin for Iscsi {
         volume: &Volume,
         publication: &Publication,
     ) -> Result<Option<Stats>, PluginError> {
-        if volume.source.is_block() {
-            return Ok(None);
-        }
-        let target = publication.target.clone();
-        blocking(move || bind::file_system_stats(target.path()).map(Some)).await
+        disk::stats(volume, publication).await
     }
 }

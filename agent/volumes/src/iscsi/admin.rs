@@ -159,7 +159,7 @@ impl Admin {
     }
 
     /// Asks a portal for the target's group tag. Creates no node records, which the host might log in to at boot.
-    async fn discover(
+    pub(super) async fn discover(
         &self,
         portal: SocketAddr,
         lun: &Lun,
@@ -193,14 +193,11 @@ impl Admin {
     /// Opens a session that scans no LUN by itself, and that the host does not reopen at boot.
     pub(super) async fn log_in(
         &self,
-        portal: SocketAddr,
+        (portal, tag): (SocketAddr, u16),
         lun: &Lun,
         chap: &Chap,
     ) -> Result<(), PluginError> {
-        let portal = format!(
-            "{portal},{}",
-            Box::pin(self.discover(portal, lun, chap)).await?
-        );
+        let portal = format!("{portal},{tag}");
         let record = [
             "-m",
             "node",
@@ -228,21 +225,42 @@ impl Admin {
         Ok(())
     }
 
-    /// Deletes the records of a target that has no session, and with them its credentials.
-    pub(super) async fn delete_records(&self, lun: &Lun) -> Result<(), PluginError> {
-        let nodes = ["-m", "node", "-T", &lun.iqn, "-I", &lun.interface];
+    /// After a failed login it may not exist, for which versions have different exit codes.
+    async fn has_interface(&self, lun: &Lun) -> bool {
         let interface = ["-m", "iface", "-I", &lun.interface];
-        // After a failed login the interface may not exist, for which versions have different exit codes.
-        if self
-            .run(lun, &interface, &["-o", "show"], &[])
+        self.run(lun, &interface, &["-o", "show"], &[])
             .await
-            .is_err()
-        {
-            return Ok(());
+            .is_ok()
+    }
+
+    /// Deletes the record of a portal that has no session, and with it the credentials.
+    pub(super) async fn delete_record(
+        &self,
+        lun: &Lun,
+        portal: SocketAddr,
+    ) -> Result<(), PluginError> {
+        let portal = portal.to_string();
+        let record = [
+            "-m",
+            "node",
+            "-T",
+            &lun.iqn,
+            "-p",
+            &portal,
+            "-I",
+            &lun.interface,
+        ];
+        if self.has_interface(lun).await {
+            self.run(lun, &record, &["-o", "delete"], &[NO_RECORD])
+                .await?;
         }
-        self.run(lun, &nodes, &["-o", "delete"], &[NO_RECORD])
-            .await?;
-        if lun.initiator.is_some() {
+        Ok(())
+    }
+
+    /// Undoes [`Self::create_interface`].
+    pub(super) async fn delete_interface(&self, lun: &Lun) -> Result<(), PluginError> {
+        if lun.initiator.is_some() && self.has_interface(lun).await {
+            let interface = ["-m", "iface", "-I", &lun.interface];
             self.run(lun, &interface, &["-o", "delete"], &[NO_RECORD])
                 .await?;
         }

@@ -73,6 +73,16 @@ impl Session {
         Some(Self { id, portal, path })
     }
 
+    /// One that sysfs shows at `path`.
+    #[cfg(test)]
+    pub(super) fn fake(portal: SocketAddr, path: PathBuf) -> Self {
+        Self {
+            id: String::new(),
+            portal: Some(portal),
+            path,
+        }
+    }
+
     /// The CHAP user name and password of its login.
     pub(super) fn credentials(&self) -> Option<[String; 2]> {
         let password = attribute(&self.path.join("password")).unwrap_or_default();
@@ -87,7 +97,7 @@ impl Session {
         devices.filter_map(|(name, path)| Some((name.rsplit_once(':')?.1.parse().ok()?, path)))
     }
 
-    fn device(&self, lun: i32) -> Option<PathBuf> {
+    pub(super) fn device(&self, lun: i32) -> Option<PathBuf> {
         let mut devices = self.devices();
         devices.find_map(|(number, path)| (number == lun).then_some(path))
     }
