@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::document::{Document, has_ended, plain, selector, time};
 use super::inquiry::{Event, Inquiry, Need};
-use super::ports::{protocol, samples, target};
+use super::ports::{declared, protocol, samples, target};
 use super::words::{count, kubectl, some};
 use super::{Cause, Code, Finding, Severity, workload};
 use crate::{ApiError, Meta, Object, Resource};
@@ -30,6 +30,8 @@ const ENFORCED: &str = "what NetworkPolicies allow";
 const CURRENT_DENIAL: i64 = 360;
 /// Rules that the evidence lists.
 const MAX_RULES: usize = 10;
+/// Namespaces of one peer in which workloads are looked for.
+const MAX_NAMESPACES: usize = 20;
 
 #[derive(Clone, Copy)]
 pub(super) enum Direction {
@@ -189,7 +191,7 @@ pub(super) async fn check(
                 "a NetworkPolicy denies all ingress to the pod",
             ))
         } else {
-            restricted(inquiry, service, &pod).await
+            restricted(inquiry, service, &pod, &policies).await
         };
         let Some(mut cause) = cause else { continue };
         cause.pods = size;
@@ -238,11 +240,52 @@ pub(super) async fn denied(inquiry: &mut Inquiry<'_>, pod: &Document) -> Option<
     ))
 }
 
+/// Whether an ingress rule applies to a port of the pod.
+fn covers(rule: &Value, pod: &Document, number: u16, wanted: &str) -> bool {
+    let matches = |port: &Value| match &port["port"] {
+        Value::Null => true,
+        name @ Value::String(_) => declared(pod).any(|it| {
+            it["name"] == *name && it["containerPort"] == number && protocol(it) == wanted
+        }),
+        first => {
+            let (first, last) = (first.as_i64(), port["endPort"].as_i64());
+            (first..=last.or(first)).contains(&Some(number.into()))
+        }
+    };
+    let ports = items(&rule["ports"]);
+    ports.is_empty() || ports.iter().any(|it| protocol(it) == wanted && matches(it))
+}
+
+/// Whether a peer selects the pods that a workload will create, such as an idle CronJob.
+async fn selects_workload(inquiry: &mut Inquiry<'_>, peer: &Value, own: &str) -> bool {
+    if !peer["ipBlock"].is_null() {
+        return false;
+    }
+    let namespaces = if peer["namespaceSelector"].is_null() {
+        vec![own.to_owned()]
+    } else {
+        let wanted = selector(&peer["namespaceSelector"]);
+        let all = inquiry.all(&Resource::NAMESPACE, "", Need::Detail).await;
+        let all = all.iter().flatten();
+        let selected = all.filter(|it| wanted.matches_labels(Some(&it.meta.labels)));
+        let names = selected.map(|it| it.name().to_owned());
+        names.take(MAX_NAMESPACES).collect()
+    };
+    let pods = selector(&peer["podSelector"]);
+    for namespace in namespaces {
+        if workload::would_match(inquiry, &namespace, &pods).await {
+            return true;
+        }
+    }
+    false
+}
+
 /// A problem if no port admits a client. A port for metrics, say, may be closed on purpose.
 async fn restricted(
     inquiry: &mut Inquiry<'_>,
     service: &Document,
     pod: &Document,
+    policies: &[Document],
 ) -> Option<Cause> {
     let (mut closed, mut facts, mut is_reachable, mut is_open) =
         (Vec::new(), Vec::new(), false, true);
@@ -262,6 +305,20 @@ async fn restricted(
                 return None;
             }
             Some(0) => {
+                let rules = policies.iter().flat_map(|it| Direction::Ingress.rules(it));
+                let rules = rules.filter(|it| covers(it, pod, number, protocol(port)));
+                let peers: Vec<_> = rules.flat_map(|it| items(&it["from"])).collect();
+                let mut has_workload = false;
+                for peer in peers {
+                    has_workload = has_workload
+                        || Box::pin(selects_workload(inquiry, peer, pod.namespace())).await;
+                }
+                if has_workload {
+                    is_reachable = true;
+                    facts.push(format!(
+                        "port {number} admits a workload that has no running pod now"
+                    ));
+                }
                 closed.push(format!("{number}/{}", protocol(port)));
                 facts.extend((port["port"] != number).then(|| {
                     format!(

@@ -76,7 +76,7 @@ pub(super) fn protocol(port: &Value) -> &str {
 }
 
 /// The ports of the containers that keep running.
-fn declared(pod: &Document) -> impl Iterator<Item = &Value> {
+pub(super) fn declared(pod: &Document) -> impl Iterator<Item = &Value> {
     let running = containers(pod).filter(|it| !Container::of(pod, text(&it["name"])).is_init);
     running.flat_map(|container| items(&container["ports"]))
 }

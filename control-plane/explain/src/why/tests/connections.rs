@@ -223,6 +223,40 @@ fn a_service_is_not_healthy_if_policies_admit_no_client() {
 }
 
 #[test]
+fn an_idle_cron_job_is_a_client_of_the_ports_that_admit_it() {
+    let fake = two_nodes();
+    serve(&fake, "n1", "isolation", &json!({"clients": 0}));
+    fake.apply("{apiVersion: v1, kind: Namespace, metadata: {name: ops, labels: {team: ops}}}");
+    fake.apply(
+        "{apiVersion: batch/v1, kind: CronJob, metadata: {name: backup, namespace: ops},
+          spec: {jobTemplate: {spec: {template: {metadata: {labels: {app: backup}}}}}}}",
+    );
+    let ops = "namespaceSelector: {matchLabels: {team: ops}},";
+    for (namespaces, app, ports, is_admitted) in [
+        (ops, "backup", "", true),
+        (ops, "backup", "{port: 8000, endPort: 8080}", true),
+        (
+            ops,
+            "backup",
+            "{port: 80}, {port: 8080, protocol: UDP}",
+            false,
+        ),
+        (ops, "other", "", false),
+        ("", "backup", "", false),
+    ] {
+        fake.apply(&policy(&format!(
+            "policyTypes: [Ingress], ingress: [{{ports: [{ports}],
+               from: [{{{namespaces} podSelector: {{matchLabels: {{app: {app}}}}}}}]}}]"
+        )));
+        if is_admitted {
+            healthy(&fake, "svc/web", &[Code::Isolated]);
+        } else {
+            problem(&fake, "svc/web", &[Code::Isolated], &["no running pod"]);
+        }
+    }
+}
+
+#[test]
 fn a_policy_must_select_a_pod_or_a_workload() {
     let fake = cluster(&[&policy(
         "podSelector: {matchLabels: {app: backup}}, policyTypes: [Ingress]",
