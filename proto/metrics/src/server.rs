@@ -162,6 +162,14 @@ pub static IMAGE_DIRECTORY_RECORDS: Family<Gauge, 0> = Family::new(
     Gauge::default,
 );
 
+/// The node retries them.
+pub static IMAGE_ANNOUNCEMENTS_REFUSED: Family<Counter, 0> = Family::new(
+    "pintle_image_announcements_refused",
+    "Announcements of images that exceeded their node's rate limit",
+    [],
+    Counter::default,
+);
+
 /// Adds all of the above.
 pub fn register(registry: &mut Registry) {
     CLIENT_CERTIFICATE_TTL.register(registry);
@@ -176,6 +184,7 @@ pub fn register(registry: &mut Registry) {
     VOLUME_BACKUP_TIME.register(registry);
     BACKUP_CLAIMS.register(registry);
     IMAGE_DIRECTORY_RECORDS.register(registry);
+    IMAGE_ANNOUNCEMENTS_REFUSED.register(registry);
     STALE_TOKENS.register(registry);
     VALID_TOKENS.register(registry);
     JOBS_FINISHED.register(registry);
