@@ -11,6 +11,8 @@ pub const EXTERNAL_IP: &str = "ExternalIP";
 /// Annotation of a Node: the source address of its session, if the node does not report that address. The node can
 /// change it, so it is only for diagnosis.
 pub const OBSERVED: &str = "pintle.io/observed-address";
+/// Annotation of a Node that the node cannot change: its InternalIPs that another Node had first, comma-separated.
+pub const CONTESTED: &str = "pintle.io/contested-addresses";
 
 fn addresses(node: &Node) -> impl Iterator<Item = (&str, IpAddr)> {
     let all = node.status.iter().flat_map(|it| &it.addresses).flatten();

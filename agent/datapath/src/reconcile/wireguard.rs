@@ -1,17 +1,21 @@
 //! Follows the `wireGuard` setting: keeps the node's key, publishes and rotates it, and reports in `pintle status`.
 //!
-//! It has no task. The loop that keeps the routes to other nodes calls it before and after each pass.
+//! It has no task. The loop that keeps the routes to other nodes calls it before and after each full pass.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::{BoxFuture, OptionFuture};
 use k8s_openapi::api::core::v1::Node;
+use pintle_kube_types::nat::CONTESTED;
 use pintle_kube_types::wireguard::{KEY, PublicKey, ROTATE, is_disconnected};
 use pintle_proto::admin::{Check, Health};
 use pintle_util::error::chain;
 use pintle_view::health::{State, Subsystem, check};
+use pintle_view::journal::Cursor;
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::{Networking, pod_cidr};
 use crate::links::{HostLinks, LinkKind};
@@ -31,7 +35,7 @@ const HINT: &str = "traffic that cannot be encrypted is dropped; each node needs
 /// The InternalIPs that another Node had first, as the API server has recorded them.
 fn late_addresses(node: &Node) -> Vec<(String, IpAddr)> {
     let annotations = node.metadata.annotations.as_ref();
-    let list = annotations.and_then(|it| it.get("pintle.io/contested-addresses"));
+    let list = annotations.and_then(|it| it.get(CONTESTED));
     let all = list.into_iter().flat_map(|list| list.split(','));
     all.filter_map(|it| node.metadata.name.clone().zip(it.parse().ok()))
         .collect()
@@ -92,6 +96,7 @@ pub(super) struct Encryption {
     keys: Option<Keys>,
     /// As of the last pass.
     published: Option<Published>,
+    last_pass: Option<Instant>,
     failure: Option<String>,
     /// The write to the Node that is in flight, by its key.
     patch: Option<(Option<PublicKey>, BoxFuture<'static, ()>)>,
@@ -118,6 +123,28 @@ impl Encryption {
                     .collect(),
             }
         }));
+    }
+
+    /// The keys of these changed nodes. `None` if this node's own key, or the setting, needs a full pass.
+    pub(super) fn keys_of<'a>(
+        &self,
+        net: &Networking,
+        nodes: impl Iterator<Item = &'a String>,
+    ) -> Option<BTreeMap<String, Option<PublicKey>>> {
+        if (self.is_on, self.published) != (is_on(net), Published::read(net)) {
+            return None;
+        }
+        if !self.is_on {
+            return Some(BTreeMap::new());
+        }
+        let own = self
+            .keys
+            .as_ref()
+            .filter(|it| !it.is_expired(SystemTime::now()))?;
+        let key = |name: &str| PublicKey::of(&*net.view.state.peer(name)?);
+        let keys: BTreeMap<_, _> = nodes.map(|it| (it.clone(), key(it))).collect();
+        let is_taken = keys.values().any(|it| *it == Some(own.to_publish()));
+        (!is_taken).then_some(keys)
     }
 
     /// Returns why a rotation is postponed.
@@ -161,7 +188,7 @@ impl Encryption {
             tracing::error!("{failure}");
             net.view.warn("WireGuardFailed", failure.clone());
         }
-        self.failure = tunnel.failure;
+        (self.failure, self.last_pass) = (tunnel.failure, Some(Instant::now()));
         // Peers report a node without a key, so one without a device publishes none.
         let key = tunnel.index.and(self.keys.as_ref()).map(Keys::to_publish);
         if self.published.is_none_or(|it| it.key == key) {
@@ -187,9 +214,11 @@ impl Encryption {
         let edited =
             async { while Published::read(net) == known && nodes.changed().await.is_ok() {} };
         let has_failed = self.failure.is_some() || self.keys.is_none();
+        let due =
+            self.last_pass.unwrap_or_else(Instant::now) + if has_failed { RETRY } else { RESYNC };
         tokio::select! {
             () = edited => {}
-            () = tokio::time::sleep(if has_failed { RETRY } else { RESYNC }) => {}
+            () = tokio::time::sleep_until(due) => {}
             Some(()) = OptionFuture::from(self.patch.as_mut().map(|(_, it)| it)) => self.patch = None,
         }
     }
@@ -223,7 +252,7 @@ fn unsupported_route(net: &Networking) -> Result<Option<String>, NetlinkError> {
     if unsupported.is_empty() {
         return Ok(None);
     }
-    for peer in &net.pod_cidrs().routes {
+    for peer in net.peers.routes(&mut Cursor::default()) {
         for address in peer.addresses() {
             let link = way_to(address, None)?.and_then(|it| it.interface);
             if let Some(link) = link.filter(|it| unsupported.contains(&it)) {
@@ -264,7 +293,7 @@ pub(super) fn status(net: &Networking) -> Option<Check> {
     if !network.is_guarded() {
         problems.push("the host's links do not drop clear traffic yet".to_owned());
     }
-    problems.extend(tunnel.problems);
+    problems.extend(tunnel.problems.into_values().flatten());
     let live = sessions(&net.config.instance_id);
     let silent = tunnel.peers.iter().filter(|(_, key)| !live.contains(key));
     problems.extend(silent.map(|(name, _)| format!("no handshake with node {name}")));

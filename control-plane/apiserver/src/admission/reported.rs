@@ -11,14 +11,12 @@ use pintle_api::admission::{Operation, Plugin, Review};
 use pintle_api::outbound::pod_ips;
 use pintle_api::storage::lister::Lister;
 use pintle_kube_types::cluster_config::{self, Spec};
+use pintle_kube_types::nat::CONTESTED;
 use pintle_kube_types::{Object, Status};
 use pintle_macros::async_trait;
 
 use super::addresses::internal_ips;
 use super::service_addresses;
-
-/// Annotation of a Node that the node cannot change: its InternalIPs that another Node had first, comma-separated.
-const CONTESTED: &str = "pintle.io/contested-addresses";
 
 pub(crate) struct ReportedAddresses {
     pub(crate) lister: Lister,
