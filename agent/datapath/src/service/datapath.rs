@@ -34,6 +34,7 @@ mod release;
 mod resize;
 mod samples;
 mod service_cidrs;
+mod verify;
 
 use std::net::{Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::os::fd::AsFd;
@@ -313,21 +314,7 @@ impl DataPath {
         let aliases = AliasBook::default();
         aliases.adopt(maps.aliases.read()?);
         maps.set_namespace(HOST, own_namespace()?)?;
-        for name in [
-            program::POD_EGRESS,
-            program::POD_INGRESS,
-            program::POD_ANSWERS,
-            program::UPLINK_INGRESS,
-            program::UPLINK_EGRESS,
-        ] {
-            classifier(&mut ebpf, name)?
-                .load()
-                .map_err(|source| DataPathError::LoadProgram {
-                    name,
-                    source: Box::new(source),
-                })?;
-        }
-        cgroup::load(&mut ebpf)?;
+        verify::load(&mut ebpf)?;
         let data_path = Self {
             inner: Arc::new(Inner {
                 bpffs_dir: config.bpffs_dir.clone(),

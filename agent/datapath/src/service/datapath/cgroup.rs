@@ -34,13 +34,6 @@ impl<'a> Hook<'a> {
         }
     }
 
-    fn load(&mut self) -> Result<(), ProgramError> {
-        match self {
-            Self::Address(program) => program.load(),
-            Self::Socket(program) => program.load(),
-        }
-    }
-
     fn fd(&self) -> Result<BorrowedFd<'_>, ProgramError> {
         match self {
             Self::Address(program) => program.fd(),
@@ -64,18 +57,6 @@ impl<'a> Hook<'a> {
             }
         })
     }
-}
-
-/// Has the kernel take all of them.
-pub(super) fn load(ebpf: &mut Ebpf) -> Result<(), DataPathError> {
-    program::CGROUP.into_iter().try_for_each(|name| {
-        Hook::find(ebpf, name)?
-            .load()
-            .map_err(|source| DataPathError::LoadProgram {
-                name,
-                source: Box::new(source),
-            })
-    })
 }
 
 impl DataPath {

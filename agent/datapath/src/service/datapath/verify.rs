@@ -1,0 +1,69 @@
+//! Loads the programs that every node needs. The kernel's verifier takes about half of a node's start, so two threads
+//! share the work.
+
+use std::thread;
+
+use aya::Ebpf;
+use aya::programs::{Program, SchedClassifier};
+use parking_lot::Mutex;
+use pintle_ebpf_abi::program;
+
+use super::DataPathError;
+
+/// The largest come first, so that both threads finish at about the same time.
+const CLASSIFIERS: [&str; 5] = [
+    program::POD_EGRESS,
+    program::UPLINK_INGRESS,
+    program::POD_INGRESS,
+    program::POD_ANSWERS,
+    program::UPLINK_EGRESS,
+];
+
+pub(super) fn load(ebpf: &mut Ebpf) -> Result<(), DataPathError> {
+    let mut all: Vec<_> = ebpf.programs_mut().collect();
+    let mut queue = Vec::new();
+    for name in CLASSIFIERS.into_iter().chain(program::CGROUP) {
+        let at = all.iter().position(|(other, _)| *other == name);
+        let (_, program) = all.swap_remove(at.ok_or(DataPathError::Missing(name))?);
+        queue.push((name, program));
+    }
+    let queue = Mutex::new(queue.into_iter());
+    let work = || {
+        let next = || queue.lock().next();
+        std::iter::from_fn(next).try_for_each(|(name, program)| load_one(name, program))
+    };
+    thread::scope(|scope| {
+        let second = thread::Builder::new().spawn_scoped(scope, work);
+        let own = work();
+        match second.map(thread::ScopedJoinHandle::join) {
+            Ok(Ok(result)) => own.and(result),
+            Ok(Err(panic)) => std::panic::resume_unwind(panic),
+            // This thread has done all the work.
+            Err(_no_thread) => own,
+        }
+    })
+}
+
+fn load_one(name: &'static str, program: &mut Program) -> Result<(), DataPathError> {
+    let loaded = match program {
+        Program::SchedClassifier(program) => {
+            program.load().map(|()| free_instructions(name, program))
+        }
+        Program::CgroupSockAddr(program) => program.load(),
+        Program::CgroupSock(program) => program.load(),
+        _ => return Err(DataPathError::Missing(name)),
+    };
+    loaded.map_err(|source| DataPathError::LoadProgram {
+        name,
+        source: Box::new(source),
+    })
+}
+
+/// aya keeps a program's instructions after loading, up to 150 KiB each. A handle to the kernel's copy has none.
+fn free_instructions(name: &'static str, program: &mut SchedClassifier) {
+    let handle = |info| SchedClassifier::from_program_info(info, name.into());
+    match program.info().and_then(handle) {
+        Ok(handle) => *program = handle,
+        Err(error) => tracing::debug!(name, %error, "failed to reopen a loaded BPF program"),
+    }
+}
