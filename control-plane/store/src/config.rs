@@ -44,7 +44,8 @@ pub struct StoreConfig {
     /// Space that is kept for the time when the disk is full: what was begun then is finished on
     /// it, and what frees space can be done.
     pub reserve_bytes: u64,
-    /// A checkpoint is taken this long after the first write that none covers.
+    /// A checkpoint is taken this long after the first write that none covers, or up to ten times as long while
+    /// the writes amount to less than 1/256 of [`Self::checkpoint_bytes`].
     pub checkpoint_delay: Duration,
     /// Has the disk write a file before a checkpoint syncs it; `None` leaves all to the sync.
     pub write_out: Option<WriteOut>,

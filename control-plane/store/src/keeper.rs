@@ -30,6 +30,8 @@ const LEASE_RETRY: Duration = Duration::from_secs(2);
 const RETENTION_WHEN_FULL: Duration = Duration::from_secs(15);
 /// Leases ended per turn.
 const LEASES_AT_ONCE: usize = 256;
+/// How often in a row a checkpoint of little log is postponed. It writes some 90 KiB, however few entries it covers.
+const POSTPONEMENTS: u32 = 9;
 
 /// Wakes the keeper. Cheap while it is awake or has a timer running anyway.
 #[derive(Debug, Default)]
@@ -63,6 +65,8 @@ pub(crate) struct Keeper {
     progress_interval: Duration,
     retention: Option<Duration>,
     checkpoint_due: Option<Instant>,
+    /// How often the next checkpoint may still be postponed. The first is not, because it covers the replayed log.
+    postponements: u32,
     bookmark_due: Option<Instant>,
     bookmarked: Revision,
     /// When, and up to where, history is forgotten.
@@ -98,6 +102,7 @@ impl Keeper {
             progress_interval: config.progress_interval,
             retention: config.history_retention,
             checkpoint_due: None,
+            postponements: 0,
             bookmark_due: None,
             bookmarked,
             compaction: None,
@@ -313,13 +318,30 @@ impl Keeper {
         }
         let has_peers = self.engine.group().has_peers();
         let is_full = self.engine.log().wants_checkpoint();
-        if due > now && !is_full && !(has_peers && machine.has_new_members()) {
+        let is_forced = is_full || has_peers && machine.has_new_members();
+        if !is_forced && due > now {
             return false;
         }
+        if !is_forced && self.may_postpone() {
+            self.postponements -= 1;
+            self.checkpoint_due = Some(now + self.checkpoint_delay);
+            return false;
+        }
+        self.postponements = POSTPONEMENTS;
         self.plan_checkpoint(!is_full);
         // Looked at again after a while, should it have come to nothing.
         self.checkpoint_due = Some(now + self.checkpoint_delay);
         true
+    }
+
+    /// Whether a checkpoint would cover little, such as an idle cluster's Lease renewals, and free no space.
+    fn may_postpone(&self) -> bool {
+        let machine = self.engine.machine();
+        let stored = machine.base().ok().map(|base| base.state().compacted);
+        self.postponements > 0
+            && self.engine.log().since_checkpoint() < self.checkpoint_bytes / 256
+            && stored == Some(machine.compacted())
+            && !machine.space().is_full()
     }
 
     /// Sets how much log forces the next checkpoint. All members write the same log. After a rest, or a start,
@@ -401,10 +423,34 @@ mod tests {
     use crate::store::simulation::{Cluster, put};
 
     #[tokio::test(start_paused = true)]
+    async fn a_checkpoint_is_postponed_only_while_it_covers_little_and_frees_nothing() {
+        let cluster = Cluster::start(1, 7, |_| {}).await;
+        let store = &cluster.stores[&1];
+        let is_durable_after = async |seconds| {
+            sleep(Duration::from_secs(seconds)).await;
+            let health = store.health();
+            health.durable_index == health.applied_index
+        };
+        put(store, "a", "1").await.unwrap();
+        assert!(is_durable_after(40).await, "the first one");
+        sleep(Duration::from_mins(1)).await;
+
+        put(store, "a", "2").await.unwrap();
+        assert!(!is_durable_after(290).await);
+        assert!(is_durable_after(20).await);
+
+        put(store, "a", &"x".repeat(64 << 10)).await.unwrap();
+        assert!(is_durable_after(40).await, "a large write");
+        store.compact(store.revision()).await.unwrap();
+        assert!(is_durable_after(40).await, "a compaction");
+        cluster.shutdown().await;
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn members_take_their_checkpoints_one_after_the_other() {
         let cluster = Cluster::start(5, 41, |config| config.checkpoint_bytes = 1 << 20).await;
         // Everything is on disk then.
-        sleep(Duration::from_mins(2)).await;
+        sleep(Duration::from_mins(6)).await;
         let durable = || {
             let stores = cluster.stores.iter();
             stores.map(|(id, store)| (*id, store.health().durable_index))

@@ -244,9 +244,13 @@ impl LogStore {
 
     /// Whether that many were written.
     pub(crate) fn wants_checkpoint(&self) -> bool {
+        self.since_checkpoint() >= self.shared.checkpoint_after.load(Ordering::Relaxed)
+    }
+
+    /// The bytes written since the last checkpoint began, or since the log was opened.
+    pub(crate) fn since_checkpoint(&self) -> u64 {
         let written = self.shared.written.load(Ordering::Relaxed);
-        let since = written.saturating_sub(self.shared.checkpointed.load(Ordering::Relaxed));
-        since >= self.shared.checkpoint_after.load(Ordering::Relaxed)
+        written.saturating_sub(self.shared.checkpointed.load(Ordering::Relaxed))
     }
 
     /// A checkpoint is being asked for.
