@@ -84,6 +84,11 @@ pub(crate) fn for_arm64(workspace: &Path, apt: &[String]) -> Result<Vec<PathBuf>
     [nginx, busybox].into_iter().map(build).collect()
 }
 
+/// The path of the archive of web.yaml's image.
+pub(crate) fn nginx(workspace: &Path) -> Result<PathBuf> {
+    build_if_missing(workspace, &RECIPES[0])
+}
+
 /// The path of the smallest archive.
 pub(crate) fn busybox(workspace: &Path) -> Result<PathBuf> {
     let [.., busybox] = &RECIPES;

@@ -1,12 +1,12 @@
 //! A cluster of one node, of Pintle or of stock Kubernetes, on a lab machine of its own.
 
 use std::fs;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use pintle_lab::{Instance, Lan, Machine, Nic, SHARED_DISK, Wait};
 use serde_json::Value;
 
@@ -42,6 +42,20 @@ impl Contender {
             Self::Pintle(_) => "Pintle",
             Self::Stock(_) => "Kubernetes",
         }
+    }
+
+    /// Reads its programs into the page cache.
+    pub(crate) fn preload(&self) -> Result<()> {
+        let files = match self {
+            Self::Pintle(binary) => std::slice::from_ref(binary),
+            Self::Stock(programs) => &programs.files,
+        };
+        for path in files {
+            fs::File::open(path)
+                .and_then(|mut file| std::io::copy(&mut file, &mut std::io::sink()))
+                .with_context(|| format!("failed to read {}", path.display()))?;
+        }
+        Ok(())
     }
 }
 
@@ -97,6 +111,11 @@ impl Single {
         let mut open = None;
         let wait = Wait::up_to(TIMEOUT).every(Duration::from_millis(50));
         let ready = wait.retry("a Ready node", || {
+            if open.is_none() {
+                // Starting openssl for each attempt would take CPU time from the node.
+                let netns = self.machine.netns();
+                netns.run(|| TcpStream::connect((ADDRESS, 6443)))?;
+            }
             let mut api = open.take().map_or_else(|| self.connect(), Ok)?;
             let (_, body) = api.exchange(&Request::get(NODE, JSON))?;
             open = Some(api);
@@ -125,6 +144,18 @@ impl Single {
                 stock.wait_ready(&self.machine)?;
                 stock.deploy_dns(&self.machine)
             }
+        }
+    }
+
+    /// Fails if one of the node's daemons has exited.
+    pub(crate) fn check(&mut self) -> Result<()> {
+        let (running, child) = self.running.as_mut().context("the node is not started")?;
+        if let Some(status) = child.try_wait()? {
+            bail!("the node ended ({status}):\n{}", Stock::log(&self.machine));
+        }
+        match running {
+            Running::Pintle(_) => Ok(()),
+            Running::Stock(_) => Stock::check(&self.machine),
         }
     }
 

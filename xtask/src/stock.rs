@@ -28,6 +28,8 @@ pub(crate) struct Programs {
     scripts: PathBuf,
     /// The `PATH` of a node.
     path: std::ffi::OsString,
+    /// The large programs on that path.
+    pub(crate) files: Vec<PathBuf>,
     ctr: PathBuf,
     cni_plugins: PathBuf,
     kubectl: PathBuf,
@@ -42,17 +44,20 @@ impl Programs {
         setup::run_setup(workspace)?;
         setup::require(&[("openssl", "openssl"), ("curl", "curl")])?;
         let containerd = std::path::absolute(peers::containerd(workspace)?)?;
-        let programs = [
+        let apiserver = peers::kube_apiserver(workspace)?;
+        let mut files = vec![
             containerd.clone(),
             peers::runc(workspace)?,
             peers::etcd(workspace)?,
-            // The package also has the controller manager, the scheduler, the kubelet and kube-proxy.
-            peers::kube_apiserver(workspace)?,
+            apiserver.clone(),
         ];
         let mut path = Vec::new();
-        for program in programs {
+        for program in &files {
             path.push(std::path::absolute(program.with_file_name(""))?);
         }
+        files.push(containerd.with_file_name("containerd-shim-runc-v2"));
+        let others = "kube-controller-manager kube-scheduler kubelet kube-proxy".split(' ');
+        files.extend(others.map(|name| apiserver.with_file_name(name)));
         path.extend(
             std::env::var_os("PATH")
                 .iter()
@@ -66,6 +71,7 @@ impl Programs {
         Ok(Self {
             scripts: workspace.join("xtask/src/stock"),
             path: std::env::join_paths(path)?,
+            files,
             ctr: containerd.with_file_name("ctr"),
             cni_plugins: std::path::absolute(setup::cni_plugins(workspace)?)?,
             kubectl: peers::kubectl(workspace)?,
@@ -109,8 +115,8 @@ impl Stock {
         })
     }
 
-    /// Boots a machine's node, for the first time or after [`Machine::power_on`]. Returns once containerd has its images.
-    /// The child ends with the machine.
+    /// Boots a machine's node, for the first time or after [`Machine::power_on`]. Returns once containerd listens.
+    /// A new node runs no pods before [`Self::import`]. The child ends with the machine.
     pub(crate) fn start(&self, machine: &Machine) -> Result<Child> {
         let own = self
             .nodes
@@ -124,7 +130,6 @@ impl Stock {
             }
         }
         let dir = std::path::absolute(machine.dir())?;
-        let is_new = !dir.join("data/lib").exists();
         // The node's cgroups are below this one, which can then hold no other process.
         let root = machine.cgroup().join("stock");
         cgroup::remove(&root)?;
@@ -152,15 +157,13 @@ impl Stock {
         Wait::up_to(START_TIMEOUT)
             .until("containerd's socket", || socket(machine).exists())
             .with_context(|| Self::log(machine))?;
-        if is_new {
-            self.import(machine, &self.programs.images)?;
-        }
         Ok(child)
     }
 
-    /// Imports image archives into a running node.
+    /// Imports image archives into a running node, after those of the sandbox and CoreDNS.
     pub(crate) fn import(&self, machine: &Machine, archives: &[PathBuf]) -> Result<()> {
-        archives.iter().try_for_each(|archive| {
+        let mut archives = self.programs.images.iter().chain(archives);
+        archives.try_for_each(|archive| {
             let mut ctr = machine.command(&self.programs.ctr);
             ctr.arg("--address").arg(socket(machine));
             quiet(
@@ -211,6 +214,13 @@ impl Stock {
         )?;
         let wait = "--namespace kube-system wait --for condition=Available --timeout 3m deployment/coredns";
         quiet(self.kubectl(client).args(wait.split(' ')))
+    }
+
+    /// Fails if one of a machine's programs has exited since the boot.
+    pub(crate) fn check(machine: &Machine) -> Result<()> {
+        let log = fs::read_to_string(machine.dir().join("log"))?;
+        ensure!(!log.contains("exited with status"), Self::log(machine));
+        Ok(())
     }
 
     /// The last lines that each program on a machine has logged.

@@ -1,8 +1,11 @@
 //! `cargo xtask bench journey`: one node of Pintle beside one of stock Kubernetes, from an empty machine to 100 pods.
 //!
-//! They run in turn, each on a new machine with an ext4 disk. Images are imported, and the import is not timed.
+//! Each runs on a new machine with an ext4 disk. They take each timed step in turn, while the other is idle, and share
+//! the idle periods. Pintle goes first, so that the larger node starts beside the smaller one.
 
 mod footprint;
+mod maps;
+mod summary;
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -11,22 +14,23 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use pintle_lab::Wait;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use self::footprint::Meter;
+use self::footprint::{Footprint, Meter};
+use self::summary::{Group, Row};
 use super::figure::save;
-use super::http::Request;
-use super::stats::{number, turns};
-use super::svg::Svg;
-use super::{Figure, report};
+use super::http::{Connection, JSON, Request};
+use super::report;
 use crate::command::quiet;
 use crate::images;
 use crate::single::{Contender, Single, TIMEOUT, get};
 
-/// The target of each ratio.
-const TARGET: f64 = 0.1;
 const DISK_MIB: u32 = 4096;
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
+/// The replicas of web.yaml.
+const WEB_PODS: u8 = 3;
+/// Pintle is not idle until its store has taken the checkpoint that follows a step by 30 s.
+const SETTLE: Duration = Duration::from_secs(35);
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -39,75 +43,158 @@ pub(crate) struct Options {
     /// Pods of the rollout
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u8).range(1..=100))]
     pods: u8,
-    /// Length of each idle measurement, which follows a pause of half that
+    /// Length of each idle measurement, which follows a pause of a quarter of that
     #[arg(long, value_name = "N", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
+}
+
+/// One contender's figures of one round.
+struct Sample {
+    /// In seconds, like the next two.
+    ready: f64,
+    page: f64,
+    rollout: f64,
+    empty: Footprint,
+    loaded: Footprint,
 }
 
 /// Measures and reports. A missed target is not an error.
 pub(crate) fn run(workspace: &Path, mut options: Options) -> Result<()> {
     let contenders = Contender::both(workspace, &crate::binary(workspace, options.pintle.take())?)?;
-    let archives = images::run(workspace)?;
-    let mut results = [Vec::new(), Vec::new()];
-    for round in 1..=usize::from(options.rounds) {
-        for at in turns(round) {
-            let name = contenders[at].name();
-            println!("bench journey: round {round} of {}, {name}", options.rounds);
-            let samples = measure(workspace, &contenders[at], &archives, &options);
-            results[at].push(samples.with_context(|| format!("failed to measure {name}"))?);
-        }
+    let image = images::nginx(workspace)?;
+    let mut meter = Meter::new(workspace, Duration::from_secs(options.seconds))?;
+    let mut rounds = Vec::new();
+    for number in 1..=options.rounds {
+        println!("bench journey: round {number} of {}", options.rounds);
+        rounds.push(round(
+            workspace,
+            &contenders,
+            &image,
+            &mut meter,
+            options.pods,
+        )?);
     }
-    let pods = format!("{} pods", options.pods);
-    let names = [
-        ("empty machine to Ready".to_owned(), "s"),
-        ("kubectl apply to the first page".to_owned(), "s"),
-        (format!("rollout of {pods}"), "s"),
-    ];
-    let idle = ["empty", &pods]
-        .map(|state| footprint::ROWS.map(|(name, unit)| (format!("{name}, {state}"), unit)));
-    let rows = names
-        .iter()
-        .chain(idle.as_flattened())
-        .enumerate()
-        .map(|(row, (name, unit))| {
-            let both = [0, 1].map(|at| {
-                (
-                    contenders[at].name(),
-                    results[at].iter().map(|it| it[row]).collect(),
-                )
-            });
-            (
-                name.as_str(),
-                Figure::compared(name, unit, both, [Some(TARGET), None]),
-            )
-        });
-    let rows: Vec<_> = rows.collect();
-    save(workspace, "journey.svg", &chart(&rows))?;
-    let figures: Vec<_> = rows.into_iter().flat_map(|(_, figures)| figures).collect();
-    report(workspace, "journey", &figures)
+    let groups = groups(&rounds, options.pods);
+    save(workspace, "journey.svg", &summary::chart(&groups))?;
+    let table = summary::table(&groups);
+    save(workspace, "journey.md", &table)?;
+    let rows = groups.into_iter().flat_map(|it| it.rows);
+    let figures: Vec<_> = rows.flat_map(|it| it.figures).collect();
+    report(workspace, "journey", &figures)?;
+    println!("\n{table}");
+    meter.warn()
 }
 
-/// One sample of each row.
-fn measure(
+/// The rows of the table.
+fn groups(rounds: &[[Sample; 2]], pods: u8) -> [Group; 3] {
+    let row = |state: &str, label: &str, unit, pick: &dyn Fn(&Sample) -> f64| {
+        let samples = [0, 1].map(|at| rounds.iter().map(|it| pick(&it[at])).collect());
+        Row::new(state, label, unit, samples)
+    };
+    let idle = |state: &str, of: fn(&Sample) -> &Footprint| Group {
+        title: format!("Idle {state}"),
+        rows: vec![
+            row(state, "memory", "MiB", &|it| of(it).memory),
+            row(state, "CPU", "% of a core", &|it| of(it).cpu),
+            row(state, "disk writes", "KiB/s", &|it| of(it).writes),
+        ],
+    };
+    let times = Group {
+        title: "Time".to_owned(),
+        rows: vec![
+            row("", "empty machine to Ready", "s", &|it| it.ready),
+            row("", "kubectl apply to the first page", "s", &|it| it.page),
+            row("", &format!("rollout of {pods} pods"), "s", &|it| {
+                it.rollout
+            }),
+        ],
+    };
+    let state = format!("with {pods} pods");
+    let mut loaded = idle(&state, |it| &it.loaded);
+    let overhead = |it: &Sample| it.loaded.memory - it.loaded.workload;
+    let overhead = row(&state, "memory other than nginx's", "MiB", &overhead);
+    loaded.rows.push(overhead);
+    [times, idle("without pods", |it| &it.empty), loaded]
+}
+
+fn round(
     workspace: &Path,
-    contender: &Contender,
-    archives: &[PathBuf],
-    options: &Options,
-) -> Result<Vec<f64>> {
+    contenders: &[Contender; 2],
+    image: &Path,
+    meter: &mut Meter,
+    pods: u8,
+) -> Result<[Sample; 2]> {
+    let names = contenders.each_ref().map(Contender::name);
+    let failed = |at: usize| format!("failed to measure {}", names[at]);
+    let boot = |at: usize| start(workspace, &contenders[at], image).with_context(|| failed(at));
+    let (own, own_ready) = boot(0)?;
+    let settled = Instant::now() + SETTLE;
+    let (peer, peer_ready) = boot(1)?;
+    let mut nodes = [own, peer];
+    let mut idle = |nodes: &mut [Single; 2], pods: u8, settled| {
+        let machines = [0, 1].map(|at| (names[at], &nodes[at].machine));
+        let footprints = meter.measure(machines, pods.into(), settled);
+        // A failed node explains a failed measurement.
+        for (at, node) in nodes.iter_mut().enumerate() {
+            check(node, pods).with_context(|| failed(at))?;
+        }
+        footprints
+    };
+    let empty = idle(&mut nodes, 0, settled)?;
+    let deploy = |at: usize| {
+        let page = first_page(workspace, &nodes[at]).with_context(|| failed(at))?;
+        let rollout = roll_out(&nodes[at], pods).with_context(|| failed(at))?;
+        anyhow::Ok((page, rollout))
+    };
+    let own_times = deploy(0)?;
+    let settled = Instant::now() + SETTLE;
+    let times = [(own_ready, own_times), (peer_ready, deploy(1)?)];
+    let loaded = idle(&mut nodes, WEB_PODS + pods, settled)?;
+    Ok([0, 1].map(|at| {
+        let (ready, (page, rollout)) = times[at];
+        Sample {
+            ready: ready.as_secs_f64(),
+            page: page.as_secs_f64(),
+            rollout: rollout.as_secs_f64(),
+            empty: empty[at],
+            loaded: loaded[at],
+        }
+    }))
+}
+
+/// A node with its DNS and the image, and the time that it took to become Ready, which includes neither.
+fn start(workspace: &Path, contender: &Contender, image: &Path) -> Result<(Single, Duration)> {
     let mut node = Single::new(workspace)?;
     node.machine.disk().use_ext4(DISK_MIB)?;
-    // Pintle's log counts as disk writes, as the others' do.
-    std::os::unix::fs::symlink("data/node.log", node.machine.dir().join("log"))?;
-    let meter = Meter::new(workspace, Duration::from_secs(options.seconds))?;
+    if matches!(contender, Contender::Pintle(_)) {
+        // Its log counts as disk writes, as those of Kubernetes do.
+        std::os::unix::fs::symlink("data/node.log", node.machine.dir().join("log"))?;
+    }
+    footprint::wait_quiet()?;
+    contender.preload()?;
     let started = Instant::now();
     node.start(contender)?;
     let ready = started.elapsed();
-    node.equip(archives)?;
-    let empty = meter.measure(&node.machine)?;
-    let page = first_page(workspace, &node)?;
-    let rollout = roll_out(&node, options.pods)?;
-    let times = [ready, page, rollout].map(|it| it.as_secs_f64());
-    Ok([times, empty, meter.measure(&node.machine)?].concat())
+    node.equip(&[image.to_owned()])?;
+    Ok((node, ready))
+}
+
+/// Fails unless the daemons, the pods of the add-ons and `expected` others run, all without a restart.
+fn check(node: &mut Single, expected: u8) -> Result<()> {
+    node.check()?;
+    let list = get(&mut node.connect()?, "/api/v1/pods")?;
+    let mut found = 0;
+    for pod in list["items"].as_array().into_iter().flatten() {
+        let status = &pod["status"]["containerStatuses"][0];
+        ensure!(
+            status["ready"] == true && status["restartCount"] == 0,
+            "pod {} is not ready or has restarted: {status}",
+            pod["metadata"]["name"]
+        );
+        found += u8::from(pod["metadata"]["namespace"] == "default");
+    }
+    ensure!(found == expected, "expected {expected} pods, found {found}");
+    Ok(())
 }
 
 /// From the start of `kubectl apply` of web.yaml until its ClusterIP serves a client on the node.
@@ -163,79 +250,35 @@ fn roll_out(node: &Single, pods: u8) -> Result<Duration> {
         "template": {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "web", "image": "nginx:1.27"}]}},
     }});
     let mut api = node.connect()?;
-    let available = |name: &str, count: u8, api: &mut _| {
-        Wait::up_to(5 * TIMEOUT)
-            .every(Duration::from_millis(20))
-            .retry("available pods", || {
-                let status = get(api, &format!("{DEPLOYMENTS}/{name}"))?["status"].take();
-                ensure!(status["availableReplicas"] == count, status);
-                Ok(())
-            })
-    };
-    available("web-api", 3, &mut api)?;
+    let mut web = watch(node, "web-api")?;
+    wait_available(&mut web, WEB_PODS)?;
+    let mut many = watch(node, "many")?;
+    get(&mut api, "/version")?;
     let started = Instant::now();
     api.call(&Request::post(DEPLOYMENTS, &deployment))?;
-    available("many", pods, &mut api)?;
+    wait_available(&mut many, pods)?;
     Ok(started.elapsed())
 }
 
-/// Two bars for each row, which has its own scale.
-fn chart(rows: &[(&str, [Figure; 3])]) -> String {
-    const LEFT: f64 = 250.0;
-    const LONGEST: f64 = 500.0;
-    let mut svg = Svg::default();
-    let title = "One node of Pintle beside one of Kubernetes; lower is better";
-    svg.text("title", 20.0, 26.0, title);
-    for (class, name, x) in [("c0", "Pintle", 670.0), ("c1", "Kubernetes", 750.0)] {
-        svg.rect(class, x, 16.0, 11.0, 11.0);
-        svg.text("key", x + 15.0, 26.0, name);
-    }
-    let mut top = 48.0;
-    for (name, [own, peer, ratio]) in rows {
-        svg.text("key", 20.0, top + 19.0, name);
-        let highest = own.value().max(peer.value());
-        let remark = Some(ratio.value())
-            .filter(|it| it.is_finite())
-            .map(|it| format!(" ({}×)", number(it)));
-        for (class, figure, y, remark) in [("c0", own, top, remark), ("c1", peer, top + 16.0, None)]
-        {
-            let length = (LONGEST * figure.value() / highest).max(1.0);
-            svg.rect(class, LEFT, y, length, 14.0);
-            let label = format!(
-                "{} {}{}",
-                number(figure.value()),
-                figure.unit,
-                remark.unwrap_or_default()
-            );
-            svg.text("key", LEFT + length + 6.0, y + 11.0, &label);
-        }
-        top += 42.0;
-    }
-    svg.finish(title, top)
+/// Watches a Deployment. Polling would take CPU time from the node.
+fn watch(node: &Single, name: &str) -> Result<Connection> {
+    let mut api = node.connect()?;
+    let path = format!("{DEPLOYMENTS}?watch=1&fieldSelector=metadata.name%3D{name}");
+    api.send(&Request::get(path, JSON))?;
+    Ok(api)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_bars_of_a_row_are_in_proportion() {
-        let figures = Figure::compared(
-            "start",
-            "s",
-            [("a", vec![1.0]), ("b", vec![4.0])],
-            [None; 2],
-        );
-        let text = chart(&[("start", figures)]);
-        let svg = roxmltree::Document::parse(&text).unwrap();
-        let bars = svg
-            .descendants()
-            .filter(|it| it.attribute("height") == Some("14.0"));
-        assert_eq!(
-            bars.filter_map(|it| it.attribute("width"))
-                .collect::<Vec<_>>(),
-            ["125.0", "500.0"]
-        );
-        assert!(text.contains("1.00 s (0.250×)"), "{text}");
+fn wait_available(watch: &mut Connection, pods: u8) -> Result<()> {
+    let (mut buffer, mut status) = (Vec::new(), Value::Null);
+    while status["availableReplicas"] != pods {
+        if let Some(end) = buffer.iter().position(|it| *it == b'\n') {
+            let mut event: Value = serde_json::from_slice(buffer.drain(..=end).as_slice())?;
+            ensure!(event["type"] != "ERROR", "the watch failed: {event}");
+            status = event["object"]["status"].take();
+        } else {
+            let stalled = || format!("expected {pods} available pods: {status}");
+            ensure!(watch.chunk(&mut buffer).with_context(stalled)?, stalled());
+        }
     }
+    Ok(())
 }

@@ -8,6 +8,7 @@ pub(super) const WIDTH: f64 = 900.0;
 const STYLE: &str = "\
 text{font:12px system-ui,sans-serif;fill:#24292f}\
 .title{font-weight:600;font-size:14px}.value{font-size:9px}.value,.case{text-anchor:middle}\
+.row{font-size:13px}.ratio{font-weight:600;font-size:13px;text-anchor:end}\
 .ground{fill:#fff}.axis{fill:#8c959f}\
 .c0{fill:#0072b2}.c1{fill:#e69f00}.c2{fill:#cc79a7}.c3{fill:#009e73}\
 @media(prefers-color-scheme:dark){text{fill:#e6edf3}.ground{fill:#0d1117}.c0{fill:#56b4e9}}";

@@ -6,7 +6,10 @@ cd "$DIR"
 # Restarts a program that exits, as systemd would.
 service() {
     while :; do
-        "$@" >>"/var/log/$1.log" 2>&1 || sleep 1
+        status=0
+        "$@" >>"/var/log/$1.log" 2>&1 || status=$?
+        echo "$1 exited with status $status"
+        sleep 1
     done &
 }
 
