@@ -121,9 +121,11 @@ async fn serve_route(
             let options = write_options(&parts, &query, "CreateOptions")?;
             let encoding = encoding(schema, content_type)?;
             let bytes = body::read(request_body).await?;
-            let (object, warnings) = decode(&registry, &attributes, &options, &bytes, encoding)?;
+            let decoded = || decode(&registry, &attributes, &options, &bytes, encoding);
+            let (object, warnings) = decoded()?;
             audit::request_object(&object);
-            let stored = core.create(&attributes, &options, object).await?;
+            let again = || decoded().map(|(object, _)| object);
+            let stored = core.create(&attributes, &options, object, &again).await?;
             one(StatusCode::CREATED, &stored.with_warnings(warnings))
         }
         Verb::Update => {

@@ -1,5 +1,6 @@
 //! Create, update and patch.
 
+use parking_lot::Mutex;
 use pintle_client::transport::Edit;
 use pintle_kube_types::patch::apply::ManagedFields;
 use pintle_kube_types::status::Status;
@@ -30,6 +31,12 @@ pub const ATTEMPTS: usize = 64;
 /// Derives the wanted object and its warnings from the stored one.
 type Make<'a> = dyn Fn(Option<&Object>) -> Result<(Object, Vec<String>), Status> + Send + Sync + 'a;
 
+/// Makes a create's object again. Few creates are repeated, so the first attempt keeps no copy.
+type Again<'a> = dyn Fn() -> Result<Object, Status> + Sync + 'a;
+
+/// Yields the canonical object of each attempt to create it, and its `managedFields`.
+type Attempts<'a> = dyn Fn() -> Result<(Object, ManagedFields), Status> + Sync + 'a;
+
 impl Core {
     /// Creates an object, or passes it to the handler of a subresource or virtual kind.
     pub(crate) async fn create(
@@ -37,6 +44,7 @@ impl Core {
         attributes: &Attributes,
         options: &WriteOptions,
         mut object: Object,
+        again: &Again<'_>,
     ) -> Result<Stored, Status> {
         match self.authorize(attributes).await? {
             None => {}
@@ -49,7 +57,12 @@ impl Core {
         }
         check_kind(&attributes.resource, &mut object)?;
         let manager = self.manager(attributes, options, None)?;
-        self.create_object(attributes, &manager, object).await
+        let again = || {
+            let mut object = again()?;
+            check_kind(&attributes.resource, &mut object).map(|()| object)
+        };
+        self.create_object(attributes, &manager, object, &again)
+            .await
     }
 
     async fn create_virtual(
@@ -93,37 +106,44 @@ impl Core {
         &self,
         attributes: &Attributes,
         manager: &Manager<'_>,
-        mut object: Object,
+        object: Object,
+        again: &Again<'_>,
     ) -> Result<Stored, Status> {
         let resource = &attributes.resource;
-        let sent = manager.replacement(&mut object, &ManagedFields::default());
-        let mut object = normalise(resource, object);
-        check_namespace(attributes, &mut object)?;
-        let version = object.resource_version().map(str::to_owned);
-        clear_system_fields(&mut object);
-        object.set_resource_version(version.as_deref());
-        resource.apply_defaults(&mut object);
-        let insert = || self.insert(attributes, manager, &object, sent.as_ref());
+        let unused = Mutex::new(Some(object));
+        let attempts = || -> Result<_, Status> {
+            let unused = unused.lock().take();
+            let mut object = unused.map_or_else(again, Ok)?;
+            let sent = manager.replacement(&mut object, &ManagedFields::default());
+            let mut object = normalise(resource, object);
+            check_namespace(attributes, &mut object)?;
+            let version = object.resource_version().map(str::to_owned);
+            clear_system_fields(&mut object);
+            object.set_resource_version(version.as_deref());
+            resource.apply_defaults(&mut object);
+            // The manager owns the defaults, but not what admission and the strategy add.
+            let mut fields = sent.unwrap_or_default();
+            manager.record(&mut fields, None, &object);
+            Ok((object, fields))
+        };
+        let insert = || self.insert(attributes, manager, &attempts);
         self.storage.confirm_refusal(insert).await
     }
 
-    /// Admits and stores a new object; `sent` is the ownership that its client stated.
+    /// Admits and stores a new object.
     async fn insert(
         &self,
         attributes: &Attributes,
         manager: &Manager<'_>,
-        object: &Object,
-        sent: Option<&ManagedFields>,
+        attempts: &Attempts<'_>,
     ) -> Result<Stored, Status> {
         let (resource, options) = (&attributes.resource, manager.options);
-        // The manager owns the defaults, but not what admission and the strategy add.
-        let record = |fields: &mut ManagedFields, _: &Object| manager.record(fields, None, object);
         let mut names_left = GENERATED_NAMES;
         let mut tracked = true;
         for _ in 0..ATTEMPTS {
-            let mut new = object.clone();
+            let (mut new, fields) = attempts()?;
             let mut review = Review::new(self, attributes, Options::Create(options), None);
-            review.ownership = Ownership::new(sent.cloned().unwrap_or_default(), &record, None);
+            review.ownership = Ownership::new(fields, None);
             self.admission.mutate(&mut review, &mut new).await?;
             check_namespace(attributes, &mut new)?;
             let is_generated = generate_name(resource, &mut new);
@@ -165,7 +185,7 @@ impl Core {
             let mut effects = resource.strategy.allocate(&self.storage, &mut new, None)?;
             effects.extend(review.effects);
             let fields = if tracked {
-                review.ownership.finish(&new)
+                review.ownership.entries
             } else {
                 ManagedFields::default()
             };
@@ -334,8 +354,10 @@ impl Core {
                                 ..attributes.access()
                             })
                             .await?;
-                        let created =
-                            Box::pin(self.create_object(attributes, manager, object)).await?;
+                        let again = || Ok(object.clone());
+                        let create =
+                            self.create_object(attributes, manager, object.clone(), &again);
+                        let created = Box::pin(create).await?;
                         return Ok(created.with_warnings(warnings));
                     }
                 }
@@ -359,20 +381,18 @@ impl Core {
             }
             let (mut new, old, stored_spec) = canonical_pair(resource, new, old);
             let old_scale = scale_paths.map(|paths| scale::view(paths, &old));
-            let record =
-                |fields: &mut ManagedFields, new: &Object| manager.record(fields, Some(&old), new);
             let shown = old_scale.as_ref().unwrap_or(&old);
             let mut review = Review::new(self, attributes, Options::Update(options), Some(shown));
-            review.ownership = Ownership::new(fields, &record, Some(&current));
             // As in a create, the manager does not own what admission and the strategy add.
-            review.ownership.record(&new);
+            manager.record(&mut fields, Some(&old), &new);
+            review.ownership = Ownership::new(fields, Some(&current));
             match scale_paths {
                 Some(paths) => self.mutate_scale(paths, &mut review, &mut new).await?,
                 None => self.admission.mutate(&mut review, &mut new).await?,
             }
             carry_metadata(attributes, name, &mut new, &old)?;
             prepare::update(resource, action, &mut new, &old, self.caller(attributes));
-            let fields = review.ownership.record(&new);
+            let fields = &mut review.ownership.entries;
             self.displace(resource, manager, fields, (&old, &new))
                 .await?;
             let errors = prepare::validate_update(resource, action, &new, &old, &mut warnings);
@@ -387,7 +407,7 @@ impl Core {
             if prepare::ends(resource, &new, &old) {
                 let removed = self.remove(resource, (&current, &old), effects, options.dry_run);
                 if removed.await?.is_some() {
-                    review.ownership.finish(&new).put(&mut new);
+                    review.ownership.entries.put(&mut new);
                     return Ok(Stored::of(&new, current.revision).with_warnings(warnings));
                 }
                 continue;
@@ -400,7 +420,7 @@ impl Core {
                 );
             }
             if new == old
-                && review.ownership.record(&new).same_ownership(&before)
+                && review.ownership.entries.same_ownership(&before)
                 && !resource.is_outdated(&stored)
             {
                 if !is_current && !self.storage.is_latest(&key, current.revision).await? {
@@ -411,7 +431,7 @@ impl Core {
             }
             restore_unchanged(&mut new, &old, stored_spec);
             let fields = if tracked {
-                review.ownership.finish(&new)
+                review.ownership.entries
             } else {
                 ManagedFields::default()
             };

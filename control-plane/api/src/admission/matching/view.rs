@@ -23,7 +23,7 @@ impl Match {
         }
         let own = &review.attributes.resource;
         let mut shown = convert(object.clone(), own, &self.resource).await?;
-        review.ownership.entries(object).put(&mut shown);
+        review.ownership.entries.clone().put(&mut shown);
         Ok(shown)
     }
 
@@ -82,7 +82,7 @@ impl Match {
             if own.gvk() != self.kind {
                 new = canonical(own, convert(new, &self.resource, own).await?);
             }
-            let edited = review.ownership.replace(object, entries);
+            let edited = review.ownership.replace(entries);
             // Built-in plugins may have left zero values.
             let changed = edited || (new != *object && new != normalise(own, object.clone()));
             (new, changed)

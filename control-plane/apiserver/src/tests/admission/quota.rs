@@ -192,6 +192,28 @@ async fn concurrent_writes_on_two_servers_fill_a_quota_exactly() {
     assert_eq!(used(&api, "q").await["count/configmaps"], "100");
 }
 
+/// The servers' charges conflict, so most of these creates take several attempts.
+#[tokio::test]
+async fn a_repeated_create_stores_and_warns_as_its_first_attempt_would() {
+    let api = Api::start().await;
+    let servers = [&api, &second_server(&api).await];
+    let create = async |n: usize| {
+        let body = json!({"metadata": {"generateName": "c"}, "data": {"a": "b"}, "unknown": 1});
+        let mut answer = servers[n % 2].post(CONFIG_MAPS, body).await;
+        assert_eq!(answer.code, 201);
+        let mut metadata = answer.body["metadata"].take();
+        let owned = metadata["managedFields"][0]["fieldsV1"].take();
+        let warnings = answer.headers.get_all("warning").iter().count();
+        (answer.body, owned, warnings)
+    };
+    let alone = create(0).await;
+    assert!(alone.0["kind"] == "ConfigMap" && alone.1["f:data"].is_object() && alone.2 == 1);
+    limit(&api, "q", "hard: {count/configmaps: 100}").await;
+    for repeated in join_all((0..10).map(create)).await {
+        assert_eq!(repeated, alone);
+    }
+}
+
 #[tokio::test]
 async fn a_stale_watch_cache_admits_nothing_past_a_new_quota() {
     let api = Api::start().await;
