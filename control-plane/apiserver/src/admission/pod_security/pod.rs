@@ -3,7 +3,7 @@
 use std::fmt;
 
 use pintle_kube_types::Object;
-use pintle_kube_types::lookup::{at, items, text};
+use pintle_kube_types::lookup::{at, entries, items, text};
 use serde_json::Value;
 
 /// A failed check.
@@ -49,6 +49,12 @@ impl<'a> Pod<'a> {
             .iter()
             .map(|container| text(&container["image"]))
             .collect()
+    }
+
+    /// Whether the pod or a container sets any field of a security context.
+    pub(super) fn has_contexts(&self) -> bool {
+        let mut owners = self.containers.iter().chain([&self.spec]);
+        owners.any(|owner| entries(&owner["securityContext"]).next().is_some())
     }
 
     pub(super) fn in_volumes(&self, search: Search<'_>) -> Option<Offenders> {

@@ -139,24 +139,28 @@ impl Standard {
         // Nodes reject a Windows pod, and root in a user namespace is not the host's.
         let is_linux = minor < 25 || pod.spec["os"]["name"] != "windows";
         let has_host_users = minor < 35 || pod.spec["hostUsers"] != false;
+        // These baseline checks forbid only values in a security context, which most pods leave empty.
+        let contexts = pod.has_contexts();
         let checks: [(bool, &Check<'_>); 20] = [
             (true, &|| baseline::app_armor(pod)),
-            (!restricted_since(22), &|| baseline::capabilities(pod)),
+            (contexts && !restricted_since(22), &|| {
+                baseline::capabilities(pod)
+            }),
             (true, &|| baseline::host_namespaces(pod)),
             (!restricted_since(0), &|| baseline::host_paths(pod)),
             (true, &|| baseline::host_ports(pod)),
             (minor >= 34, &|| baseline::probe_hosts(pod)),
-            (true, &|| baseline::privileged(pod)),
-            (!restricted_since(35) && has_host_users, &|| {
+            (contexts, &|| baseline::privileged(pod)),
+            (contexts && !restricted_since(35) && has_host_users, &|| {
                 baseline::proc_mount(pod)
             }),
-            (true, &|| baseline::se_linux(pod, minor)),
+            (contexts, &|| baseline::se_linux(pod, minor)),
             (minor < 19, &|| baseline::seccomp_annotations(pod)),
-            (minor >= 19 && !restricted_since(19), &|| {
+            (contexts && minor >= 19 && !restricted_since(19), &|| {
                 baseline::seccomp(pod)
             }),
-            (true, &|| baseline::sysctls(pod, minor)),
-            (true, &|| baseline::host_process(pod)),
+            (contexts, &|| baseline::sysctls(pod, minor)),
+            (contexts, &|| baseline::host_process(pod)),
             (restricted_since(8) && is_linux, &|| {
                 restricted::privilege_escalation(pod)
             }),
