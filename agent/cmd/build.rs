@@ -7,13 +7,17 @@ use std::process::Command;
 
 /// Merges identical functions, which generic code leaves in every crate. Most of an idle node's memory is code.
 const FOLD: &str = "-Wl,--icf=all";
+/// Moves rarely run code away from the rest, so that it is not resident. `cargo xtask layout` writes it.
+const LAYOUT: &str = "agent/cmd/layout.ld";
 
 fn main() {
     // Each pod's shim is this binary again. The relocations of a PIE of this size would cost every
     // shim megabytes of private memory.
     println!("cargo::rustc-link-arg-bins=-no-pie");
-    if std::env::var("PROFILE").is_ok_and(|it| it == "release") && links_with(FOLD) == Some(true) {
-        println!("cargo::rustc-link-arg-bins={FOLD}");
+    if std::env::var("PROFILE").is_ok_and(|it| it == "release") {
+        for option in release_options() {
+            println!("cargo::rustc-link-arg-bins={option}");
+        }
     }
 
     println!("cargo::rerun-if-env-changed=PINTLE_COMMIT");
@@ -27,6 +31,22 @@ fn main() {
         None => checked_out().unwrap_or_default(),
     };
     println!("cargo::rustc-env=PINTLE_BUILD_COMMIT={commit}");
+}
+
+fn release_options() -> Vec<String> {
+    println!("cargo::rerun-if-changed={LAYOUT}");
+    println!("cargo::rerun-if-env-changed=PINTLE_LINK_MAP");
+    // For `cargo xtask layout`, which needs each function at an address of its own.
+    if let Ok(map) = std::env::var("PINTLE_LINK_MAP") {
+        return vec!["-Xlinker".to_owned(), format!("-Map={map}")];
+    }
+    let script = std::path::absolute(LAYOUT).ok();
+    let script = script.map(|path| format!("-T{}", path.display()));
+    let options = [FOLD.to_owned()].into_iter().chain(script);
+    // GNU ld, which cannot fold, gets neither.
+    options
+        .take_while(|option| links_with(option) == Some(true))
+        .collect()
 }
 
 /// Whether the target's linker has this option. GNU ld lacks some of LLD's.

@@ -1,0 +1,132 @@
+//! `cargo xtask layout`: records which functions a node calls, and writes the linker script that moves the others away.
+//!
+//! A node runs a fifth of its code, but that is spread over the whole binary. The kernel reads and maps the pages around
+//! each fault, and the node locks them, so without the script nearly all code is resident.
+//!
+//! The script lists unused code, by crate and by the prefixes of symbol names without their hashes. So it outlasts new
+//! dependencies, but each listed function that an edit puts to use makes its neighbours resident again. An outdated script
+//! only saves less.
+
+mod map;
+mod script;
+mod trace;
+
+use std::collections::HashSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use pintle_lab::{Instance, Lan, Machine, Nic, SHARED_DISK, Wait};
+
+use crate::command::{quiet, run as run_command};
+use crate::static_build::Arch;
+use crate::{cluster, images, peers, target_dir};
+
+const SCRIPT: &str = "agent/cmd/layout.ld";
+const CONFIG: &str = "bind: 198.18.0.10\nnodeIp: 198.18.0.10\nimageGCHighThresholdPercent: 100\n";
+const START_TIMEOUT: Duration = Duration::from_mins(3);
+/// Long enough for the periodic work of an idle node.
+const IDLE: Duration = Duration::from_secs(65);
+
+const ROLLOUT: &str = "rollout status deployment/web-api --timeout=3m";
+const FIRST_START: [&str; 5] = [
+    "get --raw /readyz",
+    "create serviceaccount layout",
+    "create token layout",
+    "apply -f tests/manifests/web.yaml",
+    ROLLOUT,
+];
+const RESTART: [&str; 7] = [
+    "get nodes",
+    "rollout restart deployment/web-api",
+    ROLLOUT,
+    "get all",
+    "logs deployment/web-api",
+    "scale deployment/web-api --replicas=1",
+    ROLLOUT,
+];
+
+/// Writes the script. `pintle` is a release build with its link map in `FILE.map`.
+pub(crate) fn run(workspace: &Path, pintle: Option<PathBuf>) -> Result<()> {
+    cluster::need_root()?;
+    ensure!(Arch::HOST == Arch::Amd64, "tracing needs an x86-64 host");
+    let pintle = pintle.map_or_else(|| build(workspace), Ok)?;
+    let map = pintle.with_added_extension("map");
+    let map =
+        fs::read_to_string(&map).with_context(|| format!("failed to read {}", map.display()))?;
+    let functions: Vec<_> = map.lines().filter_map(map::Function::parse).collect();
+    let addresses: Vec<_> = functions.iter().map(|it| it.address).collect();
+    let called = record(workspace, &pintle.canonicalize()?, &addresses)?;
+    let (text, moved) = script::render(&functions, &called);
+    fs::write(workspace.join(SCRIPT), text).with_context(|| format!("failed to write {SCRIPT}"))?;
+    println!(
+        "layout: {} of {} functions were called; {SCRIPT} moves {:.1} MiB",
+        called.len(),
+        functions.len(),
+        moved as f64 / 1_048_576.0
+    );
+    Ok(())
+}
+
+fn build(workspace: &Path) -> Result<PathBuf> {
+    let binary = target_dir(workspace).join("release/pintle");
+    run_command(
+        Command::new("cargo")
+            .args([
+                "build",
+                "--release",
+                "--package",
+                "pintle",
+                "--bin",
+                "pintle",
+            ])
+            .env("PINTLE_LINK_MAP", binary.with_added_extension("map"))
+            .current_dir(workspace),
+    )?;
+    Ok(binary)
+}
+
+/// The functions that a node calls to start, run web.yaml, restart, roll out and idle.
+fn record(workspace: &Path, pintle: &Path, functions: &[u64]) -> Result<HashSet<u64>> {
+    let (program, image) = (peers::kubectl(workspace)?, images::nginx(workspace)?);
+    let mut machine = Machine::on(&Lan::new()?, "n0", [Nic::new(0, 10)])?;
+    machine.set_hostname("n0");
+    let instance = machine.pintle(pintle);
+    let kubectl = |words: &str| {
+        let mut command = machine.netns().command(&program);
+        command.arg("--kubeconfig").arg(instance.kubeconfig());
+        command.arg("--cache-dir").arg(instance.dir.join("kubectl"));
+        command.env("NO_PROXY", "*").current_dir(workspace);
+        quiet(command.args(words.split(' ')))
+    };
+    let mut called = traced(&instance, functions, || {
+        quiet(instance.command(&["image", "import"]).arg(&image))?;
+        FIRST_START.into_iter().try_for_each(kubectl)
+    })?;
+    called.extend(traced(&instance, functions, || {
+        RESTART.into_iter().try_for_each(kubectl)?;
+        std::thread::sleep(IDLE);
+        Ok(())
+    })?);
+    Ok(called)
+}
+
+/// Starts the node, runs `work` once it is ready, and stops it. Its pods keep running.
+fn traced(
+    instance: &Instance,
+    functions: &[u64],
+    work: impl FnOnce() -> Result<()>,
+) -> Result<HashSet<u64>> {
+    let daemon = instance.daemon(&["up"], &format!("{CONFIG}{SHARED_DISK}"))?;
+    let output = instance.dir.join("output");
+    let log = fs::File::create(&output)?;
+    let read = || fs::read_to_string(&output).unwrap_or_default();
+    trace::calls(&daemon, log, &instance.binary, functions, || {
+        let is_ready = || read().lines().any(|line| line == "ready");
+        Wait::up_to(START_TIMEOUT).until("ready", is_ready)?;
+        work()
+    })
+    .with_context(read)
+}
