@@ -96,7 +96,8 @@ impl Runtime {
             path: pods,
             source,
         })?;
-        let (events, _) = broadcast::channel(4096);
+        // The slots are allocated up front. A subscriber that falls further behind lists again.
+        let (events, _) = broadcast::channel(1024);
         Ok(Self {
             inner: Arc::new(Inner {
                 config,
