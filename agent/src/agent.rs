@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use pintle_datapath::cidr::CidrError;
-use pintle_datapath::network::{NetworkError, PathReport, PodCidrCache};
+use pintle_datapath::network::{NetworkError, PathReport, PeerTable};
 use pintle_datapath::observe::check::{Checker, Report, Scope};
 use pintle_datapath::observe::flows::FlowReader;
 use pintle_datapath::observe::traffic::Collector;
@@ -316,7 +316,7 @@ impl Agent {
             address,
             slot,
             paths,
-            pod_cidrs: PodCidrCache::new(pod_ips.ranges()),
+            peers: PeerTable::new(state.clone(), pod_ips.ranges()),
             control_plane: Arc::new(session.clone()),
             has_session: session.is_connected.clone(),
             election_key: session.election_key(),

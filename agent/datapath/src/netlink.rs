@@ -87,6 +87,14 @@ impl NetlinkError {
         )
     }
 
+    /// The kernel lacked memory, which says nothing about the request.
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(
+            self.source.raw_os_error(),
+            Some(libc::ENOMEM | libc::ENOBUFS)
+        )
+    }
+
     /// There is no way to an address: no route, or one that says so.
     pub(crate) fn is_unreachable(&self) -> bool {
         matches!(
@@ -187,6 +195,11 @@ impl Netlink {
             source,
         })?;
         Ok(Self { transport, handle })
+    }
+
+    #[cfg(test)]
+    pub(crate) fn meter(&mut self) -> &transport::Meter {
+        self.transport.meter()
     }
 
     /// Cookie of the namespace this socket is in.

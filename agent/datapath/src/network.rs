@@ -46,6 +46,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use pintle_view::journal::Changes;
 
 pub use bandwidth::{Bandwidth, BandwidthError};
 pub use blackholes::set_blackholes;
@@ -58,8 +59,8 @@ pub use monitor::LinkMonitor;
 pub use overlay::overlay_name;
 pub use paths::{Choice, Choices, Path as PeerPath, PathReport, Prober};
 pub use plugins::{PluginsConfig, PluginsError};
-pub(crate) use pod_cidrs::internal_ips;
-pub use pod_cidrs::{PodCidrCache, PodCidrs};
+pub use pod_cidrs::{PeerTable, PodCidrs};
+pub(crate) use pod_cidrs::{Site, internal_ips};
 pub(crate) use policy::isolating;
 pub use policy::{Direction, Explainer, Opinion, Policies, PolicyHandle};
 pub use request::{IPS, MAC, PodRequest, PortMapping, RequestError};
@@ -68,7 +69,7 @@ pub(crate) use way::next_hops;
 pub use way::{Way, way_to};
 
 pub use node::gateway_name;
-pub use node::{Release, Repair, upgrade_masquerade};
+pub use node::{PeerUpdate, Release, Repair, upgrade_masquerade};
 
 use node::Node;
 use plugins::Plugins;
@@ -423,20 +424,30 @@ impl Network {
 
     /// Reconciles the routes to other nodes' pods, and returns them. [`problem`](Self::problem) names those that
     /// cannot be made.
-    ///
-    /// `is_incremental` says that this node's links, addresses and routes are as they were at the last call.
     pub async fn set_peers(
         &self,
         mut peers: Vec<PeerRoute>,
         choices: Choices,
-        is_incremental: bool,
-    ) -> Result<Vec<PeerPath>, NetworkError> {
+    ) -> Result<Changes<IpNet, PeerPath>, NetworkError> {
         if self.plugins_in_use().is_some() {
             // Nobody else knows where their pods are.
             peers.clear();
         }
         let node = self.node.clone();
-        blocking(move || node.set_paths(&peers, &choices, is_incremental)).await
+        blocking(move || node.set_paths(&peers, choices)).await
+    }
+
+    /// The same for some nodes, while this node's links, addresses and routes are as they were at the last call. After
+    /// `None` or an error, [`set_peers`](Self::set_peers) has to follow.
+    pub async fn update_peers(
+        &self,
+        mut update: PeerUpdate,
+    ) -> Result<Option<Changes<IpNet, PeerPath>>, NetworkError> {
+        if self.plugins_in_use().is_some() {
+            update.routes.clear();
+        }
+        let node = self.node.clone();
+        blocking(move || node.update_paths(update)).await
     }
 
     /// Turns WireGuard on or off, from the next [`sync_mtu`](Self::sync_mtu) and [`set_peers`](Self::set_peers).

@@ -2,7 +2,7 @@
 //! node's address.
 //!
 //! Changes one nf_tables table, `pintle-<instance>`, by netlink; the `nft` program is not
-//! needed. The table is replaced as a whole in one transaction, and equals
+//! needed. Apart from the set of [`nodes`], it is replaced as a whole in one transaction. It equals
 //!
 //! ```text
 //! table ip pintle-<instance> {            and the same in `ip6` where pods have IPv6
@@ -25,8 +25,10 @@
 //! connections bypass conntrack. If a reply does pass it, it looks like the first packet of a pod's own connection.
 
 pub(crate) mod external;
+pub(crate) mod nodes;
 pub(crate) mod replies;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -154,14 +156,14 @@ pub(crate) fn remove<A: Address>(name: &str) -> io::Result<()> {
 }
 
 /// The table, its chain and its rules as the kernel lists them, to be compared with a later listing.
-/// `None` if they are not as many as [`install`] makes, or cannot be listed.
+/// `None` if they are not as many as [`install`] makes, the set has other addresses, or they cannot be listed.
 pub(crate) fn listing<A: Address>(name: &str, exempt: &[IpAddr]) -> Option<Vec<u8>> {
-    let (chains, rules) = if of_family::<A>(exempt).is_empty() {
-        (1, 4)
-    } else {
-        (2, 6)
-    };
-    list_table(Layout::of::<A>().family, name, chains, rules)
+    let (family, exempt) = (Layout::of::<A>().family, of_family::<A>(exempt));
+    if exempt.is_empty() {
+        return list_table(family, name, 1, 4);
+    }
+    let is_intact = nodes::list(family, name).ok()? == BTreeSet::from_iter(exempt);
+    list_table(family, name, 2, 6).filter(|_| is_intact)
 }
 
 fn list_table(family: u8, name: &str, chains: usize, rules: usize) -> Option<Vec<u8>> {
@@ -253,14 +255,9 @@ impl Batch {
         });
     }
 
-    /// The rules for pods' packets to other nodes. Their set is constant, so no other program can edit it.
+    /// The rules for pods' packets to other nodes.
     fn wireguard(&mut self, table: &str, layout: &Layout, pods: IpNet, addresses: &[IpAddr]) {
         const GUARD: &str = "wireguard";
-        const NAME: &str = "nodes";
-        const ID: u32 = 1;
-        const CONSTANT: u32 = 2;
-        /// An attribute has at most 64 KiB.
-        const ELEMENTS_PER_MESSAGE: usize = 1_000;
         // The type numbers of the `nft` program, and the lengths.
         let (kind, length) = match addresses.first() {
             Some(IpAddr::V4(_)) => (7, 4),
@@ -269,24 +266,12 @@ impl Batch {
         };
         self.message(NEW_SET, NLM_F_CREATE, |set| {
             set.string(1, table);
-            set.string(2, NAME);
-            set.word(3, CONSTANT);
+            set.string(2, nodes::NAME);
             set.word(4, kind);
             set.word(5, length);
-            set.word(10, ID);
+            set.word(10, nodes::ID);
         });
-        for chunk in addresses.chunks(ELEMENTS_PER_MESSAGE) {
-            self.message(NEW_ELEMENTS, NLM_F_CREATE, |elements| {
-                elements.string(1, table);
-                elements.string(2, NAME);
-                elements.word(4, ID);
-                elements.nested(3, |list| {
-                    for address in chunk {
-                        list.nested(1, |element| element.data(1, &octets(*address)));
-                    }
-                });
-            });
-        }
+        self.nodes(NEW_ELEMENTS, table, addresses);
         self.chain(table, GUARD, "filter", 0);
         for (chain, verdict) in [(CHAIN, ACCEPT), (GUARD, DROP)] {
             self.message(NEW_RULE, NLM_F_CREATE | NLM_F_APPEND, |rule| {
@@ -299,9 +284,9 @@ impl Batch {
                     }
                     list.load(NETWORK_HEADER, layout.destination, length);
                     list.expression("lookup", |lookup| {
-                        lookup.string(1, NAME);
+                        lookup.string(1, nodes::NAME);
                         lookup.word(2, REGISTER);
-                        lookup.word(4, ID);
+                        lookup.word(4, nodes::ID);
                     });
                     list.verdict(verdict);
                 });

@@ -11,6 +11,7 @@ mod interfaces;
 mod nat;
 mod network;
 mod observe;
+mod peers;
 mod pod_cidr;
 mod proxy_health;
 mod reachability;

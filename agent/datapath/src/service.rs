@@ -22,6 +22,7 @@ mod host_ports;
 mod local_endpoints;
 mod log;
 mod orphans;
+mod peers;
 pub(crate) mod pins;
 mod places;
 pub mod reserved;
@@ -42,6 +43,7 @@ mod warnings;
 mod xdp;
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
@@ -51,6 +53,7 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use pintle_kube_types::external::Reserved;
 use pintle_progress::Reachability;
+use pintle_view::journal::{Changes, Cursor};
 use pintle_view::{ClusterChange, EventSink};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -71,6 +74,7 @@ pub(crate) use datapath::{Isolation, PortPrefix, RemoteRange};
 pub use error::DataPathError;
 pub use hook::has_tcx;
 pub(crate) use local_endpoints::local_endpoints;
+pub use peers::{PeerAddresses, PeerRole};
 pub use reserved::release_endpoints;
 pub use served::{Served, ServedBy};
 pub use sizes::{default_memory, parse_memory};
@@ -151,6 +155,7 @@ pub struct ServiceHandle {
     changes: mpsc::UnboundedSender<ClusterChange>,
     queries: mpsc::Sender<Query>,
     uplink: watch::Sender<Option<Uplink>>,
+    peers: watch::Sender<PeerAddresses>,
     reserved: watch::Sender<Reserved>,
     api: watch::Sender<Option<ApiFrontend>>,
     status: watch::Sender<ServiceStatus>,
@@ -178,6 +183,7 @@ impl ServiceProxy {
                 changes: sender,
                 queries: query_sender,
                 uplink: watch::Sender::default(),
+                peers: watch::Sender::default(),
                 reserved: watch::Sender::default(),
                 api: watch::Sender::default(),
                 status: watch::Sender::default(),
@@ -258,6 +264,8 @@ impl ServiceProxy {
         let mut uplink = self.handle.uplink.subscribe();
         // Known from the start, or node ports would vanish for a moment when an agent is restarted.
         synchroniser.set_uplink(uplink.borrow_and_update().clone());
+        let (mut peers, mut cursor) = (self.handle.peers(), Cursor::default());
+        synchroniser.set_peers(peers.borrow_and_update().since(&mut cursor));
         let mut reserved = self.handle.reserved();
         synchroniser.reserve(reserved.borrow_and_update().clone());
         let mut api = self.handle.api.subscribe();
@@ -288,6 +296,13 @@ impl ServiceProxy {
                 Ok(()) = uplink.changed() => {
                     let uplink = uplink.borrow_and_update().clone();
                     synchroniser.set_uplink(uplink)
+                }
+                Ok(()) = peers.changed() => {
+                    let changes = peers.borrow_and_update().since(&mut cursor);
+                    let Some(status) = synchroniser.set_peers(changes) else {
+                        continue;
+                    };
+                    status
                 }
                 Ok(()) = reserved.changed() => {
                     let reserved = reserved.borrow_and_update().clone();
@@ -392,7 +407,17 @@ impl ServiceHandle {
         self.uplink.subscribe()
     }
 
-    /// Replaces the addresses that this node depends on.
+    /// Replaces the addresses of some of the other nodes.
+    pub(crate) fn set_peers(&self, nodes: Changes<String, Vec<(IpAddr, PeerRole)>>) {
+        self.peers.send_if_modified(|known| known.apply(nodes));
+    }
+
+    /// Follows the addresses of all other nodes.
+    pub(crate) fn peers(&self) -> watch::Receiver<PeerAddresses> {
+        self.peers.subscribe()
+    }
+
+    /// Replaces the addresses that this node depends on. [`Reserved::peers`] has to be empty.
     pub fn set_reserved(&self, reserved: Reserved) {
         if *self.reserved.borrow() != reserved {
             self.reserved.send_replace(reserved);

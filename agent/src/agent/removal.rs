@@ -62,7 +62,7 @@ impl Agent {
     /// Makes the other nodes stop sending requests to this node's pods, which still run.
     async fn withdraw_endpoints(&self, progress: Progress<'_>) {
         let inner = &self.inner;
-        if inner.view.state.peers().is_empty() || inner.session.watch().borrow().is_none() {
+        if !inner.view.state.has_peers() || inner.session.watch().borrow().is_none() {
             return;
         }
         let pods = inner.status.withdraw(Time(Timestamp::now()));

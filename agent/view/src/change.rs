@@ -8,6 +8,8 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use pintle_kube_types::cluster_dns::ClusterDns;
 use pintle_kube_types::node_session::NetworkSettings;
 
+use crate::journal::Changes;
+
 /// A change of the cluster state that the service data path and DNS follow.
 ///
 /// A subscription starts with everything that exists, then `Synced`, then changes as they
@@ -43,8 +45,8 @@ pub enum PolicyChange {
     Peer(String, Option<Arc<Pod>>),
     /// Cluster DNS with `strictNetworkPolicy`, or `None` without it, as at the start.
     Strict(Option<ClusterDns>),
-    /// This node and all others, when any has changed.
-    Nodes(Option<Arc<Node>>, Vec<Arc<Node>>),
+    /// This node, and the other nodes that have changed.
+    Nodes(Option<Arc<Node>>, Changes<String, Arc<Node>>),
     /// A pod of this node appeared or changed, or is gone.
     Pod(String, Option<Arc<Pod>>),
     /// Everything known so far has been sent.

@@ -23,6 +23,7 @@ use pintle_kube_types::node_session::NetworkSettings;
 use pintle_proto::node::{Change, Delta, Resource};
 use tokio::sync::{mpsc, watch};
 
+use crate::journal::{Changes, Cursor, Journal};
 use crate::settings::Settings;
 use crate::{ClusterChange, PodChange, PolicyChange, StorageChange};
 pub use bgp::BgpState;
@@ -36,7 +37,7 @@ const ZONE: &str = "topology.kubernetes.io/zone";
 
 /// The copy. Cheap to clone; clones are the same copy.
 #[derive(Clone, Debug, Default)]
-pub struct ClusterState(Arc<Mutex<Inner>>, watch::Sender<u64>, watch::Sender<u64>);
+pub struct ClusterState(Arc<Mutex<Inner>>, watch::Sender<u64>, watch::Sender<()>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -55,8 +56,7 @@ struct Inner {
     nodes: BTreeMap<String, Arc<Node>>,
     /// The other nodes, as far as they are told of.
     peers: BTreeMap<String, Arc<Node>>,
-    /// Counts changes of `peers`.
-    peer_changes: u64,
+    peer_changes: Journal<String>,
     node_changes: watch::Sender<()>,
     resyncs: watch::Sender<()>,
     policies: Policies,
@@ -184,13 +184,28 @@ impl ClusterState {
         self.0.lock().peers.values().cloned().collect()
     }
 
+    /// One of them.
+    pub fn peer(&self, name: &str) -> Option<Arc<Node>> {
+        self.0.lock().peers.get(name).cloned()
+    }
+
+    /// Whether the cluster has other nodes.
+    pub fn has_peers(&self) -> bool {
+        !self.0.lock().peers.is_empty()
+    }
+
+    /// The other nodes that have changed after `cursor`.
+    pub fn peers_since(&self, cursor: &mut Cursor) -> Changes<String, Arc<Node>> {
+        self.0.lock().peers_since(cursor)
+    }
+
     /// The cluster's `wireGuard` setting, if it is known.
     pub fn wireguard(&self) -> Option<bool> {
         self.0.lock().wireguard()
     }
 
     /// Sees each change of [`peers`](Self::peers) and [`wireguard`](Self::wireguard).
-    pub fn watch_peers(&self) -> watch::Receiver<u64> {
+    pub fn watch_peers(&self) -> watch::Receiver<()> {
         self.2.subscribe()
     }
 
@@ -275,7 +290,7 @@ impl ClusterState {
     fn take(&self, delta: &Delta, is_current: bool) -> bool {
         let mut inner = self.0.lock();
         let mut news = News::default();
-        let peers_before = inner.peer_changes;
+        let peers_before = inner.peer_changes.end();
         let wireguard_before = inner.wireguard();
         if delta.snapshot {
             inner.drop_missing(delta, &mut news);
@@ -292,7 +307,7 @@ impl ClusterState {
         } else {
             inner.revision.max(delta.revision)
         };
-        let peers = inner.peer_changes;
+        let peers = inner.peer_changes.end();
         let changed = inner.apply_bgp(delta)
             || delta.settings.is_some()
             || news.has_api_pods
@@ -305,7 +320,7 @@ impl ClusterState {
         if inner.policies.has_subscribers()
             && (peers != peers_before || news.pods.iter().any(is_node))
         {
-            news.policies.push(inner.all_nodes());
+            news.policies.push(inner.nodes_since(peers_before));
         }
         let endpoints_changed = news
             .cluster
@@ -336,7 +351,7 @@ impl ClusterState {
             self.1.send_modify(|count| *count += 1);
         }
         if peers != peers_before || is_switched {
-            self.2.send_replace(peers);
+            self.2.send_replace(());
         }
         changed || delta.snapshot
     }
@@ -492,9 +507,10 @@ impl Inner {
             .map(|(key, object)| PolicyChange::Pod(key.clone(), Some(object.clone())));
         let synced = self.synced.then_some(PolicyChange::Synced);
         let has_nodes = !self.nodes.is_empty() || !self.peers.is_empty();
-        let nodes = has_nodes.then(|| self.all_nodes()).into_iter();
+        let nodes = has_nodes.then(|| self.nodes_since(Cursor::default()));
         let strict = self.settings.strict_dns;
         nodes
+            .into_iter()
             .chain(strict.map(|dns| PolicyChange::Strict(Some(dns))))
             .chain(self.policies.all())
             .chain(pods)
@@ -502,9 +518,14 @@ impl Inner {
             .collect()
     }
 
-    fn all_nodes(&self) -> PolicyChange {
+    fn peers_since(&self, cursor: &mut Cursor) -> Changes<String, Arc<Node>> {
+        let clone = |node: &Arc<Node>| Some(Arc::clone(node));
+        self.peer_changes.read(cursor, &self.peers, clone)
+    }
+
+    fn nodes_since(&self, mut cursor: Cursor) -> PolicyChange {
         let own = self.nodes.values().next().cloned();
-        PolicyChange::Nodes(own, self.peers.values().cloned().collect())
+        PolicyChange::Nodes(own, self.peers_since(&mut cursor))
     }
 
     /// The zone of this node.
@@ -550,8 +571,10 @@ impl Inner {
                 news.cluster.push(ClusterChange::Zone(None));
             }
         }
-        if !delta.keeps_peers && !missing(&mut self.peers, delta, Resource::PeerNode).is_empty() {
-            self.peer_changes += 1;
+        if !delta.keeps_peers {
+            for key in missing(&mut self.peers, delta, Resource::PeerNode) {
+                self.peer_changes.record(key);
+            }
         }
     }
 
@@ -596,7 +619,7 @@ impl Inner {
             }
             Resource::PeerNode => {
                 if put(&mut self.peers, change).is_some() {
-                    self.peer_changes += 1;
+                    self.peer_changes.record(key);
                 }
             }
             Resource::NetworkPolicy | Resource::Namespace | Resource::PeerPod => {
@@ -780,8 +803,12 @@ mod tests {
             ..Delta::default()
         });
         assert_eq!(copy.peers(), state.peers());
+        let mut cursor = Cursor::default();
+        assert!(state.peers_since(&mut cursor).is_complete);
         state.apply(&delta(3, true, Vec::new()));
-        assert!(seen.has_changed().unwrap() && state.peers().is_empty());
+        assert!(seen.has_changed().unwrap() && !state.has_peers());
+        let removal = Changes::partial([("b".to_owned(), None)]);
+        assert_eq!(state.peers_since(&mut cursor), removal);
     }
 
     #[tokio::test]

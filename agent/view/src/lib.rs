@@ -7,6 +7,7 @@
 mod change;
 pub mod clock;
 pub mod formats;
+pub mod journal;
 pub mod pod;
 pub mod resources;
 mod settings;

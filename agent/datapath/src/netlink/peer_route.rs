@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use netlink_packet_route::AddressFamily;
-use netlink_packet_route::route::{RouteAttribute, RouteMetric, RouteScope};
+use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteScope};
 use rtnetlink::RouteMessageBuilder;
 
 use super::{Netlink, NetlinkError, ROUTE_PROTOCOL};
@@ -30,7 +30,38 @@ pub(crate) enum NextHop {
     },
 }
 
+impl NextHop {
+    pub(crate) fn gateway(self) -> Option<IpAddr> {
+        match self {
+            Self::Neighbour { gateway, .. } | Self::OnLink { gateway, .. } => Some(gateway),
+            Self::Link(_) | Self::Tunnel { .. } => None,
+        }
+    }
+}
+
+fn set_destination(message: &mut RouteMessage, destination: IpNet) {
+    message.header.address_family = match destination {
+        IpNet::V4(_) => AddressFamily::Inet,
+        IpNet::V6(_) => AddressFamily::Inet6,
+    };
+    message.header.destination_prefix_length = destination.prefix_len();
+    let network = RouteAttribute::Destination(destination.network().into());
+    message.attributes.push(network);
+}
+
 impl Netlink {
+    /// Removes the route with this destination and metric, whatever its next hop.
+    pub(crate) fn delete_peer_route(
+        &mut self,
+        destination: IpNet,
+        metric: u32,
+    ) -> Result<(), NetlinkError> {
+        let route = RouteMessageBuilder::<IpAddr>::new().protocol(ROUTE_PROTOCOL);
+        let mut message = route.priority(metric).scope(RouteScope::NoWhere).build();
+        set_destination(&mut message, destination);
+        self.delete_listed_route(message)
+    }
+
     /// Adds or atomically replaces the route with this destination and metric.
     pub(crate) fn add_peer_route(
         &mut self,
@@ -42,7 +73,7 @@ impl Netlink {
         let route = RouteMessageBuilder::<IpAddr>::new()
             .protocol(ROUTE_PROTOCOL)
             .priority(metric);
-        let mut attributes = vec![RouteAttribute::Destination(destination.network().into())];
+        let mut attributes = Vec::new();
         let route = match hop {
             NextHop::Neighbour { index, gateway } => {
                 attributes.push(RouteAttribute::Gateway(gateway.into()));
@@ -66,11 +97,7 @@ impl Netlink {
         let metrics = mtu.map(|mtu| vec![RouteMetric::Lock(LOCK_MTU), RouteMetric::Mtu(mtu)]);
         attributes.extend(metrics.map(RouteAttribute::Metrics));
         let mut message = route.build();
-        message.header.address_family = match destination {
-            IpNet::V4(_) => AddressFamily::Inet,
-            IpNet::V6(_) => AddressFamily::Inet6,
-        };
-        message.header.destination_prefix_length = destination.prefix_len();
+        set_destination(&mut message, destination);
         message.attributes.extend(attributes);
         let request = self.handle.route().add(message).replace();
         self.run(format!("add the route to {destination}"), request.execute())

@@ -25,7 +25,7 @@ pub(crate) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
 
 #[derive(Clone, Copy)]
 pub(crate) struct Message<'a> {
-    pub(super) kind: u16,
+    pub(crate) kind: u16,
     /// Header and payload.
     pub(super) bytes: &'a [u8],
     pub(crate) payload: &'a [u8],
@@ -58,7 +58,7 @@ pub(crate) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
 }
 
 /// Type and value of each attribute in a payload that starts with `fixed` bytes of its own header.
-pub(super) fn attributes(payload: &[u8], fixed: usize) -> impl Iterator<Item = (u16, &[u8])> {
+pub(crate) fn attributes(payload: &[u8], fixed: usize) -> impl Iterator<Item = (u16, &[u8])> {
     let mut rest = payload.get(fixed..).unwrap_or_default();
     std::iter::from_fn(move || {
         let length = usize::from(u16_at(rest, 0)?);

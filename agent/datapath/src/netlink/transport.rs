@@ -32,6 +32,18 @@ struct CheckedSocket {
     inbox: Cell<Option<Vec<u8>>>,
     /// Kept from the connection, which would not recover from it.
     send_error: Cell<Option<io::Error>>,
+    #[cfg(test)]
+    meter: Meter,
+}
+
+/// Lets tests count a socket's work, and make it fail.
+#[cfg(test)]
+#[derive(Default)]
+pub(crate) struct Meter {
+    /// Received so far.
+    pub(crate) messages: Cell<usize>,
+    /// The request after so many others is not sent, for lack of memory.
+    pub(crate) fail_after: Cell<Option<usize>>,
 }
 
 type Polled<T> = Poll<io::Result<T>>;
@@ -44,6 +56,8 @@ impl AsyncSocket for CheckedSocket {
             socket,
             inbox: Cell::default(),
             send_error: Cell::default(),
+            #[cfg(test)]
+            meter: Meter::default(),
         })
     }
 
@@ -56,6 +70,15 @@ impl AsyncSocket for CheckedSocket {
     }
 
     fn poll_send(&self, _: &mut Context<'_>, bytes: &[u8]) -> Polled<usize> {
+        #[cfg(test)]
+        if let Some(left) = self.meter.fail_after.take() {
+            self.meter.fail_after.set(left.checked_sub(1));
+            if left == 0 {
+                self.send_error
+                    .set(Some(io::Error::from_raw_os_error(libc::ENOBUFS)));
+                return Poll::Ready(Ok(bytes.len()));
+            }
+        }
         self.send_error.set(self.socket.send(bytes, 0).err());
         Poll::Ready(Ok(bytes.len()))
     }
@@ -110,6 +133,11 @@ impl Transport {
         &self.connection.socket_mut().socket
     }
 
+    #[cfg(test)]
+    pub(super) fn meter(&mut self) -> &Meter {
+        &self.connection.socket_mut().meter
+    }
+
     /// Completes a future that makes one request with this connection's handle.
     pub(super) fn run<T>(
         &mut self,
@@ -145,6 +173,8 @@ impl Transport {
     }
 
     fn deliver(&mut self, message: raw::Message<'_>) -> io::Result<()> {
+        #[cfg(test)]
+        self.meter().messages.update(|it| it + 1);
         let checked = decodable(message)?;
         self.connection.socket_mut().inbox.set(Some(checked));
         self.connection.as_mut().now_or_never();

@@ -44,18 +44,23 @@ pub(crate) struct Device {
 }
 
 impl Device {
-    /// In the calling thread's network namespace.
-    pub(crate) fn read(index: u32) -> io::Result<Self> {
+    /// In the calling thread's network namespace, without reading it. `peers` are those that the caller is to change.
+    pub(crate) fn open(index: u32, peers: Peers) -> io::Result<Self> {
         let socket = raw::connect(NETLINK_GENERIC)?;
-        let mut device = Self {
+        Ok(Self {
             family: generic::family(&socket, c"wireguard")?,
             socket,
             index,
             key: None,
             port: 0,
-            peers: Peers::new(),
+            peers,
             handshakes: BTreeMap::new(),
-        };
+        })
+    }
+
+    /// With its key and all peers.
+    pub(crate) fn read(index: u32) -> io::Result<Self> {
+        let mut device = Self::open(index, Peers::new())?;
         for payload in device.request(WireguardCmd::GetDevice, NLM_F_DUMP, Vec::new())? {
             for attribute in NlasIterator::new(payload.get(generic::HEADER..).unwrap_or_default()) {
                 // A decoding error could quote the private key.

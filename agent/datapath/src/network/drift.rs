@@ -3,15 +3,18 @@
 //! Subscribes to rtnetlink and nf_tables notifications in the namespace it was opened in. They only say where to
 //! look; [`Network::repair`](super::Network::repair) compares the state itself.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
+use ipnet::IpNet;
+use netlink_packet_route::AddressFamily;
 use netlink_packet_route::RouteNetlinkMessage::{
     DelAddress, DelLink, DelNeighbour, DelRoute, NewLink,
 };
-use netlink_packet_route::route::RouteAttribute;
+use netlink_packet_route::route::{RouteAttribute, RouteType};
 use nix::net::if_::if_indextoname;
 use rtnetlink::MulticastGroup;
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
@@ -20,6 +23,8 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use super::nft::{self, table_name};
+use super::overlay::{neighbour_of, overlay_name};
+use super::routes::{destination_of, is_own_route};
 use crate::link_names::link_prefix;
 use crate::netlink::{Link, Notification, Notifications, ROUTE_PROTOCOL, raw};
 use crate::sys;
@@ -52,6 +57,12 @@ pub struct Drift {
     pub(super) links: BTreeSet<String>,
     /// Notifications were lost, so any interface may have.
     pub(super) is_overflow: bool,
+    /// The destinations of removed routes to other nodes. Like the next two, they may be the node's own changes.
+    pub(super) peer_routes: BTreeSet<IpNet>,
+    /// The overlay's neighbours that lost an entry.
+    pub(super) neighbours: BTreeSet<IpAddr>,
+    /// The addresses that were added to the masquerade table's set, or else removed.
+    pub(super) exempt: BTreeMap<IpAddr, bool>,
 }
 
 impl Drift {
@@ -59,8 +70,8 @@ impl Drift {
     pub fn unknown() -> Self {
         Self {
             is_general: true,
-            links: BTreeSet::new(),
             is_overflow: true,
+            ..Self::default()
         }
     }
 
@@ -83,6 +94,7 @@ pub struct DriftMonitor {
     routing: Notifications,
     /// `None`: the kernel has no nf_tables, which the network reports itself.
     nftables: Option<(Socket, AsyncFd<OwnedFd>)>,
+    instance_id: String,
     link_prefix: String,
     table: String,
     pending: Drift,
@@ -97,6 +109,7 @@ impl DriftMonitor {
             routing: Notifications::open(&ROUTE_GROUPS)?
                 .without_additions(&link_prefix(instance_id)),
             nftables: nftables.ok(),
+            instance_id: instance_id.to_owned(),
             link_prefix: link_prefix(instance_id),
             table: table_name(instance_id),
             pending: Drift::default(),
@@ -130,12 +143,21 @@ impl DriftMonitor {
                     self.note(notification);
                 }
             }
-            datagram = nftables => {
-                let is_own = |it: raw::Message<'_>| nft::table_of(it.payload).is_some_and(|name| name.starts_with(&self.table));
-                self.pending.is_general |= datagram?.is_none_or(|it| raw::messages(&it).any(is_own));
-            }
+            datagram = nftables => match datagram? {
+                Some(datagram) => raw::messages(&datagram).for_each(|it| self.note_nftables(it)),
+                None => self.pending.is_general = true,
+            },
         }
         Ok(())
+    }
+
+    fn note_nftables(&mut self, message: raw::Message<'_>) {
+        if let Some((addresses, is_added)) = nft::nodes::changed(message, &self.table) {
+            let changes = addresses.into_iter().map(|it| (it, is_added));
+            self.pending.exempt.extend(changes);
+        } else if nft::table_of(message.payload).is_some_and(|it| it.starts_with(&self.table)) {
+            self.pending.is_general = true;
+        }
     }
 
     /// Offsets are those of `struct tcmsg` and `struct netconfmsg`.
@@ -159,7 +181,27 @@ impl DriftMonitor {
             }
             Decoded(DelLink(link)) => own(Some(Link::from(link).name)),
             Decoded(DelAddress(address)) => own(name(Some(address.header.index))),
-            Decoded(DelNeighbour(neighbour)) => own(name(Some(neighbour.header.ifindex))),
+            Decoded(DelNeighbour(entry)) => {
+                let link = name(Some(entry.header.ifindex));
+                if link == Some(overlay_name(&self.instance_id))
+                    && let Some(neighbour) = neighbour_of(&entry)
+                {
+                    self.pending.neighbours.insert(neighbour);
+                    return;
+                }
+                own(link)
+            }
+            Decoded(DelRoute(route))
+                if route.header.kind == RouteType::Unicast
+                    && is_own_route(&route, &self.instance_id) =>
+            {
+                let destination = match route.header.address_family {
+                    AddressFamily::Inet => destination_of::<Ipv4Addr>(&route).into(),
+                    _ => destination_of::<Ipv6Addr>(&route).into(),
+                };
+                self.pending.peer_routes.insert(destination);
+                return;
+            }
             Other(libc::RTM_DELQDISC | libc::RTM_DELTFILTER, payload) => {
                 (false, name(raw::u32_at(&payload, 4)))
             }

@@ -20,12 +20,14 @@ mod accept_ra;
 mod containers;
 mod mtu;
 mod repair;
+mod routing;
 
 pub use containers::Release;
 pub(super) use containers::release;
 pub use repair::Repair;
+pub use routing::PeerUpdate;
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 use std::sync::atomic::AtomicU32;
@@ -40,8 +42,6 @@ use pintle_util::error;
 use super::ipam::{self, Ipam};
 use super::nft::table_name;
 use super::overlay::overlay_name;
-use super::paths::{Choices, Path as PeerPath};
-use super::peers::{Peers, Routed, Settled};
 use super::pod::{
     Connected, INSIDE, Inside, PodPlan, host_mac, host_route, pod_mac, remove_link, set_ipv6,
 };
@@ -49,7 +49,7 @@ use super::reserved::ReservedPorts;
 use super::routes::{destination_of, is_own_route, route_metric, set_addresses};
 use super::sysctl::{set_sysctl, sysctl_path};
 use super::wireguard::{self, WireGuard};
-use super::{Bandwidth, NetworkConfig, NetworkError, PeerRoute, PodNetwork, PodRequest, nft};
+use super::{Bandwidth, NetworkConfig, NetworkError, PodNetwork, PodRequest, nft};
 use crate::cidr::Address;
 use crate::link_names::{link_alias, link_name, link_prefix};
 use crate::netlink::{GsoSize, Link, Netlink, Route, Via};
@@ -91,8 +91,7 @@ pub(super) struct Node {
     has_pods: bool,
     problem: Option<String>,
     /// Of routes to other nodes.
-    peer_problems: Mutex<Vec<String>>,
-    settled: Mutex<Settled>,
+    peer_problems: Mutex<BTreeSet<String>>,
     reserved: ReservedPorts,
     state: Mutex<State>,
     /// Locked after `state`.
@@ -160,7 +159,6 @@ impl Node {
             has_pods,
             problem,
             peer_problems: Mutex::default(),
-            settled: Mutex::default(),
             state: Mutex::new(State {
                 netlink,
                 ipam,
@@ -200,7 +198,7 @@ impl Node {
     }
 
     pub(super) fn problem(&self) -> Option<String> {
-        let mut problems = self.peer_problems.lock().clone();
+        let mut problems = Vec::from_iter(self.peer_problems.lock().clone());
         problems.extend(self.problem.clone());
         (!problems.is_empty()).then(|| problems.join("; "))
     }
@@ -466,62 +464,6 @@ impl Node {
             return Ok(());
         }
         Ok(remove_link(netlink, name)?)
-    }
-
-    /// Brings the routes to other nodes' pods to `peers`. If `is_incremental`, those of unchanged peers are not written.
-    pub(super) fn set_paths(
-        &self,
-        peers: &[PeerRoute],
-        choices: &Choices,
-        is_incremental: bool,
-    ) -> Result<Vec<PeerPath>, NetworkError> {
-        let mut state = self.state.lock();
-        self.desired.lock().peers = Some((peers.to_vec(), choices.clone()));
-        let paths = self.route_peers(&mut state.netlink, peers, choices, is_incremental)?;
-        // With the choices adopted from the kernel, which a repair may no longer find there.
-        let choices = paths.iter().map(|path| (path.pods, path.choice)).collect();
-        self.desired.lock().peers = Some((peers.to_vec(), choices));
-        self.sync_masquerade(peers)?;
-        Ok(paths)
-    }
-
-    fn route_peers(
-        &self,
-        netlink: &mut Netlink,
-        peers: &[PeerRoute],
-        choices: &Choices,
-        is_incremental: bool,
-    ) -> Result<Vec<PeerPath>, NetworkError> {
-        let mut settled = std::mem::take(&mut *self.settled.lock());
-        if !is_incremental {
-            settled = Settled::default();
-        }
-        let mut wireguard = self.wireguard.lock();
-        wireguard.sync(
-            netlink,
-            (&self.config, self.data_path.as_ref()),
-            self.mtu(),
-            peers,
-        )?;
-        let Routed {
-            paths,
-            problems,
-            settled,
-        } = Peers {
-            settled,
-            config: &self.config,
-            tunnel: wireguard.tunnel.as_ref(),
-            mtu: self.mtu(),
-            gso_size: self.gso_size,
-        }
-        .set(netlink, peers, choices)?;
-        *self.settled.lock() = settled;
-        let mut known = self.peer_problems.lock();
-        for problem in problems.iter().filter(|problem| !known.contains(problem)) {
-            tracing::warn!("{problem}");
-        }
-        *known = problems;
-        Ok(paths)
     }
 
     /// Removes what is of pods other than `live`, and of those that plugins have connected.

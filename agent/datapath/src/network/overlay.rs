@@ -17,6 +17,9 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net};
+use netlink_packet_route::AddressFamily;
+use netlink_packet_route::neighbour::NeighbourAttribute::{Destination, LinkLayerAddress};
+use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourMessage};
 use rtnetlink::LinkVxlan;
 use sha2::{Digest as _, Sha256};
 
@@ -139,19 +142,42 @@ impl Overlay {
     ) -> Result<(), NetlinkError> {
         let mut entries = netlink.permanent_neighbours()?;
         entries.retain(|(index, address)| *index == self.index && !neighbours.contains(address));
-        for (index, address) in entries {
-            match address {
-                IpAddr::V4(address) if config.cluster_cidr.contains(&address) => {
-                    netlink.delete_fdb_entry(index, mac(address))?;
-                    netlink.delete_neighbour(index, address)?;
-                }
-                // The remote end of a forwarding entry.
-                IpAddr::V4(_) => {}
-                IpAddr::V6(address) => netlink.delete_neighbour(index, address)?,
-            }
-        }
-        Ok(())
+        entries
+            .into_iter()
+            .try_for_each(|(_, address)| self.disconnect(netlink, config, address))
     }
+
+    /// Removes the entries of one neighbour.
+    pub(super) fn disconnect(
+        self,
+        netlink: &mut Netlink,
+        config: &NetworkConfig,
+        address: IpAddr,
+    ) -> Result<(), NetlinkError> {
+        match address {
+            IpAddr::V4(address) if config.cluster_cidr.contains(&address) => {
+                netlink.delete_fdb_entry(self.index, mac(address))?;
+                netlink.delete_neighbour(self.index, address)
+            }
+            // The remote end of a forwarding entry.
+            IpAddr::V4(_) => Ok(()),
+            IpAddr::V6(address) => netlink.delete_neighbour(self.index, address),
+        }
+    }
+}
+
+/// The neighbour that a neighbour entry or a forwarding entry of the overlay is for.
+pub(super) fn neighbour_of(entry: &NeighbourMessage) -> Option<IpAddr> {
+    let is_forwarding = entry.header.family == AddressFamily::Bridge;
+    entry.attributes.iter().find_map(|it| match it {
+        LinkLayerAddress(bytes) if is_forwarding => {
+            let network = Ipv4Addr::from(*bytes.last_chunk::<4>()?);
+            (*bytes == mac(network)).then_some(network.into())
+        }
+        Destination(NeighbourAddress::Inet(it)) if !is_forwarding => Some((*it).into()),
+        Destination(NeighbourAddress::Inet6(it)) if !is_forwarding => Some((*it).into()),
+        _ => None,
+    })
 }
 
 /// Hardware address of a node's end: locally administered, unique by the node's PodCIDR.

@@ -12,7 +12,7 @@
 //!
 //! - [`echo`]: one probe. [`measure`]: the probes of one path.
 //! - [`signal`]: messages that let both ends of a path change together.
-//! - [`state`]: the decisions (pure). [`prober`]: the schedule.
+//! - [`state`]: the decisions (pure). [`prober`]: runs the measurements, by a [`schedule`].
 //! - [`detector`]: which peers' backends get no new connections (pure).
 //! - [`report`]: the status check and the metrics.
 
@@ -21,6 +21,7 @@ pub(crate) mod echo;
 mod measure;
 mod prober;
 mod report;
+mod schedule;
 mod signal;
 mod state;
 

@@ -4,12 +4,15 @@
 //! address by, and the [probes](super::paths) have not chosen VXLAN. Otherwise it leads through the [`overlay`].
 //! The routes also record what the probes chose, so a restarted agent keeps it.
 //! While [`wireguard`] is on, it is the only transport.
+//!
+//! A full pass compares with what the kernel lists. An update runs the same steps for some peers, and compares with what
+//! the passes before it have written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
-use netlink_packet_route::route::{RouteMessage, RouteType};
+use netlink_packet_route::route::RouteType;
 use pintle_kube_types::cidr::overlaps;
 use pintle_util::error::chain;
 
@@ -29,25 +32,38 @@ pub(super) struct Peers<'a> {
     /// Of the pods.
     pub(super) mtu: u32,
     pub(super) gso_size: GsoSize,
-    pub(super) settled: Settled,
 }
 
-/// What the last pass left in the kernel.
+/// What the passes have left in the kernel. One that fails leaves it incomplete.
 #[derive(Debug, Default)]
 pub(super) struct Settled {
-    /// Not written again while their peer is the same. The kernel compares each written route with those of all other
-    /// peers.
-    paths: BTreeMap<IpNet, (PeerRoute, Path)>,
-    /// The overlay's neighbours, if they are known. They are listed again only when one has to be removed.
-    neighbours: Option<BTreeSet<IpAddr>>,
+    /// Only their gateways and MTUs.
+    pub(super) routes: BTreeMap<IpNet, PathTo>,
+    /// On the overlay.
+    pub(super) neighbours: BTreeSet<IpAddr>,
+    overlay: Option<Overlay>,
+    paths: BTreeMap<IpNet, Path>,
+    /// By node.
+    pub(super) problems: BTreeMap<String, Vec<String>>,
 }
 
-/// The result of a pass.
-#[derive(Default)]
-pub(super) struct Routed {
-    pub(super) paths: Vec<Path>,
-    pub(super) problems: Vec<String>,
-    pub(super) settled: Settled,
+impl Settled {
+    /// The index of the overlay, which is part of every path.
+    pub(super) fn overlay(&self) -> Option<u32> {
+        self.overlay.map(|it| it.index)
+    }
+
+    pub(super) fn path(&self, pods: IpNet) -> Option<Path> {
+        Some(Path {
+            overlay: self.overlay(),
+            ..self.paths.get(&pods)?.clone()
+        })
+    }
+
+    pub(super) fn paths(&self) -> impl Iterator<Item = (IpNet, Path)> {
+        let all = self.paths.keys();
+        all.filter_map(|pods| Some((*pods, self.path(*pods)?)))
+    }
 }
 
 /// One family of a peer.
@@ -60,18 +76,28 @@ struct Target<'a> {
     address: Option<IpAddr>,
 }
 
+impl Target<'_> {
+    /// The destinations of the routes that make a probe take VXLAN, and the direct route.
+    fn probes(self) -> [IpNet; 2] {
+        [Transport::Vxlan, Transport::Direct].map(|it| IpNet::from(it.probe_address(self.pods)))
+    }
+
+    fn neighbours(self) -> [IpAddr; 2] {
+        [self.peer.pods.network().into(), self.pods.network()]
+    }
+}
+
 /// One reconciliation.
 struct Pass<'a> {
     node: &'a Peers<'a>,
     netlink: &'a mut Netlink,
     /// By link index.
     mtus: BTreeMap<u32, u32>,
-    /// This instance's routes that the pass has not replaced.
-    stale: BTreeMap<IpNet, RouteMessage>,
+    /// The routes that the pass is to replace or remove.
+    stale: BTreeMap<IpNet, PathTo>,
+    /// Once the pass has checked it.
     overlay: Option<Overlay>,
-    /// The overlay's neighbours that are in use.
-    neighbours: BTreeSet<IpAddr>,
-    problems: Vec<String>,
+    settled: &'a mut Settled,
 }
 
 impl Peers<'_> {
@@ -81,7 +107,7 @@ impl Peers<'_> {
         netlink: &mut Netlink,
         peers: &[PeerRoute],
         choices: &Choices,
-    ) -> Result<Routed, NetworkError> {
+    ) -> Result<Settled, NetworkError> {
         let mut stale = self.routes::<Ipv4Addr>(netlink)?;
         match self.routes::<Ipv6Addr>(netlink) {
             Ok(routes) => stale.extend(routes),
@@ -89,63 +115,92 @@ impl Peers<'_> {
             Err(_) if self.config.ipv6.is_none() => {}
             Err(error) => return Err(error.into()),
         }
+        let mut settled = Settled::default();
+        self.pass(netlink, &mut settled, stale, peers, choices)?;
+        if let Some(overlay) = settled.overlay {
+            overlay.retain(netlink, self.config, &settled.neighbours)?;
+        }
+        Ok(settled)
+    }
+
+    /// Replaces the routes of the peers `before` by those of the peers `after`, and returns the CIDRs of both. No other
+    /// peer may have one of these.
+    pub(super) fn update(
+        &self,
+        netlink: &mut Netlink,
+        settled: &mut Settled,
+        [before, after]: [&[PeerRoute]; 2],
+        choices: &Choices,
+    ) -> Result<BTreeSet<IpNet>, NetworkError> {
+        let (mut stale, mut neighbours) = (BTreeMap::new(), BTreeSet::new());
+        for target in before.iter().flat_map(|peer| self.targets(peer)) {
+            let routes = target.probes().into_iter().chain([target.pods]);
+            stale.extend(routes.filter_map(|it| settled.routes.remove_entry(&it)));
+            let addresses = target.neighbours().into_iter();
+            neighbours.extend(addresses.filter_map(|it| settled.neighbours.take(&it)));
+            settled.paths.remove(&target.pods);
+            settled.problems.remove(&target.peer.name);
+        }
+        self.pass(netlink, settled, stale, after, choices)?;
+        if let Some(overlay) = settled.overlay {
+            for address in neighbours
+                .into_iter()
+                .filter(|it| !settled.neighbours.contains(it))
+            {
+                overlay.disconnect(netlink, self.config, address)?;
+            }
+        }
+        let targets = before.iter().chain(after).flat_map(|it| self.targets(it));
+        Ok(targets.map(|it| it.pods).collect())
+    }
+
+    fn pass(
+        &self,
+        netlink: &mut Netlink,
+        settled: &mut Settled,
+        stale: BTreeMap<IpNet, PathTo>,
+        peers: &[PeerRoute],
+        choices: &Choices,
+    ) -> Result<(), NetworkError> {
+        let links = netlink.links()?.into_iter();
         let mut pass = Pass {
             node: self,
-            mtus: netlink
-                .links()?
-                .iter()
-                .map(|it| (it.index, it.mtu))
-                .collect(),
+            mtus: links.map(|it| (it.index, it.mtu)).collect(),
             netlink,
             stale,
             overlay: None,
-            neighbours: BTreeSet::new(),
-            problems: Vec::new(),
+            settled,
         };
-        let (mut paths, mut settled) = (Vec::new(), Vec::new());
+        for address in peers.iter().flat_map(PeerRoute::addresses) {
+            pass.uncover(address)?;
+        }
         for target in peers.iter().flat_map(|peer| self.targets(peer)) {
             let choice = choices.get(&target.pods).copied();
             let choice = choice.unwrap_or_else(|| pass.recorded_choice(target.pods));
-            let problems = pass.problems.len();
             match pass.route(target, choice) {
-                Ok(path) => {
-                    if choice.mode == Mode::Default && pass.problems.len() == problems {
-                        settled.push((path.pods, (target.peer.clone(), path.clone())));
-                    }
-                    paths.push(path);
-                }
+                Ok(path) => drop(pass.settled.paths.insert(target.pods, path)),
                 Err(error) => {
                     // The present route may still work.
-                    pass.stale.remove(&target.pods);
+                    let present = pass.stale.remove_entry(&target.pods);
+                    pass.settled.routes.extend(present);
                     pass.report(target, &chain(&error));
                 }
             }
         }
-        for path in &mut paths {
-            path.overlay = pass.overlay.map(|it| it.index);
-        }
-        pass.remove_stale()?;
-        Ok(Routed {
-            paths,
-            problems: pass.problems,
-            settled: Settled {
-                paths: BTreeMap::from_iter(settled),
-                neighbours: Some(pass.neighbours),
-            },
-        })
+        Ok(pass.remove_stale()?)
     }
 
     fn routes<A: Address>(
         &self,
         netlink: &mut Netlink,
-    ) -> Result<BTreeMap<IpNet, RouteMessage>, NetlinkError> {
+    ) -> Result<BTreeMap<IpNet, PathTo>, NetlinkError> {
         let mut routes = netlink.routes_of::<A>()?;
         routes.retain(|it| {
             is_own_route(it, &self.config.instance_id) && it.header.kind == RouteType::Unicast
         });
         Ok(routes
-            .into_iter()
-            .map(|it| (destination_of::<A>(&it).into(), it))
+            .iter()
+            .map(|it| (destination_of::<A>(it).into(), PathTo::from(it)))
             .collect())
     }
 
@@ -174,8 +229,21 @@ impl Peers<'_> {
 }
 
 impl Pass<'_> {
+    /// Removes the routes of a former `podCIDR` that has a node's address, which would decide the route to that node.
+    fn uncover(&mut self, address: IpAddr) -> Result<(), NetlinkError> {
+        // The CIDR sorts before its two probe routes.
+        let candidates = self.stale.range(..=IpNet::from(address)).rev().take(3);
+        let covering = candidates
+            .map(|(cidr, _)| *cidr)
+            .filter(|it| it.contains(&address));
+        for destination in covering.collect::<Vec<_>>() {
+            self.remove(destination)?;
+        }
+        Ok(())
+    }
+
     fn present(&self, pods: IpNet) -> Option<(Transport, Option<u32>)> {
-        let route = PathTo::from(self.stale.get(&pods)?);
+        let route = self.stale.get(&pods)?;
         let is_vxlan = route.gateway == Some(pods.network());
         let transport = if is_vxlan {
             Transport::Vxlan
@@ -208,16 +276,6 @@ impl Pass<'_> {
         } = target;
         let before = self.present(pods).map(|(transport, _)| transport);
         let node = self.node;
-        if let Some((known, path)) = node.settled.paths.get(&pods)
-            && node.tunnel.is_none()
-            && (known, path.choice, Some(path.transport)) == (peer, choice, before)
-        {
-            if path.transport == Transport::Vxlan {
-                self.use_overlay(target)?;
-            }
-            self.stale.remove(&pods);
-            return Ok(path.clone());
-        }
         let mut path = Path {
             node: peer.name.clone(),
             address: peer.endpoint(),
@@ -251,10 +309,8 @@ impl Pass<'_> {
         }
         if !is_direct {
             // IPv6 refuses a gateway that is routed over another link, unless a probe route covers it.
-            if (before, choice.mode) == (Some(Transport::Direct), Mode::Default)
-                && let Some(route) = self.stale.remove(&pods)
-            {
-                self.netlink.delete_listed_route(route)?;
+            if (before, choice.mode) == (Some(Transport::Direct), Mode::Default) {
+                self.remove(pods)?;
             }
             self.route_over_vxlan(target, &mut path)?;
         }
@@ -327,8 +383,7 @@ impl Pass<'_> {
 
     /// Routes each probe address over its transport. Returns whether the kernel accepts the direct route.
     fn add_probe_routes(&mut self, target: Target<'_>) -> Result<bool, NetworkError> {
-        let [vxlan, direct] = [Transport::Vxlan, Transport::Direct]
-            .map(|it| IpNet::from(it.probe_address(target.pods)));
+        let [vxlan, direct] = target.probes();
         let overlay = self.connect(target)?;
         self.add(vxlan, NextHop::Link(overlay.index), None)?;
         match target.address {
@@ -348,7 +403,10 @@ impl Pass<'_> {
             return Ok(false);
         };
         let hop = NextHop::Neighbour { index, gateway };
-        Ok(self.add(destination, hop, mtu).is_ok())
+        match self.add(destination, hop, mtu) {
+            Err(error) if error.is_transient() => Err(error),
+            added => Ok(added.is_ok()),
+        }
     }
 
     fn add(
@@ -359,6 +417,19 @@ impl Pass<'_> {
     ) -> Result<(), NetlinkError> {
         let metric = route_metric(&self.node.config.instance_id);
         self.netlink.add_peer_route(destination, metric, hop, mtu)?;
+        self.stale.remove(&destination);
+        let route = PathTo {
+            gateway: hop.gateway(),
+            mtu,
+            ..PathTo::default()
+        };
+        self.settled.routes.insert(destination, route);
+        Ok(())
+    }
+
+    fn remove(&mut self, destination: IpNet) -> Result<(), NetlinkError> {
+        let metric = route_metric(&self.node.config.instance_id);
+        self.netlink.delete_peer_route(destination, metric)?;
         self.stale.remove(&destination);
         Ok(())
     }
@@ -375,46 +446,38 @@ impl Pass<'_> {
         }))
     }
 
-    /// Makes the peer a neighbour on the overlay.
+    /// Makes the peer a neighbour on the overlay, which is created at its first use.
     fn connect(&mut self, target: Target<'_>) -> Result<Overlay, NetworkError> {
-        let overlay = self.use_overlay(target)?;
-        overlay.connect(self.netlink, target.peer, target.pods)?;
-        Ok(overlay)
-    }
-
-    /// Keeps the peer's entries on the overlay, which is created at its first use.
-    fn use_overlay(&mut self, target: Target<'_>) -> Result<Overlay, NetworkError> {
         let node = self.node;
         let overlay = match self.overlay {
             Some(overlay) => overlay,
             None => Overlay::make(self.netlink, node.config, node.mtu, node.gso_size)?,
         };
-        self.overlay = Some(overlay);
-        self.neighbours
-            .extend([target.peer.pods.network().into(), target.pods.network()]);
+        (self.overlay, self.settled.overlay) = (Some(overlay), Some(overlay));
+        self.settled.neighbours.extend(target.neighbours());
+        overlay.connect(self.netlink, target.peer, target.pods)?;
         Ok(overlay)
     }
 
     fn report(&mut self, target: Target<'_>, problem: &str) {
         let (name, pods) = (&target.peer.name, target.pods);
-        self.problems.push(format!(
+        let problems = self.settled.problems.entry(name.clone()).or_default();
+        problems.push(format!(
             "cannot reach the pods of node {name} ({pods}): {problem}"
         ));
     }
 
-    /// Removes what no peer needs.
+    /// Removes the routes that no peer needs, and the overlay if none does.
     fn remove_stale(&mut self) -> Result<(), NetlinkError> {
-        let config = self.node.config;
-        for route in std::mem::take(&mut self.stale).into_values() {
-            self.netlink.delete_listed_route(route)?;
+        while let Some((destination, _)) = self.stale.pop_first() {
+            self.remove(destination)?;
         }
-        if let Some(overlay) = self.overlay {
-            let before = self.node.settled.neighbours.as_ref();
-            if !before.is_some_and(|it| it.is_subset(&self.neighbours)) {
-                overlay.retain(self.netlink, config, &self.neighbours)?;
+        if self.settled.neighbours.is_empty() {
+            self.settled.overlay = None;
+            let name = overlay_name(&self.node.config.instance_id);
+            if let Some(link) = self.netlink.link(&name)? {
+                self.netlink.delete_link(link.index)?;
             }
-        } else if let Some(link) = self.netlink.link(&overlay_name(&config.instance_id))? {
-            self.netlink.delete_link(link.index)?;
         }
         Ok(())
     }

@@ -25,11 +25,11 @@ mod table;
 
 use std::time::Duration;
 
+use ipnet::IpNet;
 use pintle_view::View;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::NetworkError;
-use crate::network::PodCidrCache;
 use crate::service::DataPath;
 use sync::Synchroniser;
 
@@ -45,7 +45,7 @@ const RETRY: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub struct Policies {
     data_path: DataPath,
-    pod_cidrs: PodCidrCache,
+    pod_cidrs: Vec<IpNet>,
     asked: mpsc::UnboundedReceiver<oneshot::Sender<()>>,
     waiting: Vec<oneshot::Sender<()>>,
     problem: watch::Sender<Option<String>>,
@@ -60,7 +60,7 @@ pub struct PolicyHandle {
 
 impl Policies {
     /// For the pods of a data path that are connected already, and those to come.
-    pub fn new(data_path: DataPath, pod_cidrs: PodCidrCache) -> (Self, PolicyHandle) {
+    pub fn new(data_path: DataPath, pod_cidrs: Vec<IpNet>) -> (Self, PolicyHandle) {
         let (ask, asked) = mpsc::unbounded_channel();
         let (sender, problem) = watch::channel(None);
         let policies = Self {

@@ -67,7 +67,7 @@ pub struct Settings {
 }
 
 /// The result of a pass.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tunnel {
     /// Of the device, if it is configured.
     pub index: Option<u32>,
@@ -75,10 +75,14 @@ pub struct Tunnel {
     pub failure: Option<String>,
     /// The nodes that are its peers.
     pub peers: BTreeMap<String, PublicKey>,
-    /// The nodes and addresses that are left out.
-    pub problems: Vec<String>,
+    /// Why nodes or their addresses are left out, by node.
+    pub problems: BTreeMap<String, Vec<String>>,
     pub(super) addresses: Vec<IpAddr>,
     endpoints: plan::Endpoints,
+    /// The InternalIPs of all other nodes.
+    claimed: BTreeSet<IpAddr>,
+    /// Whether two nodes have the same key or address.
+    is_contested: bool,
 }
 
 /// The desired state, and what the last pass made of it.
@@ -91,6 +95,29 @@ pub(super) struct WireGuard {
 }
 
 impl WireGuard {
+    /// Writes only the peers of some nodes, given their new keys and their routes before and after a change. False if
+    /// that takes a [`sync`](Self::sync), which also reports a write that fails again.
+    pub(super) fn update(
+        &mut self,
+        keys: BTreeMap<String, Option<PublicKey>>,
+        routes: [&[PeerRoute]; 2],
+    ) -> bool {
+        let (Some(settings), Some(tunnel)) = (&mut self.settings, &mut self.tunnel) else {
+            return self.settings.is_none() && self.is_removed;
+        };
+        for (name, key) in keys {
+            settings.peers.remove(&name);
+            settings.peers.extend(key.map(|it| (name, it)));
+        }
+        let Some(index) = tunnel.index else {
+            return false;
+        };
+        plan::update(tunnel, settings, routes).is_some_and(|[present, wanted]| {
+            let device = Device::open(index, present);
+            device.and_then(|it| it.set_peers(&wanted)).is_ok()
+        })
+    }
+
     /// Reconciles the device and the blackhole routes.
     pub(super) fn sync(
         &mut self,

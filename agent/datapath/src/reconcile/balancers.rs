@@ -43,6 +43,7 @@ pub(super) fn start(net: &Networking, shared: &Announcements, supervisor: &Super
         net: net.clone(),
         shared: shared.clone(),
         services: BTreeMap::new(),
+        has_peers: false,
         api_address: None,
         api_backend: None,
         health: Debounced::new(HEALTH_HYSTERESIS),
@@ -115,6 +116,7 @@ struct Task {
     shared: Announcements,
     /// Those with an announcer.
     services: BTreeMap<String, Arc<Service>>,
+    has_peers: bool,
     api_address: Option<SocketAddr>,
     /// The last one known: a server that is unavailable still responds while it holds the address.
     api_backend: Option<SocketAddr>,
@@ -138,6 +140,7 @@ impl Task {
         let mut bgp = state.watch_bgp();
         let mut links = LinkMonitor::open(&config.instance_id)?;
         let leaving = self.shared.leaving.clone();
+        self.has_peers = state.has_peers();
         self.services.clear();
         while let Ok(change) = changes.try_recv() {
             self.apply(change);
@@ -169,7 +172,9 @@ impl Task {
                 speaker.problems(),
                 self.api_address.map(|it| it.ip()),
             );
-            let mut is_stale = true;
+            let (mut is_stale, had_peers) = (true, self.has_peers);
+            let first_or_last_peer =
+                async { while state.has_peers() == had_peers && peers.changed().await.is_ok() {} };
             let due = speaker.next_round().map(|it| it.max(Instant::now()));
             tokio::select! {
                 () = shutdown.cancelled() => break,
@@ -187,7 +192,7 @@ impl Task {
                 }
                 () = leaving.cancelled(), if !fitness[0].is_leaving => {}
                 Ok(()) = node.changed() => {}
-                Ok(()) = peers.changed() => {}
+                () = first_or_last_peer => self.has_peers = !had_peers,
                 Ok(()) = bgp.changed() => {}
                 Ok(()) = uplink.changed() => {}
                 Ok(()) = reserved.changed() => {}
@@ -278,7 +283,7 @@ impl Task {
         let situation = Situation {
             bgp: &bgp,
             node: &node,
-            has_peers: !state.peers().is_empty(),
+            has_peers: self.has_peers,
             has_key,
             uplink: uplink.as_ref(),
             reserved: &reserved,

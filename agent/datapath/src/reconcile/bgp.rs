@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use pintle_bgp::Speaker;
 use pintle_proto::admin::Check;
@@ -17,13 +18,14 @@ use pintle_supervisor::Supervisor;
 use pintle_util::error::chain;
 use pintle_view::desired::BgpState;
 use pintle_view::health::{State, Subsystem};
+use pintle_view::journal::Cursor;
 use pintle_view::{HealthReport, PodChange};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::Networking;
 use crate::network::set_blackholes;
-use crate::service::Served;
+use crate::service::{PeerAddresses, Served};
 use plan::{Plan, Situation, Standing};
 use report::{Session, Sessions};
 
@@ -96,6 +98,8 @@ impl Bgp {
         let (mut served, mut uplink, mut reserved) =
             (services.served(), services.uplink(), services.reserved());
         let (mut health, mut backend) = (net.view.health.watch(), net.api_backend.clone());
+        let (mut peers, mut cursor, balancers) =
+            (services.peers(), Cursor::default(), served.clone());
         // A session that is still reported was one of this process, before the component restarted.
         let has_spoken = self.sessions.borrow().values().any(|it| it.is_up);
         let mut speaker = Speaker::new(net.config.was_forwarding || has_spoken);
@@ -146,6 +150,7 @@ impl Bgp {
                 Ok(()) = served.changed() => {}
                 Ok(()) = uplink.changed() => {}
                 Ok(()) = reserved.changed() => {}
+                () = until_shared(&mut peers, &mut cursor, &balancers) => {}
                 Ok(()) = health.changed() => {}
                 Ok(()) = backend.changed() => {}
             }
@@ -158,6 +163,27 @@ impl Bgp {
             std::mem::replace(known, new) != *known
         });
     }
+}
+
+/// Waits until a node gains or loses a load balancer's address. Cancel safe.
+async fn until_shared(
+    peers: &mut watch::Receiver<PeerAddresses>,
+    cursor: &mut Cursor,
+    served: &watch::Receiver<Option<Served>>,
+) {
+    while peers.changed().await.is_ok() {
+        let changes = peers.borrow().since(cursor);
+        let is_shared = |it: &Served| {
+            changes
+                .entries
+                .keys()
+                .any(|at| it.balancers.contains_key(at))
+        };
+        if changes.is_complete || served.borrow().as_ref().is_some_and(is_shared) {
+            return;
+        }
+    }
+    std::future::pending::<()>().await;
 }
 
 async fn until_ready(net: &Networking, mut served: watch::Receiver<Option<Served>>) {
@@ -193,7 +219,13 @@ fn decide(net: &Networking, bgp: &BgpState, served: Option<&Served>, is_leaving:
         } else {
             Standing::Serving
         };
-    let reserved = net.services.reserved().borrow().clone();
+    let mut reserved = net.services.reserved().borrow().clone();
+    let peers = net.services.peers();
+    for address in served.balancers.keys() {
+        reserved
+            .peers
+            .extend(peers.borrow().within(IpNet::from(*address)));
+    }
     let situation = Situation {
         bgp,
         node: &node,

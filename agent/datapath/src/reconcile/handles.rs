@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use crate::cidr::ClusterCidr;
 use crate::dns::{KeeperConfig, Nameserver};
 use crate::links::{InterfaceSettings, NodeAddress};
-use crate::network::{NetworkSlot, PathReport, PluginsConfig, PodCidrCache, PodCidrs};
+use crate::network::{NetworkSlot, PathReport, PeerTable, PluginsConfig};
 use crate::service::ServiceHandle;
 
 /// The node's network settings.
@@ -93,8 +93,8 @@ pub struct Networking {
     pub services: ServiceHandle,
     /// The probed paths to other nodes.
     pub paths: PathReport,
-    /// The `podCIDRs` of all nodes.
-    pub pod_cidrs: PodCidrCache,
+    /// The routes to the other nodes' pods, and their conflicts.
+    pub peers: PeerTable,
     /// For writes to the Node.
     pub control_plane: Arc<dyn ControlPlane>,
     /// Whether there is a session with a server.
@@ -105,12 +105,4 @@ pub struct Networking {
     pub api_backend: watch::Receiver<Option<SocketAddr>>,
     /// Serves DNS, announcements and BGP also while a stalled disk blocks the agent's other tasks.
     pub main_runtime: tokio::runtime::Handle,
-}
-
-impl Networking {
-    /// The routes to the pods of other nodes, and their conflicts.
-    pub(super) fn pod_cidrs(&self) -> Arc<PodCidrs> {
-        let state = &self.view.state;
-        self.pod_cidrs.resolve(state.node(), state.peers())
-    }
 }

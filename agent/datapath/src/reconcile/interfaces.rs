@@ -17,7 +17,7 @@ use crate::cidr::ClusterCidr;
 use crate::links::{HostLink, HostLinks, InterfaceSettings, LinkAddress, LinkKind};
 use crate::netlink::NetlinkError;
 use crate::network::paths::gateway;
-use crate::network::{LinkMonitor, PeerRoute, diverted, overlay_name};
+use crate::network::{LinkMonitor, diverted, overlay_name};
 use crate::service::Uplink;
 
 const INTERFACES: &str = "interfaces";
@@ -27,7 +27,7 @@ const NAMED: usize = 5;
 /// Paths whose routes a status request looks up. The probes cover all.
 const SAMPLED: usize = 64;
 
-/// The links to serve now; the previous ones if the kernel fails to list them.
+/// The links to serve now; the previous ones if the kernel fails to list them. Also publishes the peers' addresses.
 pub(super) fn uplink(net: &Networking) -> Option<Uplink> {
     plan(net).unwrap_or_else(|error| {
         tracing::warn!(error = chain(&error), "failed to read the host's links");
@@ -37,18 +37,15 @@ pub(super) fn uplink(net: &Networking) -> Option<Uplink> {
 
 fn plan(net: &Networking) -> Result<Option<Uplink>, NetlinkError> {
     let (links, config) = (net.address.update()?, &net.config);
-    let routes = &net.pod_cidrs().routes;
-    let peers = routes.iter().flat_map(PeerRoute::addresses).collect();
+    let site = nat::site(net, &links);
+    net.peers.publish(site, |it| net.services.set_peers(it));
     let mut uplink = Uplink::plan(
         &links,
         net.address.by_family(),
-        peers,
+        &net.services.peers().borrow(),
         &config.interfaces,
         config.has_plugins(),
     );
-    if let Some(uplink) = &mut uplink {
-        uplink.nat_gateways = nat::admitted(net);
-    }
     if let Some(network) = net.slot.get() {
         let overlay = overlay_name(&config.instance_id);
         uplink = uplink.map(|it| it.with_overlay(&overlay, network.gateway(), network.gateway_6()));
@@ -169,7 +166,7 @@ fn routing_rules(net: &Networking) -> Option<Check> {
 
 fn node_ip(net: &Networking, links: &HostLinks) -> Option<Check> {
     const NAME: &str = "node IP";
-    let is_alone = net.view.state.peers().is_empty();
+    let is_alone = !net.view.state.has_peers();
     let unreachable = |cause: String| {
         let hint = "other nodes cannot reach this one; bring the address up, or set --node-ip";
         (!is_alone).then(|| degraded(NAME, cause, hint))

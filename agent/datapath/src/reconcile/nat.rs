@@ -10,48 +10,41 @@ use pintle_proto::admin::{Check, Health};
 use pintle_view::health;
 
 use super::{Networking, wireguard};
-use crate::links::HostLinks;
-use crate::network::{PeerRoute, internal_ips};
+use crate::links::{HostLink, HostLinks};
+use crate::network::{PeerRoute, Site, internal_ips};
 
 /// Nodes that the check names.
 const NAMED: usize = 5;
 const HINT: &str = "start a node that is behind NAT with --node-external-ip and forward UDP 8472 to it, or turn on wireGuard, for which one reachable node of a pair is enough (docs/networking.md)";
 
-/// The routes to other nodes. A node without an ExternalIP shares the site of the peers on its link. With one, it does
-/// not go by the subnet, since two sites often use the same.
-pub(super) fn routes(net: &Networking) -> Vec<PeerRoute> {
-    let mut routes = net.pod_cidrs().routes.clone();
-    if routes.iter().any(|it| it.external.is_some())
-        && net
-            .view
-            .state
-            .node()
-            .and_then(|it| external_ip(&it))
-            .is_none()
-        && let Ok(links) = HostLinks::read()
-        && let Some(link) = links.with_address(net.address.known())
-    {
-        for route in &mut routes {
-            if link.is_on_link(route.address.into()) {
-                route.external = None;
-            }
-        }
+/// A node without an ExternalIP shares the site of the peers on its link. With one, it does not go by the subnet, since
+/// two sites often use the same. Closed links must accept VXLAN from the ExternalIPs of other sites.
+pub(super) fn site(net: &Networking, links: &HostLinks) -> Site {
+    let own = net.view.state.node().and_then(|it| external_ip(&it));
+    let link = links
+        .with_address(net.address.known())
+        .filter(|_| own.is_none());
+    let addresses = link.into_iter().flat_map(HostLink::usable);
+    let admits = !net.config.interfaces.close.is_empty() && !wireguard::is_on(net);
+    Site {
+        subnets: addresses.map(|it| it.subnet).collect(),
+        admits_except: admits.then(|| {
+            let mut cidrs = super::service_cidrs::served(net);
+            cidrs.extend(net.config.service_cidr.iter());
+            cidrs
+        }),
     }
-    routes
 }
 
-/// The ExternalIPs from which closed links must accept VXLAN.
-pub(super) fn admitted(net: &Networking) -> BTreeSet<IpAddr> {
-    if net.config.interfaces.close.is_empty() || wireguard::is_on(net) {
-        return BTreeSet::new();
+/// Removes the ExternalIPs of the peers in this node's [`site`].
+pub(super) fn localize<'a>(net: &Networking, routes: impl Iterator<Item = &'a mut PeerRoute>) {
+    let mut routes = routes.filter(|it| it.external.is_some()).peekable();
+    if routes.peek().is_some()
+        && let Ok(links) = HostLinks::read()
+    {
+        let site = site(net, &links);
+        routes.for_each(|it| site.localize(it));
     }
-    let external = routes(net).into_iter().filter_map(|it| it.external);
-    let external = external.map(IpAddr::V4);
-    let mut cidrs = super::service_cidrs::served(net);
-    cidrs.extend(net.config.service_cidr.iter());
-    external
-        .filter(|address| !cidrs.iter().any(|it| it.contains(address)))
-        .collect()
 }
 
 /// `None` while nothing is wrong.

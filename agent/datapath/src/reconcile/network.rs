@@ -8,19 +8,17 @@ use std::error::Error;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use pintle_kube_types::nat::external_ip;
 use pintle_supervisor::{Supervisor, busy};
 use pintle_util::backoff::Backoff;
 use pintle_util::error::chain;
-use pintle_view::View;
 use pintle_view::health::{State, Subsystem};
 use tokio_util::sync::CancellationToken;
 
 use super::interfaces::uplink;
-use super::{Networking, Pods, nat, pod_cidr, repair, service_cidrs, wireguard};
+use super::{Networking, Pods, peers, pod_cidr, repair, service_cidrs, wireguard};
 use crate::cidr::ClusterCidr;
 use crate::network::{
-    Ipv6Ranges, LinkMonitor, Network, NetworkConfig, NetworkError, Policies, PolicyHandle, Prober,
+    Ipv6Ranges, LinkMonitor, Network, NetworkConfig, NetworkError, Policies, PolicyHandle,
     upgrade_masquerade,
 };
 use crate::service::DataPath;
@@ -42,7 +40,7 @@ pub(super) fn start(
     {
         tracing::warn!(%error, "failed to update the masquerade table");
     }
-    let (policies, handle) = Policies::new(data_path.clone(), net.pod_cidrs.clone());
+    let (policies, handle) = Policies::new(data_path.clone(), net.config.cluster_cidr.ranges());
     let may_enforce = CancellationToken::new();
     let state = (policies, net.view.clone(), may_enforce.clone());
     let component = supervisor.component("node/network-policy");
@@ -185,7 +183,7 @@ impl PodNetwork {
 
 async fn maintain(net: &Networking, network: Network) {
     tokio::join!(
-        follow_peers(net, &network),
+        peers::follow(net, &network),
         repair::follow(net, &network),
         follow_addresses(net, &network),
         service_cidrs::follow(net, &network),
@@ -197,90 +195,6 @@ async fn maintain(net: &Networking, network: Network) {
 /// known of the cluster nobody can say, and the network is not to wait for a server.
 fn is_new(net: &Networking, data_path: &DataPath) -> bool {
     net.view.state.revision() > 0 && data_path.pods().is_ok_and(|pods| pods.is_empty())
-}
-
-/// Keeps the routes to the other nodes' pods: when nodes come, go or move, and when a link of
-/// this node went away with the routes over it and is back, and when probes choose another transport or MTU.
-async fn follow_peers(net: &Networking, network: &Network) {
-    let mut peers = net.view.state.watch_peers();
-    let mut moves = net.address.watch();
-    let mut own = net.view.state.watch_node();
-    let mut reported = Vec::new();
-    let View { state, events, .. } = net.view.clone();
-    let mut prober = Prober::new(net.paths.clone(), state, events);
-    let mut links = match LinkMonitor::open(&net.config.instance_id) {
-        Ok(links) => Some(links),
-        Err(error) => {
-            tracing::warn!(%error, "failed to watch link changes");
-            None
-        }
-    };
-    let mut is_incremental = false;
-    let mut encryption = wireguard::Encryption::default();
-    loop {
-        peers.borrow_and_update();
-        let own_external = || net.view.state.node().and_then(|it| external_ip(&it));
-        let stated = own_external();
-        // Before the first delta nothing is known, which is not the same as no peers.
-        if net.view.state.revision() > 0 {
-            let _busy = busy();
-            let resolved = net.pod_cidrs();
-            let (routes, conflicts) = (nat::routes(net), &resolved.conflicts);
-            // CNI plugins route pods themselves.
-            if !net.config.has_plugins() {
-                report_conflicts(net, conflicts, &reported);
-                reported.clone_from(conflicts);
-            }
-            tracing::debug!(?routes, "routes to other nodes");
-            encryption.before_pass(net, network);
-            // The routes' MTUs follow the pods'. `follow_addresses` reports a failure.
-            if let Err(error) = network.sync_mtu(net.address.known()).await {
-                tracing::debug!(%error, "failed to update the MTU of pods");
-            }
-            match network
-                .set_peers(routes, prober.choices(), is_incremental)
-                .await
-            {
-                Ok(paths) => prober.set_paths(paths),
-                Err(error) => tracing::error!("routes to other nodes: {}", chain(&error)),
-            }
-            encryption.after_pass(net, network);
-            // There may be an overlay now, or none any more.
-            net.services.set_uplink(uplink(net));
-        }
-        is_incremental = false;
-        let heard = async {
-            match &mut links {
-                Some(links) => links.changed().await,
-                None => std::future::pending().await,
-            }
-        };
-        let restated = async {
-            while own_external() == stated {
-                if own.changed().await.is_err() {
-                    std::future::pending::<()>().await;
-                }
-            }
-        };
-        tokio::select! {
-            () = restated => {}
-            changed = peers.changed() => {
-                if changed.is_err() {
-                    return;
-                }
-                is_incremental = links.is_some();
-            }
-            () = prober.rerouted() => {}
-            () = encryption.changed(net) => {}
-            Ok(()) = moves.changed() => {}
-            heard = heard => {
-                if let Err(error) = heard {
-                    tracing::warn!(%error, "stopped receiving link notifications");
-                    links = None;
-                }
-            }
-        }
-    }
 }
 
 /// Keeps the addresses current that NetworkPolicy treats as this node's, and the MTU of pods.
@@ -311,15 +225,6 @@ async fn follow_addresses(net: &Networking, network: &Network) {
         net.view.health.fail(Subsystem::PolicyAddresses, error);
         tokio::time::sleep(RETRY.max).await;
     }
-}
-
-fn report_conflicts(net: &Networking, conflicts: &[String], reported: &[String]) {
-    for conflict in conflicts.iter().filter(|it| !reported.contains(it)) {
-        tracing::warn!("{conflict}");
-        net.view.warn("PodCIDRConflict", conflict.clone());
-    }
-    let problem = (!conflicts.is_empty()).then(|| conflicts.join("; "));
-    net.view.health.set(Subsystem::PodCidrs, problem.into());
 }
 
 #[derive(Debug, thiserror::Error)]

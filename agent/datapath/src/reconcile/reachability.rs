@@ -4,7 +4,7 @@
 //! the report on the watched peers to the Node. Reacts next: the leader, which compares the reports.
 
 use std::convert::Infallible;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
@@ -15,12 +15,14 @@ use k8s_openapi::api::core::v1::Node;
 use pintle_kube_types::reachability::Report;
 use pintle_proto::admin::{Check, Health};
 use pintle_supervisor::Supervisor;
+use pintle_view::journal::{Changes, Cursor};
 use pintle_view::{Clock, health};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::network::RETRY;
 use super::{Networking, pod_cidr};
+use crate::cidr::ClusterCidr;
 use crate::links::HostLinks;
 use crate::network::PeerRoute;
 use crate::network::paths::detector::{ATTEMPTS, Attempt, Detector, Outcome, Peer};
@@ -51,19 +53,49 @@ pub(super) fn start(net: &Networking, data_path: DataPath, supervisor: &Supervis
     });
 }
 
-/// The other nodes. The servers watch one another, because the leader's loss may take the other watchers' sessions.
-fn peers(net: &Networking) -> Vec<Peer> {
-    let state = &net.view.state;
-    if state.watch_cluster_config().borrow().traffic_failover == Some(false) {
-        return Vec::new();
+/// What decides the targets, besides the other nodes.
+#[derive(PartialEq)]
+struct Origin {
+    own: Option<ClusterCidr>,
+    /// If this node is one of them. The servers watch one another, because the leader's loss may take the other watchers'
+    /// sessions.
+    servers: Vec<IpAddr>,
+}
+
+impl Origin {
+    /// `None` while `trafficFailover` is off.
+    fn read(net: &Networking) -> Option<Self> {
+        let state = &net.view.state;
+        if state.watch_cluster_config().borrow().traffic_failover == Some(false) {
+            return None;
+        }
+        let mut servers: Vec<_> = state
+            .server_endpoints()
+            .iter()
+            .map(SocketAddr::ip)
+            .collect();
+        if !servers.contains(&net.address.known()) {
+            servers.clear();
+        }
+        // CNI plugins may place pods anywhere.
+        let own = pod_cidr::current(net)
+            .ok()
+            .filter(|_| !net.config.has_plugins());
+        Some(Self { own, servers })
     }
-    let servers = state.server_endpoints();
-    let is_server = |address: IpAddr| servers.iter().any(|it| it.ip() == address);
-    // CNI plugins may place pods anywhere.
-    let own = pod_cidr::current(net)
-        .ok()
-        .filter(|_| !net.config.has_plugins());
-    let peer = |route: &PeerRoute| {
+
+    fn peers(&self, routes: Changes<String, PeerRoute>) -> Changes<String, Peer> {
+        let entries = routes.entries.into_iter();
+        Changes {
+            entries: entries
+                .map(|(name, it)| (name, it.map(|it| self.peer(&it))))
+                .collect(),
+            is_complete: routes.is_complete,
+        }
+    }
+
+    fn peer(&self, route: &PeerRoute) -> Peer {
+        let own = self.own;
         let v4 = own.map(|own| (IpNet::V4(own.v4), IpNet::V4(route.pods)));
         let v6 = own.and_then(|own| Some((IpNet::V6(own.v6?), IpNet::V6(route.ipv6?.pods))));
         let pods = v4.into_iter().chain(v6);
@@ -80,12 +112,10 @@ fn peers(net: &Networking) -> Vec<Peer> {
             )
         });
         Peer {
-            name: route.name.clone(),
             targets: targets.collect(),
-            is_watched: is_server(net.address.known()) && is_server(route.address.into()),
+            is_watched: self.servers.contains(&route.address.into()),
         }
-    };
-    net.pod_cidrs().routes.iter().map(peer).collect()
+    }
 }
 
 async fn detect(net: &Networking, report: watch::Sender<Report>) -> Infallible {
@@ -93,7 +123,8 @@ async fn detect(net: &Networking, report: watch::Sender<Report>) -> Infallible {
     let (mut nodes, mut own) = (state.watch_peers(), state.watch_node());
     let mut config = state.watch_cluster_config();
     nodes.mark_changed();
-    let (mut detector, clock) = (Detector::new(Instant::now()), Clock::system());
+    let mut detector = Detector::new(net.config.node_name.clone(), Instant::now());
+    let (mut origin, mut cursor, clock) = (None, Cursor::default(), Clock::system());
     let (mut probes, mut last_offline) = (FuturesUnordered::new(), None);
     let mut next_hints = Instant::now();
     loop {
@@ -130,7 +161,14 @@ async fn detect(net: &Networking, report: watch::Sender<Report>) -> Infallible {
             Ok(()) = config.changed() => true,
         };
         if has_new_peers {
-            detector.set_peers(&net.config.node_name, peers(net), Instant::now());
+            if std::mem::replace(&mut origin, Origin::read(net)) != origin {
+                cursor = Cursor::default();
+            }
+            let peers = match &origin {
+                Some(origin) => origin.peers(net.peers.since(&mut cursor)),
+                None => Changes::complete([]),
+            };
+            detector.set_peers(peers, Instant::now());
         }
         let (before, after) = (reachability.unreachable(), detector.unreachable());
         for (cidr, node) in after.0.iter().filter(|it| !before.0.contains_key(it.0)) {

@@ -1,4 +1,4 @@
-//! Tells the data path which addresses this node depends on, whenever its addresses, its peers, the ServiceCIDRs or the DNS
+//! Tells the data path which addresses this node depends on, whenever its addresses, the ServiceCIDRs or the DNS
 //! records of its servers change.
 
 use std::net::Ipv4Addr;
@@ -66,9 +66,6 @@ fn publish(net: &Networking, endpoints: &Endpoints) {
         let port = port.map_or(0, i32::from);
         let own = ExternalPort::new(Ipv4Addr::UNSPECIFIED.into(), port, Some(protocol));
         reserved.endpoints.extend(own);
-    }
-    if let Some(uplink) = &*net.services.uplink().borrow() {
-        reserved.peers.clone_from(&uplink.peers);
     }
     let reserved = endpoints.reserve(reserved);
     net.slot.set_reserved(reserved.clone());

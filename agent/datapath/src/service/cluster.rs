@@ -116,10 +116,16 @@ impl ClusterServices {
         }
     }
 
-    /// Replaces what this node reserves, and returns the owners that may have gained or lost a port.
+    /// Adds or removes another node's address, and returns the owners that may have gained or lost a port.
+    pub(super) fn set_peer(&mut self, address: IpAddr, is_peer: bool) -> BTreeSet<Owner> {
+        self.claims.set_peer(address, is_peer)
+    }
+
+    /// Replaces what this node reserves, except the peers, and returns the owners that may have gained or lost a port.
     pub(super) fn reserve(&mut self, mut reserved: Reserved) -> BTreeSet<Owner> {
         self.reserved.clone_from(&reserved);
         reserved.endpoints.extend(&self.published);
+        reserved.peers.clone_from(&self.claims.reserved().peers);
         self.claims.reserve(reserved)
     }
 

@@ -4,6 +4,8 @@
 //! for each Service a change concerns, and writes it. A write that fails is reported and
 //! tried again with the next change, because by then there may be room. Other errors are also retried on a timer.
 
+mod peers;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::iter;
 use std::mem::take;
@@ -32,7 +34,7 @@ use super::stranded::{Stranded, is_nowhere};
 use super::table::{Op, TABLES, Table};
 use super::uplink::Uplink;
 use super::warnings::{Refused, Warnings};
-use super::{ServiceStatus, host_ports};
+use super::{PeerRole, ServiceStatus, host_ports};
 
 /// Writes that are done together, and owners for whom a second thread is worth its start.
 const TOGETHER: usize = 4_096;
@@ -46,6 +48,8 @@ pub(crate) struct Synchroniser {
     site: Site,
     /// The interface of `site`'s address.
     uplink: Option<Uplink>,
+    /// The addresses of the other nodes.
+    peers: BTreeMap<IpAddr, PeerRole>,
     /// Whether any of them are sent on to other nodes, or were.
     sends_on: bool,
     /// The interface on which clients outside are served, and what they reach there.
@@ -208,6 +212,7 @@ impl Synchroniser {
             },
             data_path,
             uplink: None,
+            peers: BTreeMap::new(),
             sends_on: false,
             serving: None,
             outside: Outside::default(),
@@ -350,9 +355,9 @@ impl Synchroniser {
     fn tell_addresses(&mut self, anew: bool) {
         let Some(table) = &mut self.table else { return };
         if table.has_moved() || anew || self.nowhere.is_some() {
-            let told = self
-                .data_path
-                .set_addresses(self.uplink.as_ref(), table.external());
+            let told =
+                self.data_path
+                    .set_addresses(self.uplink.as_ref(), &self.peers, table.external());
             self.nowhere = told.err().map(|error| error::chain(&error));
         }
     }

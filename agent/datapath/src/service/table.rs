@@ -189,6 +189,11 @@ impl Table {
         self.external.keys().copied()
     }
 
+    /// Whether an address is among them.
+    pub(super) fn is_external(&self, address: u32) -> bool {
+        self.external.contains_key(&address)
+    }
+
     /// The backends of the frontends for external clients.
     pub(super) fn external_backends(&self) -> BTreeSet<Backend> {
         let external = self

@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use nix::net::if_::if_nametoindex;
 
+use super::PeerAddresses;
 use crate::cidr::Address;
 use crate::links::{HostLink, HostLinks, InterfaceSettings};
 
@@ -58,10 +59,8 @@ pub struct Uplink {
     pub addresses: BTreeSet<IpAddr>,
     /// The overlay's interface, if there is any, and this node's addresses there.
     pub overlay: Option<(u32, Ipv4Addr, Option<Ipv6Addr>)>,
-    /// Addresses of the other nodes, which may hand on what is for ports there.
-    pub peers: BTreeSet<IpAddr>,
-    /// The ExternalIPs from which nodes behind NAT send VXLAN to a closed link. They reserve nothing.
-    pub nat_gateways: BTreeSet<IpAddr>,
+    /// The served links whose IPv4 subnets have at least two other nodes.
+    pub shared_links: BTreeSet<u32>,
     /// Set while WireGuard is on.
     pub guard: Option<Guard>,
 }
@@ -72,7 +71,7 @@ impl Uplink {
     pub fn plan(
         host: &HostLinks,
         (address, address_6): (Ipv4Addr, Option<Ipv6Addr>),
-        peers: BTreeSet<IpAddr>,
+        peers: &PeerAddresses,
         settings: &InterfaceSettings,
         has_cni_plugins: bool,
     ) -> Option<Self> {
@@ -84,7 +83,10 @@ impl Uplink {
         let serve = |link: &HostLink| {
             let is_primary = link.has(address.into());
             let has_node_ip = is_primary || address_6.is_some_and(|it| link.has(it.into()));
-            let has_peer = || peers.iter().any(|peer| link.is_on_link(*peer));
+            let has_peer = || {
+                link.usable()
+                    .any(|it| peers.within(it.subnet).next().is_some())
+            };
             // Behind any other link may be a plugin's pods, whose replies would be taken for clients' packets.
             let is_eligible = is_primary || !has_cni_plugins;
             let is_in_use = link.usable().next().is_some() || is_on_stub && link.is_up;
@@ -122,15 +124,21 @@ impl Uplink {
             .filter(|it| it.ip.is_ipv6())
             .min_by_key(|it| it.state);
         let address_6 = address_6.or_else(|| Ipv6Addr::try_from_ip(any_6?.ip));
+        let is_shared = |link: &HostLink| {
+            let own = link.usable().filter(|it| it.ip.is_ipv4());
+            let nodes = own.flat_map(|it| peers.within(it.subnet).take(2));
+            nodes.collect::<BTreeSet<_>>().len() >= 2
+        };
+        let shared = links.iter().filter(|(_, it)| is_shared(&it.link));
+        let shared_links = shared.map(|(index, _)| *index).collect();
         (!links.is_empty()).then(|| Self {
             address,
             address_6,
             links,
             addresses: host.usable().map(|(_, it)| it.ip).collect(),
             overlay: None,
-            nat_gateways: BTreeSet::new(),
+            shared_links,
             guard: None,
-            peers,
         })
     }
 
@@ -143,7 +151,7 @@ impl Uplink {
         Self::plan(
             &host,
             (address, address_6),
-            BTreeSet::new(),
+            &PeerAddresses::default(),
             &settings,
             false,
         )

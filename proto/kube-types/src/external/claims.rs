@@ -136,6 +136,32 @@ impl<K: Clone + Ord + AsRef<str>> Claims<K> {
         claimants.map(|(_, who, _)| who.clone()).collect()
     }
 
+    /// Adds or removes one of [`Reserved::peers`], and returns the objects that may have gained or lost a port.
+    pub fn set_peer(&mut self, address: IpAddr, is_peer: bool) -> BTreeSet<K> {
+        let has_changed = if is_peer {
+            self.reserved.peers.insert(address)
+        } else {
+            self.reserved.peers.remove(&address)
+        };
+        if !has_changed || !self.is_balanced(address) {
+            return BTreeSet::new();
+        }
+        self.at_address(address).cloned().collect()
+    }
+
+    /// The objects that claim any port of an address.
+    fn at_address(&self, address: IpAddr) -> impl Iterator<Item = &K> {
+        let first = ExternalPort {
+            address,
+            port: 0,
+            protocol: 0,
+        };
+        let ports = self.claimants.range(first..);
+        let ports = ports.take_while(move |(at, _)| at.address == address);
+        let claimants = ports.flat_map(|(_, claimants)| claimants);
+        claimants.map(|(_, who, _)| who)
+    }
+
     /// Replaces the claim of `who`, and returns the other objects that may have gained or lost a port.
     pub fn change(
         &mut self,
@@ -156,15 +182,7 @@ impl<K: Clone + Ord + AsRef<str>> Claims<K> {
             }
         }
         for address in self.count_balancers(namespace_of(who.as_ref()), before, after) {
-            let first = ExternalPort {
-                address,
-                port: 0,
-                protocol: 0,
-            };
-            let ports = self.claimants.range(first..);
-            let ports = ports.take_while(|(at, _)| at.address == address);
-            let claimants = ports.flat_map(|(_, claimants)| claimants);
-            others.extend(claimants.map(|(_, other, _)| other.clone()));
+            others.extend(self.at_address(address).cloned());
         }
         let claims = before.into_iter().chain(after);
         for at in claims.flat_map(|claim| claim.ports.keys()) {
@@ -251,6 +269,9 @@ mod tests {
         };
         assert_eq!(claims.reserve(of_node), ["a/2"].into());
         assert_eq!(owners(&claims), ["b/1", "a/2", "b/2"].map(Some));
+        assert!(claims.set_peer(at(1).address, true).is_empty());
+        assert!(claims.set_peer(at(1).address, false).contains("a/2"));
+        assert_eq!(owners(&claims), [Some("b/1"), None, Some("b/2")]);
     }
 
     fn any_claim() -> impl Strategy<Value = Option<Claim>> {

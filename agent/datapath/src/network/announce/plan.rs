@@ -159,8 +159,6 @@ impl Situation<'_> {
     }
 
     fn candidacy(&self, link: &HostLink, fitness: Fitness, health_bit: u16) -> Candidacy {
-        let peers = self.uplink.iter().flat_map(|it| &it.peers);
-        let mut neighbours = peers.filter(|it| it.is_ipv4() && link.is_on_link(**it));
         let mut candidacy = Candidacy {
             ifindex: link.index,
             mac: mac_word(link.mac.unwrap_or_default()),
@@ -168,7 +166,9 @@ impl Situation<'_> {
             unsure: 0,
             may_claim: fitness.can_serve,
             is_sole: !self.has_peers,
-            has_witness: neighbours.nth(1).is_some(),
+            has_witness: self
+                .uplink
+                .is_some_and(|it| it.shared_links.contains(&link.index)),
             grace: SERVICE_GRACE,
             drain: SERVICE_DRAIN,
         };

@@ -12,6 +12,7 @@ use ipnet::IpNet;
 use netlink_packet_route::route::RouteAttribute;
 use rtnetlink::sys::protocols::NETLINK_ROUTE;
 
+use super::routing::Routing;
 use super::{
     FORWARDING, FORWARDING_6, Node, State, containers, destination_of, gateway_name,
     install_masquerade, is_own_route, make_gateway, make_routes, set_forwarding, sysctl_path,
@@ -21,7 +22,6 @@ use crate::cidr::Address;
 use crate::link_names::{link_name, link_prefix};
 use crate::netlink::{Link, Netlink, NetlinkError, ROUTE_PROTOCOL, raw};
 use crate::network::overlay::overlay_name;
-use crate::network::paths::Choices;
 use crate::network::pod::{Connected, Inside, host_route, pod_mac};
 use crate::network::{
     Bandwidth, Drift, NetworkConfig, NetworkError, PeerRoute, bandwidth, nft, wireguard,
@@ -34,13 +34,22 @@ const CLSACT_PARENTS: [u32; 2] = [0xffff_fff2, 0xffff_fff3];
 #[derive(Debug, Default)]
 pub(super) struct Desired {
     /// `None` until the other nodes are known.
-    pub(super) peers: Option<(Vec<PeerRoute>, Choices)>,
+    pub(super) routing: Option<Routing>,
     /// By pod UID. Containers of other runtimes have none.
     pub(super) sandboxes: HashMap<String, Sandbox>,
     /// The masquerade tables as the kernel listed them after they were installed.
     pub(super) tables: Option<Vec<u8>>,
     /// The destinations that they exempt.
-    pub(super) exempt: Vec<IpAddr>,
+    pub(super) exempt: BTreeSet<IpAddr>,
+}
+
+impl Desired {
+    /// Whether the state for the other nodes was changed against it.
+    fn is_concerned(&self, drift: &Drift) -> bool {
+        let mut exempt = drift.exempt.iter();
+        exempt.any(|(address, is_present)| self.exempt.contains(address) != *is_present)
+            || self.routing.iter().any(|it| it.is_concerned(drift))
+    }
 }
 
 /// What a pod was connected with.
@@ -191,7 +200,7 @@ impl Node {
                 wireguard::device_name(instance),
             ])
             .any(|name| drift.concerns(&name));
-        if !drift.is_general && !is_concerned {
+        if !drift.is_general && !is_concerned && !desired.is_concerned(drift) {
             return repair;
         }
         let forwarding = self.repair_forwarding(&mut repair.restored);
@@ -200,7 +209,7 @@ impl Node {
         repair.note(masquerade);
         let external = self.repair_external_table(&mut repair.restored);
         repair.note(external);
-        let routing = self.repair_routing(&mut state, &desired, drift, &mut repair);
+        let routing = self.repair_routing(&mut state, &mut desired, drift, &mut repair);
         repair.note(routing);
         repair
     }
@@ -218,18 +227,55 @@ impl Node {
     }
 
     /// With WireGuard, pods keep their addresses towards other nodes, whose replies are then routed into it.
-    pub(super) fn sync_masquerade(&self, peers: &[PeerRoute]) -> Result<(), NetworkError> {
-        let mut desired = self.desired.lock();
+    pub(super) fn sync_masquerade(
+        &self,
+        desired: &mut Desired,
+        peers: &[PeerRoute],
+    ) -> Result<(), NetworkError> {
         let mut exempt = BTreeSet::new();
         if self.wireguard.lock().settings.is_some() {
             exempt.extend(peers.iter().flat_map(PeerRoute::addresses));
         }
-        if !desired.exempt.iter().eq(&exempt) {
-            (desired.exempt, desired.tables) = (Vec::from_iter(exempt), None);
+        if desired.exempt != exempt {
+            (desired.exempt, desired.tables) = (exempt, None);
         } else if desired.tables.is_some() || exempt.is_empty() {
             return Ok(());
         }
-        self.repair_masquerade(&mut desired, &mut BTreeSet::new())
+        self.repair_masquerade(desired, &mut BTreeSet::new())
+    }
+
+    /// The same for some peers, before and after a change. No other peer may have one of their addresses.
+    pub(super) fn update_masquerade(
+        &self,
+        desired: &mut Desired,
+        peers: [&[PeerRoute]; 2],
+    ) -> Result<(), NetworkError> {
+        let [before, after] = peers.map(|it| {
+            it.iter()
+                .flat_map(PeerRoute::addresses)
+                .collect::<BTreeSet<_>>()
+        });
+        let added: Vec<_> = after.difference(&before).copied().collect();
+        let removed: Vec<_> = before.difference(&after).copied().collect();
+        // A family without addresses has neither the set nor its rules.
+        let families =
+            |all: &BTreeSet<IpAddr>| [all.first(), all.last()].map(|it| it.map(IpAddr::is_ipv4));
+        let had = families(&desired.exempt);
+        desired.exempt.extend(&added);
+        for address in &removed {
+            desired.exempt.remove(address);
+        }
+        let name = table_name(&self.config.instance_id);
+        if desired.tables.is_some()
+            && families(&desired.exempt) == had
+            && nft::nodes::update::<Ipv4Addr>(&name, &added, &removed).is_ok()
+            && (self.config.ipv6.is_none()
+                || nft::nodes::update::<Ipv6Addr>(&name, &added, &removed).is_ok())
+        {
+            return Ok(());
+        }
+        desired.tables = None;
+        self.repair_masquerade(desired, &mut BTreeSet::new())
     }
 
     fn repair_masquerade(
@@ -238,15 +284,16 @@ impl Node {
         restored: &mut BTreeSet<String>,
     ) -> Result<(), NetworkError> {
         let is_wanted = self.has_pods && self.problem.is_none();
+        let exempt: Vec<_> = desired.exempt.iter().copied().collect();
         if !is_wanted
-            || (desired.tables.is_some() && desired.tables == tables(&self.config, &desired.exempt))
+            || (desired.tables.is_some() && desired.tables == tables(&self.config, &exempt))
         {
             return Ok(());
         }
         let name = table_name(&self.config.instance_id);
-        install_masquerade(&self.config, &desired.exempt)
+        install_masquerade(&self.config, &exempt)
             .map_err(failed("install the masquerade table"))?;
-        desired.tables = tables(&self.config, &desired.exempt);
+        desired.tables = tables(&self.config, &exempt);
         restored.insert(format!("nftables table {name}"));
         Ok(())
     }
@@ -289,7 +336,7 @@ impl Node {
     fn repair_routing(
         &self,
         state: &mut State,
-        desired: &Desired,
+        desired: &mut Desired,
         drift: &Drift,
         repair: &mut Repair,
     ) -> Result<(), NetworkError> {
@@ -323,8 +370,8 @@ impl Node {
                 repair.note(filters.map(drop));
             }
         }
-        if let Some((peers, choices)) = &desired.peers {
-            repair.note(self.route_peers(netlink, peers, choices, false).map(drop));
+        if let Some(routing) = &mut desired.routing {
+            repair.note(self.route_peers(netlink, routing));
         }
         let after = Inventory::read(netlink, &self.config)?;
         let restored = after.items.difference(&before.items);

@@ -12,6 +12,7 @@ mod ipv6;
 mod mesh;
 mod overlay;
 mod paths;
+mod peers;
 mod policy;
 mod repair;
 mod transit;
@@ -30,10 +31,11 @@ use std::time::Duration;
 use ipnet::Ipv4Net;
 use nix::sched::{CloneFlags, unshare};
 use pintle_view::ClusterChange;
+use pintle_view::journal::Changes;
 
 use super::*;
 use crate::netlink::{Link, LinkPair};
-use crate::network::{Bandwidth, Ipv6Ranges};
+use crate::network::{Bandwidth, Choices, Ipv6Ranges, PeerRoute};
 use crate::service::cluster::fixtures::{endpoint, service, slice};
 use crate::service::testing::TestNode;
 use crate::service::{DataPathError, ServiceConfig};
@@ -104,7 +106,7 @@ impl Namespace {
 
 impl Node {
     fn set_peers(&self, peers: &[PeerRoute]) -> Result<(), NetworkError> {
-        self.set_paths(peers, &Choices::new(), false).map(drop)
+        self.set_paths(peers, Choices::new()).map(drop)
     }
 }
 
@@ -373,14 +375,17 @@ fn pods_of_two_nodes_reach_each_other_with_their_own_addresses() {
     };
     // What is not a peer's to give is not taken.
     let greedy = PeerRoute {
+        name: "greedy".to_owned(),
         pods: "10.0.0.0/8".parse().unwrap(),
         ..peer(1)
     };
     let thief = PeerRoute {
+        name: "thief".to_owned(),
         pods: ranges[0],
         ..peer(1)
     };
     let far = PeerRoute {
+        name: "far".to_owned(),
         pods: "10.244.9.0/24".parse().unwrap(),
         address: Ipv4Addr::new(203, 0, 113, 9),
         ..peer(1)

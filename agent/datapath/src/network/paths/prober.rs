@@ -2,8 +2,8 @@
 //!
 //! The rate has a fixed limit, so a larger cluster makes a round longer and a node no busier.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -11,13 +11,16 @@ use futures_util::future::{AbortHandle, Abortable, BoxFuture, OptionFuture, abor
 use futures_util::stream::FuturesUnordered;
 use ipnet::IpNet;
 use pintle_progress::Hint;
+use pintle_view::journal::Changes;
 use pintle_view::{ClusterState, EventSink};
 use tokio::time::{Instant, sleep_until};
 
 use super::measure::{Measurement, measure};
+use super::schedule::Schedule;
 use super::signal::{Listener, Received, Signal};
 use super::state::State;
-use super::{Choices, Mode, Path, PathReport, gateway};
+use super::{Choice, Choices, Mode, Path, PathReport, gateway};
+use crate::cidr::ALL_V4;
 use crate::network::internal_ips;
 
 /// The least time between two periodic measurements, and between two urgent ones.
@@ -31,6 +34,12 @@ const SIGNAL_SPACING: Duration = Duration::from_millis(2);
 /// Probes while [`rerouted`](Self::rerouted) is awaited.
 pub struct Prober {
     states: BTreeMap<IpNet, State>,
+    /// The paths of each peer's address.
+    by_address: BTreeSet<(Ipv4Addr, IpNet)>,
+    /// Of the paths that are not in flight.
+    schedule: Schedule,
+    /// The paths whose choice the routes have not received yet.
+    rerouted: BTreeSet<IpNet>,
     measurements: FuturesUnordered<Abortable<BoxFuture<'static, (IpNet, Measurement)>>>,
     in_flight: BTreeMap<IpNet, AbortHandle>,
     limiter: Limiter,
@@ -45,10 +54,8 @@ pub struct Prober {
 struct Limiter([Instant; 2]);
 
 impl Limiter {
-    fn next<'a>(&self, states: impl Iterator<Item = &'a State>) -> Option<(Instant, IpNet)> {
-        let start = |state: &State| state.due.max(self.0[usize::from(state.is_urgent)]);
-        let state = states.min_by_key(|state| (start(state), state.due))?;
-        Some((start(state), state.path.pods))
+    fn next(&self, schedule: &Schedule) -> Option<(Instant, IpNet)> {
+        schedule.first(self.0.map(Some))
     }
 
     fn started(&mut self, state: &State, now: Instant) {
@@ -62,6 +69,9 @@ impl Prober {
     pub fn new(report: PathReport, cluster: ClusterState, events: EventSink) -> Self {
         Self {
             states: BTreeMap::new(),
+            by_address: BTreeSet::new(),
+            schedule: Schedule::default(),
+            rerouted: BTreeSet::new(),
             measurements: FuturesUnordered::new(),
             in_flight: BTreeMap::new(),
             limiter: Limiter([Instant::now(); 2]),
@@ -81,46 +91,73 @@ impl Prober {
             .collect()
     }
 
-    /// Sets the routes as they are now.
-    pub fn set_paths(&mut self, paths: Vec<Path>) {
-        if self.listener.is_none() && !paths.is_empty() {
+    /// Those of the [choices](Self::choices) that have changed since the last call, each with its node.
+    pub fn take_rerouted(&mut self) -> Vec<(String, IpNet, Choice)> {
+        let rerouted = std::mem::take(&mut self.rerouted).into_iter();
+        let states = rerouted.filter_map(|pods| self.states.get(&pods));
+        states
+            .map(|it| (it.path.node.clone(), it.path.pods, it.choice))
+            .collect()
+    }
+
+    /// Sets routes as they are now.
+    pub fn set_paths(&mut self, paths: Changes<IpNet, Path>) {
+        if self.listener.is_none() && paths.entries.values().any(Option::is_some) {
             let listener = Listener::open();
             self.listener = listener
                 .inspect_err(|error| tracing::error!(%error, "failed to open an ICMP socket"))
                 .ok();
         }
+        if self.states.is_empty() {
+            // It may have the paths of an earlier prober.
+            self.report.clear();
+        }
         let now = Instant::now();
-        let mut before = std::mem::take(&mut self.states);
-        let mut outdated = std::mem::take(&mut self.in_flight);
-        for path in paths {
-            let pods = path.pods;
-            let state = match before.remove(&pods).filter(|it| it.path.node == path.node) {
-                Some(state) if state.path == path => {
-                    self.in_flight.extend(outdated.remove_entry(&pods));
-                    state
-                }
+        for (pods, path) in paths.against(self.states.keys()) {
+            if self.states.get(&pods).map(|it| &it.path) != path.as_ref() {
+                self.set_path(pods, path, now);
+            }
+        }
+    }
+
+    fn set_path(&mut self, pods: IpNet, path: Option<Path>, now: Instant) {
+        if let Some(outdated) = self.in_flight.remove(&pods) {
+            outdated.abort();
+        }
+        let before = self.states.remove(&pods);
+        if let Some(before) = &before {
+            self.by_address.remove(&(before.path.address, pods));
+        }
+        if let Some(path) = path {
+            self.by_address.insert((path.address, pods));
+            let state = match before.filter(|it| it.path.node == path.node) {
                 Some(mut state) => {
                     state.rerouted(path, now);
                     state
                 }
                 None => State::new(path, now),
             };
+            self.report.set(state.status());
             self.states.insert(pods, state);
+        } else {
+            self.report.remove(pods);
         }
-        outdated.values().for_each(AbortHandle::abort);
-        self.report.replace(self.states.values().map(State::status));
+        self.reschedule(pods);
+    }
+
+    fn reschedule(&mut self, pods: IpNet) {
+        let is_idle = !self.in_flight.contains_key(&pods);
+        let state = self.states.get(&pods).filter(|_| is_idle);
+        self.schedule
+            .set(pods, state.map(|it| (it.due, it.is_urgent)));
     }
 
     /// Probes until the [choices](Self::choices) differ from the routes. Cancel safe.
     pub async fn rerouted(&mut self) {
         loop {
-            let idle = self
-                .states
-                .values()
-                .filter(|it| !self.in_flight.contains_key(&it.path.pods));
             let next = self
                 .limiter
-                .next(idle)
+                .next(&self.schedule)
                 .filter(|_| self.in_flight.len() < IN_FLIGHT);
             let due = OptionFuture::from(next.map(|(start, pods)| async move {
                 sleep_until(start).await;
@@ -181,14 +218,14 @@ impl Prober {
         let (work, handle) = abortable(work);
         self.measurements.push(work);
         self.in_flight.insert(pods, handle);
+        self.reschedule(pods);
     }
 
     fn receive(&mut self, received: &Received) -> bool {
-        let mut paths = self.states.values().map(|state| &state.path);
-        let path = paths.find(|it| {
-            it.address == received.sender && it.pods.addr().is_ipv6() == received.is_ipv6
-        });
-        let pods = path.map(|it| it.pods);
+        let sender = received.sender;
+        let paths = self.by_address.range((sender, ALL_V4)..);
+        let mut paths = paths.take_while(|it| it.0 == sender).map(|it| it.1);
+        let pods = paths.find(|it| it.addr().is_ipv6() == received.is_ipv6);
         pods.is_some_and(|pods| {
             self.update(pods, |state| {
                 state.signalled(received.signal, Instant::now())
@@ -233,7 +270,10 @@ impl Prober {
             record(false, "NetworkPathFallback", message);
         }
         self.report.set(status);
-        state.choice != state.path.choice
+        let is_rerouted = state.choice != state.path.choice;
+        self.rerouted.extend(is_rerouted.then_some(pods));
+        self.reschedule(pods);
+        is_rerouted
     }
 }
 
@@ -261,12 +301,17 @@ mod tests {
                 ..Measurement::default()
             };
             let mut counts = BTreeMap::<IpNet, u32>::new();
-            while let Some((now, pods)) = limiter.next(states.iter())
+            let mut schedule = Schedule::default();
+            for state in &states {
+                schedule.set(state.path.pods, Some((state.due, state.is_urgent)));
+            }
+            while let Some((now, pods)) = limiter.next(&schedule)
                 && (now - began).as_secs() < 200
             {
                 let state = states.iter_mut().find(|it| it.path.pods == pods).unwrap();
                 limiter.started(state, now);
                 state.measured(found, now);
+                schedule.set(pods, Some((state.due, state.is_urgent)));
                 *counts.entry(pods).or_default() += u32::from((now - began).as_secs() >= 100);
             }
             assert_eq!(counts.values().sum::<u32>(), 400);

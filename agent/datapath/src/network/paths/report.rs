@@ -43,8 +43,12 @@ impl PathReport {
         }
     }
 
-    pub(super) fn replace(&self, all: impl Iterator<Item = PathStatus>) {
-        *self.paths.lock() = all.map(|it| (it.path.pods, it)).collect();
+    pub(super) fn remove(&self, pods: IpNet) {
+        self.paths.lock().remove(&pods);
+    }
+
+    pub(super) fn clear(&self) {
+        self.paths.lock().clear();
     }
 
     pub(super) fn set(&self, status: PathStatus) {

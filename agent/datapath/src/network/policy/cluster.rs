@@ -6,15 +6,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::Arc;
 
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 use pintle_kube_types::cluster_dns::{self, ClusterDns};
 use pintle_view::PolicyChange;
 use pintle_view::pod::is_host_network;
 
 use super::rules::{NamedPort, Policy, container_port};
-use crate::network::{PodCidrCache, PodCidrs};
+use crate::network::PodCidrs;
 
 type Labels = BTreeMap<String, String>;
 
@@ -47,8 +47,7 @@ pub(super) struct Cluster {
     by_address: BTreeMap<IpAddr, BTreeSet<String>>,
     /// Pods of this node with a network of their own.
     pods: BTreeMap<String, Member>,
-    cidrs: PodCidrCache,
-    owners: Arc<PodCidrs>,
+    owners: PodCidrs,
     /// With `strictNetworkPolicy`.
     pub(super) strict_dns: Option<ClusterDns>,
 }
@@ -64,9 +63,10 @@ pub(super) struct Touched {
 }
 
 impl Cluster {
-    pub(super) fn new(cidrs: PodCidrCache) -> Self {
+    /// Without `cluster_cidrs`, every pod address is trusted.
+    pub(super) fn new(cluster_cidrs: Vec<IpNet>) -> Self {
         Self {
-            cidrs,
+            owners: PodCidrs::new(cluster_cidrs),
             ..Self::default()
         }
     }
@@ -114,17 +114,11 @@ impl Cluster {
                 let object = object.filter(|pod| !is_host_network(pod));
                 self.pod(key, object.map(|object| member(&object)), touched);
             }
-            PolicyChange::Nodes(own, others) if self.cidrs.has_cluster_cidrs() => {
-                let owners = self.cidrs.resolve(own, others);
-                for peer in self.peers.values() {
-                    let differs = |at: &IpAddr| {
-                        peer.may_have(*at, &owners) != peer.may_have(*at, &self.owners)
-                    };
-                    touched
-                        .addresses
-                        .extend(peer.addresses.iter().copied().filter(differs));
+            PolicyChange::Nodes(own, others) if self.owners.has_cluster_cidrs() => {
+                for cidr in self.owners.update(own.as_deref(), others).cidrs {
+                    let pods = self.by_address.range(cidr.network()..=cidr.broadcast());
+                    touched.addresses.extend(pods.map(|(address, _)| *address));
                 }
-                self.owners = owners;
             }
             PolicyChange::Nodes(..) | PolicyChange::Synced => {}
         }

@@ -13,7 +13,6 @@ use pintle_view::ClusterState;
 use super::cluster::{Cluster, Touched};
 use super::compile::{Direction, Recipe};
 use super::rules::Policy;
-use crate::network::PodCidrCache;
 
 /// A policy that selects a pod, and whether it allows a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,7 +32,7 @@ pub struct Explainer(Cluster);
 impl Explainer {
     /// Of the cluster as a node knows it now. Without `cluster_cidrs`, every pod address is trusted.
     pub fn of(state: &ClusterState, cluster_cidrs: Vec<IpNet>) -> Self {
-        let mut cluster = Cluster::new(PodCidrCache::new(cluster_cidrs));
+        let mut cluster = Cluster::new(cluster_cidrs);
         for change in state.policies() {
             cluster.apply(change, &mut Touched::default());
         }

@@ -17,7 +17,6 @@ use super::compile::{Direction, MAX_COMPLEXITY, Ranges, Recipe};
 use super::ports::{PortRange, Ports};
 use super::table::{Op, Table, Wanted};
 use crate::cidr;
-use crate::network::PodCidrCache;
 use crate::service::{DataPath, DataPathError, Isolation, RemoteRange};
 
 /// State of the synchroniser's task.
@@ -62,7 +61,7 @@ impl LocalPod {
 }
 
 impl Synchroniser {
-    pub(crate) fn new(data_path: DataPath, pod_cidrs: PodCidrCache) -> Self {
+    pub(crate) fn new(data_path: DataPath, pod_cidrs: Vec<IpNet>) -> Self {
         Self {
             data_path,
             cluster: Cluster::new(pod_cidrs),

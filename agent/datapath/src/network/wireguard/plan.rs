@@ -28,40 +28,90 @@ pub(super) fn peers(settings: &Settings, routes: &[PeerRoute], present: &Peers) 
     let own = settings.key.as_ref().map(|it| it.public);
     let (mut peers, mut tunnel) = (Peers::new(), Tunnel::default());
     tunnel.addresses.clone_from(&settings.addresses);
+    tunnel.claimed.extend(claims.keys());
+    tunnel.is_contested = claims.values().any(|it| it.len() > 1);
     for route in routes {
-        let (name, pods) = (&route.name, IpNet::V4(route.pods));
+        let name = &route.name;
+        let mut report = |problem: String| {
+            let problems = tunnel.problems.entry(name.clone()).or_default();
+            problems.push(format!("node {name} {problem}"));
+        };
         let Some(&key) = settings.peers.get(name) else {
-            tunnel
-                .problems
-                .push(format!("node {name} has published no key"));
+            report("has published no key".to_owned());
             continue;
         };
         if own == Some(key) || peers.contains_key(&key) {
-            tunnel
-                .problems
-                .push(format!("node {name} has the key of another node"));
+            report("has the key of another node".to_owned());
+            tunnel.is_contested = true;
             continue;
         }
-        let mut peer = Peer {
-            endpoint: Some((route.endpoint(), WIREGUARD_PORT).into()),
-            allowed: [pods].into(),
-        };
-        peer.allowed.extend(route.ipv6.map(|it| IpNet::V6(it.pods)));
+        let mut peer = uncontested(route);
         for address in route.addresses() {
             let (claimants, holder) = (&claims[&address], holders.get(&IpNet::from(address)));
             let is_owner = owner(settings, address, claimants, holder.copied()) == Some(name);
-            if is_owner && !settings.addresses.contains(&address) {
-                peer.allowed.insert(address.into());
-            } else {
-                tunnel.problems.push(format!(
-                    "node {name} shares the InternalIP {address} with another node"
-                ));
+            if !is_owner || settings.addresses.contains(&address) {
+                peer.allowed.remove(&address.into());
+                report(format!("shares the InternalIP {address} with another node"));
+                tunnel.is_contested = true;
             }
         }
         peers.insert(key, peer);
         tunnel.peers.insert(name.clone(), key);
     }
     (peers, tunnel)
+}
+
+fn uncontested(route: &PeerRoute) -> Peer {
+    let pods = route.ipv6.map(|it| IpNet::V6(it.pods)).into_iter();
+    let pods = pods.chain([IpNet::V4(route.pods)]);
+    Peer {
+        endpoint: Some((route.endpoint(), WIREGUARD_PORT).into()),
+        allowed: pods.chain(route.addresses().map(IpNet::from)).collect(),
+    }
+}
+
+/// Applies a change of some nodes' routes or keys, and returns their peers before and after. An unchanged endpoint is
+/// left out, since the kernel may have learned a better one. `None`, and no change, if any key or address is contested.
+pub(super) fn update(
+    tunnel: &mut Tunnel,
+    settings: &Settings,
+    [before, after]: [&[PeerRoute]; 2],
+) -> Option<[Peers; 2]> {
+    let (mut wanted, part) = peers(settings, after, &Peers::new());
+    let known = |route: &PeerRoute| Some((*tunnel.peers.get(&route.name)?, uncontested(route)));
+    let mut present: Peers = before.iter().filter_map(known).collect();
+    let released: BTreeSet<IpAddr> = before.iter().flat_map(PeerRoute::addresses).collect();
+    let mut keys = wanted.keys().filter(|it| !present.contains_key(it));
+    let mut addresses = part.claimed.difference(&released);
+    if tunnel.is_contested
+        || part.is_contested
+        || keys.any(|it| tunnel.endpoints.contains_key(it))
+        || addresses.any(|it| tunnel.claimed.contains(it))
+    {
+        return None;
+    }
+    for route in before {
+        tunnel.problems.remove(&route.name);
+        if let Some(key) = tunnel.peers.remove(&route.name) {
+            tunnel.endpoints.remove(&key);
+        }
+    }
+    for address in &released {
+        tunnel.claimed.remove(address);
+    }
+    tunnel.claimed.extend(part.claimed);
+    tunnel.peers.extend(part.peers);
+    tunnel.problems.extend(part.problems);
+    for (key, peer) in &mut wanted {
+        tunnel.endpoints.insert(*key, peer.endpoint);
+        if let Some(known) = present
+            .get_mut(key)
+            .filter(|it| it.endpoint == peer.endpoint)
+        {
+            (known.endpoint, peer.endpoint) = (None, None);
+        }
+    }
+    Some([present, wanted])
 }
 
 fn owner<'a>(
@@ -106,6 +156,9 @@ pub(super) fn keep_roamed(
 
 #[cfg(test)]
 mod tests {
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
+
     use super::*;
 
     /// Each node is the last byte of its address and the bytes of its key, 0 for none. This node has address 9.
@@ -134,7 +187,7 @@ mod tests {
             });
         }
         let (peers, tunnel) = peers(&settings, &routes, present);
-        (peers, tunnel.problems)
+        (peers, tunnel.problems.into_values().flatten().collect())
     }
 
     fn allowed(peers: &Peers) -> Vec<String> {
@@ -194,6 +247,56 @@ mod tests {
             assert_eq!(peers[&key].endpoint, expected.parse().ok());
             assert_eq!(planned[&key].unwrap().port(), WIREGUARD_PORT);
         }
+    }
+
+    #[test]
+    fn updates_equal_a_full_plan_and_leave_only_contests_to_it() {
+        let mut random = StdRng::seed_from_u64(1);
+        let (mut settings, mut routes) = (Settings::default(), BTreeMap::new());
+        settings.addresses.push([192, 0, 2, 9].into());
+        let (mut device, mut tunnel) = peers(&settings, &[], &Peers::new());
+        let mut updates = 0;
+        for step in 0..2_000 {
+            let (mut before, mut after) = (Vec::new(), Vec::new());
+            for number in BTreeSet::from([(); 2].map(|()| random.random_range(0..5))) {
+                let name = format!("n{number}");
+                before.extend(routes.remove(&name));
+                settings.peers.remove(&name);
+                let [address, key] = [(); 2].map(|()| random.random_range(0..16));
+                if key > 2 {
+                    settings.peers.insert(name.clone(), PublicKey([key; 32]));
+                }
+                after.extend((address > 3).then(|| PeerRoute {
+                    name,
+                    pods: format!("10.244.{number}.0/24").parse().unwrap(),
+                    address: [192, 0, 2, address].into(),
+                    external: None,
+                    ipv6: None,
+                }));
+            }
+            routes.extend(after.iter().map(|it| (it.name.clone(), it.clone())));
+            let all: Vec<_> = routes.values().cloned().collect();
+            let (mut planned, mut full) = peers(&settings, &all, &device);
+            full.endpoints =
+                keep_roamed(&mut planned, &device, &BTreeSet::new(), &Endpoints::new());
+            if let Some([present, wanted]) = update(&mut tunnel, &settings, [&before, &after]) {
+                device.retain(|key, _| wanted.contains_key(key) || !present.contains_key(key));
+                for (key, peer) in wanted
+                    .into_iter()
+                    .filter(|(key, it)| present.get(key) != Some(it))
+                {
+                    let known = device.entry(key).or_default();
+                    (known.endpoint, known.allowed) =
+                        (peer.endpoint.or(known.endpoint), peer.allowed);
+                }
+                assert_eq!((&device, &tunnel), (&planned, &full), "step {step}");
+                updates += 1;
+            } else {
+                assert!(tunnel.is_contested || full.is_contested, "step {step}");
+                (device, tunnel) = (planned, full);
+            }
+        }
+        assert!(updates > 200, "{updates}");
     }
 
     #[test]

@@ -59,7 +59,7 @@ impl Announcements {
 
     /// Gives all addresses to other nodes, for good.
     pub(in crate::reconcile) async fn hand_over(&self, state: &ClusterState) {
-        if state.peers().is_empty() {
+        if !state.has_peers() {
             return;
         }
         let mut report = self.report.subscribe();

@@ -19,6 +19,7 @@ use pintle_ebpf_abi::{
 use pintle_util::error;
 
 use super::super::hook::{Hook, clsact_mark, remove_clsact};
+use super::super::peers::PeerRole;
 use super::super::uplink::{ClusterAccess, Uplink};
 use super::super::xdp;
 use super::links::Links;
@@ -64,14 +65,19 @@ impl DataPath {
     pub(in crate::service) fn set_addresses(
         &self,
         uplink: Option<&Uplink>,
+        peers: &BTreeMap<IpAddr, PeerRole>,
         external: impl Iterator<Item = u32>,
     ) -> Result<(), DataPathError> {
         let aliases = &self.inner.aliases;
         let is_served = |address: &&IpAddr| address.is_ipv4() || self.inner.dual_stack;
-        let peers = uplink.into_iter().flat_map(|uplink| &uplink.peers);
+        let [peers, gateways] = [PeerRole::Node, PeerRole::Gateway].map(|role| {
+            let all = peers
+                .iter()
+                .filter(move |it| uplink.is_some() && *it.1 == role);
+            let all = all.map(|it| it.0).filter(is_served);
+            all.map(|address| (aliases.wire(*address), PEER))
+        });
         let own = uplink.into_iter().flat_map(|uplink| &uplink.addresses);
-        let peers = peers.filter(is_served);
-        let peers = peers.map(|address| (aliases.wire(*address), PEER));
         let own = own
             .filter(is_served)
             .chain([&IpAddr::V4(Ipv4Addr::LOCALHOST)]);
@@ -79,8 +85,6 @@ impl DataPath {
         // Only virtual machines in pods need these. The nodes' own always find room.
         let external = external.take(MAX_ADDRESSES as usize / 2);
         let external = external.map(|address| (address, EXTERNAL));
-        let gateways = uplink.into_iter().flat_map(|uplink| &uplink.nat_gateways);
-        let gateways = gateways.map(|address| (aliases.wire(*address), PEER));
         // An address that is also a node's is that. A node cannot take a Service's as its ExternalIP.
         let wanted: BTreeMap<u32, u32> = gateways.chain(external).chain(peers).chain(own).collect();
         let mut loaded = self.inner.loaded.lock();
@@ -109,6 +113,34 @@ impl DataPath {
             }
         }
         Ok(())
+    }
+
+    /// Adds or removes one address of another node. Does nothing and returns false if a Service has or had it:
+    /// [`set_addresses`](Self::set_addresses) decides between the two.
+    pub(in crate::service) fn set_peer(
+        &self,
+        address: IpAddr,
+        is_peer: bool,
+        is_external: impl FnOnce(u32) -> bool,
+    ) -> Result<bool, DataPathError> {
+        if address.is_ipv6() && !self.inner.dual_stack {
+            return Ok(true);
+        }
+        let address = self.inner.aliases.wire(address);
+        let maps = &mut self.inner.loaded.lock().maps;
+        if is_external(address) || matches!(maps.addresses.get(&address, 0), Ok(EXTERNAL)) {
+            return Ok(false);
+        }
+        let written = if is_peer {
+            maps.aliases.write(&self.inner.aliases, [address])?;
+            maps.addresses.insert(address, PEER, 0)
+        } else {
+            maps.addresses.remove(&address)
+        };
+        match written {
+            Err(source) if !is_not_found(&source) => Err(map_error(map::ADDRESSES, source)),
+            _ => Ok(true),
+        }
     }
 
     /// Puts the node's interfaces on the path of Services that are reached from outside, in place of

@@ -1,6 +1,7 @@
 //! The data path in the real kernel: own cgroup, own pins, backends on the loopback device.
 mod log;
 mod packets;
+mod peers;
 mod reserved;
 mod retry;
 mod sockets;

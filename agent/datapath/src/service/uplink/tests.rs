@@ -4,8 +4,11 @@ use super::*;
 use crate::links::tests::{host, settings};
 
 fn plan(links: &str, settings: &InterfaceSettings, has_cni_plugins: bool) -> Uplink {
-    let (own, peers) = ([10, 0, 0, 1].into(), [IpAddr::from([10, 5, 0, 2])].into());
-    Uplink::plan(&host(links), (own, None), peers, settings, has_cni_plugins).unwrap()
+    let (own, peers) = (
+        [10, 0, 0, 1].into(),
+        PeerAddresses::of([[10, 5, 0, 2].into()]),
+    );
+    Uplink::plan(&host(links), (own, None), &peers, settings, has_cni_plugins).unwrap()
 }
 
 /// `-` marks a link without NodePorts.
@@ -71,4 +74,15 @@ fn a_node_that_has_lost_its_address_keeps_the_other_links() {
     assert_eq!(uplink.node_link(), None);
     assert_eq!(uplink.address_6, "fd00::1".parse().ok());
     assert_eq!(uplink.addresses.len(), 2);
+}
+
+#[test]
+fn only_the_first_two_nodes_on_a_link_change_the_plan() {
+    let plan = |nodes: u8| {
+        let peers = PeerAddresses::of((0..nodes).map(|it| [10, 0, 0, 2 + it].into()));
+        let (host, own) = (host("eth0 10.0.0.1/24"), ([10, 0, 0, 1].into(), None));
+        Uplink::plan(&host, own, &peers, &settings("", ""), false).unwrap()
+    };
+    assert_eq!([1, 2].map(|it| plan(it).shared_links.len()), [0, 1]);
+    assert_eq!(plan(2), plan(200));
 }

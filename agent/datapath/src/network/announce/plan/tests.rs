@@ -12,6 +12,7 @@ const FIT: Fitness = Fitness {
     is_leaving: false,
 };
 use crate::links::{HostAddress, InterfaceSettings};
+use crate::service::PeerAddresses;
 
 fn link(index: u32, address: &str, is_up: bool) -> HostLink {
     let net: IpNet = address.parse().unwrap();
@@ -48,7 +49,7 @@ fn standing(
     let uplink = Uplink::plan(
         &links.into_iter().collect(),
         own,
-        BTreeSet::new(),
+        &PeerAddresses::default(),
         &InterfaceSettings::default(),
         false,
     );

@@ -6,7 +6,7 @@ use pintle_kube_types::balancing::FORWARDING as FORWARDING_MODE;
 use super::uplink::{FAR, NEAR, NODE_PORT, changes, ip, link};
 use super::*;
 use crate::service::cluster::fixtures::annotated;
-use crate::service::{Uplink, teardown};
+use crate::service::{PeerRole, Uplink, teardown};
 
 const SECONDARY: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 77);
 
@@ -67,10 +67,10 @@ fn a_node_reaches_its_own_backends_via_another_node_from_a_secondary_address() {
             config.bpffs_dir.clone_from(&far_pins);
         }
         let data_path = host.run(move || DataPath::open(&config).unwrap());
-        let mut uplink = host.run(move || Uplink::of(own.into()).unwrap());
-        uplink.peers.insert(peer.into());
+        let uplink = host.run(move || Uplink::of(own.into()).unwrap());
         let mut services = test.synchroniser(data_path.clone());
         services.set_uplink(Some(uplink));
+        services.set_peers(Changes::complete([(peer.into(), PeerRole::Node)]));
         (host, data_path, Some(services))
     });
     let node = build(&near, state.path(), Some(nodes[0].1.clone()));

@@ -102,13 +102,18 @@ impl Host {
             let agent = async move {
                 let (events, _unsent) = EventSink::new("node", Clock::system());
                 let mut prober = Prober::new(report, ClusterState::new(), events);
+                prober.set_paths(node.set_paths(&peers, prober.choices()).unwrap());
                 loop {
-                    prober.set_paths(node.set_paths(&peers, &prober.choices(), true).unwrap());
                     assert_eq!(node.problem(), None);
                     tokio::select! {
                         () = prober.rerouted() => {}
                         _ = &mut stopped => return,
                     }
+                    let update = PeerUpdate {
+                        choices: prober.take_rerouted(),
+                        ..PeerUpdate::default()
+                    };
+                    prober.set_paths(node.update_paths(update).unwrap().unwrap());
                 }
             };
             let runtime = tokio::runtime::Builder::new_current_thread()

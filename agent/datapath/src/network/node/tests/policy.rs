@@ -15,7 +15,6 @@ use serde_json::{Value, json};
 
 use super::uplink::{FAR, NEAR, ip, link};
 use super::*;
-use crate::network::PodCidrCache;
 use crate::network::policy::sync::Synchroniser;
 
 /// Longest wait for what is not to come. Were it on its way, it would be there in no time.
@@ -65,7 +64,7 @@ pub(super) fn isolate(host: &Namespace, data_path: &DataPath, uid: &'static str)
 
 /// Has one policy, in the place of all before, for the pods with these uids.
 pub(super) fn enforce(host: &Namespace, data_path: &DataPath, uids: &[&'static str], spec: Value) {
-    let mut policies = Synchroniser::new(data_path.clone(), PodCidrCache::default());
+    let mut policies = Synchroniser::new(data_path.clone(), Vec::new());
     let own = |uid: &&str| {
         let own = typed(pod(uid, Ipv4Addr::UNSPECIFIED));
         PolicyChange::Pod(format!("d/{uid}"), own)
@@ -90,10 +89,7 @@ impl Bench {
         let data_path = host.run(move || open(&config).unwrap());
         let node = build(&host, state.path(), Some(data_path.clone()));
         let bench = Self {
-            policies: Arc::new(Mutex::new(Synchroniser::new(
-                data_path.clone(),
-                PodCidrCache::default(),
-            ))),
+            policies: Arc::new(Mutex::new(Synchroniser::new(data_path.clone(), Vec::new()))),
             test,
             open,
             state,
@@ -141,7 +137,7 @@ impl Bench {
         let (config, open) = (self.test.config(), self.open);
         self.data_path = self.host.run(move || open(&config).unwrap());
         self.node = build(&self.host, self.state.path(), Some(self.data_path.clone()));
-        *self.policies.lock() = Synchroniser::new(self.data_path.clone(), PodCidrCache::default());
+        *self.policies.lock() = Synchroniser::new(self.data_path.clone(), Vec::new());
         for (name, address) in &self.told {
             let key = format!("d/{name}");
             changes.push(PolicyChange::Peer(key.clone(), typed(pod(name, *address))));

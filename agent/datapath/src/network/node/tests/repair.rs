@@ -15,7 +15,11 @@ fn shell(command: &str) {
 }
 
 /// Runs a command on the node, and repairs what the monitor then reports.
-fn damage(host: &Namespace, node: &std::sync::Arc<Node>, command: &str) -> BTreeSet<String> {
+pub(super) fn damage(
+    host: &Namespace,
+    node: &std::sync::Arc<Node>,
+    command: &str,
+) -> BTreeSet<String> {
     let (node, command) = (node.clone(), command.to_owned());
     host.run(move || {
         let runtime = tokio::runtime::Builder::new_current_thread()

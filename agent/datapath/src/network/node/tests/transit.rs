@@ -18,9 +18,9 @@ use super::ipv6::both;
 use super::uplink::NODE_PORT;
 use super::*;
 use crate::links::HostFirewall;
-use crate::service::Uplink;
 use crate::service::cluster::fixtures::{adjusted, annotated};
 use crate::service::testing::Synchroniser;
+use crate::service::{PeerRole, Uplink};
 
 /// An address of each family.
 type Pair = (Ipv4Addr, Ipv6Addr);
@@ -211,9 +211,10 @@ impl Transit {
             let data_path = host.run(|| DataPath::open(&service).unwrap());
             let mut services = test.synchroniser(data_path.clone());
             let node = host.run(|| {
-                let mut uplink = Uplink::of(NODES[own].0.into()).unwrap();
-                uplink.peers.extend(each(NODES[1 - own]));
-                services.set_uplink(Some(uplink));
+                services.set_uplink(Some(Uplink::of(NODES[own].0.into()).unwrap()));
+                services.set_peers(Changes::complete(
+                    each(NODES[1 - own]).map(|it| (it, PeerRole::Node)),
+                ));
                 Node::build(network, Some(data_path)).unwrap()
             });
             let (peer, (v4, v6)) = (1 - own, NODES[1 - own]);

@@ -2,9 +2,9 @@
 
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use pintle_kube_types::cluster_dns::ClusterDns;
+use pintle_view::journal::Changes;
 
 use super::*;
-use crate::network::PodCidrCache;
 use crate::network::pod_cidrs::tests::{cluster_cidrs, node};
 
 const DNS: &str = "10.96.0.10";
@@ -26,7 +26,7 @@ fn kube_system(labels: &str) -> PolicyChange {
 
 /// A local pod under one strict policy.
 fn cluster_with(spec: &Value) -> Cluster {
-    let mut cluster = Cluster::new(PodCidrCache::new(cluster_cidrs()));
+    let mut cluster = Cluster::new(cluster_cidrs());
     let object = json!({"metadata": {"namespace": "a"}, "spec": spec});
     let policy: NetworkPolicy = serde_json::from_value(object).unwrap();
     let dns = ClusterDns {
@@ -159,7 +159,11 @@ fn a_pod_has_no_identity_in_another_nodes_cidr() {
         node("old", 1, &cidrs, "192.0.2.1"),
         node("new", 2, &cidrs, "192.0.2.2"),
     );
-    for (nodes, is_allowed) in [(vec![new.clone(), old], false), (vec![new], true)] {
+    let both = Changes::complete([("new".to_owned(), new), ("old".to_owned(), old)]);
+    for (nodes, is_allowed) in [
+        (both, false),
+        (Changes::partial([("old".to_owned(), None)]), true),
+    ] {
         let touched = apply(&mut cluster, PolicyChange::Nodes(None, nodes));
         assert_eq!(touched.addresses.len(), 2);
         let allowed = addresses.map(|ip| allows(&cluster, Direction::Ingress, ip, (6, 80)));
