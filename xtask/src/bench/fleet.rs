@@ -8,6 +8,8 @@
 //! Nodes of the fleet send a whole status every minute, five times as often as real ones, so that
 //! a minute's measurement has its share of them.
 
+pub(crate) mod agent;
+
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
