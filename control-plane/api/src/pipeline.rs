@@ -36,7 +36,7 @@ pub(crate) mod scale;
 mod versions;
 pub mod write;
 
-pub(crate) use delete::Deletion;
+pub(crate) use delete::{CollectionDeletion, Deletion};
 pub(crate) use patch::PatchBody;
 
 /// One page of a list.

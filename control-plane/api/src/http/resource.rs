@@ -20,7 +20,7 @@ use crate::audit;
 use crate::auth::UserInfo;
 use crate::conform::{Decoding, Source, check_fields, conform};
 use crate::http::Frontend;
-use crate::pipeline::{Deletion, PatchBody, scale};
+use crate::pipeline::{CollectionDeletion, Deletion, PatchBody, scale};
 use crate::registry::{Action, Attributes, Registry, Resource, Verb};
 use crate::request::options::{DeleteOptions, PatchKind, WriteOptions, check_force};
 use crate::request::path::{Query, ResourcePath};
@@ -170,10 +170,15 @@ async fn serve_route(
         Verb::DeleteCollection => {
             core.authorize(&attributes).await?;
             let options = delete_options(&registry, &query, content_type, request_body).await?;
-            let page = core
-                .delete_collection(&attributes, &selection.list, &options)
-                .await?;
-            let response = list::respond(core, &attributes.resource, wanted, page).await;
+            let deletion = core.delete_collection(&attributes, &selection.list, &options);
+            let response = match deletion.await? {
+                CollectionDeletion::Listed(page) => {
+                    list::respond(core, &attributes.resource, wanted, page).await
+                }
+                CollectionDeletion::Unlisted { continue_token } => {
+                    one(StatusCode::OK, &deleted_collection(continue_token))
+                }
+            };
             Ok(warn_of_propagation(&attributes, &options, response?))
         }
     }?;
@@ -310,6 +315,21 @@ fn warn_of_propagation(
     response
 }
 
+fn success() -> Object {
+    let mut status = Object::of_kind(&GroupVersionKind::of("", "v1", "Status"));
+    status.set_path(&["status"], "Success".into());
+    status
+}
+
+/// The Status that replaces a list of deleted objects. Kubernetes' OpenAPI declares it as this verb's response.
+fn deleted_collection(continue_token: Option<String>) -> Stored {
+    let mut status = success();
+    if let Some(token) = continue_token {
+        status.set_path(&["metadata", "continue"], token.into());
+    }
+    Stored::of(&status, 0)
+}
+
 /// The Status of a completed delete.
 fn deleted(attributes: &Attributes, stored: &Stored) -> Result<Stored, Status> {
     let object = stored.object()?;
@@ -321,8 +341,7 @@ fn deleted(attributes: &Attributes, stored: &Stored) -> Result<Stored, Status> {
     if !attributes.resource.group.is_empty() {
         details["group"] = Value::from(attributes.resource.group.as_ref());
     }
-    let mut status = Object::of_kind(&GroupVersionKind::of("", "v1", "Status"));
-    status.set_path(&["status"], "Success".into());
+    let mut status = success();
     status.set_path(&["details"], details);
     Ok(Stored::of(&status, 0).with_warnings(stored.warnings().to_vec()))
 }

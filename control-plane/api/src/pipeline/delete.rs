@@ -19,6 +19,9 @@ use crate::storage::stored::Stored;
 
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
+/// The most bytes of large ConfigMaps and Secrets that a DeleteCollection keeps for its response. It cannot read them
+/// from the store later, because its own deletions may have caused a compaction.
+const MAX_LISTED_BYTES: usize = 16 << 20;
 
 /// What became of an object that was to be deleted.
 #[derive(Debug)]
@@ -27,6 +30,15 @@ pub(crate) enum Deletion {
     Removed(Stored),
     /// It waits for its grace period or its finalizers.
     Pending(Stored),
+}
+
+/// The result of a DeleteCollection.
+#[derive(Debug)]
+pub(crate) enum CollectionDeletion {
+    /// The last state of each object.
+    Listed(Page),
+    /// The objects exceeded [`MAX_LISTED_BYTES`].
+    Unlisted { continue_token: Option<String> },
 }
 
 /// What a delete does to an object.
@@ -61,7 +73,7 @@ impl Core {
         attributes: &Attributes,
         list: &ListOptions,
         options: &DeleteOptions,
-    ) -> Result<Page, Status> {
+    ) -> Result<CollectionDeletion, Status> {
         let namespace = attributes.namespace.as_deref().unwrap_or_default();
         let spans_namespaces = attributes.resource.namespaced && namespace.is_empty();
         let access = crate::access::Access {
@@ -78,6 +90,7 @@ impl Core {
         } else {
             self.list_unconverted(attributes, list).await?
         };
+        let mut large_bytes = 0;
         for entry in std::mem::take(&mut page.items) {
             let (namespace, name) = match entry.object_key().split_once('/') {
                 Some((namespace, name)) => (Some(namespace.to_owned()), name),
@@ -94,24 +107,28 @@ impl Core {
                     .await
             };
             match deletion.await {
-                Ok(deletion) => {
-                    let is_removed = matches!(deletion, Deletion::Removed(_));
-                    let (Deletion::Removed(stored) | Deletion::Pending(stored)) = deletion;
+                Ok(Deletion::Removed(stored) | Deletion::Pending(stored)) => {
+                    if entry.is_cold() {
+                        large_bytes += stored.value().len();
+                    }
+                    if large_bytes > MAX_LISTED_BYTES {
+                        page.items.clear();
+                        continue;
+                    }
                     let (key, prefix) = (entry.store_key(), attributes.resource.prefix.len());
                     let (value, revision) = (stored.value().clone(), stored.revision());
                     let last = Entry::new(key.clone(), prefix, value, revision);
-                    page.items.push(if options.dry_run {
-                        last.into()
-                    } else {
-                        let current_at = revision.saturating_sub(is_removed.into());
-                        self.hub().without_data(last, current_at)
-                    });
+                    page.items.push(last.into());
                 }
                 Err(status) if status.is_not_found() => {}
                 Err(status) => return Err(status),
             }
         }
-        Ok(page)
+        if large_bytes > MAX_LISTED_BYTES {
+            let continue_token = page.continue_token;
+            return Ok(CollectionDeletion::Unlisted { continue_token });
+        }
+        Ok(CollectionDeletion::Listed(page))
     }
 
     pub(super) async fn delete_named(

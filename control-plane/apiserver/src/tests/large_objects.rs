@@ -157,6 +157,47 @@ async fn a_slow_reader_of_compacted_data_gets_an_error() {
 }
 
 #[tokio::test]
+async fn an_object_that_leaves_a_selector_is_deleted_with_its_old_data() {
+    let api = Api::restarted_with_large().await;
+    let from = api.store.revision();
+    let change = json!({"metadata": {"labels": null}, "data": {"a": text("D")}});
+    let changed = api.patch(&format!("{CONFIG_MAPS}/c"), MERGE, change).await;
+    let path = format!("{CONFIG_MAPS}?watch=1&labelSelector=size&resourceVersion={from}");
+    let event = api.watch(&path).await.next().await.unwrap();
+    assert_eq!(event["type"], "DELETED");
+    assert_eq!(event["object"]["data"]["a"], text("C"));
+    let version = "/metadata/resourceVersion";
+    assert_eq!(
+        event["object"].pointer(version),
+        changed.body.pointer(version)
+    );
+}
+
+#[tokio::test]
+async fn the_response_of_a_delete_collection_survives_compaction() {
+    let api = Api::restarted_with_large().await;
+    let response = api.send(Method::DELETE, CONFIG_MAPS, &[], "").await;
+    api.store.compact(api.store.revision()).await.unwrap();
+    let bytes = response.collect().await.unwrap().to_bytes();
+    assert_eq!(listed(&serde_json::from_slice(&bytes).unwrap()), "A1C");
+
+    for index in 0..19 {
+        let mut object = config_map(&format!("m{index:02}"));
+        object["data"]["a"] = "x".repeat(1_000_000).into();
+        api.create(CONFIG_MAPS, object).await;
+    }
+    let status = api.delete(&format!("{CONFIG_MAPS}?limit=18")).await;
+    assert_eq!(status.code, 200);
+    assert_eq!(status.body["kind"], "Status");
+    assert_eq!(status.body["status"], "Success");
+    let left = api.get_accepting(METADATA, CONFIG_MAPS).await;
+    assert_eq!(left["items"].as_array().unwrap().len(), 1);
+    let token = status.body["metadata"]["continue"].as_str().unwrap();
+    let rest = api.delete(&format!("{CONFIG_MAPS}?continue={token}")).await;
+    assert_eq!(rest.body["items"][0]["metadata"]["name"], "m18");
+}
+
+#[tokio::test]
 async fn data_counts_as_memory_only_while_an_old_server_may_hold_it() {
     let api = Api::restarted_with_large().await;
     let quota = api.server.quota();
