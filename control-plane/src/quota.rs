@@ -8,7 +8,7 @@
 mod capacity;
 mod history;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -42,8 +42,10 @@ struct State {
     /// The size of the etcd API's keys at their last scan.
     etcd_api: u64,
     stage: Stage,
-    has_old_server: bool,
-    /// Whether no upgrade was open at some time since the start. A later one is not from 0.3.0.
+    /// The IDs of the servers of 0.3.0. As in `servers`, a member that is down stays.
+    old_servers: BTreeSet<String>,
+    /// Whether no upgrade was open at some time since the start, and since the last server of 0.3.0 left. A later
+    /// upgrade is not from 0.3.0.
     is_finalized: bool,
 }
 
@@ -136,8 +138,13 @@ impl StoreQuota {
             Ok(registered) => {
                 let is_member = |id: &str| members.iter().any(|it| it.id.to_string() == id);
                 state.servers.retain(|id, _| is_member(id));
-                state.has_old_server = registered.iter().any(|(_, it)| it.quota.is_none());
+                state.old_servers.retain(|id| is_member(id));
                 for (_, other) in registered {
+                    if other.quota.is_some() {
+                        state.old_servers.remove(&other.server);
+                    } else {
+                        state.old_servers.insert(other.server.clone());
+                    }
                     match other.quota {
                         Some(limits) => state.servers.insert(other.server, (other.node, limits)),
                         None => state.servers.remove(&other.server),
@@ -147,8 +154,8 @@ impl StoreQuota {
             Err(error) => tracing::debug!(%error, "failed to read the other servers' quotas"),
         }
         state.is_finalized |= matches!(crate::upgrade::unfinalized(&self.store), Ok(None));
-        let has_old_servers = state.has_old_server || !state.is_finalized;
-        self.quota().allow_for_old_servers(has_old_servers);
+        state.is_finalized &= state.old_servers.is_empty();
+        self.quota().allow_for_old_servers(!state.is_finalized);
         let own = self.own_limits(&mut state);
         self.own.send_replace(Some(own));
         state
@@ -275,3 +282,6 @@ impl StoreQuota {
         })
     }
 }
+
+#[cfg(test)]
+mod tests;
