@@ -425,6 +425,36 @@ fn the_way_through_a_large_revision_has_an_end() {
 }
 
 #[test]
+fn a_batch_of_past_events_is_bounded_by_size_but_has_whole_revisions() {
+    let dir = tempfile::tempdir().unwrap();
+    let machine = machine(dir.path());
+    let puts = |keys: &str| {
+        let put = |key: char| Op::put(key.to_string(), vec![7; 1 << 20]);
+        Request::Txn(Txn {
+            success: keys.chars().map(put).collect(),
+            ..Txn::default()
+        })
+    };
+    // The previous values of `a` and `b` count too.
+    let revisions = ["ab", "cdefg", "a", "b", "h"];
+    apply(&machine, 0, revisions.map(puts).into());
+    for flushed in [false, true] {
+        if flushed {
+            machine.flush().unwrap();
+        }
+        let (mut from, mut batches) = (1, Vec::new());
+        for _ in 0..3 {
+            let stretch = machine.past(from, b"", ALL, 256).unwrap();
+            let events = stretch.changes.iter().map(|it| it.events.len());
+            batches.push(events.collect::<Vec<_>>());
+            from = stretch.next;
+        }
+        assert_eq!(batches, [vec![2, 5], vec![1, 1], vec![1]]);
+        assert_eq!(from, 6);
+    }
+}
+
+#[test]
 fn who_reads_while_a_snapshot_is_installed_gets_to_the_end() {
     let (from_dir, to_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let to = machine(to_dir.path());
