@@ -172,7 +172,7 @@ mod tests {
         std::thread::scope(|scope| {
             for _ in 0..4 {
                 scope.spawn(|| {
-                    (0..2000).for_each(|_| assert_eq!(*numbers("[7,7]"), Some(vec![7, 7])))
+                    (0..2000).for_each(|_| assert_eq!(*numbers("[7,7]"), Some(vec![7, 7])));
                 });
             }
         });
