@@ -373,8 +373,12 @@ async fn a_snapshot_omits_the_objects_that_the_node_has() {
         snapshot(Bytes::new()).await
     })
     .await;
-    let digest = Bytes::copy_from_slice(&Sha256::digest(&object)[..16]);
-    assert_eq!(snapshot(digest.clone()).await, Some((digest, true)));
+    // An agent has the received bytes of an interrupted delta, and its own encoding of what it has applied.
+    let applied: k8s_openapi::api::core::v1::ConfigMap = serde_json::from_slice(&object).unwrap();
+    for held in [object.to_vec(), serde_json::to_vec(&applied).unwrap()] {
+        let digest = Bytes::copy_from_slice(&Sha256::digest(held)[..16]);
+        assert_eq!(snapshot(digest.clone()).await, Some((digest, true)));
+    }
     assert_eq!(snapshot(vec![1; 17].into()).await, Some((object, false)));
     server.stop().await;
 }
