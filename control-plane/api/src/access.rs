@@ -36,6 +36,14 @@ impl<'a> Access<'a> {
             || self.subresource.is_some_and(|it| streams.contains(&it))
     }
 
+    /// Whether the request usually ends in a write to the store. Reviews and tokens are created, but never stored.
+    pub(crate) fn stores(&self) -> bool {
+        matches!(self.verb, "create" | "update" | "patch" | "delete")
+            && !matches!(self.group, "authentication.k8s.io" | "authorization.k8s.io")
+            && self.subresource != Some("token")
+            && !self.is_long_running()
+    }
+
     /// A verb on a whole resource at the cluster scope.
     pub fn resource(user: &'a UserInfo, verb: &'a str, group: &'a str, resource: &'a str) -> Self {
         Self {

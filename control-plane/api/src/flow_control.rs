@@ -204,8 +204,7 @@ impl FlowControl {
             width,
             since,
             state: State::Arrived,
-            writes: matches!(access.verb, "create" | "update" | "patch" | "delete")
-                && !access.is_long_running(),
+            writes: access.stores(),
             paced: is_limited.then(|| self.pacer.pace(&level.lane, flow, ticket.id)),
         };
         Ok((permit, queued))
