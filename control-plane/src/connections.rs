@@ -8,6 +8,7 @@
 pub(crate) mod body;
 #[cfg(test)]
 mod tests;
+mod unsent;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -29,9 +30,6 @@ use tokio_util::sync::CancellationToken;
 const TCP_KEEPALIVE: Duration = Duration::from_mins(3);
 /// Gives connections time to end when `accept` lacks file descriptors or memory.
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
-/// Unsent bytes that a socket holds (`TCP_NOTSENT_LOWAT`). Pings and short responses wait behind them, and the
-/// default is megabytes.
-const UNSENT_BYTES: u32 = 64 << 10;
 const MAX_ANONYMOUS: usize = 4096;
 
 /// The limits; docs/limits.md lists the defaults.
@@ -122,8 +120,7 @@ impl Connections {
         let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE);
         let configured = stream
             .set_nodelay(true)
-            .and_then(|()| SockRef::from(&stream).set_tcp_keepalive(&keepalive))
-            .and_then(|()| SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES));
+            .and_then(|()| SockRef::from(&stream).set_tcp_keepalive(&keepalive));
         if let Err(error) = configured {
             tracing::debug!(%error, %peer, "failed to set socket options");
         }
@@ -133,7 +130,7 @@ impl Connections {
             tokio::task::yield_now().await;
         }
         let owner = connection.clone();
-        let stream = InspectReader::new(stream, move |_bytes: &[u8]| {
+        let stream = InspectReader::new(unsent::Socket::new(stream), move |_bytes: &[u8]| {
             let _ = &owner;
         });
         (stream, peer, connection)
