@@ -52,10 +52,11 @@ impl Inventory {
             {
                 new.truncate(old.len());
             }
-            // `view`, and so `edit` and `admin`, gain read access to two kinds, and the scheduler may bind claims.
+            // `view`, and so `edit` and `admin`, gain read access to two kinds, and the scheduler may create and bind claims.
             let added = [
                 json!(["volumesnapshots"]),
                 json!(["bgpneighbors", "bgpneighbors/status"]),
+                json!(["resourceclaims"]),
                 json!(["resourceclaims/binding"]),
             ];
             if let Some(rules) = after.get_mut("rules").and_then(Value::as_array_mut) {
