@@ -58,10 +58,14 @@ fn serve(
 }
 
 fn exchange(stream: &mut TcpStream) {
-    let sent: Vec<u8> = (0..=250).cycle().take(LONG).collect();
+    exchange_bytes(stream, LONG);
+}
+
+fn exchange_bytes(stream: &mut TcpStream, length: usize) {
+    let sent: Vec<u8> = (0..=250).cycle().take(length).collect();
     let mut reader = stream.try_clone().unwrap();
     let answer = thread::spawn(move || {
-        let mut answer = vec![0; LONG];
+        let mut answer = vec![0; length];
         reader.read_exact(&mut answer).map(|()| answer)
     });
     stream.write_all(&sent).unwrap();
@@ -122,7 +126,10 @@ fn connections_go_on_from_the_driver() {
         }
     }
     while open(NEAR.into()).is_ok() {}
-    streams.iter_mut().for_each(exchange);
+    // Few packets: XDP leaves one in 65 536 to TC for its checksum, and now the host would reset the connection.
+    for stream in &mut streams {
+        exchange_bytes(stream, 1000);
+    }
 }
 
 #[test]
