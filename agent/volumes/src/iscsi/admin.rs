@@ -198,16 +198,7 @@ impl Admin {
         chap: &Chap,
     ) -> Result<(), PluginError> {
         let portal = format!("{portal},{tag}");
-        let record = [
-            "-m",
-            "node",
-            "-T",
-            &lun.iqn,
-            "-p",
-            &portal,
-            "-I",
-            &lun.interface,
-        ];
+        let record = node_record(lun, &portal);
         self.run(lun, &record, &["-o", "new"], &[]).await?;
         let manual = ["node.startup", "node.session.scan"];
         let manual = manual.map(|name| (name.to_owned(), "manual".to_owned()));
@@ -240,16 +231,7 @@ impl Admin {
         portal: SocketAddr,
     ) -> Result<(), PluginError> {
         let portal = portal.to_string();
-        let record = [
-            "-m",
-            "node",
-            "-T",
-            &lun.iqn,
-            "-p",
-            &portal,
-            "-I",
-            &lun.interface,
-        ];
+        let record = node_record(lun, &portal);
         if self.has_interface(lun).await {
             self.run(lun, &record, &["-o", "delete"], &[NO_RECORD])
                 .await?;
@@ -266,6 +248,12 @@ impl Admin {
         }
         Ok(())
     }
+}
+
+/// The arguments that select a portal's record.
+fn node_record<'a>(lun: &'a Lun, portal: &'a str) -> [&'a str; 8] {
+    let (target, interface) = (lun.iqn.as_str(), lun.interface.as_str());
+    ["-m", "node", "-T", target, "-p", portal, "-I", interface]
 }
 
 #[cfg(test)]
