@@ -111,7 +111,7 @@ impl EndpointSlices {
         }
     }
 
-    /// Puts back what somebody else changed or deleted.
+    /// Restores a slice that another client changed or deleted.
     fn on_slice(&self, event: &InformerEvent<EndpointSlice>) {
         let (old, new) = objects::sides(event);
         let Some(slice) = new.or(old) else {
