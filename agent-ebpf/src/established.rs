@@ -106,12 +106,10 @@ extern "C" fn make_changes() -> u32 {
         promote(ends, ports, OF_POD);
     }
     if let Some([ends, ports]) = key(Change::Close) {
-        demote_other(ends, ports);
-        demote(ends, ports);
+        demote(ends, ports, 1);
     }
     if let Some([ends, ports]) = key(Change::Supersede) {
-        demote_other(ends, ports);
-        forget_established(ends, ports);
+        demote(ends, ports, 0);
     }
     if let Some([ends, ports]) = key(Change::Egress) {
         update_policy_flow(ends, ports);
@@ -181,8 +179,15 @@ pub extern "C" fn note_established(ends: u64, ports: u64, flags: u32) -> u32 {
     }
     entry.value.flags = state | period() << LAST;
     let mut is_closed = flags & RST != 0 || state & (UNTOUCHED | FINISHED) == UNTOUCHED | FINISHED;
+    let mut back = None;
     if state & UNTOUCHED == 0 {
-        match maps::flow_mut(&entry.value.reverse(key.protocol), state) {
+        let reply = &entry.value.reverse(key.protocol);
+        back = get(reply).filter(|it| (it.value.flags ^ state) & OF_POD == 0);
+        let other = match &back {
+            Some(back) => Some(&back.value),
+            None => maps::recent_flow(reply, state).map(|it| &*it),
+        };
+        match other {
             Some(other) if other.reverse(key.protocol) != *key => {
                 defer(Change::Evict, key);
                 return 0;
@@ -204,44 +209,51 @@ pub extern "C" fn note_established(ends: u64, ports: u64, flags: u32) -> u32 {
         return 1;
     }
     entry.expires = seconds() + timeout(key.protocol, state) + SLACK;
-    if let Some(other) = get(&entry.value.reverse(key.protocol)) {
-        other.expires = entry.expires;
+    if let Some(back) = back {
+        back.expires = entry.expires;
     }
     1
 }
 
-/// [`demote`] for the other direction, if the table has it.
+/// Removes a connection, and leaves its other direction in the LRU map, which serves the last packets. With
+/// `is_closed`, this direction is left there too.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn demote_other(ends: u64, ports: u64) -> u32 {
-    let key = flows::key(ends, ports);
-    let Some(back) = get(&key).map(|it| it.value.reverse(key.protocol)) else {
-        return 0;
-    };
-    if get(&back).is_some_and(|it| it.value.reverse(key.protocol) == key) {
-        demote(self::ends(&back), self::ports(&back));
-    }
-    0
-}
-
-/// Moves one direction of a closed TCP connection to its LRU map, which serves the last packets.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn demote(ends: u64, ports: u64) -> u32 {
+extern "C" fn demote(ends: u64, ports: u64, is_closed: u32) -> u32 {
     let key = &flows::key(ends, ports);
     let Some(entry) = get(key) else {
         return 0;
     };
+    // A removed entry may be reused at once.
+    let owner = entry.owner;
+    let back = &entry.value.reverse(key.protocol);
+    let mut removed = 0;
+    if let Some(other) = get(back).filter(|it| it.value.reverse(key.protocol) == *key) {
+        remember_closed(back, &other.value);
+        if other.owner == owner {
+            removed = i32::from(table::remove_uncounted(Table::Connections, back));
+        } else {
+            table::remove(Table::Connections, back, other.owner);
+        }
+    }
+    if is_closed != 0 {
+        remember_closed(key, &entry.value);
+    }
+    removed += i32::from(table::remove_uncounted(Table::Connections, key));
+    table::count(Table::Connections, owner, -removed);
+    0
+}
+
+#[inline(always)]
+fn remember_closed(key: &FlowKey, flow: &Flow) {
     let closed = Flow {
-        flags: entry.value.flags & (ROUTE_FLAGS | FINISHED) | now() << LAST,
-        ..entry.value
+        flags: flow.flags & (ROUTE_FLAGS | FINISHED) | now() << LAST,
+        ..*flow
     };
     match maps::recent_flow(key, closed.flags) {
         Some(flow) => *flow = closed,
         None => _ = maps::remember_flow(key, &closed),
     }
-    table::remove(Table::Connections, key, entry.owner);
-    0
 }
 
 /// Removes one direction of a connection.
@@ -296,13 +308,19 @@ extern "C" fn promote(ends: u64, ports: u64, whose: u32) -> u32 {
     if !alias::keep(key.source, owner) || !alias::keep(flow.destination, owner) {
         return 0;
     }
-    if !is_one_way && enter(back_ends, back_ports, whose, owner) == 0 {
+    let other = if is_one_way {
+        0
+    } else {
+        enter(back_ends, back_ports, whose, owner)
+    };
+    if other < 0 {
         return 0;
     }
+    let own = enter(ends, ports, whose, owner);
+    table::count(Table::Connections, owner, other + own.max(0));
     // Without SEEN, another CPU has passed a RST meanwhile.
-    let is_entered = enter(ends, ports, whose, owner) != 0;
     // SAFETY: it is a reference. Volatile, because the flags were read before.
-    if !is_entered || unsafe { (&raw const flow.flags).read_volatile() } & SEEN == 0 {
+    if own < 0 || unsafe { (&raw const flow.flags).read_volatile() } & SEEN == 0 {
         forget_established(ends, ports);
         if !is_one_way {
             forget_established(back_ends, back_ports);
@@ -311,13 +329,13 @@ extern "C" fn promote(ends: u64, ports: u64, whose: u32) -> u32 {
     0
 }
 
-/// Copies one direction from its LRU map. 0: there is no room.
+/// Copies one direction from its LRU map. Returns how many entries are to be counted, or -1 if it failed.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn enter(ends: u64, ports: u64, whose: u32, owner: u32) -> u32 {
+extern "C" fn enter(ends: u64, ports: u64, whose: u32, owner: u32) -> i32 {
     let key = &flows::key(ends, ports);
     let Some(flow) = maps::recent_flow(key, whose) else {
-        return 0;
+        return -1;
     };
     let mut entry = Tracked {
         value: *flow,
@@ -332,7 +350,7 @@ extern "C" fn enter(ends: u64, ports: u64, whose: u32, owner: u32) -> u32 {
         // Without a period, the next datagram renews the timeout.
         entry.expires += UDP_TIMEOUT;
     }
-    u32::from(table::insert(Table::Connections, key, &entry))
+    table::insert_uncounted(Table::Connections, key, &entry).unwrap_or(-1)
 }
 
 /// The owner of a connection, if the key is of its client's direction: the pod that opened it, or else the frontend.

@@ -25,7 +25,7 @@ use pintle_ebpf_abi::{
 use crate::established::{Change, defer};
 use crate::ip::{FIN, IPPROTO_TCP, RST, SYN, opens};
 use crate::maps::{self, Asker};
-use crate::ports::{is_foreign, is_free};
+use crate::ports::{is_foreign, is_free, stays_reserved};
 use crate::{choice, established, events, firewall, sample, table};
 
 /// None of them in particular.
@@ -43,10 +43,12 @@ const ATTEMPTS: u32 = 336;
 /// What [`probe_port`] answers: another connection has the key, or the same one does,
 const TAKEN: u32 = 0;
 const OWN: u32 = 1;
-/// or none, or one of an LRU map that has ended, or an established one that has timed out.
+/// or none, or one of an LRU map that has ended, or an established one that has timed out,
 const UNUSED: u32 = 2;
 const OVER: u32 = 3;
 const EXPIRED: u32 = 4;
+/// or one that has ended and whose port [`stays_reserved`].
+const RESERVED: u32 = 5;
 /// What [`turn_away`] answers.
 const SERVED: u32 = 0;
 const BARRED: u32 = 1;
@@ -65,7 +67,7 @@ const SHORTAGE: u32 = 30;
 const LINGER: u32 = 1;
 
 /// After this many failures within a tick, a part of the search for a port is skipped until the next one.
-const EXHAUSTED: u32 = 4;
+const EXHAUSTED: u16 = 4;
 /// Bits of a slot in [`SEARCHES`].
 const SEARCH_BITS: u32 = 6;
 
@@ -75,7 +77,9 @@ struct Searches {
     /// A hash of the source, the backend and the tick.
     tag: u64,
     /// Those in a row that found no long-idle port.
-    failures: u32,
+    failures: u16,
+    /// The port after the last one found for TCP, or [`ANY_PORT`].
+    next: u16,
     /// 1 once one has found none from [`FIRST_PORT`] on.
     overflows: u16,
     /// Those that found none at all.
@@ -466,14 +470,14 @@ extern "C" fn claim_port(skb: *mut __sk_buff, key: *mut FlowKey, flow: *const Fl
     // SAFETY: this CPU's values are not used elsewhere while the program runs.
     let searches = unsafe { &mut *searches };
     if searches.tag != tag {
-        (searches.tag, searches.failures) = (tag, 0);
+        (searches.tag, searches.failures, searches.next) = (tag, 0, ANY_PORT);
         (searches.overflows, searches.refusals) = (0, 0);
     }
     for attempt in 0..ATTEMPTS {
         // A flood towards a backend without ports must not cost a whole search for each packet.
         if attempt < IDLE_ATTEMPTS && searches.failures >= EXHAUSTED
             || attempt < HIGH_ATTEMPTS && searches.overflows != 0
-            || attempt < ATTEMPTS - 2 * IDLE_ATTEMPTS && u32::from(searches.refusals) >= EXHAUSTED
+            || attempt < ATTEMPTS - 2 * IDLE_ATTEMPTS && searches.refusals >= EXHAUSTED
         {
             continue;
         }
@@ -482,14 +486,17 @@ extern "C" fn claim_port(skb: *mut __sk_buff, key: *mut FlowKey, flow: *const Fl
         } else {
             LOWEST_PORT
         };
-        // SAFETY: the helper has no preconditions.
-        let random = unsafe { bpf_get_prandom_u32() };
-        key.destination_port = (first + (random % u32::from(u16::MAX - first)) as u16).to_be();
+        let port = port_to_try(core::mem::take(&mut searches.next).into(), first.into()) as u16;
+        key.destination_port = port.to_be();
         if take_port(skb, key, flow, attempt) {
+            // UDP has no sequence numbers, so only a random port makes its replies hard to forge.
+            if key.protocol == u32::from(IPPROTO_TCP) {
+                searches.next = u16::from_be(key.destination_port).wrapping_add(1);
+            }
             searches.failures = if attempt < IDLE_ATTEMPTS {
                 0
             } else {
-                searches.failures + 1
+                searches.failures.saturating_add(1)
             };
             searches.overflows |= u16::from(attempt >= HIGH_ATTEMPTS);
             return 1;
@@ -499,13 +506,29 @@ extern "C" fn claim_port(skb: *mut __sk_buff, key: *mut FlowKey, flow: *const Fl
     0
 }
 
+/// `next` if it is in the range from `first`, and else a random port of that range. Ports that are taken in sequence also
+/// become free in sequence, so under load most searches need one attempt.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn port_to_try(next: u32, first: u32) -> u32 {
+    let ports = u32::from(u16::MAX).wrapping_sub(first);
+    if next.wrapping_sub(first) < ports {
+        return next;
+    }
+    // SAFETY: the helper has no preconditions.
+    let random = unsafe { bpf_get_prandom_u32() };
+    first + random.checked_rem(ports).unwrap_or_default()
+}
+
 /// One attempt of [`claim_port`]. Its steps are called one after the other, since the stack has no room to nest them.
 #[inline(always)]
 fn take_port(skb: *mut __sk_buff, key: &FlowKey, flow: *const Flow, attempt: u32) -> bool {
     match probe_port(key, flow, attempt) {
         TAKEN => false,
         OWN => true,
-        state => is_free(skb, key, flow) && store_reply(key, flow, state) != 0,
+        state => {
+            (state == RESERVED || is_free(skb, key, flow)) && store_reply(key, flow, state) != 0
+        }
     }
 }
 
@@ -532,8 +555,9 @@ extern "C" fn probe_port(key: *const FlowKey, flow: *const Flow, attempt: u32) -
                 holder.flags = flow.flags;
                 OWN
             }
-            Some(holder) if is_over(key, holder, attempt) => OVER,
-            Some(_) => TAKEN,
+            Some(holder) if !is_over(key, holder, attempt) => TAKEN,
+            Some(holder) if stays_reserved(key, holder, flow) => RESERVED,
+            Some(_) => OVER,
             None => UNUSED,
         },
     }

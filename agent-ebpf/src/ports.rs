@@ -22,7 +22,7 @@ use pintle_ebpf_abi::{
 
 use crate::alias::{self, NOBODY};
 use crate::flows::{self, frontend, goes_on};
-use crate::ip::{IPPROTO_UDP, opens};
+use crate::ip::{IPPROTO_TCP, IPPROTO_UDP, opens};
 use crate::maps::{self, OF_OTHERS};
 use crate::packet::{Packet, TO_POD};
 use crate::policy::node::is_forwarded;
@@ -78,6 +78,15 @@ fn reversed(key: &FlowKey) -> FlowKey {
 #[inline(always)]
 pub(crate) fn is_free(skb: *mut __sk_buff, reply: &FlowKey, flow: *const Flow) -> bool {
     port_is_reserved(reply, flow) == 0 && port_is_unbound(skb, reply, flow) != 0
+}
+
+/// Whether `flow` may take this reply direction from `holder` without [`is_free`]. That was checked for the holder, and
+/// while its entry exists, TCP connections on the tuple are [`MOVED`].
+#[inline(always)]
+pub(crate) fn stays_reserved(reply: &FlowKey, holder: &Flow, flow: &Flow) -> bool {
+    reply.protocol == u32::from(IPPROTO_TCP)
+        && holder.flags & flow.flags & THROUGH != 0
+        && u16::from_be(reply.destination_port) >= FIRST_PORT
 }
 
 #[unsafe(no_mangle)]

@@ -70,33 +70,51 @@ pub(crate) fn get<'a, K, V>(table: Table, key: &K) -> Option<&'a mut Tracked<V>>
 /// another CPU has just added stays as it is.
 #[inline(always)]
 pub(crate) fn insert<K, V>(table: Table, key: &K, entry: &Tracked<V>) -> bool {
+    let added = insert_uncounted(table, key, entry);
+    if added == Some(1) {
+        count(table, entry.owner, 1);
+    }
+    added.is_some()
+}
+
+/// [`insert`] for a caller that will [`count`] several entries at once. Returns how many it added, or `None` if the
+/// table is full.
+#[inline(always)]
+pub(crate) fn insert_uncounted<K, V>(table: Table, key: &K, entry: &Tracked<V>) -> Option<i32> {
     const { assert!(size_of::<Tracked<V>>() == size_of::<Value>()) };
-    let Some(map) = TABLES.get(table.current()) else {
-        return false;
-    };
+    let map = TABLES.get(table.current())?;
     // SAFETY: the size fits, the alignment is at least that of its `u32`s, and values of maps have no padding.
     let value: &Value = unsafe { &*core::ptr::from_ref(entry).cast() };
     match map.insert(raw(key), value, BPF_NOEXIST.into()) {
-        Ok(()) => {
-            count_entries(table as u32, entry.owner, 1);
-            true
-        }
-        Err(error) => error == EEXIST,
+        Ok(()) => Some(1),
+        Err(error) => (error == EEXIST).then_some(0),
     }
 }
 
 /// Removes an entry of this owner, if it is there.
 #[inline(always)]
 pub(crate) fn remove<K>(table: Table, key: &K, owner: u32) {
+    if remove_uncounted(table, key) {
+        count(table, owner, -1);
+    }
+}
+
+/// [`remove`] for a caller that will [`count`] several entries at once. False: it was not there.
+#[inline(always)]
+pub(crate) fn remove_uncounted<K>(table: Table, key: &K) -> bool {
     let remove = |slot| {
         TABLES
             .get(slot)
             .is_some_and(|it| it.remove(raw(key)).is_ok())
     };
     let previous = remove(table.previous());
-    if remove(table.current()) || previous {
-        count_entries(table as u32, owner, -1);
-    }
+    remove(table.current()) || previous
+}
+
+/// Changes an owner's counts, which all CPUs share.
+#[inline(always)]
+pub(crate) fn count(table: Table, owner: u32, change: i32) {
+    count_entries(table as u32, owner, change);
 }
 
 /// Whether the owner may add entries. A refusal is counted for `pintle status`.

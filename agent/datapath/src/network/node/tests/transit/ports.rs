@@ -2,7 +2,7 @@
 
 use std::os::fd::OwnedFd;
 
-use pintle_ebpf_abi::{Entry, FIRST_PORT, Flow, FlowKey, LAST, THROUGH, map};
+use pintle_ebpf_abi::{Entry, FINISHED, FIRST_PORT, Flow, FlowKey, LAST, THROUGH, map};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketType};
 
@@ -189,6 +189,62 @@ fn snat_ports(transit: &Transit, protocol: SocketType, to: IpAddr, count: u16) -
         .run(|| (2_000..2_000 + count).map(open).collect())
 }
 
+fn wire(address: Ipv4Addr) -> u32 {
+    u32::from_ne_bytes(address.octets())
+}
+
+/// The key of the client's TCP connection from this port to the NodePort.
+fn request_key(port: u16) -> [u8; 16] {
+    let key = FlowKey {
+        source: wire(CLIENT.0),
+        destination: wire(FRONT.0),
+        source_port: port.to_be(),
+        destination_port: NODE_PORT.to_be(),
+        protocol: 6,
+    };
+    key.to_bytes()
+}
+
+/// A client that reuses the port of a closed connection is first offered that connection's SNAT port.
+fn add_closed_flow(transit: &Transit, client_port: u16, backend: Ipv4Addr, snat_port: u16) {
+    let closed = Flow {
+        source: wire(NODES[NEAR].0),
+        destination: wire(backend),
+        source_port: snat_port.to_be(),
+        destination_port: 80_u16.to_be(),
+        flags: THROUGH | (1 << LAST),
+    };
+    flows(transit, map::FLOWS)
+        .insert(request_key(client_port), closed.to_bytes(), 0)
+        .unwrap();
+}
+
+#[test]
+fn snat_reuses_its_port_and_a_connection_that_was_moved_from_it_goes_on() {
+    let Some(mut transit) = Transit::new("ports-reuse", VETH, VETH) else {
+        return;
+    };
+    let (pod, backend) = transit.attach(FAR, PodRequest::default());
+    serve_ports(&pod);
+    transit.set_backend(backend, "snat");
+    let (front, tcp) = (IpAddr::from(FRONT.0), SocketType::STREAM);
+    let port = Connection::open(&transit.client, tcp, 1_999, (front, NODE_PORT)).port();
+    let recent = flows(&transit, map::FLOWS);
+    let flags = || Flow::from_bytes(recent.get(&request_key(1_999), 0).unwrap()).flags;
+    pintle_lab::Wait::default()
+        .until("the connection to close", || flags() & FINISHED != 0)
+        .unwrap();
+    let own = Connection::open(&transit.sites[NEAR].host, tcp, port, (backend.0.into(), 80));
+    let moved = own.port();
+    assert_ne!(moved, port);
+
+    // The first client has gone on to another SNAT port, which frees this one.
+    add_closed_flow(&transit, 1_999, backend.0, 1_024);
+    add_closed_flow(&transit, 2_000, backend.0, port);
+    assert_eq!(snat_ports(&transit, tcp, front, 1), [port].into());
+    assert_eq!(own.port(), moved);
+}
+
 #[test]
 fn snat_skips_the_ports_of_the_nodes_sockets() {
     let Some(mut transit) = Transit::new("ports-sockets", VETH, VETH) else {
@@ -241,26 +297,9 @@ fn snat_leaves_masqueraded_connections_their_ports() {
     let forwarded = snat_ports(&transit, SocketType::DGRAM, front, 300);
     assert!(forwarded.len() == 300 && forwarded.is_disjoint(&masqueraded));
 
-    // A client that reuses the port of a closed connection first gets that connection's SNAT port.
     let idle = Connection::open(&pod, SocketType::STREAM, 0, backend);
     let port = idle.port();
-    let wire = |address: Ipv4Addr| u32::from_ne_bytes(address.octets());
-    let key = FlowKey {
-        source: wire(CLIENT.0),
-        destination: wire(FRONT.0),
-        source_port: 2_000_u16.to_be(),
-        destination_port: NODE_PORT.to_be(),
-        protocol: 6,
-    };
-    let closed = Flow {
-        source: wire(NODES[NEAR].0),
-        destination: wire(NODES[FAR].0),
-        source_port: port.to_be(),
-        destination_port: 80_u16.to_be(),
-        flags: THROUGH | (1 << LAST),
-    };
-    let mut flows = flows(&transit, map::FLOWS);
-    flows.insert(key.to_bytes(), closed.to_bytes(), 0).unwrap();
+    add_closed_flow(&transit, 2_000, NODES[FAR].0, port);
     assert!(!snat_ports(&transit, SocketType::STREAM, front, 1).contains(&port));
     assert_eq!(idle.port(), port);
 }
