@@ -96,6 +96,9 @@ fn main() -> ExitCode {
         eprintln!("pintle: failed to configure name resolution: {error}");
         return ExitCode::FAILURE;
     }
+    if cfg!(target_feature = "crt-static") {
+        wait_for_entropy();
+    }
     let cli = Cli::parse();
     if matches!(cli.command, Command::Cni { command: None }) && cni::is_called() {
         return cni::plugin();
@@ -134,6 +137,14 @@ fn with_start_flags(cli: Cli) -> Result<Cli> {
     Ok(Cli::try_parse_from(
         std::env::args_os().chain(flags.into_iter().map(Into::into)),
     )?)
+}
+
+/// In a static binary the `getrandom` crate cannot find the system call, and polls /dev/random instead. On an idle
+/// machine without a hardware generator that never returns, while a read makes the kernel gather entropy.
+fn wait_for_entropy() {
+    use std::io::Read;
+    // Commands that need random numbers report a missing device themselves.
+    drop(std::fs::File::open("/dev/random").and_then(|mut it| it.read_exact(&mut [0])));
 }
 
 fn run(cli: Cli) -> Result<()> {

@@ -195,11 +195,15 @@ fn run_steps(workspace: &Path, options: &Options, report: &mut Report) -> Result
     let mut env = vec![("PINTLE_XTASK", target_dir(workspace).join("debug/xtask"))];
     // The other tests need the dynamic build, for libfaketime. That comes second, as both write the same file.
     let mut packaged = pintle.clone();
-    if options.full {
+    let mut scripts = vm::Part::value_variants().to_vec();
+    scripts.retain(|it| options.includes(Part::of(*it)));
+    if options.full && (!scripts.is_empty() || options.includes(Part::Kernels)) {
         packaged = step("static build", || {
             static_build::build(workspace, Arch::HOST, "release")
         })?;
         build::check_size(&packaged)?;
+    }
+    if options.full {
         pintle = step("release build", || build::run_build(workspace))?;
         build::check_size(&pintle)?;
         env.push(("PINTLE_BIN", pintle.clone()));
@@ -261,11 +265,9 @@ fn run_steps(workspace: &Path, options: &Options, report: &mut Report) -> Result
         }
         if options.includes(Part::Kernels) {
             step("VM", || {
-                vm::run_vm(workspace, &pintle, None, vm::Checks::All)
+                vm::run_vm(workspace, &packaged, None, vm::Checks::All)
             })?;
         }
-        let mut scripts = vm::Part::value_variants().to_vec();
-        scripts.retain(|it| options.includes(Part::of(*it)));
         if !scripts.is_empty() {
             step("VM with systemd", || {
                 vm::run_systemd(workspace, &packaged, &scripts)

@@ -24,7 +24,7 @@ pub(crate) enum Part {
     Chaos,
     /// One table of pods on Pintle and on a stock node
     Oracle,
-    /// The data path, isolation, limits, fencing and saturated servers on both kernels
+    /// The static binary's data path, isolation, limits, fencing and saturated servers on both kernels
     Kernels,
     /// WireGuard between two VMs, with a capture of their link
     Wireguard,
