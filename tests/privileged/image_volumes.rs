@@ -26,6 +26,16 @@ spec:
 ---
 apiVersion: v1
 kind: Pod
+metadata: {name: absent}
+spec:
+  volumes: [{name: site, image: {reference: 'absent:1', pullPolicy: Never}}]
+  containers:
+    - {name: main, image: 'busybox:1.36', volumeMounts: [{name: site, mountPath: /site}]}
+";
+
+const MAPPED: &str = r"
+apiVersion: v1
+kind: Pod
 metadata: {name: mapped}
 spec:
   hostUsers: false
@@ -37,20 +47,21 @@ spec:
       image: busybox:1.36
       command: [sh, -c, 'stat -c %u /site/etc /part/nginx/nginx.conf; touch /site/a 2>&1 || true']
       volumeMounts: [{name: site, mountPath: /site}, {name: site, mountPath: /part, subPath: etc}]
----
-apiVersion: v1
-kind: Pod
-metadata: {name: absent}
-spec:
-  volumes: [{name: site, image: {reference: 'absent:1', pullPolicy: Never}}]
-  containers:
-    - {name: main, image: 'busybox:1.36', volumeMounts: [{name: site, mountPath: /site}]}
 ";
 
 /// The output of a script in the pod; empty while it cannot run.
 fn shell(node: &Node, script: &str) -> String {
     let mut exec = node.kubectl_command("exec reader -- sh -c");
     text(&exec.arg(script).output().unwrap().stdout)
+}
+
+fn assert_layers_are_released(node: &Node) {
+    let containers = node.path("data/agent/images/containers");
+    node.wait("the layers to be released", |_| {
+        fs::read_dir(&containers).unwrap().next().is_none()
+    });
+    let mounts = fs::read_to_string(format!("/proc/{}/mountinfo", node.pid())).unwrap();
+    assert!(!mounts.contains("containers/volume."), "{mounts}");
 }
 
 #[test]
@@ -68,13 +79,6 @@ fn an_image_volume_is_read_only_and_outlives_its_image_and_the_agent() {
     node.wait("the pull policy to apply", |node| {
         status(node, "absent", "state.waiting.reason") == "ErrImageNeverPull"
     });
-    node.wait("the pod in a user namespace to end", |node| {
-        status(node, "mapped", "state.terminated.exitCode") == "0"
-    });
-    assert_eq!(
-        node.kubectl("logs mapped").trim(),
-        "0\n0\ntouch: /site/a: Read-only file system"
-    );
     let image = status(
         &node,
         "reader",
@@ -104,11 +108,24 @@ fn an_image_volume_is_read_only_and_outlives_its_image_and_the_agent() {
     });
     node.wait("the same content", |node| shell(node, read) == content);
 
-    node.kubectl("delete pod reader mapped absent");
-    let containers = node.path("data/agent/images/containers");
-    node.wait("the layers to be released", |_| {
-        fs::read_dir(&containers).unwrap().next().is_none()
+    node.kubectl("delete pod reader absent");
+    assert_layers_are_released(&node);
+}
+
+#[test]
+fn a_pod_in_a_user_namespace_sees_the_images_owners() {
+    let Some(node) = Node::start() else {
+        return;
+    };
+    node.import_images();
+    assert!(node.kubectl_stdin("apply -f -", MAPPED).status.success());
+    node.wait("the pod to end", |node| {
+        node.field("pod/mapped", "{.status.phase}") == "Succeeded"
     });
-    let mounts = fs::read_to_string(format!("/proc/{}/mountinfo", node.pid())).unwrap();
-    assert!(!mounts.contains("containers/volume."), "{mounts}");
+    assert_eq!(
+        node.kubectl("logs mapped").trim(),
+        "0\n0\ntouch: /site/a: Read-only file system"
+    );
+    node.kubectl("delete pod mapped");
+    assert_layers_are_released(&node);
 }

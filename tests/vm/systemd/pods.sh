@@ -1,11 +1,11 @@
 # Tests of tests/privileged against the installed node: see tests/harness/installed.rs. Sourced by guest.sh.
 
-# Each filter must match one test. That of user namespaces is left out: an idmapped tmpfs needs Linux 6.3.
+# Each filter must match one test. Those of user namespaces are left out: an idmapped tmpfs needs Linux 6.3.
 TESTS=(
     conformance::
     debug::ephemeral_containers
     devices::a_pod_gets_its_devices
-    image_volumes::
+    image_volumes::an_image_volume_is_read_only
     life_cycle::a_restart_adopts
     local_volumes::a_claim_keeps_its_data
     pod_spec::a_field_that_cannot_be_honoured
