@@ -44,9 +44,14 @@ pub(crate) async fn down(instance: &Instance) -> Result<()> {
             drop(say(&step));
         }
     };
-    pintle_agent::cleanup_host(&node::offline_agent_config(&settings, host), &report)
-        .await
-        .context("failed to clean up the instance's resources on this host")?;
+    let config = node::offline_agent_config(&settings, host);
+    let mut cleaned = pintle_agent::cleanup_host(&config, &report).await;
+    // The instance's unit has just ended, and systemd then disables the cgroup controllers that the check is enabling.
+    if has_reported && let Err(error) = &cleaned {
+        tracing::debug!(%error, "failed to check the host; retrying");
+        cleaned = pintle_agent::cleanup_host(&config, &report).await;
+    }
+    cleaned.context("failed to clean up the instance's resources on this host")?;
     held.remove()?;
     say("down")
 }

@@ -50,9 +50,11 @@ pub fn stop() {
     systemctl(&["stop"]);
 }
 
-/// Must not panic, because it runs after a failed test too. The next [`prepare`] detects a failure.
+/// A failure fails the test, whose output then shows the cause.
 pub fn reset() {
-    let _status = pintle(&["reset", "--yes"]).status();
+    let status = pintle(&["reset", "--yes"]).status();
+    let is_reset = status.is_ok_and(|it| it.success());
+    assert!(is_reset || std::thread::panicking(), "pintle reset failed");
 }
 
 pub fn pid() -> Pid {
