@@ -46,7 +46,7 @@ pub(crate) async fn down(instance: &Instance) -> Result<()> {
     };
     let config = node::offline_agent_config(&settings, host);
     let mut cleaned = pintle_agent::cleanup_host(&config, &report).await;
-    // The instance's unit has just ended, and systemd then disables the cgroup controllers that the check is enabling.
+    // The instance's unit has just ended, so systemd may be disabling the cgroup controllers that the check enables.
     if has_reported && let Err(error) = &cleaned {
         tracing::debug!(%error, "failed to check the host; retrying");
         cleaned = pintle_agent::cleanup_host(&config, &report).await;
