@@ -1,14 +1,16 @@
 //! Counts what a node keeps in the kernel for its Services and pods: entries of the pinned BPF
-//! maps, and pinned links of pod interfaces.
+//! maps, pinned links of pod interfaces, and dropped packets.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use aya::maps::{HashMap, Map, MapData};
+use aya::maps::{HashMap, Map, MapData, PerCpuArray};
 use pintle_ebpf_abi::{
-    Backend, BackendKey, Entry, Frontend, FrontendKey, Pin, Pod, UdpFlowKey, map,
+    Backend, BackendKey, Entry, Frontend, FrontendKey, Pin, Pod, Reason, UdpFlowKey, map,
 };
+
+use super::node::Node;
 
 /// Entries by map, and under `links` the pins of pod interfaces. The LRU maps are left out:
 /// they hold what sockets did, and forget by themselves.
@@ -41,6 +43,30 @@ pub fn datagram_flows(pins: &Path) -> usize {
     let maps = [map::UDP_FLOWS, map::CONNECTED];
     let counts = maps.map(|name| count::<UdpFlowKey, Backend>(pins, name));
     counts.iter().sum()
+}
+
+/// The reasons for which a NetworkPolicy drops a packet.
+pub const POLICY: &[Reason] = &[
+    Reason::PolicyIngress,
+    Reason::PolicyEgress,
+    Reason::NoConnection,
+];
+
+/// A counter of the packets that the nodes drop for these reasons, for [`pintle_lab::Probe::counted_by`].
+pub fn drops(nodes: &[&Node], reasons: &'static [Reason]) -> impl Fn() -> u64 + use<> {
+    let open = |node: &&Node| {
+        let data = MapData::from_pin(node.pins().join(Pin(map::REASONS).to_string()));
+        PerCpuArray::try_from(Map::PerCpuArray(data.expect("a pinned map"))).expect("counters")
+    };
+    let maps: Vec<PerCpuArray<MapData, u64>> = nodes.iter().map(open).collect();
+    move || {
+        let counts = reasons
+            .iter()
+            .flat_map(|reason| maps.iter().map(|it| it.get(&(*reason as u32), 0)));
+        counts
+            .map(|it| it.expect("a counter").iter().sum::<u64>())
+            .sum()
+    }
 }
 
 fn count<K: Entry, V: Entry>(pins: &Path, name: &str) -> usize

@@ -13,8 +13,8 @@ use anyhow::{Result, anyhow};
 
 use crate::command::output;
 use crate::{
-    CLIENT_CIDR, Flood, Flows, Instance, Lan, Machine, Nic, Pressure, Relay, Shape, Tunnel, Wait,
-    root_or_skip,
+    CLIENT_CIDR, Flood, Flows, Instance, Lan, Machine, Nic, Pressure, Probe, Relay, Shape, Tunnel,
+    Verdict, Wait, root_or_skip,
 };
 
 /// How long to wait for something that must not happen.
@@ -77,11 +77,22 @@ fn deliver(from: &Machine, to: &Machine, address: &str) -> Result<String> {
     Wait::default().retry(address, || send(from, to, address))
 }
 
+/// Asserts that a datagram is lost, while a later one from `control` to the same address arrives.
+#[track_caller]
+fn assert_blocked(from: &Machine, to: &Machine, address: &str, control: &Machine) {
+    let [probe, control] = [from, control].map(|from| {
+        let receiver = to.netns().run(|| UdpSocket::bind((address, 0)).unwrap());
+        let sender = from.netns().run(|| UdpSocket::bind("[::]:0").unwrap());
+        Probe::one_way(&sender, &receiver)
+    });
+    assert_eq!(probe.controlled_by(control), Verdict::Blocked, "{address}");
+}
+
 fn connect(from: &Machine, to: &Machine, address: &str) -> Result<[TcpStream; 2]> {
     let listener = to.netns().run(|| TcpListener::bind((address, 0)))?;
     let client = from
         .netns()
-        .run(|| TcpStream::connect_timeout(&listener.local_addr()?, SILENCE))?;
+        .run(|| TcpStream::connect_timeout(&listener.local_addr()?, Probe::timeout()))?;
     Ok([client, listener.accept()?.0])
 }
 
@@ -119,16 +130,17 @@ fn each_nic_is_on_its_own_link() -> Result<()> {
         let server = Machine::on(lan, "server", [Nic::new(0, 1), Nic::new(1, 1)])?;
         let near = Machine::on(lan, "near", [Nic::new(0, 2)])?;
         let far = Machine::on(lan, "far", [Nic::new(1, 2)])?;
+        let control = Machine::on(lan, "control", [Nic::new(1, 3)])?;
         assert_eq!(deliver(&server, &far, "198.18.1.2")?, "198.18.1.1");
-        assert!(send(&near, &far, "198.18.1.2").is_err());
+        assert_blocked(&near, &far, "198.18.1.2", &control);
         lan.plug("server.1", false)?;
-        assert!(send(&server, &far, "198.18.1.2").is_err());
+        assert_blocked(&server, &far, "198.18.1.2", &control);
         assert_eq!(deliver(&server, &near, "198.18.0.2")?, "198.18.0.1");
         lan.plug("server.1", true)?;
         deliver(&server, &far, "198.18.1.2")?;
         lan.partition(&["server"], &["far"])?;
-        assert!(send(&server, &far, "198.18.1.2").is_err());
-        assert!(send(&far, &server, "198.18.1.1").is_err());
+        assert_blocked(&server, &far, "198.18.1.2", &control);
+        assert_blocked(&far, &server, "198.18.1.1", &control);
         Ok(())
     })
 }
@@ -165,13 +177,16 @@ fn packets_are_dropped_in_one_direction_until_healed() -> Result<()> {
             lan.drop_packets("a", to.name())?;
             deliver(to, &a, back)?;
             deliver(bystander, to, there)?;
-            assert!(send(&a, to, there).is_err(), "{there}");
+            assert_blocked(&a, to, there, bystander);
             lan.heal()?;
             deliver(&a, to, there)?;
         }
         lan.drop_connects("a", "b")?;
         Wait::default().retry("a connection", || connect(&b, &a, "198.18.0.1"))?;
-        assert!(connect(&a, &b, "198.18.0.2").is_err());
+        let listener = b.netns().run(|| TcpListener::bind("198.18.0.2:0"))?;
+        let to = listener.local_addr()?;
+        let [probe, control] = [&a, &c].map(|it| it.netns().run(|| Probe::tcp(to)));
+        assert_eq!(probe.controlled_by(control), Verdict::Blocked);
         Ok(())
     })
 }

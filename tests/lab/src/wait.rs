@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use nix::poll::PollTimeout;
 
+use crate::load;
+
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 
@@ -14,17 +16,18 @@ const MAX_PAUSE: Duration = Duration::from_millis(500);
 pub struct Wait {
     started: Instant,
     timeout: Duration,
+    grows_under_load: bool,
     interval: Option<Duration>,
 }
 
 impl Default for Wait {
     fn default() -> Self {
-        Self::up_to(Self::TIMEOUT)
+        Self::up_to(Self::TIMEOUT).longer_under_load()
     }
 }
 
 impl Wait {
-    /// The default, which allows for a debug build on two busy cores.
+    /// The default on an idle host, which allows for a debug build.
     pub const TIMEOUT: Duration = Duration::from_mins(1);
 
     /// The timeout starts now. Expensive attempts, such as a run of kubectl, become rarer as the wait goes on.
@@ -32,8 +35,19 @@ impl Wait {
         Self {
             started: Instant::now(),
             timeout,
+            grows_under_load: false,
             interval: None,
         }
+    }
+
+    /// Extends the timeout for as long as the host is busy, by [`load::factor`]. The default wait does so.
+    pub fn longer_under_load(mut self) -> Self {
+        self.grows_under_load = true;
+        self
+    }
+
+    fn is_over(self, waited: Duration) -> bool {
+        waited > self.timeout && (!self.grows_under_load || waited > load::allow(self.timeout))
     }
 
     /// Sets a fixed pause between attempts.
@@ -48,7 +62,7 @@ impl Wait {
             let before = Instant::now();
             let result = attempt();
             let waited = self.started.elapsed();
-            if result.is_ok() || waited > self.timeout {
+            if result.is_ok() || self.is_over(waited) {
                 return result.with_context(|| format!("waited {:?} for: {what}", self.timeout));
             }
             let pause = (3 * before.elapsed()).min(waited / 2);

@@ -23,7 +23,7 @@ fn isolated() -> Option<Netlink> {
 }
 
 async fn next(notifications: &mut Notifications) -> Notification {
-    let next = tokio::time::timeout(Duration::from_secs(5), notifications.next());
+    let next = tokio::time::timeout(Duration::from_secs(30), notifications.next());
     next.await.unwrap().unwrap().remove(0)
 }
 

@@ -30,6 +30,8 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use nix::sched::{CloneFlags, unshare};
+use pintle_lab::Verdict::{Blocked, Passed};
+use pintle_lab::{Probe, Verdict, Wait};
 use pintle_view::ClusterChange;
 use pintle_view::journal::Changes;
 
@@ -41,7 +43,8 @@ use crate::service::testing::TestNode;
 use crate::service::{DataPathError, ServiceConfig};
 
 const INSTANCE: &str = "7e571a9e";
-const WAIT: Duration = Duration::from_secs(5);
+/// The timeout of an expected success. A [`Probe`] proves a block.
+const WAIT: Duration = Duration::from_secs(30);
 
 type Work = Box<dyn FnOnce() + Send>;
 
@@ -94,6 +97,16 @@ impl Namespace {
         });
     }
 
+    fn tcp(&self, to: impl Into<SocketAddr>) -> Probe {
+        let to = to.into();
+        self.run(move || Probe::tcp(to))
+    }
+
+    fn udp(&self, to: impl Into<SocketAddr>) -> Probe {
+        let to = to.into();
+        self.run(move || Probe::udp(to))
+    }
+
     fn ask(&self, address: (Ipv4Addr, u16)) -> io::Result<String> {
         self.run(move || {
             let mut stream = TcpStream::connect_timeout(&SocketAddr::from(address), WAIT)?;
@@ -107,6 +120,13 @@ impl Namespace {
 impl Node {
     fn set_peers(&self, peers: &[PeerRoute]) -> Result<(), NetworkError> {
         self.set_paths(peers, Choices::new()).map(drop)
+    }
+}
+
+impl DataPath {
+    /// Sends a probe, which is blocked if the policies of the pod at this address drop a packet of either family.
+    fn verdict(&self, probe: Probe, pod: Ipv4Addr) -> Verdict {
+        probe.counted_by(|| self.drops(pod) + self.drops_6(ipv6::second(pod)))
     }
 }
 

@@ -82,7 +82,7 @@ fn exchange(client: &UdpSocket) -> std::io::Result<String> {
 }
 
 fn ask(address: SocketAddr) -> std::io::Result<(String, SocketAddr)> {
-    let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(5))?;
+    let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(30))?;
     let peer = stream.peer_addr()?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
@@ -404,7 +404,7 @@ fn udp_sockets_see_the_service_and_keep_their_backend() {
     };
     let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
     socket
-        .set_read_timeout(Some(Duration::from_secs(5)))
+        .set_read_timeout(Some(Duration::from_secs(30)))
         .unwrap();
     let chosen = exchange(&socket);
     for _ in 0..16 {
@@ -426,7 +426,7 @@ fn udp_sockets_see_the_service_and_keep_their_backend() {
     assert_eq!(exchange(&socket), other, "the backend that is gone is left");
 
     let six = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).unwrap();
-    six.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    six.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
     let mapped: SocketAddr = (Ipv4Addr::new(10, 96, 77, 1).to_ipv6_mapped(), 53).into();
     six.send_to(b"hi", mapped).unwrap();
     let (_, from) = six.recv_from(&mut [0; 64]).unwrap();
@@ -434,7 +434,7 @@ fn udp_sockets_see_the_service_and_keep_their_backend() {
 
     let connected = UdpSocket::bind("0.0.0.0:0").unwrap();
     connected
-        .set_read_timeout(Some(Duration::from_secs(5)))
+        .set_read_timeout(Some(Duration::from_secs(30)))
         .unwrap();
     connected.connect(vip(53)).unwrap();
     connected.send(b"hi").unwrap();
@@ -772,7 +772,7 @@ fn an_upgrade_to_other_maps_goes_on_with_what_is_under_way() {
     let sticky = || {
         let client = UdpSocket::bind("0.0.0.0:0").unwrap();
         client
-            .set_read_timeout(Some(Duration::from_secs(5)))
+            .set_read_timeout(Some(Duration::from_secs(30)))
             .unwrap();
         client.send_to(b"hi", "10.96.77.2:53").unwrap();
         let mut name = [0; 9];

@@ -43,28 +43,22 @@ async fn claim(bpffs_dir: &Path, address: IpAddr) {
 }
 
 /// Whether a client without a neighbour entry learns a MAC address within this time.
-fn resolves(client: &Namespace, address: IpAddr, timeout: Duration) -> bool {
+fn solicit(client: &Namespace, address: IpAddr) {
     ip(client, format!("neigh flush to {address}"));
-    client.run(move || {
-        let any = if address.is_ipv4() {
-            "0.0.0.0:0"
-        } else {
-            "[::]:0"
-        };
-        UdpSocket::bind(any)
-            .unwrap()
-            .send_to(b"", (address, 9))
-            .unwrap();
-        let mut show = std::process::Command::new("ip");
-        show.args(["neigh", "show", &address.to_string(), "nud", "reachable"]);
-        let start = std::time::Instant::now();
-        while show.output().unwrap().stdout.is_empty() {
-            if start.elapsed() > timeout {
-                return false;
-            }
-        }
-        true
-    })
+    let sent = client.run(move || Probe::socket_for(address)?.send_to(b"", (address, 9)));
+    sent.unwrap();
+}
+
+fn is_resolved(client: &Namespace, address: IpAddr) -> bool {
+    let mut show = std::process::Command::new("ip");
+    show.args(["neigh", "show", &address.to_string(), "nud", "reachable"]);
+    client.run(move || !show.output().unwrap().stdout.is_empty())
+}
+
+fn resolve(client: &Namespace, address: IpAddr) {
+    solicit(client, address);
+    let wait = Wait::default().until(&address.to_string(), || is_resolved(client, address));
+    wait.unwrap();
 }
 
 fn revoke(sender: &Namespace, key: u8, [address_0, address_1]: [u64; 2], tenure: u64) {
@@ -126,7 +120,10 @@ fn only_a_node_on_the_link_can_revoke_a_lease() {
     let leases = MapData::from_pin(pins::of(&test.config().bpffs_dir, ANNOUNCED)).unwrap();
     let leases: HashMap<_, [u64; 2], <Lease as Entry>::Bytes> =
         Map::HashMap(leases).try_into().unwrap();
-    for address in ["2001:db8::12:34f0", "198.51.100.240"] {
+    for (address, own) in [
+        ("2001:db8::12:34f0", "2001:db8::1"),
+        ("198.51.100.240", "198.51.100.1"),
+    ] {
         let (address, bpffs_dir): (IpAddr, _) = (address.parse().unwrap(), test.config().bpffs_dir);
         let groups = host.run(move || {
             let runtime = tokio::runtime::Builder::new_current_thread()
@@ -141,11 +138,11 @@ fn only_a_node_on_the_link_can_revoke_a_lease() {
         revoke(&outside, KEY + 1, key, tenure);
         revoke(&outside, KEY, key, tenure - 1);
         revoke(&pod, KEY, key, tenure);
-        assert!(resolves(&outside, address, WAIT), "{address}");
+        resolve(&outside, address);
         revoke(&outside, KEY, key, tenure);
-        assert!(
-            !resolves(&outside, address, Duration::from_millis(200)),
-            "{address}"
-        );
+        // The node responds to a later request for its own address.
+        solicit(&outside, address);
+        resolve(&outside, own.parse().unwrap());
+        assert!(!is_resolved(&outside, address), "{address}");
     }
 }

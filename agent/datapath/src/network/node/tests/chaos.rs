@@ -41,9 +41,7 @@ fn ask(client: &Namespace, gone: &Gone, stop: &Arc<AtomicBool>, asked: &Arc<Atom
         .run(move || {
             thread::spawn(move || {
                 let datagrams = UdpSocket::bind(("0.0.0.0", 0)).unwrap();
-                datagrams
-                    .set_read_timeout(Some(Duration::from_secs(1)))
-                    .unwrap();
+                datagrams.set_read_timeout(Some(WAIT)).unwrap();
                 let check = |begun: Instant, answer: &str| {
                     let endpoint: Ipv4Addr = answer.parse().unwrap();
                     let since = gone.lock().unwrap().get(&endpoint).copied();

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use super::ipv6::{FAR_6, NEAR_6, SERVICE, both, second};
-use super::policy::{Echo, MOMENT, enforce};
+use super::policy::{Echo, enforce, wait_until_udp_passes};
 use super::uplink::{FAR, NEAR, NODE_PORT, ip, link};
 use super::*;
 use crate::netlink::Mac;
@@ -104,28 +104,23 @@ fn serve_at(machine: &Namespace, (own, own_6): Both) {
 }
 
 /// What the Service's endpoint takes the client for, over TCP and by a datagram.
-fn asked(client: &Namespace, to: SocketAddr, patience: Duration) -> [io::Result<IpAddr>; 2] {
+fn asked(client: &Namespace, to: SocketAddr) -> [io::Result<IpAddr>; 2] {
     client.run(move || {
         let over_tcp = || {
-            let mut stream = TcpStream::connect_timeout(&to, patience)?;
-            stream.set_read_timeout(Some(patience))?;
+            let mut stream = TcpStream::connect_timeout(&to, WAIT)?;
+            stream.set_read_timeout(Some(WAIT))?;
             let mut answer = String::new();
             stream.read_to_string(&mut answer)?;
             Ok(answer.parse().unwrap())
         };
-        let by_datagram = || exchange(&datagram_socket(to, patience)?);
+        let by_datagram = || exchange(&datagram_socket(to)?);
         [over_tcp(), by_datagram()]
     })
 }
 
 /// A socket that hears nobody else.
-fn datagram_socket(to: SocketAddr, patience: Duration) -> io::Result<UdpSocket> {
-    let any: IpAddr = match to {
-        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let socket = UdpSocket::bind((any, 0))?;
-    socket.set_read_timeout(Some(patience))?;
+fn datagram_socket(to: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = Probe::socket_for(to.ip())?;
     socket.connect(to)?;
     Ok(socket)
 }
@@ -143,7 +138,7 @@ fn check_answer(client: &Namespace, name: Both, why: &str) {
         (IpAddr::from(VIP), IpAddr::from(name.0)),
         (SERVICE.into(), name.1.into()),
     ] {
-        for answer in asked(client, (service, 80).into(), WAIT) {
+        for answer in asked(client, (service, 80).into()) {
             assert_eq!(answer.unwrap(), name, "{why}");
         }
     }
@@ -151,7 +146,7 @@ fn check_answer(client: &Namespace, name: Both, why: &str) {
 
 fn check_refusal(client: &Namespace) {
     for service in [IpAddr::from(VIP), SERVICE.into()] {
-        for answer in asked(client, (service, 80).into(), WAIT) {
+        for answer in asked(client, (service, 80).into()) {
             let kind = answer.unwrap_err().kind();
             assert_eq!(kind, ErrorKind::ConnectionRefused, "by {service}");
         }
@@ -256,6 +251,13 @@ impl Bench {
         assert_eq!((status.problem, status.outside), (None, None));
     }
 
+    /// Asserts that the policies of the machine's pod drop both protocols.
+    fn check_blocked(&self, to: SocketAddr) {
+        let probes = [self.machine.tcp(to), self.machine.udp(to)];
+        let verdicts = probes.map(|it| self.data_path.verdict(it, self.own.0));
+        assert_eq!(verdicts, [Blocked; 2], "{to}");
+    }
+
     /// Lets both pods be asked at port 80, and ask at the given ones.
     fn isolate(&self, egress: &serde_json::Value) {
         let spec = json!({
@@ -290,7 +292,7 @@ fn check(
     check_answer(machine, (VIP, SERVICE), "by itself");
 
     // A socket that stays leaves an endpoint that is gone.
-    let socket = machine.run(|| datagram_socket((VIP, 80).into(), WAIT).unwrap());
+    let socket = machine.run(|| datagram_socket((VIP, 80).into()).unwrap());
     assert_eq!(exchange(&socket).unwrap(), VIP);
     bench.apply(web(&[distant]));
     assert_eq!(exchange(&socket).unwrap(), bench.own.0);
@@ -302,16 +304,10 @@ fn check(
     // Policies see who asks whom.
     bench.apply(web(&[bench.server]));
     bench.isolate(&json!([{}]));
-    while asked(machine, (VIP, 80).into(), MOMENT)[1].is_err() {
-        // Until what may be an answer from before has settled.
-    }
+    wait_until_udp_passes(&bench.data_path, (machine, bench.own.0), (VIP, 80));
     check_answer(machine, bench.own, "as both pods allow it");
-    let drops = bench.data_path.drops(bench.own.0);
     bench.isolate(&json!([{"ports": [{"port": 81}]}]));
-    for answer in asked(machine, (VIP, 80).into(), MOMENT) {
-        assert!(answer.is_err(), "the endpoint is at another port");
-    }
-    assert!(bench.data_path.drops(bench.own.0) > drops);
+    bench.check_blocked((VIP, 80).into());
 }
 
 #[test]
@@ -362,7 +358,7 @@ fn a_machine_reaches_node_ports_and_external_addresses_of_its_own_node() {
                 SocketAddr::V4(_) => bench.own.0.into(),
                 SocketAddr::V6(_) => bench.own.1.into(),
             };
-            for answer in asked(machine, to, WAIT) {
+            for answer in asked(machine, to) {
                 assert_eq!(answer.unwrap(), name, "by {to}, from {endpoint:?}");
             }
         }
@@ -371,7 +367,7 @@ fn a_machine_reaches_node_ports_and_external_addresses_of_its_own_node() {
     serve(bench.server);
     bench.isolate(&json!([{"ports": [{"port": 81}]}]));
     for to in addresses {
-        assert!(asked(machine, to, MOMENT).iter().all(Result::is_err));
+        bench.check_blocked(to);
     }
 }
 
@@ -388,12 +384,13 @@ fn open_connections_of_a_machine_meet_the_first_policies_of_its_pod() {
         let spec = json!({"podSelector": {}, "policyTypes": [kind]});
         enforce(&bench.host, &bench.data_path, &["client"], spec);
     };
+    let verdict = |echo: &Echo| bench.data_path.verdict(echo.probe(), bench.own.0);
     deny("Ingress");
-    assert!(by_machine.answers(WAIT), "it may ask");
-    assert!(!to_machine.answers(MOMENT), "nobody may ask it");
+    assert!(by_machine.answers(), "it may ask");
+    assert_eq!(verdict(&to_machine), Blocked, "nobody may ask it");
     deny("Egress");
-    assert!(to_machine.answers(WAIT), "others may ask now");
-    assert!(!by_machine.answers(MOMENT), "it may not");
+    assert!(to_machine.answers(), "others may ask now");
+    assert_eq!(verdict(&by_machine), Blocked, "it may not");
 }
 
 #[test]
@@ -423,7 +420,7 @@ fn a_client_keeps_its_endpoint_without_a_socket() {
     // They take their client for the pod, and for the Service that it is itself.
     let endpoints = [bench.server, bench.own];
     let answers = || -> BTreeSet<IpAddr> {
-        let ask = |_| asked(&bench.machine, (VIP, 80).into(), WAIT);
+        let ask = |_| asked(&bench.machine, (VIP, 80).into());
         let over_tcp = |[answer, _]: [io::Result<IpAddr>; 2]| answer.unwrap();
         (0..24).map(ask).map(over_tcp).collect()
     };

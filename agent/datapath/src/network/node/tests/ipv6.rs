@@ -202,10 +202,10 @@ fn check(name: &str, open: fn(&ServiceConfig) -> Result<DataPath, DataPathError>
 
     super::policy::isolate(&host, &data_path, "uid-b");
     assert_eq!(a.ask_6(b_6, 80).unwrap(), a_ip.to_string(), "allowed");
-    assert!(a.ask_6(b_6, 81).is_err(), "not allowed");
-    assert!(b.ask_6(a_ip, 80).is_err(), "nor from there");
+    let probes = [a.tcp((b_6, 81)), b.tcp((a_ip, 80))];
+    let verdicts = probes.map(|it| it.counted_by(|| data_path.drops_6(b_6)));
+    assert_eq!(verdicts, [Blocked; 2]);
     assert_eq!(host.ask_6(b_6, 81).unwrap(), gateway, "its own node may");
-    assert!(data_path.drops_6(b_6) > 0);
 }
 
 #[test]

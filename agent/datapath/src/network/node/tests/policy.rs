@@ -4,7 +4,7 @@ mod capacity;
 mod own_node;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrIn, sendto, socket,
@@ -16,9 +16,6 @@ use serde_json::{Value, json};
 use super::uplink::{FAR, NEAR, ip, link};
 use super::*;
 use crate::network::policy::sync::Synchroniser;
-
-/// Longest wait for what is not to come. Were it on its way, it would be there in no time.
-pub(super) const MOMENT: Duration = Duration::from_millis(300);
 
 /// A node with pods, each in a namespace of its own and labelled with its name.
 struct Bench {
@@ -148,21 +145,19 @@ impl Bench {
     }
 
     /// Asserts that the connection is dropped on behalf of the pod at `whose`.
+    #[track_caller]
     fn check_dropped(&self, from: &Namespace, to: (Ipv4Addr, u16), whose: Ipv4Addr) {
-        let before = self.data_path.drops(whose);
-        let error = from
-            .run(move || TcpStream::connect_timeout(&SocketAddr::from(to), MOMENT))
-            .unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::TimedOut, "{to:?}");
-        assert!(self.data_path.drops(whose) > before, "{to:?}");
+        self.check_blocked(from.tcp(to), whose);
+    }
+
+    #[track_caller]
+    fn check_blocked(&self, probe: Probe, whose: Ipv4Addr) {
+        assert_eq!(self.data_path.verdict(probe, whose), Blocked);
     }
 }
 
 /// A connection that says back what it is told.
-pub(super) struct Echo {
-    stream: Mutex<TcpStream>,
-    said: AtomicU8,
-}
+pub(super) struct Echo(TcpStream);
 
 impl Echo {
     pub(super) fn open(from: &Namespace, to: &Namespace, address: Ipv4Addr, port: u16) -> Self {
@@ -175,28 +170,17 @@ impl Echo {
                 }
             });
         });
-        let stream = from.run(move || TcpStream::connect((address, port)).unwrap());
-        let echo = Self {
-            stream: Mutex::new(stream),
-            said: AtomicU8::new(0),
-        };
-        assert!(echo.answers(WAIT));
+        let echo = Self(from.run(move || TcpStream::connect((address, port)).unwrap()));
+        assert!(echo.answers());
         echo
     }
 
-    pub(super) fn answers(&self, wait: Duration) -> bool {
-        let mut stream = self.stream.lock();
-        stream.set_read_timeout(Some(wait)).unwrap();
-        let word = self.said.fetch_add(1, Ordering::Relaxed);
-        stream.write_all(&[word]).unwrap();
-        // What was dropped before is sent again, and answered late.
-        let mut heard = [0; 64];
-        while let Ok(length @ 1..) = stream.read(&mut heard) {
-            if heard[..length].contains(&word) {
-                return true;
-            }
-        }
-        false
+    pub(super) fn probe(&self) -> Probe {
+        Probe::echo(&self.0)
+    }
+
+    pub(super) fn answers(&self) -> bool {
+        self.probe().passes()
     }
 }
 
@@ -218,13 +202,14 @@ fn associate(from: &Namespace, (address, port): (Ipv4Addr, u16)) {
     });
 }
 
-fn datagram(from: &Namespace, to: (Ipv4Addr, u16)) -> io::Result<usize> {
-    from.run(move || {
-        let socket = UdpSocket::bind("0.0.0.0:0")?;
-        socket.set_read_timeout(Some(MOMENT))?;
-        socket.send_to(b"hi", to)?;
-        socket.recv(&mut [0; 32])
-    })
+/// A pod that has just been isolated may lose its first datagrams, which could belong to untracked flows.
+pub(super) fn wait_until_udp_passes(
+    data_path: &DataPath,
+    (pod, own): (&Namespace, Ipv4Addr),
+    to: (Ipv4Addr, u16),
+) {
+    let passes = || data_path.verdict(pod.udp(to), own) == Passed;
+    Wait::default().until("a UDP response", passes).unwrap();
 }
 
 fn check_ingress(name: &str, open: fn(&ServiceConfig) -> Result<DataPath, DataPathError>) {
@@ -246,10 +231,10 @@ fn check_ingress(name: &str, open: fn(&ServiceConfig) -> Result<DataPath, DataPa
     bench.apply(vec![policy(deny.clone())]);
     for from in [&b, &outside] {
         bench.check_dropped(from, (a_ip, 80), a_ip);
-        assert!(datagram(from, (a_ip, 80)).is_err());
+        bench.check_blocked(from.udp((a_ip, 80)), a_ip);
     }
-    assert!(!to_a.answers(MOMENT), "a connection from before");
-    assert!(from_a.answers(WAIT), "one that the pod opened itself");
+    bench.check_blocked(to_a.probe(), a_ip);
+    assert!(from_a.answers(), "one that the pod opened itself");
     assert_eq!(bench.host.ask((a_ip, 80)).unwrap(), "10.244.7.1", "a probe");
     assert_eq!(a.ask((a_ip, 80)).unwrap(), a_ip.to_string(), "itself");
     assert_eq!(a.ask((b_ip, 80)).unwrap(), a_ip.to_string(), "answers pass");
@@ -257,9 +242,7 @@ fn check_ingress(name: &str, open: fn(&ServiceConfig) -> Result<DataPath, DataPa
         a.ask((FAR, 22)).unwrap_err().kind(),
         ErrorKind::ConnectionRefused
     );
-    while datagram(&a, (b_ip, 80)).is_err() {
-        // Until what may be an answer from before has settled.
-    }
+    wait_until_udp_passes(&bench.data_path, (&a, a_ip), (b_ip, 80));
     assert_eq!(
         c.ask((b_ip, 80)).unwrap(),
         c_ip.to_string(),
@@ -275,28 +258,28 @@ fn check_ingress(name: &str, open: fn(&ServiceConfig) -> Result<DataPath, DataPa
     ]);
     bench.apply(vec![policy(allow.clone())]);
     assert_eq!(b.ask((a_ip, 80)).unwrap(), b_ip.to_string());
-    assert!(to_a.answers(WAIT), "it goes on");
+    assert!(to_a.answers(), "it goes on");
     bench.check_dropped(&b, (a_ip, 81), a_ip);
-    assert!(datagram(&b, (a_ip, 80)).is_err(), "another protocol");
+    bench.check_blocked(b.udp((a_ip, 80)), a_ip);
     bench.check_dropped(&c, (a_ip, 80), a_ip);
     bench.check_dropped(&outside, (a_ip, 80), a_ip);
     allow["ingress"][1]["from"][0]["ipBlock"] = json!({"cidr": "192.0.2.0/24"});
     bench.apply(vec![policy(allow.clone())]);
     assert_eq!(outside.ask((a_ip, 80)).unwrap(), FAR.to_string());
-    assert!(datagram(&outside, (a_ip, 81)).is_ok());
+    assert!(outside.udp((a_ip, 81)).passes());
 
     // It is enforced without an agent, and adopted by the next one.
     let rules = bench.isolations();
     bench.restart(vec![policy(allow)]);
     assert_eq!(bench.isolations(), rules);
-    assert!(to_a.answers(WAIT) && from_a.answers(WAIT));
+    assert!(to_a.answers() && from_a.answers());
     bench.check_dropped(&c, (a_ip, 80), a_ip);
 
     // b is not who it was any more.
     bench.apply(vec![PolicyChange::Peer("d/b".to_owned(), None)]);
-    assert!(!to_a.answers(MOMENT));
+    bench.check_blocked(to_a.probe(), a_ip);
     bench.apply(vec![PolicyChange::Policy("d/p".to_owned(), None)]);
-    assert!(to_a.answers(WAIT));
+    assert!(to_a.answers());
     assert_eq!(c.ask((a_ip, 81)).unwrap(), c_ip.to_string());
     assert!(bench.data_path.remotes().unwrap().is_empty());
     assert!(bench.data_path.ports().unwrap().is_empty());
@@ -343,7 +326,7 @@ fn egress_and_the_first_packet_of_a_new_pod() {
     bench.check_dropped(&a, (c_ip, 80), a_ip);
     bench.check_dropped(&a, (b_ip, 81), a_ip);
     bench.check_dropped(&a, (FAR, 81), a_ip);
-    assert!(datagram(&a, (b_ip, 80)).is_err());
+    bench.check_blocked(a.udp((b_ip, 80)), a_ip);
     assert_eq!(a.ask((b_ip, 80)).unwrap(), a_ip.to_string());
     assert_eq!(a.ask((FAR, 80)).unwrap(), NEAR.to_string());
     let gateway = Ipv4Addr::new(10, 244, 7, 1);
@@ -353,7 +336,7 @@ fn egress_and_the_first_packet_of_a_new_pod() {
     // Answers to those who may reach it.
     assert_eq!(b.ask((a_ip, 81)).unwrap(), b_ip.to_string());
     assert_eq!(outside.ask((a_ip, 81)).unwrap(), FAR.to_string());
-    assert!(datagram(&outside, (a_ip, 81)).is_ok());
+    assert!(outside.udp((a_ip, 81)).passes());
 
     // One of these passes.
     let before = bench.data_path.drops(a_ip);

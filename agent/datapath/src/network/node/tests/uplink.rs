@@ -371,11 +371,8 @@ fn a_load_balancers_address_is_for_its_source_ranges() {
     for machine in [&host, &pod] {
         assert!(machine.ask(balanced).is_ok());
     }
-    let dropped = outside.run(move || {
-        let patience = Duration::from_millis(500);
-        TcpStream::connect_timeout(&SocketAddr::from(balanced), patience)
-    });
-    assert_eq!(dropped.unwrap_err().kind(), ErrorKind::TimedOut);
+    let control = outside.tcp(node_port);
+    assert_eq!(outside.tcp(balanced).controlled_by(control), Blocked);
     assert!(outside.ask(node_port).is_ok());
 }
 

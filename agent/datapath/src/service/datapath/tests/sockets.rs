@@ -98,7 +98,7 @@ fn serve(synchroniser: &mut Synchroniser, data_path: &DataPath, ports: &[u16], b
 fn unconnected() -> UdpSocket {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket
-        .set_read_timeout(Some(Duration::from_secs(5)))
+        .set_read_timeout(Some(Duration::from_secs(30)))
         .unwrap();
     socket
 }

@@ -21,18 +21,11 @@ fn strict() -> PolicyChange {
     }))
 }
 
-/// Whether one datagram arrives. Each call is a new flow.
-fn arrives((from, source): (&Namespace, IpAddr), (to, address): (&Namespace, IpAddr)) -> bool {
+/// One datagram of a new flow.
+fn datagram((from, source): (&Namespace, IpAddr), (to, address): (&Namespace, IpAddr)) -> Probe {
     let receiver = to.run(move || UdpSocket::bind((address, 0)).unwrap());
     let sender = from.run(move || UdpSocket::bind((source, 0)).unwrap());
-    delivers(&sender, &receiver)
-}
-
-fn delivers(sender: &UdpSocket, receiver: &UdpSocket) -> bool {
-    // A drop may be reported to the sender.
-    drop(sender.send_to(b"hi", receiver.local_addr().unwrap()));
-    receiver.set_read_timeout(Some(MOMENT)).unwrap();
-    receiver.recv(&mut [0; 8]).is_ok()
+    Probe::one_way(&sender, &receiver)
 }
 
 impl Bench {
@@ -53,8 +46,7 @@ impl Bench {
         ip(&router, "route add 10.244.7.0/24 via 192.0.2.1");
         ip(&router, "route add fd00:244::/48 via 2001:db8::1");
         self.sync_addresses();
-        let is_up = |_| arrives((&router, FAR_6.into()), (&self.host, NEAR_6.into()));
-        assert!((0..20).any(is_up));
+        assert!(datagram((&router, FAR_6.into()), (&self.host, NEAR_6.into())).passes());
         router
     }
 }
@@ -79,13 +71,14 @@ fn check_source_routing(name: &str, far: &str, via: IpAddr) {
         &bench.host,
         format!("{family} rule add from {own} table 100 priority 100"),
     );
-    let open = || {
+    let verdicts = || {
         [
-            arrives((&a, own), (&router, far)),
-            arrives((&router, far), (&a, own)),
+            datagram((&a, own), (&router, far)),
+            datagram((&router, far), (&a, own)),
         ]
+        .map(|probe| bench.data_path.verdict(probe, a_ip))
     };
-    assert_eq!(open(), [true; 2]);
+    assert_eq!(verdicts(), [Passed; 2]);
     let (_, input) = bench.data_path.pods().unwrap()[0];
     let route = bench
         .host
@@ -93,10 +86,10 @@ fn check_source_routing(name: &str, far: &str, via: IpAddr) {
     assert_eq!(route.unwrap().unwrap().gateway, Some(via));
 
     bench.apply(vec![policy(deny_all())]);
-    assert_eq!(open(), [false; 2], "no route in the main table");
+    assert_eq!(verdicts(), [Blocked; 2], "no route in the main table");
     for kind in ["blackhole", "unreachable", "prohibit", "throw"] {
         ip(&bench.host, format!("route replace {kind} {far}"));
-        assert_eq!(open(), [false; 2], "{kind}");
+        assert_eq!(verdicts(), [Blocked; 2], "{kind}");
     }
 }
 
@@ -130,30 +123,26 @@ fn the_exemption_follows_the_nodes_addresses() {
         );
         ip(&router, format!("address add {floating} dev eth0{flag}"));
         bench.sync_addresses();
-        assert!(arrives((&a, own), (&bench.host, floating)));
-        assert!(arrives((&bench.host, floating), (&a, own)));
-        assert!(
-            !arrives((&router, floating), (&a, own)),
-            "another host with that source"
-        );
+        assert!(datagram((&a, own), (&bench.host, floating)).passes());
+        assert!(datagram((&bench.host, floating), (&a, own)).passes());
+        // Another host uses that source address.
+        let control = datagram((&bench.host, floating), (&a, own));
+        let verdict = datagram((&router, floating), (&a, own)).controlled_by(control);
+        assert_eq!(verdict, Blocked);
 
         // The address fails over to the router while a flow uses it.
         let sender = a.run(move || UdpSocket::bind((own, 0)).unwrap());
-        let reaches = |holder: &Namespace| {
+        let towards = |holder: &Namespace| {
             let receiver = holder.run(move || UdpSocket::bind((floating, 90)).unwrap());
-            delivers(&sender, &receiver)
+            Probe::one_way(&sender, &receiver)
         };
-        assert!(reaches(&bench.host));
+        assert!(towards(&bench.host).passes());
         let cidr = ipnet::IpNet::from(floating);
         ip(&bench.host, format!("address del {cidr} dev uplink"));
         ip(&bench.host, format!("route add {floating} via {via}"));
         bench.sync_addresses();
-        let drops = || bench.data_path.drops(a_ip) + bench.data_path.drops_6(second(a_ip));
-        let before = drops();
-        assert!(!reaches(&router));
-        assert!(!arrives((&a, own), (&router, floating)));
-        // The counters also include late packets of the earlier flows.
-        assert!(drops() >= before + 2);
+        bench.check_blocked(towards(&router), a_ip);
+        bench.check_blocked(datagram((&a, own), (&router, floating)), a_ip);
     }
 }
 
@@ -168,12 +157,11 @@ fn strict_egress_covers_the_node_but_not_its_probes() {
     let outbound = Echo::open(&a, &bench.host, GATEWAY, 90);
     let probe = Echo::open(&bench.host, &a, a_ip, 90);
     bench.apply(vec![strict()]);
-    assert!(!outbound.answers(MOMENT) && probe.answers(WAIT));
+    bench.check_blocked(outbound.probe(), a_ip);
+    assert!(probe.answers());
     bench.check_dropped(&a, (DNS, 53), a_ip);
-    assert!(!arrives(
-        (&a, second(a_ip).into()),
-        (&bench.host, second(GATEWAY).into())
-    ));
+    let gateway = (&bench.host, second(GATEWAY).into());
+    bench.check_blocked(datagram((&a, second(a_ip).into()), gateway), a_ip);
     bench.host.ask((a_ip, 80)).unwrap();
 
     // A new agent adopts the pod before it knows the policies.
@@ -191,7 +179,7 @@ fn strict_egress_covers_the_node_but_not_its_probes() {
     ]);
     bench.restart(vec![strict(), policy(spec)]);
     a.ask((DNS, 53)).unwrap();
-    assert!(outbound.answers(WAIT));
+    assert!(outbound.answers());
     bench.check_dropped(&a, (GATEWAY, 53), a_ip);
     bench.apply(vec![PolicyChange::Strict(None), policy(deny_all())]);
     a.ask((GATEWAY, 53)).unwrap();
@@ -215,13 +203,13 @@ fn maps_without_the_nodes_addresses_are_adopted() {
     thread::scope(|scope| {
         scope.spawn(|| {
             while !is_done.load(Ordering::Relaxed) {
-                assert!(outbound.answers(WAIT));
+                assert!(outbound.answers());
             }
         });
         bench.restart(vec![policy(deny_all())]);
         is_done.store(true, Ordering::Relaxed);
     });
-    assert!(outbound.answers(WAIT));
+    assert!(outbound.answers());
     assert_eq!(bench.data_path.drops(a_ip), 0);
     bench.check_dropped(&a, (b_ip, 80), a_ip);
 }

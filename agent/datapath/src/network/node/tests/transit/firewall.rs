@@ -5,8 +5,6 @@ use super::*;
 use crate::network::Drift;
 
 const VETH: (Kind, u32) = (Kind::Veth, 1_500);
-/// How long a banned client waits.
-const MOMENT: Duration = Duration::from_millis(60);
 /// Accepts only what kube-proxy's rules would have translated, and masquerades that.
 const STRICT: &str = "table inet strict {
     chain in { type filter hook input priority 0; meta l4proto { tcp, udp } drop; }
@@ -26,11 +24,23 @@ fn open_all(transit: &Transit) -> Vec<Connection> {
     targets().map(open).collect()
 }
 
-#[track_caller]
-fn assert_closed(transit: &Transit, cause: &str) {
-    let is_open = |(protocol, to): &_| Connection::try_open(*protocol, 0, *to, MOMENT).is_ok();
-    let open: Vec<_> = transit.client.run(|| targets().filter(is_open).collect());
-    assert_eq!(open, [], "{cause}");
+fn assert_closed(transit: &Transit, cause: &str, verdict: impl Fn(Probe) -> Verdict + Sync) {
+    transit.client.run(|| {
+        for (protocol, to) in targets() {
+            let probe = match protocol {
+                rustix::net::SocketType::STREAM => Probe::tcp(to.into()),
+                _ => Probe::udp(to.into()),
+            };
+            assert_eq!(verdict(probe), Blocked, "{cause}: {protocol:?} to {to:?}");
+        }
+    });
+}
+
+/// The packets that the table `ban` has dropped.
+fn banned(host: &Netns) -> u64 {
+    let table = nft(host, "list table inet ban");
+    let mut words = table.split(' ').skip_while(|it| *it != "packets");
+    words.nth(1).unwrap().parse().unwrap()
 }
 
 fn check_bans(transit: &Transit) {
@@ -48,10 +58,10 @@ fn check_bans(transit: &Transit) {
         ),
     ] {
         let chain = format!(
-            "chain c {{ type filter hook {hook}; meta l4proto {{ tcp, udp }} {rule} drop; }}"
+            "chain c {{ type filter hook {hook}; meta l4proto {{ tcp, udp }} {rule} counter drop; }}"
         );
         nft(near, &format!("table inet ban {{ {chain}; }}"));
-        assert_closed(transit, hook);
+        assert_closed(transit, hook, |it| it.counted_by(|| banned(near)));
         // On a bridge, `br_netfilter` shows prerouting every packet.
         if hook.starts_with("forward") {
             assert!(
@@ -120,7 +130,11 @@ fn only_first_packets_pass_the_rules_and_a_flush_opens_nothing() {
     }
 
     nft(host, "flush ruleset");
-    assert_closed(&transit, "without the table");
+    let listener = host.run(|| TcpListener::bind((FRONT.0, 0)).unwrap());
+    let control = listener.local_addr().unwrap();
+    assert_closed(&transit, "without the table", |it| {
+        it.controlled_by(Probe::tcp(control))
+    });
     let repair = host.run(|| node.repair(&Drift::unknown()));
     let table = format!("nftables table {table}");
     assert!(repair.restored.contains(&table), "{repair:?}");
