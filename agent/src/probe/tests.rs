@@ -287,6 +287,7 @@ async fn silence_and_refusal_are_failures_in_the_words_of_the_kubelet() {
             "timeout: health rpc did not complete within 1s".to_owned(),
         ),
     ];
+    pintle_wait::count_only_idle_time(&[]);
     let checks = cases.map(|(kind, address, expected)| async move {
         let probe = json!({kind: {"port": address.port()}});
         let attempt = probe_within(probe, Duration::from_secs(1)).await;

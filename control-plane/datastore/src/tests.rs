@@ -262,7 +262,7 @@ async fn leases(store: &Datastore) {
         );
     }
     // One that nobody keeps alive ends by itself.
-    let short = store.grant_lease(0, Duration::from_secs(1)).await.unwrap();
+    let short = store.grant_lease(0, Duration::from_secs(5)).await.unwrap();
     let from = bind("/lease/b", short).await.unwrap().revision;
     let mut watcher = watch(store, "/lease/", from + 1).unwrap();
     assert_eq!(events(&mut watcher, 1).await, ["-/lease/b()"]);

@@ -462,13 +462,11 @@ async fn an_operator_is_installed_from_one_file_and_its_data_is_kept() {
     let mut machine = Machine::start(&api, "n0");
     machine.write("operator.yaml", OPERATOR);
     let until = async |machine: &mut Machine, detail: &str| {
-        for _ in 0..200 {
-            if machine.pass(true).await.detail.contains(detail) {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-        panic!("{detail}: {:?}", machine.pass(true).await);
+        pintle_wait::retry(async || {
+            let found = machine.pass(true).await.detail;
+            found.contains(detail).then_some(()).ok_or(found)
+        })
+        .await;
     };
     until(&mut machine, "failed calling webhook").await;
     client

@@ -3,8 +3,13 @@
 //! The timeout is in real time, so a test with a paused clock may wait for hours of its own.
 #![expect(clippy::missing_panics_doc, reason = "a timeout fails the test")]
 
+// Layer: time
+mod clock;
+
 use std::fmt::Display;
 use std::time::{Duration, Instant};
+
+pub use clock::count_only_idle_time;
 
 /// Allows for a debug build on two busy cores.
 const TIMEOUT: Duration = Duration::from_mins(1);

@@ -226,6 +226,7 @@ async fn dial(
 
 #[tokio::test]
 async fn a_websocket_watch_has_one_message_per_event_and_closes() {
+    pintle_wait::count_only_idle_time(&[]);
     let api = with_config_maps().await;
     let mut socket = dial(&api, "", &[ADMIN]).await.unwrap();
     api.create(CONFIG_MAPS, config_map("c")).await;

@@ -71,6 +71,7 @@ impl Network {
 
 /// The follower is a learner, so the leader commits without it.
 async fn cluster() -> (Arc<Network>, Api, Api) {
+    pintle_wait::count_only_idle_time(&[]);
     let network = Arc::new(Network::default());
     let leader = network.start(LEADER, StoreConfig::default()).await;
     let config = StoreConfig {

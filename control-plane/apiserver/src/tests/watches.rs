@@ -121,6 +121,7 @@ async fn compacted_revisions_are_gone() {
 
 #[tokio::test]
 async fn a_watch_ends_at_its_timeout_with_a_bookmark() {
+    pintle_wait::count_only_idle_time(&[]);
     let api = Api::start().await;
     let mut watch = api
         .watch(&format!(

@@ -2,6 +2,7 @@
 
 use k8s_openapi::api::core::v1::ResourceQuota;
 use k8s_openapi::api::scheduling::v1::PriorityClass;
+use pintle_wait::count_only_idle_time;
 
 use super::apps::{fields, template};
 use super::*;
@@ -29,37 +30,27 @@ async fn before_the_retry(cluster: &Cluster, what: &str, test: impl Fn() -> bool
 async fn no_controller_of_an_idle_cluster_counts_as_stalled() {
     use pintle_supervisor::{Health, STALL_TIMEOUT};
 
+    count_only_idle_time(&[]);
     let mut cluster = Cluster::start().await;
     cluster.controllers.cancel();
     let config = ControllersConfig::new(cluster.client.clone(), "10.244.0.0/16", "PEM");
     let (components, stop) = (config.components.clone(), cluster.stop.clone());
     let controllers = async move { pintle_controllers::run(config, stop).await.unwrap() };
     cluster.tasks.spawn(controllers);
-    while components.reports().is_empty() {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    pintle_wait::until(|| !components.reports().is_empty()).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
-    tokio::time::pause();
     tokio::time::advance(2 * STALL_TIMEOUT).await;
-    tokio::time::resume();
-    let stalled = || {
-        let mut reports = components.reports();
-        reports.retain(|it| matches!(it.health, Health::Stalled(_)));
-        reports
-    };
     // One that was working during the jump recovers with its next step.
-    for _ in 0..300 {
-        if stalled().is_empty() {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    assert!(stalled().is_empty(), "{:?}", stalled());
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    let mut stalled = components.reports();
+    stalled.retain(|it| matches!(it.health, Health::Stalled(_)));
+    assert!(stalled.is_empty(), "{stalled:?}");
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_refused_workload_follows_its_service_account_class_and_quota() {
+    count_only_idle_time(&[]);
     let cluster = Cluster::start().await;
     let metadata = json!({"name": "x", "namespace": "default"});
     let quota = json!({"metadata": metadata, "spec": {"hard": {"pods": "0"}}});
@@ -91,8 +82,9 @@ async fn a_refused_workload_follows_its_service_account_class_and_quota() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_namespace_waits_for_a_finalizer_but_not_for_the_retries_of_a_job() {
+    count_only_idle_time(&[]);
     let cluster = Cluster::start().await;
     let client = &cluster.client;
     cluster

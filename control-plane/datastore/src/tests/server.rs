@@ -86,6 +86,10 @@ impl Etcd {
         self.child = Some(child.unwrap());
     }
 
+    pub(crate) fn pid(&self) -> u32 {
+        self.child.as_ref().expect("etcd runs").id()
+    }
+
     /// As `kill -9`.
     pub(crate) fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {

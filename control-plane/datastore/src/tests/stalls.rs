@@ -16,9 +16,14 @@ use crate::{Datastore, EtcdAddress};
 /// Nearly the largest value that etcd takes.
 const LARGE: usize = 1_200_000;
 
+/// Starts an etcd. Neither its work nor the test's counts towards a timeout.
+fn start() -> Option<Etcd> {
+    Etcd::start().inspect(|etcd| pintle_wait::count_only_idle_time(&[etcd.pid()]))
+}
+
 #[tokio::test]
 async fn a_watch_that_nobody_reads_holds_up_nobody() {
-    let Some(etcd) = Etcd::start() else { return };
+    let Some(etcd) = start() else { return };
     let first = Datastore::from(etcd.open().await);
     let from = put(&first, "/a", "1").await;
     // Another server, whose mirror begins here: what was before is read from etcd.
@@ -47,7 +52,7 @@ async fn a_watch_that_nobody_reads_holds_up_nobody() {
 
 #[tokio::test]
 async fn requests_do_not_queue_while_nothing_is_heard_of_etcd() {
-    let Some(etcd) = Etcd::start() else { return };
+    let Some(etcd) = start() else { return };
     let (store, other) = (etcd.open().await, Datastore::from(etcd.open().await));
     // It follows no more, and can still ask.
     store.shutdown().await;
@@ -95,7 +100,7 @@ async fn slow_way(etcd: &Etcd, bytes_per_second: usize) -> EtcdAddress {
 
 #[tokio::test]
 async fn a_read_that_timed_out_gets_more_time() {
-    let Some(etcd) = Etcd::start() else { return };
+    let Some(etcd) = start() else { return };
     let near = Datastore::from(etcd.open().await);
     let address = slow_way(&etcd, 10_000).await;
     let store = Datastore::from(open_at(address, None, Duration::ZERO).await.unwrap());
@@ -118,7 +123,7 @@ async fn a_read_that_timed_out_gets_more_time() {
 
 #[tokio::test]
 async fn large_values_come_over_a_slow_way_too() {
-    let Some(etcd) = Etcd::start() else { return };
+    let Some(etcd) = start() else { return };
     let near = Datastore::from(etcd.open().await);
     let large = "x".repeat(LARGE);
     for number in 0..10 {
