@@ -119,12 +119,14 @@ impl Fencing {
         after
     }
 
+    /// A record of a newer version changes nothing, so an armed node stays armed.
     fn follow_node(&self) -> Assignment {
         self.update(|assignment| {
             if let Some(node) = self.config.cluster.node()
                 && let Some(Ok(version)) = node.metadata.resource_version.as_deref().map(str::parse)
+                && let Ok(record) = Record::of(&node)
             {
-                assignment.follow(Record::of(&node).as_ref(), version);
+                assignment.follow(record.as_ref(), version);
             }
         })
     }
@@ -161,7 +163,7 @@ impl Fencing {
             let status = tokio::select! {
                 received = socket.recv(&mut buffer) => {
                     unanswered = 0;
-                    Ok(serde_json::from_slice::<Status>(&buffer[..received?])?)
+                    Status::decode(&buffer[..received?]).map_err(|it| chain(&it))
                 }
                 _ = ticks.tick() => {
                     let assignment = self.follow_node();
@@ -246,7 +248,7 @@ impl Fencing {
             let (Some(report), Some(node)) = (self.report(), self.config.cluster.node()) else {
                 continue;
             };
-            let report = json!(report).to_string();
+            let report = report.encode();
             let annotations = node.metadata.annotations.as_ref();
             if annotations.and_then(|it| it.get(REPORT)) == Some(&report) {
                 continue;
@@ -279,6 +281,17 @@ impl Fencing {
 
     /// The line of `pintle status`, while fencing is on.
     pub(crate) fn check(&self) -> Option<Check> {
+        let node = self.config.cluster.node();
+        if let Some(Err(newer)) = node.as_deref().map(Record::of) {
+            let hint = "pods that need fencing do not start on this node";
+            return Some(check(
+                "node",
+                "fencing",
+                Health::Degraded,
+                newer.to_string(),
+                hint,
+            ));
+        }
         let status = self.status.borrow().clone()?;
         let assignment = self.assignment.lock().clone();
         let names: Vec<_> = assignment
@@ -287,8 +300,7 @@ impl Fencing {
             .iter()
             .map(|it| &*it.name)
             .collect();
-        let node = self.config.cluster.node();
-        let is_armed = node.and_then(|it| Record::of(&it)?.armed(Report::of(&it).as_ref()));
+        let is_armed = node.and_then(|it| Record::of(&it).ok()??.armed(Report::of(&it).as_ref()));
         let is_needed = self.config.cluster.pods().iter().any(is_protected);
         let firewall = format!("allow UDP port {FENCING_PORT} between the nodes");
         let (is_ok, detail, hint) = match &status {
@@ -369,4 +381,37 @@ async fn stop_feeder(run_dir: &Path) {
 pub(crate) async fn release(run_dir: &Path) {
     stop_feeder(run_dir).await;
     state::remove(run_dir);
+}
+
+#[cfg(test)]
+mod tests {
+    use pintle_fencing::record::RECORD;
+
+    use super::*;
+
+    #[test]
+    fn a_record_of_a_newer_version_does_not_disarm_the_node() {
+        let (dir, cluster) = (tempfile::tempdir().unwrap(), ClusterState::new());
+        let fencing = Fencing::new(Config {
+            node: "n".to_owned(),
+            run_dir: dir.path().to_owned(),
+            device: None,
+            boot_id: "b".to_owned(),
+            key: watch::channel(None).1,
+            cluster: cluster.clone(),
+        });
+        let follow = |version: &str, record: serde_json::Value| {
+            let annotations = json!({RECORD: record.to_string()});
+            let node = json!({"metadata": {"name": "n", "resourceVersion": version, "annotations": annotations}});
+            cluster.put_storage::<Node>(&serde_json::from_value(node).unwrap());
+            fencing.follow_node()
+        };
+        let witnesses = json!([{"name": "a", "address": "192.0.2.1"}]);
+        let plan = json!({"ticket": 5, "boot": fencing.boot(), "witnesses": witnesses});
+        let armed = follow("10", plan);
+        assert_eq!(armed.plan.witnesses.len(), 1);
+        assert_eq!(follow("20", json!({"format": 2})), armed);
+        assert_eq!(fencing.check().unwrap().health(), Health::Degraded);
+        assert!(!follow("30", json!({})).is_on);
+    }
 }

@@ -18,6 +18,7 @@ use pintle_fencing::planning::Assignment;
 use pintle_fencing::witness::Witness;
 use pintle_fencing::{INTERVAL, Millis};
 use pintle_kube_types::external::FENCING_PORT;
+use pintle_util::formats::FEEDER_PROTOCOL;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::{Deserialize, Serialize};
 
@@ -64,6 +65,12 @@ pub(super) struct Status {
     pub(super) is_retired: bool,
 }
 
+impl Status {
+    pub(super) fn decode(json: &[u8]) -> io::Result<Self> {
+        FEEDER_PROTOCOL.decode(json)
+    }
+}
+
 /// Entry point of `pintle feed-watchdog`.
 pub fn main() -> ExitCode {
     // A host may refuse each of these. The name keeps the process from `pkill pintle`.
@@ -86,7 +93,7 @@ fn run() -> io::Result<()> {
     crate::sys::watchdog::replace_standard_streams(&null)?;
     let mut buffer = vec![0; MAX_BYTES];
     let length = control.recv(&mut buffer)?;
-    let Order::Run(settings) = serde_json::from_slice(&buffer[..length])? else {
+    let Order::Run(settings) = FEEDER_PROTOCOL.decode(&buffer[..length])? else {
         return Ok(());
     };
     peers.set_nonblocking(true)?;
@@ -156,7 +163,7 @@ impl Feeder {
     /// Takes the waiting orders. False after [`Order::Stop`].
     fn obey(&mut self, control: &UnixDatagram, buffer: &mut [u8]) -> bool {
         while let Ok((length, agent)) = control.recv_from(buffer) {
-            let settings = match serde_json::from_slice(&buffer[..length]) {
+            let settings = match FEEDER_PROTOCOL.decode(&buffer[..length]) {
                 Ok(Order::Run(settings)) => settings,
                 Ok(Order::Stop) => return false,
                 Err(_) => continue,
@@ -280,5 +287,21 @@ impl Feeder {
             sleep(Duration::from_millis(50));
         }
         self.device
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_of_the_feeder_protocol() {
+        for order in ["run.json", "stop.json"] {
+            pintle_samples::of(FEEDER_PROTOCOL, order)
+                .open(|it| FEEDER_PROTOCOL.decode::<Order>(it));
+        }
+        for status in pintle_samples::of(FEEDER_PROTOCOL, "status.json").open(Status::decode) {
+            assert_eq!((status.enforced, status.watchdog), (Some(5), Some(Ok(15))));
+        }
     }
 }

@@ -6,9 +6,8 @@ use std::path::Path;
 use pintle_fencing::planning::Assignment;
 use pintle_util::atomic::{self, Durability};
 use pintle_util::formats::FENCING;
+use pintle_view::formats::FENCING_FILE as FILE;
 use serde::{Deserialize, Serialize};
-
-const FILE: &str = "fencing.json";
 
 #[derive(Serialize, Deserialize)]
 struct Stored {
@@ -19,7 +18,8 @@ struct Stored {
     assignment: Assignment,
 }
 
-/// Without a readable file, the agent reports a new boot, for which the leader makes a new plan.
+/// Without a readable file, the agent reports a new boot, for which the leader makes a new plan. The agent does not
+/// start with a file of a newer version: see [`pintle_view::formats::check`].
 pub(super) fn load(run_dir: &Path, boot_id: &str) -> Option<Assignment> {
     let stored: Stored = FENCING
         .decode(&std::fs::read(run_dir.join(FILE)).ok()?)
@@ -59,5 +59,9 @@ mod tests {
             save(dir.path(), "b", &assignment).unwrap();
         }
         samples.assert_written_json(&std::fs::read(&path).unwrap());
+        samples.assert_later_is_refused(|json| {
+            std::fs::write(&path, json).unwrap();
+            pintle_view::formats::check(dir.path(), dir.path())
+        });
     }
 }

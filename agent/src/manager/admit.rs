@@ -91,13 +91,14 @@ impl Manager {
         admitted.map_err(|error| Rejection::new("SysctlForbidden", error.to_string()))
     }
 
-    /// Whether the leader could still replace this pod because the previous boot went silent.
+    /// Whether the leader could still replace this pod because the previous boot went silent. A record of a newer
+    /// version may allow that.
     fn may_be_fenced(&self, uid: &str, pod: &Pod) -> bool {
-        let record = || fencing::Record::of(&*self.handles.cluster.state.node()?);
+        let record = || fencing::Record::of(&*self.handles.cluster.state.node()?).transpose();
         is_protected(pod)
             && !self.adopted.contains(uid)
             && pod.metadata.deletion_timestamp.is_none()
-            && record().is_some_and(|it| it.holds_pods(self.boot))
+            && record().is_some_and(|it| it.map_or(true, |it| it.holds_pods(self.boot)))
     }
 
     /// The node's pods in admission order: those that were admitted before, then the oldest.

@@ -9,9 +9,11 @@ use std::{fs, io};
 
 use pintle_shim::protocol::SANDBOX_FILE;
 use pintle_util::atomic::{self, Durability};
-use pintle_util::formats::{ALL, Format, NODE_MARKER, Newer, SHIM};
+use pintle_util::formats::{ALL, FENCING, Format, NODE_MARKER, Newer, SHIM};
 
 const FILE: &str = "formats.json";
+/// The file in the run directory that holds the fencing assignment.
+pub const FENCING_FILE: &str = "fencing.json";
 
 /// The formats whose versions are in [`FILE`].
 fn marked() -> impl Iterator<Item = &'static Format> {
@@ -45,6 +47,8 @@ pub enum FormatError {
 /// Refuses a node with any state in a format newer than this build's. Changes nothing.
 pub fn check(agent_dir: &Path, run_dir: &Path) -> Result<(), FormatError> {
     check_data(agent_dir)?;
+    let path = run_dir.join(FENCING_FILE);
+    FENCING.check_json(&if_present(&path, fs::read(&path))?.unwrap_or_default())?;
     check_shims(&run_dir.join("pods"))
 }
 

@@ -59,6 +59,8 @@ mod crashing;
 mod daemon_set;
 #[path = "cluster/device_allocation.rs"]
 mod device_allocation;
+#[path = "cluster/fencing.rs"]
+mod fencing;
 #[path = "cluster/gangs.rs"]
 mod gangs;
 #[path = "cluster/load_balancer.rs"]

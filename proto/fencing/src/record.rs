@@ -5,8 +5,10 @@ use std::net::Ipv4Addr;
 use k8s_openapi::api::core::v1::{Node, Taint, Toleration};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pintle_kube_types::access::{PodFields, VolumeFields};
+use pintle_util::formats::{FENCING_RECORD, FENCING_REPORT, Format, Newer};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 /// The annotation with the [`Record`]. Every Node has it while fencing is on.
 pub const RECORD: &str = "pintle.io/fencing";
@@ -87,22 +89,48 @@ pub struct Report {
     pub problem: Option<String>,
 }
 
-fn annotation<T: DeserializeOwned>(node: &Node, key: &str) -> Option<T> {
-    serde_json::from_str(node.metadata.annotations.as_ref()?.get(key)?).ok()
+/// Decodes an annotation. An invalid one counts as missing.
+fn decode<T: DeserializeOwned>(node: &Node, key: &str, format: Format) -> Result<Option<T>, Newer> {
+    let annotations = node.metadata.annotations.as_ref();
+    let Some(text) = annotations.and_then(|it| it.get(key)) else {
+        return Ok(None);
+    };
+    format.check_json(text.as_bytes())?;
+    Ok(serde_json::from_str(text).ok())
+}
+
+/// Adds the version as a field, which 0.4.0 ignores.
+fn encode(mut fields: Value, format: Format) -> String {
+    fields["format"] = format.version.into();
+    fields.to_string()
 }
 
 impl Report {
-    /// The report on a Node, if the current boot of its kernel wrote it.
+    /// The report on a Node, if the current boot of its kernel wrote it. One of a newer version counts as missing, so the
+    /// node is neither fenced nor a witness.
     pub fn of(node: &Node) -> Option<Self> {
         let boot_id = &node.status.as_ref()?.node_info.as_ref()?.boot_id;
-        annotation(node, REPORT).filter(|it: &Self| it.boot_id == *boot_id)
+        let report = decode(node, REPORT, FENCING_REPORT).ok()?;
+        report.filter(|it: &Self| it.boot_id == *boot_id)
+    }
+
+    /// The value of [`REPORT`].
+    pub fn encode(&self) -> String {
+        encode(json!(self), FENCING_REPORT)
     }
 }
 
 impl Record {
-    /// The record on a Node. An invalid one counts as missing.
-    pub fn of(node: &Node) -> Option<Self> {
-        annotation(node, RECORD).filter(|it: &Self| it.plan.witnesses.len() <= MAX_WITNESSES)
+    /// The record on a Node. An invalid one counts as missing. One of a newer version does not, since a missing record
+    /// disarms the node while a newer leader could still fence it.
+    pub fn of(node: &Node) -> Result<Option<Self>, Newer> {
+        let record = decode(node, RECORD, FENCING_RECORD)?;
+        Ok(record.filter(|it: &Self| it.plan.witnesses.len() <= MAX_WITNESSES))
+    }
+
+    /// The value of [`RECORD`].
+    pub fn encode(&self) -> String {
+        encode(json!(self), FENCING_RECORD)
     }
 
     /// Whether the node was fenced and has not returned.
@@ -151,7 +179,6 @@ pub fn is_protected(pod: &impl PodFields) -> bool {
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::core::v1::Pod;
-    use serde_json::{Value, json};
 
     use super::*;
 
@@ -189,7 +216,7 @@ mod tests {
             let witnesses = vec![json!({"name": "a", "address": "192.0.2.1"}); count];
             let record = json!({"ticket": 1, "boot": u64::MAX, "witnesses": witnesses});
             let node = json!({"metadata": {"annotations": {RECORD: record.to_string()}}});
-            Record::of(&serde_json::from_value(node).unwrap())
+            Record::of(&serde_json::from_value(node).unwrap()).unwrap()
         };
         assert_eq!(record(MAX_WITNESSES).unwrap().plan.boot, u64::MAX);
         assert_eq!(record(MAX_WITNESSES + 1), None);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
+use pintle_util::formats::UNREACHABLE_PEERS;
 use serde_json::{Value, json};
 
 /// The Node condition that is true while a node has no session and its peers cannot reach it. Its pods' endpoints are
@@ -33,12 +34,12 @@ pub fn is_unreachable(node: &Node) -> bool {
 pub struct Report(pub BTreeMap<String, Timestamp>);
 
 impl Report {
-    /// A node's report. One that is invalid or too large is empty.
+    /// A node's report. One that is invalid, too large or of a newer version is empty.
     pub fn of(node: &Node) -> Self {
         let read = || -> Option<BTreeMap<String, Timestamp>> {
             let text = node.metadata.annotations.as_ref()?.get(REPORT);
             let text = text.filter(|it| it.len() <= MAX_REPORT_BYTES)?;
-            let peers: BTreeMap<String, String> = serde_json::from_str(text).ok()?;
+            let peers: BTreeMap<String, String> = UNREACHABLE_PEERS.decode(text.as_bytes()).ok()?;
             let peers = Some(peers).filter(|it| it.len() <= MAX_REPORTED)?;
             let parse = |(name, since): (String, String)| Some((name, since.parse().ok()?));
             peers.into_iter().map(parse).collect()
@@ -46,7 +47,7 @@ impl Report {
         Self(read().unwrap_or_default())
     }
 
-    /// The merge patch that stores it in a Node.
+    /// The merge patch that stores it in a Node. Version 1 has no `format` field, since 0.4.0 takes every field for a peer.
     pub fn patch(&self) -> Value {
         let peers = self.0.iter().map(|(name, it)| (name, it.to_string()));
         let peers: BTreeMap<_, _> = peers.collect();

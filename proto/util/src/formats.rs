@@ -77,6 +77,11 @@ formats! {
     SHIM = "shim", 1, "`RUN_DIR/pods/ID/`, and the shim's protocol", "field `format` of `sandbox.json`";
     START_FLAGS = "startFlags", 1, "`RUN_DIR/start-flags.json`", FORMAT_FIELD;
     FENCING = "fencing", 1, "`RUN_DIR/fencing.json`", FORMAT_FIELD;
+    FENCING_RECORD = "fencingRecord", 1, "annotation `pintle.io/fencing`", FORMAT_FIELD;
+    FENCING_REPORT = "fencingReport", 1, "annotation `pintle.io/fencing-report`", FORMAT_FIELD;
+    UNREACHABLE_PEERS = "unreachablePeers", 1, "annotation `pintle.io/unreachable-peers`", FORMAT_FIELD;
+    FEEDER_PROTOCOL = "feederProtocol", 1, "messages on `RUN_DIR/feeder.sock`", FORMAT_FIELD;
+    CONNECTION_TABLES = "connectionTables", 1, "the maps within the BPF map `TABLES`", "path of its pin";
     BPF_MAPS = "bpfMaps", 10, "`/sys/fs/bpf/pintle-ID/`", "path of each pin";
 }
 

@@ -1,5 +1,7 @@
 //! The list of formats against the samples, the tests and the manual; and the formats that need no private code.
 
+mod annotations;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::panic::catch_unwind;
@@ -7,7 +9,7 @@ use std::time::Duration;
 
 use pintle_kube_types::cluster_config::{self, Scoring, Spec};
 use pintle_kube_types::dns_rules::DnsRules;
-use pintle_util::formats::{ALL, BPF_MAPS, CLUSTER_CONFIG, JOINED};
+use pintle_util::formats::{ALL, BPF_MAPS, CLUSTER_CONFIG, CONNECTION_TABLES, JOINED};
 use serde::Deserialize;
 
 use super::*;
@@ -135,6 +137,40 @@ fn samples_of_the_bpf_maps() {
             assert!(is_kept, "{pin} has another layout and needs a new version");
         }
     }
+}
+
+/// The slots of each table, and how each key and value reads the bytes 0, 1, 2 and so on.
+#[test]
+fn samples_of_the_connection_tables() {
+    use pintle_ebpf_abi::kept::{KeptAffinity, KeptAlias, PolicyFlow, SocketEntry};
+    use pintle_ebpf_abi::table::{TABLES, Table, Tracked};
+    use pintle_ebpf_abi::{Address6, AffinityKey, Entry, Flow, FlowKey, Pin, UdpFlowKey};
+
+    fn layout<K, V>(table: Table) -> String
+    where
+        K: Entry<Bytes = [u8; 16]> + Debug,
+        V: Entry<Bytes = [u8; 16]> + Debug,
+    {
+        let byte = |at: usize| u8::try_from(at).unwrap();
+        let key = K::from_bytes(std::array::from_fn(byte));
+        let value = Tracked::<V>::from_bytes(std::array::from_fn(byte));
+        format!(
+            "{} {} {key:x?} {value:x?}\n",
+            table.current(),
+            table.previous()
+        )
+    }
+
+    let pin = format!("lasting/TABLES-{}", CONNECTION_TABLES.version);
+    assert_eq!(Pin(TABLES).to_string(), pin);
+    let layouts = [
+        layout::<FlowKey, Flow>(Table::Connections),
+        layout::<UdpFlowKey, SocketEntry>(Table::Sockets),
+        layout::<FlowKey, PolicyFlow>(Table::Policies),
+        layout::<AffinityKey, KeptAffinity>(Table::Affinities),
+        layout::<Address6, KeptAlias>(Table::Clients),
+    ];
+    samples::of(CONNECTION_TABLES, "txt").assert_written(layouts.concat().as_bytes());
 }
 
 #[test]

@@ -230,7 +230,7 @@ impl Fencing {
             });
         }
         let annotations = match record {
-            Some(record) => json!({RECORD: json!(record).to_string()}),
+            Some(record) => json!({RECORD: record.encode()}),
             None => json!({RECORD: Value::Null, REPORT: Value::Null}),
         };
         let patch = Patch::Merge(json!({
@@ -367,7 +367,14 @@ impl Reconcile for Fencing {
         let first = (Instant::now(), false);
         let (heard, is_renewal) = *self.heard.lock().entry(key.to_owned()).or_insert(first);
         let silence = heard.elapsed();
-        let (record, report) = (Record::of(&node), Report::of(&node));
+        let (record, report) = match Record::of(&node) {
+            Ok(record) => (record, Report::of(&node)),
+            Err(newer) => {
+                self.forget(key);
+                self.announce(&node, "Warning", "FencingBlocked", newer.to_string());
+                return Ok(());
+            }
+        };
         let is_needed = (pods::on_node(&self.pods, key).iter()).any(is_protected);
         let facts = Facts {
             is_on: self.is_enabled() && !self.context.is_upgrading(),

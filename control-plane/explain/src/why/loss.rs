@@ -8,6 +8,7 @@ use pintle_kube_codec::Codec as _;
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::reachability;
 use pintle_kube_types::storage::LOCAL_NODE;
+use pintle_util::formats::Newer;
 use serde_json::Value;
 
 use super::document::{Document, describe, has_ended, time};
@@ -31,9 +32,9 @@ const RECENT: i64 = 3600;
 /// Volumes that get a fact and a command each.
 const MAX_VOLUMES: usize = 20;
 
-fn fencing(node: &Document) -> (Option<Record>, Option<Report>) {
+fn fencing(node: &Document) -> Result<(Option<Record>, Option<Report>), Newer> {
     let node = Node::from_json_value(&node.json).unwrap_or_default();
-    (Record::of(&node), Report::of(&node))
+    Ok((Record::of(&node)?, Report::of(&node)))
 }
 
 /// The oldest entry first. The objects have the times; Events add what those no longer hold.
@@ -49,7 +50,7 @@ async fn timeline(inquiry: &mut Inquiry<'_>, node: &Document) -> Vec<String> {
         entries.push((time(&condition["lastTransitionTime"]), what));
         covered.push("NodeUnreachable");
     }
-    if let Some(fence) = fencing(node).0.and_then(|it| it.fence) {
+    if let Some(fence) = fencing(node).unwrap_or_default().0.and_then(|it| it.fence) {
         let steps = [
             (
                 Some(fence.last_contact),
@@ -97,8 +98,12 @@ async fn timeline(inquiry: &mut Inquiry<'_>, node: &Document) -> Vec<String> {
 
 /// Why a lost node is not fenced.
 fn unfenced(node: &Document) -> Option<String> {
-    let (Some(record), report) = fencing(node) else {
-        return Some("fencing is off, or paused until an upgrade is finalized".to_owned());
+    let (record, report) = match fencing(node) {
+        Ok((Some(record), report)) => (record, report),
+        Ok((None, _)) => {
+            return Some("fencing is off, or paused until an upgrade is finalized".to_owned());
+        }
+        Err(newer) => return Some(newer.to_string()),
     };
     if record.is_fenced() {
         return None;
@@ -166,7 +171,10 @@ pub(super) async fn returned(inquiry: &mut Inquiry<'_>, node: &Document) -> Opti
     let condition = node.condition(reachability::CONDITION);
     let reachable =
         time(&condition["lastTransitionTime"]).filter(|_| condition["status"] == "False");
-    let restarted = fencing(node).0.and_then(|it| Some(it.fence?.returned?.0));
+    let restarted = fencing(node)
+        .unwrap_or_default()
+        .0
+        .and_then(|it| Some(it.fence?.returned?.0));
     let at = reachable
         .max(restarted)
         .filter(|it| inquiry.age(Some(*it)) < RECENT);
