@@ -158,29 +158,22 @@ impl Streams {
                         let _hangup = sender.data(Channel::Stdout, snapshot).await;
                         Outcome::Success
                     }
-                    Err(error) => Outcome::Internal(error.to_string()),
+                    Err(error) => Outcome::Caused(error.message, serde_json::json!(error.cause)),
                 },
                 _end = incoming.message() => Outcome::Internal("cancelled".to_owned()),
             },
         })
     }
 
-    /// Sends a page on stdout. If the server names a path, the media type comes first, on stderr: an agent of
-    /// 0.1.0 ignores the path, and this tells the two apart.
+    /// Sends a page on stdout. Its media type comes first, on stderr.
     async fn page(&self, target: &MetricsTarget, sender: &Sender) -> Outcome {
-        let is_named = !target.path.is_empty();
-        let path = if is_named {
-            target.path.as_str()
-        } else {
-            "/metrics"
-        };
-        let page = match self.pages.get(path, &target.query).await {
+        let page = match self.pages.get(&target.path, &target.query).await {
             Ok(page) => page,
             Err(error @ PageError::NotFound) => return Outcome::NotFound(error.to_string()),
             Err(PageError::Query(error)) => return Outcome::BadRequest(error.to_string()),
             Err(error) => return Outcome::Internal(chain(&error)),
         };
-        let head = is_named.then(|| (Channel::Stderr, Bytes::from(page.content_type)));
+        let head = [(Channel::Stderr, Bytes::from(page.content_type))];
         let chunks = page.body.chunks(CHUNK);
         let chunks = chunks.map(|chunk| (Channel::Stdout, page.body.slice_ref(chunk)));
         let frames: Vec<_> = head.into_iter().chain(chunks).collect();

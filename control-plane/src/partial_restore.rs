@@ -120,10 +120,8 @@ impl Refusal {
 
 impl From<Status> for Refusal {
     fn from(status: Status) -> Self {
-        // A webhook may be served by pods of this restore, and a new quota is not counted yet.
-        let is_temporary = status.code >= 500
-            || matches!(status.code, 409 | 429)
-            || status.message.contains("status unknown for quota");
+        // A webhook may be served by pods of this restore.
+        let is_temporary = status.code >= 500 || matches!(status.code, 409 | 429);
         Self {
             message: status.message,
             is_temporary,

@@ -6,6 +6,7 @@
 //!
 //! A volume that is not saved gets the reason in another annotation. Every report derives from the two: see `ledger`.
 
+mod cause;
 mod ledger;
 mod notes;
 mod pacing;
@@ -32,6 +33,7 @@ use pintle_proto::node::open_stream::Target;
 use pintle_proto::node::stream_frame::Frame;
 use pintle_proto::node::volume_target::Action;
 use pintle_util::error::chain;
+use pintle_util::restic::Cause;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
@@ -59,7 +61,7 @@ enum VolumeError {
     #[error(transparent)]
     NotConnected(Status),
     #[error("{0}")]
-    Node(String),
+    Node(String, Cause),
     #[error("the node, or the server that it is connected to, predates volume backups: upgrade it")]
     OldNode,
     #[error("the node disconnected")]
@@ -181,7 +183,7 @@ impl VolumeBackups {
                     return match (status["status"].as_str(), status["code"].as_u64()) {
                         (Some("Success"), _) => Ok(snapshot),
                         (_, Some(400)) => Err(VolumeError::OldNode),
-                        _ => Err(VolumeError::Node(message.collect())),
+                        _ => Err(VolumeError::Node(message.collect(), cause::of(&status))),
                     };
                 }
                 _ => {}

@@ -177,7 +177,7 @@ fn read(repository: &Repository, backup: &Backup, volume: &str, saved: &Saved) -
     );
     let result = restic.and_then(|it| it.verify(&saved.snapshot));
     let Err(error) = result else { return Ok(()) };
-    if let Some(found) = repository.unrepairable(cluster, name, &error.to_string()) {
+    if let Some(found) = repository.unrepairable(cluster, name, error.kind()) {
         warn_if_unrecorded(repository.mark_damaged(cluster, name));
         return Err(found.into());
     }

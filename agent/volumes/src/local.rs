@@ -28,6 +28,7 @@ use crate::plugin::{
     Plan, PluginError, Publication, Published, Source, Stats, Target, Volume, VolumePlugin,
     blocking,
 };
+pub use backup::BackupFailure;
 use capture::Lock;
 pub use capture::{Capture, CopyHost, Users};
 pub use copy::{KeepFree, Method};

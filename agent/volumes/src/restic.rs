@@ -20,8 +20,8 @@ use std::time::Duration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pintle_host::remove;
 use pintle_proto::node::ResticRepository;
-use pintle_util::error::chain;
-use pintle_util::reason::BACKUP_DESTINATION_FULL;
+use pintle_util::reason::{BACKUP_DESTINATION_FULL, RESTIC_FAILED, RESTIC_STALLED};
+use pintle_util::restic::Cause;
 use serde::Deserialize;
 use tokio_util::sync::CancellationToken;
 
@@ -41,7 +41,7 @@ const PROGRESS_BYTES: u64 = 4 << 10;
 const MAX_OUTPUT: u64 = 16 << 20;
 /// Characters of restic's messages that go into an error, from their start and from their end.
 const EXCERPT: usize = 250;
-const NO_SPACE: &str = "no space left on device";
+const NO_SPACE: [&str; 2] = ["no space left on device", "disk quota exceeded"];
 const INHERITED: [&str; 8] = [
     "HTTPS_PROXY",
     "HTTP_PROXY",
@@ -76,7 +76,7 @@ pub enum ResticError {
     #[error("{}", BACKUP_DESTINATION_FULL.with([.0]))]
     Full(String),
     /// A command failed.
-    #[error("restic {command} failed ({outcome}): {output}")]
+    #[error("{}", RESTIC_FAILED.with([.command, .outcome, .output]))]
     Command {
         /// Its name.
         command: String,
@@ -84,6 +84,8 @@ pub enum ResticError {
         outcome: String,
         /// An excerpt of its messages.
         output: String,
+        /// What all of its messages indicate.
+        cause: Cause,
     },
     /// A command printed something unexpected.
     #[error("failed to decode the output of restic")]
@@ -94,15 +96,18 @@ pub enum ResticError {
 }
 
 impl ResticError {
+    /// The cause on which a server acts.
+    pub fn kind(&self) -> Cause {
+        match self {
+            Self::Full(_) => Cause::Full,
+            Self::Command { cause, .. } => *cause,
+            _ => Cause::Other,
+        }
+    }
+
     /// Whether [`Restic::verify`] opened the repository and found damage in it.
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Command { command, output, .. } if command == "dump" || output.contains("is damaged"))
-    }
-}
-
-impl From<ResticError> for PluginError {
-    fn from(error: ResticError) -> Self {
-        Self::Failed(chain(&error))
     }
 }
 
@@ -307,27 +312,29 @@ impl Restic {
             child.kill().and_then(|()| child.wait())?;
             status
         })?;
+        let is_stalled = status.is_none() && !self.cancel.is_cancelled();
         let outcome = match status {
             Some(status) if status.success() => {
                 return Ok(String::from_utf8_lossy(&printed).into_owned());
             }
             Some(status) => status.to_string(),
-            None if self.cancel.is_cancelled() => "cancelled".to_owned(),
-            None => format!("timed out after {timeout:?} without progress"),
+            None if is_stalled => RESTIC_STALLED.with([&format!("{timeout:?}")]),
+            None => "cancelled".to_owned(),
         };
         let messages = String::from_utf8_lossy(&messages);
-        let is_full =
-            |line: &str| line.contains(&self.repository.location) && line.contains(NO_SPACE);
-        if messages.lines().any(is_full) {
-            return Err(ResticError::Full(NO_SPACE.to_owned()));
+        for message in messages
+            .lines()
+            .filter(|it| it.contains(&self.repository.location))
+        {
+            if let Some(why) = NO_SPACE.into_iter().find(|it| message.contains(it)) {
+                return Err(ResticError::Full(why.to_owned()));
+            }
         }
+        let name = command.get_args().next().unwrap_or_default();
+        let command = name.display().to_string();
         Err(ResticError::Command {
-            command: command
-                .get_args()
-                .next()
-                .unwrap_or_default()
-                .display()
-                .to_string(),
+            cause: Cause::of(&command, is_stalled, &messages),
+            command,
             outcome,
             output: excerpt(&messages),
         })

@@ -19,7 +19,7 @@ use crate::repository::Repository;
 const MAX_RECORD_BYTES: u64 = 256 << 20;
 
 /// The reason of a claim with data if backups hold only the state.
-pub const VOLUMES_OFF: &str = "backup.volumes is not set";
+pub const VOLUMES_OFF: &str = pintle_util::reason::VOLUMES_OFF.text();
 
 /// A volume's last good backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

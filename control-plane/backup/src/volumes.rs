@@ -12,6 +12,7 @@ use std::path::Path;
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use pintle_proto::node::ResticRepository;
+use pintle_util::restic::Cause;
 
 use crate::catalog::Backup;
 use crate::config::{BackupConfig, Credentials, Destination};
@@ -156,16 +157,14 @@ impl Repository {
     }
 
     /// The error to report instead of restic's `failure`, if the repository's `config` or key file is the cause.
-    pub fn unrepairable(&self, cluster: &str, name: &str, failure: &str) -> Option<BackupError> {
+    pub fn unrepairable(&self, cluster: &str, name: &str, failure: Cause) -> Option<BackupError> {
         let path = path(cluster, name);
-        // Later commands quote file names, which tenants choose.
-        let opening = ["restic unlock failed", "restic cat failed"];
-        if !opening.iter().any(|it| failure.starts_with(it)) {
+        if !matches!(failure, Cause::InvalidKey | Cause::OpenFailed) {
             return None;
         }
         let files = self.entries(&path).ok()?.files;
         let is_damaged = match files.iter().find(|(file, _)| file == "config") {
-            Some((_, bytes)) => *bytes < MIN_CONFIG_BYTES || failure.contains("config or key"),
+            Some((_, bytes)) => *bytes < MIN_CONFIG_BYTES || failure == Cause::InvalidKey,
             None => !self.snapshots(cluster, name).ok()?.is_empty(),
         };
         is_damaged.then(|| BackupError::Unrepairable(format!("{}/{path}", self.config.destination)))
@@ -260,18 +259,14 @@ mod tests {
         let config = touch("config");
         assert!(!prepare().unwrap());
         for (bytes, failure, expected) in [
-            (5, "restic cat failed: panic", true),
-            (
-                155,
-                "restic unlock failed: config or key 1 is damaged",
-                true,
-            ),
-            (155, "restic unlock failed: timeout", false),
-            (155, "restic backup failed: open /config or key", false),
+            (5, Cause::OpenFailed, true),
+            (155, Cause::InvalidKey, true),
+            (155, Cause::OpenFailed, false),
+            (5, Cause::Other, false),
         ] {
             fs::write(&config, vec![0; bytes]).unwrap();
             let error = repository.unrepairable("c", "a.0123abcd", failure);
-            assert_eq!(error.is_some(), expected, "{failure}");
+            assert_eq!(error.is_some(), expected, "{failure:?}");
         }
 
         let foreign = touch("../notes/file");

@@ -108,7 +108,7 @@ impl VolumeBackups {
             // A node refuses this action, and that is its sign of life.
             let (_, request) = self.request(Action::Unspecified, &volume, None)?;
             match self.call(&volume, request, patience).await {
-                Ok(_) | Err(VolumeError::Node(_)) => Ok(()),
+                Ok(_) | Err(VolumeError::Node(..)) => Ok(()),
                 Err(error) => Err(error),
             }
         };

@@ -7,7 +7,7 @@ use pintle_backup::{Backup, KnownDamage, Ledger, Repository, Saved, Scrub};
 use pintle_kube_types::storage::BACKUP_FAILURE;
 use pintle_proto::node::volume_target::Action;
 use pintle_util::error::chain;
-use pintle_util::reason::BACKUP_DESTINATION_FULL;
+use pintle_util::restic::Cause;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -16,28 +16,20 @@ use super::pacing::for_each;
 use super::record::LAST_BACKUP;
 use super::{CONNECT_GRACE, Round, Volume, VolumeBackups, VolumeError};
 
-/// How S3 services say that a bucket or their disk is full, in lower case.
-const S3_FULL: [&str; 3] = ["quota", "minimum free", "insufficient storage"];
-
-// Nodes report failures as text, and much of it is restic's.
 impl VolumeError {
     fn is_full(&self) -> bool {
-        matches!(self, Self::Node(text) if BACKUP_DESTINATION_FULL.is_in(text)
-            || S3_FULL.iter().any(|it| text.to_lowercase().contains(it)))
-    }
-
-    fn is_failed_check(&self) -> bool {
-        matches!(self, Self::Node(text) if text.starts_with("restic check failed")
-            && text.contains("repository contains errors"))
+        matches!(self, Self::Node(_, Cause::Full))
     }
 
     /// Whether the node is absent or slow, so that its upload may still be continued.
     fn is_interruption(&self) -> bool {
-        match self {
-            Self::Timeout | Self::Disconnected | Self::NotConnected(_) => true,
-            Self::Node(text) => text.contains("without progress"),
-            _ => false,
-        }
+        matches!(
+            self,
+            Self::Timeout
+                | Self::Disconnected
+                | Self::NotConnected(_)
+                | Self::Node(_, Cause::Stalled)
+        )
     }
 }
 
@@ -197,8 +189,10 @@ impl VolumeBackups {
         let (is_repair, time) = (request.action() == Action::Repair, Timestamp::now());
         let snapshot = match self.call(volume, request, patience).await {
             Ok(snapshot) => snapshot.ok_or(VolumeError::Response)?,
-            Err(error @ VolumeError::Node(_)) if !error.is_full() && !error.is_interruption() => {
-                return Err(self.diagnose(&repository, error, is_repair).await);
+            Err(error @ VolumeError::Node(_, cause))
+                if !matches!(cause, Cause::Full | Cause::Stalled) =>
+            {
+                return Err(self.diagnose(&repository, error, cause, is_repair).await);
             }
             Err(error) => return Err(error),
         };
@@ -233,10 +227,15 @@ impl VolumeBackups {
     }
 
     /// Finds out whether damage made restic fail.
-    async fn diagnose(&self, repository: &str, error: VolumeError, is_repair: bool) -> VolumeError {
-        let failure = error.to_string();
+    async fn diagnose(
+        &self,
+        repository: &str,
+        error: VolumeError,
+        cause: Cause,
+        is_repair: bool,
+    ) -> VolumeError {
         let unrepairable = self.at_repository(repository, move |it, cluster, name| {
-            let found = it.unrepairable(cluster, name, &failure);
+            let found = it.unrepairable(cluster, name, cause);
             if found.is_some() {
                 it.mark_damaged(cluster, name)?;
             }
@@ -248,9 +247,8 @@ impl VolumeBackups {
         if is_repair {
             return VolumeError::Repair(Box::new(error));
         }
-        let is_reported = error.is_failed_check();
         let is_damaged = self.at_repository(repository, move |it, cluster, name| {
-            if is_reported {
+            if cause == Cause::CheckFailed {
                 return it.mark_damaged(cluster, name).map(|()| true);
             }
             let damaged = it.scrub(cluster, name, Scrub::Sample, Timestamp::now())?;

@@ -68,7 +68,10 @@ impl NodeProxy for Nodes {
             "large" if is_upload => {
                 status = json!({"code": 500, "message": "the backup destination is full: 1 MiB"});
             }
-            "panics" => status = json!({"code": 500, "message": "restic unlock failed: panic"}),
+            "panics" => {
+                let details = json!({"causes": [{"reason": "OpenFailed"}]});
+                status = json!({"code": 500, "message": "restic unlock failed: panic", "details": details});
+            }
             "old" => status = json!({"code": 400}),
             "wrong" => id = "-".repeat(ID_DIGITS),
             _ => {}

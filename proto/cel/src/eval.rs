@@ -94,7 +94,7 @@ struct Evaluator<'b, 'a> {
     meter: Meter,
     locals: Vec<Val<'a>>,
     /// By slot. An error in the value of `cel.bind` counts only where the variable is used.
-    failed_locals: BTreeMap<usize, String>,
+    failed_locals: BTreeMap<usize, EvalError>,
     depth: usize,
     budget: u64,
     /// Patterns that were computed by the expression, kept so that a loop compiles each once.
@@ -110,14 +110,14 @@ struct Terms {
 impl Terms {
     /// Returns whether this term decides the result.
     fn add(&mut self, term: Res<Val<'_>>, meter: &mut Meter) -> Res<bool> {
-        let message = match term {
+        let error = match term {
             Ok(Val::Bool(value)) => return Ok(value == self.deciding),
-            Ok(_) => no_overload().to_string(),
-            Err(EvalError::Failed(message)) => message,
+            Ok(_) => no_overload(),
+            Err(error @ (EvalError::Failed(_) | EvalError::NoOverload(_))) => error,
             Err(fatal) => return Err(fatal),
         };
-        meter.work(message.len())?;
-        self.error.get_or_insert(EvalError::Failed(message));
+        meter.work(error.to_string().len())?;
+        self.error.get_or_insert(error);
         Ok(false)
     }
 
@@ -185,7 +185,7 @@ impl<'a> Evaluator<'_, 'a> {
         self.meter.charge(1)?;
         match node {
             Node::Local(slot) if let Some(error) = self.failed_locals.get(slot) => {
-                Err(failed(error))
+                Err(error.clone())
             }
             Node::Local(slot) => Ok(self.locals[*slot].clone()),
             Node::Type(name) => Ok(Val::Type(Text::Borrowed(name))),
@@ -202,7 +202,7 @@ impl<'a> Evaluator<'_, 'a> {
     fn with_local(&mut self, [value, body]: &'a [Node; 2]) -> Res<Val<'a>> {
         let slot = self.locals.len();
         let value = match self.eval(value) {
-            Err(EvalError::Failed(error)) => {
+            Err(error @ (EvalError::Failed(_) | EvalError::NoOverload(_))) => {
                 self.failed_locals.insert(slot, error);
                 Val::Null
             }

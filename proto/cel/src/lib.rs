@@ -160,9 +160,12 @@ impl Program {
 /// Why an evaluation has no result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EvalError {
-    /// The expression failed, with cel-go's text: `no such key: x`, `no such overload`, `division by zero`.
+    /// The expression failed, with cel-go's text: `no such key: x`, `division by zero`.
     #[error("{0}")]
     Failed(String),
+    /// No overload takes these arguments. The field is the call, where cel-go names it.
+    #[error("no such overload{}", .0.as_ref().map(|call| format!(": {call}")).unwrap_or_default())]
+    NoOverload(Option<String>),
     /// The evaluation cost more than [`PER_CALL_LIMIT`].
     #[error("operation cancelled: actual cost limit exceeded")]
     CostLimit,

@@ -187,7 +187,7 @@ pub(crate) fn name_overload(error: EvalError, name: &str, args: &[Val<'_>]) -> E
         return error;
     }
     let types: Vec<&str> = args.iter().map(Val::type_name).collect();
-    EvalError::Failed(format!("{error}: {name}({})", types.join(", ")))
+    EvalError::NoOverload(Some(format!("{name}({})", types.join(", "))))
 }
 
 /// The result of a conversion of a constant.

@@ -29,7 +29,7 @@ pub(crate) fn failed(message: impl Into<String>) -> EvalError {
 }
 
 pub(crate) fn no_overload() -> EvalError {
-    failed("no such overload")
+    EvalError::NoOverload(None)
 }
 
 #[derive(Clone, Debug)]

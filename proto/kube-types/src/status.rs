@@ -246,6 +246,11 @@ impl Status {
         self.reason == Reason::NotFound
     }
 
+    /// True for [`Self::no_such_resource`], whose details name no object.
+    pub fn is_no_such_resource(&self) -> bool {
+        self.is_not_found() && self.details == Self::no_such_resource().details
+    }
+
     /// True for "there is such an object already".
     pub fn is_already_exists(&self) -> bool {
         self.reason == Reason::AlreadyExists

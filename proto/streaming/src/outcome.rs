@@ -16,6 +16,8 @@ pub enum Outcome {
     NotFound(String),
     /// It did not work.
     Internal(String),
+    /// It did not work. The second field is the cause, on which the receiver can act.
+    Caused(String, serde_json::Value),
 }
 
 impl Outcome {
@@ -41,6 +43,11 @@ impl Outcome {
             Self::BadRequest(message) => failure(400, "BadRequest", message),
             Self::NotFound(message) => failure(404, "NotFound", message),
             Self::Internal(message) => failure(500, "InternalError", message),
+            Self::Caused(message, cause) => {
+                let mut status = failure(500, "InternalError", message);
+                status["details"] = json!({"causes": [{"reason": cause}]});
+                status
+            }
         };
         value.to_string().into()
     }

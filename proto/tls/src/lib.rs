@@ -10,4 +10,4 @@ mod x509;
 mod verifier;
 
 pub use verifier::{Roots, Verifier, identity, system_roots};
-pub use x509::{UNKNOWN_AUTHORITY, certificates};
+pub use x509::certificates;

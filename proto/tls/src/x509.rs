@@ -20,7 +20,7 @@ mod reduce;
 mod tests;
 
 /// The start of the error for a certificate that no root has signed.
-pub const UNKNOWN_AUTHORITY: &str = "x509: certificate signed by unknown authority";
+const UNKNOWN_AUTHORITY: &str = pintle_util::reason::UNKNOWN_AUTHORITY.text();
 
 /// The certificates of a PEM bundle. As in Go, other blocks and malformed ones are skipped.
 pub fn certificates(pem: &[u8]) -> Vec<CertificateDer<'static>> {

@@ -9,6 +9,7 @@ pub mod error;
 pub mod formats;
 pub mod mountinfo;
 pub mod reason;
+pub mod restic;
 pub mod slow;
 pub mod store_quota;
 pub mod text;

@@ -32,6 +32,7 @@ reasons! {
     PULL_FAILED = r#"Failed to pull image "{image}": {why}"#;
     PULL_BACKOFF = r#"Back-off pulling image "{image}": ErrImagePull: {why}"#;
     PULL_DENIED = "pull access denied, repository does not exist or may require authorization: {why}";
+    UNKNOWN_AUTHORITY = "x509: certificate signed by unknown authority";
     PULL_PEERS = "{why}; from peers: {peers}";
     PEERS_UNUSED = "other nodes have the image, but imagePullPolicy Always needs the registry";
     UNCONFIRMED_TAG = "only workers report this tag, and no server has confirmed it";
@@ -50,6 +51,8 @@ reasons! {
     NO_CONFIG_ITEM = "references non-existent config key: {key}";
     NO_SECRET_ITEM = "references non-existent secret key: {key}";
     BACKUP_DESTINATION_FULL = "the backup destination is full: {why}";
+    RESTIC_FAILED = "restic {command} failed ({outcome}): {output}";
+    RESTIC_STALLED = "timed out after {time} without progress";
 
     // The agent: networks
     INVALID_ANNOTATION = "invalid annotation {key}: {why}";
@@ -58,6 +61,7 @@ reasons! {
     NO_NETWORK = r#"NetworkAttachmentDefinition "{name}" not found"#;
     NETWORK_NOT_SHARED = r#"NetworkAttachmentDefinition "{name}" does not exist, or its annotation pintle.io/shared-with does not list namespace "{namespace}""#;
     NO_NETWORK_DEVICE = r#"NetworkAttachmentDefinition "{name}": each attachment needs a device of "{resource}" in a container's resources.limits"#;
+    ADDRESS_RESERVED = "address {address} is reserved for {owner}";
     PLUGIN_FAILED = r#"plugin type="{plugin}" failed ({command}): {why}"#;
     NO_PLUGIN = "not found in {directories}";
     NO_INGRESS_RULE = "no ingress rule of {policies} allows it";
@@ -92,6 +96,7 @@ reasons! {
 
     // Controllers
     NO_BACKUP_YET = "it has no backup yet";
+    VOLUMES_OFF = "backup.volumes is not set";
     COMBINED = "(combined from similar events): {message}";
     CREATE_FAILED = "Error creating: {why}";
     CREATE_JOB_FAILED = "Error creating job: {why}";
@@ -113,7 +118,6 @@ reasons! {
     QUOTA_UNSPECIFIED = "failed quota: {name}: must specify {resources}";
     POD_SECURITY = r#"PodSecurity "{level}": {violations}"#;
     NO_SERVICE_ACCOUNT = r#"serviceaccount "{name}" not found"#;
-    OLD_AGENT = r#"node "{name}" serves only /metrics: it, or the server that it is connected to, runs Pintle 0.1.0"#;
 }
 
 impl Reason<0> {

@@ -70,7 +70,7 @@ pub enum Failure {
     #[error(transparent)]
     Reserved(#[from] ReservedAddress),
     /// The pod asks for the MAC address of a node or gateway.
-    #[error("MAC address {0} is reserved for a node or its gateway")]
+    #[error("MAC {}", pintle_util::reason::ADDRESS_RESERVED.with([.0, &"a node or its gateway"]))]
     ReservedMac(String),
     /// DEL would remove an interface that ADD did not create.
     #[error("the pod already has an interface {0}")]

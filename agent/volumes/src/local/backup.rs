@@ -11,6 +11,7 @@ use pintle_kube_types::storage::{self, RESTORE_REQUESTED};
 use pintle_proto::node::VolumeTarget;
 use pintle_proto::node::volume_target::Action;
 use pintle_util::error::chain;
+use pintle_util::restic::Cause;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
@@ -18,19 +19,43 @@ use super::capture::CAPTURE;
 use super::{Local, Lock, Store, StoreError, request_failed};
 use crate::locks::Held;
 use crate::plugin::{PluginError, blocking};
-use crate::restic::Restic;
+use crate::restic::{Restic, ResticError};
+
+/// Why a server's request failed.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct BackupFailure {
+    /// The server decides by this.
+    pub cause: Cause,
+    /// The server only shows this.
+    pub message: String,
+}
+
+impl From<ResticError> for BackupFailure {
+    fn from(error: ResticError) -> Self {
+        let (cause, message) = (error.kind(), chain(&error));
+        Self { cause, message }
+    }
+}
+
+impl From<PluginError> for BackupFailure {
+    fn from(error: PluginError) -> Self {
+        let (cause, message) = (Cause::Other, error.to_string());
+        Self { cause, message }
+    }
+}
 
 impl Local {
     /// Serves a request, and returns the ID of the snapshot that it created or restored, if any. Dropping the future
     /// cancels all but a restore, which a change of leader must not restart.
-    pub async fn serve(&self, request: VolumeTarget) -> Result<String, PluginError> {
+    pub async fn serve(&self, request: VolumeTarget) -> Result<String, BackupFailure> {
         let volume = self
             .control_plane
             .get::<PersistentVolume>(None, &request.volume);
         self.directory_name(&volume.await.map_err(request_failed("read"))?)?;
         let (this, runtime, cancel) = (self.clone(), Handle::current(), CancellationToken::new());
         let _cancel_on_drop = cancel.clone().drop_guard();
-        blocking(move || match (request.action(), &request.snapshots[..]) {
+        let serve = move || match (request.action(), &request.snapshots[..]) {
             (Action::Backup | Action::Repair, []) => this.back_up(&request, &runtime, &cancel),
             (Action::Prune, kept) => {
                 let (_turn, restic) = this.restic_for_backup(&request, cancel)?;
@@ -40,9 +65,10 @@ impl Local {
             (Action::Restore, [snapshot]) => this.restore(&request, snapshot),
             _ => Err(PluginError::Failed(
                 "unsupported volume request: upgrade this node".to_owned(),
-            )),
-        })
-        .await
+            )
+            .into()),
+        };
+        blocking(move || Ok(serve())).await?
     }
 
     /// Explains to a pod why a volume has no data yet. The missing directory alone keeps it from starting.
@@ -65,7 +91,7 @@ impl Local {
         purpose: &str,
         request: &VolumeTarget,
         cancel: CancellationToken,
-    ) -> Result<(Held, Restic), PluginError> {
+    ) -> Result<(Held, Restic), BackupFailure> {
         let scratch = format!("agent/restic/{purpose}");
         let path = self.store.root().with_file_name(&scratch);
         let turn = self.locks.lock(vec![scratch]);
@@ -78,7 +104,7 @@ impl Local {
         &self,
         request: &VolumeTarget,
         cancel: CancellationToken,
-    ) -> Result<(Held, Restic), PluginError> {
+    ) -> Result<(Held, Restic), BackupFailure> {
         // The caches of an agent that crashed.
         let caches = fs::read_dir(self.store.root().with_file_name("agent/restic"));
         for entry in caches.into_iter().flatten().flatten() {
@@ -101,7 +127,7 @@ impl Local {
         request: &VolumeTarget,
         runtime: &Handle,
         cancel: &CancellationToken,
-    ) -> Result<String, PluginError> {
+    ) -> Result<String, BackupFailure> {
         let name = &request.volume;
         let (_turn, restic) = self.restic_for_backup(request, cancel.clone())?;
         let is_repair = request.action() == Action::Repair;
@@ -125,7 +151,7 @@ impl Local {
         Ok(snapshot)
     }
 
-    fn restore(&self, request: &VolumeTarget, snapshot: &str) -> Result<String, PluginError> {
+    fn restore(&self, request: &VolumeTarget, snapshot: &str) -> Result<String, BackupFailure> {
         let name = &request.volume;
         let failed = |error: StoreError| PluginError::Failed(chain(&error));
         if self.store.has_data(name).map_err(failed)? {

@@ -250,7 +250,7 @@ impl GarbageCollector {
             Ok(object) if object.uid() == Some(&identity.uid) => Ok(Some(object)),
             Ok(_) => Ok(None),
             // Its CRD or APIService is gone, which says nothing of the object: retried with the new resources.
-            Err(error) if error == Status::no_such_resource() => Err(error),
+            Err(error) if error.is_no_such_resource() => Err(error),
             Err(error) if error.is_not_found() => Ok(None),
             Err(error) => Err(error),
         }

@@ -53,7 +53,7 @@ pub(super) fn in_sandbox(pod: &Document, message: &str) -> Option<Cause> {
         cause.advise(format!("Run the CNI plugins' `dhcp daemon` on node {node}"))
     } else if reason::NO_NETWORK_DEVICE.is_in(message) {
         fix(cause, pod, "Request the device")
-    } else if message.contains(" is reserved for ") {
+    } else if reason::ADDRESS_RESERVED.is_in(message) {
         fix(
             cause,
             pod,

@@ -132,8 +132,6 @@ pub(super) async fn claim(inquiry: &mut Inquiry<'_>, claim: &Document) -> Findin
     }
 }
 
-/// The ledger's reason if backups hold only the state.
-const VOLUMES_OFF: &str = "backup.volumes is not set";
 const RESTORE_FAILED: &str = "VolumeRestoreFailed";
 pub(super) const LAST_BACKUP: &str = "backup.pintle.io/last";
 
@@ -201,13 +199,17 @@ fn volumes_off(fact: &str) -> Cause {
 /// Without a destination, no server annotates a volume.
 fn never_saved(volume: &Document) -> Option<Cause> {
     let annotations = &volume["metadata"]["annotations"];
-    (annotations[LOCAL_CREATED].is_string() && annotations[LAST_BACKUP].is_null())
-        .then(|| volumes_off(&format!("{VOLUMES_OFF}, or the volume is new")))
+    (annotations[LOCAL_CREATED].is_string() && annotations[LAST_BACKUP].is_null()).then(|| {
+        volumes_off(&format!(
+            "{}, or the volume is new",
+            reason::VOLUMES_OFF.text()
+        ))
+    })
 }
 
 fn unprotected(volume: &Document) -> Option<Cause> {
     let why = volume["metadata"]["annotations"][BACKUP_FAILURE].as_str()?;
-    if why == VOLUMES_OFF {
+    if why == reason::VOLUMES_OFF.text() {
         return Some(volumes_off(why));
     }
     if why == reason::NO_BACKUP_YET.text() {

@@ -17,9 +17,6 @@ use crate::value::{Res, Val, failed, no_overload};
 const FORMATS: &str = "format.dns1123Label format.dns1123Subdomain format.dns1035Label format.qualifiedName \
     format.dns1123LabelPrefix format.dns1123SubdomainPrefix format.dns1035LabelPrefix format.labelValue format.uri \
     format.uuid format.byte format.date format.datetime";
-const DNS1035_MESSAGE: &str = "a DNS-1035 label must consist of lower case alphanumeric characters or '-', start with an \
-    alphabetic character, and end with an alphanumeric character (e.g. 'my-name',  or 'abc-123', regex used for \
-    validation is '[a-z]([-a-z0-9]*[a-z0-9])?')";
 
 pub(crate) const FUNCTIONS: Declarations = &[
     ("quantity", "string -> Quantity"),
@@ -66,16 +63,7 @@ fn problems(format: &str, text: &str) -> Vec<String> {
         }
         "dns1123Label" => names::dns1123_label(text),
         "dns1123Subdomain" => names::dns1123_subdomain(text),
-        "dns1035Label" => {
-            let (mut found, others): (Vec<_>, Vec<_>) = names::dns1123_label(text)
-                .into_iter()
-                .partition(|problem| problem.starts_with("must be no more"));
-            found.extend(unless(
-                others.is_empty() && text.starts_with(|c: char| c.is_ascii_lowercase()),
-                DNS1035_MESSAGE,
-            ));
-            found
-        }
+        "dns1035Label" => names::dns1035_label(text),
         "qualifiedName" => names::qualified_name(text),
         "labelValue" => names::label_value(text),
         "uri" => Url::parse(text)

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Declarations, convert};
+use crate::EvalError;
 use crate::estimate::traversal;
 use crate::meter::Meter;
 use crate::types::ListType;
@@ -104,7 +105,7 @@ pub(crate) fn run<'a>(name: &str, args: &[Val<'a>], meter: &mut Meter) -> Res<Va
         {
             Val::count(value.length())
         }
-        ("size", _) => return Err(failed("no such overload: size")),
+        ("size", _) => return Err(EvalError::NoOverload(Some("size".to_owned()))),
         ("dyn", [value]) => value.clone(),
         ("type", [value]) => Val::Type(Text::Borrowed(value.type_name())),
         ("optional.of", [value]) => Val::optional(Some(value.clone()))?,

@@ -12,7 +12,7 @@ use crate::node_session::NetworkSettings;
 
 /// An address that the cluster uses. The message names no object, since the client may have no right to see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("address {address} is reserved for {owner}")]
+#[error("{}", pintle_util::reason::ADDRESS_RESERVED.with([.address, .owner]))]
 pub struct ReservedAddress {
     address: IpAddr,
     owner: &'static str,

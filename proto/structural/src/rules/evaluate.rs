@@ -217,7 +217,7 @@ impl Evaluator {
                 ),
                 Break(()),
             ),
-            EvalError::Failed(text) if text.starts_with("no such overload") => (
+            EvalError::NoOverload(_) => (
                 format!(
                     "'{error}': call arguments did not match a supported operator, function or macro signature for rule: {label}"
                 ),

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use pintle_client::{Informer, Kind, from_object};
-use pintle_kube_types::Status;
 
 use super::{Disruption, FiguresError};
 use crate::runtime::{objects, owner};
@@ -81,7 +80,7 @@ impl Disruption {
                     let replicas = scale.spec.and_then(|it| it.replicas).unwrap_or(0);
                     return Ok((objects::uid(&scale.metadata) == owner.uid).then_some(replicas));
                 }
-                Err(error) if error == Status::no_such_resource() => {}
+                Err(error) if error.is_no_such_resource() => {}
                 Err(error) if error.is_not_found() => return Ok(None),
                 Err(error) => return Err(FiguresError::Read(error)),
             }
