@@ -34,6 +34,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Node, Pod, PodStatus, ResourceHealth, ResourceStatus};
 use pintle_proto::deviceplugin::registration_server::RegistrationServer;
 use pintle_proto::podresources::pod_resources_lister_server::PodResourcesListerServer;
+use pintle_supervisor::work;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -161,7 +162,7 @@ impl Devices {
                         self.change(|inventory| inventory.extend(Instant::now(), lost));
                     }
                     self.change(|inventory| inventory.expire(Instant::now(), |name| self.is_obsolete(name)));
-                    self.save_or_warn().await;
+                    work(self.save_or_warn()).await;
                 }
             }
         }
@@ -239,7 +240,7 @@ impl Devices {
     pub async fn release(&self, uid: &str) {
         // If the write fails, the next agent releases them again.
         if self.0.ledger.send_if_modified(|ledger| ledger.release(uid)) {
-            self.save_or_warn().await;
+            work(self.save_or_warn()).await;
         }
     }
 

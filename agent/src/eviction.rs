@@ -28,6 +28,7 @@ use std::time::{Duration, Instant};
 
 use pintle_metrics::node::EVICTIONS;
 use pintle_progress::Stalled;
+use pintle_supervisor::work;
 use tokio::sync::mpsc;
 
 pub use threshold::{EvictionConfig, EvictionSettings};
@@ -152,7 +153,7 @@ impl Evictor {
                 Scope::All | Scope::Ephemeral => &[Reclaim::Images, Reclaim::Logs],
             };
             for &step in steps {
-                self.reclaim(step, &breach).await;
+                work(self.reclaim(step, &breach)).await;
                 match self.observe(monitor).breach {
                     Some(left) if left.signal == breach.signal => breach = left,
                     _ => return SETTLE_TIME,
@@ -178,7 +179,7 @@ impl Evictor {
             let notice = rank::notice(&breach, pod, usage.as_ref());
             Some((pods[index].clone(), notice))
         };
-        let Ok(Some((entry, notice))) = tokio::task::spawn_blocking(choose).await else {
+        let Ok(Some((entry, notice))) = work(tokio::task::spawn_blocking(choose)).await else {
             return MAX_INTERVAL;
         };
         let grace = if breach.is_hard {

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use pintle_kube_types::node_session::IMAGE_PORT;
 use pintle_proto::node::{AnnounceImagesRequest, AnnounceImagesResponse};
+use pintle_supervisor::work;
 use pintle_util::backoff::Backoff;
 use pintle_view::{ControlPlane as _, View};
 use tokio::sync::Mutex;
@@ -85,7 +86,7 @@ impl Sharing {
                 port::serve(listener, &self.nodes, &self.images),
                 self.keep_announced()
             );
-        } else if self.announced.lock().await.take().is_some() {
+        } else if work(self.announced.lock()).await.take().is_some() {
             // After a failure the entries stay, but no node asks for them.
             drop(self.nodes.announce(AnnounceImagesRequest::default()).await);
         }
@@ -115,7 +116,8 @@ impl Sharing {
         loop {
             self.nodes.session.connected().await;
             sessions.mark_unchanged();
-            let is_current = self.announced.lock().await.as_ref() == Some(&self.images.inventory());
+            let is_current =
+                work(self.announced.lock()).await.as_ref() == Some(&self.images.inventory());
             let mut pause = ANNOUNCE_INTERVAL;
             if is_due || !is_current {
                 match self.announce(ANNOUNCE_TIMEOUT).await {
@@ -136,7 +138,7 @@ impl Sharing {
 
     async fn announce(&self, timeout: Duration) -> std::io::Result<AnnounceImagesResponse> {
         let announce = async {
-            let mut announced = self.announced.lock().await;
+            let mut announced = work(self.announced.lock()).await;
             let inventory = self.images.inventory();
             // Unknown until the response.
             *announced = None;

@@ -28,6 +28,7 @@ use pintle_client::Client;
 use pintle_datastore::Datastore;
 use pintle_progress::timeout;
 use pintle_proto::admin::Check;
+use pintle_supervisor::work;
 use pintle_util::backoff::Backoff;
 use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::{Instant, sleep};
@@ -89,11 +90,11 @@ impl Addons {
             let is_due =
                 due.map_or_else(|| self.inventory.has_pending(), |at| at <= Instant::now());
             let (has_changed, scan);
-            (has_changed, scan, directory) = spawn_blocking(move || {
+            (has_changed, scan, directory) = work(spawn_blocking(move || {
                 // Listing again afterwards detects a write during the read.
                 let scan = is_due.then(|| directory.read());
                 (directory.list(), scan, directory)
-            })
+            }))
             .await?;
             if has_changed {
                 let now = Instant::now();
@@ -105,7 +106,7 @@ impl Addons {
                 continue;
             }
             if let Some(scan) = scan {
-                let report = reconciler.pass(scan, prune_at <= Instant::now()).await;
+                let report = work(reconciler.pass(scan, prune_at <= Instant::now())).await;
                 delay = RETRY.after(delay);
                 due = if report.needs_retry {
                     Some(Instant::now() + delay)

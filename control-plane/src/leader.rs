@@ -15,7 +15,7 @@ use pintle_api::storage::fence::Fence;
 use pintle_client::Client;
 use pintle_datastore::Datastore;
 use pintle_store::StoreError;
-use pintle_supervisor::Busy;
+use pintle_supervisor::Blocked;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -110,7 +110,7 @@ async fn deposed(mut leads: watch::Receiver<bool>, grace: &impl Fn() -> Duration
 }
 
 /// Never completes.
-async fn recover(failing: &mut Option<Busy>) {
+async fn recover(failing: &mut Option<Blocked>) {
     if failing.is_some() {
         tokio::time::sleep(RECOVERY).await;
         *failing = None;
@@ -168,7 +168,7 @@ async fn follow<F, Fut, E>(
             error = &error as &dyn std::error::Error,
             "leader task failed"
         );
-        failing.get_or_insert_with(pintle_supervisor::busy);
+        failing.get_or_insert_with(pintle_supervisor::blocked);
         let pause = tokio::time::sleep(RESTART_PAUSE);
         if shutdown.run_until_cancelled(pause).await.is_none() {
             return;
@@ -256,7 +256,7 @@ mod tests {
     async fn work_that_keeps_failing_is_stalled_only_while_this_server_leads() {
         let (leader, leads) = watch::channel(true);
         let (registry, shutdown) = (Registry::default(), CancellationToken::new());
-        let work = |_stop| async { Err(std::fmt::Error) };
+        let work = |_stop| pintle_supervisor::work(async { Err(std::fmt::Error) });
         let follow = follow(leads, || Duration::ZERO, shutdown.clone(), "work", work);
         Supervisor::new(registry.clone(), shutdown)
             .component("work")

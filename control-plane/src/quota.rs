@@ -2,13 +2,12 @@
 //!
 //! Each server derives limits from its machine and publishes them in its registration. Each takes the lowest of
 //! those that it knows, hands them to the API, which refuses growth past them, and compacts the history once that
-//! outgrows its part of the disk. A server that publishes none, as 0.3.0, neither limits the others nor refuses.
-//! But 0.3.0 keeps every object in memory, so objects count as they do there for as long as it runs or may return.
+//! outgrows its part of the disk.
 
 mod capacity;
 mod history;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -19,6 +18,7 @@ use pintle_apiserver::ApiServer;
 use pintle_datastore::Datastore;
 use pintle_proto::admin::{Check, Health};
 use pintle_store::Store;
+use pintle_supervisor::work;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -42,11 +42,6 @@ struct State {
     /// The size of the etcd API's keys at their last scan.
     etcd_api: u64,
     stage: Stage,
-    /// The IDs of the servers of 0.3.0. As in `servers`, a member that is down stays.
-    old_servers: BTreeSet<String>,
-    /// Whether no upgrade was open at some time since the start, and since the last server of 0.3.0 left. A later
-    /// upgrade is not from 0.3.0.
-    is_finalized: bool,
 }
 
 /// See the module.
@@ -95,7 +90,7 @@ impl StoreQuota {
         let limits = async {
             loop {
                 let seen = self.store.revision();
-                self.update().await;
+                work(self.update()).await;
                 self.pause(seen).await;
             }
         };
@@ -138,13 +133,7 @@ impl StoreQuota {
             Ok(registered) => {
                 let is_member = |id: &str| members.iter().any(|it| it.id.to_string() == id);
                 state.servers.retain(|id, _| is_member(id));
-                state.old_servers.retain(|id| is_member(id));
                 for (_, other) in registered {
-                    if other.quota.is_some() {
-                        state.old_servers.remove(&other.server);
-                    } else {
-                        state.old_servers.insert(other.server.clone());
-                    }
                     match other.quota {
                         Some(limits) => state.servers.insert(other.server, (other.node, limits)),
                         None => state.servers.remove(&other.server),
@@ -153,9 +142,6 @@ impl StoreQuota {
             }
             Err(error) => tracing::debug!(%error, "failed to read the other servers' quotas"),
         }
-        state.is_finalized |= matches!(crate::upgrade::unfinalized(&self.store), Ok(None));
-        state.is_finalized &= state.old_servers.is_empty();
-        self.quota().allow_for_old_servers(!state.is_finalized);
         let own = self.own_limits(&mut state);
         self.own.send_replace(Some(own));
         state
@@ -185,7 +171,7 @@ impl StoreQuota {
         }
     }
 
-    /// Any server may compact, so this works under a leader of 0.3.0 too.
+    /// Compacts the history once it outgrows its budget. Any server may do so.
     async fn bound_history(&self, store: &Store) {
         let mut history = History::default();
         loop {
@@ -194,7 +180,7 @@ impl StoreQuota {
             let disk = self.quota().report().and_then(|it| it.limits.disk);
             let budget = history::budget(disk.unwrap_or(u64::MAX));
             if let Some(revision) = history.advance(mark, store.compacted_revision(), budget) {
-                match store.compact(revision).await {
+                match work(store.compact(revision)).await {
                     Ok(()) => {
                         tracing::info!(revision, "compacted the history early to bound its size");
                     }
@@ -230,7 +216,7 @@ impl StoreQuota {
                     Ok(Ok((keys, bytes))) => {
                         self.state.lock().etcd_api = bytes + keys * ROW_BYTES;
                         unknown = 0;
-                        self.update().await;
+                        work(self.update()).await;
                     }
                     Ok(Err(error)) => {
                         tracing::warn!(%error, "failed to measure the etcd API's keys");
@@ -282,6 +268,3 @@ impl StoreQuota {
         })
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -84,6 +84,7 @@ impl ControlPlane for SessionHandle {
         self.requests
             .send((request, answer))
             .map_err(|_error: mpsc::error::SendError<Pending>| RequestError::Disconnected)?;
+        let _busy = pintle_supervisor::busy();
         answered.await.unwrap_or(Err(RequestError::Disconnected))
     }
 

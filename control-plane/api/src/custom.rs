@@ -105,7 +105,9 @@ impl Definitions {
         let mut revision = cursor.snapshot().revision;
         let (mut sweep_at, mut unserved) = (None, HashSet::new());
         loop {
+            let busy = pintle_supervisor::busy();
             while !hub.reached(revision, CATCH_UP_TIMEOUT).await {}
+            drop(busy);
             drop(self.refresh());
             let change = tokio::select! {
                 change = cursor.next_batch() => change,

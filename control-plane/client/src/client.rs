@@ -14,6 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_kube_types::gvk::GroupVersionResource;
 use pintle_kube_types::object::Object;
 use pintle_kube_types::status::Status;
+use pintle_supervisor::work;
 
 use crate::cached::Cached;
 use crate::informer::{Informer, Informers};
@@ -81,7 +82,7 @@ impl Client {
     /// Reads one object.
     pub async fn get<K: View>(&self, namespace: Option<&str>, name: &str) -> Result<K, Status> {
         let request = self.typed::<K>(namespace, Some(name), None);
-        typed(self.transport.get(request).await?)
+        typed(work(self.transport.get(request)).await?)
     }
 
     /// Lists objects, with the resourceVersion the list is of.
@@ -91,7 +92,7 @@ impl Client {
         params: &ListParams,
     ) -> Result<(Vec<K>, u64), Status> {
         let request = self.typed::<K>(namespace, None, None);
-        let (items, revision) = self.transport.list(request, params).await?;
+        let (items, revision) = work(self.transport.list(request, params)).await?;
         Ok((items.map(typed).collect::<Result<_, _>>()?, revision))
     }
 
@@ -104,7 +105,7 @@ impl Client {
             None,
         );
         let body = to_object(object)?;
-        typed(self.transport.create(request, body).await?)
+        typed(work(self.transport.create(request, body)).await?)
     }
 
     /// Replaces an object; its resourceVersion, when set, must be the stored one.
@@ -125,7 +126,7 @@ impl Client {
             subresource,
         );
         let body = to_object(object)?;
-        typed(self.transport.update(request, body).await?)
+        typed(work(self.transport.update(request, body)).await?)
     }
 
     /// Patches an object or one of its subresources (`status`, `scale`).
@@ -150,7 +151,7 @@ impl Client {
     ) -> Result<Bytes, Status> {
         let name = object.name().map(str::to_owned);
         let request = self.typed::<K>(namespace, name.as_deref(), None);
-        self.transport.create(request, object).await
+        work(self.transport.create(request, object)).await
     }
 
     /// As [`patch`](Self::patch). Returns the stored JSON without decoding it.
@@ -162,7 +163,7 @@ impl Client {
         subresource: Option<&str>,
     ) -> Result<Bytes, Status> {
         let request = self.typed::<K>(namespace, Some(name), subresource);
-        self.transport.patch(request, patch).await
+        work(self.transport.patch(request, patch)).await
     }
 
     /// Edits a stored object or its `status`, as one update that is repeated after a concurrent write.
@@ -175,7 +176,7 @@ impl Client {
         edit: &Edit<'_>,
     ) -> Result<(), Status> {
         let request = self.typed::<K>(namespace, Some(name), subresource);
-        self.transport.modify(request, edit).await
+        work(self.transport.modify(request, edit)).await
     }
 
     /// Deletes an object.
@@ -186,7 +187,7 @@ impl Client {
         params: &DeleteParams,
     ) -> Result<(), Status> {
         let request = self.typed::<K>(namespace, Some(name), None);
-        self.transport.delete(request, params).await
+        work(self.transport.delete(request, params)).await
     }
 
     /// Binds a pod to a node (`pods/binding`).
@@ -215,8 +216,7 @@ impl Client {
                 ..ObjectReference::default()
             },
         };
-        self.transport
-            .create(request, to_object(&binding)?)
+        work(self.transport.create(request, to_object(&binding)?))
             .await
             .map(|_| ())
     }
@@ -249,7 +249,7 @@ impl Client {
         name: &str,
     ) -> Result<Object, Status> {
         let request = self.dynamic(gvr, namespace, Some(name), None);
-        dynamic(&self.transport.get(request).await?)
+        dynamic(&work(self.transport.get(request)).await?)
     }
 
     /// Reads a subresource of an object of any resource (`scale`).
@@ -261,7 +261,7 @@ impl Client {
         subresource: &str,
     ) -> Result<Object, Status> {
         let request = self.dynamic(gvr, namespace, Some(name), Some(subresource));
-        dynamic(&self.transport.get(request).await?)
+        dynamic(&work(self.transport.get(request)).await?)
     }
 
     /// Reads from an aggregated API such as custom metrics; see [`Transport::get_aggregated`].
@@ -274,7 +274,7 @@ impl Client {
         query: &[(&str, &str)],
     ) -> Option<Result<Object, Status>> {
         let request = self.dynamic(gvr, namespace, name, subresource);
-        let response = self.transport.get_aggregated(request, query).await?;
+        let response = work(self.transport.get_aggregated(request, query)).await?;
         Some(response.and_then(|json| dynamic(&json)))
     }
 
@@ -286,7 +286,7 @@ impl Client {
         params: &ListParams,
     ) -> Result<(Vec<Object>, u64), Status> {
         let request = self.dynamic(gvr, namespace, None, None);
-        let (items, revision) = self.transport.list(request, params).await?;
+        let (items, revision) = work(self.transport.list(request, params)).await?;
         Ok((
             items.map(|json| dynamic(&json)).collect::<Result<_, _>>()?,
             revision,
@@ -303,7 +303,7 @@ impl Client {
         object: Object,
     ) -> Result<Object, Status> {
         let request = self.dynamic(gvr, namespace, name, subresource);
-        dynamic(&self.transport.create(request, object).await?)
+        dynamic(&work(self.transport.create(request, object)).await?)
     }
 
     /// Replaces an object of any resource, or one of its subresources (`status`, `finalize`).
@@ -316,7 +316,7 @@ impl Client {
         object: Object,
     ) -> Result<Object, Status> {
         let request = self.dynamic(gvr, namespace, Some(name), subresource);
-        dynamic(&self.transport.update(request, object).await?)
+        dynamic(&work(self.transport.update(request, object)).await?)
     }
 
     /// Patches an object of any resource.
@@ -329,7 +329,7 @@ impl Client {
         subresource: Option<&str>,
     ) -> Result<Object, Status> {
         let request = self.dynamic(gvr, namespace, Some(name), subresource);
-        dynamic(&self.transport.patch(request, patch).await?)
+        dynamic(&work(self.transport.patch(request, patch)).await?)
     }
 
     /// Deletes an object of any resource.
@@ -341,7 +341,7 @@ impl Client {
         params: &DeleteParams,
     ) -> Result<(), Status> {
         let request = self.dynamic(gvr, namespace, Some(name), None);
-        self.transport.delete(request, params).await
+        work(self.transport.delete(request, params)).await
     }
 
     /// Deletes every object of a resource that matches.
@@ -353,9 +353,7 @@ impl Client {
         params: &DeleteParams,
     ) -> Result<(), Status> {
         let request = self.dynamic(gvr, namespace, None, None);
-        self.transport
-            .delete_collection(request, list, params)
-            .await
+        work(self.transport.delete_collection(request, list, params)).await
     }
 
     /// Watches the encoded objects of a resource: the stored bytes, never decoded.
@@ -369,7 +367,7 @@ impl Client {
         params: &ListParams,
     ) -> Result<Box<dyn ObjectWatch>, Status> {
         let request = self.dynamic(gvr, namespace, None, None);
-        self.transport.watch(request, params).await
+        work(self.transport.watch(request, params)).await
     }
 
     /// The shared informer of a kind; it starts when it is first asked for.
@@ -395,7 +393,7 @@ impl Client {
         }
         let gvr = GroupVersionResource::of(K::GROUP, K::VERSION, K::PLURAL);
         let key = object_key(&cached.metadata);
-        self.informers.source.read(&gvr, &key).await
+        work(self.informers.source.read(&gvr, &key)).await
     }
 
     /// The shared informer of any resource.

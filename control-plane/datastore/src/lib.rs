@@ -120,6 +120,7 @@ impl Datastore {
     /// Reads a range of what is here, consistent at one revision; or at an older one, for which
     /// etcd is asked.
     pub async fn range(&self, request: &RangeRequest) -> Result<RangeResponse, StoreError> {
+        let _busy = pintle_supervisor::busy();
         match self {
             Self::Own(store) => store.range(request),
             Self::Etcd(store) => Box::pin(store.range(request)).await,
@@ -129,6 +130,7 @@ impl Datastore {
     /// Waits until everything is here that was acknowledged anywhere before the call, and answers
     /// the revision of that.
     pub async fn linearizable(&self) -> Result<Revision, StoreError> {
+        let _busy = pintle_supervisor::busy();
         match self {
             Self::Own(store) => store.linearizable().await,
             Self::Etcd(store) => Box::pin(store.linearizable()).await,
@@ -142,6 +144,7 @@ impl Datastore {
 
     /// The same, with a priority on a full disk. etcd has none.
     pub async fn txn_with(&self, txn: Txn, priority: Priority) -> Result<TxnResponse, StoreError> {
+        let _busy = pintle_supervisor::busy();
         match self {
             Self::Own(store) => store.txn_with(txn, priority).await,
             Self::Etcd(store) => Box::pin(store.txn(&txn)).await,
@@ -166,6 +169,7 @@ impl Datastore {
 
     /// Makes a lease; keys put with it are deleted when it ends. `id` 0 picks one.
     pub async fn grant_lease(&self, id: LeaseId, ttl: Duration) -> Result<LeaseId, StoreError> {
+        let _busy = pintle_supervisor::busy();
         match self {
             Self::Own(store) => store.grant_lease(id, ttl).await,
             Self::Etcd(store) => Box::pin(store.grant_lease(id, ttl)).await,
@@ -174,6 +178,7 @@ impl Datastore {
 
     /// Starts the lease's time anew; answers the time to live.
     pub async fn keep_lease_alive(&self, id: LeaseId) -> Result<Duration, StoreError> {
+        let _busy = pintle_supervisor::busy();
         match self {
             Self::Own(store) => store.keep_lease_alive(id).await,
             Self::Etcd(store) => Box::pin(store.keep_lease_alive(id)).await,
@@ -182,6 +187,7 @@ impl Datastore {
 
     /// Ends a lease and deletes its keys.
     pub async fn revoke_lease(&self, id: LeaseId) -> Result<(), StoreError> {
+        let _busy = pintle_supervisor::busy();
         match self {
             Self::Own(store) => store.revoke_lease(id).await,
             Self::Etcd(store) => Box::pin(store.revoke_lease(id)).await,

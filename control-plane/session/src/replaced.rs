@@ -7,6 +7,7 @@
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use pintle_client::{Cached, Client, InformerEvent};
+use pintle_supervisor::work;
 
 use super::table::Sessions;
 use crate::node_keys::{NodeKeys, node_of_record};
@@ -21,7 +22,7 @@ pub(crate) async fn end_replaced(client: Client, keys: NodeKeys, sessions: Sessi
             continue;
         };
         if let Some(node) = node_of_record(&record.metadata) {
-            check(node, &keys, &sessions).await;
+            work(check(node, &keys, &sessions)).await;
         }
     }
 }

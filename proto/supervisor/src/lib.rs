@@ -25,4 +25,4 @@ mod tests;
 
 pub use registry::{Health, Policy, Registry, Report, STALL_TIMEOUT};
 pub use supervisor::{Builder, Failure, Outcome, Supervisor};
-pub use task::{Busy, Panicked, busy, contain, contain_sync, spawn};
+pub use task::{Blocked, Busy, Panicked, blocked, busy, contain, contain_sync, spawn, work};

@@ -154,8 +154,8 @@ struct State {
     busy: usize,
     /// While there are any: when the first began or the last ended.
     progress: Option<Instant>,
-    /// When the current poll began. It stays set while the component blocks its thread.
-    polled: Option<Instant>,
+    /// When each [`Blocked`](crate::Blocked) began.
+    blocked: Vec<Instant>,
 }
 
 impl Component {
@@ -163,8 +163,8 @@ impl Component {
         let state = self.state.lock();
         let is_recent = |time: Instant| time.elapsed() < RECOVERY;
         let is_recovering = state.streak > 0 && state.started.is_some_and(is_recent);
-        let waiting = state.progress.into_iter().chain(state.polled).min();
-        let waiting = waiting.map_or(Duration::ZERO, |since| since.elapsed());
+        let waiting = state.progress.iter().chain(&state.blocked).min();
+        let waiting = waiting.map_or(Duration::ZERO, Instant::elapsed);
         let health = if state.started.is_none() && self.policy == Policy::Exit {
             Health::Failed(state.cause.clone())
         } else if state.started.is_none() {
@@ -203,7 +203,7 @@ impl Component {
         let earlier = if had_recovered { 0 } else { state.streak };
         state.streak = earlier.saturating_add(1);
         state.failures += 1;
-        (state.cause, state.polled) = (cause, None);
+        state.cause = cause;
         earlier
     }
 
@@ -229,7 +229,16 @@ impl Component {
         state.progress = (state.busy > 0).then(Instant::now);
     }
 
-    pub(crate) fn set_polling(&self, is_polling: bool) {
-        self.state.lock().polled = is_polling.then(Instant::now);
+    pub(crate) fn block(&self) -> Instant {
+        let now = Instant::now();
+        self.state.lock().blocked.push(now);
+        now
+    }
+
+    pub(crate) fn unblock(&self, since: Instant) {
+        let blocked = &mut self.state.lock().blocked;
+        if let Some(index) = blocked.iter().position(|it| *it == since) {
+            blocked.swap_remove(index);
+        }
     }
 }

@@ -1,7 +1,6 @@
 //! Starts components and applies their policies.
 
 use std::error::Error;
-use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, OnceLock};
 
@@ -15,7 +14,7 @@ use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
 use crate::registry::{Component, Policy, Registry};
-use crate::task::{Panicked, RUN, Run};
+use crate::task::{Panicked, RUN, Run, watch_polls};
 
 const BACKOFF: Backoff = Backoff::from_millis(100, 30_000);
 
@@ -208,7 +207,7 @@ impl Builder {
 /// Runs `task` and its children to their end. After a failure, returns the cause and the number of failures directly before.
 async fn run(
     component: &Arc<Component>,
-    mut task: Task,
+    task: Task,
     shutdown: &CancellationToken,
     is_graceful: bool,
 ) -> Option<(String, u32)> {
@@ -218,19 +217,13 @@ async fn run(
         ended: CancellationToken::new(),
         child_panic: OnceLock::new(),
     });
-    let work = poll_fn(move |context| {
-        component.set_polling(true);
-        let poll = task.poll_unpin(context);
-        component.set_polling(false);
-        poll
-    });
     let work = async {
         tokio::select! {
             biased;
             () = shutdown.cancelled(), if !is_graceful => None,
             () = run.ended.cancelled() => None,
             () = component.fault.notified() => panic!("injected fault"),
-            error = work => error,
+            error = watch_polls(task) => error,
         }
     };
     let outcome = AssertUnwindSafe(RUN.scope(Arc::clone(&run), work))

@@ -2,11 +2,13 @@
 
 use std::any::Any;
 use std::fmt::Display;
+use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
@@ -58,7 +60,7 @@ fn spawn_boxed(child: BoxFuture<'static, ()>) {
     };
     let children = run.children.clone();
     let task = RUN.scope(Arc::clone(&run), async move {
-        let child = AssertUnwindSafe(child).catch_unwind();
+        let child = AssertUnwindSafe(watch_polls(child)).catch_unwind();
         if let Some(Err(payload)) = run.ended.run_until_cancelled(child).await {
             run.child_panic.get_or_init(|| Panicked::new(&*payload));
             run.ended.cancel();
@@ -85,6 +87,39 @@ impl Drop for Busy {
             component.end_work();
         }
     }
+}
+
+/// Marks a future as a unit of work, from this call until it ends. See [`busy`].
+pub fn work<F: Future>(future: F) -> impl Future<Output = F::Output> {
+    let busy = busy();
+    future.inspect(move |_| drop(busy))
+}
+
+/// A state that must end, whatever work finishes meanwhile.
+#[derive(Debug)]
+#[must_use = "the state ends when this is dropped"]
+pub struct Blocked(Option<(Instant, Arc<Component>)>);
+
+/// The current component is stalled once the result has lived for [`STALL_TIMEOUT`](crate::STALL_TIMEOUT).
+pub fn blocked() -> Blocked {
+    let begin = |run: &Arc<Run>| (run.component.block(), Arc::clone(&run.component));
+    Blocked(RUN.try_with(begin).ok())
+}
+
+impl Drop for Blocked {
+    fn drop(&mut self) {
+        if let Some((since, component)) = &self.0 {
+            component.unblock(*since);
+        }
+    }
+}
+
+/// Makes a task that blocks its thread stall the current component.
+pub(crate) fn watch_polls<T>(mut task: BoxFuture<'static, T>) -> impl Future<Output = T> {
+    poll_fn(move |context| {
+        let _polling = blocked();
+        task.poll_unpin(context)
+    })
 }
 
 /// Does the work of one object. A panic ends only that work, and degrades the current component.

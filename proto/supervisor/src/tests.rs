@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::{Health, Registry, STALL_TIMEOUT, Supervisor, busy, contain, spawn};
+use crate::{Health, Registry, STALL_TIMEOUT, Supervisor, busy, contain, spawn, work};
 
 const TICK: Duration = Duration::from_millis(1);
 const MINUTE: Duration = Duration::from_mins(1);
@@ -180,4 +180,36 @@ async fn a_contained_panic_names_its_object() {
     assert_eq!(health_after(TICK, &registry).await, degraded);
     let report = registry.reports().remove(0);
     assert_eq!((report.failures, report.object_panics), (0, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_future_is_work_only_until_it_ends() {
+    let (supervisor, registry) = start();
+    supervisor.component("waits").exit(async {
+        work(sleep(2 * STALL_TIMEOUT)).await;
+        pending::<()>().await;
+    });
+    for state in ["stalled", "running", "running"] {
+        let health = health_after(STALL_TIMEOUT + TICK, &registry).await;
+        assert_eq!(health.name(), state);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_child_that_blocks_its_thread_is_a_stall_whatever_else_finishes() {
+    use futures_util::FutureExt as _;
+
+    let (supervisor, registry) = start();
+    let ((sender, seen), observer) = (tokio::sync::oneshot::channel(), registry.clone());
+    supervisor.component("parent").exit(async {
+        spawn(async move {
+            // The time passes within one poll.
+            tokio::time::advance(STALL_TIMEOUT).now_or_never();
+            drop(busy());
+            sender.send(observer.reports().remove(0).health).unwrap();
+        });
+        pending::<()>().await;
+    });
+    assert_eq!(seen.await.unwrap(), Health::Stalled(STALL_TIMEOUT));
+    assert_eq!(health_after(TICK, &registry).await, Health::Running);
 }

@@ -9,6 +9,7 @@ use pintle_ebpf_abi::link::WIREGUARD_PORT;
 use pintle_kube_types::external::{ExternalPort, Reserved};
 use pintle_kube_types::node_session::IMAGE_PORT;
 use pintle_supervisor::Supervisor;
+use pintle_supervisor::work;
 
 use super::Networking;
 use crate::service::reserved::Endpoints;
@@ -33,7 +34,7 @@ async fn follow(net: &Networking, endpoints: &mut Endpoints) {
     let mut cluster = net.view.state.watch_cluster_config();
     let mut cidrs = net.view.state.watch_service_cidrs();
     loop {
-        let pause = if endpoints.resolve().await {
+        let pause = if work(endpoints.resolve()).await {
             LOOKUP_INTERVAL
         } else {
             LOOKUP_RETRY

@@ -7,6 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use ipnet::IpNet;
 use pintle_kube_types::cidr::overlaps;
 use pintle_proto::admin::{Check, Health};
+use pintle_supervisor::work;
 use pintle_util::error::chain;
 use pintle_view::health;
 
@@ -71,7 +72,7 @@ pub(super) async fn follow(net: &Networking, network: &Network) {
     loop {
         // Until they are known, the pinned map has those of the previous agent.
         let is_known = changes.borrow_and_update().is_some();
-        if is_known && let Err(error) = network.set_service_cidrs(served(net)).await {
+        if is_known && let Err(error) = work(network.set_service_cidrs(served(net))).await {
             let message = format!("failed to apply the ServiceCIDRs: {}", chain(&error));
             tracing::error!("{message}");
             net.view.warn("ServiceCIDRsFailed", message);

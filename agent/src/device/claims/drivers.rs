@@ -13,6 +13,7 @@ use k8s_openapi::api::resource::v1::ResourceSlice;
 use pintle_kube_types::names::dns1123_subdomain;
 use pintle_macros::async_trait;
 use pintle_proto::registration::PluginInfo;
+use pintle_supervisor::work;
 use pintle_view::{ControlPlane, EventSink, RequestError};
 use pintle_volumes::sockets::client::{connect, dial};
 use pintle_volumes::sockets::registration::{Handler, Registered};
@@ -121,10 +122,10 @@ impl DraDrivers {
             let registered = endpoints.borrow_and_update().clone();
             let mut present = BTreeSet::new();
             for endpoint in &registered {
-                let failure = dial(&endpoint.path).await.err();
+                let failure = work(dial(&endpoint.path)).await.err();
                 // A full backlog means a busy driver.
                 if failure.is_none_or(|it| it.kind() == ErrorKind::WouldBlock) {
-                    self.set_known(&endpoint.driver, true).await;
+                    work(self.set_known(&endpoint.driver, true)).await;
                     present.insert(endpoint.driver.clone());
                 }
             }
@@ -137,7 +138,7 @@ impl DraDrivers {
                     .or_default();
                 if *absence >= WIPE_DELAY {
                     *absence = Duration::ZERO;
-                    self.wipe(driver).await;
+                    work(self.wipe(driver)).await;
                 }
             }
             let is_idle = registered.is_empty() && absent.is_empty();

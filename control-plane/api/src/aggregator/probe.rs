@@ -12,6 +12,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Informer, InformerEvent, InformerEvents, Kind};
 use pintle_metrics::server::API_SERVICE_OUTAGES;
+use pintle_supervisor::work;
 use pintle_util::backoff::Backoff;
 
 use super::Extension;
@@ -70,8 +71,8 @@ impl Probe {
     async fn repeat(&self) {
         let (mut backoff, mut v2_etag) = (MIN_PERIOD, None);
         loop {
-            let delay = if self.discover().await {
-                self.refresh_openapi(&mut v2_etag).await;
+            let delay = if work(self.discover()).await {
+                work(self.refresh_openapi(&mut v2_etag)).await;
                 backoff = MIN_PERIOD;
                 PERIOD
             } else {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::{Object, Status};
+use pintle_supervisor::work;
 use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
@@ -200,7 +201,7 @@ impl FlowControl {
                 writes = objects.conditions(&now);
             }
             drop(objects);
-            match write(&storage, writes).await {
+            match work(write(&storage, writes)).await {
                 Ok(()) => next_restore = due.unwrap_or(next_restore),
                 Err(status) => {
                     tracing::debug!(%status, "failed to write flow control objects; retrying");

@@ -16,6 +16,7 @@ use pintle_kube_codec::Codec as _;
 use pintle_kube_types::Status;
 use pintle_kube_types::service_cidr::DEFAULT as DEFAULT_CIDR;
 use pintle_store::{Compare, Op, RangeRequest, Txn};
+use pintle_supervisor::work;
 use serde_json::{Value, json};
 
 use super::ApiServer;
@@ -100,10 +101,12 @@ impl ApiServer {
                     .filter_map(|it| it.object_key().parse::<IpAddr>().ok()),
             );
             for ip in std::mem::take(&mut suspects) {
-                let is_settled = self.free_if_orphaned(ip).await.unwrap_or_else(|status| {
-                    tracing::debug!(%ip, %status, "failed to check an IPAddress; retrying");
-                    false
-                });
+                let is_settled = work(self.free_if_orphaned(ip))
+                    .await
+                    .unwrap_or_else(|status| {
+                        tracing::debug!(%ip, %status, "failed to check an IPAddress; retrying");
+                        false
+                    });
                 suspects.extend((!is_settled).then_some(ip));
                 tokio::task::coop::consume_budget().await;
             }

@@ -13,11 +13,11 @@ use pintle_kube_types::bgp::{
 };
 use pintle_kube_types::cluster_config::{self, Spec};
 use pintle_kube_types::lookup::at;
+use pintle_supervisor::work;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 
-use super::{Board, Informers, json, key};
-use crate::compat;
+use super::{Board, Informers, key};
 use crate::view::{Current, Entry, Watched};
 
 pub(crate) struct Bgp {
@@ -36,9 +36,9 @@ struct Snapshot {
     successors: Vec<Successors>,
 }
 
-/// The two objects of a node.
-pub(super) fn entries() -> [Entry; 2] {
-    [Watched::Bgp, Watched::BgpPasswords].map(|kind| (kind, SESSION_KEY.into()))
+/// The object that holds a node's share.
+pub(super) fn entry() -> Entry {
+    (Watched::Bgp, SESSION_KEY.into())
 }
 
 impl Bgp {
@@ -63,21 +63,17 @@ impl Bgp {
         passwords
     }
 
-    /// One of the [`entries`], if the node is to have it.
-    pub(crate) fn current(&self, kind: Watched, node: &Node) -> Option<Current> {
+    /// The object of the [`entry`], if the node is to have it.
+    pub(crate) fn current(&self, node: &Node) -> Option<Current> {
         let snapshot = self
             .snapshot
             .borrow()
             .clone()
             .filter(|it| !it.neighbors.is_empty())?;
-        let object = if kind == Watched::Bgp {
-            serde_json::to_vec(&snapshot.config(node)).ok()?.into()
-        } else {
-            json(&compat::bgp_secret(self.passwords(node))?)?
-        };
+        let object = serde_json::to_vec(&snapshot.config(node)).ok()?;
         Some(Current {
             version: hex::encode(Sha256::digest(&object)),
-            object,
+            object: object.into(),
         })
     }
 }
@@ -193,7 +189,7 @@ impl Board {
             while let Some(event) = nodes.try_next() {
                 changed.extend(affected(&event));
             }
-            let snapshot = Arc::new(Snapshot::read(informers).await);
+            let snapshot = Arc::new(work(Snapshot::read(informers)).await);
             self.publish_bgp(&snapshot, std::mem::take(&mut changed));
             let used: BTreeSet<_> = snapshot.neighbors.values().filter_map(secret_key).collect();
             // The board's other futures share this task.
@@ -225,10 +221,9 @@ impl Board {
         } else if old.successors != new.successors || old.cordoned != new.cordoned {
             changed.extend(old.cordoned.union(&new.cordoned).cloned());
         }
+        let (kind, key) = entry();
         for node in changed {
-            for (kind, key) in entries() {
-                state.tell_node(&node, kind, &key);
-            }
+            state.tell_node(&node, kind, &key);
         }
     }
 }

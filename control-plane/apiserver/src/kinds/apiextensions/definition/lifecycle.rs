@@ -18,6 +18,7 @@ use pintle_api::storage::persist::{Current, Effects, Storage};
 use pintle_api::storage::projection::Projection;
 use pintle_kube_types::{Object, Status};
 use pintle_store::Compare;
+use pintle_supervisor::work;
 use pintle_util::backoff::Backoff;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -55,7 +56,7 @@ pub(crate) async fn run(storage: Arc<Storage>) {
             let seen = before.remove(&name);
             let state = match seen.filter(|(revision, _)| *revision == entry.revision()) {
                 Some(state) => state,
-                None => start(&storage, &entry).await,
+                None => work(start(&storage, &entry)).await,
             };
             known.insert(name, state);
         }
@@ -70,7 +71,7 @@ pub(crate) async fn run(storage: Arc<Storage>) {
                 let name = event.entry().object_key();
                 known.remove(name);
                 if !event.deleted {
-                    known.insert(name.to_owned(), start(&storage, event.entry()).await);
+                    known.insert(name.to_owned(), work(start(&storage, event.entry())).await);
                 }
             }
         }
