@@ -23,19 +23,24 @@ pub(crate) struct Release {
 }
 
 /// Every release, oldest first. Their data directories, snapshots and backups must still open.
-pub(crate) const ALL: [Release; 3] = [
+pub(crate) const ALL: [Release; 4] = [
     FIRST,
     Release {
         commit: "725e0b6e28ab4d6a28d515bdd1d2cbd24ffefd44",
         version: "0.2.0",
         variable: "PINTLE_SECOND_RELEASE_BIN",
     },
+    Release {
+        commit: "04eba27635e51876d94908b82fb6a8f3360d2069",
+        version: "0.3.0",
+        variable: "PINTLE_THIRD_RELEASE_BIN",
+    },
     LAST,
 ];
 /// The previous release, the only one that can share a cluster with this build.
 pub(crate) const LAST: Release = Release {
-    commit: "04eba27635e51876d94908b82fb6a8f3360d2069",
-    version: "0.3.0",
+    commit: "a97d77478550439a6f0c42908877664bf95aa4d0",
+    version: "0.4.0",
     variable: "PINTLE_RELEASED_BIN",
 };
 const FIRST: Release = Release {
@@ -44,9 +49,14 @@ const FIRST: Release = Release {
     variable: "PINTLE_FIRST_RELEASE_BIN",
 };
 
-/// The path of a release's unoptimized binary, which is built on first use.
+/// The path of a release's unoptimized binary, which is built on first use, unless the release's variable names one.
 pub(crate) fn binary(workspace: &Path, release: &Release) -> Result<PathBuf> {
-    build(workspace, release, false)
+    match std::env::var_os(release.variable) {
+        Some(named) => {
+            fs::canonicalize(named).with_context(|| format!("invalid {}", release.variable))
+        }
+        None => build(workspace, release, false),
+    }
 }
 
 /// The same, optimized as it was released.
@@ -77,7 +87,7 @@ fn build(workspace: &Path, release: &Release, is_optimized: bool) -> Result<Path
     println!("released: building Pintle {version} from commit {commit:.7}");
     // Not under target/, where Cargo would take the old BPF crate for a part of this workspace.
     let sources = tempfile::tempdir()?;
-    extract(workspace, commit, sources.path())?;
+    extract(workspace, release, sources.path())?;
     let manifest = sources.path().join("Cargo.toml");
     if !is_optimized {
         let current = fs::read_to_string(workspace.join("Cargo.toml"))?;
@@ -107,14 +117,22 @@ fn build(workspace: &Path, release: &Release, is_optimized: bool) -> Result<Path
     Ok(binary)
 }
 
-/// Writes the release's source tree into `dir`.
-fn extract(workspace: &Path, commit: &str, dir: &Path) -> Result<()> {
+/// Writes the release's source tree into `dir`. In a rewritten history, its tag stands for its commit.
+fn extract(workspace: &Path, release: &Release, dir: &Path) -> Result<()> {
     let archive = dir.join("sources.tar");
-    let mut git = Command::new("git");
-    git.args(["archive", commit, "--output"]).arg(&archive);
-    quiet(git.current_dir(workspace)).context(
-        "failed to read the released commit; hint: a shallow clone needs `git fetch --unshallow`",
-    )?;
+    let export = |revision: &str| {
+        let mut git = Command::new("git");
+        git.args(["archive", revision, "--output"]).arg(&archive);
+        quiet(git.current_dir(workspace))
+    };
+    let Release {
+        commit,
+        version,
+        variable,
+    } = release;
+    export(commit).or_else(|_| export(&format!("refs/tags/v{version}"))).with_context(|| {
+        format!("failed to read commit {commit:.8} or tag v{version}; hint: run `git fetch --unshallow --tags`, or set {variable} to that release's binary")
+    })?;
     tar::Archive::new(fs::File::open(archive)?)
         .unpack(dir)
         .context("failed to unpack the released sources")
