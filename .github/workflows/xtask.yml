@@ -9,7 +9,7 @@ on:
         type: string
         required: true
       micromamba:
-        description: Whether to install micromamba. Without it, xtask compiles its Rust tools and skips some tests.
+        description: Whether to install micromamba. Without it, xtask compiles its Rust tools and skips the test with kube-apiserver.
         type: boolean
         default: true
       output:
@@ -49,6 +49,8 @@ jobs:
           chmod 1777 /tmp
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
+          # The image's compiler then builds both architectures.
+          rustup target add aarch64-unknown-linux-gnu
       - uses: actions/checkout@v6
         with:
           # The upgrade tests build earlier releases from the history.

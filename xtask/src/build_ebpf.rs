@@ -21,18 +21,11 @@ use crate::{setup, target_dir};
 
 /// The committed object, relative to the workspace.
 const OBJECT: &str = "agent-ebpf/pintle.bpf.o";
-/// LLVM that Debian's `rustc-web` is built with, and so the one bpf-linker must read.
-const DEBIAN_LLVM: &str = "/usr/lib/llvm-22";
 const DEBIAN_RUSTC: &str = "/usr/bin/rustc";
-const DEBIAN_PACKAGES: [&str; 5] = [
-    "rustc-web",
-    "rust-web-src",
-    "llvm-22-dev",
-    "libpolly-22-dev",
-    "clang-22",
-];
 const LINKER: &str = "bpf-linker";
 const LINKER_VERSION: &str = "0.13.0";
+/// The last LLVM that this version reads. A later one gets the newest linker.
+const LINKER_LAST_LLVM: u32 = 23;
 /// When set in the environment, the programs write to the agent's log.
 const LOG: &str = "PINTLE_BPF_LOG";
 const TARGET: &str = "bpfel-unknown-none";
@@ -42,7 +35,7 @@ const HINT: &str = "\
 the BPF programs need a Rust compiler with its library source, and bpf-linker. Install one of
   rustup:     rustup toolchain install nightly --component rust-src && cargo install bpf-linker
   Debian 12:  run `cargo xtask build-ebpf` as root, which installs
-              rustc-web rust-web-src llvm-22-dev libpolly-22-dev clang-22 and bpf-linker";
+              rustc-web, rust-web-src, their version of LLVM and bpf-linker";
 
 /// A compiler and a linker that fit each other.
 struct Toolchain {
@@ -189,7 +182,7 @@ fn run_cargo(
 /// Drops DWARF and keeps BTF; a bigger object works as well.
 fn strip(object: &Path) {
     let llvm_strip = find("llvm-strip")
-        .or_else(|| Some(Path::new(DEBIAN_LLVM).join("bin/llvm-strip")).filter(|p| p.exists()));
+        .or_else(|| Some(llvm_dir(debian_llvm()?).join("bin/llvm-strip")).filter(|p| p.exists()));
     if let Some(program) = llvm_strip
         && let Err(error) = run_quietly(&program, object)
     {
@@ -216,7 +209,7 @@ fn install(bytes: &[u8], object: &Path) -> Result<()> {
 
 /// The first of the two that is there, else Debian's after installing it.
 fn toolchain(workspace: &Path) -> Result<Toolchain> {
-    if let Some(toolchain) = rustup(workspace).or_else(|| debian(workspace)) {
+    if let Some(toolchain) = rustup().or_else(|| debian(workspace)) {
         return Ok(toolchain);
     }
     if !is_root() || !Path::new("/etc/debian_version").exists() || find("apt-get").is_none() {
@@ -227,7 +220,7 @@ fn toolchain(workspace: &Path) -> Result<Toolchain> {
 }
 
 /// A rustup nightly with `rust-src`, and bpf-linker.
-fn rustup(workspace: &Path) -> Option<Toolchain> {
+fn rustup() -> Option<Toolchain> {
     find("rustup")?;
     let ask = |args: &[&str]| {
         output(
@@ -244,20 +237,19 @@ fn rustup(workspace: &Path) -> Option<Toolchain> {
     Some(Toolchain {
         name: "rustup's nightly",
         rustc,
-        linker: linker(workspace)?,
+        linker: linker()?,
     })
 }
 
 /// Debian's `rustc-web` with `rust-web-src`, and bpf-linker.
 fn debian(workspace: &Path) -> Option<Toolchain> {
-    let rustc = PathBuf::from(DEBIAN_RUSTC);
-    if !rustc.exists() || !has_library_source(Path::new("/usr")) || !has_debian_llvm() {
-        return None;
-    }
+    let llvm = debian_llvm()?;
+    let linker = linker_dir(workspace, llvm).join("bin").join(LINKER);
+    (llvm_dir(llvm).join("bin/llvm-config").exists() && linker.exists()).then_some(())?;
     Some(Toolchain {
         name: "Debian's rustc-web",
-        rustc,
-        linker: linker(workspace)?,
+        rustc: DEBIAN_RUSTC.into(),
+        linker,
     })
 }
 
@@ -267,46 +259,53 @@ fn has_library_source(sysroot: &Path) -> bool {
         .exists()
 }
 
-fn has_debian_llvm() -> bool {
-    Path::new(DEBIAN_LLVM).join("bin/llvm-config").exists()
+/// The major version of the LLVM in Debian's compiler, if that is installed with its library source. bpf-linker must read it.
+fn debian_llvm() -> Option<u32> {
+    has_library_source(Path::new("/usr")).then_some(())?;
+    let versions = output(Command::new(DEBIAN_RUSTC).arg("-vV")).ok()?;
+    let (_, version) = versions.split_once("LLVM version: ")?;
+    version.split('.').next()?.parse().ok()
 }
 
-/// bpf-linker on the PATH, in Cargo's folder or where [`install_debian`] puts it.
-fn linker(workspace: &Path) -> Option<PathBuf> {
-    let own = tools(workspace).join("bin").join(LINKER);
-    find(LINKER).or_else(|| {
-        cargo_home()
-            .map(|home| home.join("bin").join(LINKER))
-            .into_iter()
-            .chain([own])
-            .find(|path| path.exists())
-    })
+fn llvm_dir(llvm: u32) -> PathBuf {
+    format!("/usr/lib/llvm-{llvm}").into()
 }
 
-fn cargo_home() -> Option<PathBuf> {
+/// bpf-linker on the PATH or in Cargo's directory.
+fn linker() -> Option<PathBuf> {
+    find(LINKER).or_else(|| Some(cargo_home()?.join("bin").join(LINKER)).filter(|it| it.exists()))
+}
+
+pub(crate) fn cargo_home() -> Option<PathBuf> {
     std::env::var_os("CARGO_HOME")
         .map(PathBuf::from)
         .or_else(|| std::env::home_dir().map(|home| home.join(".cargo")))
 }
 
-fn tools(workspace: &Path) -> PathBuf {
-    target_dir(workspace).join("tools")
+fn linker_dir(workspace: &Path, llvm: u32) -> PathBuf {
+    target_dir(workspace).join(format!("tools/{LINKER}-llvm-{llvm}"))
 }
 
 /// Debian packages, then bpf-linker compiled against Debian's LLVM.
 fn install_debian(workspace: &Path) -> Result<()> {
-    let rustc_there = Path::new(DEBIAN_RUSTC).exists() && has_library_source(Path::new("/usr"));
-    if !rustc_there || !has_debian_llvm() {
-        println!("build-ebpf: installing a compiler for BPF from Debian (about 450 MB unpacked)");
-        setup::install(&DEBIAN_PACKAGES)?;
-    }
-    if linker(workspace).is_some() {
-        return Ok(());
-    }
-    println!("build-ebpf: compiling {LINKER} {LINKER_VERSION} (about a minute)");
+    println!("build-ebpf: installing a compiler for BPF from Debian (about 450 MB unpacked)");
+    setup::install(&["rustc-web", "rust-web-src"])?;
+    let llvm = debian_llvm().context("failed to find the LLVM version of Debian's rustc-web")?;
+    setup::install(&[
+        &format!("llvm-{llvm}-dev"),
+        &format!("libpolly-{llvm}-dev"),
+        &format!("clang-{llvm}"),
+    ])?;
+    let version = if llvm <= LINKER_LAST_LLVM {
+        LINKER_VERSION
+    } else {
+        "*"
+    };
+    println!("build-ebpf: compiling {LINKER} for LLVM {llvm} (about a minute)");
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let path = format!(
-        "{DEBIAN_LLVM}/bin:{}",
+        "{}/bin:{}",
+        llvm_dir(llvm).display(),
         std::env::var("PATH").unwrap_or_default()
     );
     crate::command::run(
@@ -315,16 +314,21 @@ fn install_debian(workspace: &Path) -> Result<()> {
                 "install",
                 LINKER,
                 "--version",
-                LINKER_VERSION,
+                version,
                 "--locked",
                 "--quiet",
                 // It compiles in less than half the time, and links as fast but for a second.
                 "--debug",
             ])
-            .args(["--no-default-features", "--features", "llvm-22", "--root"])
-            .arg(tools(workspace))
+            .args([
+                "--no-default-features",
+                "--features",
+                &format!("llvm-{llvm}"),
+                "--root",
+            ])
+            .arg(linker_dir(workspace, llvm))
             .env("PATH", path)
-            .env("LLVM_PREFIX", DEBIAN_LLVM)
+            .env("LLVM_PREFIX", llvm_dir(llvm))
             .env(
                 "CARGO_TARGET_DIR",
                 target_dir(workspace).join("bpf-build/linker"),

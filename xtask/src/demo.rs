@@ -123,8 +123,9 @@ fn start(pintle: &Path) -> Result<bool> {
     Ok(true)
 }
 
+/// Where apt cannot provide one, the demo uses the user's own kubectl.
 fn kubectl_program(workspace: &Path) -> Result<std::path::PathBuf> {
-    find("kubectl").map_or_else(|| setup::debian_kubectl(workspace), Ok)
+    crate::peers::kubectl(workspace).or_else(|error| find("kubectl").ok_or(error))
 }
 
 /// Pulls the images where a registry is reachable, otherwise imports the ones built from Debian

@@ -12,7 +12,7 @@ use crate::images::{self, Recipe};
 use crate::{setup, target_dir};
 
 /// From conda-forge, with their versions.
-const PROGRAMS: [(&str, &str); 2] = [("prometheus", "2.34"), ("traefik", "3.7")];
+const PROGRAMS: [(&str, &str); 2] = [("prometheus", "2.34.0"), ("traefik", "3.7.1")];
 
 /// Debian's Python with kopf. It has the C libraries that the example controller needs, too.
 const KOPF: Recipe = Recipe {
@@ -47,7 +47,7 @@ const KOPF: Recipe = Recipe {
 /// Installs and builds what is missing.
 pub(crate) fn prepare(workspace: &Path) -> Result<()> {
     for (name, version) in PROGRAMS {
-        setup::optional(workspace, &format!("{name}={version}"), name);
+        crate::peers::from_conda(workspace, name, version)?;
     }
     images::build_if_missing(workspace, &KOPF)?;
     run(example(workspace).args(["build", "--locked", "--quiet"]))
@@ -68,6 +68,8 @@ fn install_kopf(root: &Path, version: &str) -> Result<()> {
     quiet(
         Command::new("pip3")
             .args(["install", "--only-binary=:all:", "--python-version=3.11"])
+            .arg("--constraint")
+            .arg(crate::workspace().join("xtask/src/operators/constraints.txt"))
             .args([&package, "--target"])
             .arg(opt.join("lib")),
     )?;

@@ -1,100 +1,111 @@
-//! The programs that benchmarks compare Pintle with, unpacked under `target/tools`. The PATH is
-//! not searched, so that a result does not depend on what the machine has installed.
+//! The programs that tests run and that benchmarks compare Pintle with. Each is unpacked under `target/tools` on first use.
+//! The PATH is not searched, so that a result does not depend on what the machine has installed.
+//!
+//! A Debian release keeps its versions, and each package of conda-forge has a pinned one.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use pintle_lab::tools;
 
 use crate::command::output;
+use crate::setup::{DEBIAN_13, KUBERNETES_VERSION};
 use crate::{setup, target_dir};
 
-/// The Debian suite that ships etcd 3.5. Its binary also runs on Debian 12.
-const ETCD_SUITE: &str = "trixie";
-/// The same for containerd 1.7, the last version that runs without the cpu controller.
-const CONTAINERD_SUITE: &str = "trixie";
-
-/// The path of etcd 3.5, which is downloaded on first use.
+/// The path of etcd 3.5.
 pub(crate) fn etcd(workspace: &Path) -> Result<PathBuf> {
-    let target = target_dir(workspace);
-    let dir = target.join(format!("tools/etcd-server-{ETCD_SUITE}"));
-    let etcd = dir.join("usr/bin/etcd");
-    // Also replaces the truncated binary of an interrupted run.
-    if etcd_version(&etcd).is_err() {
-        println!("setup: unpacking etcd from Debian {ETCD_SUITE}");
-        let options = setup::suite(workspace, ETCD_SUITE)?;
-        // Downloads are cached by package name, and the tests use Debian 12's etcd-server.
-        let debs = target.join("debs").join(ETCD_SUITE);
-        setup::unpack(&setup::download_by(&options, &debs, "etcd-server")?, &dir)?;
-    }
-    Ok(etcd)
+    Ok(from_debian_13(workspace, "etcd-server")?.join("etcd"))
 }
 
-/// The path of kube-apiserver, which is installed on first use.
-pub(crate) fn kube_apiserver(workspace: &Path) -> Result<PathBuf> {
-    let (package, version) = (setup::KUBERNETES_PACKAGE, setup::KUBERNETES_VERSION);
-    let dir = target_dir(workspace).join("tools").join(package);
-    let program = dir.join("bin/kube-apiserver");
-    if !program.exists() {
-        setup::conda(&dir, &format!("{package}={version}"))?;
-    }
-    Ok(program)
+/// The path of containerd 1.7, the last version that runs without the cpu controller. Its shim is in the same directory.
+pub(crate) fn containerd(workspace: &Path) -> Result<PathBuf> {
+    Ok(from_debian_13(workspace, "containerd")?.join("containerd"))
 }
 
-/// The path of the kubectl of kube-apiserver's version, which is installed on first use.
+/// The path of the kubectl of the tests and the demo.
 pub(crate) fn kubectl(workspace: &Path) -> Result<PathBuf> {
-    let dir = target_dir(workspace).join("tools/kubectl");
-    let program = dir.join("bin/kubectl");
+    let program = tools::kubectl();
     if !program.exists() {
-        let version = setup::KUBERNETES_VERSION;
-        setup::conda(&dir, &format!("kubernetes-client={version}"))?;
+        from_debian_13(workspace, "kubectl").context("failed to install kubectl; hint: on another distribution than Debian 12, set PINTLE_TEST_KUBECTL to the path of kubectl 1.32 or later")?;
     }
+    anyhow::ensure!(
+        program.exists(),
+        "failed to find kubectl at {}",
+        program.display()
+    );
     Ok(program)
 }
 
-/// The path of kube-proxy, which is installed on first use.
-pub(crate) fn kube_proxy(workspace: &Path) -> Result<PathBuf> {
-    let dir = target_dir(workspace).join("tools/kubernetes-node");
-    let program = dir.join("bin/kube-proxy");
-    if !program.exists() {
-        let version = setup::KUBERNETES_VERSION;
-        setup::conda(&dir, &format!("kubernetes-node={version}"))?;
-    }
-    Ok(program)
-}
-
-/// The path of conda-forge's CoreDNS, which is installed on first use.
-pub(crate) fn coredns(workspace: &Path) -> Result<PathBuf> {
-    let dir = target_dir(workspace).join("tools/coredns");
-    let program = dir.join("bin/coredns");
-    if !program.exists() {
-        setup::conda(&dir, "coredns")?;
-    }
-    Ok(program)
-}
-
-/// The directory of conda-forge's restic, which is installed on first use.
+/// The directory of restic 0.18.
 pub(crate) fn restic(workspace: &Path) -> Result<PathBuf> {
-    let dir = target_dir(workspace).join("tools/restic");
-    if !dir.join("bin/restic").exists() {
-        setup::conda(&dir, "restic")?;
+    from_debian_13(workspace, "restic")
+}
+
+/// The path of kube-apiserver, which Debian lacks.
+pub(crate) fn kube_apiserver(workspace: &Path) -> Result<PathBuf> {
+    Ok(from_conda(workspace, "kubernetes-server", KUBERNETES_VERSION)?.join("kube-apiserver"))
+}
+
+/// The path of the kubectl of kube-apiserver's version.
+pub(crate) fn stock_kubectl(workspace: &Path) -> Result<PathBuf> {
+    let package = format!("kubernetes-client={KUBERNETES_VERSION}");
+    // Debian 12's package of that name has the usual directory.
+    Ok(conda_prefix(workspace, "kubectl", &package)?.join("kubectl"))
+}
+
+/// The path of kube-proxy.
+pub(crate) fn kube_proxy(workspace: &Path) -> Result<PathBuf> {
+    Ok(from_conda(workspace, "kubernetes-node", KUBERNETES_VERSION)?.join("kube-proxy"))
+}
+
+/// The path of CoreDNS.
+pub(crate) fn coredns(workspace: &Path) -> Result<PathBuf> {
+    Ok(from_conda(workspace, "coredns", "1.8.4")?.join("coredns"))
+}
+
+/// The path of runc.
+pub(crate) fn runc(workspace: &Path) -> Result<PathBuf> {
+    Ok(from_conda(workspace, "runc", "1.4.1")?.join("runc"))
+}
+
+/// Installs the programs of the restore drill with S3.
+pub(crate) fn backup_tools(workspace: &Path) -> Result<()> {
+    restic(workspace)?;
+    from_conda(workspace, "seaweedfs", "4.18")?;
+    from_conda(workspace, "rclone", "1.73.3")?;
+    setup::require(&[("openssl", "openssl"), ("curl", "curl")])
+}
+
+/// The directory of the programs of a package of conda-forge.
+pub(crate) fn from_conda(workspace: &Path, name: &str, version: &str) -> Result<PathBuf> {
+    conda_prefix(workspace, name, &format!("{name}={version}"))
+}
+
+/// Installs the package again if its version has changed or its installation was interrupted.
+fn conda_prefix(workspace: &Path, name: &str, package: &str) -> Result<PathBuf> {
+    let dir = target_dir(workspace).join("tools").join(name);
+    let stamp = dir.join("installed");
+    if !fs::read_to_string(&stamp).is_ok_and(|installed| installed == package) {
+        if dir.exists() {
+            fs::remove_dir_all(&dir)?;
+        }
+        setup::conda(&dir, package)?;
+        fs::write(stamp, package)?;
     }
     Ok(dir.join("bin"))
 }
 
-/// Installs the programs of the restore drill.
-pub(crate) fn backup_tools(workspace: &Path) -> Result<()> {
-    for (package, program) in [
-        ("restic", "bin/restic"),
-        ("seaweedfs", "bin/weed"),
-        ("rclone", "bin/rclone"),
-    ] {
-        let dir = target_dir(workspace).join("tools").join(package);
-        if !dir.join(program).exists() {
-            setup::conda(&dir, package)?;
-        }
+/// The directory of the programs of a package of Debian 13. Those written in Go also run on Debian 12.
+fn from_debian_13(workspace: &Path, package: &str) -> Result<PathBuf> {
+    let target = target_dir(workspace);
+    let dir = target.join(format!("tools/{package}-{DEBIAN_13}"));
+    if !dir.exists() {
+        println!("setup: unpacking {package} from Debian 13");
+        setup::unpack_all(&setup::debian_13(workspace)?, &[package], &dir)?;
     }
-    setup::require(&[("openssl", "openssl"), ("curl", "curl")])
+    Ok(dir.join("usr/bin"))
 }
 
 /// The path of a program of a Debian package, which is unpacked on first use. Installing a server's package would
@@ -116,28 +127,4 @@ pub(crate) fn etcd_version(etcd: &Path) -> Result<String> {
         .find_map(|line| line.strip_prefix("etcd Version: "))
         .map(str::to_owned)
         .with_context(|| format!("failed to find etcd's version in {text:?}"))
-}
-
-/// The path of containerd 1.7, which is downloaded on first use. Its shim lies beside it.
-pub(crate) fn containerd(workspace: &Path) -> Result<PathBuf> {
-    let target = target_dir(workspace);
-    let dir = target.join(format!("tools/containerd-{CONTAINERD_SUITE}"));
-    let program = dir.join("usr/bin/containerd");
-    if output(Command::new(&program).arg("--version")).is_err() {
-        println!("setup: unpacking containerd from Debian {CONTAINERD_SUITE}");
-        let options = setup::suite(workspace, CONTAINERD_SUITE)?;
-        let debs = target.join("debs").join(CONTAINERD_SUITE);
-        setup::unpack(&setup::download_by(&options, &debs, "containerd")?, &dir)?;
-    }
-    Ok(program)
-}
-
-/// The path of conda-forge's runc, which is installed on first use.
-pub(crate) fn runc(workspace: &Path) -> Result<PathBuf> {
-    let dir = target_dir(workspace).join("tools/runc");
-    let program = dir.join("bin/runc");
-    if !program.exists() {
-        setup::conda(&dir, "runc")?;
-    }
-    Ok(program)
 }

@@ -3,12 +3,15 @@
 //!
 //! Without root, or on another distribution, it changes nothing and says what to install.
 
+pub(crate) mod bootstrap;
+
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
 use crate::command::{find, is_root, output, quiet, run};
+use crate::peers;
 
 /// What compiling needs: a program, and the Debian package that provides it.
 pub(crate) const BUILD_NEEDS: [(&str, &str); 2] = [("cc", "gcc"), ("make", "make")];
@@ -24,10 +27,10 @@ const TEST_NEEDS: [(&str, &str); 10] = [
     ("mkfs.ext4", "e2fsprogs"),
     ("faketime", "faketime"),
     ("losetup", "mount"),
-    ("kubectl", KUBECTL_PACKAGE),
+    ("openssl", "openssl"),
 ];
 
-/// A Cargo subcommand, and the version that is installed if the PATH has none.
+/// A Cargo subcommand, and its version.
 pub(crate) struct CargoTool {
     name: &'static str,
     version: &'static str,
@@ -45,21 +48,22 @@ pub(crate) const MDBOOK: CargoTool = CargoTool {
     name: "mdbook",
     version: "0.5.2",
 };
-const ACTIONLINT_VERSION: &str = "1.7.12";
 
+/// The suite of the programs that are too old in Debian 12.
+pub(crate) const DEBIAN_13: &str = "trixie";
 /// The Debian package that holds kubectl 1.20.
 const KUBECTL_PACKAGE: &str = "kubernetes-client";
 /// The Debian package that holds etcd 3.4.
 const ETCD_PACKAGE: &str = "etcd-server";
 /// The Debian package that holds CNI plugins.
 const CNI_PACKAGE: &str = "containernetworking-plugins";
-/// The package of conda-forge that holds kube-apiserver, which Debian has none for.
-pub(crate) const KUBERNETES_PACKAGE: &str = "kubernetes-server";
+/// The version of the Kubernetes that Pintle is compared with.
 pub(crate) const KUBERNETES_VERSION: &str = "1.34";
 
 /// Installs every missing program.
 pub(crate) fn run_setup(workspace: &Path) -> Result<()> {
     require(&[&BUILD_NEEDS[..], &TEST_NEEDS].concat())?;
+    peers::kubectl(workspace)?;
     debian_kubectl(workspace)?;
     etcd(workspace)?;
     cni_plugins(workspace)?;
@@ -70,25 +74,12 @@ pub(crate) fn run_setup(workspace: &Path) -> Result<()> {
 pub(crate) fn run_test_setup(workspace: &Path) -> Result<()> {
     run_setup(workspace)?;
     routers(workspace)?;
-    if find("kube-apiserver").is_none() {
-        let package = format!("{KUBERNETES_PACKAGE}={KUBERNETES_VERSION}");
-        optional(workspace, &package, "kube-apiserver");
+    peers::restic(workspace)?;
+    // Without it, the test that needs kube-apiserver is skipped.
+    if find("micromamba").is_some() {
+        peers::kube_apiserver(workspace)?;
     }
-    optional(workspace, "restic", "restic");
-    actionlint(workspace).map(drop)
-}
-
-/// conda-forge's actionlint, which is installed on first use. Debian has none, so it needs micromamba.
-pub(crate) fn actionlint(workspace: &Path) -> Result<Option<PathBuf>> {
-    let dir = crate::target_dir(workspace).join(format!("tools/actionlint-{ACTIONLINT_VERSION}"));
-    let program = dir.join("bin/actionlint");
-    if !program.exists() {
-        if find("micromamba").is_none() {
-            return Ok(None);
-        }
-        conda(&dir, &format!("actionlint={ACTIONLINT_VERSION}"))?;
-    }
-    Ok(Some(program))
+    Ok(())
 }
 
 /// Installs the package of each program that is not on the PATH.
@@ -97,12 +88,9 @@ pub(crate) fn require(needs: &[(&str, &str)]) -> Result<()> {
     install(&missing.map(|(_, package)| *package).collect::<Vec<_>>())
 }
 
-/// The tool on the PATH, or else under target/tools: conda-forge's build if it can be had, compiled if not.
+/// The tool under target/tools: conda-forge's build if it can be had, compiled if not.
 pub(crate) fn cargo_tool(workspace: &Path, tool: &CargoTool) -> Result<PathBuf> {
     let CargoTool { name, version } = tool;
-    if let Some(program) = find(name) {
-        return Ok(program);
-    }
     let dir = crate::target_dir(workspace).join(format!("tools/{name}-{version}"));
     let program = dir.join("bin").join(name);
     if !program.exists()
@@ -121,6 +109,10 @@ pub(crate) fn cargo_tool(workspace: &Path, tool: &CargoTool) -> Result<PathBuf> 
                 "--root",
             ])
             .arg(&dir)
+            .env(
+                "CARGO_TARGET_DIR",
+                crate::target_dir(workspace).join("tools-build"),
+            )
             .env("CARGO_PROFILE_DEV_DEBUG", "false"))?;
     }
     Ok(program)
@@ -157,13 +149,16 @@ pub(crate) fn mirror() -> Result<String> {
         .to_owned())
 }
 
-/// Reads another Debian suite into package lists under target/, and returns the options that make apt use them.
-/// The machine's own sources stay as they are.
-pub(crate) fn suite(workspace: &Path, name: &str) -> Result<Vec<String>> {
-    suite_with(workspace, name, &["deb"])
+/// The options that make apt act as on an empty machine with Debian 13.
+pub(crate) fn debian_13(workspace: &Path) -> Result<Vec<String>> {
+    let mut options = suite_with(workspace, DEBIAN_13, &["deb"])?;
+    // apt would otherwise prefer a package that the machine has from another vendor.
+    options.push("-oDir::State::status=/dev/null".to_owned());
+    Ok(options)
 }
 
-/// The same for these archive types, `deb` or `deb-src`.
+/// Reads these archive types (`deb`, `deb-src`) of a Debian suite into package lists under target/, and returns the options
+/// that make apt use them. The machine's own sources stay as they are.
 pub(crate) fn suite_with(workspace: &Path, name: &str, types: &[&str]) -> Result<Vec<String>> {
     let mirror = mirror()?;
     let dir = crate::target_dir(workspace).join("apt").join(name);
@@ -250,20 +245,9 @@ pub(crate) fn update(options: &[String]) -> Result<()> {
     quiet(apt().args(options).arg("update"))
 }
 
-/// An etcd to compare with: that of the PATH, else Debian's, unpacked under target/tools.
-/// Installing the package would start a server on the machine.
+/// Debian 12's etcd.
 pub(crate) fn etcd(workspace: &Path) -> Result<PathBuf> {
-    if let Some(etcd) = find("etcd") {
-        return Ok(etcd);
-    }
-    let target = crate::target_dir(workspace);
-    let dir = target.join("tools").join(ETCD_PACKAGE);
-    let etcd = dir.join("usr/bin/etcd");
-    if !etcd.exists() {
-        println!("setup: unpacking Debian's etcd");
-        unpack(&download(&target.join("debs"), ETCD_PACKAGE)?, &dir)?;
-    }
-    Ok(etcd)
+    peers::unpacked(workspace, ETCD_PACKAGE, "usr/bin/etcd")
 }
 
 /// Debian's CNI plugins, unpacked under target/tools: where they are installed, other runtimes of the
@@ -296,30 +280,58 @@ pub(crate) fn routers(workspace: &Path) -> Result<PathBuf> {
     Ok(tools)
 }
 
-/// Installs a package of conda-forge, `NAME` or `NAME=VERSION`, in target/tools/NAME. A failure is no error: the tests that
-/// need its `program` are skipped.
-pub(crate) fn optional(workspace: &Path, package: &str, program: &str) {
-    let name = package.split_once('=').map_or(package, |it| it.0);
-    let dir = crate::target_dir(workspace).join("tools").join(name);
-    if !dir.join("bin").join(program).exists()
-        && let Err(error) = conda(&dir, package)
-    {
-        println!("setup: {error:#}; the tests that need it are skipped");
-    }
+/// Debian 12's kubectl 1.20, the oldest client that Pintle promises to serve.
+pub(crate) fn debian_kubectl(workspace: &Path) -> Result<PathBuf> {
+    peers::unpacked(workspace, KUBECTL_PACKAGE, "usr/bin/kubectl")
 }
 
-/// Debian's kubectl 1.20, unpacked under target/tools beside whatever kubectl the PATH has:
-/// the oldest client Pintle promises to serve.
-pub(crate) fn debian_kubectl(workspace: &Path) -> Result<PathBuf> {
-    let dir = crate::target_dir(workspace).join("tools/kubernetes-client");
-    let kubectl = dir.join("usr/bin/kubectl");
-    if kubectl.exists() {
-        return Ok(kubectl);
+/// The packages that apt, with these options, would install for `wanted`.
+pub(crate) fn with_dependencies(options: &[String], wanted: &[&str]) -> Result<Vec<String>> {
+    let simulate = ["install", "--simulate", "--no-install-recommends"];
+    let plan = output(
+        Command::new("apt-get")
+            .args(options)
+            .args(simulate)
+            .args(wanted),
+    )?;
+    let names = plan
+        .lines()
+        .filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
+    Ok(names.map(str::to_owned).collect())
+}
+
+/// The major version of the LLVM in Debian's `rustc-web`, which Debian replaces whenever its browsers need a newer one.
+pub(crate) fn rustc_web_llvm(options: &[String]) -> Result<String> {
+    let packages = with_dependencies(options, &["rustc-web"])?;
+    let version = packages.iter().find_map(|it| it.strip_prefix("libllvm"));
+    Ok(version
+        .context("Debian's rustc-web depends on no LLVM")?
+        .to_owned())
+}
+
+/// Downloads packages and unpacks them into the new directory `root`, which appears only when it is complete.
+pub(crate) fn unpack_all(
+    options: &[String],
+    packages: &[impl AsRef<str>],
+    root: &Path,
+) -> Result<()> {
+    let parent = root.with_file_name("");
+    std::fs::create_dir_all(&parent)?;
+    let staging = tempfile::tempdir_in(parent)?;
+    let [debs, files] = ["debs", "files"].map(|name| staging.path().join(name));
+    std::fs::create_dir(&debs)?;
+    let names = packages.iter().map(AsRef::as_ref);
+    quiet(
+        apt()
+            .args(options)
+            .arg("download")
+            .args(names)
+            .current_dir(&debs),
+    )?;
+    for deb in std::fs::read_dir(&debs)? {
+        unpack(&deb?.path(), &files)?;
     }
-    println!("setup: unpacking Debian's kubectl");
-    let deb = download(&crate::target_dir(workspace).join("debs"), KUBECTL_PACKAGE)?;
-    unpack(&deb, &dir)?;
-    Ok(kubectl)
+    Ok(std::fs::rename(files, root)?)
 }
 
 /// Downloads one Debian package into `dir` (kept there for the next time).

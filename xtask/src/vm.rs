@@ -147,13 +147,6 @@ fn empty_disk(dir: &Path) -> Result<tempfile::NamedTempFile> {
     Ok(disk)
 }
 
-/// Whether the last guest with this kernel hit a race of QEMU before 8.1, which a busy host makes likelier: a CPU executes
-/// the breakpoint that the kernel has just patched out.
-pub(crate) fn ran_stale_code(workspace: &Path, kernel: Kernel) -> bool {
-    let log = crate::target_dir(workspace).join(format!("vm/console-{}.log", kernel.name()));
-    fs::read_to_string(log).is_ok_and(|console| console.contains("int3: 0000"))
-}
-
 fn initramfs(
     workspace: &Path,
     dir: &Path,

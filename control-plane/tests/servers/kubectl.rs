@@ -19,16 +19,8 @@ fn config(dir: &Path, third: u8) -> ControlPlaneConfig {
     }
 }
 
-/// `PINTLE_TEST_KUBECTL`, to try another version, or the installed one.
-fn kubectl_path() -> Option<PathBuf> {
-    let named = std::env::var_os("PINTLE_TEST_KUBECTL").map(PathBuf::from);
-    let path = named.unwrap_or_else(|| PathBuf::from("/usr/bin/kubectl"));
-    path.exists().then_some(path)
-}
-
 #[derive(Clone)]
 struct Kubectl {
-    program: PathBuf,
     home: PathBuf,
     kubeconfig: PathBuf,
 }
@@ -39,7 +31,7 @@ impl Kubectl {
         let arguments: Vec<String> = arguments.iter().map(|a| (*a).to_owned()).collect();
         tokio::task::spawn_blocking(move || {
             use std::io::Write as _;
-            let mut child = Command::new(&this.program)
+            let mut child = Command::new(pintle_lab::tools::kubectl())
                 .args(arguments)
                 .env("KUBECONFIG", &this.kubeconfig)
                 .env("HOME", &this.home)
@@ -85,23 +77,18 @@ struct Running {
 }
 
 impl Running {
-    async fn start(third: u8) -> Option<Self> {
-        let Some(program) = kubectl_path() else {
-            eprintln!("skipped: no /usr/bin/kubectl");
-            return None;
-        };
+    async fn start(third: u8) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path(), third);
         let kubectl = Kubectl {
-            program,
             home: dir.path().to_owned(),
             kubeconfig: config.kubeconfig.clone(),
         };
-        Some(Self {
+        Self {
             server: Server::run(&config).await,
             kubectl,
             _dir: dir,
-        })
+        }
     }
 
     async fn stop(self) {
@@ -114,9 +101,7 @@ const CONFIG_MAP: &str = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: sett
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kubectl_discovers_applies_gets_and_explains() {
-    let Some(running) = Running::start(1).await else {
-        return;
-    };
+    let running = Running::start(1).await;
     let kubectl = &running.kubectl;
     let version = kubectl.ok(&["version"], "").await;
     assert!(version.contains("v1.36"), "{version}");
@@ -165,9 +150,7 @@ async fn kubectl_discovers_applies_gets_and_explains() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deployment_is_applied_patched_and_shown() {
-    let Some(running) = Running::start(2).await else {
-        return;
-    };
+    let running = Running::start(2).await;
     let kubectl = &running.kubectl;
     let manifest = include_str!("../../../tests/manifests/web.yaml");
     kubectl.ok(&["apply", "-f", "-"], manifest).await;
@@ -199,9 +182,7 @@ async fn a_deployment_is_applied_patched_and_shown() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn anonymous_users_are_refused() {
-    let Some(running) = Running::start(3).await else {
-        return;
-    };
+    let running = Running::start(3).await;
     let server = format!("https://{}", running.server.control_plane.address());
     let anonymous = |path: &'static str| {
         let kubectl = Kubectl {

@@ -66,15 +66,17 @@ pub(crate) fn run_arm64(workspace: &Path, pintle: Option<&Path>, boards: &[Board
             Board::Pi4 => (
                 "pi4",
                 "cortex-a72",
-                "cloud-arm64",
+                "6.12-cloud-arm64",
                 "page=4 btf=no psi=0 cgroup_disable=memory",
             ),
-            Board::Pi5 => ("pi5", "cortex-a76", "arm64-16k", "page=16 btf=no psi=0"),
+            Board::Pi5 => (
+                "pi5",
+                "cortex-a76",
+                "6.12-arm64-16k",
+                "page=16 btf=no psi=0",
+            ),
         };
-        let lists = || match board {
-            Board::Debian => Ok(apt.clone()),
-            Board::Pi4 | Board::Pi5 => backports(&dir, &apt),
-        };
+        let lists = || Ok(apt.clone());
         let (mut image, modules) = kernel::unpack(&dir.join(name), &debs, flavour, lists)?;
         let work = tempfile::tempdir_in(&dir)?;
         if board != Board::Debian {
@@ -96,22 +98,6 @@ pub(crate) fn run_arm64(workspace: &Path, pintle: Option<&Path>, boards: &[Board
         console::run(machine.arg("-initrd").arg(initrd), &log)?;
     }
     Ok(())
-}
-
-/// The options `apt`, with the package lists of Debian's backports instead.
-fn backports(dir: &Path, apt: &[String]) -> Result<Vec<String>> {
-    let dir = std::path::absolute(dir)?;
-    fs::create_dir_all(dir.join("lists/partial"))?;
-    let source = format!("deb {} bookworm-backports main\n", setup::mirror()?);
-    fs::write(dir.join("sources.list"), source)?;
-    let mut options = apt.to_vec();
-    options.extend([
-        format!("-oDir::Etc::sourcelist={}/sources.list", dir.display()),
-        format!("-oDir::State::lists={}/lists", dir.display()),
-        "-oDir::Etc::sourceparts=/dev/null".to_owned(),
-    ]);
-    setup::update(&options)?;
-    Ok(options)
 }
 
 /// All of Debian's kernels have BTF, and the verifier uses it even if the guest hides /sys/kernel/btf. With these names

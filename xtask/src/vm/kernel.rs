@@ -14,7 +14,7 @@ use crate::setup;
 pub(crate) enum Kernel {
     /// Linux 6.1, Debian 12's own: the oldest that Pintle runs on
     Stable,
-    /// The one of Debian 12's backports, Linux 6.12 or newer: with netkit
+    /// Linux 6.12, as Debian 12 has backported it: with netkit
     Backports,
 }
 
@@ -30,10 +30,11 @@ impl Kernel {
     pub(super) fn unpacked(self, workspace: &Path, dir: &Path) -> Result<(PathBuf, PathBuf)> {
         let root = dir.join(format!("kernel-{}", self.name()));
         let debs = crate::target_dir(workspace).join("debs");
-        unpack(&root, &debs, "cloud-amd64", || match self {
-            Self::Stable => setup::refresh_package_lists().map(|()| Vec::new()),
-            Self::Backports => setup::suite(workspace, "bookworm-backports"),
-        })
+        let flavour = match self {
+            Self::Stable => "cloud-amd64",
+            Self::Backports => "6.12-cloud-amd64",
+        };
+        unpack(&root, &debs, flavour, || setup::foreign(workspace, "amd64"))
     }
 }
 

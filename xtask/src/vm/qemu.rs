@@ -1,14 +1,12 @@
-//! Finds QEMU: on the PATH, or else Debian's packages unpacked under target/tools.
+//! Debian 13's QEMU, unpacked under target/tools with all its libraries.
 //!
-//! The packages are never installed, because apt would remove a `qemu-utils` of another version.
+//! Debian 12's is not used: before 8.1, QEMU can execute stale code while the guest kernel patches itself on a busy host.
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::Result;
 
-use crate::command::{find, output, quiet};
 use crate::setup;
 use crate::static_build::Arch;
 
@@ -16,13 +14,13 @@ use crate::static_build::Arch;
 /// is standard output, and QEMU exits when the guest reboots or panics.
 pub(super) fn machine(workspace: &Path, kernel: &Path, parameters: &str) -> Result<Command> {
     let mut qemu = emulator(workspace, Arch::Amd64, kernel)?;
-    // QEMU before 8.0 gets the flags wrong after `cmpxchg16b`, which crashes Linux 6.12.
     // The features of later CPUs, such as AVX, ERMS and five-level paging, are slow to emulate.
-    qemu.args(["-cpu", "Nehalem,-cx16"])
+    qemu.args(["-cpu", "Nehalem"])
         .arg("-append")
-        // The kernel's timer check fails spuriously when the host is busy.
+        // The kernel's timer check fails spuriously when the host is busy. Page table isolation is slow to emulate.
+        // With `norandmaps`, QEMU reuses its translation of a program at the next start.
         .arg(format!(
-            "console=ttyS0 quiet panic=-1 no_timer_check {parameters}"
+            "console=ttyS0 quiet panic=-1 no_timer_check mitigations=off norandmaps {parameters}"
         ));
     Ok(qemu)
 }
@@ -77,64 +75,23 @@ fn program(workspace: &Path, arch: Arch) -> Result<Command> {
         Arch::Amd64 => "qemu-system-x86",
         Arch::Arm64 => "qemu-system-arm",
     };
-    if let Some(program) = find(&name) {
-        return Ok(Command::new(program));
+    let root = crate::target_dir(workspace).join(format!("tools/{package}-{}", setup::DEBIAN_13));
+    if !root.exists() {
+        println!("vm: unpacking QEMU from Debian 13");
+        let apt = setup::debian_13(workspace)?;
+        setup::unpack_all(&apt, &setup::with_dependencies(&apt, &[package])?, &root)?;
     }
-    let tools = crate::target_dir(workspace).join("tools");
-    let root = tools.join(package);
-    // A cached tree also depends on libraries of the host, which may have changed.
-    if quiet(unpacked(&root, &name)?.arg("--version")).is_err() {
-        println!("vm: unpacking Debian's QEMU");
-        fs::create_dir_all(&tools)?;
-        setup::refresh_package_lists()?;
-        unpack(&tools, &root, package).or_else(|_| {
-            setup::update(&[])?;
-            unpack(&tools, &root, package)
-        })?;
-    }
-    unpacked(&root, &name)
-}
-
-fn unpacked(root: &Path, name: &str) -> Result<Command> {
-    let libraries = ["usr/lib", "lib"].map(|dir| root.join(dir).join("x86_64-linux-gnu"));
-    let mut qemu = Command::new(root.join("usr/bin").join(name));
-    qemu.env("QEMU_MODULE_DIR", libraries[0].join("qemu"))
-        .env("LD_LIBRARY_PATH", std::env::join_paths(&libraries)?);
-    for base in [root.join("usr/share"), PathBuf::from("/usr/share")] {
-        for firmware in ["qemu", "seabios"] {
-            qemu.arg("-L").arg(base.join(firmware));
-        }
+    let libraries = root.join(format!("usr/lib/{}-linux-gnu", Arch::HOST.gnu()));
+    // Debian 13's C library works only with its own loader.
+    let mut qemu = Command::new(libraries.join(match Arch::HOST {
+        Arch::Amd64 => "ld-linux-x86-64.so.2",
+        Arch::Arm64 => "ld-linux-aarch64.so.1",
+    }));
+    qemu.env("QEMU_MODULE_DIR", libraries.join("qemu"))
+        .arg("--library-path")
+        .args([libraries, root.join("usr/bin").join(name)]);
+    for firmware in ["qemu", "seabios"] {
+        qemu.arg("-L").arg(root.join("usr/share").join(firmware));
     }
     Ok(qemu)
-}
-
-/// Unpacks into `root` the packages that installing QEMU would add to this host.
-fn unpack(tools: &Path, root: &Path, package: &str) -> Result<()> {
-    let plan = [
-        "--simulate",
-        "install",
-        "--reinstall",
-        "--no-install-recommends",
-        package,
-    ];
-    let plan = output(Command::new("apt-get").args(plan))?;
-    let packages = plan
-        .lines()
-        .filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
-    let staging = tempfile::tempdir_in(tools)?;
-    let [debs, files] = ["debs", "files"].map(|name| staging.path().join(name));
-    fs::create_dir(&debs)?;
-    quiet(
-        Command::new("apt-get")
-            .arg("download")
-            .args(packages)
-            .current_dir(&debs),
-    )?;
-    for deb in fs::read_dir(&debs)? {
-        setup::unpack(&deb?.path(), &files)?;
-    }
-    if root.exists() {
-        fs::remove_dir_all(root)?;
-    }
-    Ok(fs::rename(files, root)?)
 }

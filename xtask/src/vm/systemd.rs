@@ -1,19 +1,18 @@
 //! `cargo xtask vm --systemd`: the packaged node on Debian 12 with systemd, cgroup v2, AppArmor and swap.
 //!
-//! The base system is bootstrapped once and cached in target/vm/. Each [`Part`] boots from a fresh disk,
+//! The base system is bootstrapped once and cached. Each [`Part`] boots from a fresh disk,
 //! with tests/vm/systemd/etc/ merged into /etc and the test's inputs in /vm. To extend the test, add
 //! checks to tests/vm/systemd/PART.sh and the packages they need to [`PACKAGES`].
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use sha2::{Digest, Sha256};
 
 use super::{Kernel, console, qemu};
-use crate::command::{is_root, output, quiet};
+use crate::command::{is_root, quiet};
 use crate::dist::{self, Compression, copy};
 use crate::{images, released, setup, test};
 
@@ -29,11 +28,11 @@ const ISCSI_PACKAGES: &str = "libaio1,libibverbs1,libisns0,libnl-3-200,libnl-rou
     libopeniscsiusr,librdmacm1,multipath-tools,open-iscsi,tgt";
 
 /// Debian's cloud kernel has NVMe and ext4 built in, so it needs no initramfs. Docker runs only
-/// in a pod. With `norandmaps`, QEMU reuses its translation of a program at the next start.
+/// in a pod.
 const KERNEL_PARAMETERS: &str = "root=/dev/nvme0n1 rootwait rw systemd.show_status=false \
     systemd.mask=serial-getty@ttyS0.service systemd.mask=getty.target systemd.mask=timers.target \
     systemd.mask=docker.service systemd.mask=docker.socket systemd.mask=containerd.service \
-    systemd.wants=vm-test.service mitigations=off norandmaps";
+    systemd.wants=vm-test.service";
 
 /// A script in tests/vm/systemd/.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -50,7 +49,7 @@ pub(crate) enum Part {
     Memory,
     /// Installation, shutdown, removal and volume quotas
     Package,
-    /// The traffic matrix over netkit, bonds, VLANs and WireGuard, on the backports kernel
+    /// The traffic matrix over netkit, bonds, VLANs and WireGuard, on Linux 6.12
     Networks,
     /// Snapshots by reflink, and `nfs` volumes on the kernel's server
     Storage,
@@ -71,15 +70,7 @@ pub(crate) fn run_systemd(workspace: &Path, pintle: &Path, parts: &[Part]) -> Re
 
     let staging = tempfile::tempdir_in(&dir)?;
     let root = staging.path().join("root");
-    fs::create_dir(&root)?;
-    let base = base_system(&dir)?;
-    quiet(
-        Command::new("tar")
-            .args(["--numeric-owner", "-xf"])
-            .arg(base)
-            .arg("-C")
-            .arg(&root),
-    )?;
+    setup::bootstrap::unpack(workspace, PACKAGES, &root)?;
     add_inputs(workspace, pintle, parts, &root)?;
 
     let mut failures = Vec::new();
@@ -139,13 +130,12 @@ fn add_inputs(workspace: &Path, pintle: &Path, parts: &[Part], root: &Path) -> R
     if parts.contains(&Part::Pods) {
         let tests = test::executable(workspace, "privileged")?;
         dist::strip(&tests, &inputs.join("privileged"))?;
-        // Debian 12's is too old for the tests of `kubectl debug`.
-        let debs = crate::target_dir(workspace).join("debs");
-        let mut apt = setup::suite(workspace, "trixie")?;
-        // apt would prefer another vendor's kubectl, if the host has one with a higher version.
-        apt.push("-oDir::State::status=/dev/null".to_owned());
-        let kubectl = setup::download_by(&apt, &debs, "kubectl")?;
-        setup::unpack(&kubectl, &inputs.join("trixie"))?;
+    }
+    if parts.contains(&Part::Pods) || parts.contains(&Part::Networks) {
+        // The guest's tests take /vm for the target directory.
+        crate::peers::kubectl(workspace)?;
+        let tools = crate::target_dir(workspace).join("tools");
+        copy(&tools, &["kubectl-trixie"], &inputs.join("tools"))?;
     }
     if parts.contains(&Part::Networks) {
         let tests = test::executable(workspace, "cluster")?;
@@ -170,40 +160,4 @@ fn add_inputs(workspace: &Path, pintle: &Path, parts: &[Part], root: &Path) -> R
     }
     fs::create_dir(inputs.join("images"))?;
     quiet(Command::new("cp").args(archives).arg(inputs.join("images")))
-}
-
-/// A tar archive of a minimal Debian 12, from the mirror that the host uses.
-fn base_system(dir: &Path) -> Result<PathBuf> {
-    let key = hex::encode(&Sha256::digest(PACKAGES)[..4]);
-    let archive = dir.join(format!("bookworm-{key}.tar"));
-    if archive.exists() {
-        return Ok(archive);
-    }
-    println!("vm: bootstrapping Debian 12");
-    setup::require(&[("mmdebstrap", "mmdebstrap")])?;
-    let mirror = &setup::mirror()?;
-    // The host's settings for that mirror, such as a proxy.
-    let settings = ["http", "https", "Check-Date", "Check-Valid-Until"];
-    let settings = output(
-        Command::new("apt-config")
-            .args(["dump", "--no-empty"])
-            .args(settings.map(|name| format!("Acquire::{name}"))),
-    )?;
-    let partial = archive.with_extension("partial.tar");
-    quiet(
-        Command::new("mmdebstrap")
-            .args([
-                "--mode=unshare",
-                "--variant=essential",
-                "--include",
-                PACKAGES,
-            ])
-            .args(settings.lines().map(|line| format!("--aptopt={line}")))
-            .arg("--customize-hook=rm -f \"$1/etc/resolv.conf\" \"$1/etc/hostname\"")
-            .arg("bookworm")
-            .arg(&partial)
-            .arg(mirror),
-    )?;
-    fs::rename(partial, &archive)?;
-    Ok(archive)
 }

@@ -1,0 +1,62 @@
+//! Root file systems of a minimal Debian 12, cached in target/bootstrap.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::Result;
+use sha2::{Digest, Sha256};
+
+use crate::command::{output, quiet};
+use crate::{setup, target_dir};
+
+/// Creates `root` with Debian's essential packages and these, which commas separate.
+pub(crate) fn unpack(workspace: &Path, packages: &str, root: &Path) -> Result<()> {
+    let dir = target_dir(workspace).join("bootstrap");
+    fs::create_dir_all(&dir)?;
+    fs::create_dir(root)?;
+    let archive = base_system(&dir, packages)?;
+    quiet(
+        Command::new("tar")
+            .args(["--numeric-owner", "-xf"])
+            .arg(archive)
+            .arg("-C")
+            .arg(root),
+    )
+}
+
+/// A tar archive of a minimal Debian 12, from the mirror that the host uses.
+fn base_system(dir: &Path, packages: &str) -> Result<PathBuf> {
+    let key = hex::encode(&Sha256::digest(packages)[..4]);
+    let archive = dir.join(format!("bookworm-{key}.tar"));
+    if archive.exists() {
+        return Ok(archive);
+    }
+    println!("setup: bootstrapping Debian 12");
+    setup::require(&[("mmdebstrap", "mmdebstrap")])?;
+    let mirror = &setup::mirror()?;
+    // The host's settings for that mirror, such as a proxy.
+    let settings = ["http", "https", "Check-Date", "Check-Valid-Until"];
+    let settings = output(
+        Command::new("apt-config")
+            .args(["dump", "--no-empty"])
+            .args(settings.map(|name| format!("Acquire::{name}"))),
+    )?;
+    let partial = archive.with_extension("partial.tar");
+    quiet(
+        Command::new("mmdebstrap")
+            .args([
+                "--mode=unshare",
+                "--variant=essential",
+                "--include",
+                packages,
+            ])
+            .args(settings.lines().map(|line| format!("--aptopt={line}")))
+            .arg("--customize-hook=rm -f \"$1/etc/resolv.conf\" \"$1/etc/hostname\"")
+            .arg("bookworm")
+            .arg(&partial)
+            .arg(mirror),
+    )?;
+    fs::rename(partial, &archive)?;
+    Ok(archive)
+}
