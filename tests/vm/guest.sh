@@ -46,6 +46,11 @@ check() { # NAME COMMAND...: tried for up to 180 s
     k get pods,events -A -o wide
     return 1
 }
+drops() { pintle net drops | awk -v reason="$1" '$1 == reason {count = $2} END {print count + 0}'; }
+blocked() { # REASON COMMAND...: the command fails, and the node counts a drop for that reason
+    reason=$1 counted=$(drops "$1"); shift
+    ! "$@" && [ "$(drops "$reason")" -gt "$counted" ]
+}
 cgroup_of() { # POD: its cgroup directory
     uid=$(k get pod "$1" -o 'jsonpath={.metadata.uid}')
     find /sys/fs/cgroup -type d -name "*pod$uid*" | head -n 1
@@ -104,10 +109,10 @@ from_outside() {
 }
 check services-reached-from-outside from_outside
 k apply -f /vm/policy.yaml
-stranger_denied() { ! outside timeout 2 wget -q -O- http://198.18.0.1:30080/; }
-check policy-denies-a-stranger stranger_denied
+check policy-denies-a-stranger blocked policy-ingress outside timeout 2 wget -q -O- http://198.18.0.1:30080/
 only_what_is_allowed() {
-    k exec client -- sh -c "timeout 5 wget -q -O- http://server/ && ! timeout 2 wget -q -O- 'http://[$pod]:81/'"
+    k exec client -- timeout 5 wget -q -O- http://server/ &&
+        blocked policy-ingress k exec client -- timeout 2 wget -q -O- "http://[$pod]:81/"
 }
 check policy-allows-a-port-to-a-pod only_what_is_allowed
 if [ "${suite:-}" = arm64 ]; then finish_arm64; fi

@@ -23,8 +23,8 @@ spec:
   - {name: app, image: 'busybox:1.36', command: [httpd, -f, -h, /etc], ports: [{name: http, containerPort: 80}]}
   - {name: sidecar, image: 'busybox:1.36', command: [httpd, -f, -h, /etc, -p, '90'], ports: [{name: http, containerPort: 90}]}
 END
-check policy-holds-with-source-routing k exec client -- sh -c "! timeout 3 $far"
-check strict-policy-closes-dns k exec client -- sh -c "! timeout 3 $query"
+check policy-holds-with-source-routing blocked policy-egress k exec client -- timeout 3 $far
+check strict-policy-closes-dns blocked policy-egress k exec client -- timeout 3 $query
 ip route add default via 198.18.0.254
 for source in 198.18.0.1 10.244.0.0/16; do ip rule del from $source table 100; done
 ip route flush table 100
@@ -45,7 +45,8 @@ END
 check rule-for-kube-dns-opens-dns k exec client -- timeout 5 $query
 first_port_only() {
     at=$(k get pod twice -o 'jsonpath={.status.podIP}') && timeout 5 wget -q -O- "http://$at:90/hostname" &&
-        k exec client -- sh -c "timeout 5 wget -q -O- http://$at/hostname && ! timeout 2 wget -q -O- http://$at:90/hostname"
+        k exec client -- timeout 5 wget -q -O- "http://$at/hostname" &&
+        blocked policy-egress k exec client -- timeout 2 wget -q -O- "http://$at:90/hostname"
 }
 check policy-port-name-means-the-first-port first_port_only
 node_reaches_isolated_pod() { timeout 5 wget -q -O- "http://[$pod]:81/" && timeout 5 wget -q -O- http://10.96.0.80/; }

@@ -4,6 +4,7 @@
 //! tests against that, and adds the tests marked `#[ignore = "full: …"]` and the remaining VMs.
 //! `.config/nextest.toml` says which tests run side by side.
 
+mod fresh;
 mod lint;
 mod page;
 mod parts;
@@ -82,6 +83,9 @@ impl Options {
 
 /// Runs the checks and tests that `options` select.
 pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
+    if options.part == Some(Part::Fresh) {
+        return step("fresh machine", || fresh::run(workspace));
+    }
     steps::record_age("compile xtask");
     let mut report = Report::default();
     let outcome = run_steps(workspace, options, &mut report);
@@ -95,9 +99,13 @@ pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
 }
 
 /// Installs what the tests need.
-fn install(workspace: &Path) -> Result<()> {
+fn install(workspace: &Path, options: &Options) -> Result<()> {
+    if options.quick {
+        return crate::peers::kubectl(workspace).map(drop);
+    }
     setup::run_test_setup(workspace)?;
-    images::run(workspace).map(drop)
+    images::run(workspace)?;
+    vm::install(workspace)
 }
 
 /// Lints and builds everything. The steps that mostly wait for downloads run beside the compiler.
@@ -113,19 +121,11 @@ fn lint_and_build(workspace: &Path, options: &Options) -> Result<()> {
         step("licences and bans (beside the build)", || {
             deny(workspace, &["licenses", "bans", "sources"])
         })?;
-        step("workflows (beside the build)", || {
-            lint::actionlint(workspace)
-        })?;
         step("manual (beside the build)", || {
             crate::manual::run(workspace)
         })?;
         step("web page (beside the build)", || page::check(workspace))?;
-        if !options.quick {
-            step("setup (beside the build)", || {
-                install(workspace)?;
-                vm::install(workspace)
-            })?;
-        }
+        step("setup (beside the build)", || install(workspace, options))?;
         step("clippy: example controller (beside the build)", || {
             lint::clippy_example(workspace)
         })
@@ -141,33 +141,12 @@ fn lint_and_build(workspace: &Path, options: &Options) -> Result<()> {
     });
     built.and(downloaded)?;
     if options.full {
+        step("workflows", || lint::actionlint(workspace))?;
         step("clippy: libraries", || {
             lint::clippy_libraries(workspace, &PRODUCT)
         })?;
     }
     Ok(())
-}
-
-/// The tests of the default run, which `run` passes to nextest. The VM and the cluster tests each leave a core idle.
-fn test_all(
-    workspace: &Path,
-    pintle: &Path,
-    mut run: impl FnMut(&[&str]) -> Result<()>,
-) -> Result<()> {
-    let only = |filter: &'static str| [&PRODUCT_TESTS[..], &["--filterset", filter]].concat();
-    let tested = step("unit and single-node tests", || {
-        run(&XTASK).and_then(|()| run(&only("not binary_id(pintle::cluster)")))
-    });
-    let kernel = vm::Kernel::Stable;
-    let boot = || vm::run_vm(workspace, pintle, Some(kernel), vm::Checks::Default);
-    let (clusters, mut booted) = beside(
-        || step("VM (beside the cluster tests)", boot),
-        || step("cluster tests", || run(&only("binary_id(pintle::cluster)"))),
-    );
-    if booted.is_err() && vm::ran_stale_code(workspace, kernel) {
-        booted = step("VM, alone after a fault of QEMU", boot);
-    }
-    tested.and(clusters).and(booted)
 }
 
 /// Runs `background` on another thread, and prints its error at once. Returns the results of `work` and `background`.
@@ -187,8 +166,8 @@ fn run_steps(workspace: &Path, options: &Options, report: &mut Report) -> Result
     build_ebpf::check(workspace)?;
     if selection.is_none() && options.includes(Part::Default) {
         lint_and_build(workspace, options)?;
-    } else if !options.quick && options.package.is_none() {
-        step("setup", || install(workspace))?;
+    } else if options.package.is_none() {
+        step("setup", || install(workspace, options))?;
     }
 
     let mut pintle = target_dir(workspace).join("debug/pintle");
@@ -242,9 +221,6 @@ fn run_steps(workspace: &Path, options: &Options, report: &mut Report) -> Result
     }
 
     let mut run = |targets: &[&str]| nextest(workspace, options, targets, &env, report);
-    if selection.is_none() && !options.quick && !options.full {
-        return test_all(workspace, &pintle, run);
-    }
     let mut outcome = step("tests", || match &selection {
         Some(targets) => run(targets),
         None if !options.includes(Part::Default) => run(&PRODUCT_TESTS),
@@ -257,6 +233,9 @@ fn run_steps(workspace: &Path, options: &Options, report: &mut Report) -> Result
         outcome = outcome.and(step("oracle", || {
             crate::oracle::run(workspace, &pintle, &[])
         }));
+    }
+    if options.full && selection.is_none() && options.includes(Part::Fresh) {
+        outcome = outcome.and(step("fresh machine", || fresh::run(workspace)));
     }
     // As one failed test does not stop the others, it does not stop the VMs.
     let vms = || {

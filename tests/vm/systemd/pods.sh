@@ -18,7 +18,7 @@ boot_1() {
     check package-installs dpkg --install pintle_*.deb
     # The test of devices opens /dev/fuse.
     check fuse-loads modprobe fuse
-    export PINTLE_TEST_INSTALLED=1 PINTLE_TEST_KUBECTL=/vm/trixie/usr/bin/kubectl
+    export PINTLE_TEST_INSTALLED=1
     local test
     for test in "${TESTS[@]}"; do
         verify "$test" test_passes ./privileged "$test"

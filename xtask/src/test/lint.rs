@@ -51,16 +51,13 @@ pub(super) fn shellcheck(workspace: &Path) -> Result<()> {
 }
 
 fn shellcheck_program(workspace: &Path) -> Result<PathBuf> {
-    let unpacked = || peers::unpacked(workspace, "shellcheck", "usr/bin/shellcheck");
-    find("shellcheck").map_or_else(unpacked, Ok)
+    peers::unpacked(workspace, "shellcheck", "usr/bin/shellcheck")
+        .or_else(|error| find("shellcheck").ok_or(error))
 }
 
-/// Checks the GitHub workflows and the scripts in them.
+/// Checks the GitHub workflows and the scripts in them. Debian has no actionlint, so this needs micromamba.
 pub(super) fn actionlint(workspace: &Path) -> Result<()> {
-    let Some(program) = setup::actionlint(workspace)? else {
-        println!("skipped: no micromamba to install actionlint");
-        return Ok(());
-    };
+    let program = peers::from_conda(workspace, "actionlint", "1.7.12")?.join("actionlint");
     run(Command::new(program)
         .arg("-shellcheck")
         .arg(shellcheck_program(workspace)?)

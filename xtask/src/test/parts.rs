@@ -34,6 +34,8 @@ pub(crate) enum Part {
     Systemd,
     /// The static binary and the install script; the tests of pods, memory figures and the package's life cycle under systemd
     Package,
+    /// The demo and the default run on a minimal Debian 12, without Git or any tool but the prerequisites
+    Fresh,
 }
 
 impl Part {
@@ -59,7 +61,8 @@ impl Part {
             | Self::Kernels
             | Self::Wireguard
             | Self::Arm64
-            | Self::Systemd => None,
+            | Self::Systemd
+            | Self::Fresh => None,
         }
     }
 

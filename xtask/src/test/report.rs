@@ -13,16 +13,14 @@ use super::steps;
 const SLOWEST: usize = 15;
 
 /// The skips that CI tolerates: a part of the test's name, and the start of the reason.
-const DECLARED: [(&str, &str); 5] = [
+const DECLARED: [(&str, &str); 2] = [
     // Debian 12 has Linux 6.1.
     ("without_btf::", "needs Linux 6.8"),
-    // Debian's kubectl is 1.20.
-    ("debug::", "kubectl is too old"),
     // Debian has no kube-apiserver, so a machine without micromamba cannot get one.
-    ("kube_apiserver::", "no kube-apiserver"),
-    ("differential::", "no kube-apiserver"),
-    // Debian 12's restic is too old.
-    ("drill::", "no restic"),
+    (
+        "kube_apiserver::a_kube_apiserver_runs_on_the_store",
+        "no kube-apiserver",
+    ),
 ];
 
 #[derive(Default)]
@@ -171,8 +169,8 @@ mod tests {
             let body = format!("<system-out>skipped: {reason}</system-out>");
             report(&[(test, &body)]).check_skips().is_ok()
         };
-        assert!(is_allowed("kube_apiserver::runs", "no kube-apiserver"));
-        assert!(!is_allowed("kube_apiserver::runs", "needs root"));
+        assert!(is_allowed(DECLARED[1].0, "no kube-apiserver"));
+        assert!(!is_allowed(DECLARED[1].0, "needs root"));
         assert!(!is_allowed("journey::runs", "no kube-apiserver"));
     }
 }

@@ -1,0 +1,50 @@
+#!/bin/sh
+# The first process of the fresh machine. It starts in the host's workspace, in namespaces of its own.
+set -eu
+[ $$ = 1 ] || { echo "run this with: cargo xtask test --full --part fresh" >&2; exit 1; }
+root=$1 toolchain=$2 proxy=$3 workspace=$PWD
+
+borrow() { # DIRECTORY ro|rw
+    mkdir -p "$root$1"
+    mount --bind -o "$2" "$1" "$root$1"
+}
+mount --bind "$root" "$root"
+borrow "$toolchain" ro
+borrow "$CARGO_HOME/registry" rw
+mount --rbind /dev "$root/dev"
+mount -t tmpfs tmpfs "$root/dev/shm"
+mount -t tmpfs -o mode=755 tmpfs "$root/run"
+mount -t proc proc "$root/proc"
+mount -t sysfs sysfs "$root/sys"
+mount -t bpf bpf "$root/sys/fs/bpf"
+mount -t cgroup2 cgroup2 "$root/sys/fs/cgroup"
+# A cgroup that has processes cannot give controllers to its children.
+mkdir "$root/sys/fs/cgroup/init"
+echo 0 >"$root/sys/fs/cgroup/init/cgroup.procs"
+
+# The host's network may need its local CAs.
+if [ -d /usr/local/share/ca-certificates ]; then cp -RL /usr/local/share/ca-certificates "$root/usr/local/share/"; fi
+
+# Unlike chroot, this leaves user namespaces usable.
+cd "$root"
+mkdir .host
+pivot_root . .host
+cd "$workspace"
+umount --lazy /.host
+
+hostname fresh
+echo '127.0.0.1 localhost fresh' >/etc/hosts
+echo 'nameserver 192.0.2.1' >/etc/resolv.conf
+update-ca-certificates >/dev/null
+printf 'Acquire::%s::Proxy "%s";\n' http "$proxy" https "$proxy" >/etc/apt/apt.conf.d/zz-proxy
+printf 'proxy=%s\ncafile=/etc/ssl/certs/ca-certificates.crt\n' "$proxy" >/root/.npmrc
+export HOME=/root PATH="$toolchain/bin:$PATH" CARGO_HTTP_PROXY="$proxy"
+
+for program in kubectl restic micromamba node cargo-nextest git; do
+    if command -v $program; then echo "the machine is not fresh: it has $program" >&2; exit 1; fi
+done
+
+cargo xtask demo
+# The demo's node keeps running, as it does for a reader of the README. With CI set, an undeclared skip fails the run.
+CI=true cargo xtask test
+"$CARGO_TARGET_DIR/demo/pintle" down
