@@ -3,6 +3,9 @@
 //! - **Arrows**: which crate may depend on which (ARCHITECTURE.md), from `cargo metadata`.
 //! - **Layers**: imports between the top-level modules of a crate run one way.
 //! - **Tasks**: only the supervisor starts long-lived tasks and threads.
+//! - **Keys**: every `pintle.io/` key is listed.
+//! - **Error text**: the product does not decide by the text of its own errors.
+//! - **Fixtures**: only the lab's cluster builder starts and joins nodes.
 //! - **Length**: no source file has more than 1,000 lines before its tests.
 //! - **Module docs**: every source file starts with `//!`.
 //! - **Unsafe rooms**: only the crates and folders that may hold `unsafe` do.
@@ -12,7 +15,11 @@
 
 mod advisories;
 mod compatibility;
+mod error_text;
+mod exceptions;
+mod fixtures;
 mod inputs;
+mod keys;
 mod layers;
 mod tasks;
 
@@ -307,28 +314,37 @@ pub(crate) fn run(workspace: &Path) -> Result<()> {
         .exec()
         .context("asking cargo for the workspace's crates")?;
     arrows(&metadata, &mut faults);
-    let mut spawns = tasks::Spawns::new();
+    let mut found = layers::Found::default();
     let crates = metadata.packages.iter().filter(|it| it.name != "xtask");
     for target in crates.flat_map(|it| &it.targets) {
         if target.is_lib() || target.is_bin() {
             let root = target.src_path.strip_prefix(&metadata.workspace_root)?;
-            match layers::check(workspace, root.as_std_path(), &mut faults) {
-                Ok(found) => spawns.extend(found),
-                Err(error) => faults.push(format!("{error:#}")),
+            if let Err(error) =
+                layers::check(workspace, root.as_std_path(), &mut found, &mut faults)
+            {
+                faults.push(format!("{error:#}"));
             }
         }
     }
-    let list = std::fs::read_to_string(workspace.join(tasks::LIST))
-        .with_context(|| format!("failed to read {}", tasks::LIST))?;
-    tasks::check(spawns, &list, &mut faults);
+    let read = |file: &Path| {
+        std::fs::read_to_string(workspace.join(file))
+            .with_context(|| format!("failed to read {}", file.display()))
+    };
+    let mut daemons = exceptions::Counts::new();
     for file in sources(workspace)? {
-        let text = std::fs::read_to_string(workspace.join(&file))
-            .with_context(|| format!("reading {}", file.display()))?;
+        let text = read(&file)?;
         source(&file, &text, &mut faults);
+        daemons.insert(file.clone(), fixtures::count(&file, &text));
     }
-    let page = std::fs::read_to_string(workspace.join(compatibility::PAGE))
-        .with_context(|| format!("failed to read {}", compatibility::PAGE))?;
-    compatibility::check(&page, &mut faults);
+    for (rule, counts) in [
+        (tasks::RULE, found.spawns),
+        (error_text::RULE, found.text_decisions),
+        (fixtures::RULE, daemons),
+    ] {
+        rule.check(counts, &read(rule.list.as_ref())?, &mut faults);
+    }
+    keys::check(found.keys, &read(keys::LIST.as_ref())?, &mut faults);
+    compatibility::check(&read(compatibility::PAGE.as_ref())?, &mut faults);
     let counts = advisories::check(workspace, &mut faults)?;
     println!("advisories: {counts}");
     println!("inputs: {}", inputs::check(workspace, &mut faults)?);
@@ -406,25 +422,28 @@ fn source(file: &Path, text: &str, faults: &mut Vec<String>) {
     }
 }
 
-/// Every Rust file git knows or would add, generated code left out.
+/// Every Rust file that is not generated. A source archive has no Git history to ask.
 fn sources(workspace: &Path) -> Result<Vec<PathBuf>> {
-    let listed = crate::command::output(
-        std::process::Command::new("git")
-            .args([
-                "ls-files",
-                "--cached",
-                "--others",
-                "--exclude-standard",
-                "*.rs",
-            ])
-            .current_dir(workspace),
-    )?;
-    Ok(listed
-        .lines()
-        .filter(|line| !line.contains("/generated/"))
-        .map(PathBuf::from)
-        .filter(|file| workspace.join(file).exists())
-        .collect())
+    let (mut files, mut directories) = (Vec::new(), vec![workspace.to_owned()]);
+    while let Some(directory) = directories.pop() {
+        let entries = std::fs::read_dir(&directory)
+            .with_context(|| format!("failed to list {}", directory.display()))?;
+        for entry in entries {
+            let entry = entry?;
+            let (path, name) = (entry.path(), entry.file_name());
+            let is_skipped = name.as_encoded_bytes().starts_with(b".")
+                || ["target", "node_modules", "generated"]
+                    .iter()
+                    .any(|it| name == *it);
+            if entry.file_type()?.is_dir() && !is_skipped {
+                directories.push(path);
+            } else if !is_skipped && path.extension().is_some_and(|it| it == "rs") {
+                files.push(path.strip_prefix(workspace)?.to_owned());
+            }
+        }
+    }
+    files.sort();
+    Ok(files)
 }
 
 #[cfg(test)]

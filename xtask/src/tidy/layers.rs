@@ -10,7 +10,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, anyhow};
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
-use super::tasks::{Spawns, is_spawn};
+use super::exceptions::Counts;
+use super::tasks::is_spawn;
+use super::{error_text, keys};
 
 const HEADING: &str = "// Layer:";
 const CYCLIC: &str = "(cyclic)";
@@ -27,13 +29,56 @@ const MAX_UNLISTED: usize = 8;
 /// Module → the modules that it imports, each with a file that does so.
 type Imports<'a> = BTreeMap<&'a str, BTreeMap<&'a str, &'a Path>>;
 
-/// Checks the crate whose `lib.rs` or `main.rs` is `root`, relative to `workspace`. Returns the spawn calls that it passed.
-pub(super) fn check(workspace: &Path, root: &Path, faults: &mut Vec<String>) -> Result<Spawns> {
+/// What the other rules need to know of the code outside tests.
+#[derive(Default)]
+pub(super) struct Found {
+    pub(super) spawns: Counts,
+    pub(super) text_decisions: Counts,
+    pub(super) keys: keys::Keys,
+}
+
+impl Found {
+    /// Looks at the last token of `head`.
+    fn note(&mut self, file: &Path, head: &[TokenTree], tail: &[TokenTree]) {
+        if is_spawn(head, tail) {
+            *self.spawns.entry(file.to_owned()).or_default() += 1;
+        }
+        if error_text::is_decision(head, tail) {
+            *self.text_decisions.entry(file.to_owned()).or_default() += 1;
+        }
+        if let Some(TokenTree::Literal(literal)) = head.last() {
+            for key in keys::within(&literal.to_string()) {
+                self.keys.insert(key.to_owned(), file.to_owned());
+            }
+        }
+    }
+
+    /// Scans a crate of one file, `lib.rs`.
+    #[cfg(test)]
+    pub(super) fn of(code: &str) -> Self {
+        let (workspace, root) = (
+            tempfile::tempdir().expect("a directory"),
+            Path::new("lib.rs"),
+        );
+        std::fs::write(workspace.path().join(root), code).expect("a file");
+        let mut found = Self::default();
+        check(workspace.path(), root, &mut found, &mut Vec::new()).expect("a readable crate");
+        found
+    }
+}
+
+/// Checks the crate whose `lib.rs` or `main.rs` is `root`, relative to `workspace`, and adds to `found`.
+pub(super) fn check(
+    workspace: &Path,
+    root: &Path,
+    found: &mut Found,
+    faults: &mut Vec<String>,
+) -> Result<()> {
     let mut scan = Scan {
         workspace,
         directory: root.parent().unwrap_or(root),
         names: BTreeMap::new(),
-        spawns: Spawns::new(),
+        found,
     };
     let text = scan.file(root, &[])?;
     let layers = layers(&text);
@@ -70,7 +115,7 @@ pub(super) fn check(workspace: &Path, root: &Path, faults: &mut Vec<String>) -> 
             faults.push(format!("import cycle: {}", cycle.join(", ")));
         }
     }
-    Ok(scan.spawns)
+    Ok(())
 }
 
 /// The imports that lead from `start` back to it.
@@ -142,7 +187,7 @@ struct Scan<'a> {
     directory: &'a Path,
     /// Top-level module → the names of the crate's root that it mentions, each with a file that does so.
     names: BTreeMap<String, BTreeMap<String, PathBuf>>,
-    spawns: Spawns,
+    found: &'a mut Found,
 }
 
 impl Scan<'_> {
@@ -182,9 +227,8 @@ impl Scan<'_> {
                     tail
                 }
                 [_, tail @ ..] => {
-                    if is_spawn(&tokens[..tokens.len() - tail.len()], tail) {
-                        *self.spawns.entry(file.to_owned()).or_default() += 1;
-                    }
+                    self.found
+                        .note(file, &tokens[..tokens.len() - tail.len()], tail);
                     if let Some(names) = module.first().and_then(|it| self.names.get_mut(it)) {
                         for name in root_names(rest, module.len()) {
                             names.entry(name).or_insert_with(|| file.to_owned());
@@ -254,7 +298,13 @@ mod tests {
             std::fs::write(workspace.path().join(file), text).expect("a file");
         }
         let mut faults = Vec::new();
-        check(workspace.path(), Path::new("lib.rs"), &mut faults).expect("a readable crate");
+        check(
+            workspace.path(),
+            Path::new("lib.rs"),
+            &mut Found::default(),
+            &mut faults,
+        )
+        .expect("a readable crate");
         faults
     }
 

@@ -1,19 +1,18 @@
 //! Only the supervisor starts long-lived tasks and threads.
 //!
-//! A program cannot tell how long a task lives. So each other `spawn` in the product must be in [`LIST`], which says what
+//! A program cannot tell how long a task lives. So each other `spawn` in the product must be in the list of [`RULE`], which says what
 //! bounds the task, or what notices its panic.
-
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 
 use proc_macro2::TokenTree;
 
-/// Lines of `FILE COUNT REASON`.
-pub(super) const LIST: &str = "xtask/src/tidy/unsupervised.txt";
-const EXEMPT: [&str; 2] = ["proto/supervisor", "tests"];
+use super::exceptions::Rule;
 
-/// The number of calls by file.
-pub(super) type Spawns = BTreeMap<PathBuf, usize>;
+pub(super) const RULE: Rule = Rule {
+    list: "xtask/src/tidy/unsupervised.txt",
+    exempt: &["proto/supervisor", "tests"],
+    action: "spawns",
+    advice: "make a long-lived task a component of pintle_supervisor, and list any other in",
+};
 
 /// Whether the last token of `head` starts a task or a thread.
 pub(super) fn is_spawn(head: &[TokenTree], tail: &[TokenTree]) -> bool {
@@ -43,42 +42,17 @@ pub(super) fn is_spawn(head: &[TokenTree], tail: &[TokenTree]) -> bool {
     }
 }
 
-pub(super) fn check(mut spawns: Spawns, list: &str, faults: &mut Vec<String>) {
-    for line in list
-        .lines()
-        .filter(|it| !it.is_empty() && !it.starts_with('#'))
-    {
-        let [file, count, _reason] = line.splitn(3, ' ').collect::<Vec<_>>()[..] else {
-            faults.push(format!(
-                "{LIST}: invalid line `{line}`: expected FILE COUNT REASON"
-            ));
-            continue;
-        };
-        let found = spawns.remove(Path::new(file)).unwrap_or_default();
-        if count != found.to_string() {
-            faults.push(format!(
-                "{file}: spawns in {found} places, but {LIST} accounts for {count}"
-            ));
-        }
-    }
-    spawns.retain(|file, _| !EXEMPT.iter().any(|it| file.starts_with(it)));
-    faults.extend(spawns.iter().map(|(file, count)| {
-        let file = file.display();
-        format!("{file}: spawns in {count} places; make a long-lived task a component of pintle_supervisor, and list any other in {LIST}")
-    }));
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn faults(code: &str, list: &str) -> Vec<String> {
-        let workspace = tempfile::tempdir().expect("a directory");
-        std::fs::write(workspace.path().join("lib.rs"), code).expect("a file");
         let mut faults = Vec::new();
-        let spawns =
-            super::super::layers::check(workspace.path(), Path::new("lib.rs"), &mut faults);
-        check(spawns.expect("a readable crate"), list, &mut faults);
+        RULE.check(
+            super::super::layers::Found::of(code).spawns,
+            list,
+            &mut faults,
+        );
         faults
     }
 
