@@ -24,7 +24,6 @@ use pintle_pki::rotation::{Phase, Rotation};
 use pintle_pki::{Pki, PkiError, clock};
 use pintle_proto::admin::{CaAction, CaResponse};
 use pintle_proto::node::Trust;
-use pintle_session::version_skew::{self, PROGRAM_VERSION};
 use pintle_store::{
     Compare, Op, Priority, RangeRequest, Revision, StoreError, Txn, WatchError, WatchRequest,
     prefix_end,
@@ -240,19 +239,14 @@ impl Ca {
         }
     }
 
-    /// Refuses a joining machine of this version. Until the revocation, a leaked certificate can create join tokens.
-    pub(crate) async fn check_join(&self, version: &str) -> Result<(), Status> {
+    /// Refuses a joining machine during a rotation. Until the revocation, a leaked certificate can create join tokens.
+    pub(crate) async fn check_join(&self) -> Result<(), Status> {
         self.catch_up().await?;
         let record = self.sync()?;
         if record.rotation.phase != Phase::Active {
             return Err(Status::failed_precondition(
                 "a CA rotation is in progress; finish it with `pintle ca rotate`, then create a new join token",
             ));
-        }
-        if record.rotation.generation() > 0 && !supports_rotation(version) {
-            return Err(Status::failed_precondition(format!(
-                "this cluster's CA was rotated, which that version does not support; join with pintle {PROGRAM_VERSION}"
-            )));
         }
         Ok(())
     }
@@ -356,10 +350,6 @@ impl Ca {
             ..WatchRequest::default()
         })
     }
-}
-
-fn supports_rotation(version: &str) -> bool {
-    version_skew::minor(version) >= Some((0, 3))
 }
 
 fn node_key(name: &str) -> bytes::Bytes {

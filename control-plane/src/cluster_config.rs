@@ -209,7 +209,7 @@ impl ConfigFile {
         }
         if !unknown.is_empty() {
             let detail = format!("no config file is reported by {}", unknown.join(", "));
-            let hint = "finish the upgrade: a server of 0.2.0 ignores the ClusterConfig";
+            let hint = "see that server's log";
             return check(Health::Degraded, detail, hint);
         }
         let detail = "no running server's config file differs from the ClusterConfig";

@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::ControlPlaneConfig;
 use crate::health::check;
 use roots::Roots;
-pub(crate) use servers::{all_servers, can_decrypt};
+pub(crate) use servers::all_servers;
 
 /// Secrets that are read, and rewritten, at a time.
 pub const PAGE: usize = 32;

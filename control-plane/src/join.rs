@@ -58,7 +58,7 @@ impl Join for JoinServer {
         let now = clock::now();
         let is_own = self.tokens.is_own(&request.token);
         if !is_own {
-            self.ca.check_join(&request.agent_version).await?;
+            self.ca.check_join().await?;
             let id = self
                 .tokens
                 .check(&request.token, Role::Agent, now)

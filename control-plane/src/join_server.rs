@@ -9,7 +9,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use pintle_pki::{Pki, clock};
-use pintle_proto::admin::SecretsAction;
 use pintle_proto::node::server_join_server::ServerJoin;
 use pintle_proto::node::{ClusterSettings, JoinServerRequest, JoinServerResponse};
 use pintle_session::caller::unavailable;
@@ -23,7 +22,6 @@ use crate::api_servers;
 use crate::ca::Ca;
 use crate::cidr::ClusterCidr;
 use crate::config::is_dns_subdomain;
-use crate::encryption::{self, Encryption};
 use crate::error::is_transient;
 use crate::join::{refused_name, refused_token};
 use crate::peers::PeerError;
@@ -34,8 +32,6 @@ use crate::token::{JoinTokens, Role};
 pub(crate) struct ServerJoiner {
     /// Changes the group.
     pub(crate) state: Arc<State>,
-    /// Reports whether Secrets are encrypted.
-    pub(crate) encryption: Encryption,
     /// No other machine can reach this server.
     pub(crate) is_loopback_only: bool,
     /// Has the keys that are handed over.
@@ -62,23 +58,13 @@ impl ServerJoin for ServerJoiner {
         request: Request<JoinServerRequest>,
     ) -> Result<Response<JoinServerResponse>, Status> {
         let request = request.into_inner();
-        self.ca.check_join(&request.version).await?;
+        self.ca.check_join().await?;
         let token = self
             .tokens
             .check(&request.token, Role::Server, clock::now())
             .await
             .map_err(refused_token)?;
         let address = self.check(&request)?;
-        if !encryption::can_decrypt(&request.version) {
-            let secrets = Box::pin(self.encryption.act(SecretsAction::Status)).await;
-            let secrets = secrets.map_err(|error| Status::unavailable(chain(&error)))?;
-            if !secrets.key.is_empty() || secrets.plain < secrets.total {
-                return Err(Status::failed_precondition(format!(
-                    "pintle {} cannot read this cluster's encrypted Secrets; join with pintle {PROGRAM_VERSION}",
-                    request.version
-                )));
-            }
-        }
         if request.node_name == self.own_node {
             return Err(refused_name(ClaimError::Taken(request.node_name)));
         }

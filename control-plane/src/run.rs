@@ -601,7 +601,6 @@ impl ControlPlane {
         let server_join = ServerJoiner {
             ca: Arc::clone(&self.inner.ca),
             state: Arc::clone(&self.inner.state),
-            encryption: self.inner.encryption.clone(),
             is_loopback_only: self.is_loopback_only(),
             pki: Arc::clone(&self.inner.pki),
             tokens: Arc::clone(&self.inner.join_tokens),

@@ -18,7 +18,7 @@ use pintle_view::ClusterState;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tonic::transport::Channel;
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 
 use super::tls::Tls;
 use crate::image::{Connection, Peers};
@@ -36,12 +36,9 @@ pub(super) struct Nodes {
 }
 
 fn reply<T>(result: Result<Response<T>, Status>) -> io::Result<T> {
-    result.map(Response::into_inner).map_err(|status| {
-        io::Error::other(match status.code() {
-            Code::Unimplemented => "the node's server is older than 0.4.0",
-            _ => status.message(),
-        })
-    })
+    result
+        .map(Response::into_inner)
+        .map_err(|status| io::Error::other(status.message()))
 }
 
 impl Nodes {

@@ -44,8 +44,8 @@ pub enum Subsystem {
 }
 
 impl Subsystem {
-    /// Those that a Ready node needs, with their names in Node conditions and `pintle status`. Release 0.3.0 judges an
-    /// upgrade by these names.
+    /// Those that a Ready node needs, with their names in Node conditions and `pintle status`. The previous release judges
+    /// an upgrade by these names.
     pub const REQUIRED: [(Self, &str); 4] = [
         (Self::Runtime, "runtime"),
         (Self::Network, "network"),

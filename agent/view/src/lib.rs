@@ -20,7 +20,6 @@ pub mod requests;
 
 // Layer: the copy of the cluster, in memory and on disk, and the reports that it is compared with
 pub mod checkpoint;
-mod compat;
 pub mod desired;
 pub mod report;
 

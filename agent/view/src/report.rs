@@ -8,7 +8,7 @@ use pintle_proto::node::request::Request;
 use pintle_proto::node::{BgpSession, ReportAnnouncements, ReportBgpSessions};
 use tokio::sync::watch;
 
-use crate::{ClusterState, ControlPlane, compat};
+use crate::{ClusterState, ControlPlane};
 
 /// Limits the rate of writes to the Node.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -28,9 +28,7 @@ pub async fn publish<T>(
         if let (Some(report), Some(node)) = (report, state.node())
             && !report.is_stored_in(&node)
         {
-            if let Err(error) = control_plane.call(encode(&report)).await
-                && let Err(error) = compat::patch_report(control_plane, &node, &report, error).await
-            {
+            if let Err(error) = control_plane.call(encode(&report)).await {
                 tracing::warn!(%error, ?report, "failed to send the node's report");
                 tokio::time::sleep(RETRY).await;
                 continue;
@@ -71,20 +69,19 @@ fn encode(report: &NodeReport) -> Request {
 
 #[cfg(test)]
 mod tests {
-    use pintle_kube_types::announce::Report;
     use pintle_proto::node::{Change, Delta, Resource};
-    use serde_json::{Value, json};
+    use serde_json::json;
     use tokio::sync::mpsc;
 
     use super::*;
     use crate::{RequestError, testing};
 
-    /// The first two requests of a node whose server responds to reports with this status code.
-    async fn requests(report: NodeReport, code: i32) -> [Request; 2] {
+    /// The first two requests of a node whose server is unavailable.
+    async fn requests(report: NodeReport) -> [Request; 2] {
         let (sender, mut received) = mpsc::unbounded_channel();
         let server = testing::control_plane(move |request| {
             sender.send(request).unwrap();
-            let status = json!({"code": code}).to_string();
+            let status = json!({"code": 503}).to_string();
             Err(RequestError::refused(status.as_bytes()))
         });
         let state = ClusterState::new();
@@ -106,29 +103,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_server_of_0_3_0_gets_reports_as_patches() {
-        let announcements = NodeReport::Announcements(Report {
-            links: ["192.0.2.1/24".parse().unwrap()].into(),
-            held: [("192.0.2.9".parse().unwrap(), 3)].into(),
-        });
+    async fn a_refused_report_is_sent_again() {
         let bgp = NodeReport::Bgp([("tor".into(), SessionState::Degraded("slow".into()))].into());
-        for (report, annotations) in [
-            (
-                &announcements,
-                json!({"pintle.io/announces": "192.0.2.1/24,192.0.2.9=3"}),
-            ),
-            (
-                &bgp,
-                json!({"pintle.io/bgp": r#"{"tor":"Established, but slow"}"#}),
-            ),
-        ] {
-            let [_, Request::ApiCall(call)] = requests(report.clone(), 400).await else {
-                panic!("no patch");
-            };
-            assert_eq!((&*call.group_resource, &*call.name), ("nodes", "a"));
-            let patch: Value = serde_json::from_slice(&call.body).unwrap();
-            assert_eq!(patch, json!({"metadata": {"annotations": annotations}}));
-        }
         let session = BgpSession {
             established: true,
             problem: Some("slow".to_owned()),
@@ -136,6 +112,6 @@ mod tests {
         let typed = Request::ReportBgpSessions(ReportBgpSessions {
             sessions: [("tor".to_owned(), session)].into(),
         });
-        assert_eq!(requests(bgp, 503).await, [typed.clone(), typed]);
+        assert_eq!(requests(bgp).await, [typed.clone(), typed]);
     }
 }

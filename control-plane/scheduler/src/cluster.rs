@@ -68,10 +68,6 @@ impl NodeInfo {
         spec.and_then(|it| it.unschedulable).unwrap_or(false)
     }
 
-    pub(crate) fn ignores_networks(&self) -> bool {
-        (self.node.as_deref()).is_some_and(pintle_kube_types::node_features::ignores_networks)
-    }
-
     fn new(name: &str, node: Option<Arc<Node>>) -> Self {
         let status = node.as_ref().and_then(|node| node.status.as_ref());
         let allocatable = status.and_then(|status| status.allocatable.as_ref());
@@ -84,22 +80,11 @@ impl NodeInfo {
         }
     }
 
-    fn features(&self) -> Option<&[String]> {
-        self.node
-            .as_ref()?
-            .status
-            .as_ref()?
-            .declared_features
-            .as_deref()
-    }
-
     fn schedules_like(&self, other: &Self) -> bool {
         self.node.is_some() == other.node.is_some()
             && (&self.allocatable, self.max_pods) == (&other.allocatable, other.max_pods)
             && (self.labels(), self.taints()) == (other.labels(), other.taints())
             && self.is_cordoned() == other.is_cordoned()
-            && self.features() == other.features()
-            && self.ignores_networks() == other.ignores_networks()
             && self.node.as_deref().map(LocalDisk::of) == other.node.as_deref().map(LocalDisk::of)
     }
 

@@ -21,8 +21,6 @@ pub(crate) enum Unfit {
     Cordoned,
     Taint,
     NodeAffinity,
-    /// The agent would ignore the pod's secondary networks.
-    Networks,
     Ports,
     /// `lacking` has a bit for each of [`node_resources::shortages`].
     Resources {
@@ -84,7 +82,6 @@ impl Unfit {
             Self::Cordoned => reason::CORDONED.text(),
             Self::Taint => reason::TAINT.text(),
             Self::NodeAffinity => reason::NODE_AFFINITY.text(),
-            Self::Networks => "node(s) must be upgraded to attach secondary networks",
             Self::Ports => reason::HOST_PORTS.text(),
             Self::SpreadLabel => {
                 "node(s) didn't match pod topology spread constraints (missing required label)"

@@ -12,7 +12,7 @@ use pintle_client::PodView;
 use pintle_client::pod::SpecView;
 use pintle_kube_types::device_claims::{self, ClaimName};
 use pintle_kube_types::selector::Operator;
-use pintle_kube_types::{LabelSelector, networks, placement};
+use pintle_kube_types::{LabelSelector, placement};
 
 use crate::resources::{self, Resources};
 
@@ -248,10 +248,6 @@ impl PodInfo {
         self.spec()?.node_selector.as_ref()
     }
 
-    pub(crate) fn has_networks(&self) -> bool {
-        networks::is_requested(self.pod.metadata.annotations.as_ref())
-    }
-
     fn tolerations(&self) -> Option<&[Toleration]> {
         self.spec()?.tolerations.as_deref()
     }
@@ -347,7 +343,7 @@ fn host_ports(spec: &SpecView) -> Vec<HostPort> {
         .collect()
 }
 
-/// A pod compared by its node selector, node affinity, tolerations and need for secondary networks only.
+/// A pod compared by its node selector, node affinity and tolerations only.
 #[derive(Debug, Clone)]
 pub(crate) struct Placement(pub(crate) Arc<PodInfo>);
 
@@ -356,7 +352,6 @@ impl PartialEq for Placement {
         self.0.node_selector() == other.node_selector()
             && placement::affinity(&self.0.pod) == placement::affinity(&other.pod)
             && self.0.tolerations() == other.tolerations()
-            && self.0.has_networks() == other.has_networks()
     }
 }
 

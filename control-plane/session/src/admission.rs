@@ -24,8 +24,6 @@ const SLOW_WEIGHT: u32 = 8;
 pub(super) const FIRST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an agent waits for a slot before it is refused.
 const WAIT: Duration = Duration::from_secs(2);
-/// An agent of 0.3.0 returns at once and gives up a handshake after 15 s, so only this wait slows it down.
-const WAIT_WITHOUT_PUSHBACK: Duration = Duration::from_secs(8);
 const MIN_PUSHBACK: Duration = Duration::from_secs(1);
 const MAX_PUSHBACK: Duration = Duration::from_secs(30);
 /// Spaces the agents that return during an outage, so that their TLS handshakes leave CPU for the recovery.
@@ -65,13 +63,9 @@ impl Schedule {
         delay
     }
 
-    fn expect_within(&mut self, delay: Duration) {
+    fn push_back(&mut self, mut refusal: Status, delay: Duration) -> Status {
         let until = Instant::now() + delay + RETURN_MARGIN;
         self.backlogged_until = self.backlogged_until.max(until);
-    }
-
-    fn push_back(&mut self, mut refusal: Status, delay: Duration) -> Status {
-        self.expect_within(delay);
         let millis = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
         refusal.metadata_mut().insert(PUSHBACK, millis.into());
         refusal
@@ -96,18 +90,13 @@ impl Default for Admission {
 
 impl Admission {
     /// Takes a slot, in the order of arrival, or refuses the agent.
-    pub(super) async fn enter(self: &Arc<Self>, accepts_pushback: bool) -> Result<Slot, Status> {
+    pub(super) async fn enter(self: &Arc<Self>) -> Result<Slot, Status> {
         let is_slow = self.heartbeat_latency.peak() >= SLOW_HEARTBEAT;
         let weight = if is_slow { SLOW_WEIGHT } else { 1 };
         let mut permit = Arc::clone(&self.slots).try_acquire_many_owned(weight).ok();
         if permit.is_none() {
-            let wait = if accepts_pushback {
-                WAIT
-            } else {
-                WAIT_WITHOUT_PUSHBACK
-            };
             let acquire = Arc::clone(&self.slots).acquire_many_owned(weight);
-            let acquired = tokio::time::timeout(wait, acquire).await;
+            let acquired = tokio::time::timeout(WAIT, acquire).await;
             permit = acquired.ok().and_then(Result::ok);
         }
         if let Some(permit) = permit {
@@ -120,10 +109,6 @@ impl Admission {
         }
         let refusal = Status::unavailable("this server is busy admitting other nodes");
         let mut schedule = self.schedule.lock();
-        if !accepts_pushback {
-            schedule.expect_within(WAIT_WITHOUT_PUSHBACK);
-            return Err(refusal);
-        }
         let interval = schedule.interval;
         let delay = schedule.book(interval).max(MIN_PUSHBACK);
         Err(schedule.push_back(refusal, delay))
@@ -217,7 +202,7 @@ mod tests {
             agents.spawn(async move {
                 let mut attempts = 1;
                 let slot = loop {
-                    match admission.enter(true).await {
+                    match admission.enter().await {
                         Ok(slot) => break slot,
                         Err(refusal) => sleep(pushback(&refusal).unwrap()).await,
                     }
@@ -238,14 +223,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn slow_heartbeats_leave_fewer_slots_and_an_old_agent_is_held_before_its_refusal() {
+    async fn slow_heartbeats_leave_fewer_slots() {
         let admission = Arc::new(Admission::default());
         let write = sleep(SLOW_HEARTBEAT * 2);
         admission.heartbeat(write, |()| true, || {}).await;
         let began = Instant::now();
-        let results = join_all((0..SLOTS).map(|_| admission.enter(false))).await;
+        let results = join_all((0..SLOTS).map(|_| admission.enter())).await;
         assert_eq!(results.iter().flatten().count(), 8);
-        assert_eq!(began.elapsed(), WAIT_WITHOUT_PUSHBACK);
+        assert_eq!(began.elapsed(), WAIT);
         assert!(admission.is_backlogged());
     }
 

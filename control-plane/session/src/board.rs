@@ -477,7 +477,7 @@ impl Board {
             inbox.put((Watched::Pod, Arc::clone(key)));
         }
         drop(state);
-        for entry in self.inner.informers.storage_of(&node).chain(bgp::entries()) {
+        for entry in self.inner.informers.storage_of(&node).chain([bgp::entry()]) {
             inbox.put(entry);
         }
         let mut reader = Reader {

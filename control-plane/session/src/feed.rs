@@ -49,9 +49,9 @@ impl Source for Objects<'_> {
                 let attachment = self.informers.attachments.get(key);
                 encode(attachment.filter(|it| it.spec.node_name == self.node))
             }
-            Watched::Bgp | Watched::BgpPasswords => {
+            Watched::Bgp => {
                 let node = self.informers.nodes.get(self.node)?;
-                self.informers.bgp.current(kind, &node)
+                self.informers.bgp.current(&node)
             }
             // The board encodes these for all nodes.
             Watched::PeerNode
@@ -126,8 +126,7 @@ pub(super) struct Feed {
     is_first: bool,
     /// `Hello.peers_digest`, which holds until the first delta.
     known_peers: Vec<u8>,
-    /// `None` if the agent does not accept settings.
-    settings: Option<SentSettings>,
+    settings: SentSettings,
 }
 
 #[derive(Default)]
@@ -159,14 +158,17 @@ impl Feed {
             snapshot_due,
             is_first: true,
             known_peers: hello.peers_digest.to_vec(),
-            settings: hello.accepts_settings.then(SentSettings::default),
+            settings: SentSettings::default(),
         }
     }
 
     /// Waits until there may be something to send. Cancelling loses nothing.
     pub(super) async fn changed(&mut self) {
-        let is_stale = |it: &Self| it.settings.as_ref().is_some_and(|sent| sent.is_stale);
-        while !self.snapshot_due && !self.is_first && !self.view.is_dirty() && !is_stale(self) {
+        while !self.snapshot_due
+            && !self.is_first
+            && !self.view.is_dirty()
+            && !self.settings.is_stale
+        {
             let told = self.view.told();
             self.reader.changed(told).await;
             self.take();
@@ -236,7 +238,7 @@ impl Feed {
 
     /// The settings for the next delta, unless the node has them.
     fn due_settings(&mut self, news: &News, snapshot: bool) -> Option<NodeSettings> {
-        let sent = self.settings.as_mut()?;
+        let sent = &mut self.settings;
         sent.last.take_if(|_| snapshot);
         let mut entries = news.changes.iter().map(|(entry, _)| entry);
         let is_stale = std::mem::take(&mut sent.is_stale)
@@ -260,17 +262,9 @@ impl Feed {
             node: &self.node,
             informers: self.board.informers(),
         };
-        if self.reader.take_config_change()
-            && let Some(sent) = &mut self.settings
-        {
-            sent.is_stale = true;
-        }
+        self.settings.is_stale |= self.reader.take_config_change();
         for (kind, key) in self.reader.take() {
-            match (kind, &mut self.settings) {
-                (Watched::BgpPasswords, Some(_)) => continue,
-                (Watched::Bgp, Some(sent)) => sent.is_stale = true,
-                _ => {}
-            }
+            self.settings.is_stale |= kind == Watched::Bgp;
             self.view.touch(kind, &key, &objects);
         }
     }

@@ -47,7 +47,7 @@ impl Record {
 pub(crate) struct Claim {
     store: Datastore,
     key: String,
-    /// Empty for an agent before 0.3.0, which is neither recorded nor checked.
+    /// The ID of the agent process.
     agent: String,
     /// The revision of the record against which the session was admitted.
     admitted_at: Revision,
@@ -74,7 +74,7 @@ impl Claim {
     pub(crate) fn is_lost(&self) -> bool {
         let is_own =
             |(record, at): (Record, _)| record.agent == self.agent || at <= self.admitted_at;
-        !self.agent.is_empty() && !self.read().is_ok_and(is_own)
+        !self.read().is_ok_and(is_own)
     }
 
     /// Whether this process has registered the Node.
@@ -86,7 +86,7 @@ impl Claim {
     pub(crate) async fn set_registered(&self) -> Result<(), StoreError> {
         loop {
             let (_, revision) = self.read()?;
-            if self.agent.is_empty() || self.is_lost() || self.write(revision, true).await? {
+            if self.is_lost() || self.write(revision, true).await? {
                 return Ok(());
             }
             self.store.linearizable().await?;
@@ -129,9 +129,9 @@ impl Holders {
         address: Option<IpAddr>,
         nodes: &dyn NodeProxy,
     ) -> Result<Claim, Status> {
-        if hello.agent_id.len() > MAX_ID_BYTES {
+        if !(1..=MAX_ID_BYTES).contains(&hello.agent_id.len()) {
             return Err(Status::invalid_argument(format!(
-                "invalid agent ID: expected at most {MAX_ID_BYTES} bytes"
+                "invalid agent ID: expected 1 to {MAX_ID_BYTES} bytes"
             )));
         }
         let name = &hello.node_name;
@@ -146,7 +146,7 @@ impl Holders {
             Status::unavailable(format!("failed to read the node's holder: {error}"))
         })?;
         claim.admitted_at = revision;
-        if claim.agent.is_empty() || record.agent == claim.agent {
+        if record.agent == claim.agent {
             return Ok(claim);
         }
         let node = match self.client.get::<Node>(None, name).await {

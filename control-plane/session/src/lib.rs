@@ -10,7 +10,6 @@
 //! - [`board`]: what changes, looked at once for all sessions.
 //! - [`view`]: pure; what a node should know and what it was told.
 //! - [`feed`]: from the board into the view.
-//! - [`compat`]: what only agents of 0.3.0 need.
 //! - [`requests`]: the agent's writes and generic requests.
 //! - [`images`]: which nodes have which images, and which may fetch them.
 //! - [`replaced`]: the end of sessions whose machine lost its name.
@@ -30,7 +29,6 @@ pub mod version_skew;
 
 // Layer: what a node is sent, and what it writes
 mod board;
-mod compat;
 mod feed;
 mod known;
 mod requests;

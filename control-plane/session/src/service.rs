@@ -202,16 +202,16 @@ impl NodeSession for SessionServer {
         let address = request.extensions().get().map(|it: &PeerAddress| it.0);
         let mut inbound = request.into_inner();
         let mut hello = read_hello(&mut inbound, &node).await?;
+        version_skew::check(&hello.agent_version)
+            .map_err(|error| Status::failed_precondition(error.to_string()))?;
         let slot = if is_own {
             None
         } else {
-            Some(Arc::new(admission.enter(hello.accepts_pushback).await?))
+            Some(Arc::new(admission.enter().await?))
         };
         if !admits(&config.keys, &node, &key).await? {
             return Err(replaced(&node));
         }
-        version_skew::check(&hello.agent_version)
-            .map_err(|error| Status::failed_precondition(error.to_string()))?;
         let claim = Box::pin(self.holders.claim(&hello, address, &config.sessions)).await?;
 
         let cancel = config.supervisor.shutdown().child_token();

@@ -57,8 +57,6 @@ pub(super) enum Watched {
     PeerPod,
     /// The node's share of the BGPNeighbors.
     Bgp,
-    /// Their passwords, for an agent that does not accept settings.
-    BgpPasswords,
     /// Every CSIDriver.
     CsiDriver,
     /// The node's CSINode.
@@ -88,7 +86,7 @@ impl Watched {
             Self::Namespace => Resource::Namespace,
             Self::PeerPod => Resource::PeerPod,
             Self::ConfigMap => Resource::ConfigMap,
-            Self::Secret | Self::BgpPasswords => Resource::Secret,
+            Self::Secret => Resource::Secret,
             Self::Pod => Resource::Pod,
             Self::Bgp
             | Self::CsiDriver
@@ -379,7 +377,6 @@ impl View {
                     self.uses.contains_key(entry)
                 }
                 Watched::Volume => self.uses.contains_key(entry) || source.holds(&entry.1),
-                Watched::BgpPasswords => self.resources.includes(Watched::Bgp),
                 Watched::Pod => source.pod(&entry.1).is_some(),
                 _ => true,
             }

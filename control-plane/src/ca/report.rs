@@ -3,9 +3,10 @@
 use pintle_api::storage::value::Encoded;
 use pintle_pki::rotation::Phase;
 use pintle_proto::admin::{CaPending, CaResponse, CaStep, Check, Health};
+use pintle_session::version_skew;
 use pintle_util::error::chain;
 
-use super::{Ca, CaError, Record, SERVERS, node_key, supports_rotation};
+use super::{Ca, CaError, Record, SERVERS, node_key};
 use crate::api_servers;
 use crate::encryption::all_servers;
 use crate::health::check;
@@ -45,18 +46,13 @@ impl Ca {
         let running = api_servers::others(&self.store, "").await?;
         let mut problems = Vec::new();
         for (id, (name, removal)) in all_servers(&self.store, &running).await? {
-            // A server that was rolled back still has its key.
-            let is_old = running
-                .iter()
-                .any(|(_, it)| it.server == id && !supports_rotation(&it.version));
-            if is_old
-                || self
-                    .store
-                    .get(format!("{SERVERS}{id}").as_bytes())?
-                    .is_none()
+            if self
+                .store
+                .get(format!("{SERVERS}{id}").as_bytes())?
+                .is_none()
             {
                 problems.push(format!(
-                    "{name}: start it with pintle 0.3.0 or later, or run `{removal}` if it is gone"
+                    "{name}: start it with this release, or run `{removal}` if it is gone"
                 ));
             }
         }
@@ -111,10 +107,10 @@ impl Ca {
         let runtime = node["status"]["nodeInfo"]["containerRuntimeVersion"].as_str();
         if runtime
             .and_then(|it| it.strip_prefix("pintle://"))
-            .is_some_and(|it| !supports_rotation(it))
+            .is_some_and(|it| version_skew::check(it).is_err())
         {
             return Some(
-                "too old; until it runs pintle 0.3.0 or later, its kubeletPort accepts the revoked certificates",
+                "its release is refused; until it runs the servers' release, its kubeletPort accepts the revoked certificates",
             );
         }
         let mut conditions = node["status"]["conditions"]

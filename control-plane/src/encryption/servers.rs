@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 use pintle_api::storage::encryption::{Fingerprint, Keyring};
 use pintle_datastore::Datastore;
-use pintle_session::{node_keys, version_skew};
+use pintle_session::node_keys;
 use pintle_store::{Compare, Op, StoreError, Txn};
 
 use super::SecretsError;
@@ -16,11 +16,6 @@ use crate::api_servers::{self, Announced};
 
 fn record_key(server: &str) -> String {
     format!("/pintle/encryption/servers/{server}")
-}
-
-/// Whether a server of this version reads encrypted Secrets.
-pub(crate) fn can_decrypt(version: &str) -> bool {
-    version_skew::minor(version) >= Some((0, 2))
 }
 
 /// Writes a server's record, if it has changed.
@@ -83,17 +78,13 @@ pub(super) async fn ready_for(
     let servers = all_servers(store, &running).await?;
     let (mut compares, mut problems) = (Vec::new(), Vec::new());
     for (id, (name, removal)) in servers {
-        // A server that was rolled back still has its record.
-        let is_old = running
-            .iter()
-            .any(|(_, it)| it.server == id && !can_decrypt(&it.version));
-        let remedy = match store.get(record_key(&id).as_bytes())?.filter(|_| !is_old) {
+        let remedy = match store.get(record_key(&id).as_bytes())? {
             Some(record) if record.value.as_chunks::<8>().0.contains(&root) => {
                 compares.push(Compare::mod_revision(record.key, record.mod_revision));
                 continue;
             }
             Some(_) => "restart it with the same secretsKeyFile",
-            None => "start it with pintle 0.2.0 or later",
+            None => "start it with this release",
         };
         problems.push(format!(
             "{name}: {remedy}, or run `{removal}` if it is gone"

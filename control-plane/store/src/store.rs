@@ -396,11 +396,7 @@ impl Store {
     /// As [`Store::remove_member`], even if that loses the quorum. The outcome is unknown then, and the
     /// removal completes when the quorum returns.
     pub async fn force_remove_member(&self, id: u64) -> Result<(), StoreError> {
-        // A leader of 0.2.0 knows only the first, and does not check it.
-        match self.change(MemberChange::Remove { id }).await {
-            Err(StoreError::Members { .. }) => self.change(MemberChange::ForceRemove { id }).await,
-            removed => removed,
-        }
+        self.change(MemberChange::ForceRemove { id }).await
     }
 
     /// Asks every member for its health and progress. Needs no quorum, and takes up to three seconds, or longer on slow disks and links.

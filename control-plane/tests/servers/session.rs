@@ -10,7 +10,7 @@ mod settings;
 mod storage;
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
@@ -235,6 +235,7 @@ fn hello(control_plane: &ControlPlane, resume_revision: u64) -> Hello {
     Hello {
         node_name: "node-a".to_owned(),
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
+        agent_id: "process".to_owned(),
         resume_revision,
         cluster_id: control_plane.settings().cluster_id.clone(),
         ..Hello::default()
@@ -312,7 +313,7 @@ async fn agents_and_servers_of_other_versions_are_refused() {
     let control_plane = &server.control_plane;
     let channel = join(control_plane, "node-a").await;
     let agent = Hello {
-        agent_version: "99.0.0".to_owned(),
+        agent_version: "0.3.0".to_owned(),
         ..hello(control_plane, 0)
     };
     let agent = Session::open(&channel, agent).await.err().unwrap();
@@ -323,18 +324,18 @@ async fn agents_and_servers_of_other_versions_are_refused() {
     let joiner = JoinServerRequest {
         token: token.credential(),
         node_name: "node-b".to_owned(),
-        version: "99.0.0".to_owned(),
+        version: "0.3.0".to_owned(),
         raft_address: "127.0.0.1:2380".to_owned(),
         api_port: control_plane.address().port().into(),
         ..JoinServerRequest::default()
     };
     let joiner = ServerJoinClient::new(channel).join_server(joiner).await;
     for (refused, way_out) in [
-        (agent, "upgrade the control plane first"),
+        (agent, "upgrade the agent first"),
         (joiner.unwrap_err(), "join with the version of the cluster"),
     ] {
         assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
-        for part in ["99.0.0", env!("CARGO_PKG_VERSION"), way_out] {
+        for part in ["0.3.0", env!("CARGO_PKG_VERSION"), way_out] {
             assert!(refused.message().contains(part), "{refused}");
         }
     }
@@ -678,7 +679,7 @@ async fn the_session_of_a_replaced_machine_ends() {
 }
 
 fn kubectl_command(dir: &Path) -> Command {
-    let mut command = Command::new("/usr/bin/kubectl");
+    let mut command = Command::new(pintle_lab::tools::kubectl());
     command
         .env("KUBECONFIG", dir.join("admin.kubeconfig"))
         .env("HOME", dir)
@@ -729,10 +730,6 @@ fn output(channel: StreamChannel, text: &'static str) -> Frame {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kubectl_reads_logs_and_executes_through_the_agent() {
-    if !PathBuf::from("/usr/bin/kubectl").exists() {
-        eprintln!("skipped: no /usr/bin/kubectl");
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path(), [78, 3]).await;
     let control_plane = &server.control_plane;
@@ -844,10 +841,6 @@ async fn echo(channel: &Channel, stream_id: String) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kubectl_forwards_a_port_through_the_agent() {
-    if !PathBuf::from("/usr/bin/kubectl").exists() {
-        eprintln!("skipped: no /usr/bin/kubectl");
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path(), [78, 4]).await;
     let control_plane = &server.control_plane;
@@ -899,10 +892,6 @@ async fn forward_port(dir: &Path, session: &mut Session, channel: &Channel) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_is_reached_through_a_server_it_is_not_connected_to() {
-    if !PathBuf::from("/usr/bin/kubectl").exists() {
-        eprintln!("skipped: no /usr/bin/kubectl");
-        return;
-    }
     let (dir, other_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let server = Server::start(dir.path(), [78, 6]).await;
     let other = server.join(other_dir.path(), [78, 7]).await;

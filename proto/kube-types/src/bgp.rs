@@ -179,7 +179,7 @@ pub fn session_state(node: &Node, neighbor: &str) -> SessionState {
     let states: Value = serde_json::from_str(report(node).unwrap_or_default()).unwrap_or_default();
     let text = states[neighbor]
         .as_str()
-        .unwrap_or("the node has not reported this session; an agent of 0.2.0 has no BGP");
+        .unwrap_or("the node has not reported this session");
     let printable = text.chars().filter(|it| !it.is_control());
     let text: String = printable.take(MAX_STATE_CHARS).collect();
     match text.strip_prefix(DEGRADED) {

@@ -127,13 +127,12 @@ async fn run(
             }
         };
         tokio::select! {
-            () = shutdown.cancelled() => break,
+            () = shutdown.cancelled() => return Ok(()),
             () = tokio::time::sleep(if is_alarmed { CROWDED } else { INTERVAL }) => {}
             Ok(()) = status.changed(), if keeper.synced.is_none() => {}
             ready = watched.readable() => ready?.clear_ready(),
         }
     }
-    Ok(spawn_blocking(move || keeper.tables.hand_back()).await??)
 }
 
 #[derive(Default)]

@@ -17,10 +17,6 @@ use crate::error::{Error, Result, ensure};
 /// The argument that makes a binary print its [`Build`].
 pub const DESCRIBE: &str = "--describe-build";
 
-/// The names in the `formats` of 0.3.0, which refuses a successor that lists any other until it is finalized.
-const KNOWN_TO_0_3: &str = "caRotation checkpoint devices encryptedObject ipam networks object podRecords shim \
-    snapshot state storeIdentity volumeRecords wal";
-
 /// A binary's description of itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Build {
@@ -31,7 +27,8 @@ pub struct Build {
     pub(crate) bytes: u64,
     /// The version of each stored format that it writes.
     pub(crate) formats: BTreeMap<String, u64>,
-    /// Overrides `formats` while `DATA_DIR/upgrade` has a record. The previous release refuses any but its own versions.
+    /// Overrides `formats` while `DATA_DIR/upgrade` has a record. The previous release refuses any but its own versions,
+    /// and any name that it does not know.
     pub(crate) formats_until_finalized: BTreeMap<String, u64>,
 }
 
@@ -43,8 +40,6 @@ impl Build {
         let formats: BTreeMap<_, _> = stored
             .map(|it| (it.name.to_owned(), it.version.into()))
             .collect();
-        let mut formats_until_finalized = formats.clone();
-        formats_until_finalized.retain(|name, _| KNOWN_TO_0_3.split(' ').any(|it| it == name));
         let metadata =
             std::fs::metadata(OWN_BINARY).map_err(|it| Error::System("stat the executable", it))?;
         Ok(Self {
@@ -53,7 +48,7 @@ impl Build {
             arch: std::env::consts::ARCH.to_owned(),
             bytes: metadata.len(),
             formats,
-            formats_until_finalized,
+            formats_until_finalized: BTreeMap::new(),
         })
     }
 
@@ -124,17 +119,19 @@ mod tests {
     /// If this fails, keep writing the old version while an upgrade is not finalized. Edit it only after a release.
     #[test]
     fn no_format_is_new_before_finalizing() {
-        let released = serde_json::json!({
-            "checkpoint": 1, "devices": 1, "encryptedObject": 2, "ipam": 1, "object": 1, "podRecords": 1,
-            "networks": 1, "shim": 1, "snapshot": 2, "state": 3, "storeIdentity": 1, "volumeRecords": 1, "wal": 2,
-            "caRotation": 1,
-        });
+        // Every other format of 0.4.0 has version 1.
+        let released = BTreeMap::from([
+            ("encryptedObject", 2),
+            ("snapshot", 2),
+            ("state", 3),
+            ("wal", 2),
+        ]);
         let own = Build::own("").unwrap();
-        assert_eq!(serde_json::json!(own.formats_until_finalized), released);
-        // 0.3.0 has the others too, as version 1, and cannot check them.
-        for (name, version) in own.formats {
-            assert!(version == 1 || released.get(&name).is_some(), "{name}");
+        let mut previous = own.clone();
+        for (name, version) in &mut previous.formats {
+            *version = released.get(name.as_str()).copied().unwrap_or(1);
         }
+        previous.check_successor(&own).unwrap();
     }
 
     #[test]
@@ -143,6 +140,7 @@ mod tests {
         for (name, version) in [("wal", 99), ("wal", 1), ("novel", 1)] {
             let mut next = own.clone();
             next.formats.insert(name.to_owned(), version);
+            next.formats_until_finalized = own.formats.clone();
             own.check_successor(&next).unwrap();
             next.formats_until_finalized = next.formats.clone();
             let error = own.check_successor(&next).unwrap_err().to_string();

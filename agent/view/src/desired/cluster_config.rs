@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use super::{ClusterState, Inner};
 
-/// The checkpoint has only objects, so that 0.3.0 can read it. No real ConfigMap has this key.
+/// The checkpoint has only objects. No real ConfigMap has this key.
 const KEY: &str = ":settings/cluster";
 const FIELD: &str = "spec";
 
@@ -45,7 +45,7 @@ impl ClusterState {
 }
 
 impl Inner {
-    /// Applies a batch whose objects are applied. A server of 0.3.0 sends nothing, and what is known stays in force.
+    /// Applies a batch whose objects are applied. If it has no settings, the known ones stay in force.
     pub(super) fn apply_cluster_config(&mut self, delta: &Delta) {
         if delta.settings.is_none() && !delta.snapshot {
             return;

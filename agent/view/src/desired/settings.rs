@@ -1,11 +1,13 @@
 //! The settings that the servers send to this node.
 
+mod stored;
+
 use pintle_kube_types::node_session::NetworkSettings;
 use pintle_proto::node::Delta;
 
 use super::News;
 use crate::settings::Settings;
-use crate::{ClusterChange, PolicyChange, compat};
+use crate::{ClusterChange, PolicyChange};
 
 impl super::Inner {
     /// Applies the settings of a batch whose objects are applied.
@@ -18,11 +20,11 @@ impl super::Inner {
                     tracing::error!("failed to decode the settings; keeping the previous ones");
                     return;
                 };
-                compat::store_passwords(&new.bgp_passwords, &mut self.secrets);
+                stored::store_passwords(&new.bgp_passwords, &mut self.secrets);
                 new
             }
             None if self.receives_settings => return,
-            None => compat::settings(&self.services, self.policies.objects(), &self.secrets),
+            None => stored::settings(&self.services, self.policies.objects(), &self.secrets),
         };
         // What the servers do not know at the moment stays in force: a deleted `kubernetes` Service is recreated.
         let old = self.settings.network.clone().unwrap_or_default();

@@ -105,22 +105,13 @@ struct State {
     etcd_api: u64,
     /// The level at which the reserve begins. A store that was larger before it got its quota has a reserve too.
     baseline: u64,
-    has_old_servers: bool,
 }
 
 impl State {
-    fn memory(&self) -> fn(Size) -> u64 {
-        if self.has_old_servers {
-            |size| size.old_memory
-        } else {
-            |size| size.memory
-        }
-    }
-
     fn report(&self, live: Size) -> Option<Report> {
         Some(Report {
             limits: self.limits?,
-            memory: self.memory()(live),
+            memory: live.memory,
             disk: live.disk() + self.etcd_api,
         })
     }
@@ -156,19 +147,9 @@ impl Quota {
         }
     }
 
-    /// Counts [`Size::old_memory`] while a server of 0.3.0 runs, or a rollback may bring one back.
-    pub fn allow_for_old_servers(&self, has_old_servers: bool) {
-        let live = self.usage().live;
-        let mut state = self.state.write();
-        if std::mem::replace(&mut state.has_old_servers, has_old_servers) != has_old_servers {
-            state.baseline = state.report(live).map_or(0, |it| it.level()).max(FULL);
-        }
-    }
-
     /// The use of [`Limits::memory`].
     pub fn memory(&self) -> u64 {
-        let cost = self.state.read().memory();
-        cost(self.usage().live)
+        self.usage().live.memory
     }
 
     /// The watch cache, which does the counting.
@@ -207,7 +188,7 @@ impl Quota {
         let (cost, etcd_api): (fn(Size) -> u64, u64) = if report.is_disk_bound() {
             (Size::disk, self.state.read().etcd_api)
         } else {
-            (self.state.read().memory(), 0)
+            (|size| size.memory, 0)
         };
         let Some(most) = self.hub.largest(cost).filter(|it| cost(it.size) > etcd_api) else {
             return format!("keys of the etcd API hold most ({})", bytes(etcd_api));

@@ -8,18 +8,15 @@ use pintle_kube_types::status::Status;
 use pintle_proto::node::open_stream::Target;
 use pintle_proto::node::stream_frame::Frame;
 use pintle_proto::node::{Channel, MetricsTarget};
-use pintle_util::reason;
 
 use super::{NodeProxy, failure_of};
 
-const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// Longest page that is passed on.
 const MAX_BYTES: usize = 64 << 20;
 
 /// Gathers a page, so that half of one is an error and not a response.
 ///
-/// The agent sends the media type on stderr. Version 0.1.0, as the agent or as a relaying server, drops the path:
-/// the result is then `/metrics`, without a media type.
+/// The agent sends the media type on stderr.
 pub async fn page(
     proxy: &dyn NodeProxy,
     node: &str,
@@ -31,8 +28,7 @@ pub async fn page(
         query: query.to_owned(),
     };
     let mut stream = proxy.open(node, Target::Metrics(target)).await?;
-    let is_metrics = matches!(path, "/metrics" | "/metrics/");
-    let mut content_type = is_metrics.then(|| HeaderValue::from_static(OPEN_METRICS));
+    let mut content_type = None;
     let mut page = Vec::new();
     while let Some(frame) = stream.frames_in.recv().await {
         match frame.frame {
@@ -50,8 +46,9 @@ pub async fn page(
                 if let Some(failure) = failure_of(&status) {
                     return Err(failure);
                 }
-                let content_type = content_type
-                    .ok_or_else(|| Status::service_unavailable(reason::OLD_AGENT.with([&node])))?;
+                let content_type = content_type.ok_or_else(|| {
+                    Status::internal_error("the node's response has no media type")
+                })?;
                 let mut response = Response::new(page);
                 let headers = response.headers_mut();
                 headers.insert(CONTENT_TYPE, content_type);

@@ -126,7 +126,6 @@ pub(crate) async fn connect(
     backend: &Backend,
 ) -> Result<impl AsyncRead + AsyncWrite + Unpin + Send + use<>, BoxError> {
     let node = node_of(&backend.pod).ok_or("the pod has no node")?;
-    // With `port` unset, a 0.1.0 agent fails instead of connecting to the pod's loopback.
     let target = PortForwardTarget {
         address: backend.address.to_string(),
         ..port_forward::target(&backend.pod)

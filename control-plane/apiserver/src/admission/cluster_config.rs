@@ -16,7 +16,7 @@ use pintle_kube_types::cluster_config::{API_ADDRESS, GROUP, PLURAL, RANGES, Spec
 use pintle_kube_types::dns_rules::{self, DnsRules, Pattern};
 use pintle_kube_types::external::{self, API_SERVICE, Reserved};
 use pintle_kube_types::lookup::{at, items, text};
-use pintle_kube_types::{Object, Status, bgp, cidr, cluster_dns, node_features};
+use pintle_kube_types::{Object, Status, bgp, cidr, cluster_dns};
 use pintle_macros::async_trait;
 use serde_json::Value;
 
@@ -205,18 +205,6 @@ impl ClusterConfig {
             }
         }
         review.warnings.extend(self.unqualified(rules)?);
-        let mut outdated = Vec::new();
-        for node in self.lister.list_decoded("", "nodes", None)? {
-            let typed = Node::from_json(&node.to_vec()).map_err(Status::internal_error)?;
-            if node_features::lacks(&typed, node_features::DNS_RULES) {
-                outdated.push(node.key());
-            }
-        }
-        if !outdated.is_empty() {
-            let names = first_three(&outdated, "");
-            let warning = format!("these nodes ignore spec.dns until they are upgraded: {names}");
-            review.warnings.push(warning);
-        }
         Ok(())
     }
 

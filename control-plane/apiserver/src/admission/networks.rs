@@ -1,5 +1,4 @@
-//! Keeps a pod with secondary networks off the cluster's addresses and off the agents that would ignore them, and a node
-//! from selecting networks.
+//! Keeps a pod with secondary networks off the cluster's addresses, and a node from selecting networks.
 //!
 //! An invalid selection or definition gets only a warning here. The node refuses it, unless it delegates to Multus,
 //! which has other rules.
@@ -18,7 +17,7 @@ use pintle_kube_types::networks::{
     self, DEFAULT_NETWORK, GROUP, NETWORKS, PLURAL, ReservedAddresses, SHARED_WITH, Selection,
 };
 use pintle_kube_types::node_session::NetworkSettings;
-use pintle_kube_types::{Object, Status, names, node_features};
+use pintle_kube_types::{Object, Status, names};
 use pintle_macros::async_trait;
 use pintle_util::reason;
 
@@ -40,12 +39,10 @@ fn selection(pod: &Object) -> Option<[Option<&str>; 2]> {
 #[async_trait]
 impl Plugin for SecondaryNetworks {
     fn handles(&self, review: &Review<'_>) -> bool {
-        match review.attributes.target() {
-            ("", "pods", None | Some("status")) | (GROUP, PLURAL, None) => true,
-            // The built-in scheduler has filtered the nodes.
-            ("", "pods", Some("binding")) => review.attributes.user.name != "system:kube-scheduler",
-            _ => false,
-        }
+        matches!(
+            review.attributes.target(),
+            ("", "pods", None | Some("status")) | (GROUP, PLURAL, None)
+        )
     }
 
     async fn validate(&self, review: &mut Review<'_>, new: Option<&Object>) -> Result<(), Status> {
@@ -54,21 +51,6 @@ impl Plugin for SecondaryNetworks {
             (GROUP, ..) => {
                 review.warnings.extend(definition_warnings(new));
                 Ok(())
-            }
-            (.., Some("binding")) => {
-                // The binding itself reports a missing pod.
-                let Ok(pod) = review.attributes.read(review.context.storage()) else {
-                    return Ok(());
-                };
-                // Only a pod that mentions an annotation is decoded.
-                let json = pod.value.json_unversioned();
-                let json = String::from_utf8_lossy(&json);
-                let is_mentioned = KEYS.iter().any(|key| json.contains(key));
-                let is_selected = is_mentioned && selection(&pod.object()?).is_some();
-                if selection(new).is_none() && !is_selected {
-                    return Ok(());
-                }
-                self.check_node(review, new, text(at(new, "/target/name")))
             }
             _ => self.check_pod(review, new).await,
         }
@@ -135,9 +117,7 @@ impl SecondaryNetworks {
                 }
             }
         }
-        selection(new).map_or(Ok(()), |_| {
-            self.check_node(review, new, text(at(new, "/spec/nodeName")))
-        })
+        Ok(())
     }
 
     /// A definition may be created or shared after the pod, so that is no reason to refuse it.
@@ -185,17 +165,5 @@ impl SecondaryNetworks {
             reserved.add_servers(&NetworkSettings::of(&api));
         }
         Ok(reserved)
-    }
-
-    fn check_node(&self, review: &Review<'_>, object: &Object, name: &str) -> Result<(), Status> {
-        if !name.is_empty()
-            && let Some(node) = self.lister.get("", "nodes", None, name)?
-            && node_features::ignores_networks(&from_object::<Node>(&node)?)
-        {
-            let why =
-                format!("node {name:?} runs a release that ignores {NETWORKS}; upgrade it first");
-            return Err(review.refuse(object, &why));
-        }
-        Ok(())
     }
 }

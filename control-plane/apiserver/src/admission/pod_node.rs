@@ -1,5 +1,4 @@
-//! `NodeDeclaredFeatureValidator` and `PodResizeValidator`: refuse a resize or an ephemeral container that the
-//! pod's node cannot carry out.
+//! `NodeDeclaredFeatureValidator` and `PodResizeValidator`: refuse a resize that the pod's node cannot carry out.
 
 use pintle_api::admission::{Operation, Plugin, Review};
 use pintle_api::storage::lister::Lister;
@@ -15,10 +14,7 @@ pub(crate) struct PodNode(pub(crate) Lister);
 impl Plugin for PodNode {
     fn handles(&self, review: &Review<'_>) -> bool {
         review.operation == Operation::Update
-            && matches!(
-                review.attributes.target(),
-                ("", "pods", Some("ephemeralcontainers" | "resize"))
-            )
+            && review.attributes.target() == ("", "pods", Some("resize"))
     }
 
     async fn validate(&self, review: &mut Review<'_>, new: Option<&Object>) -> Result<(), Status> {
@@ -29,16 +25,11 @@ impl Plugin for PodNode {
         if name.is_empty() || new.generation() == old.generation() {
             return Ok(());
         }
-        let is_resize = review.attributes.subresource.as_deref() == Some("resize");
-        let node = match self.0.get("", "nodes", None, name)? {
-            Some(node) => node,
-            None if is_resize => {
-                return Err(review.refuse(new, &format!("node {name:?} not found")));
-            }
-            None => return Ok(()),
+        let Some(node) = self.0.get("", "nodes", None, name)? else {
+            return Err(review.refuse(new, &format!("node {name:?} not found")));
         };
         let declared = items(at(&node, "/status/declaredFeatures"));
-        let mut missing = required_features(new, old, &node, is_resize);
+        let mut missing = required_features(new, old);
         missing.retain(|feature| declared.iter().all(|it| text(it) != *feature));
         if !missing.is_empty() {
             let missing = missing.join(", ");
@@ -47,7 +38,7 @@ impl Plugin for PodNode {
             );
             return Err(review.refuse(new, &why));
         }
-        let Some((reason, why)) = is_resize.then(|| infeasible(new, old, &node)).flatten() else {
+        let Some((reason, why)) = infeasible(new, old, &node) else {
             return Ok(());
         };
         let mut refusal = review.refuse(new, &why);
@@ -60,23 +51,13 @@ impl Plugin for PodNode {
     }
 }
 
-fn required_features(
-    new: &Object,
-    old: &Object,
-    node: &Object,
-    is_resize: bool,
-) -> Vec<&'static str> {
-    // Pintle 0.1.0 would ignore these updates, and report the new resources as in effect.
-    let runtime = text(at(node, "/status/nodeInfo/containerRuntimeVersion"));
-    let is_pintle = runtime.starts_with("pintle://");
+fn required_features(new: &Object, old: &Object) -> Vec<&'static str> {
     let [init, before] = [new, old].map(|pod| items(at(pod, "/spec/initContainers")));
     let changes_init = (init.iter().zip(before))
         .any(|(new, old)| new["restartPolicy"] != "Always" && new["resources"] != old["resources"]);
     let changes_pod = at(new, "/spec/resources") != at(old, "/spec/resources");
     let features = [
-        (node_features::EPHEMERAL_CONTAINERS, is_pintle && !is_resize),
         (node_features::RESIZE_POD_LEVEL, changes_pod),
-        (node_features::RESIZE, is_pintle && is_resize),
         (node_features::RESIZE_INIT_CONTAINERS, changes_init),
     ];
     let required = features.into_iter().filter(|(_, is_required)| *is_required);

@@ -17,7 +17,7 @@ use pintle_kube_types::cluster_config::RANGES;
 use pintle_kube_types::external::{self, API_SERVICE, Reserved};
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::service_cidr::{DEFAULT, MAX};
-use pintle_kube_types::{Object, Status, cidr, node_features};
+use pintle_kube_types::{Object, Status, cidr};
 use pintle_macros::async_trait;
 
 pub(crate) const GROUP: &str = "networking.k8s.io";
@@ -149,24 +149,9 @@ impl ServiceAddresses {
     async fn conflict(&self, new: IpNet) -> Result<Option<String>, Status> {
         let lister = &self.lister;
         lister.catch_up().await?;
-        let upgrade = lister.record(key::UPGRADE.as_bytes())?;
-        if upgrade.is_some_and(|it| !it.value.is_empty()) {
-            let why =
-                "cannot be added until the upgrade is finalized: a rollback would not serve it";
-            return Ok(Some(why.to_owned()));
-        }
         let nodes = lister.informer::<Node>();
         nodes.synced().await;
         let nodes = nodes.list();
-        let mut outdated = nodes.iter();
-        if let Some(node) =
-            outdated.find(|it| node_features::lacks(it, node_features::SERVICE_CIDRS))
-        {
-            let name = node.metadata.name.as_deref().unwrap_or_default();
-            return Ok(Some(format!(
-                "cannot be added: node {name} runs a release that serves only --service-cidr; upgrade it first"
-            )));
-        }
         let mut used = self.of_cluster()?;
         used.extend(nodes.iter().flat_map(|it| of_node(it)));
         used.extend(self.of_workloads(new).await);

@@ -204,11 +204,8 @@ async fn a_range_of_addresses_is_stored_as_cidrs() {
 }
 
 #[tokio::test]
-async fn dns_rules_are_stored_with_a_warning_of_nodes_that_ignore_them() {
+async fn dns_rules_are_stored() {
     let api = start().await;
-    let status = json!({"nodeInfo": {"containerRuntimeVersion": "pintle://0.3.0"}});
-    let node = json!({"metadata": {"name": "old"}, "status": status});
-    api.create("/api/v1/nodes", node).await;
     let spec = json!({"dns": {
         "hosts": [{"ip": "192.0.2.7", "hostnames": ["nas", "*.Example.com."]}],
         "stubDomains": [{"domain": "consul", "nameservers": ["10.96.0.10:8600", "2001:db8::53"]}],
@@ -216,11 +213,6 @@ async fn dns_rules_are_stored_with_a_warning_of_nodes_that_ignore_them() {
     }});
     let answer = set(&api, &spec.to_string()).await;
     assert_eq!(answer.body["spec"], spec, "{}", answer.body);
-    let warning = answer.headers["warning"].to_str().unwrap();
-    assert!(
-        warning.contains("until they are upgraded: old"),
-        "{warning}"
-    );
 }
 
 #[tokio::test]

@@ -301,7 +301,7 @@ async fn a_nodes_times_are_on_the_servers_clock_or_unknown() {
     for (node, why) in [
         ("journey-silent", "no response within 2s"),
         ("journey-old", "too old to serve /journey"),
-        ("released", "0.1.0"),
+        ("untyped", "no media type"),
         ("lost", "has no session"),
     ] {
         let journey = api.journey(&api.pod_on(node, node).await).await;
@@ -317,7 +317,7 @@ async fn a_pod_is_reachable_once_every_responding_node_has_it() {
     for node in ["ahead", "exact", "local", "pending"] {
         api.add_node(&format!("journey-{node}"), "True").await;
     }
-    api.add_node("released", "True").await;
+    api.add_node("untyped", "True").await;
     api.add_node("journey-silent", "Unknown").await;
     let write = api.expose(&web, service("web"));
     Box::pin(api.assert_timed(&web, "/services/0/endpoint/time", write)).await;

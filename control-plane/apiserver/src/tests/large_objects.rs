@@ -196,12 +196,3 @@ async fn the_response_of_a_delete_collection_survives_compaction() {
     let rest = api.delete(&format!("{CONFIG_MAPS}?continue={token}")).await;
     assert_eq!(rest.body["items"][0]["metadata"]["name"], "m18");
 }
-
-#[tokio::test]
-async fn data_counts_as_memory_only_while_an_old_server_may_hold_it() {
-    let api = Api::restarted_with_large().await;
-    let quota = api.server.quota();
-    let memory = quota.memory();
-    quota.allow_for_old_servers(true);
-    assert!((470_000..490_000).contains(&(quota.memory() - memory)));
-}

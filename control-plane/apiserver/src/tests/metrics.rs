@@ -27,7 +27,7 @@ fn report() -> Value {
     json!({"node": figures(123_456_789, 1), "pods": pods})
 }
 
-/// The agents: `measured` is current, `released` is of 0.1.0, and `cut` disconnects while it responds.
+/// The agents: `measured` works, `untyped` sends no media type, and `cut` disconnects while it responds.
 pub(super) async fn open(node: &str, target: &Target) -> Option<NodeStream> {
     let Target::Metrics(target) = target else {
         return None;
@@ -49,7 +49,7 @@ pub(super) async fn open(node: &str, target: &Target) -> Option<NodeStream> {
             let [one, two] = [one, two].map(|half| data(Channel::Stdout, half));
             vec![json, one, two, success]
         }
-        "released" => vec![data(Channel::Stdout, "a 1\n# EOF\n"), success],
+        "untyped" => vec![data(Channel::Stdout, "a 1\n# EOF\n"), success],
         "cut" => vec![json, data(Channel::Stdout, "[")],
         _ => return None,
     };
@@ -65,7 +65,7 @@ pub(super) async fn open(node: &str, target: &Target) -> Option<NodeStream> {
 
 async fn cluster() -> Api {
     let api = Api::start().await;
-    for node in ["measured", "released", "cut", "gone"] {
+    for node in ["measured", "untyped", "cut", "gone"] {
         let metadata = json!({"name": node, "labels": {"pool": node}});
         let node = json!({"metadata": metadata});
         api.create("/api/v1/nodes", node).await;
@@ -107,10 +107,7 @@ async fn the_node_proxy_returns_the_requested_page_whole_or_fails() {
     let summary = get("measured", "stats/summary?a=b").await;
     assert_eq!(summary.body, json!(["/stats/summary", "a=b"]));
     assert_eq!(summary.headers["content-type"], "application/json");
-    assert_eq!(get("released", "metrics").await.body, "a 1\n# EOF\n");
-    let other = get("released", "metrics/cadvisor").await;
-    assert_eq!(other.code, 503);
-    assert!(other.body["message"].as_str().unwrap().contains("0.1.0"));
+    assert_eq!(get("untyped", "metrics").await.code, 500);
     assert_eq!(get("cut", "metrics").await.code, 503);
     assert_eq!(get("unknown", "metrics").await.code, 404);
 }
@@ -119,7 +116,7 @@ async fn the_node_proxy_returns_the_requested_page_whole_or_fails() {
 async fn metrics_come_from_the_nodes_of_the_selected_objects() {
     let api = cluster().await;
     for (path, names, failed) in [
-        ("nodes", "measured", "cut gone released"),
+        ("nodes", "measured", "cut gone untyped"),
         ("nodes?labelSelector=pool=measured", "measured", ""),
         ("nodes?fieldSelector=metadata.name=gone", "", "gone"),
         ("pods", "web web-2", "gone"),

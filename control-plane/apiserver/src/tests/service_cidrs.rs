@@ -3,9 +3,6 @@
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use pintle_api::clock::Clock;
-use pintle_api::storage::key;
-use pintle_kube_types::node_features;
-use pintle_store::{Op, Txn};
 
 use super::networking::{MERGE, row};
 use super::rbac::assert_refused;
@@ -39,11 +36,9 @@ async fn pin(api: &Api, name: &str, address: &str) -> Answer {
         .await
 }
 
-async fn add_node(api: &Api, name: &str, address: &str, features: &[&str]) {
+async fn add_node(api: &Api, name: &str, address: &str) {
     let status = json!({
         "addresses": [{"type": "InternalIP", "address": address}],
-        "nodeInfo": {"containerRuntimeVersion": "pintle://1"},
-        "declaredFeatures": features,
     });
     api.create(NODES, json!({"metadata": {"name": name}, "status": status}))
         .await;
@@ -137,7 +132,7 @@ async fn ipv6_cidrs_need_a_dual_stack_cluster() {
 #[tokio::test]
 async fn a_cidr_captures_no_address_in_use_and_is_then_reserved() {
     let api = Api::start().await;
-    add_node(&api, "n", "192.0.2.1", &node_features::DECLARED).await;
+    add_node(&api, "n", "192.0.2.1").await;
     let ranges = json!({"loadBalancerRanges": ["198.51.100.0/28"]});
     api.create(
         CONFIGS,
@@ -196,28 +191,6 @@ async fn a_cidr_captures_no_address_in_use_and_is_then_reserved() {
         403,
         "in the ServiceCIDR",
     );
-}
-
-#[tokio::test]
-async fn the_previous_release_keeps_a_cluster_from_being_extended() {
-    let api = Api::start().await;
-    let upgrade = async |state: &'static str| {
-        let success = vec![Op::put(key::UPGRADE, state)];
-        api.store
-            .txn(Txn {
-                success,
-                ..Txn::default()
-            })
-            .await
-            .unwrap();
-    };
-    let more = cidr("more", &["10.97.0.0/24"]);
-    upgrade("in progress").await;
-    assert_refused(&api.post(CIDRS, more.clone()).await, 403, "finalized");
-    upgrade("").await;
-    add_node(&api, "old", "192.0.2.1", &[node_features::RESIZE]).await;
-    assert_refused(&api.post(CIDRS, more).await, 403, "node old runs a release");
-    api.create(CIDRS, cidr("part", &["10.96.1.0/24"])).await;
 }
 
 /// Ahead by some seconds.

@@ -9,8 +9,9 @@ const MERGE: &str = "merge-patch+json";
 const HOARD: &str = "/api/v1/namespaces/hoard/configmaps";
 const NODE_LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 
-fn large(name: &str) -> Value {
-    json!({"metadata": {"name": name}, "data": {"a": "x".repeat(100_000)}})
+/// An annotation counts as memory, which large data does not.
+fn padded(name: &str, bytes: usize) -> Value {
+    json!({"metadata": {"name": name, "annotations": {"a": "x".repeat(bytes)}}})
 }
 
 impl Api {
@@ -23,11 +24,10 @@ impl Api {
         );
     }
 
-    /// Sets the memory quota to this percentage of what is in use, with the data of large ConfigMaps.
+    /// Sets the memory quota to this percentage of what is in use.
     async fn set_quota(&self, percent: u64) {
         self.counted().await;
         let quota = self.server.quota();
-        quota.allow_for_old_servers(true);
         let memory = quota.memory() * percent / 100;
         quota.set(Limits { memory, disk: None }, 0);
     }
@@ -38,7 +38,7 @@ impl Api {
         api.create("/api/v1/namespaces", json!({"metadata": {"name": "hoard"}}))
             .await;
         for name in ["a", "b", "c", "d"] {
-            api.create(HOARD, large(name)).await;
+            api.create(HOARD, padded(name, 100_000)).await;
         }
         api
     }
@@ -83,11 +83,7 @@ async fn a_store_far_past_its_quota_refuses_growth_keeps_running_and_recovers() 
     let first = format!("{HOARD}/a");
     let more = json!({"data": {"b": "x".repeat(1000)}});
     assert_eq!(api.merged(&first, more).await, 403);
-    assert_eq!(
-        api.merged(&first, json!({"data": {"a": "y".repeat(99_000)}}))
-            .await,
-        200
-    );
+    assert_eq!(api.merged(&first, padded("a", 99_000)).await, 200);
 
     api.create("/api/v1/nodes", json!({"metadata": {"name": "n"}}))
         .await;
@@ -161,8 +157,7 @@ async fn a_growing_status_ends_before_it_starves_nodes_pods_and_deletions() {
 #[tokio::test]
 async fn sizes_and_counts_follow_the_objects_and_match_a_restart() {
     let api = Api::hoarding().await;
-    api.merged(&format!("{HOARD}/a"), json!({"data": {"a": ""}}))
-        .await;
+    api.merged(&format!("{HOARD}/a"), padded("a", 0)).await;
     api.delete(&format!("{HOARD}/b")).await;
     api.create(DEPLOYMENTS, deployment("web")).await;
     api.counted().await;

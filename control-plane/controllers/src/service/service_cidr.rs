@@ -13,7 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use pintle_client::{Client, Informer, ListParams};
 use pintle_kube_types::Status;
 use pintle_kube_types::external::cluster_addresses;
-use pintle_kube_types::service_cidr::{ALLOCATOR, DEFAULT, MANAGED_BY, cidrs};
+use pintle_kube_types::service_cidr::{ALLOCATOR, MANAGED_BY, cidrs};
 
 use crate::runtime::clock::Clock;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
@@ -43,14 +43,7 @@ impl ServiceCidrs {
             client,
         });
         host.enqueue(&this.objects, &this.queue, objects::current_key);
-        host.route(&this.objects, &this, |this, event| {
-            let is_default =
-                objects::latest(event).is_some_and(|it| objects::name(&it.metadata) == DEFAULT);
-            for object in this.objects.list().iter().filter(|_| is_default) {
-                this.queue.add(objects::name(&object.metadata).to_owned());
-            }
-            this.enqueue_terminating();
-        });
+        host.route(&this.objects, &this, |this, _| this.enqueue_terminating());
         host.route(&this.client.informer::<Service>(), &this, |this, event| {
             let addresses = |it: &Service| it.spec.as_ref().map(cluster_addresses);
             if let (Some(old), new) = objects::sides(event)
@@ -68,19 +61,6 @@ impl ServiceCidrs {
                 self.queue.add(objects::name(&object.metadata).to_owned());
             }
         }
-    }
-
-    /// Whether the default ServiceCIDR has every ClusterIP that this one can have. Only such objects exist before an
-    /// upgrade from 0.3.0 is finalized. They need no finalizer, and after a rollback nothing would remove it.
-    fn is_redundant(&self, object: &ServiceCIDR) -> bool {
-        let default = self.objects.get(DEFAULT);
-        let Some(default) = default.filter(|it| it.metadata.name != object.metadata.name) else {
-            return false;
-        };
-        cidrs(object).all(|own| {
-            cidrs(&default)
-                .all(|it| it.addr().is_ipv4() != own.addr().is_ipv4() || it.contains(&own))
-        })
     }
 
     /// Whether it has a ClusterIP that no remaining ServiceCIDR contains. Two terminating ones do not cover each other.
@@ -147,9 +127,7 @@ impl Reconcile for ServiceCidrs {
             self.queue.add_after(key.to_owned(), RECHECK);
             return Ok(self.set_ready(object, false).await?);
         }
-        if let Some(next) = objects::toggled(&object, FINALIZER)
-            && (is_terminating || !self.is_redundant(&object))
-        {
+        if let Some(next) = objects::toggled(&object, FINALIZER) {
             object = self.client.update(&next).await?;
         }
         if !is_terminating {

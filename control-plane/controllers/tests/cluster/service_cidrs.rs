@@ -23,29 +23,6 @@ async fn states(cluster: &Cluster, expected: &[&str]) {
 }
 
 #[tokio::test]
-async fn a_cidr_that_can_exist_at_a_rollback_gets_no_finalizer() {
-    let cluster = Cluster::start().await;
-    for (name, cidr) in [
-        ("part", "10.96.0.0/28"),
-        ("v6", "fd00:97::/112"),
-        ("wider", "10.96.0.0/11"),
-    ] {
-        let object = json!({"metadata": {"name": name}, "spec": {"cidrs": [cidr]}});
-        cluster.create::<ServiceCIDR>(object).await;
-    }
-    states(&cluster, &["part True", "v6 True", "wider True"]).await;
-    for (name, expected) in [("part", 0), ("v6", 0), ("wider", 1)] {
-        let object: ServiceCIDR = cluster.client.get(None, name).await.unwrap();
-        assert_eq!(
-            object.metadata.finalizers.unwrap_or_default().len(),
-            expected,
-            "{name}"
-        );
-    }
-    cluster.stop().await;
-}
-
-#[tokio::test]
 async fn a_cidr_stays_while_only_it_has_a_cluster_ip() {
     let cluster = Cluster::start().await;
     let (client, params) = (&cluster.client, DeleteParams::default());

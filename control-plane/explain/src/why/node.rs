@@ -9,7 +9,7 @@ use super::announcement::CONFIG;
 use super::document::{Document, describe, has_ended};
 use super::inquiry::{Event, Inquiry, Lookup, Need};
 use super::{Cause, Code, Finding, Link, loss};
-use crate::{ApiError, ApiPath, Object, Resource};
+use crate::{ApiPath, Object, Resource};
 
 const CHECK_MACHINE: &str =
     "Check the machine's power and its route to the servers, then run `pintle status` on it";
@@ -152,16 +152,11 @@ pub(super) fn health_page(name: &str) -> ApiPath {
         .join("healthz")
 }
 
-/// Whether the agent has responded, and is too old for the page. For 0.1.0, the API reports that with status 503.
-pub(super) fn lacks_page(error: &ApiError) -> bool {
-    error.is_not_found() || reason::OLD_AGENT.is_in(&error.to_string())
-}
-
 /// A node stays Ready for a grace period after its agent has gone, so the agent itself is asked.
 async fn disconnected(inquiry: &mut Inquiry<'_>, name: &str) -> Option<Cause> {
     let error = inquiry.body(&health_page(name)).await.err()?;
     let need = match error.code() {
-        _ if lacks_page(&error) => return None,
+        _ if error.is_not_found() => return None,
         Some(503 | 504) => {
             let summary = format!("the agent of node {name} is unreachable");
             let cause = Cause::problem(Code::NodeLost, summary)

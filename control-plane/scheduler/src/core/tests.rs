@@ -56,27 +56,6 @@ fn app(name: &str) -> LabelSelector {
 }
 
 #[test]
-fn a_pod_with_secondary_networks_waits_for_an_upgraded_agent() {
-    use pintle_kube_types::{networks::NETWORKS, node_features::SECONDARY_NETWORKS};
-    let mut n1 = node("n1").build();
-    let system = n1
-        .status
-        .as_mut()
-        .unwrap()
-        .node_info
-        .get_or_insert_default();
-    system.container_runtime_version = "pintle://0.2.0".into();
-    let mut cache = cluster(vec![n1.clone()]);
-    let mut wanting = pod("a").build();
-    assert_eq!(place(&mut cache, wanting.clone()), "n1");
-    wanting.metadata.annotations = Some([(NETWORKS.into(), "lan".into())].into());
-    assert!(place(&mut cache, wanting.clone()).contains("must be upgraded"));
-    n1.status.as_mut().unwrap().declared_features = Some(vec![SECONDARY_NETWORKS.into()]);
-    cache.set_node(Arc::new(n1));
-    assert_eq!(place(&mut cache, wanting), "n1");
-}
-
-#[test]
 fn explanations_are_in_kubernetes_words() {
     assert_eq!(
         place(&mut cluster(vec![]), pod("a").build()),

@@ -9,7 +9,6 @@ use k8s_openapi::api::core::v1::{Node, NodeSelector, PodExtendedResourceClaimSta
 use k8s_openapi::api::resource::v1::{AllocationResult, DeviceClass, ResourceClaim, ResourceSlice};
 use pintle_client::{PodView, object_key};
 use pintle_kube_types::device_claims::{self, is_for_pod};
-use pintle_kube_types::node_features;
 use pintle_util::reason;
 
 use super::budget::{Budgets, Meter, PER_NODE};
@@ -76,15 +75,6 @@ pub(super) struct Cache {
     compiler: RefCell<Compiler>,
     /// The keys of the claims whose next version a rejected pod waits for.
     missing: RefCell<HashSet<String>>,
-}
-
-/// A kubelet has the features without declaring them.
-fn has_feature(node: &Node, feature: &str) -> bool {
-    node.status.as_ref().is_none_or(|status| {
-        let mut declared = status.declared_features.iter().flatten();
-        declared.any(|it| it == feature)
-            || (status.node_info.as_ref()).is_none_or(|it| !it.kubelet_version.contains("pintle"))
-    })
 }
 
 fn name_of(node: &Node) -> &str {
@@ -333,16 +323,6 @@ impl Cache {
 
     pub(super) fn filter(&self, plan: &Plan, node: &Node) -> Result<(), Rejection> {
         let needs = self.needs(plan, node).map_err(unresolvable)?;
-        if needs.extended.is_some() && !has_feature(node, node_features::EXTENDED_RESOURCE_CLAIMS) {
-            return Err(unresolvable(
-                "node(s) must be upgraded to serve extended resources from resource claims",
-            ));
-        }
-        if !device_claims::entries(&plan.pod).is_empty()
-            && !has_feature(node, node_features::RESOURCE_CLAIMS)
-        {
-            return Err(unresolvable("node(s) cannot prepare resource claims"));
-        }
         if !needs.selectors.iter().all(|it| selects(it, node)) {
             return Err(unresolvable(NOT_AVAILABLE));
         }

@@ -6,7 +6,6 @@ use k8s_openapi::api::core::v1::Node;
 use pintle_client::Cacheable;
 use pintle_client::transport::Body;
 use pintle_kube_types::device_claims::FINALIZER;
-use pintle_kube_types::node_features;
 use serde_json::{Value, json};
 
 use super::cache::Cache;
@@ -335,24 +334,18 @@ fn pods_share_a_network_attached_device_from_the_nodes_that_reach_it() {
 }
 
 #[test]
-fn a_pod_waits_for_its_claim_and_for_an_agent_that_prepares_it() {
+fn a_pod_waits_for_its_claim() {
     let (mut cache, pod) = (Cache::with(&[slice("n", 1)]), pod("a", &["a"]));
-    let mut node = json!({"metadata": {"name": "n"}, "status": {"nodeInfo": {"kubeletVersion": "v1.36.0-pintle0.2.0"}}});
-    let old = decode::<Node>(&node);
+    let node = node("n").build();
     assert_eq!(
-        cache.place(&pod, &old).unwrap_err(),
+        cache.place(&pod, &node).unwrap_err(),
         "could not find ResourceClaim \"default/a\""
     );
     for (name, helps) in [("unrelated", false), ("a", true)] {
         cache.set_claim(&decode(&claim(name, &one(1, "true"))), true);
         assert_eq!(cache.refresh(), helps);
     }
-    assert_eq!(
-        cache.place(&pod, &old).unwrap_err(),
-        "node(s) cannot prepare resource claims"
-    );
-    node["status"]["declaredFeatures"] = json!(node_features::DECLARED);
-    cache.place(&pod, &decode::<Node>(&node)).unwrap();
+    cache.place(&pod, &node).unwrap();
 }
 
 #[test]

@@ -30,8 +30,6 @@ pub(crate) fn filter(pod: &PodInfo, node: &NodeInfo) -> Option<Unfit> {
         Some(Unfit::Taint)
     } else if !placement::allows(&pod.pod, &node.name, node.labels()) {
         Some(Unfit::NodeAffinity)
-    } else if pod.has_networks() && node.ignores_networks() {
-        Some(Unfit::Networks)
     } else {
         None
     }

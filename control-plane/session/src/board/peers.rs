@@ -9,6 +9,7 @@ use bytes::Bytes;
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use pintle_client::{InformerEvent, PodView};
+use pintle_kube_types::cluster_dns::ClusterDns;
 use serde_json::{Value, json};
 
 use super::super::view::Watched;
@@ -17,13 +18,27 @@ use super::{Board, Informers, State, json as encode};
 /// Kinds that are posted for the policies' sake.
 const KINDS: [Watched; 2] = [Watched::Namespace, Watched::PeerPod];
 
+const STRICT: &str = "pintle.io/strict-egress";
+
+/// Marks a policy as strict, or with `None` as not strict, whatever its author wrote. An agent's checkpoint stores only
+/// objects, so the mark keeps the policy strict after a restart.
+fn mark(strict: Option<ClusterDns>, policy: &mut NetworkPolicy) {
+    let annotations = &mut policy.metadata.annotations;
+    if let Some(ClusterDns { address, pods }) = strict {
+        let annotations = annotations.get_or_insert_default();
+        annotations.insert(STRICT.to_owned(), format!("{address},{pods}"));
+    } else if let Some(annotations) = annotations {
+        annotations.remove(STRICT);
+    }
+}
+
 impl Board {
     pub(super) fn network_policy(&self, key: &str, _: &InformerEvent<NetworkPolicy>) {
         let informers = self.informers();
         let policy = informers.network_policies.get(key);
         let policy = policy.and_then(|policy| {
             let mut policy = NetworkPolicy::clone(&policy);
-            crate::compat::mark(self.inner.strict_dns, &mut policy);
+            mark(self.inner.strict_dns, &mut policy);
             encode(&policy)
         });
         self.post(|state| {

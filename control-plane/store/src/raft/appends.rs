@@ -40,7 +40,7 @@ const MOST: usize = 8;
 /// The bounds of a [`Window`].
 const MIN_BYTES: usize = 128 << 10;
 const MAX_BYTES: usize = 4 << 20;
-/// Bytes in flight should be acknowledged within this. A member of 0.3.0 waits as long for an append that was overtaken.
+/// Bytes in flight should be acknowledged within this.
 const DRAIN_TIME: Duration = Duration::from_secs(5);
 
 /// The bytes in flight from which on no more follow, and the size at which an append is closed. It follows the member's

@@ -28,7 +28,7 @@ use crate::signal::{Listener, Signal};
 
 /// A leader sends a heartbeat this often.
 pub(crate) const BEAT: Duration = Duration::from_millis(60);
-/// A member of 0.3.0 votes for no candidate within this time of an append.
+/// A leader that hands over is silent for this long before its successor stands.
 pub(crate) const LEASE: Duration = Duration::from_millis(300);
 /// The shortest wait for a leader or a quorum.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(5);

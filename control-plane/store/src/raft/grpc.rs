@@ -370,7 +370,7 @@ async fn handshake(
     evicted: CancellationToken,
 ) -> io::Result<TlsStream<Socket>> {
     socket::configure(&stream)?;
-    // It may carry either lane, or both if the peer is of 0.3.0.
+    // It may carry either lane.
     let stream = Socket::new(stream, Liveness::inbound(), Lane::Bulk, bulk);
     let verified = Box::pin(async {
         let mut stream = acceptor.accept(stream).await?;

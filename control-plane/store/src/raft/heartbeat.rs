@@ -4,7 +4,7 @@
 //! works, and carry the figures of [`super::timing`]. A candidate sends them too, so that no other member stands while
 //! the votes are being synced. They are pipelined: a long round trip does not widen the gaps between them.
 //!
-//! openraft's heartbeats are sent only while a member lacks something, or is of 0.3.0 and refuses these.
+//! openraft's heartbeats are sent only while a member lacks something.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -80,8 +80,10 @@ struct Follower {
     in_flight: usize,
     /// Whether a heartbeat has had any outcome.
     is_known: bool,
-    /// When it last responded, and with what; 0.3.0 acknowledges nothing.
-    latest: Option<(Instant, Option<Acknowledgement>)>,
+    /// When it last responded, and with what.
+    latest: Option<(Instant, Acknowledgement)>,
+    /// Whether it refused the last heartbeat as unknown, as releases before 0.4.0 do.
+    is_too_old: bool,
     /// Only a heartbeat sent after the last sample is the next one. So all that an outage delayed make one sample.
     sampled: Option<Instant>,
 }
@@ -155,14 +157,19 @@ impl Heartbeats {
         };
         follower.in_flight = follower.in_flight.saturating_sub(1);
         follower.is_known = true;
-        let acknowledgement = match body {
-            Some(Ok(body)) => message::decode_acknowledgement(body).ok(),
-            Some(Err(MailError::Refused { refusal, .. }))
-                if refusal.reason() == Reason::Invalid =>
-            {
-                None
-            }
-            _ => return,
+        let is_too_old = matches!(
+            &body,
+            Some(Err(MailError::Refused { refusal, .. })) if refusal.reason() == Reason::Invalid
+        );
+        if !std::mem::replace(&mut follower.is_too_old, is_too_old) && is_too_old {
+            tracing::error!(
+                member,
+                "the member refuses heartbeats, so its release is too old for this server; upgrade one minor version at a time"
+            );
+        }
+        let body = body.and_then(Result::ok);
+        let Some(Ok(acknowledgement)) = body.map(message::decode_acknowledgement) else {
+            return;
         };
         let (now, timings) = (Instant::now(), &engine.group.timings);
         follower.latest = Some((now, acknowledgement));
@@ -170,13 +177,11 @@ impl Heartbeats {
             follower.sampled = Some(now);
             timings.record_round_trip(member, now - sent);
         }
-        if let Some(acknowledgement) = acknowledgement {
-            timings.record_others(Figures {
-                // The follower has that figure from this member.
-                round_trip: Duration::ZERO,
-                ..acknowledgement.figures
-            });
-        }
+        timings.record_others(Figures {
+            // The follower has that figure from this member.
+            round_trip: Duration::ZERO,
+            ..acknowledgement.figures
+        });
     }
 
     /// This member was paused, which is not the others' silence, and no part of a round trip.
@@ -191,7 +196,7 @@ impl Heartbeats {
     }
 
     /// The members that responded within `limit`.
-    fn responses(&self, limit: Duration) -> impl Iterator<Item = (u64, Option<Acknowledgement>)> {
+    fn responses(&self, limit: Duration) -> impl Iterator<Item = (u64, Acknowledgement)> {
         self.followers.iter().filter_map(move |(id, follower)| {
             let (at, acknowledgement) = follower.latest?;
             (at.elapsed() <= limit).then_some((*id, acknowledgement))
@@ -201,7 +206,6 @@ impl Heartbeats {
     /// The members that acknowledged this term within `limit`, and whose disks work.
     fn working(&self, limit: Duration) -> impl Iterator<Item = (u64, Acknowledgement)> {
         self.responses(limit)
-            .filter_map(|(id, acknowledgement)| Some((id, acknowledgement?)))
             .filter(|(_, it)| it.term <= self.term && it.disk != DiskState::Stalled)
     }
 
@@ -218,25 +222,19 @@ impl Heartbeats {
             .any(|(_, it)| it.disk == DiskState::Syncing)
     }
 
-    /// Whether a member has acknowledged this term, and none runs 0.3.0, whose timeout is fixed. Members that acknowledge
-    /// have the sender's figures.
-    pub(super) fn all_follow(&self) -> bool {
-        let mut latest = self.followers.values().filter_map(|it| it.latest);
-        latest.clone().next().is_some() && latest.all(|(_, it)| it.is_some())
+    /// Whether a member has acknowledged this term, and so has the sender's figures.
+    pub(super) fn is_acknowledged(&self) -> bool {
+        self.followers.values().any(|it| it.latest.is_some())
     }
 
-    /// Whether a member of 0.3.0 responds.
-    pub(super) fn has_legacy(&self, limit: Duration) -> bool {
-        self.responses(limit).any(|(_, it)| it.is_none())
+    /// Whether a member needs openraft's heartbeat, or may need it. A member that is too old needs a leader to read the
+    /// servers' versions and exit with that reason. Without a quorum, the sender leaves it free to elect another.
+    pub(super) fn wants_append(&self, limit: Duration, has_quorum: bool) -> bool {
+        (self.followers.values()).any(|it| !it.is_known || it.is_too_old && has_quorum)
+            || self.responses(limit).any(|(_, it)| it.wants_append)
     }
 
-    /// Whether a member needs openraft's heartbeat, or may need it.
-    pub(super) fn wants_append(&self, limit: Duration) -> bool {
-        self.followers.values().any(|it| !it.is_known)
-            || (self.responses(limit)).any(|(_, it)| it.is_none_or(|it| it.wants_append))
-    }
-
-    /// Whether `member` responds, and its response is `wanted` or that of 0.3.0.
+    /// Whether `member` responds, and its response is `wanted`.
     pub(super) fn reports(
         &self,
         member: u64,
@@ -244,7 +242,7 @@ impl Heartbeats {
         wanted: impl Fn(&Acknowledgement) -> bool,
     ) -> bool {
         self.responses(limit)
-            .any(|(id, it)| id == member && it.as_ref().is_none_or(&wanted))
+            .any(|(id, it)| id == member && wanted(&it))
     }
 }
 

@@ -49,9 +49,6 @@ async fn beat(engine: &Engine) {
     let mut sender = Sender {
         engine,
         heartbeats: Heartbeats::default(),
-        metrics: engine.raft.metrics(),
-        looked: Instant::now(),
-        acknowledged: None,
         next_beat: Instant::now(),
         last_sent: None,
         resigned: false,
@@ -95,11 +92,6 @@ async fn beat(engine: &Engine) {
 struct Sender<'a> {
     engine: &'a Engine,
     heartbeats: Heartbeats,
-    metrics: tokio::sync::watch::Receiver<openraft::RaftMetrics<u64, openraft::BasicNode>>,
-    /// When `metrics` was last read.
-    looked: Instant,
-    /// When the last append that a quorum acknowledged was sent.
-    acknowledged: Option<Instant>,
     next_beat: Instant,
     /// When heartbeats were last sent. On a slow link some beats have none.
     last_sent: Option<Instant>,
@@ -116,14 +108,15 @@ impl Sender<'_> {
         self.heartbeats
             .enter(vote.map_or(0, |vote| vote.leader_id().term));
         let Some(vote) = vote else {
-            self.acknowledged = None;
             group.set_fresh(false);
             return None;
         };
         group.timings.set_catching_up(false);
         let (leads, limit) = (vote.is_committed(), group.timings.election_timeout());
         // A fenced leader keeps sending heartbeats, so that the rest of its group elects no other.
-        let is_fresh = leads && self.has_quorum(shape, limit) && group.expire_refusal();
+        let is_fresh = leads
+            && self.heartbeats.has_quorum(shape, engine.node_id, limit)
+            && group.expire_refusal();
         let is_due = now >= self.next_beat;
         if is_due && leads && !group.is_handing_over() {
             self.step_down_if_unfit(shape, limit);
@@ -145,7 +138,7 @@ impl Sender<'_> {
                     group.election.progress.advance();
                 }
             }
-            let is_spaced = leads && self.heartbeats.all_follow();
+            let is_spaced = leads && self.heartbeats.is_acknowledged();
             let interval = heartbeat_interval(limit);
             if is_spaced && (self.last_sent).is_some_and(|at| now + BEAT <= at + interval) {
                 return Some(self.next_beat);
@@ -153,29 +146,13 @@ impl Sender<'_> {
             self.last_sent = Some(now);
             self.heartbeats.send(engine, shape, vote, is_working);
             // A stalled core would only queue them.
-            if leads && disk != DiskState::Stalled && self.heartbeats.wants_append(limit) {
+            if leads && disk != DiskState::Stalled && self.heartbeats.wants_append(limit, is_fresh)
+            {
                 // The next turn notices an engine that has stopped.
                 drop(engine.raft.trigger().heartbeat().await);
             }
         }
         Some(self.next_beat)
-    }
-
-    /// Whether a quorum responded within `limit`. Members of 0.3.0 acknowledge only appends.
-    fn has_quorum(&mut self, shape: &ServerMetrics, limit: Duration) -> bool {
-        if self.metrics.has_changed().unwrap_or(false) {
-            let millis = self.metrics.borrow_and_update().millis_since_quorum_ack;
-            // The number is as of some time after the last look.
-            self.acknowledged =
-                millis.and_then(|ago| self.looked.checked_sub(Duration::from_millis(ago)));
-        }
-        self.looked = Instant::now();
-        let appends = || {
-            let limit = self.engine.group.timings.response_timeout();
-            self.acknowledged.is_some_and(|at| at.elapsed() <= limit)
-        };
-        (self.heartbeats).has_quorum(shape, self.engine.node_id, limit)
-            || self.heartbeats.has_legacy(limit) && appends()
     }
 
     /// Falls silent, so that another member is elected: if this one's log is stalled or waits for space, or its server

@@ -1,6 +1,6 @@
 //! Refuses to remove a voter if the remaining ones would have no working quorum.
 //!
-//! The member that takes the request checks their health, which also works under a leader of 0.2.0. The leader
+//! The member that takes the request checks their health. The leader
 //! checks that they replicate, under its lock on membership changes, so two removals cannot count on each other.
 
 use tokio::time::{Instant, sleep};

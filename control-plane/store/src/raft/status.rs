@@ -67,7 +67,7 @@ pub struct MemberStatus {
     pub health: MemberHealth,
     /// Log entries that it is behind the most advanced member; `None` if neither it nor the leader says.
     pub lag: Option<u64>,
-    /// What it has recently measured; `None` if it does not respond, or is of 0.3.0.
+    /// What it has recently measured; `None` if it does not respond.
     pub timing: Option<Timing>,
 }
 

@@ -50,7 +50,7 @@ async fn beside_a_dead_member_only_that_one_can_be_removed() {
     cluster.crash(3).await;
     for (through, id) in [(1, 2), (1, 1), (2, 1), (2, 2)] {
         let store = &cluster.stores[&through];
-        // As a member of 0.2.0 asks for it.
+        // The leader checks it too.
         loses_quorum(store.change(MemberChange::Remove { id }).await);
         loses_quorum(store.remove_member(id).await);
         put(store, "a", "1").await.unwrap();

@@ -48,7 +48,7 @@ struct State {
     lost: u32,
     messages: BTreeMap<i32, u64>,
     delivered_bytes: usize,
-    hidden: Option<Kind>,
+    too_old: Vec<u64>,
     frozen: Option<u64>,
 }
 
@@ -64,7 +64,7 @@ impl Network {
             lost: 0,
             messages: BTreeMap::new(),
             delivered_bytes: 0,
-            hidden: None,
+            too_old: Vec::new(),
             frozen: None,
         };
         Self {
@@ -89,9 +89,9 @@ impl Network {
         std::mem::take(&mut self.state.lock().delivered_bytes)
     }
 
-    /// This kind arrives as an unknown one, as at a member of an older release.
-    pub(crate) fn hide(&self, kind: Option<Kind>) {
-        self.state.lock().hidden = kind;
+    /// Heartbeats arrive at this member as an unknown kind, as in a release that is too old.
+    pub(crate) fn refuse_heartbeats(&self, id: u64) {
+        self.state.lock().too_old.push(id);
     }
 
     /// Messages to and from this member wait, without an error.
@@ -189,7 +189,7 @@ async fn carry(
         request.kind(),
         Kind::Append | Kind::Vote | Kind::PreVote | Kind::Snapshot | Kind::Heartbeat
     );
-    if network.state.lock().hidden == Some(request.kind()) {
+    if request.kind() == Kind::Heartbeat && network.state.lock().too_old.contains(&peer.id) {
         request.kind = i32::MAX;
     }
     while network.is_frozen(from, peer.id) {

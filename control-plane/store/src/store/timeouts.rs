@@ -1,4 +1,4 @@
-//! Members whose timeouts differ, members of 0.3.0, and faults that must not change a timeout.
+//! Members whose timeouts differ, members that are too old, and faults that must not change a timeout.
 
 use pintle_proto::raft::Kind;
 use tokio::time::sleep;
@@ -33,23 +33,20 @@ async fn a_leader_with_a_longer_timeout_serves_no_stale_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn members_that_refuse_heartbeats_get_appends_instead() {
+async fn members_that_are_too_old_find_a_leader_and_are_no_part_of_its_quorum() {
     let cluster = Cluster::start(3, 2, usual).await;
     let (leader, network) = (&cluster.stores[&1], &cluster.network);
     sleep(SECOND).await;
     let (term, before) = (leader.term(), network.sent(Kind::Append));
     sleep(SECOND).await;
     assert_eq!(network.sent(Kind::Append), before, "an idle group");
-    network.hide(Some(Kind::Heartbeat));
-    sleep(SECOND).await;
-    let (mut leads, before) = (leader.leadership(), network.sent(Kind::Append));
-    leads.mark_unchanged();
+    network.refuse_heartbeats(2);
     sleep(SECOND * 3).await;
-    // Several to each follower within its lease of 300 ms.
-    assert!(network.sent(Kind::Append) - before >= 2 * 10 * 4);
-    assert!(!leads.has_changed().unwrap());
-    put(&cluster.stores[&2], "a", "1").await.unwrap();
+    assert_eq!(get(&cluster.stores[&2], "a").await.unwrap(), None);
     assert_eq!(leader.term(), term);
+    network.refuse_heartbeats(3);
+    sleep(SECOND * 10).await;
+    assert_ne!(cluster.leader().await, 1);
     cluster.shutdown().await;
 }
 

@@ -60,11 +60,13 @@ async fn only_selected_nodes_get_the_password_and_only_cordoned_ones_their_succe
     until_config(&mut session, "/neighbors", json!({})).await;
     let mut changes = session.deltas.iter().flat_map(|it| &it.changes);
     assert!(changes.all(|it| it.resource() != Resource::Secret));
+    let mut settings = session.deltas.iter().flat_map(|it| &it.settings);
+    assert!(settings.all(|it| it.bgp_passwords.is_empty()));
 
     edit("node-a", json!({"metadata": {"labels": {"rack": "a"}}})).await;
-    for password in ["YQ==", "Yw=="] {
-        let sent = session.change(Resource::Secret, SESSION_KEY).await.unwrap();
-        assert_eq!(sent["data"], json!({"tor": password}));
+    for password in ["a", "c"] {
+        let expected = [("tor".to_owned(), password.into())].into();
+        session.settings(|it| it.bgp_passwords == expected).await;
         let rotate = Patch::Merge(json!({"data": {"password": "Yw=="}}));
         admin
             .patch::<Secret>(Some("kube-system"), "md5", &rotate, None)
@@ -91,7 +93,7 @@ async fn only_selected_nodes_get_the_password_and_only_cordoned_ones_their_succe
     until_config(&mut session, "/successors", json!([])).await;
 
     edit("node-a", json!({"metadata": {"labels": {"rack": "b"}}})).await;
-    assert_eq!(session.change(Resource::Secret, SESSION_KEY).await, None);
+    session.settings(|it| it.bgp_passwords.is_empty()).await;
     admin
         .dyn_delete(&RESOURCE, None, "tor", &DeleteParams::default())
         .await

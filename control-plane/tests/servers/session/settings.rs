@@ -1,4 +1,4 @@
-//! Settings and reports, with an agent of this release and one of 0.3.0.
+//! The settings that an agent receives, and the reports that it sends.
 
 use k8s_openapi::api::core::v1::{Secret, Service};
 use pintle_client::Patch;
@@ -11,7 +11,10 @@ use crate::harness::config;
 
 impl Session {
     /// Waits until the newest settings satisfy `is_wanted`.
-    async fn settings(&mut self, is_wanted: impl Fn(&NodeSettings) -> bool) -> NodeSettings {
+    pub(super) async fn settings(
+        &mut self,
+        is_wanted: impl Fn(&NodeSettings) -> bool,
+    ) -> NodeSettings {
         loop {
             let newest = self.deltas.iter().rev().find_map(|it| it.settings.clone());
             if let Some(settings) = newest.filter(&is_wanted) {
@@ -23,7 +26,7 @@ impl Session {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn agents_of_both_releases_receive_the_settings_in_their_form() {
+async fn an_agent_receives_the_settings_and_the_objects_that_store_them() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path(), "node-a", [78, 183]);
     config.strict_network_policy = true;
@@ -31,18 +34,14 @@ async fn agents_of_both_releases_receive_the_settings_in_their_form() {
     let control_plane = &server.control_plane;
     let admin = control_plane.client(UserInfo::apiserver());
     let channel = join(control_plane, "node-a").await;
-    let open = async |accepts_settings, resume_revision| {
+    let open = async |resume_revision| {
         until_disconnected(control_plane).await;
         let mut hello = hello(control_plane, resume_revision);
         hello.resources = vec![GROUP_RESOURCE.to_owned()];
-        hello.accepts_settings = accepts_settings;
-        if !accepts_settings {
-            "0.3.0".clone_into(&mut hello.agent_version);
-        }
         Session::open(&channel, hello).await.unwrap()
     };
-    let mut old = open(false, 0).await;
-    node_with_pod(control_plane, &mut old).await;
+    let mut session = open(0).await;
+    node_with_pod(control_plane, &mut session).await;
     let policy =
         json!({"metadata": {"name": "p", "namespace": "default"}, "spec": {"podSelector": {}}});
     admin.create::<NetworkPolicy>(&json(policy)).await.unwrap();
@@ -57,23 +56,17 @@ async fn agents_of_both_releases_receive_the_settings_in_their_form() {
         .dyn_create(&RESOURCE, None, None, None, neighbor)
         .await
         .unwrap();
-    let mark = async |session: &mut Session| {
-        let policy = session.change(Resource::NetworkPolicy, "default/p").await;
-        policy.unwrap()["metadata"]["annotations"]["pintle.io/strict-egress"].clone()
-    };
-    let old_mark = mark(&mut old).await;
-    let secret = old.change(Resource::Secret, ":bgp/node").await.unwrap();
-    assert_eq!(secret["data"], json!({"tor": "YQ=="}));
-    assert!(old.deltas.iter().all(|it| it.settings.is_none()));
-    drop(old);
-
-    let mut new = open(true, 0).await;
+    let policy = session
+        .change(Resource::NetworkPolicy, "default/p")
+        .await
+        .unwrap();
+    let mark = &policy["metadata"]["annotations"]["pintle.io/strict-egress"];
+    session.settings(|it| !it.bgp_passwords.is_empty()).await;
     let published = |it: &NodeSettings| it.network.iter().any(|it| it.wireguard == Some(false));
-    let settings = new.settings(published).await;
+    let settings = session.settings(published).await;
     let dns = settings.strict_dns.unwrap();
-    assert_eq!(old_mark, format!("10.96.0.10,{}", dns.pod_cidr));
+    assert_eq!(*mark, format!("10.96.0.10,{}", dns.pod_cidr));
     assert_eq!(dns.address, "10.96.0.10");
-    assert_eq!(mark(&mut new).await, old_mark, "for the checkpoint");
     assert_eq!(settings.bgp_passwords["tor"], "a");
     let service = admin.get::<Service>(Some("default"), "kubernetes").await;
     assert_eq!(
@@ -83,21 +76,22 @@ async fn agents_of_both_releases_receive_the_settings_in_their_form() {
     let rotate = Patch::Merge(json!({"data": {"password": "Yg=="}}));
     let rotated = admin.patch::<Secret>(Some("kube-system"), "md5", &rotate, None);
     rotated.await.unwrap();
-    new.settings(|it| it.bgp_passwords["tor"] == "b").await;
-    let mut changes = new.deltas.iter().flat_map(|it| &it.changes);
+    session.settings(|it| it.bgp_passwords["tor"] == "b").await;
+    let mut changes = session.deltas.iter().flat_map(|it| &it.changes);
     assert!(changes.all(|it| it.resource() != Resource::Secret));
 
     let rewrite = json!({"spec": {"dns": {"rewrites": [{"from": "a.test", "to": "b.test"}]}}});
     let (resource, patch) = (cluster_config::RESOURCE, Patch::Merge(rewrite));
     let patched = admin.dyn_patch(&resource, None, cluster_config::NAME, &patch, None);
     patched.await.unwrap();
-    new.settings(|it| it.cluster_config.contains("b.test"))
+    session
+        .settings(|it| it.cluster_config.contains("b.test"))
         .await;
 
     // Whether or not it resumes, a session begins with the settings.
-    let revision = new.last_revision;
-    drop(new);
-    let mut again = open(true, revision).await;
+    let revision = session.last_revision;
+    drop(session);
+    let mut again = open(revision).await;
     let settings = again.settings(|_| true).await;
     assert!(again.deltas[0].settings.is_some());
     assert_eq!(settings.bgp_passwords["tor"], "b");

@@ -208,7 +208,7 @@ async fn storage_objects_follow_the_agents_hello_across_sessions() {
     create::<CSIDriver>(admin, json!({"metadata": {"name": "d"}, "spec": {}})).await;
     let channel = join(control_plane, "node-a").await;
 
-    // An agent of 0.1.0.
+    // An agent that asks for no storage kind.
     let session = Session::open(&channel, hello(control_plane, 0));
     let (mut session, mut cache) = (session.await.unwrap(), Cache::default());
     cache.becomes(&mut session, &["pods default/first"]).await;

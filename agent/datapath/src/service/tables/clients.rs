@@ -26,11 +26,11 @@ fn kept(table: &Opened) -> Result<Vec<(u32, Address6)>, MapError> {
 }
 
 impl Tables {
-    /// The capacity of the LRU map of clients, if the cluster has IPv6.
-    pub(super) fn recent_clients(&self) -> Result<Option<u32>, MapError> {
+    /// Whether the LRU map of clients is sized for a cluster with IPv6.
+    pub(super) fn has_ipv6(&self) -> Result<bool, MapError> {
         let map = bpf::obj_get(&pins::of(&self.bpffs_dir, map::CLIENTS))?;
         let capacity = bpf::entries::Layout::of(map.as_fd())?.capacity;
-        Ok((capacity > sizes::WITHOUT_IPV6).then_some(capacity))
+        Ok(capacity > sizes::WITHOUT_IPV6)
     }
 
     /// The address of a client with established connections.
@@ -46,7 +46,7 @@ impl Tables {
 
     /// Removes the aliases that no connection has, and enters those of connections that were adopted.
     pub(super) fn prune_clients(&self) -> Result<(), MapError> {
-        if self.recent_clients()?.is_none() {
+        if !self.has_ipv6()? {
             return Ok(());
         }
         let begun = clock::monotonic_seconds()?.saturating_sub(GRACE);
@@ -96,21 +96,6 @@ impl Tables {
                     },
                 )?;
             }
-        }
-        Ok(())
-    }
-
-    /// Writes the aliases to the LRU maps, which are all that 0.3.0 knows, up to three quarters of those.
-    pub(super) fn hand_back_clients(&self) -> Result<(), MapError> {
-        let Some(capacity) = self.recent_clients()? else {
-            return Ok(());
-        };
-        let mut aliases: HashMap<MapData, Raw, u32> = self.pinned(map::CLIENTS)?;
-        let mut addresses: HashMap<MapData, u32, Raw> = self.pinned(map::CLIENT_ADDRESSES)?;
-        let kept = kept(&self.open(Table::Clients)?)?;
-        for (alias, address) in kept.into_iter().take(capacity as usize / 4 * 3) {
-            addresses.insert(alias, address.to_bytes(), 0)?;
-            aliases.insert(address.to_bytes(), alias, 0)?;
         }
         Ok(())
     }

@@ -1,15 +1,15 @@
 //! Connections that are translated per packet, in the connection table and the LRU maps.
 //!
 //! The programs of 0.3.0 know only the LRU maps. So what they have established is [adopted](Tables::adopt) after an
-//! upgrade, and the table is [handed back](Tables::hand_back) when the agent stops, in case a rollback follows.
+//! upgrade.
 
 use std::os::fd::AsFd;
 
 use aya::maps::{HashMap, IterableMap, MapData, MapError};
 use pintle_ebpf_abi::table::{Table, Tracked, UNOWNED};
 use pintle_ebpf_abi::{
-    ESTABLISHED, Entry, FINISHED, Flow, FlowKey, LAST, OF_POD, OPENING, ROUTE_FLAGS, SEEN,
-    TCP_TIMEOUT, TICK, UNTOUCHED, map,
+    ESTABLISHED, Entry, Flow, FlowKey, OF_POD, OPENING, ROUTE_FLAGS, SEEN, TCP_TIMEOUT, UNTOUCHED,
+    map,
 };
 
 use super::{Opened, Raw, Tables, found};
@@ -129,44 +129,6 @@ impl Tables {
             // It may have ended meanwhile.
             if recent.established(&key, &flow)?.is_none() {
                 pair.iter().try_for_each(|(key, _)| table.remove(key))?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Writes established connections to the LRU maps as 0.3.0 does, up to three quarters of each map.
-    pub(crate) fn hand_back(&self) -> Result<(), MapError> {
-        self.hand_back_clients()?;
-        let mut recent = self.recent()?;
-        let mut room = [0, 0];
-        for (room, map) in room.iter_mut().zip(&recent.0) {
-            *room = bpf::entries::Layout::of(map.map().fd().as_fd())?.capacity / 4 * 3;
-        }
-        let (table, mut kept) = (self.open(Table::Connections)?, Vec::new());
-        table.each(|key: FlowKey, entry: Tracked<Flow>| {
-            let (flow, back) = (entry.value, entry.value.reverse(key.protocol));
-            let room = &mut room[usize::from(flow.flags & OF_POD != 0)];
-            // One direction stands for both, since half a connection is of no use.
-            if *room >= 2 && (key < back || flow.flags & UNTOUCHED != 0) {
-                *room -= 2;
-                kept.extend([key, back]);
-            }
-        })?;
-        let [a, b, c, ..] = (clock::monotonic_nanoseconds()? >> TICK).to_le_bytes();
-        let now = u32::from_le_bytes([a, b, c, 0]).max(1) << LAST;
-        for key in kept {
-            let Some(Tracked { value, .. }) = table.get::<Flow>(&key)? else {
-                continue;
-            };
-            let has_time = key.protocol != TCP || value.flags & FINISHED != 0;
-            let flags = value.flags & ROUTE_FLAGS | if has_time { now } else { 0 };
-            let copy = Flow { flags, ..value };
-            recent
-                .of(&copy)
-                .insert(key.to_bytes(), copy.to_bytes(), 0)?;
-            // One that has ended meanwhile must not look open.
-            if table.get::<Flow>(&key)?.is_none() {
-                found(recent.of(&copy).remove(&key.to_bytes()))?;
             }
         }
         Ok(())

@@ -54,7 +54,7 @@ impl Tables {
     }
 
     fn first(&self, spec: &Spec) -> Result<u32, MapError> {
-        let is_unused = spec.table == Table::Clients && self.recent_clients()?.is_none();
+        let is_unused = spec.table == Table::Clients && !self.has_ipv6()?;
         Ok(if is_unused {
             sizes::WITHOUT_IPV6
         } else {

@@ -1,4 +1,4 @@
-//! Settings from servers of this release and of 0.3.0, and in the checkpoint.
+//! Settings from the servers and in the checkpoint.
 
 use pintle_kube_types::balancing::Forwarding;
 use pintle_proto::node::{Change, NodeSettings, Resource, node_settings};
@@ -41,7 +41,7 @@ fn change(resource: Resource, key: &str, object: &Value) -> Change {
     }
 }
 
-/// A snapshot of a server of 0.3.0.
+/// A snapshot as the checkpoint of every release stores it.
 fn released() -> Delta {
     let service = json!({"metadata": {"annotations": {
         "pintle.io/wireguard": "true",
@@ -89,7 +89,7 @@ fn typed(password: Option<&'static str>) -> Delta {
 }
 
 #[test]
-fn a_failover_between_servers_of_both_releases_changes_no_setting() {
+fn the_first_session_after_a_restart_repeats_no_setting() {
     let state = ClusterState::new();
     state.apply(&released());
     assert_eq!(seen(&state), all_on(Some("old")));
@@ -104,21 +104,12 @@ fn a_failover_between_servers_of_both_releases_changes_no_setting() {
         state.apply(&delta);
         assert_eq!(seen(&state), all_on(Some("new")));
     }
-    state.apply(&released());
-    assert_eq!(seen(&state), all_on(Some("old")));
     while let Ok(change) = cluster.try_recv() {
         assert!(!matches!(change, ClusterChange::Settings(_)));
     }
     while let Ok(batch) = policies.try_recv() {
         assert!(!batch.iter().any(|it| matches!(it, PolicyChange::Strict(_))));
     }
-
-    let rotated = json!({"data": {"tor": "bmV3"}});
-    state.apply(&Delta {
-        changes: vec![change(Resource::Secret, ":bgp/node", &rotated)],
-        ..Delta::default()
-    });
-    assert_eq!(seen(&state), all_on(Some("new")));
 }
 
 #[test]
@@ -140,7 +131,7 @@ fn unknown_or_invalid_settings_keep_their_values() {
 }
 
 #[test]
-fn the_checkpoint_keeps_the_settings_as_0_3_0_reads_them() {
+fn the_checkpoint_keeps_the_settings_as_0_4_0_reads_them() {
     let dir = tempfile::tempdir().unwrap();
     let (log, key) = (dir.path().join("log"), dir.path().join("key"));
     let start = || {

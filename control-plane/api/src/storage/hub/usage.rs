@@ -16,7 +16,9 @@ pub const ROW_BYTES: u64 = 256;
 /// store their optional fields inline.
 fn overhead(resource: &[u8]) -> u64 {
     match resource {
-        b"pods/" | b"nodes/" => 16 << 10,
+        // Informers keep only a projection of a pod.
+        b"pods/" => 5 << 10,
+        b"nodes/" => 16 << 10,
         b"deployments.apps/"
         | b"replicasets.apps/"
         | b"statefulsets.apps/"
@@ -29,9 +31,6 @@ fn overhead(resource: &[u8]) -> u64 {
     }
 }
 
-/// Replaces the [`overhead`] of a pod, of which informers keep only a projection.
-const POD_VIEW: u64 = 5 << 10;
-
 /// The cost of some objects.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Size {
@@ -41,25 +40,16 @@ pub struct Size {
     pub bytes: u64,
     /// An estimate of the memory that they take in a server.
     pub memory: u64,
-    /// The same for a server of 0.3.0, which keeps every object whole.
-    pub old_memory: u64,
 }
 
 impl Size {
     fn of(entry: &Entry) -> Self {
         let bytes = entry.stored_len() as u64;
         let resource = &entry.key[key::REGISTRY.len()..entry.prefix];
-        let overhead = overhead(resource);
-        let kept = if resource == b"pods/" {
-            POD_VIEW
-        } else {
-            overhead
-        };
         Self {
             objects: 1,
             bytes,
-            memory: 2 * entry.value.len() as u64 + kept,
-            old_memory: 2 * bytes + overhead,
+            memory: 2 * entry.value.len() as u64 + overhead(resource),
         }
     }
 
@@ -72,14 +62,12 @@ impl Size {
         self.objects += other.objects;
         self.bytes += other.bytes;
         self.memory += other.memory;
-        self.old_memory += other.old_memory;
     }
 
     fn subtract(&mut self, other: Self) {
         self.objects = self.objects.saturating_sub(other.objects);
         self.bytes = self.bytes.saturating_sub(other.bytes);
         self.memory = self.memory.saturating_sub(other.memory);
-        self.old_memory = self.old_memory.saturating_sub(other.old_memory);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Replaces first-to-last address ranges with CIDRs, which is the only form that 0.3.0 reads.
+//! Replaces first-to-last address ranges with CIDRs, which is the only form that is stored.
 
 use pintle_kube_types::cidr::parse_range;
 use pintle_kube_types::lookup::text;

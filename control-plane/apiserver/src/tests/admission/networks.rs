@@ -1,7 +1,6 @@
-//! Secondary networks: the definitions' API, access to them, and agents of older releases.
+//! Secondary networks: the definitions' API, and access to them.
 
 use pintle_kube_types::networks::{DEFAULT_NETWORK, GROUP, NETWORKS, PLURAL, SHARED_WITH, STATUS};
-use pintle_kube_types::node_features::SECONDARY_NETWORKS;
 
 use super::*;
 
@@ -153,42 +152,6 @@ async fn a_pod_cannot_ask_for_an_address_of_the_cluster() {
         403,
         "is reserved",
     );
-}
-
-#[tokio::test]
-async fn no_pod_is_bound_to_an_agent_that_would_ignore_its_networks() {
-    let api = Api::start().await;
-    api.create(NODES, json!({"metadata": {"name": "n1"}})).await;
-    api.create(PODS, selecting("earlier", "nodeName: n1", "a"))
-        .await;
-    let released = "status: {nodeInfo: {containerRuntimeVersion: 'pintle://0.2.0'}}";
-    merge(&api, NODES, "n1/status", released).await;
-    assert_eq!(
-        merge(&api, PODS, "earlier", "metadata: {labels: {a: b}}")
-            .await
-            .code,
-        200
-    );
-    api.create(PODS, selecting("none", "nodeName: n1", "[]"))
-        .await;
-    refused(
-        &api.post(PODS, selecting("p", "nodeName: n1", "a")).await,
-        403,
-        "upgrade it first",
-    );
-    api.create(PODS, selecting("p", "", "a")).await;
-    let (path, binding) = (
-        format!("{PODS}/p/binding"),
-        named("p", "target: {name: n1}"),
-    );
-    refused(
-        &api.post(&path, binding.clone()).await,
-        403,
-        "upgrade it first",
-    );
-    let upgraded = format!("status: {{declaredFeatures: [{SECONDARY_NETWORKS}]}}");
-    merge(&api, NODES, "n1/status", &upgraded).await;
-    api.create(&path, binding).await;
 }
 
 #[tokio::test]

@@ -219,23 +219,24 @@ async fn the_node_must_be_able_to_carry_the_update_out() {
     let api = Api::start().await;
     let mut pod = sized("p", "requests: {cpu: 1}");
     pod["spec"]["nodeName"] = "n".into();
+    pod["spec"]["initContainers"] =
+        json!([{"name": "init", "image": "i", "resources": {"requests": {"cpu": "1"}}}]);
     api.create(PODS, pod).await;
     let grow = async |cpu: u32| resize(&api, "p", &format!("requests: {{cpu: {cpu}}}")).await;
     refused(&grow(2).await, 403, r#"node "n" not found"#);
 
     api.create(NODES, json!({"metadata": {"name": "n"}})).await;
-    let released =
-        "status: {allocatable: {cpu: 2}, nodeInfo: {containerRuntimeVersion: 'pintle://0.1.0'}}";
-    accepted(merge(&api, NODES, "n/status", released).await);
+    accepted(merge(&api, NODES, "n/status", "status: {allocatable: {cpu: 2}}").await);
+    let init = json!({"spec": {"initContainers": [{"name": "init", "resources": {"requests": {"cpu": "2"}}}]}});
+    let path = format!("{PODS}/p/resize");
+    let grow_init = async || {
+        api.patch(&path, "strategic-merge-patch+json", init.clone())
+            .await
+    };
     refused(
-        &grow(2).await,
+        &grow_init().await,
         403,
-        r#"pod update requires features InPlacePodVerticalScaling which are not available on node "n""#,
-    );
-    refused(
-        &debug(&api, "p", "name: e, image: i").await,
-        403,
-        "features EphemeralContainers",
+        r#"pod update requires features InPlacePodVerticalScalingInitContainers which are not available on node "n""#,
     );
 
     let declared = format!(
@@ -243,7 +244,7 @@ async fn the_node_must_be_able_to_carry_the_update_out() {
         node_features::DECLARED
     );
     accepted(merge(&api, NODES, "n/status", &declared).await);
-    accepted(debug(&api, "p", "name: e, image: i").await);
+    accepted(grow_init().await);
     accepted(grow(2).await);
     let answer = grow(3).await;
     refused(

@@ -235,12 +235,3 @@ fn the_number_of_requests_is_bounded() {
     );
     assert!(fake.requests().len() < 70, "{:?}", fake.requests());
 }
-
-#[test]
-fn an_old_agent_is_not_a_lost_one() {
-    let old = pintle_util::reason::OLD_AGENT.with([&"n1"]);
-    for (message, is_old) in [(old.as_str(), true), ("is not connected", false)] {
-        let error = crate::ApiError::from_response(503, message.as_bytes());
-        assert_eq!(crate::why::node::lacks_page(&error), is_old);
-    }
-}

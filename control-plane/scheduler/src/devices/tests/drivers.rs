@@ -329,15 +329,6 @@ fn init_containers_borrow_the_devices_of_later_containers() {
 fn a_node_serves_an_extended_resource_by_its_plugin_or_by_a_claim() {
     let (mut cache, pod) = (with_gpu_class(1), gpu_pod(&[], &[("main", 1)]));
     let plugin = node("m").allocatable(GPU, "1").build();
-    let released = json!({"metadata": {"name": "n"}, "status": {
-        "nodeInfo": {"kubeletVersion": "v1.36.0-pintle0.3.0"}, "declaredFeatures": [node_features::RESOURCE_CLAIMS],
-    }});
-    assert!(
-        cache
-            .place(&pod, &decode::<Node>(&released))
-            .unwrap_err()
-            .contains("must be upgraded")
-    );
     // A trial leaves nothing behind.
     cache
         .place(&pod, &node("n").allocatable(GPU, "0").build())

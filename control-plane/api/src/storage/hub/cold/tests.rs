@@ -62,7 +62,7 @@ async fn a_load_gives_the_same_version_or_an_error_and_an_idle_reader_holds_no_t
     assert_eq!(entries[0].value().unwrap_err().code, 500);
     let live = hub.usage().live;
     assert_eq!(live.bytes, 5 * secret("x").len() as u64);
-    assert!(live.memory < live.bytes / 8 && live.old_memory > 2 * live.bytes);
+    assert!(live.memory < live.bytes / 8);
 
     let replaced = put(0, "y").await;
     put(1, "y").await;

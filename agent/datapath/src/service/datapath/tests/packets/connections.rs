@@ -1,4 +1,4 @@
-//! The life of connections: promotion, expiry, growth, shares, ports, and what an earlier release needs of them.
+//! The life of connections: promotion, expiry, growth, shares, ports, and adoption.
 
 use pintle_ebpf_abi::table::{Counter, OWNER_SHIFT, Table as Kind, Tracked, owner};
 use pintle_ebpf_abi::{LAST, OPENING, TCP_TIMEOUT};
@@ -342,7 +342,7 @@ fn a_backend_has_sixty_thousand_ports_and_expired_ones_are_reused_without_the_ag
 }
 
 #[test]
-fn connections_of_the_last_release_are_adopted_and_handed_back() {
+fn connections_of_0_3_0_are_adopted() {
     with_service("connections-releases", |programs| {
         let [old, closed, new] = [1, 2, 3].map(|it| Client::new(programs, it));
         let write = |client: Client<'_>, port: u16, [request, reply]: [u32; 2]| {
@@ -378,17 +378,6 @@ fn connections_of_the_last_release_are_adopted_and_handed_back() {
         tables.sweep(Kind::Connections).unwrap();
         assert_eq!((used(programs), closed.entry()), (4, None));
         evict(programs);
-        assert!(old.talks(61_001));
-
-        tables.hand_back().unwrap();
-        let loaded = programs.data_path.inner.loaded.lock();
-        let flows = collect(map::FLOWS, loaded.maps.flows.iter()).unwrap();
-        let flows = flows.into_iter().map(|(_, flow)| Flow::from_bytes(flow));
-        let flows: Vec<Flow> = flows.collect();
-        assert_eq!(
-            flows.iter().map(|it| it.flags).collect::<Vec<_>>(),
-            [THROUGH; 4]
-        );
-        assert!(flows.iter().any(|it| it.source_port == port.to_be()));
+        assert!(old.talks(61_001) && new.talks(port));
     });
 }

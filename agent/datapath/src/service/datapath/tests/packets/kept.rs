@@ -302,13 +302,10 @@ fn an_ipv6_client_keeps_its_alias_while_it_has_a_connection() {
         assert!(sends(SYN) && receives(SYN | ACK));
         assert_eq!(kept(data_path, Kind::Clients), 0, "a SYN flood takes none");
         assert!(sends(ACK));
-        flood(programs);
         backdate();
         assert_eq!(sweep(programs, Kind::Clients), 2);
-        assert!(receives(ACK) && sends(ACK));
 
-        // As after a rollback to 0.3.0 and another upgrade.
-        tables.hand_back().unwrap();
+        // After an upgrade from 0.3.0, only the LRU maps have the alias.
         let mut table = tables.open(Kind::Clients).unwrap();
         let mut keys = Vec::new();
         table
@@ -318,7 +315,9 @@ fn an_ipv6_client_keeps_its_alias_while_it_has_a_connection() {
         assert!(receives(ACK) && sends(ACK));
         assert_eq!(sweep(programs, Kind::Clients), 2);
         flood(programs);
-        assert!(receives(ACK) && sends(RST));
+        backdate();
+        assert_eq!(sweep(programs, Kind::Clients), 2);
+        assert!(receives(ACK) && sends(ACK) && sends(RST));
         backdate();
         assert_eq!(sweep(programs, Kind::Clients), 0);
     });

@@ -1,28 +1,27 @@
-//! Servers of 0.3.0, which neither send settings nor accept reports, and the checkpoint, which 0.3.0 must be able to read.
+//! The settings in the checkpoint, which stores only objects.
 //!
-//! Both have the settings inside objects: the annotations of the `kubernetes` Service, a mark on each NetworkPolicy,
-//! and a synthetic Secret. Newer servers still send the first two.
+//! The servers put them in the annotations of the `kubernetes` Service and in a mark on each NetworkPolicy. The agent
+//! adds a synthetic Secret.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::{Node, Secret, Service};
+use k8s_openapi::api::core::v1::{Secret, Service};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use pintle_kube_types::bgp::SESSION_KEY;
 use pintle_kube_types::cluster_dns::ClusterDns;
 use pintle_kube_types::external::API_SERVICE;
-use pintle_kube_types::node_session::{NetworkSettings, NodeReport};
+use pintle_kube_types::node_session::NetworkSettings;
 
 use crate::settings::{Passwords, Settings};
-use crate::{ControlPlane, RequestError};
 
 const STRICT: &str = "pintle.io/strict-egress";
 
 type Objects<T> = BTreeMap<String, Arc<T>>;
 
 /// Reads the settings from the objects.
-pub(crate) fn settings(
+pub(super) fn settings(
     services: &Objects<Service>,
     policies: &Objects<NetworkPolicy>,
     secrets: &Objects<Secret>,
@@ -45,7 +44,7 @@ pub(crate) fn settings(
 }
 
 /// Puts the BGP passwords among the Secrets, which the checkpoint encrypts.
-pub(crate) fn store_passwords(passwords: &Passwords, secrets: &mut Objects<Secret>) {
+pub(super) fn store_passwords(passwords: &Passwords, secrets: &mut Objects<Secret>) {
     secrets.remove(SESSION_KEY);
     if !passwords.is_empty() {
         let data = passwords.clone().into_iter();
@@ -55,20 +54,4 @@ pub(crate) fn store_passwords(passwords: &Passwords, secrets: &mut Objects<Secre
         };
         secrets.insert(SESSION_KEY.to_owned(), Arc::new(secret));
     }
-}
-
-/// Writes a report to the Node itself, if the server refused it with `error` because it does not know the request.
-pub(crate) async fn patch_report(
-    control_plane: &dyn ControlPlane,
-    node: &Node,
-    report: &NodeReport,
-    error: RequestError,
-) -> Result<(), RequestError> {
-    if !matches!(error, RequestError::Refused { code: 400, .. }) {
-        return Err(error);
-    }
-    let name = node.metadata.name.as_deref().unwrap_or_default();
-    let patch = report.patch();
-    let patched = control_plane.patch::<Node>(None, name, &patch, None);
-    patched.await.map(drop)
 }
