@@ -32,14 +32,17 @@ use crate::{choice, established, events, firewall, sample, table};
 pub(crate) const ANY_PORT: u16 = 0;
 /// That of the node's which no socket can have.
 pub(crate) const CLOSED_PORT: u16 = 0;
-/// The search for a port. Before this attempt it takes only long-idle ports from [`FIRST_PORT`] on,
-const IDLE_ATTEMPTS: u32 = 8;
+/// The search for a port. Before this attempt it takes only long-idle ports from [`FIRST_PORT`] on, which finds one
+/// until about 3 500 are in use or in `TIME_WAIT`,
+const IDLE_ATTEMPTS: u32 = 48;
 /// then also those of closed connections, which finds one until about 4 000 are in use,
-const HIGH_ATTEMPTS: u32 = 80;
+const HIGH_ATTEMPTS: u32 = 120;
 /// then such ports of the whole range,
-const CLOSED_ATTEMPTS: u32 = 208;
+const CLOSED_ATTEMPTS: u32 = 248;
 /// and at last also those of unanswered connections. With 60 000 ports in use, one SYN in 10^8 finds none.
-const ATTEMPTS: u32 = 336;
+const ATTEMPTS: u32 = 376;
+/// The attempts that a search still makes while a backend has no ports left.
+const LAST_ATTEMPTS: u32 = 16;
 /// What [`probe_port`] answers: another connection has the key, or the same one does,
 const TAKEN: u32 = 0;
 const OWN: u32 = 1;
@@ -58,12 +61,14 @@ const FULL: u32 = 3;
 const ADDRESS: u64 = 1 << 63;
 
 /// Ticks of silence after which the port of a connection that is not established is free: the 120 seconds of
-/// netfilter's `SYN_SENT` and `TIME_WAIT`.
+/// netfilter's `SYN_SENT`.
 const IDLE: u32 = 1_800;
 /// The same for an unanswered connection when no other port is left.
 const SHORTAGE: u32 = 30;
-/// The same for a closed one when the ports run short. The side that closed first remembers it for a minute, and may
-/// take another client's SYN for an old one.
+/// The same for a closed one: the minute of Linux's `TIME_WAIT`, and the slack of its timer. Until then, a backend that
+/// closed first may take another client's SYN for an old one, and the client has to retransmit it.
+const TIME_WAIT: u32 = 1_000;
+/// The same for a closed one when the ports run short.
 const LINGER: u32 = 1;
 
 /// After this many failures within a tick, a part of the search for a port is skipped until the next one.
@@ -477,7 +482,7 @@ extern "C" fn claim_port(skb: *mut __sk_buff, key: *mut FlowKey, flow: *const Fl
         // A flood towards a backend without ports must not cost a whole search for each packet.
         if attempt < IDLE_ATTEMPTS && searches.failures >= EXHAUSTED
             || attempt < HIGH_ATTEMPTS && searches.overflows != 0
-            || attempt < ATTEMPTS - 2 * IDLE_ATTEMPTS && searches.refusals >= EXHAUSTED
+            || attempt < ATTEMPTS - LAST_ATTEMPTS && searches.refusals >= EXHAUSTED
         {
             continue;
         }
@@ -589,8 +594,8 @@ fn is_over(key: &FlowKey, reply: &Flow, attempt: u32) -> bool {
     match maps::recent_flow(&reply.reverse(key.protocol), reply.flags) {
         // Both are checked: one direction says nothing about the other.
         Some(flow) if flow.reverse(key.protocol) == *key => is_silent(reply) && is_silent(flow),
-        // Its client has reused its port.
-        Some(_) => true,
+        // Its client has reused its port, which does not end `TIME_WAIT` at this backend.
+        Some(_) => attempt >= IDLE_ATTEMPTS || !is_closed(reply, key.protocol) || is_silent(reply),
         None => is_silent(reply),
     }
 }
@@ -599,8 +604,12 @@ fn is_over(key: &FlowKey, reply: &Flow, attempt: u32) -> bool {
 #[inline(always)]
 fn is_silent(flow: &Flow, protocol: u32, attempt: u32) -> bool {
     let silence = silence_of(flow.flags);
-    let timeout = if attempt >= IDLE_ATTEMPTS && is_closed(flow, protocol) {
-        LINGER
+    let timeout = if is_closed(flow, protocol) {
+        if attempt < IDLE_ATTEMPTS {
+            TIME_WAIT
+        } else {
+            LINGER
+        }
     } else if attempt >= CLOSED_ATTEMPTS {
         SHORTAGE
     } else {

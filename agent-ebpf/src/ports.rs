@@ -6,6 +6,7 @@
 //! | masqueraded UDP, which has no socket | likewise, by the time of its last datagram |
 //! | masqueraded TCP, which may be idle for days | the backend answers the SYN with an ACK, and SNAT gives way ([`is_foreign`]) |
 //! | SNAT | the later connection is [`MOVED`] to another port |
+//! | a UDP NodePort or `hostPort`, which netfilter does not know | a flow that is masqueraded to that port is [`MOVED`] |
 //!
 //! Ports below [`FIRST_PORT`] cost other traffic a lookup only if [`LOW_PORTS`] lists its pod or backend.
 //! The `extern` functions are global, so that the verifier checks each of them once.
@@ -29,7 +30,7 @@ use crate::policy::node::is_forwarded;
 use crate::route::words;
 use crate::table::seconds;
 use crate::tag::Tag;
-use crate::{cidr, cluster_ip, drops, nat};
+use crate::{cidr, cluster_ip, drops, ip6, nat};
 
 /// Slots of [`LOW_PORTS`] for backends, and as many for pods.
 const SLOTS: u32 = 512;
@@ -207,30 +208,59 @@ pub(crate) fn is_foreign(key: &FlowKey, flow: &Flow) -> bool {
 pub(crate) fn of_host(ctx: &TcContext, packet: &mut Packet) -> bool {
     let key = packet.key;
     let is_udp = packet.protocol() == IPPROTO_UDP;
-    if is_udp
-        && is_forwarded(ctx)
-        && !packet.is(TO_POD)
+    let may_be_masqueraded = is_udp && is_forwarded(ctx) && !packet.is(TO_POD);
+    if may_be_masqueraded
         && key.destination != NOBODY
         && let Some(last) = last_datagram(&reversed(&key))
     {
         *last = (seconds() as u16).max(1);
     }
+    if may_be_masqueraded && port_is_frontend(ctx.skb.skb, packet) != 0 {
+        return move_port(ctx.skb.skb, packet, OF_OTHERS, 1) != 0;
+    }
     // `nat::reverse` translates the rest of a TCP connection.
     !(is_udp || opens(packet.control))
         || !may_be_used(key.destination, key.source_port, OF_OTHERS)
-        || move_port(ctx.skb.skb, packet, OF_OTHERS) != 0
+        || move_port(ctx.skb.skb, packet, OF_OTHERS, 0) != 0
 }
 
 /// The same for a pod's packet.
 #[inline(always)]
 pub(crate) fn of_pod(ctx: &TcContext, packet: &mut Packet) -> bool {
     !may_be_used(packet.key.source, packet.key.source_port, OF_POD)
-        || move_port(ctx.skb.skb, packet, OF_POD) != 0
+        || move_port(ctx.skb.skb, packet, OF_POD, 0) != 0
 }
 
+/// 1 if a frontend at the node's address would take the replies to this datagram for requests. An IPv6 destination then
+/// gets the alias that its flow needs.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn move_port(skb: *mut __sk_buff, packet: *mut Packet, whose: u32) -> u32 {
+extern "C" fn port_is_frontend(skb: *mut __sk_buff, packet: *const Packet) -> u32 {
+    // SAFETY: the only caller passes a `&Packet`. The verifier assumes that it may be null.
+    let Some(packet) = (unsafe { packet.as_ref() }) else {
+        return 0;
+    };
+    let reply = &reversed(&packet.key);
+    if frontend(reply, OUTSIDE).is_none() || !maps::is_own(reply.destination) {
+        return 0;
+    }
+    if packet.is_ipv6()
+        && let Some(address) = ip6::address(&TcContext::new(skb), packet.ip() + ip6::DESTINATION)
+    {
+        _ = alias::give_client(&address);
+    }
+    1
+}
+
+/// `is_frontend` is the result of [`port_is_frontend`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn move_port(
+    skb: *mut __sk_buff,
+    packet: *mut Packet,
+    whose: u32,
+    is_frontend: u32,
+) -> u32 {
     // SAFETY: the callers pass a `&mut Packet`. The verifier assumes that it may be null.
     let Some(packet) = (unsafe { packet.as_mut() }) else {
         return 0;
@@ -243,8 +273,9 @@ extern "C" fn move_port(skb: *mut __sk_buff, packet: *mut Packet, whose: u32) ->
         |flow: &Flow| flow.flags & MOVED != 0 && flow.destination_port == key.destination_port;
     let is_taken = || {
         (!packet.is_tcp() || opens(packet.control))
-            && maps::flow_in_place(&reversed(key), whose)
-                .is_some_and(|it| it.flags & (THROUGH | MOVED | OF_POD) != 0)
+            && maps::flow_in_place(&reversed(key), whose).map_or(is_frontend != 0, |it| {
+                it.flags & (THROUGH | MOVED | OF_POD) != 0
+            })
     };
     let known = maps::flow_in_place(key, whose);
     if !known.map_or_else(is_taken, is_moved)

@@ -219,6 +219,14 @@ fn add_closed_flow(transit: &Transit, client_port: u16, backend: Ipv4Addr, snat_
         .unwrap();
 }
 
+fn wait_until_closed(transit: &Transit, client_port: u16) {
+    let recent = flows(transit, map::FLOWS);
+    let flags = || Flow::from_bytes(recent.get(&request_key(client_port), 0).unwrap()).flags;
+    pintle_lab::Wait::default()
+        .until("the connection to close", || flags() & FINISHED != 0)
+        .unwrap();
+}
+
 #[test]
 fn snat_reuses_its_port_and_a_connection_that_was_moved_from_it_goes_on() {
     let Some(mut transit) = Transit::new("ports-reuse", VETH, VETH) else {
@@ -229,16 +237,18 @@ fn snat_reuses_its_port_and_a_connection_that_was_moved_from_it_goes_on() {
     transit.set_backend(backend, "snat");
     let (front, tcp) = (IpAddr::from(FRONT.0), SocketType::STREAM);
     let port = Connection::open(&transit.client, tcp, 1_999, (front, NODE_PORT)).port();
-    let recent = flows(&transit, map::FLOWS);
-    let flags = || Flow::from_bytes(recent.get(&request_key(1_999), 0).unwrap()).flags;
-    pintle_lab::Wait::default()
-        .until("the connection to close", || flags() & FINISHED != 0)
-        .unwrap();
+    wait_until_closed(&transit, 1_999);
     let own = Connection::open(&transit.sites[NEAR].host, tcp, port, (backend.0.into(), 80));
     let moved = own.port();
     assert_ne!(moved, port);
 
-    // The first client has gone on to another SNAT port, which frees this one.
+    // The port is free once `TIME_WAIT` is over and the first client has gone on to another one.
+    let mut recent = flows(&transit, map::FLOWS);
+    let request = Flow::from_bytes(recent.get(&request_key(1_999), 0).unwrap());
+    let key = request.reverse(6).to_bytes();
+    let mut reply = Flow::from_bytes(recent.get(&key, 0).unwrap());
+    reply.flags = reply.flags.wrapping_sub(1_001 << LAST);
+    recent.insert(key, reply.to_bytes(), 0).unwrap();
     add_closed_flow(&transit, 1_999, backend.0, 1_024);
     add_closed_flow(&transit, 2_000, backend.0, port);
     assert_eq!(snat_ports(&transit, tcp, front, 1), [port].into());
@@ -302,4 +312,56 @@ fn snat_leaves_masqueraded_connections_their_ports() {
     add_closed_flow(&transit, 2_000, NODES[FAR].0, port);
     assert!(!snat_ports(&transit, SocketType::STREAM, front, 1).contains(&port));
     assert_eq!(idle.port(), port);
+}
+
+/// Netfilter picks the port at random, so a rule of the test picks it here.
+#[test]
+fn a_connection_that_is_masqueraded_to_a_node_port_gets_its_replies() {
+    let Some(mut transit) = Transit::new("ports-frontend", VETH, VETH) else {
+        return;
+    };
+    let (_silent, backend) = transit.attach(FAR, PodRequest::default());
+    transit.set_backend(backend, "snat");
+    let (pod, _) = transit.attach(NEAR, PodRequest::default());
+    let rules = format!(
+        "add table inet test
+         add chain inet test out {{ type nat hook postrouting priority 99; }}
+         add rule inet test out meta l4proto {{ tcp, udp }} th dport 80 masquerade to :{NODE_PORT}"
+    );
+    nft(&transit.sites[NEAR].host, &rules);
+    for (server, addresses) in [
+        (&transit.sites[FAR].host, NODES[FAR]),
+        (&transit.client, CLIENT),
+    ] {
+        serve_ports(server);
+        for address in each(addresses) {
+            let [tcp, udp] = PROTOCOLS.map(|it| Connection::open(&pod, it, 0, (address, 80)));
+            let moved = udp.port();
+            assert!(moved >= FIRST_PORT, "{address}: {moved}");
+            assert_eq!((tcp.port(), udp.port()), (NODE_PORT, moved));
+        }
+    }
+}
+
+/// A backend in `TIME_WAIT` may reject the SYN of another connection from the same port.
+#[test]
+fn snat_avoids_a_closed_port_after_its_client_has_gone_to_another_backend() {
+    let Some(mut transit) = Transit::new("ports-time-wait", VETH, VETH) else {
+        return;
+    };
+    let (pod, backend) = transit.attach(FAR, PodRequest::default());
+    serve_ports(&pod);
+    transit.set_backend(backend, "snat");
+    let connect = || snat_ports(&transit, SocketType::STREAM, FRONT.0.into(), 1);
+    let port = Connection::open(
+        &transit.client,
+        SocketType::STREAM,
+        1_999,
+        (FRONT.0.into(), NODE_PORT),
+    )
+    .port();
+    wait_until_closed(&transit, 1_999);
+    add_closed_flow(&transit, 1_999, NODES[FAR].0, port);
+    add_closed_flow(&transit, 2_000, backend.0, port);
+    assert_ne!(connect(), [port].into());
 }

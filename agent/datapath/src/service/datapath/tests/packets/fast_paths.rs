@@ -160,10 +160,14 @@ fn recently_closed_snat_ports_are_reused_only_when_others_run_short() {
             thread::sleep(Duration::from_millis(150));
             clients.map(|it| (it, last)).filter_map(connect).collect()
         };
-        let closed = ports(1..500, RST);
-        let open = ports(500..1_000, ACK);
-        assert!(open.intersection(&closed).count() < 3);
-        assert!(ports(1_000..9_000, RST).is_disjoint(&open));
+        // As many as 50 connections a second leave in `TIME_WAIT`. Each later tick starts a random search among them.
+        let mut closed = ports(1..3_201, RST);
+        for client in 3_201..=3_260 {
+            closed.extend(ports(client..client + 1, RST));
+        }
+        let open = ports(3_261..3_400, ACK);
+        assert!(closed.len() == 3_260 && open.is_disjoint(&closed));
+        assert!(ports(3_400..9_000, RST).is_disjoint(&open));
         let reused = ports(9_000..9_300, ACK);
         assert!(reused.len() > 297 && reused.is_disjoint(&open));
     });
