@@ -1,13 +1,16 @@
 //! A client that never rests: what was acknowledged, and how long nothing was.
 
 use std::collections::HashSet;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use pintle_lab::Api;
+use serde_json::json;
+
 use super::node::Node;
-use super::rest::Rest;
 
 /// How long it waits for an answer.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -37,20 +40,17 @@ struct Written {
 impl Writer {
     /// Starts writing. Call from a machine's thread: the new one shares its namespace.
     pub fn start(kubeconfig: PathBuf, servers: Vec<String>) -> Self {
-        let (stop, written) = (Arc::<AtomicBool>::default(), Arc::default());
+        let (stop, written): (Arc<AtomicBool>, Arc<Mutex<Written>>) = Default::default();
         let (stopped, sink) = (Arc::clone(&stop), Arc::clone(&written));
         let thread = std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .expect("a runtime");
-            let mut clients = tokio::task::JoinSet::new();
-            for (at, server) in servers.iter().enumerate() {
-                let client = Rest::new(&kubeconfig, server.parse().expect("an address"));
-                let (stopped, sink) = (Arc::clone(&stopped), Arc::clone(&sink));
-                clients.spawn_on(write(client, at, stopped, sink), runtime.handle());
-            }
-            runtime.block_on(clients.join_all());
+            std::thread::scope(|scope| {
+                for (at, server) in servers.iter().enumerate() {
+                    let server: SocketAddr = server.parse().expect("an address");
+                    let api = Api::new(&kubeconfig, server).expect("a kubeconfig");
+                    let (stopped, sink) = (&stopped, &sink);
+                    scope.spawn(move || write(api.timeout(PATIENCE), at, stopped, sink));
+                }
+            });
         });
         let acts = vec![("the start", Instant::now())];
         Self {
@@ -112,18 +112,21 @@ pub fn keeps(server: &Node, names: &[String]) {
     assert!(lost.is_empty(), "{}: {lost:?} were lost", server.name());
 }
 
-async fn write(mut client: Rest, at: usize, stop: Arc<AtomicBool>, written: Arc<Mutex<Written>>) {
+fn write(mut api: Api, at: usize, stop: &AtomicBool, written: &Mutex<Written>) {
     let mut number = 0;
     while !stop.load(Ordering::Relaxed) {
         let name = format!("write-{at}-{number}");
         // Whether one without an answer was taken is not known, so its name is not used again.
         number += 1;
-        let answer = tokio::time::timeout(PATIENCE, client.create_config_map(&name)).await;
-        if let Ok(Ok(true)) = answer {
+        let object = json!({"metadata": {"name": name}});
+        if api
+            .create("/api/v1/namespaces/default/configmaps", &object)
+            .is_ok()
+        {
             let mut written = written.lock().expect("the writes");
             written.names.push(name);
             written.times.push(Instant::now());
         }
-        tokio::time::sleep(PAUSE).await;
+        std::thread::sleep(PAUSE);
     }
 }
