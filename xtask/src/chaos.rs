@@ -9,7 +9,6 @@ mod destination;
 mod equipment;
 mod faults;
 mod invariants;
-mod load;
 mod schedule;
 mod timeline;
 mod trial;
@@ -87,8 +86,9 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
         ("mkfs.ext4", "e2fsprogs"),
         ("faketime", "faketime"),
         ("openssl", "openssl"),
-        ("kubectl", "kubernetes-client"),
     ])?;
+    crate::peers::kubectl(workspace)?;
+    crate::peers::restic(workspace)?;
     let current = crate::binary(workspace, options.pintle)?;
     let upgrades = !options.backups && seeds.clone().any(|it| plan(it)[0].kind == Kind::Upgrade);
     let build_driver = || build::example(workspace, "pintle", "dra-driver");
@@ -100,7 +100,6 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
         current: find(&current)?,
         dra_driver: find(&options.dra_driver.map_or_else(build_driver, Ok)?)?,
         routers: setup::routers(workspace)?,
-        restic: crate::peers::restic(workspace)?,
         released: upgrades
             .then(|| released::binary(workspace, &released::LAST))
             .transpose()?,

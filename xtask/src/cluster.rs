@@ -11,47 +11,18 @@
 
 mod network;
 
+use std::os::unix::process::CommandExt as _;
 use std::fs;
 use std::io::ErrorKind;
 use std::net::Ipv4Addr;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Child;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
-use pintle_lab::{Instance, Machine, SHARED_DISK};
+use pintle_lab::{Cluster, Machine};
 
-use crate::command::{find, is_root, output, quiet};
+use crate::command::{is_root, quiet};
 use crate::journey::Kubectl;
-
-/// Port of the API.
-const API: u16 = 6443;
-
-/// What a machine of the cluster is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Role {
-    Server,
-    Agent,
-}
-
-impl Role {
-    /// The command that starts such a machine, and the name of its tokens' role.
-    fn word(self) -> &'static str {
-        match self {
-            Self::Server => "server",
-            Self::Agent => "agent",
-        }
-    }
-
-    /// Where its machines' addresses begin.
-    fn base(self) -> u8 {
-        match self {
-            Self::Server => 10,
-            Self::Agent => 20,
-        }
-    }
-}
 
 /// Extra lines for the machines' config files.
 #[derive(Clone, Copy, Default)]
@@ -97,55 +68,6 @@ impl Place {
     }
 }
 
-/// One node, running.
-struct Node {
-    instance: Instance,
-    role: Role,
-    address: Ipv4Addr,
-    process: Child,
-}
-
-impl Node {
-    /// Makes the machine and starts its `pintle`, which outlives this program.
-    fn start(
-        place: &Place,
-        role: Role,
-        number: u8,
-        first: Option<&Self>,
-        config: Settings,
-    ) -> Result<Self> {
-        let name = format!("{}-{number}", role.word());
-        let address = Ipv4Addr::new(198, 19, 0, role.base() + number);
-        println!("cluster: {name} at {address}");
-        let mut machine = place.machine(&name)?;
-        machine.create()?;
-        network::plug(&mut machine, address, config.ipv6)?;
-        let of_server = match role {
-            Role::Server => format!("bind: {address}\n{}", config.servers),
-            Role::Agent => String::new(),
-        };
-        let lines = format!("{SHARED_DISK}nodeName: {name}\n{}{of_server}", config.all);
-        let instance = machine.pintle(&place.pintle());
-        let mut command =
-            instance.daemon(&[role.word(), "--node-ip", &address.to_string()], &lines)?;
-        if let Some(first) = first {
-            let api = format!("{}:{API}", first.address);
-            first.instance.invite(&mut command, role.word(), &api)?;
-        }
-        command.process_group(0);
-        Ok(Self {
-            process: instance.spawn(command)?,
-            instance,
-            role,
-            address,
-        })
-    }
-
-    fn wait_ready(&mut self) -> Result<()> {
-        self.instance.wait_ready(&mut self.process)
-    }
-}
-
 /// Builds the cluster, with these settings, and prints its kubeconfig.
 pub(crate) fn up(
     workspace: &Path,
@@ -172,36 +94,38 @@ fn build(
     let started = Instant::now();
     fs::copy(pintle, place.pintle()).with_context(|| format!("copying {}", pintle.display()))?;
     network::switch()?;
-    let mut first = Node::start(place, Role::Server, 1, None, config)?;
     let kubectl = kubectl(workspace)?;
-    first.wait_ready()?;
-    let mut others = Vec::new();
-    // One server after another: each is a voter before the next one comes.
-    for number in 2..=servers {
-        let mut server = Node::start(place, Role::Server, number, Some(&first), config)?;
-        server.wait_ready()?;
-        server.instance.wait_voters(usize::from(number))?;
-        others.push(server);
+    let machine = |role: &str, base: u8, number: u8| {
+        let (name, address) = (
+            format!("{role}-{number}"),
+            Ipv4Addr::new(198, 19, 0, base + number),
+        );
+        println!("cluster: {name} at {address}");
+        let mut machine = place.machine(&name)?;
+        machine.create()?;
+        network::plug(&mut machine, address, config.ipv6).map(|()| machine)
+    };
+    let mut builder = Cluster::builder(&place.pintle())
+        .config(config.all)
+        .server_config(config.servers);
+    for number in 1..=servers {
+        builder = builder.server_on(machine("server", 10, number)?);
     }
     for number in 1..=agents {
-        others.push(Node::start(
-            place,
-            Role::Agent,
-            number,
-            Some(&first),
-            config,
-        )?);
+        builder = builder.worker_on(machine("agent", 20, number)?);
     }
-    for machine in &mut others {
-        machine.wait_ready()?;
+    let all = builder.prepare()?.nodes;
+    for at in 0..all.len() {
+        let mut command = all[at].command(all[..at].first())?;
+        command.args(["--node-ip", &all[at].address.to_string()]);
+        // The daemon outlives this program and its terminal.
+        command.process_group(0);
+        all[at].instance().start(command)?;
     }
-    let all: Vec<_> = std::iter::once(&first).chain(&others).collect();
+    all[0].instance().wait_voters(servers.into())?;
     let has_images = import_images(workspace)?;
     println!("{}", kubectl.output("get nodes -o wide")?);
-    println!(
-        "{}",
-        output(&mut first.instance.command(&["member", "list"]))?
-    );
+    println!("{}", all[0].pintle(&["member", "list"])?);
     println!(
         "cluster: {} machines after {:.1?}",
         all.len(),
@@ -213,9 +137,9 @@ fn build(
     } else {
         println!("  no images: run `cargo xtask images` before the next `cluster up`");
     }
-    let servers = all.iter().filter(|machine| machine.role == Role::Server);
+    let servers = all.iter().filter(|it| it.is_server);
     let addresses: Vec<_> = servers
-        .map(|server| format!("https://{}:{API}", server.address))
+        .map(|server| format!("https://{}", server.api_address()))
         .collect();
     println!("  kubectl --server …      {}", addresses.join(" "));
     println!("  a machine's log         {}/NAME/log", place.dir.display());
@@ -233,14 +157,9 @@ fn build(
 pub(crate) fn kubectl(workspace: &Path) -> Result<Kubectl> {
     let place = Place::new(workspace);
     Ok(Kubectl {
-        program: find("kubectl").map_or_else(|| crate::setup::debian_kubectl(workspace), Ok)?,
+        program: crate::peers::kubectl(workspace)?,
         kubeconfig: place.machine_dir("server-1").join("kubeconfig"),
     })
-}
-
-/// Ends everything on a machine at once, as a power cut does.
-pub(crate) fn kill_machine(workspace: &Path, name: &str) -> Result<()> {
-    Place::new(workspace).machine(name)?.kill()
 }
 
 /// Imports image archives on every machine.

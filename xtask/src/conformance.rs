@@ -104,7 +104,7 @@ pub(crate) fn run(workspace: &Path, options: &Options) -> Result<()> {
 fn run_published(workspace: &Path, dir: &Path, suite: &Published, options: &Options) -> Result<()> {
     let kubectl = suite
         .kubectl()
-        .map_or_else(|| peers::kubectl(workspace), Ok)?;
+        .map_or_else(|| peers::stock_kubectl(workspace), Ok)?;
     let kubectl = std::path::absolute(kubectl)?;
     let lab = Lab::new(
         workspace,

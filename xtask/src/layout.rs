@@ -18,14 +18,14 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use pintle_lab::{Instance, Lan, Machine, Nic, SHARED_DISK, Wait};
+use pintle_lab::{Cluster, Node, Wait};
 
 use crate::command::{quiet, run as run_command};
 use crate::static_build::Arch;
 use crate::{cluster, images, peers, target_dir};
 
 const SCRIPT: &str = "agent/cmd/layout.ld";
-const CONFIG: &str = "bind: 198.18.0.10\nnodeIp: 198.18.0.10\nimageGCHighThresholdPercent: 100\n";
+const CONFIG: &str = "nodeIp: 198.18.0.10\nimageGCHighThresholdPercent: 100\n";
 const START_TIMEOUT: Duration = Duration::from_mins(3);
 /// Long enough for the periodic work of an idle node.
 const IDLE: Duration = Duration::from_secs(65);
@@ -90,22 +90,20 @@ fn build(workspace: &Path) -> Result<PathBuf> {
 
 /// The functions that a node calls to start, run web.yaml, restart, roll out and idle.
 fn record(workspace: &Path, pintle: &Path, functions: &[u64]) -> Result<HashSet<u64>> {
-    let (program, image) = (peers::kubectl(workspace)?, images::nginx(workspace)?);
-    let mut machine = Machine::on(&Lan::new()?, "n0", [Nic::new(0, 10)])?;
-    machine.set_hostname("n0");
-    let instance = machine.pintle(pintle);
-    let kubectl = |words: &str| {
-        let mut command = machine.netns().command(&program);
-        command.arg("--kubeconfig").arg(instance.kubeconfig());
-        command.arg("--cache-dir").arg(instance.dir.join("kubectl"));
-        command.env("NO_PROXY", "*").current_dir(workspace);
-        quiet(command.args(words.split(' ')))
-    };
-    let mut called = traced(&instance, functions, || {
-        quiet(instance.command(&["image", "import"]).arg(&image))?;
+    peers::kubectl(workspace)?;
+    let image = images::nginx(workspace)?;
+    let mut cluster = Cluster::builder(pintle)
+        .server("n0", 10)
+        .config(CONFIG)
+        .prepare()?;
+    cluster.nodes[0].machine.set_hostname("n0");
+    let node = &cluster.nodes[0];
+    let kubectl = |line: &str| quiet(node.kubectl_command(line).current_dir(workspace));
+    let mut called = traced(node, functions, || {
+        node.import(&[&image])?;
         FIRST_START.into_iter().try_for_each(kubectl)
     })?;
-    called.extend(traced(&instance, functions, || {
+    called.extend(traced(node, functions, || {
         RESTART.into_iter().try_for_each(kubectl)?;
         std::thread::sleep(IDLE);
         Ok(())
@@ -115,15 +113,15 @@ fn record(workspace: &Path, pintle: &Path, functions: &[u64]) -> Result<HashSet<
 
 /// Starts the node, runs `work` once it is ready, and stops it. Its pods keep running.
 fn traced(
-    instance: &Instance,
+    node: &Node,
     functions: &[u64],
     work: impl FnOnce() -> Result<()>,
 ) -> Result<HashSet<u64>> {
-    let daemon = instance.daemon(&["up"], &format!("{CONFIG}{SHARED_DISK}"))?;
-    let output = instance.dir.join("output");
+    let daemon = node.daemon_command("up")?;
+    let output = node.machine.dir().join("output");
     let log = fs::File::create(&output)?;
     let read = || fs::read_to_string(&output).unwrap_or_default();
-    trace::calls(&daemon, log, &instance.binary, functions, || {
+    trace::calls(&daemon, log, &node.binary, functions, || {
         let is_ready = || read().lines().any(|line| line == "ready");
         Wait::up_to(START_TIMEOUT).until("ready", is_ready)?;
         work()

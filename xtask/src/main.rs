@@ -24,6 +24,7 @@ mod images;
 mod journey;
 mod layout;
 mod manual;
+mod objects;
 mod operators;
 mod oracle;
 mod peers;
@@ -90,6 +91,9 @@ enum Task {
         /// Only this one
         #[arg(long, value_enum)]
         kernel: Option<vm::Kernel>,
+        /// Only the checks that `cargo xtask test` runs
+        #[arg(long, conflicts_with_all = ["limits", "saturation", "fencing", "wireguard", "systemd", "arm64"])]
+        short: bool,
         /// Only the checks of requests and limits
         #[arg(long, conflicts_with = "systemd")]
         limits: bool,
@@ -364,6 +368,7 @@ fn run(task: Task) -> Result<()> {
         } => vm::wireguard::bench(&workspace, options),
         Task::Vm {
             kernel,
+            short,
             limits,
             saturation,
             fencing,
@@ -373,7 +378,9 @@ fn run(task: Task) -> Result<()> {
             &workspace,
             &binary(&workspace, pintle)?,
             kernel,
-            if limits {
+            if short {
+                vm::Checks::Default
+            } else if limits {
                 vm::Checks::Limits
             } else if saturation {
                 vm::Checks::Saturation
@@ -417,7 +424,7 @@ fn run(task: Task) -> Result<()> {
         } => bench::api::storage::run(&workspace, &binary(&workspace, pintle)?),
         Task::Bench {
             bench: Bench::Up { pintle },
-        } => bench::up::run(&workspace, &binary(&workspace, pintle)?),
+        } => bench::journey::alone::run(&workspace, &binary(&workspace, pintle)?),
         Task::Bench {
             bench:
                 Bench::Store {
@@ -455,7 +462,7 @@ fn run(task: Task) -> Result<()> {
         } => bench::bgp::run(&workspace, &binary(&workspace, pintle)?),
         Task::Bench {
             bench: Bench::NodeFailure { pintle },
-        } => bench::node_failure::run_node_failure(&workspace, &binary(&workspace, pintle)?),
+        } => bench::failover::evictions::run(&workspace, &binary(&workspace, pintle)?),
         Task::Bench {
             bench:
                 Bench::Fleet {

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use pintle_lab::{Lan, Machine, Nic, SHARED_DISK, Wait};
+use pintle_lab::{Cluster, Lan, Wait};
 use serde_json::json;
 
 use crate::command::{is_root, quiet};
@@ -177,7 +177,21 @@ impl Program {
     fn run(&self, pintle: &Path, image: &Path) -> Result<()> {
         fs::create_dir_all(&self.logs)?;
         let log = File::create(self.logs.join("run.log"))?;
-        let [server, agent] = start_cluster(pintle, image, &self.read("server.yaml")?)?;
+        let lan = Lan::new()?;
+        lan.route(&[0])?;
+        let builder = Cluster::builder(pintle)
+            .lan(&lan)
+            .server("server", 1)
+            .worker("agent", 2);
+        let mut cluster = builder
+            .config(DNS_CONFIG)
+            .server_config(&self.read("server.yaml")?)
+            .images([image])
+            .prepare()?;
+        cluster.nodes[0].machine.set_hostname("server");
+        cluster.nodes[1].machine.set_hostname("agent");
+        cluster.start()?;
+        let [server, agent] = [0, 1].map(|at| &cluster.nodes[at].machine);
         let home = server.dir().join("home");
         fs::create_dir(&home)?;
         // The caller's proxies, credentials and tool settings must not reach the programs.
@@ -206,42 +220,11 @@ impl Program {
         let status = Wait::up_to(SCRIPT_TIMEOUT).retry("run.sh to exit", || {
             script.try_wait()?.context("it is still running")
         });
-        for machine in [&server, &agent] {
-            let file = self.logs.join(format!("{}.log", machine.name()));
-            fs::write(file, machine.pintle(pintle).log())?;
-        }
+        cluster.save_logs(&self.logs)?;
         let status = status?;
         ensure!(status.success(), "run.sh ended with {status}");
         Ok(())
     }
-}
-
-/// Starts the nodes `server` and `agent`. Dropping a machine kills everything on it.
-fn start_cluster(pintle: &Path, image: &Path, server_config: &str) -> Result<[Machine; 2]> {
-    let lan = Lan::new()?;
-    lan.route(&[0])?;
-    let start = |role, host, config: &str, join: Option<&Machine>| -> Result<Machine> {
-        let mut machine = Machine::on(&lan, role, [Nic::new(0, host)])?;
-        machine.set_hostname(role);
-        let node = machine.pintle(pintle);
-        let mut daemon = node.daemon(&[role], &format!("{SHARED_DISK}{DNS_CONFIG}{config}"))?;
-        if let Some(server) = join {
-            server
-                .pintle(pintle)
-                .invite(&mut daemon, role, "198.18.0.1:6443")?;
-        }
-        node.start(daemon)?;
-        quiet(node.command(&["image", "import"]).arg(image))?;
-        Ok(machine)
-    };
-    let server = start(
-        "server",
-        1,
-        &format!("bind: 198.18.0.1\n{server_config}"),
-        None,
-    )?;
-    let agent = start("agent", 2, "", Some(&server))?;
-    Ok([server, agent])
 }
 
 #[cfg(test)]

@@ -74,7 +74,7 @@ impl Programs {
             files,
             ctr: containerd.with_file_name("ctr"),
             cni_plugins: std::path::absolute(setup::cni_plugins(workspace)?)?,
-            kubectl: peers::kubectl(workspace)?,
+            kubectl: peers::stock_kubectl(workspace)?,
             images: [
                 images::of_program(workspace, "pause", &busybox, &pause)?,
                 images::of_program(workspace, "coredns", &peers::coredns(workspace)?, &coredns)?,

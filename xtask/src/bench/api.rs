@@ -14,7 +14,7 @@ mod server;
 pub(crate) mod storage;
 
 use std::path::Path;
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -49,13 +49,12 @@ const QUICK: Size = Size {
     idle: Duration::from_secs(4),
 };
 
-/// Takes Pintle and the peer, and Pintle's place and process.
-type Measurement<'a> = dyn Fn(&[Server<'_>; 2], &Place, &mut Child) -> Result<Vec<Figure>> + 'a;
+/// Takes Pintle and the peer, and Pintle's place.
+type Measurement<'a> = dyn Fn(&[Server<'_>; 2], &Place) -> Result<Vec<Figure>> + 'a;
 
 /// Measures everything and reports. A missed target is printed and is not an error.
 pub(crate) fn run(workspace: &Path, pintle: &Path, quick: bool, rounds: u8) -> Result<()> {
     setup::require(&[("ip", "iproute2"), ("openssl", "openssl")])?;
-    let kubectl = setup::debian_kubectl(workspace)?;
     let (etcd, apiserver) = (peers::etcd(workspace)?, peers::kube_apiserver(workspace)?);
     let size = if quick { QUICK } else { FULL };
     println!(
@@ -66,23 +65,20 @@ pub(crate) fn run(workspace: &Path, pintle: &Path, quick: bool, rounds: u8) -> R
         peers::etcd_version(&etcd)?
     );
     let on_new_servers = |work: &Measurement<'_>| {
-        let mut place = Place::make(workspace, "api", &std::path::absolute(pintle)?, &kubectl)?;
         // The Nodes of the load send no heartbeats.
-        place.config += "nodeMonitorGracePeriod: 1h\n";
-        let mut process = place.start_server()?;
-        let measured = Server::pintle(&place, &kubectl).and_then(|ours| {
-            let mut servers = [ours, Server::peer(&place, &kubectl, &etcd, &apiserver)?];
-            Server::measure_idle(&mut servers, size.idle)?;
-            work(&servers, &place, &mut process)
-        });
-        let removed = place.remove(&mut process);
-        measured.and_then(|measured| removed.map(|()| measured))
+        let place = Place::start(workspace, "api", pintle, "nodeMonitorGracePeriod: 1h")?;
+        let mut servers = [
+            Server::pintle(&place)?,
+            Server::peer(&place, &etcd, &apiserver)?,
+        ];
+        Server::measure_idle(&mut servers, size.idle)?;
+        work(&servers, &place)
     };
     let figures = in_rounds(rounds, |round| {
         let mut figures =
-            on_new_servers(&|servers, _, process| measure(servers, process.id(), &size, round))?;
-        figures.extend(on_new_servers(&|servers, place, process| {
-            custom::many(servers, place, process, &size)
+            on_new_servers(&|servers, place| measure(servers, place.pid()?, &size, round))?;
+        figures.extend(on_new_servers(&|servers, place| {
+            custom::many(servers, place, &size)
         })?);
         Ok(figures)
     })?;

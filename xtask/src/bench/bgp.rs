@@ -7,10 +7,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use pintle_lab::{Daemon, Lan, Machine, Nic, Router, RouterConfig, SHARED_DISK, Wait};
+use pintle_lab::{Cluster, Daemon, Lan, Machine, Nic, Router, RouterConfig, Wait};
 
 use super::{Figure, report};
-use crate::command::output;
 use crate::{cluster, setup};
 
 const ROUNDS: usize = 10;
@@ -23,6 +22,7 @@ spec: {address: 198.18.0.254, peerASN: 64512, localASN: 64513}";
 pub(crate) fn run(workspace: &Path, pintle: &Path) -> Result<()> {
     cluster::need_root()?;
     setup::run_setup(workspace)?;
+    crate::peers::kubectl(workspace)?;
     let tools = setup::routers(workspace)?;
     let mut figures = Vec::new();
     for (daemon, name) in [(Daemon::Bird, "BIRD"), (Daemon::Frr, "FRR")] {
@@ -60,39 +60,29 @@ fn measure(pintle: &Path, tools: &Path, daemon: Daemon) -> Result<[Vec<f64>; 2]>
     };
     let router = Router::start(&gateway, daemon, tools, &config)?;
 
-    // Dropping a machine ends its processes.
-    let first = Machine::on(&lan, "server", [Nic::new(0, 1)])?;
-    let second = Machine::on(&lan, "agent", [Nic::new(0, 2)])?;
-    let (server, agent) = (first.pintle(pintle), second.pintle(pintle));
-    let settings =
-        format!("{SHARED_DISK}nodeName: server\nbind: 198.18.0.1\nloadBalancerRanges: [{PREFIX}]");
-    server.start(server.daemon(&["up"], &settings)?)?;
-    let mut join = agent.daemon(&["agent"], &format!("{SHARED_DISK}nodeName: agent"))?;
-    server.invite(&mut join, "agent", "198.18.0.1:6443")?;
-    agent.start(join)?;
-
-    let kubectl = |line: &str| {
-        let mut command = first.command("kubectl");
-        command
-            .current_dir(first.dir())
-            .args(["--kubeconfig=kubeconfig", "--cache-dir=cache"]);
-        command.args(line.split(' '));
-        command
-    };
-    std::fs::write(first.dir().join("neighbor.yaml"), NEIGHBOR)?;
-    output(&mut kubectl("apply -f neighbor.yaml"))?;
-    output(&mut kubectl("create service loadbalancer front --tcp=80"))?;
+    let builder = Cluster::builder(pintle)
+        .lan(&lan)
+        .server("server", 1)
+        .worker("agent", 2);
+    let cluster = builder
+        .server_config(&format!("loadBalancerRanges: [{PREFIX}]"))
+        .start()?;
+    let server = &cluster.nodes[0];
+    server.apply(NEIGHBOR)?;
+    server.kubectl("create service loadbalancer front --tcp=80")?;
     router.wait_next_hops(PREFIX, &nodes)?;
     Wait::default().until("two sessions", || {
-        output(&mut kubectl(
-            "get bgpneighbor/tor -o jsonpath={.status.established}",
-        ))
-        .is_ok_and(|it| it == "2")
+        server
+            .kubectl("get bgpneighbor/tor -o jsonpath={.status.established}")
+            .is_ok_and(|it| it == "2")
     })?;
 
     let time = |line: &str, expected: &[IpAddr]| -> Result<f64> {
         let started = Instant::now();
-        let mut child = kubectl(line).stdout(std::process::Stdio::null()).spawn()?;
+        let mut child = server
+            .kubectl_command(line)
+            .stdout(std::process::Stdio::null())
+            .spawn()?;
         let wait = Wait::default().every(Duration::from_millis(2));
         let waited = wait.until(line, || {
             router.next_hops(PREFIX).is_ok_and(|it| it == expected)

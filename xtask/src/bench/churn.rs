@@ -9,13 +9,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use pintle_lab::Wait;
+use pintle_lab::{Node, Wait};
 
+use super::journey::alone;
 use super::memory::anonymous_mib;
-use super::up::LocalNode;
 use super::{Figure, report};
-use crate::command::find;
-use crate::journey::Kubectl;
 use crate::{images, setup};
 
 /// Longest wait for all pods to start or to disappear.
@@ -46,23 +44,18 @@ pub(crate) fn run(workspace: &Path, pintle: &Path, load: Load) -> Result<()> {
     let delete_events = load.delete_events || !load.keep_events;
     ensure!(rounds >= 3, "invalid --rounds: expected at least 3");
     setup::run_setup(workspace)?;
-    let mut instance = LocalNode::new(pintle)?;
-    instance.up()?;
-    instance.command(&["image", "import"], &images::run(workspace)?)?;
-    let kubectl = Kubectl {
-        program: find("kubectl").map_or_else(|| setup::debian_kubectl(workspace), Ok)?,
-        kubeconfig: instance.kubeconfig(),
-    };
-    kubectl.output("create deployment churn --image=nginx:1.27")?;
-    let pid = instance.pid()?;
+    let (node, _) = alone::start(workspace, pintle)?;
+    node.import(&images::run(workspace)?)?;
+    node.kubectl("create deployment churn --image=nginx:1.27")?;
+    let pid = node.pid()?.as_raw().try_into()?;
     let (mut memory, mut files) = (Vec::new(), Vec::new());
     for round in 1..=rounds {
         let began = Instant::now();
-        scale(&kubectl, pods)?;
+        scale(&node, pods)?;
         let peak = anonymous_mib(pid)?;
-        scale(&kubectl, 0)?;
+        scale(&node, 0)?;
         if delete_events {
-            kubectl.output("delete --raw /api/v1/namespaces/default/events")?;
+            node.kubectl("delete --raw /api/v1/namespaces/default/events")?;
         }
         std::thread::sleep(SETTLE_TIME);
         let level = anonymous_mib(pid)?;
@@ -74,7 +67,6 @@ pub(crate) fn run(workspace: &Path, pintle: &Path, load: Load) -> Result<()> {
         memory.push(level);
         files.push(open as f64);
     }
-    instance.down()?;
     let figure = |name: &str, unit, samples, must| Figure {
         must,
         ..Figure::new(name, unit, samples)
@@ -102,11 +94,11 @@ fn growth(samples: &[f64]) -> f64 {
 }
 
 /// Waits until there are exactly so many pods, all running.
-fn scale(kubectl: &Kubectl, pods: usize) -> Result<()> {
-    kubectl.output(&format!("scale deployment churn --replicas={pods}"))?;
+fn scale(node: &Node, pods: usize) -> Result<()> {
+    node.kubectl(&format!("scale deployment churn --replicas={pods}"))?;
     let wait = Wait::up_to(SCALE_TIMEOUT).every(Duration::from_millis(500));
     wait.retry(&format!("{pods} running pods"), || {
-        let phases = kubectl.output("get pods -o jsonpath={.items[*].status.phase}")?;
+        let phases = node.kubectl("get pods -o jsonpath={.items[*].status.phase}")?;
         ensure!(phases.split_whitespace().eq(vec!["Running"; pods]), phases);
         Ok(())
     })

@@ -6,14 +6,16 @@
 mod backends;
 mod client;
 mod cluster;
+pub(crate) mod evictions;
 mod fenced;
 mod keepalived;
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use anyhow::{Context, Result};
-use pintle_lab::{Lan, Machine, Nic};
+use pintle_lab::{Cluster, Machine, Nic};
 
 use super::web::Tools;
 use super::{Figure, report};
@@ -21,7 +23,7 @@ use crate::setup;
 use crate::stock::Programs;
 use client::Outcome;
 
-const SERVERS: [&str; 3] = ["server1", "server2", "server3"];
+const API: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 100);
 const SERVICE: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 240);
 const OUTAGE_TARGET_MS: f64 = 3_000.0;
 
@@ -46,6 +48,8 @@ enum Part {
     Backends,
     /// It runs a StatefulSet's pod, and is fenced
     Fenced,
+    /// It runs a Deployment's pods, which are evicted after the grace period; also `bench node-failure`
+    Evictions,
 }
 
 /// What happens to the holder.
@@ -57,28 +61,24 @@ enum Fault {
     Stop,
 }
 
-/// The servers and the client, on one link.
+/// Three servers, a worker and the client, on one link.
 struct Site {
-    servers: Vec<Machine>,
+    cluster: Cluster,
     client: Machine,
-    lan: Lan,
 }
 
 impl Site {
-    fn new() -> Result<Self> {
-        let lan = Lan::new()?;
-        let machine = |(name, host)| Machine::on(&lan, name, [Nic::new(0, host)]);
-        let servers = SERVERS
-            .into_iter()
-            .zip(1..)
-            .map(machine)
-            .collect::<Result<_>>()?;
-        let client = machine(("client", 9))?;
-        Ok(Self {
-            servers,
-            client,
-            lan,
-        })
+    /// The machines, without any program.
+    fn new(tools: &Tools) -> Result<Self> {
+        let cluster = Cluster::builder(&tools.pintle)
+            .servers(3)
+            .worker("worker", 11)
+            .server_config(&format!(
+                "apiAddress: {API}\nloadBalancerRanges: [{SERVICE}/32]"
+            ))
+            .prepare()?;
+        let client = Machine::on(&cluster.lan, "client", [Nic::new(0, 9)])?;
+        Ok(Self { cluster, client })
     }
 
     /// The server that the client's ARP cache has for an address.
@@ -95,17 +95,18 @@ impl Site {
                 .ip("link show dev up0")
                 .is_ok_and(|it| it.contains(mac))
         };
-        self.servers
-            .iter()
-            .position(has_mac)
+        self.cluster
+            .servers()
+            .position(|it| has_mac(&it.machine))
             .with_context(|| format!("no server has {mac}"))
     }
+}
 
-    /// The cable goes first, so that peers get no FIN or RST.
-    fn cut_power(&self, server: usize) -> Result<()> {
-        self.lan.plug(SERVERS[server], false)?;
-        self.servers[server].kill()
-    }
+/// Returns the time of the loss. The cable goes first, so that peers get no FIN or RST.
+fn cut_power(cluster: &Cluster, at: usize) -> Result<Instant> {
+    cluster.lan.plug(cluster.nodes[at].name(), false)?;
+    let cut = Instant::now();
+    cluster.nodes[at].machine.kill().map(|()| cut)
 }
 
 /// Measures and reports.
@@ -114,9 +115,9 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
     setup::require(&[
         ("ip", "iproute2"),
         ("busybox", "busybox-static"),
-        ("openssl", "openssl"),
         ("keepalived", "keepalived"),
     ])?;
+    crate::peers::kubectl(workspace)?;
     let tools = Tools::new(workspace, &crate::binary(workspace, options.pintle)?)?;
     let has = |part| options.parts.is_empty() || options.parts.contains(&part);
     let mut all = Vec::new();
@@ -129,6 +130,9 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
     }
     if has(Part::Fenced) {
         all.extend(fenced::figures(&tools, options.rounds)?);
+    }
+    if has(Part::Evictions) {
+        all.extend(evictions::figures(&tools)?);
     }
     report(workspace, "failover", &all)
 }
@@ -144,11 +148,11 @@ fn addresses(tools: &Tools, rounds: u8) -> Result<Vec<Figure>> {
         let (mut service, mut api, mut peer) = (Vec::new(), Vec::new(), Vec::new());
         for round in 1..=rounds {
             println!("failover: {name}, round {round}");
-            let outcomes = cluster::measure(&Site::new()?, tools, fault)?;
+            let outcomes = cluster::measure(&mut Site::new(tools)?, tools, fault)?;
             service.push(outcomes[0]);
             api.push(outcomes[1]);
             if matches!(fault, Fault::PowerLoss | Fault::Stop) {
-                peer.push(keepalived::measure(&Site::new()?, fault)?);
+                peer.push(keepalived::measure(&mut Site::new(tools)?, fault)?);
             }
         }
         let aims = match fault {

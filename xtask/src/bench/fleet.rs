@@ -23,8 +23,6 @@ use anyhow::{Context, Result, bail};
 use super::memory::{cpu_ticks, peak_rss_mib, rss_mib};
 use super::place::{API, Place};
 use super::{Figure, report};
-use crate::command::find;
-use crate::setup;
 
 /// What a fleet may take to join, or its pods to run.
 const PATIENCE: Duration = Duration::from_mins(5);
@@ -67,13 +65,9 @@ pub(crate) fn build_fleet(workspace: &Path) -> Result<PathBuf> {
 
 /// Measures everything and reports.
 pub(crate) fn run_fleet(workspace: &Path, pintle: &Path, fleet: &Path, nodes: u32) -> Result<()> {
-    let kubectl = find("kubectl").map_or_else(|| setup::debian_kubectl(workspace), Ok)?;
-    let place = Place::make(workspace, "fleet", pintle, &kubectl)?;
+    let place = Place::start(workspace, "fleet", pintle, "")?;
     let mut figures = Vec::new();
-    let mut server = place.start_server()?;
-    let result = measure(&place, server.id(), fleet, nodes, &mut figures);
-    let down = place.remove(&mut server);
-    result.and(down)?;
+    measure(&place, place.pid()?, fleet, nodes, &mut figures)?;
     report(workspace, "fleet", &figures)
 }
 
@@ -85,12 +79,12 @@ fn measure(
     figures: &mut Vec<Figure>,
 ) -> Result<()> {
     let alone = rss_mib(server)?;
-    place.kubectl("cordon server")?;
-    place.apply(MANIFEST)?;
+    place.node().kubectl("cordon server")?;
+    place.node().apply(MANIFEST)?;
 
     let before = cpu_ticks(server)?;
-    let token = place.pintle(&["token", "create", "--ttl", "1h"])?;
-    let mut command = place.inside(program);
+    let token = place.node().pintle(&["token", "create", "--ttl", "1h"])?;
+    let mut command = place.node().machine.command(program);
     command.args([API, token.trim(), &nodes.to_string()]);
     let fleet = Fleet::start(command, &[], &place.dir)?;
     let joined = fleet.wait("joined")?;
@@ -151,8 +145,12 @@ fn measure(
 /// Scales the deployment and waits until all of it is ready; gives seconds.
 fn scale(place: &Place, replicas: u32) -> Result<f64> {
     let started = Instant::now();
-    place.kubectl(&format!("scale deployment hollow --replicas={replicas}"))?;
-    place.kubectl("rollout status deployment hollow --timeout=300s")?;
+    place
+        .node()
+        .kubectl(&format!("scale deployment hollow --replicas={replicas}"))?;
+    place
+        .node()
+        .kubectl("rollout status deployment hollow --timeout=300s")?;
     Ok(started.elapsed().as_secs_f64())
 }
 
@@ -162,7 +160,9 @@ fn service_change(place: &Place, server: u32) -> Result<f64> {
     let idle = cores(server, Duration::from_secs(10))?;
     let (before, started) = (cpu_ticks(server)?, Instant::now());
     for change in 0..CHANGES {
-        place.kubectl(&format!("annotate service changing --overwrite n={change}"))?;
+        place
+            .node()
+            .kubectl(&format!("annotate service changing --overwrite n={change}"))?;
         std::thread::sleep(Duration::from_millis(100));
     }
     let used = seconds(cpu_ticks(server)? - before);

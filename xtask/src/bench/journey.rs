@@ -3,27 +3,26 @@
 //! Each runs on a new machine with an ext4 disk. They take each timed step in turn, while the other is idle, and share
 //! the idle periods. Pintle goes first, so that the larger node starts beside the smaller one.
 
+pub(crate) mod alone;
 mod footprint;
 mod maps;
 mod summary;
 
-use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use pintle_lab::Wait;
+use pintle_lab::{Api, Request, Wait};
 use serde_json::{Value, json};
 
 use self::footprint::{Footprint, Meter};
 use self::summary::{Group, Row};
 use super::figure::save;
-use super::http::{Connection, JSON, Request};
 use super::report;
 use crate::command::quiet;
 use crate::images;
-use crate::single::{Contender, Single, TIMEOUT, get};
+use crate::single::{Contender, Single, TIMEOUT};
 
 const DISK_MIB: u32 = 4096;
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
@@ -46,6 +45,9 @@ pub(crate) struct Options {
     /// Length of each idle measurement, which follows a pause of a quarter of that
     #[arg(long, value_name = "N", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
+    /// Instead: Pintle alone, with each step of web.yaml and a restart; also `bench up`
+    #[arg(long, conflicts_with_all = ["rounds", "pods", "seconds"])]
+    alone: bool,
 }
 
 /// One contender's figures of one round.
@@ -60,7 +62,11 @@ struct Sample {
 
 /// Measures and reports. A missed target is not an error.
 pub(crate) fn run(workspace: &Path, mut options: Options) -> Result<()> {
-    let contenders = Contender::both(workspace, &crate::binary(workspace, options.pintle.take())?)?;
+    let pintle = crate::binary(workspace, options.pintle.take())?;
+    if options.alone {
+        return alone::run(workspace, &pintle);
+    }
+    let contenders = Contender::both(workspace, &pintle)?;
     let image = images::nginx(workspace)?;
     let mut meter = Meter::new(workspace, Duration::from_secs(options.seconds))?;
     let mut rounds = Vec::new();
@@ -132,7 +138,7 @@ fn round(
     let (peer, peer_ready) = boot(1)?;
     let mut nodes = [own, peer];
     let mut idle = |nodes: &mut [Single; 2], pods: u8, settled| {
-        let machines = [0, 1].map(|at| (names[at], &nodes[at].machine));
+        let machines = [0, 1].map(|at| (names[at], nodes[at].machine()));
         let footprints = meter.measure(machines, pods.into(), settled);
         // A failed node explains a failed measurement.
         for (at, node) in nodes.iter_mut().enumerate() {
@@ -165,10 +171,10 @@ fn round(
 /// A node with its DNS and the image, and the time that it took to become Ready, which includes neither.
 fn start(workspace: &Path, contender: &Contender, image: &Path) -> Result<(Single, Duration)> {
     let mut node = Single::new(workspace)?;
-    node.machine.disk().use_ext4(DISK_MIB)?;
+    node.machine().disk().use_ext4(DISK_MIB)?;
     if matches!(contender, Contender::Pintle(_)) {
         // Its log counts as disk writes, as those of Kubernetes do.
-        std::os::unix::fs::symlink("data/node.log", node.machine.dir().join("log"))?;
+        std::os::unix::fs::symlink("data/node.log", node.machine().dir().join("log"))?;
     }
     footprint::wait_quiet()?;
     contender.preload()?;
@@ -182,7 +188,7 @@ fn start(workspace: &Path, contender: &Contender, image: &Path) -> Result<(Singl
 /// Fails unless the daemons, the pods of the add-ons and `expected` others run, all without a restart.
 fn check(node: &mut Single, expected: u8) -> Result<()> {
     node.check()?;
-    let list = get(&mut node.connect()?, "/api/v1/pods")?;
+    let list = node.connect()?.get("/api/v1/pods")?;
     let mut found = 0;
     for pod in list["items"].as_array().into_iter().flatten() {
         let status = &pod["status"]["containerStatuses"][0];
@@ -210,12 +216,12 @@ fn first_page(workspace: &Path, node: &Single) -> Result<Duration> {
     // Fills kubectl's caches.
     apply(&["--dry-run=client"])?;
     let mut api = node.connect()?;
-    get(&mut api, "/version")?;
+    api.get("/version")?;
     let client = || {
-        node.machine.enter()?;
+        node.machine().enter()?;
         let started = Instant::now();
         apply(&[])?;
-        let service = get(&mut api, "/api/v1/namespaces/default/services/web-api")?;
+        let service = api.get("/api/v1/namespaces/default/services/web-api")?;
         let address = SocketAddr::new(
             service["spec"]["clusterIP"]
                 .as_str()
@@ -227,18 +233,14 @@ fn first_page(workspace: &Path, node: &Single) -> Result<Duration> {
             .every(Duration::from_millis(2))
             .retry("the first page", || {
                 // Until kube-proxy has a rule, a SYN is lost. Waiting for its retransmission would add a second.
-                let mut stream = TcpStream::connect_timeout(&address, Duration::from_millis(20))?;
-                stream.set_read_timeout(Some(TIMEOUT))?;
-                stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
-                let mut page = String::new();
-                stream.read_to_string(&mut page)?;
-                ensure!(page.starts_with("HTTP/1.1 200"), page);
+                let page = Api::plain(address).connect_timeout(Duration::from_millis(20));
+                page.timeout(TIMEOUT).text("/")?;
                 Ok(started.elapsed())
             })
     };
     let time = std::thread::scope(|scope| scope.spawn(client).join());
     // This process leaves the machine's cgroup, where it would be measured.
-    node.machine.pause(false)?;
+    node.machine().pause(false)?;
     time.map_err(|_panic| anyhow!("the client panicked"))?
 }
 
@@ -253,7 +255,7 @@ fn roll_out(node: &Single, pods: u8) -> Result<Duration> {
     let mut web = watch(node, "web-api")?;
     wait_available(&mut web, WEB_PODS)?;
     let mut many = watch(node, "many")?;
-    get(&mut api, "/version")?;
+    api.get("/version")?;
     let started = Instant::now();
     api.call(&Request::post(DEPLOYMENTS, &deployment))?;
     wait_available(&mut many, pods)?;
@@ -261,24 +263,20 @@ fn roll_out(node: &Single, pods: u8) -> Result<Duration> {
 }
 
 /// Watches a Deployment. Polling would take CPU time from the node.
-fn watch(node: &Single, name: &str) -> Result<Connection> {
+fn watch(node: &Single, name: &str) -> Result<Api> {
     let mut api = node.connect()?;
     let path = format!("{DEPLOYMENTS}?watch=1&fieldSelector=metadata.name%3D{name}");
-    api.send(&Request::get(path, JSON))?;
+    api.send(&Request::get(path))?;
     Ok(api)
 }
 
-fn wait_available(watch: &mut Connection, pods: u8) -> Result<()> {
-    let (mut buffer, mut status) = (Vec::new(), Value::Null);
+fn wait_available(watch: &mut Api, pods: u8) -> Result<()> {
+    let mut status = Value::Null;
     while status["availableReplicas"] != pods {
-        if let Some(end) = buffer.iter().position(|it| *it == b'\n') {
-            let mut event: Value = serde_json::from_slice(buffer.drain(..=end).as_slice())?;
-            ensure!(event["type"] != "ERROR", "the watch failed: {event}");
-            status = event["object"]["status"].take();
-        } else {
-            let stalled = || format!("expected {pods} available pods: {status}");
-            ensure!(watch.chunk(&mut buffer).with_context(stalled)?, stalled());
-        }
+        let stalled = || format!("expected {pods} available pods: {status}");
+        let mut event = watch.event().with_context(stalled)?.with_context(stalled)?;
+        ensure!(event["type"] != "ERROR", "the watch failed: {event}");
+        status = event["object"]["status"].take();
     }
     Ok(())
 }

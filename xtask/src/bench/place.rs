@@ -1,128 +1,87 @@
 //! Where the measured server runs: a network namespace, a cgroup and folders of its own.
 
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
-use anyhow::{Context, Result, bail};
-use pintle_lab::{Host, Instance, Machine, Netns};
+use anyhow::Result;
+use nix::sys::signal::Signal;
+use pintle_lab::{Machine, Netns, Node};
 
 use crate::cluster::need_root;
-use crate::command::output;
 
 /// The server, for those in the namespace. The nodes' addresses are on the same link.
 pub(super) const API: &str = "198.18.0.1:6443";
-const CONFIG: &str = "bind: 198.18.0.1\nnodeName: server\nnodeIp: 198.18.0.1\npodCidr: 10.128.0.0/9\nserviceCidr: 10.96.0.0/16\n";
+const CONFIG: &str =
+    "bind: 198.18.0.1\nnodeIp: 198.18.0.1\npodCidr: 10.128.0.0/9\nserviceCidr: 10.96.0.0/16\n";
 
+/// Dropping it removes the server and its files.
 pub(super) struct Place {
-    machine: Machine,
-    instance: Instance,
-    /// Everything on the disk, that of the workspace.
+    node: Mutex<Node>,
+    /// The machine's directory, which is on the workspace's disk.
     pub(super) dir: PathBuf,
-    /// The server's settings.
-    pub(super) config: String,
-    kubectl: PathBuf,
 }
 
 impl Place {
-    pub(super) fn make(
+    /// A running server with these further settings.
+    pub(super) fn start(
         workspace: &Path,
         bench: &str,
         pintle: &Path,
-        kubectl: &Path,
+        config: &str,
     ) -> Result<Self> {
+        crate::peers::kubectl(workspace)?;
+        let place = Self::make(workspace, bench, &std::path::absolute(pintle)?)?;
+        place.node().add_config(config);
+        place.node().start(None)?;
+        Ok(place)
+    }
+
+    /// The machine, on which nothing runs yet.
+    pub(super) fn make(workspace: &Path, bench: &str, pintle: &Path) -> Result<Self> {
         need_root()?;
         let name = format!("pintle-{bench}");
         let dir = crate::target_dir(workspace).join("bench").join(bench);
-        let mut machine = Machine::at(bench, Netns::named(&name), &name, dir.clone())?;
-        let instance = machine.pintle(pintle);
-        // What a run that was killed left.
-        if dir.exists() {
-            if machine.exists() {
-                instance.down()?;
-            }
-            machine.remove()?;
-        }
+        let mut machine = Machine::at("server", Netns::named(&name), &name, dir.clone())?;
+        // A run that was killed has left its machine.
+        machine.remove()?;
         machine.create()?;
         machine.netns().ip("link add up0 up type bridge
              address add 198.18.0.1/15 dev up0
              route add default via 198.19.255.254 dev up0")?;
-        Ok(Self {
-            machine,
-            instance,
-            dir,
-            config: CONFIG.to_owned(),
-            kubectl: kubectl.to_owned(),
-        })
+        let node = Mutex::new(Node::new(machine, pintle, CONFIG));
+        Ok(Self { node, dir })
     }
 
-    /// A program in the namespace and the cgroup.
-    pub(super) fn inside(&self, program: &Path) -> Command {
-        self.machine.command(program)
+    pub(super) fn node(&self) -> MutexGuard<'_, Node> {
+        self.node.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn netns(&self) -> &Netns {
-        self.machine.netns()
+    pub(super) fn pid(&self) -> Result<u32> {
+        Ok(self.node().pid()?.as_raw().try_into()?)
+    }
+
+    /// Restarts the server, and returns the time at which the new process was started.
+    pub(super) fn restart(&self) -> Result<Instant> {
+        self.node().stop(Signal::SIGTERM)?;
+        let started = Instant::now();
+        self.node().start(None).map(|()| started)
+    }
+
+    pub(super) fn netns(&self) -> Netns {
+        self.node().machine.netns().clone()
     }
 
     /// A cgroup beside the server's `host`, which is removed with it.
     pub(super) fn cgroup(&self, name: &str) -> PathBuf {
-        self.machine.cgroup().join(name)
+        self.node().machine.cgroup().join(name)
     }
+}
 
-    /// A program in the namespace and in a [`cgroup`](Self::cgroup) that exists.
-    pub(super) fn inside_cgroup(&self, cgroup: &str, program: &Path) -> Command {
-        Host::new(self.machine.netns().clone(), self.cgroup(cgroup)).command(program)
-    }
-
-    /// Starts `pintle up` and waits until it is ready.
-    pub(super) fn start_server(&self) -> Result<Child> {
-        self.instance
-            .start(self.instance.daemon(&["up"], &self.config)?)
-    }
-
-    /// A `pintle` command that ends.
-    pub(super) fn pintle(&self, args: &[&str]) -> Result<String> {
-        output(&mut self.instance.command(args))
-    }
-
-    fn kubectl_command(&self, words: &str) -> Command {
-        let mut command = self.inside(&self.kubectl);
-        command.arg("--kubeconfig").arg(self.dir.join("kubeconfig"));
-        command.arg("--cache-dir").arg(self.dir.join("kube-cache"));
-        command.args(words.split(' '));
-        command
-    }
-
-    /// Runs kubectl with words split at spaces.
-    pub(super) fn kubectl(&self, words: &str) -> Result<String> {
-        output(&mut self.kubectl_command(words))
-    }
-
-    /// `kubectl apply` of a manifest.
-    pub(super) fn apply(&self, manifest: &str) -> Result<()> {
-        let mut command = self.kubectl_command("apply -f -");
-        command.stdin(Stdio::piped()).stdout(Stdio::null());
-        let mut child = command.spawn().context("starting kubectl")?;
-        let mut stdin = child.stdin.take().context("its input")?;
-        stdin.write_all(manifest.as_bytes())?;
-        drop(stdin);
-        let status = child.wait()?;
-        if status.success() {
-            return Ok(());
+impl Drop for Place {
+    fn drop(&mut self) {
+        if let Err(error) = self.node().machine.remove() {
+            eprintln!("failed to remove {}: {error:#}", self.dir.display());
         }
-        bail!("kubectl apply failed: {status}")
-    }
-
-    /// Ends the server and removes everything.
-    pub(super) fn remove(&self, server: &mut Child) -> Result<()> {
-        self.instance.down()?;
-        server.wait()?;
-        self.clear()
-    }
-
-    /// Kills every process of the place and removes it.
-    pub(super) fn clear(&self) -> Result<()> {
-        self.machine.remove()
     }
 }

@@ -98,11 +98,7 @@ struct Step {
 
 pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
     crate::cluster::need_root()?;
-    setup::require(&[
-        ("ip", "iproute2"),
-        ("nft", "nftables"),
-        ("openssl", "openssl"),
-    ])?;
+    setup::require(&[("ip", "iproute2"), ("nft", "nftables")])?;
     let pintle = crate::binary(workspace, options.pintle)?;
     let mut sweeps = Sweep::value_variants().to_vec();
     sweeps.retain(|it| options.sweeps.is_empty() || options.sweeps.contains(it));

@@ -90,7 +90,7 @@ struct Bench {
 impl Bench {
     fn measure(&self, place: &Place, runtime: &Runtime) -> Result<Samples> {
         let dir = &place.dir;
-        let mut command = place.inside(Path::new("unshare"));
+        let mut command = place.node().machine.command("unshare");
         command.args("--mount --pid --fork --kill-child --mount-proc --cgroup sh -c".split(' '));
         command
             .args([INIT, "init"])
@@ -185,15 +185,13 @@ pub(crate) fn run(
         ("Pintle", Runtime::Pintle),
         ("runc", Runtime::Containerd(peers::runc(workspace)?)),
     ];
-    let kubectl = setup::debian_kubectl(workspace)?;
     let mut results = [Samples::new(), Samples::new()];
     for round in 1..=usize::from(rounds) {
         for at in turns(round) {
             let ((name, runtime), all) = (&runtimes[at], &mut results[at]);
             println!("bench runtime: round {round} of {rounds}, {name}");
-            let place = Place::make(workspace, "runtime", &bench.pintle, &kubectl)?;
+            let place = Place::make(workspace, "runtime", &bench.pintle)?;
             let samples = bench.measure(&place, runtime);
-            place.clear()?;
             for (key, values) in samples.with_context(|| format!("measuring {name}"))? {
                 all.entry(key)
                     .or_default()

@@ -11,10 +11,10 @@ use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use pintle_lab::Request;
 use serde_json::{Value, json};
 
 use super::fleet::{Fleet, build_fleet, plain, seconds};
-use super::http::Request;
 use super::memory::{cpu_ticks, peak_rss_mib, rss_mib};
 use super::{Figure, report};
 use client::{Client, VERBS};
@@ -77,7 +77,7 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
         figures: Vec::new(),
     };
     let result = run.phases();
-    cluster.save_logs(&logs)?;
+    cluster.servers().save_logs(&logs)?;
     result.with_context(|| format!("the logs are in {}", logs.display()))?;
     report(workspace, "scale", &run.figures)
 }

@@ -247,7 +247,7 @@ fn memory(servers: [&Server; 2], load: &Load) -> Result<Vec<Figure>> {
     std::thread::sleep(keys::SETTLE);
     let mut measured = [Vec::new(), Vec::new()];
     for (server, samples) in servers.into_iter().zip(&mut measured) {
-        let process = server.child.id();
+        let process = server.pid()?;
         let (empty, empty_anonymous) = (rss_mib(process)?, anonymous_mib(process)?);
         load.measure(&server.url, "put", "64", "8", PUTS)?;
         let (full, anonymous) = (rss_mib(process)?, anonymous_mib(process)?);
@@ -278,7 +278,7 @@ fn beside_etcd<T>(
 
 /// The CPU seconds that these servers have used.
 fn cpu(members: &[&Server]) -> Result<f64> {
-    let ticks = members.iter().map(|member| cpu_ticks(member.child.id()));
+    let ticks = members.iter().map(|member| cpu_ticks(member.pid()?));
     Ok(ticks.sum::<Result<u64>>()? as f64 * TICK)
 }
 
@@ -303,7 +303,7 @@ pub(super) fn paired(round: &mut Round, places: [&Place; 2], program: &Path) -> 
         round.measure(step.name, metrics, 3, |at, _| {
             let load = Load {
                 program: program.to_owned(),
-                space: places[at].netns().clone(),
+                space: places[at].netns(),
             };
             let measured =
                 step.run(&load, PINTLE_URL, || cgroup_cpu(&places[at].cgroup("host")))?;

@@ -1,17 +1,17 @@
 //! Clients of the API and of NodePorts. They run on a machine that no fault reaches, so they can query an isolated server.
 
-use std::io::{Read as _, Write as _};
-use std::net::{Ipv4Addr, TcpStream};
+use std::net::Ipv4Addr;
+use std::ops::{Deref, DerefMut};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use pintle_lab::Machine;
+use anyhow::{Result, ensure};
+use pintle_lab::{Api, ApiError, Machine, Request, Wait, load};
 use serde_json::Value;
 
-use super::load;
 use super::timeline::Timeline;
-use crate::bench::http::{Connection, JSON, Request};
+pub(crate) use crate::objects::{items, name, ready, revision, text};
 
 /// The machines by index, servers first.
 pub(crate) const NAMES: [&str; 5] = ["server1", "server2", "server3", "worker1", "worker2"];
@@ -32,7 +32,8 @@ pub(crate) fn api_address(server: usize) -> String {
 
 /// What all clients of a seed share.
 pub(crate) struct Site {
-    /// Its directory has the administrator's certificate and key in `admin.pem`.
+    /// The administrator's client, once the first server has started.
+    pub(crate) admin: OnceLock<Api>,
     pub(crate) machine: Machine,
     pub(crate) timeline: Timeline,
     /// Whether a server runs the binary under test. The responses of the last release are not judged.
@@ -47,12 +48,14 @@ impl Site {
     }
 
     pub(crate) fn client(&self, server: usize) -> Client<'_> {
+        let admin = self.admin.get().expect("the cluster has started");
+        // A server with a wrong clock may issue itself a certificate that is not valid at the real time.
+        let api = admin.at((address(server), API_PORT)).unverified();
         Client {
             site: self,
             server,
             is_admin: true,
-            timeout: TIMEOUT,
-            connection: None,
+            api: self.reach(api).timeout(TIMEOUT),
         }
     }
 
@@ -62,25 +65,13 @@ impl Site {
     }
 
     pub(crate) fn fetch_at(&self, host: Ipv4Addr, port: u16, path: &str) -> Result<String> {
-        let mut stream = self.connect(host, port)?;
-        stream.set_read_timeout(Some(load::allow(TIMEOUT)))?;
-        stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
-        let mut response = String::new();
-        stream
-            .read_to_string(&mut response)
-            .context("no response")?;
-        let (head, body) = response.split_once("\r\n\r\n").unwrap_or_default();
-        ensure!(head.contains(" 200 "), "unexpected response {response:?}");
+        let api = self.reach(Api::plain((host, port)));
+        let body = api.timeout(load::allow(TIMEOUT)).text(path)?;
         Ok(body.trim().to_owned())
     }
 
-    fn connect(&self, host: Ipv4Addr, port: u16) -> Result<TcpStream> {
-        let to = (host, port).into();
-        let stream = self
-            .machine
-            .netns()
-            .run(|| TcpStream::connect_timeout(&to, TIMEOUT));
-        stream.with_context(|| format!("failed to connect to {to}"))
+    fn reach(&self, api: Api) -> Api {
+        api.within(self.machine.netns()).connect_timeout(TIMEOUT)
     }
 }
 
@@ -88,50 +79,48 @@ impl Site {
 pub(crate) struct Client<'a> {
     pub(crate) site: &'a Site,
     pub(crate) server: usize,
-    /// Otherwise it has only the tokens of its requests.
-    pub(crate) is_admin: bool,
-    timeout: Duration,
-    connection: Option<Connection>,
+    is_admin: bool,
+    api: Api,
+}
+
+impl Deref for Client<'_> {
+    type Target = Api;
+
+    fn deref(&self) -> &Api {
+        &self.api
+    }
+}
+
+impl DerefMut for Client<'_> {
+    fn deref_mut(&mut self) -> &mut Api {
+        &mut self.api
+    }
 }
 
 impl Client<'_> {
     /// The same with a long timeout. Call it before the first request.
     pub(crate) fn patient(mut self) -> Self {
-        self.timeout = load::allow(LONG_TIMEOUT);
+        self.api = self.api.timeout(load::allow(LONG_TIMEOUT));
         self
+    }
+
+    /// Leaves the client with only the tokens of its requests.
+    pub(crate) fn drop_credentials(&mut self) {
+        if std::mem::take(&mut self.is_admin) {
+            self.api = self.api.clone().anonymous();
+        }
     }
 
     pub(crate) fn now(&self) -> Duration {
         self.site.timeline.now()
     }
 
-    /// Runs `work` on the connection, which an error closes.
-    pub(crate) fn with<T>(&mut self, work: impl FnOnce(&mut Connection) -> Result<T>) -> Result<T> {
-        let mut connection = self.connection.take().map_or_else(|| self.open(), Ok)?;
-        let result = work(&mut connection).context(NAMES[self.server])?;
-        self.connection = Some(connection);
-        Ok(result)
-    }
-
-    fn open(&self) -> Result<Connection> {
-        // Much cheaper than starting openssl for a server that is down.
-        self.site.connect(address(self.server), API_PORT)?;
-        let machine = &self.site.machine;
-        let identity = self.is_admin.then(|| machine.dir().join("admin.pem"));
-        Connection::start(
-            machine.command("openssl"),
-            &api_address(self.server),
-            identity.as_deref(),
-            Some(self.timeout),
-        )
-    }
-
-    /// The status code and the body. After an error, the outcome is unknown.
-    pub(crate) fn exchange(&mut self, request: &Request) -> Result<(u16, Value)> {
-        let (code, body) = self.with(|it| it.exchange(request))?;
+    /// The status code and the body, in JSON or as a string.
+    pub(crate) fn exchange(&mut self, request: &Request) -> Result<(u16, Value), ApiError> {
+        let (code, body) = self.api.exchange(request)?;
         // A server that is not ready closes the connection after these.
         if matches!(code, 503 | 504) {
-            self.connection = None;
+            self.api = self.api.clone();
         }
         let text = || Value::from(String::from_utf8_lossy(&body));
         Ok((
@@ -140,33 +129,9 @@ impl Client<'_> {
         ))
     }
 
-    /// The body of a success.
-    pub(crate) fn call(&mut self, request: &Request) -> Result<Value> {
-        let (code, body) = self.exchange(request)?;
-        ensure!(
-            code < 300,
-            "{}: {code} {}",
-            NAMES[self.server],
-            body.get("message").unwrap_or(&body)
-        );
-        Ok(body)
-    }
-
-    pub(crate) fn get(&mut self, path: &str) -> Result<Value> {
-        self.call(&Request::get(path, JSON))
-    }
-
-    pub(crate) fn list(&mut self, path: &str) -> Result<Vec<Value>> {
-        Ok(items(&self.get(path)?["items"]).to_vec())
-    }
-
-    pub(crate) fn create(&mut self, path: &str, object: &Value) -> Result<Value> {
-        self.call(&Request::post(path, object))
-    }
-
     /// Creates an object that a run depends on, in as many attempts as that takes.
     pub(crate) fn ensure_exists(&mut self, path: &str, object: &Value) -> Result<()> {
-        load::wait().retry(path, || {
+        Wait::default().retry(path, || {
             let (code, body) = self.exchange(&Request::post(path, object))?;
             ensure!(matches!(code, 201 | 409), "{code} {body}");
             Ok(())
@@ -184,27 +149,4 @@ impl Client<'_> {
     pub(crate) fn delete(&mut self, path: &str) -> Result<()> {
         self.call(&Request::delete(path)).map(drop)
     }
-}
-
-pub(crate) fn items(array: &Value) -> &[Value] {
-    array.as_array().map_or(&[], Vec::as_slice)
-}
-
-pub(crate) fn text(string: &Value) -> &str {
-    string.as_str().unwrap_or_default()
-}
-
-pub(crate) fn name(object: &Value) -> &str {
-    text(&object["metadata"]["name"])
-}
-
-pub(crate) fn revision(object: &Value) -> Result<i64> {
-    let version = text(&object["metadata"]["resourceVersion"]);
-    version.parse().context("invalid resourceVersion")
-}
-
-/// The Ready condition of a node or pod, if it is true.
-pub(crate) fn ready(object: &Value) -> Option<&Value> {
-    let mut conditions = items(&object["status"]["conditions"]).iter();
-    conditions.find(|it| it["type"] == "Ready" && it["status"] == "True")
 }

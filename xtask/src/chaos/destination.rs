@@ -10,14 +10,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use fastrand::Rng;
-use pintle_lab::{Instance, Lan, Machine, Nic, Wait};
+use pintle_lab::{Cluster, Instance, Lan, Machine, Nic, Node, Wait, load};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
 use super::client::{items, text};
 use super::cluster::Programs;
 use super::invariants::backups::{self, Restored};
-use super::load;
 use super::timeline::Timeline;
 use crate::command::output;
 
@@ -44,7 +43,7 @@ enum Fault {
 
 struct Drill<'a> {
     programs: &'a Programs,
-    server: &'a Machine,
+    server: &'a Node,
     /// Its disk is the destination, and its directory has the key.
     offsite: &'a Machine,
     timeline: Timeline,
@@ -60,12 +59,26 @@ struct Drill<'a> {
 pub(super) fn run(seed: u64, programs: &Programs, dir: &Path) -> Result<()> {
     fs::create_dir_all(dir)?;
     let lan = Lan::new()?;
-    let server = Machine::on(&lan, "server", [Nic::new(0, 1)])?;
     let offsite = Machine::on(&lan, "offsite", [Nic::new(0, 100)])?;
     offsite.disk().use_ext4(DISK_MIB)?;
+    let key = offsite.dir().join("key");
+    fs::write(&key, "A".repeat(43) + "=")?;
+    let settings = format!(
+        "dataPathMemory: 8Mi\n\
+         backup: {{destination: {}, keyFile: {}, interval: 0s, keep: 2, volumes: {{}}}}",
+        offsite.dir().join("data").display(),
+        key.display()
+    );
+    let builder = Cluster::builder(&programs.current)
+        .lan(&lan)
+        .server("server", 1);
+    let cluster = builder
+        .config(&settings)
+        .images([&programs.image])
+        .start()?;
     let mut drill = Drill {
         programs,
-        server: &server,
+        server: &cluster.nodes[0],
         offsite: &offsite,
         timeline: Timeline::create(seed, &dir.join("backups.timeline"))?,
         rng: Rng::with_seed(seed),
@@ -73,26 +86,12 @@ pub(super) fn run(seed: u64, programs: &Programs, dir: &Path) -> Result<()> {
         contents: BTreeMap::new(),
         observed: Vec::new(),
     };
-    let (instance, key) = (drill.instance(), offsite.dir().join("key"));
-    fs::write(&key, "A".repeat(43) + "=")?;
-    let settings = format!(
-        "bind: 198.18.0.1\nnodeName: server\ndataPathMemory: 8Mi\n\
-         backup: {{destination: {}, keyFile: {}, interval: 0s, keep: 2, volumes: {{}}}}",
-        drill.destination().display(),
-        key.display()
-    );
-    let mut daemon = instance.daemon(&["server"], &settings)?;
-    daemon.env("PATH", drill.path());
-    let mut daemon = instance.spawn(daemon)?;
-    instance.wait_ready(&mut daemon)?;
     let verdict = drill.judge();
-    daemon.kill()?;
-    daemon.wait()?;
     match &verdict {
         Ok(counts) => drill.timeline.note(format!("ok      backups: {counts}")),
         Err(error) => {
             drill.timeline.note(format!("FAILED  backups: {error:#}"));
-            fs::write(dir.join("backups.log"), instance.log())?;
+            fs::write(dir.join("backups.log"), drill.server.instance().log())?;
         }
     }
     verdict.map(drop).context("backups")
@@ -115,30 +114,16 @@ impl Drill<'_> {
     }
 
     fn create_volumes(&mut self) -> Result<()> {
-        let (instance, manifest) = (self.instance(), self.offsite.dir().join("manifest.yaml"));
-        output(
-            instance
-                .command(&["image", "import"])
-                .arg(&self.programs.image),
-        )?;
-        fs::write(&manifest, include_str!("destination.yaml"))?;
-        let kubectl = |args: &[&str]| {
-            let mut command = self.server.command("kubectl");
-            output(command.env("KUBECONFIG", instance.kubeconfig()).args(args))
-        };
-        load::wait().retry("the pod with the volumes", || {
-            kubectl(&[
-                "apply",
-                "--validate=false",
-                "-f",
-                &manifest.to_string_lossy(),
-            ])?;
-            kubectl(&["wait", "--for=condition=Ready", "pod/user", "--timeout=10s"])
+        let server = self.server;
+        Wait::default().retry("the pod with the volumes", || {
+            server.apply(include_str!("destination.yaml"))?;
+            server.kubectl("wait --for=condition=Ready pod/user --timeout=10s")
         })?;
         for claim in CLAIMS {
-            let volume = kubectl(&["get", "pvc", claim, "-o", "jsonpath={.spec.volumeName}"])?;
+            let volume =
+                server.kubectl(&format!("get pvc {claim} -o jsonpath={{.spec.volumeName}}"))?;
             let directory =
-                (self.server.dir()).join(format!("data/volumes/{}/data", volume.trim()));
+                (self.server.machine.dir()).join(format!("data/volumes/{}/data", volume.trim()));
             fs::write(directory.join("constant"), noise(&mut self.rng, 300 << 10))?;
             self.volumes.push(directory);
         }
@@ -264,7 +249,7 @@ impl Drill<'_> {
         let target = tempfile::tempdir()?;
         let mut state = Command::new(&self.programs.current);
         state.args(["backup", "restore", text(&backup["name"]), "--config"]);
-        state.arg(self.server.dir().join("config.yaml"));
+        state.arg(self.server.machine.dir().join("config.yaml"));
         state.arg("--data-dir").arg(target.path().join("data"));
         output(state.arg("--run-dir").arg(target.path().join("run")))?;
         let mut digests = Vec::new();
@@ -281,7 +266,7 @@ impl Drill<'_> {
                 .arg(&directory);
             output(
                 restic
-                    .env("PATH", self.path())
+                    .env("PATH", Instance::search_path())
                     .current_dir(self.offsite.dir()),
             )?;
             digests.push(digest(&directory.join("capture"))?);
@@ -292,11 +277,8 @@ impl Drill<'_> {
     /// Whether a command succeeded, and its JSON, or null if it printed none. An error means that it hung.
     fn pintle(&self, args: &[&str]) -> Result<(bool, Value)> {
         let (mut json, mut messages) = (tempfile::tempfile()?, tempfile::tempfile()?);
-        let mut command = self.instance().command(args);
-        command
-            .args(["-o", "json"])
-            .env("PATH", self.path())
-            .stdin(Stdio::null());
+        let mut command = self.server.instance().command(args);
+        command.args(["-o", "json"]).stdin(Stdio::null());
         let mut child = command
             .stdout(json.try_clone()?)
             .stderr(messages.try_clone()?)
@@ -320,20 +302,8 @@ impl Drill<'_> {
         ))
     }
 
-    fn instance(&self) -> Instance {
-        self.server.pintle(&self.programs.current)
-    }
-
     fn destination(&self) -> PathBuf {
         self.offsite.dir().join("data")
-    }
-
-    fn path(&self) -> String {
-        format!(
-            "{}:{}",
-            self.programs.restic.display(),
-            std::env::var("PATH").unwrap_or_default()
-        )
     }
 }
 

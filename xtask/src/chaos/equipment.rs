@@ -6,13 +6,12 @@ use std::path::PathBuf;
 use std::process::{Child, Stdio};
 
 use anyhow::{Result, ensure};
-use pintle_lab::{Daemon, Router, RouterConfig};
+use pintle_lab::{Daemon, Node, Request, Router, RouterConfig};
 use serde_json::{Value, json};
 
 use super::client::{Client, NAMES, SERVERS, Site, address, api_address};
-use super::cluster::{Cluster, Node, Programs};
+use super::cluster::{self, Cluster, Programs};
 use super::invariants::writers;
-use crate::bench::http::Request;
 
 const DRIVER: &str = "chaos.example.com";
 
@@ -67,7 +66,11 @@ impl Equipment {
         let (dir, mut command) = (node.machine.dir(), node.machine.command(&self.program));
         command
             .arg(DRIVER)
-            .args([dir.join("data/kubelet"), node.cdi_dir(), driver_log(node)])
+            .args([
+                dir.join("data/kubelet"),
+                cluster::cdi_dir(node),
+                driver_log(node),
+            ])
             .env("KUBECONFIG", dir.join("driver.conf"))
             .stdin(Stdio::null());
         Ok(command.spawn()?)

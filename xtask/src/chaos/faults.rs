@@ -6,15 +6,12 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use pintle_lab::PressureGuard;
+use pintle_lab::{PressureGuard, Request, Wait};
 use serde_json::json;
 
 use super::client::{NAMES, SERVERS, Site, api_address};
-use super::cluster::{Cluster, member};
-use super::load;
+use super::cluster::{self, Cluster, member};
 use super::schedule::{Fault, Kind, Target};
-use crate::bench::http::Request;
-use crate::command::output;
 
 /// A fault with the machines that it hits.
 pub(crate) struct Active {
@@ -58,7 +55,7 @@ impl Active {
             let (node, lan, name) = (&mut cluster.nodes[at], &cluster.lan, NAMES[at]);
             let others: Vec<_> = NAMES.into_iter().filter(|it| *it != name).collect();
             match self.fault.kind {
-                Kind::Kill | Kind::Replace | Kind::Restore => node.kill()?,
+                Kind::Kill | Kind::Replace | Kind::Restore => node.stop(Signal::SIGKILL)?,
                 Kind::Pause => node.machine.pause(true)?,
                 Kind::Partition => lan.partition(&[name], &others)?,
                 Kind::OneWay if self.fault.offset < 0 => others
@@ -70,7 +67,7 @@ impl Active {
                 Kind::PartialPartition => lan.partition(&[name], &[NAMES[self.peer]])?,
                 Kind::PowerLoss => {
                     node.machine.power_off()?;
-                    node.kill()?;
+                    node.stop(Signal::SIGKILL)?;
                 }
                 Kind::FullDisk if at < SERVERS => self.exhaust(cluster, site)?,
                 Kind::FullDisk => node.machine.disk().fill()?,
@@ -79,7 +76,8 @@ impl Active {
                 Kind::Upgrade => {
                     let mut daemon = node.daemon.take().context("no daemon")?;
                     kill(Pid::from_raw(daemon.id().try_into()?), Signal::SIGTERM)?;
-                    load::wait().retry("the daemon's exit", || daemon.try_wait()?.context(name))?;
+                    Wait::default()
+                        .retry("the daemon's exit", || daemon.try_wait()?.context(name))?;
                 }
                 Kind::SlowDisk | Kind::Delay | Kind::NarrowLink | Kind::CpuPauses => {}
             }
@@ -93,7 +91,7 @@ impl Active {
         // A timeout would pass for a refusal.
         let mut client = site.client(at).patient();
         let mut refusals = 0;
-        load::wait().retry("the full server to refuse writes", || {
+        Wait::default().retry("the full server to refuse writes", || {
             cluster.nodes[at].machine.disk().fill()?;
             let data = format!("{:08}", site.number()).repeat(100_000);
             let patch = Request::patch(
@@ -136,11 +134,11 @@ impl Active {
 /// The steps of docs/clusters.md, for a stopped server.
 fn replace(cluster: &mut Cluster, at: usize, via: usize) -> Result<()> {
     let operator = &cluster.nodes[via];
-    load::wait().retry("the member's removal", || {
-        match member(&operator.members()?, at) {
-            Some(it) => operator
-                .pintle(&["member", "remove", &it["id"].to_string()])
-                .map(drop),
+    Wait::default().retry("the member's removal", || {
+        match member(&cluster::members(operator)?, at) {
+            Some(it) => {
+                cluster::pintle(operator, &["member", "remove", &it["id"].to_string()]).map(drop)
+            }
             None => Ok(()),
         }
     })?;
@@ -155,28 +153,30 @@ fn restore(cluster: &mut Cluster, first: usize, snapshot: &Path) -> Result<()> {
             .dir()
             .join("data/control-plane"),
     )?;
-    cluster.nodes[first].pintle(&["snapshot", "restore", &snapshot.to_string_lossy()])?;
+    cluster::pintle(
+        &cluster.nodes[first],
+        &["snapshot", "restore", &snapshot.to_string_lossy()],
+    )?;
     cluster.start(first, None)?;
-    cluster.nodes[first].wait_ready()?;
+    cluster::wait_ready(&mut cluster.nodes[first])?;
     (0..SERVERS)
         .filter(|at| *at != first)
         .try_for_each(|at| rejoin(cluster, at, first))
 }
 
 fn rejoin(cluster: &mut Cluster, at: usize, via: usize) -> Result<()> {
-    let token = output(
-        &mut cluster.nodes[via]
-            .instance()
-            .command(&["token", "create", "--role", "server"]),
+    let token = cluster.nodes[via].pintle(&["token", "create", "--role", "server"])?;
+    cluster::pintle(
+        &cluster.nodes[at],
+        &[
+            "member",
+            "rejoin",
+            "--join",
+            &api_address(via),
+            "--token",
+            token.trim(),
+        ],
     )?;
-    cluster.nodes[at].pintle(&[
-        "member",
-        "rejoin",
-        "--join",
-        &api_address(via),
-        "--token",
-        token.trim(),
-    ])?;
     cluster.start(at, None)?;
-    cluster.nodes[at].wait_ready()
+    cluster::wait_ready(&mut cluster.nodes[at])
 }

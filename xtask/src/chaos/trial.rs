@@ -3,27 +3,26 @@
 use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{PoisonError, RwLock};
+use std::sync::{OnceLock, PoisonError, RwLock};
 use std::thread::{self, ScopedJoinHandle};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use fastrand::Rng;
-use pintle_lab::{Machine, Nic, Wait};
+use pintle_lab::{Machine, Nic, Request, Wait, load};
 use serde_json::json;
 
 use super::client::{NAMES, SERVERS, Site};
-use super::cluster::{Cluster, Programs};
+use super::cluster::{self, Cluster, Programs};
 use super::equipment::Equipment;
 use super::faults::Active;
 use super::invariants::{
     Record, bystanders, convergence, devices, exclusivity, leaks, progress, revocation, routes,
     status, writers,
 };
+use super::lock;
 use super::schedule::{Fault, Kind};
 use super::timeline::Timeline;
-use super::{load, lock};
-use crate::bench::http::{JSON, Request};
 
 /// Between two rounds of `pintle status` during a fault.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -38,9 +37,9 @@ pub(super) fn run(seed: u64, faults: &[Fault], programs: &Programs, dir: &Path) 
         .released
         .as_ref()
         .filter(|_| faults[0].kind == Kind::Upgrade);
-    let mut cluster = Cluster::new(released.unwrap_or(&programs.current))?;
-    cluster.released = released.cloned();
+    let cluster = Cluster::new(released.unwrap_or(&programs.current))?;
     let site = Site {
+        admin: OnceLock::new(),
         machine: Machine::on(&cluster.lan, "client", [Nic::new(0, 100)])?,
         timeline: Timeline::create(seed, &dir.join("timeline"))?,
         is_current: [released.is_none(); SERVERS].map(AtomicBool::new),
@@ -112,7 +111,7 @@ impl Trial<'_> {
                 self.apply(*fault, &format!("fault {number}/{}: {fault}", faults.len()))?;
             }
             // A very short schedule ends before the first revocation is due.
-            load::wait().until("a use of a revoked token", || {
+            Wait::default().until("a use of a revoked token", || {
                 revocation::is_exercised(&lock(&record.revocation))
             })
         });
@@ -185,7 +184,10 @@ impl Trial<'_> {
             .timeline
             .note("saving a snapshot, then replacing pods");
         let snapshot = self.site.machine.dir().join("snapshot");
-        self.cluster.nodes[0].pintle(&["snapshot", "save", &snapshot.to_string_lossy()])?;
+        cluster::pintle(
+            &self.cluster.nodes[0],
+            &["snapshot", "save", &snapshot.to_string_lossy()],
+        )?;
         self.site
             .client(0)
             .ensure_exists(CONFIG_MAPS, &json!({"metadata": {"name": "undone"}}))?;
@@ -198,7 +200,7 @@ impl Trial<'_> {
             .site
             .client(0)
             .patient()
-            .exchange(&Request::get(format!("{CONFIG_MAPS}/undone"), JSON))?;
+            .exchange(&Request::get(format!("{CONFIG_MAPS}/undone")))?;
         ensure!(
             code == 404,
             "status {code} for an object that is newer than the restored snapshot"
@@ -300,14 +302,16 @@ impl Trial<'_> {
                 timeline.note(format!("  the watchdog has reset {}", NAMES[at]));
                 writers::add_reset(&record.writers, timeline.now(), at, fault);
             }
-            for node in &mut self.cluster.nodes {
-                if let Some(status) = node.daemon.as_mut().context("no daemon")?.try_wait()?
-                    && !node.is_reset()?
+            for at in 0..self.cluster.nodes.len() {
+                let daemon = self.cluster.nodes[at].daemon.as_mut();
+                if let Some(status) = daemon.context("no daemon")?.try_wait()?
+                    && !self.cluster.is_reset(at)?
                 {
+                    let node = &self.cluster.nodes[at];
                     bail!(
                         "pintle on {} ended ({status}): {}",
                         node.machine.name(),
-                        node.last_log_line()
+                        cluster::last_log_line(node,)
                     );
                 }
             }
@@ -354,7 +358,7 @@ impl Trial<'_> {
         fs::write(dir.join("observations"), format!("{:#?}", self.record))?;
         for (node, name) in self.cluster.nodes.iter().zip(NAMES) {
             fs::write(dir.join(format!("{name}.log")), node.instance().log())?;
-            let status = node.try_pintle(&["status"], status::TIMEOUT);
+            let status = cluster::try_pintle(node, &["status"], status::TIMEOUT);
             fs::write(
                 dir.join(format!("{name}.status")),
                 status.map_or_else(|it| it.to_string(), |it| it.1),
@@ -363,6 +367,7 @@ impl Trial<'_> {
         if let Some(Equipment { router, .. }) = &self.equipment {
             fs::write(dir.join("router.status"), router.describe())?;
         }
+        ensure!(self.site.admin.get().is_some(), "the cluster did not start");
         let core =
             ["nodes", "pods", "persistentvolumes", "events"].map(|it| format!("/api/v1/{it}"));
         for path in core.iter().map(String::as_str).chain([devices::CLAIMS]) {

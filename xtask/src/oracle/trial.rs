@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use pintle_lab::Wait;
+use pintle_lab::{Api, Request, Wait};
 use serde_json::{Value, json};
 
 use super::facts::{Facts, matches};
 use super::table::{Case, Step, Table};
-use crate::bench::http::{Connection, Request};
 use crate::command::output;
-use crate::single::{NODE, Single, TIMEOUT, get};
+use crate::single::{NODE, Single, TIMEOUT};
 
 const NAMESPACE: &str = "/api/v1/namespaces/default";
 
@@ -34,7 +33,7 @@ impl<'a> Trial<'a> {
         name: &'a str,
         case: &'a Case,
     ) -> Result<Self> {
-        let pod = table.pod(name, case, &node.machine.dir().to_string_lossy())?;
+        let pod = table.pod(name, case, &node.machine().dir().to_string_lossy())?;
         node.connect()?
             .call(&Request::post(&format!("{NAMESPACE}/pods"), &pod))?;
         Ok(Self {
@@ -104,9 +103,9 @@ impl<'a> Trial<'a> {
             })
     }
 
-    fn facts(&self, api: &mut Connection, with_logs: bool) -> Result<Facts> {
+    fn facts(&self, api: &mut Api, with_logs: bool) -> Result<Facts> {
         let mut facts = self.executed.clone();
-        let pod = get(api, &self.path)?;
+        let pod = api.get(&self.path)?;
         let text = |pointer| {
             pod.pointer(pointer)
                 .and_then(Value::as_str)
@@ -116,16 +115,16 @@ impl<'a> Trial<'a> {
         let name = |item: &Value| item["name"].as_str().unwrap_or_default().to_owned();
         facts.add_json("status", &pod["status"]);
         let uid = text("/metadata/uid");
-        facts.add_events(&get(
-            api,
-            &format!("{NAMESPACE}/events?fieldSelector=involvedObject.uid%3D{uid}"),
-        )?);
+        facts.add_events(&api.get(&format!(
+            "{NAMESPACE}/events?fieldSelector=involvedObject.uid%3D{uid}"
+        ))?);
         // The kubelet removes the logs of a deleted pod at some time.
         let has_logs =
             !text("/spec/nodeName").is_empty() && text("/metadata/deletionTimestamp").is_empty();
         let containers = items("initContainers").chain(items("containers"));
         for container in containers.filter(|_| with_logs && has_logs).map(name) {
-            let request = Request::get(format!("{}/log?container={container}", self.path), "*/*");
+            let request =
+                Request::get(format!("{}/log?container={container}", self.path)).accept("*/*");
             let key = format!("logs.{container}");
             match api.exchange(&request)? {
                 (200, log) => facts.add_lines(&key, &String::from_utf8_lossy(&log)),
@@ -142,7 +141,7 @@ impl<'a> Trial<'a> {
             (text("/status/hostIP"), "HOST-IP"),
             (text("/status/podIP"), "POD-IP"),
             (&token.unwrap_or_default(), "TOKEN-VOLUME"),
-            (&self.node.machine.dir().to_string_lossy(), "DIR"),
+            (&self.node.machine().dir().to_string_lossy(), "DIR"),
         ]);
         Ok(facts)
     }
@@ -151,7 +150,7 @@ impl<'a> Trial<'a> {
 /// The Node object and its Events. Images go by their tags, since their order depends on how a runtime counts bytes.
 pub(super) fn node_facts(node: &Single) -> Result<Facts> {
     let mut api = node.connect()?;
-    let mut object = get(&mut api, NODE)?;
+    let mut object = api.get(NODE)?;
     let images = object["status"]["images"].take();
     let mut facts = Facts::default();
     for field in ["labels", "annotations"] {
@@ -172,9 +171,8 @@ pub(super) fn node_facts(node: &Single) -> Result<Facts> {
     {
         facts.add_json(&format!("status.images.{tag}"), &true.into());
     }
-    facts.add_events(&get(
-        &mut api,
-        &format!("{NAMESPACE}/events?fieldSelector=involvedObject.kind%3DNode"),
-    )?);
+    facts.add_events(&api.get(&format!(
+        "{NAMESPACE}/events?fieldSelector=involvedObject.kind%3DNode"
+    ))?);
     Ok(facts)
 }

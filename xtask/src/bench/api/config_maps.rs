@@ -1,18 +1,15 @@
 //! `cargo xtask bench api --config-maps`: a server's memory with 1.2 GB of large ConfigMaps.
 
 use std::path::Path;
-use std::process::Child;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use pintle_lab::{JSON, PROTOBUF, Request};
 use serde_json::json;
 
 use super::figure;
 use super::server::Server;
-use crate::bench::http::{JSON, PROTOBUF, Request};
 use crate::bench::memory::{peak_rss_mib, pss_mib, reset_peak_rss};
 use crate::bench::place::Place;
 use crate::bench::{Figure, report};
@@ -26,25 +23,15 @@ const SETTLE: Duration = Duration::from_secs(12);
 
 /// Measures and reports. A missed target is not an error.
 pub(crate) fn run(workspace: &Path, pintle: &Path, quick: bool) -> Result<()> {
-    setup::require(&[("ip", "iproute2"), ("openssl", "openssl")])?;
+    setup::require(&[("ip", "iproute2")])?;
     let count = if quick { 134 } else { 1334 };
     println!("bench api: {count} ConfigMaps of {VALUE_BYTES} bytes");
-    let kubectl = setup::debian_kubectl(workspace)?;
-    let place = Place::make(workspace, "large", &std::path::absolute(pintle)?, &kubectl)?;
-    let mut process = place.start_server()?;
-    let measured = Server::pintle(&place, &kubectl)
-        .and_then(|server| measure(&server, &place, &mut process, count));
-    let removed = place.remove(&mut process);
-    let figures = measured.and_then(|figures| removed.map(|()| figures))?;
+    let place = Place::start(workspace, "large", pintle, "")?;
+    let figures = measure(&Server::pintle(&place)?, &place, count)?;
     report(workspace, "config-maps", &figures)
 }
 
-fn measure(
-    server: &Server<'_>,
-    place: &Place,
-    process: &mut Child,
-    count: usize,
-) -> Result<Vec<Figure>> {
+fn measure(server: &Server<'_>, place: &Place, count: usize) -> Result<Vec<Figure>> {
     let mut figures = Vec::new();
     let mut record = |step: &str, pid: u32, started: Instant| {
         let seconds = started.elapsed().as_secs_f64();
@@ -63,26 +50,23 @@ fn measure(
     let create = Request::post(PATH, &object);
     let (mut connection, started) = (server.connect()?, Instant::now());
     (0..count).try_for_each(|_| connection.call(&create).map(drop))?;
-    record("create", process.id(), started)?;
+    record("create", place.pid()?, started)?;
 
     for (step, accept) in [("JSON list", JSON), ("protobuf list", PROTOBUF)] {
         let (mut connection, started) = (server.connect()?, Instant::now());
-        connection.send(&Request::get(PATH, accept))?;
+        connection.send(&Request::get(PATH).accept(accept))?;
         let (mut chunk, mut received) = (Vec::new(), 0);
         while connection.chunk(&mut chunk)? {
             received += chunk.len();
             chunk.clear();
         }
         ensure!(received > count * VALUE_BYTES, "the {step} lacks data");
-        record(step, process.id(), started)?;
+        record(step, place.pid()?, started)?;
     }
 
-    kill(Pid::from_raw(process.id().try_into()?), Signal::SIGTERM)?;
-    process.wait()?;
-    let started = Instant::now();
-    *process = place.start_server()?;
-    let first = Request::get(format!("{PATH}?limit=1"), JSON);
+    let started = place.restart()?;
+    let first = Request::get(format!("{PATH}?limit=1"));
     server.connect()?.call(&first)?;
-    record("restart", process.id(), started)?;
+    record("restart", place.pid()?, started)?;
     Ok(figures)
 }

@@ -1,21 +1,17 @@
 //! Custom resources: writes under CEL rules, and the cost of many large definitions.
 
 use std::ops::Range;
-use std::process::Child;
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-use pintle_lab::Wait;
+use pintle_lab::{Api, Request, Wait};
 use serde_json::{Map, Value, json};
 
 use super::figure;
 use super::loads::{Size, each};
 use super::server::Server;
 use crate::bench::Figure;
-use crate::bench::http::{Connection, JSON, Request};
 use crate::bench::memory::pss_mib;
 use crate::bench::place::Place;
 
@@ -50,7 +46,6 @@ pub(super) fn apply(server: &Server<'_>, size: &Size) -> Result<f64> {
 pub(super) fn many(
     [ours, peer]: &[Server<'_>; 2],
     place: &Place,
-    pintle: &mut Child,
     size: &Size,
 ) -> Result<Vec<Figure>> {
     let count = size.definitions;
@@ -59,7 +54,7 @@ pub(super) fn many(
     let batch = count / BATCHES;
     let batches = || (0..count).step_by(batch).map(|first| first..first + batch);
     let mut costs = Vec::new();
-    let our_memory = added_memory(pintle.id(), || {
+    let our_memory = added_memory(place.pid()?, || {
         for range in batches() {
             costs.push(ours.cost(batch, || define(ours, range))?);
         }
@@ -75,10 +70,7 @@ pub(super) fn many(
     })?;
     let (early, late) = (costs[1], costs[BATCHES - 1]);
 
-    kill(Pid::from_raw(pintle.id().try_into()?), Signal::SIGTERM)?;
-    pintle.wait()?;
-    let started = Instant::now();
-    *pintle = place.start_server()?;
+    let started = place.restart()?;
     ours.connect()?.call(&list(count - 1))?;
     let restart = started.elapsed().as_secs_f64();
 
@@ -113,7 +105,7 @@ fn added_memory(process: u32, work: impl FnOnce() -> Result<()>) -> Result<f64> 
 }
 
 /// Repeats a request until its definition is established.
-fn retry(connection: &mut Connection, request: &Request) -> Result<()> {
+fn retry(connection: &mut Api, request: &Request) -> Result<()> {
     let wait = Wait::default().every(Duration::from_millis(50));
     wait.retry("the definition", || connection.call(request).map(drop))
 }
@@ -138,7 +130,7 @@ fn group(i: usize) -> String {
 }
 
 fn list(i: usize) -> Request {
-    Request::get(format!("/apis/{}/v1/large{i}s", group(i)), JSON)
+    Request::get(format!("/apis/{}/v1/large{i}s", group(i)))
 }
 
 /// A definition with 400 described fields, about the size of Gateway API's Gateway.

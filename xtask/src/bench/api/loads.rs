@@ -4,11 +4,11 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use pintle_lab::{Api, JSON, PROTOBUF, Request};
 use serde_json::{Value, json};
 
 use super::custom;
 use super::server::Server;
-use crate::bench::http::{Connection, JSON, PROTOBUF, Request};
 
 const PODS: &str = "/api/v1/namespaces/bench/pods";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/bench/configmaps";
@@ -139,14 +139,14 @@ pub(super) fn fill(server: &Server<'_>, size: &Size) -> Result<()> {
     call_all(&mut connections, &pods.collect::<Vec<_>>())
 }
 
-pub(super) fn connect(server: &Server<'_>) -> Result<Vec<Connection>> {
+pub(super) fn connect(server: &Server<'_>) -> Result<Vec<Api>> {
     (0..CONNECTIONS).map(|_| server.connect()).collect()
 }
 
 /// Runs `work` for each connection and its index, in parallel.
 fn in_parallel(
-    connections: &mut [Connection],
-    work: impl Fn(usize, &mut Connection) -> Result<()> + Sync,
+    connections: &mut [Api],
+    work: impl Fn(usize, &mut Api) -> Result<()> + Sync,
 ) -> Result<()> {
     std::thread::scope(|scope| {
         let mut threads = Vec::new();
@@ -159,7 +159,7 @@ fn in_parallel(
     })
 }
 
-pub(super) fn call_all(connections: &mut [Connection], requests: &[Request]) -> Result<()> {
+pub(super) fn call_all(connections: &mut [Api], requests: &[Request]) -> Result<()> {
     in_parallel(connections, |index, connection| {
         let mut share = requests.iter().skip(index).step_by(CONNECTIONS);
         share.try_for_each(|request| connection.call(request).map(drop))
@@ -179,7 +179,7 @@ pub(super) fn each(
 
 fn list(server: &Server<'_>, accept: &'static str, count: usize) -> Result<f64> {
     let mut connection = server.connect()?;
-    let request = Request::get(PODS, accept);
+    let request = Request::get(PODS).accept(accept);
     server.cost(count, || {
         (0..count).try_for_each(|_| connection.call(&request).map(drop))
     })
@@ -191,7 +191,7 @@ fn table(server: &Server<'_>, size: &Size) -> Result<f64> {
     let mut all_pages = || {
         let (mut path, mut rows) = (format!("{PODS}?limit=500"), 0);
         loop {
-            let page = connection.call(&Request::get(path, TABLE))?;
+            let page = connection.call(&Request::get(path).accept(TABLE))?;
             let page: Value = serde_json::from_slice(&page)?;
             rows += page["rows"].as_array().map_or(0, Vec::len);
             let Some(token) = page["metadata"]["continue"].as_str() else {
@@ -208,10 +208,9 @@ fn table(server: &Server<'_>, size: &Size) -> Result<f64> {
 fn list_by_node(server: &Server<'_>, size: &Size) -> Result<f64> {
     let request = |i: usize| {
         let node = i % size.nodes();
-        Request::get(
-            format!("/api/v1/pods?fieldSelector=spec.nodeName%3Dn{node}"),
-            JSON,
-        )
+        Request::get(format!(
+            "/api/v1/pods?fieldSelector=spec.nodeName%3Dn{node}"
+        ))
     };
     let cost = each(server, size.writes, request)?;
     let list: Value = serde_json::from_slice(&server.connect()?.call(&request(0))?)?;
@@ -228,7 +227,7 @@ fn watched(server: &Server<'_>, size: &Size, accept: &'static str, by_node: bool
     let value = format!("{}-{by_node}", accept.replace('/', "-"));
     let patches: Vec<_> = (0..size.writes / 5).map(|i| label(i, &value)).collect();
     let mut writers = connect(server)?;
-    let list = writers[0].call(&Request::get(format!("{PODS}?limit=1"), JSON))?;
+    let list = writers[0].call(&Request::get(format!("{PODS}?limit=1")))?;
     let list: Value = serde_json::from_slice(&list)?;
     let version = list["metadata"]["resourceVersion"].as_str();
     let version = version.context("the list has no resourceVersion")?;
@@ -239,7 +238,7 @@ fn watched(server: &Server<'_>, size: &Size, accept: &'static str, by_node: bool
             write!(path, "&fieldSelector=spec.nodeName%3Dn{node}")?;
         }
         let mut watcher = server.connect()?;
-        watcher.send(&Request::get(path, accept))?;
+        watcher.send(&Request::get(path).accept(accept))?;
         watchers.push(watcher);
     }
     let expected = |node: usize| {
@@ -262,7 +261,7 @@ fn watched(server: &Server<'_>, size: &Size, accept: &'static str, by_node: bool
 }
 
 /// Reads `count` events, which must be modifications.
-fn receive(watcher: &mut Connection, accept: &str, count: usize) -> Result<()> {
+fn receive(watcher: &mut Api, accept: &str, count: usize) -> Result<()> {
     let mut buffer = Vec::new();
     for _ in 0..count {
         let end = loop {

@@ -35,35 +35,17 @@ fn on_pair(
     config: &str,
     work: impl FnOnce(&mut Round, [&Side<'_>; 2]) -> Result<()>,
 ) -> Result<()> {
-    setup::require(&[("ip", "iproute2"), ("openssl", "openssl")])?;
-    let [first, second] = round.binaries.clone();
-    on_side(workspace, "compare-a", &first, config, |first| {
-        on_side(workspace, "compare-b", &second, config, |second| {
-            work(round, [first, second])
+    setup::require(&[("ip", "iproute2")])?;
+    let side = |place| {
+        anyhow::Ok(Side {
+            place,
+            server: Server::pintle(place)?,
+            process: Place::pid(place)?,
         })
-    })
-}
-
-fn on_side(
-    workspace: &Path,
-    name: &str,
-    binary: &Path,
-    config: &str,
-    work: impl FnOnce(&Side<'_>) -> Result<()>,
-) -> Result<()> {
-    let kubectl = setup::debian_kubectl(workspace)?;
-    let mut place = Place::make(workspace, name, binary, &kubectl)?;
-    place.config += pintle_lab::SHARED_DISK;
-    place.config += config;
-    let mut process = place.start_server()?;
-    let result = Server::pintle(&place, &kubectl).and_then(|server| {
-        work(&Side {
-            place: &place,
-            server,
-            process: process.id(),
-        })
-    });
-    result.and(place.remove(&mut process))
+    };
+    let first = Place::start(workspace, "compare-a", &round.binaries[0], config)?;
+    let second = Place::start(workspace, "compare-b", &round.binaries[1], config)?;
+    work(round, [&side(&first)?, &side(&second)?])
 }
 
 pub(in crate::bench) fn memory(workspace: &Path, round: &mut Round) -> Result<()> {

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::Result;
+use pintle_lab::Request;
 use serde_json::json;
 
 use super::figure;
@@ -12,7 +13,6 @@ use super::server::Server;
 use super::storage::{PODS, await_phase, import_busybox, on_new_server, starts, watch};
 use crate::bench::Figure;
 use crate::bench::figure::in_rounds;
-use crate::bench::http::Request;
 
 const BURST: usize = 110;
 

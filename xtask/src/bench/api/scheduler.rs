@@ -9,14 +9,13 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use pintle_lab::Wait;
+use pintle_lab::{Api, Request, Wait};
 use serde_json::{Value, json};
 
 use super::loads::{call_all, connect, container};
 use super::server::Server;
 use super::{figure, pair};
 use crate::bench::figure::in_rounds;
-use crate::bench::http::{Connection, JSON, Request};
 use crate::bench::memory::{anonymous_mib, peak_rss_mib};
 use crate::bench::place::Place;
 use crate::bench::{Figure, report};
@@ -193,7 +192,7 @@ impl Load {
              &labelSelector=load%3D{}",
             self.name
         );
-        watch.send(&Request::get(&path, JSON))?;
+        watch.send(&Request::get(&path))?;
         let mut seconds = 0.0;
         let cpu_ms = server.cost(pods, || {
             let started = Instant::now();
@@ -223,7 +222,7 @@ impl Load {
 
 /// Reads the open watch of `path` until `count` objects have entered it. A server ends a watch that falls behind,
 /// so it is resumed.
-fn count_added(watch: &mut Connection, path: &str, count: usize) -> Result<()> {
+fn count_added(watch: &mut Api, path: &str, count: usize) -> Result<()> {
     let deadline = Instant::now() + TIMEOUT;
     let (mut buffer, mut last, mut added) = (Vec::new(), Vec::new(), 0);
     while added < count {
@@ -237,7 +236,7 @@ fn count_added(watch: &mut Connection, path: &str, count: usize) -> Result<()> {
             // Without a version, as after an error, the watch begins with all objects again.
             added = version.map_or(0, |_| added);
             let path = format!("{path}&resourceVersion={}", version.unwrap_or_default());
-            watch.send(&Request::get(path, JSON))?;
+            watch.send(&Request::get(path))?;
             buffer.clear();
         }
         loop {
@@ -272,7 +271,7 @@ pub(super) fn add_nodes(server: &Server<'_>, count: usize) -> Result<()> {
     call_all(&mut connections, &(0..count).map(node).collect::<Vec<_>>())?;
     let wait = Wait::up_to(Duration::from_mins(3)).every(Duration::from_secs(1));
     wait.retry("nodes without taints", || {
-        let list = connections[0].call(&Request::get("/api/v1/nodes?labelSelector=bench", JSON))?;
+        let list = connections[0].call(&Request::get("/api/v1/nodes?labelSelector=bench"))?;
         let list: Value = serde_json::from_slice(&list)?;
         let mut nodes = list["items"].as_array().into_iter().flatten();
         ensure!(nodes.all(|node| node["spec"]["taints"][0].is_null()));
@@ -338,7 +337,6 @@ fn await_idle(server: &mut Server<'_>) -> Result<()> {
 struct Bench<'a> {
     workspace: &'a Path,
     pintle: PathBuf,
-    kubectl: PathBuf,
     /// etcd and kube-apiserver.
     peer: Option<(PathBuf, PathBuf)>,
 }
@@ -355,10 +353,9 @@ struct Results {
 impl Bench<'_> {
     /// Runs the loads on a new Pintle, and then on a new peer if they are `compared`.
     fn run(&self, nodes: usize, loads: &[Load], compared: bool) -> Result<Results> {
-        let mut place = Place::make(self.workspace, "scheduler", &self.pintle, &self.kubectl)?;
         // The Nodes send no heartbeats.
-        place.config += "nodeMonitorGracePeriod: 1h\n";
-        let mut process = place.start_server()?;
+        let config = "nodeMonitorGracePeriod: 1h";
+        let place = Place::start(self.workspace, "scheduler", &self.pintle, config)?;
         let prepare = |server: &mut Server<'_>| {
             add_nodes(server, nodes)?;
             if loads.iter().any(|it| it.part == Part::Claims) {
@@ -382,31 +379,26 @@ impl Bench<'_> {
             };
             loads.iter().map(measure).collect()
         };
-        let results = || {
-            let mut server = Server::pintle(&place, &self.kubectl)?;
+        let mut server = Server::pintle(&place)?;
+        prepare(&mut server)?;
+        let before = anonymous_mib(place.pid()?)?;
+        let ours = measure(&server)?;
+        let pods: usize = loads.iter().map(Load::pods).sum();
+        let kib_per_pod = (anonymous_mib(place.pid()?)? - before) * 1024.0 / pods as f64;
+        let peak_mib = peak_rss_mib(place.pid()?)?;
+        let mut peer = Vec::new();
+        if let Some((etcd, apiserver)) = self.peer.as_ref().filter(|_| compared) {
+            let mut server = Server::peer(&place, etcd, apiserver)?;
+            server.start_controllers(apiserver)?;
             prepare(&mut server)?;
-            let before = anonymous_mib(process.id())?;
-            let ours = measure(&server)?;
-            let pods: usize = loads.iter().map(Load::pods).sum();
-            let kib_per_pod = (anonymous_mib(process.id())? - before) * 1024.0 / pods as f64;
-            let peak_mib = peak_rss_mib(process.id())?;
-            let mut peer = Vec::new();
-            if let Some((etcd, apiserver)) = self.peer.as_ref().filter(|_| compared) {
-                let mut server = Server::peer(&place, &self.kubectl, etcd, apiserver)?;
-                server.start_controllers(apiserver)?;
-                prepare(&mut server)?;
-                peer = measure(&server)?;
-            }
-            anyhow::Ok(Results {
-                ours,
-                peer,
-                peak_mib,
-                kib_per_pod,
-            })
-        };
-        let results = results();
-        let removed = place.remove(&mut process);
-        results.and_then(|results| removed.map(|()| results))
+            peer = measure(&server)?;
+        }
+        Ok(Results {
+            ours,
+            peer,
+            peak_mib,
+            kib_per_pod,
+        })
     }
 
     /// Pintle alone, at `nodes` and at a tenth of them.
@@ -462,7 +454,6 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
     let mut bench = Bench {
         workspace,
         pintle: std::path::absolute(crate::binary(workspace, options.pintle)?)?,
-        kubectl: setup::debian_kubectl(workspace)?,
         peer: None,
     };
     if !options.no_peer && !compared.is_empty() {

@@ -1,24 +1,22 @@
 //! A server under load: how it starts, the load's identity in it, and its CPU time, which is that of its cgroup.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use pintle_lab::Wait;
-use serde_json::{Value, json};
+use pintle_lab::{Api, Host, Instance, Wait, tools};
+use serde_json::json;
 
-use crate::bench::http::Connection;
 use crate::bench::memory::cgroup_cpu;
-use crate::bench::place::{API, Place};
-use crate::command::{output, quiet};
+use crate::bench::place::Place;
+use crate::command::quiet;
 
 const PEER_API: &str = "127.0.0.1:6444";
 const ETCD_URL: &str = "http://127.0.0.1:2379";
-/// The cgroup of the clients.
-const LOAD: &str = "load";
 const TIMEOUT: Duration = Duration::from_mins(2);
 /// A server has settled when, for this long, it uses less than [`SETTLED_CORES`] more than when idle.
 const SETTLED_FOR: Duration = Duration::from_millis(200);
@@ -57,48 +55,37 @@ pub(super) struct Server<'a> {
     /// The cores that it uses without load.
     pub(super) idle: f64,
     place: &'a Place,
-    address: &'static str,
     cgroup: PathBuf,
-    token: String,
+    api: Api,
     processes: Vec<Child>,
 }
 
 impl<'a> Server<'a> {
-    fn new(
-        name: &'static str,
-        place: &'a Place,
-        address: &'static str,
-        cgroup: &str,
-    ) -> Result<Self> {
-        for cgroup in [cgroup, LOAD] {
-            fs::create_dir_all(place.cgroup(cgroup)).context("failed to create a cgroup")?;
-        }
+    fn new(name: &'static str, place: &'a Place, admin: Api, cgroup: &str) -> Result<Self> {
+        let cgroup = place.cgroup(cgroup);
+        fs::create_dir_all(&cgroup).context("failed to create a cgroup")?;
+        // A watch may be silent for its whole length.
+        let api = admin.within(&place.netns()).timeout(5 * TIMEOUT);
         Ok(Self {
             name,
             idle: 0.0,
             place,
-            address,
-            cgroup: place.cgroup(cgroup),
-            token: String::new(),
+            cgroup,
+            api,
             processes: Vec::new(),
         })
     }
 
     /// The Pintle that runs in `place`.
-    pub(super) fn pintle(place: &'a Place, kubectl: &Path) -> Result<Self> {
-        let mut server = Self::new("Pintle", place, API, "host")?;
-        server.log_in(kubectl, &place.dir)?;
+    pub(super) fn pintle(place: &'a Place) -> Result<Self> {
+        let admin = place.node().api()?;
+        let mut server = Self::new("Pintle", place, admin, "host")?;
+        server.log_in(&place.dir)?;
         Ok(server)
     }
 
     /// Starts etcd and kube-apiserver, with the default admission plugins.
-    pub(super) fn peer(
-        place: &'a Place,
-        kubectl: &Path,
-        etcd: &Path,
-        apiserver: &Path,
-    ) -> Result<Self> {
-        let mut server = Self::new("peer", place, PEER_API, "peer")?;
+    pub(super) fn peer(place: &'a Place, etcd: &Path, apiserver: &Path) -> Result<Self> {
         let dir = place.dir.join("peer");
         fs::create_dir_all(&dir)?;
         quiet(
@@ -115,6 +102,8 @@ impl<'a> Server<'a> {
             "users": [{"name": "admin", "user": {"token": "admin"}}],
         });
         fs::write(dir.join("kubeconfig"), kubeconfig.to_string())?;
+        let admin = Api::new(&dir.join("kubeconfig"), PEER_API.parse::<SocketAddr>()?)?;
+        let mut server = Self::new("peer", place, admin, "peer")?;
         let etcd_flags = format!(
             "--data-dir etcd --listen-client-urls {ETCD_URL} --advertise-client-urls {ETCD_URL}"
         );
@@ -126,7 +115,7 @@ impl<'a> Server<'a> {
         );
         server.start(etcd, &etcd_flags)?;
         server.start(apiserver, &apiserver_flags)?;
-        server.log_in(kubectl, &dir)?;
+        server.log_in(&dir)?;
         Ok(server)
     }
 
@@ -150,7 +139,7 @@ impl<'a> Server<'a> {
             .create(true)
             .append(true)
             .open(dir.join("log"))?;
-        let mut command = self.place.inside_cgroup("peer", program);
+        let mut command = Host::new(self.place.netns(), self.cgroup.clone()).command(program);
         command.args(flags.split(' ')).current_dir(&dir);
         command
             .stdin(Stdio::null())
@@ -164,34 +153,21 @@ impl<'a> Server<'a> {
     }
 
     /// Waits until the server is ready, and obtains the load's token with the kubeconfig in `dir`.
-    fn log_in(&mut self, program: &Path, dir: &Path) -> Result<()> {
-        let kubectl = |words: &str| {
-            let mut command = self.place.inside_cgroup(LOAD, program);
-            command.args(["--kubeconfig", "kubeconfig", "--cache-dir", "kube-cache"]);
-            output(command.args(words.split(' ')).current_dir(dir))
-        };
+    fn log_in(&mut self, dir: &Path) -> Result<()> {
         Wait::up_to(TIMEOUT)
-            .retry(self.name, || kubectl("get --raw /readyz"))
+            .retry(self.name, || self.api.text("/readyz"))
             .with_context(|| fs::read_to_string(dir.join("log")).unwrap_or_default())?;
         fs::write(dir.join("identity.yaml"), IDENTITY)?;
-        kubectl("create --validate=false -f identity.yaml")?;
-        let request =
-            json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}});
-        fs::write(dir.join("token.json"), request.to_string())?;
-        let response = kubectl(
-            "create --raw /api/v1/namespaces/bench/serviceaccounts/load/token -f token.json",
-        )?;
-        let response: Value = serde_json::from_str(&response)?;
-        let token = response["status"]["token"].as_str();
-        token
-            .context("the TokenRequest has no token")?
-            .clone_into(&mut self.token);
+        let kubectl = self.place.netns().command(tools::kubectl());
+        let line = "create --validate=false -f identity.yaml";
+        quiet(Instance::kubectl(kubectl, dir, line).current_dir(dir))?;
+        let token = self.api.issue_token("bench", "load")?;
+        self.api = self.api.clone().token(&token);
         Ok(())
     }
 
-    pub(super) fn connect(&self) -> Result<Connection> {
-        let openssl = self.place.inside_cgroup(LOAD, Path::new("openssl"));
-        Connection::open(openssl, self.address, &self.token)
+    pub(super) fn connect(&self) -> Result<Api> {
+        self.api.connected()
     }
 
     /// The process ID of the peer's kube-apiserver.
@@ -220,7 +196,7 @@ impl<'a> Server<'a> {
             .context("the server's cgroup has no parent")?;
         let used = || {
             self.settle()?;
-            anyhow::Ok(cgroup_cpu(machine)? - cgroup_cpu(&self.place.cgroup(LOAD))?)
+            cgroup_cpu(machine)
         };
         let before = used()?;
         work()?;

@@ -4,14 +4,14 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result};
+use pintle_lab::{Api, Request};
 use serde_json::{Value, json};
 
 use super::loads::{call_all, connect};
 use super::pair;
 use super::server::Server;
 use crate::bench::figure::in_rounds;
-use crate::bench::http::{Connection, JSON, Request};
 use crate::bench::place::Place;
 use crate::bench::stats::turns;
 use crate::bench::{Figure, report};
@@ -46,39 +46,28 @@ fn claim(name: &str, load: &str) -> Value {
 }
 
 /// Opens a watch of the objects with the label `load`.
-pub(super) fn watch(server: &Server<'_>, path: &str, load: &str) -> Result<Connection> {
+pub(super) fn watch(server: &Server<'_>, path: &str, load: &str) -> Result<Api> {
     let mut connection = server.connect()?;
     let path = format!("{path}?watch=1&timeoutSeconds=120&labelSelector=load%3D{load}");
-    connection.send(&Request::get(path, JSON))?;
+    connection.send(&Request::get(path))?;
     Ok(connection)
 }
 
 /// Reads a watch until `count` objects have been in `phase`.
-pub(super) fn await_phase(watch: &mut Connection, phase: &str, count: usize) -> Result<()> {
-    let (mut buffer, mut reached) = (Vec::new(), std::collections::BTreeSet::new());
+pub(super) fn await_phase(watch: &mut Api, phase: &str, count: usize) -> Result<()> {
+    let mut reached = std::collections::BTreeSet::new();
     while reached.len() < count {
-        ensure!(
-            watch.chunk(&mut buffer)?,
-            "only {} of {count} objects became {phase}",
-            reached.len()
-        );
-        let end = buffer.iter().rposition(|byte| *byte == b'\n');
-        let lines: Vec<_> = buffer.drain(..end.map_or(0, |end| end + 1)).collect();
-        for event in serde_json::Deserializer::from_slice(&lines).into_iter::<Value>() {
-            let object = &event?["object"];
-            if object["status"]["phase"] == phase {
-                reached.insert(object["metadata"]["name"].to_string());
-            }
+        let ended = || format!("only {} of {count} objects became {phase}", reached.len());
+        let object = &watch.event()?.with_context(ended)?["object"];
+        if object["status"]["phase"] == phase {
+            reached.insert(object["metadata"]["name"].to_string());
         }
     }
     Ok(())
 }
 
 pub(super) fn import_busybox(workspace: &Path, place: &Place) -> Result<()> {
-    let busybox = images::busybox(workspace)?;
-    place
-        .pintle(&["image", "import", &busybox.to_string_lossy()])
-        .map(drop)
+    place.node().import(&[images::busybox(workspace)?])
 }
 
 /// Milliseconds from the first request until the pod is Running.
@@ -161,21 +150,16 @@ pub(super) fn on_new_server<T>(
     pintle: &Path,
     work: impl FnOnce(&Place, &Server<'_>) -> Result<T>,
 ) -> Result<T> {
-    let kubectl = setup::debian_kubectl(workspace)?;
-    let place = Place::make(workspace, "storage", pintle, &kubectl)?;
-    let mut process = place.start_server()?;
-    let result = Server::pintle(&place, &kubectl).and_then(|mut server| {
-        place.apply(ROLE)?;
-        Server::measure_idle(std::slice::from_mut(&mut server), Duration::from_secs(2))?;
-        work(&place, &server)
-    });
-    let removed = place.remove(&mut process);
-    result.and_then(|result| removed.map(|()| result))
+    let place = Place::start(workspace, "storage", pintle, "")?;
+    let mut server = Server::pintle(&place)?;
+    place.node().apply(ROLE)?;
+    Server::measure_idle(std::slice::from_mut(&mut server), Duration::from_secs(2))?;
+    work(&place, &server)
 }
 
 /// Measures and reports. A missed target is not an error.
 pub(crate) fn run(workspace: &Path, pintle: &Path) -> Result<()> {
-    setup::require(&[("ip", "iproute2"), ("openssl", "openssl")])?;
+    setup::require(&[("ip", "iproute2")])?;
     let pintle = std::path::absolute(pintle)?;
     let mut figures = on_new_server(workspace, &pintle, |place, server| {
         import_busybox(workspace, place)?;

@@ -31,7 +31,11 @@ pub(super) fn figures(tools: &Tools, stock: &Programs, rounds: u8) -> Result<Vec
             } else {
                 web.start_pintle(|_| String::new())?;
             }
-            let victim = if is_leader { web.leader()? } else { WORKER };
+            let victim = if is_leader {
+                web.cluster.leader()?
+            } else {
+                WORKER
+            };
             samples.push(measure(&web, victim)?);
         }
         for (at, name) in ["last lost connection", "EndpointSlices follow"]
@@ -62,10 +66,7 @@ fn measure(web: &Web<'_>, victim: usize) -> Result<[Duration; 2]> {
     };
     let (mut cut, mut followed) = (Instant::now(), Duration::ZERO);
     client::observe([&probe], || {
-        // The cable goes first, so that peers get no FIN or RST.
-        web.lan.plug(NODES[victim], false)?;
-        cut = Instant::now();
-        web.nodes[victim].kill()?;
+        cut = super::cut_power(&web.cluster, victim)?;
         let wait = Wait::up_to(SLICE_TIMEOUT).every(Duration::from_millis(100));
         wait.until("the EndpointSlices to follow", || {
             web.ready_endpoints(survivor)

@@ -1,13 +1,12 @@
 //! An open-loop client: requests start at a fixed rate, so one that hangs does not delay the next.
 
-use std::io::{Read as _, Write as _};
-use std::net::{Ipv4Addr, TcpStream};
+use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
-use pintle_lab::{Machine, Wait};
+use anyhow::Result;
+use pintle_lab::{Api, Machine, Wait};
 
 const INTERVAL: Duration = Duration::from_millis(50);
 /// Below TCP's first retransmission, so a dropped SYN is a lost request.
@@ -40,22 +39,14 @@ impl Outcome {
     }
 }
 
-pub(super) fn connect(client: &Machine, address: Ipv4Addr, port: u16) -> Result<TcpStream> {
-    let connect = || TcpStream::connect_timeout(&(address, port).into(), CONNECT_TIMEOUT);
-    Ok(client.netns().run(connect)?)
+/// One GET from the client's machine.
+pub(super) fn get(api: Api, client: &Machine, path: &str) -> Result<()> {
+    let api = api.within(client.netns()).connect_timeout(CONNECT_TIMEOUT);
+    api.timeout(RESPONSE_TIMEOUT).text(path).map(drop)
 }
 
 pub(super) fn get_page(client: &Machine, address: Ipv4Addr) -> Result<()> {
-    let mut stream = connect(client, address, 80)?;
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-    stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response)?;
-    ensure!(
-        response.contains(" 200 "),
-        "unexpected response {response:?}"
-    );
-    Ok(())
+    get(Api::plain((address, 80)), client, "/")
 }
 
 /// Runs `fault` between two periods in which all probes succeed.

@@ -2,25 +2,13 @@
 //!
 //! The backend is on no server, so the figures are those of the address and not of noticing a dead pod.
 
-use std::fs;
-use std::net::Ipv4Addr;
-use std::path::PathBuf;
-use std::process::Child;
+use anyhow::{Result, ensure};
+use nix::sys::signal::Signal;
+use pintle_lab::{Api, Wait};
 
-use anyhow::{Context, Result, ensure};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-use pintle_lab::{Instance, Machine, Nic, SHARED_DISK, Wait};
-use serde_json::Value;
-
-use super::client::{self, Outcome, RESPONSE_TIMEOUT};
-use super::{Fault, SERVERS, SERVICE, Site};
-use crate::bench::http::{self, Connection, JSON, Request};
+use super::client::{self, Outcome};
+use super::{API, Fault, SERVICE, Site, cut_power};
 use crate::bench::web::Tools;
-use crate::command::{output, quiet};
-
-const API: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 100);
-const FIRST_SERVER: &str = "198.18.0.1:6443";
 
 const WORKLOAD: &str = "
 apiVersion: v1
@@ -39,38 +27,31 @@ metadata: {name: web}
 spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 80}]}
 ";
 
-struct Cluster<'a> {
-    site: &'a Site,
-    tools: &'a Tools,
-}
-
 /// The outcomes for the Service's address and the API's.
-pub(super) fn measure(site: &Site, tools: &Tools, fault: Fault) -> Result<[Outcome; 2]> {
-    let cluster = Cluster { site, tools };
-    let daemons = (0..SERVERS.len()).map(|at| cluster.start(at, at > 0));
-    let mut daemons = daemons.collect::<Result<Vec<_>>>()?;
-    let first = cluster.server(0);
-    first.wait_voters(SERVERS.len())?;
-    fs::write(cluster.identity(), http::identity(&first.kubeconfig())?)?;
-    let _worker = cluster.start_worker()?;
-
-    let holder = cluster.place_api(&mut daemons, fault == Fault::LeaderPowerLoss)?;
-    cluster.place_service(holder)?;
-    let (page, read) = (
-        || client::get_page(&site.client, SERVICE),
-        || cluster.read(),
-    );
-    client::observe([&page, &read], || {
+pub(super) fn measure(site: &mut Site, tools: &Tools, fault: Fault) -> Result<[Outcome; 2]> {
+    site.cluster.start()?;
+    site.cluster.nodes[3].import(&[&tools.image])?;
+    kubectl(
+        site,
+        "label node worker node.kubernetes.io/exclude-from-external-load-balancers=true",
+    )?;
+    site.cluster.nodes[0].apply(WORKLOAD)?;
+    let admin = site.cluster.nodes[0].api()?;
+    let holder = place_api(site, &admin, fault == Fault::LeaderPowerLoss)?;
+    place_service(site, holder)?;
+    let page = || client::get_page(&site.client, SERVICE);
+    client::observe([&page, &|| read(site, &admin)], || {
         ensure!(
             [site.holder(SERVICE)?, site.holder(API)?] == [holder; 2]
-                && (cluster.leader()? == holder) == (fault == Fault::LeaderPowerLoss),
+                && (site.cluster.leader()? == holder) == (fault == Fault::LeaderPowerLoss),
             "an address or the leadership moved before the fault"
         );
+        let node = &site.cluster.nodes[holder];
         match fault {
-            Fault::PowerLoss | Fault::LeaderPowerLoss => site.cut_power(holder),
-            Fault::Stop => cluster.server(holder).down(),
+            Fault::PowerLoss | Fault::LeaderPowerLoss => cut_power(&site.cluster, holder).map(drop),
+            Fault::Stop => node.instance().down(),
             Fault::Drain => {
-                cluster.kubectl(&format!("drain {}", SERVERS[holder]))?;
+                kubectl(site, &format!("drain {}", node.name()))?;
                 Wait::default().until("the address to move", || {
                     site.holder(SERVICE).is_ok_and(|it| it != holder)
                 })
@@ -79,110 +60,42 @@ pub(super) fn measure(site: &Site, tools: &Tools, fault: Fault) -> Result<[Outco
     })
 }
 
-pub(super) fn terminate(daemon: &mut Child) -> Result<()> {
-    kill(Pid::from_raw(daemon.id().try_into()?), Signal::SIGTERM)?;
-    daemon.wait()?;
-    Ok(())
+/// Uses the first server's own address, which does not move.
+fn kubectl(site: &Site, line: &str) -> Result<String> {
+    let first = &site.cluster.nodes[0];
+    first.kubectl(&format!("--server=https://{} {line}", first.api_address()))
 }
 
-impl Cluster<'_> {
-    fn server(&self, at: usize) -> Instance {
-        self.site.servers[at].pintle(&self.tools.pintle)
-    }
+/// A linearizable read at the API's address, which needs a leader.
+fn read(site: &Site, admin: &Api) -> Result<()> {
+    let path = "/api/v1/namespaces/default";
+    client::get(admin.at((API, 6443)), &site.client, path)
+}
 
-    fn identity(&self) -> PathBuf {
-        self.site.client.dir().join("admin.pem")
-    }
-
-    fn start(&self, at: usize, joins: bool) -> Result<Child> {
-        let (name, host, server) = (SERVERS[at], at + 1, self.server(at));
-        let config = format!(
-            "{SHARED_DISK}nodeName: {name}\nbind: 198.18.0.{host}\napiAddress: {API}\nloadBalancerRanges: [{SERVICE}/32]"
-        );
-        let mut daemon = server.daemon(&["server"], &config)?;
-        if joins {
-            self.server(0).invite(&mut daemon, "server", FIRST_SERVER)?;
+/// Restarts servers until the API's holder is the leader, or is not. Returns the holder.
+fn place_api(site: &mut Site, admin: &Api, on_leader: bool) -> Result<usize> {
+    Wait::up_to(3 * Wait::TIMEOUT).retry("the API's address on the right server", || {
+        read(site, admin)?;
+        let (holder, leader) = (site.holder(API)?, site.cluster.leader()?);
+        if (holder == leader) == on_leader {
+            return Ok(holder);
         }
-        server.start(daemon)
-    }
+        // Successors are not random, so a fixed choice could cycle.
+        let at = if fastrand::bool() { holder } else { leader };
+        site.cluster.nodes[at].restart(Signal::SIGTERM)?;
+        anyhow::bail!("server{} held it and server{} led", holder + 1, leader + 1)
+    })
+}
 
-    fn start_worker(&self) -> Result<Machine> {
-        let machine = Machine::on(&self.site.lan, "worker", [Nic::new(0, 11)])?;
-        let worker = machine.pintle(&self.tools.pintle);
-        let mut daemon = worker.daemon(&["agent"], &format!("{SHARED_DISK}nodeName: worker"))?;
-        self.server(0).invite(&mut daemon, "agent", FIRST_SERVER)?;
-        let _ends_with_the_machine = worker.start(daemon)?;
-        quiet(worker.command(&["image", "import"]).arg(&self.tools.image))?;
-        self.kubectl(
-            "label node worker node.kubernetes.io/exclude-from-external-load-balancers=true",
-        )?;
-        fs::write(self.site.client.dir().join("web.yaml"), WORKLOAD)?;
-        self.kubectl("create -f web.yaml")?;
-        Ok(machine)
-    }
-
-    fn kubectl(&self, line: &str) -> Result<()> {
-        let client = &self.site.client;
-        let mut kubectl = client.command(&self.tools.kubectl);
-        kubectl.current_dir(client.dir()).arg("--cache-dir=cache");
-        kubectl.arg("--kubeconfig").arg(self.server(0).kubeconfig());
-        kubectl.arg(format!("--server=https://{FIRST_SERVER}"));
-        quiet(kubectl.args(line.split(' ')))
-    }
-
-    /// A linearizable read at the API's address, which needs a leader.
-    fn read(&self) -> Result<()> {
-        let client = &self.site.client;
-        // openssl has no timeout for connecting.
-        client::connect(client, API, 6443)?;
-        let (openssl, address) = (client.netns().command("openssl"), format!("{API}:6443"));
-        Connection::start(
-            openssl,
-            &address,
-            Some(&self.identity()),
-            Some(RESPONSE_TIMEOUT),
-        )?
-        .call(&Request::get("/api/v1/namespaces/default", JSON))
-        .map(drop)
-    }
-
-    fn leader(&self) -> Result<usize> {
-        let list = output(&mut self.server(0).command(&["member", "list", "-o", "json"]))?;
-        let members: Vec<Value> = serde_json::from_str(&list)?;
-        let leader = members
-            .iter()
-            .find(|it| it["leader"] == true)
-            .context("no leader")?;
-        (0..SERVERS.len())
-            .find(|at| leader["address"] == format!("198.18.0.{}:2380", at + 1))
-            .context("unknown leader")
-    }
-
-    /// Restarts servers until the API's holder is the leader, or is not. Returns the holder.
-    fn place_api(&self, daemons: &mut [Child], on_leader: bool) -> Result<usize> {
-        Wait::up_to(3 * Wait::TIMEOUT).retry("the API's address on the right server", || {
-            self.read()?;
-            let (holder, leader) = (self.site.holder(API)?, self.leader()?);
-            if (holder == leader) == on_leader {
-                return Ok(holder);
-            }
-            // Successors are not random, so a fixed choice could cycle.
-            let at = if fastrand::bool() { holder } else { leader };
-            terminate(&mut daemons[at])?;
-            daemons[at] = self.start(at, false)?;
-            anyhow::bail!("{} held it and {} led", SERVERS[holder], SERVERS[leader])
-        })
-    }
-
-    /// Moves the Service's address to a server by cordoning the others for a while.
-    fn place_service(&self, at: usize) -> Result<()> {
-        let others = format!("--selector=kubernetes.io/hostname!={}", SERVERS[at]);
-        self.kubectl(&format!("cordon {others}"))?;
-        Wait::default().retry("the Service's address on the API's holder", || {
-            client::get_page(&self.site.client, SERVICE)?;
-            ensure!(self.site.holder(SERVICE)? == at, "another server holds it");
-            Ok(())
-        })?;
-        self.kubectl(&format!("uncordon {others}"))
-    }
+/// Moves the Service's address to a server by cordoning the others for a while.
+fn place_service(site: &Site, at: usize) -> Result<()> {
+    let name = site.cluster.nodes[at].name();
+    let others = format!("--selector=kubernetes.io/hostname!={name}");
+    kubectl(site, &format!("cordon {others}"))?;
+    Wait::default().retry("the Service's address on the API's holder", || {
+        client::get_page(&site.client, SERVICE)?;
+        ensure!(site.holder(SERVICE)? == at, "another server holds it");
+        Ok(())
+    })?;
+    kubectl(site, &format!("uncordon {others}")).map(drop)
 }

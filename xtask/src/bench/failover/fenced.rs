@@ -1,14 +1,12 @@
 //! A machine with a StatefulSet's pod loses power, with fencing on.
 
-use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use pintle_lab::{Machine, Wait};
 
 use crate::bench::Figure;
-use crate::bench::web::{NODES, Tools, WORKER, Web};
-use crate::command::output;
+use crate::bench::web::{NODES, STATEFUL_SETS, Tools, WORKER, Web};
 
 const TARGET_SECONDS: f64 = 45.0;
 const WORKLOAD: &str = "
@@ -49,23 +47,21 @@ pub(super) fn figures(tools: &Tools, rounds: u8) -> Result<Vec<Figure>> {
 /// From the power loss until the pod runs on another node.
 fn measure(tools: &Tools, is_leader: bool) -> Result<Duration> {
     let mut web = Web::new(tools)?;
-    let watchdogs = web.nodes.iter().map(Machine::watchdog);
+    let watchdogs = web.machines().map(Machine::watchdog);
     let watchdogs = watchdogs.collect::<Result<Vec<_>>>()?;
     web.start_pintle(|at| {
         watchdogs[at].config() + if at == WORKER { "" } else { "fencing: true" }
     })?;
-    let victim = if is_leader { web.leader()? } else { WORKER };
+    let victim = if is_leader {
+        web.cluster.leader()?
+    } else {
+        WORKER
+    };
     let survivor = usize::from(victim == 0);
-    let manifest = web.nodes[survivor].dir().join("db.yaml");
-    fs::write(&manifest, WORKLOAD.replace("VICTIM", NODES[victim]))?;
-    web.kubectl(
-        survivor,
-        &format!("create --validate=false -f {}", manifest.display()),
-    )?;
+    web.create(STATEFUL_SETS, &WORKLOAD.replace("VICTIM", NODES[victim]))?;
     let path = "/api/v1/namespaces/default/pods/db-0";
     let runs_on = |web: &Web<'_>| -> Result<String> {
-        let pod: serde_json::Value =
-            serde_json::from_str(&web.kubectl(survivor, &format!("get --raw {path}"))?)?;
+        let pod = web.api(survivor)?.get(path)?;
         ensure!(pod["status"]["phase"] == "Running", "it does not run");
         Ok(pod["spec"]["nodeName"]
             .as_str()
@@ -73,17 +69,14 @@ fn measure(tools: &Tools, is_leader: bool) -> Result<Duration> {
             .to_owned())
     };
     Wait::default().retry("an armed node with the pod", || {
-        let status = output(&mut web.nodes[victim].pintle(&tools.pintle).command(&["status"]))?;
+        let status = web.cluster.nodes[victim].pintle(&["status"])?;
         ensure!(
             runs_on(&web)? == NODES[victim] && status.contains("3 witnesses respond"),
             status
         );
         Ok(())
     })?;
-    // The cable goes first, so that peers get no FIN or RST.
-    web.lan.plug(NODES[victim], false)?;
-    let cut = Instant::now();
-    web.nodes[victim].kill()?;
+    let cut = super::cut_power(&web.cluster, victim)?;
     let wait = Wait::up_to(Duration::from_mins(2)).every(Duration::from_millis(250));
     wait.until("the pod to move", || {
         runs_on(&web).is_ok_and(|it| it != NODES[victim])

@@ -4,15 +4,15 @@ use std::fs;
 use std::process::Stdio;
 
 use anyhow::Result;
+use nix::sys::signal::{Signal, kill};
 use pintle_lab::Wait;
 
 use super::client::{self, Outcome};
-use super::cluster::terminate;
 use super::{Fault, SERVICE, Site};
 
-pub(super) fn measure(site: &Site, fault: Fault) -> Result<Outcome> {
-    let mut daemons = Vec::new();
-    for (server, priority) in site.servers.iter().zip([150, 100, 50]) {
+pub(super) fn measure(site: &mut Site, fault: Fault) -> Result<Outcome> {
+    for (node, priority) in site.cluster.nodes.iter_mut().zip([150, 100, 50]) {
+        let server = &node.machine;
         let dir = server.dir();
         fs::write(dir.join("index.html"), server.name())?;
         let mut httpd = server.command("busybox");
@@ -31,15 +31,19 @@ pub(super) fn measure(site: &Site, fault: Fault) -> Result<Outcome> {
         ] {
             daemon.arg(flag).arg(dir.join(file));
         }
-        daemons.push(daemon.stdin(Stdio::null()).spawn()?);
+        node.daemon = Some(daemon.stdin(Stdio::null()).spawn()?);
     }
     let page = || client::get_page(&site.client, SERVICE);
     Wait::default().retry("keepalived's address", page)?;
     let [outcome] = client::observe([&page], || {
         let holder = site.holder(SERVICE)?;
         match fault {
-            Fault::PowerLoss | Fault::LeaderPowerLoss => site.cut_power(holder),
-            Fault::Drain | Fault::Stop => terminate(&mut daemons[holder]),
+            Fault::PowerLoss | Fault::LeaderPowerLoss => {
+                super::cut_power(&site.cluster, holder).map(drop)
+            }
+            Fault::Drain | Fault::Stop => {
+                Ok(kill(site.cluster.nodes[holder].pid()?, Signal::SIGTERM)?)
+            }
         }
     })?;
     Ok(outcome)

@@ -5,21 +5,19 @@
 
 use std::net::Ipv4Addr;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
-use pintle_lab::{Lan, Machine, Nic, SHARED_DISK, Wait};
+use pintle_lab::{Api, Cluster, Machine, Nic, Request, Wait};
 use serde_json::json;
 
 use super::PATIENCE;
-use crate::bench::http::{self, Connection, Request};
 use crate::bench::memory::cgroup_cpu;
 use crate::bench::{Figure, report};
 use crate::cluster::need_root;
 
-const API: &str = "198.18.0.1:6443";
 const SIZES: [u32; 3] = [100, 1_000, 5_000];
 /// Joins, and as many leaves, for each size.
 const SAMPLES: u32 = 7;
@@ -30,43 +28,37 @@ const SLICE: Duration = Duration::from_millis(100);
 const BUSY: f64 = 0.2;
 const WRITERS: u32 = 8;
 
-struct Bench {
-    agent: Machine,
-    nodes: Machine,
-    identity: PathBuf,
+struct Bench<'a> {
+    agent: &'a Machine,
+    api: Api,
 }
 
 /// Measures and reports.
 pub(crate) fn run(workspace: &Path, pintle: &Path) -> Result<()> {
     need_root()?;
-    let lan = Lan::new()?;
-    let server = Machine::on(&lan, "server", [Nic::new(0, 1)])?;
-    let agent = Machine::on(&lan, "agent", [Nic::new(0, 2)])?;
-    let nodes = Machine::on(&lan, "nodes", [Nic::new(0, 3)])?;
+    let mut cluster = Cluster::builder(pintle)
+        .server("server", 1)
+        .server_config("podCidr: 10.128.0.0/9")
+        .worker("agent", 2)
+        .worker_config("nodeIp: 198.18.0.2")
+        .prepare()?;
+    let nodes = Machine::on(&cluster.lan, "nodes", [Nic::new(0, 3)])?;
+    let agent = &cluster.nodes[1].machine;
     agent.netns().ip("address add 198.19.255.1/16 dev up0")?;
     nodes.netns().ip("route add local 198.19.0.0/17 dev lo
         route add local 10.192.0.0/10 dev lo
         route add 198.19.255.1 dev up0
         route add 10.128.0.0/10 via 198.18.0.2")?;
-    let (first, second) = (server.pintle(pintle), agent.pintle(pintle));
-    let config = format!("{SHARED_DISK}nodeName: server\nbind: 198.18.0.1\npodCidr: 10.128.0.0/9");
-    let _server = first.start(first.daemon(&["server"], &config)?)?;
-    let config = format!("{SHARED_DISK}nodeName: agent\nnodeIp: 198.18.0.2");
-    let mut daemon = second.daemon(&["agent"], &config)?;
-    first.invite(&mut daemon, "agent", API)?;
-    let _agent = second.start(daemon)?;
-    let identity = nodes.dir().join("admin.pem");
-    std::fs::write(&identity, http::identity(&first.kubeconfig())?)?;
+    cluster.start()?;
     let bench = Bench {
-        agent,
-        nodes,
-        identity,
+        agent: &cluster.nodes[1].machine,
+        api: cluster.nodes[0].api()?.timeout(PATIENCE),
     };
     let (mut figures, mut present) = (Vec::new(), 0);
     for size in SIZES {
         bench.create(present..size)?;
         present = size;
-        let mut api = bench.connect()?;
+        let mut api = bench.api.clone();
         let (mut joins, mut leaves) = (Vec::new(), Vec::new());
         for number in size..size + SAMPLES {
             joins.push(bench.cost(&mut api, &join(number), (number, true))?);
@@ -98,19 +90,14 @@ fn join(number: u32) -> Request {
     Request::post("/api/v1/nodes", &node)
 }
 
-impl Bench {
-    fn connect(&self) -> Result<Connection> {
-        let openssl = self.nodes.command("openssl");
-        Connection::start(openssl, API, Some(&self.identity), Some(PATIENCE))
-    }
-
+impl Bench<'_> {
     /// Returns when the agent has routed these nodes.
     fn create(&self, numbers: Range<u32>) -> Result<()> {
         let last = numbers.end - 1;
         std::thread::scope(|scope| {
             let mut writers = Vec::new();
             for writer in 0..WRITERS {
-                let mut api = self.connect()?;
+                let mut api = self.api.clone();
                 let mut own = (numbers.start..last).filter(move |it| it % WRITERS == writer);
                 writers.push(
                     scope.spawn(move || own.try_for_each(|it| api.call(&join(it)).map(drop))),
@@ -122,7 +109,7 @@ impl Bench {
                     .unwrap_or_else(|_| Err(anyhow!("a writer panicked")))
             })
         })?;
-        self.connect()?.call(&join(last))?;
+        self.api.clone().call(&join(last))?;
         self.settle((last, true))?;
         // The server's pause has grown with the burst.
         sleep(Duration::from_millis(numbers.end.into()));
@@ -150,7 +137,7 @@ impl Bench {
     }
 
     /// In milliseconds.
-    fn cost(&self, api: &mut Connection, request: &Request, route: (u32, bool)) -> Result<f64> {
+    fn cost(&self, api: &mut Api, request: &Request, route: (u32, bool)) -> Result<f64> {
         let idle = self.cores(WINDOW)?;
         let (before, began) = (cgroup_cpu(self.agent.cgroup())?, Instant::now());
         api.call(request)?;

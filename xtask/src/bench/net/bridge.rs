@@ -102,7 +102,7 @@ impl<'a> Bridge<'a> {
             "apiVersion": "v1", "kind": "Config", "current-context": "bench",
             "contexts": [{"name": "bench", "context": {"cluster": "bench", "user": "bench"}}],
             "clusters": [{"name": "bench", "cluster": {"server": format!("https://{API_IP}:6443"), "insecure-skip-tls-verify": true}}],
-            "users": [{"name": "bench", "user": {"token": cluster.api.token}}],
+            "users": [{"name": "bench", "user": {"token": cluster.token}}],
         });
         let site = Site::start(lab, machines, pods)?;
         if cluster.underlay.big_tcp {

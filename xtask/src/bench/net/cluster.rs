@@ -2,24 +2,22 @@
 //! as kube-proxy does.
 
 use std::fs;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::mem::ManuallyDrop;
+use std::net::SocketAddrV4;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Child;
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-use pintle_lab::{Instance, SHARED_DISK};
-use serde_json::{Value, json};
+use nix::sys::signal::Signal;
+use pintle_lab::{Api, Machine, Node, Request};
+use serde_json::json;
 
 use super::lab::{Host, Lab, wait_for};
 use super::load::Probe;
 use super::objects::{self, ANSWER_PORT, Backend, CHANGING_IP, POD_CIDR};
 use super::site::{FAR_IP, Machines, NEAR_IP, Pod, Role, Site, Underlay};
-use crate::bench::http::{Connection, JSON, Request};
-use crate::command::{output, quiet};
 
 /// Connections over which objects are created.
 const WRITERS: usize = 8;
@@ -32,13 +30,14 @@ pub(super) struct Cluster<'a> {
     pub(super) name: String,
     pub(super) site: Site,
     pub(super) underlay: Underlay,
-    pub(super) api: Api,
+    /// The token of a ServiceAccount with all permissions.
+    pub(super) token: String,
+    api: Api,
     /// How many numbered Services it has.
     pub(super) services: u16,
     lab: &'a Lab,
-    binary: &'a Path,
-    settings: &'static str,
-    agent: Child,
+    /// The far node and the near one. Trials outlive this value, so the daemons end only with the sandbox.
+    nodes: ManuallyDrop<Vec<Node>>,
 }
 
 impl<'a> Cluster<'a> {
@@ -70,22 +69,34 @@ impl<'a> Cluster<'a> {
         settings: &'static str,
     ) -> Result<Self> {
         let machines = Machines::new(lab, name, underlay)?;
-        let (near, far) = (&machines.near, &machines.far);
-        let (server, worker) = (instance(lab, binary, far), instance(lab, binary, near));
-        let config =
-            config("far", FAR_IP, settings) + &format!("bind: 0.0.0.0\npodCidr: {POD_CIDR}");
-        server.start(server.daemon(&["up"], &config)?)?;
-        let api = Api::log_in(lab, far, &server.kubeconfig())?;
-        let mut join = agent(&worker, settings)?;
-        server.invite(&mut join, "agent", &format!("{FAR_IP}:6443"))?;
-        let agent = worker.start(join)?;
-        for node in [server, worker] {
-            quiet(
-                node.command(&["image", "import"])
-                    .arg(&lab.tools.busybox_image),
-            )?;
+        let machine = |role: &str, host: &Host| {
+            let cgroup = lab.cgroup(&host.name)?;
+            Machine::at(
+                role,
+                host.netns(),
+                &cgroup.to_string_lossy(),
+                lab.dir.join(&host.name),
+            )
+        };
+        let nodes = pintle_lab::Cluster::builder(binary)
+            .server_on(machine("far", &machines.far)?)
+            .worker_on(machine("near", &machines.near)?)
+            .config(&format!("{settings}dns: {{upstreams: ['127.0.0.1:53']}}"))
+            .server_config(&format!("bind: 0.0.0.0\npodCidr: {POD_CIDR}"))
+            .each(|node| {
+                node.address = if node.is_server { FAR_IP } else { NEAR_IP }.into();
+                node.run_dir = format!("/run/{name}-{}", node.name()).into();
+                node.add_config(&format!("nodeIp: {}", node.address));
+                Ok(())
+            })
+            .images([&lab.tools.busybox_image])
+            .start()?
+            .nodes;
+        let mut api = nodes[0].api()?.timeout(super::lab::TIMEOUT);
+        let token = log_in(&mut api)?;
+        for role in Role::ALL {
+            api.call(&objects::pod(role))?;
         }
-        api.write(&Role::ALL.map(objects::pod))?;
         let pods = Role::ALL.into_iter().map(|role| {
             let node = lab.cgroup(&format!("{name}-{}", role.node()))?;
             let (ip, (pid, cgroup)) = wait_for(&format!("the pod {}", role.name()), || {
@@ -103,27 +114,24 @@ impl<'a> Cluster<'a> {
             name: name.to_owned(),
             site,
             underlay,
-            api,
+            api: api.clone().token(&token),
             services: 0,
             lab,
-            binary,
-            settings,
-            agent,
+            token,
+            nodes: ManuallyDrop::new(nodes),
         })
     }
 
     /// Creates the Services while the near node's agent is stopped, and times its start with [`Self::time_load`].
     pub(super) fn load_services(&mut self, count: u16, timeout: Duration) -> Result<Duration> {
-        kill(Pid::from_raw(self.agent.id().try_into()?), Signal::SIGTERM)?;
-        self.agent.wait()?;
+        self.nodes[1].stop(Signal::SIGTERM)?;
         let backends = [Role::Server, Role::Standby, Role::Remote].map(|role| self.backend(role));
-        self.api.write(&objects::services(count, backends))?;
+        self.write(&objects::services(count, backends))?;
         self.services = count;
-        let worker = instance(self.lab, self.binary, &self.site.machines.near);
-        let command = agent(&worker, self.settings)?;
+        let (worker, command) = (self.nodes[1].instance(), self.nodes[1].command(None)?);
         let start = || worker.spawn(command);
         let (agent, took) = self.time_load(&self.site, timeout, start)?;
-        self.agent = agent;
+        self.nodes[1].daemon = Some(agent);
         // The agent has rewritten the routes of the pods that it adopted.
         self.lab.settle()?;
         self.site.set_congestion_control()?;
@@ -154,7 +162,7 @@ impl<'a> Cluster<'a> {
 
     /// The times from sending an endpoint's replacement to the API until the new backend answers the site's client.
     pub(super) fn time_endpoint_changes(&self, site: &Site, count: usize) -> Result<Vec<Duration>> {
-        let mut connection = self.api.connect()?;
+        let mut connection = self.api.connected()?;
         let address = [SocketAddrV4::new(CHANGING_IP, ANSWER_PORT)];
         let mut change = |role| {
             let request = objects::endpoint_change(self.backend(role));
@@ -173,7 +181,7 @@ impl<'a> Cluster<'a> {
     /// Isolates the pods by `count` policies, of which the last allows the measured traffic.
     pub(super) fn isolate(&self, count: u16) -> Result<()> {
         let unrelated: Vec<_> = (1..count).map(objects::unrelated_policy).collect();
-        self.api.write(&unrelated)?;
+        self.write(&unrelated)?;
         let client = self.site.client();
         let address = [SocketAddrV4::new(
             self.site.pod(Role::Server).ip,
@@ -186,12 +194,30 @@ impl<'a> Cluster<'a> {
             ensure!(took.is_none(), "the server answers");
             Ok(())
         })?;
-        self.api.write(&[objects::allowing_policy()])?;
+        self.write(&[objects::allowing_policy()])?;
         Probe::reach(self.lab, client, &address)
     }
 
+    pub(super) fn write(&self, requests: &[Request]) -> Result<()> {
+        let send = |requests: &[Request]| {
+            let mut connection = self.api.clone();
+            requests
+                .iter()
+                .try_for_each(|request| connection.call(request).map(drop))
+        };
+        thread::scope(|scope| {
+            let shares = requests.chunks(requests.len().div_ceil(WRITERS).max(100));
+            let writers: Vec<_> = shares.map(|it| scope.spawn(move || send(it))).collect();
+            writers.into_iter().try_for_each(|writer| {
+                writer
+                    .join()
+                    .unwrap_or_else(|_| Err(anyhow!("a writer panicked")))
+            })
+        })
+    }
+
     pub(super) fn pod_cidr(&self, node: &str) -> Result<String> {
-        let node = self.api.get(&format!("/api/v1/nodes/{node}"))?;
+        let node = self.api.clone().get(&format!("/api/v1/nodes/{node}"))?;
         let cidr = node["spec"]["podCIDR"].as_str();
         Ok(cidr.context("a Node has no podCIDR")?.to_owned())
     }
@@ -199,23 +225,6 @@ impl<'a> Cluster<'a> {
     pub(super) fn backend(&self, role: Role) -> Backend {
         (role, self.site.pod(role).ip)
     }
-}
-
-fn instance(lab: &Lab, binary: &Path, node: &Host) -> Instance {
-    let mut instance = Instance::new(binary, &lab.dir.join(&node.name), Some(node.context()));
-    instance.run_dir = Path::new("/run").join(&node.name);
-    instance
-}
-
-fn config(name: &str, ip: Ipv4Addr, settings: &str) -> String {
-    format!(
-        "{SHARED_DISK}nodeName: {name}\nnodeIp: {ip}\n\
-         {settings}dns: {{upstreams: ['127.0.0.1:53']}}\n"
-    )
-}
-
-fn agent(near: &Instance, settings: &str) -> Result<Command> {
-    near.daemon(&["agent"], &config("near", NEAR_IP, settings))
 }
 
 /// The process ID and cgroup of a pod's container.
@@ -233,63 +242,14 @@ fn find_process(cgroup: &Path, role: Role) -> Option<(String, PathBuf)> {
     children.find_map(|child| find_process(&child.path(), role))
 }
 
-/// Access to a cluster's API as its administrator.
-pub(super) struct Api {
-    pub(super) token: String,
-    server: Host,
-}
-
-impl Api {
-    fn log_in(lab: &Lab, server: &Host, kubeconfig: &Path) -> Result<Self> {
-        let kubectl = |words: &str| {
-            let mut command = server.command(&lab.tools.kubectl);
-            command.arg("--kubeconfig").arg(kubeconfig);
-            command.args(["--cache-dir", "kube-cache"]);
-            output(command.args(words.split(' ')).current_dir(&lab.dir))
-        };
-        let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {"expirationSeconds": 86_400}});
-        lab.write("token.json", &request.to_string())?;
-        let response = wait_for("the API", || {
-            kubectl(
-                "create --raw /api/v1/namespaces/kube-system/serviceaccounts/default/token -f token.json",
-            )
-        })?;
-        kubectl(
-            "create clusterrolebinding bench --clusterrole cluster-admin --serviceaccount kube-system:default",
-        )?;
-        let response: Value = serde_json::from_str(&response)?;
-        let token = response["status"]["token"].as_str();
-        Ok(Self {
-            token: token.context("the TokenRequest has no token")?.to_owned(),
-            server: server.clone(),
-        })
-    }
-
-    fn connect(&self) -> Result<Connection> {
-        let openssl = self.server.command("openssl");
-        Connection::open(openssl, "127.0.0.1:6443", &self.token)
-    }
-
-    fn get(&self, path: &str) -> Result<Value> {
-        let body = self.connect()?.call(&Request::get(path, JSON))?;
-        Ok(serde_json::from_slice(&body)?)
-    }
-
-    pub(super) fn write(&self, requests: &[Request]) -> Result<()> {
-        let send = |requests: &[Request]| {
-            let mut connection = self.connect()?;
-            requests
-                .iter()
-                .try_for_each(|request| connection.call(request).map(drop))
-        };
-        thread::scope(|scope| {
-            let shares = requests.chunks(requests.len().div_ceil(WRITERS).max(100));
-            let writers: Vec<_> = shares.map(|it| scope.spawn(move || send(it))).collect();
-            writers.into_iter().try_for_each(|writer| {
-                writer
-                    .join()
-                    .unwrap_or_else(|_| Err(anyhow!("a writer panicked")))
-            })
-        })
-    }
+/// Gives a ServiceAccount all permissions, and returns its token.
+fn log_in(admin: &mut Api) -> Result<String> {
+    let binding = json!({
+        "metadata": {"name": "bench"},
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "cluster-admin"},
+        "subjects": [{"kind": "ServiceAccount", "namespace": "kube-system", "name": "default"}],
+    });
+    let path = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
+    admin.create(path, &binding)?;
+    wait_for("a token", || admin.issue_token("kube-system", "default"))
 }

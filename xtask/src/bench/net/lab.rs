@@ -38,7 +38,6 @@ pub(super) struct Tools {
     pub(super) kube_proxy: PathBuf,
     pub(super) coredns: PathBuf,
     pub(super) cni_plugins: PathBuf,
-    pub(super) kubectl: PathBuf,
     pub(super) nginx: PathBuf,
     pub(super) busybox_image: PathBuf,
     pub(super) xtask: PathBuf,
@@ -53,7 +52,6 @@ impl Tools {
             ("iperf3", "iperf3"),
             ("iptables", "iptables"),
             ("nft", "nftables"),
-            ("openssl", "openssl"),
             ("wrk", "wrk"),
         ])?;
         let mut images = images::run(workspace)?.into_iter();
@@ -62,7 +60,6 @@ impl Tools {
             kube_proxy: peers::kube_proxy(workspace)?,
             coredns: peers::coredns(workspace)?,
             cni_plugins: setup::cni_plugins(workspace)?,
-            kubectl: setup::debian_kubectl(workspace)?,
             nginx: peers::unpacked(workspace, "nginx", "usr/sbin/nginx")?,
             busybox_image: busybox.context("no busybox image")?,
             xtask: std::env::current_exe()?,
@@ -239,12 +236,8 @@ impl Host {
         Netns::named(&self.name)
     }
 
-    pub(super) fn context(&self) -> pintle_lab::Host {
-        pintle_lab::Host::new(self.netns(), self.cgroup.clone())
-    }
-
     pub(super) fn command(&self, program: impl AsRef<OsStr>) -> Command {
-        self.context().command(program)
+        pintle_lab::Host::new(self.netns(), self.cgroup.clone()).command(program)
     }
 
     /// A command that runs on one CPU, ahead of the machine's other work.

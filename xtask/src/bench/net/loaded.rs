@@ -269,7 +269,7 @@ fn create_services(cluster: &Cluster<'_>) -> Result<()> {
     let namespaces: Vec<_> = (0..NAMESPACES)
         .map(|index| objects::namespace(&name(index)))
         .collect();
-    cluster.api.write(&namespaces)?;
+    cluster.write(&namespaces)?;
     let services = (0..ECHO.end).flat_map(|index| {
         let port = if ECHO.contains(&index) {
             ECHO_PORT
@@ -279,7 +279,7 @@ fn create_services(cluster: &Cluster<'_>) -> Result<()> {
         let (node_port, backend) = (node_port(index).port(), cluster.backend(backend(index)));
         objects::loaded_service(&name(index), index, [node_port, port], backend)
     });
-    cluster.api.write(&services.collect::<Vec<_>>())
+    cluster.write(&services.collect::<Vec<_>>())
 }
 
 /// Both nodes share one kernel here. The far node's entries would count as the near one's memory, and lengthen its

@@ -2,10 +2,10 @@
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
+use pintle_lab::Request;
 use serde_json::{Value, json};
 
 use super::site::Role;
-use crate::bench::http::Request;
 
 /// Answers a connection with one byte and closes it.
 pub(super) const ANSWER_PORT: u16 = 8001;

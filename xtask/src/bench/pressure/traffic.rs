@@ -14,6 +14,7 @@ use pintle_lab::{Machine, Pressure, PressureGuard, Wait, Watchdog};
 use super::{Sweep, join};
 use crate::bench::web::{NODES, Tools, WORKER, Web};
 use crate::bench::{Figure, report};
+use crate::objects::items;
 
 /// Longer than it takes to fence a lost node.
 const WINDOW: Duration = Duration::from_mins(1);
@@ -41,10 +42,10 @@ struct Cluster<'a> {
 impl<'a> Cluster<'a> {
     fn start(tools: &'a Tools, is_on: bool) -> Result<Self> {
         let mut web = Web::new(tools)?;
-        for machine in &web.nodes {
+        for machine in web.machines() {
             machine.set_sync_delay(Duration::ZERO);
         }
-        let watchdogs = web.nodes.iter().filter(|_| is_on).map(Machine::watchdog);
+        let watchdogs = web.machines().filter(|_| is_on).map(Machine::watchdog);
         let watchdogs = watchdogs.collect::<Result<Vec<_>>>()?;
         web.start_pintle(|at| {
             let device = watchdogs.get(at).map(Watchdog::config).unwrap_or_default();
@@ -69,9 +70,9 @@ impl<'a> Cluster<'a> {
 
     /// The requests that failed during a step.
     fn failures(&self, step: Step) -> Result<usize> {
-        let Web { lan, nodes, .. } = &self.web;
+        let lan = &self.web.cluster.lan;
         let guard = if let Some(pressure) = step {
-            pressure.apply(lan, &nodes.iter().collect::<Vec<_>>(), &[])?
+            pressure.apply(lan, &self.web.machines().collect::<Vec<_>>(), &[])?
         } else {
             lan.lose_packets(LOSS_PERCENT)?;
             PressureGuard::default()
@@ -101,11 +102,12 @@ impl<'a> Cluster<'a> {
         if reset > 0 {
             return Ok(reset);
         }
-        let taints = Wait::default().retry("the nodes' taints", || {
-            self.web
-                .kubectl(0, "get nodes -o jsonpath={.items[*].spec.taints}")
-        })?;
-        Ok(taints.matches("node.kubernetes.io/out-of-service").count())
+        let nodes =
+            Wait::default().retry("the nodes", || self.web.api(0)?.list("/api/v1/nodes"))?;
+        let taints = nodes.iter().flat_map(|it| items(&it["spec"]["taints"]));
+        Ok(taints
+            .filter(|it| it["key"] == "node.kubernetes.io/out-of-service")
+            .count())
     }
 }
 

@@ -5,14 +5,12 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
+use pintle_lab::{Api, Request};
 use serde_json::{Value, json};
 
-use super::cluster::{Cluster, SERVERS, address};
+use super::cluster::{Cluster, SERVERS};
 use super::{STALL_TIMEOUT, pods_of};
-use crate::bench::http::{Connection, JSON, Request};
 
-/// For one attempt.
-const TIMEOUT: Duration = Duration::from_mins(2);
 const PAUSE: Duration = Duration::from_millis(50);
 /// The probe's requests.
 pub(super) const VERBS: [&str; 3] = ["get", "list", "patch"];
@@ -20,7 +18,7 @@ pub(super) const VERBS: [&str; 3] = ["get", "list", "patch"];
 pub(super) struct Client<'a> {
     cluster: &'a Cluster,
     server: u8,
-    connection: Option<Connection>,
+    api: Api,
 }
 
 impl<'a> Client<'a> {
@@ -29,14 +27,12 @@ impl<'a> Client<'a> {
         Self {
             cluster,
             server: 1,
-            connection: None,
+            api: cluster.api(1),
         }
     }
 
     pub(super) fn get(&mut self, path: &str) -> Result<Value> {
-        Ok(serde_json::from_slice(
-            &self.call(&Request::get(path, JSON))?,
-        )?)
+        Ok(serde_json::from_slice(&self.call(&Request::get(path))?)?)
     }
 
     /// Tries the servers in turn until one serves the request.
@@ -44,34 +40,21 @@ impl<'a> Client<'a> {
         let (started, mut is_retry) = (Instant::now(), false);
         loop {
             self.cluster.check()?;
-            let error = match self.exchange(request) {
+            let error = match self.api.exchange(request) {
                 Ok((200..300, body)) => return Ok(body),
                 // An earlier attempt has created or deleted the object.
                 Ok((404 | 409, body)) if is_retry => return Ok(body),
                 Ok((429 | 500.., body)) => anyhow!("{}", String::from_utf8_lossy(&body)),
                 Ok((code, body)) => bail!("{code}: {}", String::from_utf8_lossy(&body)),
-                Err(error) => error,
+                Err(error) => error.into(),
             };
             if started.elapsed() > STALL_TIMEOUT {
                 return Err(error).context("no server responds");
             }
-            (self.server, self.connection, is_retry) = ((self.server + 1) % SERVERS, None, true);
-            // Each attempt starts a process.
+            (self.server, is_retry) = ((self.server + 1) % SERVERS, true);
+            self.api = self.cluster.api(self.server);
             sleep((started.elapsed() / 10).clamp(PAUSE, 40 * PAUSE));
         }
-    }
-
-    fn exchange(&mut self, request: &Request) -> Result<(u16, Vec<u8>)> {
-        let connection = match &mut self.connection {
-            Some(connection) => connection,
-            none => none.insert(Connection::start(
-                self.cluster.load.command("openssl"),
-                &address(self.server),
-                Some(&self.cluster.identity()),
-                Some(TIMEOUT),
-            )?),
-        };
-        connection.exchange(request)
     }
 
     /// The sorted latencies of each of [`VERBS`] until `done`, in milliseconds and including retries.
@@ -81,8 +64,8 @@ impl<'a> Client<'a> {
         while latencies[0].is_empty() || !done.load(Ordering::Relaxed) {
             let data = json!({"data": {"n": fastrand::u64(..).to_string()}});
             let requests = [
-                Request::get(OBJECT, JSON),
-                Request::get(pods_of(fastrand::u32(..nodes)), JSON),
+                Request::get(OBJECT),
+                Request::get(pods_of(fastrand::u32(..nodes))),
                 Request::patch(OBJECT, &data),
             ];
             for (request, samples) in requests.iter().zip(&mut latencies) {

@@ -1,19 +1,18 @@
 //! Three servers and a machine for the load, which are killed before the host runs out of memory.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use pintle_lab::{Instance, Lan, Machine, Nic, SHARED_DISK, Wait};
-use serde_json::Value;
+use nix::sys::signal::Signal;
+use pintle_lab::{Api, Machine, Nic, Wait};
 
 use super::{POLL, STALL_TIMEOUT};
 use crate::bench::fleet::Names;
-use crate::bench::http;
 use crate::bench::memory::{cpu_ticks, peak_rss_mib, reset_peak_rss, rss_mib};
-use crate::command::output;
 
 pub(super) const SERVERS: u8 = 3;
 const MIN_AVAILABLE_MIB: u64 = 1536;
@@ -22,145 +21,87 @@ pub(super) fn address(server: u8) -> String {
     format!("198.18.0.{}:6443", server + 1)
 }
 
-struct Server {
-    machine: Machine,
-    instance: Instance,
-    config: String,
-    process: Mutex<Process>,
-}
-
-#[derive(Default)]
-struct Process {
-    /// `None` once it was killed.
-    child: Option<Child>,
-    /// The CPU time of the processes that were killed.
-    earlier_ticks: u64,
-}
-
-impl Server {
-    fn daemon(&self) -> Result<Command> {
-        self.instance.daemon(&["server"], &self.config)
-    }
-
-    fn process(&self) -> MutexGuard<'_, Process> {
-        self.process.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn kill(&self) -> Result<()> {
-        let mut process = self.process();
-        if let Some(mut child) = process.child.take() {
-            process.earlier_ticks += cpu_ticks(child.id())?;
-            child.kill()?;
-            child.wait()?;
-        }
-        Ok(())
-    }
-
-    /// `None` if it was killed. Fails if it has exited by itself.
-    fn measure<T>(&self, measure: impl Fn(u32) -> Result<T>) -> Result<Option<T>> {
-        let mut process = self.process();
-        let Some(child) = &mut process.child else {
-            return Ok(None);
-        };
-        if let Some(status) = child.try_wait()? {
-            bail!("{} has exited with {status}", self.machine.name());
-        }
-        measure(child.id()).map(Some)
-    }
-}
-
 pub(super) struct Cluster {
-    servers: Vec<Server>,
+    servers: RwLock<pintle_lab::Cluster>,
+    /// The CPU time of the servers that were killed.
+    earlier_ticks: AtomicU64,
+    admin: Api,
     pub(super) load: Machine,
     /// The nodes that were stopped on purpose.
     pub(super) stopped: Names,
     /// Why the run was stopped.
     failure: OnceLock<String>,
-    _lan: Lan,
 }
 
 impl Cluster {
     pub(super) fn start(pintle: &Path) -> Result<Self> {
-        let lan = Lan::new()?;
-        let mut servers: Vec<Server> = Vec::new();
-        for host in 1..=SERVERS {
-            let name = format!("server{host}");
-            let machine = Machine::on(&lan, &name, [Nic::new(0, host)])?;
-            let instance = machine.pintle(pintle);
-            let config = format!(
-                "{SHARED_DISK}nodeName: {name}\nbind: 198.18.0.{host}\npodCidr: 10.128.0.0/9"
-            );
-            let server = Server {
-                machine,
-                instance,
-                config,
-                process: Mutex::default(),
-            };
-            let mut daemon = server.daemon()?;
-            if let Some(first) = servers.first() {
-                first.instance.invite(&mut daemon, "server", &address(0))?;
-            }
-            server.process().child = Some(server.instance.start(daemon)?);
-            servers.push(server);
-        }
-        let load = Machine::on(&lan, "load", [Nic::new(0, 9)])?;
-        let cluster = Self {
-            servers,
+        let builder = pintle_lab::Cluster::builder(pintle).servers(SERVERS);
+        let servers = builder.config("podCidr: 10.128.0.0/9").start()?;
+        let load = Machine::on(&servers.lan, "load", [Nic::new(0, 9)])?;
+        Ok(Self {
+            admin: servers.nodes[0].api()?.within(load.netns()),
+            servers: RwLock::new(servers),
+            earlier_ticks: AtomicU64::new(0),
             load,
             stopped: Names::default(),
             failure: OnceLock::new(),
-            _lan: lan,
-        };
-        let first = &cluster.servers[0].instance;
-        first.wait_voters(SERVERS.into())?;
-        fs::write(cluster.identity(), http::identity(&first.kubeconfig())?)?;
-        Ok(cluster)
+        })
     }
 
-    pub(super) fn identity(&self) -> PathBuf {
-        self.load.dir().join("admin.pem")
+    pub(super) fn servers(&self) -> RwLockReadGuard<'_, pintle_lab::Cluster> {
+        self.servers.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn servers_mut(&self) -> RwLockWriteGuard<'_, pintle_lab::Cluster> {
+        self.servers.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn api(&self, server: u8) -> Api {
+        let api = self.admin.at(([198, 18, 0, server + 1], 6443));
+        api.timeout(Duration::from_mins(2))
     }
 
     /// Runs a command on the first server.
     pub(super) fn pintle(&self, args: &[&str]) -> Result<String> {
-        output(&mut self.servers[0].instance.command(args))
+        self.servers().nodes[0].pintle(args)
+    }
+
+    fn kill(&self, server: usize) -> Result<()> {
+        let node = &mut self.servers_mut().nodes[server];
+        let ticks = node
+            .daemon
+            .as_ref()
+            .map_or(Ok(0), |it| cpu_ticks(it.id()))?;
+        self.earlier_ticks.fetch_add(ticks, Ordering::Relaxed);
+        node.stop(Signal::SIGKILL)
     }
 
     pub(super) fn kill_leader(&self) -> Result<()> {
         let wait = Wait::up_to(STALL_TIMEOUT).every(10 * POLL);
-        let leader = wait.retry("a leader", || {
-            let members: Vec<Value> =
-                serde_json::from_str(&self.pintle(&["member", "list", "-o", "json"])?)?;
-            let leads = |host| {
-                let address = format!("198.18.0.{host}:2380");
-                members
-                    .iter()
-                    .any(|it| it["leader"] == true && it["address"] == address)
-            };
-            (1..=SERVERS).position(leads).context("no leader")
-        })?;
-        self.stopped.add(self.servers[leader].machine.name());
-        self.servers[leader].kill()
+        let leader = wait.retry("a leader", || self.servers().leader())?;
+        self.stopped.add(self.servers().nodes[leader].name());
+        self.kill(leader)
     }
 
     /// Kills all servers, and then starts them. Does not wait until they serve.
     pub(super) fn restart(&self) -> Result<()> {
-        self.servers.iter().try_for_each(Server::kill)?;
-        for server in &self.servers {
-            server.process().child = Some(server.instance.spawn(server.daemon()?)?);
-        }
-        Ok(())
+        (0..SERVERS).try_for_each(|it| self.kill(it.into()))?;
+        let nodes = &mut self.servers_mut().nodes;
+        nodes
+            .iter_mut()
+            .try_for_each(|it| it.spawn(it.command(None)?))
     }
 
     fn measure<T>(&self, measure: impl Fn(u32) -> Result<T>) -> Result<Vec<T>> {
-        let all = self.servers.iter().map(|it| it.measure(&measure));
-        all.filter_map(Result::transpose).collect()
+        let servers = self.servers();
+        let running = servers.nodes.iter().flat_map(|it| &it.daemon);
+        running.map(|it| measure(it.id())).collect()
     }
 
     /// Of all servers together.
     pub(super) fn cpu_ticks(&self) -> Result<u64> {
-        let earlier = self.servers.iter().map(|it| it.process().earlier_ticks);
-        Ok(self.measure(cpu_ticks)?.into_iter().chain(earlier).sum())
+        let running: u64 = self.measure(cpu_ticks)?.iter().sum();
+        Ok(running + self.earlier_ticks.load(Ordering::Relaxed))
     }
 
     /// The RSS of each running server, in MiB.
@@ -179,8 +120,8 @@ impl Cluster {
     /// Adds the running nodes that the node controller has marked. A node without a session may never learn of that.
     pub(super) fn find_marked(&self, marked: &Names) {
         let stopped = self.stopped.all();
-        for server in &self.servers {
-            let log = server.instance.log();
+        for server in &self.servers().nodes {
+            let log = server.instance().log();
             let nodes = log.lines().filter_map(marked_node);
             for node in nodes.filter(|it| !stopped.contains(*it)) {
                 marked.add(node);
@@ -204,13 +145,22 @@ impl Cluster {
                 "only {available} MiB of memory were available; use fewer --nodes"
             ))
         } else {
-            self.measure(|_| Ok(())).err().map(|it| it.to_string())
+            // The guard must not wait for a command that holds the lock.
+            let mut servers = self.servers.try_write();
+            let mut nodes = servers.iter_mut().flat_map(|it| &mut it.nodes);
+            nodes.find_map(|it| {
+                it.check()
+                    .err()
+                    .map(|_| format!("{} has exited", it.name()))
+            })
         };
         if let Some(failure) = failure
             && self.failure.set(failure).is_ok()
         {
             self.load.kill()?;
-            self.servers.iter().try_for_each(|it| it.machine.kill())?;
+            self.servers()
+                .servers()
+                .try_for_each(|it| it.machine.kill())?;
         }
         self.check().map(|()| available)
     }
@@ -219,16 +169,6 @@ impl Cluster {
     pub(super) fn check(&self) -> Result<()> {
         if let Some(failure) = self.failure.get() {
             bail!("stopped because {failure}");
-        }
-        Ok(())
-    }
-
-    pub(super) fn save_logs(&self, dir: &Path) -> Result<()> {
-        for server in &self.servers {
-            fs::write(
-                dir.join(format!("{}.log", server.machine.name())),
-                server.instance.log(),
-            )?;
         }
         Ok(())
     }

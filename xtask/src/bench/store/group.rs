@@ -1,9 +1,9 @@
 //! A cluster of Pintle or of etcd, on loopback addresses of the load's network namespace.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::Result;
-use pintle_lab::{Host, Instance, Netns, cgroup};
+use pintle_lab::{Machine, Netns, Node, cgroup};
 
 use super::Load;
 use super::server::Server;
@@ -25,91 +25,70 @@ fn address(number: u8) -> String {
 /// The members of one kind.
 pub(super) struct Group {
     pub(super) members: Vec<Server>,
-    /// The members' own.
-    cgroups: Vec<PathBuf>,
+}
+
+/// A member with a directory and a cgroup of its own.
+fn node(system: &str, program: &Path, number: u8, load: &Load, dir: &Path) -> Result<Node> {
+    let (cgroup, dir) = (
+        format!("pintle-bench-{system}-{number}"),
+        dir.join(number.to_string()),
+    );
+    let machine = Machine::at(&format!("bench{number}"), load.space.clone(), &cgroup, dir)?;
+    cgroup::remove(machine.cgroup())?;
+    cgroup::create(&machine.cgroup().join("host"))?;
+    std::fs::create_dir_all(machine.dir())?;
+    let mut node = Node::new(machine, program, &format!("bind: {}", address(number)));
+    node.address = address(number).parse()?;
+    Ok(node)
 }
 
 impl Group {
     pub(super) fn pintle(pintle: &Path, size: u8, load: &Load, dir: &Path) -> Result<Self> {
-        let mut group = Self {
-            members: Vec::new(),
-            cgroups: Vec::new(),
-        };
-        let mut first = None;
+        let mut members: Vec<Server> = Vec::new();
         for number in 1..=size {
-            let cgroup = cgroup::root()?.join(format!("pintle-bench-{number}"));
-            cgroup::remove(&cgroup)?;
-            group.cgroups.push(cgroup.clone());
-            let host = Host::new(load.space.clone(), cgroup.join("host"));
-            cgroup::create(&host.cgroup)?;
-            let instance = Instance::new(pintle, &dir.join(number.to_string()), Some(host));
-            let (ip, api) = (address(number), format!("{}:6443", address(1)));
-            let server = Server::start_pintle(
-                instance.clone(),
-                &format!("http://127.0.0.1:1237{number}"),
-                &format!("--node-name bench{number} --bind {ip} --node-ip {ip}"),
-                first.as_ref().map(|first| (first, &*api)),
-            )?;
-            group.members.push(server);
-            for server in &group.members {
-                server.wait(load)?;
-            }
-            instance.wait_voters(usize::from(number))?;
-            first.get_or_insert(instance);
+            let mut server = Server {
+                name: "Pintle",
+                url: format!("http://127.0.0.1:1237{number}"),
+                node: node("own", pintle, number, load, dir)?,
+                etcd_flags: None,
+            };
+            server.spawn(members.first().map(|it| &it.node))?;
+            server.wait(load)?;
+            server.node.instance().wait_voters(number.into())?;
+            members.push(server);
         }
-        Ok(group)
+        Self::serving(members, load)
     }
 
     pub(super) fn etcd(etcd: &Path, size: u8, load: &Load, dir: &Path) -> Result<Self> {
         let peer = |number: u8| format!("http://{}:12390", address(number));
-        let cluster: Vec<_> = (1..=size)
-            .map(|number| format!("member{number}={}", peer(number)))
-            .collect();
-        let cluster = cluster.join(",");
-        let mut members = Vec::new();
+        let cluster = (1..=size).map(|number| format!("member{number}={}", peer(number)));
+        let (cluster, mut members) = (cluster.collect::<Vec<_>>().join(","), Vec::new());
         for number in 1..=size {
-            let dir = dir.join(number.to_string());
-            let url = format!("http://127.0.0.1:1238{number}");
-            let args = [
-                ("--name", format!("member{number}")),
-                ("--data-dir", dir.join("data").display().to_string()),
-                ("--listen-client-urls", url.clone()),
-                ("--advertise-client-urls", url.clone()),
-                ("--listen-peer-urls", peer(number)),
-                ("--initial-advertise-peer-urls", peer(number)),
-                ("--initial-cluster", cluster.clone()),
-            ];
-            let (program, space) = (etcd.to_owned(), load.space.clone());
-            let start = move || {
-                let mut etcd = space.command(&program);
-                for (flag, value) in &args {
-                    etcd.args([*flag, value]);
-                }
-                etcd
+            let (url, peer) = (format!("http://127.0.0.1:1238{number}"), peer(number));
+            let flags = format!(
+                "--name member{number} --data-dir data --initial-cluster {cluster} \
+                 --listen-client-urls {url} --advertise-client-urls {url} \
+                 --listen-peer-urls {peer} --initial-advertise-peer-urls {peer}"
+            );
+            let mut server = Server {
+                name: "etcd",
+                url,
+                node: node("etcd", etcd, number, load, dir)?,
+                etcd_flags: Some(flags),
             };
-            members.push(Server::start_etcd(&url, start, &dir)?);
+            server.spawn(None)?;
+            members.push(server);
         }
-        for member in &members {
-            member.wait(load)?;
-        }
-        Ok(Self {
-            members,
-            cgroups: Vec::new(),
-        })
+        Self::serving(members, load)
+    }
+
+    fn serving(members: Vec<Server>, load: &Load) -> Result<Self> {
+        members.iter().try_for_each(|it| it.wait(load))?;
+        Ok(Self { members })
     }
 
     pub(super) fn all(&self) -> Vec<&Server> {
         self.members.iter().collect()
-    }
-}
-
-impl Drop for Group {
-    fn drop(&mut self) {
-        self.members.clear();
-        for cgroup in &self.cgroups {
-            if let Err(error) = cgroup::remove(cgroup) {
-                println!("{error:#}");
-            }
-        }
     }
 }

@@ -5,8 +5,9 @@
 //! One server after the other is filled, measured and stopped, so that neither's pages push out
 //! the other's. The restart follows a `kill -9`; a server serves when a linearizable read answers.
 
+use std::io::Read as _;
 use std::fs::File;
-use std::io::{Read, Write};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -206,7 +207,7 @@ fn cost(load: &Load, keys: u64, server: &mut Server, dir: &Path) -> Result<Cost>
     let filled = load.measure(&server.url, "fill", "256", "16", &format!("x{keys}"))?;
     std::thread::sleep(SETTLE);
     let fill_cpu = (cpu(&[server])? - before) * 1e6 / keys as f64;
-    let pid = server.child.id();
+    let pid = server.pid()?;
     let memory = rss_mib(pid)?;
     let file = dir.join("snapshot.db");
     reset_peak_rss(pid)?;
@@ -220,7 +221,7 @@ fn cost(load: &Load, keys: u64, server: &mut Server, dir: &Path) -> Result<Cost>
     let bytes = file.metadata().context("looking at the snapshot")?.len();
     std::fs::remove_file(&file)?;
     let restart = server.restart(load)?.as_secs_f64();
-    let restarted = rss_mib(server.child.id())?;
+    let restarted = rss_mib(server.pid()?)?;
     Ok(Cost {
         fill: number(&filled, "per_second"),
         fill_cpu,

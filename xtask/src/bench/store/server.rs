@@ -1,11 +1,11 @@
 //! A server under load: one process, its folder, and its log.
 
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use pintle_lab::{Instance, Wait};
+use nix::sys::signal::Signal;
+use pintle_lab::{Node, Wait};
 
 use super::Load;
 use crate::command::quiet;
@@ -15,70 +15,52 @@ pub(super) struct Server {
     pub(super) name: &'static str,
     /// Where it serves etcd's API.
     pub(super) url: String,
-    spawn: Box<dyn Fn() -> Result<Child>>,
-    pub(super) child: Child,
-    /// Set for Pintle, which killing does not remove from the machine.
-    instance: Option<Instance>,
-    log: PathBuf,
+    /// Its binary is Pintle or etcd.
+    pub(super) node: Node,
+    /// The flags of etcd. Pintle has none.
+    pub(super) etcd_flags: Option<String>,
 }
 
 impl Server {
-    /// Starts `pintle up` with these flags. `join` is a server and the address of its API.
-    pub(super) fn start_pintle(
-        instance: Instance,
-        url: &str,
-        flags: &str,
-        join: Option<(&Instance, &str)>,
-    ) -> Result<Self> {
-        let words = format!("up --etcd-listen {url} {flags}");
-        let up =
-            move |instance: &Instance| instance.daemon(&words.split(' ').collect::<Vec<_>>(), "");
-        let mut first = up(&instance)?;
-        if let Some((server, address)) = join {
-            server.invite(&mut first, "server", address)?;
+    pub(super) fn spawn(&mut self, via: Option<&Node>) -> Result<()> {
+        let machine = &self.node.machine;
+        let mut command;
+        if let Some(flags) = &self.etcd_flags {
+            command = machine
+                .netns()
+                .command(std::path::absolute(&self.node.binary)?);
+            command.args(flags.split(' ')).current_dir(machine.dir());
+            command
+                .stdin(Stdio::null())
+                .stderr(std::fs::File::create(machine.dir().join("log"))?);
+        } else {
+            command = self.node.command(via)?;
+            command.args([
+                "--etcd-listen",
+                &self.url,
+                "--node-ip",
+                &self.node.address.to_string(),
+            ]);
         }
-        Ok(Self {
-            name: "Pintle",
-            url: url.to_owned(),
-            child: instance.spawn(first)?,
-            log: instance.dir.join("log"),
-            instance: Some(instance.clone()),
-            spawn: Box::new(move || instance.spawn(up(&instance)?)),
-        })
+        self.node.spawn(command)
     }
 
-    /// The log goes to `dir`.
-    pub(super) fn start_etcd(
-        url: &str,
-        command: impl Fn() -> Command + 'static,
-        dir: &Path,
-    ) -> Result<Self> {
-        std::fs::create_dir_all(dir)?;
-        let log = dir.join("log");
-        Ok(Self {
-            name: "etcd",
-            url: url.to_owned(),
-            child: spawn(command(), &log).context("failed to start etcd")?,
-            log: log.clone(),
-            instance: None,
-            spawn: Box::new(move || spawn(command(), &log)),
-        })
+    pub(super) fn pid(&self) -> Result<u32> {
+        Ok(self.node.pid()?.as_raw().try_into()?)
     }
 
     /// Kills it and starts it again; answers how long until it serves.
     pub(super) fn restart(&mut self, load: &Load) -> Result<Duration> {
         self.stop()?;
         let started = Instant::now();
-        self.child = (self.spawn)()?;
+        self.spawn(None)?;
         self.wait(load)?;
         Ok(started.elapsed())
     }
 
     /// Kills it.
     pub(super) fn stop(&mut self) -> Result<()> {
-        self.child.kill()?;
-        self.child.wait()?;
-        Ok(())
+        self.node.stop(Signal::SIGKILL)
     }
 
     /// Waits until the first read succeeds, which is linearizable.
@@ -87,28 +69,19 @@ impl Server {
         Wait::default()
             .every(Duration::from_millis(20))
             .retry(self.name, get)
-            .with_context(|| std::fs::read_to_string(&self.log).unwrap_or_default())
+            .with_context(|| self.node.instance().log())
     }
-}
-
-fn spawn(mut command: Command, log: &Path) -> Result<Child> {
-    let file = std::fs::File::create(log)?;
-    Ok(command
-        .stdin(Stdio::null())
-        .stdout(file.try_clone()?)
-        .stderr(file)
-        .spawn()?)
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        if let Some(instance) = &self.instance
-            && let Err(error) = instance.down()
-        {
+        // The network namespace stays, so Pintle has to remove its links from it.
+        let down = self
+            .etcd_flags
+            .as_ref()
+            .map_or_else(|| self.node.instance().down(), |_| Ok(()));
+        if let Err(error) = down.and(self.node.machine.remove()) {
             println!("{}: {error:#}", self.name);
         }
-        // It may have ended by itself.
-        drop(self.child.kill());
-        drop(self.child.wait());
     }
 }

@@ -97,11 +97,8 @@ impl Group {
     /// Kills the leader under load, and starts it again.
     fn fail_over(&mut self, load: &Load) -> Result<FailOver> {
         let urls: Vec<_> = self.members.iter().map(|it| it.url.as_str()).collect();
-        let pids: Vec<_> = self
-            .members
-            .iter()
-            .map(|it| it.child.id().to_string())
-            .collect();
+        let pids = self.members.iter().map(|it| Ok(it.pid()?.to_string()));
+        let pids = pids.collect::<Result<Vec<_>>>()?;
         let result = load.measure(&urls.join(","), "fail-over", "64", "9", &pids.join(","))?;
         let killed = result.get("killed").and_then(Value::as_u64);
         let killed = killed.and_then(|at| usize::try_from(at).ok());

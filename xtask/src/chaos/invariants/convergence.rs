@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::bystanders;
 use crate::chaos::client::{Client, NAMES, SERVERS, address, items, name, ready, text};
-use crate::chaos::cluster::{Cluster, Container, Node};
+use crate::chaos::cluster::{self, Cluster, Container};
 
 pub(crate) const LIMIT: Duration = Duration::from_mins(1);
 /// As in workloads.yaml: the label `app`, the replicas, and whether a Service selects them.
@@ -42,7 +42,7 @@ pub(crate) fn observe(cluster: &Cluster, clients: &mut [Client]) -> Result<State
         pods: clients[1].list("/api/v1/pods")?,
         claims: clients[2].list("/api/v1/persistentvolumeclaims")?,
         slices: clients[2].list("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices")?,
-        containers: cluster.nodes.iter().map(Node::containers).collect(),
+        containers: cluster.nodes.iter().map(cluster::containers).collect(),
     };
     state.check_nodes()?;
     state.check_workloads(&WORKLOADS)?;
@@ -54,7 +54,7 @@ pub(crate) fn observe(cluster: &Cluster, clients: &mut [Client]) -> Result<State
         bystanders::request(clients[0].site, node)
             .with_context(|| format!("no traffic through {name}"))?;
     }
-    let members = cluster.nodes[0].members()?;
+    let members = cluster::members(&cluster.nodes[0])?;
     ensure!(
         members.len() == SERVERS && members.iter().all(|it| it["voter"] == true),
         "the members are {}",

@@ -9,7 +9,7 @@ use anyhow::{Result, bail, ensure};
 use serde_json::{Value, json};
 
 use crate::chaos::client::{Client, name};
-use crate::chaos::cluster::{Cluster, Node};
+use crate::chaos::cluster::{self, Cluster};
 use crate::chaos::lock;
 use crate::chaos::timeline::Timeline;
 
@@ -68,7 +68,7 @@ pub(crate) fn sample_containers(
         cluster
             .nodes
             .iter()
-            .flat_map(Node::containers)
+            .flat_map(cluster::containers)
             .collect::<Vec<_>>()
     };
     // The containers in both scans all ran at the instant between them.

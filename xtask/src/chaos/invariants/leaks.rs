@@ -7,11 +7,11 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use pintle_lab::{Instance, cgroup};
+use pintle_lab::{Instance, Node, cgroup};
 
 use super::convergence::State;
 use crate::chaos::client::{NAMES, text};
-use crate::chaos::cluster::{Cluster, Node};
+use crate::chaos::cluster::{self, Cluster};
 use crate::chaos::lock;
 
 /// Below a machine's directory.
@@ -64,7 +64,10 @@ fn scan(node: &Node) -> Result<BTreeMap<&'static str, Vec<String>>> {
     let mut found: BTreeMap<_, Vec<String>> = BTreeMap::from([
         (
             "process",
-            node.containers().into_iter().map(|it| it.uid).collect(),
+            cluster::containers(node)
+                .into_iter()
+                .map(|it| it.uid)
+                .collect(),
         ),
         (
             "cgroup",

@@ -4,11 +4,11 @@
 use std::sync::Mutex;
 
 use anyhow::{Result, bail, ensure};
+use pintle_lab::{ApiError, Request};
 use serde_json::{Value, json};
 
 use super::history::{Done, Operation, Outcome};
 use super::{DATA, checker, watches};
-use crate::bench::http::{JSON, Request};
 use crate::chaos::client::{Client, revision, text};
 use crate::chaos::lock;
 
@@ -60,7 +60,7 @@ fn operate(
                 &json!({"metadata": metadata, "data": {"value": number.to_string()}}),
             )
         }
-        None => Request::get(path, JSON),
+        None => Request::get(path),
     };
     let began = client.now().as_nanos().try_into()?;
     let response = client.exchange(&request);
@@ -88,6 +88,7 @@ fn operate(
         Ok((code, body)) => Outcome::Unknown {
             words: format!("{code} {}", body["message"]),
         },
+        Err(error @ ApiError::NotSent(..)) => bail!("{error}"),
         Err(error) => Outcome::Unknown {
             words: format!("{error:#}"),
         },

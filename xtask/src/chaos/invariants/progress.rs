@@ -5,11 +5,11 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use pintle_lab::{Request, Wait, load};
 use serde_json::json;
 
-use crate::bench::http::Request;
 use crate::chaos::client::{NAMES, Site, name, ready, text};
-use crate::chaos::{load, lock};
+use crate::chaos::lock;
 
 /// The longest time without a write. It allows for an election at 2 s per sync.
 const LIMIT: Duration = Duration::from_secs(30);
@@ -65,7 +65,7 @@ pub(crate) fn write(observed: &Mutex<Observed>, site: &Site, server: usize, end:
 
 /// For a converged cluster.
 pub(crate) fn readiness(site: &Site) -> Result<Readiness> {
-    let nodes = load::wait().retry("the nodes", || site.client(0).list("/api/v1/nodes"))?;
+    let nodes = Wait::default().retry("the nodes", || site.client(0).list("/api/v1/nodes"))?;
     Ok(NAMES.map(|wanted| {
         let condition = nodes.iter().find(|it| name(it) == wanted).and_then(ready);
         condition.map(|it| text(&it["lastTransitionTime"]).to_owned())

@@ -4,9 +4,9 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use pintle_lab::Request;
 use serde_json::json;
 
-use crate::bench::http::Request;
 use crate::chaos::client::{Client, name, text};
 use crate::chaos::lock;
 

@@ -5,9 +5,9 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use pintle_lab::Request;
 use serde_json::json;
 
-use crate::bench::http::{JSON, Request};
 use crate::chaos::client::{Client, NAMES, text};
 use crate::chaos::lock;
 
@@ -63,13 +63,11 @@ pub(super) fn administer(observed: &Mutex<Observed>, client: &mut Client) -> Res
 
 /// Tries a new token, the last ones whose revocation is due, and a random older one.
 pub(super) fn use_tokens(observed: &Mutex<Observed>, client: &mut Client) -> Result<()> {
-    client.is_admin = false;
+    client.drop_credentials();
     let (server, sent) = (client.server, client.now());
     let mut read = |token: &str| {
-        client.with(|connection| {
-            token.clone_into(&mut connection.token);
-            Ok(connection.exchange(&Request::get(GUARDED, JSON))?.0)
-        })
+        let response = client.exchange(&Request::get(GUARDED).token(token));
+        response.map(|(code, _)| code)
     };
     let issued = lock(observed).issued.pop();
     if let Some(grant) = issued

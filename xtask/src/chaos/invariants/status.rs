@@ -4,13 +4,14 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use pintle_lab::load;
 
 use crate::chaos::client::{NAMES, SERVERS};
-use crate::chaos::cluster::Cluster;
+use crate::chaos::cluster::{self, Cluster};
 use crate::chaos::faults::Active;
+use crate::chaos::lock;
 use crate::chaos::schedule::Kind;
 use crate::chaos::timeline::Timeline;
-use crate::chaos::{load, lock};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the result may be wrong.
@@ -62,7 +63,7 @@ pub(crate) fn sample(
             continue;
         };
         let at = timeline.now();
-        let (passed, output) = node.try_pintle(&["status"], TIMEOUT).ok().unzip();
+        let (passed, output) = cluster::try_pintle(node, &["status"], TIMEOUT).ok().unzip();
         let output = output.unwrap_or_default();
         let lines = output
             .lines()

@@ -6,10 +6,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use pintle_lab::Request;
 use serde_json::Value;
 
 use super::DATA;
-use crate::bench::http::{JSON, Request};
 use crate::chaos::client::{Client, NAMES, SERVERS, Site, items, name, revision, text};
 use crate::chaos::lock;
 
@@ -137,33 +137,27 @@ impl<'a> Watcher<'a> {
         let path = format!(
             "{DATA}?watch=true&allowWatchBookmarks=true&timeoutSeconds=3&resourceVersion={from}"
         );
-        client.with(|connection| {
-            let (code, length) = connection.head(&Request::get(path, JSON))?;
-            if code != 200 {
-                self.session.take_if(|_| code == 410);
-                return connection.body(length).map(drop);
+        let code = client.head(&Request::get(path))?;
+        if code != 200 {
+            self.session.take_if(|_| code == 410);
+            return Ok(());
+        }
+        while let Some(event) = client.event()? {
+            let (kind, object) = (text(&event["type"]).to_owned(), &event["object"]);
+            if kind == "ERROR" {
+                self.session.take_if(|_| object["code"] == 410);
+                continue;
             }
-            let mut buffer = Vec::new();
-            while connection.chunk(&mut buffer)? {
-                while let Some(end) = buffer.iter().position(|it| *it == b'\n') {
-                    let event: Value = serde_json::from_slice(buffer.drain(..=end).as_slice())?;
-                    let (kind, object) = (text(&event["type"]).to_owned(), &event["object"]);
-                    if kind == "ERROR" {
-                        self.session.take_if(|_| object["code"] == 410);
-                        continue;
-                    }
-                    let event = Event {
-                        at: site.timeline.now(),
-                        server,
-                        kind,
-                        name: name(object).to_owned(),
-                        revision: revision(object)?,
-                    };
-                    lock(observed).sessions[session].events.push(event);
-                }
-            }
-            Ok(())
-        })
+            let event = Event {
+                at: site.timeline.now(),
+                server,
+                kind,
+                name: name(object).to_owned(),
+                revision: revision(object)?,
+            };
+            lock(observed).sessions[session].events.push(event);
+        }
+        Ok(())
     }
 }
 
