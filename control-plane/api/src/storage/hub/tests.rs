@@ -9,7 +9,7 @@ use pintle_client::transport::Source;
 use pintle_client::{Informers, PodView};
 use pintle_datastore::{Datastore, EtcdAddress, EtcdConfig, EtcdStore};
 use pintle_kube_types::GroupVersionResource;
-use pintle_store::{Op, Txn};
+use pintle_store::{Op, Store, StoreConfig, Txn};
 use pintle_supervisor::{Registry, Supervisor};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
@@ -123,6 +123,48 @@ async fn a_backlog_has_no_commit_times() {
     };
     tokio::select! {
         () = clock.track(&store, tokio::sync::watch::channel(0).1) => unreachable!(),
+        done = tokio::time::timeout(Duration::from_mins(1), scenario) => done.unwrap(),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_only_member_keeps_its_commit_times_after_a_stall() {
+    /// Counts its readings, each of which is a minute after the one before.
+    #[derive(Debug, Default)]
+    struct Starved(watch::Sender<i64>);
+
+    impl Clock for Starved {
+        fn now(&self) -> Timestamp {
+            self.0.send_modify(|readings| *readings += 1);
+            Timestamp::from_second(60 * *self.0.borrow()).unwrap()
+        }
+    }
+
+    let directory = tempfile::tempdir().unwrap();
+    let store = Store::open(StoreConfig {
+        data_dir: directory.path().to_owned(),
+        ..StoreConfig::default()
+    });
+    let store = Datastore::from(store.await.unwrap());
+    let (starved, commits) = (Arc::new(Starved::default()), watch::Sender::new(0));
+    let (clock, mut readings) = (CommitClock::new(starved.clone()), starved.0.subscribe());
+    let tracking = clock.track(&store, commits.subscribe());
+    let scenario = async {
+        let mut revision = 0;
+        // A commit starts one check for a stall, which reads the clock twice.
+        for expected in [2, 4] {
+            let put = Txn {
+                success: vec![Op::put("/a", "1")],
+                ..Txn::default()
+            };
+            revision = store.txn(put).await.unwrap().revision;
+            commits.send_replace(revision);
+            readings.wait_for(|it| *it >= expected).await.unwrap();
+        }
+        assert_ne!(clock.now().of(revision), Step::Unknown);
+    };
+    tokio::select! {
+        () = tracking => unreachable!(),
         done = tokio::time::timeout(Duration::from_mins(1), scenario) => done.unwrap(),
     }
 }

@@ -79,17 +79,18 @@ impl CommitClock {
         }
     }
 
-    /// Returns once this process has been suspended or starved; it may resume without losing its leader.
+    /// Returns once this process has been suspended or starved; it may resume without losing its leader. Nothing commits
+    /// without the only member, so that one has no backlog after a stall.
     async fn stall(&self, store: &Datastore, commits: &mut watch::Receiver<u64>) {
+        let is_alone = || store.own().is_some_and(|own| own.members().len() <= 1);
         loop {
-            // Nothing commits without the only member, so it needs no timer while it is idle.
-            let is_alone = store.own().is_some_and(|own| own.members().len() <= 1);
-            if is_alone && commits.changed().await.is_err() {
+            // The only member needs no timer while it is idle.
+            if is_alone() && commits.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }
             let began = self.clock.now();
             tokio::time::sleep(TICK).await;
-            if self.clock.now().duration_since(began).unsigned_abs() > 2 * TICK {
+            if self.clock.now().duration_since(began).unsigned_abs() > 2 * TICK && !is_alone() {
                 return;
             }
         }
