@@ -30,7 +30,7 @@ const REPEAT_CONCURRENCY: usize = 2;
 const MAX_REPEATED: usize = 2 * CONCURRENCY;
 /// How long Events and logs may trail a status, before they are first read.
 const SETTLING: Duration = Duration::from_secs(3);
-/// How long a difference must last. One of Events has [`TIMEOUT`]: both nodes write theirs one at a time, so on a slow
+/// How long a difference must last. One of Events has [`TIMEOUT`]: the kubelet writes them one at a time, so on a slow
 /// disk they fall behind the statuses.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(45);
 /// The name that stands for the Node among those of the pods.

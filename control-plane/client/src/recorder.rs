@@ -23,8 +23,12 @@ use crate::kind::to_object;
 
 /// Events waiting to be written; more are dropped, as client-go does.
 const QUEUE: usize = 1000;
-/// Concurrent writes of a controller's recorder. A node's makes one at a time, since there may be thousands.
+/// Concurrent writes of a controller's recorder.
 const LANES: u8 = 32;
+/// The most concurrent writes of a node's recorder: as many as of its pods' statuses, which the Events must keep up with.
+const NODE_LANES: u8 = 8;
+/// There may be thousands of nodes, so each uses one lane for this many waiting events.
+const BACKLOG_PER_NODE_LANE: usize = 4;
 const BATCH_PER_LANE: usize = 32;
 /// Distinct events remembered for counting.
 const REMEMBERED: usize = 4096;
@@ -79,7 +83,11 @@ impl EventRecorder {
             component: Some(component.to_owned()),
             host,
         };
-        client.spawn(write(client.clone(), source, drafts));
+        let writer = client.clone();
+        client.spawn(write(source, drafts, move |step| {
+            let client = writer.clone();
+            async move { write_one(&client, step).await }
+        }));
         Self {
             queue,
             client: client.clone(),
@@ -120,25 +128,35 @@ impl EventRecorder {
     }
 }
 
-async fn write(client: Client, source: EventSource, mut drafts: mpsc::Receiver<Box<Draft>>) {
+async fn write<F: Future<Output = Option<(Key, String)>> + Send + 'static>(
+    source: EventSource,
+    mut drafts: mpsc::Receiver<Box<Draft>>,
+    write_one: impl Fn(Step) -> F + Clone + Send + Sync + 'static,
+) {
     let mut correlator = Correlator::default();
-    let lanes = if source.host.is_some() { 1 } else { LANES };
+    let (most, backlog_per_lane) = if source.host.is_some() {
+        (NODE_LANES, BACKLOG_PER_NODE_LANE)
+    } else {
+        (LANES, 1)
+    };
     loop {
         let mut batch = Vec::new();
         if drafts
-            .recv_many(&mut batch, usize::from(lanes) * BATCH_PER_LANE)
+            .recv_many(&mut batch, usize::from(most) * BATCH_PER_LANE)
             .await
             == 0
         {
             return;
         }
+        let lanes =
+            u8::try_from(batch.len().div_ceil(backlog_per_lane)).map_or(most, |it| it.min(most));
         let mut writes = JoinSet::new();
         for steps in correlator.plan(&source, batch.into_iter().map(|it| *it), lanes) {
-            let client = client.clone();
+            let write_one = write_one.clone();
             writes.spawn(async move {
                 let mut created = Vec::new();
                 for step in steps {
-                    created.extend(write_one(&client, step).await);
+                    created.extend(write_one(step).await);
                 }
                 created
             });
@@ -258,14 +276,17 @@ impl Correlator {
         lanes: u8,
     ) -> Vec<Vec<Step>> {
         self.forget();
-        let mut plan = BTreeMap::<u64, Vec<Step>>::new();
-        let mut positions = HashMap::new();
+        let mut plan = BTreeMap::<usize, Vec<Step>>::new();
+        let (mut positions, mut objects) = (HashMap::new(), HashMap::new());
         for draft in drafts {
             let Some(step) = self.correlate(source, draft) else {
                 continue;
             };
             let object = self.hasher.hash_one(&step.event.involved_object.name);
-            let lane = plan.entry(object % u64::from(lanes)).or_default();
+            let next = objects.len() % usize::from(lanes);
+            let lane = plan
+                .entry(*objects.entry(object).or_insert(next))
+                .or_default();
             let position = *positions.entry(step.key).or_insert(lane.len());
             if let Some(Step { event, .. }) = lane.get_mut(position) {
                 event.count = step.event.count;
@@ -433,6 +454,36 @@ mod tests {
             let written = retried(write).await.is_ok();
             assert_eq!((written, attempts), expected);
         }
+    }
+
+    /// A node starts two pods a second for five minutes, and a write takes half a second.
+    #[tokio::test(start_paused = true)]
+    async fn the_events_of_a_busy_node_keep_up_on_a_slow_store() {
+        const WRITE: Duration = Duration::from_millis(500);
+        let ((queue, drafts), (stored, written)) =
+            (mpsc::channel(QUEUE), mpsc::unbounded_channel());
+        let writer = tokio::spawn(write(kubelet(), drafts, move |step| {
+            let stored = stored.clone();
+            async move {
+                tokio::time::sleep(WRITE).await;
+                stored.send(step.key).expect("a receiver");
+                None
+            }
+        }));
+        for pod in 0..600 {
+            for message in ["pulled", "created", "started", "killing"] {
+                let mut draft = draft(message, 1);
+                draft.regarding.name = Some(format!("web-{pod}"));
+                assert!(
+                    queue.try_send(Box::new(draft)).is_ok(),
+                    "an Event of pod {pod} was dropped"
+                );
+            }
+            tokio::time::sleep(WRITE).await;
+        }
+        drop(queue);
+        let ended = tokio::time::timeout(10 * WRITE, writer).await;
+        assert_eq!((ended.is_ok(), written.len()), (true, 2_400));
     }
 
     #[test]
