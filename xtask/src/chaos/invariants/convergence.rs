@@ -35,7 +35,7 @@ pub(crate) struct State {
 /// Fails unless the cluster has converged. Takes a client of each server.
 pub(crate) fn observe(cluster: &Cluster, clients: &mut [Client]) -> Result<State> {
     for client in &mut *clients {
-        client.get("/readyz")?;
+        client.text("/readyz")?;
     }
     let state = State {
         nodes: clients[0].list("/api/v1/nodes")?,
