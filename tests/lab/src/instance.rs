@@ -11,6 +11,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::command::{output, quiet};
 use crate::host::Host;
+use crate::tools;
 use crate::wait::Wait;
 
 /// A setting that keeps a node from evicting because others have filled the disk.
@@ -71,13 +72,36 @@ impl Instance {
         fs::read_to_string(self.dir.join("log")).unwrap_or_default()
     }
 
+    /// Points a kubectl command at the server in `dir`, and appends `line`, split at spaces.
+    pub fn kubectl(mut command: Command, dir: &Path, line: &str) -> Command {
+        // Garbage collection is a third of the CPU time of a short run.
+        command.env("GOGC", "1000").env("NO_PROXY", "*");
+        command.arg("--kubeconfig").arg(dir.join("kubeconfig"));
+        command.arg("--cache-dir").arg(dir.join("kube-cache"));
+        command.args(line.split(' ').filter(|word| !word.is_empty()));
+        command
+    }
+
+    /// A `PATH` in which the kubectl and the restic of [`tools`] come first.
+    pub fn search_path() -> String {
+        format!(
+            "{}:{}",
+            tools::restic_dir().display(),
+            tools::path().display()
+        )
+    }
+
     /// Any `pintle` command.
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = match &self.host {
             Some(host) => host.command(&self.binary),
             None => Command::new(&self.binary),
         };
-        command.args(args);
+        command.args(args).env("PATH", Self::search_path());
+        // No machine has a route to the host's proxy.
+        for name in ["http_proxy", "https_proxy", "all_proxy"] {
+            command.env_remove(name).env_remove(name.to_uppercase());
+        }
         command.arg("--data-dir").arg(self.dir.join("data"));
         command.arg("--run-dir").arg(&self.run_dir);
         command
@@ -166,15 +190,19 @@ impl Instance {
         Ok(child)
     }
 
-    /// Waits until this server lists `count` members, all of them voters.
+    /// The output of `pintle member list` on this server.
+    pub fn members(&self) -> Result<Vec<Value>> {
+        let list = output(&mut self.command(&["member", "list", "-o", "json"]))?;
+        Ok(serde_json::from_str(&list)?)
+    }
+
+    /// Waits until this server lists `count` members, all of them voters, and a leader.
     pub fn wait_voters(&self, count: usize) -> Result<()> {
         Wait::up_to(START_TIMEOUT).retry(&format!("{count} voters"), || {
-            let list = output(&mut self.command(&["member", "list", "-o", "json"]))?;
-            let members: Vec<Value> = serde_json::from_str(&list)?;
-            ensure!(
-                members.len() == count && members.iter().all(|it| it["voter"] == true),
-                list
-            );
+            let members = self.members()?;
+            let all_vote = members.len() == count && members.iter().all(|it| it["voter"] == true);
+            let has_leader = members.iter().any(|it| it["leader"] == true);
+            ensure!(all_vote && has_leader, Value::from(members));
             Ok(())
         })
     }

@@ -1,11 +1,14 @@
 //! Machines, links, disks and faults on one Linux host, for tests and xtask. All but [`Wait`] and [`command`] need root.
 //!
 //! A [`Machine`] is a network namespace, a cgroup and a directory, with [`Nic`]s on the links of a [`Lan`] that has no
-//! route out. An [`Instance`] runs `pintle` on it. `tests.rs` has an example of each topology and fault.
+//! route out. [`Cluster::builder`] runs `pintle` on machines. `tests.rs` has an example of each topology and fault.
 
 // Layer: utilities
 pub mod command;
+pub mod load;
+mod probe;
 mod sys;
+pub mod tools;
 mod wait;
 
 // Layer: kernel objects
@@ -19,6 +22,7 @@ mod syncs;
 mod watchdog;
 
 // Layer: networks and processes
+mod api;
 mod flows;
 mod host;
 mod instance;
@@ -31,9 +35,14 @@ mod machine;
 mod pressure;
 mod router;
 
+// Layer: clusters
+mod cluster;
+
 #[cfg(test)]
 mod tests;
 
+pub use api::{Api, ApiError, JSON, PROTOBUF, Request};
+pub use cluster::{Builder, Cluster, Node};
 pub use disk::Disk;
 pub use flows::{CLIENT_CIDR, Flood, Flows};
 pub use host::Host;
@@ -43,6 +52,7 @@ pub use machine::Machine;
 pub use netns::Netns;
 pub use pauses::Pauses;
 pub use pressure::{Pressure, PressureGuard};
+pub use probe::{Probe, Verdict};
 pub use relay::{Relay, Shape};
 pub use router::{Daemon, Router, RouterConfig};
 pub use sys::{attach_xdp, enable_bpf_stats, send_file};

@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::ErrorKind;
+use std::net::IpAddr;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
@@ -115,6 +116,13 @@ impl Machine {
     /// Its name on the LAN.
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    /// The first address that its NICs were given.
+    pub fn address(&self) -> Option<IpAddr> {
+        let (_, nics) = self.network.as_ref()?;
+        let cidr = nics.iter().find_map(|it| it.addresses.first())?;
+        cidr.split('/').next()?.parse().ok()
     }
 
     /// Its files.
