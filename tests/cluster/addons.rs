@@ -2,8 +2,7 @@
 
 use std::fs;
 
-use crate::harness::node::lan;
-use crate::servers::prepare;
+use crate::harness::node::{Node, lan};
 
 #[test]
 fn the_log_has_the_errors_that_the_status_omits() {
@@ -14,9 +13,7 @@ fn the_log_has_the_errors_that_the_status_omits() {
         fs::write(directory.path().join(name), "kind: [\n").unwrap();
     }
     let config = format!("addonPath: {}", directory.path().display());
-    let Some(mut server) = prepare(&lan, 1, &config) else {
-        return;
-    };
+    let mut server = Node::prepare_server(&lan, 1, &config);
     server.up();
     server.wait("every file is logged", |it| {
         let log = it.log();

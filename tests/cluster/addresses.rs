@@ -6,9 +6,9 @@ use aya::maps::{HashMap, Map, MapData};
 use nix::sys::signal::Signal;
 use pintle_ebpf_abi::{Entry, Frontend, FrontendKey, INSIDE, OUTSIDE, Pin, map};
 
-use crate::harness::node::{Node, lan, text};
+use crate::harness::node::{Node, Start as _, cluster, lan, text};
 use crate::joining::says;
-use crate::servers::{add, prepare, vote};
+use crate::servers::vote;
 
 /// Applies a Service at the API's and Raft's ports of 198.18.0.`number`, and returns the errors.
 fn claim(server: &Node, number: u8) -> String {
@@ -44,11 +44,7 @@ fn capture(server: &Node) {
 #[ignore = "full: starts two servers, and one of them twice"]
 fn a_service_captures_no_server() {
     let Some(lan) = lan() else { return };
-    let Some(first) = prepare(&lan, 1, "") else {
-        return;
-    };
-    let mut servers = Vec::new();
-    add(&mut servers, first);
+    let mut servers = cluster(&lan).servers(1).up_all();
     says(&claim(&servers[0], 1), "is reserved");
     let errors = claim(&servers[0], 2);
     assert!(
@@ -56,14 +52,13 @@ fn a_service_captures_no_server() {
         "no server is there yet: {errors}"
     );
 
-    add(
-        &mut servers,
-        prepare(&lan, 2, "denyServiceExternalIPs: true").unwrap(),
-    );
+    let mut second = Node::prepare_server(&lan, 2, "denyServiceExternalIPs: true");
+    second.join_as_server(&servers[0]);
+    servers.push(second);
     says(&claim(&servers[1], 3), "Use of external IPs is denied");
     servers[0].wait("both vote", |server| vote(server, 2));
     servers[0].wait("the status names the difference", |server| {
-        let status = text(&server.pintle(&["status"]).output().unwrap().stdout);
+        let status = server.status();
         status.contains("denyServiceExternalIPs is not set on server1")
     });
     servers[0].wait("the Service has an Event", |server| {

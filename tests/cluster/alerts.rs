@@ -2,10 +2,7 @@
 
 use std::fs;
 
-use pintle_lab::{Machine, Nic};
-
-use crate::harness::node::{Node, lan};
-use crate::node_failure::join;
+use crate::harness::node::{Start as _, cluster, lan};
 
 /// How the lines of the selected series start. A selector may have one matcher, and a regular expression only `|`.
 fn selected(rules: &str) -> Vec<String> {
@@ -29,8 +26,7 @@ fn selected(rules: &str) -> Vec<String> {
 #[test]
 fn every_series_that_an_alert_reads_is_served() {
     let Some(lan) = lan() else { return };
-    let [one, two] = [("server1", 1), ("node2", 2)]
-        .map(|(name, host)| Machine::on(&lan, name, [Nic::dual_stack(0, host)]).unwrap());
+
     let policy = tempfile::NamedTempFile::new().unwrap();
     fs::write(
         &policy,
@@ -44,10 +40,12 @@ serviceCidr: 10.96.0.0/16,fd00:96::/108
 audit: {{policyFile: {}, logPath: '-'}}",
         policy.path().display()
     );
-    let mut server = Node::on(one, &config);
-    server.up();
-    let _worker = join(&server, Node::on(two, ""));
-    server.enter();
+    let [server, _worker] = cluster(&lan)
+        .servers(1)
+        .workers(1)
+        .dual_stack()
+        .server_config(&config)
+        .up();
     let starts = selected(include_str!("../../docs/monitoring/alerts.yaml"));
     assert!(starts.len() > 15, "{starts:?}");
     let get = |prefix| server.kubectl(&format!("get --raw {prefix}/metrics"));

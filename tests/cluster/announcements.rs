@@ -5,14 +5,13 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use pintle_lab::{Lan, Machine, Nic};
+use pintle_lab::Verdict::Blocked;
+use pintle_lab::{Lan, Machine, Nic, Probe};
 use serde_json::json;
 
 use crate::harness::http::Steady;
-use crate::harness::node::{Node, lan, text};
+use crate::harness::node::{Node, Start as _, cluster, lan};
 use crate::joining::page;
-use crate::network_policy::apply;
-use crate::node_failure::{agent_at, join};
 
 const CONFIG: &str = "bind: 198.18.0.1
 podCidr: 10.244.0.0/16,fd00:244::/48
@@ -25,14 +24,10 @@ const SERVICE: &str = "{apiVersion: v1, kind: Service, metadata: {name: front}, 
     {type: LoadBalancer, ipFamilyPolicy: RequireDualStack, selector: {app: web}, ports: [{port: 80}]}}";
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-fn status(node: &Node) -> String {
-    text(&node.pintle(&["status"]).output().unwrap().stdout)
-}
-
 /// Whether `pintle status` says that the node holds the address.
 pub(crate) fn holds(node: &Node, address: &str) -> bool {
     node.enter();
-    status(node)
+    node.status()
         .lines()
         .any(|line| line.contains("holds ") && line.contains(address))
 }
@@ -52,7 +47,7 @@ fn add_backend(server: &Node, node: &str) {
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": node, "labels": {"app": "web"}},
         "spec": {"nodeName": node, "containers": [{"name": "main", "image": "busybox:1.36", "command": command}]},
     });
-    apply(server, &pod.to_string());
+    server.apply(&pod);
 }
 
 /// A server that runs the only backend and is excluded from load balancers, and a client.
@@ -67,15 +62,15 @@ impl Site {
         let lan = lan()?;
         lan.route(&[0, 1]).unwrap();
         let client = Machine::on(&lan, "client", [Nic::dual_stack(0, 9)]).unwrap();
-        let mut server = Node::on(
-            Machine::on(&lan, "server1", [Nic::dual_stack(0, 1)]).unwrap(),
-            CONFIG,
-        );
-        server.up();
-        server.import_busybox();
+        let [server] = cluster(&lan)
+            .servers(1)
+            .dual_stack()
+            .config(CONFIG)
+            .busybox()
+            .up();
         server.kubectl(&format!("label node server1 {EXCLUDED}="));
         add_backend(&server, "server1");
-        apply(&server, &format!("---\n{SERVICE}"));
+        server.apply(&format!("---\n{SERVICE}"));
         Some(Self {
             server,
             client,
@@ -84,12 +79,12 @@ impl Site {
     }
 
     fn agent(&self, number: u8) -> Node {
-        let machine = Machine::on(
-            &self.lan,
-            &format!("node{number}"),
-            [Nic::dual_stack(0, number)],
-        );
-        join(&self.server, Node::on(machine.unwrap(), ""))
+        let name = format!("node{number}");
+        let machine = Machine::on(&self.lan, &name, [Nic::dual_stack(0, number)]);
+        let mut agent = Node::on(machine.unwrap(), "");
+        agent.join(&self.server);
+        agent.import_busybox();
+        agent
     }
 
     fn kubectl(&self, line: &str) {
@@ -133,20 +128,22 @@ fn only_a_node_on_the_link_announces_and_only_the_services_ports_are_open() {
     let Some(site) = Site::new() else { return };
     let server = &site.server;
     let _sshd = TcpListener::bind("[::]:2222").unwrap();
-    let routed = agent_at(&site.lan, server, [1, 2]).unwrap();
+    let machine = Machine::on(&site.lan, "node2", [Nic::new(1, 2)]);
+    let mut routed = Node::on(machine.unwrap(), "");
+    routed.join(server);
     for node in [server, &routed] {
         node.enter();
         node.wait("a warning", |it| {
-            status(it).contains("no node announces 198.18.0.240")
+            it.status().contains("no node announces 198.18.0.240")
         });
     }
     site.kubectl(&format!("label node server1 {EXCLUDED}-"));
     site.served_by(server);
-    let connects = |address| {
-        TcpStream::connect_timeout(&at(address, 2222), Duration::from_millis(300)).is_ok()
-    };
-    server.wait("the host's port", |_| connects("198.18.0.1"));
-    assert!(!ADDRESSES.into_iter().any(connects));
+    let probe = |address| Probe::tcp(at(address, 2222));
+    server.wait("the host's port", |_| probe("198.18.0.1").passes());
+    for address in ADDRESSES {
+        assert_eq!(probe(address).controlled_by(probe("198.18.0.1")), Blocked);
+    }
     site.names(server);
     assert!(!holds(&routed, ADDRESSES[0]));
 }
@@ -262,9 +259,9 @@ fn an_address_that_another_machine_has_is_reported() {
         r#"patch clusterconfig cluster --type=merge -p {"spec":{"apiAddress":"198.18.0.100"}}"#,
     );
     server.wait("both conflicts", |it| {
-        status(it).matches("is also in use by").count() == 2
+        it.status().matches("is also in use by").count() == 2
     });
-    assert!(!status(server).contains("responds to this server"));
+    assert!(!server.status().contains("responds to this server"));
     ip("address delete 198.18.0.240/24 dev up0\naddress delete 198.18.0.100/24 dev up0");
-    server.wait("their end", |it| !status(it).contains("also in use"));
+    server.wait("their end", |it| !it.status().contains("also in use"));
 }

@@ -70,8 +70,8 @@ fn an_unusable_address_is_refused_before_the_bootstrap() {
 #[ignore = "full: restarts a server twice"]
 fn a_server_on_loopback_gets_an_address_that_can_be_changed_and_removed() {
     let Some(lan) = lan() else { return };
-    let mut client = Node::prepare_on(&lan, "client", 9, "").unwrap();
-    let mut server = Node::prepare_on(&lan, "server1", 1, "").unwrap();
+    let mut client = Node::prepare_on(&lan, "client", 9, "");
+    let mut server = Node::prepare_on(&lan, "server1", 1, "");
     server.up();
     let issued = server.pintle(&["kubeconfig"]).output().unwrap();
     says(&text(&issued.stderr), "this machine only");

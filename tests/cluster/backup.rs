@@ -5,9 +5,9 @@ use std::process::Command;
 
 use nix::sys::signal::Signal;
 
-use crate::harness::node::{Node, lan, pintle_binary, run, text};
+use crate::harness::node::{Node, lan, pintle_binary, run};
 use crate::joining::says;
-use crate::servers::{prepare, refused};
+use crate::servers::refused;
 
 fn metric(server: &Node, name: &str) -> u64 {
     let (page, start) = (
@@ -51,9 +51,7 @@ fn a_scheduled_backup_restores_a_lost_server_only_with_its_key() {
         key.display()
     );
     fs::write(&file, &config).unwrap();
-    let Some(mut server) = prepare(&lan, 1, &config) else {
-        return;
-    };
+    let mut server = Node::prepare_server(&lan, 1, &config);
     server.up();
     server.kubectl("create secret generic kept --from-literal=a=b");
     server.wait("the failure is reported", |it| metric(it, "failed") == 1);
@@ -65,10 +63,7 @@ fn a_scheduled_backup_restores_a_lost_server_only_with_its_key() {
     server.wait("the next backup", |it| {
         run(&mut it.pintle(&["backup", "list"])).contains("000002-")
     });
-    says(
-        &text(&server.pintle(&["status"]).output().unwrap().stdout),
-        "backups ok last verified",
-    );
+    says(&server.status(), "backups ok last verified");
     server.signal(Signal::SIGKILL);
     run(&mut server.pintle(&["reset", "--yes"]));
 
@@ -95,9 +90,7 @@ fn a_scheduled_backup_restores_a_lost_server_only_with_its_key() {
 #[test]
 fn local_snapshots_need_no_setting_and_leave_the_disk_its_reserve() {
     let Some(lan) = lan() else { return };
-    let Some(mut server) = prepare(&lan, 1, "") else {
-        return;
-    };
+    let mut server = Node::prepare_server(&lan, 1, "");
     server.machine().disk().use_tmpfs(400).unwrap();
     server.up();
     says(&back_up_and_use_the_path(&server), "data/backups/");

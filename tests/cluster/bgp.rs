@@ -10,9 +10,7 @@ use nix::sys::signal::Signal;
 use pintle_lab::{Daemon, Lan, Machine, Nic, Router, RouterConfig, Wait};
 use serde_json::{Value, json};
 
-use crate::harness::node::{Node, lan, target_dir, text};
-use crate::network_policy::apply;
-use crate::node_failure::join;
+use crate::harness::node::{Node, Start as _, cluster, lan, target_dir};
 
 const CONFIG: &str = "bind: 198.18.0.1
 podCidr: 10.244.0.0/16,fd00:244::/48
@@ -65,11 +63,11 @@ impl Site {
         };
         let router = Router::start(&gateway, daemon, &target_dir().join("tools"), &config).unwrap();
         let client = Machine::on(&lan, "client", [Nic::dual_stack(1, CLIENT)]).unwrap();
-        let mut server = Node::on(
-            Machine::on(&lan, "node1", [Nic::dual_stack(0, 1)]).unwrap(),
-            CONFIG,
-        );
-        server.up();
+        let [server] = cluster(&lan)
+            .server("node1", 1)
+            .dual_stack()
+            .config(CONFIG)
+            .up();
         let neighbor = json!({
             "apiVersion": "config.pintle.io/v1alpha1", "kind": "BGPNeighbor", "metadata": {"name": "tor"},
             "spec": {
@@ -77,10 +75,10 @@ impl Site {
                 "announce": announce,
             },
         });
-        apply(
-            &server,
-            &format!("{SERVICE}\n---\n{}\n---\n{neighbor}", secret(PASSWORD)),
-        );
+        server.apply(&format!(
+            "{SERVICE}\n---\n{}\n---\n{neighbor}",
+            secret(PASSWORD)
+        ));
         Some(Self {
             server,
             router,
@@ -92,12 +90,11 @@ impl Site {
     }
 
     fn agent(&self, number: u8) -> Node {
-        let machine = Machine::on(
-            &self.lan,
-            &format!("node{number}"),
-            [Nic::dual_stack(0, number)],
-        );
-        let agent = join(&self.server, Node::on(machine.unwrap(), ""));
+        let name = format!("node{number}");
+        let machine = Machine::on(&self.lan, &name, [Nic::dual_stack(0, number)]);
+        let mut agent = Node::on(machine.unwrap(), "");
+        agent.join(&self.server);
+        agent.import_busybox();
         self.server.enter();
         agent
     }
@@ -112,10 +109,8 @@ impl Site {
                 "containers": [{"name": "main", "image": "busybox:1.36", "command": ["sleep", "infinity"]}],
             },
         });
-        apply(&self.server, &pod.to_string());
-        self.server.kubectl(&format!(
-            "wait --for=condition=Ready pod/{name} --timeout=60s"
-        ));
+        self.server.apply(&pod);
+        self.server.wait_ready(&format!("pod/{name}"));
         let netns = node.pod_netns(&self.server.field(&format!("pod/{name}"), "{.metadata.uid}"));
         let listener = netns.run(|| TcpListener::bind("[::]:80")).unwrap();
         thread::spawn(move || {
@@ -212,16 +207,6 @@ fn exchange(streams: &[TcpStream]) -> io::Result<BTreeSet<IpAddr>> {
     receive(streams)
 }
 
-#[track_caller]
-fn status_says(node: &Node, words: &str) {
-    let attempt = || {
-        let status = text(&node.pintle(&["status"]).output()?.stdout);
-        anyhow::ensure!(status.contains(words), status);
-        Ok(())
-    };
-    Wait::default().retry(words, attempt).unwrap();
-}
-
 #[test]
 fn a_node_announces_its_addresses_until_it_goes_down() {
     let announce = json!([
@@ -231,7 +216,7 @@ fn a_node_announces_its_addresses_until_it_goes_down() {
         return;
     };
     site.routes(&PREFIXES, &[1]);
-    status_says(&site.server, "Established with 198.18.0.254");
+    site.server.wait_status("Established with 198.18.0.254");
     let routes = site.router.query("show route all").unwrap();
     assert!(
         routes.contains("(64513,7)") && routes.contains("(4200000001, 1, 2)"),
@@ -275,7 +260,7 @@ fn spreads_connections_and_keeps_them(daemon: Daemon) {
                 second.signal(signal);
                 assert_eq!(exchange(&site.connect().unwrap()).unwrap().len(), 6);
                 second.start_command(second.agent_command(&[]));
-                status_says(&second, "Established with");
+                second.wait_status("Established with");
             });
             while !restart.is_finished() {
                 exchange(&streams).unwrap_or_else(|error| {
@@ -343,16 +328,16 @@ fn recovers_from_errors(daemon: Daemon) {
         return;
     };
     site.routes(&PREFIXES, &[1]);
-    apply(&site.server, &secret("wrong").to_string());
-    status_says(&site.server, "the same MD5 password");
+    site.server.apply(&secret("wrong").to_string());
+    site.server.wait_status("the same MD5 password");
     // So a password can be changed on one side after the other.
     site.routes(&PREFIXES, &[1]);
-    apply(&site.server, &secret(PASSWORD).to_string());
-    status_says(&site.server, "Established with");
+    site.server.apply(&secret(PASSWORD).to_string());
+    site.server.wait_status("Established with");
 
     site.patch("bgpneighbor/tor", &json!({"localASN": NODE_ASN}));
     site.routes(&PREFIXES, &[]);
-    status_says(&site.server, "expects this node in another AS");
+    site.server.wait_status("expects this node in another AS");
     drop(site.router);
     site.config.peer_asn = NODE_ASN;
     site.router = Router::start(

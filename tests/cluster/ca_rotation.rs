@@ -4,36 +4,35 @@ use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
 
-use http::{Request, StatusCode};
 use nix::sys::signal::Signal;
-use pintle_lab::Lan;
+use pintle_lab::{Api, Lan, Request};
 use serde_json::Value;
 
 use crate::harness::etcdctl::{self, credentials, etcdctl};
-use crate::harness::node::{Node, lan, run, text};
-use crate::harness::rest::Rest;
-use crate::joining::{join, says};
+use crate::harness::node::{Node, Start as _, cluster, lan, run};
+use crate::joining::says;
 use crate::load::Load;
-use crate::servers::{add, api, members, prepare, refused, vote};
+use crate::servers::{api, members, refused, vote};
 
 const KUBELET: &str = "kubeletPort: 10250\n";
 const ROTATE: [&str; 3] = ["ca", "rotate", "--yes"];
 const LEAKED: &str = "leaked.kubeconfig";
 
 /// The servers, and a worker at 198.18.0.4. The thread is on the first server, whose kubeconfig is copied to `LEAKED`.
-fn cluster(lan: &Lan, count: u8) -> (Vec<Node>, Node) {
-    let mut servers = Vec::new();
-    for number in 1..=count {
-        let config = format!("{KUBELET}etcdListen: 198.18.0.{number}:2379");
-        add(&mut servers, prepare(lan, number, &config).unwrap());
-    }
-    let (first, mut worker) = (
-        &servers[0],
-        Node::prepare_on(lan, "worker", 4, KUBELET).unwrap(),
-    );
-    join(first, &mut worker);
-    first.wait("all servers vote", |it| vote(it, count.into()));
-    first.kubectl("wait --for=condition=Ready node/worker --timeout=60s");
+fn start(lan: &Lan, count: u8) -> (Vec<Node>, Node) {
+    let nodes = cluster(lan)
+        .servers(count)
+        .worker("worker", 4)
+        .config(KUBELET);
+    let nodes = nodes.each(|node| {
+        if node.is_server {
+            node.add_config(&format!("etcdListen: {}:2379", node.address));
+        }
+        Ok(())
+    });
+    let mut servers = nodes.up_all();
+    let (worker, first) = (servers.pop().unwrap(), &servers[0]);
+    first.wait_ready("node/worker");
     fs::copy(first.path("kubeconfig"), first.path(LEAKED)).unwrap();
     (servers, worker)
 }
@@ -113,7 +112,7 @@ fn assert_verified(first: &Node) {
 #[test]
 fn a_rotation_revokes_the_old_credentials_and_keeps_the_worker() {
     let Some(lan) = lan() else { return };
-    let (servers, _worker) = cluster(&lan, 1);
+    let (servers, _worker) = start(&lan, 1);
     let server = &servers[0];
     server.kubectl("create secret generic kept --from-literal=a=b");
     run(&mut leaked(server, "get nodes"));
@@ -130,24 +129,14 @@ fn a_rotation_under_traffic_fails_no_request_and_restarts_no_pod() {
     let Some(lan) = lan().filter(|_| etcdctl::is_there()) else {
         return;
     };
-    let (servers, worker) = cluster(&lan, 3);
+    let (servers, worker) = start(&lan, 3);
     let first = &servers[0];
     let mut load = Load::start(&[first, &servers[1], &servers[2], &worker]);
     for number in 1..=3 {
         load.add_api_client(first, &[api(number)]);
     }
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
-    let kubelet = |file| Rest::new(&first.path(file), "198.18.0.4:10250".parse().unwrap());
-    let pods = |client: &mut Rest| {
-        let request = Request::get("/pods").body(String::new()).unwrap();
-        runtime
-            .block_on(client.send(request))
-            .ok()
-            .map(|(code, _)| code)
-    };
+    let kubelet = |file| Api::new(&first.path(file), ([198, 18, 0, 4], 10250)).unwrap();
+    let pods = |client: &mut Api| Some(client.exchange(&Request::get("/pods")).ok()?.0);
     let etcd = |line| etcdctl(first, "https://198.18.0.2:2379", line);
     says(&refused(first.pintle(&ROTATE[..2])), "confirm with --yes");
     says(&refused(worker.pintle(&ROTATE)), "on a server");
@@ -158,7 +147,7 @@ fn a_rotation_under_traffic_fails_no_request_and_restarts_no_pod() {
         run(&mut etcd("put key value"));
         let mut scraper = kubelet(LEAKED);
         first.wait("the kubelet port responds", |_| {
-            pods(&mut scraper) == Some(StatusCode::OK)
+            pods(&mut scraper) == Some(200)
         });
         let mut open = ["get nodes --watch", "port-forward load-worker :80"]
             .map(|line| streaming(leaked(first, line)));
@@ -181,9 +170,9 @@ fn a_rotation_under_traffic_fails_no_request_and_restarts_no_pod() {
         }
         assert_revoked(first, 3);
         says(&refused(etcd("get key")), "signed by the cluster CA");
-        assert_eq!(pods(&mut scraper), Some(StatusCode::UNAUTHORIZED));
+        assert_eq!(pods(&mut scraper), Some(401));
         assert_eq!(pods(&mut scraper), None, "a new handshake");
-        assert_eq!(pods(&mut kubelet("kubeconfig")), Some(StatusCode::OK));
+        assert_eq!(pods(&mut kubelet("kubeconfig")), Some(200));
         assert_verified(first);
         credentials(first);
         assert_verified(first);
@@ -202,7 +191,7 @@ fn a_rotation_under_traffic_fails_no_request_and_restarts_no_pod() {
 #[ignore = "full: kills a leader in every phase"]
 fn a_rotation_survives_crashes_and_waits_for_offline_machines() {
     let Some(lan) = lan() else { return };
-    let (mut servers, mut worker) = cluster(&lan, 3);
+    let (mut servers, mut worker) = start(&lan, 3);
     worker.signal(Signal::SIGKILL);
     let mut command = servers[0].pintle(&ROTATE).spawn().unwrap();
     for phase in ["Trust", "Reissue", "Revoke", "Active"] {
@@ -236,10 +225,7 @@ fn a_rotation_survives_crashes_and_waits_for_offline_machines() {
     for part in ["now reject", "node worker: ", "198.18.0.3:2380: offline"] {
         says(&report, part);
     }
-    says(
-        &text(&first.pintle(&["status"]).output().unwrap().stdout),
-        "2 left: server3, worker",
-    );
+    says(&first.status(), "2 left: server3, worker");
     servers[2].up();
     assert_revoked(&servers[0], 3);
     worker.start_command(worker.agent_command(&[]));
@@ -250,7 +236,7 @@ fn a_rotation_survives_crashes_and_waits_for_offline_machines() {
 #[ignore = "full: rotates twice and restores twice"]
 fn snapshots_from_before_and_after_a_rotation_keep_the_workers() {
     let Some(lan) = lan() else { return };
-    let (mut servers, _worker) = cluster(&lan, 1);
+    let (mut servers, _worker) = start(&lan, 1);
     let server = &mut servers[0];
     let snapshot =
         |server: &Node, verb, name| run(server.pintle(&["snapshot", verb]).arg(server.path(name)));
@@ -272,9 +258,10 @@ fn snapshots_from_before_and_after_a_rotation_keep_the_workers() {
     restore(server, "before");
     run(&mut leaked(server, "get nodes"));
     run(&mut server.pintle(&ROTATE));
-    add(&mut servers, prepare(&lan, 2, "").unwrap());
-    let mut late = Node::prepare_on(&lan, "late", 5, "").unwrap();
-    join(&servers[0], &mut late);
+    let mut second = Node::prepare_server(&lan, 2, "");
+    second.join_as_server(server);
+    let mut late = Node::prepare_on(&lan, "late", 5, "");
+    late.join(&servers[0]);
     assert_revoked(&servers[0], 2);
-    servers[1].kubectl("wait --for=condition=Ready node/server2 node/late --timeout=60s");
+    second.wait_ready("node/server2 node/late");
 }

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
-use crate::harness::node::{Node, lan};
-use crate::servers::{add, prepare, vote};
+use crate::harness::node::{Node, Start as _, cluster, lan};
 
 const ADDRESS: &str = "{.status.loadBalancer.ingress[0].ip}";
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
@@ -24,15 +23,12 @@ fn announces(server: &Node) -> bool {
 #[ignore = "full: waits for a node's grace period"]
 fn servers_without_the_ranges_take_over_an_address_within_a_shortened_grace_period() {
     let Some(lan) = lan() else { return };
-    let mut servers = Vec::new();
+
     let first = "loadBalancerRanges: [198.18.0.240/29]\nnodeMonitorGracePeriod: 1h";
-    for (number, config) in [(1, first), (2, ""), (3, "")] {
-        let Some(server) = prepare(&lan, number, config) else {
-            return;
-        };
-        add(&mut servers, server);
-    }
-    servers[0].wait("three voters", |server| vote(server, 3));
+    let servers = cluster(&lan)
+        .servers(3)
+        .only("server1", |it| it.add_config(first));
+    let mut servers = servers.up_all();
     servers[0].kubectl(&format!("label node server2 server3 {EXCLUDED}="));
     servers[0].kubectl("create service loadbalancer front --tcp=80");
     servers[0].wait("the address", announces);
@@ -56,9 +52,7 @@ fn servers_without_the_ranges_take_over_an_address_within_a_shortened_grace_peri
 fn a_server_on_all_addresses_does_not_reserve_one_that_it_announces() {
     let Some(lan) = lan() else { return };
     let config = "bind: 0.0.0.0\nadvertise: 198.18.0.1";
-    let Some(mut server) = Node::prepare_on(&lan, "server1", 1, config) else {
-        return;
-    };
+    let mut server = Node::prepare_on(&lan, "server1", 1, config);
     server.up();
     set(&server, r#""loadBalancerRanges":["198.18.0.240/29"]"#);
     server.kubectl("create service loadbalancer front --tcp=80");

@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 
 use crate::harness::node::{Node, cni_plugins, lan, run, text};
 use crate::joining::page;
-use crate::servers::prepare;
 
 /// Address and hardware address that a pod asks for; the address is of the node's range.
 const HARDWARE: &str = "0a:00:00:00:00:07";
@@ -69,11 +68,6 @@ fn pod(name: &str, address: Option<&str>) -> String {
     .to_string()
 }
 
-fn create(server: &Node, pod: &str) {
-    let out = server.kubectl_stdin("create -f -", pod);
-    assert!(out.status.success(), "{}", text(&out.stderr));
-}
-
 /// Files in a folder, but for those that the plugins keep for themselves.
 fn files(folder: &Path) -> Vec<String> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
@@ -86,9 +80,7 @@ fn files(folder: &Path) -> Vec<String> {
 #[test]
 fn pods_are_connected_by_the_plugins_of_a_cni_network() {
     let Some(lan) = lan() else { return };
-    let Some(mut server) = prepare(&lan, 1, "") else {
-        return;
-    };
+    let mut server = Node::prepare_server(&lan, 1, "");
     let settings = format!(
         "podNetwork: cni\ncniConfDir: {}\ncniBinDirs: [{}]\n",
         server.path("net.d").display(),
@@ -98,9 +90,7 @@ fn pods_are_connected_by_the_plugins_of_a_cni_network() {
     write_network(&server, &json!({}));
     server.up();
     server.import_busybox();
-    let Some(client) = Node::prepare_on(&lan, "client", 9, "") else {
-        return;
-    };
+    let client = Node::prepare_on(&lan, "client", 9, "");
     server.enter();
     let range = server.field("node/server1", "{.spec.podCIDR}");
     let address = range.replace(".0/24", ".77");
@@ -109,10 +99,10 @@ fn pods_are_connected_by_the_plugins_of_a_cni_network() {
             .kubectl("get serviceaccounts -o name")
             .contains("default")
     });
-    create(&server, &pod("web", Some(&address)));
-    create(&server, &pod("client", None));
+    server.create(&pod("web", Some(&address)));
+    server.create(&pod("client", None));
     server.kubectl("expose pod web --port=80 --type=NodePort");
-    server.kubectl("wait --for=condition=Ready pod --all --timeout=60s");
+    server.wait_ready("pod --all");
     assert_eq!(server.field("pod/web", "{.status.podIP}"), address);
     let link = server.kubectl("exec web -- ip link show eth0");
     assert!(link.contains(HARDWARE), "{link}");
@@ -147,8 +137,7 @@ fn pods_are_connected_by_the_plugins_of_a_cni_network() {
     assert!(status.contains("by the CNI network others"), "{status}");
 
     // The next agent finds them connected.
-    server.signal(Signal::SIGKILL);
-    server.up();
+    server.restart(Signal::SIGKILL);
     server.wait("the pod is Ready again", |server| {
         let ready = "{.status.conditions[?(@.type==\"Ready\")].status}";
         server.field("pod/web", ready) == "True" && ask(server, "web") == "web"
@@ -165,7 +154,7 @@ fn pods_are_connected_by_the_plugins_of_a_cni_network() {
 
     // A plugin that fails is named to the pod's user, with its words; the next attempt may work.
     write_network(&server, &json!({"net.no.such": "1"}));
-    create(&server, &pod("late", None));
+    server.create(&pod("late", None));
     let events = "events --field-selector involvedObject.name=late";
     server.wait("an Event", |server| {
         let messages = server.field(events, "{.items[*].message}");
@@ -173,7 +162,7 @@ fn pods_are_connected_by_the_plugins_of_a_cni_network() {
     });
     server.wait("what was done is undone", |_| files(&leases).len() == 2);
     write_network(&server, &json!({}));
-    server.kubectl("wait --for=condition=Ready pod/late --timeout=60s");
+    server.wait_ready("pod/late");
 
     server.kubectl("delete pod web late");
     server.wait("their addresses are free", |_| files(&leases).len() == 1);
@@ -184,8 +173,7 @@ fn pods_are_connected_by_the_plugins_of_a_cni_network() {
     assert!(!events.contains(r#""bridge" failed (check)"#), "{events}");
     drop(client);
     server.enter();
-    let down = server.down();
-    assert!(down.status.success(), "{}", text(&down.stderr));
+    server.take_down();
     assert_eq!(files(&leases), Vec::<String>::new());
     let traces = server.traces();
     let own: Vec<_> = traces

@@ -3,14 +3,14 @@
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
 
 use nix::sys::signal::Signal;
-use pintle_lab::{CLIENT_CIDR, Flood, Flows, Lan, Netns};
+use pintle_ebpf_abi::Reason;
+use pintle_lab::Verdict::{Blocked, Passed};
+use pintle_lab::{CLIENT_CIDR, Flood, Flows, Lan, Netns, Probe, Verdict};
 use serde_json::json;
 
 use crate::connections::{Connections, PORT, Pod, connects};
+use crate::harness::maps;
 use crate::harness::node::{Node, PATIENCE, lan, text};
-use crate::network_policy::apply;
-use crate::node_failure::agent;
-use crate::servers::prepare;
 
 /// The least: an LRU map holds a few thousand connections, and the table about 150 000.
 const SMALL: &str = "dataPathMemory: 8Mi";
@@ -39,9 +39,9 @@ struct Site {
 impl Site {
     fn start() -> Option<Self> {
         let lan = lan()?;
-        let client = Node::prepare_on(&lan, "client", 9, "")?;
+        let client = Node::prepare_on(&lan, "client", 9, "");
         let clients = client.machine().netns().clone();
-        let mut node = prepare(&lan, 1, SMALL)?;
+        let mut node = Node::prepare_server(&lan, 1, SMALL);
         let route = format!("route add {CLIENT_CIDR} via 198.18.0.9");
         node.machine().netns().ip(&route).unwrap();
         node.up();
@@ -65,8 +65,9 @@ impl Site {
         Connections::open("client", &self.clients, target, &self.pod, count)
     }
 
-    fn connects(&self, service: Service) -> bool {
-        connects(&self.clients, service.sockets.into())
+    fn connect(&self, service: Service) -> Verdict {
+        let probe = self.clients.run(|| Probe::tcp(service.sockets.into()));
+        probe.counted_by(maps::drops(&[&self.node], &[Reason::TableFull]))
     }
 
     /// Opens generated connections to `web`. Those that come while the table is growing may have to try again.
@@ -140,7 +141,7 @@ fn expose(node: &Node, clients: &Netns, [namespace, name, pod]: [&str; 3], first
         "apiVersion": "v1", "kind": "Service", "metadata": {"namespace": namespace, "name": name},
         "spec": {"type": "NodePort", "ports": ports},
     });
-    apply(node, &format!("{slice}\n{service}"));
+    node.apply(&format!("{slice}\n{service}"));
     let [sockets, generated] =
         [first, first + 1].map(|port| SocketAddrV4::new(Ipv4Addr::new(198, 18, 0, 1), port));
     node.wait("the Service works", |_| connects(clients, sockets.into()));
@@ -209,7 +210,7 @@ fn quiet_connections_outlive_closed_ones() {
         &["status"],
         &[&format!("104 of at most {limit} connections")],
     );
-    let status = text(&site.node.pintle(&["status"]).output().unwrap().stdout);
+    let status = site.node.status();
     let fullest = status.split_once("highest usage: ").unwrap().1;
     assert!(!fullest.starts_with("FLOWS"), "{status}");
 }
@@ -220,7 +221,9 @@ fn floods_cost_no_connection_while_the_agent_is_down() {
     let Some(mut site) = Site::start() else {
         return;
     };
-    let other = agent(&site.lan, &site.node, 2).unwrap();
+    let mut other = Node::prepare_on(&site.lan, "node2", 2, "");
+    other.join(&site.node);
+    other.import_busybox();
     site.node.enter();
     let far_pod = Pod::start(&site.node, &other, "far");
     let far = expose(&site.node, &site.clients, ["default", "far", "far"], 30_020);
@@ -310,10 +313,10 @@ fn at_its_share_a_service_or_namespace_is_refused_and_named() {
     let web = site.web;
     fill(&mut site, web);
     let before = refusals(&site);
-    assert!(!site.connects(site.web));
+    assert_eq!(site.connect(site.web), Blocked);
     site.node
         .wait("the refusal is counted", |_| refusals(&site) > before);
-    assert!(site.connects(sibling) && site.connects(other));
+    assert!(site.connect(sibling) == Passed && site.connect(other) == Passed);
     let limit = format!("of {} entries", site.table("capacity"));
     let named = ["connection table", &limit, "Service default/web holds"];
     site.wait_for_output(&["status"], &named);
@@ -321,11 +324,12 @@ fn at_its_share_a_service_or_namespace_is_refused_and_named() {
     site.wait_for_output(&["why", "service/web"], &[&limit, "this Service holds"]);
 
     drop(closing);
-    site.node
-        .wait("closed connections make room", |_| site.connects(site.web));
+    site.node.wait("closed connections make room", |_| {
+        site.connect(site.web) == Passed
+    });
 
     fill(&mut site, sibling);
-    assert!(!site.connects(sibling));
+    assert_eq!(site.connect(sibling), Blocked);
     let others = site.open(other, 100);
     site.wait_for_output(&["status"], &["namespace default"]);
     others.assert_alive("in another namespace");

@@ -2,10 +2,9 @@
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::time::Duration;
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use pintle_lab::Netns;
+use pintle_lab::{Netns, Probe};
 use serde_json::json;
 
 use crate::harness::node::{Node, PATIENCE};
@@ -13,7 +12,6 @@ use crate::survival::start_pod;
 
 /// Where a [`Pod`] accepts connections.
 pub(crate) const PORT: u16 = 7000;
-const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A pod with the label `app: NAME`, in whose network the test listens.
 pub(crate) struct Pod {
@@ -27,9 +25,7 @@ impl Pod {
         let container =
             json!({"name": "main", "image": "busybox:1.36", "command": ["sleep", "3600"]});
         start_pod(server, name, node.name(), &container);
-        server.kubectl(&format!(
-            "wait --for=condition=Ready pod/{name} --timeout=60s"
-        ));
+        server.wait_ready(&format!("pod/{name}"));
         let netns = node.pod_netns(&server.field(&format!("pod/{name}"), "{.metadata.uid}"));
         let listener = netns.run(|| TcpListener::bind(("0.0.0.0", PORT))).unwrap();
         Self { netns, listener }
@@ -47,9 +43,9 @@ impl Pod {
     }
 }
 
-/// Whether a new connection is established at once.
+/// Whether a new connection is established.
 pub(crate) fn connects(client: &Netns, target: SocketAddr) -> bool {
-    client.run(|| TcpStream::connect_timeout(&target, PROBE_TIMEOUT).is_ok())
+    client.run(|| Probe::tcp(target)).passes()
 }
 
 pub(crate) struct Connections {

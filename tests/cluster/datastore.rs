@@ -4,7 +4,7 @@ use std::process::{Child, Command, Stdio};
 
 use crate::harness::node::{Node, etcd, lan};
 use crate::joining::says;
-use crate::servers::{endpoints, prepare, refused};
+use crate::servers::{endpoints, refused};
 use crate::streams::{reach, start_pod};
 
 const CONFIG: &str = "datastore: etcd://198.18.0.1:2379\n";
@@ -38,7 +38,7 @@ impl Drop for Etcd {
 #[ignore = "full: outlasts the timeout for etcd"]
 fn a_server_restarts_without_its_etcd() {
     let Some(lan) = lan() else { return };
-    let mut server = prepare(&lan, 1, CONFIG).unwrap();
+    let mut server = Node::prepare_server(&lan, 1, CONFIG);
     let etcd = Etcd::start(&server);
     server.up();
     server.signal(nix::sys::signal::Signal::SIGKILL);
@@ -61,14 +61,10 @@ fn two_servers_share_an_etcd() {
         return;
     }
     let Some(lan) = lan() else { return };
-    let Some(mut first) = prepare(&lan, 1, CONFIG) else {
-        return;
-    };
+    let mut first = Node::prepare_server(&lan, 1, CONFIG);
     let _etcd = Etcd::start(&first);
     first.up();
-    let Some(mut second) = prepare(&lan, 2, CONFIG) else {
-        return;
-    };
+    let mut second = Node::prepare_server(&lan, 2, CONFIG);
 
     // What joining would refuse is refused here, and leaves nothing behind.
     let kubeconfig = second.path("kubeconfig").display().to_string();

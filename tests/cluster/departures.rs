@@ -7,10 +7,9 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
-use pintle_lab::Netns;
+use pintle_lab::{Netns, Probe};
 
 use crate::harness::node::{Node, PATIENCE, text};
-use crate::service_kinds::socket_for;
 use crate::virtual_machine::datagram;
 
 /// Has one connected socket, which it keeps: it sends again and again, and prints the answers.
@@ -37,7 +36,7 @@ impl Client {
                 .run(move || datagram((service, 53).into()))
                 .is_ok_and(|name| name.trim() == endpoint)
         });
-        let unconnected = place.run(move || socket_for(service).unwrap());
+        let unconnected = place.run(move || Probe::socket_for(service).unwrap());
         server.wait("it answers who is not connected", |_| {
             answer_to(&unconnected, service).is_ok_and(|name| name == endpoint)
         });

@@ -6,12 +6,12 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use nix::sys::signal::{Signal, kill};
+use pintle_lab::tools;
 
 use crate::harness::http::{self, Steady};
-use crate::harness::node::{Node, lan, run, text, workspace};
+use crate::harness::node::{Node, Start as _, cluster, lan, run, text, workspace};
 use crate::harness::writer::{Writer, keeps};
-use crate::joining::token;
-use crate::servers::{add, api, id_of, join_command, members, prepare, vote};
+use crate::servers::{api, id_of, members, vote};
 use crate::survival::start_pod;
 
 /// A [`Steady`] client in a process of its own: it stays on the machine where it was started,
@@ -67,7 +67,7 @@ fn reads_until_told_to_stop() {
 }
 
 fn create(kubeconfig: &Path, server: &str, name: &str) -> bool {
-    let out = Command::new("kubectl")
+    let out = Command::new(tools::kubectl())
         .arg("--kubeconfig")
         .arg(kubeconfig)
         .arg("--server")
@@ -131,27 +131,13 @@ fn heartbeat(server: &Node, agent: &Node) -> String {
 #[test]
 fn a_cluster_outlives_what_it_loses() {
     let Some(lan) = lan() else { return };
-    let mut servers = Vec::new();
-    for number in 1..=3 {
-        let Some(server) = prepare(&lan, number, "") else {
-            return;
-        };
-        add(&mut servers, server);
-    }
-    all_vote(&servers);
-    let mut agents = Vec::new();
-    for number in [11, 12] {
-        let name = format!("agent{number}");
-        let Some(mut agent) = Node::prepare_on(&lan, &name, number, "") else {
-            return;
-        };
-        let token = token(&servers[0], &[]);
-        agent.enter();
-        agent.start_command(agent.agent_command(&["--join", &api(1), "--token", &token]));
-        agent.import_images();
-        agents.push(agent);
-    }
-    servers[0].enter();
+    let nodes = cluster(&lan)
+        .servers(3)
+        .worker("agent11", 11)
+        .worker("agent12", 12);
+    let mut servers = nodes.up_all();
+    let agents = servers.split_off(3);
+    agents.iter().for_each(Node::import_images);
     servers[0].kubectl("cordon server1 server2 server3");
     let manifest = workspace().join("tests/manifests/web.yaml");
     servers[0].kubectl(&format!("apply -f {}", manifest.display()));
@@ -233,11 +219,8 @@ fn a_cluster_outlives_what_it_loses() {
         heard = moving.map(|agent| heartbeat(server, agent));
         heard.iter().all(|heard| !heard.is_empty())
     });
-    let Some(mut fourth) = prepare(&lan, 4, "") else {
-        return;
-    };
-    let command = join_command(&servers[0], number(&servers[0]), &fourth);
-    fourth.start_command(command);
+    let mut fourth = Node::prepare_server(&lan, 4, "");
+    fourth.join_as_server(&servers[0]);
     servers.push(fourth);
     all_vote(&servers);
     servers[0].enter();
@@ -271,13 +254,13 @@ fn a_cluster_outlives_what_it_loses() {
 
     // The nodes are there, and take pods.
     servers[0].enter();
-    servers[0].kubectl("wait --for=condition=Ready node/agent11 node/agent12 --timeout=60s");
+    servers[0].wait_ready("node/agent11 node/agent12");
     let container = serde_json::json!({"name": "main", "image": "nginx:1.27"});
     for agent in &agents {
         let name = format!("new-{}", agent.name());
         start_pod(&servers[0], &name, agent.name(), &container);
     }
-    servers[0].kubectl("wait --for=condition=Ready pod -l app=new --timeout=60s");
+    servers[0].wait_ready("pod -l app=new");
 }
 
 fn number(server: &Node) -> u8 {

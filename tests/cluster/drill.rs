@@ -13,13 +13,13 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
-use pintle_lab::{Lan, Machine, Nic, Wait};
+use pintle_lab::{Instance, Lan, Machine, Nic, Wait};
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 use serde_json::json;
 
-use crate::harness::node::{Node, lan, run, target_dir, text};
-use crate::joining::{says, token};
-use crate::servers::{api, join_command, prepare, refused, vote};
+use crate::harness::node::{Node, lan, run, target_dir};
+use crate::joining::says;
+use crate::servers::{refused, vote};
 
 const TIMEOUT: Duration = Duration::from_mins(3);
 const S3: &str = "198.18.0.100";
@@ -133,7 +133,7 @@ impl Offsite {
 
     /// `pintle backup ARGS` on a machine that has never started.
     fn command(&self, node: &Node, args: &str) -> Command {
-        let mut command = with_restic(node.pintle(&["backup"]));
+        let mut command = node.pintle(&["backup"]);
         command
             .args(args.split(' '))
             .arg("--config")
@@ -159,54 +159,28 @@ impl Drop for Offsite {
     }
 }
 
-fn lan_with_restic() -> Option<Lan> {
-    if !target_dir().join("tools/restic/bin/restic").exists() {
-        println!("skipped: no restic");
-        return None;
-    }
-    lan()
-}
-
-fn with_restic(mut command: Command) -> Command {
-    let tools = target_dir().join("tools/restic/bin");
-    command.env(
-        "PATH",
-        format!("{}:{}", tools.display(), std::env::var("PATH").unwrap()),
-    );
-    command.envs([("NO_PROXY", S3), ("no_proxy", S3)]);
-    command
-}
-
 fn shell(dir: &Path, script: &str) -> String {
-    run(with_restic(Command::new("sh"))
+    run(Command::new("sh")
+        .env("PATH", Instance::search_path())
+        .envs([("NO_PROXY", S3), ("no_proxy", S3)])
         .args(["-ec", script])
         .current_dir(dir))
 }
 
-fn start(node: &mut Node) {
-    node.start_command(with_restic(node.up_command()));
-}
-
 /// Starts `first`, whose address ends in `at`, and two servers and a worker at the following addresses.
-fn cluster(lan: &Lan, mut first: Node, at: u8, settings: &str) -> [Node; 4] {
-    start(&mut first);
+fn grow(lan: &Lan, mut first: Node, at: u8, settings: &str) -> [Node; 4] {
+    first.up();
     let [second, third] = [at + 1, at + 2].map(|number| {
-        let mut server = prepare(lan, number, settings).unwrap();
-        server.start_command(with_restic(join_command(&first, at, &server)));
+        let mut server = Node::prepare_server(lan, number, settings);
+        server.join_as_server(&first);
         server
     });
     second.import(&["postgres-15"]);
-    let mut worker = Node::prepare_on(lan, "worker", at + 3, "").unwrap();
-    let join = ["--join", &api(at), "--token", &token(&first, &[])];
-    worker.start_command(with_restic(worker.agent_command(&join)));
+    let mut worker = Node::prepare_on(lan, "worker", at + 3, "");
+    worker.join(&first);
     worker.import_busybox();
     first.wait("three voters", |it| vote(it, 3));
     [first, second, third, worker]
-}
-
-fn apply(server: &Node, manifest: &str) {
-    let out = server.kubectl_stdin("apply -f -", manifest);
-    assert!(out.status.success(), "{}", text(&out.stderr));
 }
 
 fn wait_running(server: &Node, pod: &str) {
@@ -231,7 +205,7 @@ fn data_dir(server: &Node, holder: &Node) -> PathBuf {
 /// Fills the volume of [`FILES`] with every kind of file, and returns its [`inventory`].
 fn create_files(server: &Node, holder: &Node) -> String {
     server.kubectl(&format!("label node {} role=files", holder.name()));
-    apply(server, FILES);
+    server.apply(FILES);
     wait_running(server, "pod/files");
     let dir = data_dir(server, holder);
     server.wait("the first start", |_| dir.join("was-empty").exists());
@@ -260,27 +234,23 @@ fn inventory(dir: &Path) -> String {
     )
 }
 
-fn status(server: &Node) -> String {
-    text(&server.pintle(&["status"]).output().unwrap().stdout)
-}
-
 #[test]
 fn a_destroyed_server_comes_back_with_its_secret_and_its_volume() {
-    let Some(lan) = lan_with_restic() else { return };
+    let Some(lan) = lan() else { return };
     let offsite = Offsite::new(&lan);
     let settings = offsite.settings("destination: DIR/backups, volumes: {}");
-    let mut old = prepare(&lan, 1, &settings).unwrap();
-    start(&mut old);
+    let mut old = Node::prepare_server(&lan, 1, &settings);
+    old.up();
     old.import_busybox();
     old.kubectl("create secret generic login --from-literal=password=abc");
     let files = create_files(&old, &old);
     run(&mut old.pintle(&["backup", "now"]));
-    says(&status(&old), "1 of 1 volumes have a backup");
+    says(&old.status(), "1 of 1 volumes have a backup");
     drop(old);
 
-    let mut new = prepare(&lan, 2, &settings).unwrap();
+    let mut new = Node::prepare_server(&lan, 2, &settings);
     run(&mut offsite.command(&new, "restore --replace server1=server2"));
-    start(&mut new);
+    new.up();
     new.import_busybox();
     new.wait_up_to(TIMEOUT, "the pod has its data", |it| {
         let found = it.try_kubectl("exec files -- test -e /data/random");
@@ -291,12 +261,12 @@ fn a_destroyed_server_comes_back_with_its_secret_and_its_volume() {
 }
 
 #[test]
-#[ignore = "full: needs restic, SeaweedFS and the PostgreSQL image"]
+#[ignore = "full: needs SeaweedFS and the PostgreSQL image"]
 fn three_destroyed_servers_come_back_from_s3_with_postgresqls_rows() {
     let Some(lan) = lan() else { return };
     let mut offsite = Offsite::new(&lan);
     let settings = offsite.serve_s3();
-    let old = cluster(&lan, prepare(&lan, 1, &settings).unwrap(), 1, &settings);
+    let old = grow(&lan, Node::prepare_server(&lan, 1, &settings), 1, &settings);
     let server = &old[0];
     server.kubectl("label node server2 role=db");
     server.kubectl("create secret generic login --from-literal=password=abc");
@@ -313,7 +283,7 @@ fn three_destroyed_servers_come_back_from_s3_with_postgresqls_rows() {
             "\n      containers:",
             "\n      nodeSelector: {role: db}\n      containers:",
         );
-    apply(server, &manifest);
+    server.apply(&manifest);
     let files = create_files(server, &old[3]);
     let acknowledged =
         || fs::read_to_string(offsite.machine.dir().join("acknowledged")).unwrap_or_default();
@@ -327,7 +297,7 @@ fn three_destroyed_servers_come_back_from_s3_with_postgresqls_rows() {
     // The client keeps writing during the backup.
     let expected = commit_more(server);
     run(&mut old[2].pintle(&["backup", "now"]));
-    says(&status(server), "2 of 2 volumes have a backup");
+    says(&server.status(), "2 of 2 volumes have a backup");
     says(
         &server.kubectl("get --raw /metrics"),
         "pintle_backup_oldest_volume_timestamp_seconds 1",
@@ -341,11 +311,11 @@ fn three_destroyed_servers_come_back_from_s3_with_postgresqls_rows() {
     assert!(!disks.iter().any(|disk| disk.exists()));
 
     // The servers get other names, the worker keeps its name, and all addresses change.
-    let (first, began) = (prepare(&lan, 11, &settings).unwrap(), Instant::now());
+    let (first, began) = (Node::prepare_server(&lan, 11, &settings), Instant::now());
     let restore =
         "restore --replace-all --replace server1=server11,server2=server12,server3=server13";
     println!("{}", run(&mut offsite.command(&first, restore)));
-    let new = cluster(&lan, first, 11, &settings);
+    let new = grow(&lan, first, 11, &settings);
     let server = &new[0];
     commit_more(server);
     let rows = run(server
@@ -370,18 +340,18 @@ fn three_destroyed_servers_come_back_from_s3_with_postgresqls_rows() {
     for _ in 0..2 {
         run(&mut server.pintle(&["backup", "now"]));
     }
-    says(&status(server), "1 of 1 volumes have a backup");
+    says(&server.status(), "1 of 1 volumes have a backup");
     run(&mut offsite.command(server, "verify"));
 }
 
 #[test]
-#[ignore = "full: needs restic"]
+#[ignore = "full: runs restic several times"]
 fn no_pod_starts_on_a_damaged_or_interrupted_restore() {
     let Some(lan) = lan() else { return };
     let offsite = Offsite::new(&lan);
     let settings = offsite.settings("destination: DIR/backups, volumes: {}");
-    let mut old = prepare(&lan, 1, &settings).unwrap();
-    start(&mut old);
+    let mut old = Node::prepare_server(&lan, 1, &settings);
+    old.up();
     old.import_busybox();
     let files = create_files(&old, &old);
     for _ in 0..2 {
@@ -398,7 +368,7 @@ fn no_pod_starts_on_a_damaged_or_interrupted_restore() {
         restic --no-cache -r "$repository" ls latest"#;
     says(&shell(offsite.machine.dir(), by_hand), "/capture/random");
 
-    let mut new = prepare(&lan, 2, &settings).unwrap();
+    let mut new = Node::prepare_server(&lan, 2, &settings);
     says(
         &refused(offsite.command(&new, "restore --replace typo")),
         "a node of the backup: server1",
@@ -413,14 +383,14 @@ fn no_pod_starts_on_a_damaged_or_interrupted_restore() {
         "failed to verify 1",
     );
     run(&mut offsite.command(&new, "restore --replace server1=server2"));
-    start(&mut new);
+    new.up();
     new.import_busybox();
     wait_event(&new, "restic restore failed");
     wait_event(&new, "is being restored from its backup");
-    says(&status(&new), "1 to be restored");
+    says(&new.status(), "1 to be restored");
     // A backup meanwhile must not displace the volume's only snapshot.
     new.wait("the damage is known", |it| {
-        status(it).contains("is damaged")
+        it.status().contains("is damaged")
     });
     says(&refused(new.pintle(&["backup", "now"])), "is damaged");
     let data = data_dir(&new, &new);
@@ -437,7 +407,7 @@ fn no_pod_starts_on_a_damaged_or_interrupted_restore() {
             staging.display()
         ),
     );
-    start(&mut new);
+    new.up();
     let is_restoring = |node: &Node| node.processes().iter().any(|it| it.contains("--sparse"));
     new.wait_up_to(TIMEOUT, "half a volume", |it| {
         staging.join("capture/empty").exists() && is_restoring(it)
@@ -449,9 +419,9 @@ fn no_pod_starts_on_a_damaged_or_interrupted_restore() {
     bytes[1 << 20] ^= 1;
     fs::remove_file(&pack).unwrap();
     fs::write(&pack, bytes).unwrap();
-    start(&mut new);
+    new.up();
     wait_running(&new, "pod/files");
     assert_eq!(inventory(&data), files);
     assert!(!staging.exists());
-    println!("{}\n{}", new.kubectl("get events"), status(&new));
+    println!("{}\n{}", new.kubectl("get events"), new.status());
 }

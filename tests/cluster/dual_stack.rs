@@ -2,17 +2,17 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
-use std::net::{Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use pintle_lab::Netns;
+use pintle_ebpf_abi::Reason;
+use pintle_lab::Verdict::Blocked;
+use pintle_lab::{Netns, Probe};
 
-use crate::harness::node::{Node, lan, run, text};
+use crate::harness::maps;
+use crate::harness::node::{Node, Start as _, cluster, lan, run, text};
 use crate::joining::page;
-use crate::network_policy::apply;
-use crate::node_failure::agent;
-use crate::servers::prepare;
 use crate::services::{
     ASKED, BRIEF, answers, names, pages, place_of, set_sources, shares, turns, turns_of_pod,
 };
@@ -27,9 +27,6 @@ const WORK: &str = "mkdir /www; hostname > /www/index.html; exec httpd -f -p 80 
 /// All pods, and how often each of them answers in two rounds of the Service `turns`.
 const PODS: [&str; 3] = ["web", "friend", "stranger"];
 const SHARES: [usize; 3] = [6, 0, 2];
-
-/// Longest wait for a connection that is not to come about.
-const MOMENT: Duration = Duration::from_secs(1);
 
 /// The same pod by both families, by either, and by the node's address; and all pods by IPv6.
 const SERVICES: &str = r"
@@ -156,14 +153,13 @@ fn start_pod(server: &Node, name: &str, node: &str, host_port: u16) {
             }],
         },
     });
-    let out = server.kubectl_stdin("create -f -", &pod.to_string());
-    assert!(out.status.success(), "{}", text(&out.stderr));
+    server.create(&pod);
 }
 
 /// What a pod gets from there; nothing if that takes too long.
 fn ask(server: &Node, pod: &str, to: &str) -> String {
     let mut command = server.kubectl_command(&format!("exec {pod} -- sh -c"));
-    let asks = format!("timeout 2 wget -q -O - http://{to}; true");
+    let asks = format!("timeout 20 wget -q -O - http://{to}; true");
     let out = command.arg(asks).output().expect("kubectl");
     text(&out.stdout).trim().to_owned()
 }
@@ -244,9 +240,9 @@ fn kept(server: &Node, client: &Node) -> [BTreeSet<String>; 3] {
 }
 
 /// A load balancer's addresses of both families.
-fn check_balanced(client: &Node, server: &Node) {
+fn check_balanced(client: &Node, server: &Node, other: &Node) {
     server.enter();
-    apply(server, BALANCED);
+    server.apply(BALANCED);
     let ips = "{.status.loadBalancer.ingress[*].ip}";
     server.wait("the load balancer has its addresses", |server| {
         server.field("service/balanced", ips).contains(' ')
@@ -273,7 +269,7 @@ fn check_balanced(client: &Node, server: &Node) {
     set_sources(server, r#"["2001:db8:2::/64"]"#);
     client.enter();
     server.wait("nobody else to come by IPv6", |_| {
-        TcpStream::connect_timeout(&to, MOMENT).is_err()
+        Probe::tcp(to).counted_by(maps::drops(&[other], &[Reason::SourceRange])) == Blocked
     });
     assert!(page(first, 80).is_ok());
     server.enter();
@@ -289,15 +285,12 @@ fn check_balanced(client: &Node, server: &Node) {
 #[test]
 fn pods_and_services_have_both_families() {
     let Some(lan) = lan() else { return };
-    let Some(mut server) = prepare(&lan, 1, CONFIG) else {
-        return;
-    };
-    server.up();
-    server.import_busybox();
-    let Some(other) = agent(&lan, &server, 2) else {
-        return;
-    };
-    server.enter();
+    let [server, other] = cluster(&lan)
+        .servers(1)
+        .workers(1)
+        .server_config(CONFIG)
+        .busybox()
+        .up();
     let ranges = server.field("node/node2", "{.spec.podCIDRs}");
     assert!(
         ranges.contains("10.244.") && ranges.contains("fd00:244:"),
@@ -310,8 +303,8 @@ fn pods_and_services_have_both_families() {
     ] {
         start_pod(&server, name, node, host_port);
     }
-    apply(&server, SERVICES);
-    server.kubectl("wait --for=condition=Ready pod --all --timeout=60s");
+    server.apply(SERVICES);
+    server.wait_ready("pod --all");
 
     let second = host(&server.field("pod/web", "{.status.podIPs[1].ip}"));
     let service = host(&server.field("service/both", "{.spec.clusterIPs[1]}"));
@@ -355,9 +348,7 @@ fn pods_and_services_have_both_families() {
     server.wait("the node port", |_| {
         page("2001:db8::1", 30_080).is_ok_and(|page| page.ends_with("web\n"))
     });
-    let Some(client) = Node::prepare_on(&lan, "client", 9, "") else {
-        return;
-    };
+    let client = Node::prepare_on(&lan, "client", 9, "");
     run(Command::new("ip").args("address add 2001:db8::9/64 dev up0 nodad".split(' ')));
     check_outside(&server);
     server.enter();
@@ -375,7 +366,7 @@ fn pods_and_services_have_both_families() {
     }
     let before = kept(&server, &client);
     let asked = Instant::now();
-    check_balanced(&client, &server);
+    check_balanced(&client, &server, &other);
     server.wait("the clients are forgotten", |_| asked.elapsed() > BRIEF);
     // Who comes back late has the next turn.
     let next = kept(&server, &client);
@@ -385,23 +376,26 @@ fn pods_and_services_have_both_families() {
         "{before:?}, {next:?}"
     );
 
-    apply(&server, POLICY);
-    server.wait("the policy to hold", |server| {
-        ask(server, "stranger", &service).is_empty()
-    });
-    assert_eq!(ask(&server, "stranger", &second), "");
-    assert_eq!(ask(&server, "stranger", "usual"), "");
+    server.apply(POLICY);
+    let drops = maps::drops(&[&other], maps::POLICY);
+    let stranger = place_of(&server, "stranger", &server);
+    let verdict = |host: &str| {
+        let to = format!("{host}:80").parse().unwrap();
+        stranger.run(|| Probe::tcp(to)).counted_by(&drops)
+    };
+    server.wait("the policy to hold", |_| verdict(&service) == Blocked);
+    let usual = server.field("service/usual", "{.spec.clusterIP}");
+    assert_eq!([verdict(&second), verdict(&usual)], [Blocked; 2]);
     assert!(reaches_all(&server), "a friend may");
     client.enter();
-    let reaches = || {
-        let to = "[2001:db8::2]:30080".parse().unwrap();
-        TcpStream::connect_timeout(&to, MOMENT).is_ok()
-    };
-    assert!(reaches(), "so may a client outside");
+    let probe = || Probe::tcp("[2001:db8::2]:30080".parse().unwrap());
+    assert!(probe().passes(), "so may a client outside");
     server.enter();
-    apply(&server, &POLICY.replace("::8/128", "::9/128"));
+    server.apply(&POLICY.replace("::8/128", "::9/128"));
     client.enter();
-    server.wait("but for that one", |_| !reaches());
+    server.wait("but for that one", |_| {
+        probe().counted_by(&drops) == Blocked
+    });
     drop(client);
     server.enter();
 }

@@ -2,13 +2,12 @@
 
 use std::fs;
 
-use pintle_lab::Lan;
 use serde_json::Value;
 
-use crate::drama::{all_vote, leader};
+use crate::drama::leader;
 use crate::harness::etcdctl::{credentials, etcdctl, is_there};
-use crate::harness::node::{Node, lan, run, text};
-use crate::servers::{add, id_of, prepare, refused};
+use crate::harness::node::{Node, Start as _, cluster, lan, run, text};
+use crate::servers::{id_of, refused};
 
 /// The third server's disk, in MiB.
 const DISK: u32 = 128;
@@ -22,28 +21,20 @@ fn ask(servers: &[Node], number: u8, line: &str) -> String {
     run(&mut etcdctl(&servers[0], &url(number), line))
 }
 
-fn start(lan: &Lan) -> Option<Vec<Node>> {
-    let mut servers = Vec::new();
-    for number in 1..=3 {
-        let config = format!("etcdListen: 198.18.0.{number}:2379");
-        let server = prepare(lan, number, &config)?;
-        if number == 3 {
-            server.machine().disk().use_tmpfs(DISK).unwrap();
-        }
-        add(&mut servers, server);
-    }
-    all_vote(&servers);
-    Some(servers)
-}
-
 #[test]
 fn each_of_three_servers_tells_about_all() {
     if !is_there() {
         return;
     }
     let Some(lan) = lan() else { return };
-    let Some(servers) = start(&lan) else { return };
-    servers[0].enter();
+    let servers = cluster(&lan)
+        .servers(3)
+        .each(|node| {
+            node.add_config(&format!("etcdListen: {}:2379", node.address));
+            Ok(())
+        })
+        .only("server3", |it| it.machine.disk().use_tmpfs(DISK).unwrap())
+        .up_all();
     credentials(&servers[0]);
 
     for number in 1..=3 {

@@ -8,9 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use pintle_lab::{Lan, Watchdog};
 
-use crate::harness::node::{Node, lan, text};
-use crate::node_failure::join;
-use crate::servers::prepare;
+use crate::harness::node::{Node, Start as _, cluster, lan, text};
 
 /// Longer than a lease and a watchdog timeout together.
 const OUTAGE: Duration = Duration::from_secs(26);
@@ -51,10 +49,6 @@ struct Cluster {
     lan: Lan,
 }
 
-fn status(node: &Node) -> String {
-    text(&node.pintle(&["status"]).output().unwrap().stdout)
-}
-
 fn start_agent(node: &mut Node) {
     node.launch(node.agent_command(&[]));
 }
@@ -63,21 +57,21 @@ impl Cluster {
     /// Returns once node2 is armed and its pod has written.
     fn start() -> Option<Self> {
         let lan = lan()?;
-        let mut server = prepare(&lan, 1, "fencing: true")?;
-        server.up();
-        server.import_busybox();
-        let mut victim = Node::prepare_on(&lan, "node2", 2, "")?;
+        let [server, victim, other] = cluster(&lan)
+            .servers(1)
+            .workers(2)
+            .server_config("fencing: true")
+            .only("node2", |it| {
+                it.add_config(&it.machine.watchdog().unwrap().config());
+            })
+            .busybox()
+            .up();
         let watchdog = victim.machine().watchdog().unwrap();
-        victim.configure(&watchdog.config());
-        let victim = join(&server, victim);
-        let other = join(&server, Node::prepare_on(&lan, "node3", 3, "")?);
-        server.enter();
         victim.wait("an idle watchdog", |it| {
-            status(it).contains("no pod needs fencing") && !watchdog.is_running()
+            it.status().contains("no pod needs fencing") && !watchdog.is_running()
         });
         let manifest = MANIFEST.replace("SHARED", &server.path("writes").to_string_lossy());
-        let applied = server.kubectl_stdin("apply -f -", &manifest);
-        assert!(applied.status.success(), "{}", text(&applied.stderr));
+        server.apply(&manifest);
         let this = Self {
             server,
             victim,
@@ -92,7 +86,7 @@ impl Cluster {
 
     fn wait_armed(&self) {
         (self.victim).wait("an armed watchdog", |it| {
-            status(it).contains("armed, timeout 15s; 2 witnesses")
+            it.status().contains("armed, timeout 15s; 2 witnesses")
         });
     }
 
@@ -162,7 +156,7 @@ fn an_isolated_node_is_reset_before_its_pod_moves_and_returns_without_it() {
         .server
         .wait("the taint's removal", |_| !cluster.is_tainted("node2"));
     cluster.victim.wait("an idle watchdog", |it| {
-        status(it).contains("no pod needs fencing")
+        it.status().contains("no pod needs fencing")
     });
     assert_eq!(cluster.writers().len(), 2);
 }
@@ -264,7 +258,7 @@ fn a_node_without_a_watchdog_is_not_fenced_and_a_quick_reboot_keeps_the_pod_and_
         "{why}"
     );
     cluster.victim.wait("the disarming", |it| {
-        status(it).contains("too few witnesses")
+        it.status().contains("too few witnesses")
     });
     assert_eq!((cluster.watchdog.resets(), cluster.writers().len()), (0, 1));
 }

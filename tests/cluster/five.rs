@@ -10,7 +10,7 @@ use pintle_lab::Lan;
 
 use crate::harness::node::{Node, lan, run};
 use crate::joining::says;
-use crate::servers::{join_with, members, prepare, refused, vote};
+use crate::servers::{members, refused, vote};
 
 /// Where each server's store is reached by the others.
 const ADDRESSES: [&str; 5] = [
@@ -35,21 +35,17 @@ fn settings(number: u8) -> (&'static str, &'static [&'static str]) {
 }
 
 /// The server with this number; the first one begins the cluster, others join through it.
-fn server(lan: &Lan, number: u8, first: Option<&Node>) -> Option<Node> {
+fn server(lan: &Lan, number: u8, first: Option<&Node>) -> Node {
     let (lines, flags) = settings(number);
-    let mut server = prepare(lan, number, lines)?;
+    let mut server = Node::prepare_server(lan, number, lines);
     if number <= 2 {
         let more = format!("address add 198.18.0.{}/24 dev up0", 100 + number);
         run(Command::new("ip").args(more.split(' ')));
     }
-    let mut command = server.server_command();
-    if let Some(first) = first {
-        join_with(&mut command, first, 1);
-        server.enter();
-    }
+    let mut command = server.lab().command(first.map(Node::lab)).unwrap();
     command.args(flags);
     server.start_command(command);
-    Some(server)
+    server
 }
 
 /// The one that leads, as another one says.
@@ -84,10 +80,7 @@ fn five_servers_outlive_the_loss_of_two_and_of_their_leader() {
     let Some(lan) = lan() else { return };
     let mut servers: Vec<Node> = Vec::new();
     for number in 1..=5 {
-        let Some(server) = server(&lan, number, servers.first()) else {
-            return;
-        };
-        servers.push(server);
+        servers.push(server(&lan, number, servers.first()));
     }
     servers[4].wait("five servers vote", |server| vote(server, 5));
     let mut found: Vec<_> = members(&servers[4])
@@ -121,7 +114,7 @@ fn five_servers_outlive_the_loss_of_two_and_of_their_leader() {
     servers[left[1]].kubectl_fails("--request-timeout=3s create configmap undecided");
     let again = |servers: &mut [Node], at: usize| {
         servers[at].enter();
-        let mut command = servers[at].server_command();
+        let mut command = servers[at].up_command();
         let number = u8::try_from(at + 1).expect("five servers");
         command.args(settings(number).1);
         servers[at].start_command(command);
@@ -152,10 +145,8 @@ fn five_servers_outlive_the_loss_of_two_and_of_their_leader() {
     let mut removed = removed;
     removed.signal(Signal::SIGKILL);
     let mut command = Command::new("timeout");
-    command
-        .arg("30")
-        .arg(removed.server_command().get_program());
-    command.args(removed.server_command().get_args());
+    command.arg("30").arg(removed.up_command().get_program());
+    command.args(removed.up_command().get_args());
     command.args(settings(u8::try_from(leads + 1).expect("five servers")).1);
     says(&refused(command), "was removed");
 

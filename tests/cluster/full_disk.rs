@@ -8,7 +8,6 @@ use nix::sys::signal::Signal;
 
 use crate::harness::node::{Node, lan, text};
 use crate::members::start_with_claim;
-use crate::servers::prepare;
 
 /// Runs `work` beside a writer that takes whatever space becomes free.
 fn while_filling(server: &Node, work: impl FnOnce()) {
@@ -29,9 +28,7 @@ fn while_filling(server: &Node, work: impl FnOnce()) {
 #[ignore = "full: fills a disk and waits for several controllers"]
 fn deletions_complete_on_a_full_disk_also_after_a_restart() {
     let Some(lan) = lan() else { return };
-    let Some(mut server) = prepare(&lan, 1, "") else {
-        return;
-    };
+    let mut server = Node::prepare_server(&lan, 1, "");
     server.machine().disk().use_ext4(300).unwrap();
     server.up();
     for name in ["first", "second"] {
@@ -86,9 +83,7 @@ fn deletions_complete_on_a_full_disk_also_after_a_restart() {
 #[ignore = "full: fills a disk and waits for compaction"]
 fn a_disk_that_objects_filled_is_freed_by_deleting_them() {
     let Some(lan) = lan() else { return };
-    let Some(mut server) = prepare(&lan, 1, "") else {
-        return;
-    };
+    let mut server = Node::prepare_server(&lan, 1, "");
     server.machine().disk().use_ext4(150).unwrap();
     server.up();
     server.kubectl("create namespace doomed");

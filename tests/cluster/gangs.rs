@@ -1,9 +1,7 @@
 //! Two gangs that each need 60 % of a two-node cluster.
 
-use crate::harness::node::{Node, lan};
+use crate::harness::node::{Node, Start as _, cluster, lan};
 use crate::joining::says;
-use crate::network_policy::apply;
-use crate::servers::{add, prepare};
 
 /// Three pods that run until `/done` exists.
 fn job(name: &str, memory: &str) -> String {
@@ -46,16 +44,7 @@ fn finish(server: &Node, job: &str) {
 #[test]
 fn two_gangs_of_60_percent_run_one_after_the_other() {
     let Some(lan) = lan() else { return };
-    let mut servers = Vec::new();
-    for number in 1..=2 {
-        let Some(server) = prepare(&lan, number, "") else {
-            return;
-        };
-        add(&mut servers, server);
-    }
-    for server in &servers {
-        server.import_busybox();
-    }
+    let servers = cluster(&lan).servers(2).busybox().up_all();
     let server = &servers[1];
     let memory = || server.fields("nodes", "{.items[*].status.allocatable.memory}");
     server.wait("two untainted nodes", |server| {
@@ -66,10 +55,7 @@ fn two_gangs_of_60_percent_run_one_after_the_other() {
     let unit = allocatable.trim_start_matches(|it: char| it.is_ascii_digit());
     let tenths = allocatable.trim_end_matches(unit).parse::<u64>().unwrap() * 4;
     let request = format!("{}.{}{unit}", tenths / 10, tenths % 10);
-    apply(
-        server,
-        &[job("a", &request), job("b", &request)].join("---"),
-    );
+    server.apply(&[job("a", &request), job("b", &request)].join("---"));
 
     let runs = |job: &str| pods(server, job, "status.phase") == ["Running"; 3];
     server.wait("one gang runs", |_| runs("a") || runs("b"));

@@ -7,7 +7,6 @@ use pintle_lab::Netns;
 
 use crate::harness::dns::{self, API_IP, API_NAME, CLUSTER_DNS, resolve};
 use crate::harness::node::{Node, text};
-use crate::network_policy::apply;
 use crate::services::place_of;
 
 /// What the host's resolver and the pod's answer.
@@ -51,8 +50,8 @@ fn port_53_belongs_to_the_host() {
     assert_eq!(response().unwrap(), API_IP);
 
     node.import_busybox();
-    apply(&node, POD);
-    node.kubectl("wait --for=condition=Ready pod/resolver --timeout=60s");
+    node.apply(POD);
+    node.wait_ready("pod/resolver");
     let pod = place_of(&node, "resolver", &node);
     dns::serve(pod.run(|| UdpSocket::bind("0.0.0.0:53")).unwrap(), FROM_POD);
     node.wait("the hostPort", |_| {
@@ -92,12 +91,12 @@ fn rules_come_from_the_file_and_change_with_the_cluster_config() {
     };
     resolves("nas.test", [192, 0, 2, 7]);
     node.import_busybox();
-    apply(&node, POD);
+    node.apply(POD);
     node.kubectl("label pod resolver app=resolver");
-    node.kubectl("wait --for=condition=Ready pod/resolver --timeout=60s");
+    node.wait_ready("pod/resolver");
     let pod = place_of(&node, "resolver", &node);
     dns::serve(pod.run(|| UdpSocket::bind("0.0.0.0:53")).unwrap(), FROM_POD);
-    apply(&node, STUB_DOMAIN);
+    node.apply(STUB_DOMAIN);
     resolves("db.service.consul", FROM_POD);
     resolves("a.b.api.test", API_IP);
     resolves("example.test", FROM_HOST);

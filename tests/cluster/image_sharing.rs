@@ -14,9 +14,8 @@ use pintle_lab::Lan;
 use serde_json::{Value, json};
 
 use crate::ca_rotation::until_complete;
-use crate::harness::node::{Node, lan, run, target_dir, text};
-use crate::joining::{join, says};
-use crate::servers::prepare;
+use crate::harness::node::{Node, Start as _, cluster, lan, run, target_dir, text};
+use crate::joining::says;
 
 const HOST: &str = "198.18.0.1:5000";
 /// The machine's disk may be nearly full.
@@ -133,16 +132,11 @@ impl Registry {
 }
 
 /// `server1`, and workers from `w2` on.
-fn cluster(lan: &Lan, last: u8) -> (Node, Vec<Node>, Arc<Registry>) {
-    let mut server = prepare(lan, 1, &format!("{CONFIG}imageSharing: true")).unwrap();
-    server.up();
-    let mut workers = Vec::new();
-    for number in 2..=last {
-        let mut worker = Node::prepare_on(lan, &format!("w{number}"), number, CONFIG).unwrap();
-        server.enter();
-        join(&server, &mut worker);
-        workers.push(worker);
-    }
+fn with_registry(lan: &Lan, last: u8) -> (Node, Vec<Node>, Arc<Registry>) {
+    let nodes = cluster(lan).servers(1).config(CONFIG);
+    let nodes = (2..=last).fold(nodes, |it, host| it.worker(&format!("w{host}"), host));
+    let mut workers = nodes.server_config("imageSharing: true").up_all();
+    let server = workers.remove(0);
     let registry = Registry::start(&server);
     (server, workers, registry)
 }
@@ -157,8 +151,7 @@ fn start(server: &Node, name: &str, nodes: &[&str], image: &str, secret: Option<
         }})
     });
     let list = json!({"apiVersion": "v1", "kind": "List", "items": pods.collect::<Vec<_>>()});
-    let created = server.kubectl_stdin("create -f -", &list.to_string());
-    assert!(created.status.success(), "{}", text(&created.stderr));
+    server.create(&list);
 }
 
 /// Waits until the pod has run, and returns the source in its Pulled Event.
@@ -182,7 +175,7 @@ fn fails_with(server: &Node, pod: &str, want: &str) {
 #[test]
 fn imported_and_pulled_images_run_on_other_nodes_while_the_registry_is_down() {
     let Some(lan) = lan() else { return };
-    let (server, workers, registry) = cluster(&lan, 3);
+    let (server, workers, registry) = with_registry(&lan, 3);
     server.kubectl(&format!(
         "create secret docker-registry login --docker-server={HOST} --docker-username=me --docker-password=secret"
     ));
@@ -220,7 +213,7 @@ fn imported_and_pulled_images_run_on_other_nodes_while_the_registry_is_down() {
 #[ignore = "full: seven machines and a CA rotation"]
 fn five_nodes_download_once_and_share_after_a_rotation_and_the_first_ones_loss() {
     let Some(lan) = lan() else { return };
-    let (server, mut workers, registry) = cluster(&lan, 7);
+    let (server, mut workers, registry) = with_registry(&lan, 7);
     let five = ["w2", "w3", "w4", "w5", "w6"];
     start(&server, "app", &five, "app", None);
     let sources = five.map(|node| source(&server, &format!("app-{node}")));
@@ -267,34 +260,34 @@ fn five_nodes_download_once_and_share_after_a_rotation_and_the_first_ones_loss()
 
 #[test]
 #[ignore = "full: needs the last release, and waits for a renewal"]
-fn a_node_of_the_last_release_uses_the_registry_and_renewed_certificates_work() {
+fn a_node_of_the_last_release_shares_images_and_renewed_certificates_work() {
     let Some(lan) = lan() else { return };
     let config = format!("{CONFIG}imageSharing: true\nnodeCertificateLife: 40s");
-    let mut server = prepare(&lan, 1, &config).unwrap();
+    let mut server = Node::prepare_server(&lan, 1, &config);
     server.up();
-    let mut workers = [("old", 2), ("new", 3)]
-        .map(|(name, number)| Node::prepare_on(&lan, name, number, CONFIG).unwrap());
+    let mut workers =
+        [("old", 2), ("new", 3)].map(|(name, number)| Node::prepare_on(&lan, name, number, CONFIG));
     let released = std::env::var_os("PINTLE_RELEASED_BIN").unwrap();
     workers[0].install_from(released.as_ref());
     for worker in &mut workers {
-        server.enter();
-        join(&server, worker);
+        worker.join(&server);
     }
     let identities = || {
-        [&server, &workers[1]].map(|it| fs::read(it.path("data/agent/identity/node.pem")).unwrap())
+        [&server, &workers[0], &workers[1]]
+            .map(|it| fs::read(it.path("data/agent/identity/node.pem")).unwrap())
     };
     let (first, registry) = (identities(), Registry::start(&server));
     start(&server, "app", &["old"], "app", None);
     server.kubectl("wait --for=jsonpath={.status.phase}=Succeeded pod/app-old --timeout=60s");
     start(&server, "app", &["new"], "app", None);
-    assert!(source(&server, "app-new").starts_with("registry"));
-    server.wait("both certificates are renewed", |_| {
+    assert!(source(&server, "app-new").starts_with("node old"));
+    server.wait("all certificates are renewed", |_| {
         identities()
             .iter()
             .zip(&first)
             .all(|(now, first)| now != first)
     });
     start(&server, "app", &["server1"], "app", None);
-    assert!(source(&server, "app-server1").starts_with("node new"));
-    assert!(registry.downloads.lock().values().eq(&[2, 2, 2]));
+    assert!(source(&server, "app-server1").starts_with("node "));
+    assert!(registry.downloads.lock().values().eq(&[1, 1, 1]));
 }

@@ -7,7 +7,7 @@ use std::io::Write;
 use std::net::TcpListener;
 use std::path::PathBuf;
 
-use pintle_lab::Wait;
+use pintle_lab::{Wait, tools};
 
 use crate::harness::http;
 use crate::harness::node::{lan, run, target_dir, text, workspace};
@@ -30,7 +30,7 @@ fn binary() -> PathBuf {
 fn kubectl(server: &Root, line: &str) -> String {
     run(server
         .machine
-        .command("kubectl")
+        .command(tools::kubectl())
         .args(line.split(' '))
         .env("KUBECONFIG", server.path("etc/pintle/admin.kubeconfig"))
         .env("HOME", server.machine.dir())

@@ -1,15 +1,14 @@
 //! Nodes with several links, and addresses that are missing, added or changed.
 
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use pintle_lab::{Lan, Machine, Nic, Tunnel};
+use pintle_lab::Verdict::Blocked;
+use pintle_lab::{Lan, Machine, Nic, Probe, Tunnel};
 
 use crate::harness::node::{Node, lan, text};
 use crate::joining::{page, says};
-use crate::network_policy::apply;
-use crate::node_failure::join;
 use crate::servers::refused;
 
 const DUAL_STACK: &str =
@@ -30,19 +29,15 @@ fn ip(node: &Node, lines: &str) {
     node.machine().netns().ip(lines).unwrap();
 }
 
-fn status(node: &Node) -> String {
-    text(&node.pintle(&["status"]).output().unwrap().stdout)
-}
-
 fn serve(server: &Node, host_network: bool) {
     server.import_busybox();
     let pod = format!(
         "{{apiVersion: v1, kind: Pod, metadata: {{name: web, labels: {{app: web}}}}, spec: {{\
          hostNetwork: {host_network}, terminationGracePeriodSeconds: 0, containers: [{{name: main, image: 'busybox:1.36', \
-         readinessProbe: {{tcpSocket: {{port: 80}}, periodSeconds: 1, failureThreshold: 1}}, \
+         readinessProbe: {{tcpSocket: {{port: 80}}, periodSeconds: 1, timeoutSeconds: 30, failureThreshold: 1}}, \
          command: [sh, -c, 'echo hello > /tmp/index.html; exec httpd -f -h /tmp']}}]}}}}"
     );
-    apply(server, &format!("---\n{pod}\n---\n{SERVICE}"));
+    server.apply(&format!("---\n{pod}\n---\n{SERVICE}"));
 }
 
 fn restart(server: &mut Node, config: &str) {
@@ -59,9 +54,10 @@ fn wait_served(server: &Node, client: &Machine, address: &str, port: u16) {
 
 fn wait_closed(server: &Node, client: &Machine, address: &str, port: u16) {
     let to = SocketAddr::new(address.parse().unwrap(), port);
-    let connect = || TcpStream::connect_timeout(&to, Duration::from_secs(2));
+    let api = SocketAddr::from(([198, 18, 0, 1], 6443));
+    let verdict = || Probe::tcp(to).controlled_by(Probe::tcp(api));
     server.wait(&format!("{to} is closed"), |_| {
-        client.netns().run(connect).is_err()
+        client.netns().run(verdict) == Blocked
     });
 }
 
@@ -73,7 +69,7 @@ fn wait_node_ips(server: &Node, wanted: &str) {
 }
 
 #[test]
-#[ignore = "full: starts a server three times, and waits for closed ports"]
+#[ignore = "full: starts a server three times"]
 fn node_ports_are_served_on_every_link_that_is_not_excluded() {
     let Some(lan) = lan() else { return };
     let (mut server, client) = machines(&lan, &format!("{DUAL_STACK}\nbind: 198.18.0.1"));
@@ -122,7 +118,7 @@ fn node_ports_are_served_on_every_link_that_is_not_excluded() {
     for address in &all[..3] {
         wait_served(&server, &client, address, 30080);
     }
-    says(&status(&server), "eht0 has no effect");
+    says(&server.status(), "eht0 has no effect");
 
     restart(&mut server, "nodeIp: 198.19.0.1\nbind: 198.18.0.1");
     wait_node_ips(&server, "198.19.0.1");
@@ -133,7 +129,7 @@ fn node_ports_are_served_on_every_link_that_is_not_excluded() {
 }
 
 #[test]
-#[ignore = "full: starts a server three times, and waits for closed ports"]
+#[ignore = "full: starts a server three times"]
 fn a_banned_client_loses_node_ports_and_host_ports_only_with_the_setting() {
     const BY_PORT: &str = "table inet ban { chain c { type filter hook forward priority 0; \
         meta l4proto tcp ct original proto-dst 30080 drop; }; }";
@@ -144,9 +140,7 @@ fn a_banned_client_loses_node_ports_and_host_ports_only_with_the_setting() {
     let (mut server, client) = machines(&lan, &base);
     server.up();
     serve(&server, false);
-    apply(
-        &server,
-        "---\n{apiVersion: v1, kind: Pod, metadata: {name: host-port}, spec: {terminationGracePeriodSeconds: 0, \
+    server.apply("---\n{apiVersion: v1, kind: Pod, metadata: {name: host-port}, spec: {terminationGracePeriodSeconds: 0, \
          containers: [{name: main, image: 'busybox:1.36', ports: [{containerPort: 80, hostPort: 8080}], \
          command: [sh, -c, 'echo hello > /tmp/index.html; exec httpd -f -h /tmp']}]}}",
     );
@@ -168,12 +162,13 @@ fn a_banned_client_loses_node_ports_and_host_ports_only_with_the_setting() {
     };
     nft(&server, BAN);
     wait_all(&server, wait_served);
-    says(&status(&server), "load balancers bypass the host's rules");
+    says(&server.status(), "load balancers bypass the host's rules");
 
     restart(&mut server, &format!("{base}\nhostFirewall: enforce"));
     wait_all(&server, wait_closed);
     server.wait("the check to name the setting's effect", |server| {
-        status(server)
+        server
+            .status()
             .contains("pass the host's rules in the prerouting and forward hooks, but not in input")
     });
     nft(&server, "flush ruleset");
@@ -215,7 +210,7 @@ fn the_node_and_its_host_network_pods_follow_a_new_lease() {
     // Long enough for a probe of the old address to fail.
     std::thread::sleep(Duration::from_secs(3));
     wait_served(&server, &client, "198.18.0.77", 30080);
-    says(&status(&server), "--advertise 198.18.0.1: no interface");
+    says(&server.status(), "--advertise 198.18.0.1: no interface");
 }
 
 #[test]
@@ -227,7 +222,7 @@ fn an_overlap_on_a_second_link_is_refused_or_reported() {
     ip(&server, "address delete 10.96.0.50/24 dev up1");
     server.up();
     ip(&server, "address add 10.244.9.1/24 dev up1");
-    says(&status(&server), "10.244.9.1/24 on up1 is inside");
+    says(&server.status(), "10.244.9.1/24 on up1 is inside");
 }
 
 #[test]
@@ -238,12 +233,12 @@ fn added_ipv6_cidrs_are_reported_until_the_node_registers_again() {
     let (mut server, client) = machines(&lan, "");
     server.up();
     restart(&mut server, DUAL_STACK);
-    says(&status(&server), MISSING);
+    says(&server.status(), MISSING);
     server.kubectl("delete node server1");
     restart(&mut server, DUAL_STACK);
     serve(&server, false);
     wait_served(&server, &client, "2001:db8:1::1", 30080);
-    assert!(!status(&server).contains(MISSING));
+    assert!(!server.status().contains(MISSING));
 }
 
 #[test]
@@ -252,14 +247,14 @@ fn a_routing_rule_that_hides_the_pods_is_reported_with_its_remedy() {
     let Some(lan) = lan() else { return };
     let (mut server, _client) = machines(&lan, "");
     server.up();
-    assert!(!status(&server).contains("policy routing"));
+    assert!(!server.status().contains("policy routing"));
     ip(
         &server,
         "route add default dev up0 table 7\nrule add from 198.18.0.1 table 7",
     );
-    says(&status(&server), REMEDY);
+    says(&server.status(), REMEDY);
     ip(&server, REMEDY);
-    assert!(!status(&server).contains("policy routing"));
+    assert!(!server.status().contains("policy routing"));
 }
 
 #[test]
@@ -268,7 +263,8 @@ fn a_worker_reports_a_new_lease_before_its_session_times_out() {
     let Some(lan) = lan() else { return };
     let (mut server, machine) = machines(&lan, "bind: 198.18.0.1");
     server.up();
-    let worker = join(&server, Node::on(machine, ""));
+    let mut worker = Node::on(machine, "");
+    worker.join(&server);
     ip(
         &worker,
         "address flush dev up0\naddress add 198.18.0.77/24 dev up0",

@@ -7,17 +7,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use nix::sys::signal::Signal;
-use pintle_lab::cgroup;
+use pintle_lab::{cgroup, tools};
 
 use crate::harness::http;
-use crate::harness::node::{Node, pintle_binary, run, text, workspace};
+use crate::harness::node::{Node, Start as _, cluster, lan, pintle_binary, run, text, workspace};
 
 const SERVER: &str = "198.18.0.1:6443";
-
-/// A server on an address that others reach, with these lines in its config file.
-pub(crate) fn server(config: &str) -> Option<Node> {
-    Node::start_with(&format!("bind: 198.18.0.1\n{config}"))
-}
 
 /// A token made on the server.
 pub(crate) fn token(server: &Node, args: &[&str]) -> String {
@@ -25,12 +20,6 @@ pub(crate) fn token(server: &Node, args: &[&str]) -> String {
     let mut words = vec!["token", "create"];
     words.extend(args);
     run(&mut server.pintle(&words)).trim().to_owned()
-}
-
-pub(crate) fn join(server: &Node, agent: &mut Node) {
-    let token = token(server, &["--description", "for a test"]);
-    agent.enter();
-    agent.start_command(agent.agent_command(&["--join", SERVER, "--token", &token]));
 }
 
 /// Runs an agent that must be refused, sees that nothing is left of it, and gives its words.
@@ -61,7 +50,7 @@ pub(crate) fn with_other_secret(token: &str) -> String {
 }
 
 fn refusals(server: &Node, agent: &Node) {
-    let good = token(server, &[]);
+    let good = token(server, &["--description", "for a test"]);
     let join = |token: &str| refused(agent, &["--join", SERVER, "--token", token]);
     says(&join(&with_other_secret(&good)), "unknown join token");
     says(
@@ -187,11 +176,11 @@ fn as_node(agent: &Node, folder: &Path) -> String {
 
 #[test]
 fn a_machine_joins_works_comes_back_and_leaves() {
-    let Some(mut server) = server("") else { return };
-    server.import_images();
-    let Some(mut agent) = server.prepare_peer("node2", "") else {
+    let Some(mut server) = Node::start_with("bind: 198.18.0.1") else {
         return;
     };
+    server.import_images();
+    let mut agent = server.prepare_peer("node2", "");
     refusals(&server, &agent);
     server.enter();
     assert_eq!(
@@ -199,7 +188,7 @@ fn a_machine_joins_works_comes_back_and_leaves() {
         ["node1"]
     );
 
-    join(&server, &mut agent);
+    agent.join(&server);
     agent.import_images();
     server.enter();
     let secrets = server.kubectl("get secrets -n kube-system -o yaml");
@@ -233,7 +222,7 @@ fn a_machine_joins_works_comes_back_and_leaves() {
     let folder = tempfile::tempdir().unwrap();
     let credentials = as_node(&agent, folder.path());
     let as_node = |words: &str| {
-        let mut command = Command::new("kubectl");
+        let mut command = Command::new(tools::kubectl());
         command.args(credentials.split(' ')).args(words.split(' '));
         let out = command.env("HOME", folder.path()).output().unwrap();
         format!("{}{}", text(&out.stdout), text(&out.stderr))
@@ -282,8 +271,7 @@ fn a_machine_joins_works_comes_back_and_leaves() {
     agent.wait("a pod of node1 is reached again", |_| page(far, 80).is_ok());
 
     // Gone without a trace, and its name is free once the Node is deleted.
-    let down = agent.down();
-    assert!(down.status.success(), "{}", text(&down.stderr));
+    agent.take_down();
     assert_eq!(agent.traces(), Vec::<String>::new());
     let routes = run(Command::new("ip").args(["route"]));
     assert!(!routes.contains("10.244."), "{routes}");
@@ -300,7 +288,7 @@ fn a_machine_joins_works_comes_back_and_leaves() {
         let routes = run(Command::new("ip").args(["route"]));
         !routes.contains("via 198.18.0.2 ")
     });
-    join(&server, &mut agent);
+    agent.join(&server);
     server.enter();
     server.wait("node2 is back", |server| {
         server.fields("nodes", ready) == ["True", "True"]
@@ -373,13 +361,12 @@ fn refusal_of_another_cluster(agent: &Node) -> String {
 
 #[test]
 fn a_certificate_is_renewed_before_it_ends() {
-    let Some(server) = server("nodeCertificateLife: 30s") else {
-        return;
-    };
-    let Some(mut agent) = server.prepare_peer("node2", "") else {
-        return;
-    };
-    join(&server, &mut agent);
+    let Some(lan) = lan() else { return };
+    let [server, mut agent] = cluster(&lan)
+        .servers(1)
+        .workers(1)
+        .server_config("nodeCertificateLife: 30s")
+        .up();
     let pem = || fs::read_to_string(agent.path("data/agent/identity/node.pem")).unwrap();
     let first = pem();
     agent.wait("the certificate is renewed", |_| pem() != first);

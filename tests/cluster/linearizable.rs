@@ -26,8 +26,7 @@ use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
 use crate::drama::{all_vote, leader};
-use crate::harness::node::{Node, lan};
-use crate::servers::{add, prepare};
+use crate::harness::node::{Node, Start as _, cluster, lan};
 use clients::{GROUPS, LISTEN, SERVERS, Saw, Shared};
 use history::{Operation, Outcome};
 
@@ -56,14 +55,10 @@ fn answers_and_watches_are_of_one_history() {
     let seed = number("PINTLE_SEED").unwrap_or_else(rand::random);
     println!("PINTLE_SEED={seed}");
     let Some(lan) = lan() else { return };
-    let mut servers = Vec::new();
-    for at in 1..=3 {
-        let Some(server) = prepare(&lan, at, &format!("etcdListen: {LISTEN}")) else {
-            return;
-        };
-        add(&mut servers, server);
-    }
-    all_vote(&servers);
+    let mut servers = cluster(&lan)
+        .servers(3)
+        .config(&format!("etcdListen: {LISTEN}"))
+        .up_all();
 
     let shared = Arc::new(Shared::new(seed));
     let mut threads = Vec::new();

@@ -2,14 +2,12 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::time::Duration;
 
-use http::{Request, StatusCode, header};
+use pintle_lab::{Api, Request};
 use serde_json::json;
 
 use crate::harness::node::{Node, PATIENCE};
-use crate::harness::rest::Rest;
 use crate::joining::page;
 use crate::survival::start_pod;
 use crate::traffic::{Progress, STREAMS, Traffic, pages, stream};
@@ -70,22 +68,10 @@ impl Load {
     /// a new connection, and fails unless one of `addresses` serves it.
     pub(crate) fn add_api_client(&mut self, server: &Node, addresses: &[String]) {
         server.enter();
-        let request =
-            r#"{"apiVersion":"authentication.k8s.io/v1","kind":"TokenRequest","spec":{}}"#;
-        let issued = server.kubectl_stdin(
-            "create --raw /api/v1/namespaces/default/serviceaccounts/default/token -f -",
-            request,
-        );
-        let issued: serde_json::Value = serde_json::from_slice(&issued.stdout).unwrap();
-        let token = issued["status"]["token"].as_str().unwrap().to_owned();
-        let discover = async move |kubeconfig: &Path, addresses: &[SocketAddr], _: u64| {
-            let request =
-                Request::get("/api").header(header::AUTHORIZATION, format!("Bearer {token}"));
-            let request = request.body(String::new()).unwrap();
-            let connect = |address| Rest::anonymous(kubeconfig, address);
-            send(connect, addresses, &request, &[StatusCode::OK])
-                .await
-                .map(drop)
+        let token = server.kubectl("create token default");
+        let discover = move |admin: &Api, addresses: &[SocketAddr], _: u64| {
+            let api = admin.clone().token(token.trim());
+            send(&api, addresses, &Request::get("/api"), &[200]).map(drop)
         };
         self.add_api_flow("API client", server, addresses, API_INTERVAL, discover);
     }
@@ -94,33 +80,15 @@ impl Load {
     /// stopping leader interrupts has an unknown outcome, so it tries each server twice.
     pub(crate) fn add_api_writer(&mut self, server: &Node, addresses: &[String]) {
         const PATH: &str = "/api/v1/namespaces/default/configmaps";
-        let write = async |kubeconfig: &Path, addresses: &[SocketAddr], number: u64| {
-            let connect = |address| Rest::new(kubeconfig, address);
+        let write = |api: &Api, addresses: &[SocketAddr], number: u64| {
             let (name, mut addresses) = (format!("write-{number}"), addresses.repeat(2));
             let object =
                 json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
-            let create = Request::post(PATH).header(header::CONTENT_TYPE, "application/json");
-            let create = create.body(object.to_string()).unwrap();
-            send(
-                connect,
-                &addresses,
-                &create,
-                &[StatusCode::CREATED, StatusCode::CONFLICT],
-            )
-            .await?;
+            send(api, &addresses, &Request::post(PATH, &object), &[201, 409])?;
             addresses.reverse();
-            let get = Request::get(format!("{PATH}/{name}"))
-                .body(String::new())
-                .unwrap();
-            match send(
-                connect,
-                &addresses,
-                &get,
-                &[StatusCode::OK, StatusCode::NOT_FOUND],
-            )
-            .await?
-            {
-                StatusCode::OK => Ok(()),
+            let get = Request::get(format!("{PATH}/{name}"));
+            match send(api, &addresses, &get, &[200, 404])? {
+                200 => Ok(()),
                 _ => Err(io::Error::other(format!(
                     "{name} was acknowledged and is lost"
                 ))),
@@ -129,25 +97,21 @@ impl Load {
         self.add_api_flow("API writer", server, addresses, WRITE_INTERVAL, write);
     }
 
-    /// Repeats `step` with a copy of the kubeconfig and a counter.
+    /// Repeats `step` with the present credentials of the administrator and a counter.
     fn add_api_flow(
         &mut self,
         name: &str,
         server: &Node,
         addresses: &[String],
         interval: Duration,
-        step: impl AsyncFn(&Path, &[SocketAddr], u64) -> io::Result<()> + Send + 'static,
+        step: impl Fn(&Api, &[SocketAddr], u64) -> io::Result<()> + Send + 'static,
     ) {
-        let kubeconfig = tempfile::NamedTempFile::new().unwrap();
-        std::fs::copy(server.path("kubeconfig"), &kubeconfig).unwrap();
         let addresses: Vec<SocketAddr> = addresses.iter().map(|it| it.parse().unwrap()).collect();
         let first = addresses[0];
+        let api = Api::new(&server.path("kubeconfig"), first).unwrap();
         let work = move |_first: SocketAddr, progress: &Progress| {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()?;
             for number in (0..u64::MAX).take_while(|_| !progress.is_over()) {
-                runtime.block_on(step(kubeconfig.path(), &addresses, number))?;
+                step(&api, &addresses, number)?;
                 progress.step();
                 std::thread::park_timeout(interval);
             }
@@ -177,17 +141,17 @@ fn containers(server: &Node) -> String {
 }
 
 /// The status of the first server that responds with an expected one.
-async fn send(
-    connect: impl Fn(SocketAddr) -> Rest,
+fn send(
+    api: &Api,
     addresses: &[SocketAddr],
-    request: &Request<String>,
-    expected: &[StatusCode],
-) -> io::Result<StatusCode> {
+    request: &Request,
+    expected: &[u16],
+) -> io::Result<u16> {
     let mut failures = Vec::new();
     for address in addresses {
-        let mut client = connect(*address);
-        match tokio::time::timeout(PATIENCE / 4, client.send(request.clone())).await {
-            Ok(Ok((status, _))) if expected.contains(&status) => return Ok(status),
+        let response = api.at(*address).timeout(PATIENCE / 4).exchange(request);
+        match response.map(|(status, body)| (status, String::from_utf8(body))) {
+            Ok((status, _)) if expected.contains(&status) => return Ok(status),
             failure => failures.push(format!("{address}: {failure:?}")),
         }
     }

@@ -75,6 +75,7 @@ mod traffic;
 mod tutorial;
 mod upgrade;
 mod virtual_machine;
+mod vm;
 mod volume_pressure;
 mod webhooks;
 mod why_from;
@@ -90,6 +91,5 @@ mod harness {
     pub mod http;
     pub mod maps;
     pub mod node;
-    pub mod rest;
     pub mod writer;
 }

@@ -6,10 +6,10 @@ use std::process::Command;
 use nix::sys::signal::Signal;
 use pintle_lab::Lan;
 
-use crate::harness::node::{Node, lan, run, text};
+use crate::harness::node::{Node, Start as _, cluster, lan, run, text};
 use crate::joining::says;
 use crate::restarts::{recovers, reports};
-use crate::servers::{add, id_of, join_command, join_with, members, prepare, refused, vote};
+use crate::servers::{id_of, join_command, join_with, members, refused, vote};
 
 /// Starts a pod `name` on this node, with a claim of the same name at /d that holds the file `mark`.
 pub(crate) fn start_with_claim(node: &Node, name: &str) {
@@ -33,8 +33,7 @@ spec:
     );
     node.enter();
     node.import_busybox();
-    let out = node.kubectl_stdin("apply -f -", &manifest);
-    assert!(out.status.success(), "{}", text(&out.stderr));
+    node.apply(&manifest);
     exec(node, name, "touch /d/mark /mark");
 }
 
@@ -44,13 +43,10 @@ fn exec(node: &Node, pod: &str, command: &str) {
     node.wait(&line, |node| node.try_kubectl(&line).status.success());
 }
 
-fn three(lan: &Lan) -> Option<Vec<Node>> {
-    let mut servers = Vec::new();
-    for number in 1..=3 {
-        add(&mut servers, prepare(lan, number, "")?);
-    }
+fn three(lan: &Lan) -> Vec<Node> {
+    let servers = cluster(lan).servers(3).up_all();
     all_healthy(&servers[0]);
-    Some(servers)
+    servers
 }
 
 fn all_healthy(server: &Node) {
@@ -74,9 +70,7 @@ fn rejoin(servers: &mut [Node], index: usize, via: u8) {
 #[test]
 fn a_dead_member_is_shown_and_only_it_is_replaced() {
     let Some(lan) = lan() else { return };
-    let Some(mut servers) = three(&lan) else {
-        return;
-    };
+    let mut servers = three(&lan);
     let [live, dead] = [2, 3].map(|number| id_of(&servers[0], number));
     says(
         &refused(rejoin_command(&servers, 2, 0)),
@@ -112,9 +106,7 @@ fn a_dead_member_is_shown_and_only_it_is_replaced() {
 #[ignore = "full: restarts three servers twice"]
 fn restore_and_recovery_keep_nodes_pods_and_volumes() {
     let Some(lan) = lan() else { return };
-    let Some(mut servers) = three(&lan) else {
-        return;
-    };
+    let mut servers = three(&lan);
     for server in &servers {
         start_with_claim(server, server.name());
     }
@@ -167,9 +159,7 @@ fn restore_and_recovery_keep_nodes_pods_and_volumes() {
 #[ignore = "full: outlasts the fence of former members"]
 fn a_former_quorum_serves_nothing_while_the_restored_server_runs() {
     let Some(lan) = lan() else { return };
-    let Some(mut servers) = three(&lan) else {
-        return;
-    };
+    let mut servers = three(&lan);
     let (restored, former) = servers.split_last_mut().unwrap();
     let file = restored.path("snapshot");
     restored.enter();

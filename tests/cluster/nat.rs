@@ -3,8 +3,7 @@
 use nix::sys::signal::Signal;
 use pintle_lab::{Lan, Machine, Nic};
 
-use crate::harness::node::{Node, lan, run, text};
-use crate::node_failure::join;
+use crate::harness::node::{Node, Start as _, cluster, lan, run};
 
 const NAT: &str = "table ip gate {
     chain private { type filter hook prerouting priority -300; ip daddr 198.18.1.2 drop; }
@@ -16,19 +15,12 @@ const NAT: &str = "table ip gate {
 fn nodes(lan: &Lan, config: &str) -> [Node; 2] {
     lan.route(&[0, 1]).unwrap();
     run(lan.netns().command("nft").arg(NAT));
-    let [one, two] = [("server1", 0, 1), ("node2", 1, 2)]
-        .map(|(name, link, host)| Machine::on(lan, name, [Nic::new(link, host)]).unwrap());
-    let mut server = Node::on(one, "bind: 198.18.0.1\ncloseInterfaces: [up0]");
-    server.up();
-    let worker = join(&server, Node::on(two, config));
-    server.enter();
-    [server, worker]
-}
-
-fn status_says(node: &Node, words: &str) {
-    node.wait(words, |it| {
-        text(&it.pintle(&["status"]).output().unwrap().stdout).contains(words)
-    });
+    let machine = Machine::on(lan, "node2", [Nic::new(1, 2)]).unwrap();
+    let nodes = cluster(lan)
+        .servers(1)
+        .worker_on(machine)
+        .worker_config(config);
+    nodes.server_config("closeInterfaces: [up0]").up()
 }
 
 #[test]
@@ -36,9 +28,9 @@ fn pod_traffic_reaches_a_node_at_its_external_ip() {
     let Some(lan) = lan() else { return };
     let nodes = nodes(&lan, "nodeExternalIp: 198.19.2.2");
     assert!(nodes[0].kubectl("get nodes -o wide").contains("198.19.2.2"));
-    status_says(&nodes[1], "ExternalIP 198.19.2.2");
+    nodes[1].wait_status("ExternalIP 198.19.2.2");
     for node in &nodes {
-        status_says(node, "verified: 1 over VXLAN");
+        node.wait_status("verified: 1 over VXLAN");
     }
 }
 
@@ -48,7 +40,7 @@ fn status_names_an_external_ip_of_another_node_until_it_is_removed() {
     let Some(lan) = lan() else { return };
     let [server, mut worker] = nodes(&lan, "nodeExternalIp: 198.18.0.1");
     for node in [&server, &worker] {
-        status_says(node, "of node node2 is the InternalIP of node server1");
+        node.wait_status("of node node2 is the InternalIP of node server1");
     }
     worker.signal(Signal::SIGTERM);
     worker.enter();
@@ -67,10 +59,7 @@ fn status_names_nat_until_the_node_states_its_address() {
     let Some(lan) = lan() else { return };
     let [server, mut worker] = nodes(&lan, "");
     for node in [&server, &worker] {
-        status_says(
-            node,
-            "node node2 may be behind NAT: a server saw it connect from 198.19.2.2",
-        );
+        node.wait_status("node node2 may be behind NAT: a server saw it connect from 198.19.2.2");
     }
     // The second start has the stored address.
     for flags in [&["--node-external-ip", "198.19.2.2"][..], &[]] {
@@ -79,7 +68,7 @@ fn status_names_nat_until_the_node_states_its_address() {
         worker.start_command(worker.agent_command(flags));
         server.enter();
         for node in [&server, &worker] {
-            status_says(node, "verified: 1 over VXLAN");
+            node.wait_status("verified: 1 over VXLAN");
         }
         let node = server.kubectl("get node node2 -o yaml");
         assert!(

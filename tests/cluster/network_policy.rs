@@ -2,21 +2,15 @@
 
 mod strict;
 
-use std::collections::BTreeSet;
-use std::io::{Read, Write};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
-use std::time::Duration;
 
-use pintle_lab::Netns;
+use pintle_lab::Verdict::{Blocked, Passed};
+use pintle_lab::{Netns, Probe};
 
-use crate::harness::node::{Node, lan, text};
-use crate::joining::page;
-use crate::node_failure::agent;
-use crate::servers::prepare;
+use crate::harness::node::{Node, Start as _, cluster, lan, text};
+use crate::harness::{http, maps};
 use crate::traffic::{DATAGRAMS, STREAMS, Traffic, in_vain};
-
-/// Longest wait for an answer that is not to come.
-const MOMENT: Duration = Duration::from_millis(500);
 
 /// Serves at three ports; the first one has a name.
 const WORK: &str = "mkdir /www; hostname > /www/index.html; \
@@ -135,60 +129,21 @@ fn start_pod(server: &Node, (name, namespace, app, node): (&str, &str, &str, &st
                 "command": ["sh", "-c", work],
                 "readinessProbe": {
                     "httpGet": {"port": "http"}, "periodSeconds": 1, "failureThreshold": 1,
+                    "timeoutSeconds": 30,
                 },
             }],
         },
     });
-    let out = server.kubectl_stdin("create -f -", &pod.to_string());
-    assert!(out.status.success(), "{}", text(&out.stderr));
+    server.create(&pod);
 }
 
-pub(crate) fn apply(server: &Node, objects: &str) {
-    let applied = server.kubectl_stdin("apply -f -", objects);
-    assert!(applied.status.success(), "{}", text(&applied.stderr));
+/// Asserts that a process of the pod gets a page.
+fn fetch(server: &Node, pod: &str, host: &str) {
+    server.kubectl(&format!("exec {pod} -- timeout 60 wget -qO- http://{host}"));
 }
 
-/// Which of the addresses answer a pod.
-fn reached(server: &Node, pod: &str, targets: &[String]) -> BTreeSet<String> {
-    let namespace = PODS.iter().find(|(name, ..)| *name == pod).unwrap().1;
-    let asks = format!(
-        "for to in {}; do timeout 1 wget -q -O /dev/null http://$to && echo $to & done; wait",
-        targets.join(" ")
-    );
-    let mut command = server.kubectl_command(&format!("exec -n {namespace} {pod} -- sh -c"));
-    let out = command.arg(asks).output().expect("kubectl");
-    assert!(out.status.success(), "{}", text(&out.stderr));
-    text(&out.stdout).lines().map(str::to_owned).collect()
-}
-
-/// Whether what is said on a connection comes back; what was dropped before is sent again, and comes late.
-fn goes_on(mut connection: &TcpStream, word: &mut u8) -> bool {
-    *word += 1;
-    connection.write_all(&[*word]).unwrap();
-    let mut heard = [0; 64];
-    while let Ok(length @ 1..) = connection.read(&mut heard) {
-        if heard[..length].contains(word) {
-            return true;
-        }
-    }
-    false
-}
-
-/// Whether somebody takes a connection there.
-fn connects(from: &Netns, to: SocketAddr) -> bool {
-    from.run(move || TcpStream::connect_timeout(&to, MOMENT).is_ok())
-}
-
-/// Whether a datagram comes back.
-fn comes_back(from: &Netns, to: SocketAddr) -> bool {
-    let exchange = move || {
-        let socket = UdpSocket::bind("0.0.0.0:0")?;
-        socket.set_read_timeout(Some(MOMENT))?;
-        socket.connect(to)?;
-        socket.send(b"hi")?;
-        socket.recv(&mut [0; 8])
-    };
-    from.run(exchange).is_ok()
+pub(crate) fn tcp(from: &Netns, to: &str) -> Probe {
+    from.run(|| Probe::tcp(to.parse().unwrap()))
 }
 
 /// What `pintle net trace` says there of a connection to the Service `web`, and whether it gets through.
@@ -210,17 +165,20 @@ fn start_newcomers(server: &Node, to: &str) -> [&'static str; 2] {
 }
 
 /// Datagrams get from one pod to the other at the port that the rule for what they send names, and at no other one.
-fn check_datagrams(server: &Node, from: &Netns, (pod, address): (&Netns, IpAddr)) {
-    let (allowed, denied) = ((address, DATAGRAMS), (address, STREAMS));
-    let silent = pod.run(move || UdpSocket::bind(("0.0.0.0", denied.1)).unwrap());
-    silent.set_nonblocking(true).unwrap();
+fn check_datagrams(
+    server: &Node,
+    from: &Netns,
+    (pod, address): (&Netns, IpAddr),
+    drops: impl Fn() -> u64,
+) {
+    let allowed = || from.run(|| Probe::udp((address, DATAGRAMS).into()));
     server.wait("datagrams are allowed", |_| {
-        comes_back(from, allowed.into())
+        allowed().counted_by(&drops) == Passed
     });
-    // To who sends it, it may have failed.
-    let _denied = from.run(move || UdpSocket::bind("0.0.0.0:0")?.send_to(b"hi", denied));
-    server.wait("they still are", |_| comes_back(from, allowed.into()));
-    assert!(silent.recv(&mut [0]).is_err(), "one comes to another port");
+    let sender = from.run(|| Probe::socket_for(address).unwrap());
+    let receiver = pod.run(|| UdpSocket::bind((address, STREAMS)).unwrap());
+    let denied = Probe::one_way(&sender, &receiver);
+    assert_eq!(denied.controlled_by(allowed()), Blocked);
 }
 
 /// The address that the next pod of a node gets. They are given one after the other.
@@ -254,27 +212,20 @@ fn check_closed_from_the_start(server: &Node, pods: [(&str, &str, &Netns); 2]) {
     }
     server.kubectl("delete networkpolicy closed -n ops");
     for ((name, _, caller), address) in pods.iter().zip(addresses) {
-        server.wait(&format!("{name} is open"), |_| connects(caller, address));
+        server.wait(&format!("{name} is open"), |_| {
+            caller.run(|| Probe::tcp(address)).passes()
+        });
     }
 }
 
 #[test]
 fn pods_are_reached_by_those_whom_policies_allow() {
     let Some(lan) = lan() else { return };
-    let Some(mut server) = prepare(&lan, 1, "") else {
-        return;
-    };
-    server.up();
-    server.import_busybox();
-    let Some(mut other) = agent(&lan, &server, 2) else {
-        return;
-    };
-    let Some(client) = Node::prepare_on(&lan, "client", 9, "") else {
-        return;
-    };
+    let [mut server, mut other] = cluster(&lan).servers(1).workers(1).busybox().up();
+    let client = Node::prepare_on(&lan, "client", 9, "");
     let outside = Netns::current();
     server.enter();
-    apply(&server, BEFORE);
+    server.apply(BEFORE);
     server.wait("the namespace has its service account", |server| {
         let accounts = server.kubectl("get serviceaccounts -n ops -o name");
         accounts.contains("serviceaccount/default")
@@ -282,65 +233,82 @@ fn pods_are_reached_by_those_whom_policies_allow() {
     for pod in PODS {
         start_pod(&server, pod, WORK);
     }
-    server.kubectl("wait --for=condition=Ready pod --all -A --timeout=60s");
+    server.wait_ready("pod --all -A");
     let ip = |pod: &str| server.field(&format!("pod/{pod}"), "{.status.podIP}");
     let web = ip("web");
     let at = |port: u16| format!("{web}:{port}");
     let ports = [at(80), at(81), at(85)];
+    let pods = BTreeMap::from(PODS.map(|(name, namespace, _, node)| {
+        let node = if node == server.name() {
+            &server
+        } else {
+            &other
+        };
+        let uid = server.field(&format!("pod/{name} -n {namespace}"), "{.metadata.uid}");
+        (name, node.pod_netns(&uid))
+    }));
+    let drops = maps::drops(&[&server, &other], maps::POLICY);
+    // Whether the client gets a page, or else whether a policy drops its connection.
+    let agrees = |from: &Netns, to: &str, is_open: bool| match tcp(from, to).counted_by(&drops) {
+        Passed => is_open && from.run(|| http::get(to.parse().unwrap())).is_ok(),
+        verdict => !is_open && verdict == Blocked,
+    };
+    let expect = |pod: &str, all: &[String], open: &[String]| {
+        server.wait(&format!("of {all:?}, {pod} reaches {open:?}"), |_| {
+            all.iter()
+                .all(|to| agrees(&pods[pod], to, open.contains(to)))
+        });
+    };
     let check = |expected: [&[String]; 5]| {
-        let pods = ["friend", "distant", "stranger", "admin", "guest"];
-        for (pod, expected) in pods.into_iter().zip(expected) {
-            let expected: BTreeSet<String> = expected.iter().cloned().collect();
-            server.wait(&format!("{pod} reaches {expected:?}"), |server| {
-                reached(server, pod, &ports) == expected
-            });
+        let names = ["friend", "distant", "stranger", "admin", "guest"];
+        for (pod, open) in names.into_iter().zip(expected) {
+            expect(pod, &ports, open);
         }
     };
-    let from_outside = || {
+    let expect_outside = |is_open: bool| {
         client.enter();
-        let page = page("198.18.0.1", 30_080);
+        server.wait(&format!("the NodePort is open: {is_open}"), |_| {
+            agrees(&outside, "198.18.0.1:30080", is_open)
+        });
         server.enter();
-        page.is_ok()
     };
     check([&ports; 5]);
-    assert!(from_outside());
-    let place = |node: &Node, pod: &str| {
-        node.pod_netns(&server.field(&format!("pod/{pod}"), "{.metadata.uid}"))
-    };
+    expect_outside(true);
     let mut echo = Traffic::default();
-    echo.serve(&place(&server, "web"));
+    echo.serve(&pods["web"]);
     echo.serve(&outside);
     let to = SocketAddr::new(web.parse().unwrap(), STREAMS);
-    let (admin, distant) = (place(&other, "admin -n ops"), place(&other, "distant"));
-    let friend = place(&server, "friend");
+    let [admin, distant, friend] = ["admin", "distant", "friend"].map(|it| pods[it].clone());
     echo.serve(&friend);
     echo.serve(&distant);
     let connection = admin.run(move || TcpStream::connect(to).unwrap());
-    connection.set_read_timeout(Some(MOMENT)).unwrap();
-    let mut word = 0;
-    server.wait("the web to answer", |_| goes_on(&connection, &mut word));
+    assert!(Probe::echo(&connection).passes());
 
-    apply(&server, DENY);
+    server.apply(DENY);
     check([&[]; 5]);
-    assert!(!from_outside());
-    let own = [at(80), "web".to_owned()];
-    assert_eq!(reached(&server, "web", &own).len(), 2, "itself");
+    expect_outside(false);
+    fetch(&server, "web", &web);
+    fetch(&server, "web", "web");
+    assert!(tcp(server.machine().netns(), &at(80)).passes(), "its node");
     let ready = "{.status.conditions[?(@.type==\"Ready\")].status}";
     assert_eq!(server.field("pod/web", ready), "True", "probes pass");
 
-    assert!(!goes_on(&connection, &mut word), "one from before");
+    assert_eq!(Probe::echo(&connection).counted_by(&drops), Blocked);
 
-    apply(&server, ALLOW);
-    server.wait("it goes on", |_| goes_on(&connection, &mut word));
+    server.apply(ALLOW);
+    server.wait("it goes on", |_| Probe::echo(&connection).passes());
     let (friends, admins) = ([at(80)], [at(81), at(85)]);
     check([&friends, &friends, &[], &admins, &[]]);
     let datagrams = SocketAddr::new(to.ip(), DATAGRAMS);
-    server.wait("datagrams are allowed", |_| comes_back(&admin, datagrams));
-    assert!(!comes_back(&distant, datagrams), "a friend's are not");
-    server.wait("the client is in the block", |_| from_outside());
-    let service = ["web".to_owned()];
-    assert_eq!(reached(&server, "distant", &service).len(), 1);
-    assert_eq!(reached(&server, "stranger", &service).len(), 0);
+    let udp = |from: &Netns| from.run(|| Probe::udp(datagrams)).counted_by(&drops);
+    server.wait("datagrams are allowed", |_| udp(&admin) == Passed);
+    assert_eq!(udp(&distant), Blocked, "a friend's are not");
+    expect_outside(true);
+    fetch(&server, "distant", "web");
+    let service = server.field("service/web", "{.spec.clusterIP}:80");
+    other.enter();
+    assert_eq!(tcp(&pods["stranger"], &service).counted_by(&drops), Blocked);
+    server.enter();
     let (is_through, steps) = trace(&other, "distant");
     assert!(is_through, "{steps}");
     for words in [
@@ -355,28 +323,24 @@ fn pods_are_reached_by_those_whom_policies_allow() {
     let words = "is isolated for ingress by NetworkPolicy allow, deny, and no rule allows";
     assert!(!is_through && steps.contains(words), "{steps}");
 
-    apply(&server, EXCEPT);
+    server.apply(EXCEPT);
     check([&ports; 5]);
-    server.wait("the client is excepted", |_| !from_outside());
+    expect_outside(false);
 
     // Labels of pods and namespaces decide, as they are now.
-    apply(&server, ALLOW);
+    server.apply(ALLOW);
     server.kubectl("label pod stranger app=friend --overwrite");
     server.kubectl("label namespace ops team-");
     check([&friends, &friends, &friends, &[], &[]]);
-    assert!(!goes_on(&connection, &mut word), "the admin's");
+    assert_eq!(Probe::echo(&connection).counted_by(&drops), Blocked);
     drop(connection);
 
-    apply(&server, EGRESS);
-    let all = [at(80), ip("stranger"), ip("distant")];
-    // Itself everybody reaches.
-    let expected = [vec![at(80)], vec![at(80), ip("distant")]];
-    for (pod, expected) in ["friend", "distant"].into_iter().zip(expected) {
-        server.wait("friends reach only the web", |server| {
-            reached(server, pod, &all) == BTreeSet::from_iter(expected.clone())
-        });
-    }
-    assert_eq!(reached(&server, "friend", &service).len(), 1, "by its name");
+    server.apply(EGRESS);
+    let all = ["web", "distant", "stranger"].map(|pod| format!("{}:80", ip(pod)));
+    expect("friend", &all, &all[..1]);
+    // A pod always reaches itself.
+    expect("distant", &all, &all[..2]);
+    fetch(&server, "friend", "web");
     server.wait("an Event of a pod of the other node", |server| {
         let events = "events --field-selector involvedObject.name=distant";
         let messages = server.field(events, "{.items[*].message}");
@@ -404,18 +368,14 @@ fn pods_are_reached_by_those_whom_policies_allow() {
         server.wait("a new pod asks in vain", |_| says(pod).contains("denied"));
     }
 
-    apply(&server, BEYOND);
+    server.apply(BEYOND);
     let both = [at(80), format!("{}:80", ip("admin -n ops"))];
-    server.wait("of the pods only those of a namespace", |server| {
-        reached(server, "distant", &both) == BTreeSet::from([both[1].clone()])
-    });
-    server.wait("a machine outside", |_| {
-        connects(&distant, "198.18.0.9:7001".parse().unwrap())
-    });
-    assert!(!connects(&distant, "198.18.0.1:6443".parse().unwrap()));
+    expect("distant", &both, &both[1..]);
+    assert!(tcp(&distant, "198.18.0.9:7001").passes());
+    assert_eq!(tcp(&distant, "198.18.0.1:6443").counted_by(&drops), Blocked);
     let [near, far] = ["friend", "distant"].map(|pod| ip(pod).parse().unwrap());
-    check_datagrams(&server, &friend, (&distant, far));
-    check_datagrams(&server, &distant, (&friend, near));
+    check_datagrams(&server, &friend, (&distant, far), &drops);
+    check_datagrams(&server, &distant, (&friend, near), &drops);
     echo.end();
 
     let shown = server.kubectl("get netpol deny");
@@ -440,19 +400,14 @@ fn pods_are_reached_by_those_whom_policies_allow() {
 
     server.kubectl("delete networkpolicy --all");
     check([&ports; 5]);
-    assert!(from_outside());
+    expect_outside(true);
     for pod in newcomers {
         server.wait("it is allowed to", |_| says(pod).contains("reached"));
     }
 
-    apply(&server, CLOSED);
-    for (pod, to) in [("admin", &both[..1]), ("distant", &both[1..])] {
-        server.wait("a namespace is closed, both ways", |server| {
-            reached(server, pod, to).is_empty()
-        });
-    }
-    let others = reached(&server, "distant", &both[..1]);
-    assert_eq!(others.len(), 1, "they go on");
+    server.apply(CLOSED);
+    expect("admin", &both[..1], &[]);
+    expect("distant", &both, &both[..1]);
     let late = [
         ("late-1", "server1", &distant),
         ("late-2", "node2", &friend),
@@ -461,7 +416,6 @@ fn pods_are_reached_by_those_whom_policies_allow() {
     drop(client);
     for node in [&mut other, &mut server] {
         node.enter();
-        let down = node.down();
-        assert!(down.status.success(), "{}", text(&down.stderr));
+        node.take_down();
     }
 }

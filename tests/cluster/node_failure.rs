@@ -6,12 +6,10 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use pintle_lab::{Lan, Netns};
+use pintle_lab::{Lan, Netns, Probe};
 use serde_json::Value;
 
-use crate::harness::node::{Node, lan, run, text};
-use crate::joining::token;
-use crate::servers::{api, prepare};
+use crate::harness::node::{Node, Start as _, cluster, lan, run};
 use crate::services::place_of;
 
 /// Twice what a heartbeat takes, so that a busy machine does not lose the others too.
@@ -48,30 +46,6 @@ spec:
 /// Longest wait of a client that nobody answers.
 const PATIENCE: Duration = Duration::from_mins(1);
 
-/// The same where the Service may not be known yet.
-const MOMENT: Duration = Duration::from_secs(1);
-
-/// A node that joins the server, with the busybox image.
-pub(crate) fn agent(lan: &Lan, server: &Node, number: u8) -> Option<Node> {
-    agent_at(lan, server, [0, number])
-}
-
-/// The same at 198.18.`link`.`number`.
-pub(crate) fn agent_at(lan: &Lan, server: &Node, place: [u8; 2]) -> Option<Node> {
-    let [_, number] = place;
-    let agent = Node::prepare_at(lan, &format!("node{number}"), place, "")?;
-    Some(join(server, agent))
-}
-
-/// Has a machine join the server, with the test images.
-pub(crate) fn join(server: &Node, mut agent: Node) -> Node {
-    let token = token(server, &[]);
-    agent.enter();
-    agent.start_command(agent.agent_command(&["--join", &api(1), "--token", &token]));
-    agent.import_busybox();
-    agent
-}
-
 /// Nodes of the ready pods that are to stay, sorted.
 fn places(server: &Node) -> Vec<String> {
     let out = server.try_kubectl("get pods -l app=steady -o json");
@@ -103,8 +77,7 @@ fn hold(server: &Node, [steady, dying]: [&Node; 2]) -> (TcpListener, [TcpStream;
     // The test's own, which does not end with the pod's processes and so tells nobody.
     let listener = place_of(server, &held, dying).run(|| TcpListener::bind("0.0.0.0:7000"));
     let listener = listener.unwrap();
-    let applied = server.kubectl_stdin("apply -f -", HELD);
-    assert!(applied.status.success(), "{}", text(&applied.stderr));
+    server.apply(HELD);
     let service = server.field("service/held", "{.spec.clusterIP}");
     let to = SocketAddr::new(service.parse().unwrap(), 80);
     let pods = "pods -l app=steady --field-selector spec.nodeName=node2";
@@ -115,7 +88,7 @@ fn hold(server: &Node, [steady, dying]: [&Node; 2]) -> (TcpListener, [TcpStream;
         let mut client = None;
         server.wait("a connection by way of the Service", |_| {
             client = place
-                .run(move || TcpStream::connect_timeout(&to, MOMENT))
+                .run(move || TcpStream::connect_timeout(&to, Probe::timeout()))
                 .ok();
             client.is_some()
         });
@@ -162,18 +135,10 @@ fn moves(server: &Node, machine: &Node) {
 #[test]
 fn the_pods_of_a_dead_machine_are_replaced_and_it_comes_back_empty() {
     let Some(lan) = lan() else { return };
-    let Some(mut server) = prepare(&lan, 1, GRACE) else {
-        return;
-    };
-    server.up();
-    let (Some(mut steady), Some(mut dying)) = (agent(&lan, &server, 2), agent(&lan, &server, 3))
-    else {
-        return;
-    };
-    server.enter();
+    let nodes = cluster(&lan).servers(1).workers(2).server_config(GRACE);
+    let [mut server, mut steady, mut dying] = nodes.busybox().up();
     server.kubectl("cordon server1");
-    let applied = server.kubectl_stdin("apply -f -", MANIFEST);
-    assert!(applied.status.success(), "{}", text(&applied.stderr));
+    server.apply(MANIFEST);
     server.wait("two pods on each machine", |server| {
         places(server) == ["node2", "node2", "node3", "node3"]
     });
@@ -217,7 +182,6 @@ fn the_pods_of_a_dead_machine_are_replaced_and_it_comes_back_empty() {
     moves(&server, &dying);
     for machine in [&mut dying, &mut steady, &mut server] {
         machine.enter();
-        let down = machine.down();
-        assert!(down.status.success(), "{}", text(&down.stderr));
+        machine.take_down();
     }
 }

@@ -10,27 +10,18 @@ use pintle_lab::Lan;
 use serde_json::{Value, json};
 
 use crate::harness::http;
-use crate::harness::node::{Node, lan, run, text};
-use crate::joining::{join, says};
-use crate::servers::{add, api, prepare, vote};
+use crate::harness::node::{Node, Start as _, cluster, lan, run};
+use crate::joining::says;
+use crate::servers::api;
 
 const READY: &str = r#"{.status.conditions[?(@.type=="Ready")].status}"#;
 
-fn servers(lan: &Lan, count: u8) -> Vec<Node> {
-    let mut servers = Vec::new();
-    for number in 1..=count {
-        add(&mut servers, prepare(lan, number, "").unwrap());
-    }
-    servers[0].wait("all servers vote", |it| vote(it, count.into()));
-    servers
-}
-
 fn worker(lan: &Lan, server: &Node, name: &str, number: u8) -> Node {
-    let mut worker = Node::prepare_on(lan, name, number, "").unwrap();
+    let mut worker = Node::prepare_on(lan, name, number, "");
     let manifests = worker.path("manifests");
     fs::create_dir_all(&manifests).unwrap();
     worker.configure(&format!("staticPodPath: {}", manifests.display()));
-    join(server, &mut worker);
+    worker.join(server);
     worker.import_busybox();
     server.enter();
     worker
@@ -62,8 +53,7 @@ fn expect(server: &Node, object: &str, path: &str, value: &str) {
 fn run_pod(server: &Node, name: &str, node: &Node) {
     let mut pod = pod(name);
     pod["spec"]["nodeName"] = node.name().into();
-    let created = server.kubectl_stdin("create -f -", &pod.to_string());
-    assert!(created.status.success(), "{}", text(&created.stderr));
+    server.create(&pod);
     expect(server, &format!("pod/{name}"), READY, "True");
 }
 
@@ -81,10 +71,6 @@ fn run_static_pod(server: &Node, node: &Node) {
     );
 }
 
-fn status(node: &Node) -> String {
-    text(&node.pintle(&["status"]).output().unwrap().stdout)
-}
-
 /// Waits until the pod serves another node at an address in this /24.
 fn serves_in(server: &Node, pod: &str, prefix: &str) {
     server.enter();
@@ -98,18 +84,17 @@ fn serves_in(server: &Node, pod: &str, prefix: &str) {
 fn occupy(server: &Node, cidr: &str) {
     let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "other"},
         "spec": {"podCIDR": cidr}});
-    let created = server.kubectl_stdin("create -f -", &node.to_string());
-    assert!(created.status.success(), "{}", text(&created.stderr));
+    server.create(&node);
 }
 
 #[test]
 #[ignore = "full: waits for a probe and a heartbeat"]
 fn of_two_machines_with_one_disk_on_different_servers_one_is_the_node() {
     let Some(lan) = lan() else { return };
-    let servers = servers(&lan, 2);
+    let servers = cluster(&lan).servers(2).up_all();
     let server = &servers[0];
     let original = worker(&lan, server, "worker", 11);
-    let mut clone = Node::prepare_on(&lan, "clone", 12, "").unwrap();
+    let mut clone = Node::prepare_on(&lan, "clone", 12, "");
     let (from, to) = (original.path("data"), clone.path("data"));
     run(Command::new("cp").arg("-aT").arg(from).arg(to));
     run_pod(server, "web", &original);
@@ -125,7 +110,7 @@ fn of_two_machines_with_one_disk_on_different_servers_one_is_the_node() {
     };
     start(&mut clone);
     let is_refused = |node: &Node| {
-        let status = status(node);
+        let status = node.status();
         status.contains("two machines") && !status.contains("Running")
     };
     clone.wait("the clone is refused", is_refused);
@@ -135,7 +120,7 @@ fn of_two_machines_with_one_disk_on_different_servers_one_is_the_node() {
             .field(events, "{.items[*].message}")
             .contains("at 198.18.0.12 ")
     });
-    says(&status(&original), "connected, 1 pods");
+    says(&original.status(), "connected, 1 pods");
 
     // To the cluster, this is a reboot with a new address.
     original.machine().pause(true).unwrap();
@@ -151,13 +136,13 @@ fn of_two_machines_with_one_disk_on_different_servers_one_is_the_node() {
 #[ignore = "full: two machines and a restart"]
 fn a_deleted_node_returns_at_a_restart_with_its_new_pod_cidr() {
     let Some(lan) = lan() else { return };
-    let server = servers(&lan, 1).remove(0);
+    let [server] = cluster(&lan).servers(1).up();
     let mut worker = worker(&lan, &server, "worker", 11);
     run_pod(&server, "web", &worker);
     serves_in(&server, "pod/web", "10.244.1.");
     server.kubectl("delete node worker");
     worker.wait("it reports the deletion", |it| {
-        status(it).contains("Node worker was deleted")
+        it.status().contains("Node worker was deleted")
     });
     server.kubectl_fails("get node worker");
 
@@ -174,7 +159,7 @@ fn a_deleted_node_returns_at_a_restart_with_its_new_pod_cidr() {
 #[ignore = "full: three machines and a restore"]
 fn running_agents_report_the_truth_after_a_restore() {
     let Some(lan) = lan() else { return };
-    let mut server = servers(&lan, 1).remove(0);
+    let [mut server] = cluster(&lan).servers(1).up();
     let early = worker(&lan, &server, "early", 11);
     for name in ["job", "unready", "deleted"] {
         run_pod(&server, name, &early);
@@ -186,13 +171,12 @@ fn running_agents_report_the_truth_after_a_restore() {
 
     // After a restart the allocator reuses the podCIDR at once.
     server.kubectl("delete node/other pod/deleted");
-    server.signal(Signal::SIGTERM);
-    server.up();
+    server.restart(Signal::SIGTERM);
     let late = worker(&lan, &server, "late", 12);
     run_static_pod(&server, &late);
     serves_in(&server, "pod/static-late", "10.244.2.");
     early.wait("it has reconnected", |it| {
-        status(it).contains("connected, ")
+        it.status().contains("connected, ")
     });
     server.try_kubectl("exec job -- touch /done");
     server.kubectl("exec unready -- touch /unready");
@@ -218,7 +202,7 @@ fn running_agents_report_the_truth_after_a_restore() {
 #[ignore = "full: waits for a heartbeat to time out"]
 fn an_agent_leaves_a_paused_server() {
     let Some(lan) = lan() else { return };
-    let servers = servers(&lan, 3);
+    let servers = cluster(&lan).servers(3).up_all();
     let worker = worker(&lan, &servers[0], "worker", 11);
     servers[0].machine().pause(true).unwrap();
     worker.wait("it gives up", |it| {

@@ -8,9 +8,7 @@ use std::time::Duration;
 use pintle_lab::{Lan, Machine, Nic};
 use serde_json::json;
 
-use crate::harness::node::{Node, lan, text};
-use crate::network_policy::apply;
-use crate::node_failure::join;
+use crate::harness::node::{Node, Start as _, cluster, lan};
 
 /// The long grace period shows that nothing here waits for it.
 const CONFIG: &str = "bind: 198.18.0.1
@@ -66,14 +64,10 @@ impl Site {
     /// A server and some workers. The server and `node2` have the backends.
     fn new(workers: u8) -> Option<Self> {
         let lan = lan()?;
-        let machine =
-            |name: &str, host| Machine::on(&lan, name, [Nic::dual_stack(0, host)]).unwrap();
-        let mut server = Node::on(machine("server1", 1), CONFIG);
-        server.up();
-        server.import_busybox();
-        let worker = |host| join(&server, Node::on(machine(&format!("node{host}"), host), ""));
-        let (workers, client) = ((2..workers + 2).map(worker).collect(), machine("client", 9));
-        server.enter();
+        let nodes = cluster(&lan).servers(1).workers(workers).dual_stack();
+        let mut workers = nodes.server_config(CONFIG).busybox().up_all();
+        let server = workers.remove(0);
+        let client = Machine::on(&lan, "client", [Nic::dual_stack(0, 9)]).unwrap();
         for node in ["server1", "node2"] {
             for (app, port) in [("web", 80), ("host", 8080)] {
                 let script =
@@ -83,10 +77,10 @@ impl Site {
                     "apiVersion": "v1", "kind": "Pod", "metadata": {"name": format!("{app}-{node}"), "labels": {"app": app}},
                     "spec": {"nodeName": node, "hostNetwork": app == "host", "containers": [container]},
                 });
-                apply(&server, &pod.to_string());
+                server.apply(&pod);
             }
         }
-        apply(&server, SERVICES);
+        server.apply(SERVICES);
         let site = Self {
             server,
             workers,
@@ -98,7 +92,7 @@ impl Site {
         for node in site.workers.iter().chain([&site.server]) {
             node.enter();
             node.wait("verified paths", |it| {
-                let status = status(it);
+                let status = it.status();
                 status.contains("to other nodes verified") && !status.contains("being probed")
             });
         }
@@ -152,10 +146,6 @@ impl Site {
     }
 }
 
-fn status(node: &Node) -> String {
-    text(&node.pintle(&["status"]).output().unwrap().stdout)
-}
-
 #[test]
 fn new_connections_leave_a_node_that_is_cut_off_and_established_ones_survive() {
     let Some(site) = Site::new(1) else { return };
@@ -170,7 +160,7 @@ fn new_connections_leave_a_node_that_is_cut_off_and_established_ones_survive() {
 
     site.lan.plug("node2", false).unwrap();
     site.until_served_by(&["server1"]);
-    assert!(status(server).contains("no response from node2"));
+    assert!(server.status().contains("no response from node2"));
     let metrics = server.kubectl("get --raw /api/v1/nodes/server1/proxy/metrics");
     assert!(metrics.contains("pintle_net_peer_unreachable{peer=\"node2\"} 1"));
     server.wait("the UDP socket to move", |_| {
@@ -220,7 +210,7 @@ fn a_partition_is_decided_locally_and_a_stopped_agent_keeps_its_traffic() {
     set(false);
     site.until_ready_endpoints(2);
     site.server
-        .wait("no verdict", |it| !status(it).contains("no response from"));
+        .wait("no verdict", |it| !it.status().contains("no response from"));
     site.lan.heal().unwrap();
     set(true);
     site.until_served_by(&["node2", "server1"]);

@@ -4,8 +4,6 @@ use pintle_lab::{Machine, Nic, Tunnel};
 use serde_json::Value;
 
 use crate::harness::node::{Node, lan, run, text};
-use crate::network_policy::apply;
-use crate::node_failure::join;
 
 const SERVER: &str = "bind: 198.18.0.1
 podCidr: 10.244.0.0/16,fd00:244::/48
@@ -84,16 +82,17 @@ fn pods_fall_back_to_vxlan_on_a_vpn_and_a_broken_path_is_named() {
         (two.netns(), "198.19.0.2/24"),
     ];
     let _tunnel = Tunnel::new("vpn0", 1_420, ends).unwrap();
-    let worker = Node::on(two, "nodeIp: 198.19.0.2");
+    let mut worker = Node::on(two, "nodeIp: 198.19.0.2");
     let mut server = Node::on(one, &format!("{SERVER}nodeIp: 198.19.0.1"));
     for node in [&server, &worker] {
         drop_in_tunnel(node, "ip daddr != 198.19.0.0/24");
     }
     server.up();
-    let worker = join(&server, worker);
+    worker.join(&server);
+    worker.import_busybox();
     server.enter();
-    apply(&server, WEB);
-    server.kubectl("wait --for=condition=Ready pod/web --timeout=60s");
+    server.apply(WEB);
+    server.wait_ready("pod/web");
     server.wait("VXLAN in both families", |it| {
         status(it).contains("verified: 2 over VXLAN")
     });
@@ -117,7 +116,7 @@ fn pods_fall_back_to_vxlan_on_a_vpn_and_a_broken_path_is_named() {
         "the test client is gone"
     );
 
-    apply(&server, DENY);
+    server.apply(DENY);
     server.wait("isolated pods to be skipped", |it| {
         let (passed, results) = net_check(it);
         passed && results.contains("skipped clusterIP server1 default/web")

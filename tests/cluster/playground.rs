@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use pintle_lab::cgroup;
+use pintle_lab::{cgroup, tools};
 
 use crate::harness::node::{pintle_binary, run, target_dir, traces_of, workspace};
 
@@ -70,7 +70,7 @@ fn a_cluster_to_play_with_comes_and_goes() {
     let mut lines = said.lines().map(str::trim);
     let kubeconfig = lines.find_map(|line| line.strip_prefix("export KUBECONFIG="));
     let kubeconfig = kubeconfig.expect("it says what kubectl needs");
-    let mut kubectl = Command::new("kubectl");
+    let mut kubectl = Command::new(tools::kubectl());
     kubectl.env("KUBECONFIG", kubeconfig);
     let nodes = run(kubectl.args(["get", "nodes", "-o", "jsonpath={.items[*].metadata.name}"]));
     assert_eq!(nodes, MACHINES.join(" "));

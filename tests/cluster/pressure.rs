@@ -3,15 +3,12 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
-use http::{Request, StatusCode, header};
-use pintle_lab::{Lan, Machine, Nic, Pressure, PressureGuard, Wait};
+use anyhow::{Context as _, Result};
+use pintle_lab::{Api, Lan, Machine, Nic, Pressure, PressureGuard, Wait};
 use serde_json::json;
 
-use crate::drama::{all_vote, leader};
-use crate::harness::node::{Node, lan, text};
-use crate::harness::rest::Rest;
-use crate::servers::{add, api, prepare};
+use crate::drama::leader;
+use crate::harness::node::{Node, Start as _, cluster, lan};
 
 const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -26,13 +23,12 @@ struct Cluster {
 
 impl Cluster {
     fn start() -> Option<Self> {
-        let (lan, mut servers) = (lan()?, Vec::new());
-        for number in 1..=3 {
-            let server = prepare(&lan, number, "")?;
-            server.machine().set_sync_delay(Duration::ZERO);
-            add(&mut servers, server);
-        }
-        all_vote(&servers);
+        let lan = lan()?;
+        let servers = cluster(&lan).servers(3).each(|node| {
+            node.machine.set_sync_delay(Duration::ZERO);
+            Ok(())
+        });
+        let servers = servers.up_all();
         let client = Machine::on(&lan, "client", [Nic::new(0, 100)]).unwrap();
         Some(Self {
             servers,
@@ -48,16 +44,9 @@ impl Cluster {
         pressure.apply(&self.lan, &machines, &[]).unwrap()
     }
 
-    fn send(&self, server: usize, request: Request<String>) -> Result<(StatusCode, String)> {
-        self.client.enter()?;
-        let address = api(u8::try_from(server)? + 1).parse()?;
-        let mut rest = Rest::new(&self.servers[0].path("kubeconfig"), address);
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
-        let response = async { tokio::time::timeout(Wait::TIMEOUT, rest.send(request)).await };
-        let (status, body) = runtime.block_on(response)??;
-        Ok((status, text(&body)))
+    fn api(&self, server: usize) -> Result<Api> {
+        let address = ([198, 18, 0, u8::try_from(server)? + 1], 6443);
+        Ok(Api::new(&self.servers[0].path("kubeconfig"), address)?.within(self.client.netns()))
     }
 
     fn try_write(&self, server: usize, size: usize) -> Result<()> {
@@ -68,11 +57,8 @@ impl Cluster {
         });
         let value: String = letters.take(size).collect();
         let object = json!({"metadata": {"generateName": "write-"}, "data": {"value": value}});
-        let request = Request::post("/api/v1/namespaces/default/configmaps")
-            .header(header::CONTENT_TYPE, "application/json")
-            .body(object.to_string())?;
-        let (status, body) = self.send(server, request)?;
-        ensure!(status == StatusCode::CREATED, "{status}: {body}");
+        self.api(server)?
+            .create("/api/v1/namespaces/default/configmaps", &object)?;
         Ok(())
     }
 
@@ -98,7 +84,7 @@ impl Cluster {
 
     fn term(&self) -> u64 {
         let term = |server| {
-            let (_, metrics) = self.send(server, Request::get("/metrics").body(String::new())?)?;
+            let metrics = self.api(server)?.text("/metrics")?;
             let term = metrics
                 .lines()
                 .find_map(|it| it.strip_prefix("store_term "));

@@ -3,12 +3,12 @@
 use std::process::Command;
 
 use nix::sys::signal::Signal;
-use pintle_lab::{Lan, SHARED_DISK};
+use pintle_lab::SHARED_DISK;
 use serde_json::{Value, json};
 
-use crate::harness::node::{Node, lan, pintle_binary, run, text};
-use crate::joining::{join, says};
-use crate::servers::{add, endpoints, id_of, prepare, refused, vote};
+use crate::harness::node::{Node, Start as _, cluster, lan, pintle_binary, run};
+use crate::joining::says;
+use crate::servers::{endpoints, id_of, refused};
 
 const YEAR: i64 = 365 * 24 * 60 * 60;
 
@@ -48,17 +48,6 @@ pub(crate) fn recovers(server: &Node) {
     });
 }
 
-fn servers<const N: usize>(lan: &Lan) -> [Node; N] {
-    let mut servers = Vec::new();
-    for number in (1..).take(N) {
-        add(&mut servers, prepare(lan, number, "").unwrap());
-    }
-    for server in &servers {
-        server.wait("all vote", |server| vote(server, N));
-    }
-    servers.try_into().ok().unwrap()
-}
-
 fn ip(node: &Node, line: &str) {
     node.machine().netns().ip(line).unwrap();
 }
@@ -67,7 +56,7 @@ fn ip(node: &Node, line: &str) {
 #[ignore = "full: waits for a container's restart"]
 fn a_server_without_quorum_runs_its_node() {
     let Some(lan) = lan() else { return };
-    let [mut first, mut second] = servers(&lan);
+    let [mut first, mut second] = cluster(&lan).servers(2).up();
     first.enter();
     first.import_busybox();
     let out = first.path("out");
@@ -84,8 +73,7 @@ fn a_server_without_quorum_runs_its_node() {
             }],
         },
     });
-    let created = first.kubectl_stdin("create -f -", &pod.to_string());
-    assert!(created.status.success(), "{}", text(&created.stderr));
+    first.create(&pod);
     let resolved = out.join("resolved");
     first.wait("DNS", |_| resolved.exists());
 
@@ -117,7 +105,7 @@ fn a_server_without_quorum_runs_its_node() {
 #[ignore = "full: restarts one of three servers many times"]
 fn a_server_keeps_its_address_or_moves_with_the_cluster() {
     let Some(lan) = lan() else { return };
-    let [first, _second, mut third] = servers(&lan);
+    let [first, _second, mut third] = cluster(&lan).servers(3).up();
     let id = id_of(&first, 3);
     third.signal(Signal::SIGTERM);
     for (words, cause) in [
@@ -127,7 +115,7 @@ fn a_server_keeps_its_address_or_moves_with_the_cluster() {
     ] {
         says(&refused(bare(&third, words)), cause);
     }
-    let copy = prepare(&lan, 4, "").unwrap();
+    let copy = Node::prepare_server(&lan, 4, "");
     run(Command::new("cp")
         .arg("-aT")
         .args([third.path("data"), copy.path("data")]));
@@ -184,9 +172,8 @@ fn a_server_keeps_its_name_and_role() {
 #[test]
 fn a_stored_address_may_come_late() {
     let Some(lan) = lan() else { return };
-    let [mut server] = servers(&lan);
-    let mut agent = Node::prepare_on(&lan, "agent", 2, "nodeIp: 198.18.0.2").unwrap();
-    join(&server, &mut agent);
+    let nodes = cluster(&lan).servers(1).worker("agent", 2);
+    let [mut server, mut agent] = nodes.worker_config("nodeIp: 198.18.0.2").up();
     for (node, verb, address) in [
         (&mut agent, "agent", "198.18.0.2"),
         (&mut server, "up", "198.18.0.1"),
@@ -228,7 +215,7 @@ fn a_cluster_outlives_a_wrong_clock_at_its_first_start() {
 #[ignore = "full: waits for several checks of the certificates"]
 fn a_server_reports_a_clock_that_disagrees_with_the_others() {
     let Some(lan) = lan() else { return };
-    let [first, _second, mut third] = servers(&lan);
+    let [first, _second, mut third] = cluster(&lan).servers(3).up();
     third.signal(Signal::SIGKILL);
     third.machine_mut().set_clock(-20 * YEAR).unwrap();
     third.launch(third.up_command());

@@ -5,13 +5,11 @@ use std::net::{IpAddr, TcpListener};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use pintle_lab::{Machine, Nic};
 use serde_json::{Value, json};
 
-use crate::harness::node::{Node, lan, text};
+use crate::harness::node::{Node, Start as _, cluster, lan, text};
 use crate::joining::page;
-use crate::network_policy::apply;
-use crate::node_failure::agent_at;
-use crate::servers::prepare;
 
 /// A page of many full packets, which ends in the pod's name.
 const WORK: &str = "mkdir /www; \
@@ -54,8 +52,7 @@ fn start_pod(server: &Node, name: &str, node: &str, annotations: &Value) {
             "containers": [{"name": "main", "image": "busybox:1.36", "command": ["sh", "-c", WORK]}],
         },
     });
-    let out = server.kubectl_stdin("create -f -", &pod.to_string());
-    assert!(out.status.success(), "{}", text(&out.stderr));
+    server.create(&pod);
 }
 
 /// Whether a pod gets the whole page of another one there.
@@ -88,17 +85,10 @@ fn seen_from_outside(server: &Node, listener: &TcpListener, pod: &str) -> IpAddr
 fn pods_and_services_are_reached_across_a_router() {
     let Some(lan) = lan() else { return };
     lan.route(&[0, 1]).unwrap();
-    let Some(mut server) = prepare(&lan, 1, "") else {
-        return;
-    };
-    server.up();
-    server.import_busybox();
-    let Some(other) = agent_at(&lan, &server, [1, 2]) else {
-        return;
-    };
-    let Some(client) = Node::prepare_at(&lan, "client", [1, 9], "") else {
-        return;
-    };
+    let machine = |name, host| Machine::on(&lan, name, [Nic::new(1, host)]).unwrap();
+    let nodes = cluster(&lan).servers(1).worker_on(machine("node2", 2));
+    let [server, other] = nodes.busybox().up();
+    let client = Node::on(machine("client", 9), "");
     let outside = TcpListener::bind(OUTSIDE).unwrap();
     outside.set_nonblocking(true).unwrap();
     server.enter();
@@ -109,8 +99,8 @@ fn pods_and_services_are_reached_across_a_router() {
         "kubernetes.io/ingress-bandwidth": SLOW, "kubernetes.io/egress-bandwidth": SLOW,
     });
     start_pod(&server, "slow", "node2", &bandwidth);
-    apply(&server, SERVICES);
-    server.kubectl("wait --for=condition=Ready pod --all --timeout=60s");
+    server.apply(SERVICES);
+    server.wait_ready("pod --all");
     for (pod, peer) in [("near", "far"), ("far", "near")] {
         let address = server.field(&format!("pod/{peer}"), "{.status.podIP}");
         for to in [address.as_str(), peer] {
@@ -156,7 +146,6 @@ fn pods_and_services_are_reached_across_a_router() {
     }
     for mut node in [other, server] {
         node.enter();
-        let down = node.down();
-        assert!(down.status.success(), "{}", text(&down.stderr));
+        node.take_down();
     }
 }

@@ -1,19 +1,21 @@
 //! Secondary networks with Debian's CNI plugins.
 
 use std::fs;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::UdpSocket;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use pintle_lab::Verdict::Blocked;
 use pintle_lab::{Lan, Machine, Netns, Nic};
 use serde_json::{Value, json};
 
 use crate::harness::dns::CLUSTER_DNS;
 use crate::harness::http;
+use crate::harness::maps;
 use crate::harness::node::{Node, cni_plugins, lan, run, text};
-use crate::network_policy::apply;
+use crate::network_policy::tcp;
 use crate::services::place_of;
 
 const CONFIG: &str = "bind: 198.18.0.1
@@ -77,7 +79,7 @@ pub(crate) fn define(server: &Node, name: &str, plugins: &[Value]) {
         "apiVersion": "k8s.cni.cncf.io/v1", "kind": "NetworkAttachmentDefinition", "metadata": {"name": name},
         "spec": {"config": json!({"cniVersion": "0.3.0", "plugins": plugins}).to_string()},
     });
-    apply(server, &definition.to_string());
+    server.apply(&definition);
 }
 
 fn pod(name: &str, networks: &str) -> Value {
@@ -94,13 +96,11 @@ fn pod(name: &str, networks: &str) -> Value {
 }
 
 pub(crate) fn create(server: &Node, name: &str, networks: &str) {
-    apply(server, &pod(name, networks).to_string());
+    server.apply(&pod(name, networks).to_string());
 }
 
 pub(crate) fn ready(server: &Node, name: &str) -> Netns {
-    server.kubectl(&format!(
-        "wait --for=condition=Ready pod/{name} --timeout=60s"
-    ));
+    server.wait_ready(&format!("pod/{name}"));
     place_of(server, name, server)
 }
 
@@ -121,15 +121,9 @@ fn leases(server: &Node, network: &str) -> usize {
         .count()
 }
 
-fn connects(from: &Netns, to: &str) -> bool {
-    let to: SocketAddr = to.parse().unwrap();
-    from.run(|| std::net::TcpStream::connect_timeout(&to, Duration::from_millis(500)).is_ok())
-}
-
 fn reaches(server: &Node, from: &Netns, to: &str, name: &str) {
     server.wait(&format!("{name} to respond at {to}"), |_| {
-        connects(from, to)
-            && from.run(|| http::get(to.parse().unwrap()).is_ok_and(|it| it.contains(name)))
+        from.run(|| http::get(to.parse().unwrap()).is_ok_and(|it| it.contains(name)))
     });
 }
 
@@ -168,7 +162,7 @@ fn a_macvlan_pod_is_reached_from_the_lan_also_after_a_reboot() {
     assert_eq!(before[0]["default"], true);
     assert_eq!(before[1]["name"], "default/lan");
     assert_eq!(before[1]["ips"], json!(["198.18.0.100"]));
-    apply(&server, CRD);
+    server.apply(CRD);
 
     server.reboot();
     server.up();
@@ -215,7 +209,7 @@ fn a_shared_network_serves_udp_and_takes_no_address_of_the_cluster() {
         "apiVersion": "k8s.cni.cncf.io/v1", "kind": "NetworkAttachmentDefinition",
         "metadata": {"name": "lan", "namespace": "kube-system"}, "spec": {"config": config.to_string()},
     });
-    apply(&server, &definition.to_string());
+    server.apply(&definition);
     let select = |ips: &[&str], mac: &str| {
         let selection = json!([{
             "name": "lan", "namespace": "kube-system", "ips": ips, "mac": mac,
@@ -231,10 +225,7 @@ fn a_shared_network_serves_udp_and_takes_no_address_of_the_cluster() {
     create(&server, "balancer", "leased");
     create(&server, "router", &select(&["198.18.0.9/24"], ""));
     create(&server, "twin", &select(&["198.18.0.51/24"], node_mac));
-    apply(
-        &server,
-        &SERVICE.replace("port: 80,", "port: 80, protocol: UDP,"),
-    );
+    server.apply(&SERVICE.replace("port: 80,", "port: 80, protocol: UDP,"));
 
     let web = ready(&server, "web");
     assert_eq!(status(&server, "web")[1]["name"], "kube-system/lan");
@@ -267,7 +258,7 @@ fn a_shared_network_serves_udp_and_takes_no_address_of_the_cluster() {
         it.field("serviceaccounts -n tenant", "{..name}")
             .contains("default")
     });
-    apply(&server, &tenant.to_string());
+    server.apply(&tenant);
     server.wait("the refusal", |it| {
         let events = it.field("events -n tenant", "{..message}");
         events.contains("pintle.io/shared-with")
@@ -304,8 +295,8 @@ fn the_primary_network_keeps_services_dns_and_policies() {
     // Its host port must not capture the same port of a macvlan address.
     let mut other = pod("other", "routed");
     other["spec"]["containers"][0]["ports"] = json!([{"containerPort": 80, "hostPort": 80}]);
-    apply(&server, &other.to_string());
-    apply(&server, SERVICE);
+    server.apply(&other);
+    server.apply(SERVICE);
     let (web, other) = (ready(&server, "web"), ready(&server, "other"));
     let link = web.ip("link show lan0").unwrap();
     assert!(link.contains(mac) && link.contains("mtu 1400"), "{link}");
@@ -334,7 +325,7 @@ fn the_primary_network_keeps_services_dns_and_policies() {
         }
         reaches(server, &web, &other_ip, "other");
         server.wait("the default route and DNS", |_| {
-            connects(&web, "198.19.0.1:81") && connects(&web, &CLUSTER_DNS.to_string())
+            tcp(&web, "198.19.0.1:81").passes() && tcp(&web, &CLUSTER_DNS.to_string()).passes()
         });
         for pod in ["web", "other"] {
             assert!(
@@ -350,8 +341,7 @@ fn the_primary_network_keeps_services_dns_and_policies() {
 
     // Adoption needs no definition, and a repair of the primary interface restores its table.
     server.kubectl("delete net-attach-def --all");
-    server.signal(Signal::SIGKILL);
-    server.up();
+    server.restart(Signal::SIGKILL);
     check(&server);
     web.ip("link delete eth0").unwrap();
     check(&server);
@@ -362,9 +352,10 @@ fn the_primary_network_keeps_services_dns_and_policies() {
             .contains("FailedCreatePodSandBox")
     );
 
-    apply(&server, DENY);
+    server.apply(DENY);
     server.wait("isolation", |_| {
-        !connects(&web, &other_ip) && !connects(&other, &web_ip)
+        let drops = maps::drops(&[&server], maps::POLICY);
+        [tcp(&web, &other_ip), tcp(&other, &web_ip)].map(|it| it.counted_by(&drops)) == [Blocked; 2]
     });
     reaches(&server, client, "198.18.0.50:80", "web");
     server.kubectl("delete pods --all --timeout=60s");
@@ -426,7 +417,7 @@ fn a_pod_never_starts_without_its_interfaces() {
     for (name, networks, _) in cases {
         let mut pod = pod(name, networks);
         pod["spec"]["hostNetwork"] = (name == "host").into();
-        apply(&server, &pod.to_string());
+        server.apply(&pod);
     }
     for (name, _, cause) in cases {
         await_event(&server, name, "failed to set up network");
@@ -499,8 +490,7 @@ fn hung_plugins_and_crashes_leak_nothing() {
         server.kubectl("delete pod q --timeout=30s");
         host.ip("link show nic0").unwrap();
         server.kubectl("delete pod p --force --grace-period=0");
-        server.signal(Signal::SIGKILL);
-        server.up();
+        server.restart(Signal::SIGKILL);
         if point == "after-ADD" {
             server.wait("the plugin to be killed", is_clean);
         }
@@ -585,7 +575,7 @@ fn a_cni_primary_network_works_and_multus_is_left_alone() {
     start(&mut server);
     define(&server, "lan", &[macvlan(&server, 100)]);
     create(&server, "web", r#"[{"name": "lan", "default-route": []}]"#);
-    apply(&server, SERVICE);
+    server.apply(SERVICE);
     for to in ["198.18.0.100:80", "198.18.0.1:30080"] {
         reaches(&server, client.netns(), to, "web");
     }

@@ -4,33 +4,15 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use pintle_lab::Lan;
 use serde_json::Value;
 
-use crate::harness::node::{Node, lan, run, text};
+use crate::harness::node::{Node, Start as _, cluster, lan, run, text};
 use crate::harness::writer::{Writer, keeps};
 use crate::joining::{says, token, with_other_secret};
 
 /// Where the API of the server with this number is.
 pub(crate) fn api(number: u8) -> String {
     format!("198.18.0.{number}:6443")
-}
-
-/// A machine that is to be a server, with these lines in its config file.
-pub(crate) fn prepare(lan: &Lan, number: u8, config: &str) -> Option<Node> {
-    let config = format!("bind: 198.18.0.{number}\n{config}");
-    Node::prepare_on(lan, &format!("server{number}"), number, &config)
-}
-
-/// Starts a machine as a server of the same cluster as those that are there, or as the first one.
-pub(crate) fn add(servers: &mut Vec<Node>, mut server: Node) {
-    if let Some(first) = servers.first() {
-        let command = join_command(first, 1, &server);
-        server.start_command(command);
-    } else {
-        server.up();
-    }
-    servers.push(server);
 }
 
 /// `pintle server --join` at another server.
@@ -95,14 +77,10 @@ pub(crate) fn endpoints(server: &Node) -> Vec<String> {
 #[test]
 fn one_server_becomes_three_and_one_again() {
     let Some(lan) = lan() else { return };
-    let Some(mut first) = prepare(&lan, 1, "") else {
-        return;
-    };
+    let mut first = Node::prepare_server(&lan, 1, "");
     first.up();
     let mut writer = Writer::start(first.path("kubeconfig"), (1..=3).map(api).collect());
-    let Some(mut second) = prepare(&lan, 2, "") else {
-        return;
-    };
+    let mut second = Node::prepare_server(&lan, 2, "");
 
     // Refusals leave nothing behind.
     let of_agents = token(&first, &[]);
@@ -147,11 +125,8 @@ fn one_server_becomes_three_and_one_again() {
 
     // Two more, of which one was interrupted in the middle of joining.
     writer.act("the second server came");
-    let command = join_command(&first, 1, &second);
-    second.start_command(command);
-    let Some(mut third) = prepare(&lan, 3, "") else {
-        return;
-    };
+    second.join_as_server(&first);
+    let mut third = Node::prepare_server(&lan, 3, "");
     writer.act("the third server came");
     let mut command = join_command(&first, 1, &third);
     let mut interrupted = command.spawn().expect("pintle starts");
@@ -161,9 +136,7 @@ fn one_server_becomes_three_and_one_again() {
     interrupted.kill().expect("killed");
     interrupted.wait().expect("ended");
     // Its name is kept for it, and not given to another machine that joins just then.
-    let Some(namesake) = prepare(&lan, 4, "") else {
-        return;
-    };
+    let namesake = Node::prepare_server(&lan, 4, "");
     let up = namesake.pintle(&["up", "--bind", "198.18.0.4", "--node-name", "server3"]);
     let mut command = Command::new("timeout");
     command.arg("30").arg(up.get_program()).args(up.get_args());
@@ -193,8 +166,7 @@ fn one_server_becomes_three_and_one_again() {
     third.kubectl("create configmap from-third --from-literal=a=1");
     second.enter();
     writer.act("the second server was killed");
-    second.signal(Signal::SIGKILL);
-    second.up();
+    second.restart(Signal::SIGKILL);
     assert_eq!(second.field("configmap/from-third", "{.data.a}"), "1");
     let mut other = second.up_command();
     other.args(["--pod-cidr", "10.99.0.0/16"]);
@@ -235,21 +207,11 @@ const MOMENTS: std::ops::Range<u64> = 60..360;
 #[test]
 fn joining_may_be_interrupted_at_any_moment() {
     let Some(lan) = lan() else { return };
-    let Some(first) = prepare(&lan, 1, "") else {
-        return;
-    };
     // Three, so that one which votes already may be missing.
-    let mut servers = Vec::new();
-    add(&mut servers, first);
-    let Some(second) = prepare(&lan, 2, "") else {
-        return;
-    };
-    add(&mut servers, second);
+    let servers = cluster(&lan).servers(2).up_all();
     let first = &servers[0];
     for (number, moment) in (3..).zip(MOMENTS.step_by(30)) {
-        let Some(mut third) = prepare(&lan, number, "") else {
-            return;
-        };
+        let mut third = Node::prepare_server(&lan, number, "");
         let [mut interrupted, again] = [(); 2].map(|()| join_command(first, 1, &third));
         let mut interrupted = interrupted.spawn().unwrap();
         std::thread::sleep(Duration::from_millis(moment));

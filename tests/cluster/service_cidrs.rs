@@ -5,8 +5,6 @@ use pintle_lab::Netns;
 use serde_json::json;
 
 use crate::harness::node::{Node, lan, text};
-use crate::network_policy::apply;
-use crate::servers::prepare;
 use crate::service_kinds::start_pod;
 use crate::services::{names, pages, place_of};
 use crate::virtual_machine::{CONFIG, machine_in};
@@ -31,20 +29,16 @@ spec:
 #[test]
 fn a_service_in_an_added_cidr_is_reached_at_the_socket_and_by_packets() {
     let Some(lan) = lan() else { return };
-    let Some(mut server) = prepare(&lan, 1, CONFIG) else {
-        return;
-    };
-    let Some(outside) = Node::prepare_on(&lan, "client", 9, "") else {
-        return;
-    };
+    let mut server = Node::prepare_server(&lan, 1, CONFIG);
+    let outside = Node::prepare_on(&lan, "client", 9, "");
     server.up();
     server.import_busybox();
     for pod in [["web", "web", "server1"], ["guest", "machine", "server1"]] {
         start_pod(&server, pod, 80, json!({}));
     }
-    server.kubectl("wait --for=condition=Ready pod --all --timeout=60s");
-    apply(&server, OBJECTS);
-    server.kubectl("wait --for=condition=Ready servicecidr/more --timeout=60s");
+    server.wait_ready("pod --all");
+    server.apply(OBJECTS);
+    server.wait_ready("servicecidr/more");
     outside.enter();
     let client = Netns::current();
     client.ip("route add 10.97.0.0/24 via 198.18.0.1").unwrap();
@@ -92,8 +86,7 @@ fn a_service_in_an_added_cidr_is_reached_at_the_socket_and_by_packets() {
     assert!(lookup("10.97.0.10").contains("NXDOMAIN"));
 
     server.kubectl("delete servicecidr more --wait=false");
-    server.signal(Signal::SIGKILL);
-    server.up();
+    server.restart(Signal::SIGKILL);
     // A new agent replaces the interface that the guest took from its pod.
     check(&server, 2);
     server.kubectl("delete service web");

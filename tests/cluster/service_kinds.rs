@@ -3,18 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::process::Command;
-use std::time::Duration;
 
-use pintle_lab::Netns;
+use pintle_lab::{Netns, Probe};
 use serde_json::{Value, json};
 
 use crate::departures::Client;
 use crate::harness::node::{Node, lan, run, text};
-use crate::network_policy::apply;
-use crate::node_failure::join;
-use crate::servers::prepare;
 use crate::services::{names, place_of};
 use crate::virtual_machine::{CONFIG, answer_datagrams};
 
@@ -31,9 +27,6 @@ const ASKED: usize = 6;
 
 /// More than fits into a packet.
 const LARGE_DATAGRAM: usize = 4_000;
-
-/// Longest wait for an answer that may have got lost.
-const MOMENT: Duration = Duration::from_secs(1);
 
 const SERVICES: &str = r"
 apiVersion: v1
@@ -158,8 +151,7 @@ pub(crate) fn start_pod(server: &Node, [name, app, node]: [&str; 3], port: u16, 
     for (key, value) in more {
         pod["spec"][key] = value;
     }
-    let out = server.kubectl_stdin("create -f -", &pod.to_string());
-    assert!(out.status.success(), "{}", text(&out.stderr));
+    server.create(&pod);
 }
 
 /// The ClusterIPs of each Service.
@@ -189,7 +181,7 @@ fn answers(server: &Node, pod: &str, wanted: &Answers) -> Answers {
     let questions = wanted.iter();
     let questions = questions.map(|(to, who)| format!("ask {} '{to}'", ASKED * who.len()));
     let asks = format!(
-        "ask() {{ for i in $(seq $1); do said=$(timeout 5 wget -q -O - \"http://$2\" 2>&1); \
+        "ask() {{ for i in $(seq $1); do said=$(timeout 20 wget -q -O - \"http://$2\" 2>&1); \
          case $said in *'Connection refused'*) said=refused;; esac; echo \"$2 $said\"; done; }}; {}",
         questions.collect::<Vec<_>>().join("; ")
     );
@@ -217,24 +209,13 @@ fn wait_for(server: &Node, pod: &str, wanted: &Answers) {
     });
 }
 
-/// A socket that may talk with the address.
-pub(crate) fn socket_for(address: IpAddr) -> io::Result<UdpSocket> {
-    let any: IpAddr = match address {
-        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let socket = UdpSocket::bind((any, 0))?;
-    socket.set_read_timeout(Some(MOMENT))?;
-    Ok(socket)
-}
-
 /// Opens a connection to `web` and sends it a datagram in fragments; answers who got that. The sockets believe that
 /// they talk with the Service.
 fn exchange(service: IpAddr) -> io::Result<String> {
     let pages = SocketAddr::new(service, 8080);
     assert_eq!(TcpStream::connect(pages)?.peer_addr()?, pages);
     let datagrams = SocketAddr::new(service, 53);
-    let socket = socket_for(service)?;
+    let socket = Probe::socket_for(service)?;
     socket.send_to(&[0; LARGE_DATAGRAM], datagrams)?;
     let mut answer = [0; 32];
     let (length, from) = socket.recv_from(&mut answer)?;
@@ -264,7 +245,7 @@ fn check_sockets(server: &Node, pod: &Netns, web: &[IpAddr], late: &[IpAddr]) {
     for &service in late {
         let results = pod.run(move || {
             let (pages, datagrams) = ((service, 80), (service, 53));
-            let socket = socket_for(service).unwrap();
+            let socket = Probe::socket_for(service).unwrap();
             [
                 TcpStream::connect(pages).map(drop),
                 socket.send_to(b"hi", datagrams).map(drop),
@@ -286,17 +267,14 @@ fn add_address(number: u8) {
 #[test]
 fn services_and_endpoints_of_every_kind_are_reached() {
     let Some(lan) = lan() else { return };
-    let Some(mut server) = prepare(&lan, 1, CONFIG) else {
-        return;
-    };
+    let mut server = Node::prepare_server(&lan, 1, CONFIG);
     add_address(1);
     server.up();
     server.import_busybox();
-    let Some(other) = Node::prepare_on(&lan, "node2", 2, "") else {
-        return;
-    };
+    let mut other = Node::prepare_on(&lan, "node2", 2, "");
     add_address(2);
-    let mut other = join(&server, other);
+    other.join(&server);
+    other.import_busybox();
     server.enter();
     for (node, zone) in [("server1", "one"), ("node2", "two")] {
         server.kubectl(&format!(
@@ -315,8 +293,8 @@ fn services_and_endpoints_of_every_kind_are_reached() {
     // The first process of a container does not end by a signal that it does not expect.
     let slow = json!({"terminationGracePeriodSeconds": 120});
     start_pod(&server, ["leaving", "leaving", "node2"], 80, slow);
-    apply(&server, SERVICES);
-    server.kubectl("wait --for=condition=Ready pod -l app!=late --timeout=60s");
+    server.apply(SERVICES);
+    server.wait_ready("pod -l app!=late");
     server.kubectl("wait --for=condition=ContainersReady pod/late --timeout=60s");
 
     let ips = cluster_ips(&server);
@@ -405,7 +383,6 @@ fn services_and_endpoints_of_every_kind_are_reached() {
     }
     for node in [&mut other, &mut server] {
         node.enter();
-        let down = node.down();
-        assert!(down.status.success(), "{}", text(&down.stderr));
+        node.take_down();
     }
 }

@@ -12,12 +12,13 @@ use nix::sys::socket::sockopt::ReuseAddr;
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrIn, bind, connect, setsockopt, socket,
 };
-use pintle_lab::{Lan, Netns};
+use pintle_ebpf_abi::Reason;
+use pintle_lab::Verdict::Blocked;
+use pintle_lab::{Lan, Netns, Probe};
 
-use crate::harness::node::{Node, lan, run, text};
+use crate::harness::maps;
+use crate::harness::node::{Node, Start as _, cluster, lan, run, text};
 use crate::joining::page;
-use crate::node_failure::agent;
-use crate::servers::prepare;
 use crate::virtual_machine::datagram;
 
 /// Connections per question: with two endpoints left to chance, both answer.
@@ -31,9 +32,6 @@ const DATAGRAM_PORT: u16 = 5_353;
 
 /// More than fits into a packet.
 const LARGE_DATAGRAM: usize = 4_000;
-
-/// Longest wait for an answer that may have got lost.
-const MOMENT: Duration = Duration::from_secs(1);
 
 /// For how long the Service `brief` keeps a client: longer than one waits that asks for its address again.
 pub(crate) const BRIEF: Duration = Duration::from_secs(10);
@@ -280,8 +278,7 @@ fn start_pod(server: &Node, name: &str, node: &str) {
             }],
         },
     });
-    let out = server.kubectl_stdin("create -f -", &pod.to_string());
-    assert!(out.status.success(), "{}", text(&out.stderr));
+    server.create(&pod);
 }
 
 /// Who answers a pod that asks the Service again and again.
@@ -410,7 +407,7 @@ fn endpoints_of_open(from: &Netns, address: &str) -> Vec<String> {
 /// Has a datagram in fragments go to a pod by way of a node, and come back; answers whom the pod saw.
 fn exchange(pod: &UdpSocket, to: (&str, u16)) -> io::Result<String> {
     let client = UdpSocket::bind("0.0.0.0:0")?;
-    client.set_read_timeout(Some(MOMENT))?;
+    client.set_read_timeout(Some(Probe::timeout()))?;
     client.connect(to)?;
     // Of an attempt before this one something may have come late.
     pod.set_nonblocking(true)?;
@@ -442,16 +439,17 @@ pub(crate) fn names(list: &[&str]) -> BTreeSet<String> {
 }
 
 /// Three endpoints on two nodes.
-fn start(lan: &Lan) -> Option<[Node; 2]> {
-    let mut server = prepare(lan, 1, CONFIG)?;
-    server.up();
-    server.import_busybox();
-    let other = agent(lan, &server, 2)?;
-    server.enter();
+fn start(lan: &Lan) -> [Node; 2] {
+    let [server, other] = cluster(lan)
+        .servers(1)
+        .workers(1)
+        .server_config(CONFIG)
+        .busybox()
+        .up();
     for (name, node) in [("a", "server1"), ("b", "server1"), ("c", "node2")] {
         start_pod(&server, name, node);
     }
-    Some([server, other])
+    [server, other]
 }
 
 /// Makes the Services, of which nothing is to be warned.
@@ -459,7 +457,7 @@ fn apply(server: &Node, services: &str) {
     let applied = server.kubectl_stdin("apply -f -", services);
     assert!(applied.status.success(), "{}", text(&applied.stderr));
     assert_eq!(text(&applied.stderr), "");
-    server.kubectl("wait --for=condition=Ready pod -l app=echo --timeout=60s");
+    server.wait_ready("pod -l app=echo");
 }
 
 /// The network of a pod that is on that node.
@@ -530,18 +528,15 @@ fn check_full_map(server: &Node, client: &Node) {
 fn end(nodes: [Node; 2]) {
     for mut node in nodes.into_iter().rev() {
         node.enter();
-        let down = node.down();
-        assert!(down.status.success(), "{}", text(&down.stderr));
+        node.take_down();
     }
 }
 
 #[test]
 fn node_ports_and_external_addresses_are_reached_from_outside() {
     let Some(lan) = lan() else { return };
-    let Some(nodes) = start(&lan) else { return };
-    let Some(client) = Node::prepare_on(&lan, "client", 9, "") else {
-        return;
-    };
+    let nodes = start(&lan);
+    let client = Node::prepare_on(&lan, "client", 9, "");
     let [server, other] = &nodes;
     // Drivers send on only what has its checksum, as it has behind a real network card.
     run(Command::new("ethtool").args(["-K", "up0", "tx", "off"]));
@@ -578,7 +573,7 @@ fn node_ports_and_external_addresses_are_reached_from_outside() {
     check_sharing("198.18.0.9", [first, second]);
     let pod = place_of(server, "c", other);
     let pod = pod.run(|| UdpSocket::bind(("0.0.0.0", DATAGRAM_PORT)).unwrap());
-    pod.set_read_timeout(Some(MOMENT)).unwrap();
+    pod.set_read_timeout(Some(Probe::timeout())).unwrap();
     for node in [first, second] {
         server.wait("datagrams in fragments come and go", |_| {
             exchange(&pod, (node, 30_088)).is_ok()
@@ -658,8 +653,10 @@ fn node_ports_and_external_addresses_are_reached_from_outside() {
     server.enter();
     set_sources(server, r#"["10.244.0.0/16"]"#);
     client.enter();
+    let to = SocketAddr::new(balanced.parse().unwrap(), 80);
+    let drops = maps::drops(&nodes.each_ref(), &[Reason::SourceRange]);
     server.wait("clients outside get no answer", |_| {
-        page(&balanced, 80).is_err_and(|error| error.kind() == ErrorKind::TimedOut)
+        Probe::tcp(to).counted_by(&drops) == Blocked
     });
     server.enter();
     for pod in ["a", "c"] {
@@ -694,9 +691,11 @@ fn node_ports_and_external_addresses_are_reached_from_outside() {
     server.enter();
     server.kubectl("delete pod c --force --grace-period=0");
     client.enter();
+    let to = SocketAddr::new(second.parse().unwrap(), 30_081);
+    let drops = maps::drops(&nodes.each_ref(), &[Reason::NoLocalEndpoints]);
     server.wait(
         "nobody answers there, so that clients try the other node",
-        |_| page(second, 30_081).is_err_and(|error| error.kind() == ErrorKind::TimedOut),
+        |_| Probe::tcp(to).counted_by(&drops) == Blocked,
     );
     let [mut server, other] = nodes;
     check_forwarding(&mut server, &client);
@@ -725,7 +724,7 @@ fn check_forwarding(server: &mut Node, client: &Node) {
 #[test]
 fn a_service_keeps_clients_and_stays_on_the_node_where_it_is_told_to() {
     let Some(lan) = lan() else { return };
-    let Some(nodes) = start(&lan) else { return };
+    let nodes = start(&lan);
     let [server, other] = &nodes;
     apply(server, SERVICES);
     for pod in ["a", "c"] {

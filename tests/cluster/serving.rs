@@ -6,33 +6,25 @@ use nix::sys::signal::{Signal, kill};
 use pintle_lab::Lan;
 
 use crate::drama::all_vote;
-use crate::harness::node::{Node, lan, text};
-use crate::joining::token;
+use crate::harness::node::{Node, Start as _, cluster, lan, text};
 use crate::restarts::reports;
-use crate::servers::{add, api, endpoints, prepare};
+use crate::servers::endpoints;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Servers, of which the first has its own disk, and a worker with a session there.
-fn cluster(lan: &Lan, count: u8, config: &str) -> Option<(Vec<Node>, Node)> {
-    let mut servers = Vec::new();
-    for number in 1..=count {
-        let server = prepare(lan, number, config)?;
-        if number == 1 {
-            server.machine().disk().use_ext4(300).unwrap();
-        }
-        add(&mut servers, server);
-    }
-    let mut worker = Node::prepare_on(lan, "worker", 11, "")?;
-    let token = token(&servers[0], &[]);
+fn start(lan: &Lan, count: u8, config: &str) -> (Vec<Node>, Node) {
+    let nodes = cluster(lan).servers(count).worker("worker", 11);
+    let nodes = nodes.only("server1", |it| it.machine.disk().use_ext4(300).unwrap());
+    let mut servers = nodes.server_config(config).up_all();
+    let worker = servers.pop().unwrap();
     worker.enter();
-    worker.start_command(worker.agent_command(&["--join", &api(1), "--token", &token]));
     assert!(has_worker(&servers[0]));
-    Some((servers, worker))
+    (servers, worker)
 }
 
 fn has_worker(server: &Node) -> bool {
-    let status = text(&server.pintle(&["status"]).output().unwrap().stdout);
+    let status = server.status();
     status
         .lines()
         .any(|line| line.contains("node sessions") && line.contains("worker"))
@@ -80,9 +72,7 @@ fn assert_worker_was_never_lost(server: &Node) {
 /// Applies a fault to the first of three servers with `true`, and ends it with `false`.
 fn fails_over(fault: impl Fn(&Lan, &Node, bool)) {
     let Some(lan) = lan() else { return };
-    let Some((servers, _worker)) = cluster(&lan, 3, "") else {
-        return;
-    };
+    let (servers, _worker) = start(&lan, 3, "");
     all_vote(&servers);
     let (faulty, healthy) = (&servers[0], &servers[1]);
     healthy.wait("three endpoints", |it| endpoints(it).len() == 3);
@@ -139,9 +129,7 @@ fn the_only_server_counts_none_of_its_faults_against_a_node() {
     const GRACE: Duration = Duration::from_secs(40);
     let Some(lan) = lan() else { return };
     let config = format!("nodeMonitorGracePeriod: {}s", GRACE.as_secs());
-    let Some((servers, _worker)) = cluster(&lan, 1, &config) else {
-        return;
-    };
+    let (servers, _worker) = start(&lan, 1, &config);
     let (server, disk) = (&servers[0], servers[0].machine().disk());
     let recovers = || {
         wait_ready(server, true);
@@ -171,9 +159,7 @@ fn the_only_server_counts_none_of_its_faults_against_a_node() {
 #[ignore = "full: waits for the detection of a stalled disk"]
 fn a_disk_that_stalls_under_restarting_pods_leaves_status_readyz_and_dns_responsive() {
     let Some(lan) = lan() else { return };
-    let Some((servers, _worker)) = cluster(&lan, 1, "") else {
-        return;
-    };
+    let (servers, _worker) = start(&lan, 1, "");
     let (server, out) = (&servers[0], servers[0].path("out"));
     server.enter();
     server.import_busybox();
@@ -219,9 +205,7 @@ fn a_disk_that_stalls_under_restarting_pods_leaves_status_readyz_and_dns_respons
 fn a_server_that_was_paused_serves_nothing_from_its_old_cache() {
     const CACHED: &str = "get --raw /api/v1/namespaces?resourceVersion=0";
     let Some(lan) = lan() else { return };
-    let Some((servers, _worker)) = cluster(&lan, 3, "") else {
-        return;
-    };
+    let (servers, _worker) = start(&lan, 3, "");
     all_vote(&servers);
     let paused = &servers[0];
     paused.enter();

@@ -5,8 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use crate::harness::node::{Node, lan, text};
-use crate::servers::{add, prepare};
+use crate::harness::node::{Node, Start as _, cluster, lan};
 
 /// More than the socket buffers hold.
 const BYTES: usize = 10_000_000;
@@ -46,21 +45,13 @@ fn start_cat(server: &Node, name: &str) {
             }],
         },
     });
-    let out = server.kubectl_stdin("create -f -", &pod.to_string());
-    assert!(out.status.success(), "{}", text(&out.stderr));
+    server.create(&pod);
 }
 
 #[test]
 fn streams_drain_or_fail() {
     let Some(lan) = lan() else { return };
-    let mut servers = Vec::new();
-    for number in 1..=2 {
-        let Some(server) = prepare(&lan, number, "") else {
-            return;
-        };
-        add(&mut servers, server);
-    }
-    servers[0].enter();
+    let mut servers = cluster(&lan).servers(2).up_all();
     servers[0].import_busybox();
     for name in ["idle", "cat-true", "cat-false"] {
         start_cat(&servers[0], name);

@@ -10,12 +10,15 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+
 use serde_json::Value;
 
 use crate::harness::http;
-use crate::harness::node::{Node, lan, pintle_binary, run, text, workspace};
-use crate::joining::{says, token};
-use crate::servers::{add, api, join_command, members, prepare, refused, vote};
+use crate::harness::node::{
+    DEMO_IMAGES, Node, Start as _, cluster, lan, pintle_binary, run, text, workspace,
+};
+use crate::joining::says;
+use crate::servers::{api, members, refused, vote};
 
 /// Creates ConfigMaps `load-0`, `load-1`, … until told to stop.
 struct Load {
@@ -29,14 +32,14 @@ impl Load {
     fn start(node: &Node) -> Self {
         let (stop, acknowledged) = (Arc::<AtomicBool>::default(), Arc::<AtomicUsize>::default());
         let (stopped, count) = (Arc::clone(&stop), Arc::clone(&acknowledged));
-        let kubeconfig = node.path("kubeconfig");
+        let mut api = node.lab().api().unwrap();
         let thread = std::thread::spawn(move || {
             let mut number = 0;
             while !stopped.load(Ordering::Relaxed) {
-                run(Command::new("kubectl")
-                    .arg("--kubeconfig")
-                    .arg(&kubeconfig)
-                    .args(["create", "configmap", &format!("load-{number}")]));
+                let object = serde_json::json!({"metadata": {"name": format!("load-{number}")}});
+                api.create("/api/v1/namespaces/default/configmaps", &object)
+                    .unwrap();
+                std::thread::sleep(std::time::Duration::from_millis(50));
                 number += 1;
                 count.store(number, Ordering::Relaxed);
             }
@@ -178,19 +181,11 @@ fn states(server: &Node) -> Vec<String> {
 #[test]
 fn a_cluster_comes_back_from_a_snapshot() {
     let Some(lan) = lan() else { return };
-    let Some(mut server) = prepare(&lan, 1, "podCidr: 10.200.0.0/16") else {
-        return;
-    };
-    server.up();
-    server.import_images();
-    let Some(mut agent) = Node::prepare_on(&lan, "agent11", 11, "") else {
-        return;
-    };
-    let join = token(&server, &[]);
-    agent.enter();
-    agent.start_command(agent.agent_command(&["--join", &api(1), "--token", &join]));
-    agent.import_images();
-    server.enter();
+    let nodes = cluster(&lan)
+        .servers(1)
+        .worker("agent11", 11)
+        .import(&DEMO_IMAGES);
+    let [mut server, _agent] = nodes.server_config("podCidr: 10.200.0.0/16").up();
     let manifest = workspace().join("tests/manifests/web.yaml");
     server.kubectl(&format!("apply -f {}", manifest.display()));
     server.kubectl("scale deployment web-api --replicas=4");
@@ -264,18 +259,7 @@ fn a_cluster_comes_back_from_a_snapshot() {
 #[test]
 fn a_server_goes_on_alone_when_the_others_are_lost() {
     let Some(lan) = lan() else { return };
-    let mut servers: Vec<Node> = Vec::new();
-    for number in 1..=3 {
-        let Some(server) = prepare(&lan, number, "") else {
-            return;
-        };
-        add(&mut servers, server);
-    }
-    let [mut first, mut second, mut third] = <[Node; 3]>::try_from(servers).ok().unwrap();
-    for server in [&first, &second, &third] {
-        server.wait("three servers vote", |server| vote(server, 3));
-    }
-    first.enter();
+    let [mut first, mut second, mut third] = cluster(&lan).servers(3).up();
     first.kubectl("create configmap kept --from-literal=a=1");
     third.enter();
     third.wait("the third server has it", |third| {
@@ -332,11 +316,8 @@ fn a_server_goes_on_alone_when_the_others_are_lost() {
     says(&refused(again), "was removed from cluster");
 
     // And a new one joins.
-    let Some(mut fourth) = prepare(&lan, 4, "") else {
-        return;
-    };
-    let command = join_command(&third, 3, &fourth);
-    fourth.start_command(command);
+    let mut fourth = Node::prepare_server(&lan, 4, "");
+    fourth.join_as_server(&third);
     third.wait("two servers vote", |third| vote(third, 2));
     third.kubectl("delete node server1 server2");
     fourth.enter();

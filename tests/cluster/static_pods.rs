@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use nix::sys::signal::Signal;
 
 use crate::harness::http;
-use crate::harness::node::{Node, text};
-use crate::joining::{join, says, server};
+use crate::harness::node::Node;
+use crate::joining::says;
 
 const POD: &str = "pod/web-node2";
 const HOST_PORT: ([u8; 4], u16) = ([198, 18, 0, 2], 8080);
@@ -55,11 +55,13 @@ fn next_mirror(server: &Node, old: &str) -> String {
 
 #[test]
 fn a_static_pod_follows_its_file_and_its_mirror_follows_the_pod() {
-    let Some(mut server) = server("") else { return };
-    let mut agent = server.prepare_peer("node2", "").unwrap();
+    let Some(mut server) = Node::start_with("bind: 198.18.0.1") else {
+        return;
+    };
+    let mut agent = server.prepare_peer("node2", "");
     let (directory, file) = (agent.path("manifests"), agent.path("manifests/web.yaml"));
     agent.configure(&format!("staticPodPath: {}", directory.display()));
-    join(&server, &mut agent);
+    agent.join(&server);
     agent.import_images();
     server.enter();
     fs::create_dir(directory).unwrap();
@@ -102,7 +104,7 @@ fn a_static_pod_follows_its_file_and_its_mirror_follows_the_pod() {
     };
     restart(&mut agent, &|| {});
     server.wait("the adopted pod and the problem", |_| {
-        let status = text(&agent.pintle(&["status"]).output().unwrap().stdout);
+        let status = agent.status();
         ["web-node2", "Running", "comand"]
             .iter()
             .all(|it| status.contains(it))

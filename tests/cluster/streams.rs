@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::process::{Child, Stdio};
 
 use crate::harness::http;
-use crate::harness::node::{Node, lan, text};
-use crate::servers::{add, prepare, vote};
+use crate::harness::node::{Node, Start as _, cluster, lan, text};
+use crate::servers::vote;
 
 /// More than fits into the buffers on the way.
 const LARGE: usize = 8 << 20;
@@ -33,8 +33,7 @@ pub(crate) fn start_pod(server: &Node) {
             }],
         },
     });
-    let out = server.kubectl_stdin("create -f -", &pod.to_string());
-    assert!(out.status.success(), "{}", text(&out.stderr));
+    server.create(&pod);
 }
 
 /// A kubectl that runs until this ends.
@@ -91,13 +90,7 @@ pub(crate) fn reach(by: &Node, of: &str) {
 #[test]
 fn every_server_reaches_every_pod() {
     let Some(lan) = lan() else { return };
-    let mut servers = Vec::new();
-    for number in 1..=3 {
-        let Some(server) = prepare(&lan, number, "") else {
-            return;
-        };
-        add(&mut servers, server);
-    }
+    let mut servers = cluster(&lan).servers(3).up_all();
     for server in &servers {
         server.enter();
         server.import_busybox();

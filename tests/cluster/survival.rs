@@ -12,11 +12,8 @@ use pintle_lab::Netns;
 
 use crate::foreign::{Foreign, Runs};
 use crate::harness::maps;
-use crate::harness::node::{Node, lan, run, text};
+use crate::harness::node::{Node, Start as _, cluster, lan, run};
 use crate::joining::page;
-use crate::network_policy::apply;
-use crate::node_failure::agent;
-use crate::servers::prepare;
 use crate::traffic::{
     DATAGRAMS, STREAMS, Traffic, connected, lost_segments, pages, stream, unconnected,
 };
@@ -71,12 +68,12 @@ pub(crate) fn start_pod(server: &Node, name: &str, node: &str, container: &serde
             "containers": [container],
         },
     });
-    apply(server, &pod.to_string());
+    server.apply(&pod);
 }
 
 /// Endpoints, and pods that ask for them, on both nodes.
 fn start_pods(server: &Node) {
-    apply(server, OBJECTS);
+    server.apply(OBJECTS);
     let echo = serde_json::json!({
         "name": "main",
         "image": "nginx:1.27",
@@ -90,7 +87,7 @@ fn start_pods(server: &Node) {
     for (number, node) in ["server1", "node2"].into_iter().enumerate() {
         start_pod(server, &format!("echo-{number}"), node, &echo);
     }
-    server.kubectl("wait --for=condition=Ready pod -l app=echo --timeout=60s");
+    server.wait_ready("pod -l app=echo");
     server.wait("the Service is served", |server| {
         let address = server.field("service/echo", "{.spec.clusterIP}");
         page(&address, 80).is_ok()
@@ -98,7 +95,7 @@ fn start_pods(server: &Node) {
     for (number, node) in ["server1", "node2"].into_iter().enumerate() {
         start_pod(server, &format!("asks-{number}"), node, &asks);
     }
-    server.kubectl("wait --for=condition=Ready pod -l app=asks --timeout=60s");
+    server.wait_ready("pod -l app=asks");
 }
 
 fn uid(server: &Node, pod: &str) -> String {
@@ -162,11 +159,7 @@ fn replace(node: &mut Node, end: End) {
         // To the next agent these are the maps, and the programs that run those, of another version.
         fs::rename(node.pins().join(&current), node.pins().join(&other)).unwrap();
     }
-    if node.name() == "server1" {
-        node.up();
-    } else {
-        node.start_command(node.agent_command(&[]));
-    }
+    node.start_again();
     node.wait("there are only the agent's own maps", |node| {
         node.pins().join(&current).exists() && !node.pins().join(&other).exists()
     });
@@ -205,18 +198,9 @@ fn check_names(server: &Node) {
 #[test]
 fn what_is_under_way_outlives_the_agents() {
     let Some(lan) = lan() else { return };
-    let Some(mut server) = prepare(&lan, 1, "") else {
-        return;
-    };
-    server.up();
-    server.import_images();
-    let Some(mut other) = agent(&lan, &server, 2) else {
-        return;
-    };
-    other.import(&["nginx-1.27"]);
-    let Some(client) = Node::prepare_on(&lan, "client", 9, "") else {
-        return;
-    };
+    let nodes = cluster(&lan).servers(1).workers(1).busybox();
+    let [mut server, mut other] = nodes.import(&["nginx-1.27"]).up();
+    let client = Node::prepare_on(&lan, "client", 9, "");
     let outside = Netns::current();
     server.enter();
     start_pods(&server);
@@ -249,7 +233,7 @@ fn what_is_under_way_outlives_the_agents() {
         let restarts = "{.status.containerStatuses[0].restartCount}";
         server.field("pod/echo-1", restarts) == "1" && server.field("pod/asks-1", restarts) == "1"
     });
-    server.kubectl("wait --for=condition=Ready pod --all --timeout=60s");
+    server.wait_ready("pod --all");
     let kept = maps::entries(&other.pins());
     assert_eq!((kept["PODS"], kept["NAMESPACES"], kept["links"]), (2, 3, 2));
     let distant = server.field("pod/echo-1", "{.status.podIP}");
@@ -262,8 +246,7 @@ fn what_is_under_way_outlives_the_agents() {
 
     for node in [&mut other, &mut server] {
         node.enter();
-        let down = node.down();
-        assert!(down.status.success(), "{}", text(&down.stderr));
+        node.take_down();
         assert_eq!(node.traces(), Vec::<String>::new());
     }
     runs.remove("pod");

@@ -7,17 +7,14 @@ use pintle_lab::Lan;
 use serde_json::{Value, json};
 
 use crate::drama::all_vote;
-use crate::harness::node::{Node, lan, run, text};
-use crate::joining::join;
-use crate::servers::{add, prepare};
+use crate::harness::node::{Node, Start as _, cluster, lan, run, text};
 
 const TIMEOUT: Duration = Duration::from_mins(2);
 const CONFIG_MAP_BYTES: usize = 300_000;
 const BEHIND: &str = r#"{.status.conditions[?(@.type=="StateBehind")].status}"#;
 
 fn create(server: &Node, object: &Value) {
-    let out = server.kubectl_stdin("create --validate=false -f -", &object.to_string());
-    assert!(out.status.success(), "{}", text(&out.stderr));
+    server.kubectl_with("create --validate=false -f -", &object.to_string());
 }
 
 fn tc(lan: &Lan, line: &str) -> String {
@@ -25,13 +22,9 @@ fn tc(lan: &Lan, line: &str) -> String {
 }
 
 /// Binds a pod with this many ConfigMaps to a worker that has its session with the first server.
-fn start(lan: &Lan, count: u8, config_maps: usize) -> Option<(Vec<Node>, Node)> {
-    let mut servers = Vec::new();
-    for number in 1..=count {
-        add(&mut servers, prepare(lan, number, "")?);
-    }
-    let mut worker = Node::prepare_on(lan, "worker", 11, "")?;
-    join(&servers[0], &mut worker);
+fn start(lan: &Lan, count: u8, config_maps: usize) -> (Vec<Node>, Node) {
+    let mut servers = cluster(lan).servers(count).worker("worker", 11).up_all();
+    let worker = servers.pop().unwrap();
     worker.import_busybox();
     tc(
         lan,
@@ -50,7 +43,7 @@ fn start(lan: &Lan, count: u8, config_maps: usize) -> Option<(Vec<Node>, Node)> 
         "containers": [{"name": "c", "image": "busybox:1.36", "command": ["sleep", "600"]}],
     }});
     create(&servers[0], &pod);
-    Some((servers, worker))
+    (servers, worker)
 }
 
 fn says(node: &Node, args: &[&str]) -> String {
@@ -71,9 +64,7 @@ fn assert_catches_up(server: &Node) {
 #[test]
 fn a_worker_on_a_thin_link_keeps_its_session_and_says_that_it_is_behind() {
     let Some(lan) = lan() else { return };
-    let Some((servers, worker)) = start(&lan, 2, 8) else {
-        return;
-    };
+    let (servers, worker) = start(&lan, 2, 8);
     let server = &servers[0];
     server.wait_up_to(TIMEOUT, "the node is behind", |it| {
         it.field("node/worker", BEHIND) == "True"
@@ -95,9 +86,7 @@ fn a_worker_on_a_thin_link_keeps_its_session_and_says_that_it_is_behind() {
 fn a_worker_on_a_thin_link_resumes_its_download_from_another_server() {
     const CONFIG_MAPS: usize = 12;
     let Some(lan) = lan() else { return };
-    let Some((mut servers, _worker)) = start(&lan, 3, CONFIG_MAPS) else {
-        return;
-    };
+    let (mut servers, _worker) = start(&lan, 3, CONFIG_MAPS);
     all_vote(&servers);
     let sent = || -> usize {
         let statistics = tc(&lan, "-s qdisc show dev worker");

@@ -35,7 +35,7 @@ fn start_unit(node: &mut Node, verb: &str, flags: &[&str]) {
 #[ignore = "full: starts four nodes"]
 fn the_tutorial_works_as_written() {
     let Some(lan) = lan() else { return };
-    let prepare = |(name, number)| (name, Node::prepare_on(&lan, name, number, "").unwrap());
+    let prepare = |(name, number)| (name, Node::prepare_on(&lan, name, number, ""));
     let mut machines: BTreeMap<_, _> = MACHINES.into_iter().zip(11..).map(prepare).collect();
     let home = machines["server1"].path("");
     let page = fs::read_to_string(workspace().join("docs/tutorial.md")).unwrap();

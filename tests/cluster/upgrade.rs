@@ -2,8 +2,8 @@
 //! prints the path). Only the last release can share a cluster with this build.
 //!
 //! To extend the tests, add objects to `tests/manifests/upgrade.yaml`: [`Inventory`] finds and
-//! compares them. Checks that hold at every stage go in [`Cluster::assert_undisturbed`], and those
-//! that change the cluster in [`Cluster::assert_manageable`].
+//! compares them. Checks that hold at every stage go in [`Workloads::assert_undisturbed`], and those
+//! that change the cluster in [`Workloads::assert_manageable`].
 
 mod addresses;
 mod ca;
@@ -20,11 +20,9 @@ use std::path::PathBuf;
 use nix::sys::signal::Signal;
 use pintle_lab::{Lan, Netns};
 
-use crate::harness::node::{Node, lan, run, text};
+use crate::harness::node::{DEMO_IMAGES, Node, Start as _, cluster, lan, run, text};
 use crate::joining::{page, says};
-use crate::network_policy::apply;
-use crate::node_failure::join;
-use crate::servers::{prepare, refused};
+use crate::servers::refused;
 use crate::traffic::{Traffic, in_vain, pages};
 use inventory::Inventory;
 
@@ -33,59 +31,59 @@ const MANIFESTS: [&str; 2] = [
     include_str!("../manifests/upgrade.yaml"),
 ];
 const LATER_KINDS: &str = include_str!("../manifests/upgrade-kinds.yaml");
-const LAST_KINDS: &str = include_str!("../manifests/upgrade-kinds-0.3.yaml");
+const THIRD_KINDS: &str = include_str!("../manifests/upgrade-kinds-0.3.yaml");
 const VOLUMES_POD: &str = include_str!("../manifests/upgrade-volumes.yaml");
 const NODES: [&str; 2] = ["server1", "node2"];
 /// A copy of the kubeconfig as the release wrote it.
 const OLD_KUBECONFIG: &str = "kubeconfig.released";
 
-/// A server and an agent. The test's thread stays in the server's network namespace.
-struct Cluster {
+/// The objects and pods that a release created on a server and an agent. The test's thread stays in the server's network namespace.
+struct Workloads {
     agent: Node,
     server: Node,
     lan: Lan,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Release {
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd)]
+pub(crate) enum Release {
     First,
     Second,
+    Third,
     Last,
 }
 
 impl Release {
-    fn binary(self) -> PathBuf {
+    pub(crate) fn binary(self) -> PathBuf {
         let variable = match self {
             Self::First => "PINTLE_FIRST_RELEASE_BIN",
             Self::Second => "PINTLE_SECOND_RELEASE_BIN",
+            Self::Third => "PINTLE_THIRD_RELEASE_BIN",
             Self::Last => "PINTLE_RELEASED_BIN",
         };
         std::env::var_os(variable).expect(variable).into()
     }
 }
 
-impl Cluster {
+impl Workloads {
     /// Starts both nodes with the released binary and waits until the workloads run.
     fn released(release: Release) -> Option<Self> {
         let lan = lan()?;
-        let mut server = prepare(&lan, 1, "")?;
-        server.install_from(&release.binary());
-        server.up();
-        server.import_images();
+        let nodes = cluster(&lan).servers(1).workers(1).each(|node| {
+            // The first release has no eviction threshold for inodes.
+            node.shares_disk &= release != Release::First;
+            Ok(())
+        });
+        let nodes = nodes.import(&DEMO_IMAGES);
+        let [server, agent] = nodes.installed(&release.binary()).up();
         fs::copy(server.path("kubeconfig"), server.path(OLD_KUBECONFIG)).unwrap();
-        let mut agent = Node::prepare_on(&lan, NODES[1], 2, "")?;
-        agent.install_from(&release.binary());
-        let agent = join(&server, agent);
-        agent.import(&["nginx-1.27", "nginx-1.28"]);
-        server.enter();
         let cluster = Self { agent, server, lan };
         cluster.wait_for_upgraded([false, false]);
         cluster.apply_manifests();
         if release != Release::First {
             cluster.create_later_kinds();
         }
-        if release == Release::Last {
-            apply(&cluster.server, LAST_KINDS);
+        if release >= Release::Third {
+            cluster.server.apply(THIRD_KINDS);
         }
         cluster.wait_for_workloads();
         cluster.assert_pods_work();
@@ -94,21 +92,18 @@ impl Cluster {
 
     fn apply_manifests(&self) {
         for manifest in MANIFESTS {
-            apply(&self.server, manifest);
+            self.server.apply(manifest);
         }
         for node in NODES {
-            apply(&self.server, &VOLUMES_POD.replace("NODE", node));
+            self.server.apply(&VOLUMES_POD.replace("NODE", node));
         }
     }
 
     fn create_later_kinds(&self) {
         let server = &self.server;
-        apply(server, LATER_KINDS);
+        server.apply(LATER_KINDS);
         server.kubectl("wait --for=condition=Established crd/widgets.example.com");
-        apply(
-            server,
-            "apiVersion: example.com/v1\nkind: Widget\nmetadata: {name: stored}",
-        );
+        server.apply("apiVersion: example.com/v1\nkind: Widget\nmetadata: {name: stored}");
         server.kubectl("rollout status statefulset/database --timeout=60s");
     }
 
@@ -120,8 +115,7 @@ impl Cluster {
 
     fn upgrade_agent(&mut self) {
         self.agent.install();
-        self.agent.signal(Signal::SIGTERM);
-        self.start_agent();
+        self.agent.restart(Signal::SIGTERM);
     }
 
     fn wait_for_workloads(&self) {
@@ -129,7 +123,7 @@ impl Cluster {
         for deployment in server.kubectl("get deployments -o name").lines() {
             server.kubectl(&format!("rollout status {deployment} --timeout=60s"));
         }
-        server.kubectl("wait --for=condition=Ready pod --all --timeout=60s");
+        server.wait_ready("pod --all");
         let address = server.field("service/web-api", "{.spec.clusterIP}");
         server.wait("the Service responds", |_| page(&address, 80).is_ok());
     }
@@ -152,10 +146,6 @@ impl Cluster {
         let server = &mut self.server;
         server.up();
         fs::copy(server.path(OLD_KUBECONFIG), server.path("kubeconfig")).unwrap();
-    }
-
-    fn start_agent(&mut self) {
-        self.agent.start_command(self.agent.agent_command(&[]));
     }
 
     /// Continuous requests to the ClusterIP and the NodePorts, and to a pod that a policy isolates.
@@ -255,8 +245,7 @@ impl Cluster {
         }
         for node in [&mut self.agent, &mut self.server] {
             node.enter();
-            let down = node.down();
-            assert!(down.status.success(), "{}", text(&down.stderr));
+            node.take_down();
             assert_eq!(node.traces(), [""; 0]);
         }
     }
@@ -265,10 +254,10 @@ impl Cluster {
 #[test]
 #[ignore = "full: needs the released binary"]
 fn pods_and_objects_survive_an_upgrade() {
-    let Some(mut cluster) = Cluster::released(Release::Last) else {
+    let Some(mut cluster) = Workloads::released(Release::Last) else {
         return;
     };
-    let _client = Node::prepare_on(&cluster.lan, "client", 9, "").unwrap();
+    let _client = Node::prepare_on(&cluster.lan, "client", 9, "");
     let external = Netns::current();
     cluster.server.enter();
     let mut traffic = cluster.start_traffic(&external);
@@ -292,8 +281,25 @@ fn pods_and_objects_survive_an_upgrade() {
 
 #[test]
 #[ignore = "full: needs the released binary"]
+fn data_directories_of_the_third_release_open_and_its_agent_is_refused() {
+    let Some(mut cluster) = Workloads::released(Release::Third) else {
+        return;
+    };
+    let before = Inventory::take(&cluster.server, &cluster.agent);
+    cluster.upgrade_server();
+    cluster.agent.wait("the agent logs its refusal", |agent| {
+        agent.log().contains("upgrade the agent first")
+    });
+    cluster.upgrade_agent();
+    cluster.wait_for_upgraded([true, true]);
+    cluster.assert_undisturbed(&before);
+    cluster.assert_manageable();
+}
+
+#[test]
+#[ignore = "full: needs the released binary"]
 fn data_directories_of_the_second_release_open() {
-    let Some(mut cluster) = Cluster::released(Release::Second) else {
+    let Some(mut cluster) = Workloads::released(Release::Second) else {
         return;
     };
     let before = Inventory::take(&cluster.server, &cluster.agent);
@@ -326,12 +332,12 @@ fn data_directories_of_the_second_release_open() {
 #[test]
 #[ignore = "full: needs the released binary"]
 fn a_cluster_whose_api_address_was_captured_recovers() {
-    let Some(mut cluster) = Cluster::released(Release::Second) else {
+    let Some(mut cluster) = Workloads::released(Release::Second) else {
         return;
     };
     let service = "apiVersion: v1\nkind: Service\nmetadata: {name: captor, namespace: stored}\n\
         spec: {externalIPs: [198.18.0.1], ports: [{port: 6443}]}";
-    apply(&cluster.server, service);
+    cluster.server.apply(service);
     let reaches_api = |node: &Node| {
         node.enter();
         TcpStream::connect("198.18.0.1:6443").is_ok()
@@ -358,7 +364,7 @@ fn a_cluster_whose_api_address_was_captured_recovers() {
 #[test]
 #[ignore = "full: needs the released binary"]
 fn data_directories_of_the_first_release_open() {
-    let Some(mut cluster) = Cluster::released(Release::First) else {
+    let Some(mut cluster) = Workloads::released(Release::First) else {
         return;
     };
     let before = Inventory::take(&cluster.server, &cluster.agent);
@@ -392,6 +398,18 @@ fn a_backup_of_the_release_restores() {
 
 #[test]
 #[ignore = "full: needs the released binary"]
+fn a_backup_of_the_third_release_restores() {
+    restore(Release::Third, "backup");
+}
+
+#[test]
+#[ignore = "full: needs the released binary"]
+fn a_snapshot_of_the_third_release_restores() {
+    restore(Release::Third, "snapshot");
+}
+
+#[test]
+#[ignore = "full: needs the released binary"]
 fn a_snapshot_of_the_second_release_restores() {
     restore(Release::Second, "snapshot");
 }
@@ -404,7 +422,7 @@ fn a_snapshot_of_the_first_release_restores() {
 
 /// `command` is `snapshot` or `backup`.
 fn restore(release: Release, command: &str) {
-    let Some(mut cluster) = Cluster::released(release) else {
+    let Some(mut cluster) = Workloads::released(release) else {
         return;
     };
     let before = Inventory::take(&cluster.server, &cluster.agent);
@@ -436,14 +454,14 @@ fn restore(release: Release, command: &str) {
 #[test]
 #[ignore = "full: needs the released binary"]
 fn newer_formats_are_refused_and_an_agent_can_roll_back() {
-    let Some(mut cluster) = Cluster::released(Release::Last) else {
+    let Some(mut cluster) = Workloads::released(Release::Last) else {
         return;
     };
     let before = Inventory::take(&cluster.server, &cluster.agent);
     let uid = cluster.server.field("pod/volumes-node2", "{.metadata.uid}");
     cluster.agent.install();
     cluster.agent.signal(Signal::SIGKILL);
-    cluster.start_agent();
+    cluster.agent.start_again();
     cluster.agent.signal(Signal::SIGTERM);
 
     let agent = &cluster.agent;
@@ -461,7 +479,7 @@ fn newer_formats_are_refused_and_an_agent_can_roll_back() {
     }
 
     cluster.agent.install_from(&Release::Last.binary());
-    cluster.start_agent();
+    cluster.agent.start_again();
     cluster.wait_for_upgraded([false, false]);
     cluster.assert_undisturbed(&before);
 }

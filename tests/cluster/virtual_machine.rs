@@ -3,16 +3,14 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
-use std::time::Duration;
 
-use pintle_lab::Netns;
+use pintle_lab::Verdict::Blocked;
+use pintle_lab::{Netns, Probe};
 use serde_json::json;
 
-use crate::harness::node::{Node, lan, text};
-use crate::network_policy::apply;
-use crate::node_failure::agent;
-use crate::servers::prepare;
-use crate::service_kinds::{socket_for, start_pod};
+use crate::harness::maps;
+use crate::harness::node::{Node, Start as _, cluster, lan, text};
+use crate::service_kinds::start_pod;
 use crate::services::{names, pages, place_of};
 
 /// Both families.
@@ -23,8 +21,6 @@ serviceCidr: 10.96.0.0/16,fd00:96::/108";
 const DATAGRAMS: u16 = 5_353;
 /// Datagrams for which an answer is waited: with two endpoints left to chance, both answer.
 const ASKED: usize = 24;
-/// Longest wait for an answer that may not come.
-const MOMENT: Duration = Duration::from_secs(1);
 
 const SERVICES: &str = r"
 apiVersion: v1
@@ -74,7 +70,7 @@ pub(crate) fn answer_datagrams(pod: &Netns, name: &'static str) {
 
 /// Who answers a datagram, or why nobody does.
 pub(crate) fn datagram(to: SocketAddr) -> io::Result<String> {
-    let socket = socket_for(to.ip())?;
+    let socket = Probe::socket_for(to.ip())?;
     socket.connect(to)?;
     socket.send(b"hi")?;
     let mut answer = [0; 32];
@@ -152,17 +148,13 @@ fn check_refusal(client: &Netns, service: &str) {
 #[test]
 fn cluster_ips_are_reached_by_machines_in_pods_and_from_outside() {
     let Some(lan) = lan() else { return };
-    let Some(mut server) = prepare(&lan, 1, CONFIG) else {
-        return;
-    };
-    server.up();
-    server.import_busybox();
-    let Some(mut other) = agent(&lan, &server, 2) else {
-        return;
-    };
-    let Some(outside) = Node::prepare_on(&lan, "client", 9, "") else {
-        return;
-    };
+    let [mut server, mut other] = cluster(&lan)
+        .servers(1)
+        .workers(1)
+        .server_config(CONFIG)
+        .busybox()
+        .up();
+    let outside = Node::prepare_on(&lan, "client", 9, "");
     server.enter();
     for pod in [
         ["near", "web", "server1"],
@@ -172,8 +164,8 @@ fn cluster_ips_are_reached_by_machines_in_pods_and_from_outside() {
     ] {
         start_pod(&server, pod, 80, json!({}));
     }
-    apply(&server, SERVICES);
-    server.kubectl("wait --for=condition=Ready pod --all --timeout=60s");
+    server.apply(SERVICES);
+    server.wait_ready("pod --all");
     answer_datagrams(&place_of(&server, "near", &server), "near");
     answer_datagrams(&place_of(&server, "far", &other), "far");
     let machines = [
@@ -191,7 +183,7 @@ fn cluster_ips_are_reached_by_machines_in_pods_and_from_outside() {
         check_refusal(machine, &deserted);
         // A process of the first node.
         let api = SocketAddr::new(kubernetes, 443);
-        machine.run(move || TcpStream::connect_timeout(&api, MOMENT).unwrap());
+        assert!(machine.run(|| Probe::tcp(api)).passes());
     }
 
     outside.enter();
@@ -205,27 +197,24 @@ fn cluster_ips_are_reached_by_machines_in_pods_and_from_outside() {
     server.enter();
 
     // The pods that the machines are in may ask, and then others.
-    let is_answered = |machine: &Netns| {
-        let service = SocketAddr::new(web[0].parse().unwrap(), 80);
-        let asked = (0..ASKED / 4).map(move |_| TcpStream::connect_timeout(&service, MOMENT));
-        machine.run(move || asked.flatten().count())
-    };
-    apply(&server, &POLICY.replace("CLIENTS", "machine"));
+    let drops = maps::drops(&[&server, &other], maps::POLICY);
+    let [tcp, udp] = [80, 53].map(|port| SocketAddr::new(web[0].parse().unwrap(), port));
+    server.apply(&POLICY.replace("CLIENTS", "machine"));
     server.wait("datagrams are not allowed", |_| {
-        let service = SocketAddr::new(web[0].parse().unwrap(), 53);
-        machines[0].run(move || datagram(service)).is_err()
+        machines[0].run(|| (0..ASKED).all(|_| Probe::udp(udp).counted_by(&drops) == Blocked))
     });
     for machine in &machines {
-        assert_eq!(is_answered(machine), ASKED / 4);
+        assert!(machine.run(|| (0..ASKED).all(|_| Probe::tcp(tcp).passes())));
     }
-    apply(&server, &POLICY.replace("CLIENTS", "others"));
+    server.apply(&POLICY.replace("CLIENTS", "others"));
     for machine in &machines {
-        server.wait("nobody answers others", |_| is_answered(machine) == 0);
+        server.wait("nobody answers others", |_| {
+            machine.run(|| (0..ASKED).all(|_| Probe::tcp(tcp).counted_by(&drops) == Blocked))
+        });
     }
     drop(outside);
     for node in [&mut other, &mut server] {
         node.enter();
-        let down = node.down();
-        assert!(down.status.success(), "{}", text(&down.stderr));
+        node.take_down();
     }
 }

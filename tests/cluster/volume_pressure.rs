@@ -2,9 +2,7 @@
 
 use serde_json::json;
 
-use crate::harness::node::{Node, lan, text};
-use crate::node_failure::join;
-use crate::servers::prepare;
+use crate::harness::node::{Node, Start as _, cluster, lan};
 
 /// A pod of high priority with a claim of the same name.
 fn create(node: &Node, name: &str) {
@@ -24,8 +22,7 @@ fn create(node: &Node, name: &str) {
             "terminationGracePeriodSeconds": 0,
         },
     });
-    let output = node.kubectl_stdin("create -f -", &format!("{claim}{pod}"));
-    assert!(output.status.success(), "{}", text(&output.stderr));
+    node.create(&format!("{claim}{pod}"));
 }
 
 #[test]
@@ -44,7 +41,7 @@ fn a_claim_waits_for_room_and_only_the_writer_is_evicted() {
     });
     create(&node, "writer");
     node.kubectl("run bystander --image=busybox:1.36 -- sleep 900");
-    node.kubectl("wait --for=condition=Ready pod --all --timeout=60s");
+    node.wait_ready("pod --all");
     create(&node, "second");
     node.wait("the second claim to wait", |node| {
         let message = node.field("pod/second", "{.status.conditions[0].message}");
@@ -65,7 +62,7 @@ fn a_claim_waits_for_room_and_only_the_writer_is_evicted() {
     });
 
     node.kubectl("delete pod/writer pvc/writer");
-    node.kubectl("wait --for=condition=Ready pod/second --timeout=60s");
+    node.wait_ready("pod/second");
     assert_eq!(node.field("pod/bystander", "{.status.phase}"), "Running");
 }
 
@@ -73,16 +70,11 @@ fn a_claim_waits_for_room_and_only_the_writer_is_evicted() {
 #[ignore = "full: waits for a pod's backoff"]
 fn a_pod_that_arrives_on_a_full_disk_can_be_deleted_or_starts_once_there_is_room() {
     let Some(lan) = lan() else { return };
-    let Some(mut server) = prepare(&lan, 1, "") else {
-        return;
-    };
-    server.up();
+
     let config = "evictionHard: {nodefs.available: 0%, imagefs.available: 0%}";
-    let Some(agent) = Node::prepare_on(&lan, "node2", 2, config) else {
-        return;
-    };
-    agent.machine().disk().use_ext4(200).unwrap();
-    let agent = join(&server, agent);
+    let nodes = cluster(&lan).servers(1).workers(1).worker_config(config);
+    let nodes = nodes.only("node2", |it| it.machine.disk().use_ext4(200).unwrap());
+    let [server, agent] = nodes.busybox().up();
     agent.machine().disk().fill().unwrap();
     server.enter();
     server.kubectl("cordon server1");

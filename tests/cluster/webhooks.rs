@@ -2,9 +2,7 @@
 
 use nix::sys::signal::Signal;
 
-use crate::harness::node::{lan, text};
-use crate::node_failure::agent;
-use crate::servers::prepare;
+use crate::harness::node::{Start as _, cluster, lan, text};
 
 /// nginx speaks no TLS on this port, so a TLS error shows that a call reached the pod.
 const MANIFEST: &str = r#"
@@ -33,13 +31,7 @@ webhooks:
 #[ignore = "full: starts two nodes for one call"]
 fn a_webhook_is_reached_while_its_agent_is_down() {
     let Some(lan) = lan() else { return };
-    let Some(mut server) = prepare(&lan, 1, "") else {
-        return;
-    };
-    server.up();
-    let Some(mut other) = agent(&lan, &server, 2) else {
-        return;
-    };
+    let [server, mut other] = cluster(&lan).servers(1).workers(1).busybox().up();
     other.import(&["nginx-1.27"]);
     server.enter();
     server.wait("the manifest applies", |server| {

@@ -6,10 +6,7 @@ use std::process::Command;
 use pintle_lab::Wait;
 use serde_json::{Value, json};
 
-use crate::harness::node::{Node, PATIENCE, lan, run, text};
-use crate::network_policy::apply;
-use crate::node_failure::join;
-use crate::servers::prepare;
+use crate::harness::node::{Node, PATIENCE, Start as _, cluster, lan, run, text};
 
 /// Nothing listens there, so names outside the cluster fail at once.
 const UPSTREAM: &str = "dns: {upstreams: ['127.0.0.1:53']}";
@@ -91,7 +88,7 @@ fn create(server: &Node, kind: &str, key: &str, spec: &Value) {
     let (namespace, name) = key.split_once('/').unwrap_or(("default", key));
     let metadata = json!({"name": name, "namespace": namespace, "labels": {"app": name}});
     let object = json!({"apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec});
-    apply(server, &object.to_string());
+    server.apply(&object);
 }
 
 fn create_pods_and_services(server: &Node) {
@@ -139,7 +136,7 @@ fn create_pods_and_services(server: &Node) {
             .extend(own.as_object().unwrap().clone());
         create(server, "Service", name, &spec);
     }
-    server.kubectl("wait --for=condition=Ready pods --all --timeout=60s");
+    server.wait_ready("pods --all");
 }
 
 fn why(server: &Node, args: &str) -> (Option<i32>, String) {
@@ -186,14 +183,8 @@ fn check(server: &Node, cases: &[Case]) -> Vec<String> {
 #[ignore = "full: waits for blocked connections on two nodes"]
 fn each_verdict_agrees_with_a_real_connection() {
     let Some(lan) = lan() else { return };
-    let mut server = prepare(&lan, 1, &format!("{UPSTREAM}\n{CONFIG}")).unwrap();
-    server.up();
-    server.import_busybox();
-    let mut other = join(
-        &server,
-        Node::prepare_on(&lan, "node2", 2, UPSTREAM).unwrap(),
-    );
-    server.enter();
+    let nodes = cluster(&lan).servers(1).workers(1).config(UPSTREAM);
+    let [mut server, mut other] = nodes.server_config(CONFIG).busybox().up();
     let rules = "add table ip host; add chain ip host input { type filter hook input priority 0; }; \
         add rule ip host input tcp dport 82 drop";
     run(Command::new("nft").arg(rules));

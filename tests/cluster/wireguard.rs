@@ -1,30 +1,25 @@
 //! A node on which WireGuard is on but cannot work, beside one that has not learned of the setting. This needs no kernel
 //! module; `cargo xtask vm --wireguard` tests the rest.
 
-use std::net::{IpAddr, UdpSocket};
-use std::time::Duration;
+use std::net::{IpAddr, TcpListener, UdpSocket};
 
 use nix::sys::signal::Signal;
-use pintle_lab::{Machine, Netns, Nic, Tunnel};
+use pintle_lab::Verdict::{Blocked, Passed};
+use pintle_lab::{Netns, Probe, Tunnel, Verdict};
 
-use crate::harness::node::{Node, lan, run, text};
-use crate::network_policy::apply;
-use crate::node_failure::join;
+use crate::harness::node::{Node, Start as _, cluster, lan, run, text};
 
 const SERVER: &str = "bind: 198.18.0.1
 podCidr: 10.244.0.0/16,fd00:244::/48
 serviceCidr: 10.96.0.0/16,fd00:96::/108
 ";
 
+/// A port of the worker's host.
+const CONTROL: &str = "198.18.0.2:7";
+
 /// A socket in each family.
 fn sockets(netns: &Netns, addresses: &str) -> Vec<UdpSocket> {
-    let bind = |address: &str| {
-        let socket = UdpSocket::bind((address.parse::<IpAddr>().unwrap(), 7)).unwrap();
-        socket
-            .set_read_timeout(Some(Duration::from_millis(30)))
-            .unwrap();
-        socket
-    };
+    let bind = |address: &str| UdpSocket::bind((address.parse::<IpAddr>().unwrap(), 7)).unwrap();
     netns.run(|| addresses.split_whitespace().map(bind).collect())
 }
 
@@ -40,10 +35,8 @@ spec:
   terminationGracePeriodSeconds: 0
   containers: [{{name: main, image: 'busybox:1.36', command: [sleep, 1d]}}]"
     );
-    apply(server, &manifest);
-    server.kubectl(&format!(
-        "wait --for=condition=Ready pod/{name} --timeout=60s"
-    ));
+    server.apply(&manifest);
+    server.wait_ready(&format!("pod/{name}"));
     let field = |path: &str| server.kubectl(&format!("get pod/{name} -o jsonpath={{{path}}}"));
     [
         sockets(
@@ -54,16 +47,10 @@ spec:
     ]
 }
 
-/// The number of families in which a datagram arrives.
-fn delivered(from: &[UdpSocket], to: &[UdpSocket]) -> usize {
-    let arrives = |(from, to): &(&UdpSocket, &UdpSocket)| {
-        let (sent, mut received) = (rand::random::<[u8; 8]>(), [0; 8]);
-        // A blackhole route fails the host's own sends.
-        drop(from.send_to(&sent, to.local_addr().unwrap()));
-        while received != sent && to.recv(&mut received).is_ok() {}
-        received == sent
-    };
-    from.iter().zip(to).filter(arrives).count()
+/// What becomes of a datagram of each family. The control is a connection between the hosts, which is never dropped.
+fn verdicts(from: &[UdpSocket], to: &[UdpSocket]) -> [Verdict; 2] {
+    let control = || Probe::tcp(CONTROL.parse().unwrap());
+    [0, 1].map(|family| Probe::one_way(&from[family], &to[family]).controlled_by(control()))
 }
 
 /// Runs `check` while the server routes the addresses of `to` by a link that gets no BPF programs.
@@ -81,16 +68,16 @@ fn over_infiniband(server: &Node, worker: &Node, to: &[UdpSocket], check: impl F
 #[test]
 fn without_a_working_device_pod_traffic_is_dropped_in_both_directions() {
     let Some(lan) = lan() else { return };
-    let [one, two] = [("server1", 1), ("node2", 2)]
-        .map(|(name, host)| Machine::on(&lan, name, [Nic::dual_stack(0, host)]).unwrap());
-    let mut server = Node::on(one, SERVER);
-    server.up();
-    server.import_busybox();
-    let mut worker = join(&server, Node::on(two, ""));
-    server.enter();
+    let nodes = cluster(&lan).servers(1).workers(1).dual_stack();
+    let [mut server, mut worker] = nodes.server_config(SERVER).busybox().up();
     // For a kernel that has the module.
     let _port = UdpSocket::bind("0.0.0.0:8473").unwrap();
     let ([pod, host], [far_pod, far_host]) = (ends(&server, &server), ends(&server, &worker));
+    let listener = worker
+        .machine()
+        .netns()
+        .run(|| TcpListener::bind(CONTROL).unwrap());
+    std::thread::spawn(move || listener.incoming().for_each(drop));
     let pairs = [
         (&pod, &far_pod),
         (&pod, &far_host),
@@ -98,11 +85,9 @@ fn without_a_working_device_pod_traffic_is_dropped_in_both_directions() {
         (&far_pod, &pod),
         (&far_host, &pod),
     ];
-    let matrix = || pairs.map(|(from, to)| delivered(from, to));
+    let matrix = || pairs.map(|(from, to)| verdicts(from, to));
     let switch = |server: &Node, is_on: bool| {
-        apply(
-            server,
-            &format!(
+        server.apply(&format!(
                 "apiVersion: config.pintle.io/v1alpha1\nkind: ClusterConfig\nmetadata: {{name: cluster}}\nspec: {{wireGuard: {is_on}}}"
             ),
         );
@@ -111,26 +96,29 @@ fn without_a_working_device_pod_traffic_is_dropped_in_both_directions() {
         let out = server.pintle(&["status"]).output().unwrap();
         !out.status.success() && text(&out.stdout).contains("cannot be encrypted is dropped")
     };
-    server.wait("traffic in clear", |_| matrix() == [2; 5]);
+    server.wait("traffic in clear", |_| matrix() == [[Passed; 2]; 5]);
     worker.signal(Signal::SIGKILL);
 
     switch(&server, true);
     server.wait("the failure, and no traffic", |it| {
-        has_failed(it) && matrix() == [0; 5]
+        has_failed(it) && matrix() == [[Blocked; 2]; 5]
     });
     server.wait("the hosts' own traffic", |_| {
-        delivered(&host, &far_host) == 2
+        verdicts(&host, &far_host) == [Passed; 2]
     });
     server.wait("an Event", |it| {
         it.kubectl("get events -A").contains("WireGuardFailed")
     });
     over_infiniband(&server, &worker, &far_host, || {
         server.wait("the hosts' own traffic", |_| {
-            delivered(&host, &far_host) == 2
+            verdicts(&host, &far_host) == [Passed; 2]
         });
         // The kernel drops the first packet of a masqueraded flow whose link has changed.
-        assert_eq!([(); 3].map(|()| delivered(&pod, &far_host)), [0; 3]);
-        let status = text(&server.pintle(&["status"]).output().unwrap().stdout);
+        assert_eq!(
+            [(); 3].map(|()| verdicts(&pod, &far_host)),
+            [[Blocked; 2]; 3]
+        );
+        let status = server.status();
         assert!(status.contains("pods cannot reach node node2"), "{status}");
     });
     let rules = run(server.machine().command("nft").args(["list", "ruleset"]));
@@ -144,21 +132,21 @@ fn without_a_working_device_pod_traffic_is_dropped_in_both_directions() {
     server.machine().netns().ip(&route).unwrap();
     assert_eq!(
         matrix(),
-        [0; 5],
+        [[Blocked; 2]; 5],
         "without an agent, and with another program's route"
     );
     let drops = run(&mut server.pintle(&["net", "drops"]));
     let count = drops.lines().find_map(|it| it.strip_prefix("unencrypted"));
     assert!(!count.unwrap().trim_start().starts_with('0'), "{drops}");
     server.up();
-    assert_eq!(matrix(), [0; 5], "after a restart");
+    assert_eq!(matrix(), [[Blocked; 2]; 5], "after a restart");
 
     switch(&server, false);
-    server.wait("traffic in clear again", |_| matrix() == [2; 5]);
+    server.wait("traffic in clear again", |_| matrix() == [[Passed; 2]; 5]);
     assert!(!has_failed(&server));
     over_infiniband(&server, &worker, &far_host, || {
         server.wait("traffic over InfiniBand", |_| {
-            delivered(&pod, &far_host) == 2
+            verdicts(&pod, &far_host) == [Passed; 2]
         });
     });
 }

@@ -5,9 +5,8 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use nix::sys::signal::Signal;
 
-use crate::harness::node::{Node, lan};
-use crate::network_policy::apply;
-use crate::servers::{add, members, prepare, vote};
+use crate::harness::node::{DEMO_IMAGES, Node, Start as _, cluster, lan};
+use crate::servers::members;
 
 /// The Job takes at least 20 seconds. The rollout reaches its last pod after at least 15.
 const WORKLOADS: &str = r"
@@ -113,19 +112,9 @@ fn assert_completes(server: &Node, name: &str, completions: usize) {
 #[ignore = "full: waits for a CronJob's minute"]
 fn killing_the_leader_loses_no_completion_and_doubles_no_run_or_ordinal() {
     let Some(lan) = lan() else { return };
-    let mut servers = Vec::new();
-    for number in 1..=3 {
-        let Some(server) = prepare(&lan, number, "") else {
-            return;
-        };
-        add(&mut servers, server);
-    }
-    for server in &servers {
-        server.import_images();
-    }
+    let mut servers = cluster(&lan).servers(3).import(&DEMO_IMAGES).up_all();
     let first = &servers[0];
-    first.wait("three servers vote", |first| vote(first, 3));
-    apply(first, WORKLOADS);
+    first.apply(WORKLOADS);
     first.wait("the StatefulSet is available", |first| {
         is_rolled_out(first, "nginx:1.27")
     });

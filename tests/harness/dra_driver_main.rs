@@ -12,7 +12,7 @@ fn main() -> Result<()> {
     let [_, name, kubelet_dir, cdi_dir, log] = &arguments[..] else {
         bail!("usage: dra-driver NAME KUBELET_DIR CDI_DIR LOG");
     };
-    let reader = dra_driver::reader(Command::new("kubectl"));
+    let reader = dra_driver::reader(Command::new(pintle_lab::tools::kubectl()));
     let mut driver = dra_driver::Driver::new(name, cdi_dir.into(), reader);
     let file = File::options().create(true).append(true).open(log);
     driver.state().log = Some(file.with_context(|| format!("failed to open {log}"))?);

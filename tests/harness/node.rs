@@ -1,4 +1,4 @@
-//! A real node for a test: the `pintle` binary on a machine of the lab, with kubectl. Failures panic.
+//! The nodes and clusters of the lab for a test: failures panic.
 //!
 //! The calling thread itself moves into the namespace and the whole test process into the
 //! cgroup: what it starts and the sockets it opens are then "on the node". Each test therefore
@@ -6,44 +6,116 @@
 //!
 //! In a VM, the node can instead be the machine's [`installed`] one.
 
+#[path = "fields.rs"]
+pub mod fields;
 #[path = "installed.rs"]
 mod installed;
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use pintle_lab::{Instance, Lan, Machine, Netns, Nic, Wait, cgroup, root_or_skip};
+pub use pintle_lab::tools::target_dir;
+use pintle_lab::{
+    Builder, Cluster, Instance, Lan, Machine, Netns, Nic, Wait, cgroup, root_or_skip, tools,
+};
 
 /// Longest wait for anything to become true.
 pub const PATIENCE: Duration = Wait::TIMEOUT;
 
-/// A test's pods run however full the disk of the machine is, as long as its own files fit.
-const ROOM: &str = "evictionHard: {nodefs.available: 64Mi}\n";
+/// The images of tests/manifests/web.yaml and its rollout, and a client.
+pub const DEMO_IMAGES: [&str; 3] = ["nginx-1.27", "nginx-1.28", "busybox-1.36"];
 
 /// A LAN without machines; `None` (and a printed reason) where there can be none.
 pub fn lan() -> Option<Lan> {
     root_or_skip().map(|()| Lan::new().unwrap())
 }
 
+/// Describes a cluster of the binary under test.
+pub fn cluster<'a>(lan: &Lan) -> Builder<'a> {
+    Cluster::builder(&pintle_binary()).lan(lan)
+}
+
+/// The steps of a [`Builder`] that only tests use.
+pub trait Start<'a>: Sized {
+    /// Imports archives of `cargo xtask images` on every node.
+    fn import(self, names: &[&str]) -> Self;
+
+    fn busybox(self) -> Self {
+        self.import(&["busybox-1.36"])
+    }
+
+    /// Changes one node or its machine before any starts.
+    fn only(self, name: &'a str, step: impl Fn(&mut pintle_lab::Node) + 'a) -> Self;
+
+    /// Gives every node its own copy of a binary.
+    fn installed(self, binary: &Path) -> Self;
+
+    /// Starts the cluster, and moves the calling thread to its first server.
+    fn up_all(self) -> Vec<Node>;
+
+    fn up<const N: usize>(self) -> [Node; N] {
+        self.up_all()
+            .try_into()
+            .ok()
+            .expect("one name for each node")
+    }
+}
+
+impl<'a> Start<'a> for Builder<'a> {
+    fn only(self, name: &'a str, step: impl Fn(&mut pintle_lab::Node) + 'a) -> Self {
+        self.each(move |node| {
+            if node.name() == name {
+                step(node);
+            }
+            Ok(())
+        })
+    }
+
+    fn import(self, names: &[&str]) -> Self {
+        self.images(archives(names))
+    }
+
+    fn installed(self, binary: &Path) -> Self {
+        let binary = binary.to_owned();
+        self.each(move |node| node.install(&binary))
+    }
+
+    fn up_all(self) -> Vec<Node> {
+        let mut cluster = self.prepare().unwrap();
+        let started = cluster.start();
+        // After a failure, each of these prints its log.
+        let nodes: Vec<_> = cluster.nodes.into_iter().map(Node::from).collect();
+        started.unwrap();
+        nodes[0].enter();
+        nodes
+    }
+}
+
+fn archives(names: &[&str]) -> Vec<PathBuf> {
+    let path = |name| target_dir().join(format!("images/{name}.tar"));
+    names.iter().map(path).collect()
+}
+
 enum Site {
-    Lab(Box<Machine>),
-    Installed(tempfile::TempDir),
+    Lab(Box<pintle_lab::Node>),
+    /// The test's directory, and the lines of the config file.
+    Installed(tempfile::TempDir, String),
 }
 
 /// A node under test.
 pub struct Node {
     site: Site,
-    name: String,
-    child: Option<Child>,
     kubectl: PathBuf,
-    /// Lines for the config file besides the harness's own.
-    config: String,
-    /// The program that it runs.
-    binary: PathBuf,
+}
+
+impl From<pintle_lab::Node> for Node {
+    fn from(node: pintle_lab::Node) -> Self {
+        Self::new(Site::Lab(Box::new(node)))
+    }
 }
 
 impl Node {
@@ -63,11 +135,8 @@ impl Node {
     /// Everything but `pintle up`.
     pub fn prepare(config: &str) -> Option<Self> {
         if installed::is_requested() {
-            return Some(Self::new(
-                "node1",
-                config,
-                Site::Installed(installed::prepare()),
-            ));
+            let site = Site::Installed(installed::prepare(), config.to_owned());
+            return Some(Self::new(site));
         }
         root_or_skip()?;
         let machine = Machine::new("node1").unwrap();
@@ -80,79 +149,71 @@ impl Node {
     }
 
     /// A second machine on the link of this one; the calling thread goes there.
-    pub fn prepare_peer(&self, name: &str, config: &str) -> Option<Self> {
-        root_or_skip()?;
+    pub fn prepare_peer(&self, name: &str, config: &str) -> Self {
         let (own, peer) = (self.machine().netns(), Machine::new(name).unwrap());
         peer.netns().veth("up0", own, name).unwrap();
         own.ip(&format!("link set dev {name} master up0")).unwrap();
         let network = "address add 198.18.0.2/24 dev up0
             route add default via 198.18.0.254 dev up0";
         peer.netns().ip(network).unwrap();
-        Some(Self::on(peer, config))
+        Self::on(peer, config)
     }
 
     /// A machine on a [`Lan`], at 198.18.0.`number`; the calling thread goes there.
-    pub fn prepare_on(lan: &Lan, name: &str, number: u8, config: &str) -> Option<Self> {
-        Self::prepare_at(lan, name, [0, number], config)
+    pub fn prepare_on(lan: &Lan, name: &str, number: u8, config: &str) -> Self {
+        let machine = Machine::on(lan, name, [Nic::new(0, number)]);
+        Self::on(machine.unwrap(), config)
     }
 
-    /// The same at 198.18.`link`.`number`.
-    pub fn prepare_at(
-        lan: &Lan,
-        name: &str,
-        [link, number]: [u8; 2],
-        config: &str,
-    ) -> Option<Self> {
-        root_or_skip()?;
-        let machine = Machine::on(lan, name, [Nic::new(link, number)]);
-        Some(Self::on(machine.unwrap(), config))
+    /// The same for `serverN`, which binds that address.
+    pub fn prepare_server(lan: &Lan, number: u8, config: &str) -> Self {
+        let config = format!("bind: 198.18.0.{number}\n{config}");
+        Self::prepare_on(lan, &format!("server{number}"), number, &config)
     }
 
     /// A node that has not started, on any machine; the calling thread goes there.
     pub fn on(machine: Machine, config: &str) -> Self {
         machine.enter().unwrap();
-        let name = machine.name().to_owned();
-        Self::new(&name, config, Site::Lab(Box::new(machine)))
+        pintle_lab::Node::new(machine, &pintle_binary(), config).into()
     }
 
-    fn new(name: &str, config: &str, site: Site) -> Self {
-        Self {
-            site,
-            name: name.to_owned(),
-            child: None,
-            kubectl: path_kubectl(),
-            config: config.to_owned(),
-            binary: pintle_binary(),
-        }
+    fn new(site: Site) -> Self {
+        let kubectl = tools::kubectl();
+        Self { site, kubectl }
     }
 
     fn is_installed(&self) -> bool {
-        matches!(self.site, Site::Installed(_))
+        matches!(self.site, Site::Installed(..))
+    }
+
+    /// The node below this one, whose methods return errors.
+    pub fn lab(&self) -> &pintle_lab::Node {
+        match &self.site {
+            Site::Lab(node) => node,
+            Site::Installed(..) => panic!("not supported on the installed node"),
+        }
+    }
+
+    fn lab_mut(&mut self) -> &mut pintle_lab::Node {
+        match &mut self.site {
+            Site::Lab(node) => node,
+            Site::Installed(..) => panic!("not supported on the installed node"),
+        }
     }
 
     /// Its machine, for links, disks and faults.
     pub fn machine(&self) -> &Machine {
-        let Site::Lab(machine) = &self.site else {
-            panic!("not supported on the installed node")
-        };
-        machine
+        &self.lab().machine
     }
 
     pub fn machine_mut(&mut self) -> &mut Machine {
-        let Site::Lab(machine) = &mut self.site else {
-            panic!("not supported on the installed node")
-        };
-        machine
-    }
-
-    fn instance(&self) -> Instance {
-        self.machine().pintle(&self.binary)
+        &mut self.lab_mut().machine
     }
 
     fn dir(&self) -> &Path {
         match &self.site {
-            Site::Lab(machine) => machine.dir(),
-            Site::Installed(dir) => dir.path(),
+            Site::Lab(node) => node.machine.dir(),
+            Site::Installed(dir, _) => dir.path(),
         }
     }
 
@@ -164,24 +225,22 @@ impl Node {
 
     /// Like [`Node::install`], with a binary other than the one under test.
     pub fn install_from(&mut self, binary: &Path) {
-        let (new, path) = (self.path("pintle.new"), self.path("pintle"));
-        fs::copy(binary, &new).expect("copied");
-        fs::rename(new, &path).expect("installed");
-        self.binary = path;
+        self.lab_mut().install(binary).unwrap();
     }
 
     /// Ends everything on the machine at once and gives it what it has after it has started again:
     /// its disk, an interface, and nothing else.
     pub fn reboot(&mut self) {
-        self.machine_mut().shut_down().unwrap();
-        self.reap();
-        self.machine().power_on().unwrap();
+        self.lab_mut().reboot().unwrap();
         self.enter();
     }
 
     /// Other lines for the config file, from the next start on.
     pub fn configure(&mut self, config: &str) {
-        config.clone_into(&mut self.config);
+        config.clone_into(match &mut self.site {
+            Site::Lab(node) => &mut node.config,
+            Site::Installed(_, lines) => lines,
+        });
     }
 
     /// Moves the calling thread, and what it starts, to this node.
@@ -192,15 +251,6 @@ impl Node {
     /// Uses another kubectl from here on.
     pub fn use_kubectl(&mut self, kubectl: PathBuf) {
         self.kubectl = kubectl;
-    }
-
-    /// The minor version of the kubectl in use: on a bare Debian 12 there is only 1.20.
-    pub fn kubectl_minor(&self) -> u32 {
-        let version = self.kubectl("version --client -o json");
-        let version: serde_json::Value = serde_json::from_str(&version).expect("JSON");
-        let minor = version["clientVersion"]["minor"].as_str();
-        let minor = minor.and_then(|minor| minor.trim_end_matches('+').parse().ok());
-        minor.unwrap_or_else(|| panic!("kubectl's version in {version}"))
     }
 
     /// Sets the Ready condition of the object at an API path, as only the control plane and the
@@ -221,11 +271,7 @@ impl Node {
         if let Some(metadata) = object["metadata"].as_object_mut() {
             metadata.remove("resourceVersion");
         }
-        let out = self.kubectl_stdin(
-            &format!("replace --raw {path}/status -f -"),
-            &object.to_string(),
-        );
-        assert!(out.status.success(), "{}", text(&out.stderr));
+        self.kubectl_with(&format!("replace --raw {path}/status -f -"), &object);
     }
 
     /// The cgroup at which its Services are attached.
@@ -246,60 +292,74 @@ impl Node {
         if self.is_installed() {
             return installed::pid();
         }
-        let child = self.child.as_ref().expect("the node runs");
-        Pid::from_raw(i32::try_from(child.id()).expect("a pid"))
+        self.lab().pid().unwrap()
     }
 
     /// `pintle up` in the foreground, until it prints `ready`.
     pub fn up(&mut self) {
-        if self.is_installed() {
-            return installed::start(&self.name, &self.config);
+        if let Site::Installed(_, config) = &self.site {
+            return installed::start(self.name(), config);
         }
-        let command = self.up_command();
-        self.start_command(command);
+        self.start_command(self.up_command());
+    }
+
+    /// Joins a server's cluster as a worker, and moves the calling thread here.
+    pub fn join(&mut self, server: &Self) {
+        self.join_in_role(server, false);
+    }
+
+    /// The same as another server.
+    pub fn join_as_server(&mut self, server: &Self) {
+        self.join_in_role(server, true);
+    }
+
+    fn join_in_role(&mut self, server: &Self, is_server: bool) {
+        self.enter();
+        self.lab_mut().is_server = is_server;
+        self.lab_mut().start(Some(server.lab())).unwrap();
+    }
+
+    /// Starts a stopped node in the role in which it joined, and waits until it is ready.
+    pub fn start_again(&mut self) {
+        if self.is_installed() {
+            return self.up();
+        }
+        self.lab_mut().start(None).unwrap();
+    }
+
+    /// Ends the daemon by a signal and starts it again.
+    pub fn restart(&mut self, signal: Signal) {
+        self.signal(signal);
+        self.start_again();
     }
 
     /// Starts `pintle up` or `pintle agent` and waits until it prints `ready`.
     pub fn start_command(&mut self, command: Command) {
-        self.child = Some(self.instance().start(command).unwrap());
+        self.launch(command);
+        self.lab_mut().wait_ready().unwrap();
     }
 
     /// The same without waiting.
     pub fn launch(&mut self, command: Command) {
-        self.child = Some(self.instance().spawn(command).unwrap());
+        self.lab_mut().spawn(command).unwrap();
     }
 
     /// The command line of this node's `pintle up`, its log appended to the node's.
     pub fn up_command(&self) -> Command {
-        self.node_command("up")
-    }
-
-    /// The same, spelled `pintle server`.
-    pub fn server_command(&self) -> Command {
-        self.node_command("server")
+        self.lab().daemon_command("up").unwrap()
     }
 
     /// The command line of this node's `pintle agent`, its log appended to the node's.
     pub fn agent_command(&self, args: &[&str]) -> Command {
-        let mut command = self.node_command("agent");
+        let mut command = self.lab().daemon_command("agent").unwrap();
         command.args(args);
         command
     }
 
     /// The command line of `pintle cri` in this node's place, its log appended to the node's.
     pub fn cri_command(&self) -> Command {
-        self.instance().daemon(&["cri"], &self.config).unwrap()
-    }
-
-    fn node_command(&self, verb: &str) -> Command {
-        let room = if self.config.contains("evictionHard") {
-            ""
-        } else {
-            ROOM
-        };
-        let config = format!("{room}{}", self.config);
-        let args = [verb, "--node-name", &self.name];
-        self.instance().daemon(&args, &config).unwrap()
+        let node = self.lab();
+        node.instance().daemon(&["cri"], &node.config).unwrap()
     }
 
     /// A `pintle` command for this node's instance. It runs on the node, wherever the caller is.
@@ -307,7 +367,18 @@ impl Node {
         if self.is_installed() {
             return installed::pintle(args);
         }
-        self.instance().command(args)
+        self.lab().instance().command(args)
+    }
+
+    /// The output of `pintle status`, whatever its exit code.
+    pub fn status(&self) -> String {
+        text(&self.pintle(&["status"]).output().unwrap().stdout)
+    }
+
+    /// Waits until `pintle status` has these words.
+    pub fn wait_status(&self, words: &str) {
+        let waited = Wait::default().until(words, || self.status().contains(words));
+        waited.unwrap_or_else(|error| panic!("{error}\n{}", self.status()));
     }
 
     /// What the node logged so far.
@@ -315,17 +386,20 @@ impl Node {
         if self.is_installed() {
             return installed::log();
         }
-        self.instance().log()
+        self.lab().instance().log()
     }
 
     /// Whether the process of `pintle up` is there.
     pub fn is_running(&self) -> bool {
-        self.child.is_some()
+        self.lab().daemon.is_some()
     }
 
     /// Its name.
     pub fn name(&self) -> &str {
-        &self.name
+        match &self.site {
+            Site::Lab(node) => node.name(),
+            Site::Installed(..) => "node1",
+        }
     }
 
     /// Kills every process on the machine at once. Unlike [`Node::reboot`], it leaves the kernel's state.
@@ -335,8 +409,8 @@ impl Node {
     }
 
     fn reap(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            child.wait().expect("pintle ended");
+        if let Site::Lab(node) = &mut self.site {
+            node.reap().unwrap();
         }
     }
 
@@ -356,9 +430,15 @@ impl Node {
         output
     }
 
+    /// The same, which must succeed.
+    pub fn take_down(&mut self) {
+        let output = self.down();
+        assert!(output.status.success(), "{}", text(&output.stderr));
+    }
+
     /// Brings the demo's images in.
     pub fn import_images(&self) {
-        self.import(&["nginx-1.27", "nginx-1.28", "busybox-1.36"]);
+        self.import(&DEMO_IMAGES);
     }
 
     /// Imports only the smallest of them.
@@ -368,11 +448,7 @@ impl Node {
 
     /// Imports archives of `cargo xtask images`.
     pub fn import(&self, names: &[&str]) {
-        let mut command = self.pintle(&["image", "import"]);
-        for name in names {
-            command.arg(target_dir().join(format!("images/{name}.tar")));
-        }
-        run(&mut command);
+        run(self.pintle(&["image", "import"]).args(archives(names)));
     }
 
     /// Runs kubectl and gives what it printed; panics when it fails.
@@ -420,16 +496,36 @@ impl Node {
         child.wait_with_output().expect("kubectl ends")
     }
 
-    /// A kubectl command for this cluster.
+    /// The same, which must succeed.
+    pub fn kubectl_with(&self, line: &str, input: &(impl ToString + ?Sized)) {
+        let out = self.kubectl_stdin(line, &input.to_string());
+        assert!(
+            out.status.success(),
+            "kubectl {line}: {}",
+            text(&out.stderr)
+        );
+    }
+
+    /// Applies YAML or JSON.
+    pub fn apply(&self, manifest: &(impl ToString + ?Sized)) {
+        self.kubectl_with("apply -f -", manifest);
+    }
+
+    /// Creates the objects of YAML or JSON.
+    pub fn create(&self, manifest: &(impl ToString + ?Sized)) {
+        self.kubectl_with("create -f -", manifest);
+    }
+
+    /// A kubectl command for this cluster, which runs where the calling thread is.
     pub fn kubectl_command(&self, line: &str) -> Command {
-        let mut command = Command::new(&self.kubectl);
-        // Garbage collection is a third of the CPU time of a short run.
-        command.env("GOGC", "1000");
-        command.arg("--kubeconfig").arg(self.path("kubeconfig"));
-        // Discovery caches go with the node.
-        command.arg("--cache-dir").arg(self.path("kube-cache"));
-        command.args(line.split(' ').filter(|word| !word.is_empty()));
-        command
+        Instance::kubectl(Command::new(&self.kubectl), self.dir(), line)
+    }
+
+    /// Waits until pods or nodes, in kubectl's notation, are Ready.
+    pub fn wait_ready(&self, objects: &str) {
+        self.kubectl(&format!(
+            "wait --for=condition=Ready {objects} --timeout=60s"
+        ));
     }
 
     /// Waits until `what` is true.
@@ -439,15 +535,25 @@ impl Node {
 
     /// The same for what takes several periods of a controller.
     pub fn wait_up_to(&self, timeout: Duration, what: &str, mut holds: impl FnMut(&Self) -> bool) {
-        if let Err(error) = Wait::up_to(timeout).until(what, || holds(self)) {
+        if let Err(error) = Wait::up_to(timeout)
+            .longer_under_load()
+            .until(what, || holds(self))
+        {
             panic!("{error}\n{}", self.state());
         }
     }
 
     /// One field of `kubectl get … -o jsonpath=…`, trimmed.
     pub fn field(&self, object: &str, path: &str) -> String {
-        let out = self.try_kubectl(&format!("get {object} -o jsonpath={path}"));
-        text(&out.stdout).trim().to_owned()
+        let by_kubectl = || {
+            text(
+                &self
+                    .try_kubectl(&format!("get {object} -o jsonpath={path}"))
+                    .stdout,
+            )
+        };
+        let value = fields::read(&self.path("kubeconfig"), object, path);
+        value.unwrap_or_else(by_kubectl).trim().to_owned()
     }
 
     /// Names, or other fields, of a list.
@@ -513,7 +619,7 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("--- log of the node ---\n{}", self.log_tail());
+            eprintln!("--- log of {} ---\n{}", self.name(), self.log_tail());
         }
         if self.is_installed() {
             return installed::reset();
@@ -522,19 +628,15 @@ impl Drop for Node {
         // Otherwise `down` waits out the grace period of each pod that ignores SIGTERM.
         let _killed = self.machine().kill();
         let _thawed = self.machine().pause(false);
-        let _failed = self.instance().down();
-        if let Some(mut child) = self.child.take() {
-            let _killed = child.kill();
-            let _ended = child.wait();
-        }
+        // The machine's removal would leave the instance's AppArmor profile.
+        let _failed = self.lab().instance().down();
     }
 }
 
 /// What the instance in this folder has on the host besides links and cgroups: mounts, pins, shims.
 pub fn traces_of(dir: &Path) -> Vec<String> {
     let mounts = fs::read_to_string("/proc/self/mounts").expect("mounts");
-    let word = dir.display().to_string();
-    let mounts = mounts.lines().filter(|line| line.contains(&word));
+    let mounts = mounts.lines().filter(|line| names_dir(line, dir));
     let mut found: Vec<_> = mounts.map(|line| format!("mount {line}")).collect();
     let pins = Instance::pins(&dir.join("run"));
     if pins.exists() {
@@ -547,9 +649,15 @@ pub fn traces_of(dir: &Path) -> Vec<String> {
     found
 }
 
+/// Whether a line has a path in `dir`. A sibling whose name only starts alike does not count.
+fn names_dir(line: &str, dir: &Path) -> bool {
+    let dir = dir.to_string_lossy();
+    let mut rests = line.split(&*dir).skip(1);
+    rests.any(|rest| rest.is_empty() || rest.starts_with(['/', ' ', ',', ':']))
+}
+
 /// Processes of the instance in this folder: those that speak of it.
 fn processes_of(dir: &Path) -> Vec<String> {
-    let dir = dir.display().to_string();
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc").expect("proc").flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -558,7 +666,7 @@ fn processes_of(dir: &Path) -> Vec<String> {
         };
         let line = fs::read(entry.path().join("cmdline")).unwrap_or_default();
         let line = text(&line).replace('\0', " ");
-        if line.contains(&dir) && pid != std::process::id() {
+        if names_dir(&line, dir) && pid != std::process::id() {
             found.push(format!("{pid} {line}"));
         }
     }
@@ -577,16 +685,6 @@ pub fn pintle_binary() -> PathBuf {
 pub fn workspace() -> PathBuf {
     std::env::var_os("CARGO_MANIFEST_DIR")
         .map_or_else(|| env!("CARGO_MANIFEST_DIR").into(), PathBuf::from)
-}
-
-/// Cargo's target folder of the workspace.
-pub fn target_dir() -> PathBuf {
-    std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| workspace().join("target"), PathBuf::from)
-}
-
-/// The kubectl on the PATH.
-fn path_kubectl() -> PathBuf {
-    std::env::var_os("PINTLE_TEST_KUBECTL").map_or_else(|| PathBuf::from("kubectl"), PathBuf::from)
 }
 
 /// Debian's kubectl 1.20, which `cargo xtask setup` unpacks.

@@ -3,7 +3,7 @@
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::harness::node::{Node, text};
+use crate::harness::node::Node;
 
 /// Creates a pod on the node, with more fields of its spec and of its container.
 fn create(node: &Node, name: &str, mut spec: Value, mut container: Value) {
@@ -14,8 +14,7 @@ fn create(node: &Node, name: &str, mut spec: Value, mut container: Value) {
     spec["terminationGracePeriodSeconds"] = 1.into();
     spec["containers"] = json!([container]);
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec});
-    let out = node.kubectl_stdin("create -f -", &pod.to_string());
-    assert!(out.status.success(), "{}", text(&out.stderr));
+    node.create(&pod);
 }
 
 fn wait_for(node: &Node, name: &str, status: &str) {
@@ -91,13 +90,11 @@ fn the_node_rejects_pods_that_do_not_fit_and_keeps_those_that_run() {
         serde_json::from_str(&node.kubectl(&format!("get --raw {path}"))).unwrap();
     object["metadata"]["resourceVersion"] = Value::Null;
     object["status"]["capacity"]["example.com/gpu"] = "1".into();
-    let out = node.kubectl_stdin(
+    node.kubectl_with(
         &format!("replace --raw {path}/status -f -"),
         &object.to_string(),
     );
-    assert!(out.status.success(), "{}", text(&out.stderr));
-    node.signal(Signal::SIGKILL);
-    node.up();
+    node.restart(Signal::SIGKILL);
     create(&node, "label", selector, json!({}));
     create(&node, "again", json!({}), port.clone());
     node.wait("the extended resource is allocatable", |node| {

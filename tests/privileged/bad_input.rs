@@ -25,15 +25,8 @@ fn deployment(replacement: (&str, &str)) -> String {
     bad
 }
 
-#[test]
-fn bad_input_gets_kubernetes_answers_and_changes_nothing() {
-    let Some(node) = Node::start() else { return };
-    // From 1.25 on kubectl leaves it to the server; older ones look themselves.
-    let unknown_field = if node.kubectl_minor() < 25 {
-        "unknown field \"imagee\" in io.k8s.api.core.v1.Container"
-    } else {
-        "unknown field \"spec.template.spec.containers[0].imagee\""
-    };
+pub fn bad_input_gets_kubernetes_answers_and_changes_nothing(node: &Node) {
+    let unknown_field = "unknown field \"spec.template.spec.containers[0].imagee\"";
     for (change, want) in [
         (("image:", "imagee:"), unknown_field),
         (("replicas: 3", "replicas: three"), "replicas"),
@@ -75,7 +68,7 @@ fn bad_input_gets_kubernetes_answers_and_changes_nothing() {
             "namespaces \"nowhere\" not found",
         ),
     ] {
-        let said = refused(&node, &deployment(change));
+        let said = refused(node, &deployment(change));
         assert!(
             said.contains(want),
             "{change:?} says {said:?}, not {want:?}"
@@ -87,13 +80,13 @@ fn bad_input_gets_kubernetes_answers_and_changes_nothing() {
         "nothing was stored"
     );
 
-    let said = refused(&node, "apiVersion: v1\nkind: Service\nmetadata: [\n");
+    let said = refused(node, "apiVersion: v1\nkind: Service\nmetadata: [\n");
     assert!(said.contains("yaml") || said.contains("parsing"), "{said}");
     let big = format!(
         "apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: big}}\ndata: {{a: {}}}\n",
         "x".repeat(4 << 20)
     );
-    let said = refused(&node, &big);
+    let said = refused(node, &big);
     assert!(
         said.contains("too large") || said.contains("limit is 3145728"),
         "{said}"
@@ -150,9 +143,7 @@ fn bad_input_gets_kubernetes_answers_and_changes_nothing() {
     assert!(text(&applied.stdout).contains("configmap/after created"));
 }
 
-#[test]
-fn anonymous_requests_are_refused() {
-    let Some(node) = Node::start() else { return };
+pub fn anonymous_requests_are_refused(node: &Node) {
     let server = "https://127.0.0.1:6443";
     let mut command = node.kubectl_command("get pods");
     command.args([
@@ -198,9 +189,7 @@ fn a_missing_image_backs_off_and_harms_no_other_pod() {
     });
 }
 
-#[test]
-fn a_pod_that_fits_nowhere_says_why_and_wakes_when_it_fits() {
-    let Some(node) = Node::start() else { return };
+pub fn a_pod_that_fits_nowhere_says_why_and_wakes_when_it_fits(node: &Node) {
     node.import_images();
     node.kubectl(
         "run picky --image=nginx:1.27 --overrides={\"spec\":{\"nodeSelector\":{\"disk\":\"ssd\"}}}",

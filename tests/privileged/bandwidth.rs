@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::harness::node::{Node, run, text};
+use crate::harness::node::{Node, run};
 
 fn pod(name: &str, ingress: &str) -> String {
     serde_json::json!({
@@ -29,10 +29,9 @@ fn a_pod_has_the_bandwidth_it_asks_for_or_does_not_start() {
     };
     node.import_busybox();
     for (name, ingress) in [("good", "10M"), ("slow", "10"), ("odd", "10Mbit")] {
-        let out = node.kubectl_stdin("create -f -", &pod(name, ingress));
-        assert!(out.status.success(), "{}", text(&out.stderr));
+        node.create(&pod(name, ingress));
     }
-    node.kubectl("wait --for=condition=Ready pod/good --timeout=60s");
+    node.wait_ready("pod/good");
     let limits = || run(Command::new("tc").args(["qdisc", "show"]));
     assert!(limits().contains("qdisc tbf"), "{}", limits());
     assert!(limits().contains("rate 10Mbit"), "{}", limits());
@@ -49,6 +48,5 @@ fn a_pod_has_the_bandwidth_it_asks_for_or_does_not_start() {
         let phase = node.field(&format!("pod/{pod}"), "{.status.phase}");
         assert_eq!(phase, "Pending");
     }
-    let down = node.down();
-    assert!(down.status.success(), "{}", text(&down.stderr));
+    node.take_down();
 }

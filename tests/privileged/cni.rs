@@ -234,9 +234,8 @@ fn containers_of_another_runtime_are_on_the_pod_network() {
     assert_eq!(plugin.call("ADD", &a), Err(4), "eth0 is there");
 
     let mut servers = [a.serve(&node), b.serve(&node)];
-    let applied = node.kubectl_stdin("apply -f -", &OBJECTS.replace("ADDRESS", &a_ip));
-    assert!(applied.status.success(), "{}", text(&applied.stderr));
-    node.kubectl("wait --for=condition=Ready pod/web --timeout=60s");
+    node.apply(&OBJECTS.replace("ADDRESS", &a_ip));
+    node.wait_ready("pod/web");
     let web = node.field("service/web", "{.spec.clusterIP}");
     let pod = node.field("pod/web", "{.status.podIP}");
     let reaches = |from: &Container, to: &str, page: &str| {
@@ -305,8 +304,7 @@ fn containers_of_another_runtime_are_on_the_pod_network() {
         let _killed = server.kill();
         let _ended = server.wait();
     }
-    let down = node.down();
-    assert!(down.status.success(), "{}", text(&down.stderr));
+    node.take_down();
     assert_eq!(plugin.call("DEL", &c), Ok(Value::Null), "after `down`");
     assert_eq!(node.traces(), Vec::<String>::new());
 }
@@ -338,8 +336,7 @@ fn whoever_dies_while_a_container_is_connected_nothing_is_left() {
         assert_eq!(plugin.call("DEL", &container), Ok(Value::Null));
         assert_eq!(kept(&node), empty);
     }
-    let down = node.down();
-    assert!(down.status.success(), "{}", text(&down.stderr));
+    node.take_down();
     assert_eq!(node.traces(), Vec::<String>::new());
 }
 

@@ -43,7 +43,7 @@ fn deploy(node: &Node, name: &str) {
 
 fn reach(node: &Node, service: &str) {
     node.wait(&format!("{service} responds"), |node| {
-        let request = format!("exec client -- timeout 2 wget -qO- http://{service}");
+        let request = format!("exec client -- timeout 10 wget -qO- http://{service}");
         node.try_kubectl(&request).status.success()
     });
 }

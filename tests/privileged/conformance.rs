@@ -18,7 +18,6 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use crate::harness::node::{Node, target_dir, text, workspace};
-use crate::harness::rest::Rest;
 
 const TIMEOUT: Duration = Duration::from_mins(1);
 const MERGE: &str = "application/merge-patch+json";
@@ -81,10 +80,10 @@ fn resource_version(object: &Value) -> u64 {
     version.unwrap().parse().unwrap()
 }
 
-struct Api(Rest);
+struct Api(pintle_lab::Api);
 
 impl Api {
-    async fn send(&mut self, method: &str, path: &str, step: &Step, body: &Value) -> (u16, String) {
+    fn send(&mut self, method: &str, path: &str, step: &Step, body: &Value) -> (u16, String) {
         let content_type = if method == "PATCH" {
             step.content_type.as_deref().unwrap_or(MERGE)
         } else {
@@ -95,26 +94,24 @@ impl Api {
             Value::String(text) => text.clone(),
             object => object.to_string(),
         };
-        let request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header(header::CONTENT_TYPE, content_type)
-            .header(header::ACCEPT, step.accept.as_deref().unwrap_or("*/*"));
-        let (status, body) = self.0.send(request.body(body).unwrap()).await.unwrap();
-        (status.as_u16(), text(&body))
+        let request = pintle_lab::Request::new(method, path, body)
+            .content_type(content_type)
+            .accept(step.accept.as_deref().unwrap_or("*/*"));
+        let (status, body) = self.0.exchange(&request).unwrap();
+        (status, text(&body))
     }
 
     /// Sends a step's request until the response is as expected, and returns that response.
-    async fn run(&mut self, step: &Step) -> Result<Value, String> {
+    fn run(&mut self, step: &Step) -> Result<Value, String> {
         let (method, path) = step.send.split_once(' ').expect("METHOD PATH");
         if method == "LIFECYCLE" {
-            return Box::pin(self.lifecycle(path, step)).await;
+            return self.lifecycle(path, step);
         }
         if let Some([first, last]) = step.countdown {
             let template = step.body.as_str().expect("a text body");
             for number in (last..=first).rev() {
                 let body = Value::from(template.replace("$N", &number.to_string()));
-                Box::pin(self.expect(step.send.clone(), &body, &json!({}))).await?;
+                self.expect(step.send.clone(), &body, &json!({}))?;
             }
             return Ok(Value::Null);
         }
@@ -123,16 +120,16 @@ impl Api {
             let (code, response) = if method == "UPDATE" {
                 // `finalize` cannot be read.
                 let source = path.trim_end_matches("/finalize");
-                let (_, current) = self.send("GET", source, step, &Value::Null).await;
+                let (_, current) = self.send("GET", source, step, &Value::Null);
                 let mut object = serde_json::from_str(&current).unwrap();
                 merge(&mut object, &step.body);
-                self.send("PUT", path, step, &object).await
+                self.send("PUT", path, step, &object)
             } else {
-                self.send(method, path, step, &step.body).await
+                self.send(method, path, step, &step.body)
             };
             let object = serde_json::from_str(&response).unwrap_or_default();
             let is_equal = match &step.equals {
-                Some(other) => self.send("GET", other, step, &Value::Null).await.1 == response,
+                Some(other) => self.send("GET", other, step, &Value::Null).1 == response,
                 None => true,
             };
             if is_equal
@@ -148,11 +145,11 @@ impl Api {
             if !may_repeat || Instant::now() > deadline {
                 return Err(format!("{step:?}\n  got {code} {response}"));
             }
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            std::thread::sleep(Duration::from_millis(50));
         }
     }
 
-    async fn expect(&mut self, send: String, body: &Value, has: &Value) -> Result<Value, String> {
+    fn expect(&mut self, send: String, body: &Value, has: &Value) -> Result<Value, String> {
         let (body, has) = (body.clone(), Some(has.clone()));
         self.run(&Step {
             send,
@@ -160,52 +157,44 @@ impl Api {
             has,
             ..Step::default()
         })
-        .await
     }
 
     /// Creates an object, lists it across namespaces, patches and replaces it and its status, deletes it
     /// by collection, and finds its deletion in a watch from its creation. Its `resourceVersion` must be a
     /// number that grows.
-    async fn lifecycle(&mut self, collection: &str, step: &Step) -> Result<Value, String> {
+    fn lifecycle(&mut self, collection: &str, step: &Step) -> Result<Value, String> {
         let (nothing, anything) = (Value::Null, json!({}));
         let label = |value: &str| json!({"metadata": {"labels": {"lifecycle": value}}});
         let mut object = step.body.clone();
         merge(&mut object, &label("created"));
-        let created = self
-            .expect(format!("POST {collection}"), &object, &label("created"))
-            .await?;
+        let created = self.expect(format!("POST {collection}"), &object, &label("created"))?;
         let field = |name: &str| created["metadata"][name].as_str().unwrap_or_default();
         let item = format!("{collection}/{}", field("name"));
         let everywhere = collection.replace(&format!("/namespaces/{}/", field("namespace")), "/");
         let listed = json!({"items": [{"metadata": {"uid": field("uid")}}]});
         let list = format!("GET {everywhere}?labelSelector=lifecycle");
-        self.expect(list, &nothing, &listed).await?;
+        self.expect(list, &nothing, &listed)?;
         let mut previous = resource_version(&created);
         for method in ["PATCH", "UPDATE"] {
-            let changed = self
-                .expect(format!("{method} {item}"), &label(method), &label(method))
-                .await?;
+            let changed =
+                self.expect(format!("{method} {item}"), &label(method), &label(method))?;
             let version = resource_version(&changed);
             assert!(version > previous, "{item}: {version} after {previous}");
             previous = version;
             if let Some(status) = &step.status {
                 let status = json!({"status": status});
-                self.expect(format!("{method} {item}/status"), &status, &status)
-                    .await?;
+                self.expect(format!("{method} {item}/status"), &status, &status)?;
             }
         }
         let selected = format!("{collection}?labelSelector=lifecycle");
-        self.expect(format!("DELETE {selected}"), &nothing, &anything)
-            .await?;
-        self.expect(format!("GET {selected}"), &nothing, &json!({"items": []}))
-            .await?;
+        self.expect(format!("DELETE {selected}"), &nothing, &anything)?;
+        self.expect(format!("GET {selected}"), &nothing, &json!({"items": []}))?;
         let since = field("resourceVersion");
         self.run(&Step {
             send: format!("GET {selected}&watch=1&timeoutSeconds=1&resourceVersion={since}"),
             text: Some(r#""type":"DELETED""#.to_owned()),
             ..Step::default()
         })
-        .await
     }
 }
 
@@ -256,15 +245,11 @@ async fn serve_image() {
 }
 
 /// Runs a file's scripts side by side, each in a namespace named after it.
-async fn run_scripts(node: &Node, file: &str) {
+fn run_scripts(admin: &pintle_lab::Api, file: &str) {
     let source = std::fs::read_to_string(workspace().join("tests/conformance").join(file)).unwrap();
     let scripts: BTreeMap<String, Value> = serde_saphyr::from_str(&source).unwrap();
-    let mut running = tokio::task::JoinSet::new();
+    let mut running = Vec::new();
     for (name, steps) in scripts {
-        let mut api = Api(Rest::new(
-            &node.path("kubeconfig"),
-            ([127, 0, 0, 1], 6443).into(),
-        ));
         let setup = json!([
             {"send": "POST /api/v1/namespaces", "body": {"metadata": {"name": name}}},
             {"send": "GET /api/v1/~/serviceaccounts/default"},
@@ -275,22 +260,17 @@ async fn run_scripts(node: &Node, file: &str) {
             .replace('~', &format!("namespaces/{name}"));
         let steps: Vec<Vec<Step>> = serde_json::from_str(&steps).unwrap();
         // Connects now. Under emulation, all handshakes at once take longer than the server allows.
-        api.send("GET", "/version", &Step::default(), &Value::Null)
-            .await;
-        running.spawn(async move {
+        let mut api = Api(admin.connected().unwrap());
+        running.push(std::thread::spawn(move || {
             for step in steps.iter().flatten() {
-                api.run(step)
-                    .await
-                    .map_err(|error| format!("{name}: {error}"))?;
+                api.run(step).map_err(|error| format!("{name}: {error}"))?;
             }
             Ok::<(), String>(())
-        });
+        }));
     }
     let failures: Vec<_> = running
-        .join_all()
-        .await
         .into_iter()
-        .filter_map(Result::err)
+        .filter_map(|script| script.join().unwrap().err())
         .collect();
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }
@@ -301,9 +281,13 @@ async fn behaviours_added_after_1_20_hold() {
     node.import_busybox();
     tokio::spawn(serve_health());
     tokio::spawn(serve_image());
-    tokio::join!(
-        run_scripts(&node, "api.yaml"),
-        run_scripts(&node, "pods.yaml")
-    );
-    run_scripts(&node, "v1.36.yaml").await;
+    let admin = pintle_lab::Api::new(&node.path("kubeconfig"), ([127, 0, 0, 1], 6443)).unwrap();
+    let scripts = tokio::task::spawn_blocking(move || {
+        std::thread::scope(|scope| {
+            scope.spawn(|| run_scripts(&admin, "api.yaml"));
+            run_scripts(&admin, "pods.yaml");
+        });
+        run_scripts(&admin, "v1.36.yaml");
+    });
+    scripts.await.unwrap();
 }

@@ -61,8 +61,7 @@ fn fifty_kills_lose_nothing_and_leak_nothing() {
             }
         }
         killer.join().expect("the killer ended");
-        node.signal(Signal::SIGKILL);
-        node.up();
+        node.restart(Signal::SIGKILL);
     }
     let kept = node.fields("configmaps", "{.items[*].metadata.name}");
     let lost: Vec<_> = acknowledged

@@ -313,8 +313,7 @@ fn a_node_shows_its_pods_and_leaves_a_clients_sandbox_alone() {
         .create(&own, "server", &["httpd", "-f", "-h", "/etc"])
         .unwrap();
     cri.start(&server).unwrap();
-    node.signal(Signal::SIGKILL);
-    node.up();
+    node.restart(Signal::SIGKILL);
     let cri = Cri::connect(&node);
     cri.remove_sandbox(&pod.id);
     node.wait("the worker replaces its sandbox", |node| {

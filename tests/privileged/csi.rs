@@ -99,8 +99,7 @@ fn drivers_register_and_deregister() {
 
     // Those three have left stale sockets. A restart of the agent changes no object.
     let before = cluster.get(CSI_NODE);
-    cluster.node.signal(Signal::SIGKILL);
-    cluster.node.up();
+    cluster.node.restart(Signal::SIGKILL);
     cluster.wait("the driver registers again", |it| {
         notifications(&it.driver) == 2
     });
@@ -141,8 +140,7 @@ fn the_limit_is_refreshed_and_a_recreated_node_gets_its_drivers() {
     wait_published(&mut cluster, "id-1", 5);
     cluster.delete(NODE);
     // A deleted Node registers again only after a restart.
-    cluster.node.signal(Signal::SIGKILL);
-    cluster.node.up();
+    cluster.node.restart(Signal::SIGKILL);
     wait_published(&mut cluster, "id-1", 5);
 }
 

@@ -7,17 +7,13 @@ use nix::sys::signal::Signal;
 use serde_json::json;
 
 use crate::harness::node::{Node, text};
-use crate::seeing::apply;
 
 const DEBUG: &str = "debug --quiet --image=busybox:1.36";
 
 /// A node with a running pod `app`, which has a claim that it does not mount.
 fn start() -> Option<Node> {
     let node = Node::start()?;
-    if node.kubectl_minor() < 32 {
-        println!("skipped: kubectl is too old for `debug --custom`");
-        return None;
-    }
+
     node.import_busybox();
     node.wait("the default class exists", |node| {
         node.kubectl("get storageclass").contains("local (default)")
@@ -35,8 +31,8 @@ fn start() -> Option<Node> {
             "containers": [{"name": "main", "image": "busybox:1.36", "command": ["sh", "-c", script]}],
         },
     });
-    apply(&node, &format!("{claim}\n{pod}"));
-    node.kubectl("wait --for=condition=Ready --timeout=60s pod/app");
+    node.apply(&format!("{claim}\n{pod}"));
+    node.wait_ready("pod/app");
     Some(node)
 }
 
@@ -129,8 +125,7 @@ fn ephemeral_containers_see_their_target_and_end_with_the_pod() {
     });
     let statuses = "{.status.containerStatuses}{.status.ephemeralContainerStatuses}";
     let before = node.field("pod/app", statuses);
-    node.signal(Signal::SIGKILL);
-    node.up();
+    node.restart(Signal::SIGKILL);
     node.wait("exec works again", |node| {
         let out = node.try_kubectl("exec app -c stays -- cat /proc/1/root/marker");
         text(&out.stdout) == "private\n"

@@ -32,8 +32,7 @@ fn pod(node: &Node, name: &str, count: u8, scheduled: bool) -> Value {
 }
 
 pub fn create(node: &Node, pod: &Value) {
-    let out = node.kubectl_stdin("create -f -", &pod.to_string());
-    assert!(out.status.success(), "{}", text(&out.stderr));
+    node.create(&pod);
 }
 
 pub fn wait_for(node: &Node, name: &str, path: &str, expected: &str) {

@@ -1,15 +1,16 @@
 //! A node is taken out of service and put back: cordon, drain against a disruption budget,
 //! uncordon. And one that was thought lost, deleted or moved.
 
+use std::fs::{self, File};
 use std::net::SocketAddr;
-use std::process::Command;
+use std::process::{Child, Command};
 
 use nix::sys::signal::Signal;
 
 use crate::harness::http;
-use crate::harness::node::{Node, debian_kubectl, run, text, workspace};
+use crate::harness::node::{Node, run, workspace};
 
-const BUDGET: &str = r"
+pub const BUDGET: &str = r"
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -23,38 +24,16 @@ spec:
 
 #[test]
 fn a_drain_waits_for_the_budget() {
-    if let Some(node) = Node::start() {
-        node.import_images();
-        // Older ones ask for it in a version that Kubernetes serves no more.
-        let knows_budgets = node.kubectl_minor() > 20;
-        if knows_budgets {
-            let made = node.kubectl(
-                "create poddisruptionbudget first --selector=app=web-api --max-unavailable=25%",
-            );
-            assert!(made.contains("first created"), "{made}");
-            node.kubectl("delete pdb first");
-        }
-        drains(&node);
-        if knows_budgets {
-            let described = node.kubectl("describe pdb web-api");
-            for word in ["Min available:", "Selector:", "Allowed disruptions:"] {
-                assert!(described.contains(word), "no {word} in\n{described}");
-            }
-        }
-    }
-}
-
-/// It evicts with `policy/v1beta1`.
-#[test]
-fn a_drain_waits_for_the_budget_with_kubectl_1_20() {
-    if !debian_kubectl().exists() {
-        println!("skipped: no kubectl 1.20; `cargo xtask setup` unpacks it");
-        return;
-    }
-    if let Some(mut node) = Node::start() {
-        node.use_kubectl(debian_kubectl());
-        node.import_images();
-        drains(&node);
+    let Some(node) = Node::start() else { return };
+    node.import_images();
+    let made = node
+        .kubectl("create poddisruptionbudget first --selector=app=web-api --max-unavailable=25%");
+    assert!(made.contains("first created"), "{made}");
+    node.kubectl("delete pdb first");
+    drains(&node);
+    let described = node.kubectl("describe pdb web-api");
+    for word in ["Min available:", "Selector:", "Allowed disruptions:"] {
+        assert!(described.contains(word), "no {word} in\n{described}");
     }
 }
 
@@ -72,11 +51,22 @@ fn figure(node: &Node, name: &str) -> String {
     node.field("pdb/web-api", &format!("{{.status.{name}}}"))
 }
 
+/// Starts `kubectl drain`, and waits until a budget has refused an eviction.
+pub fn blocked_drain(node: &Node, flags: &str) -> Child {
+    let log = node.path("drain.log");
+    let mut command = node.kubectl_command(&format!("drain node1 --timeout=3m {flags}"));
+    let drain = command.stderr(File::create(&log).unwrap()).spawn().unwrap();
+    node.wait("a refused eviction", |_| {
+        let errors = fs::read_to_string(&log).unwrap();
+        errors.contains("Cannot evict pod as it would violate the pod's disruption budget.")
+    });
+    drain
+}
+
 fn drains(node: &Node) {
     let manifest = workspace().join("tests/manifests/web.yaml");
     node.kubectl(&format!("apply -f {}", manifest.display()));
-    let applied = node.kubectl_stdin("apply -f -", BUDGET);
-    assert!(applied.status.success(), "{}", text(&applied.stderr));
+    node.apply(BUDGET);
     node.kubectl("rollout status deployment/web-api --timeout=60s");
     node.wait("a disruption to spare", |node| {
         figure(node, "disruptionsAllowed") == "1"
@@ -97,11 +87,7 @@ fn drains(node: &Node) {
 
     let before = ready(node);
     assert_eq!(before.len(), 3);
-    let refused = node.kubectl_fails("drain node1 --ignore-daemonsets --timeout=12s");
-    assert!(
-        refused.contains("Cannot evict pod as it would violate the pod's disruption budget."),
-        "{refused}"
-    );
+    let mut drain = blocked_drain(node, "--ignore-daemonsets");
     node.wait("two of three, and one that nobody may place", |node| {
         let now = ready(node);
         now.len() == 2
@@ -111,15 +97,15 @@ fn drains(node: &Node) {
             && node.field("deployment/web-api", "{.status.unavailableReplicas}") == "1"
     });
 
+    drain.kill().unwrap();
+    drain.wait().unwrap();
+
     node.kubectl(r#"patch pdb web-api --type=merge -p {"spec":{"minAvailable":0}}"#);
     node.wait("the new budget", |node| {
         figure(node, "disruptionsAllowed") == "2"
     });
     let said = node.kubectl("drain node1 --ignore-daemonsets --timeout=60s");
-    assert!(
-        said.contains("node/node1 drained") || said.contains("node/node1 evicted"),
-        "{said}"
-    );
+    assert!(said.contains("node/node1 drained"), "{said}");
     node.wait("an empty node", |node| {
         ready(node).is_empty() && node.fields("pods", "{.items[*].spec.nodeName}").is_empty()
     });
@@ -225,8 +211,7 @@ fn a_deleted_node_joins_again_and_may_come_from_another_address() {
         node.log().contains("Node node1 was deleted")
     });
     node.kubectl_fails("get node node1");
-    node.signal(Signal::SIGTERM);
-    node.up();
+    node.restart(Signal::SIGTERM);
     node.wait("another node of the name", |node| {
         let now = node.field("node/node1", "{.metadata.uid}");
         !now.is_empty() && now != uid && is_ready(node)

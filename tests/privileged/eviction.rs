@@ -6,7 +6,6 @@ use serde_json::{Value, json};
 use crate::harness::http::Steady;
 use crate::harness::node::Node;
 use crate::life_cycle::start_web;
-use crate::seeing::apply;
 
 /// A pod that runs a shell script and then sleeps.
 pub fn pod(name: &str, script: &str) -> Value {
@@ -47,7 +46,7 @@ fn pods_that_exceed_a_storage_limit_or_fill_the_disk_are_evicted_while_others_se
     let mut volume = pod("volume", &write("/v/a"));
     volume["spec"]["volumes"] = json!([{"name": "v", "emptyDir": {"sizeLimit": "1Mi"}}]);
     volume["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/v"}]);
-    apply(&node, &volume.to_string());
+    node.apply(&volume);
     for (name, limit, path) in [
         ("layer", "1Mi", "/a"),
         ("hosts", "1Mi", "/etc/hosts"),
@@ -65,7 +64,7 @@ fn pods_that_exceed_a_storage_limit_or_fill_the_disk_are_evicted_while_others_se
             spec["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/v"}]);
             spec["containers"][0]["command"][2] = script.into();
         }
-        apply(&node, &pod.to_string());
+        node.apply(&pod);
     }
     assert_eq!(
         evicted(&node, "volume"),
@@ -80,7 +79,7 @@ fn pods_that_exceed_a_storage_limit_or_fill_the_disk_are_evicted_while_others_se
     let files_of_pod: u64 = node.kubectl("logs modest").trim().parse().unwrap();
     assert!(files_of_pod >= files.maximum.unwrap_or(u64::MAX).min(1 << 20));
 
-    apply(&node, &pod("filler", "cat /dev/zero >/a").to_string());
+    node.apply(&pod("filler", "cat /dev/zero >/a").to_string());
     let message = evicted(&node, "filler");
     let low = "The node was low on resource: ephemeral-storage. Threshold quantity: 64Mi, ";
     assert!(message.starts_with(low), "{message}");
@@ -106,7 +105,7 @@ fn pods_that_exceed_a_storage_limit_or_fill_the_disk_are_evicted_while_others_se
     });
     let mut late = pod("late", "true");
     late["spec"]["nodeName"] = "node1".into();
-    apply(&node, &late.to_string());
+    node.apply(&late);
     assert_eq!(
         evicted(&node, "late"),
         "Pod was rejected: The node had condition: [DiskPressure]."

@@ -42,9 +42,8 @@ fn a_blocking_chain_is_named_and_a_flushed_table_comes_back() {
     let Some(node) = Node::start() else { return };
     node.enter();
     node.import_busybox();
-    let applied = node.kubectl_stdin("apply -f -", POD);
-    assert!(applied.status.success(), "{}", text(&applied.stderr));
-    node.kubectl("wait --for=condition=Ready pod/client --timeout=60s");
+    node.apply(POD);
+    node.wait_ready("pod/client");
     let targets = [("192.0.2.1:443", "FORWARD"), ("10.96.0.10:53/UDP", "INPUT")];
     node.wait("the trace to know the pod", |node| {
         targets.iter().all(|(to, _)| trace(node, to).0)

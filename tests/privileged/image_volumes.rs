@@ -55,13 +55,21 @@ fn shell(node: &Node, script: &str) -> String {
     text(&exec.arg(script).output().unwrap().stdout)
 }
 
+/// The mounts of this node's image volumes. The mount table also has those of other tests.
+fn volume_mounts(node: &Node) -> Vec<String> {
+    let containers = fs::canonicalize(node.path("data/agent/images/containers")).unwrap();
+    let prefix = format!("{}/volume.", containers.display());
+    let mounts = fs::read_to_string(format!("/proc/{}/mountinfo", node.pid())).unwrap();
+    let own = mounts.lines().filter(|line| line.contains(&prefix));
+    own.map(str::to_owned).collect()
+}
+
 fn assert_layers_are_released(node: &Node) {
     let containers = node.path("data/agent/images/containers");
     node.wait("the layers to be released", |_| {
         fs::read_dir(&containers).unwrap().next().is_none()
     });
-    let mounts = fs::read_to_string(format!("/proc/{}/mountinfo", node.pid())).unwrap();
-    assert!(!mounts.contains("containers/volume."), "{mounts}");
+    assert_eq!(volume_mounts(node), [""; 0]);
 }
 
 #[test]
@@ -71,7 +79,7 @@ fn an_image_volume_is_read_only_and_outlives_its_image_and_the_agent() {
     };
     node.import_images();
     assert!(node.kubectl_stdin("apply -f -", PODS).status.success());
-    node.kubectl("wait --for=condition=Ready pod/reader --timeout=60s");
+    node.wait_ready("pod/reader");
     let status = |node: &Node, pod: &str, path: &str| {
         let path = format!("{{.status.containerStatuses[0].{path}}}");
         node.field(&format!("pod/{pod}"), &path)
@@ -97,8 +105,7 @@ fn an_image_volume_is_read_only_and_outlives_its_image_and_the_agent() {
     assert!(content.contains("nginx.conf"), "{content}");
 
     run(&mut node.pintle(&["image", "rm", "nginx:1.27", "nginx:1.28"]));
-    node.signal(Signal::SIGKILL);
-    node.up();
+    node.restart(Signal::SIGKILL);
     node.wait("the container to restart", |node| {
         shell(
             node,
@@ -108,6 +115,7 @@ fn an_image_volume_is_read_only_and_outlives_its_image_and_the_agent() {
     });
     node.wait("the same content", |node| shell(node, read) == content);
 
+    assert!(!volume_mounts(&node).is_empty());
     node.kubectl("delete pod reader absent");
     assert_layers_are_released(&node);
 }

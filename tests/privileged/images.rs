@@ -4,9 +4,7 @@ use std::fs::{self, File};
 
 use crate::harness::node::{Node, run, target_dir, text};
 
-#[test]
-fn images_come_from_standard_input_and_failures_exit_1() {
-    let Some(node) = Node::start() else { return };
+pub fn images_come_from_standard_input_and_failures_exit_1(node: &Node) {
     let archive = target_dir().join("images/busybox-1.36.tar");
     let whole = fs::read(&archive).unwrap();
     let truncated = node.path("truncated.tar");

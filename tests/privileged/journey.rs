@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 use std::process::Command;
 
+use crate::drain::{BUDGET, blocked_drain};
 use crate::harness::http::{self, Steady};
 use crate::harness::node::{Node, debian_kubectl, run, text, workspace};
 
@@ -36,26 +37,35 @@ fn pods(node: &Node) -> Vec<String> {
 #[test]
 fn web_yaml_becomes_reachable_and_lives() {
     if let Some(node) = Node::start() {
-        travel(node);
+        travel(node, |_| {});
     }
 }
 
 /// The oldest client Pintle promises to serve.
 #[test]
 fn web_yaml_becomes_reachable_and_lives_with_kubectl_1_20() {
-    if !debian_kubectl().exists() {
-        println!("skipped: no kubectl 1.20; `cargo xtask setup` unpacks it");
-        return;
-    }
     if let Some(mut node) = Node::start() {
         node.use_kubectl(debian_kubectl());
         let version = node.kubectl("version");
         assert!(version.contains("v1.20"), "{version}");
-        travel(node);
+        travel(node, drains);
     }
 }
 
-fn travel(mut node: Node) {
+/// kubectl 1.20 evicts with `policy/v1beta1`.
+fn drains(node: &Node) {
+    node.apply(BUDGET);
+    node.wait("a disruption to spare", |it| {
+        it.field("pdb/web-api", "{.status.disruptionsAllowed}") == "1"
+    });
+    let mut drain = blocked_drain(node, "--pod-selector=app=web-api");
+    node.kubectl("delete pdb web-api");
+    assert!(drain.wait().unwrap().success());
+    node.kubectl("uncordon node1");
+    node.wait("three ready", |node| ready_replicas(node) == "3");
+}
+
+fn travel(mut node: Node, last_step: fn(&Node)) {
     node.import_images();
     apply_web(&node);
     node.kubectl("rollout status deployment/web-api --timeout=60s");
@@ -72,6 +82,7 @@ fn travel(mut node: Node) {
     scales(&node);
     rolls_without_a_failed_request(&node, address);
     prints_logs(&node);
+    last_step(&node);
     leaves_nothing_after_delete(&mut node, address);
 }
 
@@ -305,9 +316,7 @@ fn leaves_nothing_after_delete(node: &mut Node, address: SocketAddr) {
     }
 }
 
-#[test]
-fn a_service_without_endpoints_refuses_at_once() {
-    let Some(node) = Node::start() else { return };
+pub fn a_service_without_endpoints_refuses_at_once(node: &Node) {
     node.kubectl("create service clusterip empty --tcp=80:80");
     let ip = node.field("service/empty", "{.spec.clusterIP}");
     let address = SocketAddr::new(ip.parse().expect("a ClusterIP"), 80);

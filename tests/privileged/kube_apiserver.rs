@@ -76,8 +76,7 @@ fn a_kube_apiserver_runs_on_the_store() {
     api.apply(&node, &config_map("before", "yes"));
     watch.hears("configmap/before");
     for (signal, name) in [(Signal::SIGTERM, "after"), (Signal::SIGKILL, "at-last")] {
-        node.signal(signal);
-        node.up();
+        node.restart(signal);
         node.wait("the API server has its store again", |node| {
             api.try_apply(node, &config_map(name, "yes")).is_ok()
         });

@@ -2,25 +2,16 @@
 
 use std::net::{SocketAddr, TcpStream};
 
-use http::{Method, Request};
+use pintle_lab::{Api, Request};
 
 use crate::harness::node::{Node, run, text};
-use crate::harness::rest::Rest;
 
 const PORT: &str = "{.status.daemonEndpoints.kubeletEndpoint.Port}";
 
 /// `CODE BODY`, or the error.
-fn send(client: &mut Rest, method: Method, path: &str, token: &str) -> String {
-    let mut request = Request::builder().method(method).uri(path);
-    if !token.is_empty() {
-        request = request.header("authorization", format!("Bearer {token}"));
-    }
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    let sent = client.send(request.body(String::new()).unwrap());
-    match runtime.unwrap().block_on(sent) {
-        Ok((code, body)) => format!("{} {}", code.as_u16(), text(&body)),
+fn send(client: &mut Api, method: &str, path: &str, token: &str) -> String {
+    match client.exchange(&Request::new(method, path, String::new()).token(token)) {
+        Ok((code, body)) => format!("{code} {}", text(&body)),
         Err(error) => error.to_string(),
     }
 }
@@ -44,7 +35,7 @@ fn scrapers_are_authenticated_and_authorized() {
     server.up();
 
     let join = run(&mut server.pintle(&["token", "create"]));
-    let mut agent = server.prepare_peer("node2", "").unwrap();
+    let mut agent = server.prepare_peer("node2", "");
     let args = [
         "--join",
         "198.18.0.1:6443",
@@ -58,24 +49,20 @@ fn scrapers_are_authenticated_and_authorized() {
 
     server.kubectl("create serviceaccount prometheus");
     server.kubectl("create clusterrolebinding m --clusterrole=system:monitoring --serviceaccount=default:prometheus");
-    let request =
-        r#"{"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}}"#;
-    let create = "create --raw /api/v1/namespaces/default/serviceaccounts/prometheus/token -f -";
-    let issued = server.kubectl_stdin(create, request).stdout;
-    let issued: serde_json::Value = serde_json::from_slice(&issued).unwrap();
-    let token = issued["status"]["token"].as_str().unwrap();
+    let mut api = Api::new(&server.path("kubeconfig"), ([198, 18, 0, 1], 6443)).unwrap();
+    let token = &*api.issue_token("default", "prometheus").unwrap();
 
     for (number, node) in [(1, &server), (2, &agent)] {
         let kubeconfig = server.path("kubeconfig");
-        let mut admin = Rest::new(&kubeconfig, address(number));
+        let mut admin = Api::new(&kubeconfig, address(number)).unwrap();
         server.wait("the port has its certificate", |_| {
-            send(&mut admin, Method::GET, "/healthz", "").starts_with("200 ok")
+            send(&mut admin, "GET", "/healthz", "").starts_with("200 ok")
         });
         assert_eq!(
             server.field(&format!("node {}", node.name()), PORT),
             "10250"
         );
-        let mut scraper = Rest::anonymous(&kubeconfig, address(number));
+        let mut scraper = admin.clone().anonymous();
         for (path, token, expected) in [
             ("/healthz", "", "401 Unauthorized"),
             ("/metrics/resource", "nonsense", "401 Unauthorized"),
@@ -88,15 +75,15 @@ fn scrapers_are_authenticated_and_authorized() {
             ("/pods", token, "subresource(s)=[pods proxy]"),
             ("/metrics/../pods", token, "404 page not found"),
         ] {
-            let response = send(&mut scraper, Method::GET, path, token);
+            let response = send(&mut scraper, "GET", path, token);
             assert!(response.contains(expected), "{path}: {response}");
         }
         for (method, path, expected) in [
-            (Method::GET, "/stats/summary", node.name()),
-            (Method::GET, "/containerLogs/a/b/c", "404 page not found"),
-            (Method::GET, "/debug/pprof/", "404 page not found"),
-            (Method::POST, "/checkpoint/a/b/c", "405 only GET"),
-            (Method::POST, "/metrics", "405 only GET"),
+            ("GET", "/stats/summary", node.name()),
+            ("GET", "/containerLogs/a/b/c", "404 page not found"),
+            ("GET", "/debug/pprof/", "404 page not found"),
+            ("POST", "/checkpoint/a/b/c", "405 only GET"),
+            ("POST", "/metrics", "405 only GET"),
         ] {
             let response = send(&mut admin, method, path, "");
             assert!(response.contains(expected), "{path}: {response}");
@@ -120,8 +107,7 @@ fn scrapers_are_authenticated_and_authorized() {
     server.signal(nix::sys::signal::Signal::SIGTERM);
     server.configure("bind: 198.18.0.1");
     server.up();
-    let out = server.kubectl_stdin(&create.replace("node2", "node1"), &request.to_string());
-    assert!(out.status.success(), "{}", text(&out.stderr));
+    server.kubectl_with(&create.replace("node2", "node1"), &request.to_string());
     server.wait("the request is denied", |server| {
         let message = server.field("csr copy", "{.status.conditions[*].message}");
         message.contains("only if the servers have a kubeletPort")

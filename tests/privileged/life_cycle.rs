@@ -30,8 +30,7 @@ fn a_restart_adopts_running_pods_and_loses_no_request() {
     );
     let client = Steady::start(address);
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
-        node.signal(signal);
-        node.up();
+        node.restart(signal);
         node.wait("ready pods", |node| {
             node.field("deployment/web-api", "{.status.readyReplicas}") == "3"
         });
@@ -63,10 +62,8 @@ fn a_restart_adopts_running_pods_and_loses_no_request() {
     );
 }
 
-#[test]
-fn status_and_images_speak_of_what_runs() {
-    let Some(node) = Node::start() else { return };
-    start_web(&node);
+pub fn status_and_images_speak_of_what_runs(node: &Node) {
+    start_web(node);
     let out = node.pintle(&["status"]).output().expect("status runs");
     let status = text(&out.stdout);
     assert!(out.status.success(), "{status}{}", text(&out.stderr));
@@ -141,9 +138,7 @@ fn up_refuses_what_it_cannot_use_and_changes_nothing() {
     assert_eq!(node.traces(), Vec::<String>::new());
 }
 
-#[test]
-fn a_second_instance_on_the_same_folders_is_refused() {
-    let Some(node) = Node::start() else { return };
+pub fn a_second_instance_on_the_same_folders_is_refused(node: &Node) {
     let out = node
         .up_command()
         .arg("--port")

@@ -9,7 +9,6 @@ use pintle_lab::Wait;
 use serde_json::json;
 
 use crate::harness::node::{Node, run, target_dir, text};
-use crate::seeing::apply;
 
 fn start() -> Option<Node> {
     let node = Node::start()?;
@@ -39,9 +38,9 @@ fn create(node: &Node, name: &str, fs_group: Option<u32>) {
         },
     });
     if node.field(&format!("pvc/{name}"), "{.kind}").is_empty() {
-        apply(node, &claim.to_string());
+        node.apply(&claim);
     }
-    apply(node, &pod.to_string());
+    node.apply(&pod);
 }
 
 fn wait_for_starts(node: &Node, name: &str, starts: usize) {
@@ -146,8 +145,7 @@ fn a_kill_during_provisioning_or_deletion_loses_and_leaks_nothing() {
     let kill_when = |node: &mut Node, step: &dyn Fn() -> bool| {
         let wait = Wait::default().every(std::time::Duration::from_micros(200));
         wait.until("the step", step).unwrap();
-        node.signal(Signal::SIGKILL);
-        node.up();
+        node.restart(Signal::SIGKILL);
     };
     create(&node, "first", None);
     kill_when(&mut node, &|| true);
@@ -182,7 +180,7 @@ fn postgresql_keeps_every_committed_row() {
     fs::create_dir(&srv).unwrap();
     let manifest = include_str!("../manifests/postgres.yaml");
     let own = format!("{{path: {}}}", srv.display());
-    apply(&node, &manifest.replace("{path: /srv}", &own));
+    node.apply(&manifest.replace("{path: /srv}", &own));
 
     let acknowledged = || {
         let lines = fs::read_to_string(srv.join("acknowledged")).unwrap_or_default();
@@ -215,8 +213,7 @@ fn postgresql_keeps_every_committed_row() {
     assert_eq!(node.kubectl("exec postgres-0 -- id -u"), "999\n");
     replace_pod(&node, "delete pod postgres-0 --wait=false");
     replace_pod(&node, "set env statefulset/postgres REVISION=2");
-    node.signal(Signal::SIGKILL);
-    node.up();
+    node.restart(Signal::SIGKILL);
     verify(&node, "kill -9 of Pintle");
     node.lose_power();
     node.up();

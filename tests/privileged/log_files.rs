@@ -5,7 +5,7 @@ use std::fs;
 use nix::sys::signal::Signal;
 use serde_json::json;
 
-use crate::harness::node::{Node, run, text};
+use crate::harness::node::{Node, run};
 
 fn names(node: &Node, directory: &str) -> Vec<String> {
     let entries = fs::read_dir(node.path(directory)).unwrap();
@@ -33,10 +33,9 @@ fn a_shipper_reads_logs_and_only_ours_are_removed() {
             "containers": [{"name": "main", "image": "busybox:1.36",
                 "command": ["sh", "-c", format!("echo I am {name}; exec sleep 3600")],
                 "volumeMounts": [{"name": "log", "mountPath": "/var/log", "readOnly": true}]}]}});
-        let out = node.kubectl_stdin("create -f -", &pod.to_string());
-        assert!(out.status.success(), "{}", text(&out.stderr));
+        node.create(&pod);
     }
-    node.kubectl("wait --for=condition=Ready --timeout=60s pod/shipper pod/web");
+    node.wait_ready("pod/shipper pod/web");
     node.wait("the log", |node| node.kubectl("logs web") == "I am web\n");
     let uid = node.field("pod web", "{.metadata.uid}");
     let id = node.field("pod web", "{.status.containerStatuses[0].containerID}");

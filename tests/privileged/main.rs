@@ -55,6 +55,7 @@ mod resize;
 mod secrets;
 mod seeing;
 mod settings;
+mod shared;
 mod shutdown;
 mod starts;
 mod ui;
@@ -72,5 +73,4 @@ mod harness {
     pub mod http;
     pub mod maps;
     pub mod node;
-    pub mod rest;
 }

@@ -4,7 +4,6 @@ use serde_json::{Value, json};
 
 use crate::eviction::pod;
 use crate::harness::node::{Node, target_dir, text};
-use crate::seeing::apply;
 
 const PROXY: &str = "get --raw /api/v1/nodes/node1/proxy";
 
@@ -56,8 +55,8 @@ fn usage_is_reported_for_the_container_that_causes_it() {
     let spin = ["sh", "-c", "while :; do :; done"];
     spec["containers"] = json!([app, {"name": "spin", "image": "busybox:1.36", "command": spin}]);
     spec["terminationGracePeriodSeconds"] = 1.into();
-    apply(&node, &manifest.to_string());
-    node.kubectl("wait --for=condition=Ready pod/load --timeout=60s");
+    node.apply(&manifest);
+    node.wait_ready("pod/load");
 
     node.wait("kubectl top shows the load", |node| {
         let [app, spin] = ["app", "spin"].map(|name| top(node, "pod --containers -A", name));
@@ -144,10 +143,10 @@ fn the_series_of_kubernetes_components_follow_a_pod() {
     let Some(node) = start("") else { return };
     let mut manifest = pod("late", "true");
     manifest["spec"]["nodeSelector"] = json!({"late": "yes"});
-    apply(&node, &manifest.to_string());
+    node.apply(&manifest);
     node.kubectl("wait --for=condition=PodScheduled=false pod/late --timeout=60s");
     node.kubectl("label node node1 late=yes");
-    node.kubectl("wait --for=condition=Ready pod/late --timeout=60s");
+    node.wait_ready("pod/late");
 
     let page = server_and_node_metrics(&node);
     let attempts = |result| {
@@ -211,11 +210,8 @@ fn prometheus_discovers_and_scrapes_the_api_the_node_and_a_pod() {
         return;
     };
     let manifest = include_str!("metrics/prometheus.yaml");
-    apply(
-        &node,
-        &manifest.replace("PROMETHEUS_BINARY", binary.to_str().unwrap()),
-    );
-    node.kubectl("wait --for=condition=Ready pod/prometheus --timeout=60s");
+    node.apply(&manifest.replace("PROMETHEUS_BINARY", binary.to_str().unwrap()));
+    node.wait_ready("pod/prometheus");
     // The jobs for which a query has a result.
     let jobs = |query: &str| {
         let escaped: Vec<_> = query.bytes().map(|byte| format!("%{byte:02X}")).collect();

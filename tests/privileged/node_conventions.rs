@@ -20,8 +20,7 @@ fn start() -> Option<Node> {
 fn create(node: &Node, version: &str, kind: &str, name: &str, spec: &Value) {
     let object =
         json!({"apiVersion": version, "kind": kind, "metadata": {"name": name}, "spec": spec});
-    let out = node.kubectl_stdin("create -f -", &object.to_string());
-    assert!(out.status.success(), "{}", text(&out.stderr));
+    node.create(&object);
 }
 
 /// The spec of a pod that runs `cat` once, with more fields of its container.
@@ -120,8 +119,7 @@ fn check_volumes(propagation: &str) {
     assert_eq!(mounts(), before);
 
     node.kubectl("delete pod app --wait=false");
-    node.signal(Signal::SIGKILL);
-    node.up();
+    node.restart(Signal::SIGKILL);
     node.wait("the pod's directory is removed", |_| {
         !kubelet.join("pods").join(&uid).exists()
     });
@@ -206,9 +204,8 @@ fn network_namespaces_are_in_run_netns() {
     assert_eq!(names(), [""; 0], "the lab removes them with a machine");
 }
 
-#[test]
-fn attach_ends_with_its_input_unless_that_ends_the_containers() {
-    let Some(node) = start() else { return };
+pub fn attach_ends_with_its_input_unless_that_ends_the_containers(node: &Node) {
+    node.import_busybox();
     let pods = [
         ("pipe", false, false),
         ("tty", true, false),
@@ -217,10 +214,10 @@ fn attach_ends_with_its_input_unless_that_ends_the_containers() {
     for (name, tty, once) in pods {
         let mut spec = cat(json!({"stdin": true, "tty": tty, "stdinOnce": once}));
         spec["containers"][0]["command"] = json!(["sh", "-c", "cat; sleep 1; echo end"]);
-        create(&node, "v1", "Pod", name, &spec);
+        create(node, "v1", "Pod", name, &spec);
     }
     let attach = |pod: &str, input: &str| {
-        pod_spec::run(&node, pod, "true");
+        pod_spec::run(node, pod, "true");
         let out = node.kubectl_stdin(&format!("attach -i {pod}"), input);
         assert!(out.status.success(), "{}", text(&out.stderr));
         text(&out.stdout)
@@ -236,9 +233,8 @@ fn attach_ends_with_its_input_unless_that_ends_the_containers() {
     assert_eq!(attach("once", "only\n"), "only\nend\n");
 }
 
-#[test]
-fn a_container_that_runc_could_not_start_fails_its_job() {
-    let Some(node) = start() else { return };
+pub fn a_container_that_runc_could_not_start_fails_its_job(node: &Node) {
+    node.import_busybox();
     node.kubectl("create configmap script --from-literal run.sh=true");
     let profiles = node.path("data/agent/seccomp");
     fs::create_dir_all(&profiles).unwrap();
@@ -276,7 +272,7 @@ fn a_container_that_runc_could_not_start_fails_its_job() {
         let mut pod = cat(container.clone());
         pod["volumes"] = json!([{"name": "v", "configMap": {"name": "script"}}]);
         let spec = json!({"backoffLimit": 0, "template": {"spec": pod}});
-        create(&node, "batch/v1", "Job", name, &spec);
+        create(node, "batch/v1", "Job", name, &spec);
     }
     let state = |job: &str| {
         node.field(

@@ -4,7 +4,7 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use crate::harness::node::Node;
-use crate::seeing::{DENY, PODS, apply, asks};
+use crate::seeing::{DENY, PODS, asks, is_denied};
 
 const PROXY: &str = "get --raw /api/v1/nodes/node1/proxy";
 
@@ -16,8 +16,8 @@ fn start() -> Option<Node> {
         let account = node.try_kubectl("get serviceaccount default");
         account.status.success()
     });
-    apply(&node, PODS);
-    node.kubectl("wait --for=condition=Ready pod --all --timeout=60s");
+    node.apply(PODS);
+    node.wait_ready("pod --all");
     node.wait("the Service answers", |node| asks(node, "web"));
     Some(node)
 }
@@ -61,8 +61,7 @@ fn a_journey_has_recorded_times_and_none_after_a_restart() {
         "{refused}"
     );
 
-    node.signal(Signal::SIGKILL);
-    node.up();
+    node.restart(Signal::SIGKILL);
     let pods = json!([{"uid": uid, "name": "web", "phases": []}]);
     let services = json!([{"name": "web", "programmed": true, "backends": [{"address": address}]}]);
     node.wait(
@@ -114,10 +113,9 @@ fn connections_and_drops_are_counted_while_the_page_is_polled() {
     node.wait("the refusal is counted", |node| {
         !asks(node, "empty") && entry("drops", "empty")["reason"] == "no-endpoints"
     });
-    apply(&node, DENY);
+    node.apply(DENY);
     node.wait("the denial is counted", |node| {
-        asks(node, "web");
-        entry("drops", "web")["reason"] == "policy-ingress"
+        is_denied(node) && entry("drops", "web")["reason"] == "policy-ingress"
     });
     let denial = entry("drops", "web");
     let seen = json!([

@@ -18,8 +18,7 @@ fn apply(node: &Node, manifest: &str) {
             .status
             .success()
     });
-    let out = node.kubectl_stdin("apply -f -", manifest);
-    assert!(out.status.success(), "{}", text(&out.stderr));
+    node.apply(manifest);
 }
 
 fn define(node: &Node, definitions: &str) {
@@ -107,9 +106,7 @@ fn a_kopf_operator_holds_objects_by_its_finalizer() {
         let pod =
             json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec});
         apply(&node, &pod.to_string());
-        node.kubectl(&format!(
-            "wait --for=condition=Ready pod/{name} --timeout=60s"
-        ));
+        node.wait_ready(&format!("pod/{name}"));
     };
     // The manifests are kopf's own, from the image.
     pod(

@@ -16,8 +16,7 @@ pub fn create(node: &Node, name: &str, mut spec: Value, mut container: Value) {
     spec["terminationGracePeriodSeconds"] = 0.into();
     spec["containers"] = json!([container]);
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec});
-    let out = node.kubectl_stdin("create -f -", &pod.to_string());
-    assert!(out.status.success(), "{}", text(&out.stderr));
+    node.create(&pod);
 }
 
 /// Runs a script in a pod once that runs, and returns its output as one line.
@@ -83,8 +82,7 @@ fn a_pod_without_host_users_is_root_of_its_own_ids_only() {
     );
 
     // The range stays taken across a crash of the agent.
-    node.signal(Signal::SIGKILL);
-    node.up();
+    node.restart(Signal::SIGKILL);
     let with_user = |id: u32| json!({"hostUsers": false, "securityContext": {"runAsUser": id}});
     create(
         &node,

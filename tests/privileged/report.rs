@@ -140,8 +140,7 @@ fn a_report_has_no_secret_and_lists_what_is_missing() {
         pod("unready", "sleep 9000", &probe),
     ];
     let list = json!({"apiVersion": "v1", "kind": "List", "items": pods});
-    let applied = server.kubectl_stdin("apply -f -", &list.to_string());
-    assert!(applied.status.success(), "{}", text(&applied.stderr));
+    server.apply(&list);
     let kubeconfig = server.path("kubeconfig").display().to_string();
     server.wait("`why` to print what a report must not have", |server| {
         let why = server
@@ -210,7 +209,7 @@ fn a_report_has_no_secret_and_lists_what_is_missing() {
     let again = again.arg(server.path("running.tar.gz")).output().unwrap();
     assert!(!again.status.success() && text(&again.stderr).contains("already exists"));
 
-    let mut worker = server.prepare_peer("node2", &registries).unwrap();
+    let mut worker = server.prepare_peer("node2", &registries);
     let join = worker.agent_command(&[
         "--join",
         created["server"].as_str().unwrap(),

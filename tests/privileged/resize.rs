@@ -4,7 +4,6 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use crate::harness::node::{Node, text};
-use crate::seeing::apply;
 
 /// A pod that shows its CPU request in `/info/cpu`, and restarts for a change of memory.
 fn create(node: &Node, name: &str, milli_cpu: u32) {
@@ -22,7 +21,7 @@ fn create(node: &Node, name: &str, milli_cpu: u32) {
             }],
         },
     });
-    apply(node, &pod.to_string());
+    node.apply(&pod);
 }
 
 /// Returns kubectl's error, if any. Older versions of it have no `--subresource=resize`.
@@ -82,8 +81,7 @@ fn a_resize_waits_for_capacity_across_a_restart_and_then_takes_effect() {
     node.wait("late is unschedulable", |node| {
         (node.field("pod/late", "{.status.conditions[*].message}")).contains("Insufficient cpu")
     });
-    node.signal(Signal::SIGKILL);
-    node.up();
+    node.restart(Signal::SIGKILL);
     assert_eq!(resize(&node, "app", "cpu", "750m"), "");
     wait_for(&node, "app", "4/200m/16Mi/0/Deferred");
     assert_eq!(node.kubectl("exec app -- cat /info/cpu"), "200");

@@ -45,13 +45,12 @@ fn no_file_holds_a_secret_and_expiry_is_shown() {
     ));
     let before = node.field("secret/login", "{.metadata.resourceVersion}");
     assert!(node.kubectl_stdin("apply -f -", POD).status.success());
-    node.kubectl("wait --for=condition=Ready pod/reader --timeout=60s");
+    node.wait_ready("pod/reader");
     let rotated = run(&mut node.pintle(&["secrets", "rotate"]));
     assert!(rotated.contains("0 in plain text, 0 still"), "{rotated}");
     assert_eq!(files_with_password(&node), "");
 
-    node.signal(Signal::SIGKILL);
-    node.up();
+    node.restart(Signal::SIGKILL);
     node.wait("the pod has its Secret", |node| {
         let mut exec = node.kubectl_command("exec reader -- sh -c");
         let read = exec.arg("echo $password; cat /login/password").output();

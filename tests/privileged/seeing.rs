@@ -4,7 +4,9 @@ use std::io::{BufRead, BufReader};
 use std::process::{Output, Stdio};
 
 use nix::sys::signal::Signal;
+use pintle_lab::{Probe, Verdict};
 
+use crate::harness::maps;
 use crate::harness::node::{Node, text};
 
 pub const PODS: &str = r#"
@@ -59,11 +61,6 @@ spec:
   podSelector: {matchLabels: {app: wbe}}
 ";
 
-pub fn apply(node: &Node, objects: &str) {
-    let applied = node.kubectl_stdin("apply -f -", objects);
-    assert!(applied.status.success(), "{}", text(&applied.stderr));
-}
-
 fn net(node: &Node, line: &str) -> Output {
     let mut words = vec!["net"];
     words.extend(line.split(' '));
@@ -79,8 +76,16 @@ fn shown(node: &Node, line: &str) -> String {
 
 /// Whether the client gets a page.
 pub fn asks(node: &Node, name: &str) -> bool {
-    let line = format!("exec client -- timeout 1 wget -q -O /dev/null http://{name}");
+    let line = format!("exec client -- timeout 30 wget -q -O /dev/null http://{name}");
     node.try_kubectl(&line).status.success()
+}
+
+/// Whether a NetworkPolicy drops a connection of the client to the Service `web`.
+pub fn is_denied(node: &Node) -> bool {
+    let client = node.pod_netns(&node.field("pod/client", "{.metadata.uid}"));
+    let to = node.field("service/web", "{.spec.clusterIP}:80");
+    let probe = client.run(|| Probe::tcp(to.parse().unwrap()));
+    probe.counted_by(maps::drops(&[node], maps::POLICY)) == Verdict::Blocked
 }
 
 /// The first line with these words that a command prints which follows what happens.
@@ -113,8 +118,8 @@ fn a_denied_connection_is_explained() {
         return;
     };
     node.import_busybox();
-    apply(&node, PODS);
-    node.kubectl("wait --for=condition=Ready pod --all --timeout=60s");
+    node.apply(PODS);
+    node.wait_ready("pod --all");
     node.wait("the Service answers", |node| asks(node, "web"));
     let trace = shown(&node, "trace client web");
     for words in [
@@ -153,11 +158,11 @@ fn a_denied_connection_is_explained() {
     assert!(!empty.status.success());
     assert!(text(&empty.stderr).contains("has no ready endpoints"));
 
-    apply(&node, DENY);
-    apply(&node, MISTYPED);
+    node.apply(DENY);
+    node.apply(MISTYPED);
     let line = "drops --follow --reason policy-ingress";
     let denied = told(&node, line, "default/web", |node| {
-        node.wait("the policy is enforced", |node| !asks(node, "web"));
+        node.wait("the policy is enforced", is_denied);
     });
     assert!(denied.contains("(Pod default/client)"), "{denied}");
 

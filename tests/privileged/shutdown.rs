@@ -9,7 +9,6 @@ use serde_json::json;
 
 use crate::eviction::{TARGET, pod};
 use crate::harness::node::Node;
-use crate::seeing::apply;
 
 /// Starts the node on a machine for which `systemctl is-system-running` prints `state`.
 fn up(node: &mut Node, state: &str) {
@@ -45,7 +44,7 @@ fn a_shutdown_stops_pods_by_priority_and_a_restart_does_not() {
         spec["volumes"] = json!([{"name": "j", "hostPath": {"path": journal}}]);
         spec["containers"][0]["volumeMounts"] = json!([{"name": "j", "mountPath": "/j"}]);
         spec["containers"][0]["lifecycle"] = json!({"preStop": {"exec": {"command": hook}}});
-        apply(&node, &pod.to_string());
+        node.apply(&pod);
     }
     let wait_running = |node: &Node, restarts: &str| {
         let path = "{.items[*].status.containerStatuses[?(@.ready==true)].restartCount}";

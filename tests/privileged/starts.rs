@@ -90,8 +90,7 @@ fn containers_start_on_nested_mounts_and_after_a_failed_setup() {
     node.kubectl("create secret generic inner --from-literal=k=inner");
     let list = json!({"apiVersion": "v1", "kind": "List",
         "items": [retry(), mounts(), restart_all()]});
-    let out = node.kubectl_stdin("create --validate=false -f -", &list.to_string());
-    assert!(out.status.success(), "{}", text(&out.stderr));
+    node.kubectl_with("create --validate=false -f -", &list.to_string());
 
     node.wait("the cause of the failed setup", |node| {
         let path = "{.status.containerStatuses[*].lastState.terminated.message}";

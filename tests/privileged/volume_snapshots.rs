@@ -11,7 +11,6 @@ use serde_json::json;
 
 use crate::harness::node::{Node, run, text};
 use crate::local_volumes::{volume, wait_for_event};
-use crate::seeing::apply;
 
 /// A node whose volumes have a disk of their own, with the writer of tests/manifests/snapshot-source.yaml.
 struct Fixture {
@@ -39,8 +38,8 @@ impl Fixture {
         this.node.up();
         let node = &this.node;
         node.import_busybox();
-        apply(node, include_str!("../manifests/snapshot-source.yaml"));
-        node.kubectl("wait --for=condition=Ready --timeout=60s pod/writer");
+        node.apply(include_str!("../manifests/snapshot-source.yaml"));
+        node.wait_ready("pod/writer");
         let pod = format!("pod{}", node.field("pod/writer", "{.metadata.uid}"));
         let cgroup = run(Command::new("find")
             .arg(node.cgroup())
@@ -60,7 +59,7 @@ impl Fixture {
             "apiVersion": "snapshot.storage.k8s.io/v1", "kind": "VolumeSnapshot", "metadata": {"name": name},
             "spec": {"source": {"persistentVolumeClaimName": "source"}},
         });
-        apply(&self.node, &snapshot.to_string());
+        self.node.apply(&snapshot);
     }
 
     /// Takes snapshots until the agent is stopped with the writer frozen.
@@ -110,7 +109,7 @@ impl Drop for Fixture {
 fn a_snapshot_and_a_clone_show_one_moment_and_leave_nothing() {
     let Some(it) = Fixture::start() else { return };
     let node = &it.node;
-    apply(node, include_str!("../manifests/snapshot-copies.yaml"));
+    node.apply(include_str!("../manifests/snapshot-copies.yaml"));
     node.kubectl("wait --for=jsonpath={.status.phase}=Succeeded --timeout=60s pod/reader");
     it.until_ready();
     let table = node.kubectl("get vs -o wide");
@@ -133,7 +132,7 @@ fn a_copy_waits_for_space_and_keeps_its_source() {
     let (node, ballast) = (&it.node, it.disk.join("ballast"));
     let source = volume(node, "source").1;
     run(Command::new("fallocate").arg("-l340M").arg(&ballast));
-    apply(node, include_str!("../manifests/snapshot-copies.yaml"));
+    node.apply(include_str!("../manifests/snapshot-copies.yaml"));
     node.wait("why names both copies", |_| {
         let why = it.why("pod/reader");
         [

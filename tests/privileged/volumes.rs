@@ -53,8 +53,7 @@ fn wait_until_released(node: &Node) {
 fn create(node: &Node, kind: &str, name: &str, spec: &Value) {
     let object =
         json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": spec});
-    let out = node.kubectl_stdin("create -f -", &object.to_string());
-    assert!(out.status.success(), "{}", text(&out.stderr));
+    node.create(&object);
 }
 
 /// A PersistentVolume with these fields, and a claim of the same name for it.
@@ -156,8 +155,7 @@ fn a_local_directory_keeps_its_data_through_crashes_and_reset() {
     assert_eq!(mounts(&node), [target.as_str()]);
 
     // The mount is adopted, and fsGroup is not applied again below the running pod.
-    node.signal(Signal::SIGKILL);
-    node.up();
+    node.restart(Signal::SIGKILL);
     create_pod(
         &node,
         "reader",
@@ -179,8 +177,7 @@ fn a_local_directory_keeps_its_data_through_crashes_and_reset() {
     assert_eq!(mounts(&node), [target.as_str()]);
 
     node.kubectl("delete pod writer --force --grace-period=0 --wait=false");
-    node.signal(Signal::SIGKILL);
-    node.up();
+    node.restart(Signal::SIGKILL);
     wait_until_released(&node);
 
     // `reset` unmounts what is recorded, and stops at a mount that it knows nothing of.

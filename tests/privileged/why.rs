@@ -188,11 +188,6 @@ fn denying_webhook(node: &Node) -> u16 {
     port
 }
 
-fn create(node: &Node, manifest: &str) {
-    let output = node.kubectl_stdin("create -f -", manifest);
-    assert!(output.status.success(), "{}", text(&output.stderr));
-}
-
 /// A node that lists nothing at first, and then gets the healthy and the broken objects.
 fn broken_node() -> Option<Node> {
     let node = Node::start_with("nodeMonitorGracePeriod: 25s\nstrictNetworkPolicy: true")?;
@@ -210,16 +205,14 @@ fn broken_node() -> Option<Node> {
     let cluster = include_str!("why/cluster.yaml")
         .replace("WEBHOOK_PORT", &denying_webhook(&node).to_string())
         .replace("CA_BUNDLE", &base64.encode(ca));
-    create(&node, &cluster);
+    node.create(&cluster);
     node.kubectl("delete namespace leaving --wait=false");
     node.kubectl("wait --for=condition=Established crd/widgets.example.org");
-    create(
-        &node,
-        "apiVersion: example.org/v1\nkind: Widget\nmetadata: {name: held, finalizers: [example.org/cleanup]}",
+    node.create("apiVersion: example.org/v1\nkind: Widget\nmetadata: {name: held, finalizers: [example.org/cleanup]}",
     );
     node.kubectl("delete crd/widgets.example.org --wait=false");
-    create(&node, include_str!("why/healthy.yaml"));
-    create(&node, include_str!("why/broken.yaml"));
+    node.create(include_str!("why/healthy.yaml"));
+    node.create(include_str!("why/broken.yaml"));
     Some(node)
 }
 
@@ -227,7 +220,7 @@ fn broken_node() -> Option<Node> {
 #[ignore = "full: waits for an autoscaler's first metrics"]
 fn everyday_mistakes_are_listed() {
     let Some(node) = broken_node() else { return };
-    create(&node, include_str!("why/mistakes.yaml"));
+    node.create(include_str!("why/mistakes.yaml"));
     let deadline = Wait::up_to(2 * PATIENCE);
     let listed = deadline.retry("all mistakes", || {
         let report: Value = serde_json::from_str(&why(&node, "kubeconfig", "-A -o json").1)?;

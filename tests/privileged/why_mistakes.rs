@@ -75,8 +75,7 @@ fn each_everyday_mistake_is_named() {
         .flat_map(|(name, it)| it.objects(name))
         .collect();
     let list = json!({"apiVersion": "v1", "kind": "List", "items": objects});
-    let created = node.kubectl_stdin("create -f -", &list.to_string());
-    assert!(created.status.success(), "{}", text(&created.stderr));
+    node.create(&list);
 
     let changed = || mistakes.iter().filter(|(_, it)| !it.then.is_empty());
     for (name, _) in changed() {

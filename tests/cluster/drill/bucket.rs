@@ -5,7 +5,7 @@ use super::*;
 const GUIDE: &str = include_str!("../../../docs/volume-backups.md");
 
 #[test]
-#[ignore = "full: needs restic, rclone and SeaweedFS"]
+#[ignore = "full: needs rclone and SeaweedFS"]
 fn backups_survive_whatever_the_nodes_credentials_can_delete() {
     let Some(lan) = lan() else { return };
     let mut offsite = Offsite::new(&lan);
@@ -36,8 +36,8 @@ fn backups_survive_whatever_the_nodes_credentials_can_delete() {
         "rclone backend versioning s3:drill Enabled; s3 '?policy=' -f -X PUT --data-binary @policy",
     );
 
-    let mut server = prepare(&lan, 1, &settings).unwrap();
-    start(&mut server);
+    let mut server = Node::prepare_server(&lan, 1, &settings);
+    server.up();
     server.import_busybox();
     let files = create_files(&server, &server);
     // The second backup prunes the first.

@@ -4,14 +4,13 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use nix::sys::signal::Signal;
+use pintle_lab::Instance;
 use serde_json::Value;
 
-use super::{
-    FILES, Offsite, apply, create_files, data_dir, shell, start, status, wait_running, with_restic,
-};
-use crate::harness::node::{Node, lan, run, target_dir, text};
+use super::{FILES, Offsite, create_files, data_dir, shell, wait_running};
+use crate::harness::node::{Node, lan, run, text};
 use crate::joining::says;
-use crate::servers::{prepare, refused};
+use crate::servers::refused;
 
 /// The status of each backup in `pintle backup list`.
 fn listed(offsite: &Offsite, server: &Node) -> Vec<String> {
@@ -22,14 +21,14 @@ fn listed(offsite: &Offsite, server: &Node) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "full: needs restic"]
+#[ignore = "full: runs restic several times"]
 fn damage_outlives_a_restart_and_is_repaired_from_the_live_volume() {
     let Some(lan) = lan() else { return };
     let offsite = Offsite::new(&lan);
     let settings = offsite.settings("destination: DIR/backups, volumes: {}");
     let settings = settings.replace("keep: 1", "keep: 9");
-    let mut server = prepare(&lan, 1, &settings).unwrap();
-    start(&mut server);
+    let mut server = Node::prepare_server(&lan, 1, &settings);
+    server.up();
     server.import_busybox();
     create_files(&server, &server);
     run(&mut server.pintle(&["backup", "now"]));
@@ -46,10 +45,9 @@ fn damage_outlives_a_restart_and_is_repaired_from_the_live_volume() {
         "failed to verify 1",
     );
     assert_eq!(listed(&offsite, &server), ["failed"]);
-    server.signal(Signal::SIGKILL);
-    start(&mut server);
+    server.restart(Signal::SIGKILL);
     server.wait("the damage is known", |it| {
-        status(it).contains("is damaged")
+        it.status().contains("is damaged")
     });
     let why = server.pintle(&["why", "pvc/files"]).output().unwrap();
     says(&text(&why.stdout), "NotBackedUp");
@@ -67,7 +65,7 @@ fn damage_outlives_a_restart_and_is_repaired_from_the_live_volume() {
     run(&mut server.pintle(&["backup", "now"]));
     run(&mut offsite.command(&server, "verify"));
     assert_eq!(listed(&offsite, &server), ["failed", "failed", "ok"]);
-    says(&status(&server), "volume backups ok");
+    says(&server.status(), "volume backups ok");
 }
 
 #[test]
@@ -75,8 +73,8 @@ fn damage_outlives_a_restart_and_is_repaired_from_the_live_volume() {
 fn without_the_setting_every_reader_shows_a_claim_as_not_backed_up() {
     let Some(lan) = lan() else { return };
     let offsite = Offsite::new(&lan);
-    let mut server = prepare(&lan, 1, &offsite.settings("destination: DIR/backups")).unwrap();
-    start(&mut server);
+    let mut server = Node::prepare_server(&lan, 1, &offsite.settings("destination: DIR/backups"));
+    server.up();
     server.import_busybox();
     create_files(&server, &server);
     server.wait("the metric", |it| {
@@ -86,7 +84,7 @@ fn without_the_setting_every_reader_shows_a_claim_as_not_backed_up() {
     let expected = "not backed up (backup.volumes is not set)";
     says(&run(&mut server.pintle(&["backup", "now"])), expected);
     says(&run(&mut offsite.command(&server, "list")), expected);
-    says(&status(&server), expected);
+    says(&server.status(), expected);
     says(
         &run(&mut offsite.command(&server, "verify -o json")),
         "state-only",
@@ -98,26 +96,20 @@ fn without_the_setting_every_reader_shows_a_claim_as_not_backed_up() {
 }
 
 #[test]
-#[ignore = "full: needs restic"]
+#[ignore = "full: runs restic several times"]
 fn a_volume_that_is_not_saved_fails_alone_and_fails_its_backup() {
     let Some(lan) = lan() else { return };
     let offsite = Offsite::new(&lan);
     let dir = offsite.machine.dir();
     offsite.machine.disk().use_tmpfs(54).unwrap();
     let settings = offsite.settings("destination: DIR/data, volumes: {}");
-    let mut server = prepare(&lan, 1, &settings).unwrap();
+    let mut server = Node::prepare_server(&lan, 1, &settings);
     let old = dir.join("restic");
     fs::write(&old, "#!/bin/sh\necho restic 0.14.0\n").unwrap();
     fs::set_permissions(&old, fs::Permissions::from_mode(0o755)).unwrap();
-    let (mut daemon, tools) = (
-        with_restic(server.up_command()),
-        target_dir().join("tools/restic/bin"),
-    );
-    let path = std::env::var("PATH").unwrap();
-    daemon.env(
-        "PATH",
-        format!("{}:{}:{path}", dir.display(), tools.display()),
-    );
+    let mut daemon = server.up_command();
+    let path = format!("{}:{}", dir.display(), Instance::search_path());
+    daemon.env("PATH", path);
     server.start_command(daemon);
     server.import_busybox();
     create_files(&server, &server);
@@ -136,7 +128,7 @@ fn a_volume_that_is_not_saved_fails_alone_and_fails_its_backup() {
     assert_eq!(listed(&offsite, &server), ["failed"]);
     fs::remove_file(old).unwrap();
 
-    apply(&server, &FILES.replace("ame: files", "ame: media"));
+    server.apply(&FILES.replace("ame: files", "ame: media"));
     wait_running(&server, "pod/media");
     server.kubectl("exec media -- dd if=/dev/urandom of=/data/film bs=1M count=60");
     says(

@@ -7,6 +7,7 @@ use pintle_lab::Netns;
 
 use super::*;
 use crate::traffic::{Traffic, pages};
+use crate::upgrade::Release;
 
 const WEB: &str = "
 apiVersion: v1
@@ -34,8 +35,7 @@ fn restore(server: &Node, backup: &str, flags: &str) -> Command {
 }
 
 fn apply_in(server: &Node, namespace: &str, manifest: &str) {
-    let out = server.kubectl_stdin(&format!("-n {namespace} apply -f -"), manifest);
-    assert!(out.status.success(), "{}", text(&out.stderr));
+    server.kubectl_with(&format!("-n {namespace} apply -f -"), manifest);
 }
 
 fn directory_of(server: &Node, claim: &str) -> PathBuf {
@@ -59,11 +59,11 @@ fn assert_image(directory: &Path, blocks: u64) {
 
 fn server_with_files(lan: &Lan, offsite: &Offsite, disk_mib: Option<u32>) -> Node {
     let settings = offsite.settings("destination: DIR/backups, volumes: {}");
-    let mut server = prepare(lan, 1, &settings).unwrap();
+    let mut server = Node::prepare_server(lan, 1, &settings);
     if let Some(size) = disk_mib {
         server.machine().disk().use_ext4(size).unwrap();
     }
-    start(&mut server);
+    server.up();
     server.import_busybox();
     create_files(&server, &server);
     server
@@ -71,7 +71,7 @@ fn server_with_files(lan: &Lan, offsite: &Offsite, disk_mib: Option<u32>) -> Nod
 
 #[test]
 fn a_deleted_claim_comes_back_and_so_does_a_copy_of_its_namespace() {
-    let Some(lan) = lan_with_restic() else { return };
+    let Some(lan) = lan() else { return };
     let offsite = Offsite::new(&lan);
     let server = server_with_files(&lan, &offsite, None);
     server.kubectl("create secret generic login --from-literal=password=abc");
@@ -114,7 +114,7 @@ fn a_deleted_claim_comes_back_and_so_does_a_copy_of_its_namespace() {
 }
 
 #[test]
-#[ignore = "full: needs restic"]
+#[ignore = "full: runs restic several times"]
 fn a_sparse_file_comes_back_onto_a_disk_that_is_smaller_than_its_size() {
     let Some(lan) = lan() else { return };
     let offsite = Offsite::new(&lan);
@@ -143,13 +143,13 @@ fn postgresql_comes_back(released: Option<&Path>) {
     let Some(lan) = lan() else { return };
     let offsite = Offsite::new(&lan);
     let settings = offsite.settings("destination: DIR/backups, volumes: {}");
-    let mut server = prepare(&lan, 1, &settings).unwrap();
+    let mut server = Node::prepare_server(&lan, 1, &settings);
     if let Some(binary) = released {
         server.install_from(binary);
     }
-    start(&mut server);
+    server.up();
     server.import(&["busybox-1.36", "nginx-1.27", "postgres-15"]);
-    apply(&server, WEB);
+    server.apply(WEB);
     server.kubectl("create namespace shop");
     server.kubectl("-n shop create secret generic login --from-literal=password=abc");
     server.kubectl("-n shop create deployment app --image=busybox:1.36 -- sleep 9999");
@@ -175,8 +175,7 @@ fn postgresql_comes_back(released: Option<&Path>) {
     let backup = back_up(&server);
     if released.is_some() {
         server.install();
-        server.signal(Signal::SIGTERM);
-        start(&mut server);
+        server.restart(Signal::SIGTERM);
     }
 
     wait_running(&server, "pod/web");
@@ -232,16 +231,22 @@ fn postgresql_comes_back(released: Option<&Path>) {
 }
 
 #[test]
-#[ignore = "full: needs restic and the PostgreSQL image"]
+#[ignore = "full: needs the PostgreSQL image"]
 fn a_deleted_namespace_comes_back_with_postgresqls_rows_while_another_serves() {
     postgresql_comes_back(None);
 }
 
 #[test]
-#[ignore = "full: needs restic, the PostgreSQL image and the last release"]
+#[ignore = "full: needs the PostgreSQL image and the last release"]
 fn a_deleted_namespace_comes_back_from_a_backup_of_the_last_release() {
-    let binary = std::env::var_os("PINTLE_RELEASED_BIN").expect("PINTLE_RELEASED_BIN");
-    postgresql_comes_back(Some(Path::new(&binary)));
+    postgresql_comes_back(Some(&Release::Last.binary()));
+}
+
+/// Its backups have no ledger.
+#[test]
+#[ignore = "full: needs restic, the PostgreSQL image and the third release"]
+fn a_deleted_namespace_comes_back_from_a_backup_of_the_third_release() {
+    postgresql_comes_back(Some(&Release::Third.binary()));
 }
 
 #[test]

@@ -19,13 +19,8 @@ spec:
 #[ignore = "full: restarts the server of two nodes"]
 fn the_servers_setting_closes_dns_and_the_node_on_an_agent() {
     let Some(lan) = lan() else { return };
-    let Some(mut server) = prepare(&lan, 1, "") else {
-        return;
-    };
-    server.up();
-    let Some(mut other) = agent(&lan, &server, 2) else {
-        return;
-    };
+    let [mut server, mut other] = cluster(&lan).servers(1).workers(1).busybox().up();
+    other.enter();
     let host = Netns::current();
     let _listener = std::net::TcpListener::bind("0.0.0.0:90").unwrap();
     server.enter();
@@ -36,7 +31,7 @@ fn the_servers_setting_closes_dns_and_the_node_on_an_agent() {
     let warning = text(&server.kubectl_stdin("apply -f -", &deny).stderr);
     assert!(warning.contains("strictNetworkPolicy"), "{warning}");
     start_pod(&server, ("web", "default", "web", "node2"), WORK);
-    server.kubectl("wait --for=condition=Ready pod/web --timeout=60s");
+    server.wait_ready("pod/web");
     let pod = other.pod_netns(&server.field("pod/web", "{.metadata.uid}"));
     host.run(|| {
         let words = ["address", "add", "198.19.0.2", "dev", "lo"];
@@ -47,7 +42,8 @@ fn the_servers_setting_closes_dns_and_the_node_on_an_agent() {
         other.enter();
         other.wait(&format!("{to} is open: {is_open}"), |other| {
             let trace = other.pintle(&["net", "trace", "web", to]).output().unwrap();
-            [connects(&pod, to.parse().unwrap()), trace.status.success()] == [is_open; 2]
+            let verdict = tcp(&pod, to).counted_by(maps::drops(&[other], maps::POLICY));
+            trace.status.success() == is_open && verdict == if is_open { Passed } else { Blocked }
         });
     };
     let targets = [
@@ -66,13 +62,13 @@ fn the_servers_setting_closes_dns_and_the_node_on_an_agent() {
     server.up();
     expect(targets[0], false);
     server.enter();
-    apply(&server, DNS);
+    server.apply(DNS);
     for to in targets {
         expect(to, to.ends_with(":53"));
     }
     server.enter();
     start_pod(&server, ("probed", "default", "web", "node2"), WORK);
-    server.kubectl("wait --for=condition=Ready pod/probed --timeout=60s");
+    server.wait_ready("pod/probed");
     for node in [&mut other, &mut server] {
         node.enter();
         assert!(node.down().status.success());

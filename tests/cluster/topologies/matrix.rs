@@ -9,15 +9,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use pintle_lab::{Machine, Netns, Wait};
+use pintle_lab::{Cluster, Machine, Netns, Wait};
 use serde_json::json;
 
 use super::probe::{self, PORT};
 use super::{HOSTS, Site, Topology};
 use crate::harness::dns::{self, CLUSTER_DNS};
-use crate::harness::node::{Node, lan, run, text};
-use crate::joining::{says, token};
-use crate::network_policy::apply;
+use crate::harness::node::{Node, Start as _, lan, pintle_binary, run};
+use crate::joining::says;
 use crate::services::place_of;
 
 const CONFIG: &str = "podCidr: 10.244.0.0/16,fd00:244::/48
@@ -98,13 +97,12 @@ pub(super) fn check(topology: &Topology) {
 
 /// Starts the nodes. Each gets a pod of its own name, and a Service for each forwarding mode.
 fn start(topology: &Topology, [first, second]: [Machine; 2]) -> [Node; 2] {
-    let bind = format!("198.18.{}.1", topology.cluster_link);
-    let mut server = Node::on(first, &format!("bind: {bind}\n{CONFIG}\n{UPSTREAMS}"));
-    server.up();
-    let mut agent = Node::on(second, UPSTREAMS);
-    let (api, token) = (format!("{bind}:6443"), token(&server, &[]));
-    agent.start_command(agent.agent_command(&["--join", &api, "--token", &token]));
-    server.enter();
+    let address = [198, 18, topology.cluster_link, 1].into();
+    let nodes = Cluster::builder(&pintle_binary())
+        .server_on(first)
+        .worker_on(second);
+    let nodes = nodes.only("node1", |it| it.address = address);
+    let [server, agent] = nodes.server_config(CONFIG).config(UPSTREAMS).up();
     let mut items = Vec::new();
     for node in [&server, &agent] {
         node.import_busybox();
@@ -130,10 +128,7 @@ fn start(topology: &Topology, [first, second]: [Machine; 2]) -> [Node; 2] {
             }));
         }
     }
-    apply(
-        &server,
-        &json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string(),
-    );
+    server.apply(&json!({"apiVersion": "v1", "kind": "List", "items": items}));
     let seconds = topology.timeout.as_secs();
     server.kubectl(&format!(
         "wait --for=condition=Ready pod --all --timeout={seconds}s"
@@ -256,7 +251,7 @@ fn send(sources: &mut [Source<'_>], timeout: Duration) -> Result<()> {
 
 /// The lines of `pintle status` about the data path that are not ok.
 fn problems(node: &Node) -> String {
-    let status = text(&node.pintle(&["status"]).output().unwrap().stdout);
+    let status = node.status();
     says(&status, "data path");
     let is_problem = |line: &&str| {
         line.contains(" failed ") || line.starts_with("data path") && line.contains(" degraded ")

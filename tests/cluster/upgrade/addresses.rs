@@ -11,14 +11,11 @@ use serde_json::json;
 use super::{NODES, Release};
 use crate::harness::dns::{self, API_IP, API_NAME, CLUSTER_DNS};
 use crate::harness::http;
-use crate::harness::node::{Node, lan};
-use crate::network_policy::apply;
-use crate::node_failure::join;
+use crate::harness::node::{Node, Start as _, cluster, lan};
 use crate::services::place_of;
 use crate::traffic::{STREAMS, Traffic, pages, stream};
 
-const CONFIG: &str = "bind: 198.18.0.1
-podCidr: 10.244.0.0/16,fd00:244::/48
+const CONFIG: &str = "podCidr: 10.244.0.0/16,fd00:244::/48
 serviceCidr: 10.96.0.0/16,fd00:96::/108
 loadBalancerRanges: [198.18.0.240/29, '2001:db8::f0/125']";
 const BALANCERS: &str = "{.items[*].status.loadBalancer.ingress[*].ip}";
@@ -34,7 +31,7 @@ fn deploy(server: &Node, node: &str) {
             "containers": [{"name": "main", "image": "busybox:1.36", "command": ["sh", "-c", script]}],
         },
     });
-    apply(server, &pod.to_string());
+    server.apply(&pod);
     for policy in ["Cluster", "Local"] {
         let service = json!({
             "apiVersion": "v1", "kind": "Service",
@@ -45,7 +42,7 @@ fn deploy(server: &Node, node: &str) {
                 "ports": [{"name": "http", "port": 80}, {"name": "echo", "port": STREAMS}],
             },
         });
-        apply(server, &service.to_string());
+        server.apply(&service);
     }
 }
 
@@ -62,20 +59,18 @@ fn addresses(server: &Node) -> [String; 4] {
 
 /// A client, and a server and an agent of the last release with a pod each.
 fn released_cluster(lan: &Lan) -> (Machine, Node, Node) {
-    let machine = |name, host| Machine::on(lan, name, [Nic::dual_stack(0, host)]).unwrap();
-    let client = machine("client", 9);
-    let mut server = Node::on(machine(NODES[0], 1), CONFIG);
-    server.install_from(&Release::Last.binary());
-    server.up();
-    server.import_busybox();
-    let mut agent = Node::on(machine(NODES[1], 2), "");
-    agent.install_from(&Release::Last.binary());
-    let agent = join(&server, agent);
-    server.enter();
+    let client = Machine::on(lan, "client", [Nic::dual_stack(0, 9)]).unwrap();
+    let nodes = cluster(lan)
+        .servers(1)
+        .workers(1)
+        .dual_stack()
+        .server_config(CONFIG)
+        .busybox();
+    let [server, agent] = nodes.installed(&Release::Last.binary()).up();
     for node in NODES {
         deploy(&server, node);
     }
-    server.kubectl("wait --for=condition=Ready pod --all --timeout=60s");
+    server.wait_ready("pod --all");
     (client, server, agent)
 }
 
@@ -147,13 +142,8 @@ fn load_balancers_and_dns_serve_throughout() {
         node.signal(Signal::SIGTERM);
         keeps_flowing();
         let response = pod.run(|| dns::send(CLUSTER_DNS, API_NAME)).unwrap();
-        let command = if index == 0 {
-            node.up_command()
-        } else {
-            node.agent_command(&[])
-        };
         let logged = node.log().len();
-        node.start_command(command);
+        node.start_again();
         let log = node.log().split_off(logged);
         let mut changes = log.lines().filter(|it| it.contains("readiness changed"));
         assert!(changes.all(|it| it.contains("ready=true")), "{log}");

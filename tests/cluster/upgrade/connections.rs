@@ -1,14 +1,16 @@
-//! Open connections across `pintle upgrade` from the last release and its rollback.
+//! Open connections across `pintle upgrade` from the last release and its rollback, and across a manual upgrade.
 
 use std::net::SocketAddr;
+
+use nix::sys::signal::Signal;
+use pintle_lab::Probe;
+use pintle_lab::Verdict::Blocked;
 
 use super::Release;
 use super::rolling::Builds;
 use crate::connections::{Connections, PORT, Pod, connects};
-use crate::harness::node::{Node, lan};
-use crate::network_policy::apply;
-use crate::node_failure::join;
-use crate::servers::prepare;
+use crate::harness::maps;
+use crate::harness::node::{Node, Start as _, cluster, lan};
 
 /// The release's maps have the same sizes on every machine.
 const CONFIG: &str = "dataPathMemory: 64Mi";
@@ -46,22 +48,25 @@ spec:
 #[test]
 #[ignore = "full: needs the released binary"]
 fn an_upgrade_and_its_rollback_keep_4000_open_connections() {
-    let Some(lan) = lan() else { return };
-    let builds = Builds::after(&Release::Last.binary());
-    let external = Node::prepare_on(&lan, "client", 9, "").unwrap();
-    let external = external.machine().netns();
-    let mut server = prepare(&lan, 1, CONFIG).unwrap();
-    server.install_from(&builds.path("old"));
-    server.up();
-    server.import_busybox();
-    let mut agent = Node::prepare_on(&lan, "node2", 2, CONFIG).unwrap();
-    agent.install_from(&builds.path("old"));
-    let agent = join(&server, agent);
-    let nodes = [server, agent];
-    let [server, agent] = &nodes;
+    connections_survive(Release::Last);
+}
 
-    server.enter();
-    apply(server, OBJECTS);
+/// That release tracks them only in the LRU maps.
+#[test]
+#[ignore = "full: needs the released binary"]
+fn open_connections_of_the_third_release_are_adopted() {
+    connections_survive(Release::Third);
+}
+
+fn connections_survive(release: Release) {
+    let Some(lan) = lan() else { return };
+    let builds = Builds::after(&release.binary());
+    let external = Node::prepare_on(&lan, "client", 9, "");
+    let external = external.machine().netns();
+    let nodes = cluster(&lan).servers(1).workers(1).config(CONFIG).busybox();
+    let mut nodes = nodes.installed(&builds.path("old")).up();
+    let [server, agent] = &nodes;
+    server.apply(OBJECTS);
     let [open, guarded] = ["open", "guarded"].map(|name| Pod::start(server, server, name));
     let [plain, confined] = ["plain", "confined"].map(|name| Pod::start(server, agent, name));
     let at = |ip: &str, port| SocketAddr::new(ip.parse().unwrap(), port);
@@ -86,7 +91,10 @@ fn an_upgrade_and_its_rollback_keep_4000_open_connections() {
             agent.wait(name, |_| connects(client, target));
         }
         for (client, target) in [(&plain.netns, guarded_ip), (&confined.netns, open_ip)] {
-            agent.wait("a policy denies the pod", |_| !connects(client, target));
+            agent.wait("a policy denies the pod", |_| {
+                let drops = maps::drops(&[server, agent], maps::POLICY);
+                client.run(|| Probe::tcp(target)).counted_by(drops) == Blocked
+            });
         }
     };
     let open_on_each_path = |count| {
@@ -103,6 +111,13 @@ fn an_upgrade_and_its_rollback_keep_4000_open_connections() {
     // The new build sees no packet of these.
     let quiet = open_on_each_path(400);
 
+    if release != Release::Last {
+        for node in &mut nodes {
+            node.install();
+            node.restart(Signal::SIGTERM);
+        }
+        return assert_alive(&[&used, &quiet], "after the manual upgrade");
+    }
     builds.succeeds(server, "new --timeout 3m");
     builds.assert_all(&nodes, "new", "old");
     assert_paths_work();

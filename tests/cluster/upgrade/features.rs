@@ -26,7 +26,6 @@ use crate::harness::http;
 use crate::harness::node::{Node, cni_plugins, lan, run, target_dir, text};
 use crate::joining::says;
 use crate::load::Load;
-use crate::network_policy::apply;
 use crate::second_networks::{define, macvlan};
 use crate::servers::api;
 use crate::services::place_of;
@@ -34,6 +33,7 @@ use crate::traffic::{Progress, in_vain, pages};
 
 const LASTING: &str = include_str!("../../manifests/upgrade-features.yaml");
 const GANG: &str = include_str!("../../manifests/upgrade-stage.yaml");
+const SETTINGS: &str = "strictNetworkPolicy: true\nfencing: true\nimageSharing: true\n";
 const PASSWORD: &str = "sesame";
 /// Addresses of [`LASTING`]: the one that nodes announce by ARP, and the first of the second network.
 const ANNOUNCED: &str = "198.18.0.241";
@@ -65,6 +65,11 @@ fn name(stage: usize) -> String {
 /// The address of a stage's Service, which only BGP announces.
 fn routed(stage: usize) -> String {
     format!("198.19.0.{}", stage + 1)
+}
+
+/// Its ClusterIP, from the ServiceCIDR of [`LASTING`].
+fn added(stage: usize) -> String {
+    format!("10.200.0.{}", stage + 1)
 }
 
 fn nodes() -> Vec<IpAddr> {
@@ -131,7 +136,7 @@ impl Site {
         let addons = addons.display();
         let (nodes, load) = builds.cluster(
             lan,
-            &format!("strictNetworkPolicy: true\naddonPath: {addons}\nbackup: {backup}"),
+            &format!("{SETTINGS}addonPath: {addons}\nbackup: {backup}"),
             &format!(
                 "staticPodPath: {}\ncniBinDirs: [{}]",
                 pods.display(),
@@ -161,10 +166,10 @@ impl Site {
         server.kubectl(&format!(
             "create secret generic bgp -n kube-system --from-literal=password={PASSWORD}"
         ));
-        self.set_ranges(0);
+        self.configure(0);
         define(server, "lan", &[macvlan(&self.nodes[3], 120)]);
         self.wait_for_devices();
-        apply(server, LASTING);
+        server.apply(LASTING);
         server.kubectl("wait --for=condition=Established crd/widgets.example.com --timeout=60s");
         self.expect("pod/web-worker", "{.status.phase}", "Running");
         server.kubectl("wait --for=condition=Ready pod --all --timeout=120s");
@@ -220,10 +225,11 @@ impl Site {
         );
     }
 
-    fn set_ranges(&self, stage: usize) {
+    fn configure(&self, stage: usize) {
         let addresses = (0..=stage).map(routed).chain([ANNOUNCED.to_owned()]);
         let ranges: Vec<_> = addresses.map(|it| format!("{it}/32")).collect();
-        let patch = json!({"spec": {"loadBalancerRanges": ranges}});
+        let host = json!({"ip": added(stage), "hostnames": [format!("{}.test", name(stage))]});
+        let patch = json!({"spec": {"loadBalancerRanges": ranges, "dns": {"hosts": [host]}}});
         self.nodes[0].kubectl(&format!(
             "patch clusterconfig cluster --type=merge -p {patch}"
         ));
@@ -241,7 +247,7 @@ impl Site {
         }});
         put(&file("pods"), &pod.to_string());
 
-        self.set_ranges(stage);
+        self.configure(stage);
         let write = format!("echo {name} >/data/index.html");
         run(server.kubectl_command("exec holder -- sh -ec").arg(write));
         let objects = json!({"apiVersion": "v1", "kind": "List", "items": [
@@ -249,13 +255,13 @@ impl Site {
             {"apiVersion": "example.com/v1", "kind": "Widget", "metadata": metadata},
             {"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": {
                 "type": "LoadBalancer", "loadBalancerIP": routed(stage), "selector": {"app": "load"},
-                "ports": [{"port": 80}],
+                "clusterIP": added(stage), "ports": [{"port": 80}],
             }},
             {"apiVersion": "snapshot.storage.k8s.io/v1", "kind": "VolumeSnapshot", "metadata": metadata, "spec": {
                 "source": {"persistentVolumeClaimName": "data"},
             }},
         ]});
-        apply(server, &objects.to_string());
+        server.apply(&objects);
         let saved = eventually("a backup", || {
             output(&mut server.pintle(&["backup", "now"]))
         });
@@ -281,7 +287,7 @@ impl Site {
             "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "16Mi"}},
             "dataSource": {"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": name},
         }});
-        apply(server, &claim.to_string());
+        server.apply(&claim);
         self.expect(&format!("widget/{name}"), "{.size}", "3");
         self.expect(&format!("configmap/{name}"), "{.metadata.name}", &name);
         let secrets = run(&mut server.pintle(&["secrets", "status"]));
@@ -311,6 +317,10 @@ impl Site {
             at(HOLDER, 80),
         );
         says(&page, &name);
+        eventually("the fixed host name leads to the added ClusterIP", || {
+            let line = format!("exec load-worker -- wget -qO- http://{name}.test.");
+            output(&mut server.kubectl_command(&line))
+        });
 
         self.expect(&format!("pvc/{name}"), "{.status.phase}", "Bound");
         self.wait_for_devices();
@@ -321,10 +331,7 @@ impl Site {
             ["a", "b", "c"].contains(&held.trim()),
             "holder has the devices {held:?}"
         );
-        apply(
-            server,
-            &GANG.replace("STAGE", &name).replace("HELD", held.trim()),
-        );
+        server.apply(&GANG.replace("STAGE", &name).replace("HELD", held.trim()));
         let job = format!("job/{name}");
         server.wait(&format!("{job} has ended"), |it| {
             it.field(&job, "{.status.succeeded}") == "2"
@@ -343,6 +350,16 @@ impl Site {
             "{.items[*].spec.schedulingGroup.podGroupName}",
         );
         assert_eq!(groups.len(), 2, "the pods of {job} are no gang");
+    }
+
+    /// The worker, whose pod has a claim, was never reset. It is armed unless an upgrade is open.
+    fn check_fencing(&self, is_upgrading: bool) {
+        let worker = &self.nodes[3];
+        let watchdog = worker.machine().watchdog().unwrap();
+        worker.wait("fencing follows the upgrade", |_| {
+            watchdog.is_running() != is_upgrading
+        });
+        assert_eq!(watchdog.resets(), 0);
     }
 
     /// Waits until every node runs this version and passes `pintle status`. Returns the names of the checks that are ok.
@@ -410,6 +427,7 @@ fn the_last_release_upgrades_and_rolls_back_with_every_feature_in_use() {
         site.load.goes_on();
         builds.assert_all(&site.nodes, running, installed);
         site.check(stage);
+        site.check_fencing(running != installed);
         site.change(stage + 1);
 
         // The last release knows checks only by these names, and so do scripts.

@@ -3,18 +3,15 @@
 use nix::sys::signal::Signal;
 
 use super::Release;
-use crate::harness::node::{cni_plugins, lan};
+use crate::harness::node::{Start as _, cluster, cni_plugins, lan};
 use crate::second_networks::{await_event, create, define, macvlan, ready};
-use crate::servers::prepare;
 
 #[test]
 #[ignore = "full: needs the released binary"]
 fn a_running_pod_keeps_its_interfaces_until_its_next_sandbox() {
     let Some(lan) = lan() else { return };
-    let mut server = prepare(&lan, 1, "").unwrap();
-    server.install_from(&Release::Second.binary());
-    server.up();
-    server.import_busybox();
+    let nodes = cluster(&lan).servers(1).busybox();
+    let [mut server] = nodes.installed(&Release::Second.binary()).up();
     create(&server, "web", "lan");
     let pod = ready(&server, "web");
     let routes = pod.ip("route\nrule").unwrap();

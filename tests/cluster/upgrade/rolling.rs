@@ -15,10 +15,9 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::inventory::processes;
-use crate::harness::node::{Node, PATIENCE, lan, pintle_binary, run, text};
+use crate::harness::node::{Node, PATIENCE, Start as _, cluster, lan, pintle_binary, run};
 use crate::load::Load;
-use crate::node_failure::join;
-use crate::servers::{add, api, prepare, refused, vote};
+use crate::servers::{api, refused};
 use crate::survival::start_pod;
 
 /// A release directory with the binaries `old` and `new`.
@@ -110,7 +109,7 @@ impl Builds {
             assert!(
                 self.runs(node, running),
                 "{name} does not run `{running}`:\n{}",
-                status(node)
+                node.status()
             );
             assert!(
                 self.is(&node.path("pintle"), installed),
@@ -119,18 +118,14 @@ impl Builds {
         }
     }
 
-    /// Three servers and a worker with these settings, under load.
+    /// Three servers and a worker with these settings, under load. The worker has a watchdog.
     pub(super) fn cluster(&self, lan: &Lan, servers: &str, worker: &str) -> (Vec<Node>, Load) {
-        let mut nodes = Vec::new();
-        for number in 1..=3 {
-            let mut server = prepare(lan, number, servers).unwrap();
-            server.install_from(&self.path("old"));
-            add(&mut nodes, server);
-        }
-        nodes[0].wait("three servers vote", |it| vote(it, 3));
-        let mut worker = Node::prepare_on(lan, "worker", 4, worker).unwrap();
-        worker.install_from(&self.path("old"));
-        nodes.push(join(&nodes[0], worker));
+        let nodes = cluster(lan).servers(3).worker("worker", 4).busybox();
+        let nodes = nodes.server_config(servers).worker_config(worker);
+        let nodes = nodes.only("worker", |it| {
+            it.add_config(&it.machine.watchdog().unwrap().config());
+        });
+        let nodes = nodes.installed(&self.path("old")).up_all();
         let mut load = Load::start(&nodes.iter().collect::<Vec<_>>());
         load.add_api_client(&nodes[0], &[1, 2, 3].map(api));
         (nodes, load)
@@ -148,10 +143,6 @@ fn node_pid(node: &Node) -> Option<Pid> {
     lock.lines().next()?.parse().ok().map(Pid::from_raw)
 }
 
-fn status(node: &Node) -> String {
-    text(&node.pintle(&["status"]).output().unwrap().stdout)
-}
-
 fn wait_for_trial(node: &Node) {
     node.wait_up_to(3 * PATIENCE, "the trial has begun", |it| {
         fs::read_to_string(it.path("data/upgrade/record.json")).is_ok_and(|it| it.contains("Trial"))
@@ -162,19 +153,17 @@ fn wait_for_trial(node: &Node) {
 fn a_server_is_upgraded_and_finalized_while_its_pod_runs() {
     let Some(lan) = lan() else { return };
     let builds = Builds::new();
-    let mut nodes = [prepare(&lan, 1, "").unwrap()];
-    nodes[0].install_from(&builds.path("old"));
-    nodes[0].up();
-    let server = &nodes[0];
-    server.import_busybox();
+    let nodes = cluster(&lan).servers(1).busybox();
+    let nodes = nodes.installed(&builds.path("old")).up();
+    let [server] = &nodes;
     let container = json!({"name": "main", "image": "busybox:1.36", "command": ["sleep", "3600"]});
     start_pod(server, "kept", server.name(), &container);
-    server.kubectl("wait --for=condition=Ready pod/kept --timeout=60s");
+    server.wait_ready("pod/kept");
     let before = processes(&[server]);
 
     builds.succeeds(server, "new --timeout 3m");
     builds.assert_all(&nodes, "new", "old");
-    // The watchdog of 0.3.0 knows checks only by their names.
+    // The watchdog of the previous release knows checks only by their names.
     let report = server.pintle(&["status", "-o", "json"]).output().unwrap();
     let report: Value = serde_json::from_slice(&report.stdout).unwrap();
     let checks = report["checks"].as_array().unwrap();
@@ -214,7 +203,7 @@ fn an_upgrade_a_rollback_and_a_finalized_upgrade_disturb_no_client() {
             .succeeds(server, "--status")
             .contains("not finalized")
     );
-    assert!(status(&nodes[1]).contains("--finalize"));
+    assert!(nodes[1].status().contains("--finalize"));
     let rotate = server.pintle(&["ca", "rotate", "--yes"]);
     assert!(crate::servers::refused(rotate).contains("during an upgrade"));
     run(server
@@ -235,7 +224,7 @@ fn an_upgrade_a_rollback_and_a_finalized_upgrade_disturb_no_client() {
     builds.fails(server, "--rollback", "no upgrade to roll back");
     for node in &nodes {
         assert_eq!(node_pid(node), Some(node.pid()));
-        assert!(!node.path("data/upgrade").exists() && !status(node).contains("upgrade"));
+        assert!(!node.path("data/upgrade").exists() && !node.status().contains("upgrade"));
         let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", node.pid()));
         for child in children.unwrap().split_whitespace() {
             let stat = fs::read_to_string(format!("/proc/{child}/stat")).unwrap_or_default();
@@ -280,7 +269,7 @@ fn a_broken_build_goes_back_and_disturbs_no_client() {
         builds.assert_all(&nodes, "old", "old");
         load.goes_on();
     }
-    assert!(status(server).contains("it did not respond"));
+    assert!(server.status().contains("it did not respond"));
     assert!(!nodes[2].log().contains("restarting for an upgrade"));
 
     // This worker starts, but calls a method that no server has.
@@ -304,7 +293,7 @@ fn a_broken_build_goes_back_and_disturbs_no_client() {
 fn a_machine_survives_faults_at_each_phase() {
     let Some(lan) = lan() else { return };
     let builds = Builds::new();
-    let mut node = prepare(&lan, 1, "").unwrap();
+    let mut node = Node::prepare_server(&lan, 1, "");
     node.machine().disk().use_ext4(1200).unwrap();
     node.install_from(&builds.path("old"));
     node.up();
@@ -337,7 +326,7 @@ fn a_machine_survives_faults_at_each_phase() {
     node.reboot();
     command.wait().unwrap();
     node.up();
-    assert!(status(&node).contains("restarted before it was healthy"));
+    assert!(node.status().contains("restarted before it was healthy"));
 
     // A power loss after it. The node's readiness reaches the service manager.
     builds.succeeds(&node, "new");
@@ -353,8 +342,7 @@ fn a_machine_survives_faults_at_each_phase() {
     }
     assert!(refused(node.up_command()).contains("in use by another instance"));
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
-        node.signal(signal);
-        node.up();
+        node.restart(signal);
         assert!(builds.runs(&node, "new"));
     }
     assert!(node.down().status.success());
@@ -363,12 +351,12 @@ fn a_machine_survives_faults_at_each_phase() {
 
     // A later crash, and a later hang.
     kill(node_pid(&node).unwrap(), Signal::SIGKILL).unwrap();
-    node.wait("it has gone back", |it| status(it).contains("went back"));
+    node.wait("it has gone back", |it| it.status().contains("went back"));
     builds.succeeds(&node, "new");
     kill(node_pid(&node).unwrap(), Signal::SIGSTOP).unwrap();
     builds.succeeds(&node, "--rollback --local");
     node.wait("it has gone back", |it| {
-        builds.runs(it, "old") && !status(it).is_empty()
+        builds.runs(it, "old") && !it.status().is_empty()
     });
 }
 
@@ -377,7 +365,7 @@ fn a_machine_survives_faults_at_each_phase() {
 fn a_packaged_binary_is_left_to_the_package_manager() {
     let Some(lan) = lan() else { return };
     let builds = Builds::new();
-    let mut server = prepare(&lan, 1, "").unwrap();
+    let mut server = Node::prepare_server(&lan, 1, "");
     server.install_from(&builds.path("old"));
     let installed = server.path("pintle");
     // A dpkg database of its own.

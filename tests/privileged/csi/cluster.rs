@@ -8,12 +8,11 @@ use std::time::Duration;
 
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::Signal;
-use pintle_lab::Wait;
+use pintle_lab::{Api, Request, Wait};
 use serde_json::{Value, json};
 
 use super::driver::{Driver, Point, Step, When};
 use crate::harness::node::{Node, run, text};
-use crate::harness::rest::Rest;
 
 pub const DRIVER: &str = "test.example.com";
 pub const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -41,8 +40,7 @@ pub struct Cluster {
     pub victim: Option<Victim>,
     /// More fields of the `csi` source of provisioned volumes.
     pub source: Value,
-    rest: RefCell<Rest>,
-    runtime: tokio::runtime::Runtime,
+    api: RefCell<Api>,
 }
 
 impl Cluster {
@@ -53,15 +51,13 @@ impl Cluster {
         run(Command::new("mount").args(["--make-rprivate", "/"]));
         node.up();
         node.import_busybox();
-        let rest = Rest::new(&node.path("kubeconfig"), ([127, 0, 0, 1], 6443).into());
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let api = Api::new(&node.path("kubeconfig"), ([127, 0, 0, 1], 6443)).unwrap();
         let cluster = Self {
             driver: Driver::new(DRIVER, &node),
             node,
             victim: None,
             source: json!({}),
-            rest: RefCell::new(rest),
-            runtime: runtime.enable_all().build().unwrap(),
+            api: RefCell::new(api),
         };
         cluster.create(
             DRIVERS,
@@ -84,25 +80,18 @@ impl Cluster {
         } else {
             "json"
         };
-        let request = || {
-            let request = http::Request::builder().method(method).uri(path);
-            let request = request.header("content-type", format!("application/{format}"));
-            let body = if body.is_null() {
-                String::new()
-            } else {
-                body.to_string()
-            };
-            request.body(body).unwrap()
+        let body = if body.is_null() {
+            String::new()
+        } else {
+            body.to_string()
         };
-        let mut rest = self.rest.borrow_mut();
-        // The kept connection does not survive a restart of the server.
-        let response = self.runtime.block_on(rest.send(request()));
-        let response = response.or_else(|_| self.runtime.block_on(rest.send(request())));
-        let (status, body) = response.unwrap();
-        if [404, 409].contains(&status.as_u16()) {
+        let request =
+            Request::new(method, path, body).content_type(&format!("application/{format}"));
+        let (status, body) = self.api.borrow_mut().exchange(&request).unwrap();
+        if [404, 409].contains(&status) {
             return Value::Null;
         }
-        assert!(status.is_success(), "{method} {path}: {}", text(&body));
+        assert!(status < 300, "{method} {path}: {}", text(&body));
         serde_json::from_slice(&body).unwrap()
     }
 
@@ -199,8 +188,7 @@ impl Cluster {
 
     fn kill_and_restart(&mut self) {
         if self.victim == Some(Victim::Pintle) {
-            self.node.signal(Signal::SIGKILL);
-            self.node.up();
+            self.node.restart(Signal::SIGKILL);
         } else {
             self.driver.start();
         }

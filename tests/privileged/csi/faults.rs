@@ -132,8 +132,7 @@ fn a_volume_is_unmounted_when_its_driver_returns_after_a_restart() {
     wait_written(&mut cluster, &id);
     cluster.driver.kill();
     cluster.delete(&format!("{PODS}/writer?gracePeriodSeconds=0"));
-    cluster.node.signal(Signal::SIGKILL);
-    cluster.node.up();
+    cluster.node.restart(Signal::SIGKILL);
     assert!(cluster.driver.state().is_mounted(&id));
     cluster.driver.start();
     cluster.remove_pods();
