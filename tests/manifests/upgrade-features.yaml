@@ -8,6 +8,11 @@ spec:
   selector: {app: load}
   ports: [{port: 80, nodePort: 30080}]
 ---
+apiVersion: networking.k8s.io/v1
+kind: ServiceCIDR
+metadata: {name: added}
+spec: {cidrs: [10.200.0.0/24]}
+---
 apiVersion: config.pintle.io/v1alpha1
 kind: BGPNeighbor
 metadata: {name: tor}
