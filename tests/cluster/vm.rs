@@ -9,7 +9,10 @@ use crate::harness::node::pintle_binary;
 #[test]
 fn the_node_passes_its_checks_on_the_oldest_kernel() {
     let Some(()) = root_or_skip() else { return };
-    let mut xtask = Command::new(tools::target_dir().join("debug/xtask"));
+    // The guest has two threads, and the tests beside it have dozens.
+    let mut xtask = Command::new("nice");
+    xtask.arg("--adjustment=-5");
+    xtask.arg(tools::target_dir().join("debug/xtask"));
     xtask.args(["vm", "--short", "--kernel", "stable", "--pintle"]);
     command::run(xtask.arg(pintle_binary())).unwrap();
 }

@@ -11,10 +11,10 @@
 
 mod network;
 
-use std::os::unix::process::CommandExt as _;
 use std::fs;
 use std::io::ErrorKind;
 use std::net::Ipv4Addr;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 

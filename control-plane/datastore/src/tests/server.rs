@@ -86,6 +86,7 @@ impl Etcd {
         self.child = Some(child.unwrap());
     }
 
+    #[allow(dead_code, reason = "other crates include this file")]
     pub(crate) fn pid(&self) -> u32 {
         self.child.as_ref().expect("etcd runs").id()
     }

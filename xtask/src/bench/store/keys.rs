@@ -5,8 +5,8 @@
 //! One server after the other is filled, measured and stopped, so that neither's pages push out
 //! the other's. The restart follows a `kill -9`; a server serves when a linearizable read answers.
 
-use std::io::Read as _;
 use std::fs::File;
+use std::io::Read as _;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
