@@ -69,10 +69,12 @@ impl Connection {
     }
 }
 
+type Task = http1::Connection<Transport, Full<Bytes>>;
+
 struct Driver {
     socket: Arc<TcpStream>,
     /// The future that does hyper's I/O, until the connection ends. Its errors reach the request or the body.
-    task: Option<Pin<Box<http1::Connection<Transport, Full<Bytes>>>>>,
+    task: Option<Pin<Box<Task>>>,
 }
 
 impl Driver {
