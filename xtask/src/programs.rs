@@ -147,7 +147,7 @@ impl Program {
         let (conda, pypi) = (self.read("conda.txt")?, self.read("requirements.txt")?);
         let (stamp, wanted) = (
             self.prefix.join("installed"),
-            format!("{kubectl}\n{conda}{pypi}"),
+            format!("{kubectl}\n{conda}{pypi}{}", self.read("constraints.txt")?),
         );
         if fs::read_to_string(&stamp).is_ok_and(|installed| installed == wanted) {
             return Ok(());
@@ -168,7 +168,9 @@ impl Program {
                         "--no-compile",
                         "--requirement",
                     ])
-                    .arg(self.source.join("requirements.txt")),
+                    .arg(self.source.join("requirements.txt"))
+                    .arg("--constraint")
+                    .arg(self.source.join("constraints.txt")),
             )?;
         }
         Ok(fs::write(stamp, wanted)?)

@@ -224,7 +224,7 @@ fn run_steps(workspace: &Path, options: &Options, report: &mut Report) -> Result
     let mut outcome = step("tests", || match &selection {
         Some(targets) => run(targets),
         None if !options.includes(Part::Default) => run(&PRODUCT_TESTS),
-        None => run(&XTASK).and_then(|()| run(&PRODUCT_TESTS)),
+        None => run(&XTASK).and(run(&PRODUCT_TESTS)),
     });
     if options.full && selection.is_none() && options.includes(Part::Chaos) {
         outcome = outcome.and(step("chaos", || chaos::run_short(workspace, &pintle)));
