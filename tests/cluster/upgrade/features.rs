@@ -435,7 +435,9 @@ fn the_last_release_upgrades_and_rolls_back_with_every_feature_in_use() {
             "the checks of the last release pass under their names",
             || {
                 let checks = site.checks(if running == "old" { &old } else { new });
-                let missing: Vec<_> = released_checks.difference(&checks).collect();
+                let mut missing: Vec<_> = released_checks.difference(&checks).collect();
+                // Fencing pauses during an upgrade, and has no check then.
+                missing.retain(|it| running == installed || *it != "fencing");
                 ensure!(missing.is_empty(), "not ok or renamed: {missing:?}");
                 Ok(())
             },
