@@ -28,13 +28,14 @@ pub fn read(kubeconfig: &Path, objects: &str, template: &str) -> Option<String> 
     }
 }
 
-/// The path of `KIND`, `KIND/NAME` or `KIND -l SELECTOR`.
+/// The path of `KIND`, `KIND/NAME` or `KIND` with one selector.
 fn api_path(objects: &str) -> Option<String> {
     let (kind, rest) = match objects.split(' ').collect::<Vec<_>>()[..] {
         [word] => {
             let (kind, name) = word.split_at(word.find('/').unwrap_or(word.len()));
             (kind, name.to_owned())
         }
+        [kind, "--field-selector", selector] => (kind, format!("?fieldSelector={selector}")),
         [kind, "-l", selector] => (kind, format!("?labelSelector={selector}")),
         _ => return None,
     };
@@ -50,9 +51,17 @@ fn api_path(objects: &str) -> Option<String> {
     Some(format!("/{group}/v1/namespaces/default/{kind}s{rest}"))
 }
 
-/// Supports one expression of `.NAME`, `[INDEX]`, `[*]` and `[?(@.type=="TYPE")]` whose results are scalars.
+/// Replaces each `{.STEPS}` of a template.
 fn render(root: &Value, template: &str) -> Option<String> {
-    let steps = template.strip_prefix("{.")?.strip_suffix('}')?;
+    let parts = template.strip_prefix('{')?.split('{').map(|part| {
+        let (steps, literal) = part.strip_prefix('.')?.split_once('}')?;
+        Some(evaluate(root, steps)? + literal)
+    });
+    parts.collect()
+}
+
+/// Supports the steps `.NAME`, `[INDEX]`, `[*]` and `[?(@.type=="TYPE")]`, if the results are scalars.
+fn evaluate(root: &Value, steps: &str) -> Option<String> {
     let mut values = vec![root];
     for step in steps.replace("?(@.type==\"", "=").split(['.', '[']) {
         let items = values.iter().filter_map(|it| it.as_array()).flatten();

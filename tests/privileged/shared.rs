@@ -55,6 +55,14 @@ fn the_harness_reads_fields_as_kubectl_does(node: &Node) {
             "{.items[*].spec.ports[0].port}",
         ),
         ("service/kubernetes", "{.spec.missing}"),
+        (
+            "node/node1",
+            "{.kind}/{.spec.missing[0].name}/{.metadata.name}",
+        ),
+        (
+            "nodes --field-selector metadata.name=node1",
+            "{.items[*].metadata.uid}",
+        ),
         ("pod/missing", "{.metadata.name}"),
     ] {
         let printed = node.kubectl(&format!(
@@ -66,7 +74,7 @@ fn the_harness_reads_fields_as_kubectl_does(node: &Node) {
             "{objects} {template}"
         );
     }
-    for template in ["{..name}", "{.kind}/{.kind}", r"{.a\.b}", "{.spec}"] {
+    for template in ["{..name}", r"{.a\.b}", "{.spec}"] {
         assert_eq!(read("node/node1", template), None, "{template}");
     }
 }
