@@ -230,7 +230,10 @@ impl Webhooks {
                 continue;
             };
             let position = format!("round_{round}_index_{index}");
-            let result = match self.call(review, webhook, &view, &position).await {
+            let started = Instant::now();
+            let called = self.call(review, webhook, &view, &position).await;
+            pintle_api::http::metrics::exclude_wait(started);
+            let result = match called {
                 Ok(Some(patch)) => {
                     views.clear();
                     let key = format!("patch.webhook.admission.k8s.io/{position}");
@@ -279,7 +282,10 @@ impl Webhooks {
         for (webhook, view, position) in &selected {
             calls.push(self.call(review, webhook, view, position));
         }
+        // The calls count as one wait, whichever ends first.
+        let started = Instant::now();
         let results = join_all(calls).await;
+        pintle_api::http::metrics::exclude_wait(started);
         results.into_iter().try_for_each(|result| result.map(drop))
     }
 
@@ -299,7 +305,6 @@ impl Webhooks {
             Err(_) if webhook.fails_open => Outcome::FailedOpen,
             Err(_) => Outcome::FailedClosed,
         };
-        pintle_api::http::metrics::exclude_wait(started);
         webhook
             .series
             .observe(review.operation, outcome, started.elapsed());
