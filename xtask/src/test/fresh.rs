@@ -16,8 +16,8 @@ use pintle_lab::Machine;
 use crate::command::{self, is_root, output, quiet};
 use crate::{build_ebpf, setup, target_dir};
 
-/// gcc and make, the C library that gcc recommends, and the CAs without which rustup cannot be installed.
-const PREREQUISITES: &str = "apt,ca-certificates,gcc,libc6-dev,make";
+/// The README requires gcc and make. gcc recommends libc6-dev, rustup needs the CAs, and every Debian has apt and mount.
+const PREREQUISITES: &str = "apt,ca-certificates,gcc,libc6-dev,make,mount";
 
 /// The directories of target/ that hold only Cargo's output.
 const BUILD_CACHES: [&str; 5] = ["debug", "demo", "bpf-clippy", "controller", "tools-build"];

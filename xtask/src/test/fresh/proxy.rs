@@ -1,7 +1,9 @@
 //! An HTTP proxy for apt, Cargo and npm. The fresh machine has no route out, so nothing else on it reaches the host's network.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
+use std::sync::{Mutex, PoisonError};
 use std::thread;
 
 use anyhow::{Context, Result, ensure};
@@ -29,8 +31,10 @@ fn serve(mut client: &TcpStream) -> Result<()> {
         ensure!(requests.read_line(&mut head)? > 0, "incomplete request");
     }
     let address = destination(&head).context("invalid request line")?;
-    let server =
-        TcpStream::connect(&address).with_context(|| format!("failed to connect to {address}"))?;
+    let server = resolve(&address)
+        .and_then(|found| TcpStream::connect(&*found))
+        .inspect_err(|_| drop(client.write_all(b"HTTP/1.1 502 Bad Gateway\r\n\r\n")))
+        .with_context(|| format!("failed to connect to {address}"))?;
     if head.starts_with("CONNECT ") {
         client.write_all(b"HTTP/1.1 200 OK\r\n\r\n")?;
         head.clear();
@@ -40,6 +44,16 @@ fn serve(mut client: &TcpStream) -> Result<()> {
         forward(head.as_bytes().chain(requests), &server);
     });
     Ok(())
+}
+
+/// Looks each name up once. npm opens a hundred connections at a time, and a resolver may refuse that many queries.
+fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
+    static KNOWN: Mutex<BTreeMap<String, Vec<SocketAddr>>> = Mutex::new(BTreeMap::new());
+    let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    if !known.contains_key(address) {
+        known.insert(address.to_owned(), address.to_socket_addrs()?.collect());
+    }
+    Ok(known[address].clone())
 }
 
 /// The receiver sees an error as the end of the stream.
