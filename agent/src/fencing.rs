@@ -386,6 +386,7 @@ pub(crate) async fn release(run_dir: &Path) {
 #[cfg(test)]
 mod tests {
     use pintle_fencing::record::RECORD;
+    use pintle_proto::node::{Change, Delta, Resource};
 
     use super::*;
 
@@ -403,7 +404,16 @@ mod tests {
         let follow = |version: &str, record: serde_json::Value| {
             let annotations = json!({RECORD: record.to_string()});
             let node = json!({"metadata": {"name": "n", "resourceVersion": version, "annotations": annotations}});
-            cluster.put_storage::<Node>(&serde_json::from_value(node).unwrap());
+            let change = Change {
+                resource: Resource::Node.into(),
+                key: "n".to_owned(),
+                object: node.to_string().into_bytes().into(),
+                ..Change::default()
+            };
+            cluster.apply(&Delta {
+                changes: vec![change],
+                ..Delta::default()
+            });
             fencing.follow_node()
         };
         let witnesses = json!([{"name": "a", "address": "192.0.2.1"}]);

@@ -57,10 +57,14 @@ fn shell(node: &Node, script: &str) -> String {
 
 /// The mounts of this node's image volumes. The mount table also has those of other tests.
 fn volume_mounts(node: &Node) -> Vec<String> {
-    let containers = fs::canonicalize(node.path("data/agent/images/containers")).unwrap();
-    let prefix = format!("{}/volume.", containers.display());
+    let run_dir = format!(
+        " {}/",
+        fs::canonicalize(node.path("run")).unwrap().display()
+    );
     let mounts = fs::read_to_string(format!("/proc/{}/mountinfo", node.pid())).unwrap();
-    let own = mounts.lines().filter(|line| line.contains(&prefix));
+    let own = mounts
+        .lines()
+        .filter(|line| line.contains(&run_dir) && line.contains("containers/volume."));
     own.map(str::to_owned).collect()
 }
 
