@@ -22,35 +22,32 @@ async fn a_session_chooses_neither_its_pod_cidr_nor_its_pods_claims() {
         })
     };
     let choosing = node(json!({"podCIDR": CHOSEN}));
-    let refuse = async |session: &mut Session, verb| {
-        for request in [
-            register(&choosing),
-            storage::call(verb, "nodes", "node-a", &choosing),
-        ] {
-            let status = session.call(request).await.unwrap_err();
-            assert!(
-                status["code"] == 403 && status.to_string().contains("podCIDR"),
-                "{status}"
-            );
-        }
+    let refuse = async |session: &mut Session, request| {
+        let status = session.call(request).await.unwrap_err();
+        assert!(
+            status["code"] == 403 && status.to_string().contains("podCIDR"),
+            "{status}"
+        );
     };
-    refuse(&mut session, Verb::Create).await;
+    let write = |verb| storage::call(verb, "nodes", "node-a", &choosing);
+    refuse(&mut session, register(&choosing)).await;
+    refuse(&mut session, write(Verb::Create)).await;
     node_with_pod(control_plane, &mut session).await;
-    refuse(&mut session, Verb::Update).await;
-    refuse(&mut session, Verb::Patch).await;
+    refuse(&mut session, write(Verb::Update)).await;
+    refuse(&mut session, write(Verb::Patch)).await;
 
-    // Agents of all releases register with an empty spec, also once their Node has a CIDR.
+    // Agents of all releases register with an empty spec, also once their Node has a CIDR. As with a kubelet, a
+    // repeated registration leaves the spec as it is.
     let admin = control_plane.client(UserInfo::apiserver());
     let cidr = |node: Node| node.spec?.pod_cidr;
     while cidr(admin.get(None, "node-a").await.unwrap()).is_none() {
         session.change(Resource::Node, "node-a").await.unwrap();
     }
-    let again = session.call(register(&node(json!({})))).await.unwrap();
-    assert!(
-        cidr(serde_json::from_slice(&again).unwrap())
-            .unwrap()
-            .starts_with("127.78.51.")
-    );
+    for sent in [&node(json!({})), &choosing] {
+        let again = session.call(register(sent)).await.unwrap();
+        let kept = cidr(serde_json::from_slice(&again).unwrap()).unwrap();
+        assert!(kept.starts_with("127.78.51."), "{kept}");
+    }
 
     // A status report that lacks the claims is no change of them.
     let container = json!({"name": "a", "image": "i", "resources": {"limits": {"a.b/c": "1"}}});
