@@ -202,13 +202,14 @@ fn run_steps(workspace: &Path, options: &Options, report: &mut Report) -> Result
         step("PostgreSQL image", || {
             images::build_if_missing(workspace, &images::postgres::RECIPE)
         })?;
-        let last = step("last release", || {
-            released::binary(workspace, &released::LAST)
-        })?;
-        env.push((released::LAST.variable, last));
     }
-    if options.full && options.includes(Part::Upgrade) {
-        for release in released::ALL {
+    for release in released::ALL {
+        // The restore drill reads a backup of 0.3.0, and image sharing has a node of the last release.
+        let is_needed = options.includes(Part::Upgrade)
+            || options.includes(Part::Programs)
+                && ["0.3.0", released::LAST.version].contains(&release.version)
+            || options.includes(Part::Long) && release.version == released::LAST.version;
+        if options.full && is_needed {
             let binary = step("earlier release", || released::binary(workspace, &release))?;
             env.push((release.variable, binary));
         }
