@@ -17,13 +17,15 @@ const KEPT: isize = 60_000;
 /// And by others, as it is built in.
 const BUILT_IN: isize = 200;
 
-/// jemalloc's `malloc_conf`: one arena per CPU, no transparent huge pages, and freed memory returns to the kernel soon.
+/// jemalloc's `malloc_conf`: at most one arena per CPU, no transparent huge pages, and freed memory returns to the kernel soon.
+/// Threads keep their arenas. `percpu_arena` would use one for each CPU that a thread ever ran on, and prints a warning
+/// unless the possible, online and allowed CPUs are the same.
 /// It is a symbol and not a build setting because `cargo install` does not read the project's `.cargo/config.toml`.
 // SAFETY: jemalloc declares this name as a weak `const char *` for programs to define. A reference to an array
 // has the layout of that pointer, and the bytes end with a NUL.
 #[unsafe(export_name = "_rjem_malloc_conf")]
 #[used]
-static OPTIONS: &[u8; 66] = b"percpu_arena:percpu,dirty_decay_ms:200,muzzy_decay_ms:0,thp:never\0";
+static OPTIONS: &[u8; 62] = b"narenas_ratio:1,dirty_decay_ms:200,muzzy_decay_ms:0,thp:never\0";
 
 /// Has memory that was freed kept for a minute, or given back soon. It is for processes whose allocator is
 /// jemalloc.

@@ -96,17 +96,35 @@ pub(crate) async fn output(command: Command) -> Result<Vec<u8>> {
         .map_err(|it| Error::Hung(program.clone(), it))?
         .map_err(Error::file("execute", &program))?;
     let errors = String::from_utf8_lossy(&output.stderr);
-    let first = errors.lines().next().unwrap_or_default();
     ensure(
         output.status.success(),
-        Error::Exited(output.status, first.to_owned()),
+        Error::Exited(output.status, reason(&errors).to_owned()),
     )?;
     Ok(output.stdout)
+}
+
+/// The first line of a command's error. The dynamic loader, and the allocator of releases up to 0.4.0, may warn before it.
+fn reason(stderr: &str) -> &str {
+    const WARNINGS: [&str; 2] = ["<jemalloc>: Number of CPUs", "ERROR: ld.so: object"];
+    let mut lines = stderr.lines().filter(|line| !line.is_empty());
+    let first = lines.find(|line| !WARNINGS.iter().any(|it| line.starts_with(it)));
+    first.unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_warning_does_not_hide_the_reason_of_a_refusal() {
+        let printed = "ERROR: ld.so: object 'a.so' from /etc/ld.so.preload cannot be preloaded: ignored.\n\
+            <jemalloc>: Number of CPUs detected is not deterministic. Per-CPU arena disabled.\n\
+            pintle: invalid setting\n 1 | token: secret";
+        let mut command = Command::new("sh");
+        command.args(["-c", "echo \"$0\" >&2; exit 1", printed]);
+        let error = output(command).await.unwrap_err();
+        assert_eq!(error.to_string(), "exit status: 1: pintle: invalid setting");
+    }
 
     #[test]
     fn a_restart_drops_only_the_join_flags() {
