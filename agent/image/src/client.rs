@@ -206,20 +206,18 @@ impl Backoff {
 
 /// The connections to an endpoint. `read_timeout` bounds the wait for any next byte.
 pub(super) fn connections(
-    endpoint: &Endpoint,
     tls: rustls::ClientConfig,
     [connect_timeout, read_timeout]: [Duration; 2],
 ) -> reqwest::Result<reqwest::Client> {
-    let mut builder = reqwest::Client::builder()
+    let proxies = pintle_tls::Proxies::of_node();
+    reqwest::Client::builder()
+        .proxy(reqwest::Proxy::custom(move |url| proxies.choose(url)))
         .tls_backend_preconfigured(tls)
         .redirect(reqwest::redirect::Policy::none())
         .connect_timeout(connect_timeout)
         .read_timeout(read_timeout)
-        .user_agent(concat!("pintle/", env!("CARGO_PKG_VERSION")));
-    if hosts::is_loopback(&endpoint.url("")) {
-        builder = builder.no_proxy();
-    }
-    builder.build()
+        .user_agent(concat!("pintle/", env!("CARGO_PKG_VERSION")))
+        .build()
 }
 
 /// One endpoint with one login.

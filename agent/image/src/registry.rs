@@ -176,7 +176,7 @@ async fn connect(
         let tls = tls::config(&endpoint.settings, system).map_err(|error| failed(&error))?;
         let login = endpoint.settings.login(&host);
         let login = login.map_err(|error| failed(&error))?;
-        let http = client::connections(&endpoint, tls, timeouts);
+        let http = client::connections(tls, timeouts);
         Ok((http.map_err(|error| failed(&error))?, login))
     })
     .await

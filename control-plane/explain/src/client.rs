@@ -10,9 +10,8 @@ use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt, TryStreamExt};
 use http_body_util::BodyExt;
-use kube_client::Config;
 use kube_client::client::{AuthError, Body};
-use kube_client::config::{KubeConfigOptions, Kubeconfig};
+use kube_client::config::Kubeconfig;
 use pintle_progress::Progress;
 use tokio::time::timeout;
 
@@ -66,6 +65,10 @@ pub enum ConnectError {
 impl Client {
     /// Merges the files as kubectl does: the first to define something wins. Runs the context's
     /// credential plugin, but sends no request.
+    #[expect(
+        clippy::unused_async,
+        reason = "kube-client spawns a task, so the caller must be in a runtime"
+    )]
     pub async fn connect(
         kubeconfigs: &[PathBuf],
         context: Option<&str>,
@@ -89,20 +92,23 @@ impl Client {
             context: context.clone(),
             reason,
         };
-        let wanted = named.context.as_ref().map(|context| &context.cluster);
-        let cluster = (merged.clusters.iter_mut())
-            .find(|cluster| Some(&cluster.name) == wanted)
-            .and_then(|named| named.cluster.as_mut());
-        let roots = cluster.map_or(Ok(pintle_tls::Roots::System), transport::take_roots);
-        let roots = roots
-            .map_err(|error| unusable(format!("failed to load certificate-authority: {error}")))?;
-        let options = KubeConfigOptions {
-            context: Some(context.clone()),
-            ..KubeConfigOptions::default()
+        let entry = named.context.clone().unwrap_or_default();
+        let cluster = merged.clusters.iter().find(|it| it.name == entry.cluster);
+        let Some(mut cluster) = cluster.and_then(|it| it.cluster.clone()) else {
+            return Err(unusable(format!(
+                "the kubeconfig has no cluster {:?}",
+                entry.cluster
+            )));
         };
-        let mut config = Config::from_custom_kubeconfig(merged, &options)
-            .await
-            .map_err(|error| unusable(error.to_string()))?;
+        let roots = transport::take_roots(&mut cluster)
+            .map_err(|error| unusable(format!("failed to load certificate-authority: {error}")))?;
+        let user = (merged.auth_infos.iter()).find(|it| Some(&it.name) == entry.user.as_ref());
+        let user = user.and_then(|it| it.auth_info.clone()).unwrap_or_default();
+        let mut config =
+            transport::config(cluster, user).map_err(|error| unusable(error.to_string()))?;
+        if let Some(namespace) = entry.namespace {
+            config.default_namespace = namespace;
+        }
         config.connect_timeout = Some(CONNECT_TIMEOUT);
         let url = config.cluster_url.to_string();
         let transport = transport::build(config, roots);
@@ -329,7 +335,7 @@ users: [{{name: u, user: {user}}}]"
                 let mut socket = listener.accept().await.unwrap().0;
                 let mut first = [0];
                 socket.peek(&mut first).await.unwrap();
-                // `NO_PROXY` may exempt the address.
+                assert_eq!(first == *b"C", settings == proxied);
                 if first == *b"C" {
                     let head = respond(&mut socket, 200, "").await;
                     assert!(head.contains("Basic dTpwQA=="), "{head}");

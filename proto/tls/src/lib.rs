@@ -2,12 +2,15 @@
 //! and the clusters of a kubeconfig.
 //!
 //! Their certificates are made for Go programs, so the [`Verifier`] accepts and refuses what Go's TLS does.
+//! Likewise, [`Proxies`] reads the proxy variables as Go does.
 
 // Layer: certificates
 mod x509;
 
-// Layer: handshakes
+// Layer: connections
+mod proxy;
 mod verifier;
 
+pub use proxy::Proxies;
 pub use verifier::{Roots, Verifier, identity, system_roots};
 pub use x509::certificates;

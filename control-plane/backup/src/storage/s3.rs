@@ -112,7 +112,7 @@ pub(crate) fn client(config: &S3Config, progress: Progress) -> Result<AmazonS3, 
         token,
     });
     let failed = BackupError::io("create a client for", &config.endpoint);
-    let http = Transport::new(&endpoint, roots(config, &endpoint)?, progress).map_err(&failed)?;
+    let http = Transport::new(roots(config, &endpoint)?, progress).map_err(&failed)?;
     AmazonS3Builder::new()
         .with_credentials(Arc::new(credentials))
         .with_http_connector(http)

@@ -11,9 +11,9 @@ use hyper_util::client::legacy::connect::{Connect, HttpConnector};
 use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use kube_client::client::{Body, ConfigExt as _};
-use kube_client::config::Cluster;
+use kube_client::config::{AuthInfo, Cluster, ExecAuthCluster, KubeconfigError};
 use kube_client::{Client, Config, Error};
-use pintle_tls::{Roots, Verifier};
+use pintle_tls::{Proxies, Roots, Verifier};
 use rustls::pki_types::ServerName;
 use tower::{BoxError, ServiceBuilder};
 
@@ -27,6 +27,24 @@ pub(super) fn take_roots(cluster: &mut Cluster) -> Result<Roots, BoxError> {
         (None, None) => return Ok(Roots::System),
     };
     Ok(Roots::Bundle(pintle_tls::certificates(&pem)))
+}
+
+/// Replaces kube-client's loader, which fails on a `NO_PROXY` that kubectl accepts, and sends loopback to the proxy.
+pub(super) fn config(cluster: Cluster, mut user: AuthInfo) -> Result<Config, BoxError> {
+    if let Some(plugin) = user.exec.as_mut().filter(|it| it.provide_cluster_info) {
+        plugin.cluster = Some(ExecAuthCluster::try_from(&cluster)?);
+    }
+    let server = cluster.server.ok_or(KubeconfigError::MissingClusterUrl)?;
+    let proxy = cluster.proxy_url.filter(|it| !it.is_empty()).or_else(|| {
+        let chosen = Proxies::of_kubectl().choose(&server.parse().ok()?);
+        chosen.map(String::from)
+    });
+    let proxy = proxy.map(|it| it.parse::<Uri>()).transpose();
+    let mut config = Config::new(server.parse().map_err(KubeconfigError::ParseClusterUrl)?);
+    config.proxy_url = proxy.map_err(KubeconfigError::ParseProxyUrl)?;
+    config.tls_server_name = cluster.tls_server_name;
+    config.auth_info = user;
+    Ok(config)
 }
 
 pub(super) fn build(mut config: Config, roots: Roots) -> Result<Client, Error> {

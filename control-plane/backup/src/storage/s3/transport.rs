@@ -9,8 +9,7 @@ use object_store::client::{
     HttpResponseBody, HttpService,
 };
 use pintle_progress::Progress;
-use pintle_tls::Roots;
-use url::{Host, Url};
+use pintle_tls::{Proxies, Roots};
 
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const STALL_TIMEOUT: Duration = Duration::from_mins(2);
@@ -26,21 +25,16 @@ pub(super) struct Transport {
 }
 
 impl Transport {
-    pub(super) fn new(endpoint: &Url, roots: Roots, progress: Progress) -> io::Result<Self> {
+    pub(super) fn new(roots: Roots, progress: Progress) -> io::Result<Self> {
         let tls = (roots.client().map_err(io::Error::other)?).with_no_client_auth();
         let builder = || {
-            let builder = reqwest::Client::builder()
+            let proxies = Proxies::of_node();
+            reqwest::Client::builder()
+                .proxy(reqwest::Proxy::custom(move |url| proxies.choose(url)))
                 .tls_backend_preconfigured(tls.clone())
                 .redirect(reqwest::redirect::Policy::none())
                 .connect_timeout(CONNECT_TIMEOUT)
-                .user_agent(concat!("pintle/", env!("CARGO_PKG_VERSION")));
-            match endpoint.host() {
-                Some(Host::Ipv4(address)) if address.is_loopback() => builder.no_proxy(),
-                Some(Host::Ipv6(std::net::Ipv6Addr::LOCALHOST) | Host::Domain("localhost")) => {
-                    builder.no_proxy()
-                }
-                _ => builder,
-            }
+                .user_agent(concat!("pintle/", env!("CARGO_PKG_VERSION")))
         };
         let downloads = builder().read_timeout(STALL_TIMEOUT).build();
         Ok(Self {
