@@ -145,6 +145,9 @@ impl Disk for FaultyDisk {
     }
 
     fn reserve(&self, path: &Path, bytes: u64) -> io::Result<()> {
+        if self.exists(path) {
+            return Ok(());
+        }
         if self.free(path)? < bytes {
             return Err(io::ErrorKind::StorageFull.into());
         }

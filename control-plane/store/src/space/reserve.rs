@@ -43,6 +43,11 @@ impl Reserve {
         reserve
             .held
             .store(missing.unwrap_or(FILES), Ordering::Release);
+        // A file may be sparse: after a crash or a copy, or if a release up to 0.4.0 created it on ZFS.
+        let allocate = |it| reserve.disk.reserve(&reserve.path(it), reserve.file_bytes);
+        if let Err(error) = (0..reserve.held()).try_for_each(allocate) {
+            tracing::warn!(%error, "failed to allocate the reserved disk space");
+        }
         reserve
     }
 
@@ -104,5 +109,23 @@ impl Reserve {
 
     fn path(&self, number: u64) -> PathBuf {
         self.root.join(format!("reserve.{number}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+
+    use super::*;
+    use crate::disk::RealDisk;
+
+    #[test]
+    fn a_sparse_file_gets_its_blocks_when_it_is_adopted() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = std::fs::File::create(dir.path().join("reserve.0")).unwrap();
+        file.set_len(1 << 16).unwrap();
+        let reserve = Reserve::new(Arc::new(RealDisk), dir.path(), FILES << 16);
+        assert_eq!(reserve.held(), 1);
+        assert!(file.metadata().unwrap().blocks() * 512 >= 1 << 16);
     }
 }

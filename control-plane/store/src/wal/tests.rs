@@ -67,6 +67,20 @@ fn fill(wal: &mut Wal, mut from: u64, count: u64) {
     }
 }
 
+#[test]
+fn the_log_continues_in_a_reserve_file_of_random_bytes() {
+    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (path, mut noise) = (other.path().join("reserve.0"), vec![0_u8; 1 << 16]);
+    rand::fill(&mut noise[..]);
+    fs::write(&path, noise).unwrap();
+    let mut wal = reopen(dir.path()).unwrap();
+    fill(&mut wal, 0, 2);
+    wal.use_file(&path).unwrap();
+    fill(&mut wal, 2, 3);
+    drop(wal);
+    assert_eq!(all(&reopen(dir.path()).unwrap()), [0, 1, 2]);
+}
+
 /// What another leader put in the place of entries is read, not what the frame before goes on with.
 #[test]
 fn what_was_dropped_from_the_middle_of_a_frame_is_never_read_again() {
