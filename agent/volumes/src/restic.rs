@@ -3,6 +3,7 @@
 //! restic gets an environment of its own, so no setting or credential of the host applies. Without S3 keys it would
 //! query a cloud metadata service, so it is never started without them.
 
+mod labels;
 mod repair;
 mod space;
 mod sparse;
@@ -30,6 +31,9 @@ use crate::plugin::PluginError;
 use crate::sys::child;
 
 const MIN_VERSION: (u32, u32) = (0, 17);
+/// Several current distributions package an older version.
+const SOURCE: &str =
+    "restic 0.17 or later, such as the binary from https://github.com/restic/restic/releases";
 /// For the first command, while it receives no data. By itself, restic retries an unreachable endpoint for 15 minutes.
 const OPEN_TIMEOUT: Duration = Duration::from_mins(1);
 /// For the later commands of a backup, while they read nothing. On S3 it outlasts a short outage.
@@ -60,7 +64,7 @@ pub enum ResticError {
     #[error(transparent)]
     Missing(PluginError),
     /// It is too old, or another program.
-    #[error("unsupported restic version {0:?}: expected 0.17 or later")]
+    #[error("unsupported restic version {0:?}: expected 0.17 or later; hint: install {SOURCE}")]
     Version(String),
     /// The request names another backend, or lacks the keys.
     #[error(
@@ -122,6 +126,7 @@ struct Snapshot {
 /// restic and one repository.
 pub struct Restic {
     program: PathBuf,
+    version: (u32, u32),
     repository: ResticRepository,
     scratch: PathBuf,
     cancel: CancellationToken,
@@ -135,8 +140,7 @@ impl Restic {
         scratch: PathBuf,
         cancel: CancellationToken,
     ) -> Result<Self, ResticError> {
-        let program =
-            Helper::find("restic", "restic 0.17 or later").map_err(ResticError::Missing)?;
+        let program = Helper::find("restic", SOURCE).map_err(ResticError::Missing)?;
         Self::with_program(program.0, repository, scratch, cancel)
     }
 
@@ -162,8 +166,9 @@ impl Restic {
             .recursive(true)
             .mode(0o700)
             .create(&scratch)?;
-        let this = Self {
+        let mut this = Self {
             program,
+            version: MIN_VERSION,
             repository,
             scratch,
             cancel,
@@ -173,7 +178,8 @@ impl Restic {
         let printed = this.run(&mut this.command(&["version"]), OPEN_TIMEOUT)?;
         let version = printed.split_whitespace().nth(1).unwrap_or_default();
         let mut numbers = version.split('.').map_while(|number| number.parse().ok());
-        if numbers.next().zip(numbers.next()) < Some(MIN_VERSION) {
+        this.version = numbers.next().zip(numbers.next()).unwrap_or_default();
+        if this.version < MIN_VERSION {
             return Err(ResticError::Version(excerpt(version)));
         }
         Ok(this)
@@ -241,10 +247,11 @@ impl Restic {
     /// Extracts a snapshot into `target`.
     pub(crate) fn restore(&self, snapshot: &str, target: &Path) -> Result<(), ResticError> {
         self.find(snapshot)?;
-        self.write_sparse(snapshot, target)?;
         // Without a lock, neither one of a lost machine nor read-only credentials are in the way.
         let mut command = self.command(&["restore", "--no-lock", "--sparse", "--target"]);
-        self.run(command.arg(target).args(["--", snapshot]), Duration::MAX)?;
+        self.keep_labels(command.arg(target), target)?;
+        self.write_sparse(snapshot, target)?;
+        self.run(command.args(["--", snapshot]), Duration::MAX)?;
         Ok(sparse::punch_holes(target)?)
     }
 

@@ -72,6 +72,7 @@ fn restic_needs_explicit_keys_a_shared_directory_and_a_recent_version() {
             "mount the backup directory",
         ),
         ("0.9.6", s3(), "expected 0.17"),
+        ("0.16.4", s3(), "restic/releases"),
         ("", s3(), "expected 0.17"),
     ] {
         let error = fake(dir.path(), version, "", repository).err().unwrap();
@@ -103,6 +104,30 @@ fn an_incomplete_snapshot_is_a_failure_with_a_short_message() {
         "{error}"
     );
     assert!(error.ends_with("99999") && error.len() < 600, "{error}");
+}
+
+#[test]
+fn no_version_of_restic_removes_an_selinux_label() {
+    if !nix::unistd::geteuid().is_root() {
+        return pintle_view::testing::skip("not root");
+    }
+    let (name, label) = ("security.selinux", b"system_u:object_r:var_lib_t:s0");
+    let number = libc::SYS_lremovexattr;
+    for (version, status_with_flag) in [("0.17.3", 1), ("0.18.0", 0)] {
+        let (dir, target) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        rustix::fs::setxattr(target.path(), name, label, rustix::fs::XattrFlags::empty()).unwrap();
+        let body = format!(
+            r#"case "$*" in
+            stats*) echo '{{"total_size": 0}}';;
+            *"--exclude-xattr {name} -- id") touch "$6/restored"; exit {status_with_flag};;
+            restore*) touch "$6/restored"; perl -e 'exit syscall({number}, @ARGV)' "$6" {name};;
+            esac"#
+        );
+        let restic = fake(dir.path(), version, &body, s3()).unwrap();
+        restic.restore("id", target.path()).unwrap();
+        assert!(target.path().join("restored").exists());
+        rustix::fs::getxattr(target.path(), name, &mut [0_u8; 64][..]).expect(version);
+    }
 }
 
 #[test]
