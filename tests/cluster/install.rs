@@ -183,6 +183,10 @@ fn the_rpm_restarts_the_units_at_an_upgrade_and_stops_them_at_removal() {
         run(rpm.args([action]).arg(package));
         root.sh("cat /calls; rm /calls")
     };
+    let mut query = root.machine.command("rpm");
+    query.args(["--query", "--recommends", "--package"]);
+    let recommended = query.arg(released(".rpm")).output().unwrap().stdout;
+    assert!(String::from_utf8_lossy(&recommended).contains("container-selinux"));
     assert_eq!(rpm("--install", released(".rpm")), "daemon-reload\n");
     root.sh("pintle version; grep =/usr/bin/pintle /usr/lib/systemd/system/pintle.service");
     let calls = rpm("--reinstall", released(".rpm"));

@@ -42,6 +42,12 @@ confined() { # CONTAINER PROFILE SCRIPT: the first process and an exec have the 
 check apparmor-default-denies-mounts confined default 'pintle-.* (enforce)' '! mount -t tmpfs none /tmp'
 check apparmor-localhost-by-annotation confined annotated 'no-tmp (enforce)' 'touch /file; ! touch /tmp/file'
 check apparmor-unconfined confined unconfined unconfined 'touch /tmp/file'
+unconfined_pods() { pintle status | grep 'without their AppArmor profile'; }
+check apparmor-status-has-no-false-alarm eval '! unconfined_pods'
+armor=/sys/kernel/security/apparmor
+printf %s "$(grep -o '^pintle-[0-9a-f]*' $armor/profiles)" >$armor/.remove
+check apparmor-exec-reloads-the-profile k exec armor -c default -- grep '^pintle-.* (enforce)' /proc/self/attr/current
+check apparmor-status-names-unconfined-pods eval 'unconfined_pods | grep default/armor'
 waits_for() { k get pod "$1" -o 'jsonpath={.status.containerStatuses[0].state.waiting.message}' | grep "$2"; }
 check apparmor-missing-profile-refused waits_for no-profile 'apparmor profile not found not-loaded'
 advertised() {

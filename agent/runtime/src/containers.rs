@@ -16,7 +16,7 @@ use super::record::{self, Record};
 use super::sandbox::{Handle, wrong_state};
 use super::{
     ContainerInfo, ContainerStatus, Runtime, RuntimeError, RuntimeEvent, cgroup, cgroup_error,
-    link, now_nanos,
+    link, now_nanos, profile,
 };
 
 /// Exit code of a container that failed to start, as under containerd.
@@ -152,7 +152,8 @@ impl Runtime {
             labels: std::collections::BTreeMap::new(),
             ..spec
         };
-        let started = self.run_container(&handle.spec.id, spec).await;
+        let attempt = || Box::pin(self.run_container(&handle.spec.id, spec.clone()));
+        let started = profile::reloading(self.inner.config.apparmor.as_deref(), attempt).await;
         if let Err(error) = &started
             && let Err(error) = self.end_unstarted(handle, id, Some(chain(error)))
         {

@@ -22,6 +22,7 @@ mod types;
 mod containers;
 mod id_ranges;
 mod output;
+mod profile;
 mod sandbox;
 mod spawner;
 pub mod stats;
@@ -55,8 +56,8 @@ pub use pintle_shim::spec::{
 };
 pub use signal::signal_number;
 pub use types::{
-    AttachSession, ContainerInfo, ContainerState, ContainerStatus, ExecSession, RuntimeConfig,
-    RuntimeError, RuntimeEvent, Sandbox, SandboxState,
+    AttachSession, ContainerInfo, ContainerState, ContainerStatus, ExecSession, ProfileLoader,
+    RuntimeConfig, RuntimeError, RuntimeEvent, Sandbox, SandboxState,
 };
 
 /// Handle to the node's shims; cheap to clone.
@@ -413,6 +414,16 @@ impl Runtime {
 
     /// Runs a process in a running container.
     pub async fn exec(
+        &self,
+        pod_uid: &str,
+        container_id: &str,
+        spec: ExecSpec,
+    ) -> Result<ExecSession, RuntimeError> {
+        let attempt = || Box::pin(self.exec_once(pod_uid, container_id, spec.clone()));
+        profile::reloading(self.inner.config.apparmor.as_deref(), attempt).await
+    }
+
+    async fn exec_once(
         &self,
         pod_uid: &str,
         container_id: &str,

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
 use std::path::PathBuf;
+use std::pin::Pin;
+use std::sync::Arc;
 
 use pintle_shim::protocol::{CallError, Exit};
 use pintle_shim::spec::{ResolvedUser, Resources, SandboxSpec};
@@ -24,6 +26,14 @@ pub struct RuntimeConfig {
     pub shim_command: Vec<OsString>,
     /// The instance's cgroups.
     pub cgroups: CgroupTree,
+    /// `None` on a host without AppArmor.
+    pub apparmor: Option<Arc<dyn ProfileLoader>>,
+}
+
+/// The owner of the default AppArmor profile. That profile is in no file, so `aa-remove-unknown` unloads it.
+pub trait ProfileLoader: std::fmt::Debug + Send + Sync {
+    /// Loads the profile if the kernel lacks it, and logs a failure.
+    fn reload(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>>;
 }
 
 /// A running sandbox.

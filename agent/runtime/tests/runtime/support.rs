@@ -38,6 +38,7 @@ impl Fixture {
             run_dir: dir.path().join("run"),
             shim_command: vec!["/proc/self/exe".into(), "shim".into()],
             cgroups,
+            apparmor: None,
         };
         busybox(&dir.path().join("lower"));
         Self {

@@ -1,12 +1,20 @@
 //! AppArmor: the profile that a container asks for, and this instance's `RuntimeDefault` profile.
 
+mod unconfined;
+
 use std::path::Path;
 use std::process::Stdio;
+use std::sync::Arc;
 use std::{fs, io};
 
+use futures_util::future::BoxFuture;
 use k8s_openapi::api::core::v1::{AppArmorProfile, Container, Pod};
+use pintle_runtime::ProfileLoader;
+use pintle_util::error::chain;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::Mutex;
+
+pub(crate) use self::unconfined::check;
 
 const SECURITYFS: &str = "/sys/kernel/security/apparmor";
 const PARSERS: [&str; 2] = ["/sbin/apparmor_parser", "/usr/sbin/apparmor_parser"];
@@ -98,6 +106,15 @@ pub(super) struct AppArmor {
     is_current: Mutex<bool>,
 }
 
+fn parser() -> Option<&'static str> {
+    PARSERS.into_iter().find(|path| Path::new(path).exists())
+}
+
+fn is_enabled() -> bool {
+    let enabled = fs::read_to_string("/sys/module/apparmor/parameters/enabled");
+    enabled.is_ok_and(|it| it.starts_with('Y')) && Path::new(SECURITYFS).exists()
+}
+
 fn profile_name(instance_id: &str) -> String {
     format!("pintle-{instance_id}")
 }
@@ -110,8 +127,7 @@ pub(super) fn is_loaded(name: &str) -> bool {
 
 impl AppArmor {
     pub(super) fn detect(instance_id: &str) -> Option<Self> {
-        let enabled = fs::read_to_string("/sys/module/apparmor/parameters/enabled").ok()?;
-        (enabled.starts_with('Y') && Path::new(SECURITYFS).exists()).then(|| Self {
+        is_enabled().then(|| Self {
             name: profile_name(instance_id),
             is_current: Mutex::new(false),
         })
@@ -121,8 +137,7 @@ impl AppArmor {
     pub(super) async fn load(&self) -> Result<String, AppArmorError> {
         let mut is_current = self.is_current.lock().await;
         if !(*is_current && is_loaded(&self.name)) {
-            let parser = PARSERS.into_iter().find(|path| Path::new(path).exists());
-            let mut parser = tokio::process::Command::new(parser.ok_or(AppArmorError::NoParser)?)
+            let mut parser = tokio::process::Command::new(parser().ok_or(AppArmorError::NoParser)?)
                 .args(["--replace", "--skip-cache"])
                 .stdin(Stdio::piped())
                 .stdout(Stdio::null())
@@ -143,6 +158,21 @@ impl AppArmor {
         }
         Ok(self.name.clone())
     }
+}
+
+impl ProfileLoader for AppArmor {
+    fn reload(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Err(error) = self.load().await {
+                tracing::warn!("{}", chain(&error));
+            }
+        })
+    }
+}
+
+/// Lets the runtime reload an instance's default profile; `None` on a host without AppArmor.
+pub(crate) fn loader(instance_id: &str) -> Option<Arc<dyn ProfileLoader>> {
+    Some(Arc::new(AppArmor::detect(instance_id)?))
 }
 
 /// Removes an instance's default profile from the kernel, if it is loaded.

@@ -20,6 +20,11 @@ pub enum SeLinuxError {
     /// An option would change another part of the label, or a mount option.
     #[error("invalid seLinuxOptions value {0:?}: expected an SELinux user, role, type or level")]
     Invalid(String),
+    /// The loaded policy does not define a part of the label, or does not allow the combination.
+    #[error(
+        "invalid SELinux label {0}: the host's policy does not define it; hint: check seLinuxOptions, and install container-selinux"
+    )]
+    Undefined(String),
     /// The kubelet would pass the option to the volume's CSI driver.
     #[error(
         "volume {0:?} needs the SELinux context mount option (seLinuxMount), which is not supported; hint: set seLinuxChangePolicy to Recursive"
@@ -42,6 +47,13 @@ pub enum SeLinuxError {
 pub(super) struct SeLinux {
     process: String,
     files: String,
+    is_defined: fn(&str) -> bool,
+}
+
+/// Asks the kernel. If the policy forbids the query, the kernel still checks the label when it is set.
+fn is_defined(label: &str) -> bool {
+    let checked = fs::write("/sys/fs/selinux/context", label);
+    !checked.is_err_and(|error| error.raw_os_error() == Some(libc::EINVAL))
 }
 
 pub(super) fn is_set(options: &SELinuxOptions) -> bool {
@@ -74,6 +86,7 @@ impl SeLinux {
         Self {
             process: label("process", "system_u:system_r:container_t:s0"),
             files: label("file", "system_u:object_r:container_file_t:s0"),
+            is_defined,
         }
     }
 
@@ -92,11 +105,16 @@ impl SeLinux {
         let label = |default: &str, given: [Option<&str>; 3]| {
             let parts = default.split(':').zip(given);
             let parts: Vec<&str> = parts.map(|(old, new)| new.unwrap_or(old)).collect();
-            format!("{}:{level}", parts.join(":"))
+            let label = format!("{}:{level}", parts.join(":"));
+            if (self.is_defined)(&label) {
+                Ok(label)
+            } else {
+                Err(SeLinuxError::Undefined(label))
+            }
         };
         Ok(SeLinuxLabels {
-            process: label(&self.process, [user, role, kind]),
-            files: label(&self.files, [user, None, None]),
+            process: label(&self.process, [user, role, kind])?,
+            files: label(&self.files, [user, None, None])?,
         })
     }
 }
@@ -284,8 +302,9 @@ mod tests {
 
     #[test]
     fn options_replace_parts_of_the_policy_defaults() {
-        let host =
+        let mut host =
             SeLinux::from_contexts("process = \"u:r:box_t:s0\"\nfile = \"u:o:box_file_t:s0\"");
+        host.is_defined = |label| !label.contains("absent_t");
         let labels = |kind: &str, level: &str| {
             let options = SELinuxOptions {
                 type_: Some(kind.to_owned()),
@@ -302,6 +321,10 @@ mod tests {
         let [process, files] = labels("spc_t", "").unwrap();
         assert!(process.starts_with("u:r:spc_t:s0:c"), "{process}");
         assert_eq!(files, format!("u:o:box_file_t:{}", categories("uid")));
+        assert!(matches!(
+            labels("absent_t", ""),
+            Err(SeLinuxError::Undefined(_))
+        ));
         assert!(labels("a:b", "").is_err());
         assert!(labels("", "s0\",upperdir=/").is_err());
     }
