@@ -38,6 +38,7 @@
     - agent/volumes/src/iscsi/lun.rs::no_field_becomes_an_option_a_path_or_a_line_of_a_record
     - agent/volumes/src/iscsi/admin.rs::only_the_same_credentials_join_a_session
     - agent/volumes/src/iscsi/admin.rs::no_error_quotes_a_password
+    - agent/volumes/src/iscsi/tests.rs::a_volume_neither_changes_the_hosts_records_nor_logs_in_with_their_password
 
 # Nodes
 - input: pintle.io/unreachable-peers, and the Node condition Unreachable

@@ -6,11 +6,11 @@ use pintle_kube_types::storage::{LOCAL_DRIVER, unique_name};
 use pintle_proto::admin::{Check, Health};
 use pintle_supervisor::Supervisor;
 use pintle_util::error::chain;
-use pintle_view::{Clock, ClusterState, ControlPlane, EventSink, View};
+use pintle_view::{Clock, ControlPlane, EventSink, View};
 use pintle_volumes::csi::Csi;
 use pintle_volumes::disk::Disk;
 use pintle_volumes::host_path::HostPath;
-use pintle_volumes::iscsi::Iscsi;
+use pintle_volumes::iscsi::{self, Iscsi};
 use pintle_volumes::local::{CopyHost, KeepFree, Local, Store};
 use pintle_volumes::manager::{ManagerConfig, VolumeManager};
 use pintle_volumes::nfs::Nfs;
@@ -25,7 +25,7 @@ use crate::eviction::threshold::Signal;
 /// The plugins; the first that supports a volume provides it.
 fn plugins(
     config: &AgentConfig,
-    state: ClusterState,
+    iscsi: Arc<Iscsi>,
     events: EventSink,
     local: Local,
     csi: Arc<Csi>,
@@ -35,10 +35,7 @@ fn plugins(
         Arc::new(local),
         Arc::new(Disk(dir.clone(), events)),
         Arc::new(HostPath(dir.clone())),
-        Arc::new(Iscsi {
-            kubelet_dir: dir.clone(),
-            state,
-        }),
+        iscsi,
         Arc::new(Nfs(dir.clone())),
         csi,
     ]
@@ -71,6 +68,7 @@ pub(super) struct Storage {
     pub(super) volumes: Volumes,
     pub(super) manager: VolumeManager,
     pub(super) csi: Arc<Csi>,
+    pub(super) iscsi: Arc<Iscsi>,
     pub(super) local: Local,
 }
 
@@ -91,11 +89,12 @@ impl Storage {
         let (dir, clock) = (config.kubelet_dir.clone(), Clock::system());
         let csi = Csi::new(name.clone(), dir, state.clone(), api.clone(), clock.clone());
         let csi = Arc::new(csi);
+        let iscsi = Arc::new(Iscsi::new(config.kubelet_dir.path(), state.clone()));
         let manager = VolumeManager::build(
             manager_config(config),
             plugins(
                 config,
-                state.clone(),
+                iscsi.clone(),
                 events.clone(),
                 local.clone(),
                 csi.clone(),
@@ -123,6 +122,7 @@ impl Storage {
             volumes: volumes.with_manager(manager.clone()),
             manager,
             csi,
+            iscsi,
             local,
         })
     }
@@ -136,6 +136,11 @@ impl Storage {
         component.restart(move || manager.clone().run());
         let component = supervisor.component("node/volume-populator");
         component.restart(move || local.clone().populate());
+        let (manager, plugin) = (self.manager.clone(), self.iscsi.clone());
+        supervisor.component("node/iscsi-paths").restart(move || {
+            let (manager, changes) = (manager.clone(), manager.changes());
+            (plugin.clone()).repair_paths(move || manager.published(iscsi::NAME), changes)
+        });
         let (manager, local) = (self.manager.clone(), self.local.clone());
         supervisor
             .component("node/volume-reclaimer")

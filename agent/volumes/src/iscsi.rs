@@ -5,34 +5,46 @@
 //! of them removes the device.
 //!
 //! - `lun`: a volume's definition, checked (pure).
-//! - `admin`: login and logout.
+//! - `admin`: `iscsiadm` and its records.
+//! - `borrowed`: temporary changes of the host's records.
+//! - `discovery`, `paths`: login and logout.
+//! - `repair`: adds paths that were missing.
 //! - `owned`: which sessions and devices are the plugin's.
 //! - `sessions`: sessions and their devices in sysfs.
 
 mod admin;
+mod borrowed;
+mod discovery;
 mod lun;
 mod owned;
+mod paths;
+mod repair;
 mod sessions;
+#[cfg(test)]
+mod tests;
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
 use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
 use pintle_kube_types::storage;
 use pintle_macros::async_trait;
 use pintle_view::ClusterState;
 use rustix::fs::StatVfsMountFlags;
+use tokio_util::sync::CancellationToken;
 
 use self::admin::{Admin, Chap};
+use self::discovery::Cutoff;
 use self::lun::Lun;
 use self::owned::Owned;
+use self::paths::Paths;
 use self::sessions::Session;
 use crate::bind::{self, failed, uncertain};
 use crate::helper::Helper;
-use crate::kubelet_dir::KubeletDir;
 use crate::locks::{Held, Locks};
 use crate::plugin::{
     Plan, PluginError, Publication, Published, Source, Stats, Target, Volume, VolumePlugin,
@@ -40,6 +52,10 @@ use crate::plugin::{
 };
 use crate::{csi, disk};
 
+/// The plugin's name.
+pub const NAME: &str = "kubernetes.io/iscsi";
+/// How long a portal may be silent once another has responded.
+const PORTAL_GRACE: Duration = Duration::from_secs(10);
 /// A file in the staging path of a block volume while it is staged.
 const BLOCK_MARKER: &str = "block";
 /// How long the kernel may take to create the disk of a LUN that it has found.
@@ -48,7 +64,7 @@ const DISK_TIMEOUT: Duration = Duration::from_secs(30);
 const MULTIPATH_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// By LUN, then by target, then by portal: always taken in this order.
+/// By LUN, then by target: always taken in this order.
 static LOCKS: std::sync::LazyLock<Locks> = std::sync::LazyLock::new(Locks::default);
 
 async fn lock(name: String) -> Result<Held, PluginError> {
@@ -58,14 +74,47 @@ async fn lock(name: String) -> Result<Held, PluginError> {
 /// The plugin.
 pub struct Iscsi {
     /// Holds the staging and target paths.
-    pub kubelet_dir: KubeletDir,
+    kubelet_dir: PathBuf,
     /// Has the Secrets and the Node.
-    pub state: ClusterState,
+    state: ClusterState,
+    owned: Owned,
+    /// [`sessions::CLASSES`].
+    classes: PathBuf,
+    /// Replaces the host's `iscsiadm` in tests.
+    program: Option<Helper>,
+    /// By LUN: the token that makes a repair in flight give way.
+    repairs: Mutex<BTreeMap<String, CancellationToken>>,
+    /// By LUN: why it lacks a path.
+    problems: Mutex<BTreeMap<String, String>>,
 }
 
 impl Iscsi {
-    fn directory(&self) -> PathBuf {
-        self.kubelet_dir.path().join("plugins").join(self.name())
+    /// Changes nothing on the host.
+    pub fn new(kubelet_dir: &Path, state: ClusterState) -> Self {
+        Self {
+            kubelet_dir: kubelet_dir.to_owned(),
+            state,
+            owned: Owned(kubelet_dir.join("plugins").join(NAME)),
+            classes: sessions::CLASSES.into(),
+            program: None,
+            repairs: Mutex::default(),
+            problems: Mutex::default(),
+        }
+    }
+
+    fn admin(&self) -> Result<Admin, PluginError> {
+        self.program
+            .clone()
+            .map_or_else(Admin::find, |it| Ok(Admin(it)))
+    }
+
+    fn paths<'a>(&'a self, admin: &'a Admin, lun: &'a Lun) -> Paths<'a> {
+        Paths {
+            admin,
+            owned: &self.owned,
+            classes: &self.classes,
+            lun,
+        }
     }
 
     fn chap(&self, lun: &Lun, source: &Source, first: &Publication) -> Result<Chap, PluginError> {
@@ -83,75 +132,29 @@ impl Iscsi {
         })?;
         Chap::new(lun, &secret)
     }
-}
 
-/// The sessions through which the volume reaches its LUN. One of its portals is enough.
-async fn connect(
-    lun: &Lun,
-    admin: &Admin,
-    chap: &Chap,
-    owned: &Owned,
-) -> Result<Vec<Session>, PluginError> {
-    let _target = lock(lun.target_key()).await?;
-    let (mut paths, mut errors) = (Vec::new(), Vec::new());
-    for portal in lun.addresses(&mut errors).await {
-        match Box::pin(connect_to(portal, lun, admin, chap, owned)).await {
-            Ok(session) => paths.push(session),
-            Err(error) => errors.push(format!("{portal}: {error}")),
+    /// The sessions through which the volume reaches its LUN. One of its portals is enough.
+    async fn connect(
+        &self,
+        lun: &Lun,
+        admin: &Admin,
+        chap: &Chap,
+        grace: Duration,
+    ) -> Result<Vec<Session>, PluginError> {
+        let (cutoff, of_lun, mut errors) = (Cutoff::new(grace), self.paths(admin, lun), Vec::new());
+        let portals = lun.addresses(&mut errors).await;
+        let (paths, failed) =
+            Box::pin(of_lun.connect(&portals, chap, &cutoff.start, &cutoff)).await?;
+        errors.extend(failed);
+        if paths.is_empty() {
+            return Err(PluginError::Uncertain(format!(
+                "failed to get any path for iscsi disk: {}",
+                errors.join("; ")
+            )));
         }
+        self.report(lun, &errors);
+        Ok(paths)
     }
-    let errors = errors.join("; ");
-    if paths.is_empty() {
-        return Err(PluginError::Uncertain(format!(
-            "failed to get any path for iscsi disk: {errors}"
-        )));
-    }
-    if !errors.is_empty() {
-        tracing::warn!(
-            target_name = lun.iqn,
-            errors,
-            "failed to use some iSCSI portals"
-        );
-    }
-    Ok(paths)
-}
-
-async fn connect_to(
-    portal: SocketAddr,
-    lun: &Lun,
-    admin: &Admin,
-    chap: &Chap,
-    owned: &Owned,
-) -> Result<Session, PluginError> {
-    let own = |key: String| {
-        let owned = owned.clone();
-        blocking(move || owned.add(&key, portal))
-    };
-    let sessions = sessions::of(lun).await?;
-    let is_first = sessions.is_empty();
-    let at_portal = |it: &Session| it.portal == Some(portal);
-    let session = if let Some(session) = sessions.into_iter().find(at_portal) {
-        // Any tenant can write an inline volume, and the target does not see it join a session.
-        if lun.is_inline && !session.credentials().is_none_or(|it| chap.is_session(&it)) {
-            let message = "the node's session with this target has other CHAP credentials";
-            return Err(PluginError::Failed(message.to_owned()));
-        }
-        session
-    } else {
-        if is_first {
-            admin.create_interface(lun).await?;
-        }
-        let tag = Box::pin(admin.discover(portal, lun, chap)).await?;
-        own(lun.target_key()).await?;
-        admin.log_in((portal, tag), lun, chap).await?;
-        let created = sessions::of(lun).await?.into_iter().find(at_portal);
-        created.ok_or_else(|| PluginError::Failed("no session after the login".to_owned()))?
-    };
-    let number = lun.number;
-    if session.device(number).is_none() {
-        own(lun.key()).await?;
-    }
-    blocking(move || session.scan(number).map(|()| session)).await
 }
 
 /// The first result of `find` within `limit`.
@@ -167,22 +170,41 @@ async fn poll<T>(limit: Duration, find: impl Fn() -> Option<T>) -> Option<T> {
     pintle_progress::timeout(limit, found).await.ok()
 }
 
-/// The LUN's multipath device if it has one, or else the disk of its first path.
+fn multipath_device(paths: &[Session], number: i32) -> Option<PathBuf> {
+    paths
+        .iter()
+        .find_map(|it| sessions::multipath(&it.disk(number)?))
+}
+
+/// The LUN's multipath device if it has one, or else the disk of one path.
 async fn device(paths: &[Session], number: i32) -> Result<PathBuf, PluginError> {
     let disks = || paths.iter().filter_map(move |it| it.disk(number));
     let first = poll(DISK_TIMEOUT, || disks().next()).await;
     let first = first.ok_or_else(|| PluginError::Failed(format!("LUN {number} is not a disk")))?;
-    let multipath = || disks().find_map(|it| sessions::multipath(&it));
+    let multipath = || multipath_device(paths, number);
     // A host may also combine a single path, or leave several alone.
     if multipath_tool().is_ok() {
         let limit = MULTIPATH_TIMEOUT / if paths.len() > 1 { 1 } else { 10 };
         poll(limit, multipath).await;
+    }
+    if multipath().is_none() {
+        // Another volume may have mounted the LUN while the first path was missing. Mounts through two disks would corrupt it.
+        let others: Vec<_> = disks().skip(1).collect();
+        for disk in others {
+            if disk::is_busy(&disk).await? {
+                return Ok(multipath().unwrap_or(disk));
+            }
+        }
     }
     Ok(multipath().unwrap_or(first))
 }
 
 fn multipath_tool() -> Result<Helper, PluginError> {
     Helper::find("multipath", "multipath-tools")
+}
+
+fn is_staged(staging: &Path) -> Result<bool, PluginError> {
+    Ok(bind::is_mounted(staging)? || staging.join(BLOCK_MARKER).exists())
 }
 
 /// Whether another volume has staged the LUN.
@@ -193,7 +215,7 @@ fn is_shared(staging: &Path) -> Result<bool, PluginError> {
         entries => entries.map_err(uncertain(format!("list {}", directory.display())))?,
     };
     for other in entries.iter().map(fs::DirEntry::path) {
-        if bind::is_mounted(&other)? || other.join(BLOCK_MARKER).exists() {
+        if is_staged(&other)? {
             return Ok(true);
         }
     }
@@ -219,9 +241,14 @@ fn remove_staging(staging: &Path) -> Result<(), PluginError> {
     Ok(())
 }
 
-/// Removes the LUN's devices, and the sessions that have no other. Those of the host stay.
-async fn disconnect(lun: &Lun, owned: &Owned) -> Result<(), PluginError> {
-    let ((own, of_host), number) = (owned.partition(lun, sessions::of(lun).await?)?, lun.number);
+/// Removes the LUN's devices. Those of the host stay.
+async fn remove_devices(
+    lun: &Lun,
+    owned: &Owned,
+    sessions: Vec<Session>,
+) -> Result<(), PluginError> {
+    owned.disown_after_reboot(lun, &sessions)?;
+    let ((own, of_host), number) = (owned.partition(lun, sessions)?, lun.number);
     let has_host_path = of_host.iter().any(|it| it.disk(number).is_some());
     let disks = own.iter().chain(&of_host).filter_map(|it| it.disk(number));
     for disk in disks.collect::<Vec<_>>() {
@@ -241,26 +268,6 @@ async fn disconnect(lun: &Lun, owned: &Owned) -> Result<(), PluginError> {
     blocking(move || own.iter().try_for_each(|it| it.remove(number))).await?;
     for portal in owned.portals(&lun.key())? {
         owned.remove(&lun.key(), portal)?;
-    }
-    let _target = lock(lun.target_key()).await?;
-    let sessions = sessions::of(lun).await?;
-    let unused = owned.unused(lun, &sessions)?;
-    let admin = match Admin::find() {
-        Err(_) if unused.is_empty() => return Ok(()),
-        admin => admin?,
-    };
-    for &portal in &unused {
-        for session in &sessions {
-            if session.portal == Some(portal) {
-                admin.log_out(lun, session).await?;
-            }
-        }
-        admin.delete_record(lun, portal).await?;
-        owned.remove(&lun.target_key(), portal)?;
-    }
-    let has_ended = |it: &Session| it.portal.is_some_and(|portal| unused.contains(&portal));
-    if sessions.iter().all(has_ended) {
-        admin.delete_interface(lun).await?;
     }
     Ok(())
 }
@@ -283,7 +290,7 @@ async fn make_writable(staging: &Path) -> Result<(), PluginError> {
 #[async_trait]
 impl VolumePlugin for Iscsi {
     fn name(&self) -> &'static str {
-        "kubernetes.io/iscsi"
+        NAME
     }
 
     fn supports(&self, source: &Source) -> bool {
@@ -299,8 +306,8 @@ impl VolumePlugin for Iscsi {
         };
         let attachable = attached.is_some();
         let unique_name = attached.unwrap_or_else(|| source.unique_name(self.name(), pod));
-        let (root, uid) = (self.kubelet_dir.path(), pod.metadata.uid.as_deref());
-        let of_lun = self.directory().join(lun.key());
+        let (root, uid) = (&self.kubelet_dir, pod.metadata.uid.as_deref());
+        let of_lun = self.owned.0.join(lun.key());
         let target = pod_volume_dir(root, uid.unwrap_or_default(), self.name(), source);
         Ok(Plan {
             staging_path: Some(of_lun.join(lun::digest(&unique_name))),
@@ -323,12 +330,12 @@ impl VolumePlugin for Iscsi {
         if bind::is_mounted(&staging)? {
             return Ok(());
         }
-        let (lun, admin) = (Lun::of(&volume.source)?, Admin::find()?);
+        let (lun, admin) = (Lun::of(&volume.source)?, self.admin()?);
         let chap = self.chap(&lun, &volume.source, first)?;
-        let _lun = lock(lun.key()).await?;
-        let owned = Owned(self.directory());
+        let _lun = self.lock_lun(&lun).await?;
         let staged = Box::pin(async {
-            let device = device(&connect(&lun, &admin, &chap, &owned).await?, lun.number).await?;
+            let paths = self.connect(&lun, &admin, &chap, PORTAL_GRACE).await?;
+            let device = device(&paths, lun.number).await?;
             if volume.source.is_block() {
                 let marker = staging.join(BLOCK_MARKER);
                 return fs::write(&marker, "")
@@ -345,11 +352,19 @@ impl VolumePlugin for Iscsi {
     async fn unstage(&self, volume: &Volume) -> Result<(), PluginError> {
         let lun = Lun::of(&volume.source)?;
         let staging = volume.staging_path.clone().unwrap_or_default();
-        let _lun = lock(lun.key()).await?;
+        let _lun = self.lock_lun(&lun).await?;
         if blocking(move || remove_staging(&staging).and_then(|()| is_shared(&staging))).await? {
             return Ok(());
         }
-        Box::pin(disconnect(&lun, &Owned(self.directory()))).await
+        self.report(&lun, &[]);
+        let sessions = sessions::of(&self.classes, &lun).await?;
+        Box::pin(remove_devices(&lun, &self.owned, sessions)).await?;
+        let sessions = sessions::of(&self.classes, &lun).await?;
+        let admin = match self.admin() {
+            Err(_) if self.owned.unused(&lun, &sessions)?.is_empty() => return Ok(()),
+            admin => admin?,
+        };
+        Box::pin(self.paths(&admin, &lun).close_unused()).await
     }
 
     async fn publish(
@@ -362,7 +377,7 @@ impl VolumePlugin for Iscsi {
             let lun = Lun::of(&volume.source)?;
             let (portals, mut paths) = (
                 lun.addresses(&mut Vec::new()).await,
-                sessions::of(&lun).await?,
+                sessions::of(&self.classes, &lun).await?,
             );
             paths.retain(|it| it.portal.is_some_and(|portal| portals.contains(&portal)));
             let disks: Vec<_> = paths.iter().filter_map(|it| it.disk(lun.number)).collect();

@@ -1,4 +1,4 @@
-//! Logins, logouts and their records, through the host's `iscsiadm`.
+//! Runs the host's `iscsiadm`, and reads and changes its records.
 
 use std::ffi::OsStr;
 use std::net::SocketAddr;
@@ -20,20 +20,32 @@ static LIMITS: RetryLimits = RetryLimits::new();
 
 // Exit codes.
 const NO_SESSION: i32 = 2;
-const SESSION_EXISTS: i32 = 15;
-const NO_RECORD: i32 = 21;
+/// Also for a discovery record that does not exist.
+const DATABASE_ERROR: i32 = 6;
+pub(super) const SESSION_EXISTS: i32 = 15;
+pub(super) const NO_RECORD: i32 = 21;
 
 const DISCOVERY_AUTH: &str = "discovery.sendtargets.auth";
 const SESSION_AUTH: &str = "node.session.auth";
+const CREDENTIALS: [&str; 4] = ["username", "password", "username_in", "password_in"];
 
 /// Names and values in a record.
-type Settings = Vec<(String, String)>;
+pub(super) type Settings = Vec<(String, String)>;
+
+/// Parses a record as `iscsiadm` prints it.
+pub(super) fn settings_of(shown: &str) -> Settings {
+    let pairs = shown.lines().filter_map(|line| line.split_once(" = "));
+    let pairs = pairs.map(|(name, value)| (name, if value == "<empty>" { "" } else { value }));
+    pairs
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .collect()
+}
 
 /// The CHAP settings of a volume. Not `Debug`, so that they cannot be logged.
 #[derive(Default)]
 pub(super) struct Chap {
-    discovery: Settings,
-    session: Settings,
+    pub(super) discovery: Settings,
+    pub(super) session: Settings,
 }
 
 impl Chap {
@@ -43,7 +55,7 @@ impl Chap {
                 return Ok(Vec::new());
             }
             let mut settings = vec![(format!("{prefix}.authmethod"), "CHAP".to_owned())];
-            for name in ["username", "password", "username_in", "password_in"] {
+            for name in CREDENTIALS {
                 let key = format!("{prefix}.{name}");
                 let value = secret.data.as_ref().and_then(|data| data.get(&key));
                 let Some(value) = value.filter(|it| !it.0.is_empty()) else {
@@ -66,6 +78,19 @@ impl Chap {
         })
     }
 
+    /// The settings for sessions, and empty values in place of all other credentials that a record may have.
+    pub(super) fn only_session(&self) -> Settings {
+        let blank = CREDENTIALS
+            .map(|name| (name, ""))
+            .into_iter()
+            .chain([("authmethod", "None")]);
+        blank
+            .map(|(name, value)| (format!("{SESSION_AUTH}.{name}"), value.to_owned()))
+            .filter(|(name, _)| self.session.iter().all(|it| it.0 != *name))
+            .chain(self.session.iter().cloned())
+            .collect()
+    }
+
     /// Whether these are its user name and password for sessions.
     pub(super) fn is_session(&self, [username, password]: &[String; 2]) -> bool {
         let has = |name: &str, value: &String| {
@@ -76,7 +101,7 @@ impl Chap {
 }
 
 /// The portal group tag of a target, from lines of the form `ADDRESS:PORT,TAG NAME`. Behind NAT no line has the portal.
-fn group_tag(listing: &str, portal: SocketAddr, iqn: &str) -> Option<u16> {
+pub(super) fn group_tag(listing: &str, portal: SocketAddr, iqn: &str) -> Option<u16> {
     let entries = listing.lines().filter_map(|line| {
         let (listed, name) = line.split_once(' ')?;
         let (address, tag) = listed.rsplit_once(',')?;
@@ -86,7 +111,16 @@ fn group_tag(listing: &str, portal: SocketAddr, iqn: &str) -> Option<u16> {
     entries.min().map(|(_, tag)| tag)
 }
 
-pub(super) struct Admin(Helper);
+/// Whether a command failed because no record matched.
+fn is_absent(output: &Output) -> bool {
+    let printed = String::from_utf8_lossy(&output.stderr);
+    // A database that cannot be locked gives the same code and line, after a line of its own.
+    let is_not_found = printed.contains("not found") && !printed.contains("lock");
+    let code = output.status.code();
+    code == Some(NO_RECORD) || (code == Some(DATABASE_ERROR) && is_not_found)
+}
+
+pub(super) struct Admin(pub(super) Helper);
 
 impl Admin {
     pub(super) fn find() -> Result<Self, PluginError> {
@@ -102,7 +136,7 @@ impl Admin {
     }
 
     /// Performs an action on a record and returns the output. The `accepted` exit codes are not errors.
-    async fn run(
+    pub(super) async fn run(
         &self,
         lun: &Lun,
         record: &[&str],
@@ -119,7 +153,7 @@ impl Admin {
     }
 
     /// Changes a record. The error omits the output, which may quote a password.
-    async fn update(
+    pub(super) async fn update(
         &self,
         lun: &Lun,
         record: &[&str],
@@ -136,12 +170,57 @@ impl Admin {
         Ok(())
     }
 
+    /// The text of the selected records, with their passwords; empty if there is none. The error omits the output.
+    pub(super) async fn show(&self, lun: &Lun, record: &[&str]) -> Result<String, PluginError> {
+        let output = self
+            .output(lun, &[record, &["-o", "show", "--show"]].concat())
+            .await?;
+        match output.status.code() {
+            Some(0) => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+            _ if is_absent(&output) => Ok(String::new()),
+            _ => Err(self.0.failure(&Output {
+                stdout: Vec::new(),
+                ..output
+            })),
+        }
+    }
+
+    /// Like [`Self::update`], but in one step, and the record may have been deleted.
+    pub(super) async fn restore(
+        &self,
+        lun: &Lun,
+        record: &[&str],
+        settings: &Settings,
+    ) -> Result<(), PluginError> {
+        let mut args = [record, &["-o", "update"]].concat();
+        for (name, value) in settings {
+            args.extend(["-n", name.as_str(), "-v", value.as_str()]);
+        }
+        let output = self.output(lun, &args).await?;
+        if output.status.success() || is_absent(&output) || settings.is_empty() {
+            return Ok(());
+        }
+        let message = format!(
+            "failed to restore a record of the host: iscsiadm failed ({})",
+            output.status
+        );
+        Err(PluginError::Uncertain(message))
+    }
+
     /// Copies `iscsiInterface` for a volume that has an `initiatorName`. No session may use the copy.
     pub(super) async fn create_interface(&self, lun: &Lun) -> Result<(), PluginError> {
         const INITIATOR: &str = "iface.initiatorname";
         let Some((initiator, base)) = &lun.initiator else {
             return Ok(());
         };
+        let record = ["-m", "iface", "-I", &lun.interface];
+        // The name is set last. Another volume's discovery may be using a complete copy.
+        let copy = self.run(lun, &record, &["-o", "show"], &[]).await;
+        if copy
+            .is_ok_and(|it| settings_of(&it).contains(&(INITIATOR.to_owned(), initiator.clone())))
+        {
+            return Ok(());
+        }
         let shown = self
             .run(lun, &["-m", "iface", "-I", base], &["-o", "show"], &[])
             .await?;
@@ -152,61 +231,9 @@ impl Admin {
             .chain([(INITIATOR, initiator.as_str())])
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .collect();
-        let record = ["-m", "iface", "-I", &lun.interface];
         self.run(lun, &record, &["-o", "new"], &[SESSION_EXISTS])
             .await?;
         self.update(lun, &record, &settings).await
-    }
-
-    /// Asks a portal for the target's group tag. Creates no node records, which the host might log in to at boot.
-    pub(super) async fn discover(
-        &self,
-        portal: SocketAddr,
-        lun: &Lun,
-        chap: &Chap,
-    ) -> Result<u16, PluginError> {
-        let address = portal.to_string();
-        let _portal = super::lock(address.clone()).await?;
-        let record = ["-m", "discoverydb", "-t", "sendtargets", "-p", &address];
-        let is_new = self.run(lun, &record, &["-o", "show"], &[]).await.is_err();
-        let listing = async {
-            if is_new {
-                self.run(lun, &record, &["-o", "new"], &[]).await?;
-            }
-            self.update(lun, &record, &chap.discovery).await?;
-            let action = ["-I", &lun.interface, "-o", "nonpersistent", "--discover"];
-            self.run(lun, &record, &action, &[NO_RECORD]).await
-        };
-        let listing = listing.await;
-        if is_new {
-            self.run(lun, &record, &["-o", "delete"], &[NO_RECORD])
-                .await?;
-        }
-        group_tag(&listing?, portal, &lun.iqn).ok_or_else(|| {
-            PluginError::Failed(format!(
-                "the portal does not offer {} to this node",
-                lun.iqn
-            ))
-        })
-    }
-
-    /// Opens a session that scans no LUN by itself, and that the host does not reopen at boot.
-    pub(super) async fn log_in(
-        &self,
-        (portal, tag): (SocketAddr, u16),
-        lun: &Lun,
-        chap: &Chap,
-    ) -> Result<(), PluginError> {
-        let portal = format!("{portal},{tag}");
-        let record = node_record(lun, &portal);
-        self.run(lun, &record, &["-o", "new"], &[]).await?;
-        let manual = ["node.startup", "node.session.scan"];
-        let manual = manual.map(|name| (name.to_owned(), "manual".to_owned()));
-        self.update(lun, &record, &manual).await?;
-        self.update(lun, &record, &chap.session).await?;
-        self.run(lun, &record, &["--login"], &[SESSION_EXISTS])
-            .await?;
-        Ok(())
     }
 
     pub(super) async fn log_out(&self, lun: &Lun, session: &Session) -> Result<(), PluginError> {
@@ -251,7 +278,7 @@ impl Admin {
 }
 
 /// The arguments that select a portal's record.
-fn node_record<'a>(lun: &'a Lun, portal: &'a str) -> [&'a str; 8] {
+pub(super) fn node_record<'a>(lun: &'a Lun, portal: &'a str) -> [&'a str; 8] {
     let (target, interface) = (lun.iqn.as_str(), lun.interface.as_str());
     ["-m", "node", "-T", target, "-p", portal, "-I", interface]
 }

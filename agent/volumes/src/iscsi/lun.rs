@@ -97,6 +97,10 @@ impl Lun {
         })
     }
 
+    pub(super) fn has_several_portals(&self) -> bool {
+        self.portals.windows(2).any(|pair| pair[0] != pair[1])
+    }
+
     /// Equal for volumes that may share a session.
     pub(super) fn target_key(&self) -> String {
         digest(&format!("{} {}", self.interface, self.iqn.to_lowercase()))

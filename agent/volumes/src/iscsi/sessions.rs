@@ -1,6 +1,6 @@
 //! iSCSI sessions and their SCSI devices, as sysfs shows them. Needs no udev.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -8,7 +8,7 @@ use super::lun::Lun;
 use crate::bind::{failed, uncertain};
 use crate::plugin::{PluginError, blocking};
 
-const SESSIONS: &str = "/sys/class/iscsi_session";
+pub(super) const CLASSES: &str = "/sys/class";
 
 #[derive(Debug)]
 pub(super) struct Session {
@@ -29,11 +29,12 @@ fn entries(directory: &Path) -> impl Iterator<Item = (String, PathBuf)> + use<> 
     entries.map(|it| (it.file_name().to_string_lossy().into_owned(), it.path()))
 }
 
-/// The sessions with a LUN's target on its interface, at any portal.
-pub(super) async fn of(lun: &Lun) -> Result<Vec<Session>, PluginError> {
+/// The sessions with a LUN's target on its interface, at any portal, the oldest first.
+pub(super) async fn of(classes: &Path, lun: &Lun) -> Result<Vec<Session>, PluginError> {
+    let directory = classes.join("iscsi_session");
     let (iqn, interface) = (lun.iqn.clone(), lun.interface.clone());
     blocking(move || {
-        let all: Vec<fs::DirEntry> = match fs::read_dir(SESSIONS).and_then(Iterator::collect) {
+        let all: Vec<fs::DirEntry> = match fs::read_dir(directory).and_then(Iterator::collect) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             all => all.map_err(uncertain("list iSCSI sessions"))?,
         };
@@ -41,9 +42,19 @@ pub(super) async fn of(lun: &Lun) -> Result<Vec<Session>, PluginError> {
             attribute(&path.join("targetname")).is_some_and(|it| it.eq_ignore_ascii_case(&iqn))
                 && attribute(&path.join("ifacename")).is_some_and(|it| it == interface)
         });
-        Ok(matching.filter_map(Session::read).collect())
+        let mut sessions: Vec<_> = matching.filter_map(Session::read).collect();
+        sessions.sort_by_key(|it| it.id.parse::<u32>().ok());
+        Ok(sessions)
     })
     .await
+}
+
+/// The host's own records and sessions may name a portal by its host name. Blocks.
+pub(super) fn resolve(address: &str, port: &str) -> Option<SocketAddr> {
+    (address, port.parse::<u16>().ok()?)
+        .to_socket_addrs()
+        .ok()?
+        .next()
 }
 
 /// The multipath device of which a disk is a path.
@@ -64,12 +75,13 @@ impl Session {
             .to_str()?
             .strip_prefix("session")?
             .to_owned();
-        let connection = PathBuf::from(format!("/sys/class/iscsi_connection/connection{id}:0"));
+        let connection = path
+            .ancestors()
+            .nth(2)?
+            .join(format!("iscsi_connection/connection{id}:0"));
         let address = attribute(&connection.join("persistent_address"));
         let port = attribute(&connection.join("persistent_port"));
-        let portal = (address.zip(port)).and_then(|(address, port)| {
-            Some(SocketAddr::new(address.parse().ok()?, port.parse().ok()?))
-        });
+        let portal = (address.zip(port)).and_then(|(address, port)| resolve(&address, &port));
         Some(Self { id, portal, path })
     }
 
@@ -112,21 +124,28 @@ impl Session {
         Some(Path::new("/dev").join(name)).filter(|it| it.exists())
     }
 
-    /// Has the kernel find one LUN. Blocks.
-    pub(super) fn scan(&self, lun: i32) -> Result<(), PluginError> {
+    /// Fails while `iscsid` tries to reconnect it.
+    pub(super) fn check_state(&self) -> Result<(), PluginError> {
         let state = attribute(&self.path.join("state")).unwrap_or_default();
         if state != "LOGGED_IN" {
             return Err(PluginError::Failed(format!(
                 "the session is in state {state}"
             )));
         }
+        Ok(())
+    }
+
+    /// Has the kernel find one LUN. Blocks.
+    pub(super) fn scan(&self, lun: i32) -> Result<(), PluginError> {
+        self.check_state()?;
         let scan = || {
             let session = self.path.join("device").canonicalize()?;
             let host = session
                 .parent()
                 .and_then(Path::file_name)
                 .unwrap_or_default();
-            let host = Path::new("/sys/class/scsi_host").join(host);
+            let classes = self.path.ancestors().nth(2).unwrap_or(&self.path);
+            let host = classes.join("scsi_host").join(host);
             fs::write(host.join("scan"), format!("- - {lun}"))
         };
         scan().map_err(failed(format!("scan LUN {lun}")))?;
