@@ -6,6 +6,8 @@
 
 mod device;
 pub mod feeder;
+pub mod inspect;
+mod modules;
 mod state;
 
 use std::io;
@@ -152,6 +154,7 @@ impl Fencing {
 
     /// Returns once fencing is off.
     async fn command_feeder(&self) -> io::Result<()> {
+        modules::load_for(self.config.device.as_deref());
         let run_dir = &self.config.run_dir;
         let socket = bind(&run_dir.join(AGENT_SOCKET))?;
         socket.set_nonblocking(true)?;

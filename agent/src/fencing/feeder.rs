@@ -3,6 +3,7 @@
 //! It outlives the agent and needs no server, disk or log. It has the UDP socket as standard input and, as standard output,
 //! the socket on which agents of this and later releases send it [`Order`]s.
 
+use std::ffi::CStr;
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::AsFd as _;
@@ -27,6 +28,10 @@ use crate::sys::watchdog::{boot_time, lock_memory, run_in_real_time};
 
 /// The hidden command that runs [`main`].
 pub const COMMAND: &str = "feed-watchdog";
+/// The name of the process.
+pub const NAME: &CStr = c"watchdog-feeder";
+/// How long a refused watchdog stays closed, because opening it starts it.
+const REOPEN_DELAY: Millis = 30_000;
 /// The most datagrams between two looks at the watchdog.
 const BATCH: usize = 256;
 /// The largest order or status.
@@ -74,7 +79,7 @@ impl Status {
 /// Entry point of `pintle feed-watchdog`.
 pub fn main() -> ExitCode {
     // A host may refuse each of these. The name keeps the process from `pkill pintle`.
-    let _name = rustix::thread::set_name(c"watchdog-feeder");
+    let _name = rustix::thread::set_name(NAME);
     let _score = std::fs::write("/proc/self/oom_score_adj", "-1000");
     let _memory = lock_memory();
     let _nice = rustix::process::setpriority_process(None, -20);
@@ -137,6 +142,7 @@ struct Feeder {
     is_reset: bool,
     heartbeat_due: Millis,
     feed_due: Millis,
+    open_due: Millis,
 }
 
 fn new_witness(node: &str) -> Witness<SocketAddr> {
@@ -157,6 +163,7 @@ impl Feeder {
             is_reset: false,
             heartbeat_due: 0,
             feed_due: 0,
+            open_due: 0,
         }
     }
 
@@ -176,7 +183,7 @@ impl Feeder {
                 self.witness = new_witness(&settings.node);
             }
             if settings.device != self.settings.device && self.device.is_none() {
-                self.watchdog = None;
+                (self.watchdog, self.open_due) = (None, 0);
             }
             self.settings = settings;
             let silent = self.lease.silent(boot_time()).map(|it| it.name.clone());
@@ -232,6 +239,8 @@ impl Feeder {
             Action::Feed => {
                 if let Some(timeout) = self.feed() {
                     self.lease.fed(now, boot_time(), timeout);
+                } else if self.lease.enforced().is_none() {
+                    self.close();
                 }
             }
         }
@@ -247,8 +256,8 @@ impl Feeder {
             self.device.as_ref()?.feed().ok()?;
             return self.watchdog.clone()?.ok();
         };
-        let describe = |error: DeviceError| format!("{} {error}", path.display());
-        if self.device.is_none() {
+        let describe = |error: DeviceError| format!("{} {error}; {}", path.display(), error.hint());
+        if self.device.is_none() && boot_time() >= self.open_due {
             let timeout = Device::open(path).and_then(|it| self.device.insert(it).configure());
             self.watchdog = Some(timeout.map_err(describe));
         }
@@ -263,9 +272,17 @@ impl Feeder {
         if self.device.is_some() || !matches!(self.watchdog, Some(Ok(_))) {
             self.feed();
         }
-        if !self.is_unstoppable {
-            self.device.take_if(|it| it.stop().is_ok());
-            self.is_unstoppable = self.device.is_some();
+        self.close();
+    }
+
+    fn close(&mut self) {
+        if self.is_unstoppable {
+            return;
+        }
+        let is_closed = self.device.take_if(|it| it.stop().is_ok()).is_some();
+        self.is_unstoppable = self.device.is_some();
+        if is_closed && matches!(self.watchdog, Some(Err(_))) {
+            self.open_due = boot_time() + REOPEN_DELAY;
         }
     }
 
@@ -292,7 +309,40 @@ impl Feeder {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write as _;
+    use std::os::unix::net::UnixListener;
+
     use super::*;
+
+    #[test]
+    fn a_refused_watchdog_is_stopped_and_reopened_only_after_a_delay() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("watchdog");
+        let listener = UnixListener::bind(&path).unwrap();
+        let settings = Settings {
+            node: "n".to_owned(),
+            key: Key::default(),
+            device: Some(path),
+            assignment: Assignment::new(1),
+            is_retired: false,
+        };
+        let mut feeder = Feeder::new(settings, UdpSocket::bind("127.0.0.1:0").unwrap());
+        let device = std::thread::spawn(move || {
+            [b"pintle-watchdog\n\x02", b"pintle-watchdog\n\x0f"].map(|greeting| {
+                let mut stream = listener.accept().unwrap().0;
+                stream.write_all(greeting).unwrap();
+                io::read_to_string(stream).unwrap()
+            })
+        });
+        for _ in 0..2 {
+            feeder.stop();
+            assert!(matches!(feeder.watchdog, Some(Err(_))));
+        }
+        feeder.open_due -= REOPEN_DELAY;
+        feeder.stop();
+        assert_eq!(feeder.watchdog, Some(Ok(15)));
+        assert_eq!(device.join().unwrap(), ["\0V"; 2]);
+    }
 
     #[test]
     fn samples_of_the_feeder_protocol() {

@@ -12,32 +12,57 @@ const GET_SUPPORT: libc::Ioctl = libc::_IOR::<Info>(TYPE, 0);
 const SET_OPTIONS: libc::Ioctl = libc::_IOR::<u32>(TYPE, 4);
 const SET_TIMEOUT: libc::Ioctl = libc::_IOWR::<u32>(TYPE, 6);
 const GET_TIMEOUT: libc::Ioctl = libc::_IOR::<u32>(TYPE, 7);
+const SET_PRETIMEOUT: libc::Ioctl = libc::_IOWR::<u32>(TYPE, 8);
+const GET_PRETIMEOUT: libc::Ioctl = libc::_IOR::<u32>(TYPE, 9);
 const DISABLE_CARD: u32 = 1;
 
-/// Makes a request whose argument starts with `value`, and returns what it starts with afterwards.
-fn request(device: &File, request: libc::Ioctl, value: u32) -> io::Result<u32> {
+/// Makes a request whose argument starts with `value`, and returns the argument as the driver has left it.
+fn request(device: &File, request: libc::Ioctl, value: u32) -> io::Result<Info> {
     let mut argument = Info::default();
     argument[0] = value;
     // SAFETY: the descriptor is open, and none of this module's requests has an argument larger than `Info`.
     if unsafe { libc::ioctl(device.as_raw_fd(), request, &raw mut argument) } < 0 {
         return Err(io::Error::last_os_error());
     }
-    Ok(argument[0])
+    Ok(argument)
 }
 
-/// The `WDIOF_` flags. Fails for any other device.
-pub(crate) fn options(device: &File) -> io::Result<u32> {
-    request(device, GET_SUPPORT, 0)
+/// The `WDIOF_` flags and the driver's identity. Fails for any other device.
+pub(crate) fn support(device: &File) -> io::Result<(u32, String)> {
+    let [options, _firmware, identity @ ..] = request(device, GET_SUPPORT, 0)?;
+    let bytes = identity.into_iter().flat_map(u32::to_ne_bytes);
+    Ok((
+        options,
+        bytes.take_while(|it| *it != 0).map(char::from).collect(),
+    ))
 }
 
-/// In seconds.
-pub(crate) fn timeout(device: &File) -> io::Result<u32> {
-    request(device, GET_TIMEOUT, 0)
+/// A driver's timers, in seconds.
+pub(crate) trait Timers {
+    fn timeout(&self) -> io::Result<u32>;
+    /// The driver may round it. This also feeds the watchdog.
+    fn set_timeout(&self, seconds: u32) -> io::Result<()>;
+    /// How long before the timeout the driver raises an interrupt. It is zero if the driver has none.
+    fn pretimeout(&self) -> u32;
+    fn clear_pretimeout(&self) -> io::Result<()>;
 }
 
-/// The driver may round it. This also feeds the watchdog.
-pub(crate) fn set_timeout(device: &File, seconds: u32) -> io::Result<()> {
-    request(device, SET_TIMEOUT, seconds).map(drop)
+impl Timers for File {
+    fn timeout(&self) -> io::Result<u32> {
+        Ok(request(self, GET_TIMEOUT, 0)?[0])
+    }
+
+    fn set_timeout(&self, seconds: u32) -> io::Result<()> {
+        request(self, SET_TIMEOUT, seconds).map(drop)
+    }
+
+    fn pretimeout(&self) -> u32 {
+        request(self, GET_PRETIMEOUT, 0).map_or(0, |it| it[0])
+    }
+
+    fn clear_pretimeout(&self) -> io::Result<()> {
+        request(self, SET_PRETIMEOUT, 0).map(drop)
+    }
 }
 
 /// Fails with `nowayout`.
