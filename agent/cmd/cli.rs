@@ -25,6 +25,7 @@ use crate::token::TokenCommand;
     max_term_width = 100,
     help_template = help::template(),
     after_help = "Start here:\n  \
+        pintle check                               see whether this machine is fit (as root)\n  \
         pintle up                                  start a single-node cluster (as root)\n  \
         export KUBECONFIG=/etc/pintle/admin.kubeconfig\n  \
         kubectl apply -f web.yaml                  in another terminal\n  \
@@ -41,6 +42,7 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
+    Check(Box<crate::check::CheckArgs>),
     /// Start a server: the control plane and this machine's node
     ///
     /// With --join and --token, join an existing cluster as an additional server. Later starts need

@@ -2,10 +2,12 @@
 
 use std::fs::File;
 use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nix::libc::{EOPNOTSUPP, O_TMPFILE};
 use pintle_proto::admin::{Check, Health};
 use pintle_upgrade::staged::protocol::AGENT_CHECK;
 use pintle_util::slow::{Part, Slow};
@@ -19,7 +21,8 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(8);
 pub(crate) struct DiskProbe {
     /// Locked during a write, so that a stalled disk blocks only one thread.
     file: Arc<Mutex<PathBuf>>,
-    /// Likewise for the agent's checks.
+    open: fn(&Path) -> io::Result<File>,
+    /// Locked during the agent's checks, for the same reason as `file`.
     agent: Arc<Mutex<()>>,
 }
 
@@ -27,6 +30,21 @@ impl DiskProbe {
     pub(crate) fn new(data_dir: &Path) -> Self {
         Self {
             file: Arc::new(Mutex::new(data_dir.join("disk-probe"))),
+            open: |path| File::create(path).and_then(|it| std::fs::remove_file(path).map(|()| it)),
+            agent: Arc::default(),
+        }
+    }
+
+    /// Writes to a file without a name, so that even the directory's times stay as they are.
+    pub(crate) fn traceless(dir: PathBuf) -> Self {
+        Self {
+            file: Arc::new(Mutex::new(dir)),
+            open: |dir| {
+                File::options()
+                    .write(true)
+                    .custom_flags(O_TMPFILE)
+                    .open(dir)
+            },
             agent: Arc::default(),
         }
     }
@@ -61,13 +79,19 @@ impl DiskProbe {
     pub(crate) async fn check(&self) -> Check {
         let probe = async {
             let file = self.file.clone().lock_owned().await;
-            tokio::task::spawn_blocking(move || write(&file)).await?
+            let open = self.open;
+            tokio::task::spawn_blocking(move || write(open(&file)?)).await?
         };
         let (health, detail, hint) = match tokio::time::timeout(TIMEOUT, probe).await {
             Ok(Ok(took)) => match Slow::of(Part::Disk, took).filter(|_| took >= SLOW_SYNC) {
                 Some(slow) => (Health::Degraded, slow.to_string(), slow.part.advice()),
                 None => (Health::Ok, "writable".to_owned(), ""),
             },
+            Ok(Err(error)) if error.raw_os_error() == Some(EOPNOTSUPP) => (
+                Health::Unspecified,
+                "the file system does not support the test write".to_owned(),
+                "",
+            ),
             Ok(Err(error)) => (
                 Health::Failed,
                 format!("failed to write to the data directory: {error}"),
@@ -90,9 +114,7 @@ impl DiskProbe {
 }
 
 /// Returns how long the sync took.
-fn write(path: &Path) -> io::Result<Duration> {
-    let mut file = File::create(path)?;
-    std::fs::remove_file(path)?;
+fn write(mut file: File) -> io::Result<Duration> {
     file.write_all(&[1; 4096])?;
     let began = Instant::now();
     file.sync_data()?;

@@ -7,15 +7,19 @@
 // Layer: input and output
 mod components;
 mod duration;
+mod exclusions;
 mod flags;
+mod last_start;
 mod notify;
 mod start_flags;
 mod table;
 mod telemetry;
 mod version;
+mod waiting;
 
 // Layer: settings
 mod addresses;
+mod clock;
 mod config;
 mod erase;
 mod ranges;
@@ -24,17 +28,21 @@ mod ranges;
 mod admin;
 mod containers;
 mod disk;
+mod identity;
 mod instance;
 mod join_server;
 mod node;
+mod resume;
 mod server;
 mod shutdown;
 mod systemd;
+mod units;
 
 // Layer: commands
 mod agent;
 mod backup;
 mod ca;
+mod check;
 mod cni;
 mod cri;
 mod down;
@@ -154,6 +162,8 @@ fn run(cli: Cli) -> Result<()> {
             if up.systemd {
                 return systemd::server(&cli.instance, *up);
             }
+            let joins = up.join.is_some() && up.token.is_some();
+            command_runtime()?.block_on(resume::wait(&cli.instance, joins))?;
             if up.detach {
                 // What can be refused at once is refused here, not in the background's log.
                 let stored = config::stored::Stored::load(&cli.instance)?;
@@ -178,6 +188,8 @@ fn run(cli: Cli) -> Result<()> {
             if agent.systemd {
                 return systemd::agent(&cli.instance, *agent);
             }
+            let joins = agent.join.is_some() && agent.token.is_some();
+            command_runtime()?.block_on(resume::wait(&cli.instance, joins))?;
             if agent.detach {
                 let data_dir = std::path::absolute(&cli.instance.data_dir)?;
                 return notify::detach(&data_dir.join("pintle.log"));
@@ -196,6 +208,7 @@ fn run(cli: Cli) -> Result<()> {
                 "cri",
                 "a runtime creates namespaces, cgroups and BPF programs",
             )?;
+            identity::refuse_if_missing(&cli.instance)?;
             if cri.detach {
                 let settings = config::Settings::of_cri(&cli.instance, &cri)?;
                 return notify::detach(&settings.data_dir.join("pintle.log"));
@@ -204,6 +217,7 @@ fn run(cli: Cli) -> Result<()> {
             let ready = notify::Ready::from_environment();
             node_runtime()?.block_on(Box::pin(cri::run(cli.instance, cri, ready)))
         }
+        Command::Check(args) => check::run(&cli.instance, *args, command_runtime()?),
         Command::Down => {
             need_root("down", "it stops pods and cleans up this host")?;
             command_runtime()?.block_on(down::down(&cli.instance))

@@ -7,7 +7,7 @@ mod archive;
 mod cluster;
 mod commands;
 mod logs;
-mod machine;
+pub(crate) mod machine;
 mod redact;
 mod settings;
 
@@ -118,7 +118,7 @@ async fn collect(mut instance: Instance, args: &Report) -> Archive {
     let is_default = instance.run_dir == Path::new(RUN_DIR);
     let config = args.config.clone().or(config);
     let config = config.or_else(|| (is_default && is_down).then(|| systemd::CONFIG.into()));
-    let has_journal = is_default && systemd::is_booted();
+    let has_journal = is_default && crate::units::is_booted();
     let log = args.log.clone().or(log);
     let is_log_optional = has_journal && log.is_none();
     let log = log.unwrap_or_else(|| instance.data_dir.join("pintle.log"));

@@ -1,7 +1,7 @@
 //! `pintle status`: component health, suggested fixes and the node's pods.
 
 use std::io::Write;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -9,7 +9,7 @@ use pintle_proto::admin::{Check, Health, InjectPanicRequest, StatusRequest, Stat
 
 use crate::config::{Role, Settings};
 use crate::flags::{Instance, Output};
-use crate::{addresses, admin, net, node, table};
+use crate::{admin, net, node, table};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -21,16 +21,16 @@ pub(crate) async fn run(instance: &Instance, output: Output) -> Result<()> {
         Output::Json => json(&status)?,
         Output::Text => text(&status)?,
     }
-    let failed = status
-        .checks
+    verdict(&status.checks)
+}
+
+/// An error if a check has failed.
+pub(crate) fn verdict(checks: &[Check]) -> Result<()> {
+    let failed = checks
         .iter()
         .filter(|check| check.health() == Health::Failed)
         .count();
-    anyhow::ensure!(
-        failed == 0,
-        "{failed} of {} checks failed",
-        status.checks.len()
-    );
+    anyhow::ensure!(failed == 0, "{failed} of {} checks failed", checks.len());
     Ok(())
 }
 
@@ -41,14 +41,15 @@ pub(crate) async fn inject_panic(instance: &Instance, component: String) -> Resu
 }
 
 async fn fetch(instance: &Instance) -> Result<StatusResponse> {
-    // An instance that waits for its address has no socket yet.
+    // An instance that waits for its state or its address has no socket yet.
     if let Some(holder) = node::holder(&instance.run_dir)
         && let pid = holder.pid.as_raw().cast_unsigned()
-        && let Some(check) = addresses::awaited(&instance.run_dir, pid)
+        && let Some(check) = crate::waiting::check(&instance.run_dir, pid)
     {
         return Ok(StatusResponse {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            node_name: Settings::load(instance)?
+            node_name: Settings::load(instance)
+                .unwrap_or_default()
                 .map(|it| it.node_name)
                 .unwrap_or_default(),
             pid,
@@ -74,10 +75,18 @@ async fn fetch(instance: &Instance) -> Result<StatusResponse> {
 /// Evaluated here and on demand: iptables-legacy has no notifications that the agent could follow.
 fn firewall_check(instance: &Instance) -> Option<Check> {
     let settings = Settings::load(instance).ok()??;
-    let address = settings.control_plane().advertise_address();
-    let api = (settings.role == Role::Server).then_some(SocketAddr::new(address, settings.port));
-    let dns = settings.control_plane().cluster_dns();
+    let (dns, api) = pod_destinations(&settings);
     net::firewall(&settings).check(&settings.instance_id(), dns, api)
+}
+
+/// What pods connect to on this machine: the cluster DNS and, on a server, the API.
+pub(crate) fn pod_destinations(settings: &Settings) -> (IpAddr, Option<SocketAddr>) {
+    let config = settings.control_plane();
+    let api = SocketAddr::new(config.advertise_address(), settings.port);
+    (
+        config.cluster_dns(),
+        (settings.role == Role::Server).then_some(api),
+    )
 }
 
 fn text(status: &StatusResponse) -> Result<()> {
@@ -95,29 +104,8 @@ fn text(status: &StatusResponse) -> Result<()> {
     }
     writeln!(out)?;
     drop(out);
-    let mut rows = vec![["COMPONENT", "CHECK", "HEALTH", "DETAIL"].map(str::to_owned)];
-    for check in &status.checks {
-        let row = [
-            &check.component,
-            label(&check.name),
-            word(check.health()),
-            &check.detail,
-        ];
-        rows.push(row.map(ToOwned::to_owned));
-    }
-    table::print(&rows)?;
-    let mut out = std::io::stdout().lock();
-    for check in status.checks.iter().filter(|check| !check.hint.is_empty()) {
-        writeln!(
-            out,
-            "hint: {} {}: {}",
-            check.component,
-            label(&check.name),
-            check.hint
-        )?;
-    }
-    writeln!(out)?;
-    drop(out);
+    print_checks(&status.checks)?;
+    writeln!(std::io::stdout())?;
     let mut rows =
         vec![["NAMESPACE", "POD", "PHASE", "IP", "RESTARTS", "MESSAGE"].map(str::to_owned)];
     for pod in &status.pods {
@@ -139,9 +127,34 @@ fn text(status: &StatusResponse) -> Result<()> {
     Ok(())
 }
 
-fn json(status: &StatusResponse) -> Result<()> {
-    let checks: Vec<_> = status
-        .checks
+/// Prints a table of checks, and their hints.
+pub(crate) fn print_checks(checks: &[Check]) -> Result<()> {
+    let mut rows = vec![["COMPONENT", "CHECK", "HEALTH", "DETAIL"].map(str::to_owned)];
+    for check in checks {
+        let row = [
+            &check.component,
+            label(&check.name),
+            word(check.health()),
+            &check.detail,
+        ];
+        rows.push(row.map(ToOwned::to_owned));
+    }
+    table::print(&rows)?;
+    let mut out = std::io::stdout().lock();
+    for check in checks.iter().filter(|check| !check.hint.is_empty()) {
+        writeln!(
+            out,
+            "hint: {} {}: {}",
+            check.component,
+            label(&check.name),
+            check.hint
+        )?;
+    }
+    Ok(())
+}
+
+pub(crate) fn checks_json(checks: &[Check]) -> Vec<serde_json::Value> {
+    checks
         .iter()
         .map(|check| {
             serde_json::json!({
@@ -152,7 +165,10 @@ fn json(status: &StatusResponse) -> Result<()> {
                 "hint": check.hint,
             })
         })
-        .collect();
+        .collect()
+}
+
+fn json(status: &StatusResponse) -> Result<()> {
     let pods: Vec<_> = status
         .pods
         .iter()
@@ -187,7 +203,7 @@ fn json(status: &StatusResponse) -> Result<()> {
         "kubeconfig": status.kubeconfig,
         "api": status.api_address,
         "pid": status.pid,
-        "checks": checks,
+        "checks": checks_json(&status.checks),
         "components": components,
         "pods": pods,
     });

@@ -1,6 +1,7 @@
 //! Facts of the machine, read from the kernel.
 
 pub(crate) mod controllers;
+pub mod holders;
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -20,6 +21,8 @@ pub struct HostInfo {
     pub disk: u64,
     /// `uname -r`.
     pub kernel: String,
+    /// Whether pods can have user namespaces, for which their tmpfs volumes must be idmapped.
+    pub has_user_namespaces: bool,
     /// `PRETTY_NAME` of os-release.
     pub os_image: String,
     /// Go's name of the architecture.
@@ -54,6 +57,7 @@ impl HostInfo {
             swap: meminfo(&file("/proc/meminfo"), "SwapTotal").unwrap_or_default(),
             disk: disk(data_dir).map_or(0, |(total, _)| total),
             kernel: text(uname.release()),
+            has_user_namespaces: crate::sys::idmap::probe("tmpfs").is_ok(),
             os_image: os_name(&file("/etc/os-release")),
             architecture: match machine.as_str() {
                 "x86_64" => "amd64".to_owned(),

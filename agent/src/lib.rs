@@ -52,6 +52,7 @@ pub mod worker;
 // Layer: composition
 pub mod agent;
 pub mod config;
+pub mod fitness;
 
 #[cfg(test)]
 mod formats;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use aya::programs::ProgramType;
 use aya::sys::BpfHelper;
 use pintle_datapath::netlink;
-use pintle_datapath::service::{btf, has_tcx};
+use pintle_datapath::service::{has_tcx, lacks_context_types};
 use pintle_host::kernel;
 use pintle_util::mountinfo::{self, Mount};
 use rustix::mount::{FsOpenFlags, fsopen};
@@ -48,9 +48,11 @@ pub enum PreflightError {
          CONFIG_BPF_SYSCALL and CONFIG_CGROUP_BPF (Linux 6.1 or newer), and no lockdown or \
          seccomp filter may forbid bpf(2)"
     )]
-    NoBpf(#[source] Option<aya::programs::ProgramError>),
-    /// The kernel of this release is too old, and has no backport of what is needed.
-    #[error("Linux {0} is too old: Pintle requires 6.1 or newer")]
+    NoBpf(#[source] aya::programs::ProgramError),
+    /// The kernel of this release has BPF, but not the program types or helpers that are needed.
+    #[error(
+        "Linux {0} is too old or lacks CONFIG_CGROUP_BPF; hint: use Linux 6.1 or newer with that option"
+    )]
     TooOld(String),
     /// The kernel of this release has neither BTF nor its substitute.
     #[error(
@@ -69,16 +71,25 @@ pub enum PreflightError {
 
 /// Probes the kernel. `connects_pods`: the pod network is Pintle's, and not that of CNI plugins.
 pub fn check(cgroup_parent: Option<&Path>, connects_pods: bool) -> Result<Host, PreflightError> {
-    let release = kernel::release();
-    check_version(&release, btf::is_absent(), || {
-        // The newest of the features that the programs use.
-        let helper = BpfHelper::BPF_FUNC_set_retval;
-        aya::sys::is_helper_supported(ProgramType::CgroupSockAddr, helper).unwrap_or(false)
-    })?;
     let cgroup_root = cgroup_root(cgroup_parent)?;
-    let bpf = aya::sys::is_program_supported(ProgramType::CgroupSockAddr);
-    if !matches!(bpf, Ok(true)) {
-        return Err(PreflightError::NoBpf(bpf.err()));
+    check_kernel(Some(&cgroup_root), connects_pods)?;
+    Ok(Host { cgroup_root })
+}
+
+/// The kernel's release appears in the errors, and decides nothing.
+pub(crate) fn check_kernel(
+    cgroup_root: Option<&Path>,
+    connects_pods: bool,
+) -> Result<(), PreflightError> {
+    let release = kernel::release();
+    // This helper is the newest of the features that the programs use.
+    let helper = BpfHelper::BPF_FUNC_set_retval;
+    let has_helper = aya::sys::is_helper_supported(ProgramType::CgroupSockAddr, helper);
+    if !has_helper.map_err(PreflightError::NoBpf)? {
+        return Err(PreflightError::TooOld(release));
+    }
+    if lacks_context_types() {
+        return Err(PreflightError::NoBtf(release));
     }
     let absent = NAMESPACES
         .iter()
@@ -87,12 +98,12 @@ pub fn check(cgroup_parent: Option<&Path>, connects_pods: bool) -> Result<Host, 
     if fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC).err() == Some(rustix::io::Errno::NODEV) {
         features.push("overlay (CONFIG_OVERLAY_FS)");
     }
-    if lacks_cpu_quotas(&cgroup_root) {
+    if cgroup_root.is_some_and(lacks_cpu_quotas) {
         features.push("CPU quotas (CONFIG_CFS_BANDWIDTH)");
     }
     features.extend(netlink::missing_modules(connects_pods, has_tcx()));
     if features.is_empty() {
-        Ok(Host { cgroup_root })
+        Ok(())
     } else {
         Err(PreflightError::Missing { release, features })
     }
@@ -107,20 +118,6 @@ fn lacks_cpu_quotas(cgroup: &Path) -> bool {
     !Path::new("/proc/sys/kernel/sched_cfs_bandwidth_slice_us").exists()
         && has("cgroup.controllers", "cpu")
         && !has("cpu.stat", "nr_periods")
-}
-
-fn check_version(
-    release: &str,
-    lacks_btf: bool,
-    has_backports: impl FnOnce() -> bool,
-) -> Result<(), PreflightError> {
-    if !kernel::is_at_least(release, [6, 1]) && !has_backports() {
-        return Err(PreflightError::TooOld(release.to_owned()));
-    }
-    if lacks_btf && !kernel::is_at_least(release, btf::TAGS_SINCE) {
-        return Err(PreflightError::NoBtf(release.to_owned()));
-    }
-    Ok(())
 }
 
 /// Where pods' cgroups go.
@@ -144,22 +141,6 @@ fn v2_mount(mounts: Vec<Mount>) -> Option<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn an_old_kernel_needs_backports_and_btf() {
-        let check = |release, lacks_btf, backports| check_version(release, lacks_btf, || backports);
-        assert!(matches!(
-            check("5.15.0-1013-raspi", false, false),
-            Err(PreflightError::TooOld(_))
-        ));
-        assert!(matches!(
-            check("6.6.51+rpt-rpi-v8", true, true),
-            Err(PreflightError::NoBtf(_))
-        ));
-        check("5.14.0-503.el9.x86_64", false, true).unwrap();
-        check("6.1.0-59-arm64", false, false).unwrap();
-        check("6.12.47+rpt-rpi-2712", true, false).unwrap();
-    }
 
     #[test]
     fn finds_the_v2_mount_among_v1_ones() {

@@ -8,6 +8,8 @@
 
 #[cfg(feature = "jemalloc")]
 mod allocator;
+mod clock;
+pub(crate) mod idmap;
 #[cfg(target_env = "gnu")]
 mod nss;
 mod priority;
@@ -16,6 +18,7 @@ mod writeback;
 
 #[cfg(feature = "jemalloc")]
 pub use allocator::{keep_memory, release_idle_memory};
+pub use clock::is_clock_synchronized;
 #[cfg(target_env = "gnu")]
 pub use nss::use_builtin_nss;
 pub use priority::{lock_code, prioritize_thread};

@@ -12,6 +12,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
 
+use crate::check::Report;
 use crate::harness::node::{pintle_binary, text};
 
 /// User and group `nobody` of Debian.
@@ -72,6 +73,18 @@ fn not_root() {
             .expect("pintle runs");
         nowhere.assert_refused(&output, &["root", &format!("sudo pintle {command}")]);
     }
+    let data = nowhere.0.path().join("data");
+    fs::create_dir(&data).expect("created");
+    fs::set_permissions(data, fs::Permissions::from_mode(0o700)).expect("closed to others");
+    let report = in_thread(move || {
+        unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace");
+        Report::of(nowhere.pintle(&binary, "check").uid(NOBODY).gid(NOBODY))
+    });
+    for name in ["kernel", "disk", "firewall"] {
+        report.has(name, "unknown", "needs root");
+    }
+    report.has("settings", "unknown", "only root can read");
+    report.has("cgroups", "ok", "cgroup v2");
 }
 
 #[test]
@@ -145,6 +158,8 @@ fn assert_refused_without(call: i64, errno: i32, persona: &'static [&str], words
     let output = in_thread(move || {
         unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace");
         seccompiler::apply_filter(&program).expect("applied");
+        let report = Report::of(&mut nowhere.pintle(&pintle_binary(), "check"));
+        report.has("kernel", "failed", "CONFIG_");
         let up = nowhere.pintle(&pintle_binary(), "up");
         let output = Command::new("setarch")
             .arg(std::env::consts::ARCH)
@@ -161,4 +176,14 @@ fn assert_refused_without(call: i64, errno: i32, persona: &'static [&str], words
 /// Runs in a thread of its own, whose namespaces and filters end with it.
 fn in_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     std::thread::spawn(work).join().expect("the thread ends")
+}
+
+#[test]
+fn a_command_that_may_use_only_one_cpu_prints_no_warning() {
+    let cpu = nix::sched::sched_getcpu().unwrap().to_string();
+    let mut command = Command::new("taskset");
+    command.args(["-c", &cpu]).arg(pintle_binary());
+    let output = command.arg("--version").output().unwrap();
+    assert!(output.stdout.starts_with(b"pintle "), "{output:?}");
+    assert!(output.stderr.is_empty(), "{output:?}");
 }

@@ -6,7 +6,10 @@ use clap::Subcommand;
 use clap::builder::Styles;
 
 pub(super) const GROUPS: [(&str, &[&str]); 6] = [
-    ("Run a node", &["up", "agent", "cri", "down", "reset"]),
+    (
+        "Run a node",
+        &["up", "agent", "cri", "check", "down", "reset"],
+    ),
     (
         "Troubleshoot",
         &["status", "why", "journey", "net", "ui", "report"],

@@ -96,7 +96,13 @@ fn commands(root: &Command) -> String {
         for (mut usage, command) in all.filter(|it| !it.1.has_subcommands()) {
             let starts_node = ["up", "agent"].contains(&command.get_name());
             let (mut items, mut settings) = (String::new(), Vec::new());
-            for arg in command.get_arguments() {
+            let mut args: Vec<_> = command.get_arguments().collect();
+            if usage == "pintle check" {
+                let up = root.find_subcommand("up").unwrap();
+                args.retain(|arg| up.get_arguments().all(|it| it.get_id() != arg.get_id()));
+                items.push_str("- the flags of `pintle up`\n");
+            }
+            for arg in args {
                 let Some(long) = arg.get_long() else {
                     let many = matches!(arg.get_action(), clap::ArgAction::Append);
                     let name = value_name(arg) + if many { "..." } else { "" };

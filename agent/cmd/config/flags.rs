@@ -15,7 +15,7 @@ const NETWORK: &str = "Cluster network";
 const STORE: &str = "Datastore";
 
 /// `pintle up`. A flag wins over the config file, then come the stored identity and the default.
-#[derive(Debug, Default, Args)]
+#[derive(Debug, Default, PartialEq, Args)]
 pub(crate) struct Up {
     /// Configuration file (YAML); see docs/configuration.md
     #[arg(long, value_name = "FILE")]

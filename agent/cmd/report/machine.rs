@@ -28,10 +28,10 @@ pub(super) fn describe() -> String {
 
 /// The running instance. It need not respond.
 #[derive(Default)]
-pub(super) struct Process {
-    pub(super) data_dir: PathBuf,
+pub(crate) struct Process {
+    pub(crate) data_dir: PathBuf,
     /// Its `--config`.
-    pub(super) config: Option<PathBuf>,
+    pub(crate) config: Option<PathBuf>,
     /// Its standard error, if that is a file.
     pub(super) log: Option<PathBuf>,
     /// Each as `NAME=VALUE`.
@@ -39,7 +39,7 @@ pub(super) struct Process {
 }
 
 impl Process {
-    pub(super) fn find(run_dir: &Path) -> Option<Self> {
+    pub(crate) fn find(run_dir: &Path) -> Option<Self> {
         let holder = node::holder(run_dir)?;
         let dir = PathBuf::from(format!("/proc/{}", holder.pid));
         let list = |name: &str| -> Vec<String> {

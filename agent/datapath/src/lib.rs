@@ -27,6 +27,7 @@ pub mod network;
 
 // Layer: observability, and the pod network as a CNI plugin
 pub mod cni_plugin;
+pub mod fitness;
 pub mod observe;
 
 // Layer: the components that keep all of it current

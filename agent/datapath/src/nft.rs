@@ -184,6 +184,13 @@ fn list_table(family: u8, name: &str, chains: usize, rules: usize) -> Option<Vec
     Some(listing)
 }
 
+/// The names of this network namespace's tables, of all families. A kernel without nf_tables has none.
+pub(crate) fn tables() -> Vec<String> {
+    let tables = raw::dump(NETLINK_NETFILTER, GET_TABLE, &[UNSPECIFIED, 0, 0, 0]);
+    let names = tables.iter().flatten().filter_map(|it| table_of(it));
+    names.map(str::to_owned).collect()
+}
+
 /// The table that a message about a table, chain or rule names.
 pub(crate) fn table_of(payload: &[u8]) -> Option<&str> {
     raw::string(payload, GENERIC_HEADER, 1)

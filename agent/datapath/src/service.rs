@@ -65,10 +65,11 @@ use shares::Shares;
 use sync::Synchroniser;
 
 use crate::cidr::ClusterCidr;
-use crate::links::HostFirewall;
+use crate::links::{HostFirewall, XdpMode};
 
 pub use api_address::ApiFrontend;
 pub use arrivals::ServiceBackends;
+pub use datapath::probe::{lacks_context_types, probe_programs};
 pub use datapath::{DataPath, PodLink};
 pub(crate) use datapath::{Isolation, PortPrefix, RemoteRange};
 pub use error::DataPathError;
@@ -80,6 +81,7 @@ pub use served::{Served, ServedBy};
 pub use sizes::{default_memory, parse_memory};
 pub use sock_diag::{Listeners, has_dual_stack_listener, probe as probe_ending};
 pub use uplink::{ClusterAccess, Guard, ServedLink, Uplink};
+pub use xdp::xdp_check;
 
 /// Changes taken at once; several changes of one Service cost one comparison.
 const BATCH: usize = 1_024;
@@ -115,6 +117,8 @@ pub struct ServiceConfig {
     pub instance_id: String,
     /// Whether external connections pass the host's netfilter rules.
     pub host_firewall: HostFirewall,
+    /// When the XDP program is attached.
+    pub xdp: XdpMode,
 }
 
 /// State of the data path, for conditions, Events and `pintle status`.
@@ -128,6 +132,8 @@ pub struct ServiceStatus {
     pub backends: usize,
     /// How clients outside the cluster are served, in one line for people; `None`: nobody is.
     pub outside: Option<String>,
+    /// Whether the XDP program forwards packets.
+    pub uses_xdp: bool,
     /// Why one of the links is not served, or not all backends are through the host's firewall. The node stays Ready.
     pub unattached: Option<String>,
     /// What is wrong, in one line for people.

@@ -4,6 +4,7 @@ use pintle_proto::admin::{Check, Health};
 use pintle_view::health::{State, Subsystem, check};
 
 use super::{Agent, certificate, shims};
+use crate::pod::confinement::apparmor;
 
 impl Agent {
     /// The current addresses of its servers.
@@ -17,6 +18,7 @@ impl Agent {
         let is_standalone = inner.config.is_standalone();
         let mut checks = Vec::from_iter((!is_standalone).then(|| self.session_check()));
         checks.extend(certificate::check(&inner.config));
+        checks.extend(crate::node::last_ip::check(&inner.net.address));
         checks.extend(inner.server.lock().upgrade().map(|server| server.check()));
         let report = inner.view.health.now();
         if let Some(detail) = report.problem(Subsystem::Registration) {
@@ -39,29 +41,12 @@ impl Agent {
             checks.push(check(component, name, health, detail.to_owned(), hint));
         }
         let missing = inner.runtime.cgroups().missing_controllers();
-        checks.push(if missing.is_empty() {
-            check(
-                "node",
-                "resource limits",
-                Health::Ok,
-                "enforced".to_owned(),
-                "",
-            )
-        } else {
-            check(
-                "node",
-                "resource limits",
-                Health::Degraded,
-                format!(
-                    "{} not on cgroup v2: limits are not enforced",
-                    missing.join(", ")
-                ),
-                &crate::host::controllers::remedy(&missing),
-            )
-        });
+        checks.push(crate::host::controllers::check(&missing));
         checks.extend(inner.reconcilers.checks());
         checks.extend(shims::check(&inner.runtime.list_all()));
+        checks.extend(apparmor::check(&inner.view.state, &inner.runtime));
         checks.extend(inner.storage.orphan_checks());
+        checks.extend(inner.storage.iscsi.check());
         checks.extend(inner.static_pods.checks());
         checks.extend(inner.fencing.check());
         checks

@@ -1,6 +1,49 @@
-//! How to get the cgroup controllers that a host lacks.
+//! The cgroup controllers that a host lacks, and how to get them.
 
+use std::path::Path;
 use std::sync::LazyLock;
+
+use pintle_proto::admin::{Check, Health};
+use pintle_runtime::cgroup::WANTED_CONTROLLERS;
+
+/// The line of `pintle status` and `pintle check`.
+pub(crate) fn check(missing: &[&str]) -> Check {
+    let (health, detail) = if missing.is_empty() {
+        (Health::Ok, "enforced".to_owned())
+    } else {
+        let names = missing.join(", ");
+        (
+            Health::Degraded,
+            format!("{names} not on cgroup v2: limits are not enforced"),
+        )
+    };
+    pintle_view::health::check("node", "resource limits", health, detail, &remedy(missing))
+}
+
+/// The controllers that a start could not enable below `parent`. Of the cgroups with processes, only the root can enable more.
+pub(crate) fn missing_below(parent: &Path) -> Vec<&'static str> {
+    let read = |dir: &Path, file: &str| std::fs::read_to_string(dir.join(file)).unwrap_or_default();
+    let lineage = parent
+        .ancestors()
+        .take_while(|it| it.join("cgroup.controllers").exists());
+    let lineage: Vec<_> = lineage.collect();
+    let is_occupied =
+        |dir: &Path| dir.join("cgroup.type").exists() && !read(dir, "cgroup.procs").is_empty();
+    let occupied = lineage.iter().filter(|it| is_occupied(it));
+    let mut lists: Vec<_> = occupied
+        .map(|it| read(it, "cgroup.subtree_control"))
+        .collect();
+    lists.push(read(
+        lineage.last().unwrap_or(&parent),
+        "cgroup.controllers",
+    ));
+    let is_missing = |name: &&str| {
+        lists
+            .iter()
+            .any(|list| list.split_whitespace().all(|it| it != *name))
+    };
+    WANTED_CONTROLLERS.into_iter().filter(is_missing).collect()
+}
 
 /// What the operator should do about these missing controllers.
 pub(crate) fn remedy(missing: &[&str]) -> String {
@@ -46,6 +89,21 @@ fn remedy_for(missing: &[&str], command_line: &str, table: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_nested_parent_gets_the_controllers_of_the_root_unless_it_has_processes() {
+        let root = tempfile::tempdir().unwrap();
+        let parent = root.path().join("a");
+        let write = |file, text| std::fs::write(root.path().join(file), text).unwrap();
+        std::fs::create_dir(&parent).unwrap();
+        write("cgroup.controllers", "cpuset memory pids\n");
+        write("cgroup.procs", "1\n");
+        write("a/cgroup.controllers", "");
+        write("a/cgroup.type", "domain\n");
+        assert_eq!(missing_below(&parent), ["cpu"]);
+        write("a/cgroup.procs", "2\n");
+        assert_eq!(missing_below(&parent), WANTED_CONTROLLERS);
+    }
 
     #[test]
     fn each_cause_has_its_remedy() {

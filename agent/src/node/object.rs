@@ -193,7 +193,7 @@ pub fn status(
         features: Some(NodeFeatures {
             supplemental_groups_policy: Some(true),
         }),
-        runtime_handlers: Some(runtime_handlers(&facts.host.kernel)),
+        runtime_handlers: Some(runtime_handlers(facts.host.has_user_namespaces)),
         images: Some(images.into_iter().take(IMAGES).collect()),
         node_info: Some(NodeSystemInfo {
             architecture: facts.host.architecture.clone(),
@@ -215,11 +215,10 @@ pub fn status(
 }
 
 /// The default handler, whose name is empty, and its aliases.
-fn runtime_handlers(kernel: &str) -> Vec<NodeRuntimeHandler> {
+fn runtime_handlers(has_user_namespaces: bool) -> Vec<NodeRuntimeHandler> {
     let features = NodeRuntimeHandlerFeatures {
         recursive_read_only_mounts: Some(true),
-        // A pod's tmpfs volumes must be idmapped.
-        user_namespaces: Some(pintle_host::kernel::is_at_least(kernel, [6, 3])),
+        user_namespaces: Some(has_user_namespaces),
     };
     let handler = |name: &str| NodeRuntimeHandler {
         name: Some(name.to_owned()),
@@ -461,8 +460,9 @@ mod tests {
     #[test]
     fn the_status_names_the_features_that_the_kernel_allows() {
         let (mut facts, report) = (facts(vec![]), HealthReport::default());
-        for (kernel, user_namespaces) in [("6.1.0-40-amd64", false), ("6.12.9", true)] {
+        for (kernel, user_namespaces) in [("6.12.9", false), ("5.14.0-503.el9", true)] {
             facts.host.kernel = kernel.into();
+            facts.host.has_user_namespaces = user_namespaces;
             let made =
                 serde_json::json!(status(&facts, &report, vec![], None, Timestamp::UNIX_EPOCH));
             assert_eq!(made["features"]["supplementalGroupsPolicy"], true);

@@ -5,12 +5,13 @@
 use std::ffi::{CStr, CString};
 use std::io;
 use std::path::Path;
+use std::sync::LazyLock;
 
 use pintle_util::mountinfo::{self, Mount};
 use rustix::fs::{CWD, StatFs};
 use rustix::mount::{
-    MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind, mount_change,
-    mount_remount, unmount,
+    FsOpenFlags, MountFlags, MountPropagationFlags, UnmountFlags, fsconfig_set_flag, fsopen, mount,
+    mount_bind, mount_change, mount_remount, unmount,
 };
 
 use crate::VolumeError;
@@ -72,14 +73,20 @@ fn grow_tmpfs(directory: &Path, size: u64) -> Result<(), VolumeError> {
 
 /// Adds `noswap` as the kubelet does, unless the kernel refuses it, as for a tmpfs that was mounted without.
 fn without_swap(options: &str, mount: impl Fn(&CStr) -> rustix::io::Result<()>) -> io::Result<()> {
-    // An older kernel would print an error on the console for each attempt.
-    if pintle_host::kernel::is_at_least(&pintle_host::kernel::release(), [6, 4]) {
+    static HAS_NOSWAP: LazyLock<bool> = LazyLock::new(|| !tmpfs_refuses("noswap"));
+    if *HAS_NOSWAP {
         match mount(&CString::new(format!("{options},noswap"))?) {
             Err(rustix::io::Errno::INVAL) => {}
             other => return Ok(other?),
         }
     }
     Ok(mount(&CString::new(options)?)?)
+}
+
+/// A refused mount(2) prints an error on the console, while a file system context keeps it in a log of its own.
+fn tmpfs_refuses(flag: &str) -> bool {
+    fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)
+        .is_ok_and(|context| fsconfig_set_flag(&context, flag) == Err(rustix::io::Errno::INVAL))
 }
 
 fn is_tmpfs(directory: &Path) -> bool {
@@ -156,6 +163,14 @@ mod tests {
 
     use super::in_mount_namespace;
     use pintle_host::remove::{contents, is_mount_point, tree};
+
+    #[test]
+    fn the_kernel_says_which_flags_a_tmpfs_takes() {
+        in_mount_namespace(|_| {
+            assert!(super::tmpfs_refuses("unknown"));
+            assert!(!super::tmpfs_refuses("inode64"));
+        });
+    }
 
     #[test]
     fn removal_enters_no_mount_not_even_a_bind_mount_of_the_same_file_system() {

@@ -217,6 +217,7 @@ fn facts(name: &str, address: IpAddr, version: &str) -> NodeFacts {
             swap: 0,
             disk: DISK,
             kernel: "6.1.0-hollow".to_owned(),
+            has_user_namespaces: false,
             os_image: "hollow".to_owned(),
             architecture: "amd64".to_owned(),
             machine_id: name.to_owned(),

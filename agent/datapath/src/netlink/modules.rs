@@ -71,8 +71,8 @@ fn missing_for_tc(qdisc: &str, filter: &str) -> Option<&'static str> {
 }
 
 impl Netlink {
-    /// The drivers refuse a zero address, so no link is created.
-    fn lacks_link(&mut self, kind: InfoKind) -> bool {
+    /// Ethernet drivers refuse a zero address, so they create no link.
+    pub(crate) fn lacks_link(&mut self, kind: InfoKind) -> bool {
         let link = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind).address(vec![0; 6]);
         self.add_link("probe for a link type".to_owned(), link.build())
             .is_err_and(|it| it.source.raw_os_error() == Some(libc::EOPNOTSUPP))

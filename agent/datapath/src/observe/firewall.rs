@@ -5,6 +5,7 @@
 //! tools and evaluates them for the first packet of a connection and for its reply. It sends and changes
 //! nothing. A match that it cannot evaluate never causes an alarm.
 
+mod forecast;
 mod iptables;
 mod nftables;
 
@@ -297,6 +298,11 @@ impl Firewall {
             .range_of(connection.source)
             .or_else(|| self.range_of(connection.destination?))
             .unwrap_or(connection.source.into());
+        self.blocks_for(connection, pods)
+    }
+
+    /// The same, with commands that allow the CIDR `pods`.
+    fn blocks_for(&self, connection: &Connection, pods: IpNet) -> Vec<Block> {
         let client = End {
             address: Some(connection.source),
             port: EPHEMERAL_PORT,
@@ -333,11 +339,30 @@ impl Firewall {
     ///
     /// `None` if this network namespace has no pod gateway: CNI plugins connect the pods, or the caller is elsewhere.
     pub fn check(&self, instance_id: &str, dns: IpAddr, api: Option<SocketAddr>) -> Option<Check> {
+        let probes = self.probes(self.gateways(instance_id), instance_id, dns, api);
+        (!probes.is_empty()).then(|| {
+            let mut check = self.summary(&probes);
+            check.detail = format!("{}; {}", check.detail, external_clients(instance_id));
+            check
+        })
+    }
+
+    fn gateways(&self, instance_id: &str) -> Vec<IpAddr> {
         let gateway = gateway_name(instance_id);
-        let gateways = local_addresses().filter(|(name, _)| *name == gateway);
-        let gateways = gateways.filter(|(_, address)| self.is_pod(*address));
+        let own = local_addresses().filter(|(name, at)| *name == gateway && self.is_pod(*at));
+        own.map(|(_, address)| address).collect()
+    }
+
+    /// The connections of a pod behind each gateway, with their purposes.
+    fn probes(
+        &self,
+        gateways: Vec<IpAddr>,
+        instance_id: &str,
+        dns: IpAddr,
+        api: Option<SocketAddr>,
+    ) -> Vec<(&'static str, Connection)> {
         let mut probes = Vec::new();
-        for (_, gateway) in gateways {
+        for gateway in gateways {
             // The first pod's address follows the gateway's.
             let (source, anywhere): (IpAddr, IpAddr) = match gateway {
                 IpAddr::V4(at) => (
@@ -391,11 +416,7 @@ impl Firewall {
                 probes.push(("egress", to(None, Some(uplink), TCP, 443)));
             }
         }
-        (!probes.is_empty()).then(|| {
-            let mut check = self.summary(&probes);
-            check.detail = format!("{}; {}", check.detail, external_clients(instance_id));
-            check
-        })
+        probes
     }
 
     fn summary(&self, probes: &[(&str, Connection)]) -> Check {

@@ -20,7 +20,7 @@ use crate::observe::flows::FlowReader;
 use crate::observe::names::FreshNames;
 use crate::observe::{Drops, Flows, LiveMaps, Names};
 use crate::service::tables::CONNECTIONS;
-use crate::service::{ServiceHandle, ServiceStatus, has_tcx, probe_ending};
+use crate::service::{ServiceHandle, ServiceStatus};
 
 /// Drops that may wait for who follows them.
 const WAITING: usize = 64;
@@ -123,41 +123,7 @@ impl Observer {
         let check = |name: &str, level: CheckHealth, detail: String, hint: &str| {
             health::check("data path", name, level, detail, hint)
         };
-        let packets = if has_tcx() {
-            "programs attached via TCX, alongside any third-party programs"
-        } else {
-            "programs attached via clsact filters; TCX requires Linux 6.6"
-        };
-        let mut checks = vec![check("packets", CheckHealth::Ok, packets.to_owned(), "")];
-        if let Some(has_netkit) = network.and_then(Network::has_netkit) {
-            let pods = if has_netkit {
-                "new pods are connected by netkit"
-            } else {
-                "new pods are connected by veth; netkit requires Linux 6.10 with CONFIG_NETKIT"
-            };
-            checks.push(check("pods", CheckHealth::Ok, pods.to_owned(), ""));
-        }
-        checks.push(match probe_ending() {
-            Ok(()) => {
-                let detail = "aborted when their backend is lost".to_owned();
-                check("connections", CheckHealth::Ok, detail, "")
-            }
-            Err(error) => check(
-                "connections",
-                CheckHealth::Degraded,
-                format!("hang until the TCP timeout when their backend is lost: {error}"),
-                "use a kernel with CONFIG_INET_DIAG_DESTROY",
-            ),
-        });
-        let jit = std::fs::read_to_string("/proc/sys/net/core/bpf_jit_enable");
-        if jit.is_ok_and(|jit| jit.trim() == "0") {
-            checks.push(check(
-                "compiler",
-                CheckHealth::Degraded,
-                "the JIT is disabled, so BPF programs run slowly".to_owned(),
-                "sysctl -w net.core.bpf_jit_enable=1",
-            ));
-        }
+        let mut checks = crate::fitness::features(network.and_then(Network::has_netkit));
         let report = self.view.health.now();
         for (subsystem, name) in [
             (Subsystem::PodCidrs, "pod CIDRs"),

@@ -12,9 +12,6 @@ use object::elf::SectionHeader64;
 use object::read::elf::ElfFile64;
 use object::{LittleEndian, Object, ObjectSection};
 
-/// The first version of Linux that knows the tag.
-pub const TAGS_SINCE: [u32; 2] = [6, 8];
-
 const POINTER: u32 = 2;
 const STRUCT: u32 = 4;
 const FUNCTION: u32 = 12;

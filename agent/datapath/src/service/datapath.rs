@@ -30,6 +30,7 @@ mod isolation;
 mod links;
 mod outside;
 mod places;
+pub(crate) mod probe;
 mod release;
 mod resize;
 mod samples;
@@ -62,6 +63,7 @@ use super::log::ProgramLog;
 use super::pins::{link_error, pin_error, pin_link, remove_pin, replace_program};
 use super::table::{Op, Table};
 use super::tables::Tables;
+use super::xdp::Attachment;
 use super::{ServiceConfig, bpffs, btf, pins, sizes};
 use crate::cidr::{Address, ClusterCidr};
 use crate::sys::{self, bpf};
@@ -135,6 +137,7 @@ struct Loaded {
     ebpf: Ebpf,
     maps: Maps,
     isolated: Isolated,
+    xdp: Attachment,
 }
 
 type TypedMap<K, V> = HashMap<MapData, <K as Entry>::Bytes, <V as Entry>::Bytes>;
@@ -232,9 +235,7 @@ impl DataPath {
     /// Loads the object, adopting what is pinned under [`ServiceConfig::bpffs_dir`], and
     /// attaches what is not attached yet.
     pub fn open(config: &ServiceConfig) -> Result<Self, DataPathError> {
-        let tag = || btf::with_tags(OBJECT).ok_or(DataPathError::Missing(".BTF"));
-        let tagged = btf::is_absent().then(tag).transpose()?;
-        Self::open_with(config, hook::has_tcx(), tagged.as_deref().unwrap_or(OBJECT))
+        Self::open_with(config, hook::has_tcx(), &probe::object()?)
     }
 
     /// As on a kernel before 6.6.
@@ -315,6 +316,7 @@ impl DataPath {
         aliases.adopt(maps.aliases.read()?);
         maps.set_namespace(HOST, own_namespace()?)?;
         verify::load(&mut ebpf)?;
+        let xdp = Attachment::new(config, take(&mut ebpf, map::XDP_PAUSED)?);
         let data_path = Self {
             inner: Arc::new(Inner {
                 bpffs_dir: config.bpffs_dir.clone(),
@@ -329,6 +331,7 @@ impl DataPath {
                     ebpf,
                     maps,
                     isolated: Isolated::default(),
+                    xdp,
                 }),
             }),
         };

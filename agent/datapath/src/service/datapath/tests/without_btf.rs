@@ -1,10 +1,11 @@
 //! The programs on a kernel without BTF.
 
+use aya::util::KernelVersion;
 use object::read::elf::ElfFile64;
 use object::{LittleEndian, Object, ObjectSection};
-use pintle_host::kernel;
 
 use super::*;
+use crate::service::datapath::probe::refuses_contexts;
 
 /// Misspells the context types. The verifier then recognises none of them, as when it has no BTF to compare them with.
 fn unrecognisable(mut object: Vec<u8>) -> Vec<u8> {
@@ -27,13 +28,17 @@ fn unrecognisable(mut object: Vec<u8>) -> Vec<u8> {
 
 #[test]
 fn only_the_tagged_programs_load() {
-    if !kernel::is_at_least(&kernel::release(), btf::TAGS_SINCE) {
+    if KernelVersion::current().unwrap() < KernelVersion::new(6, 8, 0) {
         eprintln!("skipped: needs Linux 6.8");
         return;
     }
     let Some(node) = TestNode::new("btf") else {
         return;
     };
+    assert!(refuses_contexts(&unrecognisable(OBJECT.to_vec())));
+    assert!(!refuses_contexts(&unrecognisable(
+        btf::with_tags(OBJECT).unwrap()
+    )));
     let open = |object| DataPath::open_with(&node.config(), true, &unrecognisable(object));
     let error = open(OBJECT.to_vec()).unwrap_err();
     assert!(
