@@ -1,7 +1,9 @@
 //! Tells a shutdown of the machine from a stop of the service. Both arrive as SIGTERM, but only the
 //! first stops the pods.
 
-use std::process::Stdio;
+pub(crate) mod order;
+
+use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use pintle_agent::Agent;
@@ -13,7 +15,7 @@ use crate::notify;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Stops the pods if systemd is shutting the machine down. The units are ordered after the network
-/// and the local file systems, so both are still there. The process needs `drain` more to exit.
+/// and the storage, so both are still there. The process needs `drain` more to exit.
 pub(crate) async fn on_sigterm(agent: &Agent, drain: Duration) {
     if !is_machine_stopping().await {
         return;
@@ -27,12 +29,16 @@ pub(crate) async fn on_sigterm(agent: &Agent, drain: Duration) {
 }
 
 async fn is_machine_stopping() -> bool {
-    let state = Command::new("systemctl")
-        .arg("is-system-running")
+    let state = tokio::time::timeout(QUERY_TIMEOUT, systemctl(&["is-system-running"])).await;
+    matches!(state, Ok(Ok(output)) if output.stdout.trim_ascii() == b"stopping")
+}
+
+async fn systemctl(args: &[&str]) -> std::io::Result<Output> {
+    Command::new("systemctl")
+        .args(args)
         .env_remove("NOTIFY_SOCKET")
         .stdin(Stdio::null())
         .kill_on_drop(true)
-        .output();
-    let state = tokio::time::timeout(QUERY_TIMEOUT, state).await;
-    matches!(state, Ok(Ok(output)) if output.stdout.trim_ascii() == b"stopping")
+        .output()
+        .await
 }

@@ -15,6 +15,7 @@ mod removal;
 mod resources;
 mod shims;
 mod static_pods;
+mod teardown;
 mod volumes;
 
 use std::mem::replace;
@@ -50,7 +51,7 @@ use crate::host::{self, HostInfo};
 use crate::image::{ImageConfig, ImageError, ImageStore};
 use crate::manager::{Inputs, Manager};
 use crate::node::object::NodeFacts;
-use crate::node::{Heartbeat, HeartbeatConfig, Periods};
+use crate::node::{Heartbeat, HeartbeatConfig, Periods, last_ip};
 use crate::pod::seams::NetworkSlot;
 use crate::pod::{Message, PodTable};
 use crate::runtime::cdi::Cdi;
@@ -178,8 +179,8 @@ struct Inner {
     /// Ends the pod workers ahead of the other rooms; `workers_stopped` follows.
     stop_workers: CancellationToken,
     workers_stopped: CancellationToken,
-    /// Cancelled once a node shutdown has stopped the pods.
-    pods_stopped: CancellationToken,
+    /// Set when the teardown of a node shutdown ends: whether it left no pod or volume.
+    torn_down: watch::Sender<Option<bool>>,
     /// Told when `run` has returned.
     running: watch::Sender<bool>,
 }
@@ -244,6 +245,7 @@ impl Agent {
             pod_ips,
             instance_id: config.instance_id.clone(),
             host_firewall: config.interfaces.firewall,
+            xdp: config.interfaces.xdp,
         })?;
         let state = ClusterState::new();
         let (link, session, streams) =
@@ -262,7 +264,8 @@ impl Agent {
             Arc::new(session.clone()),
             runtime.cgroups().clone(),
         )?;
-        let address = config.node_address();
+        let last_ip = last_ip::load(&config.agent_dir());
+        let address = config.node_address().resuming(last_ip);
         let host = HostInfo::read(&config.data_dir, address.known());
         let (table, status) = (PodTable::default(), StatusPublisher::new());
         let (flows, flow_reader) = Flows::new(state.clone());
@@ -363,7 +366,7 @@ impl Agent {
                 stop: CancellationToken::new(),
                 stop_workers: CancellationToken::new(),
                 workers_stopped: CancellationToken::new(),
-                pods_stopped: CancellationToken::new(),
+                torn_down: watch::Sender::new(None),
                 running: watch::Sender::new(false),
             }),
         })
@@ -452,7 +455,7 @@ impl Agent {
             .start(config, view, mirrors, supervisor)
             .await;
         self.start_session(parts.link, parts.events, supervisor);
-        self.start_resources(&inner.status, &broadcast, supervisor)?;
+        self.start_resources(&broadcast, supervisor)?;
         devices::start_plugins(
             &inner.config,
             inner.storage.csi.clone(),
@@ -532,10 +535,13 @@ impl Agent {
     fn start_node_ip(&self, workers: mpsc::UnboundedSender<Message>, supervisor: &Supervisor) {
         let (address, session) = (self.inner.net.address.clone(), self.inner.session.clone());
         let state = (address.watch(), address.known(), address, session, workers);
+        let state = (state, self.inner.config.agent_dir());
         let component = supervisor.component("node/node-ip");
         component.restart_with(state, |mut state| async move {
-            let (changes, known, address, session, workers) = &mut *state;
+            let ((changes, known, address, session, workers), agent_dir) = &mut *state;
+            last_ip::save(agent_dir, address);
             while changes.changed().await.is_ok() {
+                last_ip::save(agent_dir, address);
                 drop(workers.send(Message::Retry));
                 if replace(known, address.known()) != *known {
                     session.address_changed();
@@ -753,6 +759,7 @@ fn runtime_config(config: &AgentConfig, cgroups: CgroupTree) -> RuntimeConfig {
         run_dir: config.run_dir.clone(),
         shim_command: config.shim_command.clone(),
         cgroups,
+        apparmor: crate::pod::confinement::apparmor::loader(&config.instance_id),
     }
 }
 

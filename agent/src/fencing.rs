@@ -268,18 +268,15 @@ impl Fencing {
     }
 
     /// For a shutdown of the machine, after its pods have stopped: other nodes must not be reset for lack of this witness.
-    pub(crate) async fn retire(&self) {
+    /// Returns whether a server has disarmed the node in time.
+    pub(crate) async fn retire(&self) -> bool {
         *self.is_retired.lock() = true;
         let mut statuses = self.status.subscribe();
         let is_done = statuses.wait_for(|status| match status {
             Some(Ok(status)) => status.is_retired && status.enforced.is_none(),
             _ => true,
         });
-        if timeout(STOP_TIMEOUT, is_done).await.is_err() {
-            tracing::warn!(
-                "the watchdog is still armed, and resets the machine if the shutdown takes long"
-            );
-        }
+        timeout(STOP_TIMEOUT, is_done).await.is_ok()
     }
 
     /// The line of `pintle status`, while fencing is on.

@@ -237,6 +237,10 @@ impl Manager {
             );
             return;
         }
+        // Admission would not reject it, and a worker would start what the teardown stops.
+        if self.health.now().is_shutting_down && self.is_exempt(&uid, pod) {
+            return;
+        }
         // Another pod had the name: its object is gone, even if nobody said so.
         for handle in self.workers.values().filter(|handle| handle.key == key) {
             tell(handle, Message::Gone);

@@ -6,17 +6,21 @@
 //!
 //! - [`object`]: facts and health → Node (pure).
 //! - [`allocatable`]: what is reserved, and what is left for pods (pure).
+//! - [`last_ip`]: keeps the node's IP while a lease is late.
 //! - [`oom`]: reports that the machine ran out of memory.
 //! - [`process`]: the agent's own OOM score and open-file limit.
-//! - [`shutdown`]: stops the pods when the machine shuts down.
+//! - [`shutdown`]: the order and the time in which pods stop (pure).
+//! - `teardown`: stops the pods and unmounts their volumes in that order.
 //! - [`heartbeat`]: registers, refreshes, renews the Lease.
 
 pub mod allocatable;
 pub mod heartbeat;
+pub mod last_ip;
 pub mod object;
 pub mod oom;
 pub mod process;
 pub mod shutdown;
+pub(crate) mod teardown;
 
 pub use heartbeat::{Heartbeat, HeartbeatConfig, Periods};
 pub use pintle_datapath::links::{LinkAddress, NodeAddress};

@@ -262,3 +262,25 @@ fn a_node_without_a_watchdog_is_not_fenced_and_a_quick_reboot_keeps_the_pod_and_
     });
     assert_eq!((cluster.watchdog.resets(), cluster.writers().len()), (0, 1));
 }
+
+#[test]
+#[ignore = "full: waits out the pod's grace period"]
+fn a_shutdown_without_a_server_stops_the_pod_and_then_the_watchdog() {
+    let Some(mut cluster) = Cluster::start() else {
+        return;
+    };
+    cluster.victim.signal(Signal::SIGTERM);
+    let mut command = cluster.victim.agent_command(&[]);
+    cluster.victim.fake_system_state(&mut command, "stopping");
+    cluster.victim.start_command(command);
+    cluster.wait_armed();
+    cluster.server.signal(Signal::SIGKILL);
+
+    kill(cluster.victim.pid(), Signal::SIGTERM).unwrap();
+    (cluster.victim).wait_up_to(FENCE_TIMEOUT, "the watchdog to stop", |_| {
+        !cluster.watchdog.is_running()
+    });
+    let processes = cluster.victim.processes();
+    assert!(!processes.iter().any(|it| it.contains(" shim ")));
+    assert_eq!(cluster.watchdog.resets(), 0);
+}

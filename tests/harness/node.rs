@@ -414,6 +414,16 @@ impl Node {
         }
     }
 
+    /// Makes `systemctl is-system-running` print `state` for a command. With `stopping`, SIGTERM is a shutdown.
+    pub fn fake_system_state(&self, command: &mut Command, state: &str) {
+        let (bin, systemctl) = (self.path("bin"), self.path("bin/systemctl"));
+        fs::create_dir_all(&bin).unwrap();
+        fs::write(&systemctl, format!("#!/bin/sh\necho {state}\n")).unwrap();
+        run(Command::new("chmod").arg("+x").arg(systemctl));
+        let path = std::env::var("PATH").unwrap();
+        command.env("PATH", format!("{}:{path}", bin.display()));
+    }
+
     /// Ends `pintle up` by a signal and waits for it.
     pub fn signal(&mut self, signal: Signal) {
         kill(self.pid(), signal).expect("signal sent");

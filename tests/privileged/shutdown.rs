@@ -1,7 +1,6 @@
-//! Graceful node shutdown, with a stand-in for systemd. tests/vm/systemd/guest.sh has the real one.
+//! The teardown of a shutdown and of `pintle down`, with a stand-in for systemd. tests/vm/systemd/guest.sh has the real one.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixDatagram;
 
 use nix::sys::signal::Signal;
@@ -9,16 +8,12 @@ use serde_json::json;
 
 use crate::eviction::{TARGET, pod};
 use crate::harness::node::Node;
+use crate::volumes::{self, Loop};
 
 /// Starts the node on a machine for which `systemctl is-system-running` prints `state`.
 fn up(node: &mut Node, state: &str) {
-    let (bin, systemctl) = (node.path("bin"), node.path("bin/systemctl"));
-    fs::create_dir_all(&bin).unwrap();
-    fs::write(&systemctl, format!("#!/bin/sh\necho {state}\n")).unwrap();
-    fs::set_permissions(systemctl, fs::Permissions::from_mode(0o755)).unwrap();
-    let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
     let mut command = node.up_command();
-    command.env("PATH", path);
+    node.fake_system_state(&mut command, state);
     command.env("NOTIFY_SOCKET", node.path("notify"));
     node.start_command(command);
 }
@@ -90,4 +85,84 @@ fn a_shutdown_stops_pods_by_priority_and_a_restart_does_not() {
     }
     let events = node.fields("events", "{.items[*].reason}");
     assert!(events.iter().any(|it| it == "NodeNotReady"), "{events:?}");
+}
+
+#[test]
+fn every_teardown_unmounts_the_volumes_of_a_level_before_the_next_stops() {
+    let Some(mut node) = volumes::prepare() else {
+        return;
+    };
+    let start = |node: &mut Node| {
+        let mut command = node.up_command();
+        node.fake_system_state(&mut command, "stopping");
+        node.start_command(command);
+    };
+    start(&mut node);
+    node.import_busybox();
+    let (journal, disk) = (node.path("journal"), Loop::new(&node.path("disk")));
+    fs::write(&journal, "").unwrap();
+    let read = || fs::read_to_string(&journal).unwrap().replace('\n', " ");
+    volumes::create_volume(&node, "disk", json!({"local": {"path": disk.0}}));
+    // When it is stopped, each container notes how often the disk is mounted in the kubelet directory.
+    let noting = |name: &str, first: &str| {
+        let mounts = format!("$(grep -c \"^{} /k/\" /proc/mounts)", disk.0);
+        let note = format!("{first}; echo {name}:{mounts} >>/j; exit");
+        pod(name, &format!("trap '{note}' TERM; echo start >>/j"))
+    };
+    for (name, priority, first) in [
+        ("app", -1, "sleep 0.5; printf x >>/v/stops"),
+        ("db", 1000, "printf $(cat /v/stops)- >>/j"),
+        ("engine", 1_000_000_000, "true"),
+    ] {
+        node.create(&json!({
+            "apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass",
+            "metadata": {"name": name}, "value": priority,
+        }));
+        let mut pod = noting(name, first);
+        let spec = &mut pod["spec"];
+        spec["priorityClassName"] = name.into();
+        spec["volumes"] = json!([
+            {"name": "j", "hostPath": {"path": journal}},
+            {"name": "k", "hostPath": {"path": "/var/lib/kubelet"}},
+            volumes::claim("disk", false),
+        ]);
+        let mut mounts = vec![
+            json!({"name": "j", "mountPath": "/j"}),
+            json!({"name": "k", "mountPath": "/k", "mountPropagation": "HostToContainer"}),
+        ];
+        if name == "app" {
+            let mut sidecar = noting("sidecar", "true")["spec"]["containers"][0].clone();
+            sidecar["name"] = "sidecar".into();
+            sidecar["restartPolicy"] = "Always".into();
+            sidecar["volumeMounts"] = mounts.clone().into();
+            spec["initContainers"] = json!([sidecar]);
+        }
+        if name != "engine" {
+            mounts.push(json!({"name": "disk", "mountPath": "/v", "subPath": "part"}));
+        }
+        spec["containers"][0]["volumeMounts"] = mounts.into();
+        node.apply(&pod);
+    }
+    let started = "start ".repeat(4);
+    for (round, way) in ["shutdown", "down", "crash"].into_iter().enumerate() {
+        if round > 0 {
+            start(&mut node);
+        }
+        node.wait("all containers to run", |_| read() == started);
+        match way {
+            "shutdown" => node.signal(Signal::SIGTERM),
+            "down" => node.take_down(),
+            _ => {
+                node.signal(Signal::SIGKILL);
+                node.take_down();
+            }
+        }
+        let writes = "x".repeat(round + 1);
+        let expected = format!("{started}app:3 sidecar:3 {writes}-db:2 engine:0 ");
+        assert_eq!(read(), expected, "{way}");
+        let mut mounts = pintle_util::mountinfo::read().unwrap();
+        mounts.retain(|it| it.source.to_str() == Some(disk.0.as_str()));
+        assert_eq!(mounts, [], "{way}");
+        fs::write(&journal, "").unwrap();
+    }
 }

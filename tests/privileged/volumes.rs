@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::harness::node::{Node, run, text};
 
 /// A node that has not started, in a mount namespace whose mounts are all private.
-fn prepare() -> Option<Node> {
+pub fn prepare() -> Option<Node> {
     let node = Node::prepare("")?;
     unshare(CloneFlags::CLONE_NEWNS).expect("a mount namespace");
     run(Command::new("mount").args(["--make-rprivate", "/"]));
@@ -57,7 +57,7 @@ fn create(node: &Node, kind: &str, name: &str, spec: &Value) {
 }
 
 /// A PersistentVolume with these fields, and a claim of the same name for it.
-fn create_volume(node: &Node, name: &str, mut volume: Value) {
+pub fn create_volume(node: &Node, name: &str, mut volume: Value) {
     let (size, modes) = (json!({"storage": "1Mi"}), json!(["ReadWriteOnce"]));
     let fields = volume.as_object_mut().unwrap();
     let modes = fields.entry("accessModes").or_insert(modes).clone();
@@ -72,7 +72,7 @@ fn create_volume(node: &Node, name: &str, mut volume: Value) {
     create(node, "PersistentVolumeClaim", name, &claim);
 }
 
-fn claim(name: &str, read_only: bool) -> Value {
+pub fn claim(name: &str, read_only: bool) -> Value {
     json!({"name": name, "persistentVolumeClaim": {"claimName": name, "readOnly": read_only}})
 }
 
@@ -202,10 +202,10 @@ fn a_local_directory_keeps_its_data_through_crashes_and_reset() {
 }
 
 /// A loop device on a new, blank file.
-struct Loop(String);
+pub struct Loop(pub String);
 
 impl Loop {
-    fn new(file: &Path) -> Self {
+    pub fn new(file: &Path) -> Self {
         fs::File::create(file).unwrap().set_len(16 << 20).unwrap();
         let device = run(Command::new("losetup").args(["--find", "--show"]).arg(file));
         Self(device.trim().to_owned())

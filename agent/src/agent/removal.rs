@@ -11,24 +11,16 @@ use futures_util::future::join_all;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use pintle_datapath::{dns, network, service};
-use pintle_progress::Stalled;
 use pintle_util::error::chain;
 use pintle_view::formats;
-use pintle_volumes::plugin::blocking;
 use pintle_volumes::{manager, mounted, propagation};
-use tokio::task::JoinSet;
 
-use super::{Agent, AgentError, cgroup_root, runtime_config, volume_config};
+use super::{Agent, AgentError, cgroup_root, runtime_config, teardown, volume_config};
 use crate::cgroup::CgroupTree;
 use crate::config::AgentConfig;
-use crate::runtime::{ContainerStatus, Runtime, SandboxState};
+use crate::runtime::Runtime;
 
-/// SIGTERM.
-const TERM: i32 = 15;
-/// Grace of containers when the whole node goes.
-const GRACE: Duration = Duration::from_secs(10);
-
-/// How long `pintle down` waits for progress of the plugins before it unmounts without them.
+/// How long the workers may take to end, and a server to learn that no volume is in use.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The servers may have no quorum.
@@ -49,14 +41,28 @@ impl Agent {
             inner.reconcilers.withdraw_routes(),
             self.withdraw_endpoints(progress)
         );
-        self.release_volumes(progress).await;
-        // The rooms stop first, or they would start again what is being removed.
+        self.stop_pods(progress).await;
+        self.stop_components().await;
+        remove(&inner.config, &inner.runtime, progress).await
+    }
+
+    /// Ends the components, which would start again what is being removed.
+    pub(super) async fn stop_components(&self) {
+        let inner = &self.inner;
         inner.stop.cancel();
         let mut running = inner.running.subscribe();
         if running.wait_for(|running| !running).await.is_err() {
             tracing::debug!("the agent has stopped");
         }
-        remove(&inner.config, &inner.runtime, progress).await
+    }
+
+    /// Ends the pod workers and leaves their pods as they are. Returns whether they ended in time.
+    pub(super) async fn stop_workers(&self) -> bool {
+        self.inner.stop_workers.cancel();
+        let stopped = self.inner.workers_stopped.cancelled();
+        pintle_progress::timeout(RELEASE_TIMEOUT, stopped)
+            .await
+            .is_ok()
     }
 
     /// Makes the other nodes stop sending requests to this node's pods, which still run.
@@ -79,55 +85,27 @@ impl Agent {
         tokio::time::sleep(ENDPOINT_DRAIN).await;
     }
 
-    /// Stops the pods that have volumes and releases those, while the drivers' pods and the session
-    /// still run.
-    async fn release_volumes(&self, progress: Progress<'_>) {
+    /// Stops the pods and releases their volumes, while the volume manager and the session still run.
+    async fn stop_pods(&self, progress: Progress<'_>) {
         let inner = &self.inner;
-        let manager = &inner.storage.manager;
-        if !*inner.running.borrow() || manager.is_empty() {
-            return;
-        }
+        let has_workers = *inner.running.borrow() && !inner.config.is_standalone();
         // Workers would restart the containers, or report their pods as completed.
-        inner.stop_workers.cancel();
-        let workers = pintle_progress::timeout(RELEASE_TIMEOUT, inner.workers_stopped.cancelled());
-        if workers.await.is_err() {
+        if !has_workers || !self.stop_workers().await {
             return;
         }
-        let (mut sandboxes, pods) = (inner.runtime.list(), manager.pods());
-        sandboxes.retain(|sandbox| pods.contains(&sandbox.spec.pod_uid));
-        progress(format!("unmounting the volumes of {} pods", pods.len()));
-        stop_all(&inner.runtime, sandboxes).await;
-        let released = async {
-            for uid in pods {
-                // That also ends a container that was just being created.
-                if let Err(error) = inner.runtime.remove_sandbox(&uid).await {
-                    return Err(chain(&error));
-                }
-                let volumes = inner.storage.volumes.clone();
-                let unmounted = blocking(move || Ok(volumes.unmount_sub_paths(&uid))).await;
-                if let Ok(Err(error)) = unmounted {
-                    return Err(chain(&error));
-                }
-            }
-            manager.release_all().await;
-            // Otherwise the volumes could not be detached from this node.
-            let mut health = inner.view.health.watch();
-            drop(health.wait_for(|it| !it.has_stored_volumes).await);
-            Ok(())
-        };
-        // Each pod whose volumes are released is progress.
-        let stalled = Stalled::when_constant(RELEASE_TIMEOUT, || {
-            (inner.runtime.list().len(), manager.pods().len())
-        });
-        let outcome = tokio::select! {
-            biased;
-            released = released => Ok(released),
-            stalled = stalled => Err(stalled),
-        };
-        match outcome {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!(error, "failed to release the volumes"),
-            Err(_) => tracing::warn!("timed out waiting for the volumes to be released"),
+        let had_volumes = !inner.storage.manager.is_empty();
+        let is_clean = teardown::with_agent(inner, None, progress).await;
+        if !had_volumes || !is_clean || inner.session.watch().borrow().is_none() {
+            return;
+        }
+        // Otherwise the volumes could not be detached from this node.
+        let mut health = inner.view.health.watch();
+        let stored = async { health.wait_for(|it| !it.has_stored_volumes).await.is_ok() };
+        if pintle_progress::timeout(RELEASE_TIMEOUT, stored)
+            .await
+            .is_err()
+        {
+            tracing::warn!("timed out removing the volumes from the Node's status");
         }
     }
 }
@@ -147,9 +125,7 @@ async fn remove(
     runtime: &Runtime,
     progress: Progress<'_>,
 ) -> Result<(), AgentError> {
-    let sandboxes = runtime.list_all();
-    progress(format!("stopping {} pods", sandboxes.len()));
-    stop_all(runtime, sandboxes).await;
+    teardown::without_agent(config, runtime, progress).await?;
     progress("removing sandboxes and cgroups".to_owned());
     runtime.teardown_all().await?;
     crate::pod::confinement::apparmor::unload(&config.instance_id);
@@ -179,31 +155,13 @@ async fn remove(
     let secondary = Box::pin(config.secondary_networks().cleanup()).await;
     let by_plugins = network::cleanup_plugins(&config.plugins()).await;
     network::cleanup(&config.instance_id, &config.agent_dir().join("ipam")).await?;
+    if let Some(notice) = network::forwarding_notice() {
+        progress(notice);
+    }
     progress("removing the service data path".to_owned());
     service::teardown(&config.bpffs_dir)?;
     secondary.map_err(Box::new)?;
     Ok(by_plugins?)
-}
-
-async fn stop_all(runtime: &Runtime, sandboxes: Vec<SandboxState>) {
-    let mut stops = JoinSet::new();
-    for sandbox in sandboxes {
-        for container in sandbox.containers {
-            if container.state != ContainerStatus::Running {
-                continue;
-            }
-            let (runtime, uid) = (runtime.clone(), sandbox.spec.id.clone());
-            stops.spawn(async move {
-                let stopped = runtime
-                    .stop_container(&uid, &container.id, TERM, GRACE)
-                    .await;
-                if let Err(error) = stopped {
-                    tracing::debug!(uid, error = chain(&error), "failed to stop container");
-                }
-            });
-        }
-    }
-    while stops.join_next().await.is_some() {}
 }
 
 fn remove_directory(path: &Path) {

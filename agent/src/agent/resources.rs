@@ -5,21 +5,16 @@ use std::time::Duration;
 
 use pintle_supervisor::Supervisor;
 use pintle_util::error::chain;
-use pintle_view::View;
 use pintle_view::resources::{self, NodeResources};
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
 
-use super::{Agent, AgentError};
+use super::{Agent, AgentError, teardown};
 use crate::cgroup::CgroupTree;
-use crate::config::AgentConfig;
 use crate::eviction::Evictor;
 use crate::eviction::measure::Meter;
 use crate::host;
 use crate::node::oom;
 use crate::pod::{Message, PodTable};
-use crate::runtime::Runtime;
-use crate::status::StatusPublisher;
 
 /// Pod changes within this interval share one update of the Burstable weight.
 const WEIGHT_INTERVAL: Duration = Duration::from_millis(200);
@@ -27,11 +22,12 @@ const WEIGHT_INTERVAL: Duration = Duration::from_millis(200);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a shutdown may take besides stopping the pods.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long it may then take to disarm the watchdog.
+const DISARM_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Agent {
     pub(super) fn start_resources(
         &self,
-        status: &StatusPublisher,
         workers: &mpsc::UnboundedSender<Message>,
         supervisor: &Supervisor,
     ) -> Result<(), AgentError> {
@@ -67,17 +63,11 @@ impl Agent {
         let events = inner.view.events.clone();
         let component = supervisor.component("node/oom-watcher");
         component.restart(move || oom::watch(events.clone()));
-        let node_shutdown = NodeShutdown {
-            config: inner.config.clone(),
-            view: inner.view.clone(),
-            runtime: inner.runtime.clone(),
-            table: inner.table.clone(),
-            status: status.clone(),
-            workers: workers.clone(),
-            pods_stopped: inner.pods_stopped.clone(),
-        };
         let component = supervisor.component("node/shutdown");
-        component.restart_with(node_shutdown, |it| async move { it.run().await });
+        component.restart_with((self.clone(), workers.clone()), |state| async move {
+            let (agent, workers) = &*state;
+            Box::pin(agent.tear_down_at_shutdown(workers)).await;
+        });
         Ok(())
     }
 
@@ -96,11 +86,13 @@ impl Agent {
     /// The longest that [`Agent::shut_down_node`] takes.
     pub fn shutdown_timeout(&self) -> Duration {
         let policy = &self.inner.config.resources.shutdown;
-        policy.timeout().saturating_add(CLEANUP_TIMEOUT)
+        policy
+            .timeout()
+            .saturating_add(CLEANUP_TIMEOUT + DISARM_TIMEOUT)
     }
 
-    /// The machine is shutting down: makes the Node NotReady and stops every pod and shim. The agent
-    /// must be running.
+    /// The machine is shutting down: makes the Node NotReady, stops every pod and shim, and unmounts the volumes.
+    /// The agent must be running.
     pub async fn shut_down_node(&self) {
         if self.inner.config.is_standalone() {
             // Its sandboxes are for their CRI client to stop.
@@ -110,60 +102,72 @@ impl Agent {
         let pods_stopped = async {
             inner.reconcilers.withdraw_routes().await;
             inner.view.health.set_shutting_down();
-            inner.pods_stopped.cancelled().await;
+            drop(inner.torn_down.subscribe().wait_for(Option::is_some).await);
         };
         let handed_over = inner.reconcilers.hand_over();
         let stopped = async { tokio::join!(pods_stopped, handed_over) };
-        let stopped = tokio::time::timeout(self.shutdown_timeout(), stopped);
-        if stopped.await.is_err() {
+        let limit = self.shutdown_timeout().saturating_sub(DISARM_TIMEOUT);
+        if tokio::time::timeout(limit, stopped).await.is_err() {
             tracing::warn!("timed out stopping the pods");
         }
-        inner.fencing.retire().await;
+        let is_clean = *inner.torn_down.borrow() == Some(true);
+        let disarmed = async {
+            let is_disarmed = inner.fencing.retire().await;
+            // With nothing left to fence, this needs no server. A reset would lose the host's unsynced writes.
+            if is_clean {
+                self.stop_components().await;
+                crate::fencing::release(&inner.config.run_dir).await;
+            } else if !is_disarmed {
+                tracing::warn!(
+                    "the watchdog is still armed, and resets the machine if the shutdown takes long"
+                );
+            }
+        };
+        if tokio::time::timeout(DISARM_TIMEOUT, disarmed)
+            .await
+            .is_err()
+        {
+            tracing::warn!("timed out disarming the watchdog");
+        }
     }
-}
 
-/// The task that stops the pods when the machine shuts down.
-struct NodeShutdown {
-    config: Arc<AgentConfig>,
-    view: View,
-    runtime: Runtime,
-    table: PodTable,
-    status: StatusPublisher,
-    workers: mpsc::UnboundedSender<Message>,
-    pods_stopped: CancellationToken,
-}
-
-impl NodeShutdown {
-    async fn run(&self) {
-        let mut health = self.view.health.watch();
+    async fn tear_down_at_shutdown(&self, workers: &mpsc::UnboundedSender<Message>) {
+        let inner = &self.inner;
+        let mut health = inner.view.health.watch();
         if health.wait_for(|it| it.is_shutting_down).await.is_err() {
             return;
         }
         tracing::info!("the machine is shutting down; stopping pods");
         let message = "Shutdown manager detected shutdown event".to_owned();
-        self.view.events.node(None, false, "Shutdown", message);
-        let policy = &self.config.resources.shutdown;
-        policy.stop_pods(&self.table, &self.workers).await;
+        inner.view.events.node(None, false, "Shutdown", message);
+        let progress = |step: String| tracing::info!("{step}");
+        let mut is_clean = teardown::with_agent(inner, Some(workers), &progress).await;
         let flushed = async {
-            for entry in self.table.select(|_| true) {
-                self.status.flushed(entry.uid()).await;
+            for entry in inner.table.select(|_| true) {
+                inner.status.flushed(entry.uid()).await;
             }
-            health.wait_for(|it| !it.announced).await.map(drop)
+            // A volume in `volumesInUse` cannot be attached to another node.
+            let stored = health.wait_for(|it| !it.announced && !it.has_stored_volumes);
+            stored.await.map(drop)
         };
         if tokio::time::timeout(FLUSH_TIMEOUT, flushed).await.is_err() {
             tracing::warn!("timed out sending the last statuses");
         }
-        // Shims of 0.1.0 ignore SIGTERM and would delay the shutdown.
-        let sandboxes = self.runtime.list();
+        is_clean &= self.stop_workers().await;
+        // A worker may have been starting a sandbox when its level ended.
+        let sandboxes = inner.runtime.list();
         let removals = sandboxes.iter();
-        let removals = removals.map(|it| self.runtime.remove_sandbox(&it.spec.pod_uid));
+        let removals = removals.map(|it| inner.runtime.remove_sandbox(&it.spec.pod_uid));
         let results = futures_util::future::join_all(removals).await;
         for error in results.into_iter().filter_map(Result::err) {
-            let error = chain(&error);
-            tracing::warn!(error, "failed to remove a sandbox");
+            tracing::warn!(error = chain(&error), "failed to remove a sandbox");
+            is_clean = false;
         }
-        tracing::info!("all pods are stopped");
-        self.pods_stopped.cancel();
+        is_clean &= inner.storage.manager.is_empty();
+        if is_clean {
+            tracing::info!("all pods are stopped and their volumes unmounted");
+        }
+        inner.torn_down.send_replace(Some(is_clean));
         std::future::pending::<()>().await;
     }
 }

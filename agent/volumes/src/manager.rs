@@ -11,6 +11,7 @@
 //! - `directories`: staging and target paths.
 //! - `aliases`: the kubelet's paths for volumes that are stored elsewhere.
 //! - `expand`: node expansion.
+//! - `teardown`: unmounts when the node stops all its pods.
 
 mod aliases;
 mod directories;
@@ -19,6 +20,7 @@ mod machine;
 mod record;
 mod resolve;
 mod task;
+mod teardown;
 #[cfg(test)]
 mod tests;
 
@@ -42,6 +44,7 @@ use self::machine::{Machine, Obstacle, Operation};
 use self::record::{Progress, RecordedUse, Records};
 pub use self::resolve::is_managed;
 use self::task::Task;
+pub use self::teardown::{Recorded, Uses, has_server, unmount_binds};
 use crate::kubelet_dir::KubeletDir;
 use crate::labelling::Labelling;
 use crate::plugin::{
@@ -130,6 +133,8 @@ struct State {
     volumes: BTreeMap<String, Entry>,
     /// The unique name of each volume, by pod UID and the pod's name for it.
     pods: HashMap<String, BTreeMap<String, String>>,
+    /// The UIDs of the pods that a teardown has stopped. Their workers may still ask for volumes.
+    closed: BTreeSet<String>,
 }
 
 struct Entry {
@@ -157,6 +162,9 @@ impl Entry {
 impl State {
     /// The volume that a pod has under this name.
     fn entry(&mut self, uid: &str, name: &str) -> Option<&mut Entry> {
+        if self.closed.contains(uid) {
+            return None;
+        }
         self.volumes.get_mut(self.pods.get(uid)?.get(name)?)
     }
 }
@@ -414,6 +422,9 @@ impl VolumeManager {
         let (unique_name, is_block) = (plan.unique_name, source.is_block());
         let mut guard = self.0.state.lock();
         let state = &mut *guard;
+        if state.closed.contains(uid) {
+            return Err(PluginError::Waiting("the node is shutting down".to_owned()));
+        }
         if let Some(known) = state
             .volumes
             .get(&unique_name)
@@ -499,19 +510,6 @@ impl VolumeManager {
         }
     }
 
-    /// Unpublishes and unstages every volume, and waits for that. No container may use one.
-    pub async fn release_all(&self) {
-        let mut progress = self.0.progress.subscribe();
-        for uid in self.pods() {
-            self.give_up(&uid);
-        }
-        while !self.is_empty() {
-            if progress.changed().await.is_err() {
-                return;
-            }
-        }
-    }
-
     /// The UIDs of the pods that have a volume here, or wait for one.
     pub fn pods(&self) -> Vec<String> {
         self.0.state.lock().pods.keys().cloned().collect()
@@ -563,6 +561,16 @@ impl VolumeManager {
         let entry = state.volumes.get(unique_name).into_iter();
         let uses = entry.flat_map(|entry| entry.machine.uses());
         uses.map(|it| it.publication.pod_uid.clone()).collect()
+    }
+
+    /// The volumes of a plugin that are mounted for a pod, each with one such use.
+    pub fn published(&self, plugin: &str) -> Vec<(Arc<Volume>, Publication)> {
+        let state = self.0.state.lock();
+        let machines = state.volumes.values().map(|entry| &entry.machine);
+        machines
+            .filter(|it| it.volume.plugin == plugin)
+            .filter_map(|it| Some((it.volume.clone(), it.published().next()?.clone())))
+            .collect()
     }
 
     /// Changes whenever [`Self::is_in_use`] becomes false for a volume, and at other times.
@@ -637,12 +645,7 @@ pub async fn unmount_recorded(config: &ManagerConfig) -> Result<usize, VolumeErr
             }
             let targets = machine.uses().filter_map(|it| config.mount_point(volume, &it.publication));
             for path in targets.chain(volume.staging_path.clone()) {
-                // A driver may mount below its staging path.
-                if !crate::bind::is_mounted(&path)? {
-                    mounted::unmount_below(&path)
-                        .map_err(|error| PluginError::Failed(pintle_util::error::chain(&error)))?;
-                }
-                directories::remove(&config, &path)?;
+                teardown::unmount(&config, &path)?;
             }
             Ok(())
         }));

@@ -34,9 +34,6 @@ use crate::ownership::fs_group;
 use crate::{VolumeError, hugetlbfs, mounted, plugin, subpath};
 use payload::Payload;
 
-/// The directory of a pod's subPath mounts, beside its volumes in memory.
-const SUB_PATHS: &str = ".subpaths";
-
 /// What the room is told once.
 #[derive(Clone, Debug)]
 pub struct VolumeConfig {
@@ -318,7 +315,7 @@ impl Volumes {
             .config
             .memory_dir
             .join(uid)
-            .join(SUB_PATHS)
+            .join(subpath::DIRECTORY)
             .join(&container.name)
             .join(index.to_string());
         let bound = subpath::bind(&volume, inner, written, &private);

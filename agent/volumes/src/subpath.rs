@@ -17,6 +17,9 @@ use rustix::io::Errno;
 use crate::directory::make_directory;
 use crate::{VolumeError, mounted};
 
+/// The directory of a pod's subPath mounts, beside its volumes in memory.
+pub(crate) const DIRECTORY: &str = ".subpaths";
+
 /// Binds `inner` of `volume` to `private`. When nothing is there, a directory is made with the
 /// mode of the volume. Errors name `written`, the path as in the pod's spec: an expanded
 /// `subPathExpr` can contain a Secret's value.

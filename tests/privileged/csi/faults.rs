@@ -8,6 +8,7 @@ use tonic::Status;
 
 use super::cluster::{Cluster, DRIVERS, PODS, Victim, claim, pod};
 use super::driver::{Driver, Point, Step, When};
+use crate::harness::node::text;
 
 const STEPS: [Step; 8] = [
     Step::Provision,
@@ -179,4 +180,30 @@ fn a_hung_or_failing_driver_blocks_only_its_own_pods() {
     cluster.driver.start();
     cluster.wait_ready("hung");
     cluster.remove_pods();
+}
+
+#[test]
+#[ignore = "full: waits 20 s for a driver that hangs"]
+fn a_teardown_releases_volumes_through_the_driver_and_passes_one_that_hangs() {
+    let Some(mut cluster) = start() else { return };
+    cluster.node.signal(Signal::SIGTERM);
+    let mut command = cluster.node.up_command();
+    cluster.node.fake_system_state(&mut command, "stopping");
+    cluster.node.start_command(command);
+    let id = cluster.create_claim("data", "ReadWriteOnce", "Filesystem");
+    cluster.create_pod(&pod("writer", claim("data"), "printf x >>/data/file"));
+    wait_written(&mut cluster, &id);
+    cluster.node.signal(Signal::SIGTERM);
+    assert!(!cluster.driver.state().is_mounted(&id));
+    assert!(!cluster.node.log().contains("timed out sending"));
+
+    cluster.node.up();
+    cluster.wait("the volume is back", |it| written(it, &id) == "xx");
+    cluster.driver.state().traps = vec![(Step::Unpublish, When::Before)];
+    let down = cluster.node.down();
+    let said = text(&down.stdout);
+    let report = format!("failed to unmount {id} of pod default/writer: timed out");
+    assert!(down.status.success() && said.contains(&report), "{said}");
+    assert_eq!(cluster.node.traces(), [""; 0]);
+    assert_eq!(written(&cluster, &id), "xx");
 }

@@ -106,6 +106,12 @@ impl VolumePlugin for Fake {
     }
 }
 
+async fn close_all(manager: &VolumeManager) {
+    for (uid, volumes) in manager.uses() {
+        manager.close(&uid, &volumes).await;
+    }
+}
+
 struct Bench {
     fake: Arc<Fake>,
     cluster: ClusterState,
@@ -209,6 +215,24 @@ fn pod(uid: &str, claim: &str) -> Arc<Pod> {
 }
 
 #[tokio::test]
+async fn a_teardown_unstages_after_the_last_user_and_mounts_nothing_again() {
+    let bench = Bench::new();
+    let (first, last) = (bench.pod("v"), pod("last", "v"));
+    let (manager, _agent) = bench.start("");
+    manager.acquire(&first).await;
+    manager.acquire(&last).await;
+    bench.fake.take();
+    let uses = manager.uses();
+    manager.close("v", &uses["v"]).await;
+    assert_eq!(bench.fake.take(), ["unpublish v"]);
+    drop(manager.acquire(&first));
+    assert_eq!(manager.users("v"), ["last"]);
+    manager.close("last", &uses["last"]).await;
+    assert_eq!(bench.fake.take(), ["unpublish v", "unstage v"]);
+    assert!(manager.is_empty());
+}
+
+#[tokio::test]
 async fn a_restart_adopts_a_reboot_mounts_again_and_no_api_object_is_needed() {
     let bench = Bench::new();
     let (one, other) = (bench.pod("v"), pod("other", "v"));
@@ -232,7 +256,7 @@ async fn a_restart_adopts_a_reboot_mounts_again_and_no_api_object_is_needed() {
     assert_eq!(manager.pods(), ["v"]);
     manager.acquire(&one).await;
     assert_eq!(bench.fake.take(), ["stage v", "publish v"]);
-    manager.release_all().await;
+    close_all(&manager).await;
     assert_eq!(bench.fake.take(), ["unpublish v", "unstage v"]);
     assert!(bench.config("").records().load().unwrap().is_empty());
 }
@@ -350,7 +374,7 @@ async fn an_attachable_volume_is_in_use_from_before_stage_until_after_unstage() 
     assert_eq!(bench.fake.take(), ["stage v", "publish v"]);
     bench.health.set_volumes_reported(&in_use());
     published.await;
-    manager.release_all().await;
+    close_all(&manager).await;
     assert!(bench.fake.take().contains(&"unstage attached".to_owned()));
     assert!(in_use().is_empty() && !bench.health.is_volume_reported("attached"));
 }

@@ -9,7 +9,7 @@ use pintle_view::pod::volumes;
 
 use crate::labelling::Labelling;
 use crate::manager::{Mounted, VolumeManager, is_managed};
-use crate::{VolumeError, Volumes, mounted, propagation};
+use crate::{VolumeError, Volumes, propagation};
 
 impl Volumes {
     /// Of a pod's volume, by name.
@@ -48,11 +48,6 @@ impl Volumes {
     /// See [`VolumeManager::has_pod`].
     pub fn manages(&self, uid: &str) -> bool {
         self.manager.as_ref().is_some_and(|it| it.has_pod(uid))
-    }
-
-    /// Unmounts a pod's subPaths, which keep its volumes busy.
-    pub fn unmount_sub_paths(&self, uid: &str) -> Result<(), VolumeError> {
-        mounted::unmount_below(&self.config.memory_dir.join(uid).join(super::SUB_PATHS))
     }
 
     /// A pod's volume by name; `None` if the manager does not provide it.
