@@ -114,7 +114,7 @@ struct Format {
 
 /// Makes the directory and those above it that are missing, with their names on disk. Its own is
 /// there also if the caller made it, who may have done so just now.
-fn create_durably(disk: &dyn Disk, root: &Path) -> Result<(), StoreError> {
+pub(crate) fn create_durably(disk: &dyn Disk, root: &Path) -> Result<(), StoreError> {
     let above = root.ancestors().skip(1);
     let missing = above.take_while(|path| !path.as_os_str().is_empty() && !disk.exists(path));
     let unsynced: Vec<&Path> = iter::once(root).chain(missing).collect();

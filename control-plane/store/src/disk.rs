@@ -8,8 +8,10 @@
 //! [`DiskFile::sync_data`] that answered `Ok`, and the names in a directory as of the last
 //! [`Disk::sync_dir`] that did. Anything later may be there whole, in part, or not at all.
 
+mod allocate;
 #[cfg(test)]
 pub(crate) mod faulty;
+pub(crate) mod held;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod memory;
 
@@ -23,11 +25,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use redb::StorageBackend;
 use redb::backends::FileBackend;
-use rustix::fs::{Advice, FallocateFlags, FlockOperation, fadvise, fallocate, flock, statvfs};
+use rustix::fs::{Advice, FlockOperation, fadvise, flock, statvfs};
 use rustix::system::sysinfo;
 
 /// Files and directories by their path.
 pub(crate) trait Disk: fmt::Debug + Send + Sync {
+    /// The path by which code outside this trait reaches the same file.
+    fn resolve(&self, path: &Path) -> PathBuf {
+        path.to_owned()
+    }
     /// Makes a directory; its parent exists. `AlreadyExists` if it is there.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
     /// Makes a directory and those above it that are missing.
@@ -235,22 +241,7 @@ impl Disk for RealDisk {
         let mut options = OpenOptions::new();
         let options = options.read(true).write(true).create(true).truncate(false);
         let file = options.open(path)?;
-        match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
-            // A file that a power loss takes is allocated again.
-            Ok(()) => Ok(()),
-            // Zeros serve as well, where a file system has no better way.
-            Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => {
-                let zeros = vec![0; 1 << 20];
-                let mut at = 0;
-                while at < bytes {
-                    let length = (bytes - at).min(zeros.len() as u64);
-                    file.write_all_at(&zeros[..usize::try_from(length).unwrap_or(0)], at)?;
-                    at += length;
-                }
-                file.sync_all()
-            }
-            Err(errno) => Err(errno.into()),
-        }
+        allocate::hold(&file, bytes)
     }
 
     fn free(&self, dir: &Path) -> io::Result<u64> {

@@ -609,7 +609,7 @@ fn open_database(
     let file = disk
         .database(path)
         .map_err(|source| StoreError::io("open state database", path, source))?;
-    let file = Box::new(StateFile::new(file, path, settings));
+    let file = Box::new(StateFile::new(file, &disk.resolve(path), settings));
     Database::builder()
         .set_cache_size(settings.cache_bytes)
         .create_with_backend(Patient::new(file, path, Some(Arc::clone(space))))

@@ -50,7 +50,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::backup::{self, SnapshotFile, SnapshotInfo};
 use crate::config::{KeepMemory, StoreConfig};
-use crate::data_dir::DataDir;
+use crate::data_dir::{DataDir, create_durably};
+use crate::disk::held::HeldDisk;
 use crate::disk::{Disk, RealDisk};
 use crate::error::{Rejection, StoreError};
 use crate::failure::Failure;
@@ -341,7 +342,7 @@ impl Store {
     /// Bytes the state database takes on disk.
     pub fn state_bytes(&self) -> Result<u64, StoreError> {
         let path = self.inner.machine.path();
-        std::fs::metadata(path)
+        std::fs::metadata(self.inner.machine.disk().resolve(path))
             .map(|file| file.len())
             .map_err(|source| StoreError::io("stat", path, source))
     }
@@ -551,16 +552,14 @@ fn run_thread(
         }
     };
     runtime.block_on(async move {
-        let running = match Running::start(
-            &config,
-            Arc::new(RealDisk),
-            transport,
-            Group::default(),
-            stop,
-            stopped,
-        )
-        .await
-        {
+        let start = async {
+            let root = &config.data_dir;
+            create_durably(&RealDisk, root)?;
+            let disk = HeldDisk::new(root).map_err(|it| StoreError::io("open", root, it))?;
+            let disk = Arc::new(disk);
+            Running::start(&config, disk, transport, Group::default(), stop, stopped).await
+        };
+        let running = match start.await {
             Ok((running, inner)) => {
                 // Nobody waits any more: the stop token was cancelled with that.
                 drop(ready.send(Ok(inner)));

@@ -111,7 +111,8 @@ impl Machine {
     /// Has the disk write most of what the next checkpoint is to sync, which may take a while. Until the sync
     /// the log waits for little of it, and for less with a `rest` between the pieces ([`WriteOut`](crate::WriteOut)).
     pub(crate) fn write_out(&self, rest: u32) {
-        self.settings.write_out(&self.path, rest);
+        self.settings
+            .write_out(&self.disk.resolve(&self.path), rest);
     }
 
     fn write_back(&self) -> Result<(), StoreError> {

@@ -30,7 +30,8 @@ impl Machine {
     pub(crate) fn shrink(&self) -> Result<(), StoreError> {
         let _alone = self.flushing.lock();
         let (base, copy) = (self.base()?, copy_path(&self.path));
-        let before = std::fs::metadata(&self.path).map_or(0, |it| it.blocks() * 512);
+        let before =
+            std::fs::metadata(self.disk.resolve(&self.path)).map_or(0, |it| it.blocks() * 512);
         let Some(needed) = size_of_copy(&base, self.space.spare().min(before / 2))? else {
             return Ok(());
         };

@@ -770,3 +770,32 @@ async fn prints_latencies() {
         fs::metadata(dir.path().join("state.redb")).unwrap().len()
     );
 }
+
+#[tokio::test]
+async fn a_store_keeps_to_its_directory_when_another_takes_the_path() {
+    let dir = tempfile::tempdir().unwrap();
+    let [path, moved] = ["data", "moved"].map(|it| dir.path().join(it));
+    let config = |data_dir| StoreConfig {
+        data_dir,
+        segment_bytes: 4096,
+        ..StoreConfig::default()
+    };
+    let store = Store::open(config(path.clone())).await.unwrap();
+    std::fs::rename(&path, &moved).unwrap();
+    std::fs::create_dir_all(path.join("wal")).unwrap();
+    for _ in 0..8 {
+        let txn = Txn {
+            success: vec![Op::put("key", vec![1_u8; 4096])],
+            ..Txn::default()
+        };
+        store.txn(txn).await.unwrap();
+    }
+    assert!(store.state_bytes().unwrap() > 0);
+    let revision = store.revision();
+    store.shutdown().await;
+    assert_eq!(path.read_dir().unwrap().count(), 1);
+    assert_eq!(path.join("wal").read_dir().unwrap().count(), 0);
+    let store = Store::open(config(moved)).await.unwrap();
+    assert_eq!(store.revision(), revision);
+    store.shutdown().await;
+}
