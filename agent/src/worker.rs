@@ -351,7 +351,7 @@ impl Worker {
     /// Tells the status when it changed.
     fn publish(&mut self) {
         let pod = self.machine.pod().clone();
-        let host = self.handles.settings.address.all();
+        let host = self.handles.settings.address.reported();
         let now = self.handles.cluster.clock.now();
         let mut status = pod_status(&self.machine, &host, now);
         self.journey.status(&status, now);
@@ -396,7 +396,7 @@ impl Worker {
     }
 
     fn downward(&self) -> Downward {
-        let host_ips = self.handles.settings.address.all();
+        let host_ips = self.handles.settings.address.reported();
         Downward {
             pod_ips: pod_ips(&self.machine, &host_ips).to_vec(),
             host_ips,

@@ -534,7 +534,7 @@ async fn attach_network(handles: &Handles, pod: &Pod) -> Event {
 async fn attach_primary_network(handles: &Handles, pod: &Pod) -> Event {
     if is_host_network(pod) {
         return Event::NetworkReady {
-            ips: handles.settings.address.all(),
+            ips: handles.settings.address.reported(),
         };
     }
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();

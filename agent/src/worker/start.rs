@@ -15,6 +15,7 @@ use pintle_volumes::{Volumes, logs, subpath};
 
 use super::exits::at;
 use super::{Backends, Handles, listen};
+use crate::node::last_ip;
 use crate::pod::build::{self, BuildError, Run};
 use crate::pod::confinement::Confinement;
 use crate::pod::env_file;
@@ -82,6 +83,9 @@ async fn run(handles: &Handles, start: Start) -> Result<i64, (StartFailure, Stri
     let uid = pod.metadata.uid.clone().unwrap_or_default();
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let config_error = |message: String| (StartFailure::Config, message);
+    if let Some(cause) = last_ip::delay(&handles.settings.address, pod, &start.container) {
+        return Err(config_error(cause));
+    }
     let image = handles
         .backends
         .images

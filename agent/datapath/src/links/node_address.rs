@@ -6,6 +6,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use pintle_util::error::chain;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tracing::field::display;
 
@@ -20,7 +21,16 @@ pub struct NodeAddress {
     server: Option<IpAddr>,
     dual_stack: bool,
     interfaces: InterfaceSettings,
+    /// The name of the link that had the address before this process started.
+    last_link: Option<String>,
     selected: watch::Sender<Selected>,
+}
+
+/// The primary address of an earlier run.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct LastAddress {
+    ip: IpAddr,
+    link: String,
 }
 
 /// The current addresses, and what they were derived from.
@@ -30,7 +40,17 @@ pub struct Selected {
     v6: Option<Ipv6Addr>,
     /// The index of the link that last had `v4`.
     link: Option<u32>,
+    /// The last primary address, which may be from an earlier run.
+    last: Option<IpAddr>,
     routes: Option<NodeRoutes>,
+}
+
+impl Selected {
+    /// An IPv6 address does not replace an IPv4 one: SLAAC may only be faster than DHCP.
+    fn awaited(&self) -> Option<IpAddr> {
+        self.last
+            .filter(|it| self.v4.is_none() && (it.is_ipv4() || self.v6.is_none()))
+    }
 }
 
 /// This machine's IPv4 address towards `server`, or else that of its default route.
@@ -63,10 +83,46 @@ impl NodeAddress {
             server: server.map(|it| it.ip().to_canonical()),
             dual_stack,
             interfaces,
+            last_link: None,
             selected: watch::Sender::new(selected),
         };
         address.check_routes();
         address
+    }
+
+    /// Selects again as a node that had the `last` address. A given address overrides that.
+    #[must_use]
+    pub fn resuming(mut self, last: Option<LastAddress>) -> Self {
+        if let Some(LastAddress { ip, link }) = last.filter(|_| self.given.is_none()) {
+            self.last_link = Some(link);
+            self.selected.send_replace(Selected {
+                last: Some(ip),
+                ..Selected::default()
+            });
+            self.check_routes();
+        }
+        self
+    }
+
+    /// The primary address, if a later run should wait for it.
+    pub fn present(&self) -> Option<LastAddress> {
+        let ip = self.known();
+        let is_substitute = matches!(ip, IpAddr::V4(it) if it.is_loopback() || it.is_link_local());
+        if is_substitute || self.awaited().is_some() {
+            return None;
+        }
+        let link = HostLinks::read().ok()?.with_address(ip)?.name.clone();
+        Some(LastAddress { ip, link })
+    }
+
+    /// The address that the node had, while the machine has none in its place.
+    pub fn awaited(&self) -> Option<IpAddr> {
+        self.selected.borrow().awaited()
+    }
+
+    /// The addresses for the Node and its pods: the awaited one, or else [`Self::all`].
+    pub fn reported(&self) -> Vec<IpAddr> {
+        self.awaited().map_or_else(|| self.all(), |it| vec![it])
     }
 
     /// This one, whatever the kernel says.
@@ -129,8 +185,9 @@ impl NodeAddress {
     /// Without a route the node stays on its link, so a pulled cable does not move it to another network.
     fn select(&self, before: Selected, links: &HostLinks, routes: NodeRoutes) -> Selected {
         let link_of = |ip: Ipv4Addr| links.with_address(ip.into());
-        let v4 = match self.given {
-            Some(IpAddr::V4(given)) => Some(given),
+        let v4 = match (self.given, before.awaited()) {
+            (Some(IpAddr::V4(given)), _) => Some(given),
+            (_, Some(IpAddr::V4(last))) => self.successor(last, links, &routes),
             _ => (links.routed_ipv4(&routes))
                 .or(before.v4.filter(|ip| link_of(*ip).is_some()))
                 .or_else(|| links.get(before.link?)?.primary_ipv4())
@@ -148,8 +205,40 @@ impl NodeAddress {
             v4,
             v6,
             link: v4.and_then(link_of).map(|it| it.index).or(before.link),
+            last: (v4.map(IpAddr::V4))
+                .or(before.last.filter(IpAddr::is_ipv4))
+                .or(v6.map(IpAddr::V6))
+                .or(before.last),
             routes: Some(routes),
         }
+    }
+
+    /// The first IPv4 address of a node that had `last`. Docker's bridge, a second card or a DHCP client's link-local
+    /// fallback may be up before the lease comes, and does not replace it.
+    fn successor(
+        &self,
+        last: Ipv4Addr,
+        links: &HostLinks,
+        routes: &NodeRoutes,
+    ) -> Option<Ipv4Addr> {
+        let on_last_link = || {
+            let by_name = || {
+                links
+                    .iter()
+                    .find(|it| Some(&it.name) == self.last_link.as_ref())
+            };
+            let link = links.with_address(last.into()).or_else(by_name)?;
+            if self.interfaces.restricts(link) {
+                return link.primary_ipv4().and(links.any_ipv4(&self.interfaces));
+            }
+            link.primary_ipv4()
+        };
+        let is_leased = |it: &Ipv4Addr| !it.is_link_local();
+        links
+            .routed_ipv4(routes)
+            .filter(is_leased)
+            .or_else(on_last_link)
+            .filter(is_leased)
     }
 }
 
@@ -168,6 +257,7 @@ mod tests {
         };
         let link = |(text, index): (&str, u32)| HostLink {
             index,
+            name: format!("eth{index}"),
             is_up: true,
             addresses: text.parse().into_iter().map(address).collect(),
             ..HostLink::default()
@@ -187,6 +277,30 @@ mod tests {
         ] {
             selected = address.select(selected, &links(host), NodeRoutes::default());
             assert_eq!(selected.v4, wanted.parse().ok(), "{host:?}");
+        }
+    }
+
+    #[test]
+    fn after_a_reboot_only_its_link_or_its_address_ends_the_wait() {
+        let address = NodeAddress {
+            last_link: Some("eth3".to_owned()),
+            ..NodeAddress::default()
+        };
+        let before = Selected {
+            last: "192.0.2.7".parse().ok(),
+            ..Selected::default()
+        };
+        for (host, wanted) in [
+            (["", ""], ""),
+            (["172.17.0.1", ""], ""),
+            (["", "169.254.1.1"], ""),
+            (["", "2001:db8::7"], ""),
+            (["172.17.0.1", "192.0.2.8"], "192.0.2.8"),
+            (["192.0.2.7", ""], "192.0.2.7"),
+        ] {
+            let found = address.select(before, &links(host), NodeRoutes::default());
+            assert_eq!(found.v4, wanted.parse().ok(), "{host:?}");
+            assert_eq!(found.awaited(), before.last.filter(|_| wanted.is_empty()));
         }
     }
 
