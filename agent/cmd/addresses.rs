@@ -15,8 +15,8 @@ use pintle_proto::admin::{Check, Health};
 use crate::config::Settings;
 use crate::config::stored::Stored;
 use crate::notify::Ready;
+use crate::waiting::Waiting;
 
-const WAITING: &str = "waiting";
 const POLL: Duration = Duration::from_millis(250);
 /// How long a detected address may be missing before another takes its place.
 const GRACE: Duration = Duration::from_secs(30);
@@ -89,17 +89,15 @@ pub(crate) async fn wait(settings: &Settings, stored: &Stored, ready: Ready) {
 }
 
 async fn wait_for(option: &str, address: IpAddr, limit: Duration, run_dir: &Path, ready: Ready) {
-    let (path, start) = (run_dir.join(WAITING), Instant::now());
+    let start = Instant::now();
     if is_missing(address) {
         let cause = format!("waiting for {}", describe(option, address));
         ready.warn(&format!("{cause}; {HINT}"));
-        if let Err(error) = std::fs::write(&path, format!("{}\n{cause}", std::process::id())) {
-            tracing::warn!(%error, "failed to record the cause for `pintle status`");
-        }
+        let waiting = Waiting::new(run_dir);
+        waiting.report(&failed(cause));
         while is_missing(address) && start.elapsed() < limit {
             tokio::time::sleep(POLL).await;
         }
-        let _absent = std::fs::remove_file(path);
     }
 }
 
@@ -132,12 +130,6 @@ pub(crate) fn lost(settings: &Settings) -> Option<Check> {
         .chain(detected)
         .find(|(_, it)| is_missing(*it))?;
     Some(failed(describe(option, address)))
-}
-
-/// The check of the process `pid`, if that waits for an address.
-pub(crate) fn awaited(run_dir: &Path, pid: u32) -> Option<Check> {
-    let text = std::fs::read_to_string(run_dir.join(WAITING)).ok()?;
-    Some(failed(text.strip_prefix(&format!("{pid}\n"))?.to_owned()))
 }
 
 fn failed(detail: String) -> Check {

@@ -192,6 +192,8 @@ impl Admin for AdminService {
         let (members, disk, mut status) = tokio::join!(members, disk, status);
         let checks = &mut status.checks;
         checks.extend(disk);
+        // The watchdog of an upgrade must not blame the new binary for the clock.
+        checks.extend(crate::clock::check_running().filter(|_| is_thorough));
         checks.extend(crate::telemetry::check());
         let store = checks.iter().position(|check| check.name == "store");
         let at = store.map_or(checks.len(), |store| store + 1);
@@ -203,7 +205,8 @@ impl Admin for AdminService {
         &self,
         request: Request<StopRequest>,
     ) -> Result<Response<Self::StopStream>, Status> {
-        let (send, receive) = mpsc::channel(16);
+        // A teardown may report all pods of a level at once.
+        let (send, receive) = mpsc::channel(1024);
         let running = self.running.clone();
         let remove_pods = request.into_inner().remove_pods;
         tokio::spawn(async move {

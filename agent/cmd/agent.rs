@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context, Result};
+use pintle_agent::node::last_ip;
 use pintle_agent::session::identity::IdentityStore;
 use pintle_agent::session::join::{JoinConfig, join};
 use pintle_agent::session::membership::Membership;
@@ -22,7 +23,7 @@ use crate::config::stored::Stored;
 use crate::config::{ConfigFile, Settings, check};
 use crate::flags::Instance;
 use crate::node::{self, RunDir};
-use crate::{addresses, notify, ranges};
+use crate::{addresses, clock, identity, notify, ranges};
 
 /// Why this machine cannot be the node it is to be. Each names the way out.
 #[derive(Debug, thiserror::Error)]
@@ -72,6 +73,7 @@ pub(crate) async fn run(instance: Instance, args: Args, ready: notify::Ready) ->
     }
     let run_dir = RunDir::take(&std::path::absolute(&instance.run_dir)?).await?;
     run_dir.sign(&data_dir);
+    clock::note_start(&data_dir);
     addresses::wait(&given, &stored, ready).await;
     let agent_dir = data_dir.join("agent");
     if token.is_some() {
@@ -86,6 +88,9 @@ pub(crate) async fn run(instance: Instance, args: Args, ready: notify::Ready) ->
             return Err(error);
         }
     };
+    if args.token.is_some() {
+        identity::record(&instance);
+    }
     let settings = Settings::of_member(&instance, &args, file, &membership)?;
     let config = agent_config(&settings, &membership, host.cgroup_root)?;
     let address = config.node_address().known();
@@ -95,6 +100,10 @@ pub(crate) async fn run(instance: Instance, args: Args, ready: notify::Ready) ->
     }
     pintle_view::formats::check(&agent_dir, &settings.run_dir)?;
     settings.save()?;
+    identity::record_start(&instance);
+    if args.reconfigure {
+        last_ip::forget(&agent_dir).context("failed to drop the stored node IP")?;
+    }
     let agent = Agent::build(config).await?;
     node::serve(settings, None, agent, started_at, ready).await
 }

@@ -138,7 +138,7 @@ pub(crate) fn run(
             snapshot::restore(
                 &extracted.path(),
                 &backup.name,
-                &instance.data_dir,
+                instance,
                 |state| {
                     found = runtime.block_on(lost.replacements().apply(state))?;
                     Ok(())

@@ -16,8 +16,8 @@ use crate::flags::Instance;
 use crate::node::{self, Holder, RunDir};
 use crate::{admin, erase};
 
-/// How long an instance may take for one step of its end: containers have ten seconds, a CNI plugin has a minute.
-const STEP: Duration = Duration::from_mins(2);
+/// How long an instance may take for one step of its end: a level of pods has up to two minutes.
+const STEP: Duration = Duration::from_mins(3);
 /// How long whoever has the run directory may take to let go of it: when it was asked to end, and after each signal.
 const PATIENCE: [Duration; 3] = [
     Duration::from_secs(5),
@@ -189,6 +189,7 @@ pub(crate) async fn reset(instance: &Instance, yes: bool) -> Result<()> {
         }
     }
     down(instance).await?;
+    crate::identity::forget(instance)?;
     if settings.is_none() && left.is_empty() {
         return Ok(());
     }

@@ -91,6 +91,12 @@ impl Running {
         let of_node = self.inner.disk.agent_checks(move || {
             let mut checks = inner.agent.status();
             checks.extend(pintle_upgrade::staged::Slot::of(&inner.settings.data_dir).check());
+            if inner.settings.role != crate::config::Role::Cri {
+                checks.extend(crate::identity::check_running(&crate::flags::Instance {
+                    data_dir: inner.settings.data_dir.clone(),
+                    run_dir: inner.settings.run_dir.clone(),
+                }));
+            }
             checks
         });
         self.status_with(of_node.await)
@@ -119,6 +125,7 @@ impl Running {
         checks.extend(of_node);
         let reports = components::REGISTRY.reports();
         checks.push(components::check(&reports));
+        checks.extend(components::repairs_check());
         let started = started_at.duration_since(UNIX_EPOCH).unwrap_or_default();
         StatusResponse {
             version: env!("CARGO_PKG_VERSION").to_owned(),

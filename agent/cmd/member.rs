@@ -88,7 +88,7 @@ pub(crate) async fn run(instance: &Instance, command: MemberCommand) -> Result<(
         MemberCommand::Rejoin { join, token } => {
             Box::pin(rejoin::run(instance, &join, &token)).await
         }
-        MemberCommand::Recover { yes } => snapshot::recover(&instance.data_dir, yes),
+        MemberCommand::Recover { yes } => snapshot::recover(instance, yes),
     }
 }
 

@@ -1,6 +1,8 @@
 //! What `pintle up` and `pintle agent` share: the run directory's lock, the parts side by side,
 //! ready, signal, drained.
 
+mod threads;
+
 use std::fs::{File, Metadata};
 use std::io::{IsTerminal, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -20,10 +22,11 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::threads::runtime;
 use crate::config::{Role, Settings};
 use crate::instance::Running;
 use crate::server::Launch;
-use crate::{addresses, admin, components, erase, notify, start_flags};
+use crate::{admin, components, erase, notify, start_flags, waiting};
 
 /// How long the next part may take to end after a signal.
 const DRAIN: Duration = Duration::from_secs(10);
@@ -125,16 +128,6 @@ impl RunDir {
     }
 }
 
-/// A long-lived runtime whose threads have this name.
-pub(crate) fn runtime(name: &str) -> std::io::Result<tokio::runtime::Runtime> {
-    let mut builder = tokio::runtime::Builder::new_multi_thread();
-    #[cfg(feature = "jemalloc")]
-    builder.on_thread_park(pintle_agent::sys::release_idle_memory);
-    // A blocking thread keeps its stack and allocator cache, a few hundred KiB, until it exits.
-    builder.thread_keep_alive(Duration::from_secs(1));
-    builder.enable_all().thread_name(name).build()
-}
-
 /// Runs the parts until a signal or `pintle down`.
 pub(crate) async fn serve(
     settings: Settings,
@@ -213,6 +206,7 @@ async fn supervise(
     let slot = Slot::of(&settings.data_dir);
     let machine = Machine::new(Box::new(running.clone()), slot, crate::version::COMMIT);
     let supervisor = Supervisor::new(components::REGISTRY.clone(), shutdown.child_token());
+    crate::shutdown::order::start(&supervisor, &settings);
     let upgrades = supervisor.component("node/upgrade");
     upgrades.restart_with((machine, agent.upgrade_calls()), |mut state| async move {
         let (machine, calls) = &mut *state;
@@ -410,11 +404,14 @@ async fn lock(run_dir: &Path, patience: Duration) -> Result<Flock<File>> {
         let waited = begun.elapsed();
         if waited >= HANDOVER
             && let Some(Holder { pid, .. }) = holder(run_dir)
-            && addresses::awaited(run_dir, pid.as_raw().cast_unsigned()).is_some()
+            && let Some(check) = waiting::check(run_dir, pid.as_raw().cast_unsigned())
         {
             let in_use =
                 anyhow::Error::from(StartError::RunDirInUse(run_dir.display().to_string()));
-            return Err(in_use.context(format!("an earlier start still waits for its address; `kill {pid}` ends it and keeps the pods")));
+            return Err(in_use.context(format!(
+                "an earlier start still waits for its {}; `kill {pid}` ends it and keeps the pods",
+                check.name
+            )));
         }
         if waited >= patience || (waited >= HANDOVER && answers(run_dir).await) {
             return Err(StartError::RunDirInUse(run_dir.display().to_string()).into());

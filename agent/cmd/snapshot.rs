@@ -22,7 +22,7 @@ use pintle_proto::admin::SaveSnapshotRequest;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::flags::{Instance, Output};
-use crate::{admin, table};
+use crate::{admin, identity, table};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
@@ -68,9 +68,7 @@ pub(crate) async fn run(instance: &Instance, command: SnapshotCommand) -> Result
         }
         SnapshotCommand::Restore { file } => {
             refuse_backup(&file, "restore")?;
-            restore(&file, &file.to_string_lossy(), &instance.data_dir, |_| {
-                Ok(())
-            })
+            restore(&file, &file.to_string_lossy(), instance, |_| Ok(()))
         }
     }
 }
@@ -363,10 +361,10 @@ pub(crate) fn show(info: &SnapshotInfo, output: Output) -> Result<()> {
 pub(crate) fn restore(
     file: &Path,
     name: &str,
-    data_dir: &Path,
+    instance: &Instance,
     edit: impl FnOnce(&Path) -> Result<(), SnapshotError>,
 ) -> Result<()> {
-    let data_dir = std::path::absolute(data_dir)?;
+    let data_dir = std::path::absolute(&instance.data_dir)?;
     if let Some(membership) = Membership::load(&data_dir.join("agent"))? {
         bail!(
             "--data-dir {}: this machine is a node of the cluster at {}; restore on a server or on a new machine",
@@ -376,6 +374,7 @@ pub(crate) fn restore(
     }
     let restored = snapshot::restore_with(file, &data_dir, SystemTime::now(), edit)
         .with_context(|| format!("failed to restore {name}"))?;
+    identity::record(instance);
     say(&format!(
         "restored {} keys of cluster {} as of revision {}; the cluster resumes at revision {}\n\
          Start it with `pintle up` and the previous settings, without --join. On the other \
@@ -388,8 +387,8 @@ pub(crate) fn restore(
 }
 
 /// Makes the server of the data directory the only one of its cluster.
-pub(crate) fn recover(data_dir: &Path, yes: bool) -> Result<()> {
-    let data_dir = std::path::absolute(data_dir)?;
+pub(crate) fn recover(instance: &Instance, yes: bool) -> Result<()> {
+    let data_dir = std::path::absolute(&instance.data_dir)?;
     let shown = data_dir.display();
     if !Joined::is_server(&data_dir) {
         bail!(
@@ -411,6 +410,7 @@ pub(crate) fn recover(data_dir: &Path, yes: bool) -> Result<()> {
     let Some(done) = done else {
         bail!("nothing was changed");
     };
+    identity::record(instance);
     let recovered = done.recovered;
     let refused = recovered.removed.iter().map(|(id, address)| {
         if address.is_empty() {

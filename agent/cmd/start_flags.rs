@@ -18,6 +18,11 @@ pub(crate) fn write(run_dir: &Path, unit: &str, flags: &[String]) -> Result<()> 
         .with_context(|| format!("failed to write {}", path.display()))
 }
 
+/// Whether `--systemd` has requested the present start.
+pub(crate) fn are_pending(run_dir: &Path) -> bool {
+    run_dir.join(FILE).exists()
+}
+
 /// The flags for `unit`, if there are any.
 pub(crate) fn read(run_dir: &Path, unit: &str) -> Result<Vec<String>> {
     let path = run_dir.join(FILE);

@@ -3,6 +3,8 @@
 //! The unit itself bootstraps or joins, so the node starts once. It is enabled only after that: without the flags, a
 //! reboot would make a joining server bootstrap a cluster of its own.
 
+mod proxy;
+
 use std::io::Write;
 use std::path::Path;
 use std::process::Command;
@@ -16,7 +18,8 @@ use crate::config::flags::{Agent, Up};
 use crate::config::stored::Stored;
 use crate::config::{Role, Settings, check};
 use crate::flags::{DATA_DIR, Instance, RUN_DIR};
-use crate::{join_server, node, start_flags};
+use crate::units::{self, Systemctl, is_booted, systemctl};
+use crate::{identity, join_server, node, start_flags};
 
 /// The paths in the unit files.
 pub(crate) const CONFIG: &str = "/etc/pintle/config.yaml";
@@ -32,20 +35,15 @@ pub(crate) struct Unit {
 }
 
 pub(crate) const SERVER: Unit = Unit {
-    name: "pintle.service",
+    name: units::SERVER,
     text: include_str!("../packaging/pintle.service"),
     role: Role::Server,
 };
 pub(crate) const AGENT: Unit = Unit {
-    name: "pintle-agent.service",
+    name: units::AGENT,
     text: include_str!("../packaging/pintle-agent.service"),
     role: Role::Agent,
 };
-
-/// As sd_booted(3).
-pub(crate) fn is_booted() -> bool {
-    Path::new("/run/systemd/system").is_dir()
-}
 
 /// `pintle up --systemd`.
 pub(crate) fn server(instance: &Instance, mut up: Up) -> Result<()> {
@@ -62,7 +60,7 @@ pub(crate) fn server(instance: &Instance, mut up: Up) -> Result<()> {
         &first,
         &Settings::resolve(instance, &plain, joined, &Stored(Some(first.clone())))?,
     )?;
-    SERVER.run(&instance.run_dir, up.token)?;
+    SERVER.run(instance, up.token)?;
     Ok(writeln!(
         std::io::stdout(),
         "export KUBECONFIG={}\nready",
@@ -85,7 +83,7 @@ pub(crate) fn agent(instance: &Instance, mut agent: Agent) -> Result<()> {
         ..first.clone()
     }));
     check_lasting(&first, &check::before_join(instance, &plain, &stored)?)?;
-    AGENT.run(&instance.run_dir, agent.token)?;
+    AGENT.run(instance, agent.token)?;
     Ok(writeln!(std::io::stdout(), "ready")?)
 }
 
@@ -99,20 +97,6 @@ fn check_lasting(first: &Settings, next: &Settings) -> Result<()> {
             next[key]
         );
     }
-    Ok(())
-}
-
-fn systemctl(args: &[&str]) -> Result<()> {
-    let output = Command::new("systemctl")
-        .args(args)
-        .output()
-        .context("failed to run systemctl")?;
-    ensure!(
-        output.status.success(),
-        "`systemctl {}` failed: {}",
-        args.join(" "),
-        String::from_utf8_lossy(&output.stderr).trim()
-    );
     Ok(())
 }
 
@@ -131,10 +115,10 @@ fn forwarded(mut args: Vec<String>, token: Option<String>) -> Vec<String> {
     args
 }
 
-fn create(path: &Path, text: &str) -> Result<()> {
+fn create(path: &Path, text: &str, mode: u32) -> Result<()> {
     let parent = path.parent().map_or(Ok(()), std::fs::create_dir_all);
     let written =
-        parent.and_then(|()| atomic::write(path, text.as_bytes(), 0o644, Durability::Full));
+        parent.and_then(|()| atomic::write(path, text.as_bytes(), mode, Durability::Full));
     written.with_context(|| format!("failed to write {}", path.display()))
 }
 
@@ -181,6 +165,8 @@ impl Unit {
 
     /// Adds the files that an installation without the package lacks.
     fn install(&self) -> Result<()> {
+        proxy::install(Path::new("/etc"), self.name, |it| std::env::var(it).ok())?;
+        crate::exclusions::install();
         systemctl(&["daemon-reload"])?;
         let path = Path::new("/etc/systemd/system").join(self.name);
         if !path.exists() && systemctl(&["cat", self.name]).is_err() {
@@ -190,19 +176,26 @@ impl Unit {
                 "--systemd: the unit runs {BINARY}; run `install -m 755 {} {BINARY}`, then that copy",
                 own.display()
             );
-            create(&path, self.text)?;
+            create(&path, self.text, 0o644)?;
             systemctl(&["daemon-reload"])?;
         }
         if !Path::new(CONFIG).exists() {
-            create(Path::new(CONFIG), include_str!("../packaging/config.yaml"))?;
+            create(
+                Path::new(CONFIG),
+                include_str!("../packaging/config.yaml"),
+                0o644,
+            )?;
         }
         Ok(())
     }
 
-    fn run(&self, run_dir: &Path, token: Option<String>) -> Result<()> {
+    fn run(&self, instance: &Instance, token: Option<String>) -> Result<()> {
         self.install()?;
-        let name = self.name;
+        let (name, run_dir) = (self.name, &instance.run_dir);
         eprintln!("starting {name}; follow it with `journalctl -fu {name}`");
+        if let Some(check) = identity::check(instance).filter(|_| token.is_none()) {
+            eprintln!("{}; {}", check.detail, check.hint);
+        }
         let since = format!(
             "--since=@{}",
             SystemTime::UNIX_EPOCH
@@ -228,12 +221,7 @@ impl Unit {
         })
     }
 
-    fn start(
-        &self,
-        run_dir: &Path,
-        flags: &[String],
-        systemctl: &dyn Fn(&[&str]) -> Result<()>,
-    ) -> Result<()> {
+    fn start(&self, run_dir: &Path, flags: &[String], systemctl: Systemctl<'_>) -> Result<()> {
         let name = self.name;
         let was_active = systemctl(&["is-active", name]).is_ok();
         systemctl(&["stop", name])?;
@@ -256,7 +244,7 @@ impl Unit {
             unread.is_empty(),
             "{name} ignored the flags: it runs an older binary or another --run-dir; see `systemctl cat {name}`"
         );
-        systemctl(&["enable", name])
+        units::enable_only(name, systemctl)
     }
 }
 
@@ -290,7 +278,7 @@ mod tests {
         let flags = ["--token=t".to_owned()];
         let pending = |unit: &Unit| start_flags::read(dir.path(), unit.name).unwrap();
         for (failing, reads, expected) in [
-            (&["is-active"][..], true, "enable"),
+            (&["is-active"][..], true, "is-enabled, enable"),
             (&["is-active"], false, ""),
             (&["is-active", "start"], false, "stop"),
             (&["start"], false, "stop, start --no-block"),
@@ -305,7 +293,7 @@ mod tests {
                     start_flags::remove(dir.path())?;
                 }
                 ensure!(!failing.contains(&verb.as_str()));
-                Ok(())
+                Ok(String::new())
             });
             assert_eq!(calls.borrow()[3..].join(", "), expected);
             assert_eq!(started.is_ok(), reads);

@@ -13,7 +13,7 @@ use pintle_proto::admin::{
 };
 
 use crate::flags::Output;
-use crate::{admin, duration, systemd, table};
+use crate::{admin, duration, table, units};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
@@ -114,11 +114,7 @@ fn created_token(created: &CreateTokenResponse, role: TokenRole, output: Output)
             "hint: this server listens on {server} only, which no other machine can reach; restart it with `pintle up --bind ADDRESS` or --api-address; pods keep running"
         );
     } else {
-        let systemd = if systemd::is_booted() {
-            " --systemd"
-        } else {
-            ""
-        };
+        let systemd = if units::is_booted() { " --systemd" } else { "" };
         eprintln!(
             "on the new machine, as root:\n  pintle {}{systemd} --join {server} --token {token}",
             word(role)

@@ -9,7 +9,7 @@ use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail};
 use nix::ifaddrs::getifaddrs;
-use pintle_agent::node::NodeAddress;
+use pintle_agent::node::{NodeAddress, last_ip};
 use pintle_agent::session::membership::Membership;
 use pintle_agent::{Agent, AgentConfig};
 use pintle_control_plane::joined::Joined;
@@ -22,7 +22,7 @@ use crate::config::{self, Settings};
 use crate::flags::Instance;
 use crate::node::{self, RunDir};
 use crate::server::Launch;
-use crate::{addresses, join_server, notify, ranges};
+use crate::{addresses, clock, identity, join_server, notify, ranges};
 
 /// Runs until a signal or `pintle down`.
 pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Result<()> {
@@ -49,6 +49,7 @@ pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Res
     }
     let run_dir = RunDir::take(&settings.run_dir).await?;
     run_dir.sign(&settings.data_dir);
+    clock::note_start(&data_dir);
     // Before the store or the settings of a newer release are written to.
     pintle_view::formats::check(&settings.data_dir.join("agent"), &settings.run_dir)?;
     addresses::wait(&settings, &stored, ready).await;
@@ -99,6 +100,11 @@ pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Res
     }
     node::directory("data-dir", &settings.data_dir)?;
 
+    // A server that has just joined may wait long for its control plane.
+    if settings.joined.is_some() {
+        identity::record(&instance);
+    }
+
     let mut config = control_plane_config(&settings);
     config.startup.previous_port = stored.server().map(|last| last.port);
     config.startup.reconfigures = up.reconfigure;
@@ -114,6 +120,10 @@ pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Res
         ready.warn(&steps);
     }
     settings.save()?;
+    identity::record_start(&instance);
+    if up.reconfigure {
+        last_ip::forget(&data_dir.join("agent")).context("failed to drop the stored node IP")?;
+    }
     let agent = Agent::build(agent_config(&settings, &config, host.cgroup_root)?).await?;
     node::serve(settings, Some(launch), agent, started_at, ready).await
 }

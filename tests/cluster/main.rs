@@ -45,6 +45,7 @@ mod image_sharing;
 mod install;
 mod interfaces;
 mod joining;
+mod late_boot;
 mod linearizable;
 mod load;
 mod members;

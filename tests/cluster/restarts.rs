@@ -166,7 +166,8 @@ fn a_server_keeps_its_name_and_role() {
     );
     says(&refused(bare(&node, "agent")), "already a server");
     std::fs::rename(node.path("data/control-plane"), node.path("unmounted")).unwrap();
-    says(&refused(bare(&node, "up")), "control-plane/ is missing");
+    node.launch(bare(&node, "up"));
+    reports(&node, "control-plane/ is missing");
 }
 
 #[test]

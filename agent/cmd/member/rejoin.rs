@@ -12,7 +12,7 @@ use pintle_control_plane::snapshot::Rejoin;
 use crate::config::{Role, Settings};
 use crate::flags::Instance;
 use crate::node::RunDir;
-use crate::{join_server, up};
+use crate::{identity, join_server, up};
 
 pub(super) async fn run(instance: &Instance, server: &str, token: &str) -> Result<()> {
     let token = token.parse().context("--token")?;
@@ -37,6 +37,7 @@ pub(super) async fn run(instance: &Instance, server: &str, token: &str) -> Resul
         join_server::request(server, &token, &config, up::address(&settings), true).await?;
     let joined = Joined::of(server, &response)?;
     let before = rejoin.finish(&joined, &response, SystemTime::now())?;
+    identity::record(instance);
     let mut out = std::io::stdout();
     writeln!(
         out,

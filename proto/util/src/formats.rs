@@ -61,6 +61,9 @@ formats! {
     VOLUME_BACKUP = "volumeBackup", 1, "annotation `backup.pintle.io/last`", FORMAT_FIELD;
     GANG_PROGRESS = "gangProgress", 1, "annotation `scheduling.pintle.io/progress`", FORMAT_FIELD;
     INSTANCE = "instance", 1, "`instance.json`", FORMAT_FIELD;
+    MACHINE_RECORD = "machineRecord", 1, "`/etc/pintle/machine-HASH.json`, or beside the data directory", FORMAT_FIELD;
+    LAST_START = "lastStart", 1, "`last-start.json`", FORMAT_FIELD;
+    NODE_IP = "nodeIp", 1, "`agent/node-ip.json`", FORMAT_FIELD;
     UPGRADE_RECORD = "upgradeRecord", 1, "`upgrade/record.json`", FORMAT_FIELD;
     MEMBERSHIP = "membership", 1, "`agent/cluster.json`", FORMAT_FIELD;
     CHECKPOINT = "checkpoint", 1, "`agent/state.log`", NODE_MARKER;
