@@ -10,7 +10,7 @@ mod equipment;
 mod faults;
 mod invariants;
 mod schedule;
-mod timeline;
+pub(crate) mod timeline;
 mod trial;
 
 use std::ops::Range;

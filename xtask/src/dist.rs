@@ -156,6 +156,16 @@ pub(crate) fn package(
     release(workspace, &[pintle.to_owned()], &[], out, compression)
 }
 
+/// Writes only the .deb into `out`, for a test. It lacks the licences of the dependencies.
+pub(crate) fn deb(workspace: &Path, pintle: &Path, out: &Path) -> Result<()> {
+    setup::require(&[("dpkg-shlibdeps", "dpkg-dev")])?;
+    fs::create_dir_all(out).with_context(|| format!("failed to create {}", out.display()))?;
+    let staging = tempfile::tempdir_in(out)?;
+    let tree = Tree::stage(workspace, pintle, staging.path())?;
+    let name = tree.deb(workspace, Compression::Fast)?;
+    Ok(fs::rename(tree.dir.join(&name), out.join(name))?)
+}
+
 /// Packages `binaries` into `out`, and adds the files `extras` as they are.
 fn release(
     workspace: &Path,
@@ -277,7 +287,7 @@ impl Tree {
                 pintle.display()
             );
         }
-        copy(&packaging, &["debian", "pintle.spec"], &dir)?;
+        copy(&packaging, &["debian", "exclusions", "pintle.spec"], &dir)?;
         for unit in UNITS {
             let text = fs::read_to_string(packaging.join(unit))?;
             let text = text.replace("/usr/local/bin/", "/usr/bin/");

@@ -106,9 +106,11 @@ enum Task {
         /// Test WireGuard between two VMs instead; --kernel is the server's, and the worker has the other
         #[arg(long, conflicts_with_all = ["limits", "systemd", "arm64"])]
         wireguard: bool,
-        /// Test the package on Debian with systemd instead: these parts, or all
+        /// Test the package on a stock Debian 13 instead: these parts, or all
         #[arg(long, value_name = "PART", num_args = 0.., conflicts_with = "kernel")]
         systemd: Option<Vec<vm::Part>>,
+        #[command(flatten)]
+        options: vm::SystemdOptions,
         /// Test the static arm64 binary instead: on these boards, or all
         #[arg(long, value_name = "BOARD", num_args = 0.., conflicts_with_all = ["kernel", "limits", "systemd"])]
         arm64: Option<Vec<vm::Board>>,
@@ -354,9 +356,10 @@ fn run(task: Task) -> Result<()> {
         } => vm::run_arm64(&workspace, pintle.as_deref(), &boards),
         Task::Vm {
             systemd: Some(parts),
+            options,
             pintle,
             ..
-        } => vm::run_systemd(&workspace, &binary(&workspace, pintle)?, &parts),
+        } => vm::run_systemd(&workspace, &binary(&workspace, pintle)?, &parts, &options),
         Task::Vm {
             wireguard: true,
             kernel,

@@ -12,6 +12,7 @@ use anyhow::{Context, Result, bail};
 
 use crate::command::{find, is_root, output, quiet, run};
 use crate::peers;
+use crate::static_build::Arch;
 
 /// What compiling needs: a program, and the Debian package that provides it.
 pub(crate) const BUILD_NEEDS: [(&str, &str); 2] = [("cc", "gcc"), ("make", "make")];
@@ -155,6 +156,39 @@ pub(crate) fn debian_13(workspace: &Path) -> Result<Vec<String>> {
     // apt would otherwise prefer a package that the machine has from another vendor.
     options.push("-oDir::State::status=/dev/null".to_owned());
     Ok(options)
+}
+
+/// A package of Debian 13, unpacked under target/tools with all its libraries.
+pub(crate) struct Debian13Package {
+    pub(crate) root: PathBuf,
+    pub(crate) libraries: PathBuf,
+}
+
+impl Debian13Package {
+    /// Downloads the package on first use.
+    pub(crate) fn unpack(workspace: &Path, package: &str) -> Result<Self> {
+        let root = crate::target_dir(workspace).join(format!("tools/{package}-{DEBIAN_13}"));
+        if !root.exists() {
+            println!("setup: unpacking {package} from Debian 13");
+            let apt = debian_13(workspace)?;
+            unpack_all(&apt, &with_dependencies(&apt, &[package])?, &root)?;
+        }
+        let libraries = root.join(format!("usr/lib/{}-linux-gnu", Arch::HOST.gnu()));
+        Ok(Self { root, libraries })
+    }
+
+    /// Runs the program at this path in the package.
+    pub(crate) fn command(&self, program: &str) -> Command {
+        // Debian 13's C library works only with its own loader.
+        let mut command = Command::new(self.libraries.join(match Arch::HOST {
+            Arch::Amd64 => "ld-linux-x86-64.so.2",
+            Arch::Arm64 => "ld-linux-aarch64.so.1",
+        }));
+        command
+            .arg("--library-path")
+            .args([&self.libraries, &self.root.join(program)]);
+        command
+    }
 }
 
 /// Reads these archive types (`deb`, `deb-src`) of a Debian suite into package lists under target/, and returns the options

@@ -250,7 +250,12 @@ fn run_steps(workspace: &Path, options: &Options, report: &mut Report) -> Result
         }
         if !scripts.is_empty() {
             step("VM with systemd", || {
-                vm::run_systemd(workspace, &packaged, &scripts)
+                vm::run_systemd(
+                    workspace,
+                    &packaged,
+                    &scripts,
+                    &vm::SystemdOptions::default(),
+                )
             })?;
         }
         if options.includes(Part::Wireguard) {

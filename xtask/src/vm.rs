@@ -5,7 +5,7 @@
 //! need) is booted with QEMU's software emulation. The guest runs tests/vm/guest.sh and reports on
 //! its console. Emulation is slow: behaviour is checked here, never time.
 //!
-//! [`systemd`] tests the package in a second VM, a complete Debian system, and [`arm64`] the other architecture.
+//! [`systemd`] tests the package in a second VM, a stock Debian 13, and [`arm64`] the other architecture.
 
 mod arm64;
 mod console;
@@ -27,7 +27,7 @@ use crate::command::{find, output, quiet};
 use crate::{dist, images, setup};
 pub(crate) use arm64::{Board, run_arm64};
 pub(crate) use kernel::Kernel;
-pub(crate) use systemd::{Part, run_systemd};
+pub(crate) use systemd::{Part, SystemdOptions, run_systemd};
 
 /// The programs that build a guest, and their packages.
 const NEEDS: [(&str, &str); 5] = [

@@ -1,7 +1,6 @@
 #!/bin/bash
-# Runs at each boot of the Debian VM of `cargo xtask vm --systemd`: boot N calls boot_N of the script
-# that /vm/part names, and the machine reboots if there is a boot_N+1. Files in /vm persist across
-# boots. xtask/src/vm/console.rs reads the lines that start with "vm: ".
+# guest.sh FUNCTION [ARGUMENT...], in the VM of `cargo xtask vm --systemd`: calls a function of this file, or of the script
+# that /vm/part names. Files in /vm persist across boots. xtask/src/vm/console.rs reads the lines that start with "vm: ".
 set -u -o pipefail
 export HOME=/root KUBECONFIG=/etc/pintle/admin.kubeconfig SYSTEMD_PAGER= SYSTEMD_COLORS=0
 # kubectl starts faster under emulation without threads and garbage collection.
@@ -31,6 +30,9 @@ restarted() { # OLD_PID
     pid=$(systemctl show -P MainPID pintle)
     [ "$pid" != "$1" ] && [ "/proc/$pid/exe" -ef /usr/bin/pintle ] && units_are active inactive
 }
+
+has_lease() { ip route show default | grep 198.18.0.254; }
+status_has() { { pintle status || true; } | grep -E "$1"; } # PATTERN
 
 get() { kubectl get --request-timeout=60s "$1" -o "jsonpath=$2"; }
 create() { kubectl create --validate=false -f "$1"; }
@@ -78,26 +80,38 @@ within() { # SECONDS NAME COMMAND...
     echo "vm: pass $name (at $SECONDS s)"
 }
 
-abort() {
-    journalctl --boot --unit pintle --lines 60
+abort() { exit 1; }
+
+# The host calls this after a failure.
+describe() {
+    systemctl --failed
+    systemctl list-jobs
+    ip address
+    ip route
+    pintle status
     tail -n 15 /var/log/pods/*/*/*.log
     timeout 60 kubectl get pods,events -A -o wide
-    sync
-    exit 1
+    dmesg | tail -n 100
+    timeout 20 sync
 }
 
-source "./$(<part).sh" || exit 1
-echo >>boots
-boot=$(wc -l <boots)
-echo "vm: boot $boot, kernel $(uname -r)"
-((boot > 1)) || check swap-is-added add_swap
-check host-has-swap grep ^/swap /proc/swaps
-check host-has-only-cgroup-v2 prints cgroup2fs stat -f -c %T /sys/fs/cgroup
-check host-has-apparmor systemctl is-active apparmor
-"boot_$boot"
-if declare -F "boot_$((boot + 1))" >/dev/null; then
-    echo "vm: reboot"
-else
-    echo "vm: done"
-    systemctl poweroff --force --force
-fi
+# Boot N calls boot_N, and the host reboots the machine if there is a boot_N+1.
+next_boot() {
+    local boot
+    echo >>boots
+    boot=$(wc -l <boots)
+    echo "vm: boot $boot, kernel $(uname -r)"
+    ((boot > 1)) || check swap-is-added add_swap
+    check host-has-swap grep ^/swap /proc/swaps
+    check host-has-only-cgroup-v2 prints cgroup2fs stat -f -c %T /sys/fs/cgroup
+    check host-has-apparmor systemctl is-active apparmor
+    eventually host-has-a-lease has_lease
+    "boot_$boot"
+    if declare -F "boot_$((boot + 1))" >/dev/null; then
+        echo "vm: reboot"
+    fi
+}
+
+source "./$(<part).sh" && declare -F "$1" >/dev/null || exit 1
+"$@"
+echo "vm: done"

@@ -4,6 +4,7 @@ prefix=iqn.2026-01.io.pintle.test
 password=twelve-letters
 
 boot_1() {
+    check tools-are-hidden mv /usr/sbin/{iscsiadm,multipath} .
     install_node pintle_*.deb
     check secret-is-created kubectl create secret generic chap \
         --from-literal={node.session,discovery.sendtargets}.auth.{username=user,password=$password}
@@ -67,7 +68,8 @@ crash() {
     within 60 volume-outlives-the-agent prints kept inside files 'cat /v/file'
     check last-pods-are-deleted kubectl delete pod files reader2
     within 60 session-ends-with-its-last-lun prints '0 0' counts
-    verify credentials-are-removed eval "! grep -r $password /etc/iscsi"
+    verify credentials-are-removed eval "! grep -r $password /etc/iscsi /var/lib/iscsi"
+    verify host-records-are-unchanged eval 'host_records | diff records -'
     verify read-only-lun-is-unchanged md5sum -c lun3.md5
     within 60 volumes-are-detached prints '' get volumeattachments '{.items[*].metadata.name}'
     check pod-is-created-again create pod-files.yaml
@@ -82,12 +84,16 @@ multipath() {
         initiatorName: '$prefix:pod', iscsiInterface: custom}}" >paths.yaml
     check multipath-pod-is-created create paths.yaml
     check multipath-pod-starts ready paths
-    verify each-portal-has-a-session prints '3 3' counts
+    within 60 each-portal-has-a-session prints '3 3' counts
     verify multipath-device-is-mounted inside paths 'grep -E "^/dev/(mapper/|dm-).* /v ext4 rw" /proc/mounts'
-    verify interface-is-copied eval "cat /etc/iscsi/ifaces/pintle-* | grep 'iface.mtu = 1400'"
+    verify interface-is-copied eval "cat /var/lib/iscsi/ifaces/pintle-* | grep 'iface.mtu = 1400'"
+    within 60 status-names-the-missing-path status_has 'iscsi paths +degraded .*127.0.0.1:3299'
+    check portal-returns tgt portal new --param portal=127.0.0.1:3299
+    within 180 missing-path-is-added prints '4 4' counts
+    within 60 status-has-no-missing-path eval 'pintle status >status && ! grep -E "iscsi paths +degraded" status'
     check all-pods-are-deleted kubectl delete pod paths files
     within 60 all-sessions-end prints '0 0' counts
-    within 10 interface-is-removed prints custom ls /etc/iscsi/ifaces
+    within 10 interface-is-removed prints custom ls /var/lib/iscsi/ifaces
     within 10 no-record-is-left prints '' ls /var/lib/pintle/agent/mounts
 }
 
@@ -127,18 +133,16 @@ spec: {volumeName: $1, storageClassName: "", accessModes: [ReadWriteOnce], volum
 END
 }
 
+host_records() {
+    iscsiadm -m discoverydb -t st -p 127.0.0.1 -o show -S && iscsiadm -m node -T "$prefix:chap" -p 127.0.0.1:3260,1 -o show -S
+}
+
 tgt() { tgtadm --lld iscsi --mode "$1" --op "${@:2}"; }
 
-# The packages are unpacked, not installed, so that the other parts boot without their services.
 start_target() (
     set -e
-    tar -c -C iscsi . | tar -x -C / --keep-directory-symlink --exclude=systemd --exclude=init.d --exclude=udev
-    ldconfig
-    mv /sbin/multipath .
     modprobe -a iscsi_tcp sd_mod
-    echo "InitiatorName=$prefix:vm" >/etc/iscsi/initiatorname.iscsi
-    iscsid
-    tgtd
+    systemctl start iscsid tgt
     truncate -s 320M lun1
     truncate -s 16M lun{2..6}
     mkdir old && echo old >old/file
@@ -154,8 +158,12 @@ start_target() (
     tgt target new --tid 2 -T "$prefix:acl"
     tgt logicalunit new --tid 2 --lun 1 -b /vm/lun6
     tgt target bind --tid 2 --initiator-name "$prefix:pod"
-    iscsiadm -m iface -I custom -o new
-    iscsiadm -m iface -I custom -o update -n iface.mtu -v 1400
+    ./iscsiadm -m iface -I custom -o new
+    ./iscsiadm -m iface -I custom -o update -n iface.mtu -v 1400
+    ./iscsiadm -m discoverydb -t st -p 127.0.0.1 -o new
+    ./iscsiadm -m node -T "$prefix:chap" -p 127.0.0.1:3260,1 -o new
+    PATH=$PATH:/vm host_records >records
+    mv iscsiadm /usr/sbin
 )
 
 start_multipathd() (
@@ -164,5 +172,5 @@ start_multipathd() (
     mv multipath /sbin
     modprobe -a dm-multipath dm-service-time
     printf 'defaults {\n find_multipaths yes\n}\n' >/etc/multipath.conf
-    multipathd
+    systemctl start multipathd
 )

@@ -3,7 +3,7 @@
 boot_1() {
     check package-installs dpkg --install pintle_*.deb
     check modules-load modprobe --all bonding 8021q wireguard
-    export PINTLE_BIN=/usr/bin/pintle PATH=$PATH:/vm/wireguard/usr/bin
+    export PINTLE_BIN=/usr/bin/pintle
     unset KUBECONFIG
     local tests test
     tests=$(./cluster --list topologies::vm:: | sed -n 's/: test$//p')

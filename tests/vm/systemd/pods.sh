@@ -1,6 +1,6 @@
 # Tests of tests/privileged against the installed node: see tests/harness/installed.rs. Sourced by guest.sh.
 
-# Each filter must match one test. Those of user namespaces are left out: an idmapped tmpfs needs Linux 6.3.
+# Each filter must match one test.
 TESTS=(
     conformance::
     debug::ephemeral_containers

@@ -54,18 +54,10 @@ nfs() {
 
 used_mib() { sync -f $volumes && df -m --output=used $volumes | tail -n 1; }
 
-# The packages are unpacked, not installed, so that the other parts boot without their services.
 start_nfs_server() (
     set -e
-    tar -c -C nfs . | tar -x -C / --keep-directory-symlink --exclude=systemd --exclude=init.d --exclude=udev
-    ldconfig
-    mkdir -p /var/lib/nfs/v4recovery /run/rpcbind
-    touch /var/lib/nfs/{etab,rmtab}
     mkdir -m 777 /srv/shared
-    echo '_rpc:x:990:65534::/run/rpcbind:/usr/sbin/nologin' >>/etc/passwd
-    mount -t nfsd nfsd /proc/fs/nfsd
-    rpcbind
-    exportfs -i -o rw,no_subtree_check,fsid=1 127.0.0.1:/srv
-    rpc.mountd
-    rpc.nfsd --grace-time 10 --lease-time 10 2
+    echo '/srv 127.0.0.1(rw,no_subtree_check,fsid=1)' >/etc/exports
+    printf '[nfsd]\ngrace-time=10\nlease-time=10\n' >>/etc/nfs.conf
+    systemctl start rpcbind nfs-server
 )

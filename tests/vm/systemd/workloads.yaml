@@ -22,7 +22,7 @@ items:
         - {name: usr, readOnly: true, mountPath: /lib, subPath: lib}
         - {name: usr, readOnly: true, mountPath: /lib64, subPath: lib64}
         - {name: etc, readOnly: true, mountPath: /etc/alternatives, subPath: alternatives}
-        - {name: etc, readOnly: true, mountPath: /etc/java-17-openjdk, subPath: java-17-openjdk}
+        - {name: etc, readOnly: true, mountPath: /etc/java-21-openjdk, subPath: java-21-openjdk}
         - {name: data, mountPath: /var/lib/docker}
       command: [sleep, infinity]
       resources: {limits: {memory: 512Mi}}

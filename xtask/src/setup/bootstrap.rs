@@ -1,4 +1,4 @@
-//! Root file systems of a minimal Debian 12, cached in target/bootstrap.
+//! Root file systems of Debian, cached in target/bootstrap.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,12 +10,21 @@ use sha2::{Digest, Sha256};
 use crate::command::{output, quiet};
 use crate::{setup, target_dir};
 
-/// Creates `root` with Debian's essential packages and these, which commas separate.
-pub(crate) fn unpack(workspace: &Path, packages: &str, root: &Path) -> Result<()> {
+/// A release of Debian, and the packages to start from.
+#[derive(Clone, Copy)]
+pub(crate) enum Base {
+    /// Only the essential packages.
+    Minimal12,
+    /// The base system that Debian's installer sets up.
+    Stock13,
+}
+
+/// Creates `root` with the packages of `base` and these, which commas separate.
+pub(crate) fn unpack(workspace: &Path, base: Base, packages: &str, root: &Path) -> Result<()> {
     let dir = target_dir(workspace).join("bootstrap");
     fs::create_dir_all(&dir)?;
     fs::create_dir(root)?;
-    let archive = base_system(&dir, packages)?;
+    let archive = base_system(&dir, base, packages)?;
     quiet(
         Command::new("tar")
             .args(["--numeric-owner", "-xf"])
@@ -25,14 +34,18 @@ pub(crate) fn unpack(workspace: &Path, packages: &str, root: &Path) -> Result<()
     )
 }
 
-/// A tar archive of a minimal Debian 12, from the mirror that the host uses.
-fn base_system(dir: &Path, packages: &str) -> Result<PathBuf> {
+/// A tar archive of the system, from the mirror that the host uses.
+fn base_system(dir: &Path, base: Base, packages: &str) -> Result<PathBuf> {
+    let (suite, variant) = match base {
+        Base::Minimal12 => ("bookworm", "essential"),
+        Base::Stock13 => (setup::DEBIAN_13, "important"),
+    };
     let key = hex::encode(&Sha256::digest(packages)[..4]);
-    let archive = dir.join(format!("bookworm-{key}.tar"));
+    let archive = dir.join(format!("{suite}-{key}.tar"));
     if archive.exists() {
         return Ok(archive);
     }
-    println!("setup: bootstrapping Debian 12");
+    println!("setup: bootstrapping Debian {suite}");
     setup::require(&[("mmdebstrap", "mmdebstrap")])?;
     let mirror = &setup::mirror()?;
     // The host's settings for that mirror, such as a proxy.
@@ -47,13 +60,14 @@ fn base_system(dir: &Path, packages: &str) -> Result<PathBuf> {
         Command::new("mmdebstrap")
             .args([
                 "--mode=unshare",
-                "--variant=essential",
+                "--variant",
+                variant,
                 "--include",
                 packages,
             ])
             .args(settings.lines().map(|line| format!("--aptopt={line}")))
             .arg("--customize-hook=rm -f \"$1/etc/resolv.conf\" \"$1/etc/hostname\"")
-            .arg("bookworm")
+            .arg(suite)
             .arg(&partial)
             .arg(mirror),
     )?;

@@ -34,7 +34,12 @@ pub(super) fn run(workspace: &Path) -> Result<()> {
     let machine = Machine::new("fresh")?;
     let root = Root(target.join("fresh"));
     root.remove()?;
-    setup::bootstrap::unpack(workspace, PREREQUISITES, &root.0)?;
+    setup::bootstrap::unpack(
+        workspace,
+        setup::bootstrap::Base::Minimal12,
+        PREREQUISITES,
+        &root.0,
+    )?;
     export_sources(workspace, &root.directory(workspace)?)?;
     for name in BUILD_CACHES {
         let cache = target.join(name);

@@ -30,7 +30,7 @@ pub(crate) enum Part {
     Wireguard,
     /// The static arm64 binary with 4 and 16 KiB pages, with and without BTF
     Arm64,
-    /// cgroups, workloads and the upgrade under systemd
+    /// A stock Debian 13: reboots, power cuts, SELinux, cgroups, workloads, volumes and the upgrade
     Systemd,
     /// The static binary and the install script; the tests of pods, memory figures and the package's life cycle under systemd
     Package,
@@ -70,7 +70,11 @@ impl Part {
     pub(super) fn of(script: vm::Part) -> Self {
         match script {
             vm::Part::Networks => Self::Networks,
-            vm::Part::Cgroups
+            vm::Part::Rounds
+            | vm::Part::Host
+            | vm::Part::Selinux
+            | vm::Part::NoIpv6
+            | vm::Part::Cgroups
             | vm::Part::Workloads
             | vm::Part::Storage
             | vm::Part::Iscsi

@@ -3,31 +3,30 @@
 //! | the guest prints | meaning |
 //! |---|---|
 //! | `vm: pass NAME`, `vm: fail NAME` | the result of a check |
-//! | `vm: reboot` | boot the machine again once it has shut down |
+//! | `vm: reboot` | the script of `--systemd` continues in another boot |
 //! | `vm: done` | the script ran to its end |
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Command, Stdio};
-use std::sync::mpsc::{self, RecvTimeoutError};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 
-/// For all boots of one guest together.
 const GUEST_TIMEOUT: Duration = Duration::from_mins(30);
 
 #[derive(Default)]
-struct Report {
+pub(super) struct Report {
     passed: usize,
     failed: Vec<String>,
-    reboot: bool,
+    pub(super) reboot: bool,
     done: bool,
 }
 
 impl Report {
-    fn record(&mut self, line: &str) {
+    pub(super) fn record(&mut self, line: &str) {
         // The firmware and the kernel share the console, and may leave a line unfinished.
         let Some((_, message)) = line.split_once("vm: ") else {
             return;
@@ -39,34 +38,28 @@ impl Report {
         self.done |= message == "done";
     }
 
-    fn verdict(&self) -> Result<usize> {
+    pub(super) fn verdict(&self) -> Result<usize> {
         ensure!(self.failed.is_empty(), "failed: {}", self.failed.join(", "));
         ensure!(self.done, "the guest did not finish");
         Ok(self.passed)
     }
 }
 
-/// Boots the machine as often as the guest requests, and fails unless every check passed.
+/// Boots the machine, and fails unless every check passed.
 pub(super) fn run(qemu: &mut Command, log: &Path) -> Result<()> {
     let mut file = File::create(log)?;
     let context = || format!("VM test (console in {})", log.display());
     let deadline = Instant::now() + GUEST_TIMEOUT;
     let mut report = Report::default();
-    loop {
-        println!("vm: booting under emulation, console in {}", log.display());
-        boot(qemu, deadline, &mut report, &mut file).with_context(context)?;
-        if !std::mem::take(&mut report.reboot) {
-            break;
-        }
-    }
+    println!("vm: booting under emulation, console in {}", log.display());
+    boot(qemu, deadline, &mut report, &mut file).with_context(context)?;
     let passed = report.verdict().with_context(context)?;
     println!("vm: {passed} passed, 0 failed");
     Ok(())
 }
 
-fn boot(qemu: &mut Command, deadline: Instant, report: &mut Report, log: &mut File) -> Result<()> {
-    qemu.stdin(Stdio::null()).stdout(Stdio::piped());
-    let mut child = qemu.spawn().context("failed to start QEMU")?;
+/// The lines of QEMU's standard output, until it exits.
+pub(super) fn lines(child: &mut Child) -> Result<Receiver<String>> {
     let console = BufReader::new(child.stdout.take().context("QEMU has no console")?);
     let (send, lines) = mpsc::channel();
     std::thread::spawn(move || {
@@ -80,6 +73,13 @@ fn boot(qemu: &mut Command, deadline: Instant, report: &mut Report, log: &mut Fi
             }
         }
     });
+    Ok(lines)
+}
+
+fn boot(qemu: &mut Command, deadline: Instant, report: &mut Report, log: &mut File) -> Result<()> {
+    qemu.stdin(Stdio::null()).stdout(Stdio::piped());
+    let mut child = qemu.spawn().context("failed to start QEMU")?;
+    let lines = lines(&mut child)?;
     let result = loop {
         match lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
             Err(RecvTimeoutError::Disconnected) => break Ok(()),
@@ -110,19 +110,14 @@ mod tests {
     }
 
     #[test]
-    fn guest_must_finish_without_a_failure_in_any_boot() {
-        let two_boots = |first: &str, second: &str| {
-            outcome(&format!(
-                "if [ -e booted ]; then echo {second}; else touch booted; echo {first}; echo vm: reboot; fi"
-            ))
-        };
-        assert_eq!(two_boots("vm: pass a", "vm: done"), Ok(()));
+    fn guest_must_finish_without_a_failure() {
+        assert_eq!(outcome("echo vm: pass a; echo vm: done"), Ok(()));
         assert_eq!(
-            two_boots("noise vm: fail a", "vm: done").unwrap_err(),
+            outcome("echo noise vm: fail a; echo vm: done").unwrap_err(),
             "failed: a"
         );
         assert_eq!(
-            two_boots("vm: pass a", "panic").unwrap_err(),
+            outcome("echo vm: pass a; echo panic").unwrap_err(),
             "the guest did not finish"
         );
     }

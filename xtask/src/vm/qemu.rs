@@ -61,12 +61,22 @@ pub(super) fn add_slow_disk(machine: &mut Command, image: &Path) {
 }
 
 fn add_drive(machine: &mut Command, image: &Path, options: &str) {
-    let image = image.to_string_lossy().replace(',', ",,");
     machine
         .args(["-device", "nvme,drive=root,serial=root", "-drive"])
-        .arg(format!(
-            "id=root,if=none,format=raw,cache=unsafe,file={image}{options}"
-        ));
+        .arg(drive("root", image) + options);
+}
+
+/// The value of `-drive` for a raw image. The host does not sync it, but it has every write that the guest has completed.
+pub(super) fn drive(id: &str, image: &Path) -> String {
+    format!(
+        "id={id},if=none,format=raw,cache=unsafe,file={}",
+        escape(image)
+    )
+}
+
+/// A path as a value in a list of options.
+pub(super) fn escape(path: &Path) -> String {
+    path.to_string_lossy().replace(',', ",,")
 }
 
 fn program(workspace: &Path, arch: Arch) -> Result<Command> {
@@ -75,23 +85,12 @@ fn program(workspace: &Path, arch: Arch) -> Result<Command> {
         Arch::Amd64 => "qemu-system-x86",
         Arch::Arm64 => "qemu-system-arm",
     };
-    let root = crate::target_dir(workspace).join(format!("tools/{package}-{}", setup::DEBIAN_13));
-    if !root.exists() {
-        println!("vm: unpacking QEMU from Debian 13");
-        let apt = setup::debian_13(workspace)?;
-        setup::unpack_all(&apt, &setup::with_dependencies(&apt, &[package])?, &root)?;
-    }
-    let libraries = root.join(format!("usr/lib/{}-linux-gnu", Arch::HOST.gnu()));
-    // Debian 13's C library works only with its own loader.
-    let mut qemu = Command::new(libraries.join(match Arch::HOST {
-        Arch::Amd64 => "ld-linux-x86-64.so.2",
-        Arch::Arm64 => "ld-linux-aarch64.so.1",
-    }));
-    qemu.env("QEMU_MODULE_DIR", libraries.join("qemu"))
-        .arg("--library-path")
-        .args([libraries, root.join("usr/bin").join(name)]);
+    let package = setup::Debian13Package::unpack(workspace, package)?;
+    let mut qemu = package.command(&format!("usr/bin/{name}"));
+    qemu.env("QEMU_MODULE_DIR", package.libraries.join("qemu"));
     for firmware in ["qemu", "seabios"] {
-        qemu.arg("-L").arg(root.join("usr/share").join(firmware));
+        qemu.arg("-L")
+            .arg(package.root.join("usr/share").join(firmware));
     }
     Ok(qemu)
 }

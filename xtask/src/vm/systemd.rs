@@ -1,42 +1,42 @@
-//! `cargo xtask vm --systemd`: the packaged node on Debian 12 with systemd, cgroup v2, AppArmor and swap.
+//! `cargo xtask vm --systemd`: the package on a stock Debian 13, in an emulated server.
 //!
-//! The base system is bootstrapped once and cached. Each [`Part`] boots from a fresh disk,
-//! with tests/vm/systemd/etc/ merged into /etc and the test's inputs in /vm. To extend the test, add
-//! checks to tests/vm/systemd/PART.sh and the packages they need to [`PACKAGES`].
+//! Each [`Part`] boots from a fresh disk and has a script in tests/vm/systemd/. In a [`trial`], the guest is one of three
+//! servers, and is judged from outside. In the other parts it is alone, and the script has all checks.
+
+mod client;
+mod guest;
+mod image;
+mod invariants;
+mod schedule;
+mod site;
+mod trial;
 
 use std::fs;
-use std::path::Path;
-use std::process::Command;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 
-use super::{Kernel, console, qemu};
-use crate::command::{is_root, quiet};
+use self::guest::Guest;
+use self::image::Image;
+use self::schedule::{Outage, Round};
+use self::site::Site;
+use self::trial::Trial;
+use crate::command::is_root;
 use crate::dist::{self, Compression, copy};
 use crate::{images, released, setup, test};
-
-/// Installed in the guest besides Debian's essential packages. A change invalidates the cache.
-const PACKAGES: &str = "apparmor,busybox,ca-certificates,dbus,docker.io,e2fsprogs,iproute2,kmod,\
-    openjdk-17-jre-headless,systemd-sysv,udev,xfsprogs";
-
-/// The NFS server and client, with the libraries that the base system lacks.
-const NFS_PACKAGES: &str = "libwrap0,netbase,nfs-common,nfs-kernel-server,rpcbind";
-
-/// The iSCSI initiator, a target and multipath, likewise.
-const ISCSI_PACKAGES: &str = "libaio1,libibverbs1,libisns0,libnl-3-200,libnl-route-3-200,\
-    libopeniscsiusr,librdmacm1,multipath-tools,open-iscsi,tgt";
-
-/// Debian's cloud kernel has NVMe and ext4 built in, so it needs no initramfs. Docker runs only
-/// in a pod.
-const KERNEL_PARAMETERS: &str = "root=/dev/nvme0n1 rootwait rw systemd.show_status=false \
-    systemd.mask=serial-getty@ttyS0.service systemd.mask=getty.target systemd.mask=timers.target \
-    systemd.mask=docker.service systemd.mask=docker.socket systemd.mask=containerd.service \
-    systemd.wants=vm-test.service";
 
 /// A script in tests/vm/systemd/.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Part {
+    /// Seeded reboots and power cuts, with the disk, lease, carrier, clock or other servers late or absent
+    Rounds,
+    /// `pintle check`, a worker that becomes a server, AppArmor, and Docker after `pintle down`
+    Host,
+    /// A boot with SELinux enforcing
+    Selinux,
+    /// A boot with `ipv6.disable=1`
+    NoIpv6,
     /// Limits through reloads of systemd, restarts of the unit and a reboot
     Cgroups,
     /// A JVM, Docker and systemd in pods
@@ -49,7 +49,7 @@ pub(crate) enum Part {
     Memory,
     /// Installation, shutdown, removal and volume quotas
     Package,
-    /// The traffic matrix over netkit, bonds, VLANs and WireGuard, on Linux 6.12
+    /// The traffic matrix over netkit, bonds, VLANs and WireGuard
     Networks,
     /// Snapshots by reflink, and `nfs` volumes on the kernel's server
     Storage,
@@ -57,107 +57,177 @@ pub(crate) enum Part {
     Iscsi,
 }
 
+impl Part {
+    fn is_trial(self) -> bool {
+        matches!(
+            self,
+            Self::Rounds | Self::Host | Self::Selinux | Self::NoIpv6
+        )
+    }
+
+    fn kernel_parameters(self) -> &'static str {
+        match self {
+            Self::Rounds | Self::Host => "",
+            Self::Selinux => "lsm=selinux enforcing=1",
+            Self::NoIpv6 => "ipv6.disable=1",
+            // Docker's units would keep all cgroup controllers enabled, and hide the faults that these scripts look for.
+            _ => {
+                "systemd.mask=docker.service systemd.mask=docker.socket systemd.mask=containerd.service"
+            }
+        }
+    }
+}
+
+#[derive(Default, clap::Args)]
+pub(crate) struct SystemdOptions {
+    /// The seed of the part `rounds`
+    #[arg(long, default_value_t, requires = "systemd")]
+    seed: u64,
+    /// Run these rounds of the seed instead of 1 to 10
+    #[arg(
+        long,
+        value_name = "N,...",
+        value_delimiter = ',',
+        requires = "systemd"
+    )]
+    rounds: Vec<std::num::NonZeroUsize>,
+    /// Give the guest a root shell on a socket, and keep it running after a failure until it is powered off
+    #[arg(long, requires = "systemd")]
+    keep: bool,
+}
+
+impl SystemdOptions {
+    fn rounds_of(&self, part: Part) -> Vec<Round> {
+        let seeded = |number| schedule::round(self.seed, number);
+        match part {
+            Part::Rounds if self.rounds.is_empty() => (1..=schedule::CYCLE).map(seeded).collect(),
+            Part::Rounds => self.rounds.iter().map(|it| seeded(it.get())).collect(),
+            Part::Host => vec![Round::plain(Outage::Reboot)],
+            _ => Vec::new(),
+        }
+    }
+}
+
 /// Packages `pintle` and runs these parts, or all if none is named. Fails unless every check passed.
-pub(crate) fn run_systemd(workspace: &Path, pintle: &Path, parts: &[Part]) -> Result<()> {
+pub(crate) fn run_systemd(
+    workspace: &Path,
+    pintle: &Path,
+    parts: &[Part],
+    options: &SystemdOptions,
+) -> Result<()> {
     let parts = match parts {
         [] => Part::value_variants(),
         named => named,
     };
     ensure!(is_root(), "must run as root to build the VM's file system");
-    setup::require(&[("mke2fs", "e2fsprogs"), ("depmod", "kmod")])?;
-    let dir = crate::target_dir(workspace).join("vm");
+    ensure!(
+        parts.contains(&Part::Rounds) || (options.seed == 0 && options.rounds.is_empty()),
+        "invalid parts: expected `rounds` with --seed or --rounds"
+    );
+    setup::require(&[
+        ("mke2fs", "e2fsprogs"),
+        ("ip", "iproute2"),
+        ("losetup", "mount"),
+    ])?;
+    let dir = std::path::absolute(crate::target_dir(workspace).join("vm/systemd"))?;
     fs::create_dir_all(&dir)?;
-
-    let staging = tempfile::tempdir_in(&dir)?;
-    let root = staging.path().join("root");
-    setup::bootstrap::unpack(workspace, PACKAGES, &root)?;
-    add_inputs(workspace, pintle, parts, &root)?;
+    let lock = fs::File::create(dir.join("lock"))?;
+    lock.try_lock().context("another run uses the VM")?;
+    let image = Image::cached(workspace)?;
+    let inputs = empty(dir.join("inputs"))?;
+    add_inputs(workspace, pintle, parts, &inputs)?;
 
     let mut failures = Vec::new();
-    for part in parts {
-        let kernel = match part {
-            Part::Networks => Kernel::Backports,
-            _ => Kernel::Stable,
-        };
-        let (image, modules) = kernel.unpacked(workspace, &dir)?;
-        add_modules(&modules, &root)?;
-        let part = part.to_possible_value().context("unnamed part")?;
-        let name = part.get_name();
-        fs::write(root.join("vm/part"), name)?;
-        let mut machine = qemu::machine(workspace, &image, KERNEL_PARAMETERS)?;
-        // The last disk stays after the run, for inspection with debugfs.
-        let disk = dir.join("systemd.ext4");
-        fs::File::create(&disk)?.set_len(8 << 30)?;
-        quiet(
-            Command::new("mke2fs")
-                .args(["-t", "ext4", "-d"])
-                .args([&root, &disk]),
+    for &part in parts {
+        let name = part.to_possible_value().context("unnamed part")?;
+        let name = name.get_name();
+        let logs = empty(dir.join(name))?;
+        println!("vm: part {name}, logs in {}", logs.display());
+        fs::write(inputs.join("part"), name)?;
+        // The last disks stay after the run, for inspection with debugfs.
+        let disks = image.install(&inputs, &empty(dir.join("disks"))?, part.is_trial())?;
+        let mut site = Site::new(workspace, &logs)?;
+        let mut guest = Guest::new(
+            workspace,
+            &site.lan,
+            disks,
+            &logs,
+            part.kernel_parameters(),
+            options.keep,
         )?;
-        qemu::add_disk(&mut machine, &disk);
-        let log = dir.join(format!("console-systemd-{name}.log"));
-        if let Err(error) = console::run(&mut machine, &log) {
-            failures.push(format!("{error:#}"));
+        let result = if part.is_trial() {
+            Trial::start(&mut guest, &mut site, pintle, &inputs, options.seed)
+                .and_then(|trial| trial.run(&options.rounds_of(part)))
+        } else {
+            run_script(&mut guest)
+        };
+        site.save_logs()?;
+        match result {
+            Ok(()) => println!("vm: part {name} passed"),
+            Err(error) => {
+                let failure = format!("part {name} failed (logs in {}): {error:#}", logs.display());
+                println!("vm: {failure}");
+                failures.push(failure);
+                guest.examine();
+            }
         }
     }
     ensure!(failures.is_empty(), "{}", failures.join("\n"));
     Ok(())
 }
 
-fn add_modules(modules: &Path, root: &Path) -> Result<()> {
-    let release = modules.file_name().context("invalid modules directory")?;
-    let installed = root.join("usr/lib/modules").join(release);
-    if installed.exists() {
-        return Ok(());
+/// Boots the guest as often as its script requests.
+fn run_script(guest: &mut Guest) -> Result<()> {
+    loop {
+        guest.boot(&[])?;
+        if !guest.call("next_boot")?.reboot {
+            return Ok(());
+        }
+        guest.stop(Outage::Reboot)?;
     }
-    copy(modules, &["."], &installed)?;
-    quiet(Command::new("depmod").arg("-b").arg(root).arg(release))
 }
 
-fn add_inputs(workspace: &Path, pintle: &Path, parts: &[Part], root: &Path) -> Result<()> {
-    let (tests, inputs) = (workspace.join("tests"), root.join("vm"));
-    copy(&tests, &["vm/systemd/etc"], root)?;
-    copy(&tests, &["vm/systemd/."], &inputs)?;
+fn empty(dir: PathBuf) -> Result<PathBuf> {
+    if dir.exists() {
+        fs::remove_dir_all(&dir)?;
+    }
+    fs::create_dir(&dir)?;
+    Ok(dir)
+}
+
+/// Collects what becomes the guest's /vm.
+fn add_inputs(workspace: &Path, pintle: &Path, parts: &[Part], inputs: &Path) -> Result<()> {
+    let tests = workspace.join("tests");
+    copy(&tests, &["vm/systemd/."], inputs)?;
     copy(&tests, &["conformance", "manifests"], &inputs.join("tests"))?;
-    dist::package(workspace, pintle, &inputs, Compression::Fast)?;
-    fs::copy(
-        setup::debian_kubectl(workspace)?,
-        root.join("usr/bin/kubectl"),
-    )?;
-    if parts.contains(&Part::Upgrade) {
-        let last = released::binary(workspace, &released::LAST)?;
-        dist::package(workspace, &last, &inputs.join("last"), Compression::Fast)?;
-    }
-    if parts.contains(&Part::Pods) {
-        let tests = test::executable(workspace, "privileged")?;
-        dist::strip(&tests, &inputs.join("privileged"))?;
-    }
-    if parts.contains(&Part::Pods) || parts.contains(&Part::Networks) {
-        // The guest's tests take /vm for the target directory.
-        crate::peers::kubectl(workspace)?;
-        let tools = crate::target_dir(workspace).join("tools");
-        copy(&tools, &["kubectl-trixie"], &inputs.join("tools"))?;
-    }
-    if parts.contains(&Part::Networks) {
-        let tests = test::executable(workspace, "cluster")?;
-        dist::strip(&tests, &inputs.join("cluster"))?;
-        let debs = crate::target_dir(workspace).join("debs");
-        let wireguard = setup::download(&debs, "wireguard-tools")?;
-        setup::unpack(&wireguard, &inputs.join("wireguard"))?;
-    }
-    for (part, packages, name) in [
-        (Part::Storage, NFS_PACKAGES, "nfs"),
-        (Part::Iscsi, ISCSI_PACKAGES, "iscsi"),
-    ] {
-        let debs = crate::target_dir(workspace).join("debs");
-        for package in packages.split(',').filter(|_| parts.contains(&part)) {
-            setup::unpack(&setup::download(&debs, package)?, &inputs.join(name))?;
-        }
-    }
+    fs::copy(setup::debian_kubectl(workspace)?, inputs.join("kubectl"))?;
     let mut archives = images::run(workspace)?;
     if parts.contains(&Part::Package) {
-        let postgres = images::build_if_missing(workspace, &images::postgres::RECIPE)?;
-        archives.push(postgres);
+        dist::package(workspace, pintle, inputs, Compression::Fast)?;
+        archives.push(images::build_if_missing(
+            workspace,
+            &images::postgres::RECIPE,
+        )?);
+    } else {
+        dist::deb(workspace, pintle, inputs)?;
+    }
+    if parts.contains(&Part::Upgrade) {
+        let last = released::binary(workspace, &released::LAST)?;
+        dist::deb(workspace, &last, &inputs.join("last"))?;
+    }
+    for (part, name) in [(Part::Pods, "privileged"), (Part::Networks, "cluster")] {
+        if parts.contains(&part) {
+            dist::strip(&test::executable(workspace, name)?, &inputs.join(name))?;
+            // The guest's tests take /vm for the target directory.
+            crate::peers::kubectl(workspace)?;
+            let tools = crate::target_dir(workspace).join("tools");
+            copy(&tools, &["kubectl-trixie"], &inputs.join("tools"))?;
+        }
     }
     fs::create_dir(inputs.join("images"))?;
-    quiet(Command::new("cp").args(archives).arg(inputs.join("images")))
+    for archive in archives {
+        let name = archive.file_name().context("invalid archive name")?;
+        fs::copy(&archive, inputs.join("images").join(name))?;
+    }
+    Ok(())
 }
