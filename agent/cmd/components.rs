@@ -55,6 +55,22 @@ pub(crate) fn check(reports: &[Report]) -> Check {
     }
 }
 
+/// A line of `pintle status` while background work keeps failing. It is never `failed`, because an upgrade from a release
+/// that did not report the same fault would be rolled back.
+pub(crate) fn repairs_check() -> Option<Check> {
+    let mut failing = pintle_supervisor::failing_repairs();
+    let more = failing.len().saturating_sub(SHOWN);
+    failing.truncate(SHOWN);
+    failing.extend((more > 0).then(|| format!("{more} more in the log")));
+    (!failing.is_empty()).then(|| Check {
+        component: "process".to_owned(),
+        name: "repairs".to_owned(),
+        health: Health::Degraded.into(),
+        detail: failing.join("; "),
+        hint: "remove the cause; Pintle keeps retrying".to_owned(),
+    })
+}
+
 pub(crate) fn message(report: Report) -> Component {
     Component {
         id: report.id,

@@ -355,6 +355,11 @@ pub(crate) async fn follow(following: Following) {
                 error = &error as &dyn std::error::Error,
                 "failed to follow the list of servers"
             );
+            pintle_supervisor::retrying(
+                "follow the list of servers",
+                &pintle_util::error::chain(&error),
+                RETRY,
+            );
         }
         tokio::time::sleep(RETRY).await;
     }

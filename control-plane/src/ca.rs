@@ -225,6 +225,7 @@ impl Ca {
             if error != logged {
                 tracing::warn!("{error}; retrying");
             }
+            pintle_supervisor::retrying("follow the cluster's CA", &error, RETRY);
             logged = error;
             tokio::time::sleep(RETRY).await;
         }

@@ -102,6 +102,11 @@ impl Certificates {
                 Err(error) => {
                     let error = chain(&error);
                     tracing::error!(certificate, error, "failed to renew the certificate");
+                    pintle_supervisor::retrying(
+                        &format!("renew the {certificate} certificate"),
+                        &error,
+                        INTERVAL,
+                    );
                 }
             }
         }

@@ -40,6 +40,7 @@ async fn pace<T>(action: &str, written: Result<T, Status>) -> bool {
     let failure = written.err().filter(|it| !it.is_already_exists());
     if let Some(status) = &failure {
         tracing::warn!(%status, "failed to {action}; retrying");
+        pintle_supervisor::retrying(action, status, RETRY_INTERVAL);
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
     tokio::time::sleep(MIN_INTERVAL).await;

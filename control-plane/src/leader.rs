@@ -168,6 +168,11 @@ async fn follow<F, Fut, E>(
             error = &error as &dyn std::error::Error,
             "leader task failed"
         );
+        pintle_supervisor::retrying(
+            &format!("run the leader task {name}"),
+            &pintle_util::error::chain(&error),
+            RESTART_PAUSE,
+        );
         failing.get_or_insert_with(pintle_supervisor::blocked);
         let pause = tokio::time::sleep(RESTART_PAUSE);
         if shutdown.run_until_cancelled(pause).await.is_none() {

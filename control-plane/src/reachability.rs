@@ -225,6 +225,7 @@ async fn mark(
         Err(error) if error.is_conflict() || error.is_not_found() => true,
         Err(error) => {
             tracing::warn!(node = name(&node), %error, "failed to write the condition {CONDITION}");
+            pintle_supervisor::retrying("write a Node's reachability", &error, RETRY);
             false
         }
     }

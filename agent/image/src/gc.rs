@@ -254,6 +254,7 @@ fn age(time: Timestamp) -> Duration {
 fn log(error: &ImageError) {
     let error = pintle_util::error::chain(error);
     tracing::warn!(error, "failed to garbage collect images");
+    pintle_supervisor::retrying("garbage collect images", &error, PERIOD);
 }
 
 #[cfg(test)]

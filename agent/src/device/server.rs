@@ -139,6 +139,10 @@ impl Server {
                         reported = error;
                     }
                     let is_passing = !matches!(kind, ErrorKind::NotFound | ErrorKind::AddrInUse);
+                    if is_passing {
+                        let action = format!("serve a socket in {}", directory.display());
+                        pintle_supervisor::retrying(&action, &reported, RETRY);
+                    }
                     tokio::select! {
                         _ = changes.changed() => {}
                         () = tokio::time::sleep(RETRY), if is_passing => {}

@@ -193,6 +193,7 @@ impl Heartbeat {
                     }
                     let has_worked = began.elapsed() >= periods.lease;
                     pause = RETRY.after(if has_worked { Duration::ZERO } else { pause });
+                    pintle_supervisor::retrying("write the Node or its Lease", &error, pause);
                     let jitter = rand::random_range(0.8..1.2);
                     tokio::time::sleep(pause.mul_f64(jitter)).await;
                 }
@@ -280,7 +281,7 @@ impl Heartbeat {
 
     fn status(&mut self) -> NodeStatus {
         self.config.address.check_routes();
-        self.config.facts.host.addresses = self.config.address.all();
+        self.config.facts.host.addresses = self.config.address.reported();
         let node = self.state.node();
         let before = self
             .sent

@@ -55,6 +55,7 @@ pub(super) async fn renew(
     clock: Clock,
     can_rejoin: bool,
 ) -> Result<Validity, Validity> {
+    const ACTION: &str = "renew the node's certificate";
     let due = validity.part(rand::random_range(DUE));
     loop {
         let now = clock.now();
@@ -72,9 +73,13 @@ pub(super) async fn renew(
         match attempt(&store, &node_name, None, channel.clone(), &clock).await {
             Ok(validity) => {
                 tracing::info!(node = node_name, until = %validity.until, "certificate renewed");
+                pintle_supervisor::repaired(ACTION);
                 return Ok(validity);
             }
-            Err(error) => tracing::warn!("{}", chain(&error)),
+            Err(error) => {
+                tracing::warn!("{}", chain(&error));
+                pintle_supervisor::retrying(ACTION, &chain(&error), retry);
+            }
         }
         CLIENT_RENEWAL_ERRORS.with([]).inc();
         tokio::time::sleep(retry).await;

@@ -104,10 +104,11 @@ impl NodeTrust {
         loop {
             match Box::pin(attempt()).await {
                 Ok(validity) => return validity,
-                Err(error) => tracing::warn!(
-                    error = chain(&error),
-                    "failed to follow the CA rotation; retrying"
-                ),
+                Err(error) => {
+                    let error = chain(&error);
+                    tracing::warn!(error, "failed to follow the CA rotation; retrying");
+                    pintle_supervisor::retrying("follow the CA rotation", &error, retry);
+                }
             }
             tokio::time::sleep(retry).await;
             retry = RETRY.after(retry);
@@ -130,6 +131,7 @@ impl NodeTrust {
                 error = status.message(),
                 "failed to confirm the CA rotation; retrying"
             );
+            pintle_supervisor::retrying("confirm the CA rotation", &status.message(), retry);
             tokio::time::sleep(retry).await;
             retry = RETRY.after(retry);
         }

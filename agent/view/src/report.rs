@@ -30,6 +30,7 @@ pub async fn publish<T>(
         {
             if let Err(error) = control_plane.call(encode(&report)).await {
                 tracing::warn!(%error, ?report, "failed to send the node's report");
+                pintle_supervisor::retrying("send the node's report", &error, RETRY);
                 tokio::time::sleep(RETRY).await;
                 continue;
             }

@@ -13,6 +13,7 @@
 
 // Layer: health
 mod registry;
+mod repairs;
 
 // Layer: inside a component
 mod task;
@@ -24,5 +25,6 @@ mod supervisor;
 mod tests;
 
 pub use registry::{Health, Policy, Registry, Report, STALL_TIMEOUT};
+pub use repairs::{failing_repairs, repaired, retrying};
 pub use supervisor::{Builder, Failure, Outcome, Supervisor};
 pub use task::{Blocked, Busy, Panicked, blocked, busy, contain, contain_sync, spawn, work};

@@ -24,6 +24,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::Networking;
+use super::network::RETRY;
 use crate::network::set_blackholes;
 use crate::service::{PeerAddresses, Served};
 use plan::{Plan, Situation, Standing};
@@ -144,6 +145,7 @@ impl Bgp {
                 () = shutdown.cancelled() => {}
                 () = self.leaving.cancelled(), if !is_leaving => {}
                 () = &mut ready, if !is_ready => is_ready = true,
+                () = tokio::time::sleep(RETRY.max), if is_ready && blackholes.is_none() => {}
                 Ok(()) = status.changed() => {}
                 Ok(()) = config.changed() => {}
                 Ok(()) = node.changed() => {}
@@ -260,6 +262,7 @@ async fn blackhole(
         let result = set_blackholes(&instance, &addresses);
         let result = result.inspect_err(|error| {
             tracing::warn!(error = chain(error), "failed to set blackhole routes");
+            pintle_supervisor::retrying("set BGP's blackhole routes", &chain(error), RETRY.max);
         });
         result.is_ok().then_some(addresses)
     });

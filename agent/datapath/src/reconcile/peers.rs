@@ -5,7 +5,7 @@
 
 use ipnet::IpNet;
 use pintle_kube_types::nat::external_ip;
-use pintle_supervisor::busy;
+use pintle_supervisor::{busy, repaired, retrying};
 use pintle_util::error::chain;
 use pintle_view::View;
 use pintle_view::health::Subsystem;
@@ -16,6 +16,8 @@ use super::network::RETRY;
 use super::wireguard::Encryption;
 use super::{Networking, nat};
 use crate::network::{LinkMonitor, Network, NetworkError, PeerPath, PeerUpdate, Prober};
+
+const ACTION: &str = "update the routes to other nodes";
 
 type Paths = Changes<IpNet, PeerPath>;
 
@@ -55,6 +57,7 @@ pub(super) async fn follow(net: &Networking, network: &Network) {
         if state.revision() > 0 {
             retry = follower.pass(is_incremental).await.err().map(|error| {
                 tracing::error!("routes to other nodes: {}", chain(&error));
+                retrying(ACTION, &chain(&error), RETRY.max);
                 retry.map_or(RETRY.first, |it| RETRY.after(it))
             });
         }
@@ -105,6 +108,7 @@ impl Follower<'_> {
         // There may be an overlay now, or none any more.
         self.net.services.set_uplink(uplink(self.net));
         self.prober.set_paths(paths?);
+        repaired(ACTION);
         Ok(())
     }
 

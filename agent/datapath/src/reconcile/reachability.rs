@@ -206,6 +206,7 @@ fn is_offline(net: &Networking) -> bool {
 
 /// Writes the report whenever the Node has another one.
 async fn publish(net: &Networking, mut reports: watch::Receiver<Report>) -> Infallible {
+    const ACTION: &str = "report unreachable peers";
     let (mut nodes, name) = (net.view.state.watch_node(), &net.config.node_name);
     let mut pause = RETRY.first;
     loop {
@@ -221,10 +222,12 @@ async fn publish(net: &Networking, mut reports: watch::Receiver<Report>) -> Infa
             let written = net.control_plane.patch::<Node>(None, name, &patch, None);
             if let Err(error) = written.await {
                 tracing::warn!(%error, "failed to report unreachable peers");
+                pintle_supervisor::retrying(ACTION, &error, pause);
                 sleep(pause).await;
                 pause = RETRY.after(pause);
                 continue;
             }
+            pintle_supervisor::repaired(ACTION);
             pause = RETRY.first;
             sleep(REPORT_INTERVAL).await;
         }

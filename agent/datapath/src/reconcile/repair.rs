@@ -1,9 +1,11 @@
 //! Restores the node's network state when the kernel reports that another program has removed some of it.
 //!
-//! Each repair is a log line and an Event on the Node. There is no timer, except to retry a failed repair.
+//! Each repair is a log line and an Event on the Node, and a series of them shows in `pintle status`.
+//! There is no timer, except to retry a failed repair.
 
 use std::collections::BTreeSet;
 
+use pintle_supervisor::{repaired, retrying};
 use pintle_util::backoff::Backoff;
 use pintle_util::error::chain;
 
@@ -12,12 +14,15 @@ use super::interfaces::uplink;
 use crate::network::{Drift, DriftMonitor, Network};
 
 const RETRY: Backoff = Backoff::from_millis(500, 30_000);
+const ACTION: &str = "repair the host's network";
 /// Items that a message names.
 const NAMED: usize = 6;
 
 pub(super) async fn follow(net: &Networking, network: &Network) {
-    if let Err(error) = run(net, network).await {
-        tracing::error!(%error, "failed to watch the host's network; it will not be repaired");
+    while let Err(error) = run(net, network).await {
+        tracing::error!(%error, "failed to watch the host's network; retrying");
+        retrying("watch the host's network", &error, RETRY.max);
+        tokio::time::sleep(RETRY.max).await;
     }
 }
 
@@ -33,15 +38,18 @@ async fn run(net: &Networking, network: &Network) -> std::io::Result<()> {
         if !repair.restored.is_empty() {
             let message = message(&repair.restored);
             tracing::warn!("{message}");
+            retrying("keep the host's network configured", &message, RETRY.max);
             net.view.warn("HostNetworkRepaired", message);
             // A new overlay interface needs the data path's programs.
             net.services.set_uplink(uplink(net));
         }
         let Some(error) = repair.errors.first() else {
+            repaired(ACTION);
             retry = RETRY.first;
             drift = monitor.next().await?;
             continue;
         };
+        retrying(ACTION, &chain(error), retry);
         // A first failure may be a pod that ended during the pass.
         if retry > RETRY.first {
             let error = chain(error);

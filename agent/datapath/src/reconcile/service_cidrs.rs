@@ -67,6 +67,7 @@ pub(super) fn check(net: &Networking) -> Option<Check> {
 }
 
 pub(super) async fn follow(net: &Networking, network: &Network) {
+    const ACTION: &str = "apply the ServiceCIDRs";
     let mut changes = net.view.state.watch_service_cidrs();
     let mut moves = net.address.watch();
     loop {
@@ -75,10 +76,12 @@ pub(super) async fn follow(net: &Networking, network: &Network) {
         if is_known && let Err(error) = work(network.set_service_cidrs(served(net))).await {
             let message = format!("failed to apply the ServiceCIDRs: {}", chain(&error));
             tracing::error!("{message}");
+            pintle_supervisor::retrying(ACTION, &chain(&error), RETRY.max);
             net.view.warn("ServiceCIDRsFailed", message);
             tokio::time::sleep(RETRY.max).await;
             continue;
         }
+        pintle_supervisor::repaired(ACTION);
         tokio::select! {
             Ok(()) = changes.changed() => {}
             Ok(()) = moves.changed() => {}

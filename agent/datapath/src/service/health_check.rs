@@ -98,14 +98,19 @@ pub(crate) async fn serve(
     respond: impl Fn(&str) -> Response<Full<Bytes>> + Clone + Send + 'static,
 ) {
     let mut has_warned = false;
+    let action = format!("serve health checks on port {port}");
     let listener = loop {
-        match listen(port) {
+        let error = match listen(port) {
             Ok(listener) => break listener,
-            Err(_) if std::mem::replace(&mut has_warned, true) => {}
-            Err(error) => tracing::warn!(port, %error, "failed to serve health checks"),
+            Err(error) => error,
+        };
+        if !std::mem::replace(&mut has_warned, true) {
+            tracing::warn!(port, %error, "failed to serve health checks");
         }
+        pintle_supervisor::retrying(&action, &error, RETRY);
         tokio::time::sleep(RETRY).await;
     };
+    pintle_supervisor::repaired(&action);
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {

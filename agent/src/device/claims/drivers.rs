@@ -165,6 +165,11 @@ impl DraDrivers {
             Err(RequestError::Disconnected) => {}
             Err(error) => {
                 tracing::warn!(driver, %error, "failed to delete the ResourceSlices of an absent DRA driver");
+                pintle_supervisor::retrying(
+                    &format!("delete the ResourceSlices of {driver}"),
+                    &error,
+                    PROBE_INTERVAL,
+                );
             }
         }
     }

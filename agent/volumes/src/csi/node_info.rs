@@ -51,6 +51,7 @@ impl Csi {
             let result = self.publish_node_info(None).await;
             if let Err(error) = &result {
                 tracing::warn!(%error, "failed to write the CSINode");
+                pintle_supervisor::retrying("write the CSINode", error, RETRY_REFUSED);
             }
             tokio::select! {
                 _ = objects.changed() => {}

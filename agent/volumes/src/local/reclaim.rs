@@ -156,6 +156,7 @@ impl Local {
         {
             self.events
                 .warning(&volume, "VolumeFailedDelete", error.to_string());
+            pintle_supervisor::retrying(&format!("delete volume {name}"), &error, RETRY_DELAY);
             return Outcome::Retry;
         }
         let finalizers = volume.metadata.finalizers.iter().flatten();
@@ -171,6 +172,7 @@ impl Local {
             // After a conflict, the change that caused it brings the volume back.
             Err(error) if !error.is_gone() => {
                 tracing::warn!(name, %error, "failed to remove the finalizer of a deleted volume");
+                pintle_supervisor::retrying(&format!("delete volume {name}"), &error, RETRY_DELAY);
                 Outcome::Retry
             }
             _ => Outcome::Done,

@@ -19,7 +19,7 @@ use super::record::{Progress, Record, RecordedUse};
 use crate::plugin::{PluginError, Publication, Volume};
 
 /// The kubelet's backoff.
-const BACKOFF: Backoff = Backoff::from_millis(500, 122_000);
+pub(super) const BACKOFF: Backoff = Backoff::from_millis(500, 122_000);
 /// Between tries of an operation that waits, should no notification come.
 const WAITING_RETRY: Duration = Duration::from_secs(30);
 
@@ -34,7 +34,7 @@ pub(super) enum Operation {
 }
 
 impl Operation {
-    fn is_undo(self) -> bool {
+    pub(super) fn is_undo(self) -> bool {
         matches!(self, Self::Unpublish | Self::Unstage)
     }
 }

@@ -158,6 +158,16 @@ impl Task {
             _ => guarded(Box::pin(self.perform(step))).await,
         };
         observe(step, began, &outcome);
+        // The pod that would show this failure may be gone.
+        if operation.is_undo() {
+            let action = format!("unmount volume {}", self.name);
+            match &outcome {
+                Ok(_) => pintle_supervisor::repaired(&action),
+                Err(error) => {
+                    pintle_supervisor::retrying(&action, error, super::machine::BACKOFF.max);
+                }
+            }
+        }
         if let Err(error) = &outcome {
             if matches!(error, PluginError::Waiting(_)) {
                 tracing::debug!(volume = self.name, ?operation, %error, "volume operation is waiting");

@@ -117,6 +117,10 @@ impl Registration {
             // A stale socket, or a server that is still starting.
             let is_unreachable = matches!(error, RegistrationError::Registrar(_));
             let error = error.to_string();
+            if !is_unreachable {
+                let action = format!("register the plugin at {}", socket.path.display());
+                pintle_supervisor::retrying(&action, &error, delay);
+            }
             if error != reported && (!is_unreachable || delay == RETRY.max) {
                 tracing::warn!(socket = ?socket.path, error, "failed to register a plugin");
                 reported = error;

@@ -190,7 +190,10 @@ impl Fencing {
         let socket = loop {
             match UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await {
                 Ok(socket) => break self.socket.get_or_init(|| socket),
-                Err(error) => tracing::error!(%error, "failed to open the socket for fencing"),
+                Err(error) => {
+                    tracing::error!(%error, "failed to open the socket for fencing");
+                    pintle_supervisor::retrying("open the socket for fencing", &error, SUSPECT);
+                }
             }
             tokio::time::sleep(SUSPECT).await;
         };

@@ -122,6 +122,7 @@ impl LoadBalancers {
             controller.slices.synced().await;
             while let Err(error) = controller.occupy().await {
                 tracing::warn!(%error, "failed to list LoadBalancer Services; retrying");
+                pintle_supervisor::retrying("list LoadBalancer Services", &error, LIST_RETRY);
                 tokio::time::sleep(LIST_RETRY).await;
             }
         });
