@@ -338,7 +338,10 @@ impl Netlink {
     ) -> Result<Vec<AddressMessage>, NetlinkError> {
         let mut request = self.handle.address().get();
         request.message_mut().header.family = family;
-        self.list("list addresses", request.execute())
+        let mut addresses = self.list("list addresses", request.execute())?;
+        // See `routes_in`.
+        addresses.retain(|it| family == AddressFamily::Unspec || it.header.family == family);
+        Ok(addresses)
     }
 
     /// The addresses of a link, of one family.
@@ -387,10 +390,17 @@ impl Netlink {
 
     /// Routes of the main table, of one family.
     pub(crate) fn routes_of<A: Address>(&mut self) -> Result<Vec<RouteMessage>, NetlinkError> {
+        self.routes_in(family::<A>())
+    }
+
+    /// For a family that it lacks, such as IPv6 with `ipv6.disable=1`, the kernel dumps all the others (`rtnl_dump_all`).
+    fn routes_in(&mut self, family: AddressFamily) -> Result<Vec<RouteMessage>, NetlinkError> {
         let mut message = RouteMessage::default();
-        message.header.address_family = family::<A>();
+        message.header.address_family = family;
         let mut routes = self.list("list routes", self.handle.route().get(message).execute())?;
-        routes.retain(|route| route.header.table == RouteHeader::RT_TABLE_MAIN);
+        routes.retain(|it| {
+            it.header.address_family == family && it.header.table == RouteHeader::RT_TABLE_MAIN
+        });
         Ok(routes)
     }
 

@@ -186,3 +186,26 @@ fn the_blackholes_of_bgp_leave_that_of_wireguard_alone() {
         );
     }
 }
+
+/// No kernel has routes or addresses for Unix sockets, so it responds as it does for IPv6 with `ipv6.disable=1`.
+#[test]
+fn a_family_that_the_kernel_lacks_has_no_routes_or_addresses() {
+    let Some(mut netlink) = isolated() else {
+        return;
+    };
+    netlink.set_up(LOOPBACK).unwrap();
+    let route: Route = Route {
+        destination: "192.0.2.0/24".parse().unwrap(),
+        via: Via::Link(LOOPBACK),
+        source: None,
+    };
+    netlink.add_route(&route).unwrap();
+    let mut request = [0; 12];
+    request[0] = u8::from(AddressFamily::Unix);
+    let unfiltered = raw::dump(NETLINK_ROUTE, libc::RTM_GETROUTE, &request);
+    assert!(!unfiltered.unwrap().is_empty());
+    for (family, count) in [(AddressFamily::Inet, 1), (AddressFamily::Unix, 0)] {
+        assert_eq!(netlink.routes_in(family).unwrap().len(), count);
+        assert_eq!(netlink.all_addresses(family).unwrap().len(), count);
+    }
+}

@@ -18,13 +18,7 @@ use crate::netlink::{Netlink, Route, Via};
 pub fn set_blackholes(instance: &str, addresses: &BTreeSet<IpAddr>) -> Result<(), NetworkError> {
     let mut netlink = Netlink::open()?;
     set::<Ipv4Addr>(&mut netlink, instance, addresses.clone())?;
-    let result = set::<Ipv6Addr>(&mut netlink, instance, addresses.clone());
-    // The kernel may have no IPv6.
-    if addresses.iter().any(IpAddr::is_ipv6) {
-        result
-    } else {
-        Ok(())
-    }
+    set::<Ipv6Addr>(&mut netlink, instance, addresses.clone())
 }
 
 /// Only host routes: WireGuard has a blackhole for the pod CIDR, which keeps traffic from leaving in clear.

@@ -109,12 +109,7 @@ impl Peers<'_> {
         choices: &Choices,
     ) -> Result<Settled, NetworkError> {
         let mut stale = self.routes::<Ipv4Addr>(netlink)?;
-        match self.routes::<Ipv6Addr>(netlink) {
-            Ok(routes) => stale.extend(routes),
-            // The kernel may lack IPv6.
-            Err(_) if self.config.ipv6.is_none() => {}
-            Err(error) => return Err(error.into()),
-        }
+        stale.extend(self.routes::<Ipv6Addr>(netlink)?);
         let mut settled = Settled::default();
         self.pass(netlink, &mut settled, stale, peers, choices)?;
         if let Some(overlay) = settled.overlay {
