@@ -9,6 +9,8 @@ Release: 1
 Summary: Kubernetes as one program: control plane and node for bare-metal Linux
 License: (MIT OR Apache-2.0) AND LGPL-2.1-or-later
 Recommends: ca-certificates, kmod
+# It defines the types of containers with seLinuxOptions.
+Recommends: (container-selinux if selinux-policy)
 
 %description
 Pintle serves the Kubernetes API and runs pods. One binary holds the API server,
@@ -19,6 +21,7 @@ balancer and cluster DNS.
 cd '%{staging}'
 mkdir -p '%{buildroot}/usr/lib/systemd/system'
 cp -R files/bin files/share '%{buildroot}/usr'
+cp -R exclusions/. '%{buildroot}/usr/lib'
 cp -R files/etc '%{buildroot}'
 cp debian/*.service '%{buildroot}/usr/lib/systemd/system'
 
@@ -27,7 +30,11 @@ cp debian/*.service '%{buildroot}/usr/lib/systemd/system'
 %attr(755, root, root) /usr/bin/pintle
 %dir /etc/pintle
 %config(noreplace) /etc/pintle/config.yaml
+/usr/lib/NetworkManager/conf.d/*
+/usr/lib/pintle
+/usr/lib/systemd/network/*
 /usr/lib/systemd/system/*
+/usr/lib/udev/rules.d/*
 /usr/share/bash-completion/completions/*
 /usr/share/doc/pintle
 /usr/share/fish/vendor_completions.d/*

@@ -45,6 +45,7 @@ pub(super) fn shellcheck(workspace: &Path) -> Result<()> {
         "debian/postinst",
         "debian/postrm",
         "debian/prerm",
+        "exclusions/pintle/dhcpcd.sh",
     ];
     run(Command::new(shellcheck_program(workspace)?)
         .args(scripts.map(|it| workspace.join("agent/packaging").join(it))))
