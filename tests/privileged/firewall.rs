@@ -77,3 +77,24 @@ fn a_blocking_chain_is_named_and_a_flushed_table_comes_back() {
             && node.kubectl("get events").contains("HostNetworkRepaired")
     });
 }
+
+#[test]
+fn a_repair_that_keeps_failing_shows_in_status() {
+    let config = "podCidr: 10.244.0.0/16,fd00:244::/48\nserviceCidr: 10.96.0.0/16,fd00:96::/108";
+    let Some(mut node) = Node::start_with(config) else {
+        return;
+    };
+    node.enter();
+    // The kernel removes the gateway's IPv6 address, and refuses to add it again.
+    shell("echo 1 | tee /proc/sys/net/ipv6/conf/pt*gw/disable_ipv6");
+    node.wait_status("times to repair the host's network: failed to add the address");
+    // The second command triggers a pass before the next retry.
+    shell("echo 0 | tee /proc/sys/net/ipv6/conf/pt*gw/disable_ipv6; nft flush ruleset");
+    node.wait("the repair", |node| {
+        !node.status().contains("times to repair")
+    });
+
+    let said = text(&node.down().stdout);
+    assert!(said.contains("leaving IP forwarding on"), "{said}");
+    assert_eq!(shell("cat /proc/sys/net/ipv4/ip_forward").trim(), "1");
+}

@@ -69,7 +69,7 @@ pub(crate) use way::next_hops;
 pub use way::{Way, way_to};
 
 pub use node::gateway_name;
-pub use node::{PeerUpdate, Release, Repair, upgrade_masquerade};
+pub use node::{PeerUpdate, Release, Repair, forwarding_notice, has_ipv6, upgrade_masquerade};
 
 use node::Node;
 use plugins::Plugins;
@@ -235,6 +235,11 @@ pub enum NetworkError {
         "the pod requests a static address ({IPS}, {MAC}), which requires CNI plugins; hint: set `podNetwork: cni`"
     )]
     FixedAddress,
+    /// The cluster has IPv6 CIDRs, which this node cannot serve.
+    #[error(
+        "the cluster is dual-stack, but this kernel has no IPv6; hint: boot without ipv6.disable=1"
+    )]
+    NoIpv6,
     /// A kernel setting cannot be read or written.
     #[error("failed to set {path}")]
     Sysctl {

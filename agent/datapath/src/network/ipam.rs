@@ -244,7 +244,7 @@ pub(super) fn remove_all(state_dir: &Path) -> Result<(), IpamError> {
     pintle_host::remove::tree(&path).map_err(|source| IpamError::Directory { path, source })
 }
 
-fn remove_file(path: &Path) -> Result<(), IpamError> {
+pub(super) fn remove_file(path: &Path) -> Result<(), IpamError> {
     match std::fs::remove_file(path) {
         Err(source) if source.kind() != io::ErrorKind::NotFound => Err(IpamError::Remove {
             path: path.to_owned(),

@@ -11,19 +11,20 @@
 //! <podCIDR of a peer>  pods of other nodes: by way of that node's address, see `peers`
 //! pt<instance>vx   the overlay, while a node has no working direct route
 //! pt<instance>wg   WireGuard, while it is on
-//! ip_forward       on (and as it was before, after teardown), and that of IPv6 where pods have it
+//! ip_forward       on, also after teardown, and that of IPv6 where pods have it
 //! ip_local_reserved_ports  with those of pods, see `reserved`
 //! pintle-<instance>  nf_tables table that masquerades
 //! ```
 
-mod accept_ra;
 mod containers;
+mod forwarding;
 mod mtu;
 mod repair;
 mod routing;
 
 pub use containers::Release;
 pub(super) use containers::release;
+pub use forwarding::{forwarding_notice, has_ipv6};
 pub use repair::Repair;
 pub use routing::PeerUpdate;
 
@@ -47,7 +48,7 @@ use super::pod::{
 };
 use super::reserved::ReservedPorts;
 use super::routes::{destination_of, is_own_route, route_metric, set_addresses};
-use super::sysctl::{set_sysctl, sysctl_path};
+use super::sysctl::sysctl_path;
 use super::wireguard::{self, WireGuard};
 use super::{Bandwidth, NetworkConfig, NetworkError, PodNetwork, PodRequest, nft};
 use crate::cidr::Address;
@@ -56,25 +57,8 @@ use crate::netlink::{GsoSize, Link, Netlink, Route, Via};
 use crate::service::{DataPath, PodLink};
 use repair::{Desired, Sandbox};
 
-/// A kernel setting by which the node passes packets on.
-#[derive(Clone, Copy)]
-struct Forwarding {
-    name: &'static str,
-    /// File under the state directory that holds what it was.
-    before: &'static str,
-}
-
 /// Folder of the settings of IPv4, some of which are for both families.
 const IPV4: &str = "net/ipv4";
-
-const FORWARDING: Forwarding = Forwarding {
-    name: "net/ipv4/ip_forward",
-    before: "ip_forward.before",
-};
-const FORWARDING_6: Forwarding = Forwarding {
-    name: "net/ipv6/conf/all/forwarding",
-    before: "ipv6_forwarding.before",
-};
 
 /// The network of one node, for threads that may block.
 #[derive(Debug)]
@@ -123,11 +107,7 @@ impl Node {
         let mtu = mtu::of_pods(&config, uplink.as_ref(), 0);
         // A pair of netkit is nothing without its programs, and clsact has none for it.
         let has_netkit = data_path.as_ref().is_some_and(DataPath::has_tcx) && netlink.has_netkit();
-        set_forwarding(&config.state_dir, FORWARDING)?;
-        if config.ipv6.is_some() {
-            accept_ra::preserve(&config.state_dir)?;
-            set_forwarding(&config.state_dir, FORWARDING_6)?;
-        }
+        forwarding::enable(config.ipv6.is_some())?;
         let by_plugins = config
             .plugins
             .as_ref()
@@ -527,8 +507,7 @@ pub(super) fn cleanup(instance: &str, state_dir: &Path) -> Result<(), NetworkErr
         }
     }
     let routes = netlink.routes()?;
-    // A kernel without IPv6 has none.
-    let routes_6 = netlink.routes_of::<Ipv6Addr>().unwrap_or_default();
+    let routes_6 = netlink.routes_of::<Ipv6Addr>()?;
     for route in routes.into_iter().chain(routes_6) {
         if is_own_route(&route, instance) {
             netlink.delete_listed_route(route)?;
@@ -544,9 +523,7 @@ pub(super) fn cleanup(instance: &str, state_dir: &Path) -> Result<(), NetworkErr
     if let Err(error) = nft::external::remove(&nft::external::table_name(instance)) {
         tracing::debug!(%error, "failed to remove the table of hostFirewall");
     }
-    restore_forwarding(state_dir, FORWARDING)?;
-    restore_forwarding(state_dir, FORWARDING_6)?;
-    accept_ra::restore(state_dir)?;
+    forwarding::remove_records(state_dir)?;
     ReservedPorts::open(state_dir, sysctl_path(IPV4)).release(|_| true)?;
     Ok(ipam::remove_all(state_dir)?)
 }
@@ -706,30 +683,6 @@ fn remove_masquerade(instance: &str) {
             tracing::debug!(%error, "failed to remove the masquerade table");
         }
     }
-}
-
-fn set_forwarding(state_dir: &Path, setting: Forwarding) -> Result<(), NetworkError> {
-    let path = sysctl_path(setting.name);
-    let error = |source| NetworkError::Sysctl {
-        path: path.clone(),
-        source,
-    };
-    let before = std::fs::read_to_string(&path).map_err(error)?;
-    if before.trim() == "1" {
-        return Ok(());
-    }
-    let note = state_dir.join(setting.before);
-    std::fs::write(&note, &before).map_err(|source| NetworkError::Sysctl { path: note, source })?;
-    set_sysctl(setting.name, "1")
-}
-
-fn restore_forwarding(state_dir: &Path, setting: Forwarding) -> Result<(), NetworkError> {
-    let note = state_dir.join(setting.before);
-    let Ok(before) = std::fs::read_to_string(&note) else {
-        return Ok(());
-    };
-    set_sysctl(setting.name, before.trim())?;
-    std::fs::remove_file(&note).map_err(|source| NetworkError::Sysctl { path: note, source })
 }
 
 #[cfg(test)]

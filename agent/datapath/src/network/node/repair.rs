@@ -14,9 +14,8 @@ use rtnetlink::sys::protocols::NETLINK_ROUTE;
 
 use super::routing::Routing;
 use super::{
-    FORWARDING, FORWARDING_6, Node, State, containers, destination_of, gateway_name,
-    install_masquerade, is_own_route, make_gateway, make_routes, set_forwarding, sysctl_path,
-    table_name,
+    Node, State, containers, destination_of, forwarding, gateway_name, install_masquerade,
+    is_own_route, make_gateway, make_routes, table_name,
 };
 use crate::cidr::Address;
 use crate::link_names::{link_name, link_prefix};
@@ -215,13 +214,8 @@ impl Node {
     }
 
     fn repair_forwarding(&self, restored: &mut BTreeSet<String>) -> Result<(), NetworkError> {
-        let settings = [Some(FORWARDING), self.config.ipv6.map(|_| FORWARDING_6)];
-        for setting in settings.into_iter().flatten() {
-            let value = std::fs::read_to_string(sysctl_path(setting.name));
-            if value.is_ok_and(|value| value.trim() == "0") {
-                set_forwarding(&self.config.state_dir, setting)?;
-                restored.insert(format!("sysctl {}", setting.name.replace('/', ".")));
-            }
+        for name in forwarding::enable(self.config.ipv6.is_some())? {
+            restored.insert(format!("sysctl {}", name.replace('/', ".")));
         }
         Ok(())
     }

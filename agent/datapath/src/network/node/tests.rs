@@ -35,8 +35,10 @@ use pintle_lab::{Probe, Verdict, Wait};
 use pintle_view::ClusterChange;
 use pintle_view::journal::Changes;
 
+use super::forwarding::FORWARDING;
 use super::*;
 use crate::netlink::{Link, LinkPair};
+use crate::network::sysctl::set_sysctl;
 use crate::network::{Bandwidth, Choices, Ipv6Ranges, PeerRoute};
 use crate::service::cluster::fixtures::{endpoint, service, slice};
 use crate::service::testing::TestNode;
@@ -258,7 +260,7 @@ fn what_belongs_to_no_pod_is_removed() {
     let state = tempfile::tempdir().unwrap();
     let (host, a, b) = (Namespace::new(), Namespace::new(), Namespace::new());
     // A new namespace takes the setting over from the machine's.
-    host.run(|| std::fs::write(sysctl_path(FORWARDING.name), "0").unwrap());
+    host.run(|| std::fs::write(sysctl_path(FORWARDING), "0").unwrap());
     let node = build(&host, state.path(), None);
     let a_ip = attach(&host, &node, "uid-a", &a);
     attach(&host, &node, "uid-b", &b);
@@ -279,6 +281,10 @@ fn what_belongs_to_no_pod_is_removed() {
     drop(node);
 
     let path = state.path().to_owned();
+    // Releases up to 0.4.0 wrote these.
+    let samples = pintle_samples::of(pintle_util::formats::IPAM, "accept_ra.json");
+    std::fs::write(path.join("accept_ra.before"), &samples.read()[0]).unwrap();
+    std::fs::write(path.join("ip_forward.before"), "0").unwrap();
     let leftovers = host.run(move || {
         cleanup(INSTANCE, &path).unwrap();
         cleanup(INSTANCE, &path).unwrap();
@@ -287,8 +293,13 @@ fn what_belongs_to_no_pod_is_removed() {
     assert_eq!(names(&host), Vec::<String>::new());
     assert_eq!(leftovers, Vec::new());
     assert_eq!(std::fs::read_dir(state.path()).unwrap().count(), 0);
-    let forwarding = host.run(|| std::fs::read_to_string(sysctl_path(FORWARDING.name)).unwrap());
-    assert_eq!(forwarding.trim(), "0", "as it was before");
+    let forwarding = host.run(|| std::fs::read_to_string(sysctl_path(FORWARDING)).unwrap());
+    assert_eq!(forwarding.trim(), "1", "other programs may rely on it");
+    let notice = host.run(forwarding_notice).unwrap();
+    assert!(
+        notice.contains("ip_forward") && notice.contains("accept_ra"),
+        "{notice}"
+    );
 }
 
 #[test]
@@ -563,7 +574,7 @@ fn check_data_path(name: &str, open: fn(&ServiceConfig) -> Result<DataPath, Data
     a.serve(80);
     b.serve(80);
     check_reach(&host, [(&a, a_ip), (&b, b_ip)]);
-    host.run(|| set_sysctl(FORWARDING.name, "0").unwrap());
+    host.run(|| set_sysctl(FORWARDING, "0").unwrap());
     assert_eq!(b.ask((a_ip, 80)).unwrap(), b_ip.to_string(), "past routing");
 
     let vip = Ipv4Addr::new(10, 96, 0, 80);

@@ -58,7 +58,7 @@ fn a_node_reaches_its_own_backends_via_another_node_from_a_secondary_address() {
     ip(&near, format!("address add {SECONDARY}/32 dev uplink"));
     ip(&far, format!("route add {SECONDARY} dev eth0"));
     ip(&far, format!("route add 10.244.7.0/24 via {NEAR}"));
-    far.run(|| set_sysctl(FORWARDING.name, "1").unwrap());
+    far.run(|| set_sysctl(FORWARDING, "1").unwrap());
     near.run(|| std::fs::write("/proc/sys/net/ipv4/conf/all/rp_filter", "1").unwrap());
     let far_pins = PathBuf::from(format!("{}-far", test.config().bpffs_dir.display()));
     let mut nodes = [(&near, NEAR, FAR), (&far, FAR, NEAR)].map(|(host, own, peer)| {

@@ -106,10 +106,7 @@ fn pods_follow_the_mtu_of_the_link_with_the_node_ip() {
 #[test]
 fn forwarding_does_not_change_which_interfaces_accept_advertisements() {
     // `forwarding` and `accept_ra` of public, private and an interface that is created later.
-    for (forwards, running, after) in [
-        ("all", ["11", "11", "11"], ["11", "11", "11"]),
-        ("private", ["12", "11", "12"], ["01", "11", "01"]),
-    ] {
+    for (forwards, running) in [("all", ["11", "11", "11"]), ("private", ["12", "11", "12"])] {
         let Some(host) = two_nics() else { return };
         let state = tempfile::tempdir().unwrap();
         let read = |name: &str| {
@@ -119,11 +116,10 @@ fn forwarding_does_not_change_which_interfaces_accept_advertisements() {
             values.concat().replace('\n', "")
         };
         let found = || host.run(move || ["public", "private", "later"].map(read));
-        let path = state.path().to_owned();
         host.run(move || {
             set_sysctl(&format!("net/ipv6/conf/{forwards}/forwarding"), "1").unwrap();
             // A start that crashed before it enabled forwarding.
-            accept_ra::preserve(&path).unwrap();
+            forwarding::keep_accepting_advertisements().unwrap();
         });
         drop(build(&host, state.path(), None));
         ip(&host, "link add later type bridge");
@@ -131,6 +127,6 @@ fn forwarding_does_not_change_which_interfaces_accept_advertisements() {
         assert_eq!(found(), running);
         let path = state.path().to_owned();
         host.run(move || cleanup(INSTANCE, &path).unwrap());
-        assert_eq!(found(), after);
+        assert_eq!(found(), running);
     }
 }

@@ -63,7 +63,7 @@ fn pods_reach_each_other_through_routers() {
     }
     let states = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let router = Namespace::new();
-    router.run(|| set_sysctl(FORWARDING.name, "1").unwrap());
+    router.run(|| set_sysctl(FORWARDING, "1").unwrap());
     let hosts = [Namespace::new(), Namespace::new()];
     let pods = [Namespace::new(), Namespace::new()];
     let addresses = [Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(198, 51, 100, 1)];
@@ -166,7 +166,7 @@ fn the_data_path_leads_through_routers() {
     };
     let states = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let router = Namespace::new();
-    router.run(|| set_sysctl(FORWARDING.name, "1").unwrap());
+    router.run(|| set_sysctl(FORWARDING, "1").unwrap());
     let hosts = [Namespace::new(), Namespace::new()];
     let (client, pod) = (Namespace::new(), Namespace::new());
     let addresses = [Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(198, 51, 100, 1)];

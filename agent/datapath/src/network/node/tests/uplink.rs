@@ -421,7 +421,7 @@ fn what_routers_say_of_a_packet_reaches_its_sender() {
             mtu: 1_500,
         };
         Netlink::open().unwrap().add_veth(&pair).unwrap();
-        std::fs::write(sysctl_path(FORWARDING.name), "1").unwrap();
+        std::fs::write(sysctl_path(FORWARDING), "1").unwrap();
     });
     ip(&router, "link set client up mtu 1300");
     ip(&router, "address add 198.51.100.1/24 dev client");
