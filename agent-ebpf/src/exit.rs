@@ -9,7 +9,9 @@ use aya_ebpf::bindings::{
     __sk_buff, BPF_FIB_LKUP_RET_FRAG_NEEDED, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_SUCCESS,
     bpf_fib_lookup as Route, bpf_redir_neigh as Neighbour,
 };
-use aya_ebpf::helpers::generated::{bpf_jiffies64, bpf_redirect, bpf_redirect_neigh};
+use aya_ebpf::helpers::generated::{
+    bpf_jiffies64, bpf_redirect, bpf_redirect_neigh, bpf_skb_vlan_pop,
+};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::PerCpuArray;
 use aya_ebpf::programs::{TcContext, XdpContext};
@@ -202,6 +204,9 @@ impl Exit {
     #[inline(always)]
     pub(crate) fn send_clone(&self, ctx: &TcContext) {
         if self.is_resolved || self.link & ETHERNET == 0 {
+            // A copy leaves before `link::untag` runs.
+            // SAFETY: the context is valid for the whole program, which holds no pointer into the packet.
+            unsafe { bpf_skb_vlan_pop(ctx.skb.skb) };
             _ = ctx.store(0, &self.addresses, 0);
             Tag::Translated.set(ctx);
             _ = ctx.clone_redirect(self.interface, 0);

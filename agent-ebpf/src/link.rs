@@ -2,8 +2,8 @@
 //!
 //! The agent writes both maps. The `extern` functions are global, so that the verifier checks each of them once.
 
-use aya_ebpf::bindings::{__sk_buff, BPF_F_NO_PREALLOC, TC_ACT_SHOT};
-use aya_ebpf::helpers::generated::bpf_skb_change_head;
+use aya_ebpf::bindings::{__sk_buff, BPF_F_NO_PREALLOC, TC_ACT_REDIRECT, TC_ACT_SHOT};
+use aya_ebpf::helpers::generated::{bpf_skb_change_head, bpf_skb_vlan_pop};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::{Array, HashMap};
 use aya_ebpf::programs::TcContext;
@@ -14,14 +14,13 @@ use pintle_ebpf_abi::{OVERLAY_PORT, Reason};
 
 use crate::ip::{ETHER_TYPE, IPPROTO_UDP, ether_type};
 use crate::packet::{
-    FRAGMENT, FROM_POD, HAS_ADDRESSES, PACKET_OTHERHOST, Packet, TO_CLUSTER_IP, TO_POD, UDP_HEADER,
-    gso_size,
+    FRAGMENT, FROM_POD, HAS_ADDRESSES, Packet, TO_CLUSTER_IP, TO_POD, UDP_HEADER, gso_size,
+    is_elsewhere,
 };
 use crate::{alias, cidr, drops, maps, wireguard};
 
 const ETH_P_8021Q: u32 = 0x8100_u16.to_be() as u32;
 const ETH_P_8021AD: u32 = 0x88a8_u16.to_be() as u32;
-const VLAN_ID: u32 = 0xfff;
 /// The first word of a VXLAN header. The kernel drops packets with any other flags.
 const VXLAN_FLAGS: u32 = 0x0800_0000_u32.to_be();
 
@@ -151,7 +150,7 @@ extern "C" fn closed_link_drops(skb: *mut __sk_buff, packet: *const Packet) -> u
         return 1;
     };
     let ctx = &TcContext::new(skb);
-    if is_for_other_link(ctx) || !may_be_internal(ctx, packet) {
+    if is_elsewhere(ctx) || !may_be_internal(ctx, packet) {
         return 0;
     }
     if packet.link & HAS_NODES != 0
@@ -163,16 +162,26 @@ extern "C" fn closed_link_drops(skb: *mut __sk_buff, packet: *const Packet) -> u
     1
 }
 
-/// Whether the frame is for a VLAN or macvlan interface. The kernel receives one with VLAN ID 0 on this link.
+/// Returns the verdict, and removes the priority tag of a frame that is redirected: on a link without Ethernet headers,
+/// the kernel would insert it into the IP header. Frames for the host keep theirs, since it may have an interface for VLAN 0.
 #[inline(always)]
-pub(crate) fn is_for_other_link(ctx: &TcContext) -> bool {
+pub(crate) fn untag(skb: *mut __sk_buff, verdict: i32) -> i32 {
     // SAFETY: the context is valid for the whole program.
-    let kind = unsafe { (*ctx.skb.skb).pkt_type };
-    // SAFETY: as above.
-    let is_tagged = unsafe { (*ctx.skb.skb).vlan_present } != 0;
-    // SAFETY: as above.
-    let tag = unsafe { (*ctx.skb.skb).vlan_tci };
-    kind == PACKET_OTHERHOST || is_tagged && tag & VLAN_ID != 0
+    if unsafe { (*skb).vlan_present } == 0 {
+        return verdict;
+    }
+    untag_redirected(skb, verdict)
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn untag_redirected(skb: *mut __sk_buff, verdict: i32) -> i32 {
+    let has_priority_tag = !is_elsewhere(&TcContext::new(skb));
+    // SAFETY: the context is valid for the whole program, which holds no pointer into the packet.
+    if verdict == TC_ACT_REDIRECT && has_priority_tag && unsafe { bpf_skb_vlan_pop(skb) } != 0 {
+        return drops::shot_unseen(Reason::Unwritable);
+    }
+    verdict
 }
 
 /// Whether the kernel may find an IP packet in a frame where the parser found no addresses. It strips further tags

@@ -143,7 +143,7 @@ pub fn sock_release(ctx: SockContext) -> i32 {
 /// What a pod sends, as the host side of its interface gets it; by netkit, as it is sent there.
 #[classifier]
 pub fn pod_egress(ctx: TcContext) -> i32 {
-    settle(on_pod_egress(ctx))
+    settle(link::untag(ctx.skb.skb, on_pod_egress(ctx)))
 }
 
 #[inline(always)]
@@ -234,7 +234,7 @@ fn on_pod_answers(ctx: TcContext) -> i32 {
     }
     let packet = &mut Packet::empty();
     packet.parse(&ctx);
-    if !firewall::leave(&ctx, packet) {
+    if pod::drops_dhcp(packet) || !firewall::leave(&ctx, packet) {
         return TC_ACT_SHOT;
     }
     if packet.may_be_reply() {
@@ -258,7 +258,7 @@ fn on_pod_ingress(ctx: TcContext) -> i32 {
     let skb = ctx.skb.skb;
     let packet = &mut Packet::empty();
     packet.parse(&ctx);
-    if !firewall::leave(&ctx, packet) {
+    if pod::drops_dhcp(packet) || !firewall::leave(&ctx, packet) {
         return TC_ACT_SHOT;
     }
     let verdict = noted(&ctx, pod_policies(skb, packet) as u32) as i32;
@@ -285,7 +285,7 @@ pub fn uplink_ingress(ctx: TcContext) -> i32 {
     if firewall::resume(&ctx) {
         return TC_ACT_UNSPEC;
     }
-    settle(on_uplink_ingress(ctx))
+    settle(link::untag(ctx.skb.skb, on_uplink_ingress(ctx)))
 }
 
 #[inline(always)]

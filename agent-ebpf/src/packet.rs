@@ -56,7 +56,8 @@ pub(crate) const UDP_HEADER: usize = 8;
 const LOOPBACK_NETWORK: u8 = 127;
 /// `skb->pkt_type` of frames for this host, and for another.
 pub(crate) const PACKET_HOST: u32 = 0;
-pub(crate) const PACKET_OTHERHOST: u32 = 3;
+const PACKET_OTHERHOST: u32 = 3;
+const VLAN_ID: u32 = 0xfff;
 
 /// The headers of a packet. At most 32 bytes, the least stack that Linux 6.1 charges a program anyway.
 #[repr(C)]
@@ -412,12 +413,16 @@ pub(crate) fn gso_size(ctx: &TcContext) -> u32 {
     unsafe { (*ctx.skb.skb).gso_size }
 }
 
-/// Whether the frame is for another host, or for a VLAN interface, which sees it later.
+/// Whether the frame is for another host, or for a VLAN or macvlan interface, which sees it later. A priority tag
+/// (VLAN ID 0) leaves a frame in the untagged network.
 #[inline(always)]
 pub(crate) fn is_elsewhere(ctx: &TcContext) -> bool {
     // SAFETY: the context is valid for the whole program.
     let kind = unsafe { (*ctx.skb.skb).pkt_type };
     // SAFETY: as above.
-    let vlan = unsafe { (*ctx.skb.skb).vlan_present };
-    kind == PACKET_OTHERHOST || vlan != 0
+    let is_tagged = unsafe { (*ctx.skb.skb).vlan_present };
+    // SAFETY: as above.
+    let tag = unsafe { (*ctx.skb.skb).vlan_tci };
+    // Linux 6.1 keeps the value of a removed tag. A product spares its verifier a branch.
+    kind == PACKET_OTHERHOST || is_tagged.wrapping_mul(tag) & VLAN_ID != 0
 }

@@ -23,6 +23,7 @@ use crate::{events, maps};
 /// In place of a verdict: policies allow the packet, and [`answer`](crate::uplink::answer) decides.
 pub(crate) const MAY_BE_REPLY: i32 = TC_ACT_RECLASSIFY;
 const ETH_P_ARP: u32 = 0x0806_u16.to_be() as u32;
+const DHCP_SERVER_PORT: u16 = 67;
 
 #[inline(always)]
 pub(crate) fn egress(ctx: &TcContext, packet: &Packet) -> i32 {
@@ -103,6 +104,20 @@ fn is_for_overlay(packet: &Packet) -> bool {
     packet.is(IPV4)
         && packet.protocol() == IPPROTO_UDP
         && packet.key.destination_port == OVERLAY_PORT.to_be()
+}
+
+/// Whether the packet is the broadcast of a DHCP client on the host, which is then counted. The pod's offer could not be
+/// dropped instead: clients read from packet sockets, which receive a frame before any TC program.
+#[inline(always)]
+pub(crate) fn drops_dhcp(packet: &Packet) -> bool {
+    let is_request = packet.key.destination == u32::MAX
+        && packet.is(IPV4)
+        && packet.protocol() == IPPROTO_UDP
+        && packet.key.destination_port == DHCP_SERVER_PORT.to_be();
+    if is_request {
+        maps::count_reason(Reason::OfLink);
+    }
+    is_request
 }
 
 /// What the host sends to an isolated pod: its own packets, and those it forwards from elsewhere.

@@ -30,7 +30,7 @@ use crate::drops::{shot, shot_unseen};
 use crate::ip::{IPPROTO_UDP, fold, opens};
 use crate::maps::OF_OTHERS;
 use crate::nat::icmp::Quoted;
-use crate::packet::{FROM_POD, HAS_ADDRESSES, ICMP_ERROR, Packet, TO_POD};
+use crate::packet::{FROM_POD, HAS_ADDRESSES, ICMP_ERROR, Packet, TO_POD, is_elsewhere};
 use crate::policy::node::is_forwarded;
 use crate::route::words;
 use crate::{alias, link, maps, nat};
@@ -188,7 +188,7 @@ pub(crate) extern "C" fn wireguard_ingress(skb: *mut __sk_buff, packet: *mut Pac
     let ctx = &TcContext::new(skb);
     let is_decrypted = packet.link & WIREGUARD != 0;
     if !is_decrypted {
-        if link::is_for_other_link(ctx) {
+        if is_elsewhere(ctx) {
             return TC_ACT_UNSPEC;
         }
         if packet.is(FROM_POD) || !packet.is(HAS_ADDRESSES) && link::may_hide_ip(ctx, packet) {

@@ -39,7 +39,7 @@ use pintle_control_plane::{
     JwtAuthenticators,
 };
 use pintle_datapath::dns::Nameserver;
-use pintle_datapath::links::{HostFirewall, InterfacePattern, InterfaceSettings};
+use pintle_datapath::links::{HostFirewall, InterfacePattern, InterfaceSettings, XdpMode};
 use pintle_util::atomic::{self, Durability};
 use pintle_util::formats;
 use serde::{Deserialize, Serialize};
@@ -74,6 +74,8 @@ pub(crate) struct ConfigFile {
     close_interfaces: Vec<InterfacePattern>,
     #[serde(default)]
     host_firewall: HostFirewall,
+    #[serde(default)]
+    xdp: XdpMode,
     #[serde(default)]
     node_labels: BTreeMap<String, String>,
     #[serde(default, deserialize_with = "parsed")]
@@ -476,6 +478,7 @@ impl Settings {
                 exclude: file.exclude_interfaces,
                 close: file.close_interfaces,
                 firewall: file.host_firewall,
+                xdp: file.xdp,
             },
             node_labels: file.node_labels,
             pod_cidr: of_cluster(
@@ -576,6 +579,7 @@ impl Settings {
                 exclude: file.exclude_interfaces,
                 close: file.close_interfaces,
                 firewall: file.host_firewall,
+                xdp: file.xdp,
             },
             node_labels: file.node_labels,
             pod_cidr: cluster("podCidr", &membership.pod_cidr)?,

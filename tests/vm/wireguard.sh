@@ -152,7 +152,7 @@ exchange when-opened-encrypted
 pod_mtu() { both "in_pod cat /sys/class/net/eth0/mtu | grep -x $1"; }
 check pod-mtu-lowered pod_mtu 1440
 no_xdp() { ! ip link show eth0 | grep xdp; }
-check xdp-detached no_xdp
+check xdp-not-attached no_xdp
 check dsr-keeps-the-client-address worker '[ $(in_pod netstat -tn | grep -cE "(198.18.0.254|2001:db8::fe):.*ESTABLISHED") = 4 ]'
 fragments() { for to in "$pod4" "$pod6" 198.18.1.2 2001:db8:1::2; do in_pod ping -c 1 -s 3000 "$to" || return 1; done; }
 check fragments-pass fragments

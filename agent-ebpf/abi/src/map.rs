@@ -82,3 +82,6 @@ pub const FOLLOWED: &str = "FOLLOWED";
 pub const FLOW_EVENTS: &str = "FLOW_EVENTS";
 /// `Frontend::service` → `ServiceCount`, on each processor. Only of those that were asked for.
 pub const SERVICES: &str = "SERVICES";
+/// One entry, which the agent sets to 1 while the XDP program must pass every frame to TC. It is not pinned, and ends with
+/// the program.
+pub const XDP_PAUSED: &str = "XDP_PAUSED";

@@ -47,7 +47,7 @@ reasons! {
     Expired = 10, "expired", "TTL exceeded";
     Unwritable = 11, "unwritable", "failed to rewrite the packet's addresses";
     NoLocalEndpoints = 12, "no-local-endpoints", "the Service has no endpoint on this node, and its traffic policy is Local";
-    OfLink = 13, "of-link", "link-scoped IPv6 traffic of a pod";
+    OfLink = 13, "of-link", "link-scoped IPv6 traffic of a pod, or the host's DHCP broadcast to a pod";
     ClosedInterface = 14, "closed-interface", "traffic for a pod, a ClusterIP or VXLAN arrived on an interface in closeInterfaces";
     TooBig = 15, "too-big", "the packet exceeds the MTU of its route, and cannot be fragmented";
     Unencrypted = 16, "unencrypted", "WireGuard is on, and traffic between nodes arrived or would have left in clear";

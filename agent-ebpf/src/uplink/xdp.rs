@@ -7,6 +7,8 @@
 
 use aya_ebpf::bindings::xdp_action::{XDP_PASS, XDP_TX};
 use aya_ebpf::helpers::generated::bpf_redirect;
+use aya_ebpf::macros::map;
+use aya_ebpf::maps::Array;
 use aya_ebpf::programs::XdpContext;
 use pintle_ebpf_abi::{FlowKey, UNTOUCHED};
 
@@ -46,6 +48,10 @@ const TCP_WORDS: usize = TCP_CHECKSUM + 1;
 /// Flags of segments that begin a TCP connection or end it.
 const LIMITS: u8 = SYN | FIN | RST;
 
+/// See [`pintle_ebpf_abi::map::XDP_PAUSED`].
+#[map]
+static XDP_PAUSED: Array<u32> = Array::with_max_entries(1, 0);
+
 /// How a frame leaves by the interface that it came by.
 #[derive(Clone, Copy)]
 pub(crate) enum Back {
@@ -57,6 +63,9 @@ pub(crate) enum Back {
 
 #[inline(always)]
 pub(crate) fn receive(mut ctx: XdpContext, back: Back) -> u32 {
+    if XDP_PAUSED.get(0) == Some(&1) {
+        return XDP_PASS;
+    }
     send_on(&mut ctx, back).unwrap_or(XDP_PASS)
 }
 

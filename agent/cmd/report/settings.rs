@@ -33,7 +33,7 @@ const ALLOWED: &str = "
     schedulerScoringStrategy seccompDefault secondaryNodeEvictionRate secretsKeyFile serviceCidr
     shutdownGracePeriod shutdownGracePeriodByPodPriority.* shutdownGracePeriodCriticalPods
     staticPodPath storeQuota strictNetworkPolicy systemReserved.* terminatedPodGcThreshold tlsSans
-    trafficFailover unhealthyZoneThreshold watchdogDevice wireGuard";
+    trafficFailover unhealthyZoneThreshold watchdogDevice wireGuard xdp";
 /// Keys that are shown without their value. An unknown key is not shown: after a typing error it can be a password.
 const WITHHELD: [&str; 2] = ["password", "username"];
 /// The fields of `instance.json` that flags can set.

@@ -3,6 +3,7 @@
 //! It is read again after each netlink notification. The node's addresses and the links that get BPF programs are pure
 //! functions of it.
 
+mod foreign;
 mod link_address;
 mod node_address;
 mod node_ip;
@@ -23,10 +24,13 @@ use netlink_packet_route::link::{
 use crate::link_names::is_own_link;
 use crate::netlink::{BALANCED_PROTOCOL, Link, Netlink, NetlinkError, local_address};
 
+pub(crate) use foreign::foreign_addresses;
 pub use link_address::LinkAddress;
-pub use node_address::{NodeAddress, Selected, routed};
+pub use node_address::{LastAddress, NodeAddress, Selected, routed};
 pub use node_ip::NodeRoutes;
-pub use settings::{HostFirewall, InterfacePattern, InterfaceSettings, InvalidPattern};
+pub use settings::{
+    HostFirewall, InterfacePattern, InterfaceSettings, InvalidPattern, InvalidXdpMode, XdpMode,
+};
 
 /// Hardware types whose packets start at the IP header (the kernel's `dev_is_mac_header_xmit`).
 pub(crate) const LAYER_3: [u16; 9] = [

@@ -1,4 +1,4 @@
-//! The settings `excludeInterfaces`, `closeInterfaces` and `hostFirewall`. Pure.
+//! The settings `excludeInterfaces`, `closeInterfaces`, `hostFirewall` and `xdp`. Pure.
 
 use serde::Deserialize;
 
@@ -49,6 +49,38 @@ pub enum HostFirewall {
     Enforce,
 }
 
+/// When the XDP program is attached to the link with the node's address.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub enum XdpMode {
+    /// Once a Service needs it, and only if the driver is known to keep its link up.
+    #[default]
+    Auto,
+    /// At startup, with any driver.
+    On,
+    /// Never. The program of an earlier start is detached.
+    Off,
+}
+
+/// A value that `xdp` does not take.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid xdp {0:?}: expected auto, on or off")]
+pub struct InvalidXdpMode(String);
+
+impl TryFrom<String> for XdpMode {
+    type Error = InvalidXdpMode;
+
+    /// Tools that read YAML 1.1, such as Ansible, write a bare `on` or `off` back as a boolean.
+    fn try_from(text: String) -> Result<Self, InvalidXdpMode> {
+        match text.to_ascii_lowercase().as_str() {
+            "auto" => Ok(Self::Auto),
+            "on" | "true" => Ok(Self::On),
+            "off" | "false" => Ok(Self::Off),
+            _ => Err(InvalidXdpMode(text)),
+        }
+    }
+}
+
 /// The operator's restrictions on the host's links.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InterfaceSettings {
@@ -58,6 +90,8 @@ pub struct InterfaceSettings {
     pub close: Vec<InterfacePattern>,
     /// Applies to all links.
     pub firewall: HostFirewall,
+    /// Applies to the link with the node's address.
+    pub xdp: XdpMode,
 }
 
 impl InterfaceSettings {

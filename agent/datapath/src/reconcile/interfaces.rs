@@ -14,7 +14,9 @@ use pintle_view::health::{State, Subsystem, check};
 
 use super::{Networking, nat, wireguard};
 use crate::cidr::ClusterCidr;
-use crate::links::{HostLink, HostLinks, InterfaceSettings, LinkAddress, LinkKind};
+use crate::links::{
+    HostLink, HostLinks, InterfaceSettings, LinkAddress, LinkKind, foreign_addresses,
+};
 use crate::netlink::NetlinkError;
 use crate::network::paths::gateway;
 use crate::network::{LinkMonitor, diverted, overlay_name};
@@ -104,8 +106,24 @@ pub(super) fn checks(net: &Networking) -> Vec<Check> {
         settings.or_else(|| restrictions(net, &links)),
         routing_rules(net),
         families(net),
+        network_manager(net),
     ];
     all.into_iter().flatten().collect()
+}
+
+/// The addresses are only reported, because their owner would add them again.
+fn network_manager(net: &Networking) -> Option<Check> {
+    const NAME: &str = "pod interfaces";
+    let found = match foreign_addresses(&net.config.instance_id) {
+        Ok(found) => found,
+        Err(error) => return Some(degraded(NAME, chain(&error), "")),
+    };
+    let detail = format!(
+        "a DHCP client or network manager has added addresses to Pintle's interfaces, such as {}",
+        found.first()?
+    );
+    let hint = "make it ignore them, as described under \"Network managers\" in docs/networking.md, and restart it";
+    Some(degraded(NAME, detail, hint))
 }
 
 /// The links that the settings match.

@@ -6,6 +6,7 @@ use pintle_view::health::{self, Subsystem};
 use tokio_util::sync::CancellationToken;
 
 use super::Networking;
+use crate::links::XdpMode;
 use crate::service::ServiceProxy;
 
 pub(super) fn start(net: &Networking, proxy: ServiceProxy, supervisor: &Supervisor) {
@@ -49,6 +50,13 @@ pub(super) fn check(net: &Networking) -> Option<Check> {
     let status = net.services.status().borrow().clone();
     let (level, detail) = match status.unattached {
         Some(why) => (Health::Degraded, why),
+        None if net.config.interfaces.xdp == XdpMode::On && status.synced && !status.uses_xdp => {
+            let how = status.outside.as_deref().unwrap_or("without XDP");
+            (
+                Health::Degraded,
+                format!("`xdp: on` has no effect: served {how}"),
+            )
+        }
         None => (Health::Ok, format!("served {}", status.outside?)),
     };
     Some(health::check(

@@ -11,6 +11,7 @@ use std::io;
 use netlink_packet_route::link::InfoKind;
 use rtnetlink::sys::protocols::NETLINK_GENERIC;
 
+use crate::links::{HostLink, LinkKind, XdpMode};
 use crate::netlink::{Netlink, NetlinkError, generic, raw};
 
 /// The request for what a device can.
@@ -34,6 +35,12 @@ pub(crate) enum Driver {
 /// Why no program is to run in a driver.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Hindrance {
+    /// The operator has said so.
+    #[error("`xdp` is off")]
+    Off,
+    /// The named driver is not known to be harmless.
+    #[error("XDP may reset the link with {0}, so it needs `xdp: on`")]
+    MayReset(String),
     /// The driver hides from programs which of the interface's networks a frame is from.
     #[error("it has VLAN subinterfaces")]
     Vlans,
@@ -55,6 +62,20 @@ pub(crate) enum Hindrance {
 }
 
 impl Driver {
+    /// The driver of a link, if the setting allows attaching a program to it.
+    ///
+    /// Only veth is known to be harmless. Intel's, Broadcom's and Mellanox's drivers restart the port, several refuse jumbo
+    /// frames afterwards, `virtio_net` gives up receive offloads, and a bond passes the program on to all its ports.
+    pub(crate) fn permitted(mode: XdpMode, link: &HostLink) -> Result<Self, Hindrance> {
+        if mode == XdpMode::Off {
+            return Err(Hindrance::Off);
+        }
+        match Self::of(link.index)? {
+            Self::Card if mode == XdpMode::Auto => Err(Hindrance::MayReset(describe(link))),
+            driver => Ok(driver),
+        }
+    }
+
     /// Of an interface in the caller's network namespace.
     pub(crate) fn of(index: u32) -> Result<Self, Hindrance> {
         let links = Netlink::open()?.links()?;
@@ -75,6 +96,16 @@ impl Driver {
             _ if is_veth => Ok(Self::Veth),
             _ => Ok(Self::Card),
         }
+    }
+}
+
+/// Names a link's driver in a message.
+pub(super) fn describe(link: &HostLink) -> String {
+    let path = std::fs::read_link(format!("/sys/class/net/{}/device/driver", link.name));
+    match path.as_deref().ok().and_then(std::path::Path::file_name) {
+        Some(name) => format!("the driver {}", name.display()),
+        None if link.kind == LinkKind::Bond => "the drivers of the bond's ports".to_owned(),
+        None => "this driver".to_owned(),
     }
 }
 

@@ -444,8 +444,6 @@ impl Synchroniser {
     /// `anew`: whatever an earlier agent has left there.
     fn serve_outside(&mut self, anew: bool) {
         let has_services = self.table.as_ref().is_some_and(Table::serves_outside);
-        // An endpoint that moves is no reason to take a program out of a driver, which may stop the
-        // interface for a moment.
         self.sends_on &= has_services;
         let reach = match (has_services, self.sends_on) {
             (false, _) => Reach::ClusterIps,
@@ -724,6 +722,7 @@ impl Synchroniser {
             frontends,
             backends,
             outside: self.outside.how.clone(),
+            uses_xdp: self.outside.uses_xdp,
             unattached: (self.outside.unattached.clone()).or_else(|| self.firewall_error.clone()),
             problem: self
                 .broken

@@ -21,7 +21,7 @@ use pintle_util::error;
 use super::super::hook::{Hook, clsact_mark, remove_clsact};
 use super::super::peers::PeerRole;
 use super::super::uplink::{ClusterAccess, Uplink};
-use super::super::xdp;
+use super::super::xdp::{self, Outcome, Target};
 use super::links::Links;
 use super::{
     DataPath, DataPathError, Loaded, classifier, is_not_found, map_error, remove_pin, wire,
@@ -30,7 +30,6 @@ use crate::sys::bpf::entries::entries;
 
 /// Beginning of the names of what is pinned for these interfaces.
 const PINS: &str = "uplink-";
-const DRIVER: &str = "uplink-xdp";
 
 /// What clients outside may reach by way of the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +47,7 @@ pub(in crate::service) enum Reach {
 pub(in crate::service) struct Outside {
     /// Where and how external clients are served, unless they reach only ClusterIPs.
     pub(in crate::service) how: Option<String>,
+    pub(in crate::service) uses_xdp: bool,
     /// Why a link that the cluster does not depend on has no programs.
     pub(in crate::service) unattached: Option<String>,
 }
@@ -173,33 +173,38 @@ impl DataPath {
                 .map_err(|source| map_error(map::NODE, source))?;
         }
         let links = self.inner.bpffs_dir.join("links");
-        let pin = links.join(DRIVER);
+        let target = uplink.and_then(|uplink| {
+            let link = uplink.node_link()?;
+            let is_external = uplink.links.get(&link.index)?.is_external;
+            (is_external && link.kind.has_ethernet_header()).then_some(Target {
+                link,
+                is_needed: reach == Reach::OtherNodes,
+                has_wireguard: uplink.guard.is_some(),
+            })
+        });
+        // First, so that XDP is paused before WireGuard counts as on. A failure must not keep the TC programs away.
+        let Loaded { ebpf, xdp, .. } = &mut *loaded;
+        let outcome = xdp.reconcile(ebpf, target);
         let Some(uplink) = uplink else {
             let closed = loaded.maps.links.with(CLOSED | GUARDED | WIREGUARD)?;
             loaded.maps.links.put(&closed)?;
             remove_others(&mut loaded, &links, &closed)?;
-            return remove_pin(&pin).map(|()| Outside::default());
+            return outcome.map(|_| Outside::default());
         };
         let failed = self.attach_links(&mut loaded, &links, uplink)?;
         let served = uplink.links.values().filter(|it| it.is_external);
         let mut served: Vec<_> = served.map(|it| &it.link).collect();
         served.retain(|link| !failed.contains_key(&link.index));
         let mut how = Vec::new();
-        // XDP only returns packets over the link to the other nodes, and drivers pay for having a program.
-        // It would also bypass the egress program that redirects to WireGuard.
-        if let Some(link) = uplink.node_link()
-            && uplink.guard.is_none()
-            && reach == Reach::OtherNodes
-            && link.kind.has_ethernet_header()
-            && served.contains(&link)
-        {
+        let outcome = outcome?;
+        let via = match &outcome {
+            Outcome::Unneeded => None,
+            Outcome::Forwarding => Some("XDP".to_owned()),
+            Outcome::Hindered(reason) => Some(format!("TC: {reason}")),
+        };
+        if let Some((Target { link, .. }, via)) = target.zip(via) {
             served.retain(|other| other.index != link.index);
-            how.push(match xdp::attach(&mut loaded.ebpf, link.index, &pin)? {
-                None => format!("on {} via XDP", link.name),
-                Some(reason) => format!("on {} via TC: {reason}", link.name),
-            });
-        } else {
-            remove_pin(&pin)?;
+            how.push(format!("on {} via {via}", link.name));
         }
         if reach != Reach::ClusterIps && !served.is_empty() {
             let names: Vec<_> = served.iter().map(|link| link.name.as_str()).collect();
@@ -207,6 +212,7 @@ impl DataPath {
         }
         Ok(Outside {
             how: (!how.is_empty()).then(|| how.join("; also ")),
+            uses_xdp: matches!(outcome, Outcome::Forwarding),
             unattached: failed.values().next().map(|error| error::chain(error)),
         })
     }
@@ -389,7 +395,7 @@ fn remove_others(
         let index = name
             .rsplit_once('-')
             .and_then(|(_, index)| index.parse().ok());
-        if name != DRIVER && !index.is_some_and(|index| interfaces.contains_key(&index)) {
+        if name != xdp::PIN && !index.is_some_and(|index| interfaces.contains_key(&index)) {
             remove_pin(&entry.path())?;
         }
     }

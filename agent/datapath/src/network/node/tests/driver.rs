@@ -5,8 +5,9 @@ use std::process::Command;
 use super::ipv6::{FAR_6, NEAR_6, both};
 use super::uplink::{FAR, NEAR, NODE_PORT, ip, link};
 use super::*;
+use crate::links::{HostLinks, XdpMode};
 use crate::service::testing::Synchroniser;
-use crate::service::{ServiceStatus, Uplink};
+use crate::service::{ServiceStatus, Uplink, xdp_check};
 
 /// Enough for many full packets.
 const LONG: usize = 1 << 18;
@@ -94,7 +95,7 @@ fn connections_go_on_from_the_driver() {
     drop(services);
 
     set_features(&outside, "eth0", "gro on");
-    let (_services, status) = serve(&host, &test, test.config());
+    let (mut services, status) = serve(&host, &test, test.config());
     assert_eq!(status.problem, None);
     assert_eq!(status.outside.as_deref(), Some("on uplink via XDP"));
     let open = |node: IpAddr| {
@@ -130,6 +131,12 @@ fn connections_go_on_from_the_driver() {
     for stream in &mut streams {
         exchange_bytes(stream, 1000);
     }
+    // A paused program leaves the connection to the host, which resets it.
+    host.run(move || services.set_uplink(None));
+    assert!(attachment(&test).is_some());
+    streams[0].write_all(b"x").unwrap();
+    let error = streams[0].read_exact(&mut [0]).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::ConnectionReset);
 }
 
 #[test]
@@ -155,4 +162,64 @@ fn another_program_in_the_driver_is_left_alone() {
         status.outside.as_deref(),
         Some("on uplink via TC: another XDP program is attached to it")
     );
+}
+
+/// The inode of the pin, which changes with each attachment.
+fn attachment(test: &TestNode) -> Option<u64> {
+    let pin = test.config().bpffs_dir.join("links/uplink-xdp");
+    Some(std::os::unix::fs::MetadataExt::ino(&pin.metadata().ok()?))
+}
+
+#[test]
+fn the_program_is_attached_once_and_only_off_detaches_it() {
+    let Some(test) = TestNode::new("driver-stays") else {
+        return;
+    };
+    let host = pintle_lab::Netns::new().unwrap();
+    // A tap supports XDP and is not known to be harmless, like a network card.
+    for (name, address) in [("card", NEAR), ("other", FAR)] {
+        let lines = format!(
+            "tuntap add {name} mode tap\nlink set {name} up\naddress add {address} dev {name}"
+        );
+        host.ip(&lines).unwrap();
+    }
+    let start = |setting: &str| {
+        let config = ServiceConfig {
+            xdp: serde_saphyr::from_str(setting).unwrap(),
+            ..test.config()
+        };
+        let mut services = test.synchroniser(DataPath::open(&config).unwrap());
+        services.set_uplink(Uplink::of(NEAR.into()));
+        assert_eq!(services.apply([ClusterChange::Synced]).problem, None);
+        services
+    };
+    let node_port = || both(&[Ipv4Addr::new(10, 244, 9, 2)], &[]);
+    host.run(|| {
+        let how = start("auto").apply(node_port()).outside.unwrap();
+        assert!(how.starts_with("on card via TC: XDP may reset"), "{how}");
+        let links = HostLinks::read().unwrap();
+        let check = xdp_check(XdpMode::Auto, links.with_address(NEAR.into()).unwrap());
+        assert!(check.detail.contains("needs `xdp: on`"), "{check:?}");
+        assert_eq!(attachment(&test), None);
+
+        let mut services = start("on");
+        let first = attachment(&test);
+        assert!(first.is_some(), "before any Service");
+        assert!(services.apply(node_port()).uses_xdp);
+        let own = Uplink::of(NEAR.into());
+        let encrypted = own.clone().map(|it| it.guarded(&links, None, false));
+        for uplink in [None, Uplink::of(FAR.into()), encrypted] {
+            let status = services.set_uplink(uplink);
+            assert_eq!((status.uses_xdp, status.problem), (false, None));
+            assert!(services.set_uplink(own.clone()).uses_xdp);
+            assert_eq!(attachment(&test), first);
+        }
+        drop(services);
+
+        // As after an upgrade from a release without the setting.
+        assert!(start("auto").apply([]).uses_xdp);
+        assert_eq!(attachment(&test), first);
+        assert!(!start("false").apply(node_port()).uses_xdp);
+        assert_eq!(attachment(&test), None);
+    });
 }

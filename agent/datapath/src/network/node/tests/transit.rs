@@ -5,6 +5,7 @@
 //! ```
 
 mod firewall;
+mod guest;
 mod ports;
 
 use std::sync::Arc;
