@@ -69,6 +69,10 @@ pub(crate) trait Disk: fmt::Debug + Send + Sync {
     fn reserve(&self, path: &Path, bytes: u64) -> io::Result<()>;
     /// Bytes of space left on the disk of a directory.
     fn free(&self, dir: &Path) -> io::Result<u64>;
+    /// The free bytes, with those that the file system keeps for root.
+    fn free_for_root(&self, dir: &Path) -> io::Result<u64> {
+        self.free(dir)
+    }
 }
 
 /// An open file.
@@ -247,6 +251,18 @@ impl Disk for RealDisk {
     fn free(&self, dir: &Path) -> io::Result<u64> {
         let space = statvfs(dir)?;
         Ok(space.f_bavail.saturating_mul(space.f_frsize))
+    }
+
+    fn free_for_root(&self, dir: &Path) -> io::Result<u64> {
+        /// ext4 counts up to this many blocks as free that only its metadata may use.
+        const METADATA_BLOCKS: u64 = 4096;
+        let space = statvfs(dir)?;
+        if space.f_blocks == 0 {
+            // A file system without a size, such as ramfs, reports no free blocks either.
+            return Ok(u64::MAX);
+        }
+        let blocks = space.f_bfree.saturating_sub(METADATA_BLOCKS);
+        Ok(blocks.max(space.f_bavail).saturating_mul(space.f_frsize))
     }
 }
 

@@ -120,8 +120,6 @@ pub(crate) struct Machine {
     /// What a snapshot took the place of, until the next flush: somebody may still read it.
     replaced: Mutex<Option<Database>>,
     retired: Mutex<Retired>,
-    /// MiB in memory alone at the last [`Machine::check_room`].
-    room_checked: AtomicU64,
     disk: Arc<dyn Disk>,
     space: Arc<Space>,
     /// What readers see; `None` once closed.
@@ -204,7 +202,6 @@ impl Machine {
             database: RwLock::new(Some(database)),
             replaced: Mutex::default(),
             retired: Mutex::default(),
-            room_checked: AtomicU64::new(0),
             disk,
             space,
             current: RwLock::default(),

@@ -361,6 +361,7 @@ impl Engine {
     /// it, else what exceeds the size kept for members that are behind.
     pub(crate) async fn checkpoint(&self) -> Result<(), StoreError> {
         self.log.checkpointing();
+        let logged = self.machine.space().logged();
         let wanted = self.machine.applied_next();
         let mut metrics = self.raft.data_metrics();
         let taken = metrics.wait_for(|metrics| {
@@ -380,6 +381,7 @@ impl Engine {
             error = ask => return Err(error),
             taken = taken => drop(taken.map_err(|error| self.stopped(&error))?),
         }
+        self.machine.space().set_stored(logged);
         let Some(last) = wanted.checked_sub(1) else {
             return Ok(());
         };

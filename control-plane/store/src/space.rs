@@ -20,6 +20,7 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -34,6 +35,9 @@ use reserve::{FILES, Reserve};
 
 /// A full disk is looked at this often.
 pub(crate) const PROBE: Duration = Duration::from_millis(500);
+
+/// Pages of the state database are at least half full.
+pub(crate) const PAGE_OVERHEAD: u64 = 2;
 
 /// Space that there must be beside.
 const MARGIN: u64 = 64 << 10;
@@ -90,6 +94,9 @@ pub(crate) struct Space {
     patience: Mutex<Patience>,
     /// Locked while the reserve must not take its space back.
     loan: Mutex<()>,
+    /// The bytes that the log has taken since it was opened, and how many of them a checkpoint has stored.
+    logged: AtomicU64,
+    stored: AtomicU64,
 }
 
 impl Space {
@@ -104,6 +111,8 @@ impl Space {
             stuck: watch::Sender::new(false),
             patience: Mutex::new(Patience::Opening),
             loan: Mutex::default(),
+            logged: AtomicU64::new(0),
+            stored: AtomicU64::new(0),
         };
         let was_full = (1..FILES).contains(&space.reserve.held());
         let refilled = if was_full {
@@ -122,11 +131,41 @@ impl Space {
     /// Refills the reserve; fails unless as much again stays free.
     fn recover(&self) -> io::Result<()> {
         let free = self.free()?;
-        if free >= self.reserve.missing_bytes() + self.bytes + MARGIN {
+        if free >= self.reserve.missing_bytes() + self.bytes.max(self.owed()) + MARGIN {
             return self.reserve.refill(FILES);
         }
         self.reserve.top_up(free)?;
         Err(io::ErrorKind::StorageFull.into())
+    }
+
+    /// The bytes that the log has taken since it was opened.
+    pub(crate) fn logged(&self) -> u64 {
+        self.logged.load(Ordering::Relaxed)
+    }
+
+    /// Counts an append to the log. The disk is full once the next checkpoint may not fit: only that frees the log,
+    /// so no deletion would help later.
+    pub(crate) fn add_logged(&self, bytes: u64) {
+        let before = self.logged.fetch_add(bytes, Ordering::Relaxed);
+        // The reserve covers what is written between two measurements.
+        let step = |it: u64| it.checked_div(self.bytes / FILES);
+        if step(before) != step(before + bytes)
+            && let Ok(free) = self.disk.free_for_root(&self.root)
+            && free < self.owed()
+        {
+            self.report(&self.root);
+        }
+    }
+
+    /// A checkpoint that began at this value of [`Space::logged`] is complete.
+    pub(crate) fn set_stored(&self, logged: u64) {
+        self.stored.fetch_max(logged, Ordering::Relaxed);
+    }
+
+    /// The space that the state database may need for what is only in the log.
+    fn owed(&self) -> u64 {
+        let stored = self.stored.load(Ordering::Relaxed);
+        PAGE_OVERHEAD * self.logged().saturating_sub(stored)
     }
 
     /// The free bytes of the file system.

@@ -99,4 +99,8 @@ impl Disk for HeldDisk {
     fn free(&self, dir: &Path) -> io::Result<u64> {
         RealDisk.free(&self.resolve(dir))
     }
+
+    fn free_for_root(&self, dir: &Path) -> io::Result<u64> {
+        RealDisk.free_for_root(&self.resolve(dir))
+    }
 }

@@ -14,7 +14,6 @@ use redb::{Durability, Table, WriteTransaction};
 use super::Machine;
 use super::base::Base;
 use super::recent::{Contents, Kept, LeaseRow, Recent};
-use super::shrink::PAGE_OVERHEAD;
 use super::tables::{
     HISTORY, LATEST, LEASE_KEYS, LEASES, META, REMOVED, VERSIONS, corrupted, decode_latest,
     encode_latest, encode_membership, encode_version, era,
@@ -36,21 +35,6 @@ impl Machine {
         let current = self.current.read();
         let newest = current.as_ref().map(|current| &current.newest);
         newest.is_some_and(|newest| newest.bytes() >= 2 * bytes)
-    }
-
-    /// Reports the disk as full while the next flush still fits: a database that waits for space cannot shrink.
-    pub(crate) fn check_room(&self) {
-        let bytes = self.current.read().as_ref().map_or(0, |current| {
-            current.newest.bytes() + current.frozen.as_ref().map_or(0, |it| it.bytes())
-        }) as u64;
-        if self.room_checked.swap(bytes >> 20, Ordering::Relaxed) < bytes >> 20
-            && self
-                .space
-                .free()
-                .is_ok_and(|free| free < PAGE_OVERHEAD * bytes)
-        {
-            self.space.report(&self.path);
-        }
     }
 
     /// Writes everything applied so far to the database.

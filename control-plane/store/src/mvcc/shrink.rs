@@ -13,10 +13,9 @@ use super::base::Base;
 use super::{Machine, open_database};
 use crate::error::StoreError;
 use crate::raft::snapshot::{Sink, Source, discard};
+use crate::space::PAGE_OVERHEAD;
 use crate::wal::sync_directory;
 
-/// Pages are at least half full.
-pub(super) const PAGE_OVERHEAD: u64 = 2;
 /// For redb's own tables.
 const EMPTY_BYTES: u64 = 1 << 20;
 

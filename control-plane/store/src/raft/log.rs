@@ -69,8 +69,7 @@ struct Shared {
     committed_next: AtomicU64,
     /// Index after the last entry, for who waits for one.
     next: Signal<u64>,
-    /// Bytes in the log when the last checkpoint was asked for, counted from the start.
-    written: AtomicU64,
+    /// The bytes that had been written when the last checkpoint began.
     checkpointed: AtomicU64,
 }
 
@@ -188,7 +187,6 @@ impl LogStore {
                 checkpoint_after: AtomicU64::new(u64::MAX),
                 committed_next: AtomicU64::new(0),
                 next: Signal::new(next),
-                written: AtomicU64::new(0),
                 checkpointed: AtomicU64::new(0),
             }),
         })
@@ -249,13 +247,13 @@ impl LogStore {
 
     /// The bytes written since the last checkpoint began, or since the log was opened.
     pub(crate) fn since_checkpoint(&self) -> u64 {
-        let written = self.shared.written.load(Ordering::Relaxed);
+        let written = self.shared.machine.space().logged();
         written.saturating_sub(self.shared.checkpointed.load(Ordering::Relaxed))
     }
 
     /// A checkpoint is being asked for.
     pub(crate) fn checkpointing(&self) {
-        let written = self.shared.written.load(Ordering::Relaxed);
+        let written = self.shared.machine.space().logged();
         self.shared.checkpointed.store(written, Ordering::Relaxed);
     }
 
@@ -547,7 +545,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
             wal.append(encoded)?;
             let written = wal.bytes().saturating_sub(before);
-            shared.written.fetch_add(written, Ordering::Relaxed);
+            shared.machine.space().add_logged(written);
             Ok((wal.sync_target(), sizes))
         };
         let wanted_one = self.wants_checkpoint();

@@ -239,7 +239,6 @@ impl RaftStateMachine<TypeConfig> for Applier {
             .machine
             .apply(commands)
             .map_err(|error| self.fail(StorageIOError::write_state_machine, &error))?;
-        self.machine.check_room();
         if self.machine.wants_flush(self.recent_bytes()) && !self.machine.space().is_full() {
             self.start_flush();
         }

@@ -62,9 +62,15 @@ fn config(dir: &Path, reserve_bytes: u64) -> StoreConfig {
 
 /// Puts until it is refused; answers how many were not, and why.
 async fn fill(store: &Store, from: u64) -> (u64, StoreError) {
-    let value = "x".repeat(1000);
+    fill_with(store, from, 1000).await
+}
+
+/// The timeout is for each write, because their number depends on the disk.
+async fn fill_with(store: &Store, from: u64, value_bytes: usize) -> (u64, StoreError) {
+    let value = "x".repeat(value_bytes);
     for at in from.. {
-        if let Err(error) = put(store, &format!("k{at}"), &value).await {
+        let key = format!("k{at}");
+        if let Err(error) = timeout(EVENTUALLY, put(store, &key, &value)).await.unwrap() {
             return (at, error);
         }
     }
@@ -395,7 +401,7 @@ async fn small_disk_process() {
     let store = Store::open(config()).await.unwrap();
     let mut written = 0;
     for round in 0..2 {
-        let (filled, error) = timeout(EVENTUALLY, fill(&store, written)).await.unwrap();
+        let (filled, error) = fill_with(&store, written, 10_000).await;
         assert!(
             matches!(
                 error,

@@ -116,6 +116,10 @@ async fn a_disk_that_the_store_filled_is_freed_by_deletions() {
     let (large, mut count) = ("y".repeat(70_000), 0);
     while put(&store, &format!("k{count}"), &large).await.is_ok() {
         count += 1;
+        // With a long log, its purge would free enough without a shrink.
+        if count % 8 == 0 && store.health().full.is_none() {
+            store.inner.engine.checkpoint().await.unwrap();
+        }
     }
     assert!(store.health().full.is_some());
     let delete = Txn {
@@ -130,5 +134,24 @@ async fn a_disk_that_the_store_filled_is_freed_by_deletions() {
     let store = Store::open(config).await.unwrap();
     let found = ["kept", "k0", "again"].map(|key| local(&store, key).is_some());
     assert_eq!(found, [true, false, true]);
+    store.shutdown().await;
+}
+
+#[tokio::test]
+async fn writes_that_outrun_the_checkpoints_leave_room_for_one() {
+    let Some(root) = std::env::var_os(SMALL) else {
+        return on_a_small_disk("reserve::writes_that_outrun_the_checkpoints_leave_room_for_one");
+    };
+    // Until a checkpoint, redb keeps the flushed pages in memory.
+    let config = StoreConfig {
+        checkpoint_delay: Duration::from_hours(1),
+        ..config(&Path::new(&root).join("data"), 2 << 20)
+    };
+    let store = Store::open(config).await.unwrap();
+    let (count, _) = fill_with(&store, 0, 70_000).await;
+    // At most a third of the 22 MiB beside the reserve.
+    assert!((50..115).contains(&count), "{count}");
+    put_again(&store, "again").await;
+    assert!(local(&store, &format!("k{}", count - 1)).is_some());
     store.shutdown().await;
 }
