@@ -11,7 +11,7 @@ join_cluster() { # ADDRESS SERVER_TOKEN AGENT_TOKEN
     PINTLE_TOKEN=$3 check worker-joins timeout 900 pintle agent --systemd --join "$1" --node-name worker
     verify only-the-agent-is-enabled prints 'disabled enabled' enabled_units
     check docker-starts systemctl start docker
-    check docker-imports-an-image docker load --input images/busybox-1.36.tar
+    check docker-imports-an-image docker_import images/busybox-1.36.tar
     check docker-has-its-network docker_reaches_the_lan
     check worker-is-reset pintle reset --yes
     verify reset-leaves-docker-its-network docker_reaches_the_lan
@@ -71,6 +71,9 @@ apparmor() {
     verify exec-loads-the-profile-again exec_is_confined
     verify status-still-names-the-pod status_has 'apparmor +degraded .*writer'
 }
+
+# This Docker loads no OCI layout, so it gets the image's layer, which is the largest blob.
+docker_import() { tar -xOf "$1" "$(tar -tvf "$1" | sort -nk 3 | awk 'END { print $NF }')" | docker import - busybox:1.36; }
 
 exec_is_confined() { inside writer 'cat /proc/self/attr/current' | grep '^pintle-.* (enforce)'; }
 enabled_units() { echo $(systemctl is-enabled pintle pintle-agent); }

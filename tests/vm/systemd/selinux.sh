@@ -6,7 +6,9 @@ last_checks() {
     verify exec-works inside writer 'cat /proc/self/attr/current'
     check labelled-pods-are-created create <(pod unknown 'type: no_such_t' && pod level 'level: "s0:c1,c2"')
     within 120 unknown-type-is-explained eval 'get pod/unknown {.status} | grep container-selinux'
-    within 120 level-is-applied logged level ':s0:c1,c2'
+    # Pintle has no policy module, and Debian's policy denies its initrc_t the transition. The container must not run without its label.
+    within 120 denied-label-fails-the-start prints StartError get pod/level '{.status.containerStatuses[0].state.terminated.reason}'
+    verify label-was-requested eval 'dmesg | grep "denied  { transition }.*:container_t:s0:c1,c2"'
 }
 
 pod() { # NAME OPTIONS

@@ -16,8 +16,8 @@ chroot "$root" env -i PATH=/usr/sbin:/usr/bin "data=$data" bash -eu <<'END'
 cp -R /vm/etc /
 mv /vm/kubectl /usr/bin
 echo ipmi_watchdog >/etc/modules-load.d/watchdog.conf
-# By default, dhcpcd may give up after 30 s, and ifupdown does not start it again.
-echo 'timeout 0' >>/etc/dhcpcd.conf
+# In the foreground, dhcpcd may give up after 30 s, and ifupdown does not start it again.
+echo background >>/etc/dhcpcd.conf
 systemctl enable vm-shell
 systemctl mask getty.target serial-getty@hvc0
 [ -z "$data" ] || dpkg --force-unsafe-io --install /vm/pintle_*.deb

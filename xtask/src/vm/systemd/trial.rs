@@ -158,7 +158,10 @@ impl<'a> Trial<'a> {
             self.guest.stop(round.outage)?;
         }
         self.boot(&late)?;
-        for &(resource, delay) in &round.late {
+        for (index, &(resource, delay)) in round.late.iter().enumerate() {
+            if index > 0 {
+                self.await_all_but(&late[index..])?;
+            }
             self.watch_without(resource, delay)?;
             self.timeline.note(format!("  {resource:?} arrives"));
             match resource {
@@ -243,11 +246,17 @@ impl<'a> Trial<'a> {
         self.site
             .set_servers(!missing.contains(&Resource::Servers))?;
         self.guest.boot(missing)?;
-        self.guest.call(&format!("await_boot '{missing:?}'"))?;
+        self.await_all_but(missing)?;
         self.timeline.note(format!("  booted, missing {missing:?}"));
         self.last_sample.clear();
         self.status = HonestStatus::default();
         Ok(())
+    }
+
+    fn await_all_but(&mut self, missing: &[Resource]) -> Result<()> {
+        self.guest
+            .call(&format!("await_boot '{missing:?}'"))
+            .map(drop)
     }
 
     /// Samples for at least `length`, and confirms that the guest really lacks the resource.
