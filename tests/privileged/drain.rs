@@ -63,6 +63,14 @@ pub fn blocked_drain(node: &Node, flags: &str) -> Child {
     drain
 }
 
+fn wait_for_event(node: &Node, reason: &str) {
+    node.wait(reason, |node| {
+        let events = "events --field-selector=involvedObject.kind=Node";
+        let reasons = node.fields(events, "{.items[*].reason}");
+        reasons.iter().any(|it| it == reason)
+    });
+}
+
 fn drains(node: &Node) {
     let manifest = workspace().join("tests/manifests/web.yaml");
     node.kubectl(&format!("apply -f {}", manifest.display()));
@@ -110,21 +118,15 @@ fn drains(node: &Node) {
         ready(node).is_empty() && node.fields("pods", "{.items[*].spec.nodeName}").is_empty()
     });
 
+    // The agent looks at each heartbeat, so a shorter cordon may leave no Event.
+    wait_for_event(node, "NodeNotSchedulable");
     let said = node.kubectl("uncordon node1");
     assert!(said.contains("node/node1 uncordoned"), "{said}");
     node.kubectl("rollout status deployment/web-api --timeout=60s");
     let ip = node.field("service/web-api", "{.spec.clusterIP}");
     let address = SocketAddr::new(ip.parse().expect("a ClusterIP"), 80);
     node.wait("the page", |_| http::get(address).is_ok());
-    node.wait("the node's own words on it", |node| {
-        let events = node.fields(
-            "events --field-selector=involvedObject.kind=Node",
-            "{.items[*].reason}",
-        );
-        ["NodeNotSchedulable", "NodeSchedulable"]
-            .iter()
-            .all(|reason| events.iter().any(|event| event == reason))
-    });
+    wait_for_event(node, "NodeSchedulable");
     node.wait("a healthy budget", |node| {
         figure(node, "currentHealthy") == "3" && figure(node, "expectedPods") == "3"
     });
