@@ -38,7 +38,7 @@ pub(crate) struct Options {
     /// Only what needs neither root nor a VM
     #[arg(long, conflicts_with = "full")]
     quick: bool,
-    /// Also soaks, kill loops, the upgrade from the last release and every VM, with the release binary
+    /// Also soaks, kill loops, upgrades from every release and every VM, with the release binary
     #[arg(long)]
     full: bool,
     /// Only this part of --full
