@@ -52,8 +52,22 @@ pub(crate) async fn down(instance: &Instance) -> Result<()> {
         cleaned = pintle_agent::cleanup_host(&config, &report).await;
     }
     cleaned.context("failed to clean up the instance's resources on this host")?;
+    // Each may have its own disk.
+    for name in ["volumes", "agent"] {
+        flush(&settings.data_dir.join(name));
+    }
     held.remove()?;
     say("down")
+}
+
+/// Writes out a file system with volumes. Those are bind mounts, whose unmount flushes nothing.
+fn flush(path: &Path) {
+    let flushed = std::fs::File::open(path).and_then(|it| Ok(nix::unistd::syncfs(&it)?));
+    if let Err(error) = flushed
+        && error.kind() != std::io::ErrorKind::NotFound
+    {
+        eprintln!("warning: failed to flush {}: {error}", path.display());
+    }
 }
 
 /// What the instance was last started with; `None` where none has run. Refuses the folders of two instances: one of

@@ -150,3 +150,18 @@ fn a_single_server_reports_an_implausible_clock() {
     node.machine_mut().set_clock(0).unwrap();
     recovers(&node);
 }
+
+#[test]
+fn a_power_cut_after_down_loses_no_write_to_a_volume() {
+    let Some(lan) = lan() else { return };
+    let mut node = Node::prepare_server(&lan, 1, "");
+    node.machine().disk().use_ext4(300).unwrap();
+    node.up();
+    fs::create_dir_all(node.path("data/volumes")).unwrap();
+    let file = node.path("data/volumes/unsynced");
+    fs::write(&file, "precious").unwrap();
+    node.take_down();
+    node.machine_mut().power_off().unwrap();
+    node.machine_mut().power_on().unwrap();
+    assert_eq!(fs::read_to_string(file).unwrap(), "precious");
+}
