@@ -10,6 +10,7 @@ mod state;
 mod tests;
 
 use std::io::Write;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
@@ -23,6 +24,8 @@ use self::state::State;
 use crate::config::Role;
 use crate::flags::Instance;
 use crate::{clock, erase, last_start, units};
+
+const REPLACED_HINT: &str = "check what is mounted there, and restart Pintle";
 
 /// What a start does.
 #[derive(Debug, PartialEq)]
@@ -134,12 +137,27 @@ pub(crate) fn check_running(instance: &Instance) -> Option<Check> {
             places.data_dir.display(),
             record.identity
         );
-        state_check(
-            Health::Failed,
-            detail,
-            "check what is mounted there, and restart Pintle",
-        )
+        state_check(Health::Failed, detail, REPLACED_HINT)
     })
+}
+
+/// The device and inode of a data directory, which change if a disk is mounted over it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DirectoryId(Option<(u64, u64)>);
+
+impl DirectoryId {
+    pub(crate) fn of(data_dir: &Path) -> Self {
+        Self(data_dir.metadata().ok().map(|it| (it.dev(), it.ino())))
+    }
+
+    /// A failed check if the path leads to another directory now, even to one with state of the same cluster.
+    pub(crate) fn check(self, data_dir: &Path) -> Option<Check> {
+        (self != Self::of(data_dir)).then(|| {
+            let path = data_dir.display();
+            let detail = format!("{path} no longer holds the state that this node started with");
+            state_check(Health::Failed, detail, REPLACED_HINT)
+        })
+    }
 }
 
 /// Records whose state the data directory holds, and returns its cluster ID.

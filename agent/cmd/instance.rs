@@ -46,6 +46,7 @@ pub(crate) struct Running {
 
 struct Inner {
     disk: DiskProbe,
+    directory: crate::identity::DirectoryId,
     settings: Settings,
     server: Option<Server>,
     agent: Agent,
@@ -75,6 +76,7 @@ impl Running {
     ) -> Self {
         Self {
             inner: Arc::new(Inner {
+                directory: crate::identity::DirectoryId::of(&settings.data_dir),
                 disk: DiskProbe::new(&settings.data_dir),
                 settings,
                 server,
@@ -92,10 +94,11 @@ impl Running {
             let mut checks = inner.agent.status();
             checks.extend(pintle_upgrade::staged::Slot::of(&inner.settings.data_dir).check());
             if inner.settings.role != crate::config::Role::Cri {
-                checks.extend(crate::identity::check_running(&crate::flags::Instance {
+                let state = crate::identity::check_running(&crate::flags::Instance {
                     data_dir: inner.settings.data_dir.clone(),
                     run_dir: inner.settings.run_dir.clone(),
-                }));
+                });
+                checks.extend(state.or_else(|| inner.directory.check(&inner.settings.data_dir)));
             }
             checks
         });

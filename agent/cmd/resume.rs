@@ -39,6 +39,8 @@ pub(crate) async fn wait(instance: &Instance, joins: bool) -> Result<()> {
         match judge(&places, is_manual)? {
             Verdict::Proceed => break,
             Verdict::StartOver => {
+                let data_dir = places.data_dir.display();
+                eprintln!("warning: the state in {data_dir} was deleted, so this is a first start");
                 places.remove()?;
                 break;
             }

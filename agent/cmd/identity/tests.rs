@@ -191,3 +191,14 @@ fn the_default_instance_keeps_its_only_record_in_etc() {
 fn samples_of_the_machine_record() {
     pintle_samples::of(MACHINE_RECORD, "json").open(|json| MACHINE_RECORD.decode::<Record>(json));
 }
+
+#[test]
+fn a_running_node_notices_other_state_of_its_own_cluster() {
+    let machine = Machine::new(WORKER);
+    let data_dir = &machine.places.data_dir;
+    let started = DirectoryId::of(data_dir);
+    assert_eq!(started.check(data_dir), None);
+    fs::rename(data_dir, machine.dir.path().join("hidden")).unwrap();
+    machine.fill(WORKER, "ours");
+    assert_eq!(started.check(data_dir).unwrap().health(), Health::Failed);
+}
