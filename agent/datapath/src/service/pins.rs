@@ -142,6 +142,15 @@ pub(super) fn remove_pin(pin: &Path) -> Result<(), DataPathError> {
     }
 }
 
+/// Removes a link whose interface may get the same program again. The kernel releases an unpinned link only later, and
+/// refuses the program until then.
+pub(super) fn detach_pin(pin: &Path) -> Result<(), DataPathError> {
+    if let Err(error) = bpf::obj_get(pin).and_then(|link| bpf::link_detach(link.as_fd())) {
+        tracing::debug!(pin = %pin.display(), %error, "failed to detach the link");
+    }
+    remove_pin(pin)
+}
+
 /// The interface a pinned TCX link is on; `None` when it is on none any more.
 pub(super) fn tcx_ifindex(pin: &Path) -> Option<u32> {
     let fd = bpf::obj_get(pin).ok()?;

@@ -16,6 +16,7 @@ const BPF_OBJ_GET: libc::c_long = 7;
 const BPF_OBJ_GET_INFO_BY_FD: libc::c_long = 15;
 const BPF_LINK_CREATE: libc::c_long = 28;
 const BPF_LINK_UPDATE: libc::c_long = 29;
+const BPF_LINK_DETACH: libc::c_long = 34;
 /// `enum bpf_attach_type`: what the other end of a netkit pair sends.
 const BPF_NETKIT_PEER: u32 = 55;
 
@@ -139,6 +140,24 @@ pub(crate) fn link_update(link: BorrowedFd<'_>, program: BorrowedFd<'_>) -> io::
             BPF_LINK_UPDATE,
             &raw const attr,
             size_of::<LinkUpdate>(),
+        )
+    };
+    if result < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(())
+}
+
+/// Detaches a link's program at once, whoever else holds the link.
+pub(crate) fn link_detach(link: BorrowedFd<'_>) -> io::Result<()> {
+    let attr = link.as_raw_fd().cast_unsigned();
+    // SAFETY: the command's only attribute is the descriptor, which is borrowed, so open. `attr` outlives the call.
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_bpf,
+            BPF_LINK_DETACH,
+            &raw const attr,
+            size_of::<u32>(),
         )
     };
     if result < 0 {

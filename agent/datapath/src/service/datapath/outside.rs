@@ -23,9 +23,7 @@ use super::super::peers::PeerRole;
 use super::super::uplink::{ClusterAccess, Uplink};
 use super::super::xdp::{self, Outcome, Target};
 use super::links::Links;
-use super::{
-    DataPath, DataPathError, Loaded, classifier, is_not_found, map_error, remove_pin, wire,
-};
+use super::{DataPath, DataPathError, Loaded, classifier, is_not_found, map_error, wire};
 use crate::sys::bpf::entries::entries;
 
 /// Beginning of the names of what is pinned for these interfaces.
@@ -396,7 +394,7 @@ fn remove_others(
             .rsplit_once('-')
             .and_then(|(_, index)| index.parse().ok());
         if name != xdp::PIN && !index.is_some_and(|index| interfaces.contains_key(&index)) {
-            remove_pin(&entry.path())?;
+            crate::service::pins::detach_pin(&entry.path())?;
         }
     }
     loaded.maps.links.retain(interfaces)

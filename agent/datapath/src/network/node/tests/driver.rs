@@ -208,13 +208,19 @@ fn the_program_is_attached_once_and_only_off_detaches_it() {
         assert!(services.apply(node_port()).uses_xdp);
         let own = Uplink::of(NEAR.into());
         let encrypted = own.clone().map(|it| it.guarded(&links, None, false));
+        // Holding the links stands in for a kernel that is slow to release them.
+        let pins = std::fs::read_dir(test.config().bpffs_dir.join("links")).unwrap();
+        let held: Vec<_> = pins
+            .map(|it| crate::sys::bpf::obj_get(&it.unwrap().path()))
+            .collect();
         for uplink in [None, Uplink::of(FAR.into()), encrypted] {
             let status = services.set_uplink(uplink);
             assert_eq!((status.uses_xdp, status.problem), (false, None));
-            assert!(services.set_uplink(own.clone()).uses_xdp);
+            let status = services.set_uplink(own.clone());
+            assert_eq!((status.uses_xdp, status.problem), (true, None));
             assert_eq!(attachment(&test), first);
         }
-        drop(services);
+        drop((services, held));
 
         // As after an upgrade from a release without the setting.
         assert!(start("auto").apply([]).uses_xdp);
