@@ -15,7 +15,8 @@ use crate::harness::maps;
 use crate::harness::node::{Node, Start as _, cluster, lan, run};
 use crate::joining::page;
 use crate::traffic::{
-    DATAGRAMS, STREAMS, Traffic, connected, lost_segments, pages, stream, unconnected,
+    DATAGRAMS, STREAMS, Traffic, connected, lost_segments, pages, retransmissions, stream,
+    unconnected,
 };
 
 /// What the endpoints send has to be an answer.
@@ -222,6 +223,7 @@ fn what_is_under_way_outlives_the_agents() {
     }
     let (flows, steps) = traffic.end();
     println!("{flows} flows, {steps} exchanges, none lost");
+    println!("{:?}", [&pod, &outside].map(retransmissions));
     assert_eq!([&pod, &outside].map(lost_segments), lost, "lost segments");
     check_names(&server);
 

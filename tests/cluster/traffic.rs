@@ -37,6 +37,19 @@ pub(crate) fn lost_segments(netns: &Netns) -> u64 {
     })
 }
 
+/// The counters that tell why segments were sent again.
+pub(crate) fn retransmissions(netns: &Netns) -> [(&'static str, u64); 6] {
+    let names = [
+        "TCPSynRetrans",
+        "TCPTimeouts",
+        "TCPFastRetrans",
+        "TCPLossProbes",
+        "TCPDSACKRecv",
+        "TCPRetransFail",
+    ];
+    netns.run(|| names.map(|name| (name, counter("netstat", "TcpExt:", name))))
+}
+
 /// One of the kernel's counters: a line of names is followed by one of values.
 fn counter(file: &str, group: &str, name: &str) -> u64 {
     let text = fs::read_to_string(format!("/proc/thread-self/net/{file}")).unwrap();
