@@ -155,6 +155,14 @@ impl Iscsi {
         self.report(lun, &errors);
         Ok(paths)
     }
+
+    /// The LUN's disks at the volume's portals, including those of sessions that have lost their connection.
+    async fn disks(&self, lun: &Lun) -> Result<Vec<PathBuf>, PluginError> {
+        let portals = lun.addresses(&mut Vec::new()).await;
+        let mut paths = sessions::of(&self.classes, lun).await?;
+        paths.retain(|it| it.portal.is_some_and(|portal| portals.contains(&portal)));
+        Ok(paths.iter().filter_map(|it| it.disk(lun.number)).collect())
+    }
 }
 
 /// The first result of `find` within `limit`.
@@ -176,8 +184,12 @@ fn multipath_device(paths: &[Session], number: i32) -> Option<PathBuf> {
         .find_map(|it| sessions::multipath(&it.disk(number)?))
 }
 
-/// The LUN's multipath device if it has one, or else the disk of one path.
-async fn device(paths: &[Session], number: i32) -> Result<PathBuf, PluginError> {
+/// The LUN's multipath device if it has one, or else the disk of one of the working `paths`. `known` is [`Iscsi::disks`].
+async fn device(
+    paths: &[Session],
+    mut known: Vec<PathBuf>,
+    number: i32,
+) -> Result<PathBuf, PluginError> {
     let disks = || paths.iter().filter_map(move |it| it.disk(number));
     let first = poll(DISK_TIMEOUT, || disks().next()).await;
     let first = first.ok_or_else(|| PluginError::Failed(format!("LUN {number} is not a disk")))?;
@@ -188,11 +200,16 @@ async fn device(paths: &[Session], number: i32) -> Result<PathBuf, PluginError> 
         poll(limit, multipath).await;
     }
     if multipath().is_none() {
-        // Another volume may have mounted the LUN while the first path was missing. Mounts through two disks would corrupt it.
-        let others: Vec<_> = disks().skip(1).collect();
-        for disk in others {
-            if disk::is_busy(&disk).await? {
-                return Ok(multipath().unwrap_or(disk));
+        // Another volume may have mounted the LUN through another path. Mounts through two disks would corrupt it.
+        known.extend(disks());
+        for disk in known {
+            if disk != first && disk::is_busy(&disk).await? {
+                let message = format!(
+                    "LUN {number} is in use as {}, whose path is unavailable",
+                    disk.display()
+                );
+                let shared = multipath().or_else(|| disks().find(|it| *it == disk));
+                return shared.ok_or(PluginError::Failed(message));
             }
         }
     }
@@ -335,7 +352,7 @@ impl VolumePlugin for Iscsi {
         let _lun = self.lock_lun(&lun).await?;
         let staged = Box::pin(async {
             let paths = self.connect(&lun, &admin, &chap, PORTAL_GRACE).await?;
-            let device = device(&paths, lun.number).await?;
+            let device = device(&paths, self.disks(&lun).await?, lun.number).await?;
             if volume.source.is_block() {
                 let marker = staging.join(BLOCK_MARKER);
                 return fs::write(&marker, "")
@@ -375,12 +392,7 @@ impl VolumePlugin for Iscsi {
     ) -> Result<Published, PluginError> {
         let source = if volume.source.is_block() {
             let lun = Lun::of(&volume.source)?;
-            let (portals, mut paths) = (
-                lun.addresses(&mut Vec::new()).await,
-                sessions::of(&self.classes, &lun).await?,
-            );
-            paths.retain(|it| it.portal.is_some_and(|portal| portals.contains(&portal)));
-            let disks: Vec<_> = paths.iter().filter_map(|it| it.disk(lun.number)).collect();
+            let disks = self.disks(&lun).await?;
             let found = disks.iter().find_map(|it| sessions::multipath(it));
             let gone = || PluginError::Failed(format!("LUN {} has no device", lun.number));
             found

@@ -1,6 +1,7 @@
 #!/bin/bash
 # Stands in for iscsiadm and the kernel in tests.rs. Records are the files records/MODE-ADDRESS, and class/ is /sys/class.
 # A discovery or login copies its record to ACTION-ADDRESS, and hangs while the file silent-ACTION-ADDRESS exists.
+# A login fails while the file refuse exists.
 cd "$(dirname "$0")" || exit
 edits=()
 while [ $# -gt 0 ]; do
@@ -34,6 +35,7 @@ new)
 discover) echo "$address:3260,1 $target" ;;
 logout) rm -r "class/iscsi_session/session$id" ;;
 login)
+    [ ! -e refuse ] || exit 24
     id=${address##*.}
     session=class/iscsi_session/session$id connection=class/iscsi_connection/connection$id:0
     mkdir -p "$session/device/target0/0:0:0:"{1,2} "$connection" "class/scsi_host/session$id"

@@ -153,7 +153,7 @@ mod tests {
         let other_lun = dir.path().join(format!("{own}/device/target0:0:0/0:0:0:2"));
         fs::create_dir_all(other_lun).unwrap();
         assert!(owned.unused(&lun, &sessions()).unwrap().is_empty());
-        // A failed login leaves a record and no session.
+        // An interrupted login leaves a record and no session.
         assert_eq!(owned.unused(&lun, &[]).unwrap(), [own]);
         owned.remove(&lun.target_key(), own).unwrap();
         assert!(owned.unused(&lun, &[]).unwrap().is_empty());

@@ -140,8 +140,13 @@ impl Paths<'_> {
             session
         } else {
             let tag = tag.ok_or_else(|| failed("the session has ended"))?;
-            Box::pin(self.log_in(portal, tag, chap)).await?;
+            let mut outcome = Box::pin(self.log_in(portal, tag, chap)).await;
             let created = self.session(portal).await?;
+            // A session that the host opens later must not count as the plugin's.
+            if created.is_none() && self.owned.read(&lun.target_key(), portal)?.is_some() {
+                outcome = outcome.and(self.release(portal).await);
+            }
+            outcome?;
             created.ok_or_else(|| failed("no session after the login"))?
         };
         let number = lun.number;
@@ -222,29 +227,31 @@ impl Paths<'_> {
         borrowed.restore().await.and(outcome)
     }
 
-    /// Ends the plugin's sessions that have no device, and deletes their records unless those are the host's.
+    /// Gives up a login that has no session, and deletes its record unless that is the host's.
+    async fn release(&self, portal: SocketAddr) -> Result<(), PluginError> {
+        if self.owned.read(&self.host_record_key(), portal)?.is_none() {
+            self.admin.delete_record(self.lun, portal).await?;
+        }
+        self.owned.remove(&self.lun.target_key(), portal)
+    }
+
+    /// Ends and releases the plugin's sessions that have no device.
     pub(super) async fn close_unused(&self) -> Result<(), PluginError> {
         let Self {
             admin, owned, lun, ..
         } = *self;
         let _target = lock(lun.target_key()).await?;
         let sessions = Box::pin(self.recover()).await?;
-        let (unused, of_host) = (
-            owned.unused(lun, &sessions)?,
-            owned.portals(&self.host_record_key())?,
-        );
+        let unused = owned.unused(lun, &sessions)?;
         for &portal in &unused {
             for session in &sessions {
                 if session.portal == Some(portal) {
                     admin.log_out(lun, session).await?;
                 }
             }
-            if !of_host.contains(&portal) {
-                admin.delete_record(lun, portal).await?;
-            }
-            owned.remove(&lun.target_key(), portal)?;
+            self.release(portal).await?;
         }
-        for portal in of_host {
+        for portal in owned.portals(&self.host_record_key())? {
             if owned.read(&lun.target_key(), portal)?.is_none() {
                 owned.remove(&self.host_record_key(), portal)?;
             }

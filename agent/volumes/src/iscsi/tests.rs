@@ -1,5 +1,6 @@
 //! A script stands in for `iscsiadm` and sysfs, so no test sends a packet. `tests/vm/systemd` runs the real ones.
 
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::process::Command;
 
 use serde_json::json;
@@ -227,4 +228,62 @@ async fn a_session_that_the_host_opened_after_a_reboot_stays() {
         node.sh(&format!("printf '{boot}' | tee plugins/*/iscsi/*@*"));
         assert_eq!(node.unstage(&volume).await, left);
     }
+}
+
+#[tokio::test]
+async fn a_session_that_the_host_opened_after_a_refused_login_stays() {
+    for has_records in [false, true] {
+        let (node, chap) = (Node::new(7), tenant());
+        let (admin, (lun, volume)) = (node.plugin.admin().unwrap(), node.volume(1, &[1]));
+        let before = has_records.then(|| node.add_host_records());
+        node.sh("touch refuse");
+        let error = node
+            .plugin
+            .connect(&lun, &admin, &chap, GRACE)
+            .await
+            .unwrap_err();
+        assert!(error.to_string().contains("exit status: 24"), "{error}");
+        assert_eq!(node.sh("cat records/* || true"), before.unwrap_or_default());
+
+        let records = node.add_host_records();
+        node.sh("rm refuse; ./iscsiadm -m node -p $NET.1 --login");
+        assert_eq!(node.unstage(&volume).await, "session1\n");
+        assert_eq!(node.sh("cat records/*"), records);
+    }
+}
+
+#[tokio::test]
+async fn a_lun_that_is_in_use_is_not_mounted_through_a_second_disk() {
+    if !nix::unistd::geteuid().is_root() {
+        pintle_view::testing::skip("not root");
+        return;
+    }
+    let (node, chap) = (Node::new(8), Chap::default());
+    let (admin, (lun, _)) = (node.plugin.admin().unwrap(), node.volume(1, &[1, 2]));
+    // No portal is silent, so a long grace costs nothing.
+    let connect = || {
+        node.plugin
+            .connect(&lun, &admin, &chap, Duration::from_mins(1))
+    };
+    connect().await.unwrap();
+    let used = node.sh("truncate -s 1M image; losetup --find --show image");
+    let used = used.trim();
+    // A mount claims its disk in this way. The kernel defers the detachment until the file is closed.
+    let _claim = fs::File::options()
+        .read(true)
+        .custom_flags(libc::O_EXCL)
+        .open(used)
+        .unwrap();
+    node.sh(&format!(
+        "losetup --detach {used}; cd class/iscsi_session; block=device/target0/0:0:0:1/block
+        mkdir -p session1/$block/null session2/$block/$(basename {used})"
+    ));
+    let choose = async || {
+        let paths = connect().await.unwrap();
+        device(&paths, node.plugin.disks(&lun).await.unwrap(), 1).await
+    };
+    assert_eq!(choose().await, Ok(PathBuf::from(used)));
+    node.sh("echo FAILED >class/iscsi_session/session2/state");
+    let error = choose().await.unwrap_err().to_string();
+    assert!(error.contains("whose path is unavailable"), "{error}");
 }
