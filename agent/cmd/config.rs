@@ -20,6 +20,7 @@ mod paths;
 pub(crate) mod reference;
 mod resources;
 pub(crate) mod stored;
+mod typo;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -942,7 +943,7 @@ fn read_file(path: &Path) -> Result<ConfigFile, ConfigError> {
     }
     serde_saphyr::from_str(&text).map_err(|error| ConfigError::Parse {
         path: path.to_path_buf(),
-        reason: error.render_with_formatter(&serde_saphyr::UserMessageFormatter),
+        reason: error.render_with_formatter(&typo::Formatter),
     })
 }
 
