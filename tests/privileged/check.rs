@@ -146,4 +146,5 @@ fn it_names_each_fault_and_its_hints_open_the_firewall() {
     report.has("ports", "degraded", "free: TCP 7443");
     report.has("address", "failed", "198.18.0.77");
     check(&node, "--role=agent --port 7443").has("settings", "failed", "invalid flags");
+    check(&node, "--role=agent --join 198.18.0.2:port").has("settings", "failed", "invalid --join");
 }

@@ -5,7 +5,7 @@ use std::mem::take;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use pintle_agent::session::membership::Membership;
 use pintle_control_plane::config::ClusterSpec;
 use pintle_control_plane::joined::Joined;
@@ -91,6 +91,10 @@ impl Plan {
             .as_ref()
             .or(membership.as_ref().map(|it| &it.joined_at));
         let server = server.and_then(|it| it.to_socket_addrs().ok()?.next());
+        // A member starts without its server.
+        if let (Some(join), None, Cluster::Unjoined) = (&up.join, server, cluster) {
+            bail!("invalid --join {join:?}: expected HOST:PORT with a host that resolves");
+        }
         let settings = if is_agent {
             ensure!(!is_server, "--role agent: this machine is already a server");
             let mut settings = config::check::before_join(instance, &agent_flags(up)?, &stored)?;

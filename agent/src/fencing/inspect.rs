@@ -13,6 +13,8 @@ use crate::host::holders;
 
 /// The device numbers of /dev/watchdog, which is `watchdog0` or a driver outside the kernel's watchdog core.
 const LEGACY: &str = "10:130";
+/// `WDIOF_SETTIMEOUT`.
+const CAN_SET_TIMEOUT: u32 = 0x80;
 
 /// `if_unusable` is the health of a machine without a usable watchdog, which depends on whether fencing is on.
 pub fn check(device: Option<&Path>, if_unusable: Health) -> Check {
@@ -101,8 +103,10 @@ impl Driver {
         if let Some(options) = options {
             check_driver(options, &identity, sysfs)?;
         }
+        let is_fixed = options.is_some_and(|it| it & CAN_SET_TIMEOUT == 0);
+        let longest = read(if is_fixed { "timeout" } else { "max_timeout" });
         // Zero means that the kernel extends the hardware's timeout as needed.
-        if let Some(longest @ 1..) = read("max_timeout").and_then(|it| it.parse::<u32>().ok()) {
+        if let Some(longest @ 1..) = longest.and_then(|it| it.parse::<u32>().ok()) {
             check_timeout(longest)?;
         }
         let mut nodes = vec![Path::new("/dev").join(name)];
@@ -134,6 +138,8 @@ mod tests {
             (core("options"), "0x8180\n", "iTCO_wdt true"),
             (core("max_timeout"), "0\n", "iTCO_wdt true"),
             (core("max_timeout"), "8\n", "timeout of 8s"),
+            (core("timeout"), "5\n", "timeout of 8s"),
+            (core("options"), "0x8100\n", "timeout of 5s"),
         ] {
             let file = sysfs.path().join(file);
             fs::create_dir_all(file.parent().unwrap()).unwrap();
