@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 use crate::config::{Role, Settings};
 use crate::flags::Instance;
 use crate::node::{self, Holder, RunDir};
-use crate::{admin, erase};
+use crate::{admin, erase, flush, identity};
 
 /// How long an instance may take for one step of its end: a level of pods has up to two minutes.
 const STEP: Duration = Duration::from_mins(3);
@@ -52,22 +52,9 @@ pub(crate) async fn down(instance: &Instance) -> Result<()> {
         cleaned = pintle_agent::cleanup_host(&config, &report).await;
     }
     cleaned.context("failed to clean up the instance's resources on this host")?;
-    // Each may have its own disk.
-    for name in ["volumes", "agent"] {
-        flush(&settings.data_dir.join(name));
-    }
+    Box::pin(flush::volumes(&settings.data_dir)).await;
     held.remove()?;
     say("down")
-}
-
-/// Writes out a file system with volumes. Those are bind mounts, whose unmount flushes nothing.
-fn flush(path: &Path) {
-    let flushed = std::fs::File::open(path).and_then(|it| Ok(nix::unistd::syncfs(&it)?));
-    if let Err(error) = flushed
-        && error.kind() != std::io::ErrorKind::NotFound
-    {
-        eprintln!("warning: failed to flush {}: {error}", path.display());
-    }
 }
 
 /// What the instance was last started with; `None` where none has run. Refuses the folders of two instances: one of
@@ -171,7 +158,8 @@ pub(crate) async fn reset(instance: &Instance, yes: bool) -> Result<()> {
     } else {
         let left = unstarted(&data_dir).with_context(|| format!("failed to read {shown}"))?;
         let is_agent = left.iter().any(|path| erase::part(path) == Some("agent"));
-        (left, is_agent)
+        let was_agent = left.is_empty() && identity::recorded_role(instance) == Some(Role::Agent);
+        (left, is_agent || was_agent)
     };
     let datastore = pintle_control_plane::datastore::address_of(&data_dir)?;
     let is_cri = settings.as_ref().is_some_and(|it| it.role == Role::Cri);
@@ -203,7 +191,7 @@ pub(crate) async fn reset(instance: &Instance, yes: bool) -> Result<()> {
         }
     }
     down(instance).await?;
-    crate::identity::forget(instance)?;
+    identity::forget(instance)?;
     if settings.is_none() && left.is_empty() {
         return Ok(());
     }

@@ -106,7 +106,7 @@ fn is_present(directory: &Path) -> bool {
 pub(crate) fn refuse_if_missing(instance: &Instance) -> Result<()> {
     ensure!(
         !matches!(judge(&Places::of(instance)?, true)?, Verdict::Wait(_)),
-        "--data-dir {}: belongs to a node whose state is missing; use a different directory, or run `pintle reset`",
+        "--data-dir {}: belongs to a node whose state is missing; use a different directory, or run `pintle reset`, which deletes its volumes",
         instance.data_dir.display()
     );
     Ok(())
@@ -197,6 +197,12 @@ pub(crate) fn record_start(instance: &Instance) {
     if let Err(error) = saved() {
         tracing::warn!("failed to update the machine record: {error:#}");
     }
+}
+
+/// The role in the machine record, which is known even without the disk.
+pub(crate) fn recorded_role(instance: &Instance) -> Option<Role> {
+    let (record, _) = Places::of(instance).ok()?.load().ok()??;
+    Some(record.identity.role)
 }
 
 /// For `pintle reset`: disables the instance's unit, which would otherwise bootstrap a cluster, then removes the record.

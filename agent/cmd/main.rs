@@ -9,6 +9,7 @@ mod components;
 mod duration;
 mod exclusions;
 mod flags;
+mod flush;
 mod last_start;
 mod notify;
 mod start_flags;
@@ -91,6 +92,7 @@ fn main() -> ExitCode {
         Some(word) if word == "shim" => return pintle_shim::main(args),
         Some(word) if word == "keep-sockets" => return pintle_shim::keep(args),
         Some(word) if word == feeder::COMMAND => return feeder::main(),
+        Some(word) if word == flush::COMMAND => return flush::main(args.next()),
         Some(word) if word == DESCRIBE => return version::describe(),
         Some(word) if word == pintle_volumes::freeze::WATCHDOG_COMMAND => {
             return pintle_volumes::freeze::watchdog(args);

@@ -96,6 +96,11 @@ fn a_worker_without_its_disk_joins_again_only_by_hand() {
     unit.env("NOTIFY_SOCKET", worker.path("notify"));
     waits(&mut worker, unit);
     worker.signal(Signal::SIGKILL);
+    let unconfirmed = worker.pintle(&["reset"]).output().unwrap();
+    says(
+        &String::from_utf8_lossy(&unconfirmed.stderr),
+        "this node's cluster membership",
+    );
     server.enter();
     server.kubectl("delete node worker");
     worker.join(&server);

@@ -87,6 +87,8 @@ fn every_role_waits_for_its_disk_and_accepts_its_state_on_another() {
         machine.delete();
         machine.waits("file system that was mounted on");
         refuse_if_missing(&machine.instance).unwrap_err();
+        let role = recorded_role(&machine.instance).unwrap();
+        assert_eq!(role == Role::Agent, files == WORKER);
         forget(&machine.instance).unwrap();
         machine.proceeds();
         assert!(erase::entries(machine.dir.path()).unwrap().is_empty());
