@@ -12,7 +12,7 @@ use pintle_proto::admin::PodSummary;
 use tokio::sync::watch;
 
 use crate::pod::journey::Journeys;
-use crate::pod::machine::{ContainerFacts, Life, Machine, ProbeKind, Teardown};
+use crate::pod::machine::{ContainerFacts, Life, Machine, ProbeKind, Step, Teardown};
 
 /// One container.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -181,6 +181,7 @@ impl PodTable {
                 Some(format!("{}: {reason}", container.name))
             })
             .or_else(|| status.message.clone())
+            .or_else(|| pending_restart(machine))
             .unwrap_or_default();
         let restarts = status
             .container_statuses
@@ -218,6 +219,19 @@ impl PodTable {
         self.0.pods.write().insert(uid.to_owned(), entry);
         self.changed();
     }
+}
+
+/// Names a container that is between two runs. The API gives it no waiting reason, and its pod stays Running.
+fn pending_restart(machine: &Machine) -> Option<String> {
+    let facts = machine.facts();
+    let mut containers = facts.containers.iter();
+    let container = containers.find(|it| matches!(it.life, Life::Waiting))?;
+    let cause = if facts.volumes == Step::Ready {
+        "waiting to restart"
+    } else {
+        "waiting for the pod's volumes"
+    };
+    (!machine.must_end()).then(|| format!("{}: {cause}", container.name))
 }
 
 /// Container, probe type and result.

@@ -13,6 +13,7 @@ use super::{
     Action, ContainerFacts, Facts, Finalize, ID_SCHEME, Image, Life, Machine, ProbeKind, Running,
     Step, Teardown, Termination, take::lost,
 };
+use crate::pod::backoff::Backoff;
 
 /// What the runtime has of a pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -113,6 +114,13 @@ impl Machine {
             });
             self.adopt(&observed.containers, now, out);
             return;
+        }
+        // A reboot or `pintle down` is not a crash. The kubelet's back-off is in memory, and ends with it too.
+        for container in &mut self.facts.containers {
+            container.backoff = Backoff::default();
+            if let Life::Exited { announced, .. } = &mut container.life {
+                *announced = false;
+            }
         }
         let known = self.facts.containers.iter();
         let told: Vec<Told> = known

@@ -1,6 +1,7 @@
 //! A new agent takes a pod up.
 
 use super::*;
+use crate::pod::PodTable;
 
 fn observed(bench: &Bench, alive: bool, exit: Option<Termination>) -> Observed {
     Observed {
@@ -91,6 +92,41 @@ fn a_reboot_starts_all_again_with_the_same_address() {
     resumed.answer_all();
     assert_eq!(resumed.state("web"), "running");
     assert_eq!(resumed.restarts("web"), 1);
+}
+
+#[test]
+fn a_reboot_resets_the_back_off_and_a_restart_of_the_agent_does_not() {
+    let mut bench = Bench::running(json!({}));
+    for _ in 0..3 {
+        bench = resume(&bench, &Observed::default());
+        bench.answer_all();
+        assert_eq!(bench.state("web"), "running");
+    }
+    let ended = exit(&bench.id("web"), 1, bench.now);
+    let crashed = observed(&bench, true, Some(ended));
+    for (found, state) in [
+        (crashed, "waiting:CrashLoopBackOff"),
+        (Observed::default(), "running"),
+    ] {
+        bench = resume(&bench, &found);
+        bench.answer_all();
+        assert_eq!(bench.state("web"), state);
+    }
+}
+
+#[test]
+fn the_summary_names_a_restart_that_waits_for_volumes() {
+    let message = |bench: &Bench| {
+        let table = PodTable::default();
+        table.update("u1", &bench.machine, &bench.status(), "logs".into());
+        table.summaries().remove(0).message
+    };
+    let mut bench = without_record(&Bench::running(json!({})), &Observed::default());
+    bench.answer_except(|it| *it == Action::PrepareVolumes);
+    assert_eq!(bench.phase(), "Running");
+    assert_eq!(message(&bench), "web: waiting for the pod's volumes");
+    bench.answer_all();
+    assert_eq!(message(&bench), "");
 }
 
 #[test]
