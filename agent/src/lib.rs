@@ -26,6 +26,7 @@ pub mod huge_pages;
 pub mod preflight;
 pub mod session;
 pub mod sys;
+mod words;
 
 // Layer: the model of a pod
 pub mod pod;

@@ -120,7 +120,7 @@ fn of_two_machines_with_one_disk_on_different_servers_one_is_the_node() {
             .field(events, "{.items[*].message}")
             .contains("at 198.18.0.12 ")
     });
-    says(&original.status(), "connected, 1 pods");
+    says(&original.status(), "connected, 1 pod");
 
     // To the cluster, this is a reboot with a new address.
     original.machine().pause(true).unwrap();

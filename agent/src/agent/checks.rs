@@ -5,6 +5,7 @@ use pintle_view::health::{State, Subsystem, check};
 
 use super::{Agent, certificate, shims};
 use crate::pod::confinement::apparmor;
+use crate::words::count;
 
 impl Agent {
     /// The current addresses of its servers.
@@ -60,8 +61,8 @@ impl Agent {
             let hint = "pods keep running, but changes arrive late; check the link to the servers";
             (Health::Degraded, format!("connected, but {lag}"), hint)
         } else if connected {
-            let pods = inner.view.state.pods().len();
-            (Health::Ok, format!("connected, {pods} pods"), "")
+            let pods = count(inner.view.state.pods().len(), "pod");
+            (Health::Ok, format!("connected, {pods}"), "")
         } else if let Some(refusal) = inner.session.refusal() {
             (Health::Failed, refusal, "")
         } else {

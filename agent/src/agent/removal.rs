@@ -19,6 +19,7 @@ use super::{Agent, AgentError, cgroup_root, runtime_config, teardown, volume_con
 use crate::cgroup::CgroupTree;
 use crate::config::AgentConfig;
 use crate::runtime::Runtime;
+use crate::words::count;
 
 /// How long the workers may take to end, and a server to learn that no volume is in use.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -75,7 +76,7 @@ impl Agent {
         if pods.is_empty() {
             return;
         }
-        progress(format!("marking {} pods as not ready", pods.len()));
+        progress(format!("marking {} as not ready", count(pods.len(), "pod")));
         let steps = pintle_progress::Progress::default();
         let flushes = pods.iter().map(|uid| inner.status.flushed(uid));
         let stored = join_all(flushes.map(|it| it.inspect(|()| steps.advance())));
@@ -141,7 +142,8 @@ async fn remove(
     }
     let left = manager::unmount_recorded(&volumes).await?;
     if left > 0 {
-        progress(format!("unmounted {left} volumes without their drivers"));
+        let volumes = count(left, "volume");
+        progress(format!("unmounted {volumes} without a driver"));
     }
     propagation::unshare_kubelet_dir(&config.kubelet_dir, &memory)?;
     for directory in [&memory, &config.pods_dir()] {

@@ -16,6 +16,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout};
 
 use super::shutdown::{Group, KILL_TIMEOUT, Member, ShutdownPolicy};
+use crate::words::count;
 
 /// How long a level waits while no pod's volumes get unmounted, unless its group's grace period is longer.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -89,12 +90,12 @@ impl Teardown<'_> {
         let pods = level.iter().map(|&index| &members[index]);
         let pods: Vec<_> = pods.filter(|it| !it.uid.is_empty()).collect();
         if let Some(priority) = pods.iter().map(|it| it.priority).max() {
-            let count = pods.len();
-            host.progress(format!("stopping {count} pods up to priority {priority}"));
+            let pods = count(pods.len(), "pod");
+            host.progress(format!("stopping {pods} up to priority {priority}"));
         }
         let users = pods.iter().filter(|it| !it.volumes.is_empty()).count();
         if users > 0 {
-            host.progress(format!("unmounting the volumes of {users} pods"));
+            host.progress(format!("unmounting the volumes of {}", count(users, "pod")));
         }
         for &index in level {
             self.unfinished.insert(index, Phase::Stopping);
