@@ -36,7 +36,7 @@ pub(crate) async fn knows(keys: &NodeKeys, node: &str, key: &KeyHash) -> Result<
 /// What a machine hears whose name was given away.
 pub fn replaced(node: &str) -> Status {
     Status::permission_denied(format!(
-        "the name {node:?} belongs to another machine now, which joined after the old node was deleted, or the cluster was restored from a snapshot older than this machine's certificate. After a restore, run `kubectl delete configmap -n kube-node-lease node-keys.{node}`, which keeps the node's pods and volumes. Otherwise run `pintle reset`, which deletes its volumes, then `pintle agent --join … --token … --node-name ANOTHER`"
+        "the name {node:?} belongs to another machine now, which joined after the old node was deleted, or the cluster was restored from a snapshot older than this machine's certificate. After a restore, or if this machine rejoined without its disk and now has it back, run `kubectl delete configmap -n kube-node-lease node-keys.{node}`, which keeps the node's pods and volumes. If another machine has the name, copy the data that you need from volumes/ in the data directory, run `pintle reset`, which deletes this machine's volumes, then `pintle agent --join … --token … --node-name ANOTHER`"
     ))
 }
 
