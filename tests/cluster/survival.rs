@@ -224,7 +224,10 @@ fn what_is_under_way_outlives_the_agents() {
     let (flows, steps) = traffic.end();
     println!("{flows} flows, {steps} exchanges, none lost");
     println!("{:?}", [&pod, &outside].map(retransmissions));
-    assert_eq!([&pod, &outside].map(lost_segments), lost, "lost segments");
+    // A spurious retransmission counts as a loss until its DSACK arrives. A real loss gets none.
+    server.wait("no segment was lost", |_| {
+        lost_segments(&pod) <= lost[0] && lost_segments(&outside) <= lost[1]
+    });
     check_names(&server);
 
     drop((pod, host));

@@ -33,7 +33,7 @@ const KNOCK: Duration = Duration::from_millis(50);
 pub(crate) fn lost_segments(netns: &Netns) -> u64 {
     netns.run(|| {
         let sent_again = counter("snmp", "Tcp:", "RetransSegs");
-        sent_again.saturating_sub(counter("netstat", "TcpExt:", "TCPDSACKRecv"))
+        sent_again.saturating_sub(counter("netstat", "TcpExt:", "TCPDSACKRecvSegs"))
     })
 }
 
@@ -44,7 +44,7 @@ pub(crate) fn retransmissions(netns: &Netns) -> [(&'static str, u64); 6] {
         "TCPTimeouts",
         "TCPFastRetrans",
         "TCPLossProbes",
-        "TCPDSACKRecv",
+        "TCPDSACKRecvSegs",
         "TCPRetransFail",
     ];
     netns.run(|| names.map(|name| (name, counter("netstat", "TcpExt:", name))))
