@@ -11,6 +11,7 @@ use std::path::Path;
 
 use nix::sched::{CloneFlags, setns, unshare};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
+use rustix::io::Errno;
 
 use crate::caps::{self, Caps};
 use crate::channel::{self, Note};
@@ -43,7 +44,7 @@ impl From<SetupError> for CallError {
             SetupError::Step { step, source } => {
                 let message = source
                     .raw_os_error()
-                    .map(rustix::io::Errno::from_raw_os_error)
+                    .map(Errno::from_raw_os_error)
                     .map_or_else(|| source.to_string(), program::words);
                 Self::Setup { step, message }
             }
@@ -107,7 +108,7 @@ pub(crate) fn create(context: &Create<'_>) -> ! {
             close_host_files([channel, peer], agent.as_ref());
             let hooks = || context.hooks.as_ref().map_or(Ok(()), Hooks::start);
             match drop_privileges(spec, &identity, cwd, agent).and_then(|()| hooks()) {
-                Ok(()) => run(&spec.args, &env),
+                Ok(()) => run(spec, &spec.args, &env),
                 Err(error) => error,
             }
         }
@@ -181,7 +182,7 @@ pub(crate) fn exec(context: &Exec<'_>) -> ! {
             let env = environment(container, identity, &context.spec.env, tty);
             close_host_files([channel; 2], agent.as_ref());
             match drop_privileges(container, identity, cwd, agent) {
-                Ok(()) => run(&context.spec.args, &env),
+                Ok(()) => run(container, &context.spec.args, &env),
                 Err(error) => error,
             }
         }
@@ -349,7 +350,7 @@ fn drop_privileges(
     Ok(())
 }
 
-fn run(args: &[String], env: &[String]) -> SetupError {
+fn run(spec: &ContainerSpec, args: &[String], env: &[String]) -> SetupError {
     let Some(first) = args.first() else {
         return CallError::Exec {
             program: String::new(),
@@ -376,10 +377,16 @@ fn run(args: &[String], env: &[String]) -> SetupError {
         };
     };
     let error = sys::execve(&path, &args, &env);
-    let errno = rustix::io::Errno::from_io_error(&error).unwrap_or(rustix::io::Errno::INVAL);
+    let errno = Errno::from_io_error(&error).unwrap_or(Errno::INVAL);
+    let mut message = program::words(errno);
+    if spec.selinux.is_some() && matches!(errno, Errno::ACCESS | Errno::PERM) {
+        message.push_str(
+            "; hint: SELinux may deny the container's label; Debian's policy needs the module pintle.cil",
+        );
+    }
     CallError::Exec {
         program: first.clone(),
-        message: program::words(errno),
+        message,
     }
     .into()
 }

@@ -23,6 +23,7 @@ systemctl mask getty.target serial-getty@hvc0
 [ -z "$data" ] || dpkg --force-unsafe-io --install /vm/pintle_*.deb
 /usr/lib/systemd/systemd-update-done
 if [ "$(</vm/part)" = selinux ]; then
+    semodule --noreload --install /usr/share/selinux/packages/pintle.cil
     setfiles -m -F /etc/selinux/default/contexts/files/file_contexts /etc /vm /usr/bin /usr/lib/{systemd,udev} /var /var/lib/pintle
 fi
 END
