@@ -252,14 +252,14 @@ fn a_broken_build_goes_back_and_disturbs_no_client() {
         ),
         (
             "crashes",
-            "up",
+            "up|server",
             "kill -KILL $$",
             "stopped at server2: went back",
         ),
-        ("quits", "up", "exit 0", "it exited"),
+        ("quits", "up|server", "exit 0", "it exited"),
         (
             "hangs",
-            "up",
+            "up|server",
             "trap '' TERM; exec sleep 600",
             "it did not respond",
         ),
