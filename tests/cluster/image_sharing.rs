@@ -287,7 +287,8 @@ fn a_node_of_the_last_release_shares_images_and_renewed_certificates_work() {
             .zip(&first)
             .all(|(now, first)| now != first)
     });
+    workers[0].signal(nix::sys::signal::Signal::SIGTERM);
     start(&server, "app", &["server1"], "app", None);
-    assert!(source(&server, "app-server1").starts_with("node "));
+    assert!(source(&server, "app-server1").starts_with("node new"));
     assert!(registry.downloads.lock().values().eq(&[1, 1, 1]));
 }

@@ -207,8 +207,8 @@ fn the_node_and_its_host_network_pods_follow_a_new_lease() {
     server.wait("the pod has the new address", |server| {
         server.field("pod/web", "{.status.hostIP},{.status.podIP}") == "198.18.0.77,198.18.0.77"
     });
-    // Long enough for a probe of the old address to fail.
-    std::thread::sleep(Duration::from_secs(3));
+    // Long enough for a probe of the old address to fail, which it does when ARP gives up after 3 s.
+    std::thread::sleep(Duration::from_secs(6));
     wait_served(&server, &client, "198.18.0.77", 30080);
     says(&server.status(), "--advertise 198.18.0.1: no interface");
 }

@@ -70,7 +70,9 @@ impl Workloads {
         let lan = lan()?;
         let nodes = cluster(&lan).servers(1).workers(1).each(|node| {
             // The first release has no eviction threshold for inodes.
-            node.shares_disk &= release != Release::First;
+            if release == Release::First {
+                node.add_config("evictionHard: {nodefs.available: 64Mi}");
+            }
             Ok(())
         });
         let nodes = nodes.import(&DEMO_IMAGES);
