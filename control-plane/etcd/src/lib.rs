@@ -27,7 +27,6 @@
 //! - The Auth service answers `Unimplemented`: a client is known by its certificate.
 //! - Keys are at most 4 090 bytes, transactions 16 MiB.
 //! - Defragmenting does nothing, because the state database reuses its free pages.
-//! - A watch from exactly the compacted revision is refused, like one before it.
 //! - A snapshot holds keys and leases, not members. An etcd that restores it goes on from the last
 //!   revision at which a client wrote.
 

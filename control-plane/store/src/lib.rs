@@ -102,6 +102,7 @@ pub use key_value::{
     ALL_KEYS_END, Compare, CompareOp, CompareTarget, KeyValue, LeaseId, LeaseState, Op, OpResponse,
     RangeRequest, RangeResponse, Revision, Txn, TxnResponse, prefix_end,
 };
+pub use mvcc::hold::Hold;
 pub use mvcc::versions::{Version, VersionIter, Versions};
 pub use raft::expected::ExpectedWrite;
 pub use raft::grpc::{GrpcTransport, MEMBER_NAME, serve_peers, verify_member};

@@ -27,6 +27,7 @@ pub(crate) mod compact;
 mod file;
 pub(crate) mod flush;
 pub(crate) mod history;
+pub(crate) mod hold;
 pub(crate) mod read;
 mod recent;
 mod shrink;
@@ -136,6 +137,9 @@ pub(crate) struct Machine {
     durable: AtomicU64,
     /// Superseded versions remain that compaction has promised to remove.
     scrub: AtomicBool,
+    /// How far the scrub has come within the compacted revision. The stored position stays before that revision.
+    scrubbed_last: Mutex<Option<(Revision, u32)>>,
+    holds: Mutex<hold::Holds>,
     /// Announces [`Machine::applied_next`].
     progress: Signal<u64>,
     /// Index after the last entry of a snapshot that is about to be installed, or 0.
@@ -214,6 +218,8 @@ impl Machine {
             applied: AtomicU64::new(0),
             durable: AtomicU64::new(0),
             scrub: AtomicBool::new(false),
+            scrubbed_last: Mutex::default(),
+            holds: Mutex::default(),
             progress: Signal::new(0),
             installing: AtomicU64::new(0),
             removed: Mutex::default(),
@@ -409,6 +415,7 @@ impl Machine {
         *self.current.write() = Some(current);
         *self.leases.lock() = leases;
         *self.bindings.lock() = bindings;
+        *self.scrubbed_last.lock() = None;
         *self.removed.lock() = removed;
         let applied = state.applied_next();
         self.revision.store(state.revision, Ordering::Release);

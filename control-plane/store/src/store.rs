@@ -181,6 +181,20 @@ impl Store {
         Ok(self.inner.machine.range(&request)?.kvs.pop())
     }
 
+    /// As [`Store::get_at`], also at a compacted revision. `None` if the version has been removed from this member's disk.
+    pub fn get_retained(
+        &self,
+        key: &[u8],
+        revision: Revision,
+    ) -> Result<Option<KeyValue>, StoreError> {
+        self.inner.machine.retained(key, revision)
+    }
+
+    /// Delays that removal for the versions of `revision` and later ones, within bounds of time and size.
+    pub fn hold(&self, revision: Revision) -> crate::mvcc::hold::Hold {
+        self.inner.machine.hold(revision)
+    }
+
     /// Reads a range of the local state, consistent at one revision.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, StoreError> {
         self.inner.machine.range(request)
@@ -271,7 +285,8 @@ impl Store {
         Watcher::start(&self.inner.machine, request)
     }
 
-    /// Where many watches are waited for as one.
+    /// Where many watches are waited for as one. As in etcd, they may start at the compacted revision, whose events
+    /// can lack their previous versions.
     pub fn watch_set<M: Clone + Eq + Hash>(&self) -> WatchSet<M> {
         WatchSet::new(&self.inner.machine)
     }

@@ -201,7 +201,7 @@ async fn filters_leave_events_out() {
 
 #[tokio::test]
 async fn a_compacted_start_cancels() {
-    let server = Server::start().await;
+    let server = Server::start_with(|config| config.watch_ring_events = 0).await;
     let first = server.put("a", "1").await;
     let second = server.put("a", "2").await;
     server.store.compact(second.unsigned_abs()).await.unwrap();
@@ -215,8 +215,13 @@ async fn a_compacted_start_cancels() {
     assert_eq!(canceled.watch_id, created.watch_id);
     assert!(canceled.canceled);
     assert_eq!(canceled.compact_revision, second);
-    // The stream lives on.
-    stream.create(watch("a")).await;
+    // The stream lives on, and the client resumes where it was told to.
+    let resumed = pb::WatchCreateRequest {
+        start_revision: canceled.compact_revision,
+        ..watch("a")
+    };
+    stream.create(resumed).await;
+    assert_eq!(stream.events().await[0].3, "2");
     server.put("a", "3").await;
     assert_eq!(stream.events().await.len(), 1);
 }

@@ -115,8 +115,9 @@ impl Machine {
             txn.commit()
                 .map_err(|error| self.commit_error("write state", error))?;
             self.rebase(true)?;
+            let was_held = self.holds.lock().flushed(flushed.revision, layer.bytes());
             // The database learns only now what was compacted, so only now it can be removed.
-            if flushed.compacted > before.compacted {
+            if flushed.compacted > before.compacted || was_held {
                 self.scrub.store(true, Ordering::Release);
             }
             if flushed.applied_next() >= wanted {

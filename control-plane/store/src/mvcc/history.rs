@@ -49,7 +49,9 @@ impl Machine {
     ) -> Result<Stretch, PastError> {
         let view = self.view().map_err(PastError::Store)?;
         let compacted = view.state().compacted;
-        if compacted > 0 && from <= compacted {
+        // Releases up to 0.4.0 removed the tombstones of the compacted revision too.
+        let scrubbed = || view.layers.base.scrubbed().map_err(PastError::Store);
+        if from < compacted || (from == compacted && from > 0 && scrubbed()? >= from) {
             return Err(PastError::Compacted(compacted));
         }
         let mut gatherer = Gatherer {

@@ -253,7 +253,7 @@ fn check_past(machine: &Machine, model: &Model) {
     seen.sort_by_key(|(revision, key, _)| (*revision, key.clone()));
     assert_eq!(seen, expected);
     if model.compacted > 0 {
-        let gone = machine.past(model.compacted, b"", ALL, 3);
+        let gone = machine.past(model.compacted - 1, b"", ALL, 3);
         assert!(matches!(gone, Err(PastError::Compacted(_))));
     }
 }
@@ -508,6 +508,57 @@ fn compaction_frees_its_space_with_the_next_flush() {
     while machine.scrub().unwrap() {}
     let kept = machine.base().unwrap().versions(0).unwrap().count();
     assert_eq!(kept, 1);
+}
+
+/// Writes 300 keys in revision 1, deletes them in revision 2, and writes another in revision 3.
+fn with_deleted_keys(dir: &Path) -> Machine {
+    let machine = machine(dir);
+    let keys = || (0..300).map(|it| format!("k{it}"));
+    let writes = [
+        keys().map(|it| Op::put(it, "x")).collect(),
+        keys().map(Op::delete).collect(),
+        vec![Op::put("z", "x")],
+    ];
+    let requests = writes.map(|success| {
+        Request::Txn(Txn {
+            success,
+            ..Txn::default()
+        })
+    });
+    apply(&machine, 0, requests.into());
+    machine
+}
+
+/// The number of rows that are left after a request, a flush and a scrub.
+fn rows_after(machine: &Machine, request: Request) -> usize {
+    apply(machine, machine.applied_next(), vec![request]);
+    machine.flush().unwrap();
+    while machine.scrub().unwrap() {}
+    machine.base().unwrap().versions(0).unwrap().count()
+}
+
+#[test]
+fn the_compacted_revision_frees_its_values_and_keeps_its_deletions() {
+    let dir = tempfile::tempdir().unwrap();
+    let machine = with_deleted_keys(dir.path());
+    assert_eq!(rows_after(&machine, Request::Compact(2)), 301);
+    let events = &machine.past(2, b"", ALL, 1).unwrap().changes[0].events;
+    let deletions = events.iter().filter(|it| it.kind == EventKind::Delete);
+    assert_eq!(deletions.count(), 300);
+    assert_eq!(rows_after(&machine, Request::Compact(3)), 1);
+}
+
+#[test]
+fn held_versions_outlast_a_compaction_until_they_are_released() {
+    let dir = tempfile::tempdir().unwrap();
+    let machine = with_deleted_keys(dir.path());
+    let hold = machine.hold(1);
+    assert_eq!(rows_after(&machine, Request::Compact(3)), 601);
+    assert_eq!(machine.retained(b"k7", 1).unwrap().unwrap().value, "x");
+    drop(hold);
+    assert_eq!(rows_after(&machine, Request::Txn(Txn::default())), 1);
+    assert_eq!(machine.retained(b"k7", 1).unwrap(), None);
+    assert_eq!(machine.retained(b"z", 1).unwrap(), None);
 }
 
 #[test]

@@ -66,7 +66,7 @@ impl Watcher {
         let compacted = machine.compacted();
         if let Some(from) = request.from_revision
             && compacted > 0
-            && from <= compacted
+            && (from < compacted || (from == compacted && set.is_none()))
         {
             return Err(StoreError::Compacted {
                 requested: from,
