@@ -27,6 +27,8 @@ use crate::storage::stored::Stored;
 const GENERATED_NAMES: usize = 8;
 /// Decisions taken anew because somebody else wrote in between.
 pub const ATTEMPTS: usize = 64;
+/// The same for an update or patch. Each round has a winner, and a server seats fewer writers than this.
+const UPDATE_ATTEMPTS: usize = 1024;
 
 /// Derives the wanted object and its warnings from the stored one.
 type Make<'a> = dyn Fn(Option<&Object>) -> Result<(Object, Vec<String>), Status> + Send + Sync + 'a;
@@ -322,6 +324,29 @@ impl Core {
         self.storage.confirm_refusal(mutate).await
     }
 
+    /// Creates the object of an apply or update.
+    async fn create_missing(
+        &self,
+        attributes: &Attributes,
+        manager: &Manager<'_>,
+        make: &Make<'_>,
+    ) -> Result<Stored, Status> {
+        let (mut object, warnings) = make(None)?;
+        if !manager.applies() && object.resource_version().is_some_and(|it| !it.is_empty()) {
+            let resource = attributes.resource.group_resource();
+            return Err(Status::not_found(&resource, attributes.name()?));
+        }
+        object.metadata_mut().remove("resourceVersion");
+        let access = Access {
+            verb: "create",
+            ..attributes.access()
+        };
+        self.authorizers.check(&access).await?;
+        let again = || Ok(object.clone());
+        let created = self.create_object(attributes, manager, object.clone(), &again);
+        Ok(created.await?.with_warnings(warnings))
+    }
+
     async fn mutate_unconfirmed(
         &self,
         attributes: &Attributes,
@@ -342,26 +367,24 @@ impl Core {
             Some(Action::Scale(paths)) => Some(paths),
             _ => None,
         };
-        for _ in 0..ATTEMPTS {
+        for _ in 0..UPDATE_ATTEMPTS {
             let Some(current) = self.storage.read(&key)? else {
-                if missing != Missing::NotFound {
-                    let (mut object, warnings) = make(None)?;
-                    if manager.applies() || object.resource_version().is_none_or(str::is_empty) {
-                        object.metadata_mut().remove("resourceVersion");
-                        self.authorizers
-                            .check(&Access {
-                                verb: "create",
-                                ..attributes.access()
-                            })
-                            .await?;
-                        let again = || Ok(object.clone());
-                        let create =
-                            self.create_object(attributes, manager, object.clone(), &again);
-                        let created = Box::pin(create).await?;
-                        return Ok(created.with_warnings(warnings));
-                    }
+                if missing == Missing::NotFound {
+                    return Err(Status::not_found(&resource.group_resource(), name));
                 }
-                return Err(Status::not_found(&resource.group_resource(), name));
+                match Box::pin(self.create_missing(attributes, manager, make)).await {
+                    // Another writer has created it, and may have taken its ClusterIP or quota too.
+                    Err(refusal) if refusal.code < 500 && self.storage.read(&key)?.is_some() => {
+                        continue;
+                    }
+                    // That object is already gone again.
+                    Err(refusal)
+                        if refusal == Status::already_exists(&resource.group_resource(), name) =>
+                    {
+                        continue;
+                    }
+                    result => return result,
+                }
             };
             let (stored, current) = (current.clone(), resource.served(current).await?);
             let (mut old, detached) = if manager.reads_entries() {

@@ -239,3 +239,28 @@ async fn an_object_that_fits_only_without_entries_is_stored_untracked() {
     let metadata = &api.get(&format!("{CONFIG_MAPS}/large")).await.body["metadata"];
     assert!(metadata["ownerReferences"].is_array() && metadata["managedFields"].is_null());
 }
+
+#[tokio::test]
+async fn concurrent_applies_create_once_and_all_take_effect() {
+    let api = Api::start().await;
+    let mut fixed = service("raced");
+    fixed["spec"]["clusterIP"] = "10.96.0.77".into();
+    for (collection, object, writers) in [
+        (CONFIG_MAPS, super::config_map("raced"), 70),
+        (SERVICES, fixed, 4),
+    ] {
+        let path = format!("{collection}/raced");
+        let apply = async |writer: usize| {
+            let mut object = object.clone();
+            object["metadata"]["labels"] = json!({format!("w{writer}"): "x"});
+            api.patch(&format!("{path}?fieldManager=w{writer}"), APPLY, object)
+                .await
+                .code
+        };
+        let mut codes = futures_util::future::join_all((0..writers).map(apply)).await;
+        codes.retain(|it| *it != 200);
+        assert_eq!(codes, [201]);
+        let labels = &api.get(&path).await.body["metadata"]["labels"];
+        assert_eq!(labels.as_object().unwrap().len(), writers);
+    }
+}
