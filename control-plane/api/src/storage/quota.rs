@@ -2,12 +2,12 @@
 //!
 //! The decision precedes the transaction, so replicas cannot diverge over it, and it holds for an external etcd too.
 //! Past the quota, the writes that keep a cluster running share a reserve, each [`Class`] up to its own mark: one
-//! that runs away stops before it can starve the next.
+//! that runs away stops before it can starve the next. Beyond its mark, a write needs one of the [`Shares`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use pintle_kube_types::status::{Reason, Status};
 use pintle_util::store_quota::Warning;
 use pintle_util::text::bytes;
@@ -16,9 +16,12 @@ use serde::{Deserialize, Serialize};
 use super::hub::{Hub, Size, Usage};
 
 mod class;
+mod shares;
+mod workloads;
 
 use class::Class;
 pub(super) use class::Write;
+use shares::{Scale, Shares};
 
 /// The quota, in the unit of a [`Report::level`].
 const FULL: u64 = 1000;
@@ -117,11 +120,20 @@ impl State {
     }
 }
 
+/// Kept from when the store fills up until it is below the warning.
+#[derive(Debug)]
+struct Filled {
+    shares: Arc<Shares>,
+    /// Whether the store has been below its quota since.
+    is_outdated: bool,
+}
+
 /// The quota of one server. Until it is [set](Self::set) nothing is refused, so that a server can always start.
 #[derive(Debug)]
 pub struct Quota {
     hub: Arc<Hub>,
     state: RwLock<State>,
+    filled: Mutex<Option<Filled>>,
     rejections: AtomicU64,
 }
 
@@ -130,6 +142,7 @@ impl Quota {
         Self {
             hub,
             state: RwLock::default(),
+            filled: Mutex::default(),
             rejections: AtomicU64::new(0),
         }
     }
@@ -144,6 +157,43 @@ impl Quota {
         let level = state.report(live).map_or(0, |it| it.level()).max(FULL);
         if is_new || has_grown || level < state.baseline {
             state.baseline = level;
+        }
+        let stage = state.report(live).map(|it| it.stage());
+        drop(state);
+        match stage.unwrap_or_default() {
+            Stage::Normal => *self.filled.lock() = None,
+            Stage::NearlyFull => {
+                if let Some(filled) = &mut *self.filled.lock() {
+                    filled.is_outdated = true;
+                }
+            }
+            Stage::Exceeded => drop(self.shares()),
+        }
+    }
+
+    /// The store must be full.
+    fn shares(&self) -> Arc<Shares> {
+        let mut filled = self.filled.lock();
+        let outdated = filled.take_if(|it| it.is_outdated).map(|it| it.shares);
+        let filled = filled.get_or_insert_with(|| Filled {
+            shares: Arc::new(Shares::take(&self.hub, outdated.as_deref())),
+            is_outdated: false,
+        });
+        filled.shares.clone()
+    }
+
+    fn scale(&self, report: &Report) -> Scale {
+        match report.limits.disk.filter(|_| report.is_disk_bound()) {
+            Some(limit) => Scale {
+                limit,
+                cost: Size::disk,
+                etcd_api: self.state.read().etcd_api,
+            },
+            None => Scale {
+                limit: report.limits.memory,
+                cost: |size| size.memory,
+                etcd_api: 0,
+            },
         }
     }
 
@@ -185,11 +235,7 @@ impl Quota {
 
     /// Names the kind and the namespace that hold most of the nearer limit.
     pub fn largest(&self, report: &Report) -> String {
-        let (cost, etcd_api): (fn(Size) -> u64, u64) = if report.is_disk_bound() {
-            (Size::disk, self.state.read().etcd_api)
-        } else {
-            (|size| size.memory, 0)
-        };
+        let Scale { cost, etcd_api, .. } = self.scale(report);
         let Some(most) = self.hub.largest(cost).filter(|it| cost(it.size) > etcd_api) else {
             return format!("keys of the etcd API hold most ({})", bytes(etcd_api));
         };
@@ -222,6 +268,15 @@ impl Quota {
             Class::Bounded => return Ok(()),
         };
         if report.level() < until {
+            return Ok(());
+        }
+        let (shares, scale) = (self.shares(), self.scale(&report));
+        let pools = shares.pools(&self.hub, scale);
+        // The pools come on top of the reserve, and must not use it up.
+        let drawn = pools.used().saturating_mul(FULL) / scale.limit.max(1);
+        if (class != Class::Growth && report.level() < until + drawn)
+            || shares.admit(&self.hub, &pools, write, class)
+        {
             return Ok(());
         }
         self.rejections.fetch_add(1, Ordering::Relaxed);

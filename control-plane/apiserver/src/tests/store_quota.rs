@@ -43,6 +43,20 @@ impl Api {
         api
     }
 
+    /// How often the object can be created before the quota refuses it.
+    async fn accepted(&self, path: &str, object: &Value) -> usize {
+        for count in 0..100 {
+            self.counted().await;
+            let answer = self.post(path, object.clone()).await;
+            if answer.code != 201 {
+                let message = answer.body["message"].as_str().unwrap();
+                assert!(message.contains("store's quota"), "{message}");
+                return count;
+            }
+        }
+        panic!("{path} grows without a bound");
+    }
+
     async fn merged(&self, path: &str, patch: Value) -> u16 {
         let code = self.patch(path, MERGE, patch).await.code;
         self.counted().await;
@@ -67,7 +81,7 @@ async fn a_store_far_past_its_quota_refuses_growth_keeps_running_and_recovers() 
     let store = api.get("/api/v1/componentstatuses/etcd-0").await.body;
     let warning = store["metadata"]["annotations"]["pintle.io/store-quota"].as_str();
     assert!(warning.unwrap().contains(r#""exceeded":true"#), "{store}");
-    let refused = api.post(CONFIG_MAPS, config_map("new")).await;
+    let refused = api.post(HOARD, config_map("new")).await;
     assert_eq!(refused.code, 403);
     let message = refused.body["message"].as_str().unwrap();
     for part in [
@@ -79,7 +93,7 @@ async fn a_store_far_past_its_quota_refuses_growth_keeps_running_and_recovers() 
         assert!(message.contains(part), "{message}");
     }
     let system = "/api/v1/namespaces/kube-system/configmaps";
-    assert_eq!(api.post(system, config_map("new")).await.code, 403);
+    assert_eq!(api.post(system, padded("new", 100_000)).await.code, 403);
     let first = format!("{HOARD}/a");
     let more = json!({"data": {"b": "x".repeat(1000)}});
     assert_eq!(api.merged(&first, more).await, 403);
@@ -152,6 +166,60 @@ async fn a_growing_status_ends_before_it_starves_nodes_pods_and_deletions() {
     assert_eq!(api.merged(&format!("{NODE_LEASES}/n"), renewal).await, 200);
     let foreground = format!("{DEPLOYMENTS}/web?propagationPolicy=Foreground");
     assert!(api.delete(&foreground).await.code < 300);
+}
+
+#[tokio::test]
+async fn small_namespaces_share_a_bounded_pool_of_a_full_store() {
+    let api = Api::hoarding().await;
+    let class = json!({"metadata": {"name": "urgent"}, "value": 1});
+    api.create("/apis/scheduling.k8s.io/v1/priorityclasses", class)
+        .await;
+    api.set_quota(100).await;
+    let limit = api.server.quota().memory();
+    let fill = async |namespace: &str| {
+        let path = format!("/api/v1/namespaces/{namespace}/configmaps");
+        api.accepted(&path, &json!({"metadata": {"generateName": "m"}}))
+            .await
+    };
+    assert_eq!(fill("hoard").await, 0);
+    let (first, second) = (fill("default").await, fill("kube-public").await);
+    assert!(first > second && second > 0, "{first} {second}");
+    assert!(api.server.quota().memory() < limit * 105 / 100);
+
+    let mut unnamed = pod("");
+    unnamed["metadata"] = json!({"generateName": "p"});
+    assert_eq!(api.accepted(PODS, &unnamed).await, 0);
+    unnamed["spec"]["priorityClassName"] = "urgent".into();
+    assert!(api.accepted(PODS, &unnamed).await > 0);
+}
+
+#[tokio::test]
+async fn the_namespace_that_filled_the_store_replaces_its_pods_but_cannot_scale_up() {
+    let api = Api::start().await;
+    for index in 0..10 {
+        api.create(CONFIG_MAPS, padded(&format!("m{index}"), 200_000))
+            .await;
+    }
+    let of_set = |hash: &str| {
+        let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": format!("web-{hash}"), "uid": hash, "controller": true});
+        let mut pod = pod("");
+        pod["metadata"] = json!({"generateName": format!("web-{hash}-"), "labels": {"pod-template-hash": hash}, "ownerReferences": [owner]});
+        pod["spec"]["nodeName"] = "n".into();
+        pod
+    };
+    for _ in 0..3 {
+        api.create(PODS, of_set("old")).await;
+    }
+    api.set_quota(100).await;
+    assert_eq!(api.post(PODS, pod("bare")).await.code, 403);
+    assert_eq!(api.accepted(PODS, &of_set("new")).await, 1, "the surge");
+    api.delete(&format!("{PODS}?labelSelector=pod-template-hash%3Dold"))
+        .await;
+    assert_eq!(
+        api.accepted(PODS, &of_set("new")).await,
+        3,
+        "while the old pods terminate"
+    );
 }
 
 #[tokio::test]

@@ -44,12 +44,19 @@ pub struct Size {
 
 impl Size {
     fn of(entry: &Entry) -> Self {
-        let bytes = entry.stored_len() as u64;
-        let resource = &entry.key[key::REGISTRY.len()..entry.prefix];
+        Self::of_object(
+            &entry.key[..entry.prefix],
+            entry.stored_len(),
+            entry.value.len(),
+        )
+    }
+
+    /// Of an object below a resource's `prefix`, with its lengths in the store and in memory.
+    pub(in crate::storage) fn of_object(prefix: &[u8], stored: usize, resident: usize) -> Self {
         Self {
             objects: 1,
-            bytes,
-            memory: 2 * entry.value.len() as u64 + overhead(resource),
+            bytes: stored as u64,
+            memory: 2 * resident as u64 + overhead(&prefix[key::REGISTRY.len()..]),
         }
     }
 
@@ -157,6 +164,27 @@ impl Hub {
     pub(crate) fn size(&self, prefix: &str) -> Size {
         let cache = self.resources.read().get(prefix).cloned();
         cache.map_or_else(Size::default, |it| it.inner.read().ledger.usage.live)
+    }
+
+    /// The objects of the resources whose key prefixes are selected. Those without a namespace are under `""`.
+    pub(in crate::storage) fn by_namespace(
+        &self,
+        select: fn(&str) -> bool,
+    ) -> HashMap<Box<str>, Size> {
+        let mut sizes = HashMap::<Box<str>, Size>::new();
+        for (_, cache) in self.resources.read().iter().filter(|it| select(it.0)) {
+            let ledger = &cache.inner.read().ledger;
+            if ledger.namespaces.is_empty() {
+                sizes
+                    .entry(Box::default())
+                    .or_default()
+                    .add(ledger.usage.live);
+            }
+            for (namespace, size) in &ledger.namespaces {
+                sizes.entry(namespace.clone()).or_default().add(*size);
+            }
+        }
+        sizes
     }
 
     /// The resource with the highest `cost`; `None` without objects.

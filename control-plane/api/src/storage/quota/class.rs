@@ -16,7 +16,7 @@ const SMALL_TERMINATING: usize = 16 << 10;
 
 const LEASES: &str = "/registry/leases.coordination.k8s.io/";
 const NODES: &str = "/registry/nodes/";
-const PODS: &str = "/registry/pods/";
+pub(super) const PODS: &str = "/registry/pods/";
 
 /// The keys that joining a node and configuring the cluster write.
 const SYSTEM: [&str; 6] = [
