@@ -178,7 +178,10 @@ impl StoreQuota {
             let (usage, seen) = (self.quota().usage(), self.quota().hub().revision());
             let mark = (seen, usage.superseded + usage.other_writes);
             let disk = self.quota().report().and_then(|it| it.limits.disk);
-            let budget = history::budget(disk.unwrap_or(u64::MAX));
+            let mut budget = history::budget(disk.unwrap_or(u64::MAX));
+            if self.quota().hub().has_history_readers() {
+                budget = budget.max(2 * history::budget(capacity::disk_quota(&self.state_dir)));
+            }
             if let Some(revision) = history.advance(mark, store.compacted_revision(), budget) {
                 match work(store.compact(revision)).await {
                     Ok(()) => {

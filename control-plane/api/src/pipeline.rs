@@ -48,6 +48,13 @@ pub(crate) struct Page {
     pub(crate) remaining: Option<u64>,
 }
 
+impl Page {
+    /// Keeps the data of its cold entries readable, if it has any.
+    pub(crate) fn hold(&self) -> Option<pintle_store::Hold> {
+        self.items.iter().find_map(|it| it.hold(self.revision))
+    }
+}
+
 /// The API without HTTP.
 pub struct Core {
     /// The server's configuration.

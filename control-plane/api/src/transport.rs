@@ -123,6 +123,7 @@ impl Transport for InProcess {
         let attributes = self.attributes(&request, Verb::List).await?;
         let mut page = self.0.list(&attributes, &list_options(params)).await?;
         if !params.omits_large_data {
+            let _hold = page.hold();
             for entry in &mut page.items {
                 if entry.is_cold() {
                     *entry = entry.load().await?;

@@ -7,6 +7,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use pintle_kube_types::Status;
+use pintle_store::Hold;
 use serde_json::{Map, Value};
 
 use super::protobuf::Encoder;
@@ -43,6 +44,10 @@ pub(super) async fn respond(
     page: Page,
 ) -> Result<Response<Body>, Status> {
     let metadata = &metadata(&page);
+    if page.continue_token.is_some() {
+        core.hub().note_history_reader();
+    }
+    let hold = page.hold().filter(|_| wanted.needs_data());
     let mut items = page.items;
     crate::audit::response_list(
         &resource.api_version(),
@@ -51,10 +56,9 @@ pub(super) async fn respond(
         &items,
     )
     .await;
-    let loads = wanted.needs_data() && items.iter().any(|entry| entry.is_cold());
     if let Some(encoder) = Encoder::of(&resource.schema, wanted.format) {
-        if loads {
-            return Box::pin(send_cold_protobuf(encoder, resource, metadata, items)).await;
+        if let Some(hold) = hold {
+            return Box::pin(send_cold_protobuf(encoder, resource, metadata, items, hold)).await;
         }
         // The envelope begins with the length of the whole list.
         let mut messages = Vec::with_capacity(items.len());
@@ -91,14 +95,14 @@ pub(super) async fn respond(
             }
             let head = table::head(&*resource.table, version, metadata);
             let (resource, now) = (resource.clone(), core.clock().now());
-            send_json(head, items, loads, move |entry, out| {
+            send_json(head, items, hold, move |entry, out| {
                 table::write_entry(&*resource.table, version, entry, wanted.include, now, out)
             })
             .await
         }
         Form::PartialMetadata => {
             let head = head("PartialObjectMetadataList", version);
-            send_json(head, items, loads, move |entry, out| {
+            send_json(head, items, hold, move |entry, out| {
                 entry.resident_stored().write_partial(version, out);
                 Ok(())
             })
@@ -108,7 +112,7 @@ pub(super) async fn respond(
             let head = head(&resource.list_kind, &resource.api_version());
             // Only the items of Kubernetes' own kinds leave their type to the list.
             let is_typed = resource.is_custom() || resource.group.ends_with(".pintle.io");
-            send_json(head, items, loads, move |entry, out| {
+            send_json(head, items, hold, move |entry, out| {
                 if is_typed {
                     entry.value()?.write_json(entry.revision(), out);
                 } else {
@@ -183,8 +187,10 @@ where
         self,
         content_type: &'static str,
         size: usize,
+        hold: Hold,
     ) -> Result<Response<Body>, Status> {
-        let mut chunks = Box::pin(stream::try_unfold(self, Self::next_loaded));
+        let chunks = stream::try_unfold(self, Self::next_loaded);
+        let mut chunks = Box::pin(chunks.inspect(move |_| hold.renew()));
         let first = chunks.next().await.transpose()?;
         let body = Body::from_stream(stream::iter(first.map(Ok)).chain(chunks));
         Ok(streamed(content_type, size, body))
@@ -197,6 +203,7 @@ async fn send_cold_protobuf(
     resource: &Resource,
     metadata: &Value,
     items: Vec<Arc<Entry>>,
+    hold: Hold,
 ) -> Result<Response<Body>, Status> {
     let mut lengths = Vec::with_capacity(items.len());
     for entry in &items {
@@ -215,18 +222,18 @@ async fn send_cold_protobuf(
         separator: b"",
         tail: b"",
     };
-    chunks.send_loaded(PROTOBUF, size).await
+    chunks.send_loaded(PROTOBUF, size, hold).await
 }
 
-/// With `loads`, `write` gets cold entries with their data.
+/// With a `hold`, `write` gets cold entries with their data.
 async fn send_json(
     head: Vec<u8>,
     items: Vec<Arc<Entry>>,
-    loads: bool,
+    hold: Option<Hold>,
     write: impl FnMut(&Arc<Entry>, &mut Vec<u8>) -> Result<(), Status> + Send + 'static,
 ) -> Result<Response<Body>, Status> {
     let lengths = items.iter().map(|entry| {
-        if loads {
+        if hold.is_some() {
             entry.stored_len()
         } else {
             entry.resident().len()
@@ -240,8 +247,8 @@ async fn send_json(
         separator: b",",
         tail: b"]}\n",
     };
-    if loads {
-        return Box::pin(chunks.send_loaded(JSON, size)).await;
+    if let Some(hold) = hold {
+        return Box::pin(chunks.send_loaded(JSON, size, hold)).await;
     }
     send(JSON, size, chunks)
 }

@@ -172,7 +172,7 @@ async fn serve_route(
             let options = delete_options(&registry, &query, content_type, request_body).await?;
             let deletion = core.delete_collection(&attributes, &selection.list, &options);
             let response = match deletion.await? {
-                CollectionDeletion::Listed(page) => {
+                CollectionDeletion::Listed(page, _hold) => {
                     list::respond(core, &attributes.resource, wanted, page).await
                 }
                 CollectionDeletion::Unlisted { continue_token } => {

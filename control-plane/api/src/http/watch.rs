@@ -2,7 +2,7 @@
 //! Over a WebSocket each event is one message, without the length.
 //!
 //! The body is pulled by the connection, so a client that does not read costs nothing here;
-//! when the hub's history has moved past it, it is told 410 and cut off.
+//! when the hub's history has moved past it, it continues from the store's, and gets 410 once that is compacted.
 
 use std::sync::Arc;
 use std::time::Duration;

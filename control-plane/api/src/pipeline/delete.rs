@@ -5,6 +5,7 @@ use pintle_client::PropagationPolicy;
 use pintle_kube_types::patch::apply::ManagedFields;
 use pintle_kube_types::status::Status;
 use pintle_kube_types::{ErrorList, FieldError, GroupKind, Object, Path, time};
+use pintle_store::Hold;
 
 use crate::admission::{Admission, Options, Review};
 use crate::clock::rfc3339;
@@ -19,9 +20,9 @@ use crate::storage::stored::Stored;
 
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
-/// The most bytes of large ConfigMaps and Secrets that a DeleteCollection keeps for its response. It cannot read them
-/// from the store later, because its own deletions may have caused a compaction.
-const MAX_LISTED_BYTES: usize = 16 << 20;
+/// The most bytes of large ConfigMaps and Secrets that a DeleteCollection keeps in memory. Its response reads the others
+/// from the store's history.
+const MAX_RESIDENT_BYTES: usize = 16 << 20;
 
 /// What became of an object that was to be deleted.
 #[derive(Debug)]
@@ -35,9 +36,9 @@ pub(crate) enum Deletion {
 /// The result of a DeleteCollection.
 #[derive(Debug)]
 pub(crate) enum CollectionDeletion {
-    /// The last state of each object.
-    Listed(Page),
-    /// The objects exceeded [`MAX_LISTED_BYTES`].
+    /// The last state of each object, and the hold on their data.
+    Listed(Page, Option<Hold>),
+    /// The store could not keep their data, as on a full disk.
     Unlisted { continue_token: Option<String> },
 }
 
@@ -90,7 +91,7 @@ impl Core {
         } else {
             self.list_unconverted(attributes, list).await?
         };
-        let mut large_bytes = 0;
+        let (hold, mut large_bytes) = (page.hold(), 0);
         for entry in std::mem::take(&mut page.items) {
             let (namespace, name) = match entry.object_key().split_once('/') {
                 Some((namespace, name)) => (Some(namespace.to_owned()), name),
@@ -106,29 +107,43 @@ impl Core {
                 self.delete_named(&one, options, Some(&self.admission))
                     .await
             };
-            match deletion.await {
-                Ok(Deletion::Removed(stored) | Deletion::Pending(stored)) => {
-                    if entry.is_cold() {
-                        large_bytes += stored.value().len();
-                    }
-                    if large_bytes > MAX_LISTED_BYTES {
-                        page.items.clear();
-                        continue;
-                    }
-                    let (key, prefix) = (entry.store_key(), attributes.resource.prefix.len());
-                    let (value, revision) = (stored.value().clone(), stored.revision());
-                    let last = Entry::new(key.clone(), prefix, value, revision);
-                    page.items.push(last.into());
+            let (current_at, stored) = match deletion.await {
+                Ok(Deletion::Removed(stored)) if !options.dry_run => {
+                    (stored.revision() - 1, stored)
                 }
-                Err(status) if status.is_not_found() => {}
+                Ok(Deletion::Removed(stored) | Deletion::Pending(stored)) => {
+                    (stored.revision(), stored)
+                }
+                Err(status) if status.is_not_found() => continue,
                 Err(status) => return Err(status),
+            };
+            if entry.is_cold() {
+                large_bytes += stored.value().len();
             }
+            let (key, prefix) = (entry.store_key(), attributes.resource.prefix.len());
+            let last = Entry::new(
+                key.clone(),
+                prefix,
+                stored.value().clone(),
+                stored.revision(),
+            );
+            // A dry run may have marked the object, and the store has no such version.
+            let is_stored = !options.dry_run || last.stored_len() == entry.stored_len();
+            page.items
+                .push(if large_bytes > MAX_RESIDENT_BYTES && is_stored {
+                    self.hub().without_data(last, current_at)
+                } else {
+                    last.into()
+                });
         }
-        if large_bytes > MAX_LISTED_BYTES {
+        // The store removes versions in the order of their deletion.
+        if let Some(first) = page.items.iter().find(|it| it.is_cold())
+            && first.load().await.is_err()
+        {
             let continue_token = page.continue_token;
             return Ok(CollectionDeletion::Unlisted { continue_token });
         }
-        Ok(CollectionDeletion::Listed(page))
+        Ok(CollectionDeletion::Listed(page, hold))
     }
 
     pub(super) async fn delete_named(

@@ -10,7 +10,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use pintle_kube_types::status::Status;
 use pintle_kube_types::{FieldError, FieldSelector, GroupKind, LabelSelector, Path};
-use pintle_store::{RangeRequest, StoreError, WatchRequest};
+use pintle_store::{RangeRequest, StoreError};
 use serde::{Deserialize, Serialize};
 
 use super::{Page, scale};
@@ -298,36 +298,22 @@ impl Core {
             };
             self.storage.wait_for(revision).await?;
             let mark_end = options.send_initial_events == Some(true) && options.allow_bookmarks;
-            return Ok(ObjectWatch::with_initial(filter, cache.cursor(), mark_end));
+            return Ok(ObjectWatch::with_initial(
+                &self.storage,
+                filter,
+                cache.cursor(),
+                mark_end,
+            ));
         }
         let Some(after) = version.filter(|version| *version > 0) else {
             if version.is_none() {
                 self.storage.catch_up().await?;
             }
-            return Ok(ObjectWatch::from_hub(filter, cache.cursor()));
+            return Ok(ObjectWatch::new(&self.storage, filter, cache.cursor()));
         };
-        if let Some(cursor) = cache.cursor_at(after) {
-            return Ok(ObjectWatch::from_hub(filter, cursor));
-        }
-        let started = self.store().watch(WatchRequest {
-            start: filter.scope.clone().into(),
-            end: pintle_store::prefix_end(filter.scope.as_bytes()),
-            from_revision: Some(after + 1),
-            progress: true,
-            prev_kv: true,
-        });
-        match started {
-            Ok(watcher) => {
-                let keyring = self.config.keyring.clone();
-                Ok(ObjectWatch::from_store(filter, watcher, after, keyring))
-            }
-            Err(error @ StoreError::Compacted { .. }) => Ok(ObjectWatch::failed(
-                filter,
-                cache.cursor(),
-                store_failed(error),
-            )),
-            Err(error) => Err(store_failed(error)),
-        }
+        let mut cursor = cache.cursor();
+        cursor.seek(after);
+        Ok(ObjectWatch::new(&self.storage, filter, cursor))
     }
 }
 

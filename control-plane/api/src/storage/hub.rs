@@ -2,8 +2,8 @@
 //!
 //! It watches every key, and keeps per resource the present objects (as stored bytes) and a
 //! bounded history of events. Watchers own nothing but a position in that history, so a slow
-//! one costs no memory: when the history has moved past its position it is told so and must
-//! list again. Informers, HTTP watches and node sessions react next.
+//! one costs no memory: when the history has moved past its position it is told so, and
+//! reads the store's history or lists again. Informers, HTTP watches and node sessions react next.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -20,6 +20,7 @@ use pintle_kube_types::status::Status;
 use pintle_store::{ALL_KEYS_END, EventKind, StoreError, WatchError, WatchEvent, WatchRequest};
 use pintle_supervisor::Supervisor;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::SharedClock;
@@ -35,10 +36,12 @@ mod cold;
 mod load;
 mod protobuf;
 mod select;
+mod trimmed;
 mod usage;
 
 use cold::{Bodies, Cold};
 pub(crate) use select::Query;
+use trimmed::Trimmed;
 use usage::Ledger;
 pub use usage::{Largest, ROW_BYTES, Size, Usage};
 
@@ -51,6 +54,8 @@ const HISTORY_BYTES: usize = 3 << 20;
 const HISTORY_OBJECTS: usize = 10_000;
 /// Most events a cursor takes at a time.
 const BATCH: usize = 512;
+/// A reader of the store's history keeps up if it continues within this time.
+const READER_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A revision's table row without its ages, which depend on the time of the request.
 #[derive(Debug)]
@@ -284,6 +289,7 @@ struct Cached {
     history_bytes: usize,
     /// Every event with a revision above this one is in `history`.
     floor: u64,
+    trimmed: Trimmed,
     /// Revision of the last event.
     last: u64,
     /// How often the objects were replaced without events.
@@ -301,6 +307,7 @@ impl ResourceCache {
                 history: VecDeque::new(),
                 history_bytes: 0,
                 floor,
+                trimmed: Trimmed::after(floor),
                 last: floor,
                 reloads: 0,
                 bodies: None,
@@ -357,17 +364,6 @@ impl ResourceCache {
         }
     }
 
-    /// A position after `revision`, when the history reaches back to it.
-    pub fn cursor_at(self: &Arc<Self>, revision: u64) -> Option<Cursor> {
-        let cached = self.inner.read();
-        (revision >= cached.floor).then(|| Cursor {
-            cache: self.clone(),
-            changed: self.changed.subscribe(),
-            subscription: None,
-            position: revision,
-        })
-    }
-
     /// Frees the history of a resource that has no objects left, and returns the revision of its last event.
     fn drop_history_if_empty(&self) -> Option<u64> {
         let mut cached = self.inner.write();
@@ -375,6 +371,7 @@ impl ResourceCache {
             cached.history = VecDeque::new();
             cached.history_bytes = 0;
             cached.floor = cached.last;
+            cached.trimmed = Trimmed::after(cached.last);
             cached.last
         })
     }
@@ -403,12 +400,15 @@ impl ResourceCache {
             let scale = (cached.objects.len() / HISTORY_OBJECTS).max(1);
             while cached.history.len() > HISTORY_EVENTS * scale
                 || cached.history_bytes > HISTORY_BYTES * scale
+                // A revision is trimmed whole.
+                || cached.history.front().is_some_and(|it| it.entry.revision == cached.floor)
             {
                 let Some(oldest) = cached.history.pop_front() else {
                     break;
                 };
                 cached.history_bytes -= oldest.entry.value.len();
                 cached.floor = oldest.entry.revision;
+                cached.trimmed.push(&oldest.entry);
             }
             cached.last
         };
@@ -485,6 +485,18 @@ impl Cursor {
         self.subscription = self.cache.subscribe(query);
     }
 
+    /// Continues after `revision`, whether or not the history reaches back to it.
+    pub(crate) fn seek(&mut self, revision: u64) {
+        self.position = revision;
+    }
+
+    /// Skips the trimmed events outside `scope`. Returns the position if it is still before the history.
+    pub(super) fn lost_at(&mut self, scope: &str) -> Option<u64> {
+        let cached = self.cache.inner.read();
+        self.position = cached.trimmed.skip(self.position, scope.as_bytes());
+        (self.position < cached.floor).then_some(self.position)
+    }
+
     /// The revision that a bookmark may name once the cursor has delivered what it holds. The position is ahead of
     /// the hub if the watch started from another server's revision.
     pub fn bookmark_revision(&self) -> u64 {
@@ -550,6 +562,8 @@ pub struct Hub {
     /// A resource without a cache has had no event after this revision.
     floor: AtomicU64,
     usage: Mutex<Usage>,
+    /// When a paginated list or a watch last depended on the store's history.
+    history_read: Mutex<Option<Instant>>,
     /// Whether it stopped following the store although nobody asked it to.
     failed: AtomicBool,
     keyring: Keyring,
@@ -595,6 +609,17 @@ impl Hub {
             tokio::time::timeout(timeout, reached.wait_for(|now| *now >= revision)).await,
             Ok(Ok(_))
         )
+    }
+
+    pub(crate) fn note_history_reader(&self) {
+        *self.history_read.lock() = Some(Instant::now());
+    }
+
+    /// Whether a client is between the pages of a list, or its watch is catching up from the store.
+    pub fn has_history_readers(&self) -> bool {
+        self.history_read
+            .lock()
+            .is_some_and(|it| it.elapsed() < READER_TIMEOUT)
     }
 
     /// Whether watchers no longer hear of changes: a reason not to be ready.

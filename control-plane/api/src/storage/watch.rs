@@ -6,20 +6,21 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use pintle_client::ObjectEventKind;
-use pintle_datastore::Watcher;
 use pintle_kube_types::status::Status;
 use pintle_kube_types::{FieldSelector, LabelSelector};
-use pintle_store::{EventKind, WatchError};
+use pintle_store::Hold;
 use tokio_util::sync::CancellationToken;
 
-use super::hub::{Change, Cursor, Entry, Event, Query, decode_entry};
+use super::hub::{Change, Cursor, Entry, Event, Query};
 use crate::storage::convert::Converter;
-use crate::storage::encryption::Keyring;
 use crate::storage::fields::SelectableField;
+use crate::storage::persist::Storage;
 
 mod converting;
+mod replay;
 
 use converting::Converting;
+use replay::Replay;
 
 /// One event of a watch.
 #[derive(Debug, Clone)]
@@ -136,18 +137,6 @@ impl Filter {
     }
 }
 
-#[derive(Debug)]
-enum Source {
-    /// The hub's shared history.
-    Hub(Cursor),
-    /// The store's own history, for a watch that begins before the hub's.
-    Store {
-        watcher: Box<Watcher>,
-        reached: u64,
-        keyring: Keyring,
-    },
-}
-
 /// The data of a cold entry on its way from the store.
 struct Loading(BoxFuture<'static, Result<Arc<Entry>, Status>>);
 
@@ -161,7 +150,12 @@ impl std::fmt::Debug for Loading {
 #[derive(Debug)]
 pub struct ObjectWatch {
     filter: Filter,
-    source: Source,
+    cursor: Cursor,
+    /// The cursor's [`reloads`](Cursor::reloads) at the start.
+    reloads: u64,
+    replay: Replay,
+    /// Keeps the data of cold entries readable until the client has caught up.
+    hold: Option<Hold>,
     ready: VecDeque<ObjectEvent>,
     /// Events on their way from `ready` to the client, if the resource has a converter.
     converting: Converting,
@@ -175,11 +169,14 @@ pub struct ObjectWatch {
 }
 
 impl ObjectWatch {
-    pub(crate) fn from_hub(filter: Filter, mut cursor: Cursor) -> Self {
+    pub(crate) fn new(storage: &Storage, filter: Filter, mut cursor: Cursor) -> Self {
         cursor.narrow(&filter.query(""));
         Self {
             filter,
-            source: Source::Hub(cursor),
+            reloads: cursor.reloads(),
+            cursor,
+            replay: Replay::new(storage),
+            hold: None,
             ready: VecDeque::new(),
             converting: Converting::default(),
             needs_data: true,
@@ -190,7 +187,12 @@ impl ObjectWatch {
     }
 
     /// Begins with the present objects as `Added`.
-    pub(crate) fn with_initial(filter: Filter, mut cursor: Cursor, mark_end: bool) -> Self {
+    pub(crate) fn with_initial(
+        storage: &Storage,
+        filter: Filter,
+        mut cursor: Cursor,
+        mark_end: bool,
+    ) -> Self {
         let snapshot = cursor.select(&filter.query(""));
         let mut ready: VecDeque<ObjectEvent> = snapshot
             .entries
@@ -211,40 +213,17 @@ impl ObjectWatch {
                 before: None,
             });
         }
-        Self {
+        let mut watch = Self {
             ready,
-            ..Self::from_hub(filter, cursor)
-        }
+            ..Self::new(storage, filter, cursor)
+        };
+        watch.hold_from(snapshot.revision);
+        watch
     }
 
-    /// A watch that says only why there is none: as Kubernetes, which has answered 200 by then.
-    pub(crate) fn failed(filter: Filter, cursor: Cursor, failure: Status) -> Self {
-        Self {
-            failure: Some(failure),
-            ..Self::from_hub(filter, cursor)
-        }
-    }
-
-    pub(crate) fn from_store(
-        filter: Filter,
-        watcher: Watcher,
-        after: u64,
-        keyring: Keyring,
-    ) -> Self {
-        Self {
-            filter,
-            source: Source::Store {
-                watcher: Box::new(watcher),
-                reached: after,
-                keyring,
-            },
-            ready: VecDeque::new(),
-            converting: Converting::default(),
-            needs_data: true,
-            loading: None,
-            failure: None,
-            ended: false,
-        }
+    fn hold_from(&mut self, revision: u64) {
+        let mut entries = self.ready.iter().filter_map(ObjectEvent::entry);
+        self.hold = entries.find_map(|it| it.hold(revision));
     }
 
     /// Without `needs_data`, cold entries are delivered as they are.
@@ -263,17 +242,16 @@ impl ObjectWatch {
         {
             return None;
         }
-        let revision = match &mut self.source {
-            Source::Hub(cursor) => {
-                // Read before looking for events: what comes between has a later revision.
-                let revision = cursor.bookmark_revision();
-                if let Some(change) = cursor.take() {
-                    self.accept(change);
-                    return None;
-                }
-                revision
+        // Read before looking for events: what comes between has a later revision.
+        let newest = self.cursor.bookmark_revision();
+        let revision = match self.cursor.take() {
+            None => newest,
+            Some(Change::Lost) => self.cursor.lost_at(&self.filter.scope)?,
+            Some(change) => {
+                self.replay.close();
+                self.accept(change);
+                return None;
             }
-            Source::Store { reached, .. } => *reached,
         };
         Some(ObjectEvent {
             kind: ObjectEventKind::Bookmark,
@@ -311,6 +289,7 @@ impl ObjectWatch {
                 });
                 let loaded = loading.0.as_mut().await;
                 self.loading = None;
+                self.hold.iter().for_each(Hold::renew);
                 match loaded {
                     Ok(whole) => *entry = whole,
                     Err(failure) => {
@@ -329,74 +308,58 @@ impl ObjectWatch {
             if self.ended {
                 return None;
             }
-            let retired = &self.filter.retired;
-            match &mut self.source {
-                Source::Hub(cursor) => {
-                    // Changes from before the retirement are still delivered.
-                    let change = match cursor.take() {
-                        Some(change) => change,
-                        None => retired.run_until_cancelled(cursor.next_batch()).await?,
-                    };
-                    self.accept(change);
-                }
-                Source::Store {
-                    watcher,
-                    reached,
-                    keyring,
-                } => {
-                    match retired.run_until_cancelled(watcher.next()).await? {
-                        Some(Ok(mut batch)) => {
-                            // History may be older than this server's root keys: the client relists.
-                            let mut events = batch.events.iter_mut();
-                            if events.any(|event| keyring.decrypt_event(event).is_err()) {
-                                self.failure = Some(too_old(*reached, batch.revision));
-                                continue;
-                            }
-                            *reached = batch.revision.max(*reached);
-                            for event in batch.events {
-                                if let Some(event) = stored_event(event)
-                                    && let Some(event) = self.filter.event(&event)
-                                {
-                                    self.ready.push_back(event);
-                                }
-                            }
-                        }
-                        Some(Err(WatchError::Closed)) | None => self.ended = true,
-                        Some(Err(WatchError::Compacted { compacted })) => {
-                            self.failure = Some(too_old(*reached, compacted));
-                        }
-                        Some(Err(WatchError::SlowConsumer)) => self.failure = Some(too_slow()),
-                    }
-                }
+            // Changes from before the retirement are still delivered.
+            let change = if let Some(change) = self.cursor.take() {
+                change
+            } else {
+                self.hold = None;
+                self.replay.close();
+                let retired = &self.filter.retired;
+                retired
+                    .run_until_cancelled(self.cursor.next_batch())
+                    .await?
+            };
+            if matches!(change, Change::Lost) {
+                self.failure = Box::pin(self.catch_up()).await.err();
+            } else {
+                self.replay.close();
+                self.accept(change);
             }
         }
     }
 
+    /// Moves a cursor that is before the hub's history towards it.
+    async fn catch_up(&mut self) -> Result<(), Status> {
+        if self.cursor.reloads() != self.reloads {
+            // The store may have been restored, with another history.
+            let message = "too old resource version: the watch cache was reloaded";
+            return Err(Status::expired(message));
+        }
+        let Filter { scope, retired, .. } = &self.filter;
+        let Some(after) = self.cursor.lost_at(scope) else {
+            return Ok(());
+        };
+        // A selector may drop every event of a long history.
+        tokio::task::yield_now().await;
+        let next = retired.run_until_cancelled(self.replay.next(scope, after));
+        let change = next.await.unwrap_or(Ok(Change::Closed))?;
+        if let Change::Events { revision, .. } = &change {
+            self.cursor.seek(*revision);
+        }
+        self.accept(change);
+        Ok(())
+    }
+
     fn accept(&mut self, change: Change) {
         match change {
-            Change::Events { events, .. } => self
-                .ready
-                .extend(events.iter().filter_map(|event| self.filter.event(event))),
-            Change::Lost => self.failure = Some(too_slow()),
+            Change::Events { events, .. } => {
+                let selected = events.iter().filter_map(|event| self.filter.event(event));
+                self.ready.extend(selected);
+                // A deletion shows the version before it.
+                self.hold_from(self.ready.front().map_or(0, |it| it.revision - 1));
+            }
+            Change::Lost => {}
             Change::Closed => self.ended = true,
-        }
-    }
-}
-
-fn stored_event(event: pintle_store::WatchEvent) -> Option<Event> {
-    let prev = event
-        .prev
-        .and_then(|kv| decode_entry(kv.key, kv.value, kv.mod_revision).map(Arc::new));
-    match event.kind {
-        EventKind::Put => {
-            let kv = event.kv;
-            let entry = decode_entry(kv.key, kv.value, kv.mod_revision)?;
-            Some(Event::new(false, Arc::new(entry), prev))
-        }
-        EventKind::Delete => {
-            let prev = prev?;
-            let entry = prev.at(event.kv.mod_revision);
-            Some(Event::new(true, Arc::new(entry), Some(prev)))
         }
     }
 }
@@ -406,8 +369,4 @@ pub(crate) fn too_old(requested: u64, compacted: u64) -> Status {
     Status::expired(format!(
         "too old resource version: {requested} ({compacted})"
     ))
-}
-
-fn too_slow() -> Status {
-    Status::expired("too old resource version: the watcher was too slow and was cut off".to_owned())
 }

@@ -60,6 +60,31 @@ impl Api {
         answer.body
     }
 
+    /// Compacts everything, and waits until the store has removed the version that a ConfigMap had at `replaced`.
+    async fn compact_until_removed(&self, name: &str, replaced: u64) {
+        self.store.compact(self.store.revision()).await.unwrap();
+        let key = format!("/registry/configmaps/default/{name}");
+        pintle_wait::retry(async || {
+            // This flushes the store, and a new lease wakes its maintenance.
+            self.store.versions(b"a", b"b").unwrap();
+            self.store
+                .grant_lease(0, Duration::from_millis(10))
+                .await
+                .unwrap();
+            let found = self.store.get_retained(key.as_bytes(), replaced).unwrap();
+            found.map_or(Ok(()), |it| Err(it.mod_revision))
+        })
+        .await;
+    }
+
+    /// Creates and deletes the ConfigMap `gone`, and returns a revision at which it existed.
+    async fn leave_garbage(&self) -> u64 {
+        self.create(CONFIG_MAPS, config_map("gone")).await;
+        let revision = self.store.revision();
+        self.delete(&format!("{CONFIG_MAPS}/gone")).await;
+        revision
+    }
+
     async fn cold_reads(&self) -> Option<f64> {
         self.metric("store_cold_reads_total", "").await
     }
@@ -138,22 +163,31 @@ async fn old_revisions_have_their_own_data() {
 }
 
 #[tokio::test]
-async fn a_slow_reader_of_compacted_data_gets_an_error() {
+async fn a_slow_list_is_completed_after_a_compaction_and_then_frees_its_data() {
     let api = Api::restarted_with_large().await;
+    let before = api.leave_garbage().await;
     let list = api.send(Method::GET, CONFIG_MAPS, &[], "").await;
-    let mut watch = api.watch(&format!("{CONFIG_MAPS}?watch=1")).await;
     api.delete(&format!("{CONFIG_MAPS}/c")).await;
-    api.store.compact(api.store.revision()).await.unwrap();
+    api.compact_until_removed("gone", before).await;
 
-    list.collect().await.unwrap_err();
-    assert_eq!(watch.summary().await, "ADDED a");
-    assert_eq!(watch.summary().await, "ADDED b");
-    let failure = watch.next().await.unwrap();
-    assert_eq!(failure["type"], "ERROR");
-    assert_eq!(failure["object"]["code"], 410);
-    assert_eq!(watch.next().await, None);
+    let bytes = list.collect().await.unwrap().to_bytes();
+    assert_eq!(listed(&serde_json::from_slice(&bytes).unwrap()), "A1C");
+    api.leave_garbage().await;
+    api.compact_until_removed("c", before).await;
     assert_eq!(listed(&api.get(CONFIG_MAPS).await.body), "A1");
     assert_eq!(listed(&api.get(SECRETS).await.body), "S");
+}
+
+#[tokio::test]
+async fn a_slow_watch_gets_compacted_data() {
+    let api = Api::restarted_with_large().await;
+    let before = api.leave_garbage().await;
+    let mut watch = api.watch(&format!("{CONFIG_MAPS}?watch=1")).await;
+    api.delete(&format!("{CONFIG_MAPS}/c")).await;
+    api.compact_until_removed("gone", before).await;
+    for expected in ["ADDED a", "ADDED b", "ADDED c", "DELETED c"] {
+        assert_eq!(watch.summary().await, expected);
+    }
 }
 
 #[tokio::test]
@@ -181,18 +215,25 @@ async fn the_response_of_a_delete_collection_survives_compaction() {
     let bytes = response.collect().await.unwrap().to_bytes();
     assert_eq!(listed(&serde_json::from_slice(&bytes).unwrap()), "A1C");
 
-    for index in 0..19 {
+    for index in 0..20 {
         let mut object = config_map(&format!("m{index:02}"));
         object["data"]["a"] = "x".repeat(1_000_000).into();
         api.create(CONFIG_MAPS, object).await;
     }
-    let status = api.delete(&format!("{CONFIG_MAPS}?limit=18")).await;
-    assert_eq!(status.code, 200);
-    assert_eq!(status.body["kind"], "Status");
-    assert_eq!(status.body["status"], "Success");
+    let before = api.leave_garbage().await;
+    let response = api
+        .send(Method::DELETE, &format!("{CONFIG_MAPS}?limit=19"), &[], "")
+        .await;
+    api.compact_until_removed("gone", before).await;
+    let bytes = response.collect().await.unwrap().to_bytes();
+    let list: Value = serde_json::from_slice(&bytes).unwrap();
+    let items = list["items"].as_array().unwrap().iter();
+    assert!(
+        items
+            .map(|it| it["data"]["a"].as_str().unwrap().len())
+            .eq([1_000_000; 19])
+    );
     let left = api.get_accepting(METADATA, CONFIG_MAPS).await;
     assert_eq!(left["items"].as_array().unwrap().len(), 1);
-    let token = status.body["metadata"]["continue"].as_str().unwrap();
-    let rest = api.delete(&format!("{CONFIG_MAPS}?continue={token}")).await;
-    assert_eq!(rest.body["items"][0]["metadata"]["name"], "m18");
+    assert!(list["metadata"]["continue"].is_string());
 }

@@ -157,3 +157,30 @@ async fn a_negative_timeout_ends_a_watch_at_once() {
     let mut watch = api.watch("/api/v1/pods?watch=1&timeoutSeconds=-1").await;
     assert_eq!(watch.next().await, None);
 }
+
+#[tokio::test]
+async fn a_burst_beyond_the_watch_cache_ends_only_a_watch_whose_own_events_are_compacted() {
+    const ELSEWHERE: &str = "/api/v1/namespaces/kube-public/configmaps";
+    let api = Api::start().await;
+    let open = async |path: &str| api.watch(&format!("{path}?watch=1")).await;
+    let mut idle = open(ELSEWHERE).await;
+    let (mut reading, mut stalled) = (open(CONFIG_MAPS).await, open(CONFIG_MAPS).await);
+    // The watches' positions are compacted while their resource is quiet.
+    api.create(super::PODS, super::pod("p")).await;
+    api.store.compact(api.store.revision()).await.unwrap();
+    for index in 0..40 {
+        let metadata =
+            json!({"name": format!("m{index}"), "annotations": {"a": "x".repeat(200_000)}});
+        api.create(CONFIG_MAPS, json!({"metadata": metadata})).await;
+    }
+    for index in 0..40 {
+        assert_eq!(reading.summary().await, format!("ADDED m{index}"));
+    }
+    assert!(api.server.quota().hub().has_history_readers());
+    api.store.compact(api.store.revision()).await.unwrap();
+    for (path, watch) in [(ELSEWHERE, &mut idle), (CONFIG_MAPS, &mut reading)] {
+        api.create(path, config_map("later")).await;
+        assert_eq!(watch.summary().await, "ADDED later");
+    }
+    assert_eq!(stalled.next().await.unwrap()["object"]["code"], 410);
+}

@@ -2,7 +2,8 @@
 //!
 //! A cold entry holds an outline: the object with `0` for each value of `data` and `binaryData`, which is enough for
 //! selectors, tables and metadata. [`Entry::load`] reads that same version from the store. It fails with 410 once the
-//! version has been both replaced and compacted. With an external etcd nothing is cold, because its mirror is in memory.
+//! version has been replaced, compacted and removed, which a response delays with a [`Hold`].
+//! With an external etcd nothing is cold, because its mirror is in memory.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,7 +12,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use parking_lot::Mutex;
 use pintle_client::transport::OUTLINE_END;
 use pintle_kube_types::Status;
-use pintle_store::{KeyValue, Store, StoreError};
+use pintle_store::{Hold, KeyValue, Store, StoreError};
 use tokio::sync::{Semaphore, oneshot};
 
 use super::{Entry, Hub};
@@ -98,16 +99,9 @@ impl Cold {
     fn read(&self, key: &[u8]) -> Result<Encoded, Status> {
         let bodies = &self.bodies;
         bodies.reads.fetch_add(1, Ordering::Relaxed);
-        let mut at = self.current_at;
-        let found = loop {
-            match bodies.store.get_at(key, at) {
-                // Compaction keeps a version that was still the newest at the compacted revision.
-                Err(StoreError::Compacted { compacted, .. }) if compacted > at => at = compacted,
-                found => break found.map_err(store_failed)?,
-            }
-        };
-        let found = found.filter(|it| it.mod_revision <= self.current_at);
-        let mut record = found.ok_or_else(|| too_old(self.current_at, at))?;
+        let found = bodies.store.get_retained(key, self.current_at);
+        let gone = || too_old(self.current_at, bodies.store.compacted_revision());
+        let mut record = found.map_err(store_failed)?.ok_or_else(gone)?;
         let decrypted = bodies.keyring.decrypt(&mut record);
         decrypted.map_err(Status::internal_error)?;
         if record.value.len() != self.len {
@@ -183,6 +177,11 @@ impl Entry {
     /// Whether its data is only in the store.
     pub fn is_cold(&self) -> bool {
         self.cold.is_some()
+    }
+
+    /// If it is cold, keeps the data of all objects at `revision` and later readable.
+    pub(crate) fn hold(&self, revision: u64) -> Option<Hold> {
+        Some(self.cold.as_ref()?.bodies.store.hold(revision))
     }
 
     /// The same revision with its data.

@@ -11,7 +11,7 @@ use pintle_store::{RangeRequest, StoreError, prefix_end};
 use tokio::sync::watch;
 
 use super::cold::{self, Bodies};
-use super::{Hub, decode_entry};
+use super::{Hub, Trimmed, decode_entry};
 use crate::storage::encryption::Keyring;
 use crate::storage::key;
 
@@ -70,6 +70,7 @@ impl Hub {
             revision: watch::Sender::new(revision),
             floor: AtomicU64::new(revision),
             usage: Mutex::default(),
+            history_read: Mutex::default(),
             failed: AtomicBool::new(false),
             keyring: keyring.clone(),
             bodies: bodies.cloned(),
@@ -124,6 +125,7 @@ impl Hub {
             cached.history.clear();
             cached.history_bytes = 0;
             cached.floor = revision;
+            cached.trimmed = Trimmed::after(revision);
             cached.last = revision;
             drop(cached);
             cache.changed.send_replace(revision);

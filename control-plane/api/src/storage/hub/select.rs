@@ -312,7 +312,8 @@ pub(super) mod tests {
             revision
         };
         let first = write("ours", Some("n1"), 1);
-        let mut cursor = cache.cursor_at(0).unwrap();
+        let mut cursor = cache.cursor();
+        cursor.seek(0);
         cursor.narrow(&Query {
             scope: "/registry/pods/",
             start: "",

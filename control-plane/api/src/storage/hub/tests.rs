@@ -175,6 +175,7 @@ fn empty_hub() -> Arc<Hub> {
         revision: watch::Sender::new(0),
         floor: AtomicU64::new(0),
         usage: Mutex::default(),
+        history_read: Mutex::default(),
         failed: AtomicBool::new(false),
         keyring: Keyring::default(),
         bodies: None,
@@ -286,8 +287,11 @@ fn a_released_cache_is_gone_and_its_successor_claims_none_of_its_history() {
     drop(in_use);
     hub.release(PODS);
     assert!(hub.prefixes().is_empty());
-    assert!(hub.resource(PODS).cursor_at(2).is_none());
-    assert!(hub.resource(PODS).cursor_at(3).is_some());
+    let mut cursor = hub.resource(PODS).cursor();
+    for (position, lost_at) in [(2, Some(2)), (3, None)] {
+        cursor.seek(position);
+        assert_eq!(cursor.lost_at(PODS), lost_at);
+    }
 }
 
 #[test]

@@ -39,6 +39,7 @@ async fn a_load_gives_the_same_version_or_an_error_and_an_idle_reader_holds_no_t
     let directory = tempfile::tempdir().unwrap();
     let config = StoreConfig {
         data_dir: directory.path().to_owned(),
+        checkpoint_delay: std::time::Duration::from_millis(10),
         ..StoreConfig::default()
     };
     let store = Store::open(config).await.unwrap();
@@ -67,6 +68,11 @@ async fn a_load_gives_the_same_version_or_an_error_and_an_idle_reader_holds_no_t
     let replaced = put(0, "y").await;
     put(1, "y").await;
     store.compact(replaced).await.unwrap();
+    let (first, at) = (entries[0].store_key(), entries[0].revision());
+    // The version is removed after the next checkpoint.
+    while store.get_retained(first, at).unwrap().is_some() {
+        put(9, "x").await;
+    }
     assert_eq!(entries[0].load().await.unwrap_err().code, 410);
     for entry in &entries[1..3] {
         let whole = entry.load().await.unwrap();
