@@ -463,7 +463,7 @@ async fn control(client: Client, election: Election, node_life: NodeLife, stop: 
         if stop.is_cancelled() {
             return;
         }
-        let fence = Fence::raise(&store.clone().into(), "/pintle/leader/test", "test").await;
+        let fence = Fence::raise(&store.clone().into(), "/pintle/leader/controllers", "test").await;
         client.fenced(fence.unwrap())
     };
     let config = ControllersConfig {

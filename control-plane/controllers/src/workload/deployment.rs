@@ -147,7 +147,7 @@ impl Deployments {
                     .is_some_and(|desired| desired != rolling::desired(&deployment))
         });
         let mut sets = classify(&deployment, owned);
-        if spec.paused.unwrap_or(false) || resized {
+        if spec.paused.unwrap_or(false) || (resized && !self.recreates_first(&deployment, &sets)) {
             self.sync_revision(&mut deployment, &mut sets, false)
                 .await?;
             for step in rolling::scale_all(&deployment, &sets.old, sets.new.as_deref()) {
@@ -163,6 +163,15 @@ impl Deployments {
         } else {
             self.recreate(&mut deployment, &mut sets).await
         }
+    }
+
+    /// Whether the Recreate strategy must end the old pods before a new size applies. Kubernetes tries to scale
+    /// instead, and then does neither (kubernetes/kubernetes#125568).
+    fn recreates_first(&self, deployment: &Deployment, sets: &Sets) -> bool {
+        let size = sets.new.as_deref().map_or(0, rolling::spec_replicas);
+        !rolling::is_rolling(deployment)
+            && (sets.old.iter().any(|rs| rolling::spec_replicas(rs) > 0)
+                || (size < rolling::desired(deployment) && self.old_pods_running(sets)))
     }
 
     async fn roll(

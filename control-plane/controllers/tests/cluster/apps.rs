@@ -280,3 +280,54 @@ async fn workloads_are_defaulted_and_validated() {
     .await;
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hanging_rollout_follows_one_edit_of_its_strategy_and_size() {
+    const IMAGE: &str = "/spec/containers/0/image";
+    let cluster = Cluster::start().await;
+    cluster
+        .create::<Deployment>(db(&json!({"replicas": 2})))
+        .await;
+    until_status::<Deployment>(&cluster, json!({"availableReplicas": 2})).await;
+    let recreate = json!({"replicas": 1, "strategy": {"type": "Recreate", "rollingUpdate": null}});
+    for (patch, images) in [
+        (set_image("manual"), &["db:1", "db:1", "manual"][..]),
+        (json!({"spec": recreate}), &["manual"]),
+        (set_image("db:3"), &["db:3"]),
+        (json!({"spec": {"replicas": 0}}), &[]),
+    ] {
+        cluster.patch::<Deployment>("db", patch).await;
+        until_fields::<Pod>(&cluster, IMAGE, images).await;
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn workloads_roll_out_in_the_namespace_that_filled_the_store() {
+    let cluster = Cluster::start().await;
+    cluster
+        .create::<Deployment>(db(
+            &json!({"replicas": 2, "strategy": {"type": "Recreate"}}),
+        ))
+        .await;
+    cluster.create_web(3).await;
+    for _ in 0..20 {
+        let metadata = json!({"generateName": "m", "namespace": "default", "annotations": {"a": "x".repeat(200_000)}});
+        cluster
+            .create::<ConfigMap>(json!({"metadata": metadata}))
+            .await;
+    }
+    until_fields::<Pod>(&cluster, "/status/phase", &["Running"; 5]).await;
+    let quota = cluster.server.quota();
+    let memory = quota.memory() * 9 / 10;
+    quota.set(pintle_api::storage::quota::Limits { memory, disk: None }, 0);
+    for name in ["db", "web"] {
+        let template = json!({"spec": {"containers": [{"name": name, "image": "next"}]}});
+        cluster
+            .patch::<Deployment>(name, json!({"spec": {"template": template}}))
+            .await;
+    }
+    until_fields::<Pod>(&cluster, "/spec/containers/0/image", &["next"; 5]).await;
+    until_fields::<Pod>(&cluster, "/status/phase", &["Running"; 5]).await;
+    cluster.stop().await;
+}

@@ -241,7 +241,9 @@ pub(crate) fn scale_all<R: AsRef<ReplicaSet>>(
         _ => None,
     };
     if let Some(rs) = only {
-        if spec_replicas(rs) == replicas {
+        // With an outdated annotation, every later sync would count as a change of size.
+        let is_noted = revision::desired_annotation(rs).is_none_or(|it| it == replicas);
+        if spec_replicas(rs) == replicas && is_noted {
             return Vec::new();
         }
         return vec![Scale {
@@ -259,9 +261,6 @@ pub(crate) fn scale_all<R: AsRef<ReplicaSet>>(
                 to: 0,
             })
             .collect();
-    }
-    if !is_rolling(deployment) {
-        return Vec::new();
     }
     let surge = bounds(deployment).surge;
     let total: i32 = active.iter().map(|rs| spec_replicas(rs)).sum();

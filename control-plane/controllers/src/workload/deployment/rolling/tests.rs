@@ -176,6 +176,20 @@ fn a_saturated_new_set_drops_the_old_ones() {
     assert_eq!(plan(&scale_all(&three, &old, Some(&new))), [("old", 0)]);
 }
 
+#[test]
+fn no_change_of_size_leaves_an_outdated_annotation() {
+    let mut two = deployment(2, "1", "0");
+    let old = [sized(&set("old", 9, 2, 2), 4, 5)];
+    assert_eq!(plan(&scale_all(&two, &old, None)), [("old", 2)]);
+    let strategy = &mut two.spec.as_mut().unwrap().strategy;
+    strategy.as_mut().unwrap().type_ = Some("Recreate".into());
+    let new = sized(&set("new", 1, 3, 0), 4, 5);
+    assert_eq!(
+        plan(&scale_all(&two, &old, Some(&new))),
+        [("new", 1), ("old", 1)]
+    );
+}
+
 proptest! {
     /// Whatever fails on the way, a rollout never has more pods than desired + surge and never
     /// takes an available pod below desired − unavailable; with healthy pods it always ends.
