@@ -6,7 +6,8 @@
 //!
 //! One delayed key per pod of a node that is missing; no other timer.
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -236,8 +237,8 @@ fn is_out_of_service(node: &Node) -> bool {
     tainted && !ready
 }
 
-/// The finished pods that go so that `threshold` stay: first those evicted by their node, then the
-/// oldest.
+/// The finished pods that go so that `threshold` stay. Unlike in Kubernetes, they come from the namespaces that have most:
+/// first those evicted by their node, then the oldest.
 fn excess(mut finished: Vec<Arc<PodView>>, threshold: usize) -> Vec<Arc<PodView>> {
     let excess = finished.len().saturating_sub(threshold);
     finished.sort_by_cached_key(|pod| {
@@ -247,8 +248,15 @@ fn excess(mut finished: Vec<Arc<PodView>>, threshold: usize) -> Vec<Arc<PodView>
         let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
         (!evicted, created, objects::name(&pod.metadata).to_owned())
     });
-    finished.truncate(excess);
-    finished
+    let (mut counts, mut ranked) = (HashMap::<_, usize>::new(), Vec::new());
+    for (index, pod) in finished.iter().enumerate().rev() {
+        let count = counts.entry(pod.metadata.namespace.as_deref()).or_default();
+        *count += 1;
+        ranked.push((Reverse(*count), index));
+    }
+    ranked.sort_unstable();
+    let first = ranked.into_iter().take(excess);
+    first.map(|(_, index)| finished[index].clone()).collect()
 }
 
 #[cfg(test)]
@@ -264,8 +272,9 @@ mod tests {
     }
 
     fn pod(name: &str, created: &str, reason: &str) -> Arc<PodView> {
+        let (namespace, name) = name.split_once('/').unwrap_or(("batch", name));
         let pod = serde_json::from_value(json!({
-            "metadata": {"name": name, "creationTimestamp": created},
+            "metadata": {"namespace": namespace, "name": name, "creationTimestamp": created},
             "status": {"phase": "Failed", "reason": reason},
         }));
         Arc::new(pod.expect("a pod"))
@@ -279,8 +288,9 @@ mod tests {
     }
 
     #[test]
-    fn evicted_pods_go_first_then_the_oldest() {
+    fn the_fullest_namespace_loses_its_evicted_pods_first_then_its_oldest() {
         let finished = vec![
+            pod("quiet/oldest", "2025-01-01T00:00:00Z", "Evicted"),
             pod("new", "2026-01-03T00:00:00Z", ""),
             pod("old", "2026-01-01T00:00:00Z", ""),
             pod("evicted", "2026-01-02T00:00:00Z", "Evicted"),
@@ -291,7 +301,7 @@ mod tests {
                 .map(|pod| objects::name(&pod.metadata).to_owned())
                 .collect()
         };
-        assert_eq!(names(1), ["evicted", "old"]);
-        assert_eq!(names(3), Vec::<String>::new());
+        assert_eq!(names(2), ["evicted", "old"]);
+        assert_eq!(names(4), Vec::<String>::new());
     }
 }

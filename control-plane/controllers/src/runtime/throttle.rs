@@ -1,11 +1,13 @@
 //! Slows the creation of pods for workloads whose pods are stuck: unscheduled, or rejected by their nodes.
 //!
-//! Each workload has a window of stuck pods, within which it is as fast as the scheduler. Beyond it, all workloads
-//! share one rate, which falls as the pods pile up. Deletions are never slowed, and a new leader counts again.
+//! Each workload has a window of stuck pods, within which it is as fast as the scheduler. Beyond it, all namespaces
+//! share one rate, which falls as the pods pile up. A namespace keeps a share of each window whatever the others pile up, and
+//! pods of lower priority do not count against it. Deletions are never slowed, and a new leader counts again.
 
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::scheduling::v1::PriorityClass;
 use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
 use parking_lot::Mutex;
 use pintle_client::{EventRecorder, Informer, InformerEvent, PodView};
@@ -75,6 +77,7 @@ pub(crate) struct Throttle {
     backlog: Backlog,
     pods: Informer<PodView>,
     groups: Informer<PodGroup>,
+    classes: Informer<PriorityClass>,
     recorder: EventRecorder,
     queue: WorkQueue,
 }
@@ -108,6 +111,7 @@ impl Throttle {
             backlog: backlog.clone(),
             pods: control.pods.clone(),
             groups: control.client.informer(),
+            classes: control.client.informer(),
             recorder: control.recorder.clone(),
             queue: queue.clone(),
         }
@@ -129,6 +133,7 @@ impl Throttle {
             stuck: census.unscheduled + rejected,
             placed: census.placed,
             gang: sample.map_or(0, |pod| self.gang(pod, batch)),
+            priority: sample.and_then(|pod| self.priority(pod)).unwrap_or(0),
         };
         let grant = self.backlog.0.lock().admit(key, demand, Instant::now());
         if let Some(delay) = grant.retry {
@@ -155,6 +160,17 @@ impl Throttle {
     /// Drops a workload that is gone or finished.
     pub(crate) fn forget(&self, key: &str) {
         self.backlog.0.lock().forget(&(self.kind, key.to_owned()));
+    }
+
+    /// The priority that admission will give the pod, if a class applies.
+    fn priority(&self, pod: &Pod) -> Option<i32> {
+        let name = pod.spec.as_ref()?.priority_class_name.as_deref();
+        if let Some(name) = name.filter(|it| !it.is_empty()) {
+            return self.classes.get(name)?.value;
+        }
+        let all = self.classes.list();
+        let defaults = all.iter().filter(|it| it.global_default == Some(true));
+        defaults.filter_map(|it| it.value).min()
     }
 
     /// How many of the workload's pods must exist before any can be scheduled.

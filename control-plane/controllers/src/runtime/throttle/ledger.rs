@@ -1,6 +1,6 @@
 //! How many pods each workload may create, given the pods that are stuck. Pure.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -34,6 +34,7 @@ pub(super) struct Demand {
     pub(super) placed: usize,
     /// How many of its pods must exist before any can be scheduled.
     pub(super) gang: usize,
+    pub(super) priority: i32,
 }
 
 #[derive(Debug, Default)]
@@ -52,7 +53,18 @@ struct Entry {
     reserved: usize,
     /// The size of its gang, if that is admitted.
     gang: usize,
+    priority: i32,
     hold: Option<Hold>,
+}
+
+impl Entry {
+    fn pods(&self) -> usize {
+        self.stuck + self.reserved
+    }
+
+    fn gang_pods(&self) -> usize {
+        if self.gang > 0 { self.pods() } else { 0 }
+    }
 }
 
 struct Hold {
@@ -75,7 +87,41 @@ fn share(limit: usize, used: usize, unit: usize) -> usize {
     limit >> (used / unit).min(usize::BITS as usize - 1)
 }
 
+fn namespace(key: &Key) -> &str {
+    key.1.split_once('/').map_or("", |it| it.0)
+}
+
 impl Ledger {
+    /// The sum of `count` in the namespace of `key`, and the number of other namespaces in which it is not 0.
+    fn split(&self, key: &Key, count: impl Fn(&Entry) -> usize) -> (usize, usize) {
+        let (home, mut own, mut others) = (namespace(key), 0, HashSet::new());
+        for (other, entry) in &self.entries {
+            match count(entry) {
+                0 => {}
+                count if namespace(other) == home => own += count,
+                _ => {
+                    others.insert(namespace(other));
+                }
+            }
+        }
+        (own, others.len())
+    }
+
+    /// A [`share`] that only pods of the same namespace and at least this priority use up. It is divided by the number
+    /// of other namespaces with such pods, so the shares of n namespaces add up to about ln n limits.
+    fn own_share(
+        &self,
+        key: &Key,
+        priority: i32,
+        pods: fn(&Entry) -> usize,
+        (limit, unit): (usize, usize),
+    ) -> usize {
+        let rivals = |it: &Entry| if it.priority < priority { 0 } else { pods(it) };
+        let (used, namespaces) = self.split(key, rivals);
+        let parts = namespaces.max(1);
+        share(limit / parts, used * parts, unit)
+    }
+
     pub(super) fn contains(&self, key: &Key) -> bool {
         self.entries.contains_key(key)
     }
@@ -86,6 +132,7 @@ impl Ledger {
             stuck,
             placed,
             gang,
+            priority,
         } = demand;
         let mut entry = self.entries.remove(&key).unwrap_or_default();
         let hold = entry.hold.take();
@@ -96,21 +143,25 @@ impl Ledger {
             }
             return Grant::default();
         }
-        let (mut others, mut in_gangs, mut held) = (0, 0, 1);
+        entry.priority = priority;
+        let (mut others, mut in_gangs) = (0, 0);
         for other in self.entries.values() {
-            let pods = other.stuck + other.reserved;
-            others += pods;
-            in_gangs += if other.gang > 0 { pods } else { 0 };
-            held += usize::from(other.hold.is_some());
+            others += other.pods();
+            in_gangs += other.gang_pods();
         }
         // A part of a gang cannot run, so gangs are admitted whole, and only admitted gangs keep others out.
         let limit = GANG_WINDOW.max(self.capacity);
-        let is_admitted = gang <= entry.gang.max(share(limit, in_gangs, limit / 4));
+        let is_admitted = gang <= entry.gang.max(share(limit, in_gangs, limit / 4))
+            || gang <= self.own_share(&key, priority, Entry::gang_pods, (limit, limit / 4));
         entry.gang = if is_admitted { gang } else { 0 };
-        let base = share(WINDOW, others, (WINDOW / 2).max(self.capacity / 8));
+        let unit = (WINDOW / 2).max(self.capacity / 8);
+        let mut base = share(WINDOW, others, unit).max(MIN_WINDOW);
+        if stuck + wanted > base {
+            base = base.max(self.own_share(&key, priority, Entry::pods, (WINDOW, unit)));
+        }
         // As in TCP's slow start, pods that get through widen the window.
         let earned = placed.min(WINDOW).max(placed / 8);
-        let window = base.max(MIN_WINDOW).max(earned).max(entry.gang);
+        let window = base.max(earned).max(entry.gang);
         // Each sync reads all pods, so it is not worth one to create only a few.
         let least = if stuck < entry.gang {
             1
@@ -127,7 +178,9 @@ impl Ledger {
                 bindings: 0,
             }));
             hold.bindings = stuck + least - window;
-            grant = hold.trickle(wanted, others + stuck, held, now);
+            let (siblings, namespaces) = self.split(&key, |it| usize::from(it.hold.is_some()));
+            let parts = (siblings + 1) * (namespaces + 1);
+            grant = hold.trickle(wanted, others + stuck, parts, now);
         }
         entry.reserved = grant.count.max(entry.gang.saturating_sub(stuck + placed));
         self.entries.insert(key, entry);
@@ -166,9 +219,9 @@ impl Ledger {
 }
 
 impl Hold {
-    /// The `held` workloads share one rate, which falls as the `stuck` pods grow.
-    fn trickle(&mut self, wanted: usize, stuck: usize, held: usize, now: Instant) -> Grant {
-        let factor = stuck.max(WINDOW).saturating_pow(2).saturating_mul(held);
+    /// Grants one of `parts` of a rate that falls as the `stuck` pods grow.
+    fn trickle(&mut self, wanted: usize, stuck: usize, parts: usize, now: Instant) -> Grant {
+        let factor = stuck.max(WINDOW).saturating_pow(2).saturating_mul(parts);
         let interval = INTERVAL.as_micros() * factor as u128 / WINDOW.pow(2) as u128;
         let waited = now.duration_since(self.granted_at).as_micros();
         // Time in which this process was paused earns no burst.
@@ -220,8 +273,8 @@ mod tests {
                     let demand = Demand {
                         wanted: (replicas - *pods).min(500),
                         stuck: *pods,
-                        placed: 0,
                         gang,
+                        ..Demand::default()
                     };
                     *pods += self.ledger.admit(key(index), demand, self.now).count;
                 }
@@ -255,8 +308,8 @@ mod tests {
         let next = Demand {
             wanted: 500,
             stuck: MIN_WINDOW,
-            placed: 0,
             gang: 1000,
+            ..Demand::default()
         };
         assert_eq!(pile.ledger.admit(key(4), next, pile.now).count, 500);
     }
@@ -277,5 +330,45 @@ mod tests {
             rounds += 1;
         }
         assert!(rounds < 25, "{rounds}");
+    }
+
+    /// The pods that a new workload of 320 gets at once.
+    fn granted(pile: &mut Pile, name: &str, gang: usize, priority: i32) -> usize {
+        let demand = Demand {
+            wanted: 320,
+            gang,
+            priority,
+            ..Demand::default()
+        };
+        pile.ledger
+            .admit(("Job", name.to_owned()), demand, pile.now)
+            .count
+    }
+
+    #[test]
+    fn a_backlog_holds_neither_another_namespace_nor_a_higher_priority() {
+        for (name, priority, expected) in [
+            ("same", 0, MIN_WINDOW),
+            ("same", 1, 320),
+            ("other/job", 0, 320),
+            ("other/job", -1, 320),
+        ] {
+            for gang in [0, 320] {
+                let mut pile = Pile::new(20);
+                assert!(pile.run(3, 500, 500) >= GANG_WINDOW);
+                let count = granted(&mut pile, name, gang, priority);
+                assert_eq!(count, expected, "{name} {priority} {gang}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_backlogs_of_many_namespaces_are_bounded_and_let_an_urgent_gang_pass() {
+        let mut pile = Pile::new(0);
+        let names = (0..1000).map(|it| format!("{}/{it}", it / 20));
+        let counts = names.map(|name| granted(&mut pile, &name, 320, 0));
+        let in_gangs: usize = counts.filter(|it| *it == 320).sum();
+        assert!(in_gangs < 4 * GANG_WINDOW, "{in_gangs}");
+        assert_eq!(granted(&mut pile, "0/urgent", 320, 1), 320);
     }
 }
