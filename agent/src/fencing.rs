@@ -19,19 +19,18 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Node;
 use parking_lot::Mutex;
 use pintle_fencing::message::Key;
 use pintle_fencing::planning::Assignment;
-use pintle_fencing::record::{REPORT, Record, Report, is_protected};
+use pintle_fencing::record::{Record, Report, is_protected};
 use pintle_fencing::witness::CAPACITY;
 use pintle_kube_types::external::FENCING_PORT;
+use pintle_kube_types::node_session::NodeReport;
 use pintle_proto::admin::{Check, Health};
 use pintle_shim::SMALL_HEAP;
 use pintle_util::error::chain;
 use pintle_view::health::check;
 use pintle_view::{ClusterState, ControlPlane};
-use serde_json::json;
 use tokio::net::UnixDatagram;
 use tokio::process::Command;
 use tokio::sync::watch;
@@ -65,7 +64,7 @@ pub(crate) struct Config {
     pub(crate) node: String,
     pub(crate) run_dir: PathBuf,
     pub(crate) device: Option<PathBuf>,
-    /// The kernel's.
+    /// The kernel's boot ID.
     pub(crate) boot_id: String,
     pub(crate) key: watch::Receiver<Option<Key>>,
     pub(crate) cluster: ClusterState,
@@ -78,6 +77,8 @@ pub(crate) struct Fencing {
     assignment: Mutex<Assignment>,
     /// The feeder's last status, or why there is none. `None` while fencing is off.
     status: watch::Sender<Option<Result<Status, String>>>,
+    /// The report that the Node should have.
+    report: watch::Sender<Option<NodeReport>>,
     is_retired: Mutex<bool>,
 }
 
@@ -89,6 +90,7 @@ impl Fencing {
             assignment: Mutex::new(stored.unwrap_or_else(new)),
             config,
             status: watch::Sender::new(None),
+            report: watch::Sender::new(None),
             is_retired: Mutex::new(false),
         }
     }
@@ -100,9 +102,10 @@ impl Fencing {
 
     /// Runs until it is dropped. The feeder keeps running.
     pub(crate) async fn run(&self, api: Arc<dyn ControlPlane>) -> io::Result<()> {
+        let (reports, cluster) = (self.report.subscribe(), &self.config.cluster);
         tokio::select! {
             failed = self.supervise() => failed,
-            () = self.publish(api) => Ok(()),
+            () = pintle_view::report::publish(reports, Clone::clone, cluster, &*api) => Ok(()),
         }
     }
 
@@ -141,11 +144,11 @@ impl Fencing {
                 self.command_feeder().await?;
                 continue;
             }
+            self.set_status(None);
             // Without a ticket nothing is known, and a running feeder may be needed.
             if assignment.plan.ticket != 0 {
                 stop_feeder(&self.config.run_dir).await;
             }
-            self.status.send_replace(None);
             if node.changed().await.is_err() {
                 return Ok(());
             }
@@ -184,7 +187,7 @@ impl Fencing {
             if let Ok(status) = &status {
                 self.update(|it| it.is_enforced |= status.enforced == Some(it.plan.ticket));
             }
-            self.status.send_replace(Some(status));
+            self.set_status(Some(status));
         }
     }
 
@@ -232,39 +235,26 @@ impl Fencing {
     fn report(&self) -> Option<Report> {
         let status = self.status.borrow().clone()?;
         let is_witness = status.as_ref().is_ok_and(|it| !it.is_retired);
-        let watchdog = status.map_or_else(|problem| Some(Err(problem)), |it| it.watchdog)?;
         let assignment = self.assignment.lock();
+        let asks_to_disarm = status
+            .as_ref()
+            .is_ok_and(|it| assignment.asks_to_disarm(it.enforced, it.silent.len()));
+        let watchdog = status.map_or_else(|problem| Some(Err(problem)), |it| it.watchdog)?;
         Some(Report {
             boot: assignment.plan.boot,
             boot_id: self.config.boot_id.clone(),
             is_witness,
+            asks_to_disarm,
             ticket: assignment.is_enforced.then_some(assignment.plan.ticket),
             timeout_seconds: watchdog.as_ref().ok().copied(),
             problem: watchdog.err(),
         })
     }
 
-    /// Keeps the report on the Node current.
-    async fn publish(&self, api: Arc<dyn ControlPlane>) {
-        let mut statuses = self.status.subscribe();
-        while statuses.changed().await.is_ok() {
-            let (Some(report), Some(node)) = (self.report(), self.config.cluster.node()) else {
-                continue;
-            };
-            let report = report.encode();
-            let annotations = node.metadata.annotations.as_ref();
-            if annotations.and_then(|it| it.get(REPORT)) == Some(&report) {
-                continue;
-            }
-            let patch = json!({"metadata": {"annotations": {REPORT: report}}});
-            if let Err(error) = api
-                .patch::<Node>(None, &self.config.node, &patch, None)
-                .await
-            {
-                tracing::debug!(error = chain(&error), "failed to report the fencing state");
-            }
-            sleep(INTERVAL).await;
-        }
+    fn set_status(&self, status: Option<Result<Status, String>>) {
+        self.status.send_replace(status);
+        self.report
+            .send_replace(self.report().map(NodeReport::Fencing));
     }
 
     /// For a shutdown of the machine, after its pods have stopped: other nodes must not be reset for lack of this witness.
@@ -300,6 +290,10 @@ impl Fencing {
             .iter()
             .map(|it| &*it.name)
             .collect();
+        let is_tied = node
+            .as_deref()
+            .and_then(|it| Record::of(it).ok()?)
+            .is_some_and(|it| it.is_tied);
         let is_armed = node.and_then(|it| Record::of(&it).ok()??.armed(Report::of(&it).as_ref()));
         let is_needed = self.config.cluster.pods().iter().any(is_protected);
         let firewall = format!("allow UDP port {FENCING_PORT} between the nodes");
@@ -318,9 +312,10 @@ impl Fencing {
                 format!("a witness for {CAPACITY} boots, which is the limit"),
                 "further nodes are not armed",
             ),
-            Ok(status) if status.enforced.is_some() && status.silent.len() == names.len() => (
+            Ok(status) if assignment.asks_to_disarm(status.enforced, status.silent.len()) => (
                 false,
-                "armed, but no witness responds: the watchdog is about to fire".to_owned(),
+                "armed, but no witness responds: the watchdog fires unless the leader disarms it"
+                    .to_owned(),
                 firewall.as_str(),
             ),
             Ok(status) => match is_armed.filter(|_| assignment.is_enforced) {
@@ -336,6 +331,11 @@ impl Fencing {
                     )
                 }
                 None if !is_needed => (true, "not armed: no pod needs fencing".to_owned(), ""),
+                None if is_tied => (
+                    true,
+                    "not armed: volumes tie its pods to this node".to_owned(),
+                    "",
+                ),
                 None if names.is_empty() => (
                     false,
                     "not armed: too few witnesses".to_owned(),
@@ -387,6 +387,7 @@ pub(crate) async fn release(run_dir: &Path) {
 mod tests {
     use pintle_fencing::record::RECORD;
     use pintle_proto::node::{Change, Delta, Resource};
+    use serde_json::json;
 
     use super::*;
 

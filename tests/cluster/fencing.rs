@@ -8,7 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use pintle_lab::{Lan, Watchdog};
 
-use crate::harness::node::{Node, Start as _, cluster, lan, text};
+use crate::harness::node::{Node, Start as _, cluster, lan, run, text};
 
 /// Longer than a lease and a watchdog timeout together.
 const OUTAGE: Duration = Duration::from_secs(26);
@@ -90,6 +90,20 @@ impl Cluster {
         });
     }
 
+    /// A node that reaches the leader but no witness is disarmed, and is armed again when they respond.
+    fn close_and_open_the_port(&self) {
+        let nft = |rules: &str| run(self.victim.machine().command("nft").arg(rules));
+        nft(
+            "table inet closed { chain inbound { type filter hook input priority 0; udp dport 8474 drop; }; }",
+        );
+        self.victim
+            .wait("a stopped watchdog", |_| !self.watchdog.is_running());
+        assert_eq!(self.watchdog.resets(), 0);
+        self.victim.wait_status("not armed: no response from");
+        nft("delete table inet closed");
+        self.wait_armed();
+    }
+
     /// The UIDs in the order of their writes, without repetitions.
     fn writers(&self) -> Vec<String> {
         let writes = fs::read_to_string(self.server.path("writes")).unwrap_or_default();
@@ -135,6 +149,7 @@ fn an_isolated_node_is_reset_before_its_pod_moves_and_returns_without_it() {
     let Some(mut cluster) = Cluster::start() else {
         return;
     };
+    cluster.close_and_open_the_port();
     cluster
         .lan
         .partition(&["node2"], &["server1", "node3"])
@@ -207,6 +222,11 @@ fn no_restart_and_no_loss_of_servers_resets_a_node() {
             .contains("pintle.io/fencing:")
     );
     assert_eq!((cluster.watchdog.resets(), cluster.writers().len()), (0, 1));
+
+    let enabled = cluster
+        .server
+        .try_kubectl(r#"patch clusterconfig cluster --type=merge -p {"spec":{"fencing":true}}"#);
+    assert!(text(&enabled.stderr).contains("resets every armed machine"));
 }
 
 #[test]

@@ -71,3 +71,15 @@ spec:
       command: [httpd, -f, -h, /data]
       resources: {limits: {example.com/gpu: "1"}}
       volumeMounts: [{name: data, mountPath: /data}]
+---
+# Makes the worker arm its watchdog. The pod above does not, because its volume is tied to the node.
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: fenced}
+spec:
+  selector: {matchLabels: {app: fenced}}
+  template:
+    metadata: {labels: {app: fenced}}
+    spec:
+      nodeSelector: {kubernetes.io/hostname: worker}
+      containers: [{name: main, image: "busybox:1.36", command: [sleep, infinity]}]

@@ -1,14 +1,15 @@
-//! Sends the node's reports of its announced addresses and BGP sessions.
+//! Sends the node's reports of its announced addresses, BGP sessions and watchdog.
 
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Node;
 use pintle_kube_types::bgp::SessionState;
 use pintle_kube_types::node_session::NodeReport;
 use pintle_proto::node::request::Request;
 use pintle_proto::node::{BgpSession, ReportAnnouncements, ReportBgpSessions};
 use tokio::sync::watch;
 
-use crate::{ClusterState, ControlPlane};
+use crate::{ClusterState, ControlPlane, RequestError};
 
 /// Limits the rate of writes to the Node.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -28,7 +29,8 @@ pub async fn publish<T>(
         if let (Some(report), Some(node)) = (report, state.node())
             && !report.is_stored_in(&node)
         {
-            if let Err(error) = control_plane.call(encode(&report)).await {
+            let name = node.metadata.name.as_deref().unwrap_or_default();
+            if let Err(error) = send(&report, name, control_plane).await {
                 tracing::warn!(%error, ?report, "failed to send the node's report");
                 pintle_supervisor::retrying("send the node's report", &error, RETRY);
                 tokio::time::sleep(RETRY).await;
@@ -43,8 +45,20 @@ pub async fn publish<T>(
     }
 }
 
-fn encode(report: &NodeReport) -> Request {
-    match report {
+async fn send(
+    report: &NodeReport,
+    node: &str,
+    control_plane: &dyn ControlPlane,
+) -> Result<(), RequestError> {
+    let request = match report {
+        // A server of 0.4.0 has no request for this report.
+        NodeReport::Fencing(_) => {
+            let patch = report.patch();
+            return control_plane
+                .patch::<Node>(None, node, &patch, None)
+                .await
+                .map(drop);
+        }
         NodeReport::Announcements(report) => {
             let held = report.held.iter();
             Request::ReportAnnouncements(ReportAnnouncements {
@@ -65,7 +79,8 @@ fn encode(report: &NodeReport) -> Request {
                 sessions: sessions.collect(),
             })
         }
-    }
+    };
+    control_plane.call(request).await.map(drop)
 }
 
 #[cfg(test)]
@@ -75,7 +90,7 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::{RequestError, testing};
+    use crate::testing;
 
     /// The first two requests of a node whose server is unavailable.
     async fn requests(report: NodeReport) -> [Request; 2] {

@@ -123,7 +123,7 @@ impl Lease {
 
     /// What to do now.
     pub fn action(&self, now: Millis) -> Action {
-        if self.promises.is_empty() {
+        if self.promises.is_empty() || !(self.is_enforced || self.is_ready(now)) {
             Action::Stop
         } else if !self.is_enforced || self.promises.iter().any(|it| it.is_retired) {
             Action::Feed
@@ -139,8 +139,13 @@ impl Lease {
     /// Notes a feed that was decided at `decided` and is complete at `now`.
     pub fn fed(&mut self, decided: Millis, now: Millis, timeout_seconds: u32) {
         self.overdue = Some(decided + 2_000 * Millis::from(timeout_seconds));
+        self.is_enforced |= self.is_ready(now);
+    }
+
+    /// Whether every witness could testify. Until then the node cannot be fenced, so its watchdog stays off.
+    fn is_ready(&self, now: Millis) -> bool {
         let is_ready = |it: &Promises| it.is_confirmed && !it.is_retired && it.is_valid(now);
-        self.is_enforced |= !self.promises.is_empty() && self.promises.iter().all(is_ready);
+        !self.promises.is_empty() && self.promises.iter().all(is_ready)
     }
 }
 
@@ -188,12 +193,12 @@ mod tests {
     }
 
     #[test]
-    fn a_node_whose_witnesses_never_respond_feeds_and_is_not_armed() {
+    fn a_node_whose_witnesses_never_respond_does_not_start_its_watchdog() {
         let mut lease = Lease::new(plan(5), false, 0);
         lease.fed(60_000, 60_000, 15);
         assert_eq!(
             (lease.action(60_000), lease.enforced()),
-            (Action::Feed, None)
+            (Action::Stop, None)
         );
     }
 

@@ -46,13 +46,24 @@ impl Roster {
     }
 }
 
+/// What a reset of a node would achieve.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Need {
+    /// Nothing, because the node has no protected pod.
+    Idle,
+    /// Nothing, because each protected pod has a volume that is tied to the node.
+    Tied,
+    /// A pod could move. The node should have these witnesses.
+    Witnesses(Vec<Peer>),
+}
+
 /// What the leader knows of a node beside its record and report.
 #[derive(Debug)]
 pub struct Facts {
     /// Fencing is on.
     pub is_on: bool,
-    /// The witnesses that it should have, if it has protected pods.
-    pub witnesses: Option<Vec<Peer>>,
+    /// Whether the node is to be armed.
+    pub need: Need,
     /// It has just renewed its Lease.
     pub is_live: bool,
     /// The store's revision.
@@ -74,9 +85,16 @@ pub fn next(record: Option<&Record>, report: Option<&Report>, facts: Facts) -> O
         return None;
     }
     let has_watchdog = report.is_some_and(|it| it.timeout_seconds.is_some());
-    let wanted = facts.witnesses.filter(|_| has_watchdog);
+    let is_tied = facts.need == Need::Tied;
+    let wanted = match facts.need {
+        Need::Witnesses(witnesses) if has_watchdog => Some(witnesses),
+        _ => None,
+    };
+    // Any new plan disarms the node until all of its witnesses respond, so it also arms the node again.
     if let Some(record) = record.filter(|it| it.plan.boot == boot)
         && (facts.revision.checked_sub(record.plan.ticket)).is_some_and(|it| it < RESTORE_GAP)
+        && record.is_tied == is_tied
+        && !record.is_given_up(report)
     {
         // A node that is already lost could not confirm other witnesses, and would never be fenced.
         let is_kept = wanted.is_some() && !facts.is_live && record.armed(report).is_some();
@@ -92,7 +110,11 @@ pub fn next(record: Option<&Record>, report: Option<&Report>, facts: Facts) -> O
         boot,
         witnesses: wanted.unwrap_or_default(),
     };
-    Some(Record { plan, fence })
+    Some(Record {
+        plan,
+        fence,
+        is_tied,
+    })
 }
 
 /// What an agent keeps until the machine restarts, so that a new feeder continues where the last one ended.
@@ -113,6 +135,12 @@ impl Assignment {
         let mut assignment = Self::default();
         assignment.plan.boot = boot;
         assignment
+    }
+
+    /// Whether to ask the leader for a later plan, given the ticket that the feeder enforces and the number of its silent
+    /// witnesses. The node still enforces this plan, because the request may never arrive.
+    pub fn asks_to_disarm(&self, enforced: Option<u64>, silent: usize) -> bool {
+        enforced == Some(self.plan.ticket) && silent == self.plan.witnesses.len()
     }
 
     /// Follows the Node at this resourceVersion, which may be older than one that was seen before.
@@ -161,7 +189,7 @@ mod tests {
         let witnesses = |names| roster(names).witnesses("n", &BTreeSet::new());
         let facts = |names, revision, is_live| Facts {
             is_on: true,
-            witnesses: Some(witnesses(names)),
+            need: Need::Witnesses(witnesses(names)),
             is_live,
             revision,
             now: Time(Timestamp::UNIX_EPOCH),
@@ -177,5 +205,17 @@ mod tests {
         assert_eq!(armed(facts("a c", 6, false)), Some(15));
         assert_eq!(armed(facts("a c", 6, true)), None);
         assert_eq!(armed(facts("a b", 5 + RESTORE_GAP, false)), None);
+
+        // A request ends its own plan, even between two renewals of the Lease, and no later one.
+        let asking = Report {
+            asks_to_disarm: true,
+            ..report.clone()
+        };
+        let later = next(Some(&record), Some(&asking), facts("a b", 6, false)).unwrap();
+        assert_eq!((later.plan.ticket, later.armed(Some(&asking))), (6, None));
+        assert_eq!(
+            next(Some(&later), Some(&asking), facts("a b", 7, true)),
+            Some(later)
+        );
     }
 }

@@ -5,15 +5,12 @@ use std::net::Ipv4Addr;
 use k8s_openapi::api::core::v1::{Node, Taint, Toleration};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pintle_kube_types::access::{PodFields, VolumeFields};
-use pintle_util::formats::{FENCING_RECORD, FENCING_REPORT, Format, Newer};
-use serde::de::DeserializeOwned;
+pub use pintle_kube_types::fencing::{RECORD, REPORT, Report};
+use pintle_kube_types::fencing::{decode, encode};
+use pintle_util::formats::{FENCING_RECORD, Newer};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 
-/// The annotation with the [`Record`]. Every Node has it while fencing is on.
-pub const RECORD: &str = "pintle.io/fencing";
-/// The annotation with the [`Report`].
-pub const REPORT: &str = "pintle.io/fencing-report";
 /// The key of the taint.
 pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 /// Its value, which tells it from an administrator's.
@@ -65,59 +62,9 @@ pub struct Record {
     /// See [`Fence`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence: Option<Fence>,
-}
-
-/// The agent's response to a record.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub struct Report {
-    /// As in [`Plan::boot`].
-    pub boot: u64,
-    /// The kernel's. If the Node's status has another, an agent that knows no fencing has started since.
-    #[serde(rename = "bootID")]
-    pub boot_id: String,
-    /// The node responds to the heartbeats of others.
-    pub is_witness: bool,
-    /// The timeout that the driver has set, if the watchdog is usable.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub timeout_seconds: Option<u32>,
-    /// The ticket of the plan that the node enforces.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub ticket: Option<u64>,
-    /// Why the node cannot be armed.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub problem: Option<String>,
-}
-
-/// Decodes an annotation. An invalid one counts as missing.
-fn decode<T: DeserializeOwned>(node: &Node, key: &str, format: Format) -> Result<Option<T>, Newer> {
-    let annotations = node.metadata.annotations.as_ref();
-    let Some(text) = annotations.and_then(|it| it.get(key)) else {
-        return Ok(None);
-    };
-    format.check_json(text.as_bytes())?;
-    Ok(serde_json::from_str(text).ok())
-}
-
-/// Adds the version as a field, which 0.4.0 ignores.
-fn encode(mut fields: Value, format: Format) -> String {
-    fields["format"] = format.version.into();
-    fields.to_string()
-}
-
-impl Report {
-    /// The report on a Node, if the current boot of its kernel wrote it. One of a newer version counts as missing, so the
-    /// node is neither fenced nor a witness.
-    pub fn of(node: &Node) -> Option<Self> {
-        let boot_id = &node.status.as_ref()?.node_info.as_ref()?.boot_id;
-        let report = decode(node, REPORT, FENCING_REPORT).ok()?;
-        report.filter(|it: &Self| it.boot_id == *boot_id)
-    }
-
-    /// The value of [`REPORT`].
-    pub fn encode(&self) -> String {
-        encode(json!(self), FENCING_REPORT)
-    }
+    /// The node is not armed, because each of its protected pods has a volume that is tied to it.
+    #[serde(default, rename = "isTied", skip_serializing_if = "std::ops::Not::not")]
+    pub is_tied: bool,
 }
 
 impl Record {
@@ -144,6 +91,11 @@ impl Record {
         let is_enforced = (report.boot, report.ticket) == (plan.boot, Some(plan.ticket));
         let is_armed = is_enforced && plan.witnesses.len() >= MIN_WITNESSES && !self.is_fenced();
         report.timeout_seconds.filter(|_| is_armed)
+    }
+
+    /// Whether the node asks the leader to end this very plan.
+    pub fn is_given_up(&self, report: Option<&Report>) -> bool {
+        self.armed(report).is_some() && report.is_some_and(|it| it.asks_to_disarm)
     }
 
     /// Whether this boot must not start [protected](is_protected) pods yet, because an earlier one can still be fenced.
@@ -179,6 +131,7 @@ pub fn is_protected(pod: &impl PodFields) -> bool {
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::core::v1::Pod;
+    use serde_json::Value;
 
     use super::*;
 

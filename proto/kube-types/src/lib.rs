@@ -50,6 +50,8 @@ pub mod connection;
 pub mod device_claims;
 pub mod dns_rules;
 pub mod external;
+pub mod fencing;
+pub mod impact;
 pub mod job;
 pub mod nat;
 pub mod networks;
@@ -66,6 +68,7 @@ pub mod scheduling;
 pub mod service_cidr;
 pub mod snapshot;
 pub mod storage;
+pub mod volume_move;
 pub mod wireguard;
 
 // Layer: the steps of a write

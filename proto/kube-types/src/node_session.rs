@@ -9,11 +9,14 @@ use serde_json::{Value, json};
 use crate::balancing::{Forwarding, USUAL_FORWARDING};
 use crate::bgp::SessionState;
 use crate::external::{API_ADDRESS, SERVER_ENDPOINTS};
-use crate::{announce, bgp, wireguard};
+use crate::{announce, bgp, fencing, wireguard};
 
 /// The Node condition that is true while the node's state takes long to reach it. The node stays Ready, as a kubelet
 /// with a slow watch does.
 pub const BEHIND_CONDITION: &str = "StateBehind";
+
+/// The query with which a server probes a node's agent because another process claims the node.
+pub const CONTESTED_QUERY: &str = "contested";
 
 /// The TCP port on which nodes serve images to one another, with `imageSharing`.
 pub const IMAGE_PORT: u16 = 6445;
@@ -56,12 +59,15 @@ pub enum NodeReport {
     Announcements(announce::Report),
     /// Its BGP sessions, by neighbor.
     Bgp(BTreeMap<String, SessionState>),
+    /// Its watchdog, and the fencing plan that it enforces.
+    Fencing(fencing::Report),
 }
 
 impl NodeReport {
     fn annotation(&self) -> (&'static str, Option<String>) {
         match self {
             Self::Announcements(report) => (announce::ANNOUNCES, Some(report.encode())),
+            Self::Fencing(report) => (fencing::REPORT, Some(report.encode())),
             Self::Bgp(sessions) if sessions.is_empty() => (bgp::SESSIONS, None),
             Self::Bgp(sessions) => {
                 let states = sessions.iter().map(|(name, it)| (name, it.to_string()));

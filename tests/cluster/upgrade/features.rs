@@ -172,6 +172,7 @@ impl Site {
         server.apply(LASTING);
         server.kubectl("wait --for=condition=Established crd/widgets.example.com --timeout=60s");
         self.expect("pod/web-worker", "{.status.phase}", "Running");
+        self.expect("pod/fenced-0", "{.status.phase}", "Running");
         server.kubectl("wait --for=condition=Ready pod --all --timeout=120s");
     }
 
@@ -352,7 +353,7 @@ impl Site {
         assert_eq!(groups.len(), 2, "the pods of {job} are no gang");
     }
 
-    /// The worker, whose pod has a claim, was never reset. It is armed unless an upgrade is open.
+    /// The worker, which runs a StatefulSet's pod, was never reset. It is armed unless an upgrade is open.
     fn check_fencing(&self, is_upgrading: bool) {
         let worker = &self.nodes[3];
         let watchdog = worker.machine().watchdog().unwrap();

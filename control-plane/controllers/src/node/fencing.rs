@@ -1,6 +1,6 @@
-//! Arms the nodes that run protected pods, and taints an armed node `out-of-service` once it has certainly been reset.
+//! Arms the nodes that run protected pods which could move, and taints an armed node `out-of-service` once it has certainly been reset.
 //!
-//! Watches: Nodes, their Leases, Pods and the `fencing` setting. Changes: a Node's record, its taint and, once it is
+//! Watches: Nodes, their Leases, Pods, their volumes and the `fencing` setting. Changes: a Node's record, its taint and, once it is
 //! fenced, its conditions. Who reacts next: the agents (record), and taint eviction, pod GC and attach/detach (taint).
 //!
 //! `pintle_fencing` makes every decision. Each write is conditional on the Node's resourceVersion, so a stale informer or a
@@ -15,19 +15,20 @@ use std::time::Duration;
 
 use jiff::SignedDuration;
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{Node, Taint};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
 use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Patch, PodView};
 use pintle_fencing::inquiry::{Inquiry, Verdict};
 use pintle_fencing::message::{Key, Kind, LENGTH, Message};
-use pintle_fencing::planning::{Facts, Roster, next};
+use pintle_fencing::planning::{Facts, Need, Roster, next};
 use pintle_fencing::record::{
     Fence, OUT_OF_SERVICE, Peer, RECORD, REPORT, Record, Report, TAINT_VALUE, is_own_taint,
     is_protected,
 };
 use pintle_fencing::{Millis, reset_bound};
 use pintle_kube_types::external::FENCING_PORT;
+use pintle_kube_types::impact::{self, Action, Harm, State, Subject, Volume, assess};
 use serde_json::{Value, json};
 use tokio::net::UdpSocket;
 use tokio::time::Instant;
@@ -48,6 +49,9 @@ const SUSPECT: Duration = Duration::from_secs(15);
 const QUERY_INTERVAL: (Millis, Millis) = (200, 5_000);
 /// Above this many nodes, a change of the roster reaches each one with its next renewal.
 const SMALL_CLUSTER: usize = 100;
+
+/// The index of volumes by the node to which they are tied.
+const BY_TIED_NODE: &str = "tied-node";
 
 /// What fencing needs to know about the servers.
 pub trait FencingContext: std::fmt::Debug + Send + Sync {
@@ -74,6 +78,7 @@ pub(crate) struct Fencing {
     client: Client,
     nodes: Informer<Node>,
     pods: Informer<PodView>,
+    volumes: Informer<PersistentVolume>,
     recorder: EventRecorder,
     context: Arc<dyn FencingContext>,
     is_enabled: AtomicBool,
@@ -99,6 +104,7 @@ impl Fencing {
         let this = Arc::new(Self {
             nodes: client.informer(),
             pods: client.informer(),
+            volumes: client.informer(),
             recorder: host.recorder(NAME, NAME),
             context,
             is_enabled: AtomicBool::new(false),
@@ -127,7 +133,9 @@ impl Fencing {
         let leases: Informer<Lease> = this.client.informer();
         host.route(&leases, &this, Self::on_lease);
         host.route(&this.pods, &this, Self::on_pod);
-        let ready = synced(&[&this.nodes, &this.pods]);
+        this.volumes.add_index(BY_TIED_NODE, tied_node);
+        host.route(&this.volumes, &this, Self::on_volume);
+        let ready = synced(&[&this.nodes, &this.pods, &this.volumes]);
         host.work(&this, &queue, super::WORKERS, ready);
     }
 
@@ -181,6 +189,56 @@ impl Fencing {
         let (old, new) = (protected_on(old), protected_on(new));
         if let Some(node) = new.or(old).filter(|_| old != new) {
             self.queue.add(node.to_owned());
+        }
+    }
+
+    fn on_volume(&self, event: &InformerEvent<PersistentVolume>) {
+        if self.is_enabled() {
+            let (old, new) = objects::sides(event);
+            for node in old.into_iter().chain(new).flat_map(tied_node) {
+                self.queue.add(node);
+            }
+        }
+    }
+
+    /// How many of the node's protected pods a fence would let move; `None` if it has none. Only volumes hold a pod
+    /// back: capacity, cordons and labels can change after the node is lost, when it can no longer be armed.
+    fn movable_pods(&self, node: &str) -> Option<usize> {
+        let pods = pods::on_node(&self.pods, node);
+        let protected = pods.iter().filter(|it| is_protected(*it));
+        let volumes = self.volumes.by_index(BY_TIED_NODE, node);
+        let state = State {
+            pods: protected
+                .filter_map(|it| impact::Pod::of(it, node))
+                .collect(),
+            volumes: volumes.iter().map(|it| Volume::of(it)).collect(),
+            ..State::default()
+        };
+        let effects = assess(&state, Action::Evict(node)).effects;
+        let movable = effects
+            .iter()
+            .filter(|it| matches!(it.subject, Subject::Pod(_)) && it.harm != Harm::Strands);
+        (!state.pods.is_empty()).then(|| movable.count())
+    }
+
+    /// Records an Event for a change of the plan that an administrator needs to know of.
+    fn announce_plan(&self, node: &Node, old: &Record, new: Option<&Record>, movable: usize) {
+        if old.is_fenced() {
+            let message = "The machine has started again, and is no longer fenced".to_owned();
+            self.announce(node, "Normal", "NodeReturned", message);
+        } else if old.is_given_up(Report::of(node).as_ref()) {
+            let message = format!(
+                "The node hears no witness on UDP port {FENCING_PORT}; it is disarmed until all of them respond"
+            );
+            self.announce(node, "Warning", "FencingDisarmed", message);
+        } else if old.plan.witnesses.is_empty()
+            && new.is_some_and(|it| !it.plan.witnesses.is_empty())
+        {
+            let all = pods::on_node(&self.pods, objects::name(&node.metadata)).len();
+            let message = format!(
+                "Arming the watchdog, which lets {movable} of the node's {all} pods move; if the node is isolated, a reset stops all of them"
+            );
+            self.announce(node, "Normal", "FencingArmed", message);
         }
     }
 
@@ -378,10 +436,14 @@ impl Reconcile for Fencing {
                 return Ok(());
             }
         };
-        let is_needed = (pods::on_node(&self.pods, key).iter()).any(is_protected);
+        let movable = self.movable_pods(key);
         let facts = Facts {
             is_on: self.is_enabled() && !self.context.is_upgrading(),
-            witnesses: is_needed.then(|| self.witnesses(key)),
+            need: match movable {
+                None => Need::Idle,
+                Some(0) => Need::Tied,
+                Some(_) => Need::Witnesses(self.witnesses(key)),
+            },
             is_live: is_renewal && silence < LIVE,
             revision: self.context.revision(),
             now: Time(self.clock.now()),
@@ -389,10 +451,8 @@ impl Reconcile for Fencing {
         let wanted = next(record.as_ref(), report.as_ref(), facts);
         if wanted != record || (wanted.is_none() && has_annotations(&node)) {
             self.store(&node, wanted.as_ref()).await?;
-            if record.is_some_and(|it| it.is_fenced()) {
-                let message = "The machine has started again, and is no longer fenced".to_owned();
-                self.announce(&node, "Normal", "NodeReturned", message);
-            }
+            let old = record.unwrap_or_default();
+            self.announce_plan(&node, &old, wanted.as_ref(), movable.unwrap_or(0));
             return Ok(());
         }
         let Some(record) = record else { return Ok(()) };
@@ -412,6 +472,10 @@ impl Reconcile for Fencing {
         self.suspects.lock().remove(&self.nonces.hash_one(key));
         Ok(())
     }
+}
+
+fn tied_node(volume: &PersistentVolume) -> Vec<String> {
+    Vec::from_iter(Volume::of(volume).node().map(str::to_owned))
 }
 
 fn taints(node: &Node) -> &[Taint] {

@@ -22,7 +22,7 @@ fn shut_down(world: &mut World, at: usize) {
 pub(super) fn harmless(world: &mut World) {
     let count = world.machines.len();
     let at = world.rng.usize(..count);
-    match world.rng.u8(..8) {
+    match world.rng.u8(..11) {
         0 => world.has_quorum = false,
         1 => {
             for machine in &mut world.machines {
@@ -52,6 +52,19 @@ pub(super) fn harmless(world: &mut World) {
         }
         5 => world.machines[at].feeder = None,
         6 => world.is_on = false,
+        7 => {
+            world.closed_ports.insert(at);
+            world.max_commit_delay = 3_000;
+        }
+        8 => world.closed_ports.extend(0..count),
+        9 => {
+            // The switch fails, and no pod could move.
+            world.tied.extend(0..count);
+            world.run(10_000);
+            for at in 0..count {
+                isolate(world, at);
+            }
+        }
         _ => {
             let leader = world.leader;
             world.cuts.extend([(at, leader), (leader, at)]);
@@ -67,7 +80,7 @@ pub(super) fn harmless(world: &mut World) {
 pub(super) fn any(world: &mut World) {
     let count = world.machines.len();
     let at = world.rng.usize(..count);
-    match world.rng.u8(..12) {
+    match world.rng.u8(..14) {
         0 => return harmless(world),
         1 => isolate(world, at),
         2 => {
@@ -92,6 +105,17 @@ pub(super) fn any(world: &mut World) {
         8 => (world.loss_percent, world.max_delay) = (world.rng.u32(..90), 20_000),
         9 => world.max_commit_delay = 40_000,
         10 => world.has_quorum = false,
+        11 => {
+            // The request to disarm, or the plan that grants it, may be late or lost.
+            world.closed_ports.insert(at);
+            world.max_commit_delay = world.rng.i64(0..40_000);
+            let delay = world.rng.i64(6_000..20_000);
+            world.run(delay);
+            if world.rng.bool() {
+                isolate(world, at);
+            }
+        }
+        12 => _ = world.tied.insert(at),
         _ => world.elect(),
     }
     let length = world.rng.i64(0..60_000);

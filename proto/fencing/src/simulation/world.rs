@@ -9,7 +9,7 @@ use k8s_openapi::jiff::Timestamp;
 use crate::inquiry::{Inquiry, Verdict};
 use crate::lease::{Action, Lease};
 use crate::message::{Kind, Message};
-use crate::planning::{Assignment, Facts, Roster, next};
+use crate::planning::{Assignment, Facts, Need, Roster, next};
 use crate::record::{Fence, Peer, Record, Report};
 use crate::witness::Witness;
 use crate::{INTERVAL, Millis, TIMEOUT_SECONDS};
@@ -72,6 +72,12 @@ pub(super) struct World {
     pub(super) machines: Vec<Machine>,
     /// Directions in which packets are dropped.
     pub(super) cuts: BTreeSet<(usize, usize)>,
+    /// Machines whose firewall drops the fencing port. Their sessions work.
+    pub(super) closed_ports: BTreeSet<usize>,
+    /// Machines whose pod has a volume that is tied to them.
+    pub(super) tied: BTreeSet<usize>,
+    /// A deliberate bug: a node stops its watchdog as soon as it asks to be disarmed.
+    pub(super) disarms_early: bool,
     pub(super) loss_percent: u32,
     pub(super) max_delay: Millis,
     pub(super) has_quorum: bool,
@@ -115,6 +121,8 @@ impl World {
     /// Ends all faults but pauses.
     pub(super) fn heal(&mut self) {
         self.cuts.clear();
+        self.closed_ports.clear();
+        self.tied.clear();
         (self.loss_percent, self.max_delay, self.max_commit_delay) = (0, 0, 0);
         (self.has_quorum, self.is_on) = (true, true);
         for machine in &mut self.machines {
@@ -217,7 +225,9 @@ impl World {
         let due: Vec<_> = self.packets.extract_if(.., |it| it.0 <= now).collect();
         for (_, from, to, message) in due {
             if !matches!(message.kind, Kind::Testimony { .. }) {
-                if let Some(feeder) = &mut self.machines[to].feeder {
+                if let Some(feeder) = &mut self.machines[to].feeder
+                    && !self.closed_ports.contains(&to)
+                {
                     feeder.inbox.push((from, message));
                 }
             } else if to == self.leader {
@@ -290,8 +300,14 @@ impl World {
             feeder.witness = Witness::new(&machine.name, self.rng.u64(1..));
         }
         assignment.is_enforced |= feeder.lease.enforced() == Some(assignment.plan.ticket);
+        let asks_to_disarm =
+            assignment.asks_to_disarm(feeder.lease.enforced(), feeder.lease.silent(now).count());
+        if asks_to_disarm && self.disarms_early {
+            feeder.lease = Lease::new(assignment.plan.clone(), false, now);
+        }
         let report = Report {
             boot,
+            asks_to_disarm,
             is_witness: true,
             timeout_seconds: Some(TIMEOUT_SECONDS),
             ticket: assignment.is_enforced.then_some(assignment.plan.ticket),
@@ -353,10 +369,14 @@ impl World {
         self.roster.set(&machine.name, is_ready.then_some(peer));
         let facts = Facts {
             is_on: self.is_on,
-            witnesses: Some(
-                self.roster
-                    .witnesses(&machine.name, &["n1".to_owned()].into()),
-            ),
+            need: if self.tied.contains(&at) {
+                Need::Tied
+            } else {
+                Need::Witnesses(
+                    self.roster
+                        .witnesses(&machine.name, &["n1".to_owned()].into()),
+                )
+            },
             is_live: self.now - machine.heard <= STEP,
             revision: self.revision,
             now: TIME,

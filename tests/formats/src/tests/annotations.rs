@@ -29,6 +29,10 @@ fn samples_of_the_fencing_record() {
     let samples = samples::of(FENCING_RECORD, "json");
     for sample in samples.read() {
         let record = Record::of(&node(RECORD, &sample)).unwrap().unwrap();
+        let record = Record {
+            is_tied: true,
+            ..record
+        };
         samples.assert_written_json(record.encode().as_bytes());
         Record::of(&node(RECORD, &as_version_2(&sample))).unwrap_err();
     }
@@ -42,6 +46,10 @@ fn samples_of_the_fencing_report() {
     let samples = samples::of(FENCING_REPORT, "json");
     for sample in samples.read() {
         let report = Report::of(&node(REPORT, &sample)).unwrap();
+        let report = Report {
+            asks_to_disarm: true,
+            ..report
+        };
         samples.assert_written_json(report.encode().as_bytes());
         assert_eq!(record.armed(Some(&report)), Some(15));
         let newer = Report::of(&node(REPORT, &as_version_2(&sample)));

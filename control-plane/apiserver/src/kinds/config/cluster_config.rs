@@ -144,6 +144,19 @@ impl Strategy for ClusterConfig {
         super::ranges::expand(object_entry(root, "spec").get_mut(config::RANGES));
     }
 
+    fn validate_and_warn(
+        &self,
+        new: &Object,
+        change: Change<'_>,
+        errors: &mut ErrorList,
+    ) -> Vec<String> {
+        const WARNING: &str = "spec.fencing: a switch that fails or restarts for 22s resets every armed machine; turn fencing off before you work on the network";
+        let is_on = |it: &Object| Spec::of(it).fencing == Some(true);
+        let was_on = matches!(change, Change::Update(old) | Change::Status(old) if is_on(old));
+        self.validate(new, change, errors);
+        Vec::from_iter((is_on(new) && !was_on).then(|| WARNING.to_owned()))
+    }
+
     fn validate(&self, new: &Object, _: Change<'_>, errors: &mut ErrorList) {
         let spec = at(new, "/spec");
         let path = |key: &str| Path::new("spec").child(key);
