@@ -7,6 +7,7 @@ use std::time::Duration;
 use pintle_ebpf_abi::OVERLAY_PORT;
 use pintle_ebpf_abi::link::WIREGUARD_PORT;
 use pintle_kube_types::external::{ExternalPort, Reserved};
+use pintle_kube_types::fencing;
 use pintle_kube_types::node_session::IMAGE_PORT;
 use pintle_supervisor::Supervisor;
 use pintle_supervisor::work;
@@ -33,14 +34,23 @@ async fn follow(net: &Networking, endpoints: &mut Endpoints) {
     let mut uplinks = net.services.uplink();
     let mut cluster = net.view.state.watch_cluster_config();
     let mut cidrs = net.view.state.watch_service_cidrs();
+    let mut node = net.view.state.watch_node();
     loop {
         let pause = if work(endpoints.resolve()).await {
             LOOKUP_INTERVAL
         } else {
             LOOKUP_RETRY
         };
+        let was_fenced = has_fencing_record(net);
         publish(net, endpoints);
+        let fencing_changed = async {
+            while has_fencing_record(net) == was_fenced {
+                node.changed().await.ok()?;
+            }
+            Some(())
+        };
         tokio::select! {
+            Some(()) = fencing_changed => {}
             Ok(()) = uplinks.changed() => {}
             Ok(()) = cluster.changed() => {}
             Ok(()) = cidrs.changed() => {}
@@ -50,11 +60,21 @@ async fn follow(net: &Networking, endpoints: &mut Endpoints) {
     }
 }
 
+/// The node exchanges heartbeats until its record is removed, which is after the setting is turned off.
+fn has_fencing_record(net: &Networking) -> bool {
+    net.view.state.node().is_some_and(|node| {
+        let annotations = node.metadata.annotations.as_ref();
+        annotations.is_some_and(|it| it.contains_key(fencing::RECORD))
+    })
+}
+
 fn publish(net: &Networking, endpoints: &Endpoints) {
     let config = &net.config;
     let [pods, services] = [config.cluster_cidr, config.service_cidr].map(|it| it.to_string());
     let mut reserved = Reserved::of_cidrs(&pods, &services);
     reserved.cidrs.extend(super::service_cidrs::served(net));
+    let is_fencing_on = net.view.state.watch_cluster_config().borrow().fencing == Some(true);
+    reserved.is_fencing_off = !is_fencing_on && !has_fencing_record(net);
     let wireguard = super::wireguard::is_on(net).then_some(WIREGUARD_PORT);
     let shares_images = net.view.state.watch_cluster_config().borrow().image_sharing == Some(true);
     for (port, protocol) in [

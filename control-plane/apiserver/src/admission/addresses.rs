@@ -144,7 +144,10 @@ impl Addresses {
         let held = old.as_ref().map(asked_ports).unwrap_or_default();
         let asked = &asked_ports(&service) - &held;
         if !asked.is_empty() {
-            let (reserved, key) = (self.reserved()?, new.key());
+            let (mut reserved, key) = (self.reserved()?, new.key());
+            if asked.iter().any(|at| reserved.may_carry_fencing(at)) {
+                self.add_nodes(&mut reserved).await?;
+            }
             for at in asked {
                 if let Err(why) = reserved.check(&key, Field::LoadBalancer, &at) {
                     return Err(review.refuse(new, &format!("spec.loadBalancerIP: {at} {why}")));
@@ -188,9 +191,7 @@ impl Addresses {
             return Ok(());
         }
         self.lister.catch_up_locally().await?;
-        let (group, plural) = (cluster_config::GROUP, cluster_config::PLURAL);
-        let settings = self.lister.get(group, plural, None, cluster_config::NAME)?;
-        let settings = settings.as_ref().map(Spec::of).unwrap_or_default();
+        let settings = self.settings()?;
         if let Some(address) = settings.api_address.filter(|it| added.contains(it)) {
             let why = format!(
                 "status.addresses: {address} is the cluster's apiAddress; give the node another address"
@@ -247,19 +248,10 @@ impl Addresses {
             })
         };
         let mut refused = first_refused(&reserved);
-        if matches!(refused, Some((.., Refusal::LoadBalancer))) {
-            // Only this verdict depends on the nodes' addresses, so other requests do not list them.
-            let nodes = self.lister.informer::<Node>();
-            nodes.synced().await;
-            for node in nodes.list() {
-                let addresses = node
-                    .status
-                    .iter()
-                    .flat_map(|it| it.addresses.iter().flatten());
-                let internal = addresses.filter(|it| it.type_ == "InternalIP");
-                let parsed = internal.filter_map(|it| it.address.parse::<IpAddr>().ok());
-                reserved.peers.extend(parsed);
-            }
+        if matches!(refused, Some((.., Refusal::LoadBalancer)))
+            || ports.iter().any(|(at, _)| reserved.may_carry_fencing(at))
+        {
+            self.add_nodes(&mut reserved).await?;
             refused = first_refused(&reserved);
         }
         refused.map_or(Ok(()), |(field, at, why)| {
@@ -287,6 +279,29 @@ impl Addresses {
         }
         self.lister.catch_up().await?;
         check().map_err(|why| review.refuse(object, &why))
+    }
+
+    fn settings(&self) -> Result<Spec, Status> {
+        let (group, plural) = (cluster_config::GROUP, cluster_config::PLURAL);
+        let settings = self.lister.get(group, plural, None, cluster_config::NAME)?;
+        Ok(settings.as_ref().map(Spec::of).unwrap_or_default())
+    }
+
+    /// Adds the nodes' addresses, and whether fencing uses them. Few verdicts depend on that, so other requests list no nodes.
+    async fn add_nodes(&self, reserved: &mut Reserved) -> Result<(), Status> {
+        let nodes = self.lister.informer::<Node>();
+        nodes.synced().await;
+        for node in nodes.list() {
+            let addresses = node
+                .status
+                .iter()
+                .flat_map(|it| it.addresses.iter().flatten());
+            let internal = addresses.filter(|it| it.type_ == "InternalIP");
+            let parsed = internal.filter_map(|it| it.address.parse::<IpAddr>().ok());
+            reserved.peers.extend(parsed);
+        }
+        reserved.is_fencing_off = self.settings()?.fencing != Some(true);
+        Ok(())
     }
 
     fn reserved(&self) -> Result<Reserved, Status> {

@@ -333,3 +333,36 @@ async fn endpoints_that_clients_write_are_limited() {
         .await;
     refused(&answer, "Service needs 90000 backends");
 }
+
+#[tokio::test]
+async fn the_fencing_port_is_refused_only_at_a_node_while_fencing_is_on() {
+    let api = start(|_| {}).await;
+    let status = json!({"addresses": [{"type": "InternalIP", "address": "192.0.2.7"}]});
+    api.create(
+        "/api/v1/nodes",
+        json!({"metadata": {"name": "n"}, "status": status}),
+    )
+    .await;
+    let udp = |mut service: Value| {
+        service["spec"]["ports"][0]["protocol"] = "UDP".into();
+        service
+    };
+    api.create(OURS, udp(external("before", "192.0.2.7", 8474)))
+        .await;
+    let settings = json!({"metadata": {"name": "cluster"}, "spec": {"fencing": true}});
+    api.create("/apis/config.pintle.io/v1alpha1/clusterconfigs", settings)
+        .await;
+    let at_node = api
+        .post(OURS, udp(external("after", "192.0.2.7", 8474)))
+        .await;
+    refused(&at_node, "servers and nodes");
+    api.create(OURS, udp(balancer("media", 8474))).await;
+    for (address, code) in [("192.0.2.7", 403), ("192.0.2.240", 200)] {
+        assert_eq!(
+            assign(&api, OURS, "media", json!({"ip": address}))
+                .await
+                .code,
+            code
+        );
+    }
+}

@@ -143,7 +143,12 @@ impl<K: Clone + Ord + AsRef<str>> Claims<K> {
         } else {
             self.reserved.peers.remove(&address)
         };
-        if !has_changed || !self.is_balanced(address) {
+        let fencing = ExternalPort {
+            address,
+            port: super::FENCING_PORT,
+            protocol: super::UDP,
+        };
+        if !has_changed || !(self.is_balanced(address) || self.claimants.contains_key(&fencing)) {
             return BTreeSet::new();
         }
         self.at_address(address).cloned().collect()

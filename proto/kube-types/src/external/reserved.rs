@@ -58,6 +58,8 @@ pub struct Reserved {
     pub local: BTreeSet<IpAddr>,
     /// The addresses of other nodes.
     pub peers: BTreeSet<IpAddr>,
+    /// Frees [`FENCING_PORT`] on the nodes' addresses.
+    pub is_fencing_off: bool,
 }
 
 impl Reserved {
@@ -97,7 +99,7 @@ impl Reserved {
         if let Some(cidr) = self.cidrs.iter().find(|cidr| cidr.contains(&address)) {
             return Err(Refusal::Cidr(*cidr));
         }
-        if self.is_endpoint(at) || (at.protocol, at.port) == (UDP, FENCING_PORT) {
+        if self.is_endpoint(at) || (self.may_carry_fencing(at) && self.is_node(address)) {
             return Err(Refusal::Endpoint);
         }
         // An administrator may run the site's nameserver in the cluster.
@@ -117,6 +119,14 @@ impl Reserved {
         } else {
             Ok(())
         }
+    }
+
+    /// Whether fencing heartbeats go to `at` if the address is a node's. They use only IPv4, which an unspecified address includes.
+    pub fn may_carry_fencing(&self, at: &ExternalPort) -> bool {
+        let address = at.address.to_canonical();
+        !self.is_fencing_off
+            && (at.protocol, at.port) == (UDP, FENCING_PORT)
+            && (address.is_unspecified() || (address.is_ipv4() && !address.is_loopback()))
     }
 
     /// Whether a frontend at `at` would receive the traffic of one of the endpoints.
@@ -246,6 +256,23 @@ mod tests {
             let at = ExternalPort::new(ip("192.0.2.3"), FENCING_PORT.into(), Some(protocol));
             let verdict = server().check("a/s", field, &at.unwrap());
             assert_eq!(verdict.is_ok(), is_allowed, "{field:?} {protocol}");
+        }
+    }
+
+    #[test]
+    fn the_fencing_port_is_free_where_fencing_does_not_use_it() {
+        for (address, is_used) in [
+            ("0.0.0.0", true),
+            ("192.0.2.1", true),
+            ("192.0.2.240", false),
+            ("127.0.0.1", false),
+            ("2001:db8::1", false),
+        ] {
+            let at = ExternalPort::new(ip(address), FENCING_PORT.into(), Some("UDP")).unwrap();
+            let mut node = server();
+            assert_eq!(node.check("a/s", HostPort, &at).is_err(), is_used, "{at}");
+            node.is_fencing_off = true;
+            assert_eq!(node.check("a/s", HostPort, &at), Ok(()));
         }
     }
 
