@@ -13,6 +13,8 @@
 //! - [`link`]: the loop that connects, resumes, and carries messages both ways.
 
 pub mod channel;
+pub mod departure;
+mod disk;
 mod election_key;
 pub mod identity;
 pub mod join;

@@ -196,13 +196,13 @@ const FILE: &str = "node.pem";
 const ISSUER: &str = "issuer.pem";
 const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";
 
-struct Stored {
-    identity: Identity,
-    ca_pem: String,
+pub(super) struct Stored {
+    pub(super) identity: Identity,
+    pub(super) ca_pem: String,
 }
 
 /// What the file holds, whoever it is for; a file that is not of this form counts as none.
-fn stored(directory: &Path) -> Result<Option<Stored>, IdentityError> {
+pub(super) fn stored(directory: &Path) -> Result<Option<Stored>, IdentityError> {
     let Some(text) = read(&directory.join(FILE))? else {
         return Ok(None);
     };

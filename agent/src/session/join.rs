@@ -106,8 +106,12 @@ pub enum JoinError {
     Membership(#[from] MembershipError),
 }
 
-/// Joins, and writes down in `agent_dir` what the node needs from then on.
-pub async fn join(config: &JoinConfig, agent_dir: &Path) -> Result<Membership, JoinError> {
+/// Joins, and writes down in `agent_dir` what the node needs from then on. `warn` receives what a new disk strands.
+pub async fn join(
+    config: &JoinConfig,
+    agent_dir: &Path,
+    warn: fn(&str),
+) -> Result<Membership, JoinError> {
     let identity_dir = agent_dir.join("identity");
     // A machine that joined before, or was about to, has its name by its key.
     let stored = identity::stored_key(&identity_dir)?;
@@ -139,6 +143,11 @@ pub async fn join(config: &JoinConfig, agent_dir: &Path) -> Result<Membership, J
             return Err(JoinError::Refused(status.message().to_owned()));
         }
     };
+    if !agent_dir.join("pods").exists() {
+        for line in &response.warnings {
+            warn(line);
+        }
+    }
     let answer = |what| JoinError::Answer {
         server: config.server.clone(),
         what,

@@ -11,9 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use pintle_kube_types::node_session::CONTESTED_QUERY;
 use pintle_progress::{Latency, Progress, Stalled};
 use pintle_proto::node::join_client::JoinClient;
 use pintle_proto::node::node_session_client::NodeSessionClient;
+use pintle_proto::node::open_stream::Target;
 use pintle_proto::node::{
     Delta, Hello, JoinRequest, OpenStream, Request, Response, Welcome, agent_message, request,
     response, server_message,
@@ -31,6 +33,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::channel::{self, ChannelError, Liveness};
+use super::disk::Disk;
 use super::election_key::ElectionKey;
 use super::identity::{self, Identity, IdentityError, IdentityStore, Validity};
 use super::known::Known;
@@ -46,6 +49,8 @@ use super::wire::{Incoming, Outgoing};
 
 /// A session ends when no byte has arrived for this many of the watchdog's timeouts, despite a ping.
 const SILENCE_FACTOR: u32 = 3;
+/// Replaces the checkpoint's extension in the name of a server's list of servers.
+pub(super) const SERVERS_EXTENSION: &str = "servers";
 
 /// Why the session broke or did not come about.
 #[derive(Debug, thiserror::Error)]
@@ -118,6 +123,9 @@ pub enum LinkBuildError {
     /// The membership cannot be read.
     #[error("failed to read this node's cluster membership")]
     Membership(#[from] MembershipError),
+    /// A newer release wrote the record of the disk.
+    #[error(transparent)]
+    Disk(#[from] pintle_util::formats::Newer),
 }
 
 /// What the link needs.
@@ -163,6 +171,9 @@ pub struct Link {
     agent_id: String,
     /// Another machine with this identity is the node.
     is_standby: bool,
+    disk: Arc<Disk>,
+    /// From the last Welcome.
+    known_disk: Option<pintle_proto::node::Disk>,
     refusal: watch::Sender<Option<String>>,
     election_key: Arc<ElectionKey>,
     trust: Arc<NodeTrust>,
@@ -235,6 +246,8 @@ impl Link {
             config.ca_pem.clone(),
         );
         let (requests, incoming) = mpsc::unbounded_channel();
+        let agent_dir = config.checkpoint.with_file_name("");
+        let disk = Disk::load(&agent_dir, !cluster_id.value.is_empty(), requests.clone())?;
         let (streams, opened) = mpsc::unbounded_channel();
         let published = Published::default();
         let refusal = watch::Sender::new(None);
@@ -267,6 +280,8 @@ impl Link {
             next_id: 0,
             agent_id: format!("{:032x}", rand::random::<u128>()),
             is_standby: false,
+            disk,
+            known_disk: None,
             refusal,
             election_key,
             trust: handle.trust.clone(),
@@ -350,6 +365,7 @@ impl Link {
             accepts_settings: true,
             known_objects: self.objects.offer(&self.state),
             accepts_pushback: true,
+            disk: Some(self.disk.offer()),
         };
         let (outgoing, messages) = Outgoing::new();
         post(&outgoing, agent_message::Message::Hello(hello))?;
@@ -453,6 +469,7 @@ impl Link {
         let mut renewed = Box::pin(self.renewal(validity, &channel));
         let mut trust = self.trust.subscribe();
         let mut waiting = HashMap::new();
+        let mut marking = Box::pin(Arc::clone(&self.disk).keep_marking(self.known_disk.take()));
         let mut address_changed = Box::pin(self.address_changed.clone().notified_owned());
         let mut watchdog = Watchdog::new(Arc::clone(&self.renewals), received.clone());
         let mut silence = Box::pin(received.stalled(watchdog.timeout() * SILENCE_FACTOR));
@@ -463,6 +480,7 @@ impl Link {
                 }
                 stalled = &mut silence => return Err(LinkError::Silent(stalled)),
                 () = self.transfers.report() => {}
+                never = &mut marking => match never {},
                 () = &mut address_changed => return Err(LinkError::AddressChanged),
                 message = incoming.stream.message() => {
                     let message = message.map_err(|status| LinkError::Stream(Box::new(status)))?;
@@ -563,7 +581,7 @@ impl Link {
 
     /// Where the node of a server, which has no membership, stores the list of servers.
     fn servers_file(&self) -> PathBuf {
-        self.config.checkpoint.with_extension("servers")
+        self.config.checkpoint.with_extension(SERVERS_EXTENSION)
     }
 
     /// Keeps the list of servers, also over a restart.
@@ -600,6 +618,7 @@ impl Link {
 
     fn welcome(&mut self, welcome: &Welcome) {
         self.state.set_served(&welcome.resources);
+        self.known_disk.clone_from(&welcome.disk);
         self.trust.set(welcome.trust.clone().unwrap_or_default());
         self.election_key.set(&welcome.election_key);
         if let Some(settings) = &welcome.settings {
@@ -647,6 +666,10 @@ impl Link {
                 }
             }
             server_message::Message::OpenStream(open) => {
+                if matches!(&open.target, Some(Target::Metrics(it)) if it.query == CONTESTED_QUERY)
+                {
+                    self.disk.contest();
+                }
                 if self.streams.send(open).is_err() {
                     tracing::warn!("no stream handler is running");
                 }

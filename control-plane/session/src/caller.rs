@@ -5,7 +5,7 @@ use pintle_pki::key_hash;
 use tonic::{Request, Status};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use crate::node_keys::{KeyHash, NodeKeys};
+use crate::node_keys::{KeyHash, NodeKeys, text};
 
 /// The node whose certificate the connection was made with, and its key.
 pub fn peer_node<T>(request: &Request<T>) -> Result<(String, KeyHash), Status> {
@@ -34,9 +34,10 @@ pub(crate) async fn knows(keys: &NodeKeys, node: &str, key: &KeyHash) -> Result<
 }
 
 /// What a machine hears whose name was given away.
-pub fn replaced(node: &str) -> Status {
+pub fn replaced(node: &str, key: &KeyHash) -> Status {
+    let patch = serde_json::json!({"data": {"keys": text(key)}});
     Status::permission_denied(format!(
-        "the name {node:?} belongs to another machine now, which joined after the old node was deleted, or the cluster was restored from a snapshot older than this machine's certificate. After a restore, or if this machine rejoined without its disk and now has it back, run `kubectl delete configmap -n kube-node-lease node-keys.{node}`, which keeps the node's pods and volumes. If another machine has the name, copy the data that you need from volumes/ in the data directory, run `pintle reset`, which deletes this machine's volumes, then `pintle agent --join … --token … --node-name ANOTHER`"
+        "the name {node:?} belongs to another machine now, which joined after the old node was deleted, or the cluster was restored from a snapshot older than this machine's certificate. After a restore, or if this machine rejoined without its disk and now has it back, run `kubectl patch configmap -n kube-node-lease node-keys.{node} -p '{patch}'`, which gives the name to this machine alone and keeps the node's pods and volumes. If another machine has the name, copy the data that you need from volumes/ in the data directory, run `pintle reset`, which deletes this machine's volumes, then `pintle agent --join … --token … --node-name ANOTHER`"
     ))
 }
 

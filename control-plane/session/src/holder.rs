@@ -2,7 +2,7 @@
 //!
 //! A cloned disk has the node's key, so the key cannot tell two machines apart. Each agent process has a random ID, and
 //! the store records one per node. Another process replaces it only if the holder does not respond on any server, as
-//! after a restart or a reboot.
+//! after a restart or a reboot. A [known copy](crate::takeover) of the disk takes no Node that has volumes.
 //!
 //! The record also says whether that process has registered the Node, and outlives the Node. So a deleted Node is not
 //! created again by the same process, while one that a restored snapshot lacks is. It is not an API object, because an
@@ -15,6 +15,8 @@ use pintle_api::storage::key;
 use pintle_api::stream::NodeProxy;
 use pintle_client::{Client, EventRecorder, InformerEvent};
 use pintle_datastore::Datastore;
+use pintle_kube_types::impact::{Action, Impact};
+use pintle_kube_types::node_session::CONTESTED_QUERY;
 use pintle_proto::node::open_stream::Target;
 use pintle_proto::node::{Hello, MetricsTarget};
 use pintle_store::{Compare, Op, Priority, RangeRequest, Revision, StoreError, Txn};
@@ -23,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use crate::caller::unavailable;
+use crate::takeover::{self, Disk};
 
 const PREFIX: &str = "/pintle/agents/";
 const MAX_ID_BYTES: usize = 64;
@@ -33,6 +36,8 @@ const MAX_TOMBSTONES: usize = 1024;
 struct Record {
     agent: String,
     registered: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    disk: Option<Disk>,
 }
 
 impl Record {
@@ -51,6 +56,8 @@ pub(crate) struct Claim {
     agent: String,
     /// The revision of the record against which the session was admitted.
     admitted_at: Revision,
+    /// `None` for an agent before 0.5.0.
+    pub(crate) disk: Option<Disk>,
 }
 
 impl Claim {
@@ -62,9 +69,9 @@ impl Claim {
     }
 
     /// Returns false if the record is no longer at `revision`.
-    async fn write(&self, revision: Revision, registered: bool) -> Result<bool, StoreError> {
-        let agent = self.agent.clone();
-        let value = serde_json::json!(Record { agent, registered }).to_string();
+    async fn write(&self, revision: Revision, mut record: Record) -> Result<bool, StoreError> {
+        record.agent.clone_from(&self.agent);
+        let value = serde_json::json!(record).to_string();
         let put = Op::put(self.key.clone(), value);
         let compare = Compare::mod_revision(self.key.clone(), revision);
         commit(&self.store, compare, put).await
@@ -84,9 +91,25 @@ impl Claim {
     }
 
     pub(crate) async fn set_registered(&self) -> Result<(), StoreError> {
+        self.update(|record| record.registered = true).await
+    }
+
+    /// Records a generation that is durable on the agent's disk.
+    pub(crate) async fn mark_disk(&self, generation: u64) -> Result<(), StoreError> {
+        self.update(|record| {
+            record.disk = record.disk.take().or_else(|| self.disk.clone());
+            if let Some(disk) = &mut record.disk {
+                disk.generation = disk.generation.max(generation);
+            }
+        })
+        .await
+    }
+
+    async fn update(&self, edit: impl Fn(&mut Record) + Send) -> Result<(), StoreError> {
         loop {
-            let (_, revision) = self.read()?;
-            if self.is_lost() || self.write(revision, true).await? {
+            let (mut record, revision) = self.read()?;
+            edit(&mut record);
+            if self.is_lost() || self.write(revision, record).await? {
                 return Ok(());
             }
             self.store.linearizable().await?;
@@ -129,9 +152,12 @@ impl Holders {
         address: Option<IpAddr>,
         nodes: &dyn NodeProxy,
     ) -> Result<Claim, Status> {
-        if !(1..=MAX_ID_BYTES).contains(&hello.agent_id.len()) {
+        let offered = hello.disk.as_ref();
+        if !(1..=MAX_ID_BYTES).contains(&hello.agent_id.len())
+            || offered.is_some_and(|it| it.id.len() > MAX_ID_BYTES)
+        {
             return Err(Status::invalid_argument(format!(
-                "invalid agent ID: expected 1 to {MAX_ID_BYTES} bytes"
+                "invalid agent or disk ID: expected 1 to {MAX_ID_BYTES} bytes"
             )));
         }
         let name = &hello.node_name;
@@ -140,13 +166,18 @@ impl Holders {
             key: format!("{PREFIX}{name}"),
             agent: hello.agent_id.clone(),
             admitted_at: 0,
+            disk: None,
         };
         let current = self.store.linearizable().await.and_then(|_| claim.read());
         let (record, revision) = current.map_err(|error| {
             Status::unavailable(format!("failed to read the node's holder: {error}"))
         })?;
         claim.admitted_at = revision;
+        let last = record.disk.as_ref();
+        let disk_after =
+            |is_copy| offered.map(|it| Disk::after(last, it, is_copy, &hello.agent_id));
         if record.agent == claim.agent {
+            claim.disk = disk_after(false);
             return Ok(claim);
         }
         let node = match self.client.get::<Node>(None, name).await {
@@ -155,10 +186,25 @@ impl Holders {
         };
         // A known duplicate must not slip in while the holder restarts or fails over.
         let must_wait = hello.standby && !node.as_ref().is_some_and(is_unreachable);
-        if must_wait || (node.is_some() && responds(nodes, name).await) {
-            return Err(self.refuse(name, node, address));
+        let is_copy = hello.standby
+            || last
+                .zip(offered)
+                .is_some_and(|(last, it)| last.is_ahead_of(it));
+        let is_held = must_wait || (node.is_some() && responds(nodes, name).await);
+        // Deleting the Node is the consent to run a copy.
+        if is_held || (is_copy && node.is_some()) {
+            let impact = takeover::impact(&self.client, Action::RunCopy(name)).await;
+            let impact = impact.map_err(unavailable)?;
+            if is_held || impact.losses().next().is_some() {
+                return Err(self.refuse(name, node, address, &impact));
+            }
         }
-        match claim.write(revision, false).await {
+        claim.disk = disk_after(is_copy);
+        let record = Record {
+            disk: claim.disk.clone().or(record.disk),
+            ..Record::default()
+        };
+        match claim.write(revision, record).await {
             Ok(true) => Ok(claim),
             Ok(false) => Err(Status::aborted("another agent is claiming the node")),
             Err(error) => Err(Status::unavailable(format!(
@@ -167,10 +213,23 @@ impl Holders {
         }
     }
 
-    fn refuse(&self, name: &str, node: Option<Node>, address: Option<IpAddr>) -> Status {
+    fn refuse(
+        &self,
+        name: &str,
+        node: Option<Node>,
+        address: Option<IpAddr>,
+        impact: &Impact,
+    ) -> Status {
         let at = address.map(|it| format!(" at {it}")).unwrap_or_default();
+        let takeover = match impact.losses().count() {
+            0 => "To make it the node, stop the other machine and restart this one's agent"
+                .to_owned(),
+            count => format!(
+                "The other disk has run the node since, so it has the latest writes to {count} volume(s): keep or start that machine. To give up those writes, stop it, run `kubectl delete node {name}` and restart the refused agent"
+            ),
+        };
         let message = format!(
-            "two machines have the identity of node {name:?}, as after cloning a disk, and the one{at} is refused. To make it the node, stop the other machine and restart this one's agent. To keep both, run `pintle reset` on the copy, which deletes its volumes, and join it with another --node-name"
+            "two machines have the identity of node {name:?}, as after cloning or reverting a disk, and the one{at} is refused. {takeover}. To keep both, save what you need from volumes/ on the refused one, run `pintle reset` there, which deletes its volumes, and join it with another --node-name"
         );
         if let Some(node) = node {
             let regarding = ObjectReference {
@@ -237,7 +296,7 @@ impl Holders {
 async fn responds(nodes: &dyn NodeProxy, node: &str) -> bool {
     let page = Target::Metrics(MetricsTarget {
         path: "/healthz".to_owned(),
-        query: String::new(),
+        query: CONTESTED_QUERY.to_owned(),
     });
     nodes.open(node, page).await.is_ok()
 }

@@ -25,6 +25,7 @@ mod admission;
 pub mod caller;
 mod holder;
 pub mod node_keys;
+mod takeover;
 pub mod version_skew;
 
 // Layer: what a node is sent, and what it writes

@@ -11,13 +11,15 @@
 //! server      where the servers share an etcd: the one in whose process the node runs, by its id
 //! joined      when the first of them joined
 //! node-uid    the Node object, once it was registered
+//! retired     after `pintle node retire`: the machine does not create its Node again
 //! ```
 //!
 //! The Join service claims a name and adds a key at a renewal, the session and, for REST,
 //! the authenticator ask whether a key is still the node's: a machine whose name was given to
 //! another one is cut off, although its certificate has not ended, and the session it has ends on
 //! whichever server that is. A node without a record is the one of a server's own process:
-//! its name is refused to everybody else by the Join service.
+//! its name is refused to everybody else by the Join service. A record that is deleted is recreated for the machine
+//! that is connected or, without one, for the next that registers.
 //!
 //! Servers that share an etcd join nobody. Each [claims](NodeKeys::claim_own) its own node's name
 //! when it starts, and does not start when a machine of any kind has it.
@@ -33,9 +35,12 @@ use pintle_api::storage::key;
 use pintle_api::storage::value::Encoded;
 use pintle_client::Client;
 use pintle_datastore::Datastore;
+use pintle_kube_types::impact::Action;
 use pintle_kube_types::status::Status;
 use pintle_pki::clock;
 use pintle_store::{RangeRequest, Store, StoreError};
+
+use crate::takeover;
 
 /// Where the records lie: beside the nodes' Leases.
 const NAMESPACE: &str = "kube-node-lease";
@@ -44,6 +49,9 @@ const KEYS: &str = "keys";
 const SERVER: &str = "server";
 const JOINED: &str = "joined";
 const NODE_UID: &str = "node-uid";
+const RETIRED: &str = "retired";
+/// The label of a server's Node. A node cannot set it.
+pub const ROLE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 const VACANT: &str = "vacant";
 /// A machine that joined has this long to register its Node before its name is free again.
 pub const REGISTRATION: Duration = Duration::from_mins(2);
@@ -154,6 +162,7 @@ struct Record {
     server: Option<String>,
     joined: Option<Timestamp>,
     node_uid: Option<String>,
+    is_retired: bool,
 }
 
 impl NodeKeys {
@@ -367,6 +376,58 @@ impl NodeKeys {
         .await
     }
 
+    /// Binds the name of a Node without a record to `key`.
+    pub(crate) async fn bind(&self, node: &Node, key: &KeyHash) -> Result<(), Status> {
+        let meta = &node.metadata;
+        let name = meta.name.as_deref().unwrap_or_default();
+        // A server that shares an etcd claims its name at each start, with its ID.
+        let claims_itself = matches!(self.servers, Servers::Etcd(_))
+            && meta.labels.iter().any(|it| it.contains_key(ROLE_LABEL));
+        if claims_itself || self.get(name).await?.is_some() {
+            return Ok(());
+        }
+        let record = Record {
+            node_uid: meta.uid.clone(),
+            ..Record::of_key(text(key))
+        };
+        self.put(name, None, &record).await
+    }
+
+    /// Recreates a deleted record, unless it went with its Node.
+    pub(crate) async fn recreate(&self, node: &str, deleted: &ConfigMap) -> Result<(), Status> {
+        let record = Record::read(deleted);
+        let found: Option<Node> = optional(self.client.get(None, node).await)?;
+        let meta = found.map(|it| it.metadata);
+        if !meta.is_some_and(|it| it.uid == record.node_uid && it.deletion_timestamp.is_none()) {
+            return Ok(());
+        }
+        match self.put(node, None, &record).await {
+            Err(status) if status.is_already_exists() => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Keeps the machine from creating its Node again. Another machine may join with the name once the Node is deleted.
+    pub async fn retire(&self, node: &str) -> Result<(), Status> {
+        let stored = self.get(node).await?;
+        let mut record = stored.as_ref().map(Record::read).unwrap_or_default();
+        record.is_retired = true;
+        self.put(node, stored, &record).await
+    }
+
+    /// Whether the machine that has the name was [retired](Self::retire).
+    pub async fn is_retired(&self, node: &str) -> Result<bool, Status> {
+        let stored = self.get(node).await?;
+        Ok(stored.is_some_and(|it| Record::read(&it).is_retired))
+    }
+
+    /// What a machine strands that takes the name without its disk.
+    pub async fn replacement_warnings(&self, node: &str) -> Result<Vec<String>, Status> {
+        Ok(takeover::impact(&self.client, Action::Replace(node))
+            .await?
+            .lines())
+    }
+
     /// Changes an existing record; `change` says whether there is something to write.
     async fn change(
         &self,
@@ -455,6 +516,7 @@ impl Record {
             server: value(SERVER),
             joined: value(JOINED).and_then(|text| text.parse().ok()),
             node_uid: value(NODE_UID),
+            is_retired: value(RETIRED).is_some(),
         }
     }
 
@@ -464,6 +526,7 @@ impl Record {
             (SERVER, self.server.clone()),
             (JOINED, self.joined.map(|joined| joined.to_string())),
             (NODE_UID, self.node_uid.clone()),
+            (RETIRED, self.is_retired.then(|| "true".to_owned())),
         ];
         let data: BTreeMap<String, String> = fields
             .into_iter()
@@ -471,7 +534,10 @@ impl Record {
             .collect();
         object.data = Some(data);
         // The record of a server's node outlives the Node: the server has no other.
-        let owner = self.node_uid.clone().filter(|_| self.server.is_none());
+        let owner = self
+            .node_uid
+            .clone()
+            .filter(|_| self.server.is_none() && !self.is_retired);
         object.metadata.owner_references = owner.map(|uid| {
             vec![OwnerReference {
                 api_version: "v1".to_owned(),
@@ -489,7 +555,7 @@ fn joining(address: &str) -> String {
     format!("server:{address}")
 }
 
-fn text(key: &KeyHash) -> String {
+pub(crate) fn text(key: &KeyHash) -> String {
     format!("sha256:{}", hex::encode(key))
 }
 

@@ -6,24 +6,39 @@
 //! back, and is refused with a sentence.
 
 use k8s_openapi::api::core::v1::ConfigMap;
-use pintle_client::{Cached, Client, InformerEvent};
+use pintle_client::{Cached, Client, InformerEvent, View as _};
 use pintle_supervisor::work;
 
 use super::table::Sessions;
-use crate::node_keys::{NodeKeys, node_of_record};
+use crate::node_keys::{NodeKeys, is_known, node_of_record};
 
 /// Follows the records until `shutdown`.
 pub(crate) async fn end_replaced(client: Client, keys: NodeKeys, sessions: Sessions) {
     let mut records = client.informer::<Cached<ConfigMap>>().subscribe();
     while let Some(event) = records.next().await {
-        let (InformerEvent::Added(record) | InformerEvent::Updated { new: record, .. }) = event
-        else {
-            // A node without a record keeps its session.
-            continue;
+        let (record, is_deleted) = match event {
+            InformerEvent::Added(new) | InformerEvent::Updated { new, .. } => (new, false),
+            InformerEvent::Deleted(old) => (old, true),
+            InformerEvent::Synced => continue,
         };
-        if let Some(node) = node_of_record(&record.metadata) {
-            work(check(node, &keys, &sessions)).await;
+        match node_of_record(&record.metadata) {
+            Some(node) if is_deleted => work(recreate(node, &record, &keys, &sessions)).await,
+            Some(node) => work(check(node, &keys, &sessions)).await,
+            None => {}
         }
+    }
+}
+
+/// Without a record, every unexpired certificate of the name would act as the connected node.
+async fn recreate(node: &str, deleted: &Cached<ConfigMap>, keys: &NodeKeys, sessions: &Sessions) {
+    if let Some((number, key)) = sessions.key(node)
+        && let Some(Ok(deleted)) = deleted.json().map(ConfigMap::from_response)
+        && is_known(Some(&deleted), &key)
+        && let Err(status) = keys.recreate(node, &deleted).await
+    {
+        tracing::warn!(node, %status, "failed to recreate the record of the node's keys");
+        // The agent registers again, which records its key.
+        sessions.end(node, number);
     }
 }
 

@@ -25,6 +25,7 @@ use pintle_client::{Client, DeleteParams, EventRecorder, Patch};
 use pintle_kube_codec::Codec;
 use pintle_kube_types::Object;
 use pintle_kube_types::gvk::GroupResource;
+use pintle_kube_types::impact::DISK_ID;
 use pintle_kube_types::nat;
 use pintle_kube_types::node_session::{BEHIND_CONDITION, NodeReport};
 use pintle_kube_types::status::Status;
@@ -37,7 +38,8 @@ use pintle_store::StoreError;
 use serde_json::json;
 
 use crate::holder::Claim;
-use crate::node_keys::NodeKeys;
+use crate::node_keys::{KeyHash, NodeKeys};
+use crate::takeover::Disk;
 
 /// Namespace of the nodes' heartbeats.
 const LEASE_NAMESPACE: &str = "kube-node-lease";
@@ -62,6 +64,8 @@ pub(super) struct Requests {
     graph: Graph,
     /// The source address of the session.
     source: Option<IpAddr>,
+    /// The session's key, unless the node runs in this process.
+    key: Option<KeyHash>,
 }
 
 impl Requests {
@@ -85,12 +89,19 @@ impl Requests {
             recorder,
             graph,
             source: None,
+            key: None,
         }
     }
 
     /// For a session from another machine, whose address may show that the node is behind NAT.
     pub(super) fn with_source(mut self, source: Option<IpAddr>) -> Self {
         self.source = source.map(|it| it.to_canonical());
+        self
+    }
+
+    /// Registration binds the node's name to this key, if it is bound to none.
+    pub(super) fn with_key(mut self, key: Option<KeyHash>) -> Self {
+        self.key = key;
         self
     }
 
@@ -113,7 +124,9 @@ impl Requests {
             Some(Body::CreateMirrorPod(_)) => 0,
             Some(Body::RenewLease(_)) => POD_LANES,
             Some(Body::RegisterNode(_) | Body::UpdateNodeStatus(_)) => POD_LANES + 1,
-            Some(Body::CreateToken(_) | Body::RecordEvent(_)) | None => POD_LANES + 2,
+            Some(Body::CreateToken(_) | Body::RecordEvent(_) | Body::MarkDisk(_)) | None => {
+                POD_LANES + 2
+            }
             Some(Body::ReportAnnouncements(_) | Body::ReportBgpSessions(_)) => POD_LANES + 3,
             Some(Body::ApiCall(r)) => POD_LANES + 3 + hash(&r.namespace, &r.name) % API_LANES,
         }
@@ -145,6 +158,10 @@ impl Requests {
             Body::CreateToken(r) => self.create_token(r).await,
             Body::CreateMirrorPod(r) => self.create_mirror_pod(&decode::<Pod>(&r.pod)?).await,
             Body::ApiCall(r) => Box::pin(api_call::perform(&self.client, &r)).await,
+            Body::MarkDisk(generation) => match self.claim.mark_disk(generation).await {
+                Ok(()) => Ok(Bytes::new()),
+                Err(error) => Err(Status::service_unavailable(error.to_string())),
+            },
             Body::ReportAnnouncements(r) => self.store_report(report::announcements(&r)?).await,
             Body::ReportBgpSessions(r) => self.store_report(report::bgp_sessions(r)).await,
         }
@@ -170,6 +187,12 @@ impl Requests {
             "annotations": node.metadata.annotations.clone().unwrap_or_default(),
         }});
         patch["metadata"]["annotations"][nat::OBSERVED] = json!(observed);
+        let disk = self.claim.disk.as_ref().map(Disk::annotation);
+        patch["metadata"]["annotations"][DISK_ID] = json!(disk);
+        if let Some(disk) = disk {
+            let annotations = node.metadata.annotations.get_or_insert_default();
+            annotations.insert(DISK_ID.to_owned(), disk);
+        }
         if let Some(address) = observed {
             let annotations = node.metadata.annotations.get_or_insert_default();
             annotations.insert(nat::OBSERVED.to_owned(), address);
@@ -177,8 +200,10 @@ impl Requests {
         let patch = Patch::Merge(patch);
         let failed = |error: StoreError| Status::service_unavailable(error.to_string());
         let update = self.client.patch::<Node>(None, &self.node, &patch, None);
-        // Like a kubelet, a process creates its Node at most once.
-        let mut stored = if self.claim.has_registered().map_err(failed)? {
+        // Like a kubelet, a process creates its Node at most once. A retired machine never does.
+        let mut stored = if self.claim.has_registered().map_err(failed)?
+            || self.keys.is_retired(&self.node).await?
+        {
             match update.await {
                 Err(status) if status.is_not_found() => {
                     return Err(Status::gone(format!("Node {} was deleted", self.node)));
@@ -197,6 +222,12 @@ impl Requests {
         };
         if let Some(uid) = stored.metadata.uid.as_deref() {
             self.keys.registered(&self.node, uid).await?;
+        }
+        // A full disk or a webhook must not keep the node down.
+        if let Some(key) = &self.key
+            && let Err(status) = self.keys.bind(&stored, key).await
+        {
+            tracing::warn!(node = &*self.node, %status, "failed to record the node's key");
         }
         if let Some(status) = node.status
             && stored.status.as_ref() != Some(&status)

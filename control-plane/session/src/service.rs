@@ -21,7 +21,7 @@ use pintle_proto::node::request::Request as Body;
 use pintle_proto::node::response::Result as Answer;
 use pintle_proto::node::server_message::Message as ToAgent;
 use pintle_proto::node::{
-    AgentMessage, ClusterSettings, Hello, Queued, ServerMessage, Servers, StreamFrame, Trust,
+    AgentMessage, ClusterSettings, Disk, Hello, Queued, ServerMessage, Servers, StreamFrame, Trust,
     Welcome, agent_message,
 };
 use pintle_supervisor::Supervisor;
@@ -210,7 +210,7 @@ impl NodeSession for SessionServer {
             Some(Arc::new(admission.enter().await?))
         };
         if !admits(&config.keys, &node, &key).await? {
-            return Err(replaced(&node));
+            return Err(replaced(&node, &key));
         }
         let claim = Box::pin(self.holders.claim(&hello, address, &config.sessions)).await?;
 
@@ -221,7 +221,7 @@ impl NodeSession for SessionServer {
             .enter(&node, key, outbound.clone(), cancel.clone());
         // Who loses the name from now on is found in the table; who lost it a moment ago is not.
         if !knows(&config.keys, &node, &key).await? {
-            return Err(replaced(&node));
+            return Err(replaced(&node, &key));
         }
         let resources = Resources::of(&hello.resources);
         let resumed = Some(std::mem::take(&mut place.told)).filter(|view| {
@@ -246,6 +246,10 @@ impl NodeSession for SessionServer {
             servers: Some(Servers { addresses }),
             resources: resources.names(),
             election_key: config.election_key.to_vec().into(),
+            disk: claim.disk.as_ref().map(|it| Disk {
+                id: it.id.clone(),
+                generation: it.generation,
+            }),
             trust: Some(trust.borrow_and_update().clone()),
         }));
         if outbound.send(welcome).await.is_err() {
@@ -262,7 +266,8 @@ impl NodeSession for SessionServer {
             claim,
             self.board.informers().graph.clone(),
         )
-        .with_source(address.filter(|_| !is_own));
+        .with_source(address.filter(|_| !is_own))
+        .with_key((!is_own).then_some(key));
         let tasks = config.supervisor.requests().clone();
         tasks.spawn(serve_requests(
             inbound,
@@ -299,7 +304,7 @@ impl NodeSession for SessionServer {
         let config = &self.config;
         let (node, key) = peer_node(&request)?;
         if !admits(&config.keys, &node, &key).await? {
-            return Err(replaced(&node));
+            return Err(replaced(&node, &key));
         }
         let (outbound, carry) = config
             .sessions

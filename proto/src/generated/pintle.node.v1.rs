@@ -25,6 +25,9 @@ pub struct JoinResponse {
     /// HOST:PORT of every API server, this one first.
     #[prost(string, repeated, tag = "4")]
     pub servers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// What it costs if this machine lacks the disk that had the name.
+    #[prost(string, repeated, tag = "5")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinServerRequest {
@@ -62,6 +65,9 @@ pub struct JoinServerResponse {
     pub service_account_key_pem: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "4")]
     pub settings: ::core::option::Option<ClusterSettings>,
+    /// The effects of the join on the quorum and on volumes.
+    #[prost(string, repeated, tag = "5")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RenewRequest {
@@ -107,6 +113,31 @@ pub struct ClusterSettings {
     pub pod_cidr: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadBackupRequest {
+    /// The caller, which must be a member.
+    #[prost(string, tag = "1")]
+    pub cluster_id: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub member_id: u64,
+    /// The backup's name without its sequence number.
+    #[prost(string, tag = "3")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub offset: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadBackupResponse {
+    /// The backup's name on the called server.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The size of the whole file.
+    #[prost(uint64, tag = "2")]
+    pub size: u64,
+    /// Some of its bytes, from the offset on.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub data: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LocateImageRequest {
     #[prost(string, tag = "1")]
     pub reference: ::prost::alloc::string::String,
@@ -136,6 +167,9 @@ pub struct LocateImageResponse {
     /// The grants of `node_tokens` in a form that only servers can check, and only for the caller.
     #[prost(string, repeated, tag = "5")]
     pub proofs: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// For a digest: no node has imported the image, so a registry's refusal holds. Since 0.5.0.
+    #[prost(bool, tag = "6")]
+    pub from_registry: bool,
 }
 /// Nested message and enum types in `LocateImageResponse`.
 pub mod locate_image_response {
@@ -168,6 +202,15 @@ pub mod announce_images_request {
         /// Tags that the node resolved in the registry.
         #[prost(string, repeated, tag = "4")]
         pub resolved_tags: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+        /// Set if the node has imported the image. Since 0.5.0.
+        #[prost(message, optional, tag = "5")]
+        pub import: ::core::option::Option<Import>,
+    }
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Import {
+        /// The tags that were imported since the node's last announcement. They supersede other servers' imports.
+        #[prost(string, repeated, tag = "1")]
+        pub new_tags: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -342,6 +385,9 @@ pub struct Hello {
     /// The agent honors `grpc-retry-pushback-ms`. False before 0.4.0.
     #[prost(bool, tag = "11")]
     pub accepts_pushback: bool,
+    /// Absent before 0.5.0.
+    #[prost(message, optional, tag = "12")]
+    pub disk: ::core::option::Option<Disk>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ServerMessage {
@@ -409,6 +455,9 @@ pub struct Welcome {
     /// from a server that predates them.
     #[prost(bytes = "bytes", tag = "6")]
     pub election_key: ::prost::bytes::Bytes,
+    /// The agent stores this ID with a higher generation.
+    #[prost(message, optional, tag = "7")]
+    pub disk: ::core::option::Option<Disk>,
     #[prost(message, optional, tag = "20")]
     pub trust: ::core::option::Option<Trust>,
 }
@@ -501,7 +550,7 @@ pub struct Change {
 pub struct Request {
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    #[prost(oneof = "request::Request", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
+    #[prost(oneof = "request::Request", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
     pub request: ::core::option::Option<request::Request>,
 }
 /// Nested message and enum types in `Request`.
@@ -533,6 +582,9 @@ pub mod request {
         ReportAnnouncements(super::ReportAnnouncements),
         #[prost(message, tag = "12")]
         ReportBgpSessions(super::ReportBgpSessions),
+        /// The generation that is now durable on the disk. Sent only after a Welcome with a disk.
+        #[prost(uint64, tag = "13")]
+        MarkDisk(u64),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -726,7 +778,7 @@ pub struct OpenStream {
     /// Unguessable; the agent presents it as the first frame of Stream.
     #[prost(string, tag = "1")]
     pub stream_id: ::prost::alloc::string::String,
-    #[prost(oneof = "open_stream::Target", tags = "2, 3, 4, 5, 6, 10, 9")]
+    #[prost(oneof = "open_stream::Target", tags = "2, 3, 4, 5, 6, 10, 9, 20")]
     pub target: ::core::option::Option<open_stream::Target>,
 }
 /// Nested message and enum types in `OpenStream`.
@@ -747,6 +799,8 @@ pub mod open_stream {
         Upgrade(super::UpgradeTarget),
         #[prost(message, tag = "9")]
         Volume(super::VolumeTarget),
+        #[prost(message, tag = "20")]
+        VolumeMove(super::MoveTarget),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -917,6 +971,81 @@ pub mod volume_target {
         }
     }
 }
+/// A step in the move of a built-in volume. Reports come on stderr as JSON. Status 404 asks for a retry. Since 0.5.0.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveTarget {
+    #[prost(enumeration = "move_target::Action", tag = "1")]
+    pub action: i32,
+    /// Name of the PersistentVolume.
+    #[prost(string, tag = "2")]
+    pub volume: ::prost::alloc::string::String,
+    /// The move's record, as in the volume's annotation.
+    #[prost(string, tag = "3")]
+    pub record: ::prost::alloc::string::String,
+}
+/// Nested message and enum types in `MoveTarget`.
+pub mod move_target {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Action {
+        Unspecified = 0,
+        /// Reports the volume's size and the free space.
+        Inspect = 1,
+        /// Copies the files over stdout and stdin, and takes them from the pods before the last pass.
+        Send = 2,
+        Receive = 3,
+        /// The old node gives the files back to the pods.
+        Unseal = 4,
+        /// The new node deletes what it has received.
+        Discard = 5,
+        /// The old node gives its copy up for good.
+        Retire = 6,
+        /// The new node gives its copy to the pods.
+        Activate = 7,
+    }
+    impl Action {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "ACTION_UNSPECIFIED",
+                Self::Inspect => "ACTION_INSPECT",
+                Self::Send => "ACTION_SEND",
+                Self::Receive => "ACTION_RECEIVE",
+                Self::Unseal => "ACTION_UNSEAL",
+                Self::Discard => "ACTION_DISCARD",
+                Self::Retire => "ACTION_RETIRE",
+                Self::Activate => "ACTION_ACTIVATE",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+                "ACTION_INSPECT" => Some(Self::Inspect),
+                "ACTION_SEND" => Some(Self::Send),
+                "ACTION_RECEIVE" => Some(Self::Receive),
+                "ACTION_UNSEAL" => Some(Self::Unseal),
+                "ACTION_DISCARD" => Some(Self::Discard),
+                "ACTION_RETIRE" => Some(Self::Retire),
+                "ACTION_ACTIVATE" => Some(Self::Activate),
+                _ => None,
+            }
+        }
+    }
+}
 /// Holds secrets: never log it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResticRepository {
@@ -984,6 +1113,48 @@ pub struct TerminalSize {
     pub width: u32,
     #[prost(uint32, tag = "2")]
     pub height: u32,
+}
+/// Tells a node's disk from an older copy of it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Disk {
+    /// Random. Empty for a disk that ran the node before it had an ID.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Rises while the disk runs the node.
+    #[prost(uint64, tag = "2")]
+    pub generation: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DepartureRequest {
+    /// The member whose state the caller has, or 0.
+    #[prost(uint64, tag = "1")]
+    pub member_id: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DepartureResponse {
+    #[prost(string, repeated, tag = "1")]
+    pub impact: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Absent if the cluster has no such member.
+    #[prost(message, optional, tag = "2")]
+    pub member: ::core::option::Option<DepartingMember>,
+    #[prost(message, optional, tag = "3")]
+    pub settings: ::core::option::Option<ClusterSettings>,
+    /// HOST:PORT of every API server, the responding one first.
+    #[prost(string, repeated, tag = "4")]
+    pub servers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DepartingMember {
+    #[prost(string, tag = "1")]
+    pub raft_address: ::prost::alloc::string::String,
+    /// It responds at that address.
+    #[prost(bool, tag = "2")]
+    pub is_running: bool,
+    #[prost(bool, tag = "3")]
+    pub is_last: bool,
+    /// The other members have no quorum without it.
+    #[prost(bool, tag = "4")]
+    pub is_needed: bool,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -2528,6 +2699,307 @@ pub mod node_relay_server {
     }
 }
 /// Generated client implementations.
+pub mod backup_copies_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Between servers, like NodeRelay: the backups in a server's data directory. Since 0.5.0.
+    #[derive(Debug, Clone)]
+    pub struct BackupCopiesClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl BackupCopiesClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> BackupCopiesClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> BackupCopiesClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            BackupCopiesClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        pub async fn read(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadBackupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadBackupResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/pintle.node.v1.BackupCopies/Read",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("pintle.node.v1.BackupCopies", "Read"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod backup_copies_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with BackupCopiesServer.
+    #[async_trait]
+    pub trait BackupCopies: std::marker::Send + std::marker::Sync + 'static {
+        async fn read(
+            &self,
+            request: tonic::Request<super::ReadBackupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadBackupResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Between servers, like NodeRelay: the backups in a server's data directory. Since 0.5.0.
+    #[derive(Debug)]
+    pub struct BackupCopiesServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> BackupCopiesServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for BackupCopiesServer<T>
+    where
+        T: BackupCopies,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/pintle.node.v1.BackupCopies/Read" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadSvc<T: BackupCopies>(pub Arc<T>);
+                    impl<
+                        T: BackupCopies,
+                    > tonic::server::UnaryService<super::ReadBackupRequest>
+                    for ReadSvc<T> {
+                        type Response = super::ReadBackupResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadBackupRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as BackupCopies>::read(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for BackupCopiesServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "pintle.node.v1.BackupCopies";
+    impl<T> tonic::server::NamedService for BackupCopiesServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
 pub mod image_directory_client {
     #![allow(
         unused_variables,
@@ -2981,6 +3453,387 @@ pub mod image_directory_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "pintle.node.v1.ImageDirectory";
     impl<T> tonic::server::NamedService for ImageDirectoryServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod departure_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Called with a node's certificate, whether or not its agent is running.
+    #[derive(Debug, Clone)]
+    pub struct DepartureClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl DepartureClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> DepartureClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> DepartureClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            DepartureClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// What erasing the caller's data directory would do. Changes nothing.
+        pub async fn inspect(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DepartureRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DepartureResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/pintle.node.v1.Departure/Inspect",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("pintle.node.v1.Departure", "Inspect"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Removes the caller's member from the store, and the role label from its Node. Can be repeated.
+        pub async fn leave(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DepartureRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DepartureResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/pintle.node.v1.Departure/Leave",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("pintle.node.v1.Departure", "Leave"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod departure_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with DepartureServer.
+    #[async_trait]
+    pub trait Departure: std::marker::Send + std::marker::Sync + 'static {
+        /// What erasing the caller's data directory would do. Changes nothing.
+        async fn inspect(
+            &self,
+            request: tonic::Request<super::DepartureRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DepartureResponse>,
+            tonic::Status,
+        >;
+        /// Removes the caller's member from the store, and the role label from its Node. Can be repeated.
+        async fn leave(
+            &self,
+            request: tonic::Request<super::DepartureRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DepartureResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Called with a node's certificate, whether or not its agent is running.
+    #[derive(Debug)]
+    pub struct DepartureServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> DepartureServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for DepartureServer<T>
+    where
+        T: Departure,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/pintle.node.v1.Departure/Inspect" => {
+                    #[allow(non_camel_case_types)]
+                    struct InspectSvc<T: Departure>(pub Arc<T>);
+                    impl<
+                        T: Departure,
+                    > tonic::server::UnaryService<super::DepartureRequest>
+                    for InspectSvc<T> {
+                        type Response = super::DepartureResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DepartureRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Departure>::inspect(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = InspectSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/pintle.node.v1.Departure/Leave" => {
+                    #[allow(non_camel_case_types)]
+                    struct LeaveSvc<T: Departure>(pub Arc<T>);
+                    impl<
+                        T: Departure,
+                    > tonic::server::UnaryService<super::DepartureRequest>
+                    for LeaveSvc<T> {
+                        type Response = super::DepartureResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DepartureRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Departure>::leave(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = LeaveSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for DepartureServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "pintle.node.v1.Departure";
+    impl<T> tonic::server::NamedService for DepartureServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

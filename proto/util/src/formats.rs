@@ -63,6 +63,8 @@ formats! {
     INSTANCE = "instance", 1, "`instance.json`", FORMAT_FIELD;
     MACHINE_RECORD = "machineRecord", 1, "`/etc/pintle/machine-HASH.json`, or beside the data directory", FORMAT_FIELD;
     LAST_START = "lastStart", 1, "`last-start.json`", FORMAT_FIELD;
+    ROLE_CHANGE = "roleChange", 1, "`role.json`", FORMAT_FIELD;
+    NODE_DISK = "nodeDisk", 1, "`agent/disk.json`", FORMAT_FIELD;
     NODE_IP = "nodeIp", 1, "`agent/node-ip.json`", FORMAT_FIELD;
     UPGRADE_RECORD = "upgradeRecord", 1, "`upgrade/record.json`", FORMAT_FIELD;
     MEMBERSHIP = "membership", 1, "`agent/cluster.json`", FORMAT_FIELD;
@@ -77,6 +79,7 @@ formats! {
     VOLUME_RECORDS = "volumeRecords", 1, "`agent/mounts/`", VERSION_FIELD;
     LOCAL_VOLUME = "localVolume", 1, "`volumes/PV/volume.json`", FORMAT_FIELD;
     VOLUME_COPY = "volumeCopy", 1, "`volumes/PV/copy.json`", FORMAT_FIELD;
+    VOLUME_MOVE = "volumeMove", 1, "annotation `pintle.io/move`, annotation `pintle.io/move-leftover`, `volumes/PV/move.json`", FORMAT_FIELD;
     SHIM = "shim", 1, "`RUN_DIR/pods/ID/`, and the shim's protocol", "field `format` of `sandbox.json`";
     START_FLAGS = "startFlags", 1, "`RUN_DIR/start-flags.json`", FORMAT_FIELD;
     FENCING = "fencing", 1, "`RUN_DIR/fencing.json`", FORMAT_FIELD;

@@ -70,7 +70,7 @@ impl Machine {
             node_name: name.to_owned(),
             version: version.clone(),
         };
-        let membership = join(&config, &dir)
+        let membership = join(&config, &dir, |_| ())
             .await
             .with_context(|| format!("{name} joins"))?;
         let state = ClusterState::new();

@@ -1,0 +1,208 @@
+//! The ID and generation of the node's disk, by which the servers recognize an older copy of it.
+//!
+//! Owns `agent/disk.json`. A generation is reported only once it is durable, and no session waits for that write.
+
+use std::convert::Infallible;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use pintle_proto::node::{self, request};
+use pintle_util::atomic::{self, Durability};
+use pintle_util::formats::{NODE_DISK, Newer};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, mpsc, oneshot};
+
+use super::requests::Pending;
+
+/// How often a node with built-in volumes raises the generation.
+const INTERVAL: Duration = Duration::from_secs(15);
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Record {
+    id: String,
+    generation: u64,
+}
+
+impl Record {
+    /// A damaged record counts as the oldest generation.
+    fn decode(json: &[u8]) -> Result<Self, Newer> {
+        NODE_DISK.check_json(json)?;
+        Ok(serde_json::from_slice(json).unwrap_or_default())
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Disk {
+    path: PathBuf,
+    volumes: PathBuf,
+    current: Mutex<node::Disk>,
+    /// Orders a write after one that an earlier session began.
+    writing: Mutex<()>,
+    /// Whether a generation has been reported since the process started, or since the node was last contested.
+    is_marked: AtomicBool,
+    contested: Notify,
+    requests: mpsc::UnboundedSender<Pending>,
+}
+
+impl Disk {
+    /// A disk that `has_run` the node without a record takes the ID that the servers know.
+    pub(super) fn load(
+        agent_dir: &Path,
+        has_run: bool,
+        requests: mpsc::UnboundedSender<Pending>,
+    ) -> Result<Arc<Self>, Newer> {
+        let path = agent_dir.join("disk.json");
+        let Record { mut id, generation } =
+            Record::decode(&std::fs::read(&path).unwrap_or_default())?;
+        if id.is_empty() && !has_run {
+            id = format!("{:032x}", rand::random::<u128>());
+        }
+        Ok(Arc::new(Self {
+            path,
+            volumes: agent_dir.with_file_name("volumes"),
+            current: Mutex::new(node::Disk { id, generation }),
+            writing: Mutex::new(()),
+            is_marked: AtomicBool::new(false),
+            contested: Notify::new(),
+            requests,
+        }))
+    }
+
+    /// For the Hello. It does not wait for a write to a stalled disk.
+    pub(super) fn offer(&self) -> node::Disk {
+        self.current.lock().clone()
+    }
+
+    /// Another process claims the node. A new generation makes its disk a known copy.
+    pub(super) fn contest(&self) {
+        self.contested.notify_one();
+    }
+
+    /// Returns the new generation, unless there is no data to protect and it is not `is_urgent`.
+    fn raise(&self, known: node::Disk, is_urgent: bool) -> io::Result<Option<u64>> {
+        if !is_urgent
+            && !self
+                .volumes
+                .read_dir()
+                .is_ok_and(|mut it| it.next().is_some())
+        {
+            return Ok(None);
+        }
+        let _writing = self.writing.lock();
+        // A copy may have one generation that was written and not yet reported.
+        let step = if is_urgent { 2 } else { 1 };
+        let generation = self
+            .offer()
+            .generation
+            .max(known.generation)
+            .saturating_add(step);
+        let record = Record {
+            id: known.id,
+            generation,
+        };
+        atomic::write(
+            &self.path,
+            &serde_json::to_vec(&record)?,
+            0o600,
+            Durability::Full,
+        )?;
+        *self.current.lock() = node::Disk {
+            id: record.id,
+            generation,
+        };
+        Ok(Some(generation))
+    }
+
+    async fn report(&self, generation: u64) -> bool {
+        let (reply, response) = oneshot::channel();
+        let sent = self
+            .requests
+            .send((request::Request::MarkDisk(generation), reply));
+        sent.is_ok() && matches!(response.await, Ok(Ok(_)))
+    }
+
+    /// Runs for one session, whose Welcome had `known`.
+    pub(super) async fn keep_marking(self: Arc<Self>, known: Option<node::Disk>) -> Infallible {
+        let Some(known) = known else {
+            return std::future::pending().await;
+        };
+        // After a restore or a takeover, the servers do not have this disk's generation.
+        if known.generation == 0 || known.generation > self.offer().generation {
+            self.is_marked.store(false, Ordering::Relaxed);
+        }
+        loop {
+            let is_urgent = !self.is_marked.load(Ordering::Relaxed);
+            let (this, known) = (Arc::clone(&self), known.clone());
+            let raised = tokio::task::spawn_blocking(move || this.raise(known, is_urgent)).await;
+            let mut unreported =
+                raised
+                    .unwrap_or_else(|it| Err(it.into()))
+                    .unwrap_or_else(|error| {
+                        tracing::warn!(%error, "failed to write the disk's generation; retrying");
+                        None
+                    });
+            if let Some(generation) = unreported.take_if(|_| is_urgent) {
+                self.is_marked
+                    .store(self.report(generation).await, Ordering::Relaxed);
+            }
+            // A routine report is late, so that a disk whose cache loses its last writes does not pass for a copy.
+            if tokio::time::timeout(INTERVAL, self.contested.notified())
+                .await
+                .is_ok()
+            {
+                self.is_marked.store(false, Ordering::Relaxed);
+            } else if let Some(generation) = unreported {
+                self.report(generation).await;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_of_the_node_disk() {
+        for record in pintle_samples::of(NODE_DISK, "json").open(Record::decode) {
+            assert_eq!(record.generation, 7);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_stored_generations_are_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let agent_dir = dir.path().join("agent");
+        std::fs::create_dir(&agent_dir).unwrap();
+        std::fs::create_dir_all(dir.path().join("volumes/pv")).unwrap();
+        let (requests, mut received) = mpsc::unbounded_channel();
+        let load = |has_run| Disk::load(&agent_dir, has_run, requests.clone()).unwrap();
+        assert_ne!(load(false).offer().id, "");
+        let disk = load(true);
+        assert_eq!(disk.offer(), node::Disk::default());
+        let known = |generation| node::Disk {
+            id: "known".to_owned(),
+            generation,
+        };
+        let server = async {
+            // At the start, in the routine, and when the node is contested.
+            for generation in [12, 13, 16] {
+                let (request, reply) = received.recv().await.unwrap();
+                assert_eq!(request, request::Request::MarkDisk(generation));
+                assert_eq!(load(true).offer(), known(generation));
+                reply.send(Ok(bytes::Bytes::new())).unwrap();
+                if generation == 13 {
+                    disk.contest();
+                }
+            }
+        };
+        tokio::select! {
+            never = Arc::clone(&disk).keep_marking(Some(known(10))) => match never {},
+            () = server => {}
+        }
+    }
+}
