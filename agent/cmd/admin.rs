@@ -3,6 +3,8 @@
 //! [`serve`] answers for control plane and agent together; [`connect`] is how every other
 //! command reaches it. The socket is root's alone (mode 0600), which is its authorisation.
 
+mod machines;
+
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -19,10 +21,11 @@ use pintle_proto::admin::{
     CreateTokenResponse, Drop, FlowNews, FollowFlowsRequest, Image, ImageProgress,
     ImportImageRequest, InjectPanicRequest, InjectPanicResponse, ListDropsRequest,
     ListImagesRequest, ListImagesResponse, ListMembersRequest, ListMembersResponse,
-    ListTokensRequest, ListTokensResponse, PullImageRequest, RemoveImageRequest,
-    RemoveImageResponse, RemoveMemberRequest, RemoveMemberResponse, RestoreProgress,
-    RestoreRequest, RevokeTokenRequest, RevokeTokenResponse, SaveSnapshotRequest, SecretsRequest,
-    SecretsResponse, SnapshotProgress, StatusRequest, StatusResponse, StopProgress, StopRequest,
+    ListTokensRequest, ListTokensResponse, MoveVolumeRequest, MoveVolumeResponse, PullImageRequest,
+    RemoveImageRequest, RemoveImageResponse, RemoveMemberRequest, RemoveMemberResponse,
+    RestoreProgress, RestoreRequest, RevokeTokenRequest, RevokeTokenResponse, SaveSnapshotRequest,
+    SecretsRequest, SecretsResponse, SnapshotProgress, StatusRequest, StatusResponse, StopProgress,
+    StopRequest,
 };
 use pintle_proto::cni::container_network_server::ContainerNetworkServer;
 use tokio::net::{UnixListener, UnixStream};
@@ -125,6 +128,7 @@ pub(crate) async fn serve(
     Server::builder()
         .add_service(ContainerNetworkServer::new(containers))
         .add_service(pintle_upgrade::service::Service::server(upgrades))
+        .add_service(machines::service(running.clone()))
         .add_service(AdminServer::new(AdminService { running }))
         .serve_with_incoming_shutdown(
             UnixListenerStream::new(listener),
@@ -257,6 +261,19 @@ impl Admin for AdminService {
         let progress = self.running.restore(request.into_inner()).map_err(failed)?;
         let progress = progress.map(|step| step.map_err(|error| failed(error.into())));
         Ok(Response::new(Box::pin(progress)))
+    }
+
+    async fn move_volume(
+        &self,
+        request: Request<MoveVolumeRequest>,
+    ) -> Result<Response<MoveVolumeResponse>, Status> {
+        // A server that has just restarted has no control plane yet.
+        let server = self.running.control_plane();
+        let server = server.map_err(|error| Status::unavailable(format!("{error:#}")))?;
+        server
+            .move_volume(request.into_inner())
+            .await
+            .map(Response::new)
     }
 
     async fn import_image(

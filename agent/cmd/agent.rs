@@ -29,7 +29,7 @@ use crate::{addresses, clock, identity, notify, ranges};
 #[derive(Debug, thiserror::Error)]
 enum AgentError {
     #[error(
-        "--data-dir {}: this machine is already a server of its own cluster; start it with `pintle up`", .0.display()
+        "--data-dir {}: this machine is already a server of its own cluster; start it with `pintle up`, or make it a worker with `pintle node demote`", .0.display()
     )]
     IsServer(PathBuf),
     #[error(
@@ -55,7 +55,7 @@ enum AgentError {
 /// Runs until a signal or `pintle down`.
 pub(crate) async fn run(instance: Instance, args: Args, ready: notify::Ready) -> Result<()> {
     let started_at = SystemTime::now();
-    let mut file = ConfigFile::of_agent(args.config.as_deref())?;
+    let mut file = ConfigFile::of_worker(&instance, args.config.as_deref())?;
     let stored = Stored::load(&instance)?;
     stored.fill_agent(&mut file, args.reconfigure);
     let token = args
@@ -171,7 +171,7 @@ async fn enrol(
         node_name,
         version: env!("CARGO_PKG_VERSION").to_owned(),
     };
-    let membership = join(&config, agent_dir).await?;
+    let membership = join(&config, agent_dir, notify::warn_of_join).await?;
     tracing::info!(
         node = membership.node_name,
         server = membership.joined_at,

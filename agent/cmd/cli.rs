@@ -67,10 +67,16 @@ pub(crate) enum Command {
     /// Stop the node and its pods and clean up the host; keep the data directory
     Down,
     /// Run `down`, then delete the data directory with its cluster state and volumes
+    ///
+    /// Prints what that destroys, strands and stops. A server first leaves the store's membership,
+    /// unless it is a clone of the member. To keep the volumes, run `pintle node retire` before.
     Reset {
         /// Skip the confirmation prompt
         #[arg(long, short = 'y')]
         yes: bool,
+        /// Reset a server even if the others lose their quorum
+        #[arg(long)]
+        force: bool,
     },
     Why(crate::why::Why),
     /// Show component health, suggested fixes and this node's pods
@@ -113,6 +119,9 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
     Upgrade(crate::upgrade::Upgrade),
+    /// Move built-in volumes between nodes
+    #[command(subcommand)]
+    Volume(crate::volume::VolumeCommand),
     /// Import, pull, list and remove this node's container images
     #[command(subcommand)]
     Image(ImageCommand),
@@ -138,6 +147,9 @@ pub(crate) enum Command {
         pintle ui --context staging -n shop\n  \
         ssh -t -L 8800:127.0.0.1:8800 SERVER sudo pintle ui --port 8800")]
     Ui(crate::ui::Ui),
+    /// Retire a machine, or make it a server or a worker
+    #[command(subcommand)]
+    Node(crate::machine::NodeCommand),
     /// List and remove servers, or recover from quorum loss
     #[command(subcommand)]
     Member(MemberCommand),

@@ -40,7 +40,9 @@ use pintle_control_plane::{
     JwtAuthenticators,
 };
 use pintle_datapath::dns::Nameserver;
-use pintle_datapath::links::{HostFirewall, InterfacePattern, InterfaceSettings, XdpMode};
+use pintle_datapath::links::{
+    HostFirewall, InterfacePattern, InterfaceSettings, Masquerade, XdpMode,
+};
 use pintle_util::atomic::{self, Durability};
 use pintle_util::formats;
 use serde::{Deserialize, Serialize};
@@ -75,6 +77,8 @@ pub(crate) struct ConfigFile {
     close_interfaces: Vec<InterfacePattern>,
     #[serde(default)]
     host_firewall: HostFirewall,
+    #[serde(default)]
+    masquerade: Masquerade,
     #[serde(default)]
     xdp: XdpMode,
     #[serde(default)]
@@ -479,6 +483,7 @@ impl Settings {
                 exclude: file.exclude_interfaces,
                 close: file.close_interfaces,
                 firewall: file.host_firewall,
+                masquerade: file.masquerade,
                 xdp: file.xdp,
             },
             node_labels: file.node_labels,
@@ -580,6 +585,7 @@ impl Settings {
                 exclude: file.exclude_interfaces,
                 close: file.close_interfaces,
                 firewall: file.host_firewall,
+                masquerade: file.masquerade,
                 xdp: file.xdp,
             },
             node_labels: file.node_labels,
@@ -817,6 +823,14 @@ fn data_path_memory(given: Option<&str>) -> Result<Option<u64>, ConfigError> {
 /// Where settings lie in the data directory.
 pub(crate) const INSTANCE_FILE: &str = "instance.json";
 
+/// The record of `pintle node promote` and `demote` in the data directory.
+pub(crate) const ROLE_FILE: &str = "role.json";
+
+/// Whether the data directory decides the role, whatever the command line says.
+pub(crate) fn has_changed_role(data_dir: &Path) -> bool {
+    data_dir.join(ROLE_FILE).exists()
+}
+
 /// See [`Settings::instance_id`].
 pub(crate) fn instance_id(run_dir: &Path) -> String {
     use sha2::{Digest, Sha256};
@@ -829,6 +843,16 @@ pub(crate) fn instance_id(run_dir: &Path) -> String {
 }
 
 impl ConfigFile {
+    /// Like [`Self::of_agent`], but a demoted server may keep the settings that a promotion would need again.
+    pub(crate) fn of_worker(instance: &Instance, path: Option<&Path>) -> Result<Self, ConfigError> {
+        match Self::of_agent(path) {
+            Err(ConfigError::ServerOnly { path, .. }) if has_changed_role(&instance.data_dir) => {
+                read_file(&path)
+            }
+            result => result,
+        }
+    }
+
     /// The file `pintle agent` was given, if any.
     pub(crate) fn of_agent(path: Option<&Path>) -> Result<Self, ConfigError> {
         let Some(path) = path else {

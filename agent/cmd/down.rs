@@ -1,20 +1,19 @@
-//! `pintle down` and `pintle reset`: off this host, with or without the data.
+//! `pintle down`: takes an instance off this host, and keeps its data.
 
 use std::error::Error as _;
-use std::io::{IsTerminal, Write};
-use std::path::{Path, PathBuf};
+use std::io::Write;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::{Signal, kill};
 use pintle_proto::admin::StopRequest;
-use pintle_volumes::local::Store;
 use tonic::{Code, Status};
 
-use crate::config::{Role, Settings};
+use crate::config::Settings;
 use crate::flags::Instance;
 use crate::node::{self, Holder, RunDir};
-use crate::{admin, erase, flush, identity};
+use crate::{admin, flush};
 
 /// How long an instance may take for one step of its end: a level of pods has up to two minutes.
 const STEP: Duration = Duration::from_mins(3);
@@ -59,7 +58,7 @@ pub(crate) async fn down(instance: &Instance) -> Result<()> {
 
 /// What the instance was last started with; `None` where none has run. Refuses the folders of two instances: one of
 /// them would be stopped for the other.
-fn settings_of(instance: &Instance) -> Result<Option<Settings>> {
+pub(crate) fn settings_of(instance: &Instance) -> Result<Option<Settings>> {
     let settings = Settings::load(instance)?;
     let data_dir = std::path::absolute(&instance.data_dir)?;
     let run_dir = std::path::absolute(&instance.run_dir)?;
@@ -147,107 +146,7 @@ fn refusal(status: Status) -> Result<()> {
     Err(admin::refused(status))
 }
 
-/// [`down`], then the data directory and the kubeconfig go; of an instance that has never run, what a join or a
-/// snapshot left of it.
-pub(crate) async fn reset(instance: &Instance, yes: bool) -> Result<()> {
-    let shown = instance.data_dir.display();
-    let settings = settings_of(instance)?;
-    let data_dir = std::path::absolute(&instance.data_dir)?;
-    let (left, is_agent) = if let Some(settings) = &settings {
-        (Vec::new(), settings.role == Role::Agent)
-    } else {
-        let left = unstarted(&data_dir).with_context(|| format!("failed to read {shown}"))?;
-        let is_agent = left.iter().any(|path| erase::part(path) == Some("agent"));
-        let was_agent = left.is_empty() && identity::recorded_role(instance) == Some(Role::Agent);
-        (left, is_agent || was_agent)
-    };
-    let datastore = pintle_control_plane::datastore::address_of(&data_dir)?;
-    let is_cri = settings.as_ref().is_some_and(|it| it.role == Role::Cri);
-    let what = match (&datastore, is_agent) {
-        _ if is_cri => "all images and containers",
-        (Some(_), _) => "this server's cluster membership",
-        (None, true) => "this node's cluster membership",
-        (None, false) => "the cluster",
-    };
-    if settings.is_some() {
-        let volumes = Store::new(&data_dir).list()?;
-        if !volumes.is_empty() {
-            eprintln!("`pintle reset` deletes the data of these volumes:");
-        }
-        for volume in volumes {
-            eprintln!("  {volume}");
-        }
-    }
-    crate::member::warn_if_member(instance).await;
-    if !yes {
-        if !std::io::stdin().is_terminal() {
-            bail!("`pintle reset` deletes {shown}, including {what}; confirm with --yes");
-        }
-        eprint!("Delete {shown}, including {what}? [y/N] ");
-        let mut answer = String::new();
-        std::io::stdin().read_line(&mut answer)?;
-        if !answer.trim().eq_ignore_ascii_case("y") {
-            bail!("nothing was deleted");
-        }
-    }
-    down(instance).await?;
-    identity::forget(instance)?;
-    if settings.is_none() && left.is_empty() {
-        return Ok(());
-    }
-    let run_dir = std::path::absolute(&instance.run_dir)?;
-    // One that is just starting has no socket yet, and may have no settings.
-    let run_dir = RunDir::take(&run_dir)
-        .await
-        .context("an instance may be starting; stop it first")?;
-    if let Some(settings) = &settings {
-        if settings.role == Role::Server {
-            erase::remove(&settings.kubeconfig)?;
-        }
-        pintle_volumes::logs::remove_published(&data_dir.join("agent/logs"))
-            .context("failed to remove container logs")?;
-        erase::everything(&data_dir)?;
-    } else {
-        erase::parts(&data_dir, left)?;
-    }
-    // It may hold what is somebody else's, or something may be mounted there.
-    if let Err(error) = std::fs::remove_dir(&data_dir) {
-        tracing::debug!(%error, "failed to remove the data directory");
-    }
-    run_dir.undo();
-    if let Some(settings) = settings.filter(|_| is_agent) {
-        say(&format!(
-            "the Node object still exists; remove it with `kubectl delete node {}`",
-            settings.node_name
-        ))?;
-    }
-    if let Some(address) = datastore {
-        say(&format!(
-            "the cluster state remains in {address}; delete it with `etcdctl del --prefix {}/`",
-            address.prefix()
-        ))?;
-    }
-    say("reset")
-}
-
-/// What is an instance's in a data directory without its settings. Those are written when it starts, and until then
-/// the directory may be anybody's.
-fn unstarted(data_dir: &Path) -> std::io::Result<Vec<PathBuf>> {
-    let mut paths = erase::entries(data_dir)?;
-    paths.retain(|path| {
-        let signs: &[&str] = match erase::part(path) {
-            Some("agent") => &["identity"],
-            Some("volumes") => &[],
-            // A server that was ended while it waited for its etcd had a lock and no keys yet.
-            Some(_) => &["pki", "lock"],
-            None => return false,
-        };
-        erase::is_gone(path) || signs.iter().any(|sign| path.join(sign).exists())
-    });
-    Ok(paths)
-}
-
-fn say(step: &str) -> Result<()> {
+pub(crate) fn say(step: &str) -> Result<()> {
     writeln!(std::io::stdout(), "{step}").context("failed to write to standard output")
 }
 
@@ -260,6 +159,7 @@ mod tests {
 
     use super::*;
     use crate::config::tests::resolve;
+    use crate::erase;
 
     /// An instance that has run, with its folders below this one.
     fn known(folder: &Path) -> Instance {
@@ -371,39 +271,5 @@ mod tests {
         let (stopped, ()) = tokio::join!(stop(dir.path()), end);
         assert!(!stopped.unwrap());
         assert!(refusal(Status::internal("a pod stays")).is_err());
-    }
-
-    #[test]
-    fn what_a_join_left_is_told_from_folders_of_others() {
-        let dir = tempfile::tempdir().unwrap();
-        let data_dir = dir.path().join("data");
-        assert!(unstarted(&data_dir).unwrap().is_empty());
-        for folder in [
-            "agent/src",
-            "control-plane/pki",
-            "control-plane.joining/pki",
-            "other/pki",
-        ] {
-            std::fs::create_dir_all(data_dir.join(folder)).unwrap();
-        }
-        let mut found = unstarted(&data_dir).unwrap();
-        found.sort();
-        let own = ["control-plane", "control-plane.joining"].map(|name| data_dir.join(name));
-        assert_eq!(found, own);
-        std::fs::create_dir(data_dir.join("agent/identity")).unwrap();
-        assert_eq!(unstarted(&data_dir).unwrap().len(), 3);
-        // A reset was interrupted.
-        std::fs::create_dir(data_dir.join("control-plane.new.gone")).unwrap();
-        assert_eq!(unstarted(&data_dir).unwrap().len(), 4);
-    }
-
-    #[test]
-    fn a_server_that_waited_for_its_etcd_is_found() {
-        let dir = tempfile::tempdir().unwrap();
-        let state = dir.path().join("control-plane");
-        std::fs::create_dir(&state).unwrap();
-        assert!(unstarted(dir.path()).unwrap().is_empty());
-        std::fs::write(state.join("lock"), "").unwrap();
-        assert_eq!(unstarted(dir.path()).unwrap(), [state]);
     }
 }

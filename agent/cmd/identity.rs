@@ -20,8 +20,8 @@ use pintle_proto::admin::{Check, Health};
 use self::file_system::FileSystem;
 pub(crate) use self::record::Places;
 use self::record::Record;
-use self::state::State;
-use crate::config::Role;
+use self::state::{Identity, State};
+use crate::config::{Role, has_changed_role};
 use crate::flags::Instance;
 use crate::{clock, erase, last_start, units};
 
@@ -55,7 +55,7 @@ pub(crate) fn judge(places: &Places, is_manual: bool) -> Result<Verdict> {
     );
     let cause = match State::read(data_dir) {
         Ok(State::Invalid) => return Ok(Verdict::Proceed),
-        Ok(State::Of(found)) if found == record.identity => {
+        Ok(State::Of(found)) if is_recorded(&found, &record, data_dir) => {
             if !record.has_agent_disk || is_present(&data_dir.join("agent")) {
                 return Ok(Verdict::Proceed);
             }
@@ -96,6 +96,12 @@ pub(crate) fn judge(places: &Places, is_manual: bool) -> Result<Verdict> {
     Ok(Verdict::Wait(state_check(Health::Failed, detail, &hint)))
 }
 
+/// A change of role reaches the record only at the next start.
+fn is_recorded(found: &Identity, record: &Record, data_dir: &Path) -> bool {
+    found.cluster_id == record.identity.cluster_id
+        && (found.role == record.identity.role || has_changed_role(data_dir))
+}
+
 /// Whether a directory that had its own disk has one again, or its contents were moved there.
 fn is_present(directory: &Path) -> bool {
     erase::entries(directory).is_ok_and(|it| !it.is_empty())
@@ -129,8 +135,7 @@ pub(crate) fn check_running(instance: &Instance) -> Option<Check> {
         let hint = "see the log; make /etc/pintle writable, and restart Pintle";
         return Some(state_check(Health::Degraded, detail.to_owned(), hint));
     };
-    let is_intact =
-        matches!(State::read(&places.data_dir), Ok(State::Of(it)) if it == record.identity);
+    let is_intact = matches!(State::read(&places.data_dir), Ok(State::Of(it)) if is_recorded(&it, &record, &places.data_dir));
     (!is_intact).then(|| {
         let detail = format!(
             "{} no longer holds the state of this {}",

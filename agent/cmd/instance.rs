@@ -64,6 +64,16 @@ impl pintle_upgrade::machine::Node for Running {
     fn shut_down(&self) {
         Running::shut_down(self);
     }
+
+    async fn other_request(&self, request: &[u8]) -> Option<Result<Vec<u8>, String>> {
+        let request = serde_json::from_slice(request).ok()?;
+        let Inner {
+            settings, shutdown, ..
+        } = &*self.inner;
+        let role = Box::pin(crate::role::handle(request, settings, shutdown)).await;
+        let response = role.and_then(|it| Ok(serde_json::to_vec(&it)?));
+        Some(response.map_err(|error| format!("{error:#}")))
+    }
 }
 
 impl Running {
@@ -103,6 +113,10 @@ impl Running {
             checks
         });
         self.status_with(of_node.await)
+    }
+
+    pub(crate) fn settings(&self) -> &Settings {
+        &self.inner.settings
     }
 
     pub(crate) async fn check_disk(&self) -> Check {

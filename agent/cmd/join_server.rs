@@ -26,7 +26,7 @@ pub(crate) enum JoinError {
     )]
     OwnCluster(PathBuf),
     #[error(
-        "this machine is already a server of the cluster at {0}, and the token is for a different cluster; first run `pintle member remove` in the current cluster and `pintle reset` here, which deletes its volumes"
+        "this machine is already a server of the cluster at {0}, and the token is for a different cluster; first run `pintle node retire` in the current cluster and `pintle reset` here, which deletes its volumes"
     )]
     OtherCluster(String),
     #[error("--join {0}: this machine was not a server of that cluster; nothing was changed")]
@@ -126,6 +126,9 @@ pub(crate) async fn request(
         .map_err(|_stalled| JoinError::Slow(server.to_owned()))?
         .map_err(|status| JoinError::Refused(status.message().to_owned()))?
         .into_inner();
+    for effect in &answer.warnings {
+        crate::notify::warn_of_join(effect);
+    }
     Ok(answer)
 }
 

@@ -6,6 +6,7 @@
 
 // Layer: input and output
 mod components;
+mod consent;
 mod duration;
 mod exclusions;
 mod flags;
@@ -28,12 +29,14 @@ mod ranges;
 // Layer: the running instance
 mod admin;
 mod containers;
+mod departure;
 mod disk;
 mod identity;
 mod instance;
 mod join_server;
 mod node;
 mod resume;
+mod role;
 mod server;
 mod shutdown;
 mod systemd;
@@ -51,9 +54,11 @@ mod explain;
 mod image;
 mod journey;
 mod kubeconfig;
+mod machine;
 mod member;
 mod net;
 mod report;
+mod reset;
 mod secrets;
 mod snapshot;
 mod status;
@@ -61,6 +66,7 @@ mod token;
 mod ui;
 mod up;
 mod upgrade;
+mod volume;
 mod why;
 
 // Layer: the command line
@@ -77,6 +83,7 @@ use pintle_upgrade::staged::restart::Mode;
 
 use crate::backup::BackupCommand;
 use crate::cli::{Cli, Command};
+use crate::role::Start;
 use crate::snapshot::SnapshotCommand;
 
 #[cfg(feature = "jemalloc")]
@@ -165,22 +172,7 @@ fn run(cli: Cli) -> Result<()> {
                 return systemd::server(&cli.instance, *up);
             }
             let joins = up.join.is_some() && up.token.is_some();
-            command_runtime()?.block_on(resume::wait(&cli.instance, joins))?;
-            if up.detach {
-                // What can be refused at once is refused here, not in the background's log.
-                let stored = config::stored::Stored::load(&cli.instance)?;
-                let settings = config::Settings::resolve(&cli.instance, &up, None, &stored)?;
-                return notify::detach(&settings.data_dir.join("pintle.log"));
-            }
-            if Mode::current() == Some(Mode::Check) {
-                let joined = pintle_control_plane::joined::Joined::load(&cli.instance.data_dir)?;
-                let stored = config::stored::Stored::load(&cli.instance)?;
-                config::Settings::resolve(&cli.instance, &up, joined, &stored)?;
-                return Ok(());
-            }
-            upgrade::host::launch(&cli.instance, |ready| {
-                node_runtime()?.block_on(Box::pin(up::run(cli.instance.clone(), *up, ready)))
-            })
+            start_node(&cli.instance, Start::Server(up), joins)
         }
         Command::Agent(agent) => {
             need_root(
@@ -191,19 +183,7 @@ fn run(cli: Cli) -> Result<()> {
                 return systemd::agent(&cli.instance, *agent);
             }
             let joins = agent.join.is_some() && agent.token.is_some();
-            command_runtime()?.block_on(resume::wait(&cli.instance, joins))?;
-            if agent.detach {
-                let data_dir = std::path::absolute(&cli.instance.data_dir)?;
-                return notify::detach(&data_dir.join("pintle.log"));
-            }
-            if Mode::current() == Some(Mode::Check) {
-                let stored = config::stored::Stored::load(&cli.instance)?;
-                config::check::before_join(&cli.instance, &agent, &stored)?;
-                return Ok(());
-            }
-            upgrade::host::launch(&cli.instance, |ready| {
-                node_runtime()?.block_on(Box::pin(agent::run(cli.instance.clone(), *agent, ready)))
-            })
+            start_node(&cli.instance, Start::Agent(agent), joins)
         }
         Command::Cri(cri) => {
             need_root(
@@ -224,9 +204,9 @@ fn run(cli: Cli) -> Result<()> {
             need_root("down", "it stops pods and cleans up this host")?;
             command_runtime()?.block_on(down::down(&cli.instance))
         }
-        Command::Reset { yes } => {
+        Command::Reset { yes, force } => {
             need_root("reset", "it stops pods and removes the cluster's data")?;
-            command_runtime()?.block_on(down::reset(&cli.instance, yes))
+            command_runtime()?.block_on(Box::pin(reset::run(&cli.instance, yes, force)))
         }
         Command::Status { output } => {
             need_root("status", "only root may access the admin socket")?;
@@ -259,6 +239,10 @@ fn run(cli: Cli) -> Result<()> {
             need_root("upgrade", "only root may access the admin socket")?;
             command_runtime()?.block_on(Box::pin(upgrade::run(&cli.instance, args)))
         }
+        Command::Volume(command) => {
+            need_root("volume", "only root may access the admin socket")?;
+            command_runtime()?.block_on(Box::pin(volume::run(&cli.instance, command)))
+        }
         Command::Why(args) => {
             let status = command_runtime()?.block_on(Box::pin(why::run(&cli.instance, args)))?;
             std::process::exit(status)
@@ -274,6 +258,10 @@ fn run(cli: Cli) -> Result<()> {
             command_runtime()?.block_on(net::run(&cli.instance, command))
         }
         Command::Ui(ui) => command_runtime()?.block_on(ui::run(&cli.instance, ui)),
+        Command::Node(command) => {
+            need_root("node", "only root may access the admin socket")?;
+            command_runtime()?.block_on(Box::pin(machine::run(&cli.instance, command)))
+        }
         Command::Member(command) => {
             need_root("member", "only root may access the admin socket")?;
             command_runtime()?.block_on(member::run(&cli.instance, command))
@@ -306,6 +294,39 @@ fn run(cli: Cli) -> Result<()> {
             .and_then(|()| clap_mangen::generate_to(Cli::command(), &dir))
             .with_context(|| format!("failed to write man pages to {}", dir.display())),
         Command::Version { output } => Ok(version::run(output)?),
+    }
+}
+
+/// `joins` says that the command has `--join` and a token.
+fn start_node(instance: &flags::Instance, start: Start, joins: bool) -> Result<()> {
+    let is_check = Mode::current() == Some(Mode::Check);
+    command_runtime()?.block_on(resume::wait(instance, joins))?;
+    if !is_check {
+        let lock = node::RunDir::take(&instance.run_dir);
+        command_runtime()?.block_on(Box::pin(role::settle(instance, lock)))?;
+    }
+    let stored = || config::stored::Stored::load(instance);
+    let log = std::path::absolute(&instance.data_dir)?.join("pintle.log");
+    match start.in_role_of(&instance.data_dir) {
+        Start::Server(up) if up.detach => {
+            // What can be refused at once is refused here, not in the background's log.
+            config::Settings::resolve(instance, &up, None, &stored()?)?;
+            notify::detach(&log)
+        }
+        Start::Server(up) if is_check => {
+            let joined = pintle_control_plane::joined::Joined::load(&instance.data_dir)?;
+            Ok(config::Settings::resolve(instance, &up, joined, &stored()?).map(drop)?)
+        }
+        Start::Server(up) => upgrade::host::launch(instance, |ready| {
+            node_runtime()?.block_on(Box::pin(up::run(instance.clone(), *up, ready)))
+        }),
+        Start::Agent(agent) if agent.detach => notify::detach(&log),
+        Start::Agent(agent) if is_check => {
+            Ok(config::check::before_join(instance, &agent, &stored()?).map(drop)?)
+        }
+        Start::Agent(agent) => upgrade::host::launch(instance, |ready| {
+            node_runtime()?.block_on(Box::pin(agent::run(instance.clone(), *agent, ready)))
+        }),
     }
 }
 

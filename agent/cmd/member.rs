@@ -3,14 +3,14 @@
 mod rejoin;
 
 use std::io::Write;
-use std::time::Duration;
 
 use anyhow::Result;
 use clap::Subcommand;
+use pintle_proto::admin::plan_request::Change;
 use pintle_proto::admin::{ListMembersRequest, Member, RemoveMemberRequest};
 
 use crate::flags::{Instance, Output};
-use crate::{admin, snapshot, table};
+use crate::{admin, consent, machine, snapshot, table};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MemberCommand {
@@ -23,7 +23,7 @@ pub(crate) enum MemberCommand {
     },
     /// Remove a server permanently
     ///
-    /// Use it for a failed server, or before decommissioning one. Requires quorum, and is refused
+    /// Use it for a failed server; for a running one, see `pintle node`. Requires quorum, and is refused
     /// if the remaining servers would have none. The removed server is rejected until it runs
     /// `pintle member rejoin`. Its Node object remains until `kubectl delete node`.
     #[command(visible_alias = "rm")]
@@ -59,6 +59,9 @@ pub(crate) enum MemberCommand {
         /// Skip the confirmation prompt
         #[arg(long, short = 'y')]
         yes: bool,
+        /// Recover even if enough other servers for a quorum accept connections
+        #[arg(long)]
+        force: bool,
     },
 }
 
@@ -77,6 +80,7 @@ pub(crate) async fn run(instance: &Instance, command: MemberCommand) -> Result<(
         }
         MemberCommand::Remove { id, force } => {
             let mut client = admin::connect_running(run_dir).await?;
+            Box::pin(show_removal(instance, id)).await;
             let request = RemoveMemberRequest { id, force };
             client
                 .remove_member(request)
@@ -88,7 +92,7 @@ pub(crate) async fn run(instance: &Instance, command: MemberCommand) -> Result<(
         MemberCommand::Rejoin { join, token } => {
             Box::pin(rejoin::run(instance, &join, &token)).await
         }
-        MemberCommand::Recover { yes } => snapshot::recover(instance, yes),
+        MemberCommand::Recover { yes, force } => snapshot::recover(instance, yes, force),
     }
 }
 
@@ -101,23 +105,21 @@ fn health(member: &Member) -> &str {
     }
 }
 
-/// Before `pintle reset`: warns if this server is running as one of several members.
-pub(crate) async fn warn_if_member(instance: &Instance) {
-    let list = async {
-        let mut client = admin::connect_running(&instance.run_dir).await.ok()?;
-        client.list_members(ListMembersRequest {}).await.ok()
+/// Prints what the removal does. The store itself refuses a loss of quorum.
+async fn show_removal(instance: &Instance, id: u64) {
+    let (mut node, mut impact) = match machine::plan(instance, Change::RemoveMember(id)).await {
+        Ok(plan) => (plan.node, plan.impact),
+        Err(error) => (String::new(), vec![format!("not checked: {error:#}")]),
     };
-    let Ok(Some(listed)) = tokio::time::timeout(Duration::from_secs(5), list).await else {
-        return;
-    };
-    let members = listed.into_inner().members;
-    if let Some(own) = members.iter().find(|it| it.self_ && members.len() > 1) {
-        eprintln!(
-            "warning: this server counts towards the quorum until `pintle member remove {}`. \
-             `pintle member rejoin` replaces a member without deleting its pods and volumes.",
-            own.id
-        );
+    if node.is_empty() {
+        "NAME".clone_into(&mut node);
     }
+    if !impact.is_empty() {
+        impact.push(format!(
+            "note: its machine cannot start again, so its pods and volumes are unavailable after a reboot, until `pintle node demote {node}` makes it a worker or it runs `pintle member rejoin`"
+        ));
+    }
+    consent::show(&format!("Removing member {id}"), &impact);
 }
 
 fn text(members: &[Member]) -> Result<()> {

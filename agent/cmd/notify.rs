@@ -48,6 +48,16 @@ impl Ready {
     }
 }
 
+/// Shows one effect of a join, also to a command that has no log.
+pub(crate) fn warn_of_join(effect: &str) {
+    let line = format!("this join: {}", pintle_explain::text::line(effect));
+    if tracing::dispatcher::has_been_set() {
+        Ready::from_environment().warn(&line);
+    } else {
+        eprintln!("{WARNING}{line}");
+    }
+}
+
 /// Sends a message of sd_notify(3), if systemd listens.
 pub(crate) fn send(message: &str) -> Result<()> {
     use std::os::linux::net::SocketAddrExt;

@@ -1,15 +1,20 @@
 //! The control plane of `pintle up`, which may still be starting while the node runs.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use nix::ifaddrs::getifaddrs;
+use pintle_agent::node::NodeAddress;
 use pintle_control_plane::{ControlPlane, ControlPlaneConfig, Startup};
 use pintle_datapath::service::release_endpoints;
 use pintle_proto::admin::Check;
 use tokio_util::sync::CancellationToken;
+
+use crate::config::Settings;
 
 /// How long the node waits for a control plane that depends on other machines.
 const NODE_DELAY: Duration = Duration::from_secs(1);
@@ -98,4 +103,44 @@ async fn build(config: ControlPlaneConfig, pins: PathBuf) -> Result<ControlPlane
     }
     release_endpoints(&pins, &config.endpoints()).await;
     Ok(build.await?)
+}
+
+/// The address that this machine has to its cluster.
+pub(crate) fn address(settings: &Settings) -> IpAddr {
+    NodeAddress::of(settings.fixed_node_ip(), settings.advertised()).known()
+}
+
+/// With `--bind 0.0.0.0` the certificate is valid for every address of this machine, and the
+/// others are told the node's.
+pub(crate) fn control_plane_config(settings: &Settings) -> ControlPlaneConfig {
+    let mut config = settings.control_plane();
+    if !settings.bind.is_unspecified() {
+        return config;
+    }
+    // The ClusterConfig is not readable yet, so the addresses of load balancers are recognised on the host.
+    let gateway = pintle_datapath::network::gateway_name(&settings.instance_id());
+    let balanced = pintle_datapath::netlink::balanced_addresses();
+    let is_of_cluster = |address: IpAddr| {
+        config.pod_cidr.contains(address)
+            || config.service_cidr.contains(address)
+            || matches!(address, IpAddr::V6(address) if balanced.contains(&address))
+    };
+    let own = getifaddrs().into_iter().flatten().filter_map(|interface| {
+        let address = interface
+            .address
+            .filter(|_| interface.interface_name != gateway)?;
+        let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
+        v4.or_else(|| Some(IpAddr::V6(address.as_sockaddr_in6()?.ip())))
+    });
+    let own: Vec<String> = own
+        // What the data path adds while pods run is no reason for another certificate.
+        .filter(|address| !is_of_cluster(*address))
+        .map(|address| address.to_string())
+        .collect();
+    config.more_names.extend(own);
+    config.advertise = config
+        .advertise
+        .or(settings.node_ip)
+        .or(settings.detected_address);
+    config
 }

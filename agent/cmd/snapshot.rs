@@ -16,6 +16,7 @@ use std::time::SystemTime;
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Subcommand;
 use pintle_agent::session::membership::Membership;
+use pintle_control_plane::impact;
 use pintle_control_plane::joined::Joined;
 use pintle_control_plane::snapshot::{self, Recovered, SnapshotError, SnapshotInfo};
 use pintle_proto::admin::SaveSnapshotRequest;
@@ -68,7 +69,7 @@ pub(crate) async fn run(instance: &Instance, command: SnapshotCommand) -> Result
         }
         SnapshotCommand::Restore { file } => {
             refuse_backup(&file, "restore")?;
-            restore(&file, &file.to_string_lossy(), instance, |_| Ok(()))
+            restore(&file, &file.to_string_lossy(), instance, |_| Ok(Vec::new()))
         }
     }
 }
@@ -357,12 +358,36 @@ pub(crate) fn show(info: &SnapshotInfo, output: Output) -> Result<()> {
     }
 }
 
-/// Errors call the snapshot `name`.
+/// What a snapshot with the `saved` volumes does to the cluster, as far as this machine's disk shows it.
+fn restore_impact(data_dir: &Path, saved: &[String]) -> Vec<String> {
+    let mut state = impact::State::default();
+    state.unchecked.extend([
+        "the pods, and other machines' volumes, that the snapshot lacks: the API is down"
+            .to_owned(),
+        "that the other servers are stopped".to_owned(),
+    ]);
+    match pintle_volumes::local::Store::new(data_dir).list() {
+        Ok(entries) => {
+            let held = entries.into_iter().filter(|it| !it.is_leftover());
+            state.volumes.extend(held.map(|it| impact::Volume {
+                name: it.name,
+                location: impact::Location::BuiltIn(String::new()),
+                ..impact::Volume::default()
+            }));
+        }
+        Err(error) => state
+            .unchecked
+            .push(format!("this machine's volumes: {error}")),
+    }
+    impact::assess(&state, impact::Action::RestoreCluster(saved)).lines()
+}
+
+/// Errors call the snapshot `name`. `edit` changes the restored state, and returns the impact of that.
 pub(crate) fn restore(
     file: &Path,
     name: &str,
     instance: &Instance,
-    edit: impl FnOnce(&Path) -> Result<(), SnapshotError>,
+    edit: impl FnOnce(&Path) -> Result<Vec<String>, SnapshotError>,
 ) -> Result<()> {
     let data_dir = std::path::absolute(&instance.data_dir)?;
     if let Some(membership) = Membership::load(&data_dir.join("agent"))? {
@@ -372,6 +397,12 @@ pub(crate) fn restore(
             membership.joined_at
         );
     }
+    let edit = |state: &Path| {
+        let mut lines = edit(state)?;
+        lines.extend(restore_impact(&data_dir, &snapshot::volume_names(file)?));
+        crate::consent::show("Restoring the cluster", &lines);
+        Ok(())
+    };
     let restored = snapshot::restore_with(file, &data_dir, SystemTime::now(), edit)
         .with_context(|| format!("failed to restore {name}"))?;
     identity::record(instance);
@@ -387,7 +418,7 @@ pub(crate) fn restore(
 }
 
 /// Makes the server of the data directory the only one of its cluster.
-pub(crate) fn recover(instance: &Instance, yes: bool) -> Result<()> {
+pub(crate) fn recover(instance: &Instance, yes: bool, force: bool) -> Result<()> {
     let data_dir = std::path::absolute(&instance.data_dir)?;
     let shown = data_dir.display();
     if !Joined::is_server(&data_dir) {
@@ -400,10 +431,10 @@ pub(crate) fn recover(instance: &Instance, yes: bool) -> Result<()> {
             "--data-dir {shown}: the cluster state is stored in {address}; follow etcd's disaster recovery documentation"
         );
     }
-    let mut answered = Ok(true);
+    let mut answered = Ok(());
     let done = snapshot::recover(&data_dir, SystemTime::now(), |found| {
-        answered = if yes { Ok(true) } else { ask(found) };
-        *answered.as_ref().unwrap_or(&false)
+        answered = ask(found, yes, force);
+        answered.is_ok()
     })
     .with_context(|| format!("failed to recover {shown}"))?;
     answered?;
@@ -436,19 +467,38 @@ pub(crate) fn recover(instance: &Instance, yes: bool) -> Result<()> {
     ))
 }
 
-/// Whether the operator wants it.
-fn ask(found: &Recovered) -> Result<bool> {
+/// Fails unless the operator wants the recovery.
+fn ask(found: &Recovered, yes: bool, force: bool) -> Result<()> {
+    use pintle_control_plane::impact::{Action, Member, State, Subject, assess};
+    let connect = |it| std::net::TcpStream::connect_timeout(&it, std::time::Duration::from_secs(2));
+    let members = found.removed.iter().map(|(id, address)| Member {
+        id: *id,
+        node: None,
+        is_voter: true,
+        is_up: address
+            .parse::<std::net::SocketAddr>()
+            .is_ok_and(|it| connect(it).is_ok()),
+    });
+    let state = State {
+        members: members.collect(),
+        unchecked: vec![
+            "whether the other servers are only cut off from this one, or have later writes"
+                .to_owned(),
+        ],
+        ..State::default()
+    };
+    let impact = assess(&state, Action::Recover(found.was));
+    crate::consent::show("Recovering this server", &impact.lines());
+    if impact.harm(&Subject::Cluster).is_some() && !force {
+        bail!(
+            "the other servers are running, so this would cause split brain; start this one as usual, run `pintle member rejoin`, or stop them first (or pass --force)"
+        );
+    }
     let what = format!(
         "this server has all data up to revision {}. `pintle member recover` makes it the cluster's only member; the other servers must be permanently lost, or this causes split brain",
         found.last_revision
     );
-    if !std::io::stdin().is_terminal() {
-        bail!("{what}; confirm with --yes");
-    }
-    eprint!("{what}. Continue? [y/N] ");
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
-    Ok(answer.trim().eq_ignore_ascii_case("y"))
+    crate::consent::ask(&what, yes)
 }
 
 fn say(text: &str) -> Result<()> {

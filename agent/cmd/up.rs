@@ -4,12 +4,10 @@
 //! first because the agent joins it as any node would: with a token, over its port. At a restart
 //! the agent does not wait for a control plane that lacks its quorum.
 
-use std::net::IpAddr;
 use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail};
-use nix::ifaddrs::getifaddrs;
-use pintle_agent::node::{NodeAddress, last_ip};
+use pintle_agent::node::last_ip;
 use pintle_agent::session::membership::Membership;
 use pintle_agent::{Agent, AgentConfig};
 use pintle_control_plane::joined::Joined;
@@ -21,7 +19,7 @@ use crate::config::stored::Stored;
 use crate::config::{self, Settings};
 use crate::flags::Instance;
 use crate::node::{self, RunDir};
-use crate::server::Launch;
+use crate::server::{Launch, address, control_plane_config};
 use crate::{addresses, clock, identity, join_server, notify, ranges};
 
 /// Runs until a signal or `pintle down`.
@@ -37,7 +35,7 @@ pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Res
     addresses::check_node_ip(&settings, &stored)?;
     if let Some(membership) = Membership::load(&settings.data_dir.join("agent"))? {
         bail!(
-            "--data-dir {}: this machine is a node of the cluster at {}; start it with `pintle agent`, or leave the cluster with `pintle reset`, which deletes its volumes",
+            "--data-dir {}: this machine is a node of the cluster at {}; start it with `pintle agent`. To make it a server, run `pintle node promote` on one, or leave the cluster with `pintle reset`, which deletes its volumes",
             settings.data_dir.display(),
             membership.joined_at
         );
@@ -151,11 +149,6 @@ fn steps_after_move(last: &Settings, config: &ControlPlaneConfig) -> Option<Stri
     Some(format!("the API has moved from {from} to {to}: {steps}"))
 }
 
-/// The address that this machine has to its cluster.
-pub(crate) fn address(settings: &Settings) -> IpAddr {
-    NodeAddress::of(settings.fixed_node_ip(), settings.advertised()).known()
-}
-
 /// Whether a cluster begins here, or this machine has just joined one. The ranges of one that was made of a snapshot
 /// cannot be others.
 fn is_new(instance: &Instance, settings: &Settings) -> bool {
@@ -184,41 +177,6 @@ async fn join(
         }
     }
     joined
-}
-
-/// With `--bind 0.0.0.0` the certificate is valid for every address of this machine, and the
-/// others are told the node's.
-pub(crate) fn control_plane_config(settings: &Settings) -> ControlPlaneConfig {
-    let mut config = settings.control_plane();
-    if !settings.bind.is_unspecified() {
-        return config;
-    }
-    // The ClusterConfig is not readable yet, so the addresses of load balancers are recognised on the host.
-    let gateway = pintle_datapath::network::gateway_name(&settings.instance_id());
-    let balanced = pintle_datapath::netlink::balanced_addresses();
-    let is_of_cluster = |address: IpAddr| {
-        config.pod_cidr.contains(address)
-            || config.service_cidr.contains(address)
-            || matches!(address, IpAddr::V6(address) if balanced.contains(&address))
-    };
-    let own = getifaddrs().into_iter().flatten().filter_map(|interface| {
-        let address = interface
-            .address
-            .filter(|_| interface.interface_name != gateway)?;
-        let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
-        v4.or_else(|| Some(IpAddr::V6(address.as_sockaddr_in6()?.ip())))
-    });
-    let own: Vec<String> = own
-        // What the data path adds while pods run is no reason for another certificate.
-        .filter(|address| !is_of_cluster(*address))
-        .map(|address| address.to_string())
-        .collect();
-    config.more_names.extend(own);
-    config.advertise = config
-        .advertise
-        .or(settings.node_ip)
-        .or(settings.detected_address);
-    config
 }
 
 /// What the agent is told.

@@ -178,6 +178,21 @@ pub(crate) async fn others(
     Ok(servers.filter(|(_, other)| other.server != own).collect())
 }
 
+/// Deletes the registration of a removed member, which can no longer do that itself.
+pub(crate) async fn withdraw(store: &Datastore, member: u64) -> Result<(), StoreError> {
+    for (address, server) in others(store, "").await? {
+        if server.server.parse() == Ok(member) {
+            let keys = ["", SPACE].map(|suffix| format!("{PREFIX}{address}{suffix}"));
+            let txn = pintle_store::Txn {
+                success: keys.map(pintle_store::Op::delete).into(),
+                ..pintle_store::Txn::default()
+            };
+            store.txn(txn).await?;
+        }
+    }
+    Ok(())
+}
+
 /// The running servers by member ID, for the etcd API.
 pub(crate) fn registrations(
     store: &Store,

@@ -10,12 +10,12 @@ use pintle_client::{Client, InformerEvent, Patch};
 use pintle_datastore::Datastore;
 use pintle_kube_types::Status;
 use pintle_kube_types::cluster_dns::{NAMESPACE, PORT, PROXY, PROXY_LABEL, SERVICE};
+use pintle_session::node_keys::ROLE_LABEL as ROLE;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use crate::api_servers::{self, FollowError};
 
-const ROLE: &str = "node-role.kubernetes.io/control-plane";
 /// After a write that failed, for instance at a webhook or on a full disk.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Bounds the write rate against a controller that undoes a write.
@@ -97,6 +97,12 @@ async fn create_dns_service(client: &Client, dns: IpAddr) -> Result<Service, Sta
         .await
 }
 
+/// The registration of a removed member may outlive it.
+fn has_left(store: &Datastore, server: &str) -> bool {
+    let member = store.own().zip(server.parse::<u64>().ok());
+    member.is_some_and(|(store, id)| store.members().iter().all(|it| it.id != id))
+}
+
 async fn label_servers(store: &Datastore, client: &Client) -> Result<(), FollowError> {
     let nodes = client.informer::<Node>();
     let mut events = nodes.subscribe();
@@ -108,6 +114,7 @@ async fn label_servers(store: &Datastore, client: &Client) -> Result<(), FollowE
         let mut is_done = true;
         for (_, server) in &servers {
             if let Some(node) = nodes.get(&server.node)
+                && !has_left(store, &server.server)
                 && !node.metadata.labels.iter().any(|it| it.contains_key(ROLE))
             {
                 let patched = client.patch::<Node>(None, &server.node, &patch, None).await;
@@ -240,10 +247,12 @@ mod tests {
             create("worker", json!({})).await;
             create("chosen", json!({ROLE: "true"})).await;
             create("early", json!({})).await;
-            for (id, node) in [(1, "chosen"), (2, "late"), (3, "early")] {
+            // The worker's registration is that of a member that has left.
+            for (id, node) in [(1, "worker"), (2, "chosen"), (3, "late"), (4, "early")] {
+                let member = api.store().member_id() + u64::from(node == "worker");
                 let server = Announced {
                     node: node.to_owned(),
-                    ..Announced::by(id.to_string())
+                    ..Announced::by(member.to_string())
                 };
                 let address = ([192, 0, 2, id], 6443).into();
                 api_servers::register(&store, address, &server)

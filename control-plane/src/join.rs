@@ -80,6 +80,11 @@ impl Join for JoinServer {
             .map_err(|error| Status::failed_precondition(error.to_string()))?;
         let signed = self.sign(&request.csr_pem, &request.node_name, now)?;
         let (node, key) = (request.node_name.as_str(), &signed.key_hash);
+        let warnings = self
+            .keys
+            .replacement_warnings(node)
+            .await
+            .map_err(unavailable)?;
         if is_own {
             self.keys
                 .seize(node, key, now)
@@ -99,6 +104,7 @@ impl Join for JoinServer {
             ca_pem: self.pki.ca_pem().to_owned(),
             settings: Some(self.settings.clone()),
             servers: self.servers.borrow().clone(),
+            warnings,
         }))
     }
 
@@ -137,7 +143,7 @@ impl JoinServer {
         if admits(&self.keys, &node, &key).await? {
             Ok((node, key))
         } else {
-            Err(replaced(&node))
+            Err(replaced(&node, &key))
         }
     }
 

@@ -8,6 +8,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use pintle_kube_types::impact;
 use pintle_pki::{Pki, clock};
 use pintle_proto::node::server_join_server::ServerJoin;
 use pintle_proto::node::{ClusterSettings, JoinServerRequest, JoinServerResponse};
@@ -24,6 +25,7 @@ use crate::cidr::ClusterCidr;
 use crate::config::is_dns_subdomain;
 use crate::error::is_transient;
 use crate::join::{refused_name, refused_token};
+use crate::machines;
 use crate::peers::PeerError;
 use crate::state::State;
 use crate::token::{JoinTokens, Role};
@@ -74,6 +76,7 @@ impl ServerJoin for ServerJoiner {
                 .await
                 .map_err(refused_name)?;
         }
+        let warnings = Box::pin(self.warnings(&request)).await?;
         let joins =
             self.state
                 .add_member(&address.to_string())
@@ -93,6 +96,7 @@ impl ServerJoin for ServerJoiner {
         );
         Ok(Response::new(JoinServerResponse {
             member_id: joins.member_id,
+            warnings,
             ca_pem: self.pki.ca_with_key().map_err(|error| {
                 tracing::error!(
                     error = &error as &dyn std::error::Error,
@@ -107,6 +111,20 @@ impl ServerJoin for ServerJoiner {
 }
 
 impl ServerJoiner {
+    async fn warnings(&self, request: &JoinServerRequest) -> Result<Vec<String>, Status> {
+        let mut lines = Vec::new();
+        if request.node_key_hash.is_empty() {
+            let stranded = self.keys.replacement_warnings(&request.node_name).await;
+            lines = stranded.map_err(unavailable)?;
+        }
+        let state = impact::State {
+            members: machines::members(&self.state.datastore(), &[]).await?.0,
+            ..impact::State::default()
+        };
+        lines.extend(impact::assess(&state, impact::Action::AddServer).lines());
+        Ok(lines)
+    }
+
     /// Whether the machine keeps a Node that it had before a restore or its removal. A server token grants
     /// the cluster's keys, so this guards against mistakes and needs no proof.
     async fn is_returning(

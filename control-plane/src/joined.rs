@@ -112,6 +112,14 @@ impl Joined {
         }
     }
 
+    /// The member whose state the data directory holds, read without opening the store.
+    pub fn stored_member(data_dir: &Path) -> Option<u64> {
+        let Ok(json) = std::fs::read(data_dir.join(STATE).join("identity.json")) else {
+            return Some(Self::load(data_dir).ok()??.member_id);
+        };
+        serde_json::from_slice::<serde_json::Value>(&json).ok()?["nodeId"].as_u64()
+    }
+
     /// The cluster that answered at `joined_at`.
     pub fn of(joined_at: &str, answer: &JoinServerResponse) -> Result<Self, JoinedError> {
         let settings = answer
@@ -232,6 +240,7 @@ mod tests {
     fn answer() -> JoinServerResponse {
         JoinServerResponse {
             member_id: 7,
+            warnings: Vec::new(),
             ca_pem: "ca".to_owned(),
             service_account_key_pem: "key".to_owned(),
             settings: Some(ClusterSettings {

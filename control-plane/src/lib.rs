@@ -41,13 +41,12 @@ mod failover;
 mod guards;
 pub mod joined;
 mod leader;
+pub mod machines;
 pub mod members;
-mod partial_restore;
 mod quota;
 mod reachability;
 pub mod snapshot;
 pub mod upgrade;
-pub mod volume_backups;
 
 // Layer: credentials
 mod api_address;
@@ -77,15 +76,17 @@ pub use config::{
     ControlPlaneConfig, DatastoreConfig, GivenRange, InvalidQuota, Joins, QuotaSetting,
 };
 pub use error::{BuildError, MoveError, RunError};
-pub use partial_restore::RestoreError;
 pub use pintle_api::audit;
 pub use pintle_api::auth::jwt::JwtAuthenticators;
 pub use pintle_backup as backup;
 pub use pintle_datastore::{EtcdAddress, EtcdTls};
 pub use pintle_etcd::EtcdListen;
 pub use pintle_kube_types::balancing::Forwarding;
+pub use pintle_kube_types::impact;
 pub use pintle_kube_types::quantity::Quantity;
 pub use pintle_kube_types::time::parse_duration;
 pub use pintle_session::images;
+pub use pintle_transfer::partial_restore::RestoreError;
+pub use pintle_transfer::volume_backups;
 pub use run::ControlPlane;
 pub use startup::Startup;

@@ -8,6 +8,7 @@ mod backups;
 mod components;
 mod fencing;
 mod heartbeats;
+mod moves;
 mod restores;
 
 use std::collections::BTreeSet;
@@ -32,12 +33,14 @@ use pintle_pki::service_account::ServiceAccountTokens;
 use pintle_pki::{MemberTls, Pki, ServingNames, clock, files};
 use pintle_proto::admin::{CaAction, CaResponse, Check, SecretsAction, SecretsResponse};
 use pintle_proto::node::ClusterSettings;
+use pintle_proto::node::departure_server::DepartureServer;
 use pintle_proto::node::join_server::JoinServer as JoinService;
 use pintle_proto::node::server_join_server::ServerJoinServer;
 use pintle_session::node_keys::NodeKeys;
 use pintle_session::{SessionConfig, Sessions};
 use pintle_store::{MEMBER_NAME, Member, SnapshotInfo, StoreError};
 use pintle_supervisor::Supervisor;
+use pintle_transfer::volume_backups::VolumeBackups;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -58,6 +61,7 @@ use crate::identity::{BoundTokenVerifier, Minter};
 use crate::join::JoinServer;
 use crate::join_server::ServerJoiner;
 use crate::kubeconfig::KubeconfigError;
+use crate::machines::{Departures, Machines};
 use crate::members::Members;
 use crate::peers::PeerError;
 use crate::quota::StoreQuota;
@@ -66,7 +70,6 @@ use crate::snapshot::{self, SnapshotError};
 use crate::state::{State, instead};
 use crate::token::JoinTokens;
 use crate::upgrade::Upgrades;
-use crate::volume_backups::VolumeBackups;
 use crate::{api_servers, guards, kubeconfig, server, standby};
 
 /// The Kubernetes version that is served.
@@ -474,6 +477,15 @@ impl ControlPlane {
         Ok(store.write_snapshot(now, &files, out)?)
     }
 
+    /// This server's part in `pintle node`.
+    pub fn machines(&self) -> Machines {
+        Machines {
+            store: self.inner.store.clone(),
+            client: self.client(UserInfo::apiserver()),
+            keys: self.inner.node_keys.clone(),
+        }
+    }
+
     /// This server's part in `pintle upgrade`.
     pub fn upgrades(&self) -> Upgrades {
         Upgrades {
@@ -610,8 +622,14 @@ impl ControlPlane {
             settings: self.inner.settings.clone(),
         };
         sessions
+            .add_service(backups::copies(self.clone()))
             .add_service(JoinService::new(join))
             .add_service(ServerJoinServer::new(server_join))
+            .add_service(DepartureServer::new(Departures {
+                machines: self.machines(),
+                settings: self.inner.settings.clone(),
+                servers: self.inner.servers.subscribe(),
+            }))
             .into_axum_router()
     }
 }

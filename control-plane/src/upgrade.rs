@@ -54,7 +54,7 @@ pub struct Upgrades {
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "the shape map_err wants")]
-fn unavailable(error: StoreError) -> Status {
+pub(crate) fn unavailable(error: StoreError) -> Status {
     Status::unavailable(pintle_util::error::chain(&error))
 }
 

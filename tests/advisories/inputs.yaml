@@ -10,7 +10,7 @@
   accepted: A node can store wrong contents for its own volumes.
   affected: true
   tests:
-    - control-plane/src/volume_backups/tests.rs::a_snapshot_is_kept_while_a_backup_names_it
+    - control-plane/transfer/src/volume_backups/tests.rs::a_snapshot_is_kept_while_a_backup_names_it
 - input: the size of a volume, and the time that its backup takes
   writer: tenant
   used_for: sharing the destination and backup.volumes.timeout with the state and other volumes
@@ -18,7 +18,7 @@
   affected: true
   tests:
     - agent/volumes/src/restic/tests.rs::an_upload_that_fills_the_disk_leaves_nothing_behind
-    - control-plane/src/volume_backups/tests/ledger.rs::hung_volumes_leave_time_for_the_others
+    - control-plane/transfer/src/volume_backups/tests/ledger.rs::hung_volumes_leave_time_for_the_others
 
 # Store
 - input: the data of a large ConfigMap or Secret, and the pace at which a client reads a list or watch of them
@@ -305,6 +305,12 @@
   guard: Admission allows only local.pintle.io/ on volumes that it holds, without local.pintle.io/node, and deletion once Released.
   tests:
     - control-plane/apiserver/src/tests/nodes/storage.rs::a_node_manages_only_its_own_built_in_volumes
+- input: the paths and files that a node sends during the move of a volume
+  writer: node
+  used_for: writing the volume on the new node
+  guard: The receiver follows no symlink, opens only regular files and stops at its eviction threshold. Nodes cannot write the record that starts a move.
+  tests:
+    - agent/volumes/src/local/copy/remote/tests.rs::the_receiver_stays_within_its_directory_and_its_space
 - input: the files of volume backups, with the nodes' credentials
   writer: node
   used_for: restoring the volumes of other nodes
@@ -591,11 +597,11 @@
   guard: They can taint only the node that has them, and reset no other. A record names at most seven witnesses, and a node is armed only once all of them respond.
   tests:
     - proto/fencing/src/record.rs::a_node_cannot_name_more_witnesses_than_the_leader_would
-    - proto/fencing/src/lease.rs::a_node_whose_witnesses_never_respond_feeds_and_is_not_armed
+    - proto/fencing/src/lease.rs::a_node_whose_witnesses_never_respond_does_not_start_its_watchdog
 - input: Service external addresses and Pod hostPort, at UDP port 8474
   writer: tenant
   used_for: frontends that would capture the heartbeats which keep nodes from being reset
-  guard: Admission and the nodes refuse the port.
+  guard: While fencing is on, admission and the nodes refuse the port on the nodes' IPv4 addresses.
   tests:
     - proto/kube-types/src/external/reserved.rs::no_tenant_captures_the_fencing_port
 
@@ -657,11 +663,35 @@
   accepted: The archive has the names of the tenant's objects.
   tests:
     - tests/privileged/report.rs::a_report_has_no_secret_and_lists_what_is_missing
+- input: the member ID in a Departure request
+  writer: node
+  used_for: the member that a reset or a demotion removes from the store
+  guard: The member must be known as the caller's, or be of no known node while the caller's Node has the label of a server, which a node cannot set.
+  tests:
+    - control-plane/tests/servers/session/holder.rs::an_older_copy_takes_a_node_with_volumes_only_after_its_deletion
 
 # Restores
+- input: the Service annotations backup.pintle.io/addresses and backup.pintle.io/avoided-addresses
+  writer: tenant
+  used_for: the choice of that Service's load balancer address
+  guard: A preferred address passes the checks of a requested one, and an avoided address stays free for others.
+  tests:
+    - control-plane/controllers/src/service/pool/tests.rs::a_restored_service_gets_its_former_address_only_if_it_could_request_it
+- input: the workloads and RoleBindings in a backup
+  writer: tenant
+  used_for: the objects that a restore creates with an administrator's rights
+  guard: They are withheld while the namespace has weaker guards than the saved one.
+  tests:
+    - control-plane/transfer/src/partial_restore/tests/fidelity.rs::weaker_guards_withhold_workloads_and_access_until_they_are_fixed
+- input: a request for a copy of a backup
+  writer: node
+  used_for: nothing; only servers copy backups
+  guard: The caller needs the certificate that only servers have.
+  tests:
+    - control-plane/tests/servers/session/images.rs::a_worker_gets_no_copy_of_a_backup
 - input: PersistentVolumeClaim spec.volumeName and backup.pintle.io/restored-from
   writer: tenant
   used_for: the name of the volume that a repeated restore of a namespace creates
   guard: The name must be the hash of that claim's namespace, name and snapshot.
   tests:
-    - control-plane/src/partial_restore/tests.rs::what_is_in_the_cluster_stays
+    - control-plane/transfer/src/partial_restore/tests.rs::what_is_in_the_cluster_stays

@@ -37,13 +37,13 @@ spec:
     exec(node, name, "touch /d/mark /mark");
 }
 
-fn exec(node: &Node, pod: &str, command: &str) {
+pub(crate) fn exec(node: &Node, pod: &str, command: &str) {
     node.enter();
     let line = format!("exec {pod} -- {command}");
     node.wait(&line, |node| node.try_kubectl(&line).status.success());
 }
 
-fn three(lan: &Lan) -> Vec<Node> {
+pub(crate) fn three(lan: &Lan) -> Vec<Node> {
     let servers = cluster(lan).servers(3).up_all();
     all_healthy(&servers[0]);
     servers

@@ -16,7 +16,9 @@ pub(super) const GROUPS: [(&str, &[&str]); 6] = [
     ),
     (
         "Manage the cluster",
-        &["token", "member", "upgrade", "backup", "snapshot"],
+        &[
+            "token", "node", "member", "volume", "upgrade", "backup", "snapshot",
+        ],
     ),
     ("Manage credentials", &["kubeconfig", "secrets", "ca"]),
     ("Manage this node", &["image", "cni"]),

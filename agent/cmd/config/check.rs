@@ -7,6 +7,8 @@ use pintle_agent::preflight::{self, Host, PreflightError};
 use pintle_agent::session::membership::Membership;
 use pintle_control_plane::ControlPlaneConfig;
 use pintle_control_plane::cidr::{self, IpNet};
+use pintle_datapath::links::Masquerade;
+use pintle_upgrade::staged::Slot;
 
 use super::{ConfigError, ConfigFile, Role, Settings};
 use crate::config::flags::Agent;
@@ -26,7 +28,7 @@ pub(crate) fn before_join(
     agent: &Agent,
     stored: &Stored,
 ) -> Result<Settings, ConfigError> {
-    let mut file = ConfigFile::of_agent(agent.config.as_deref())?;
+    let mut file = ConfigFile::of_worker(instance, agent.config.as_deref())?;
     stored.fill_agent(&mut file, agent.reconfigure);
     let defaults = ControlPlaneConfig::default();
     // A member keeps its name when the host's changes.
@@ -82,6 +84,9 @@ pub(super) fn all(settings: &Settings) -> Result<(), ConfigError> {
             "addonPath",
             "invalid path: expected another directory than staticPodPath".to_owned(),
         );
+    }
+    if let Some(reason) = masquerade_obstacle(settings) {
+        return invalid("masquerade", reason.to_owned());
     }
     if let Some(path) = (settings.watchdog_device.as_ref()).filter(|it| it.is_relative()) {
         let path = path.display();
@@ -191,4 +196,16 @@ fn cluster(settings: &Settings) -> Result<(), ConfigError> {
         return invalid("raftPort (--raft-port)", reason);
     }
     Ok(())
+}
+
+fn masquerade_obstacle(settings: &Settings) -> Option<&'static str> {
+    if settings.interfaces.masquerade == Masquerade::Netfilter {
+        None
+    } else if settings.pod_plugins.is_some() {
+        Some("`ebpf` is not supported with `podNetwork: cni`")
+    } else {
+        let previous = Slot::of(&settings.data_dir).rollback_version()?;
+        let reason = "a rollback to 0.4 could not start with this setting; hint: run `pintle upgrade --finalize` first";
+        previous.starts_with("0.4.").then_some(reason)
+    }
 }

@@ -9,7 +9,7 @@ use pintle_control_plane::joined::Joined;
 
 use super::flags::Up;
 use super::{ConfigError, ConfigFile, Role, Settings};
-use crate::flags::Instance;
+use crate::flags::{Instance, RUN_DIR};
 
 /// The settings of the last start as a node of the present cluster, if there was one.
 #[derive(Debug, Default)]
@@ -74,6 +74,11 @@ impl Stored {
             });
         }
         file.node_name.get_or_insert_with(|| name.clone());
+        // The default path belongs to the default instance.
+        if super::has_changed_role(&last.data_dir) && last.run_dir.as_os_str() != RUN_DIR {
+            file.kubeconfig
+                .get_or_insert_with(|| last.data_dir.join("admin.kubeconfig"));
+        }
         if !has_joined {
             if !up.reconfigure {
                 check_fixed(last, file, up)?;

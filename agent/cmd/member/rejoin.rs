@@ -12,7 +12,8 @@ use pintle_control_plane::snapshot::Rejoin;
 use crate::config::{Role, Settings};
 use crate::flags::Instance;
 use crate::node::RunDir;
-use crate::{identity, join_server, up};
+use crate::server::{address, control_plane_config};
+use crate::{identity, join_server};
 
 pub(super) async fn run(instance: &Instance, server: &str, token: &str) -> Result<()> {
     let token = token.parse().context("--token")?;
@@ -20,7 +21,7 @@ pub(super) async fn run(instance: &Instance, server: &str, token: &str) -> Resul
     let shown = data_dir.display();
     let Some(mut settings) = Settings::load(instance)?.filter(|it| it.role == Role::Server) else {
         bail!(
-            "--data-dir {shown}: this machine was not a server; a new one joins with `pintle server --join`"
+            "--data-dir {shown}: this machine was not a server; a new one joins with `pintle server --join`, and a worker with `pintle node promote`"
         );
     };
     if let Some(address) = pintle_control_plane::datastore::address_of(&data_dir)? {
@@ -32,9 +33,8 @@ pub(super) async fn run(instance: &Instance, server: &str, token: &str) -> Resul
     let rejoin = Rejoin::begin(&data_dir)?;
     // Keeps a service manager from starting the server meanwhile.
     let _run_dir = RunDir::take(&settings.run_dir).await?;
-    let config = up::control_plane_config(&settings);
-    let response =
-        join_server::request(server, &token, &config, up::address(&settings), true).await?;
+    let config = control_plane_config(&settings);
+    let response = join_server::request(server, &token, &config, address(&settings), true).await?;
     let joined = Joined::of(server, &response)?;
     let before = rejoin.finish(&joined, &response, SystemTime::now())?;
     identity::record(instance);

@@ -33,6 +33,8 @@ pub trait Node: Send + Sync {
     async fn status(&self) -> StatusResponse;
     /// Makes it stop and leave its pods running.
     fn shut_down(&self);
+    /// Responds to a request that is not an upgrade's. Those share the channel, so that the two never overlap.
+    async fn other_request(&self, request: &[u8]) -> Option<std::result::Result<Vec<u8>, String>>;
 }
 
 /// This machine's side of an upgrade.
@@ -63,8 +65,13 @@ impl Machine {
     /// Returns when the agent has closed the channel.
     pub async fn serve(&self, calls: &mut mpsc::Receiver<Call>) {
         while let Some(mut call) = calls.recv().await {
-            let response = Box::pin(self.handle(&mut call)).await;
-            let _disconnected = call.reply.send(response.map_err(|it| chain(&it)));
+            let response = match self.running.other_request(&call.request).await {
+                Some(response) => response,
+                None => Box::pin(self.handle(&mut call))
+                    .await
+                    .map_err(|it| chain(&it)),
+            };
+            let _disconnected = call.reply.send(response);
         }
     }
 

@@ -90,10 +90,13 @@ pub fn launch<L, E: From<Error>>(
         Next::Exec(mode) => mode,
         Next::RunNode => {
             let outcome = run_node();
-            if !TRIAL_REQUESTED.load(Ordering::SeqCst) {
+            if TRIAL_REQUESTED.load(Ordering::SeqCst) {
+                Mode::Trial
+            } else if restart::RESTART_REQUESTED.load(Ordering::SeqCst) {
+                Mode::Installed
+            } else {
                 return outcome;
             }
-            Mode::Trial
         }
     };
     if slot.is_stopping() {

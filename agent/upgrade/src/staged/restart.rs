@@ -16,6 +16,9 @@ const OUTPUT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The node is stopping so that this process can become the watchdog of a trial.
 pub(crate) static TRIAL_REQUESTED: AtomicBool = AtomicBool::new(false);
 
+/// The node is stopping so that this process can start it again, in another role.
+pub static RESTART_REQUESTED: AtomicBool = AtomicBool::new(false);
+
 /// Why one binary started another. The names are shared between releases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {

@@ -104,6 +104,11 @@ impl JwtAuthenticators {
         self
     }
 
+    /// Whether they come from a configuration file.
+    pub fn has_file(&self) -> bool {
+        self.file.is_some()
+    }
+
     /// Sets the issuer of the cluster's service-account tokens, which is also the API's audience.
     pub fn beside(&self, own_issuer: &str) -> Result<Self, ConfigError> {
         if self.loaded.lock().issuers.contains_key(own_issuer) {

@@ -1,0 +1,39 @@
+//! The service of a server's admin socket through which `pintle node` reaches the cluster.
+
+use pintle_proto::admin::machines_server::{Machines, MachinesServer};
+use pintle_proto::admin::{MachinePlan, PlanRequest, RetireRequest, RetireResponse};
+use tonic::{Request, Response, Status};
+
+use super::failed;
+use crate::instance::Running;
+use crate::role;
+
+pub(super) struct Service(Running);
+
+pub(super) fn service(running: Running) -> MachinesServer<Service> {
+    MachinesServer::new(Service(running))
+}
+
+#[tonic::async_trait]
+#[pintle_macros::without_bounds]
+impl Machines for Service {
+    async fn plan(&self, request: Request<PlanRequest>) -> Result<Response<MachinePlan>, Status> {
+        let change = request.into_inner().change;
+        let change = change.ok_or_else(|| Status::invalid_argument("unsupported change"))?;
+        let machines = self.0.control_plane().map_err(failed)?.machines();
+        Ok(Response::new(MachinePlan {
+            server_settings: role::server_settings(self.0.settings()),
+            ..Box::pin(machines.plan(&change)).await?
+        }))
+    }
+
+    async fn retire(
+        &self,
+        request: Request<RetireRequest>,
+    ) -> Result<Response<RetireResponse>, Status> {
+        let request = request.into_inner();
+        let machines = self.0.control_plane().map_err(failed)?.machines();
+        let waiting = Box::pin(machines.retire(&request.node, request.step())).await?;
+        Ok(Response::new(RetireResponse { waiting }))
+    }
+}

@@ -1,0 +1,76 @@
+//! This machine as its cluster sees it, before a reset or a demotion.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+
+use anyhow::Result;
+use nix::ifaddrs::getifaddrs;
+use pintle_agent::session::departure::Departure;
+use pintle_control_plane::joined::Joined;
+use pintle_proto::node::{DepartingMember, DepartureResponse};
+
+use crate::config::{Role, Settings};
+use crate::server::control_plane_config;
+
+/// Asks any server. The settings of a copied data directory may name another directory.
+pub(crate) async fn inspect(
+    data_dir: &Path,
+    settings: &Settings,
+) -> Result<(Departure, DepartureResponse)> {
+    let mut servers = Vec::new();
+    if settings.role == Role::Server {
+        servers.push(
+            control_plane_config(settings)
+                .local_endpoint(settings.port)
+                .to_string(),
+        );
+        servers.extend(
+            Joined::load(data_dir)
+                .ok()
+                .flatten()
+                .and_then(|it| it.joined_at),
+        );
+    }
+    let member = Joined::stored_member(data_dir);
+    let departure = Departure::open(
+        &data_dir.join("agent"),
+        &settings.node_name,
+        servers,
+        member,
+    );
+    let departure = departure.map_err(refused)?;
+    let response = departure.inspect().await.map_err(refused)?;
+    Ok((departure, response))
+}
+
+/// A server's refusal, in its own words.
+#[expect(clippy::needless_pass_by_value, reason = "the shape map_err wants")]
+pub(crate) fn refused(status: tonic::Status) -> anyhow::Error {
+    anyhow::Error::msg(status.message().to_owned())
+}
+
+fn has_address(wanted: IpAddr) -> bool {
+    let mut own = getifaddrs()
+        .into_iter()
+        .flatten()
+        .filter_map(|it| it.address);
+    wanted.is_loopback()
+        || own.any(|it| {
+            it.as_sockaddr_in().is_some_and(|it| wanted == it.ip())
+                || it.as_sockaddr_in6().is_some_and(|it| wanted == it.ip())
+        })
+}
+
+/// Whether this machine may have only a copy of the member's disk: the member runs elsewhere, or has another address.
+pub(crate) fn is_clone(member: &DepartingMember, settings: &Settings, is_running: bool) -> bool {
+    if member.is_running && !is_running {
+        return true;
+    }
+    // A server that has always been alone has no Raft address.
+    let Ok(address) = member.raft_address.parse::<SocketAddr>() else {
+        return false;
+    };
+    let is_behind_nat = settings.raft_advertise.or(settings.advertise) == Some(address.ip())
+        && settings.fixed_node_ip().is_some_and(has_address);
+    !has_address(address.ip()) && !is_behind_nat
+}

@@ -1,0 +1,148 @@
+//! `pintle node`: retires a machine, or changes its role.
+//!
+//! A command keeps no state. It reads from the cluster what is left to do, so it can be interrupted and repeated.
+
+mod retire;
+mod roles;
+
+use std::io::Write as _;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use clap::{Args, Subcommand};
+use pintle_explain::text;
+use pintle_proto::admin::machines_client::MachinesClient;
+use pintle_proto::admin::plan_request::Change;
+use pintle_proto::admin::{MachinePlan, PlanRequest};
+use tokio::time::Instant;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use crate::config::Settings;
+use crate::down::settings_of;
+use crate::flags::Instance;
+use crate::{admin, duration};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A restart or an election causes failures for a while, which are not worth printing.
+const QUIET_TIME: Duration = Duration::from_secs(15);
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum NodeCommand {
+    /// Take a machine out of the cluster, keeping its volumes' data and the quorum
+    ///
+    /// Run it on another server. It cordons the node, moves its built-in volumes, evicts its pods,
+    /// demotes it if it is a server, and deletes its Node. Then run `pintle reset` on the machine.
+    /// If it is interrupted, run it again.
+    Retire(retire::Retire),
+    /// Make a worker a server, keeping its pods and volumes
+    ///
+    /// Run it on a server. The worker receives the cluster's private keys and restarts in place.
+    /// Its unit and command line need no change.
+    Promote {
+        #[command(flatten)]
+        target: Target,
+        /// Promote it even if its config file lacks settings that this server has
+        #[arg(long)]
+        force: bool,
+    },
+    /// Make a server a worker, keeping its pods and volumes
+    ///
+    /// Run it on any server, or on the machine itself while Pintle is stopped there. The server leaves
+    /// the membership, deletes its copy of the cluster state and restarts in place. Its unit and
+    /// command line need no change. Refused if the other servers would have no quorum.
+    Demote(Target),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Target {
+    /// Node name
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    name: String,
+    /// Print the effects and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// How long to wait for pods to leave, or for the machine to restart
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = duration::parse)]
+    timeout: Duration,
+}
+
+pub(crate) async fn run(instance: &Instance, command: NodeCommand) -> Result<()> {
+    let own: Settings = settings_of(instance)?
+        .context("this machine is in no cluster; run the command on a server")?;
+    match command {
+        NodeCommand::Retire(args) => Box::pin(retire::run(instance, &own, &args)).await,
+        NodeCommand::Promote { target, force } => {
+            Box::pin(roles::promote(instance, &own, &target, force)).await
+        }
+        NodeCommand::Demote(target) => Box::pin(roles::demote(instance, &own, &target)).await,
+    }
+}
+
+/// A failure that an election or a restart may cause.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Transient(String);
+
+fn failed(status: Status) -> anyhow::Error {
+    match status.code() {
+        Code::FailedPrecondition | Code::InvalidArgument => admin::refused(status),
+        Code::Unimplemented => anyhow::anyhow!("the running server is of an older release"),
+        _ => Transient(status.message().to_owned()).into(),
+    }
+}
+
+/// Each request has its own connection, because an open one would delay the server's restart.
+async fn channel(instance: &Instance) -> Result<Channel> {
+    let channel = admin::channel(&instance.run_dir).await.ok().flatten();
+    Ok(channel.ok_or_else(|| {
+        Transient("Pintle is not running here; run the command on a running server".to_owned())
+    })?)
+}
+
+/// What a change would do, as the local server sees it.
+pub(crate) async fn plan(instance: &Instance, change: Change) -> Result<MachinePlan> {
+    let request = PlanRequest {
+        change: Some(change),
+    };
+    let response = MachinesClient::new(channel(instance).await?)
+        .plan(request)
+        .await;
+    Ok(response.map_err(failed)?.into_inner())
+}
+
+/// A closed pipe must neither stop a change nor pass for its success.
+fn say(line: &str) {
+    let _closed = writeln!(std::io::stdout(), "{}", text::line(line));
+}
+
+/// Repeats `step` until it waits for nothing, and prints each new thing that it waits for.
+async fn until_done(
+    timeout: Duration,
+    mut step: impl AsyncFnMut() -> Result<Vec<String>>,
+) -> Result<()> {
+    let (start, mut said) = (Instant::now(), Vec::new());
+    loop {
+        let result = step().await;
+        let is_quiet = result.is_err() && start.elapsed() < QUIET_TIME;
+        let waiting = match result {
+            Ok(waiting) if waiting.is_empty() => return Ok(()),
+            Ok(waiting) => waiting,
+            Err(error) if error.is::<Transient>() => vec![format!("a response: {error:#}")],
+            Err(error) => return Err(error),
+        };
+        if start.elapsed() >= timeout {
+            bail!(
+                "timed out waiting for {}; run the command again to continue",
+                waiting.join("; ")
+            );
+        }
+        for line in waiting {
+            if !is_quiet && !said.contains(&line) {
+                say(&format!("waiting for {line}"));
+                said.push(line);
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,190 @@
+//! `pintle node promote` and `demote`. The node does the work, in [`crate::role`].
+
+use anyhow::{Context, Result, ensure};
+use pintle_control_plane::joined::Joined;
+use pintle_proto::admin::admin_client::AdminClient;
+use pintle_proto::admin::plan_request::Change;
+use pintle_proto::admin::upgrades_client::UpgradesClient;
+use pintle_proto::admin::{CallNodeRequest, CreateTokenRequest, RevokeTokenRequest, StatusRequest};
+use pintle_proto::token::JoinToken;
+use pintle_upgrade::staged::Slot;
+
+use super::{Target, channel, failed, plan, say, until_done};
+use crate::config::{Role, Settings};
+use crate::consent;
+use crate::flags::Instance;
+use crate::node::{self, RunDir};
+use crate::role::{self, Promotion, Request};
+
+pub(super) const NO_QUORUM: &str = "the other servers would have no quorum; promote another node, start those that are down, or run `pintle member remove` for them";
+
+/// Returns the role in which the node is running.
+async fn call(instance: &Instance, node: &str, request: &Request) -> Result<Role> {
+    let call = CallNodeRequest {
+        node: node.to_owned(),
+        request: serde_json::to_vec(request)?.into(),
+        file: String::new(),
+    };
+    let response = UpgradesClient::new(channel(instance).await?)
+        .call_node(call)
+        .await;
+    let response = response
+        .map_err(failed)
+        .with_context(|| format!("node {node}"))?;
+    Ok(serde_json::from_slice(&response.into_inner().response)?)
+}
+
+fn restart_unless(is_done: bool, node: &str) -> Vec<String> {
+    Vec::from_iter((!is_done).then(|| format!("node {node} to restart")))
+}
+
+/// Repeats the request until the node runs in that role.
+pub(super) async fn change(
+    instance: &Instance,
+    target: &Target,
+    request: &Request,
+    role: Role,
+) -> Result<()> {
+    let name = &target.name;
+    let step = async || {
+        Ok(restart_unless(
+            call(instance, name, request).await? == role,
+            name,
+        ))
+    };
+    until_done(target.timeout, step).await
+}
+
+pub(super) async fn promote(
+    instance: &Instance,
+    own: &Settings,
+    target: &Target,
+    force: bool,
+) -> Result<()> {
+    let name = &target.name;
+    let found = plan(instance, Change::Promote(name.clone())).await?;
+    ensure!(found.exists, "node {name:?} not found");
+    if found.is_serving {
+        say(&format!("node {name} is already a server"));
+        return Ok(());
+    }
+    ensure!(found.is_ready, "node {name} is not Ready");
+    consent::show(&format!("Promoting node {name}"), &found.impact);
+    let mut promotion = Promotion {
+        server: String::new(),
+        token: None,
+        node_ip: found
+            .node_ip
+            .parse()
+            .context("failed to find the node's InternalIP")?,
+        port: own.port,
+        settings: if force {
+            Vec::new()
+        } else {
+            found.server_settings
+        },
+    };
+    let check = Request::Promote(promotion.clone());
+    until_done(target.timeout, async || {
+        let role = call(instance, name, &check).await?;
+        ensure!(
+            role == Role::Agent || found.member_id != 0 || !found.has_role_label,
+            "node {name} runs as a server that is no longer a member; run `pintle node demote {name}` first"
+        );
+        Ok(Vec::new())
+    })
+    .await?;
+    if target.dry_run {
+        return Ok(());
+    }
+    let mut client = AdminClient::new(channel(instance).await?);
+    let created = client.create_token(CreateTokenRequest {
+        role: "server".to_owned(),
+        ttl_seconds: 600,
+        description: format!("promotion of {name}"),
+    });
+    let created = created.await.map_err(failed)?.into_inner();
+    let id = created.token.parse::<JoinToken>()?.id;
+    (promotion.server, promotion.token) = (created.server, Some(created.token));
+    let changed = change(instance, target, &Request::Promote(promotion), Role::Server).await;
+    let _expires = client.revoke_token(RevokeTokenRequest { id }).await;
+    changed?;
+    until_done(target.timeout, async || {
+        let now = plan(instance, Change::Promote(name.clone())).await?;
+        Ok(Vec::from_iter(
+            (!now.is_serving).then(|| format!("node {name} to catch up and vote")),
+        ))
+    })
+    .await?;
+    say(&format!("node {name} is a server"));
+    Ok(())
+}
+
+pub(super) async fn demote(instance: &Instance, own: &Settings, target: &Target) -> Result<()> {
+    let name = &target.name;
+    let is_here = own.node_name == *name;
+    let is_worker_here = || !Joined::is_server(&instance.data_dir);
+    if is_here && is_worker_here() && own.role == Role::Agent {
+        say(&format!("node {name} is already a worker"));
+        return Ok(());
+    }
+    if is_here && node::holder(&instance.run_dir).is_none() {
+        return Box::pin(demote_stopped(instance, own, target)).await;
+    }
+    let found = plan(instance, Change::Demote(name.clone())).await;
+    let found = found.context("failed to plan the change, which needs a server with a quorum")?;
+    ensure!(
+        found.exists || found.member_id != 0,
+        "node {name:?} not found"
+    );
+    consent::show(&format!("Demoting node {name}"), &found.impact);
+    ensure!(!found.loses_quorum, NO_QUORUM);
+    ensure!(
+        found.is_ready || found.is_serving,
+        "node {name} is not Ready; stop Pintle there and run this command on that machine or, if it is lost, run `pintle node retire {name}`"
+    );
+    if target.dry_run {
+        return Ok(());
+    }
+    if is_here {
+        until_done(target.timeout, async || {
+            if !is_worker_here() {
+                call(instance, name, &Request::Demote).await?;
+                return Ok(restart_unless(false, name));
+            }
+            let mut client = AdminClient::new(channel(instance).await?);
+            let status = client
+                .status(StatusRequest::default())
+                .await
+                .map_err(failed)?;
+            Ok(restart_unless(status.into_inner().ready, name))
+        })
+        .await?;
+    } else {
+        change(instance, target, &Request::Demote, Role::Agent).await?;
+    }
+    say(&format!("node {name} is a worker"));
+    Ok(())
+}
+
+async fn demote_stopped(instance: &Instance, own: &Settings, target: &Target) -> Result<()> {
+    let data_dir = &instance.data_dir;
+    ensure!(
+        Slot::of(data_dir).check().is_none(),
+        "roles cannot be changed during an upgrade"
+    );
+    if target.dry_run {
+        role::check_demotion(data_dir, own, false).await?;
+        say("the other servers keep their quorum without this one");
+        return Ok(());
+    }
+    // Keeps a service manager from starting the server meanwhile.
+    let run_dir = RunDir::take(&instance.run_dir).await?;
+    role::demote(data_dir, own, false).await?;
+    role::settle(instance, async { Ok(run_dir) }).await?;
+    say(&format!(
+        "node {} is a worker; start Pintle as usual",
+        target.name
+    ));
+    Ok(())
+}

@@ -1,0 +1,260 @@
+//! `pintle reset`: shows what it would cost, takes a server out of the membership, and deletes the data directory.
+
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use pintle_control_plane::joined::Joined;
+use pintle_volumes::local::Store;
+
+use crate::config::{Role, Settings};
+use crate::down::{down, say, settings_of};
+use crate::flags::Instance;
+use crate::node::{self, RunDir};
+use crate::{consent, departure, erase, identity};
+
+/// When a step is first reported as slow. The interval then doubles.
+const SLOW_STEP: Duration = Duration::from_secs(10);
+/// Servers that are reset at the same time change the membership one after the other.
+const LEAVE_ATTEMPTS: u32 = 4;
+
+/// Reports a step that takes long, until the result is dropped. A thread does that, because a hung disk blocks this one.
+fn report_if_slow(step: &'static str, data_dir: &Path) -> mpsc::Sender<()> {
+    let (guard, ended) = mpsc::channel();
+    let path = data_dir.display().to_string();
+    let _unreported = std::thread::Builder::new().spawn(move || {
+        let mut waited = Duration::ZERO;
+        while ended.recv_timeout(waited.max(SLOW_STEP)) == Err(RecvTimeoutError::Timeout) {
+            waited += waited.max(SLOW_STEP);
+            eprintln!(
+                "still {step} after {waited:?}; if this continues, check that the disk of {path} responds (`dmesg`). `pintle reset` can be interrupted and run again"
+            );
+        }
+    });
+    guard
+}
+
+/// What the cluster says of the reset.
+#[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
+struct Outlook {
+    impact: Vec<String>,
+    /// This machine is one of several members.
+    must_leave: bool,
+    loses_quorum: bool,
+    is_clone: bool,
+    /// The cluster goes on without this machine.
+    has_other_servers: bool,
+}
+
+async fn look(data_dir: &Path, settings: &Settings) -> Outlook {
+    let mut outlook = Outlook::default();
+    let id = Joined::stored_member(data_dir);
+    let found = match departure::inspect(data_dir, settings).await {
+        Ok((_, found)) => found,
+        Err(error) => {
+            outlook.impact.push(format!(
+                "not checked: the pods and claims that need this node: {error:#}"
+            ));
+            outlook.impact.extend(id.map(|id| format!(
+                "not checked: the quorum. If the cluster has other servers, this one counts until `pintle member remove {id}`, and they may need it to run for that"
+            )));
+            return outlook;
+        }
+    };
+    outlook.impact = found.impact;
+    outlook.has_other_servers = found.member.as_ref().is_none_or(|it| !it.is_last);
+    let is_running = node::holder(&settings.run_dir).is_some();
+    match found.member.zip(id) {
+        Some((member, id)) if departure::is_clone(&member, settings, is_running) => {
+            outlook.is_clone = true;
+            outlook.impact = vec![format!(
+                "note: member {id} has another address or runs elsewhere, so this disk counts as a copy, and the member stays; see `pintle member list`"
+            )];
+        }
+        Some((member, _)) => {
+            (outlook.must_leave, outlook.loses_quorum) = (!member.is_last, member.is_needed);
+        }
+        None => {}
+    }
+    outlook
+}
+
+/// If the other servers have left meanwhile, only `--yes` is consent to delete the cluster.
+async fn leave(data_dir: &Path, settings: &Settings, yes: bool) -> Result<()> {
+    let mut attempt = 1;
+    loop {
+        let (departure, found) = departure::inspect(data_dir, settings).await?;
+        match &found.member {
+            Some(member) if !member.is_last => {}
+            Some(_) if !yes => bail!("this has become the only server"),
+            _ => return Ok(()),
+        }
+        match departure.leave(&found).await {
+            Ok(_) => return say("left the store's membership"),
+            Err(status) if attempt == LEAVE_ATTEMPTS => bail!("{}", status.message()),
+            Err(_) => attempt += 1,
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// [`down`], then the data directory and the kubeconfig go; of an instance that has never run, what a join or a
+/// snapshot left of it.
+pub(crate) async fn run(instance: &Instance, yes: bool, force: bool) -> Result<()> {
+    let shown = instance.data_dir.display();
+    let reading = report_if_slow("reading", &instance.data_dir);
+    let settings = settings_of(instance)?;
+    let data_dir = std::path::absolute(&instance.data_dir)?;
+    let (left, is_agent) = if let Some(settings) = &settings {
+        (Vec::new(), settings.role == Role::Agent)
+    } else {
+        let left = unstarted(&data_dir).with_context(|| format!("failed to read {shown}"))?;
+        let is_agent = left.iter().any(|path| erase::part(path) == Some("agent"));
+        let was_agent = left.is_empty() && identity::recorded_role(instance) == Some(Role::Agent);
+        (left, is_agent || was_agent)
+    };
+    let datastore = pintle_control_plane::datastore::address_of(&data_dir)?;
+    let is_cri = settings.as_ref().is_some_and(|it| it.role == Role::Cri);
+    let mut impact = Vec::new();
+    if settings.is_some() {
+        impact.extend(Store::new(&data_dir).list()?.iter().map(|it| {
+            if it.is_leftover() {
+                format!("note: deletes the old copy of a moved volume: {it}")
+            } else {
+                format!("destroys the data of {it}")
+            }
+        }));
+    }
+    drop(reading);
+    let mut outlook = match settings.as_ref().filter(|_| !is_cri) {
+        Some(settings) => Box::pin(look(&data_dir, settings)).await,
+        None => Outlook::default(),
+    };
+    impact.append(&mut outlook.impact);
+    consent::show("Resetting this machine", &impact);
+    if outlook.loses_quorum && !force {
+        bail!(
+            "the other servers would lose their quorum; start those that are down or run `pintle member remove` for them, or pass --force"
+        );
+    }
+    let what = match (&datastore, is_agent) {
+        _ if is_cri => "all images and containers",
+        _ if outlook.is_clone => "this copy of the cluster's state",
+        (None, true) => "this node's cluster membership",
+        (None, false) if !outlook.has_other_servers => "the cluster",
+        _ => "this server's cluster membership",
+    };
+    consent::ask(
+        &format!("`pintle reset` deletes {shown}, including {what}"),
+        yes,
+    )?;
+    if let Some(settings) = settings.as_ref().filter(|_| outlook.must_leave)
+        && let Err(error) = Box::pin(leave(&data_dir, settings, yes)).await
+    {
+        if !force {
+            bail!(
+                "failed to leave the store's membership, so nothing was deleted: {error:#}; try again, or pass --force"
+            );
+        }
+        eprintln!("warning: this server stays a member: {error:#}");
+    }
+    let stopping = report_if_slow("stopping the node", &data_dir);
+    down(instance).await?;
+    drop(stopping);
+    let _deleting = report_if_slow("deleting", &data_dir);
+    identity::forget(instance)?;
+    if settings.is_none() && left.is_empty() {
+        return Ok(());
+    }
+    let run_dir = std::path::absolute(&instance.run_dir)?;
+    // One that is just starting has no socket yet, and may have no settings.
+    let run_dir = RunDir::take(&run_dir)
+        .await
+        .context("an instance may be starting; stop it first")?;
+    if let Some(settings) = &settings {
+        if settings.role == Role::Server {
+            erase::remove(&settings.kubeconfig)?;
+        }
+        pintle_volumes::logs::remove_published(&data_dir.join("agent/logs"))
+            .context("failed to remove container logs")?;
+        erase::everything(&data_dir)?;
+    } else {
+        erase::parts(&data_dir, left)?;
+    }
+    // It may hold what is somebody else's, or something may be mounted there.
+    if let Err(error) = std::fs::remove_dir(&data_dir) {
+        tracing::debug!(%error, "failed to remove the data directory");
+    }
+    run_dir.undo();
+    if let Some(settings) = settings.filter(|_| is_agent || outlook.must_leave) {
+        say(&format!(
+            "unless the node was retired or this disk was a copy, remove its Node with `kubectl delete node {}`",
+            settings.node_name
+        ))?;
+    }
+    if let Some(address) = datastore {
+        say(&format!(
+            "the cluster state remains in {address}; delete it with `etcdctl del --prefix {}/`",
+            address.prefix()
+        ))?;
+    }
+    say("reset")
+}
+
+/// What is an instance's in a data directory without its settings. Those are written when it starts, and until then
+/// the directory may be anybody's.
+fn unstarted(data_dir: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let mut paths = erase::entries(data_dir)?;
+    paths.retain(|path| {
+        let signs: &[&str] = match erase::part(path) {
+            Some("agent") => &["identity"],
+            Some("volumes") => &[],
+            // A server that was ended while it waited for its etcd had a lock and no keys yet.
+            Some(_) => &["pki", "lock"],
+            None => return false,
+        };
+        erase::is_gone(path) || signs.iter().any(|sign| path.join(sign).exists())
+    });
+    Ok(paths)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_a_join_left_is_told_from_folders_of_others() {
+        let dir = tempfile::tempdir().unwrap();
+        let data_dir = dir.path().join("data");
+        assert!(unstarted(&data_dir).unwrap().is_empty());
+        for folder in [
+            "agent/src",
+            "control-plane/pki",
+            "control-plane.joining/pki",
+            "other/pki",
+        ] {
+            std::fs::create_dir_all(data_dir.join(folder)).unwrap();
+        }
+        let mut found = unstarted(&data_dir).unwrap();
+        found.sort();
+        let own = ["control-plane", "control-plane.joining"].map(|name| data_dir.join(name));
+        assert_eq!(found, own);
+        std::fs::create_dir(data_dir.join("agent/identity")).unwrap();
+        assert_eq!(unstarted(&data_dir).unwrap().len(), 3);
+        // A reset was interrupted.
+        std::fs::create_dir(data_dir.join("control-plane.new.gone")).unwrap();
+        assert_eq!(unstarted(&data_dir).unwrap().len(), 4);
+    }
+
+    #[test]
+    fn a_server_that_waited_for_its_etcd_is_found() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = dir.path().join("control-plane");
+        std::fs::create_dir(&state).unwrap();
+        assert!(unstarted(dir.path()).unwrap().is_empty());
+        std::fs::write(state.join("lock"), "").unwrap();
+        assert_eq!(unstarted(dir.path()).unwrap(), [state]);
+    }
+}

@@ -1,0 +1,358 @@
+//! Makes a worker a server and back, in place: its name, pods and volumes stay, and so do its unit and config file.
+//!
+//! Once `role.json` exists, the data directory decides the role: with `control-plane/` it is a server's. The running node
+//! changes the membership, records that and restarts. [`settle`] then removes the state of the old role, also after a crash.
+
+use std::io::ErrorKind;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::sync::atomic::Ordering;
+
+use anyhow::{Context, Result, ensure};
+use pintle_agent::session::departure::Departure;
+use pintle_agent::session::membership::Membership;
+use pintle_control_plane::Forwarding;
+use pintle_control_plane::joined::Joined;
+use pintle_proto::node::DepartureResponse;
+use pintle_upgrade::staged::restart::RESTART_REQUESTED;
+use pintle_util::atomic::{self, Durability};
+use pintle_util::formats::ROLE_CHANGE;
+use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
+
+use crate::config::flags::{Agent, Up};
+use crate::config::stored::Stored;
+use crate::config::{ROLE_FILE, Role, Settings, has_changed_role};
+use crate::flags::Instance;
+use crate::server::{address, control_plane_config};
+use crate::{departure, erase, join_server};
+
+/// The config file of this process, which a promotion reads again.
+static CONFIG: OnceLock<Option<PathBuf>> = OnceLock::new();
+
+/// `role.json`. It is empty between changes.
+#[derive(Default, Serialize, Deserialize)]
+struct Record {
+    /// The member whose removal this machine has asked for. Only that member's state is ever deleted.
+    leaving: Option<u64>,
+    /// The worker's membership, once the removal is confirmed.
+    membership: Option<Membership>,
+}
+
+impl Record {
+    fn load(data_dir: &Path) -> Result<Option<Self>> {
+        let path = data_dir.join(ROLE_FILE);
+        match std::fs::read(&path).and_then(|it| ROLE_CHANGE.decode(&it)) {
+            Err(error)
+                if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
+            {
+                Ok(None)
+            }
+            read => read
+                .map(Some)
+                .with_context(|| format!("failed to read {}", path.display())),
+        }
+    }
+
+    fn save(&self, data_dir: &Path) -> Result<()> {
+        let path = data_dir.join(ROLE_FILE);
+        atomic::write(&path, &serde_json::to_vec(self)?, 0o600, Durability::Full)
+            .with_context(|| format!("failed to write {}", path.display()))
+    }
+}
+
+/// A server's request to a node. Each can be repeated, and returns the role in which the node is running.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Request {
+    Promote(Promotion),
+    Demote,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Promotion {
+    pub(crate) server: String,
+    /// Without one, the node only checks its settings and ports.
+    pub(crate) token: Option<String>,
+    pub(crate) node_ip: IpAddr,
+    pub(crate) port: u16,
+    /// The [`server_settings`] that the node must have.
+    pub(crate) settings: Vec<String>,
+}
+
+/// The names of the settings that differ from their defaults, and whose absence on one server would weaken the cluster.
+pub(crate) fn server_settings(settings: &Settings) -> Vec<String> {
+    let all = [
+        ("audit", settings.audit.is_some()),
+        ("authenticationConfigFile", settings.jwt.has_file()),
+        ("backup", settings.backup.is_some()),
+        ("denyServiceExternalIPs", settings.deny_external_ips),
+        ("forwarding", settings.forwarding != Forwarding::default()),
+        ("secretsKeyFile", settings.secrets_key_file.is_some()),
+        ("strictNetworkPolicy", settings.strict_network_policy),
+    ];
+    all.iter()
+        .filter(|it| it.1)
+        .map(|it| it.0.to_owned())
+        .collect()
+}
+
+/// Runs in the node's process, which `shutdown` ends.
+pub(crate) async fn handle(
+    request: Request,
+    settings: &Settings,
+    shutdown: &CancellationToken,
+) -> Result<Role> {
+    let has_changed = match (request, settings.role) {
+        _ if shutdown.is_cancelled() => false,
+        (Request::Promote(promotion), Role::Agent) => {
+            Box::pin(promote(settings, promotion)).await?
+        }
+        (Request::Demote, Role::Server) => {
+            Box::pin(demote(&settings.data_dir, settings, true)).await?;
+            true
+        }
+        _ => false,
+    };
+    if has_changed {
+        tracing::info!("restarting in the new role");
+        RESTART_REQUESTED.store(true, Ordering::SeqCst);
+        shutdown.cancel();
+    }
+    Ok(settings.role)
+}
+
+/// Returns whether the machine has joined as a server.
+async fn promote(worker: &Settings, promotion: Promotion) -> Result<bool> {
+    let instance = Instance {
+        data_dir: worker.data_dir.clone(),
+        run_dir: worker.run_dir.clone(),
+    };
+    let up = Up {
+        config: CONFIG.get().cloned().flatten(),
+        node_name: Some(worker.node_name.clone()),
+        ..Up::default()
+    };
+    // As stored settings, these yield to the config file, now and at later starts.
+    let stored = Stored(Some(Settings {
+        role: Role::Server,
+        bind: promotion.node_ip,
+        port: promotion.port,
+        ..worker.clone()
+    }));
+    let settings = Settings::resolve(&instance, &up, None, &stored)?;
+    let (own, mut missing) = (server_settings(&settings), promotion.settings);
+    missing.retain(|it| !own.contains(it));
+    ensure!(
+        missing.is_empty(),
+        "its config file lacks these settings of this server: {}; add them there without restarting it, or pass --force",
+        missing.join(", ")
+    );
+    let config = control_plane_config(&settings);
+    for port in [config.port, config.raft_port] {
+        std::net::TcpListener::bind((config.bind, port))
+            .with_context(|| format!("failed to listen on port {port} of {}", config.bind))?;
+    }
+    let Some(token) = join_server::token(promotion.token.as_deref())? else {
+        return Ok(false);
+    };
+    Record::default().save(&instance.data_dir)?;
+    let accept = |joined| -> Result<()> {
+        Ok(Settings::resolve(&instance, &up, Some(joined), &stored)?.save()?)
+    };
+    join_server::join(
+        &promotion.server,
+        &token,
+        &config,
+        address(&settings),
+        accept,
+    )
+    .await?;
+    Ok(true)
+}
+
+/// Fails unless this machine may leave the store's group.
+pub(crate) async fn check_demotion(
+    data_dir: &Path,
+    settings: &Settings,
+    is_running: bool,
+) -> Result<(Departure, DepartureResponse)> {
+    ensure!(
+        Joined::stored_member(data_dir).is_some(),
+        "this machine has no member of the built-in store"
+    );
+    let inspected = departure::inspect(data_dir, settings).await;
+    let (departure, found) = inspected.context("failed to reach a server with a quorum")?;
+    if let Some(member) = &found.member {
+        ensure!(
+            !departure::is_clone(member, settings, is_running),
+            "this machine may be a copy of the server at {}; if it is that server, first run `pintle member remove` on another",
+            member.raft_address
+        );
+        ensure!(
+            !member.is_last && !member.is_needed,
+            "the other servers would have no quorum"
+        );
+    }
+    Ok((departure, found))
+}
+
+/// Leaves the store's group, so that the next start is a worker's.
+pub(crate) async fn demote(data_dir: &Path, settings: &Settings, is_running: bool) -> Result<()> {
+    let (departure, found) = check_demotion(data_dir, settings, is_running).await?;
+    let mut record = Record {
+        leaving: Joined::stored_member(data_dir),
+        membership: None,
+    };
+    record.save(data_dir)?;
+    record.membership = Some(departure.leave(&found).await.map_err(departure::refused)?);
+    record.save(data_dir)
+}
+
+/// Completes a change of role before a start. `lock` takes the run directory, if there is a demotion to complete.
+pub(crate) async fn settle<L>(
+    instance: &Instance,
+    lock: impl Future<Output = Result<L>>,
+) -> Result<()> {
+    let data_dir = &instance.data_dir;
+    let Some(mut record) = Record::load(data_dir)? else {
+        return Ok(());
+    };
+    let is_server = Joined::is_server(data_dir);
+    if record.leaving.is_none() || (is_server && record.leaving != Joined::stored_member(data_dir))
+    {
+        if is_server {
+            erase::remove(&data_dir.join("agent/cluster.json"))?;
+        }
+        return Ok(());
+    }
+    let _run_dir = lock.await?;
+    let mut settings = Settings::load(instance)?.context("failed to find instance.json")?;
+    // The process may have ended before it received the response to its removal.
+    if record.membership.is_none()
+        && let Ok((departure, found)) = departure::inspect(data_dir, &settings).await
+        && found.member.is_none()
+    {
+        record.membership = Some(departure.leave(&found).await.map_err(departure::refused)?);
+        record.save(data_dir)?;
+    }
+    let Some(membership) = record.membership else {
+        return Ok(());
+    };
+    membership.save(&data_dir.join("agent"))?;
+    settings.data_dir = std::path::absolute(data_dir)?;
+    settings.node_ip = settings.fixed_node_ip();
+    settings.role = Role::Agent;
+    settings.save()?;
+    // A worker must not keep the cluster's keys and Secrets.
+    if let Err(error) = erase::remove(&settings.kubeconfig) {
+        eprintln!("warning: {error:#}");
+    }
+    if is_server {
+        erase::parts(data_dir, vec![data_dir.join("control-plane")])?;
+    }
+    Record::default().save(data_dir)
+}
+
+/// The command line of a node.
+pub(crate) enum Start {
+    Server(Box<Up>),
+    Agent(Box<Agent>),
+}
+
+impl Start {
+    /// The start in the role that the data directory has.
+    pub(crate) fn in_role_of(self, data_dir: &Path) -> Self {
+        CONFIG.get_or_init(|| match &self {
+            Self::Server(up) => up.config.clone(),
+            Self::Agent(agent) => agent.config.clone(),
+        });
+        macro_rules! convert {
+            ($from:ident, $to:ident) => {
+                Box::new($to {
+                    config: $from.config,
+                    detach: $from.detach,
+                    node_name: $from.node_name,
+                    node_ip: $from.node_ip,
+                    node_external_ip: $from.node_external_ip,
+                    kubelet_port: $from.kubelet_port,
+                    ..$to::default()
+                })
+            };
+        }
+        let is_server = Joined::is_server(data_dir);
+        match self {
+            start if !has_changed_role(data_dir) => start,
+            Self::Agent(agent) if is_server => {
+                eprintln!(
+                    "note: this machine was promoted, so it starts as a server; use `pintle up` to join or reconfigure it"
+                );
+                Self::Server(convert!(agent, Up))
+            }
+            Self::Server(up) if !is_server && data_dir.join("agent/cluster.json").exists() => {
+                eprintln!(
+                    "note: this machine was demoted, so it starts as an agent, and a server's flags and settings have no effect until `pintle node promote`"
+                );
+                Self::Agent(convert!(up, Agent))
+            }
+            start => start,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn samples_of_the_role_change() {
+        let samples = pintle_samples::of(ROLE_CHANGE, "json");
+        for record in samples.open(|json| ROLE_CHANGE.decode::<Record>(json)) {
+            assert_eq!(record.leaving, Some(2));
+        }
+    }
+
+    #[tokio::test]
+    async fn only_the_confirmed_removal_of_this_member_deletes_its_state() {
+        for (leaving, is_confirmed, is_worker) in [
+            (Some(2), true, true),
+            (Some(2), false, false),
+            (Some(3), true, false),
+            (None, false, false),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let data_dir = dir.path();
+            let instance = Instance {
+                data_dir: data_dir.to_owned(),
+                run_dir: data_dir.join("run"),
+            };
+            let mut settings = crate::config::tests::resolve(&[]).unwrap();
+            (settings.data_dir, settings.kubeconfig) =
+                (data_dir.to_owned(), data_dir.join("kubeconfig"));
+            settings.save().unwrap();
+            fs::create_dir(data_dir.join("control-plane")).unwrap();
+            fs::write(
+                data_dir.join("control-plane/identity.json"),
+                r#"{"nodeId":2}"#,
+            )
+            .unwrap();
+            let membership = is_confirmed.then(Membership::default);
+            let record = Record {
+                leaving,
+                membership,
+            };
+            // The second round is that after a crash before the last write.
+            for start in [Start::Server(Box::default()), Start::Agent(Box::default())] {
+                record.save(data_dir).unwrap();
+                Box::pin(settle(&instance, async { Ok(()) })).await.unwrap();
+                assert_eq!(Joined::is_server(data_dir), !is_worker);
+                assert_eq!(
+                    matches!(start.in_role_of(data_dir), Start::Agent(_)),
+                    is_worker
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! The Departure service, through which a machine learns what its reset would do, and leaves the store's group.
+
+use k8s_openapi::api::core::v1::Node;
+use pintle_client::Patch;
+use pintle_kube_types::impact::{self, Action, Harm, Subject, assess};
+use pintle_proto::node::departure_server::Departure;
+use pintle_proto::node::{ClusterSettings, DepartingMember, DepartureRequest, DepartureResponse};
+use pintle_session::caller::{admits, peer_node, unavailable};
+use pintle_session::node_keys::ROLE_LABEL;
+use pintle_store::{MemberHealth, MemberStatus};
+use pintle_util::error::chain;
+use serde_json::json;
+use tokio::sync::watch;
+use tonic::{Request, Response, Status};
+
+use super::{Machines, has_role_label, members, name, store_unavailable};
+use crate::api_servers;
+use crate::members::{Members, RemoveError};
+
+pub(crate) struct Departures {
+    pub(crate) machines: Machines,
+    pub(crate) settings: ClusterSettings,
+    pub(crate) servers: watch::Receiver<Vec<String>>,
+}
+
+/// An authorized caller, and the cluster around it.
+struct Caller {
+    node: String,
+    nodes: Vec<Node>,
+    /// Empty for a worker.
+    members: Vec<impact::Member>,
+    own: Option<MemberStatus>,
+}
+
+impl Departures {
+    async fn caller(&self, request: &Request<DepartureRequest>) -> Result<Caller, Status> {
+        let (node, key) = peer_node(request)?;
+        if !admits(&self.machines.keys, &node, &key).await? {
+            return Err(Status::permission_denied(format!(
+                "another machine has the name {node:?}"
+            )));
+        }
+        let (id, nodes) = (request.get_ref().member_id, self.machines.nodes().await?);
+        let (mut members, statuses) = match id {
+            0 => Default::default(),
+            _ => members(&self.machines.store, &nodes).await?,
+        };
+        if let Some(member) = members.iter_mut().find(|it| it.id == id) {
+            let is_server = nodes
+                .iter()
+                .any(|it| name(it) == node && has_role_label(it));
+            if !member.node.as_ref().map_or(is_server, |it| *it == node) {
+                return Err(Status::permission_denied(format!(
+                    "member {id} is not known to belong to node {node}"
+                )));
+            }
+            member.node = Some(node.clone());
+        }
+        let own = statuses.into_iter().find(|it| it.member.id == id);
+        Ok(Caller {
+            node,
+            nodes,
+            members,
+            own,
+        })
+    }
+
+    fn response(
+        &self,
+        impact: Vec<String>,
+        member: Option<DepartingMember>,
+    ) -> Response<DepartureResponse> {
+        Response::new(DepartureResponse {
+            impact,
+            member,
+            settings: Some(self.settings.clone()),
+            servers: self.servers.borrow().clone(),
+        })
+    }
+}
+
+#[tonic::async_trait]
+#[pintle_macros::without_bounds]
+impl Departure for Departures {
+    async fn inspect(
+        &self,
+        request: Request<DepartureRequest>,
+    ) -> Result<Response<DepartureResponse>, Status> {
+        let caller = self.caller(&request).await?;
+        let mut state = self.machines.workloads(&caller.node, &caller.nodes).await?;
+        if caller.own.is_some() {
+            state.members = caller.members;
+        }
+        let impact = assess(&state, Action::Reset(&caller.node));
+        let member = caller.own.map(|own| DepartingMember {
+            is_running: !matches!(own.health, MemberHealth::Unreachable),
+            raft_address: own.member.address,
+            is_last: impact.harm(&Subject::Cluster).is_some(),
+            is_needed: impact.harm(&Subject::Quorum) == Some(Harm::Destroys),
+        });
+        Ok(self.response(impact.lines(), member))
+    }
+
+    async fn leave(
+        &self,
+        request: Request<DepartureRequest>,
+    ) -> Result<Response<DepartureResponse>, Status> {
+        let Machines { store, client, .. } = &self.machines;
+        let id = request.get_ref().member_id;
+        let Some(group) = store.own().filter(|_| id != 0) else {
+            return Err(Status::failed_precondition("this machine is not a member"));
+        };
+        // A member that has removed itself can write nothing more.
+        if group.member_id() == id {
+            return Err(Status::unavailable("no other server responds"));
+        }
+        let caller = self.caller(&request).await?;
+        if caller.own.is_some() {
+            match Members::new(group.clone()).remove(id, false).await {
+                Ok(()) | Err(RemoveError::NotFound(_)) => {}
+                Err(error @ RemoveError::Pending(_)) => {
+                    return Err(Status::unavailable(chain(&error)));
+                }
+                Err(error) => return Err(Status::failed_precondition(chain(&error))),
+            }
+        }
+        api_servers::withdraw(store, id)
+            .await
+            .map_err(store_unavailable)?;
+        let mut others = caller.members.iter().filter(|it| it.id != id);
+        if others.all(|it| it.node.as_ref() != Some(&caller.node)) {
+            let patch = Patch::Merge(json!({"metadata": {"labels": {ROLE_LABEL: null}}}));
+            match client
+                .patch_raw::<Node>(None, &caller.node, &patch, None)
+                .await
+            {
+                Err(status) if !status.is_not_found() => return Err(unavailable(status)),
+                _ => {}
+            }
+        }
+        Ok(self.response(Vec::new(), None))
+    }
+}

@@ -1,0 +1,181 @@
+//! Machines are promoted, demoted, retired and reset, and the cluster keeps its quorum and its data.
+
+use std::fs::{self, File};
+use std::process::Command;
+
+use nix::sys::signal::Signal;
+
+use crate::harness::node::{Node, Start as _, cluster, lan, run, text};
+use crate::joining::says;
+use crate::members::{exec, start_with_claim, three};
+use crate::servers::{id_of, members, refused, vote};
+
+fn pintle(node: &Node, line: &str) -> Command {
+    node.enter();
+    node.pintle(&line.split(' ').collect::<Vec<_>>())
+}
+
+/// Returns both outputs of a command that succeeds.
+fn ok(node: &Node, line: &str) -> String {
+    let output = pintle(node, line).output().unwrap();
+    let said = text(&output.stdout) + &text(&output.stderr);
+    assert!(output.status.success(), "{line}: {said}");
+    said
+}
+
+const DATABASE: &str = "
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: db}
+spec:
+  selector: {matchLabels: {app: db}}
+  template:
+    metadata: {labels: {app: db}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      containers: [{name: c, image: 'busybox:1.36', command: [sleep, '9999'], volumeMounts: [{name: d, mountPath: /d}]}]
+  volumeClaimTemplates: [{metadata: {name: d}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 10Mi}}}}]
+";
+
+#[test]
+fn a_worker_replaces_the_only_server_and_takes_its_volume() {
+    let Some(lan) = lan() else { return };
+    let [old] = cluster(&lan).servers(1).up();
+    old.import_busybox();
+    old.apply(DATABASE);
+    exec(&old, "db-0", "touch /d/mark");
+    let mut new = Node::prepare_on(&lan, "new", 11, "");
+    new.join(&old);
+    new.import_busybox();
+    let retire = format!("node retire {}", old.name());
+    says(&refused(pintle(&old, &retire)), "destroys the cluster");
+    says(&refused(pintle(&new, "node promote new")), "on a server");
+    says(&refused(pintle(&old, "node promote typo")), "not found");
+    ok(&old, "node promote new");
+    says(&ok(&old, "node promote new"), "already a server");
+
+    says(&refused(pintle(&old, &retire)), "cannot retire itself");
+    says(&refused(pintle(&new, &retire)), "confirm with --yes");
+    ok(&new, &format!("{retire} --yes"));
+    says(&ok(&new, &retire), "already retired");
+    assert!(!old.path("data/control-plane").exists());
+    let said = ok(&old, "reset --yes");
+    assert!(!said.contains("destroys"), "{said}");
+
+    new.enter();
+    new.restart(Signal::SIGKILL);
+    assert!(vote(&new, 1));
+    let kubeconfig = new.path("data/admin.kubeconfig");
+    let line = format!(
+        "--kubeconfig {} exec db-0 -- ls /d/mark",
+        kubeconfig.display()
+    );
+    new.wait("the data", |it| it.try_kubectl(&line).status.success());
+}
+
+#[test]
+#[ignore = "full: three servers change their roles four times"]
+fn three_servers_become_one_and_their_pods_keep_running() {
+    let Some(lan) = lan() else { return };
+    let mut servers = three(&lan);
+    start_with_claim(&servers[0], "first");
+    start_with_claim(&servers[2], "third");
+    says(
+        &refused(pintle(&servers[1], "node retire server3 --yes")),
+        "destroys pod default/third",
+    );
+    let demote_first = format!("node demote {}", servers[0].name());
+    ok(&servers[0], &demote_first);
+    says(&ok(&servers[0], &demote_first), "already a worker");
+    servers[0].restart(Signal::SIGKILL);
+
+    // A removed server is demoted even if it has stopped.
+    let remove = format!("member remove {}", id_of(&servers[1], 3));
+    says(&ok(&servers[1], &remove), "pintle node demote server3");
+    servers[2].signal(Signal::SIGKILL);
+    ok(&servers[2], "node demote server3");
+    servers[2].up();
+    says(
+        &refused(pintle(&servers[1], "node demote server2")),
+        "only server",
+    );
+    let labelled = "nodes -l node-role.kubernetes.io/control-plane";
+    assert_eq!(
+        servers[1].field(labelled, "{.items[*].metadata.name}"),
+        "server2"
+    );
+
+    ok(&servers[1], "node promote server3");
+    let remove = format!("member remove {}", id_of(&servers[1], 3));
+    ok(&servers[1], &remove);
+    ok(&servers[1], "node demote server3");
+    for pod in ["first", "third"] {
+        // A restarted container would have lost /mark.
+        exec(&servers[1], pod, "ls /d/mark /mark");
+    }
+}
+
+#[test]
+fn a_reset_server_leaves_the_membership_but_its_clone_does_not() {
+    let Some(lan) = lan() else { return };
+    let mut servers = three(&lan);
+    servers[2].signal(Signal::SIGKILL);
+    let clone = Node::prepare_server(&lan, 4, "");
+    run(Command::new("cp")
+        .arg("-aT")
+        .arg(servers[2].path("data"))
+        .arg(clone.path("data")));
+    let path = clone.path("data/instance.json");
+    let mut settings = fs::read_to_string(&path).unwrap();
+    for (from, to) in [
+        (&*servers[2].path(""), &*clone.path("")),
+        (servers[2].cgroup(), clone.cgroup()),
+    ] {
+        settings = settings.replace(from.to_str().unwrap(), to.to_str().unwrap());
+    }
+    fs::write(path, settings).unwrap();
+    says(&ok(&clone, "reset --yes"), "counts as a copy");
+    assert_eq!(members(&servers[0]).len(), 3);
+
+    says(
+        &refused(pintle(&servers[2], "member recover --yes")),
+        "the other servers are running",
+    );
+    says(
+        &refused(pintle(&servers[0], "reset --yes")),
+        "destroys the quorum",
+    );
+    // One that is stopped, and then one that is running.
+    for index in [2, 0] {
+        says(
+            &ok(&servers[index], "reset --yes"),
+            "left the store's membership",
+        );
+        ok(&servers[index], "reset --yes");
+    }
+    servers[1].enter();
+    servers[1].kubectl("create configmap alone");
+}
+
+#[test]
+#[ignore = "full: waits for a step to count as slow"]
+fn a_reset_reports_a_hung_disk() {
+    let Some(lan) = lan() else { return };
+    let mut server = Node::prepare_server(&lan, 1, "");
+    server.machine().disk().use_ext4(512).unwrap();
+    server.up();
+    server.take_down();
+    server.machine().disk().stall(true).unwrap();
+    let log = server.path("reset.log");
+    let mut reset = pintle(&server, "reset --yes")
+        .stderr(File::create(&log).unwrap())
+        .spawn()
+        .unwrap();
+    server.wait("the report", |_| {
+        fs::read_to_string(&log)
+            .unwrap()
+            .contains("check that the disk")
+    });
+    server.machine().disk().stall(false).unwrap();
+    assert!(reset.wait().unwrap().success());
+}
