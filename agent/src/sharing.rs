@@ -139,10 +139,11 @@ impl Sharing {
     async fn announce(&self, timeout: Duration) -> std::io::Result<AnnounceImagesResponse> {
         let announce = async {
             let mut announced = work(self.announced.lock()).await;
-            let inventory = self.images.inventory();
+            let mut inventory = self.images.inventory();
             // Unknown until the response.
             *announced = None;
             let response = self.nodes.announce(inventory.clone()).await?;
+            self.images.mark_announced(&mut inventory);
             *announced = Some(inventory);
             Ok(response)
         };

@@ -36,6 +36,8 @@ const EXCERPT: usize = 240;
 pub(super) enum Kind {
     NotFound,
     Denied,
+    /// The registry withholds the image by a policy, as Harbor does with 412.
+    Refused,
     /// 429.
     Throttled,
     /// A server error, a timeout or a broken connection.
@@ -71,6 +73,7 @@ impl Failure {
         let kind = match status.as_u16() {
             404 => Kind::NotFound,
             401 | 403 => Kind::Denied,
+            402 | 409 | 410 | 412 | 422..=424 | 451 => Kind::Refused,
             429 => Kind::Throttled,
             408 | 500 | 502..=599 => Kind::Transient,
             _ => Kind::Other,
@@ -186,7 +189,7 @@ impl Backoff {
             Kind::Throttled => true,
             Kind::Transient => self.retry != Retry::Throttled,
             Kind::Unreachable => self.retry == Retry::Unreachable,
-            Kind::NotFound | Kind::Denied | Kind::Other => false,
+            Kind::NotFound | Kind::Denied | Kind::Refused | Kind::Other => false,
         };
         let delay = BACKOFF.delay(self.failures);
         let delay = failure.retry_after.unwrap_or(delay);

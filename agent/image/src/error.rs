@@ -39,6 +39,14 @@ pub enum ImageError {
         /// The registry's words.
         message: String,
     },
+    /// The registry withholds the image by a policy.
+    #[error("failed to pull {reference:?}: {message}")]
+    Refused {
+        /// Normalised reference.
+        reference: String,
+        /// The registry's message.
+        message: String,
+    },
     /// The registry could not be reached or failed.
     #[error("failed to pull {reference:?}: {message}")]
     Registry {

@@ -70,7 +70,7 @@ struct Failure {
 struct State {
     /// What the registry resolved the reference to.
     confirmed: Option<Digest>,
-    /// The registry refused the credentials, so peers are not shown them.
+    /// The registry refused the pull. Peers then supply only an imported image, and are not shown the credentials.
     is_denied: bool,
     /// By node.
     failures: BTreeMap<String, Failure>,
@@ -120,6 +120,10 @@ impl<'a> FromPeers<'a> {
 
     pub(super) fn deny(&self) {
         self.state.lock().is_denied = true;
+    }
+
+    pub(super) fn is_denied(&self) -> bool {
+        self.state.lock().is_denied
     }
 
     pub(super) fn confirmed(&self) -> Option<Digest> {

@@ -181,10 +181,12 @@ impl Installation {
             let shared = shared.or_insert_with(|| Shared {
                 grants: granted.all(),
                 imported: BTreeSet::new(),
+                unannounced: BTreeSet::new(),
                 resolved: BTreeSet::new(),
             });
             if origin == Origin::Imported {
                 shared.imported.extend(name.tag.clone());
+                shared.unannounced.extend(name.tag.clone());
             } else if self.is_confirmed {
                 shared.resolved.extend(name.tag.clone());
             }

@@ -87,10 +87,26 @@ pub(super) async fn fetch(
             }
         }
     }
-    if let (Some(peers), Some(ImageError::Unauthorized { .. })) = (peers, errors.last()) {
+    if let Some(peers) = peers
+        && is_refusal(&errors, peers.confirmed().is_some())
+    {
         peers.deny();
     }
     Err(combine(reference, errors))
+}
+
+/// Whether the failed attempts of a pull amount to a decision against it, as opposed to an outage or damage.
+fn is_refusal(errors: &[ImageError], is_resolved: bool) -> bool {
+    // A mirror may lack an image or a login, so only its policy counts.
+    let is_blocked = errors
+        .iter()
+        .any(|it| matches!(it, ImageError::Refused { .. }));
+    match errors.last() {
+        Some(ImageError::Unauthorized { .. }) => true,
+        // A registry that resolves a name and lacks one of its blobs is damaged.
+        Some(ImageError::RegistryNotFound { .. }) if !is_resolved => true,
+        _ => is_blocked,
+    }
 }
 
 /// Asks the registry or a mirror for the digest of a reference, and downloads no image. `None` if none says it.
@@ -199,6 +215,7 @@ fn combine(reference: &Reference, mut errors: Vec<ImageError>) -> ImageError {
         .map(|error| match error {
             ImageError::RegistryNotFound { message, .. }
             | ImageError::Unauthorized { message, .. }
+            | ImageError::Refused { message, .. }
             | ImageError::Registry { message, .. } => message,
             other => chain(&other),
         })
@@ -280,7 +297,12 @@ impl Source<'_> {
         let confirmed = match head.await {
             Ok(response) => digest.clone().or_else(|| content_digest(&response)),
             // Only the response to a GET has a body that explains the failure.
-            Err(failure) if matches!(failure.kind, Kind::NotFound | Kind::Denied | Kind::Other) => {
+            Err(failure)
+                if matches!(
+                    failure.kind,
+                    Kind::NotFound | Kind::Denied | Kind::Refused | Kind::Other
+                ) =>
+            {
                 None
             }
             Err(failure) => {
@@ -411,6 +433,7 @@ impl Source<'_> {
         let reference = self.reference.to_string();
         Err(match kind {
             Kind::NotFound => ImageError::RegistryNotFound { reference, message },
+            Kind::Refused => ImageError::Refused { reference, message },
             Kind::Denied => ImageError::Unauthorized {
                 reference,
                 message: reason::PULL_DENIED.with([&message]),

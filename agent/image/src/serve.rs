@@ -65,6 +65,16 @@ impl ImageStore {
         }
     }
 
+    /// Records that the servers have this inventory. Its imports are then no longer new, here and in `inventory`.
+    pub fn mark_announced(&self, inventory: &mut AnnounceImagesRequest) {
+        for image in &mut inventory.images {
+            if let Some(import) = &mut image.import {
+                let tags = std::mem::take(&mut import.new_tags);
+                self.inner.disk.mark_announced(&image.reference, &tags);
+            }
+        }
+    }
+
     /// Returns when the inventory may have changed since the last return. For one caller.
     pub async fn changed(&self) {
         self.inner.disk.changed.notified().await;

@@ -2,6 +2,7 @@
 //!
 //! The registry resolves a name whenever it can, so a tag that has moved is followed. The cluster's own knowledge of a
 //! name is used only under `IfNotPresent`: for an imported image, and when the registry fails or is silent.
+//! A registry that refuses an image has not failed.
 
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Characters of the registry's error, so that those of the peers are not cut off.
 const REGISTRY_EXCERPT: usize = 900;
 const NO_HOLDER: &str = "no other node has the image in its cache";
+const REFUSAL_HOLDS: &str = "other nodes have the image, but the registry's refusal holds";
 
 /// An unpacked image, and the credentials that it needed.
 type Fetched = (Installation, Granted);
@@ -89,11 +91,15 @@ async fn after_registry(
 ) -> Result<Fetched, ImageError> {
     let confirmed = peers.confirmed().map(|digest| peers.name(&digest));
     let is_allowed = confirmed.is_some() || policy == PullPolicy::IfNotPresent;
+    let is_tag = confirmed.is_none() && reference.digest.is_none();
     let name = confirmed.unwrap_or_else(|| reference.to_string());
     let why = match peers.locate(name, SLOW).await {
         Err(error) => format!("failed to locate the image: {}", chain(&error)),
         Ok(located) if located.unconfirmed => reason::UNCONFIRMED_TAG.text().to_owned(),
         Ok(located) if located.holders.is_empty() => NO_HOLDER.to_owned(),
+        Ok(it) if peers.is_denied() && !it.imported && (is_tag || it.from_registry) => {
+            REFUSAL_HOLDS.to_owned()
+        }
         Ok(_) if !is_allowed => reason::PEERS_UNUSED.text().to_owned(),
         Ok(located) => match peers.fetch_located(located).await? {
             Some(fetched) => return Ok(fetched),

@@ -18,6 +18,8 @@ use k8s_openapi::api::core::v1::Node;
 use pintle_api::auth::authenticate::PeerCertificate;
 use pintle_client::{Client, PodView};
 use pintle_datastore::Datastore;
+use pintle_kube_types::impact::DISK_ID;
+use pintle_kube_types::storage::annotation;
 use pintle_pki::clock;
 use pintle_proto::node::image_directory_server::ImageDirectory;
 use pintle_proto::node::locate_image_response::Holder;
@@ -267,6 +269,7 @@ impl ImageDirectory for Directory {
             let record = self.records.get(&image)?;
             response.digest = digest;
             response.imported = record.is_imported();
+            response.from_registry = !record.has_import;
             response.holders = self.holders(&caller, &record.holders, &request.failed);
             if request.claim && response.holders.is_empty() {
                 response.holders = Box::pin(self.claim(&caller, &image, &request.failed)).await?;
@@ -300,7 +303,8 @@ impl ImageDirectory for Directory {
         let mut labels = node.metadata.labels.iter();
         let is_server = caller == self.own_node
             || labels.any(|it| it.contains_key("node-role.kubernetes.io/control-plane"));
-        let refused = Box::pin(self.apply(&caller, is_server, images)).await?;
+        let disk = annotation(&node.metadata, DISK_ID);
+        let refused = Box::pin(self.apply(&caller, is_server, disk, images)).await?;
         Ok(Response::new(AnnounceImagesResponse { is_server, refused }))
     }
 

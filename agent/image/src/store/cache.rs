@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use pintle_metrics::node::IMAGE_CACHE_BYTES;
-use pintle_proto::node::announce_images_request::Image;
+use pintle_proto::node::announce_images_request::{Image, Import};
 use serde::{Deserialize, Serialize};
 
 use super::{Disk, Temporary, entries, make_dir};
@@ -35,6 +35,10 @@ pub(crate) struct Shared {
     pub(crate) grants: Vec<Digest>,
     /// Tags that were imported on this node.
     pub(crate) imported: BTreeSet<String>,
+    /// The tags whose latest import the servers do not know of. They are not stored, so that an old copy of this disk
+    /// repeats no import.
+    #[serde(skip)]
+    pub(crate) unannounced: BTreeSet<String>,
     /// Tags that this node resolved in the registry.
     pub(crate) resolved: BTreeSet<String>,
 }
@@ -50,6 +54,7 @@ impl Shared {
             self.grants.truncate(MAX_GRANTS);
         }
         self.imported.extend(before.imported.iter().cloned());
+        self.unannounced.extend(before.unannounced.iter().cloned());
         self.resolved.extend(before.resolved.iter().cloned());
     }
 }
@@ -241,6 +246,14 @@ impl Disk {
         before - size
     }
 
+    pub(crate) fn mark_announced(&self, image: &str, tags: &[String]) {
+        for stored in self.index.lock().images.values_mut() {
+            if let Some(shared) = stored.shared.get_mut(image) {
+                shared.unannounced.retain(|it| !tags.contains(it));
+            }
+        }
+    }
+
     /// The images that are cached or have imported tags, the most valuable first.
     pub(crate) fn inventory(&self) -> Vec<Image> {
         let index = self.index.lock();
@@ -253,7 +266,11 @@ impl Disk {
                 let is_current = |tag: &&String| {
                     (stored.record.repo_tags).contains(&format!("{repository}:{tag}"))
                 };
+                let import = (stored.usage.origin == Origin::Imported).then(|| Import {
+                    new_tags: shared.unannounced.iter().cloned().collect(),
+                });
                 images.push(Image {
+                    import,
                     reference: name.clone(),
                     cached: self.cached(name).exists(),
                     imported_tags: shared.imported.iter().filter(is_current).cloned().collect(),

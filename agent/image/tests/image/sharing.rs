@@ -1,7 +1,7 @@
 //! Stores that fetch from one another over pipes, with a directory that the test controls.
 
 use std::io;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU16};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, try_join_all};
@@ -61,6 +61,7 @@ impl Peers for Member {
             if own.name() == wanted.name() && is_wanted {
                 response.digest = own.digest.unwrap().to_string();
                 response.imported |= !image.imported_tags.is_empty();
+                response.from_registry = image.import.is_none();
                 let holders = images.iter().filter(|it| it.1.reference == image.reference);
                 nodes = holders.map(|it| it.0.clone()).collect();
             }
@@ -279,6 +280,54 @@ async fn the_registry_replaces_a_faulty_peer_and_a_slow_one_is_better_than_none(
     tokio::time::pause();
     let source = pull(&store, for_pod("p", "localhost:1/app:1", &[])).await;
     assert!(source.unwrap().starts_with("node holder"));
+}
+
+#[tokio::test]
+async fn peers_stand_in_for_an_outage_but_not_for_a_refusal() {
+    static STATUS: AtomicU16 = AtomicU16::new(200);
+    let Some(lab) = Lab::new() else { return };
+    let (registry, _) = registry(&image("shared"), |_, reply| {
+        match STATUS.load(Ordering::Relaxed) {
+            200 => reply,
+            status => Reply::new(status, ""),
+        }
+    })
+    .await;
+    let by_tag = registry.request().reference;
+    let by_digest = format!("{}/library/demo@{}", registry.address, registry.index);
+    let (holder, other) = (lab.node("holder").await, lab.node("other").await);
+    pull(&holder, for_pod("p", &by_tag, &[])).await.unwrap();
+    for status in [403, 404, 410, 412, 451] {
+        STATUS.store(status, Ordering::Relaxed);
+        for name in [&by_tag, &by_digest] {
+            let error = pull(&other, for_pod("p", name, &[])).await.unwrap_err();
+            assert!(error.ends_with("refusal holds"), "{status}: {error}");
+        }
+    }
+    STATUS.store(501, Ordering::Relaxed);
+    pull(&other, for_pod("p", &by_tag, &[])).await.unwrap();
+
+    // An import that has lost its tag to a later one was never in the registry.
+    STATUS.store(404, Ordering::Relaxed);
+    let name = format!("{}/own:1", registry.address);
+    lab.import(&holder, &image("first"), &name).await;
+    let first = holder.inventory().images.remove(0).reference;
+    lab.import(&holder, &image("second"), &name).await;
+    pull(&other, for_pod("p", &first, &[])).await.unwrap();
+}
+
+#[tokio::test]
+async fn each_import_is_announced_as_new_once() {
+    let Some(lab) = Lab::new() else { return };
+    let store = lab.node("a").await;
+    for tag in ["1", "2", "1"] {
+        lab.import(&store, &image("same"), &format!("localhost:1/app:{tag}"))
+            .await;
+        let mut inventory = store.inventory();
+        assert_eq!(inventory.images[0].import.as_ref().unwrap().new_tags, [tag]);
+        store.mark_announced(&mut inventory);
+        assert_eq!(inventory, store.inventory());
+    }
 }
 
 #[tokio::test]

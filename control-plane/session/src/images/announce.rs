@@ -71,6 +71,7 @@ impl Directory {
         &self,
         node: &str,
         is_server: bool,
+        disk: Option<&str>,
         images: Vec<Image>,
     ) -> Result<u32, Status> {
         self.limit.charge(node, limit::ANNOUNCEMENT)?;
@@ -98,6 +99,7 @@ impl Directory {
             let announced = Announced {
                 node,
                 is_server,
+                disk,
                 image: images.get(name).unwrap_or(&absent),
                 revision: self.records.revision(),
             };

@@ -32,6 +32,10 @@ pub(super) struct Record {
     /// The node that downloads it for the others.
     claim: Option<Claim>,
     tags: BTreeMap<String, Tag>,
+    /// Some node has imported it, so no registry needs to have it.
+    pub(super) has_import: bool,
+    /// By server, the ID of the disk on which it imported a tag.
+    disks: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,6 +80,8 @@ impl Tag {
 pub(super) struct Announced<'a> {
     pub(super) node: &'a str,
     pub(super) is_server: bool,
+    /// The ID of its disk, if that is known.
+    pub(super) disk: Option<&'a str>,
     pub(super) image: &'a Image,
     pub(super) revision: Revision,
 }
@@ -126,9 +132,19 @@ impl Record {
         let Announced {
             node,
             is_server,
+            disk,
             image,
             revision,
         } = *announced;
+        if let Some(before) = self.disks.remove(node)
+            && disk.is_some_and(|it| it != before)
+        {
+            self.detach(node, &before);
+        }
+        if let Some(disk) = disk.filter(|_| is_server && !image.imported_tags.is_empty()) {
+            self.disks.insert(node.to_owned(), disk.to_owned());
+        }
+        self.has_import |= image.import.is_some() || !image.imported_tags.is_empty();
         if !image.cached {
             self.holders.retain(|it| it != node);
         } else if self.hold(node, nodes) {
@@ -141,12 +157,32 @@ impl Record {
         });
         for name in &image.imported_tags {
             if let Some(tag) = self.tag(name, is_server).filter(|_| is_server) {
-                tag.imported.entry(node.to_owned()).or_insert(revision);
+                let entry = tag.imported.entry(node.to_owned());
+                match &image.import {
+                    Some(it) if it.new_tags.contains(name) => *entry.or_default() = revision,
+                    // An import of unknown age, as on an old copy of a disk, supersedes none.
+                    Some(_) => {
+                        entry.or_insert(0);
+                    }
+                    // An agent of 0.4.0 does not say which imports are new.
+                    None => {
+                        entry.or_insert(revision);
+                    }
+                }
             }
         }
         for name in &image.resolved_tags {
             if let Some(tag) = self.tag(name, is_server).filter(|_| is_server) {
                 tag.verified.get_or_insert(revision);
+            }
+        }
+    }
+
+    /// Another disk has taken the server's name. The imports of the former disk now count as a deleted server's.
+    fn detach(&mut self, node: &str, disk: &str) {
+        for tag in self.tags.values_mut() {
+            if let Some(revision) = tag.imported.remove(node) {
+                tag.imported.insert(format!("{node}@{disk}"), revision);
             }
         }
     }
@@ -217,6 +253,7 @@ pub(super) fn verified<'a>(records: &'a [(String, Record)], tag: &str) -> Option
 
 #[cfg(test)]
 mod tests {
+    use pintle_proto::node::announce_images_request::Import;
     use pintle_util::formats::IMAGE_DIRECTORY;
 
     use super::*;
@@ -243,6 +280,7 @@ mod tests {
         let announced = Announced {
             node,
             is_server: node.starts_with("server"),
+            disk: None,
             image: &image,
             revision,
         };
@@ -288,6 +326,44 @@ mod tests {
         announce(&mut records[2].1, "server", &[], 11);
         assert_eq!(meaning(&records).unwrap(), "a", "the import was removed");
         assert!(!records[2].1.has_tag("1"));
+    }
+
+    #[test]
+    fn a_tag_follows_the_last_import_and_no_other_disk_moves_it() {
+        let mut records = ["good", "bad"].map(|digest| (digest.to_owned(), Record::default()));
+        let steps = [
+            ("server0", "a", "good", true, "good"),
+            ("server1", "b", "bad", true, "bad"),
+            ("server0", "a", "good", false, "bad"),
+            ("server0", "a", "good", true, "good"),
+            ("server1", "b", "bad", false, "good"),
+            ("server0", "old copy", "bad", false, "good"),
+            ("server0", "empty", "", false, "good"),
+            ("server0", "empty", "bad", true, "bad"),
+        ];
+        for (revision, (node, disk, held, is_new, expected)) in (1..).zip(steps) {
+            for (digest, record) in &mut records {
+                let mut image = Image::default();
+                if digest == held {
+                    image.imported_tags = vec!["1".to_owned()];
+                    let new_tags = Vec::from_iter(is_new.then(|| "1".to_owned()));
+                    image.import = Some(Import { new_tags });
+                }
+                let announced = Announced {
+                    node,
+                    is_server: true,
+                    disk: Some(disk),
+                    image: &image,
+                    revision,
+                };
+                record.announce(&announced, &nodes);
+            }
+            assert_eq!(
+                resolve(&records, "1").unwrap().0,
+                expected,
+                "step {revision}"
+            );
+        }
     }
 
     #[test]

@@ -44,6 +44,7 @@ impl Registries for Fake {
 }
 
 struct Worker {
+    channel: tonic::transport::Channel,
     directory: ImageDirectoryClient<Channel>,
     certificate: Bytes,
 }
@@ -80,7 +81,8 @@ impl Worker {
             .to_vec();
         let channel = connect(address, ca, Some((pem, key.serialize_pem()))).await;
         let worker = Self {
-            directory: ImageDirectoryClient::new(channel),
+            directory: ImageDirectoryClient::new(channel.clone()),
+            channel,
             certificate: certificate.into(),
         };
         until("the setting is on", async || {
@@ -94,6 +96,7 @@ impl Worker {
         let image = Image {
             reference: reference.to_owned(),
             cached: true,
+            import: None,
             imported_tags: imported.iter().map(ToString::to_string).collect(),
             resolved_tags: resolved.iter().map(ToString::to_string).collect(),
         };
@@ -262,4 +265,21 @@ async fn a_peer_has_only_the_grants_of_its_own_pod_and_login() {
         b.try_locate("app:1", false).await.unwrap_err().code(),
         denied
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_worker_gets_no_copy_of_a_backup() {
+    use pintle_proto::node::ReadBackupRequest;
+    use pintle_proto::node::backup_copies_client::BackupCopiesClient;
+
+    let dir = tempfile::tempdir().unwrap();
+    let (server, _, [worker, ..]) = cluster(dir.path()).await;
+    let taken = server.control_plane.backups().unwrap().now().await.unwrap();
+    let request = ReadBackupRequest {
+        cluster_id: taken.backup.cluster,
+        member_id: server.control_plane.member_id().unwrap(),
+        ..ReadBackupRequest::default()
+    };
+    let response = BackupCopiesClient::new(worker.channel).read(request).await;
+    assert_eq!(response.unwrap_err().code(), tonic::Code::PermissionDenied);
 }
