@@ -141,7 +141,7 @@ pub(crate) fn run(
                 instance,
                 |state| {
                     found = runtime.block_on(lost.replacements().apply(state))?;
-                    Ok(())
+                    Ok(volumes::stranded(&found))
                 },
             )
             .map_err(|error| match error.downcast_ref() {

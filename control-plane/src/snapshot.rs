@@ -128,13 +128,8 @@ pub enum SnapshotError {
         reason: String,
     },
     /// A node cannot be replaced as requested.
-    #[error("invalid --replace {node:?}: expected {expected}")]
-    Replace {
-        /// Its name in the backup.
-        node: String,
-        /// A valid value.
-        expected: String,
-    },
+    #[error(transparent)]
+    Replace(#[from] pintle_transfer::volume_backups::ReplaceError),
     /// What this server remembers of its cluster cannot be read or written.
     #[error(transparent)]
     Joined(#[from] JoinedError),
@@ -144,6 +139,22 @@ pub enum SnapshotError {
     /// The store's part failed.
     #[error(transparent)]
     Store(#[from] StoreError),
+}
+
+/// The names of the PersistentVolumes in a snapshot.
+pub fn volume_names(path: &Path) -> Result<Vec<String>, SnapshotError> {
+    let mut file = std::fs::File::open(path).map_err(|source| SnapshotError::Access {
+        operation: "read",
+        path: path.to_owned(),
+        source,
+    })?;
+    let prefix = pintle_api::storage::key::resource("", "persistentvolumes");
+    let found =
+        pintle_store::scan_snapshot(path, &mut file, &|key| key.starts_with(prefix.as_bytes()))?;
+    Ok(found
+        .keys()
+        .map(|key| String::from_utf8_lossy(&key[prefix.len()..]).into_owned())
+        .collect())
 }
 
 /// What all servers of a cluster must have alike.

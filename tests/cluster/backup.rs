@@ -75,7 +75,16 @@ fn a_scheduled_backup_restores_a_lost_server_only_with_its_key() {
     fs::write(&key, stored_key).unwrap();
     says(&run(&mut backup("verify")), "REVISION KEYS");
     says(&refused(server.pintle(&["backup", "restore"])), "--config");
-    says(&run(&mut backup("restore")), "pintle ca rotate");
+    fs::create_dir_all(server.path("data/volumes/newer/data")).unwrap();
+    let restored = backup("restore").output().unwrap();
+    assert!(restored.status.success(), "{restored:?}");
+    says(
+        &String::from_utf8_lossy(&restored.stdout),
+        "pintle ca rotate",
+    );
+    for line in ["strands volume newer", "not checked: the pods"] {
+        says(&String::from_utf8_lossy(&restored.stderr), line);
+    }
     let before = run(&mut backup("list")).lines().count();
     server.configure(&config.replace("interval: 1s", "keep: 1"));
     server.up();

@@ -135,8 +135,22 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "pintle-transfer",
+        &[
+            "pintle-api",
+            "pintle-backup",
+            "pintle-client",
+            "pintle-kube-types",
+            "pintle-metrics",
+            "pintle-proto",
+            "pintle-session",
+            "pintle-store",
+        ],
+    ),
+    (
         "pintle-control-plane",
         &[
+            "pintle-transfer",
             "pintle-backup",
             "pintle-metrics",
             "pintle-inotify",
@@ -316,6 +330,9 @@ pub(crate) fn run(workspace: &Path) -> Result<()> {
     arrows(&metadata, &mut faults);
     let mut found = layers::Found::default();
     let crates = metadata.packages.iter().filter(|it| it.name != "xtask");
+    // The BPF programs have a workspace of their own.
+    let programs = Path::new("agent-ebpf/src/main.rs");
+    layers::check(workspace, programs, &mut found, &mut faults)?;
     for target in crates.flat_map(|it| &it.targets) {
         if target.is_lib() || target.is_bin() {
             let root = target.src_path.strip_prefix(&metadata.workspace_root)?;

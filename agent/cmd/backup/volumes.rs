@@ -5,6 +5,7 @@ use std::io::{Write, stdout};
 use anyhow::Result;
 use clap::Args;
 use pintle_control_plane::backup::{Backup, BackupConfig};
+use pintle_control_plane::impact::{self, Action, Location, State};
 use pintle_control_plane::volume_backups::{Replacements, Volume};
 
 use crate::table;
@@ -33,6 +34,28 @@ impl Lost {
                 .collect(),
         }
     }
+}
+
+/// Names the volumes that `--replace` gives to another machine, although the backup lacks their data.
+pub(super) fn stranded(volumes: &[Volume]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for volume in volumes
+        .iter()
+        .filter(|it| it.is_replaced && it.saved.is_none())
+    {
+        let volumes = vec![impact::Volume {
+            name: volume.name.clone(),
+            claim: volume.claim.clone(),
+            location: Location::BuiltIn(volume.node.clone()),
+            ..impact::Volume::default()
+        }];
+        let state = State {
+            volumes,
+            ..State::default()
+        };
+        lines.extend(impact::assess(&state, Action::Replace(&volume.node)).lines());
+    }
+    lines
 }
 
 /// Says what becomes of the volumes of a restored backup.

@@ -15,7 +15,7 @@ use crate::storage::encryption::Keyring;
 use crate::stream::NodeProxy;
 
 /// What `/version` answers.
-#[derive(Debug, Clone, serde::Serialize)]
+#[derive(Debug, Clone, Default, serde::Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct VersionInfo {
     /// `1`.

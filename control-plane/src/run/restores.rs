@@ -3,11 +3,11 @@
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, future};
 use pintle_proto::admin::{RestoreProgress, RestoreRequest};
+use pintle_transfer::partial_restore::{self, RETRIES, RestoreError, Restorer};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::{ControlPlane, backups};
-use crate::partial_restore::{self, RETRIES, RestoreError, Restorer};
 
 impl ControlPlane {
     /// The restore advances while the stream is polled, and ends with it or at `shutdown`.

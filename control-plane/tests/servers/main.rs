@@ -15,6 +15,7 @@ mod group;
 mod harness;
 mod kubectl;
 mod quota;
+mod restore;
 mod session;
 
 use pintle_control_plane::EtcdAddress;

@@ -55,6 +55,12 @@ pub const SHARED_DISK: &str = "shared";
 pub const LOCAL_OVERCOMMIT: &str = "local.pintle.io/overcommit";
 /// Annotation of a built-in volume whose data is to be restored from its backup if it is missing.
 pub const RESTORE_REQUESTED: &str = "backup.pintle.io/restore";
+/// Annotation of a StatefulSet while it is restored: its `status.currentRevision`, which a new object cannot have.
+pub const RESTORED_REVISION: &str = "backup.pintle.io/current-revision";
+/// Annotation of a restored Service: its former load balancer addresses, which it gets if they are free.
+pub const RESTORED_ADDRESSES: &str = "backup.pintle.io/addresses";
+/// Annotation of a restored Service: the load balancer addresses that it leaves to the other Services of its backup.
+pub const AVOIDED_ADDRESSES: &str = "backup.pintle.io/avoided-addresses";
 /// Annotation of a volume that backups do not protect: the reason. Servers write it.
 pub const BACKUP_FAILURE: &str = "backup.pintle.io/failure";
 /// Annotation of a claim whose volume is left out of backups.

@@ -229,8 +229,12 @@ impl AddressPool {
             .filter(|it| {
                 !self.owners.contains_key(it) && !is_requested(*it) && !self.is_doubtful(*it)
             });
+        let preferred = request.preferred.iter();
+        let preferred = preferred.filter(|it| self.owners.contains_key(it) || !is_requested(**it));
+        let others = preferred.chain(shared).copied().chain(free);
+        let others = others.filter(|it| !request.avoided.contains(it));
         // Its own come first: a write that failed may have been stored.
-        let mut candidates = holder.addresses.iter().chain(shared).copied().chain(free);
+        let mut candidates = holder.addresses.iter().copied().chain(others);
         let found = candidates
             .find(|it| Family::of(*it) == family && self.check(key, request, *it).is_ok());
         Ok(vec![found.ok_or(Refused::Exhausted(family))?])

@@ -7,6 +7,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Service;
+use pintle_kube_types::storage::{self, AVOIDED_ADDRESSES, RESTORED_ADDRESSES};
 
 use super::endpointslice::families;
 use crate::runtime::objects;
@@ -105,6 +106,10 @@ pub(super) struct Request {
     pub(super) fixed: Result<BTreeSet<IpAddr>, Invalid>,
     /// Whether `fixed` replaces an address that the Service has.
     pub(super) may_move: bool,
+    /// The addresses that a restored Service had.
+    pub(super) preferred: BTreeSet<IpAddr>,
+    /// The addresses that a restored Service gets only if it requests them.
+    pub(super) avoided: BTreeSet<IpAddr>,
     pub(super) names_pool: bool,
     pub(super) sharing_key: Option<String>,
     namespace: String,
@@ -198,7 +203,13 @@ impl Request {
             .filter(|_| spec.load_balancer_class.is_none());
         let ports = spec.ports.into_iter().flatten();
         let is_local = spec.external_traffic_policy.as_deref() == Some("Local");
+        let listed = |key: &str| {
+            let list = storage::annotation(&service.metadata, key).unwrap_or_default();
+            list.split(',').filter_map(|it| it.parse::<IpAddr>().ok())
+        };
         Self {
+            preferred: listed(RESTORED_ADDRESSES).take(MAX_ADDRESSES).collect(),
+            avoided: listed(AVOIDED_ADDRESSES).collect(),
             families: families(service)
                 .iter()
                 .map(|name| Family::named(name))

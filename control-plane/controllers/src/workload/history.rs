@@ -116,6 +116,31 @@ impl History {
         })
     }
 
+    /// Fails while the cache lacks a revision that exists, as it may right after a restore.
+    pub(crate) async fn check_cached(
+        &self,
+        owner: &Owner<'_>,
+        name: &str,
+    ) -> Result<(), ReconcileError> {
+        if name.is_empty()
+            || self
+                .revisions
+                .get(&objects::sibling(owner.meta, name))
+                .is_some()
+        {
+            return Ok(());
+        }
+        match self
+            .client
+            .get::<ControllerRevision>(owner.meta.namespace.as_deref(), name)
+            .await
+        {
+            Ok(_) => Err(ReconcileError::Stale),
+            Err(status) if status.is_not_found() => Ok(()),
+            Err(status) => Err(status.into()),
+        }
+    }
+
     /// Deletes the oldest revisions that are not in use, beyond `limit`. A negative limit keeps all.
     pub(crate) async fn truncate(
         &self,

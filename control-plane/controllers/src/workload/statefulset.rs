@@ -19,6 +19,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::pod::PodMeta;
 use pintle_client::{Informer, InformerEvent, Patch, PodView};
 use pintle_kube_types::access::Meta;
+use pintle_kube_types::storage::{RESTORED_REVISION, annotation};
 use pintle_kube_types::{Status, selector};
 use serde_json::json;
 use tokio::time::Instant;
@@ -123,6 +124,13 @@ impl StatefulSets {
         let revisions = if owner.is_deleting() {
             None
         } else {
+            if status.current_revision.is_none() {
+                status.current_revision =
+                    annotation(&set.metadata, RESTORED_REVISION).map(str::to_owned);
+            }
+            if let Some(name) = &status.current_revision {
+                self.history.check_cached(&owner, name).await?;
+            }
             let collisions = status.collision_count.unwrap_or(0);
             let revisions = self
                 .history

@@ -201,3 +201,15 @@ fn services_share_an_address_by_consent() {
     pool.remove("g");
     run(&mut pool, "j => .20");
 }
+
+#[test]
+fn a_restored_service_gets_its_former_address_only_if_it_could_request_it() {
+    run(
+        &mut pool(".16/29", ".23/24"),
+        "back backup.pintle.io/addresses=.20 => .20
+         copy backup.pintle.io/avoided-addresses=.16 => .17
+         taken backup.pintle.io/addresses=.20 => .16
+         node backup.pintle.io/addresses=.23 => .18
+         foreign backup.pintle.io/addresses=.99 => .19",
+    );
+}

@@ -8,8 +8,10 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use pintle_api::storage::encryption::Keyring;
 use pintle_api::storage::key;
 use pintle_api::storage::value::Encoded;
-use pintle_backup::{BackupError, KnownDamage, Repository, Worker};
+use pintle_backup::{BackupError, KnownDamage, Reason, Repository, Worker};
 use pintle_client::from_object;
+use pintle_kube_types::cluster_config::Spec;
+use pintle_kube_types::pod_security::PodSecurity;
 use pintle_kube_types::{Object, storage};
 use pintle_store::KeyValue;
 
@@ -18,6 +20,7 @@ use super::{RestoreError, Restorer, Scope};
 use crate::volume_backups::Volume;
 
 const VOLUMES: &str = "/registry/persistentvolumes/";
+const SETTINGS: &str = "/registry/clusterconfigs.config.pintle.io/";
 /// Longer chains of owners, and cycles, are in no particular order.
 const MAX_DEPTH: usize = 16;
 
@@ -30,7 +33,9 @@ pub(super) struct Archive {
     /// The restic repositories in the destination.
     pub(super) repositories: Vec<String>,
     /// By ID, why a snapshot of the volumes may not restore.
-    pub(super) damage: BTreeMap<String, &'static str>,
+    pub(super) damage: BTreeMap<String, Reason>,
+    /// The cluster's setting at the time of the backup.
+    pub(super) pod_security: PodSecurity,
 }
 
 fn is_wanted(scope: &Scope, stored: &[u8]) -> bool {
@@ -39,7 +44,7 @@ fn is_wanted(scope: &Scope, stored: &[u8]) -> bool {
     };
     let rest = str::from_utf8(&stored[resource.len()..]).unwrap_or_default();
     match (resource, rest.split_once('/'), &scope.claim) {
-        (VOLUMES, ..) => true,
+        (VOLUMES | SETTINGS, ..) => true,
         ("/registry/namespaces/", _, None) => rest == scope.from,
         ("/registry/persistentvolumeclaims/", Some((namespace, name)), Some((claim, _))) => {
             namespace == scope.from && name == claim
@@ -93,6 +98,7 @@ impl Archive {
                 volumes: BTreeMap::new(),
                 repositories,
                 damage: BTreeMap::new(),
+                pod_security: PodSecurity::default(),
             };
             let archive = archive.with(&stored, &keyring, &scope);
             Ok(archive.and_then(|it| it.with_damage(repository, &cluster)))
@@ -119,7 +125,11 @@ impl Archive {
         scope: &Scope,
     ) -> Result<Self, RestoreError> {
         for (key, value) in stored {
-            if !key.starts_with(VOLUMES.as_bytes()) {
+            if key.starts_with(SETTINGS.as_bytes()) {
+                self.pod_security = Spec::of(&decode(keyring, key, value)?)
+                    .pod_security
+                    .unwrap_or_default();
+            } else if !key.starts_with(VOLUMES.as_bytes()) {
                 self.objects.push(decode(keyring, key, value)?);
             }
         }

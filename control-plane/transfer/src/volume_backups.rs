@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use pintle_api::stream::NodeProxy;
-use pintle_backup::{BackupConfig, BackupError, Repository, Worker};
+use pintle_backup::{AWAITS_RESTORE, BackupConfig, BackupError, Repository, Worker};
 use pintle_client::{Client, EventRecorder, ListParams, Patch};
 use pintle_kube_types::Status;
 use pintle_proto::node::VolumeTarget;
@@ -42,11 +42,10 @@ pub use ledger::ledger_of;
 pub use pintle_backup::Saved;
 pub(crate) use record::LAST_BACKUP;
 pub use record::Volume;
-pub use relocate::Replacements;
+pub use relocate::{ReplaceError, Replacements};
 
 /// A backup can be due as a server starts, before its nodes have reconnected.
 const CONNECT_GRACE: Duration = Duration::from_secs(30);
-const AWAITS_RESTORE: &str = "it awaits a restore, and its node may have newer data";
 const ID_DIGITS: usize = 64;
 const MAX_MESSAGE_CHARS: usize = 700;
 
@@ -90,10 +89,12 @@ struct Round {
     interrupted: BTreeSet<String>,
     /// The IDs of the snapshots that are being restored to a node without the volume's data.
     restoring: BTreeSet<String>,
+    /// A message for each volume that came from another disk than before.
+    substituted: Vec<String>,
 }
 
 /// One server's part in backing up and restoring volumes.
-pub(crate) struct VolumeBackups {
+pub struct VolumeBackups {
     config: BackupConfig,
     cluster: String,
     client: Client,
@@ -107,7 +108,8 @@ pub(crate) struct VolumeBackups {
 }
 
 impl VolumeBackups {
-    pub(crate) fn new(
+    /// `cluster` is the cluster's ID.
+    pub fn new(
         config: BackupConfig,
         cluster: &str,
         client: Client,

@@ -1,7 +1,10 @@
 //! Which objects are restored, in which order, and without which fields. Pure.
 
+use std::collections::BTreeSet;
+
 use pintle_kube_types::Object;
 use pintle_kube_types::lookup::{at, items, text};
+use pintle_kube_types::storage::RESTORED_REVISION;
 use serde_json::Value;
 
 use super::{Scope, name_of};
@@ -15,17 +18,20 @@ pub(super) const NAMESPACE: Kind = ("", "Namespace");
 pub(super) const CLAIM: Kind = ("", "PersistentVolumeClaim");
 pub(super) const POD: Kind = ("", "Pod");
 pub(super) const SERVICE: Kind = ("", "Service");
-pub(super) const REPLICA_SET: Kind = ("apps", "ReplicaSet");
+const REVISION: Kind = ("apps", "ControllerRevision");
+const REPLICA_SET: Kind = ("apps", "ReplicaSet");
 const ACCOUNT: Kind = ("", "ServiceAccount");
 const SECRET: Kind = ("", "Secret");
 const CONFIG_MAP: Kind = ("", "ConfigMap");
 const ENDPOINTS: Kind = ("", "Endpoints");
 const SLICE: Kind = ("discovery.k8s.io", "EndpointSlice");
-const POLICY: Kind = ("networking.k8s.io", "NetworkPolicy");
-const STATEFUL_SET: Kind = ("apps", "StatefulSet");
+pub(super) const QUOTA: Kind = ("", "ResourceQuota");
+pub(super) const LIMIT_RANGE: Kind = ("", "LimitRange");
+pub(super) const POLICY: Kind = ("networking.k8s.io", "NetworkPolicy");
+pub(super) const STATEFUL_SET: Kind = ("apps", "StatefulSet");
 const JOB: Kind = ("batch", "Job");
 const RBAC: &str = "rbac.authorization.k8s.io";
-const NAMESPACE_LABEL: &str = "kubernetes.io/metadata.name";
+pub(super) const NAMESPACE_LABEL: &str = "kubernetes.io/metadata.name";
 
 pub(super) fn group(object: &Object) -> &str {
     object.api_version().split_once('/').map_or("", |it| it.0)
@@ -49,7 +55,8 @@ pub(super) enum Stage {
     /// Before tenants get access, and before controllers create pods.
     Limits,
     Access,
-    ReplicaSets,
+    /// The ReplicaSets and ControllerRevisions, which their workloads adopt.
+    History,
     Workloads,
     /// Custom resources, whose webhooks may be among the workloads.
     Others,
@@ -62,26 +69,65 @@ pub(super) fn stage(object: &Object) -> Stage {
         SECRET | CONFIG_MAP | SERVICE | ENDPOINTS | SLICE | POLICY => Stage::Settings,
         CLAIM => Stage::Claims,
         POD => Stage::Pods,
-        ("", "ResourceQuota" | "LimitRange") => Stage::Limits,
+        QUOTA | LIMIT_RANGE => Stage::Limits,
         (RBAC, _) => Stage::Access,
-        REPLICA_SET => Stage::ReplicaSets,
+        REPLICA_SET | REVISION => Stage::History,
         ("apps" | "batch", _) | ("", "ReplicationController") => Stage::Workloads,
         _ => Stage::Others,
     }
 }
 
-/// Whether the pods of `object` mount a claim.
-fn mounts(object: &Object, claim: &str) -> bool {
-    let lists = [
-        "/spec/volumes",
-        "/spec/template/spec/volumes",
-        "/spec/jobTemplate/spec/template/spec/volumes",
+/// Whether the object restricts the pods of its namespace.
+pub(super) fn is_guard(object: &Object) -> bool {
+    matches!((group(object), object.kind()), POLICY | QUOTA | LIMIT_RANGE)
+}
+
+/// Whether the object can lead to a pod, or lets a tenant create one.
+pub(super) fn is_guarded(object: &Object) -> bool {
+    stage(object) >= Stage::Pods && !is_guard(object)
+}
+
+/// The specification of a pod, or of a workload's pods.
+fn pod_spec(object: &Object) -> &Value {
+    let templates = [
+        "/spec/template/spec",
+        "/spec/jobTemplate/spec/template/spec",
     ];
-    let mut volumes = lists.into_iter().flat_map(|it| items(at(object, it)));
+    let template = templates.into_iter().find_map(|it| object.pointer(it));
+    template.unwrap_or_else(|| at(object, "/spec"))
+}
+
+/// Whether the pods of `object` mount a claim.
+pub(super) fn mounts(object: &Object, claim: &str) -> bool {
+    let mut volumes = items(&pod_spec(object)["volumes"]).iter();
     volumes.any(|it| it["persistentVolumeClaim"]["claimName"] == claim)
 }
 
-/// Whether `object` must not be created without `other`, because an empty one could take that place.
+/// Whether the pods of `object` can write to storage that they name by its address.
+fn writes_in_place(object: &Object) -> bool {
+    let spec = pod_spec(object);
+    items(&spec["volumes"]).iter().any(|volume| {
+        let sources = ["hostPath", "nfs", "iscsi"].map(|it| &volume[it]);
+        let containers = items(&spec["containers"])
+            .iter()
+            .chain(items(&spec["initContainers"]));
+        let mut mounts = containers.flat_map(|it| items(&it["volumeMounts"]));
+        sources
+            .iter()
+            .any(|it| it.is_object() && it["readOnly"] != true)
+            && mounts.any(|it| it["name"] == volume["name"] && it["readOnly"] != true)
+    })
+}
+
+/// Whether a Gateway has fixed addresses, or a route names the namespace of its Gateway.
+fn is_attached(object: &Object) -> bool {
+    let mut parents = items(at(object, "/spec/parentRefs")).iter();
+    parents.any(|it| it["namespace"].is_string())
+        || !items(at(object, "/spec/addresses")).is_empty()
+}
+
+/// Whether `object` must not be created without `other`, because an empty one could take that place, or because
+/// `other` restricts it.
 pub(super) fn needs(object: &Object, other: &Object) -> bool {
     let is_from_template = |template: &Value| {
         let prefix = format!(
@@ -94,6 +140,7 @@ pub(super) fn needs(object: &Object, other: &Object) -> bool {
     };
     let templates = items(at(object, "/spec/volumeClaimTemplates"));
     is(other, NAMESPACE)
+        || (is_guard(other) && is_guarded(object) && stage(other) < stage(object))
         || (other.owner_references().iter()).any(|it| Some(it.uid.as_str()) == object.uid())
         || (is(other, CLAIM) && mounts(object, name_of(other)))
         || (is(object, STATEFUL_SET) && is(other, CLAIM) && templates.iter().any(is_from_template))
@@ -102,6 +149,7 @@ pub(super) fn needs(object: &Object, other: &Object) -> bool {
 /// Why an object is not restored. `all` are the objects of the namespace.
 pub(super) fn skip(object: &Object, scope: &Scope, all: &[Object]) -> Option<&'static str> {
     const GENERATED: &str = "its controller creates it";
+    const TAKES_TRAFFIC: &str = "a copy would take the original's traffic";
     if scope.claim.is_some() {
         return None;
     }
@@ -134,11 +182,16 @@ pub(super) fn skip(object: &Object, scope: &Scope, all: &[Object]) -> Option<&'s
         ENDPOINTS if all.iter().any(has_selector) => Some(GENERATED),
         SLICE if manager.is_some_and(|it| it.ends_with("-controller.k8s.io")) => Some(GENERATED),
         CONFIG_MAP if object.name() == Some("kube-root-ca.crt") => Some(GENERATED),
-        ("apps", "ControllerRevision") | ("storage.k8s.io", "CSIStorageCapacity") => {
-            Some(GENERATED)
-        }
+        ("storage.k8s.io", "CSIStorageCapacity") => Some(GENERATED),
         ("coordination.k8s.io", "Lease") => Some("its holder creates it"),
         ("snapshot.storage.k8s.io", "VolumeSnapshot") => Some("backups do not contain its data"),
+        ("networking.k8s.io", "Ingress") if scope.is_copy() => Some(TAKES_TRAFFIC),
+        ("gateway.networking.k8s.io", _) if scope.is_copy() && is_attached(object) => {
+            Some(TAKES_TRAFFIC)
+        }
+        _ if scope.is_copy() && writes_in_place(object) => {
+            Some("a copy would write to the original's data, in a volume without a claim")
+        }
         _ => None,
     }
 }
@@ -181,12 +234,54 @@ pub(super) fn prepare(source: &Object, scope: &Scope, backup: &str) -> (Object, 
                 rename_selectors(spec, scope);
             }
         }
-        ("networking.k8s.io", "Ingress") if scope.is_renamed() => {
-            notes.push("it has the hosts of the original".to_owned());
+        STATEFUL_SET => {
+            remove_annotation(&mut object, RESTORED_REVISION);
+            if let Some(current) = source.str_at(&["status", "currentRevision"]) {
+                object.set_annotation(RESTORED_REVISION, current);
+            }
+            notes.extend(outdated_pods(source, "replicas", "updatedReplicas"));
         }
+        ("apps", "DaemonSet") => notes.extend(outdated_pods(
+            source,
+            "currentNumberScheduled",
+            "updatedNumberScheduled",
+        )),
         _ => {}
     }
     (object, notes)
+}
+
+/// Says how many pods were waiting for an update that no partition holds back. The arguments are fields of the status.
+fn outdated_pods(workload: &Object, all: &str, updated: &str) -> Option<String> {
+    let count = |pointer: &str| at(workload, pointer).as_u64().unwrap_or(0);
+    let [all, updated] = [all, updated].map(|it| count(&format!("/status/{it}")));
+    let outdated =
+        all.saturating_sub(updated + count("/spec/updateStrategy/rollingUpdate/partition"));
+    (outdated > 0).then(|| {
+        format!("{outdated} of its pods had an earlier revision, and start with the newest")
+    })
+}
+
+/// The fields, down to the second level, in which an existing object is neither as it was saved nor as it is restored.
+pub(super) fn differences(source: &Object, prepared: &Object, live: &Object) -> Vec<String> {
+    // A repeated restore meets the fields that the API has generated since the first.
+    let is_restored = live.annotation(RESTORED_FROM) == prepared.annotation(RESTORED_FROM);
+    let mut paths = BTreeSet::from(["metadata/labels".to_owned()]);
+    for (key, value) in prepared.0.iter().chain(&live.0) {
+        match (key.as_str(), value) {
+            ("metadata" | "status", _) => {}
+            (_, Value::Object(fields)) => {
+                paths.extend(fields.keys().map(|it| format!("{key}/{it}")));
+            }
+            _ => paths.extend([key.clone()]),
+        }
+    }
+    paths.retain(|path| {
+        let pointer = format!("/{path}");
+        let [source, prepared, live] = [source, prepared, live].map(|it| at(it, &pointer));
+        live != source && live != prepared && (!is_restored || source == prepared)
+    });
+    paths.iter().map(|it| it.replace('/', ".")).collect()
 }
 
 pub(super) fn remove_annotation(object: &mut Object, key: &str) {

@@ -5,10 +5,12 @@
 
 mod archive;
 mod claims;
+mod guards;
 mod owners;
 mod rules;
 mod scope;
 mod services;
+mod survivors;
 #[cfg(test)]
 mod tests;
 
@@ -18,8 +20,9 @@ use std::time::Duration;
 use pintle_api::storage::encryption::{EncryptionError, Keyring};
 use pintle_backup::{BackupConfig, BackupError};
 use pintle_client::user::{GROUP_AUTHENTICATED, GROUP_MASTERS};
-use pintle_client::{Client, Patch, UserInfo};
+use pintle_client::{Client, ListParams, Patch, UserInfo};
 use pintle_kube_types::lookup::{at, items};
+use pintle_kube_types::storage::RESTORED_REVISION;
 use pintle_kube_types::{GroupVersionResource as Gvr, Object, Status};
 use pintle_proto::admin::{RestoreProgress, RestoreRequest, RestoredObject};
 use serde_json::json;
@@ -30,9 +33,13 @@ use rules::{CLAIM, RESTORED_FROM, Stage, is};
 use scope::Scope;
 
 static NAMESPACES: Gvr = Gvr::of("", "v1", "namespaces");
+static CLAIMS: Gvr = Gvr::of("", "v1", "persistentvolumeclaims");
+static VOLUMES: Gvr = Gvr::of("", "v1", "persistentvolumes");
+static SERVICES: Gvr = Gvr::of("", "v1", "services");
+const VOLUME_NAME: &[&str] = &["spec", "volumeName"];
 const POLL: Duration = Duration::from_secs(1);
-/// Passes without progress, a [`POLL`] apart, after which a temporary refusal is final.
-pub(crate) const RETRIES: u32 = 120;
+/// Passes without progress, a second apart, after which a temporary refusal is final.
+pub const RETRIES: u32 = 120;
 
 /// Why a restore did not begin. An object that fails is reported with the progress instead.
 #[derive(Debug, thiserror::Error)]
@@ -73,20 +80,25 @@ pub enum RestoreError {
 }
 
 /// Receives the progress, and last the error of a restore that did not begin.
-pub(crate) type Reports = mpsc::Sender<Result<RestoreProgress, RestoreError>>;
+pub type Reports = mpsc::Sender<Result<RestoreProgress, RestoreError>>;
 
 /// Unlike the API server itself, this user is subject to webhooks and admission policies.
-pub(crate) fn user() -> UserInfo {
+pub fn user() -> UserInfo {
     UserInfo::new("system:restore", &[GROUP_MASTERS, GROUP_AUTHENTICATED])
 }
 
 /// What a restore needs of a server.
-pub(crate) struct Restorer {
-    pub(crate) client: Client,
-    pub(crate) config: BackupConfig,
-    pub(crate) cluster: String,
-    pub(crate) keyring: Keyring,
-    pub(crate) retries: u32,
+pub struct Restorer {
+    /// A client for [`user`].
+    pub client: Client,
+    /// The server's backup settings.
+    pub config: BackupConfig,
+    /// The cluster's ID.
+    pub cluster: String,
+    /// The keys of Secrets.
+    pub keyring: Keyring,
+    /// [`RETRIES`], except in tests.
+    pub retries: u32,
 }
 
 /// What became of an object, with a detail for the user.
@@ -137,6 +149,8 @@ struct Run<'a> {
     done: u64,
     /// The addresses and ports of the cluster's Services, read once for each pass.
     taken: Option<services::Taken>,
+    /// What would make the namespace's guards as strong as the saved ones, found once for each pass.
+    fixes: Option<Vec<String>>,
     downloads: Vec<claims::Download<'a>>,
     /// Those that have ended, in any way.
     downloaded: Vec<claims::Download<'a>>,
@@ -146,7 +160,7 @@ struct Run<'a> {
 
 impl Restorer {
     /// Reports until the restore ends. Dropping the future stops it, except for the volumes that are being downloaded.
-    pub(crate) async fn run(&self, request: &RestoreRequest, reports: &Reports) {
+    pub async fn run(&self, request: &RestoreRequest, reports: &Reports) {
         let last = Box::pin(self.restore(request, reports)).await;
         let last = last.map(|()| RestoreProgress {
             finished: true,
@@ -175,6 +189,7 @@ impl Restorer {
             reports,
             done: 0,
             taken: None,
+            fixes: None,
             downloads: Vec::new(),
             downloaded: Vec::new(),
             planned: BTreeMap::new(),
@@ -197,7 +212,7 @@ impl<'a> Run<'a> {
         loop {
             let is_last = self.scope.is_dry_run || idle >= self.server.retries;
             let (mut again, mut reason) = (Vec::new(), None);
-            self.taken = None;
+            (self.taken, self.fixes) = (None, None);
             for &index in &pending {
                 let object = &objects[index];
                 if rules::stage(object) > Stage::Claims {
@@ -256,36 +271,38 @@ impl<'a> Run<'a> {
             .as_ref()
             .is_some_and(|it| it.deletion_timestamp().is_some())
         {
-            if is(source, CLAIM) {
-                Box::pin(self.check_unused(name_of(&object))).await?;
-            }
-            return Err(Refusal {
-                message: "it is still being deleted".to_owned(),
-                is_temporary: true,
-            });
+            return Err(Box::pin(self.explain_deletion(&object)).await?);
         }
         if is(source, CLAIM) {
             return Box::pin(self.restore_claim(source, object, live)).await;
         }
         if let Some(live) = live {
-            return Box::pin(self.keep(&gvr, object, &live)).await;
+            return Box::pin(self.keep(&gvr, source, object, &live)).await;
         }
         Box::pin(self.check_claims(source)).await?;
-        if is(source, rules::REPLICA_SET) && Box::pin(self.has_own_controller(source)).await? {
-            return Ok(Outcome::Skipped("its Deployment exists"));
+        if rules::stage(source) == Stage::History
+            && Box::pin(self.has_own_controller(source)).await?
+        {
+            return Ok(Outcome::Skipped("its workload exists"));
+        }
+        if rules::is_guarded(source) {
+            Box::pin(self.check_guards()).await?;
         }
         if is(source, rules::SERVICE) {
-            notes.extend(Box::pin(self.adapt_service(&mut object)).await?);
+            notes.extend(Box::pin(self.adapt_service(source, &mut object)).await?);
         }
         if is(source, rules::POD) {
             notes.extend(Box::pin(self.adapt_pod(&mut object)).await?);
         }
         if !self.scope.is_dry_run {
             match Box::pin(self.create(&gvr, source, object.clone())).await {
-                Ok(_) => {}
+                Ok(created) if is(source, rules::SERVICE) => {
+                    notes.extend(Box::pin(self.await_addresses(created)).await);
+                }
+                Ok(created) => Box::pin(self.settle_revision(&gvr, &created)).await?,
                 Err(status) if status.is_already_exists() => {
                     let live = self.live(&gvr, &object).await?.ok_or(status)?;
-                    return Box::pin(self.keep(&gvr, object, &live)).await;
+                    return Box::pin(self.keep(&gvr, source, object, &live)).await;
                 }
                 Err(status) => return Err(status.into()),
             }
@@ -312,13 +329,27 @@ impl<'a> Run<'a> {
     }
 
     /// Leaves an existing object alone, except the empty ServiceAccount that a controller has put into the new namespace.
-    async fn keep(&self, gvr: &Gvr, mut object: Object, live: &Object) -> Result<Outcome, Refusal> {
-        if !rules::is_empty_default_account(live) {
-            return Ok(Outcome::Exists);
-        }
+    async fn keep(
+        &self,
+        gvr: &Gvr,
+        source: &Object,
+        mut object: Object,
+        live: &Object,
+    ) -> Result<Outcome, Refusal> {
         let client = &self.server.client;
-        if !self.is_restored(&client.dyn_get(&NAMESPACES, None, &self.scope.to).await?) {
-            return Ok(Outcome::Exists);
+        if self.is_restored(live) && !self.scope.is_dry_run {
+            Box::pin(self.settle_revision(gvr, live)).await?;
+        }
+        if !rules::is_empty_default_account(live)
+            || !self.is_restored(&client.dyn_get(&NAMESPACES, None, &self.scope.to).await?)
+        {
+            return Ok(match &rules::differences(source, &object, live)[..] {
+                [] => Outcome::Exists,
+                fields => Outcome::Kept(format!(
+                    "it differs from the backup in {}",
+                    fields.join(", ")
+                )),
+            });
         }
         if !self.scope.is_dry_run {
             object.set_resource_version(live.resource_version());
@@ -326,6 +357,29 @@ impl<'a> Run<'a> {
             (client.dyn_patch(gvr, live.namespace(), name_of(live), &patch, None)).await?;
         }
         Ok(Outcome::Created(String::new()))
+    }
+
+    /// Moves the current revision of a new StatefulSet into its status. Left in the annotation, it could apply again to
+    /// an object that is created from this one's manifest.
+    async fn settle_revision(&self, gvr: &Gvr, set: &Object) -> Result<(), Status> {
+        let Some(revision) = set
+            .annotation(RESTORED_REVISION)
+            .filter(|_| is(set, rules::STATEFUL_SET))
+        else {
+            return Ok(());
+        };
+        let (client, namespace, name) = (&self.server.client, set.namespace(), name_of(set));
+        if at(set, "/status/currentRevision").is_null() {
+            let status = Patch::Merge(json!({"status": {"currentRevision": revision}}));
+            client
+                .dyn_patch(gvr, namespace, name, &status, Some("status"))
+                .await?;
+        }
+        let patch = Patch::Merge(json!({"metadata": {"annotations": {RESTORED_REVISION: null}}}));
+        client
+            .dyn_patch(gvr, namespace, name, &patch, None)
+            .await
+            .map(drop)
     }
 
     /// Unpins a pod from a node that no longer exists, or whose volumes move.
@@ -364,6 +418,11 @@ impl<'a> Run<'a> {
                 .dyn_get(gvr, object.namespace(), name_of(object))
                 .await,
         )
+    }
+
+    async fn list(&self, gvr: &Gvr, namespace: Option<&str>) -> Result<Vec<Object>, Status> {
+        let all = ListParams::default();
+        Ok(self.server.client.dyn_list(gvr, namespace, &all).await?.0)
     }
 
     fn is_restored(&self, live: &Object) -> bool {

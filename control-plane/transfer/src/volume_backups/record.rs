@@ -4,13 +4,15 @@ use std::fmt;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume};
-use pintle_backup::Saved;
+use pintle_backup::{Reason, Saved};
 use pintle_kube_types::snapshot::{is_snapshot, is_unpopulated};
 use pintle_kube_types::storage::{self, BACKUP_FAILURE, LOCAL_CREATED, RESTORE_REQUESTED};
 use pintle_util::formats::{Newer, VOLUME_BACKUP};
 
 /// Annotation of a volume: a [`Saved`] as JSON.
 pub(crate) const LAST_BACKUP: &str = "backup.pintle.io/last";
+/// Annotation of a volume: `NODE/DISK_ID` of the disk from which its last backup was taken.
+pub(super) const LAST_DISK: &str = "backup.pintle.io/disk";
 
 /// A built-in volume that has data. It displays as its claim and node.
 #[derive(Clone, Debug)]
@@ -23,10 +25,14 @@ pub struct Volume {
     pub claim: Option<String>,
     /// Its backup.
     pub saved: Option<Saved>,
+    /// Whether a restore has just given it to another machine.
+    pub is_replaced: bool,
     /// An error if a newer release wrote [`LAST_BACKUP`]: the volume then has a backup that `saved` does not name.
     pub(super) format: Result<(), Newer>,
     /// Why backups do not protect it.
-    pub(super) failure: Option<String>,
+    pub(super) failure: Option<Reason>,
+    /// The value of [`LAST_DISK`].
+    pub(super) disk: Option<String>,
     pub(super) uid: Option<String>,
     /// The object that gets its Events.
     pub(super) regarding: ObjectReference,
@@ -63,7 +69,8 @@ impl Volume {
                 .and_then(|it| Some(format!("{}/{}", it.namespace.as_ref()?, it.name.as_ref()?))),
             saved: VOLUME_BACKUP.decode(last_backup).ok(),
             format: VOLUME_BACKUP.check_json(last_backup),
-            failure: annotation(BACKUP_FAILURE).map(str::to_owned),
+            failure: annotation(BACKUP_FAILURE).map(|it| it.to_owned().into()),
+            disk: annotation(LAST_DISK).map(str::to_owned),
             uid: meta.uid.clone(),
             regarding: claim.unwrap_or_else(|| ObjectReference {
                 api_version: Some("v1".to_owned()),
@@ -78,6 +85,7 @@ impl Volume {
                 .as_ref()
                 .map(|it| it.0)
                 .unwrap_or_default(),
+            is_replaced: false,
             is_snapshot: is_snapshot(volume),
             is_restoring: annotation(RESTORE_REQUESTED) == Some("true"),
         })

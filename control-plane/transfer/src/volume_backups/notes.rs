@@ -18,7 +18,7 @@ const LIST_TIMEOUT: Duration = Duration::from_mins(1);
 
 impl VolumeBackups {
     /// Runs until it is dropped. Without a destination, it returns after one complete pass.
-    pub(crate) async fn note_failures(&self) {
+    pub async fn note_failures(&self) {
         self.synced().await;
         while !self.update_notes().await || self.config.key_file.is_some() {
             sleep(self.config.damage_interval()).await;
@@ -60,8 +60,8 @@ impl VolumeBackups {
 
 fn note<'a>(entry: &'a Entry, damaged: &BTreeSet<String>) -> Option<&'a str> {
     match entry.state {
-        State::Excluded => entry.reason.as_deref().filter(|_| entry.is_left_out()),
-        State::Failed => entry.reason.as_deref(),
+        State::Excluded => entry.is_left_out().then(|| entry.why()),
+        State::Failed => Some(entry.why()),
         State::Saved => (damaged.contains(&entry.saved.as_ref()?.repository)).then_some(DAMAGED),
     }
 }

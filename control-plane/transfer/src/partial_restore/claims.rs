@@ -5,9 +5,9 @@
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use k8s_openapi::api::storage::v1::StorageClass;
-use pintle_backup::DAMAGED;
-use pintle_client::{ListParams, Patch, from_object, to_object};
-use pintle_kube_types::lookup::{at, items, text};
+use pintle_backup::{DAMAGED, Reason};
+use pintle_client::{ListParams, from_object, to_object};
+use pintle_kube_types::lookup::{at, text};
 use pintle_kube_types::snapshot::is_unpopulated;
 use pintle_kube_types::storage::{
     self, BACKUP_EXCLUDED, BETA_STORAGE_PROVISIONER, BIND_COMPLETED, BOUND_BY_CONTROLLER,
@@ -19,12 +19,12 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use super::rules::{needs, remove_annotation};
-use super::{NAMESPACES, Outcome, POLL, Refusal, Run, describe, name_of, optional};
+use super::{
+    CLAIMS, NAMESPACES, Outcome, POLL, Refusal, Run, VOLUME_NAME, VOLUMES, describe, name_of,
+    optional,
+};
 use crate::volume_backups::{LAST_BACKUP, Saved, Volume};
 
-static CLAIMS: Gvr = Gvr::of("", "v1", "persistentvolumeclaims");
-static VOLUMES: Gvr = Gvr::of("", "v1", "persistentvolumes");
-const VOLUME_NAME: &[&str] = &["spec", "volumeName"];
 /// Failed attempts of the leader after which the command no longer waits for a volume.
 const MAX_FAILURES: u64 = 3;
 
@@ -65,6 +65,8 @@ impl<'a> Run<'a> {
             for field in ["volumeName", "dataSource", "dataSourceRef"] {
                 claim.remove_path(&["spec", field]);
             }
+        } else if self.scope.is_copy() {
+            claim.remove_path(VOLUME_NAME);
         }
         // A tenant can name any volume in a claim, but only the binder writes the volume's side.
         let is_own = |volume: &&PersistentVolume| {
@@ -76,7 +78,12 @@ impl<'a> Run<'a> {
             .str_at(VOLUME_NAME)
             .and_then(|it| archive.volumes.get(it)))
         .filter(is_own);
-        if let Some((old, saved)) = old.and_then(|it| Some((it, Volume::of(it)?.saved?))) {
+        let survivor = Box::pin(self.survivor(old)).await?;
+        if let Some((old, saved)) = old.and_then(|it| Some((it, Volume::of(it)?.saved?)))
+            && !survivor
+                .as_ref()
+                .is_some_and(|it| self.is_chosen(it, source, live.as_ref()))
+        {
             return Box::pin(self.with_data(source, claim, live, old, &saved)).await;
         }
         if let Some(live) = live {
@@ -87,74 +94,47 @@ impl<'a> Run<'a> {
                 Outcome::Exists
             });
         }
-        let detail = match old {
-            None if !was_bound => "it had no volume".to_owned(),
-            Some(old) if Box::pin(self.reserve(old, &mut claim)).await? => {
-                let name = text(at(&claim, "/spec/volumeName"));
-                format!("with the retained volume {name}, as it is now")
+        let is_excluded =
+            self.scope.claim.is_none() && source.annotation(BACKUP_EXCLUDED) == Some("true");
+        let detail = match (old, &survivor) {
+            (None, _) if !was_bound => "it had no volume".to_owned(),
+            (_, Some(volume)) if !self.scope.is_copy() => {
+                Box::pin(self.reserve(volume, &mut claim)).await?;
+                format!("with the retained volume {}, as it is now", name_of(volume))
             }
-            Some(old)
+            (_, Some(volume)) if at(volume, "/spec/claimRef").is_null() => {
+                return Err(Refusal::permanent(format!(
+                    "a copy could be bound to the original's volume {}, which is Available: restore the original first",
+                    name_of(volume)
+                )));
+            }
+            (Some(old), _)
                 if storage::local_node(old).is_some()
                     && Volume::of(old).is_none()
                     && !is_unpopulated(old) =>
             {
                 "empty: no pod had used it".to_owned()
             }
-            _ if self.scope.claim.is_none()
-                && source.annotation(BACKUP_EXCLUDED) == Some("true") =>
-            {
-                "empty: it was excluded from backups".to_owned()
+            _ if is_excluded => "empty: it was excluded from backups".to_owned(),
+            (_, Some(volume)) => {
+                return Err(Refusal::permanent(format!(
+                    "the backup does not contain its data, and a copy does not take the original's volume {}: omit --as, or create the claim yourself",
+                    name_of(volume)
+                )));
             }
             _ => {
-                return Err(Refusal::permanent(
-                    "the backup does not contain its data: choose another backup, or create the claim yourself"
-                        .to_owned(),
-                ));
+                let message = "the backup does not contain its data: choose another backup, or create the claim yourself";
+                let mut parts = vec![message.to_owned()];
+                parts.extend(Box::pin(self.stranded(&claim, old)).await?);
+                return Err(Refusal::permanent(parts.join("; ")));
             }
         };
+        let mut details = vec![detail];
+        details.extend(Box::pin(self.stranded(&claim, old)).await?);
         if !self.scope.is_dry_run {
             Box::pin(self.create(&CLAIMS, source, claim)).await?;
         }
-        Ok(Outcome::Created(detail))
-    }
-
-    /// Reserves a volume that has outlived its claim for the new claim. Returns false if it is gone or in use.
-    async fn reserve(&self, old: &PersistentVolume, claim: &mut Object) -> Result<bool, Status> {
-        let (client, old) = (&self.server.client, to_object(old)?);
-        let Some(volume) = self.live(&VOLUMES, &old).await? else {
-            return Ok(false);
-        };
-        if volume.uid() != old.uid()
-            || volume.deletion_timestamp().is_some()
-            || at(&volume, "/spec/persistentVolumeReclaimPolicy") != "Retain"
-        {
-            return Ok(false);
-        }
-        let holder = |volume: &Object| {
-            let reference = at(volume, "/spec/claimRef");
-            [text(&reference["namespace"]), text(&reference["name"])].map(str::to_owned)
-        };
-        let (current, new) = (
-            holder(&volume),
-            [self.scope.to.clone(), name_of(claim).to_owned()],
-        );
-        if !current[1].is_empty() && current != new {
-            let held = client.dyn_get(&CLAIMS, Some(&current[0]), &current[1]);
-            if current != holder(&old) || optional(held.await)?.is_some() {
-                return Ok(false);
-            }
-        }
-        claim.set_path(VOLUME_NAME, name_of(&volume).into());
-        if !self.scope.is_dry_run {
-            let reference =
-                json!({"namespace": new[0], "name": new[1], "uid": null, "resourceVersion": null});
-            let patch = Patch::Merge(json!({
-                "metadata": {"resourceVersion": volume.resource_version()},
-                "spec": {"claimRef": reference},
-            }));
-            (client.dyn_patch(&VOLUMES, None, name_of(&volume), &patch, None)).await?;
-        }
-        Ok(true)
+        Ok(Outcome::Created(details.join("; ")))
     }
 
     async fn with_data(
@@ -180,6 +160,8 @@ impl<'a> Run<'a> {
                 name.to_owned()
             }
         };
+        claim.set_path(VOLUME_NAME, name.as_str().into());
+        let stranded = Box::pin(self.stranded(&claim, Some(old))).await?;
         let client = &self.server.client;
         let existing = optional(client.dyn_get(&VOLUMES, None, &name).await)?;
         let (claim, node) = match (live, existing) {
@@ -199,7 +181,6 @@ impl<'a> Run<'a> {
                 let bytes = storage::requested(&from_object(&claim)?).max(storage::capacity(old));
                 let node = Box::pin(self.place(old, bytes)).await?;
                 if !self.scope.is_dry_run {
-                    claim.set_path(VOLUME_NAME, name.as_str().into());
                     claim = match live {
                         Some(live) => live,
                         None => Box::pin(self.create(&CLAIMS, source, claim)).await?,
@@ -212,6 +193,7 @@ impl<'a> Run<'a> {
         };
         let mut details = vec![format!("data as of {:.0}, on node {node}", saved.time)];
         details.extend(self.unmoved(old, Some(&node)));
+        details.extend(stranded);
         let detail = details.join("; ");
         if self.scope.is_dry_run {
             self.check_backup(&name, saved)?;
@@ -237,44 +219,18 @@ impl<'a> Run<'a> {
         })
     }
 
-    /// Refuses a deleted claim that a pod keeps in existence.
-    pub(super) async fn check_unused(&self, claim: &str) -> Result<(), Refusal> {
-        let (gvr, all) = (Gvr::of("", "v1", "pods"), ListParams::default());
-        let (pods, _) = (self
-            .server
-            .client
-            .dyn_list(&gvr, Some(&self.scope.to), &all))
-        .await?;
-        let user = pods.iter().find(|pod| {
-            let mut volumes = items(at(pod, "/spec/volumes")).iter();
-            pod.deletion_timestamp().is_none()
-                && !text(at(pod, "/spec/nodeName")).is_empty()
-                && volumes.any(|it| it["persistentVolumeClaim"]["claimName"] == claim)
-        });
-        let Some(pod) = user.map(name_of) else {
-            return Ok(());
-        };
-        Err(Refusal {
-            message: format!(
-                "it is being deleted, and pod {pod} still uses it: scale its workload to 0 or delete the pod, or use --as"
-            ),
-            // The pods of a namespace that is being deleted go by themselves.
-            is_temporary: self.scope.claim.is_none(),
-        })
-    }
-
     fn check_backup(&self, volume: &str, saved: &Saved) -> Result<(), Refusal> {
         let (server, name) = (self.server, &saved.repository);
         let access = server.config.restic(&server.cluster, volume, Some(name));
         let message = match access {
             Err(error) => error.to_string(),
             Ok(_) if self.archive.repositories.contains(name) => {
-                match self.archive.damage.get(&saved.snapshot).copied() {
-                    Some(DAMAGED) if self.scope.is_dry_run => format!(
+                match self.archive.damage.get(&saved.snapshot) {
+                    Some(Reason::Damaged) if self.scope.is_dry_run => format!(
                         "{DAMAGED}, so the download may fail: `pintle backup now` repairs it if the original volume exists"
                     ),
                     // The damage may spare this snapshot, and a deleted claim's repository is never repaired.
-                    None | Some(DAMAGED) => return Ok(()),
+                    None | Some(Reason::Damaged) => return Ok(()),
                     Some(reason) => format!("{reason}: choose another backup"),
                 }
             }
@@ -423,7 +379,7 @@ impl<'a> Run<'a> {
     }
 }
 
-fn is_ready(node: &Node) -> bool {
+pub(super) fn is_ready(node: &Node) -> bool {
     let mut conditions = node
         .status
         .iter()

@@ -78,8 +78,7 @@ impl Run<'_> {
         };
         let owner = client.dyn_get(&gvr, Some(&self.scope.to), &reference.name);
         Ok(optional(owner.await)?.filter(|it| {
-            it.deletion_timestamp().is_none()
-                && (it.namespace().is_some() || !self.scope.is_renamed())
+            it.deletion_timestamp().is_none() && (it.namespace().is_some() || !self.scope.is_copy())
         }))
     }
 

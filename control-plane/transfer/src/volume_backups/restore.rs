@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume};
-use pintle_backup::DAMAGED;
+use pintle_backup::Reason;
 use pintle_client::InformerEvent;
 use pintle_kube_types::storage::{BACKUP_FAILURE, RESTORE_REQUESTED};
 use pintle_proto::node::volume_target::Action;
@@ -19,7 +19,8 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::pacing::for_each;
-use super::{AWAITS_RESTORE, CONNECT_GRACE, Volume, VolumeBackups, VolumeError};
+use super::record::LAST_DISK;
+use super::{CONNECT_GRACE, Volume, VolumeBackups, VolumeError};
 
 /// Up to five minutes, because each attempt can download the whole volume.
 const RETRY: Backoff = Backoff::from_millis(2_000, 300_000);
@@ -28,7 +29,7 @@ const KEPT_WITHIN: Duration = Duration::from_secs(6);
 
 impl VolumeBackups {
     /// Runs until it is dropped.
-    pub(crate) async fn restore(&self) {
+    pub async fn restore(&self) {
         let informer = self.client.informer::<PersistentVolume>();
         let mut events = informer.subscribe();
         let (mut names, mut running) = (BTreeSet::new(), FuturesUnordered::new());
@@ -74,7 +75,7 @@ impl VolumeBackups {
         let saved = volume.saved.as_ref().ok_or(VolumeError::NoBackup)?;
         let (_, mut request) = self.request(Action::Restore, volume, Some(&saved.repository))?;
         request.snapshots = vec![saved.snapshot.clone()];
-        let mut annotations = json!({RESTORE_REQUESTED: null});
+        let mut annotations = json!({RESTORE_REQUESTED: null, LAST_DISK: null});
         let (reason, message) = match self
             .call(volume, request, Instant::now() + CONNECT_GRACE)
             .await?
@@ -126,9 +127,10 @@ impl VolumeBackups {
         let current = volumes.iter().filter_map(|it| self.current(&it.name));
         for volume in current.filter(|it| it.is_restoring).collect::<Vec<_>>() {
             // This backup may have repaired the repository. If not, the ledger finds the marker again.
-            let is_outdated = |it: &String| it.starts_with(AWAITS_RESTORE) || it == DAMAGED;
-            if volume.failure.as_ref().is_some_and(is_outdated)
-                && let Err(error) = self.annotate(&volume, BACKUP_FAILURE, None).await
+            if matches!(
+                volume.failure,
+                Some(Reason::AwaitsRestore(_) | Reason::Damaged)
+            ) && let Err(error) = self.annotate(&volume, BACKUP_FAILURE, None).await
             {
                 tracing::warn!(%volume, %error, "failed to remove a volume's failure");
             }

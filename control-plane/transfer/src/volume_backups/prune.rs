@@ -26,7 +26,7 @@ type Needed = BTreeMap<String, Vec<String>>;
 
 impl VolumeBackups {
     /// Deletes the volume data that neither the cluster nor any of the `kept` backups names, and reads back the rest.
-    pub(crate) async fn prune(&self, kept: &[Backup]) -> Result<(), String> {
+    pub async fn prune(&self, kept: &[Backup]) -> Result<(), String> {
         let Some(settings) = &self.config.volumes else {
             return Ok(());
         };
@@ -68,7 +68,7 @@ impl VolumeBackups {
     }
 
     /// Frees what it can in a destination that may be full, also the unfinished uploads.
-    pub(crate) async fn reclaim(&self, kept: &[Backup]) {
+    pub async fn reclaim(&self, kept: &[Backup]) {
         let Some(settings) = &self.config.volumes else {
             return;
         };

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use pintle_backup::{DAMAGED, KnownDamage, State, VOLUMES_OFF};
+use pintle_backup::{DAMAGED, KnownDamage, Reason, State};
 
 use super::*;
 
@@ -245,8 +245,8 @@ async fn without_the_setting_claims_are_shown_as_not_backed_up() {
         assert!(off.update_notes().await);
         let volume = Volume::of(&it.api.client().get(None, "db").await.unwrap());
         assert_eq!(
-            volume.unwrap().failure.as_deref(),
-            has_destination.then_some(VOLUMES_OFF)
+            volume.unwrap().failure,
+            has_destination.then_some(Reason::VolumesOff)
         );
     }
     // Once it is set, the annotation is no failure.
@@ -352,4 +352,24 @@ async fn leftovers_are_deleted_without_a_success() {
             (Action::Backup, false)
         ]
     );
+}
+
+#[tokio::test]
+async fn a_backup_from_another_disk_of_the_same_node_is_reported_once() {
+    let it = Fixture::new(60).await;
+    it.place("db", "a").await;
+    for (disk, is_reported) in [("original", false), ("copy", true), ("copy", false)] {
+        let annotations = json!({pintle_kube_types::impact::DISK_ID: disk});
+        it.put(
+            "Node",
+            json!({"metadata": {"name": "a", "annotations": annotations}}),
+        )
+        .await;
+        let errors = it.back_up().await;
+        assert_eq!(
+            errors.contains("from another disk"),
+            is_reported,
+            "{errors}"
+        );
+    }
 }

@@ -6,12 +6,11 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use pintle_api::storage::key;
 use pintle_api::storage::value::Encoded;
-use pintle_backup::{Backup, BackupError, Entry, History, Ledger, Repository, State, VOLUMES_OFF};
+use pintle_backup::{Backup, BackupError, Entry, History, Ledger, Reason, Repository, State};
 use pintle_client::from_object;
 use pintle_kube_types::snapshot::is_snapshot;
 use pintle_kube_types::storage::{self, BACKUP_EXCLUDED};
 use pintle_store::StoreError;
-use pintle_util::reason::NO_BACKUP_YET;
 
 use super::Volume;
 
@@ -91,6 +90,7 @@ pub(super) fn derive(
         }
         is_excluded.extend(key.map(|it| (it, annotated)));
     }
+    let other = |text: &str| Some(Reason::Other(text.to_owned()));
     let mut entries = Vec::new();
     for object in volumes.filter(|it| !is_snapshot(it)) {
         let (claim, volume) = (bound_claim(object), Volume::of(object));
@@ -100,11 +100,11 @@ pub(super) fn derive(
         let node = storage::local_node(object);
         let (state, reason) = match &volume {
             _ if claim.as_ref().and_then(|it| is_excluded.remove(it)) == Some(true) => {
-                (State::Excluded, Some(ANNOTATED.to_owned()))
+                (State::Excluded, other(ANNOTATED))
             }
-            None if node.is_some() => (State::Excluded, Some("it has no data yet".to_owned())),
-            _ if matches!(basis, Basis::Off) => (State::Excluded, Some(VOLUMES_OFF.to_owned())),
-            None => (State::Failed, Some(OTHER_DRIVER.to_owned())),
+            None if node.is_some() => (State::Excluded, other("it has no data yet")),
+            _ if matches!(basis, Basis::Off) => (State::Excluded, Some(Reason::VolumesOff)),
+            None => (State::Failed, other(OTHER_DRIVER)),
             Some(volume) => match failure(volume, basis) {
                 None => (State::Saved, None),
                 reason => (State::Failed, reason),
@@ -130,7 +130,7 @@ pub(super) fn derive(
             volume: None,
             node: None,
             state,
-            reason: Some(reason.to_owned()),
+            reason: other(reason),
             saved: None,
         });
     }
@@ -149,22 +149,23 @@ fn bound_claim(volume: &PersistentVolume) -> Option<String> {
 }
 
 /// Why a built-in volume with data does not count as saved.
-fn failure(volume: &Volume, basis: Basis<'_>) -> Option<String> {
+fn failure(volume: &Volume, basis: Basis<'_>) -> Option<Reason> {
     if let Err(newer) = volume.format {
-        return Some(newer.to_string());
+        return Some(Reason::Other(newer.to_string()));
     }
     // A server of 0.3.0 saves a volume and leaves the annotation.
     let noted = volume.failure.clone();
-    if let Some(reason) = noted.filter(|it| it != NO_BACKUP_YET.text() && it != VOLUMES_OFF) {
+    if let Some(reason) = noted.filter(|it| !matches!(it, Reason::NoBackupYet | Reason::VolumesOff))
+    {
         return Some(reason);
     }
     let Some(saved) = &volume.saved else {
-        return Some(NO_BACKUP_YET.text().to_owned());
+        return Some(Reason::NoBackupYet);
     };
     let is_current = match basis {
         Basis::Off => false,
         Basis::Taken(ids) => ids.contains(&saved.snapshot),
         Basis::Since(time) => time.is_none_or(|it| saved.time >= it),
     };
-    (!is_current).then(|| format!("only its snapshot of {:.0} is saved", saved.time))
+    (!is_current).then(|| Reason::Other(format!("only its snapshot of {:.0} is saved", saved.time)))
 }

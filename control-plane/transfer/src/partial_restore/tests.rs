@@ -1,5 +1,7 @@
 //! A real backup of one API is restored into another. The tests play the part of controllers and nodes.
 
+mod fidelity;
+
 use std::io;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -8,7 +10,7 @@ use pintle_api::storage::encryption::{KeyId, RootKey};
 use pintle_api::storage::key;
 use pintle_api::storage::value::Encoded;
 use pintle_backup::{Backups, Cluster, Keys, VolumesConfig};
-use pintle_client::{DeleteParams, ListParams};
+use pintle_client::DeleteParams;
 use pintle_kube_types::lookup::text;
 use pintle_kube_types::storage::{BACKUP_EXCLUDED, BIND_COMPLETED, LOCAL_CREATED, LOCAL_DRIVER};
 use pintle_kube_types::storage::{LOCAL_NODE, RESTORE_REQUESTED};
@@ -21,9 +23,6 @@ use super::*;
 use crate::testing::TestApi;
 use crate::volume_backups::LAST_BACKUP;
 
-static CLAIMS: Gvr = Gvr::of("", "v1", "persistentvolumeclaims");
-static VOLUMES: Gvr = Gvr::of("", "v1", "persistentvolumes");
-static SERVICES: Gvr = Gvr::of("", "v1", "services");
 static SECRETS: Gvr = Gvr::of("", "v1", "secrets");
 static SETS: Gvr = Gvr::of("apps", "v1", "statefulsets");
 
@@ -110,7 +109,10 @@ async fn store(api: &TestApi, keyring: &Keyring, resource: &str, mut object: Val
     let group = resource.split_once('.').map_or("", |it| it.1);
     object["apiVersion"] = pintle_kube_types::gvk::api_version(group, "v1").into();
     object["metadata"]["uid"] = object["metadata"]["name"].clone();
-    if !matches!(resource, "namespaces" | "persistentvolumes" | "nodes") {
+    if !matches!(
+        resource,
+        "namespaces" | "persistentvolumes" | "nodes" | "clusterconfigs.config.pintle.io"
+    ) {
         object["metadata"]["namespace"] = "shop".into();
     }
     let object = Object::from_value(object).unwrap();
@@ -518,7 +520,8 @@ async fn what_is_in_the_cluster_stays() {
     says(
         &it.run(&it.request(), true).await,
         &[
-            "exists Namespace shop",
+            "exists Namespace shop: it differs from the backup in metadata.labels",
+            "exists Secret login: it differs from the backup in data.password",
             "created Service sql: a new ClusterIP replaces 10.96.7.7; a new NodePort replaces 30777",
             "failed PersistentVolumeClaim data-db-0: a claim of this name exists",
             "failed StatefulSet db: needs PersistentVolumeClaim data-db-0",

@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use pintle_backup::{DAMAGED, Entry, Ledger, State, VOLUMES_OFF};
+use pintle_backup::{Entry, Ledger, Reason, State, VOLUMES_OFF};
 use pintle_kube_types::storage::{BACKUP_EXCLUDED, annotation};
 use pintle_metrics::server::{BACKUP_CLAIMS, VOLUME_BACKUP_TIME};
 use pintle_proto::admin::{Check, Health};
-use pintle_util::reason::NO_BACKUP_YET;
 
 use super::ledger::{self, Basis};
 use super::{Volume, VolumeBackups};
@@ -76,7 +75,7 @@ impl VolumeBackups {
     }
 
     /// Keeps the metrics current.
-    pub(crate) async fn measure(&self) {
+    pub async fn measure(&self) {
         VOLUME_BACKUP_TIME.with([]).set(0);
         self.synced().await;
         loop {
@@ -86,7 +85,7 @@ impl VolumeBackups {
     }
 
     /// Adds to the line of the backups that they hold only the state, if claims have data, or that they are damaged.
-    pub(crate) fn qualify(&self, mut backups: Check) -> Check {
+    pub fn qualify(&self, mut backups: Check) -> Check {
         let ledger = self.ledger();
         if backups.health() == Health::Ok
             && let Some(first) = ledger.claims.iter().find(|it| is_damaged(it))
@@ -103,7 +102,7 @@ impl VolumeBackups {
     }
 
     /// The line of `pintle status`, if backups include volumes, or have a destination and leave out claims with data.
-    pub(crate) fn status(&self, now: Timestamp) -> Option<Check> {
+    pub fn status(&self, now: Timestamp) -> Option<Check> {
         self.config.key_file.as_ref()?;
         let (ledger, interval) = (self.ledger(), self.config.interval);
         let is_listed = self.client.informer::<PersistentVolume>().has_synced()
@@ -136,8 +135,11 @@ impl VolumeBackups {
             ),
         };
         Some(Check {
+            component: "control plane".to_owned(),
+            name: "volume backups".to_owned(),
             health: health.into(),
-            ..crate::health::check("control plane", "volume backups", false, detail, hint)
+            detail,
+            hint: hint.to_owned(),
         })
     }
 }
@@ -156,12 +158,12 @@ pub(super) fn counts(ledger: &Ledger) -> [(&'static str, usize); 5] {
 }
 
 fn is_damaged(entry: &Entry) -> bool {
-    entry.reason.as_deref() == Some(DAMAGED)
+    entry.reason == Some(Reason::Damaged)
 }
 
 /// Whether a volume has not met a backup yet.
 fn is_pending(entry: &Entry) -> bool {
-    entry.state == State::Failed && entry.reason.as_deref() == Some(NO_BACKUP_YET.text())
+    entry.state == State::Failed && entry.reason == Some(Reason::NoBackupYet)
 }
 
 fn assess(
@@ -192,10 +194,7 @@ fn assess(
     }
     let mut failed = ledger.with(State::Failed).filter(|it| !is_pending(it));
     if let Some(first) = failed.next() {
-        let (count, reason) = (
-            1 + failed.count(),
-            first.reason.as_deref().unwrap_or_default(),
-        );
+        let (count, reason) = (1 + failed.count(), first.why());
         details.push(format!("{count} failed, such as {first}: {reason}"));
         verdict = (
             Health::Degraded,

@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
-use pintle_backup::{Backup, KnownDamage, Ledger, Repository, Saved, Scrub};
-use pintle_kube_types::storage::BACKUP_FAILURE;
+use k8s_openapi::api::core::v1::Node;
+use pintle_backup::{Backup, KnownDamage, Ledger, Reason, Repository, Saved, Scrub};
+use pintle_kube_types::impact::DISK_ID;
+use pintle_kube_types::storage::{BACKUP_FAILURE, annotation};
 use pintle_proto::node::volume_target::Action;
 use pintle_util::error::chain;
 use pintle_util::restic::Cause;
@@ -13,7 +15,7 @@ use tokio::time::Instant;
 
 use super::ledger::{self, Basis};
 use super::pacing::for_each;
-use super::record::LAST_BACKUP;
+use super::record::{LAST_BACKUP, LAST_DISK};
 use super::{CONNECT_GRACE, Round, Volume, VolumeBackups, VolumeError};
 
 impl VolumeError {
@@ -28,14 +30,14 @@ impl VolumeError {
             Self::Timeout
                 | Self::Disconnected
                 | Self::NotConnected(_)
-                | Self::Node(_, Cause::Stalled)
+                | Self::Node(_, Cause::Stalled | Cause::Unavailable)
         )
     }
 }
 
 impl VolumeBackups {
     /// Backs up every volume. One that fails keeps its previous snapshot, and gets the reason as an annotation.
-    pub(crate) async fn back_up(&self) -> Result<(), String> {
+    pub async fn back_up(&self) -> Result<(), String> {
         let Some(settings) = &self.config.volumes else {
             return Ok(());
         };
@@ -80,11 +82,15 @@ impl VolumeBackups {
         for (volume, error) in failures {
             self.fail(&volume, &error).await;
         }
-        Ok(())
+        match &self.round.lock().substituted[..] {
+            [] => Ok(()),
+            [only] => Err(only.clone()),
+            [first, rest @ ..] => Err(format!("{first} (and {} more)", rest.len())),
+        }
     }
 
     /// Draws up the ledger of a new backup from the objects in it, and stores it.
-    pub(crate) async fn record(&self, backup: &Backup) -> Result<Ledger, String> {
+    pub async fn record(&self, backup: &Backup) -> Result<Ledger, String> {
         let (backup, is_on) = (backup.clone(), self.config.volumes.is_some());
         let taken: BTreeSet<_> = {
             let round = self.round.lock();
@@ -131,7 +137,7 @@ impl VolumeBackups {
     /// Records that no volume was attempted. The backup's own Event stands for those of the claims.
     async fn fail_all(&self, reason: &str) {
         for volume in self.included() {
-            if volume.is_restoring || volume.failure.as_deref() == Some(reason) {
+            if volume.is_restoring || volume.failure.as_ref().map(Reason::as_str) == Some(reason) {
                 continue;
             }
             let noted = self.annotate(&volume, BACKUP_FAILURE, Some(reason.to_owned()));
@@ -166,11 +172,39 @@ impl VolumeBackups {
             attempt = self.attempt(&volume, patience).await;
         }
         let saved = attempt?;
-        let annotations = json!({LAST_BACKUP: json!(saved).to_string(), BACKUP_FAILURE: null});
+        let mut annotations = json!({LAST_BACKUP: json!(saved).to_string(), BACKUP_FAILURE: null});
+        if let Some(disk) = Box::pin(self.identify_disk(&volume)).await {
+            annotations[LAST_DISK] = disk.into();
+        }
         let metadata = json!({"uid": volume.uid, "annotations": annotations});
         self.patch(&volume.name, metadata).await?;
         self.round.lock().saved.insert(volume.name, saved);
         Ok(())
+    }
+
+    /// The value of [`LAST_DISK`] for a volume that was just saved. Reports it if the node had another disk at the last
+    /// backup: an old copy of a disk would otherwise displace the original's backups unnoticed.
+    async fn identify_disk(&self, volume: &Volume) -> Option<String> {
+        let node = self.client.get::<Node>(None, &volume.node).await.ok()?;
+        let disk = annotation(&node.metadata, DISK_ID)?;
+        if let Some((name, before)) = volume.disk.as_ref().and_then(|it| it.split_once('/'))
+            && name == volume.node
+            && before != disk
+            && let Some(last) = &volume.saved
+        {
+            let message = format!(
+                "{volume} was saved from another disk than before, whose data may be older; the former disk's last backup is of {:.0}",
+                last.time
+            );
+            self.events.record(
+                volume.regarding.clone(),
+                "Warning",
+                "VolumeDiskChanged",
+                &message,
+            );
+            self.round.lock().substituted.push(message);
+        }
+        Some(format!("{}/{disk}", volume.node))
     }
 
     /// Repairs the repository if it is marked as damaged, saves the volume, and reads the new data back.

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pintle_kube_types::Object;
+use pintle_kube_types::names::{dns1123_label, dns1123_subdomain};
 use pintle_proto::admin::RestoreRequest;
 
 use super::rules::{NAMESPACE, is};
 use super::{RestoreError, name_of};
-use crate::config::is_dns_subdomain;
 
 /// They hold join tokens and node keys, which must stay revoked.
 const SYSTEM: [&str; 3] = ["kube-system", "kube-node-lease", "kube-public"];
@@ -45,10 +45,8 @@ impl Scope {
         };
         require(!request.backup.is_empty(), "NAME", "a backup's name")?;
         for (flag, namespace) in [("--namespace", from), ("--as", to)] {
-            let is_label =
-                is_dns_subdomain(namespace) && namespace.len() <= 63 && !namespace.contains('.');
             require(
-                is_label,
+                dns1123_label(namespace).is_empty(),
                 flag,
                 "a namespace that is a lowercase RFC 1123 label",
             )?;
@@ -60,7 +58,11 @@ impl Scope {
         }
         for (flag, claim) in [("--claim", old), ("--as", new)] {
             let expected = "a name that is a lowercase RFC 1123 subdomain";
-            require(old.is_empty() || is_dns_subdomain(claim), flag, expected)?;
+            require(
+                old.is_empty() || dns1123_subdomain(claim).is_empty(),
+                flag,
+                expected,
+            )?;
         }
         let mut nodes = BTreeMap::new();
         for pair in &request.nodes {
@@ -68,7 +70,8 @@ impl Scope {
                 Some((old, new)) => (Some(old.to_owned()), new),
                 None => (None, pair.as_str()),
             };
-            let is_valid = is_dns_subdomain(new) && nodes.insert(old, new.to_owned()).is_none();
+            let is_valid =
+                dns1123_subdomain(new).is_empty() && nodes.insert(old, new.to_owned()).is_none();
             require(is_valid, "--node", "[OLD=]NEW, and each OLD once")?;
         }
         Ok(Self {
@@ -90,8 +93,9 @@ impl Scope {
         require(self.nodes.keys().all(applies), "--node", &expected)
     }
 
-    pub(super) fn is_renamed(&self) -> bool {
-        self.from != self.to
+    /// Whether `--as` gives it another name, so that it must leave the original alone.
+    pub(super) fn is_copy(&self) -> bool {
+        self.from != self.to || self.claim.as_ref().is_some_and(|(old, new)| old != new)
     }
 
     /// The name that an object of the backup gets.

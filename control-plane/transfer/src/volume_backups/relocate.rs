@@ -10,18 +10,36 @@ use pintle_api::storage::key;
 use pintle_api::storage::value::Encoded;
 use pintle_client::{from_object, to_object};
 use pintle_kube_types::Object;
+use pintle_kube_types::names::dns1123_subdomain;
 use pintle_kube_types::storage::{LOCAL_CREATED, LOCAL_NODE, RESTORE_REQUESTED, SELECTED_NODE};
 use pintle_session::node_keys;
-use pintle_store::{Op, RangeRequest, Store, StoreConfig, Txn};
+use pintle_store::{Op, RangeRequest, Store, StoreConfig, StoreError, Txn};
 use serde_json::{Value, json};
 
 use super::record::Volume;
-use crate::config::is_dns_subdomain;
-use crate::snapshot::SnapshotError;
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
 /// Writes per transaction. Even the largest objects stay below the store's limit.
 const BATCH: usize = 4;
+
+/// Why a restored state cannot be edited.
+#[derive(Debug, thiserror::Error)]
+pub enum ReplaceError {
+    /// A node cannot be replaced as requested.
+    #[error("invalid --replace {node:?}: expected {expected}")]
+    Invalid {
+        /// Its name in the backup.
+        node: String,
+        /// A valid value.
+        expected: String,
+    },
+    /// A stored object is malformed.
+    #[error("failed to decode the snapshot's objects: {0}")]
+    Decode(String),
+    /// The store cannot be read or written.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
 
 /// The nodes whose machines are lost.
 #[derive(Clone, Debug, Default)]
@@ -42,7 +60,7 @@ struct Edit<'a> {
 
 impl Replacements {
     /// Edits the state in `directory`, and returns its volumes.
-    pub async fn apply(&self, directory: &Path) -> Result<Vec<Volume>, SnapshotError> {
+    pub async fn apply(&self, directory: &Path) -> Result<Vec<Volume>, ReplaceError> {
         let config = StoreConfig {
             data_dir: directory.to_owned(),
             ..StoreConfig::default()
@@ -53,7 +71,7 @@ impl Replacements {
         edited
     }
 
-    pub(super) async fn edit(&self, store: &Store) -> Result<Vec<Volume>, SnapshotError> {
+    pub(super) async fn edit(&self, store: &Store) -> Result<Vec<Volume>, ReplaceError> {
         let mut edit = Edit {
             store,
             names: BTreeMap::new(),
@@ -82,7 +100,7 @@ impl Replacements {
         Ok(volumes)
     }
 
-    fn resolve(&self, edit: &Edit<'_>) -> Result<BTreeMap<String, String>, SnapshotError> {
+    fn resolve(&self, edit: &Edit<'_>) -> Result<BTreeMap<String, String>, ReplaceError> {
         // A volume can outlive its Node.
         let (nodes, volumes) = (edit.list("nodes")?, edit.list("persistentvolumes")?);
         let holders = volumes.iter().filter_map(|it| it.annotation(LOCAL_NODE));
@@ -97,7 +115,7 @@ impl Replacements {
         for (old, new) in &self.names {
             let expected = if !known.contains(&old.as_str()) {
                 format!("a node of the backup: {}", known.join(", ").escape_debug())
-            } else if old != new && (!is_dns_subdomain(new) || new.len() > 63) {
+            } else if old != new && (!dns1123_subdomain(new).is_empty() || new.len() > 63) {
                 "a new name that is a lowercase RFC 1123 subdomain of at most 63 characters"
                     .to_owned()
             } else if names.insert(old.clone(), new.clone()).is_some() {
@@ -105,7 +123,7 @@ impl Replacements {
             } else {
                 continue;
             };
-            return Err(SnapshotError::Replace {
+            return Err(ReplaceError::Invalid {
                 node: old.clone(),
                 expected,
             });
@@ -119,18 +137,15 @@ impl Replacements {
     }
 }
 
-fn malformed(error: impl std::fmt::Display) -> SnapshotError {
-    SnapshotError::Malformed {
-        name: "objects",
-        reason: format!("{error}"),
-    }
+fn malformed(error: impl std::fmt::Display) -> ReplaceError {
+    ReplaceError::Decode(format!("{error}"))
 }
 
 impl Edit<'_> {
     fn each(
         &self,
         resource: &str,
-    ) -> Result<impl Iterator<Item = Result<Object, SnapshotError>> + use<>, SnapshotError> {
+    ) -> Result<impl Iterator<Item = Result<Object, ReplaceError>> + use<>, ReplaceError> {
         let stored = self
             .store
             .range(&RangeRequest::prefix(key::resource("", resource)))?;
@@ -141,7 +156,7 @@ impl Edit<'_> {
         }))
     }
 
-    fn list(&self, resource: &str) -> Result<Vec<Object>, SnapshotError> {
+    fn list(&self, resource: &str) -> Result<Vec<Object>, ReplaceError> {
         self.each(resource)?.collect()
     }
 
@@ -160,7 +175,7 @@ impl Edit<'_> {
         self.names.get(node?).cloned()
     }
 
-    fn volumes(&mut self) -> Result<Vec<Volume>, SnapshotError> {
+    fn volumes(&mut self) -> Result<Vec<Volume>, ReplaceError> {
         let mut volumes = Vec::new();
         for original in self.list("persistentvolumes")? {
             let mut object = original.clone();
@@ -185,7 +200,8 @@ impl Edit<'_> {
             if object != original {
                 self.put("persistentvolumes", &object);
             }
-            volumes.extend(volume);
+            let is_replaced = self.successor(old).is_some();
+            volumes.extend(volume.map(|it| Volume { is_replaced, ..it }));
         }
         for mut claim in self.list("persistentvolumeclaims")? {
             if let Some(new) = self.successor(claim.annotation(SELECTED_NODE)) {
@@ -196,7 +212,7 @@ impl Edit<'_> {
         Ok(volumes)
     }
 
-    fn nodes(&mut self) -> Result<(), SnapshotError> {
+    fn nodes(&mut self) -> Result<(), ReplaceError> {
         for server in self.store.range(&RangeRequest::prefix(key::SERVERS))?.kvs {
             self.changes.insert(server.key, None);
         }
@@ -232,7 +248,7 @@ impl Edit<'_> {
     }
 
     /// Controllers replace their pods at once, on any node. Other pods wait for the new machine.
-    fn pods(&mut self) -> Result<(), SnapshotError> {
+    fn pods(&mut self) -> Result<(), ReplaceError> {
         for pod in self.each("pods")? {
             let mut pod = pod?;
             let Some(new) = self.successor(pod.str_at(&["spec", "nodeName"])) else {

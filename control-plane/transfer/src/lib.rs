@@ -1,0 +1,14 @@
+//! Transfers the data of volumes between nodes and backups, and restores namespaces into a running cluster.
+//!
+//! This crate decides and records; the nodes copy the data. It reaches them through `NodeProxy`.
+
+// Layer: test support
+#[cfg(test)]
+mod testing;
+
+// Layer: volumes
+pub mod volume_backups;
+pub mod volume_move;
+
+// Layer: namespaces
+pub mod partial_restore;

@@ -1,0 +1,182 @@
+//! The addresses and ports of restored Services.
+//!
+//! A Service gets its own back while they are free. A copy in another namespace claims none of the original's.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use pintle_kube_types::announce::ELECTED;
+use pintle_kube_types::lookup::{at, items, text};
+use pintle_kube_types::storage::{AVOIDED_ADDRESSES, RESTORED_ADDRESSES};
+use pintle_kube_types::{ANNOUNCED_BY, Object, Status};
+use serde_json::Value;
+
+use super::rules::{SERVICE, is, remove_annotation};
+use super::{Run, SERVICES};
+
+/// Annotations that request a load balancer's address or its DNS name.
+const REQUESTS: [&str; 5] = [
+    "external-dns.alpha.kubernetes.io/hostname",
+    "metallb.io/loadBalancerIPs",
+    "metallb.universe.tf/loadBalancerIPs",
+    "lbipam.cilium.io/ips",
+    "io.cilium/lb-ipam-ips",
+];
+/// Annotations with which Services share an address, also across namespaces.
+const SHARING_KEYS: [&str; 4] = [
+    "metallb.io/allow-shared-ip",
+    "metallb.universe.tf/allow-shared-ip",
+    "lbipam.cilium.io/sharing-key",
+    "io.cilium/lb-ipam-sharing-key",
+];
+const ALLOCATION_POLL: Duration = Duration::from_millis(50);
+
+/// The ClusterIPs, load balancer addresses and NodePorts that are in use.
+#[derive(Default)]
+pub(super) struct Taken {
+    addresses: BTreeSet<String>,
+    ports: BTreeSet<u64>,
+}
+
+fn addresses(service: &Object) -> impl Iterator<Item = &str> {
+    let all = items(at(service, "/spec/clusterIPs")).iter().map(text);
+    all.filter(|it| *it != "None")
+}
+
+/// The load balancer addresses.
+fn ingress(service: &Object) -> BTreeSet<&str> {
+    let all = items(at(service, "/status/loadBalancer/ingress")).iter();
+    all.filter_map(|it| it["ip"].as_str()).collect()
+}
+
+fn join(addresses: BTreeSet<&str>) -> String {
+    Vec::from_iter(addresses).join(",")
+}
+
+impl Taken {
+    fn of(services: &[Object]) -> Self {
+        let mut taken = Self::default();
+        for service in services {
+            let ports = items(at(service, "/spec/ports")).iter();
+            let ports =
+                (ports.map(|it| &it["nodePort"])).chain([at(service, "/spec/healthCheckNodePort")]);
+            taken.ports.extend(ports.filter_map(Value::as_u64));
+            taken.addresses.extend(
+                addresses(service)
+                    .chain(ingress(service))
+                    .map(str::to_owned),
+            );
+        }
+        taken
+    }
+
+    /// Removes what the Service cannot have, and returns what the user should know.
+    fn release(&self, service: &mut Object, is_copy: bool) -> Vec<String> {
+        let mut notes = Vec::new();
+        let lost = addresses(service).find(|it| is_copy || self.addresses.contains(*it));
+        if let Some(address) = lost {
+            notes.push(format!("a new ClusterIP replaces {address}"));
+            service.remove_path(&["spec", "clusterIP"]);
+            service.remove_path(&["spec", "clusterIPs"]);
+        }
+        let mut release = |parent: &mut Value, field: &str| {
+            if let Some(port) = parent[field].as_u64()
+                && (is_copy || self.ports.contains(&port))
+                && let Some(fields) = parent.as_object_mut()
+            {
+                notes.push(format!("a new NodePort replaces {port}"));
+                fields.remove(field);
+            }
+        };
+        if let Some(spec) = service.pointer_mut("/spec") {
+            release(spec, "healthCheckNodePort");
+            let ports = spec.get_mut("ports").and_then(Value::as_array_mut);
+            for port in ports.into_iter().flatten() {
+                release(port, "nodePort");
+            }
+        }
+        if is_copy {
+            let before = service.clone();
+            service.remove_path(&["spec", "externalIPs"]);
+            service.remove_path(&["spec", "loadBalancerIP"]);
+            for key in REQUESTS {
+                remove_annotation(service, key);
+            }
+            for key in SHARING_KEYS {
+                if let Some((namespace, value)) = before.namespace().zip(before.annotation(key)) {
+                    service.set_annotation(key, &format!("{namespace}/{value}"));
+                }
+            }
+            if *service != before {
+                notes.push("without the external addresses of the original".to_owned());
+            }
+        }
+        notes
+    }
+}
+
+impl Run<'_> {
+    pub(super) async fn adapt_service(
+        &mut self,
+        source: &Object,
+        service: &mut Object,
+    ) -> Result<Vec<String>, Status> {
+        if self.taken.is_none() {
+            self.taken = Some(Taken::of(&self.list(&SERVICES, None).await?));
+        }
+        for key in [
+            ANNOUNCED_BY,
+            ELECTED,
+            "pintle.io/allocated-for",
+            RESTORED_ADDRESSES,
+            AVOIDED_ADDRESSES,
+        ] {
+            remove_annotation(service, key);
+        }
+        let (taken, is_copy) = (self.taken.get_or_insert_default(), self.scope.is_copy());
+        let mut notes = taken.release(service, is_copy);
+        if at(service, "/spec/type") != "LoadBalancer" {
+            return Ok(notes);
+        }
+        let mut own = ingress(source);
+        if is_copy {
+            notes.extend(
+                std::mem::take(&mut own)
+                    .iter()
+                    .map(|it| format!("a new load balancer address replaces {it}")),
+            );
+        } else if self.scope.is_dry_run {
+            let used = own.iter().filter(|it| taken.addresses.contains(**it));
+            notes.extend(
+                used.map(|it| format!("another Service has its load balancer address {it}")),
+            );
+        }
+        let saved = self.archive.objects.iter().filter(|it| is(it, SERVICE));
+        let others = &saved.flat_map(ingress).collect::<BTreeSet<_>>() - &own;
+        for (key, addresses) in [(RESTORED_ADDRESSES, own), (AVOIDED_ADDRESSES, others)] {
+            if !addresses.is_empty() {
+                service.set_annotation(key, &join(addresses));
+            }
+        }
+        Ok(notes)
+    }
+
+    /// Says so if a new Service does not get its load balancer addresses back.
+    pub(super) async fn await_addresses(&self, mut service: Object) -> Option<String> {
+        let saved = service.annotation(RESTORED_ADDRESSES)?.to_owned();
+        for _ in 0..self.server.retries {
+            pintle_progress::sleep(ALLOCATION_POLL).await;
+            if let Ok(Some(live)) = self.live(&SERVICES, &service).await {
+                service = live;
+            }
+            let given = join(ingress(&service));
+            if !given.is_empty() {
+                return (given != saved)
+                    .then(|| format!("the load balancer address {given} replaces {saved}"));
+            }
+        }
+        Some(format!(
+            "it had the load balancer address {saved}, and has none yet"
+        ))
+    }
+}

@@ -1,0 +1,105 @@
+//! Moves built-in volumes between nodes.
+//!
+//! Any server checks a request and records it on the PersistentVolume (`plan`). The leader takes every further step
+//! from that record alone (`drive`), so a move outlives the command and a crash of any process. Who reacts next: the
+//! scheduler, which holds the volume's pods until the record is gone.
+
+mod copy;
+mod drive;
+mod fit;
+mod nodes;
+mod plan;
+mod pods;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use pintle_api::stream::NodeProxy;
+use pintle_client::{Client, Patch};
+use pintle_kube_types::Status;
+use pintle_kube_types::volume_move::{MOVE, MOVE_FAILURE, Move};
+use serde_json::{Value, json};
+
+/// Why a request or a step failed.
+#[derive(Debug, thiserror::Error)]
+pub enum MoveError {
+    /// The move cannot be done as it was requested.
+    #[error("{0}")]
+    Refused(String),
+    /// Another attempt may succeed.
+    #[error("{0}")]
+    Interrupted(String),
+    /// The node does not know the request.
+    #[error("node {0}, or the server that it is connected to, predates volume moves: upgrade it")]
+    OldNode(String),
+    /// The volume's record cannot be read.
+    #[error("invalid annotation {MOVE}: {0}")]
+    Record(#[from] std::io::Error),
+    /// A request to the API failed.
+    #[error(transparent)]
+    Api(#[from] Status),
+}
+
+impl MoveError {
+    /// Whether the same attempt may succeed later.
+    pub fn is_transient(&self) -> bool {
+        match self {
+            Self::Interrupted(_) => true,
+            Self::Api(status) => !matches!(status.code, 400 | 403 | 404 | 422),
+            Self::Refused(_) | Self::OldNode(_) | Self::Record(_) => false,
+        }
+    }
+}
+
+/// One server's part in moving volumes.
+pub struct VolumeMoves {
+    /// The leader's is fenced.
+    pub client: Client,
+    /// Opens streams to the nodes.
+    pub nodes: Arc<dyn NodeProxy>,
+}
+
+fn name_of(volume: &PersistentVolume) -> &str {
+    volume.metadata.name.as_deref().unwrap_or_default()
+}
+
+/// The namespace and name of a volume's claim.
+fn claim_of(volume: &PersistentVolume) -> Option<(&str, &str)> {
+    let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
+    let is_bound = volume.status.as_ref()?.phase.as_deref() == Some("Bound");
+    (claim.namespace.as_deref().zip(claim.name.as_deref())).filter(|_| is_bound)
+}
+
+fn found<T>(result: Result<T, Status>) -> Result<Option<T>, Status> {
+    match result {
+        Err(status) if status.is_not_found() => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// A patch that stores a record.
+fn recording(record: &Move) -> Value {
+    json!({"metadata": {"annotations": {MOVE: record.encode(), MOVE_FAILURE: null}}})
+}
+
+impl VolumeMoves {
+    async fn volume(&self, name: &str) -> Result<Box<PersistentVolume>, Status> {
+        self.client.get(None, name).await.map(Box::new)
+    }
+
+    async fn node(&self, name: &str) -> Result<Option<Box<Node>>, Status> {
+        found(self.client.get(None, name).await.map(Box::new))
+    }
+
+    /// Fails with a conflict if the volume has changed since it was read.
+    async fn write(&self, volume: &PersistentVolume, mut patch: Value) -> Result<(), Status> {
+        patch["metadata"]["resourceVersion"] = json!(volume.metadata.resource_version);
+        let patch = Patch::Merge(patch);
+        let patched =
+            self.client
+                .patch_raw::<PersistentVolume>(None, name_of(volume), &patch, None);
+        patched.await.map(drop)
+    }
+}
