@@ -20,6 +20,7 @@ pub(crate) mod paired;
 mod plan;
 mod programs;
 mod site;
+mod summary;
 mod table;
 mod trial;
 
@@ -32,6 +33,7 @@ use serde_json::json;
 
 use super::figure::save;
 use crate::cluster::need_root;
+pub(crate) use cluster::find_process;
 use lab::{Lab, Tools};
 pub(crate) use load::Load;
 use meter::Meter;
@@ -83,17 +85,34 @@ enum Part {
     Dns,
     /// Up to a million connections, with churn and a flood; fails if a requirement is not met
     Loaded,
+    /// Masqueraded traffic from a pod to an external server
+    Egress,
+    /// The same with `masquerade: ebpf`, beside the default and kube-proxy
+    Masquerade,
+    /// UDP and DNS, translated per packet and at the socket
+    Udp,
+    /// `services` with 10 of them, `egress`, `udp` and `loaded` in ten rounds; fails if a required ratio is missed
+    Summary,
 }
 
 impl Options {
     fn wants(&self, part: Part) -> bool {
-        self.parts.is_empty() || self.parts.contains(&part)
+        let is_summed_up = matches!(
+            part,
+            Part::Services | Part::Egress | Part::Udp | Part::Loaded
+        );
+        self.parts.is_empty() || self.parts.contains(&part) || is_summed_up && self.is_summary()
+    }
+
+    fn is_summary(&self) -> bool {
+        self.parts.contains(&Part::Summary)
     }
 
     /// The numbers of Services of the larger clusters, in ascending order.
     fn sizes(&self) -> Vec<u16> {
         let mut sizes = match (self.services.is_empty(), self.quick) {
             (false, _) => self.services.clone(),
+            _ if self.is_summary() && !self.parts.contains(&Part::Services) => Vec::new(),
             (true, true) => vec![200],
             (true, false) => vec![1_000, 10_000, 30_000],
         };
@@ -111,6 +130,7 @@ impl Options {
     }
 
     fn rounds(&self, full: u16) -> u16 {
+        let full = if self.is_summary() { 10 } else { full };
         self.rounds
             .unwrap_or(if self.quick { full.div_ceil(8) } else { full })
     }
@@ -154,6 +174,13 @@ pub(crate) fn run(workspace: &Path, options: &Options) -> Result<()> {
     }
     for verdict in &verdicts {
         println!("{verdict}");
+    }
+    if options.is_summary() {
+        println!("\nover kube-proxy's fastest mode:");
+        for verdict in summary::verdicts(&tables) {
+            println!("{verdict}");
+            verdicts.push(verdict);
+        }
     }
     let samples: Vec<_> = tables.iter().map(Table::to_json).collect();
     let samples = json!({"setting": setting, "tables": samples});

@@ -19,7 +19,7 @@ use super::cluster::Cluster;
 use super::lab::{Host, Lab, wait_for};
 use super::objects::{self, POD_CIDR, SERVICE_CIDR};
 use super::site::{FAR_IP, Machines, NEAR_IP, Pod, Role, Site, Underlay, veth};
-use crate::command::{find, output};
+use crate::command::{find, output, quiet};
 
 /// The API server's address on the management links.
 const API_IP: Ipv4Addr = Ipv4Addr::new(198, 19, 0, 1);
@@ -192,6 +192,20 @@ impl<'a> Bridge<'a> {
         let mut list = self.site.machines.near.command(iptables);
         let rules = output(list.args(["-t", "nat", "-S", "KUBE-SERVICES"]))?;
         Ok(rules.lines().filter_map(numbered_service).collect())
+    }
+
+    /// Masquerades what the near node's pods send out of the cluster, with one rule in kube-proxy's backend.
+    pub(super) fn masquerade(&self) -> Result<()> {
+        let near = &self.site.machines.near;
+        if self.mode == Mode::Nftables {
+            return quiet(near.command("nft").arg(format!(
+                "table ip egress {{ chain out {{ type nat hook postrouting priority srcnat; \
+                 ip saddr {POD_CIDR} ip daddr != {POD_CIDR} masquerade; }}; }}"
+            )));
+        }
+        let rule = format!("-t nat -A POSTROUTING -s {POD_CIDR} ! -d {POD_CIDR} -j MASQUERADE");
+        let iptables = self.mode.commands(self.lab)?.join("iptables");
+        quiet(near.command(iptables).args(rule.split(' ')))
     }
 
     /// Starts CoreDNS on the near node, which is where Pintle answers queries too.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use nix::sys::signal::Signal;
 use pintle_lab::{Api, Machine, Node, Request};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::lab::{Host, Lab, wait_for};
 use super::load::Probe;
@@ -53,12 +53,38 @@ impl<'a> Cluster<'a> {
         name: &str,
         underlay: Underlay,
     ) -> Result<Self> {
-        Self::with_settings(lab, binary, name, underlay, FIXED_MAPS)
+        Self::with_settings(lab, binary, name, underlay, FIXED_MAPS, &json!({}))
     }
 
     /// Like [`Self::start`], with the default `dataPathMemory`.
     pub(super) fn with_defaults(lab: &'a Lab, name: &str) -> Result<Self> {
-        Self::with_settings(lab, &lab.pintle, name, Underlay::default(), "")
+        Self::with_settings(lab, &lab.pintle, name, Underlay::default(), "", &json!({}))
+    }
+
+    /// Like [`Self::start`], with pods whose UDP is translated at the socket.
+    pub(super) fn at_socket(lab: &'a Lab, name: &str) -> Result<Self> {
+        let annotations = json!({"pintle.io/service-translation": "socket"});
+        Self::with_settings(
+            lab,
+            &lab.pintle,
+            name,
+            Underlay::default(),
+            FIXED_MAPS,
+            &annotations,
+        )
+    }
+
+    /// Like [`Self::start`], with `masquerade: ebpf`.
+    pub(super) fn masquerading(lab: &'a Lab, name: &str) -> Result<Self> {
+        let settings = format!("{FIXED_MAPS}masquerade: ebpf\n");
+        Self::with_settings(
+            lab,
+            &lab.pintle,
+            name,
+            Underlay::default(),
+            &settings,
+            &json!({}),
+        )
     }
 
     fn with_settings(
@@ -66,7 +92,8 @@ impl<'a> Cluster<'a> {
         binary: &'a Path,
         name: &str,
         underlay: Underlay,
-        settings: &'static str,
+        settings: &str,
+        annotations: &Value,
     ) -> Result<Self> {
         let machines = Machines::new(lab, name, underlay)?;
         let machine = |role: &str, host: &Host| {
@@ -95,7 +122,7 @@ impl<'a> Cluster<'a> {
         let mut api = nodes[0].api()?.timeout(super::lab::TIMEOUT);
         let token = log_in(&mut api)?;
         for role in Role::ALL {
-            api.call(&objects::pod(role))?;
+            api.call(&objects::pod(role, annotations))?;
         }
         let pods = Role::ALL.into_iter().map(|role| {
             let node = lab.cgroup(&format!("{name}-{}", role.node()))?;
@@ -103,7 +130,10 @@ impl<'a> Cluster<'a> {
                 let pod = api.get(&format!("{}/{}", objects::PODS, role.name()))?;
                 let ip = pod["status"]["podIP"].as_str();
                 let ip = ip.with_context(|| pod["status"].to_string())?.parse()?;
-                Ok((ip, find_process(&node, role).context("it has no process")?))
+                Ok((
+                    ip,
+                    find_process(&node, role.name()).context("it has no process")?,
+                ))
             })?;
             let host = Host::attach(&format!("{name}-{}", role.name()), &pid, cgroup)?;
             Ok(Pod { host, ip })
@@ -228,8 +258,8 @@ impl<'a> Cluster<'a> {
 }
 
 /// The process ID and cgroup of a pod's container.
-fn find_process(cgroup: &Path, role: Role) -> Option<(String, PathBuf)> {
-    let variable = format!("ROLE={}", role.name());
+pub(crate) fn find_process(cgroup: &Path, role: &str) -> Option<(String, PathBuf)> {
+    let variable = format!("ROLE={role}");
     let has_role = |pid: &&str| {
         fs::read_to_string(format!("/proc/{pid}/environ"))
             .is_ok_and(|environment| environment.split('\0').any(|it| it == variable))

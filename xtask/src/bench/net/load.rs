@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, ensure};
 
 use super::lab::{Host, Lab, TIMEOUT};
-use super::objects::{ANSWER_PORT, ECHO_PORT, SINK_PORT};
+use super::objects::{ANSWER_PORT, ECHO_PORT, SINK_PORT, UDP_ECHO_PORT};
 use super::site::Role;
 use super::{batched, frames};
 
@@ -46,6 +46,8 @@ pub(crate) enum Load {
     },
     /// Print the rate at which 64-byte datagrams arrive
     Datagrams { target: SocketAddr },
+    /// Print the rate of UDP exchanges, each from a new socket as a resolver's queries are
+    Exchanges { target: SocketAddr },
     /// Serve the batched subcommands
     ServeBatches,
     /// Like `connections`, with many open at once
@@ -78,15 +80,8 @@ impl Load {
         match self {
             Self::Serve { answer } => serve(answer)?,
             Self::Meter { cpus } => super::meter::serve(&cpus)?,
-            Self::Connections { target } => {
-                let times = time_connections(target)?;
-                let took: Duration = times.iter().sum();
-                println!(
-                    "{} {}",
-                    times.len() as f64 / took.as_secs_f64(),
-                    times.len()
-                );
-            }
+            Self::Connections { target } => print_rate(&time_connections(target)?),
+            Self::Exchanges { target } => print_rate(&repeat(|| exchange_datagram(target))?),
             Self::RoundTrip { target } => {
                 let mut times = time_exchanges(target)?;
                 times.sort_unstable();
@@ -135,6 +130,18 @@ impl Load {
         }
         Ok(())
     }
+}
+
+fn print_rate(times: &[Duration]) {
+    let (count, took) = (times.len(), times.iter().sum::<Duration>());
+    println!("{} {count}", count as f64 / took.as_secs_f64());
+}
+
+fn exchange_datagram(target: SocketAddr) -> Result<()> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+    socket.connect(target)?;
+    socket.send(&DATAGRAM)?;
+    Ok(socket.recv(&mut [0]).map(drop)?)
 }
 
 fn time_connections(target: SocketAddr) -> Result<Vec<Duration>> {
@@ -236,10 +243,16 @@ fn probe(targets: &[SocketAddr], expected: Option<u8>, timeout: Duration) -> boo
 
 fn serve(answer: u8) -> Result<()> {
     let sink = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, SINK_PORT))?;
+    let udp_echo = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, UDP_ECHO_PORT))?;
     let echo = TcpListener::bind((Ipv4Addr::UNSPECIFIED, ECHO_PORT))?;
     let answering = TcpListener::bind((Ipv4Addr::UNSPECIFIED, ANSWER_PORT))?;
     // Clients notice and report every failure.
     thread::spawn(move || count_datagrams(&sink));
+    thread::spawn(move || {
+        while let Ok((_, client)) = udp_echo.recv_from(&mut [0]) {
+            drop(udp_echo.send_to(&DATAGRAM, client));
+        }
+    });
     thread::spawn(move || {
         for stream in echo.incoming().flatten() {
             drop(echo_bytes(stream));

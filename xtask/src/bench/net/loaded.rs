@@ -29,6 +29,10 @@ use crate::bench::stats::{grouped, turns};
 use crate::command::{output, quiet};
 pub(super) use verdict::Verdict;
 
+pub(super) const TITLE: &str = "under load";
+pub(super) const MEMORY: &str = "kernel memory per connection (bytes)";
+pub(super) const CONNECTION_P99: &str = "p99 of a connection (µs)";
+
 /// The Services of the held connections. Each has its own backend port, and so its own SNAT ports.
 const HELD: Range<u16> = 0..32;
 /// The Services whose backends respond to a SYN, and accept datagrams.
@@ -40,6 +44,9 @@ const FIRST_PORT: u16 = 9000;
 const FIRST_NODE_PORT: u16 = 31_000;
 /// Packets per second while clients are timed.
 const FLOOD_RATE: u32 = 10_000;
+/// Connections that other clients open and close while clients are timed: per second, and at a time.
+const CHURN_RATE: u32 = 2_000;
+const CHURN_BATCH: u32 = 200;
 /// Connections that are added at a time on the way to the limit.
 const STEP: u32 = 20_000;
 /// For RCU and the agent to free what they have replaced.
@@ -66,6 +73,13 @@ const QUICK: Sizes = Sizes {
     flood: 60_000,
     most: 60_000,
 };
+
+/// The traffic of other clients while one is timed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Background {
+    Churn,
+    Flood,
+}
 
 pub(super) struct Report {
     pub(super) table: Table,
@@ -122,31 +136,43 @@ impl<'a> Contender<'a> {
         Ok(lost)
     }
 
-    /// Runs `work` during a flood, and also returns the flood's packets per second.
-    fn flooded<T>(&mut self, lab: &Lab, work: impl FnOnce() -> Result<T>) -> Result<(T, f64)> {
-        let (stop, flood) = (AtomicBool::new(false), &mut self.flood);
+    /// Runs `work` beside other traffic, and also returns the connections or packets per second of that.
+    fn beside<T>(
+        &mut self,
+        lab: &Lab,
+        background: Background,
+        work: impl FnOnce() -> Result<T>,
+    ) -> Result<(T, f64)> {
+        let (stop, flood, flows) = (AtomicBool::new(false), &mut self.flood, &mut self.flows);
         let (held, flooded) = (node_ports(HELD), node_ports(FLOODED));
         thread::scope(|scope| {
             let sender = scope.spawn(|| {
                 confine(&[lab.client_cpu])?;
                 let (started, before) = (Instant::now(), flood.sent());
+                let mut count = 0;
                 for (held, flooded) in held.chunks(1).zip(flooded.chunks(1).cycle()).cycle() {
                     if stop.load(Ordering::Relaxed) {
                         break;
                     }
-                    send_mix(flood, held, flooded)?;
-                    let due = Duration::from_secs(1) * (flood.sent() - before) / FLOOD_RATE;
-                    if due > started.elapsed() {
+                    let rate = if background == Background::Flood {
+                        send_mix(flood, held, flooded)?;
+                        count = flood.sent() - before;
+                        FLOOD_RATE
+                    } else {
+                        count += flows.churn(&node_ports(HELD), CHURN_BATCH)?;
+                        CHURN_RATE
+                    };
+                    while Duration::from_secs(1) * count / rate > started.elapsed() {
                         sleep(Duration::from_millis(1));
                     }
                 }
-                anyhow::Ok(f64::from(flood.sent() - before) / started.elapsed().as_secs_f64())
+                anyhow::Ok(f64::from(count) / started.elapsed().as_secs_f64())
             });
             let result = work();
             stop.store(true, Ordering::Relaxed);
             let rate = sender
                 .join()
-                .unwrap_or_else(|_| Err(anyhow!("the flood panicked")));
+                .unwrap_or_else(|_| Err(anyhow!("the background traffic panicked")));
             Ok((result?, rate?))
         })
     }
@@ -184,7 +210,7 @@ pub(super) fn measure(lab: &Lab, options: &Options) -> Result<Report> {
         Contender::new(lab, &cluster.site)?,
         Contender::new(lab, &peer.site)?,
     ];
-    let mut table = Table::new("under load", &["Pintle", Mode::Nftables.name()]);
+    let mut table = Table::new(TITLE, &["Pintle", Mode::Nftables.name()]);
     let held = format!("{} held", grouped(&sizes.held.to_string()));
     let rounds = options.rounds(Work::Connections.rounds());
 
@@ -198,17 +224,21 @@ pub(super) fn measure(lab: &Lab, options: &Options) -> Result<Report> {
         Ok((kernel_memory()? - before) / f64::from(opened))
     })?;
     let opened = pair.each_ref().map(|it| it.held);
-    let mut row = single("kernel memory per connection (bytes)", &held, memory);
+    let mut row = single(MEMORY, &held, memory);
     row.targets.push((Bound::AtMost(0.5), 0..1));
     table.rows.push(row);
 
-    let mut rows = time_clients(lab, &mut pair, rounds, &held, false)?;
+    let mut rows = time_clients(lab, &mut pair, rounds, &held, None)?;
     let mut verdicts = vec![verdict::opened(opened, sizes.held)];
     let is_new = |row: &&mut Row| row.figure == Work::Connections.figure();
     for row in rows.iter_mut().filter(is_new) {
         row.targets.push((Bound::AtLeast(1.5), 0..1));
         verdicts.push(verdict::rate(row));
     }
+    table.rows.extend(rows);
+
+    let case = format!("{held}, churn");
+    let rows = time_clients(lab, &mut pair, rounds, &case, Some(Background::Churn))?;
     table.rows.extend(rows);
 
     let to_churn = each(&mut pair, "churned", |it| {
@@ -230,7 +260,7 @@ pub(super) fn measure(lab: &Lab, options: &Options) -> Result<Report> {
         Ok(())
     })?;
     let case = format!("{held}, flood");
-    let rows = time_clients(lab, &mut pair, rounds, &case, true)?;
+    let rows = time_clients(lab, &mut pair, rounds, &case, Some(Background::Flood))?;
     table.rows.extend(rows);
     let to_flood = each(&mut pair, "checked connections", Contender::count_lost)?;
 
@@ -324,9 +354,9 @@ fn time_clients(
     pair: &mut Pair<'_>,
     rounds: u16,
     case: &str,
-    is_flooded: bool,
+    background: Option<Background>,
 ) -> Result<Vec<Row>> {
-    let new = [Work::Connections.figure(), "p99 of a connection (µs)"];
+    let new = [Work::Connections.figure(), CONNECTION_P99];
     let requests = ["requests/s", "p99 of a request (µs)"];
     let (local, remote) = ("backend on the node", "backend on another node");
     let trials = [
@@ -344,7 +374,10 @@ fn time_clients(
     for (figures, path, _) in &trials {
         rows.extend(figures.map(|figure| empty(figure, &format!("{case}, {path}"))));
     }
-    let mut flood_rate = empty("flood packets/s", case);
+    let mut other_rate = match background {
+        Some(Background::Churn) => empty("other clients' connections/s", case),
+        _ => empty("flood packets/s", case),
+    };
     // Only to keep the CPUs from idling.
     let _meter = Meter::start(lab)?;
     for round in 0..rounds {
@@ -352,9 +385,9 @@ fn time_clients(
             for at in turns(round.into()) {
                 let site = pair[at].site;
                 let trial = || time_client(lab, site, arguments);
-                let samples = if is_flooded {
-                    let (samples, rate) = pair[at].flooded(lab, trial)?;
-                    flood_rate.cells[at].samples.push(rate);
+                let samples = if let Some(background) = background {
+                    let (samples, rate) = pair[at].beside(lab, background, trial)?;
+                    other_rate.cells[at].samples.push(rate);
                     samples
                 } else {
                     trial()?
@@ -365,7 +398,7 @@ fn time_clients(
             }
         }
     }
-    rows.extend(is_flooded.then_some(flood_rate));
+    rows.extend(background.map(|_| other_rate));
     Ok(rows)
 }
 

@@ -16,6 +16,8 @@ pub(super) const SINK_PORT: u16 = 8003;
 pub(super) const BATCH_ANSWER_PORT: u16 = 8004;
 pub(super) const BATCH_SINK_PORT: u16 = 8005;
 pub(super) const DISCARD_PORT: u16 = 8006;
+/// Returns each datagram.
+pub(super) const UDP_ECHO_PORT: u16 = 8007;
 pub(super) const HTTP_PORT: u16 = 8080;
 pub(super) const IPERF_PORT: u16 = 5201;
 
@@ -54,7 +56,7 @@ pub(super) fn numbered_name(index: u16) -> String {
 }
 
 /// A pod that only provides a network namespace and a cgroup. It stays while its node's agent is stopped.
-pub(super) fn pod(role: Role) -> Request {
+pub(super) fn pod(role: Role, annotations: &Value) -> Request {
     let name = role.name();
     let container = json!({
         "name": "sleep", "image": "busybox:1.36", "imagePullPolicy": "Never", "command": ["sleep", "86400"],
@@ -64,7 +66,8 @@ pub(super) fn pod(role: Role) -> Request {
         "nodeName": role.node(), "containers": [container], "tolerations": [{"operator": "Exists"}],
         "automountServiceAccountToken": false, "enableServiceLinks": false,
     });
-    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec});
+    let metadata = json!({"name": name, "annotations": annotations});
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec});
     Request::post(PODS, &pod)
 }
 
@@ -76,6 +79,7 @@ pub(super) fn services(count: u16, [server, standby, remote]: [Backend; 3]) -> V
         port(ECHO_PORT, "TCP"),
         port(IPERF_PORT, "TCP"),
         port(SINK_PORT, "UDP"),
+        port(UDP_ECHO_PORT, "UDP"),
     ];
     let mut requests = Vec::new();
     let mut add = |name: &str, spec: Value, ports: &[Value], backends: &[Backend]| {
@@ -113,7 +117,7 @@ pub(super) fn services(count: u16, [server, standby, remote]: [Backend; 3]) -> V
             &batched[..1],
             remote,
         ),
-        ("forwarded", 107, FORWARDED_NODE_PORT, &flows[2..], remote),
+        ("forwarded", 107, FORWARDED_NODE_PORT, &flows[2..3], remote),
     ] {
         let mut spec = cluster_ip(Ipv4Addr::new(10, 96, 0, host), ports);
         spec["type"] = json!("NodePort");

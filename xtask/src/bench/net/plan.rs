@@ -14,9 +14,9 @@ use super::lab::{Host, Lab, TIMEOUT};
 use super::objects::{
     self, ANSWER_PORT, BATCH_ANSWER_PORT, BATCH_IP, BATCH_LOCAL_NODE_PORT, BATCH_REMOTE_NODE_PORT,
     BATCH_SINK_PORT, DISCARD_PORT, DNS_IP, ECHO_PORT, FLOWS_IP, HTTP_PORT, IPERF_PORT,
-    LOCAL_NODE_PORT, REMOTE_NODE_PORT, SINK_PORT,
+    LOCAL_NODE_PORT, REMOTE_NODE_PORT, SINK_PORT, UDP_ECHO_PORT,
 };
-use super::site::{self, NEAR_IP, Role, Site, Underlay};
+use super::site::{self, EXTERNAL_IP, NEAR_IP, Role, Site, Underlay};
 use super::table::{Bound, Cell, Row, Table, Target};
 use super::trial::{QUERIES, Trial, Work};
 use super::{Options, Part};
@@ -24,6 +24,7 @@ use crate::bench::stats::{Average, grouped};
 
 pub(super) const CLUSTER_IP: &str = "via a ClusterIP";
 pub(super) const NODE_PORT: &str = "via a NodePort";
+pub(super) const EGRESS: &str = "out of the cluster";
 pub(super) const PROGRAMMING: &str = "programming";
 pub(super) const POD_TO_POD: &str = "pod to pod";
 pub(super) const ENDPOINT_CHANGE: &str = "endpoint change (ms)";
@@ -81,7 +82,10 @@ pub(super) fn build(lab: &Lab, options: &Options) -> Result<Vec<Table>> {
         }
     }
     let host = site::loopback(lab)?;
-    if options.wants(Part::NodePort) || options.wants(Part::Batched) {
+    if [Part::NodePort, Part::Batched, Part::Udp]
+        .into_iter()
+        .any(|it| options.wants(it))
+    {
         let peers = peers(lab, &small)?;
         let sites: Vec<_> = once(&small.site).chain(&peers).collect();
         if options.wants(Part::NodePort) {
@@ -94,6 +98,12 @@ pub(super) fn build(lab: &Lab, options: &Options) -> Result<Vec<Table>> {
         if options.wants(Part::Batched) {
             others.push(batched(&proxies, &sites, &host));
         }
+        if options.wants(Part::Udp) {
+            others.push(udp(lab, &proxies, &sites)?);
+        }
+    }
+    if options.wants(Part::Egress) || options.wants(Part::Masquerade) {
+        others.extend(egress(lab, options, &proxies, &small)?);
     }
     if options.wants(Part::Xdp) {
         others.push(xdp(lab, &proxies)?);
@@ -394,6 +404,67 @@ fn batched(proxies: &[&str], sites: &[&Site], loopback: &Host) -> Table {
         table.rows.push(row);
     }
     table
+}
+
+fn egress(
+    lab: &Lab,
+    options: &Options,
+    proxies: &[&str],
+    cluster: &Cluster<'_>,
+) -> Result<Vec<Table>> {
+    let mut peers = Vec::new();
+    for mode in Mode::ALL {
+        let bridge = Bridge::new(lab, cluster, &format!("egress-{}", mode.name()), mode)?;
+        bridge.load_both_nodes()?;
+        bridge.masquerade()?;
+        peers.push(bridge.site);
+    }
+    let sites = || once(&cluster.site).chain(&peers);
+    sites().try_for_each(|site| site.serve_externally(lab))?;
+    let fill = |mut table: Table, first: Option<&Site>| {
+        for (work, port) in POD_WORKS {
+            let to_server =
+                |site: &Site| Some(trial(work, site, SocketAddrV4::new(EXTERNAL_IP, port)));
+            let trials = first
+                .map(to_server)
+                .into_iter()
+                .chain(sites().map(to_server));
+            table.rows.push(Row::of_trials(work, "masqueraded", trials));
+        }
+        table
+    };
+    let mut tables = Vec::new();
+    if options.wants(Part::Egress) {
+        tables.push(fill(Table::new(EGRESS, proxies), None));
+    }
+    if options.wants(Part::Masquerade) {
+        let mut ebpf = Cluster::masquerading(lab, "ebpf")?;
+        ebpf.load_services(SMALL, TIMEOUT)?;
+        ebpf.site.serve_externally(lab)?;
+        let table = Table::new("masquerade: ebpf", &[&["eBPF"], proxies].concat());
+        tables.push(fill(table, Some(&ebpf.site)));
+    }
+    Ok(tables)
+}
+
+fn udp(lab: &Lab, proxies: &[&str], sites: &[&Site]) -> Result<Table> {
+    let mut annotated = Cluster::at_socket(lab, "socket")?;
+    annotated.load_services(SMALL, TIMEOUT)?;
+    write_queries(lab, &annotated)?;
+    let sites = [sites, &[&annotated.site]].concat();
+    let mut table = Table::new("UDP", &[proxies, &["at the socket"]].concat());
+    for (work, case, ip, port) in [
+        (Work::Datagrams, CLUSTER_IP, FLOWS_IP, SINK_PORT),
+        (Work::Exchanges, CLUSTER_IP, FLOWS_IP, UDP_ECHO_PORT),
+        (Work::Dns, "cluster DNS", DNS_IP, 53),
+    ] {
+        let trials = sites.iter().enumerate().map(|(column, site)| {
+            let is_served = work != Work::Dns || column == 0 || column == proxies.len();
+            is_served.then(|| trial(work, site, SocketAddrV4::new(ip, port)))
+        });
+        table.rows.push(Row::of_trials(work, case, trials));
+    }
+    Ok(table)
 }
 
 fn xdp(lab: &Lab, proxies: &[&str]) -> Result<Table> {

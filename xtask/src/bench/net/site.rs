@@ -166,6 +166,17 @@ impl Site {
         Ok(site)
     }
 
+    /// Starts the servers on the external machine. It has no route to the pods, so they must be masqueraded.
+    pub(super) fn serve_externally(&self, lab: &Lab) -> Result<()> {
+        let nginx = lab.dir.join("nginx.conf");
+        start_servers(lab, &self.machines.external, Role::Server, &nginx)?;
+        Probe::reach(
+            lab,
+            self.client(),
+            &[SocketAddrV4::new(EXTERNAL_IP, ANSWER_PORT)],
+        )
+    }
+
     pub(super) fn set_congestion_control(&self) -> Result<()> {
         let pods = self.pods.iter().map(|pod| &pod.host);
         pods.chain([&self.machines.external])

@@ -88,7 +88,7 @@ impl Row {
         row
     }
 
-    fn ratio(&self, (column, baseline): Pair) -> Option<Ratio> {
+    pub(super) fn ratio(&self, (column, baseline): Pair) -> Option<Ratio> {
         Ratio::paired(&self.cells[column].samples, &self.cells[baseline].samples)
     }
 

@@ -21,6 +21,7 @@ pub(super) enum Work {
     Connections,
     RoundTrip,
     Datagrams,
+    Exchanges,
     Throughput,
     HttpKeepAlive,
     HttpClose,
@@ -33,10 +34,11 @@ pub(super) enum Work {
 }
 
 impl Work {
-    pub(super) const ALL: [Self; 11] = [
+    pub(super) const ALL: [Self; 12] = [
         Self::Connections,
         Self::RoundTrip,
         Self::Datagrams,
+        Self::Exchanges,
         Self::Throughput,
         Self::HttpKeepAlive,
         Self::HttpClose,
@@ -52,6 +54,7 @@ impl Work {
             Self::Connections | Self::BatchedConnections => "new connections/s",
             Self::RoundTrip => "round trip (µs)",
             Self::Datagrams | Self::BatchedDatagrams => "UDP packets/s",
+            Self::Exchanges => "UDP exchanges/s from new sockets",
             Self::Frames => "packets per CPU-second",
             Self::Throughput | Self::BatchedStream => "throughput (Gbit/s)",
             Self::HttpKeepAlive => "HTTP requests/s with keep-alive",
@@ -69,7 +72,7 @@ impl Work {
         match self {
             Self::Connections | Self::BatchedConnections => "connections",
             Self::RoundTrip => "echo",
-            Self::Datagrams | Self::BatchedDatagrams | Self::Frames => "UDP",
+            Self::Datagrams | Self::BatchedDatagrams | Self::Frames | Self::Exchanges => "UDP",
             Self::Throughput | Self::BatchedStream => "TCP stream",
             Self::HttpKeepAlive => "HTTP keep-alive",
             Self::HttpClose => "HTTP",
@@ -85,13 +88,16 @@ impl Work {
             Self::Datagrams | Self::BatchedDatagrams | Self::Frames => "CPU per packet (µs)",
             Self::Throughput | Self::BatchedStream => "CPU per byte (ns)",
             Self::HttpKeepAlive | Self::HttpClose => "CPU per request (µs)",
-            Self::Dns => "CPU per query (µs)",
+            Self::Dns | Self::Exchanges => "CPU per query (µs)",
         }
     }
 
     /// Whether a trial takes a tenth of a second, rather than a second.
     pub(super) fn is_short(self) -> bool {
-        matches!(self, Self::Connections | Self::RoundTrip | Self::Datagrams) || self.is_batched()
+        matches!(
+            self,
+            Self::Connections | Self::RoundTrip | Self::Datagrams | Self::Exchanges
+        ) || self.is_batched()
     }
 
     fn is_batched(self) -> bool {
@@ -110,6 +116,7 @@ impl Work {
             Self::Connections
             | Self::RoundTrip
             | Self::Datagrams
+            | Self::Exchanges
             | Self::BatchedConnections
             | Self::BatchedDatagrams
             | Self::BatchedStream => before(" ").zip(after(" ")),
@@ -178,6 +185,7 @@ impl Trial {
             Work::Connections => own("connections"),
             Work::RoundTrip => own("round-trip"),
             Work::Datagrams => own("datagrams"),
+            Work::Exchanges => own("exchanges"),
             Work::BatchedConnections => own("batched-connections"),
             Work::BatchedDatagrams => own("batched-datagrams"),
             Work::BatchedStream => own("batched-stream"),
