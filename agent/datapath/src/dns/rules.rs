@@ -58,8 +58,17 @@ struct Node {
 #[derive(Debug, Default)]
 struct Rule {
     records: Vec<RData>,
-    /// The target, and whether the labels that the wildcard matched precede it.
-    rewrite: Option<(Name, bool)>,
+    rewrite: Option<(Name, Target)>,
+}
+
+/// What the `to` of a rewrite names.
+#[derive(Debug)]
+enum Target {
+    Host,
+    /// A wildcard in the cluster domain, which has only address and SRV records.
+    Services,
+    /// Any other wildcard.
+    Zone,
 }
 
 enum Found<'a> {
@@ -101,13 +110,23 @@ impl Node {
 
 impl Rule {
     /// `matched` is the number of labels in place of the wildcard.
-    fn found(&self, matched: usize, may_rewrite: bool, has_records: bool) -> Option<Found<'_>> {
-        match &self.rewrite {
-            Some((target, keeps_labels)) if may_rewrite => Some(Found::Rewrite(
-                target,
-                if *keeps_labels { matched } else { 0 },
-            )),
-            _ => (has_records && !self.records.is_empty()).then_some(Found::Records(&self.records)),
+    fn found(&self, matched: usize, may_rewrite: bool, kind: RecordType) -> Option<Found<'_>> {
+        // Other types pass a wildcard, so that the real zone's SOA, MX and TXT records, as of ACME, stay visible.
+        let applies = matched == 0
+            || matches!(
+                kind,
+                RecordType::A
+                    | RecordType::AAAA
+                    | RecordType::ANY
+                    | RecordType::CNAME
+                    | RecordType::HTTPS
+                    | RecordType::SVCB
+            );
+        match self.rewrite.as_ref().filter(|_| may_rewrite) {
+            Some((name, Target::Host)) => applies.then_some(Found::Rewrite(name, 0)),
+            Some((_, Target::Services)) if !applies && kind != RecordType::SRV => None,
+            Some((name, _)) => Some(Found::Rewrite(name, matched)),
+            None => (applies && !self.records.is_empty()).then_some(Found::Records(&self.records)),
         }
     }
 }
@@ -134,7 +153,11 @@ impl Rules {
             if let Some(to) = Pattern::parse(&rewrite.to)
                 && let Some(rule) = Pattern::parse(&rewrite.from).and_then(|it| new.root.rule(&it))
             {
-                rule.rewrite = absolute(&to.name).map(|name| (name, to.is_wildcard));
+                rule.rewrite = absolute(&to.name).map(|name| match to.is_wildcard {
+                    false => (name, Target::Host),
+                    true if cluster_domain.zone_of(&name) => (name, Target::Services),
+                    true => (name, Target::Zone),
+                });
             }
         }
         for stub in &rules.stub_domains {
@@ -174,16 +197,6 @@ impl Rules {
         if self.root.children.is_empty() {
             return None;
         }
-        // Other types pass a wildcard host, so that the real zone's SOA and TXT records, as of ACME, stay visible.
-        let decides_address = matches!(
-            kind,
-            RecordType::A
-                | RecordType::AAAA
-                | RecordType::ANY
-                | RecordType::CNAME
-                | RecordType::HTTPS
-                | RecordType::SVCB
-        );
         let (mut node, mut found, mut is_in_cluster) = (&self.root, None, false);
         let mut left = name.iter().len();
         for label in name.iter().rev() {
@@ -195,9 +208,9 @@ impl Rules {
                 (found, is_in_cluster) = (None, true);
             }
             let rule = if left == 0 {
-                node.exact.found(0, may_rewrite, true)
+                node.exact.found(0, may_rewrite, kind)
             } else {
-                node.wildcard.found(left, may_rewrite, decides_address)
+                node.wildcard.found(left, may_rewrite, kind)
             };
             let stub = node.stub.as_ref().map(|it| Found::Stub(it, is_in_cluster));
             found = rule.or(stub).or(found);

@@ -130,3 +130,23 @@ async fn a_stub_domain_has_its_own_nameservers_and_fails_alone() {
     running.handle.set_rules(&DnsRules::default());
     assert!(!is_reported());
 }
+
+#[tokio::test]
+async fn a_wildcard_rewrite_hides_only_the_types_that_its_target_can_have() {
+    let upstream = upstream();
+    for (to, srv, others) in [
+        ("web.default.svc.cluster.local", "192.0.2.1", "192.0.2.1"),
+        ("*.default.svc.cluster.local", "NXDomain", "192.0.2.1"),
+        ("*.test", "NXDomain", "NXDomain"),
+    ] {
+        let rules = json!({"rewrites": [{"from": "*.com", "to": to}]});
+        let running = start_with(&upstream, &rules).await;
+        // The upstream answers every type of query for this name with that address.
+        assert_ne!(resolve(&running, "example.com").await, "192.0.2.1");
+        assert_eq!(resolve(&running, "example.com SRV").await, srv, "{to}");
+        for kind in ["TXT", "SOA", "NS", "MX", "CAA"] {
+            let query = format!("example.com {kind}");
+            assert_eq!(resolve(&running, &query).await, others, "{to} {kind}");
+        }
+    }
+}
