@@ -39,3 +39,9 @@ pub const fn address(entry: u64) -> u32 {
 pub const fn replaces(new: u64, old: u64) -> bool {
     ((new | ANSWERED).wrapping_sub(old | ANSWERED) & 0xffff_ffff) >= 2 * HOLD as u64
 }
+
+/// The nanoseconds from a sample until `now`, to within 17 ms.
+#[inline]
+pub const fn age(sample: u64, now: u64) -> u64 {
+    (entry(0, now).wrapping_sub(sample & !ANSWERED) & 0xffff_ffff) << 23
+}

@@ -140,6 +140,11 @@ impl ClusterState {
         in_namespace(&self.0.lock().slices, namespace)
     }
 
+    /// The EndpointSlices of all namespaces.
+    pub fn all_endpoint_slices(&self) -> Vec<Arc<EndpointSlice>> {
+        self.0.lock().slices.values().cloned().collect()
+    }
+
     /// Waits until no EndpointSlice has the pod as a ready endpoint, and the data path has applied that. Returns whether
     /// the pod is or was an endpoint: its slice may arrive before its deletion does.
     pub async fn withdrawn(&self, pod_uid: &str) -> bool {

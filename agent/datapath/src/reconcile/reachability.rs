@@ -3,6 +3,8 @@
 //! Watches the other nodes and the hints of the data path, DNS and the API. Publishes the verdict to those, and writes
 //! the report on the watched peers to the Node. Reacts next: the leader, which compares the reports.
 
+mod evidence;
+
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -25,7 +27,7 @@ use super::{Networking, pod_cidr};
 use crate::cidr::ClusterCidr;
 use crate::links::HostLinks;
 use crate::network::PeerRoute;
-use crate::network::paths::detector::{ATTEMPTS, Attempt, Detector, Outcome, Peer};
+use crate::network::paths::detector::{Detector, Outcome, Peer};
 use crate::network::paths::echo::Probe;
 use crate::network::paths::gateway;
 use crate::service::DataPath;
@@ -47,7 +49,7 @@ pub(super) fn start(net: &Networking, data_path: DataPath, supervisor: &Supervis
         let (report, reports) = watch::channel(Report::default());
         tokio::select! {
             Err(error) = data_path.hint_unanswered(&net.paths.reachability) => Err::<(), _>(error),
-            never = Box::pin(detect(net, report)) => match never {},
+            never = Box::pin(detect(net, data_path, report)) => match never {},
             never = Box::pin(publish(net, reports)) => match never {},
         }
     });
@@ -118,7 +120,11 @@ impl Origin {
     }
 }
 
-async fn detect(net: &Networking, report: watch::Sender<Report>) -> Infallible {
+async fn detect(
+    net: &Networking,
+    data_path: &DataPath,
+    report: watch::Sender<Report>,
+) -> Infallible {
     let (state, reachability) = (&net.view.state, &net.paths.reachability);
     let (mut nodes, mut own) = (state.watch_peers(), state.watch_node());
     let mut config = state.watch_cluster_config();
@@ -127,6 +133,14 @@ async fn detect(net: &Networking, report: watch::Sender<Report>) -> Infallible {
     let (mut origin, mut cursor, clock) = (None, Cursor::default(), Clock::system());
     let (mut probes, mut last_offline) = (FuturesUnordered::new(), None);
     let mut next_hints = Instant::now();
+    let probe = |attempt| async move {
+        let began = Instant::now();
+        (
+            attempt,
+            began,
+            evidence::gather(net, data_path, attempt).await,
+        )
+    };
     loop {
         let due = OptionFuture::from(detector.next().map(|(start, target)| async move {
             sleep_until(start).await;
@@ -181,18 +195,6 @@ async fn detect(net: &Networking, report: watch::Sender<Report>) -> Infallible {
         let new = detector.report();
         report.send_if_modified(|known| std::mem::replace(known, new) != *known);
     }
-}
-
-async fn probe(attempt: Attempt) -> (Attempt, Instant, Outcome) {
-    let began = Instant::now();
-    let outcome = match attempt.probe.repeat(attempt.interval, ATTEMPTS).await {
-        Ok(reply) => reply.map_or(Outcome::Silent, Outcome::Replied),
-        Err(error) => {
-            tracing::debug!(?attempt, %error, "failed to send a probe");
-            Outcome::Void
-        }
-    };
-    (attempt, began, outcome)
 }
 
 /// Whether the link with the node's address is gone, down or without a carrier.

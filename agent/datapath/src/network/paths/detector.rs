@@ -10,7 +10,8 @@
 //! ```
 //!
 //! A target that has never responded may only be filtering probes, so it is never down. One that is up is probed when
-//! a [`Hint`] says so, or as one of the few that this node watches for the leader.
+//! a [`Hint`] says so, or as one of the few that this node watches for the leader. One that has answered connections
+//! during a silent probe is down only after unanswered connections, and is then tried again periodically.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -47,6 +48,8 @@ const MAX_HOLD: Duration = Duration::from_secs(32);
 const STABLE: Duration = Duration::from_mins(2);
 /// How long a target stays down while this node cannot probe it.
 const MAX_VOID: Duration = Duration::from_secs(30);
+/// The unanswered connections during a probe that take down a target which filters probes. The last one may only be slow.
+const MIN_UNANSWERED: u8 = 2;
 /// The nodes after this one, by name, that it watches. Those that are down do not count.
 const WATCHED: usize = 3;
 /// The least time between two probes, and the most in flight, of the background and of the urgent class.
@@ -69,6 +72,8 @@ pub(crate) struct Peer {
 pub(crate) struct Attempt {
     pub(crate) target: IpNet,
     pub(crate) probe: Probe,
+    /// For a `podCIDR`, the probe of its node's InternalIP.
+    pub(crate) host: Option<Probe>,
     pub(crate) interval: Duration,
     is_urgent: bool,
 }
@@ -78,6 +83,10 @@ pub(crate) struct Attempt {
 pub(crate) enum Outcome {
     Replied(Reply),
     Silent,
+    /// The probe was silent, but a connection to the target was answered meanwhile.
+    Filtered,
+    /// Only [`Attempt::host`] replied: the pod network is broken, or it filters probes.
+    HostOnly,
     /// The fault is this node's own.
     Void,
 }
@@ -109,6 +118,10 @@ struct Target {
     /// When the next one is due, and whether it is urgent.
     due: Option<(Instant, bool)>,
     is_in_flight: bool,
+    /// The target has not replied since an [`Outcome::Filtered`].
+    is_filtered: bool,
+    /// The unanswered connections that were sampled since the last probe ended.
+    unanswered: u8,
 }
 
 impl Target {
@@ -125,6 +138,8 @@ impl Target {
             probed: None,
             due: Some((now, false)),
             is_in_flight: false,
+            is_filtered: false,
+            unanswered: 0,
         }
     }
 
@@ -143,6 +158,7 @@ impl Target {
     }
 
     fn replied(&mut self, reply: Reply, interval: Duration, now: Instant) {
+        self.is_filtered = false;
         if self.state == State::Up {
             self.last_latency = interval * u32::from(reply.waited);
             self.latency.record(self.last_latency);
@@ -164,6 +180,12 @@ impl Target {
         if !self.last_latency.is_zero() {
             // Address resolution may have delayed the reply.
             self.schedule(URGENT_GAP, false, now);
+        }
+    }
+
+    fn filtered(&mut self) {
+        if self.state != State::Unverified {
+            (self.state, self.is_filtered) = (State::Up, true);
         }
     }
 
@@ -351,11 +373,14 @@ impl Detector {
 
     pub(crate) fn hint(&mut self, address: IpAddr, hint: Hint, now: Instant) {
         let before = self.targets.range_mut(..=IpNet::from(address)).next_back();
-        let Some((cidr, target)) =
-            before.filter(|it| it.0.contains(&address) && !it.1.is_in_flight)
-        else {
+        let Some((cidr, target)) = before.filter(|it| it.0.contains(&address)) else {
             return;
         };
+        let is_unanswered = matches!(hint, Hint::Unanswered);
+        target.unanswered = target.unanswered.saturating_add(is_unanswered.into());
+        if target.is_in_flight {
+            return;
+        }
         match (target.state, hint) {
             (State::Up, Hint::Unanswered) => target.schedule(URGENT_GAP, true, now),
             (State::Up, Hint::InUse) => target.schedule(GAP, false, now),
@@ -381,11 +406,17 @@ impl Detector {
         let (_, is_urgent) = target.due.take()?;
         self.schedule.set(cidr, None);
         target.is_in_flight = true;
+        let peer = self
+            .ring
+            .get(&(target.node < self.own, target.node.clone()));
+        let mut probes = peer.into_iter().flat_map(|it| &it.targets).map(|it| it.1);
+        let host = probes.find(|it| it.source.is_none() && target.probe.source.is_some());
         let class = usize::from(is_urgent);
         self.classes[class] = (now + LIMITS[class].0, self.classes[class].1 + 1);
         Some(Attempt {
             target: cidr,
             probe: target.probe,
+            host,
             interval: target.interval(),
             is_urgent,
         })
@@ -405,10 +436,21 @@ impl Detector {
         };
         (target.is_in_flight, target.probed) = (false, Some(now));
         let before = std::mem::discriminant(&target.state);
+        let unanswered = std::mem::take(&mut target.unanswered);
+        let outcome = match outcome {
+            Outcome::Silent | Outcome::HostOnly
+                if target.is_filtered && unanswered < MIN_UNANSWERED =>
+            {
+                Outcome::Void
+            }
+            Outcome::HostOnly if target.state == State::Up && unanswered == 0 => Outcome::Void,
+            other => other,
+        };
         target.void_since.take_if(|_| outcome != Outcome::Void);
         match outcome {
             Outcome::Replied(reply) => target.replied(reply, attempt.interval, now),
-            Outcome::Silent => target.missed(now, time),
+            Outcome::Silent | Outcome::HostOnly => target.missed(now, time),
+            Outcome::Filtered => target.filtered(),
             Outcome::Void => target.voided(now),
         }
         if let State::Down {

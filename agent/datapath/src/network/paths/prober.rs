@@ -206,7 +206,8 @@ impl Prober {
                 (gateway(pods), found.pods),
             ] {
                 let hint = match reply {
-                    None => Hint::Unanswered,
+                    // A lost probe is not unanswered traffic: it may only be filtered.
+                    None => Hint::InUse,
                     // Keeps the detector's timeout current while there is no traffic.
                     Some(_) if began.elapsed() > SLOW => Hint::InUse,
                     Some(_) => Hint::Responded,

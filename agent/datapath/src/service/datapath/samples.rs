@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::io;
+use std::net::IpAddr;
 use std::os::fd::AsFd as _;
 use std::time::Duration;
 
@@ -47,6 +48,22 @@ impl DataPath {
                 }
             }
         }
+    }
+
+    /// The backends whose last sampled connection is younger than `age`, and was answered.
+    pub(crate) fn answered_within(&self, age: Duration) -> Result<Vec<IpAddr>, DataPathError> {
+        let failed = |source: io::Error| map_error(SAMPLES, source.into());
+        let samples = self.duplicate(SAMPLES)?;
+        let samples =
+            sys::bpf::entries::entries::<u32, u64>(samples.fd().as_fd()).map_err(failed)?;
+        let now = sys::clock::monotonic_nanoseconds().map_err(failed)?;
+        let is_recent = |entry| Duration::from_nanos(sample::age(entry, now)) < age;
+        let answered = samples
+            .into_iter()
+            .filter(|it| it.1 & ANSWERED != 0 && is_recent(it.1));
+        Ok(answered
+            .map(|it| self.inner.aliases.address(sample::address(it.1)))
+            .collect())
     }
 
     /// The original stays open for the programs that are loaded later.

@@ -10,6 +10,8 @@ struct Simulation {
     detector: Detector,
     in_flight: Vec<(Instant, Attempt, Outcome)>,
     probes: usize,
+    /// The outcome of a probe without a reply.
+    silence: Outcome,
 }
 
 const STEP: Duration = Duration::from_millis(10);
@@ -39,6 +41,7 @@ impl Simulation {
             detector,
             in_flight: Vec::new(),
             probes: 0,
+            silence: Outcome::Silent,
         };
         this.run(20_000, None, round_trip).await;
         this
@@ -62,7 +65,7 @@ impl Simulation {
                 let limit = attempt.interval * u32::from(ATTEMPTS);
                 let took = round_trip(attempt.probe.destination).map(Duration::from_millis);
                 let took = took.filter(|it| *it < limit);
-                let outcome = took.map_or(Outcome::Silent, |took| {
+                let outcome = took.map_or(self.silence, |took| {
                     let waited = took.as_millis() / attempt.interval.as_millis();
                     let waited = waited.try_into().unwrap();
                     Outcome::Replied(Reply { lost: 0, waited })
@@ -261,4 +264,29 @@ fn the_indexes_equal_a_scan_while_peers_join_leave_fail_and_share_addresses() {
             check_indexes(&detector, &peers, seed);
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_peer_that_filters_probes_is_down_only_for_a_while_after_unanswered_traffic() {
+    let mut cluster = Simulation::of(2, |_| Some(0)).await;
+    cluster.silence = Outcome::Filtered;
+    assert!(cluster.run(5_000, None, |_| None).await.is_empty());
+    cluster.silence = Outcome::Silent;
+    assert!(cluster.run(60_000, None, |_| None).await.is_empty());
+    assert_eq!(cluster.run(4_000, Some(pod(1)), |_| None).await.len(), 1);
+    assert_eq!(cluster.run(90_000, None, |_| None).await.len(), 1);
+    assert!(!cluster.detector.unreachable().contains(pod(1)));
+
+    // Once the filter is gone, silence counts again.
+    cluster.run(5_000, None, |_| Some(0)).await;
+    assert_eq!(cluster.run(60_000, None, |_| None).await.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_pods_of_a_responding_node_are_down_only_after_unanswered_traffic() {
+    let mut cluster = Simulation::of(2, |_| Some(0)).await;
+    cluster.silence = Outcome::HostOnly;
+    assert!(cluster.run(60_000, None, |_| None).await.is_empty());
+    assert_eq!(cluster.run(2_000, Some(pod(1)), |_| None).await.len(), 1);
+    assert!(cluster.run(90_000, None, |_| None).await.is_empty());
 }
