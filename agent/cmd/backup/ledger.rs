@@ -5,11 +5,12 @@ use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
 use pintle_control_plane::backup::{
-    Backup, BackupError, KnownDamage, Ledger, Repository, Saved, Scrub, State, VOLUMES_OFF,
+    Backup, BackupError, KnownDamage, Ledger, Reason, Repository, Saved, Scrub, State, VOLUMES_OFF,
 };
 use pintle_control_plane::volume_backups::ledger_of;
 use pintle_proto::admin::{BackupRequest, BackupResponse};
 use pintle_util::error::chain;
+use pintle_util::restic::Cause;
 use pintle_util::text::bytes;
 use pintle_volumes::restic::{Restic, ResticError};
 use serde_json::{Value, json};
@@ -17,6 +18,15 @@ use tokio_util::sync::CancellationToken;
 
 use crate::flags::Output;
 use crate::{admin, snapshot, table};
+
+/// Why a volume's data was not read. It may well be intact.
+#[derive(Debug, thiserror::Error)]
+enum Unread {
+    #[error("the destination refused a request")]
+    Refused(#[source] ResticError),
+    #[error("the destination is unavailable")]
+    Unavailable(#[source] ResticError),
+}
 
 fn status(ledger: &Ledger) -> &'static str {
     if ledger.failure().is_some() {
@@ -129,6 +139,7 @@ pub(super) fn verify(repository: &Repository, backup: &Backup, output: Output) -
         snapshot::show(&info, output)?;
     }
     let mut ledger = ledger_of(repository, backup)?;
+    let mut unread = 0;
     for entry in &mut ledger.claims {
         let saved = entry
             .saved
@@ -139,16 +150,13 @@ pub(super) fn verify(repository: &Repository, backup: &Backup, output: Output) -
             .as_ref()
             .map(|it| read(repository, backup, &volume, it))
         {
-            entry.fail(format!("{error:#}"));
+            unread += usize::from(error.is::<Unread>());
+            entry.fail(Reason::Other(format!("{error:#}")));
         }
         match (&entry.reason, saved) {
             (None, Some(saved)) => eprintln!("{entry}: verified, as of {:.0}", saved.time),
             _ if entry.is_left_out() => eprintln!("{entry}: not backed up: {VOLUMES_OFF}"),
-            (reason, _) => eprintln!(
-                "{entry}: {}: {}",
-                entry.state,
-                reason.as_deref().unwrap_or_default()
-            ),
+            _ => eprintln!("{entry}: {}: {}", entry.state, entry.why()),
         }
     }
     if matches!(output, Output::Json) {
@@ -160,6 +168,9 @@ pub(super) fn verify(repository: &Repository, backup: &Backup, output: Output) -
     warn_if_state_only(&ledger);
     match ledger.with(State::Failed).count() {
         0 => Ok(()),
+        count if count == unread => bail!(
+            "failed to verify {count} of the backup's volumes, because the destination did not deliver their data; repeat the command once it does"
+        ),
         count => bail!(
             "failed to verify {count} of the backup's volumes; `pintle backup now` saves them again, and repairs damaged data from the live volumes"
         ),
@@ -190,7 +201,11 @@ fn read(repository: &Repository, backup: &Backup, volume: &str, saved: &Saved) -
             "its snapshot was lost to damage, or deleted; after a repair, what is left of it is a restic snapshot with the tag `repaired` in the repository {name} (see docs/volume-backups.md)"
         );
     }
-    Err(error.into())
+    Err(match error.kind() {
+        Cause::Refused => Unread::Refused(error).into(),
+        Cause::Unavailable | Cause::Stalled => Unread::Unavailable(error).into(),
+        _ => error.into(),
+    })
 }
 
 /// Marks the repository for repair, unless the fault may be this machine's.
@@ -206,9 +221,10 @@ fn remember(
         .snapshots(cluster, name)?
         .contains(&saved.snapshot)
         && repository.list(Some(cluster))?.last() == Some(backup);
-    if is_lost || error.is_damage() {
+    if is_lost || error.kind() == Cause::CheckFailed {
         repository.mark_damaged(cluster, name)?;
-    } else if matches!(error, ResticError::Command { .. }) {
+    } else if matches!(error, ResticError::Command { cause, .. } if !matches!(cause, Cause::Refused | Cause::Unavailable))
+    {
         repository.scrub(cluster, name, Scrub::Sample, jiff::Timestamp::now())?;
     }
     Ok(())

@@ -108,11 +108,6 @@ impl ResticError {
             _ => Cause::Other,
         }
     }
-
-    /// Whether [`Restic::verify`] opened the repository and found damage in it.
-    pub fn is_damage(&self) -> bool {
-        matches!(self, Self::Command { command, output, .. } if command == "dump" || output.contains("is damaged"))
-    }
 }
 
 #[derive(Deserialize)]
@@ -255,12 +250,20 @@ impl Restic {
         Ok(sparse::punch_holes(target)?)
     }
 
-    /// Reads and authenticates all data of a snapshot.
+    /// Reads and authenticates all data of a snapshot. Only the cause [`Cause::CheckFailed`] means damage.
     pub fn verify(&self, snapshot: &str) -> Result<(), ResticError> {
         self.find(snapshot)?;
         let mut command = self.command(&["dump", "--no-lock", "--", snapshot, "/"]);
-        self.run(command.stdout(Stdio::null()), Duration::MAX)
-            .map(drop)
+        let mut result = self.run(command.stdout(Stdio::null()), Duration::MAX);
+        // `dump` fails in the same way for every cause.
+        if let Err(ResticError::Command { cause, .. }) = &mut result {
+            let mut check = self.command(&["check", "--no-lock", "--read-data"]);
+            let checked = self.run(&mut check, self.stall_timeout());
+            if checked.is_err_and(|it| it.kind() == Cause::CheckFailed) {
+                *cause = Cause::CheckFailed;
+            }
+        }
+        result.map(drop)
     }
 
     fn find(&self, snapshot: &str) -> Result<(), ResticError> {

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
 
-const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
+pub(crate) const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 
 /// A backup in a destination. Those of a cluster sort from oldest to newest.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,6 +33,25 @@ impl Backup {
             time: Timestamp::from_second(time.as_second()).unwrap_or(time),
             name: format!("{sequence:06}-{}-{tag:04x}", time.strftime(TIME_FORMAT)),
             bytes: 0,
+        }
+    }
+
+    /// The name without the sequence number, which can differ between the servers' copies of a backup.
+    pub(crate) fn id(&self) -> &str {
+        self.name.split_once('-').map_or("", |it| it.1)
+    }
+
+    /// Its copy in a directory whose newest backup is `last`. Servers of 0.4.0 each counted on their own, so the copy
+    /// sorts after `last` unless both its number and its time are earlier.
+    pub(crate) fn copy_beside(&self, last: Option<&Self>) -> Self {
+        let before = last.filter(|it| it.sequence <= self.sequence || it.time <= self.time);
+        let sequence = self
+            .sequence
+            .max(before.map_or(0, |it| it.sequence.saturating_add(1)));
+        Self {
+            sequence,
+            name: format!("{sequence:06}-{}", self.id()),
+            ..self.clone()
         }
     }
 
@@ -67,6 +86,17 @@ mod tests {
         Backup {
             bytes: rng.u64(..100),
             ..backup
+        }
+    }
+
+    #[test]
+    fn a_copy_becomes_the_newest_backup_unless_it_is_older() {
+        let backup = |sequence, second| {
+            Backup::new("c", sequence, Timestamp::from_second(second).unwrap(), 0)
+        };
+        for (sequence, second, expected) in [(3, 90, 5), (40, 90, 41), (4, 900, 5), (6, 110, 5)] {
+            let copy = backup(5, 100).copy_beside(Some(&backup(sequence, second)));
+            assert_eq!(copy, backup(expected, 100));
         }
     }
 

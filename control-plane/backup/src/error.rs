@@ -5,6 +5,29 @@ use std::io;
 
 use pintle_store::StoreError;
 
+/// Why a request to a bucket failed. None of these is damage. Each text is safe for an Event or a terminal.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BucketError {
+    /// The service has decided against the request, so repeating it does not help.
+    #[error("the bucket refused the request: {0}")]
+    Refused(String),
+    /// The service is unreachable, overloaded or failing.
+    #[error("the bucket is unavailable: {0}")]
+    Unavailable(String),
+    /// The bucket has no such object or upload.
+    #[error("{0}")]
+    NotFound(String),
+}
+
+impl From<BucketError> for io::Error {
+    fn from(error: BucketError) -> Self {
+        match error {
+            BucketError::NotFound(_) => Self::new(io::ErrorKind::NotFound, error),
+            _ => Self::other(error),
+        }
+    }
+}
+
 /// Why a backup cannot be taken or used.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
@@ -50,6 +73,9 @@ pub enum BackupError {
     /// Backups of several clusters match.
     #[error("the destination has backups of several clusters; select one with --cluster: {}", .0.join(", "))]
     Ambiguous(Vec<String>),
+    /// No other server supplied a backup.
+    #[error("no other server sent it{}", .0.as_ref().map_or(String::new(), |it| format!(": {it}")))]
+    NoCopy(Option<String>),
     /// The destination hangs.
     #[error("the backup to {0} made no progress for 15 minutes")]
     Timeout(String),

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
 use pintle_progress::Progress;
+use pintle_proto::node::ReadBackupResponse;
 use pintle_store::Store;
 use pintle_util::error::chain;
 use tokio::sync::{Mutex, oneshot};
@@ -33,6 +34,21 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// Records a Warning Event.
     fn warn(&self, reason: &str, message: &str);
+
+    /// The addresses of the other servers.
+    fn other_servers(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Calls [`Backups::read`](crate::Backups::read) on one of them.
+    async fn read_backup(
+        &self,
+        _server: &str,
+        _id: &str,
+        _offset: u64,
+    ) -> io::Result<ReadBackupResponse> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 
     /// Runs before the state is read. An error is reported, and the backup continues.
     async fn before(&self, _config: &BackupConfig) -> Result<(), String> {

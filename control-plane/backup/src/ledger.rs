@@ -13,13 +13,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::catalog::Backup;
 use crate::error::BackupError;
+use crate::reason::{Reason, VOLUMES_OFF};
 use crate::repository::Repository;
 
 /// The limit of a ledger or a record of checks.
 const MAX_RECORD_BYTES: u64 = 256 << 20;
-
-/// The reason of a claim with data if backups hold only the state.
-pub const VOLUMES_OFF: &str = pintle_util::reason::VOLUMES_OFF.text();
 
 /// A volume's last good backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,7 +64,7 @@ pub struct Entry {
     /// The verdict.
     pub state: State,
     /// Why it is excluded or failed.
-    pub reason: Option<String>,
+    pub reason: Option<Reason>,
     /// The snapshot that a restore would use. Unless the entry is saved, it is of an earlier backup.
     pub saved: Option<Saved>,
 }
@@ -74,12 +72,17 @@ pub struct Entry {
 impl Entry {
     /// Whether it has data, and is excluded only because backups hold no volumes.
     pub fn is_left_out(&self) -> bool {
-        self.state == State::Excluded && self.reason.as_deref() == Some(VOLUMES_OFF)
+        self.state == State::Excluded && self.reason == Some(Reason::VolumesOff)
+    }
+
+    /// The message of its reason, which is empty for a saved entry.
+    pub fn why(&self) -> &str {
+        self.reason.as_ref().map_or("", Reason::as_str)
     }
 
     /// Changes the verdict to [`State::Failed`].
-    pub fn fail(&mut self, reason: impl Into<String>) {
-        (self.state, self.reason) = (State::Failed, Some(reason.into()));
+    pub fn fail(&mut self, reason: Reason) {
+        (self.state, self.reason) = (State::Failed, Some(reason));
     }
 }
 
@@ -118,7 +121,7 @@ impl Ledger {
     pub fn failure(&self) -> Option<String> {
         let mut failed = self.with(State::Failed);
         let first = failed.next()?;
-        let reason = first.reason.as_deref().unwrap_or_default();
+        let reason = first.why();
         let message = format!("failed to back up {first}: {reason}");
         Some(match failed.count() {
             0 => message,
@@ -136,7 +139,12 @@ impl fmt::Display for Ledger {
             write!(f, "{left_out} not backed up ({VOLUMES_OFF}), ")?;
         }
         let excluded = excluded - left_out;
-        write!(f, "{saved} saved, {excluded} excluded, {failed} failed")
+        write!(f, "{saved} saved, {excluded} excluded")?;
+        // A search of the list for "failed" must find only the failed backups.
+        if failed > 0 {
+            write!(f, ", {failed} failed")?;
+        }
+        Ok(())
     }
 }
 

@@ -14,6 +14,7 @@ mod catalog;
 mod config;
 mod error;
 mod keys;
+mod reason;
 
 // Layer: destinations
 mod ledger;
@@ -24,6 +25,7 @@ mod storage;
 mod volumes;
 
 // Layer: the schedule
+mod copies;
 mod job;
 mod plan;
 mod service;
@@ -36,7 +38,8 @@ pub use config::{BackupConfig, Credentials, Destination, S3Config, VolumesConfig
 pub use error::BackupError;
 pub use job::{Cluster, Outcome, Worker};
 pub use keys::Keys;
-pub use ledger::{Entry, Ledger, Saved, State, VOLUMES_OFF};
+pub use ledger::{Entry, Ledger, Saved, State};
+pub use reason::{AWAITS_RESTORE, DAMAGED, Reason, VOLUMES_OFF};
 pub use repository::{Extracted, Repository};
-pub use scrub::{DAMAGED, KnownDamage, Scrub};
+pub use scrub::{KnownDamage, Scrub};
 pub use service::{Backups, History};

@@ -12,6 +12,8 @@ use pintle_store::Revision;
 use pintle_util::duration::show;
 use serde::{Deserialize, Serialize};
 
+use crate::catalog::TIME_FORMAT;
+
 /// A backup that is dated further ahead has an unknown age.
 const MAX_SKEW: SignedDuration = SignedDuration::from_mins(5);
 /// A backup is overdue after two intervals and this.
@@ -26,6 +28,18 @@ pub(crate) struct Record {
     pub(crate) settings: Settings,
     pub(crate) success: Option<Success>,
     pub(crate) failure: Option<Failure>,
+    /// `None` for a server that keeps no copies: it has a destination, or is of 0.4.0.
+    pub(crate) copy: Option<LocalCopy>,
+}
+
+/// What a server last found when it looked for a backup in its data directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct LocalCopy {
+    /// The [`Success::id`] of that backup.
+    pub(crate) id: String,
+    /// Why the server neither has it nor could fetch it.
+    pub(crate) error: Option<String>,
 }
 
 /// The settings that should be equal on all servers.
@@ -59,9 +73,18 @@ pub(crate) struct Success {
     pub(crate) target: Option<String>,
     pub(crate) ca: String,
     pub(crate) bytes: u64,
+    /// 0.4.0 does not record it.
+    pub(crate) id: Option<String>,
 }
 
 impl Success {
+    /// The backup's ID, or the start of it.
+    pub(crate) fn id(&self) -> String {
+        self.id
+            .clone()
+            .unwrap_or_else(|| self.time.strftime(TIME_FORMAT).to_string())
+    }
+
     fn age(&self, now: Timestamp) -> Option<Duration> {
         let age = now.duration_since(self.time);
         (age >= -MAX_SKEW).then(|| age.try_into().unwrap_or_default())
@@ -125,13 +148,58 @@ impl Plan {
             .max_by_key(|(_, it)| it.revision)
     }
 
+    /// The ID of the backup that every server should have in its data directory.
+    pub(crate) fn to_copy(&self) -> Option<String> {
+        let (_, last) = self.success()?;
+        last.target.is_none().then(|| last.id())
+    }
+
+    /// By server, the results of the attempts to hold that backup. `None` unless all servers keep copies.
+    fn copies(&self) -> Option<BTreeMap<&str, Option<&str>>> {
+        let (id, mut results) = (self.to_copy()?, BTreeMap::new());
+        for record in self.records.values() {
+            let copy = record.copy.as_ref()?;
+            if copy.id == id {
+                results.insert(record.node.as_str(), copy.error.as_deref());
+            }
+        }
+        Some(results)
+    }
+
+    /// Whether the servers without the backup could outlive those with it, and keep their quorum.
+    fn lacks_copies(&self) -> bool {
+        let holders = self
+            .copies()
+            .map(|all| all.values().filter(|it| it.is_none()).count());
+        holders.is_some_and(|it| 2 * it <= self.records.len())
+    }
+
+    /// Whether too few servers have the backup, and some have yet to try.
+    pub(crate) fn is_copying(&self) -> bool {
+        self.lacks_copies()
+            && self
+                .copies()
+                .is_some_and(|it| it.len() < self.records.len())
+    }
+
     /// The time until this server's next backup, if it is the one to take it.
     pub(crate) fn due_in(&self, now: Timestamp, ca: &str) -> Option<Duration> {
         let Record {
-            settings, success, ..
+            node,
+            settings,
+            success,
+            ..
         } = &self.records[&self.own];
         if self.leader.is_none() || self.owner() != self.own || settings.interval.is_zero() {
             return None;
+        }
+        // The last backup is lost, or out of reach.
+        if self.lacks_copies()
+            && self
+                .copies()
+                .is_some_and(|it| matches!(it.get(node.as_str()), Some(Some(_))))
+        {
+            return Some(Duration::ZERO);
         }
         // Its own last backup counts too. Otherwise, with skewed clocks, each election would displace an old backup.
         let recent = self.success().map(|(_, it)| it).into_iter().chain(success);
@@ -169,6 +237,20 @@ impl Plan {
             hints.push(RETRY_HINT);
         } else if is_unprotected || (success.is_none() && !is_local) {
             hints.push("run `pintle backup now`");
+        }
+        if let Some(copies) = self.copies() {
+            let holders = copies.iter().filter(|it| it.1.is_none());
+            let holders: Vec<_> = holders.map(|it| *it.0).collect();
+            if self.records.len() > 1 && !holders.is_empty() {
+                details.push(format!("stored on {}", holders.join(", ")));
+            }
+            let lacking = copies.iter();
+            details.extend(
+                lacking.filter_map(|(node, error)| Some(format!("{node} lacks it: {}", (*error)?))),
+            );
+        }
+        if self.lacks_copies() {
+            hints.push("too few servers have the backup; if that lasts, run `pintle backup now`");
         }
         if success.is_some() && age.is_none() {
             hints.push("synchronise the servers' clocks");

@@ -14,10 +14,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::catalog::{self, Backup};
 use crate::config::{BackupConfig, Destination};
-use crate::error::BackupError;
+use crate::error::{BackupError, BucketError};
 use crate::keys::Keys;
 use crate::storage::directory::Directory;
-use crate::storage::s3::{self, Bucket, RequestError};
+use crate::storage::s3::{self, Bucket};
 use crate::storage::{Checked, Contents, Counted, Listing, Storage};
 
 const ZSTD_LEVEL: i32 = 1;
@@ -162,6 +162,20 @@ impl Repository {
         time: Timestamp,
         snapshot: Contents<'_>,
     ) -> Result<(Backup, Vec<Backup>), BackupError> {
+        let name = |last: Option<&Backup>| {
+            let sequence = last.map_or(1, |it| it.sequence.saturating_add(1));
+            Backup::new(cluster, sequence, time, rand::random())
+        };
+        self.store(cluster, &name, &mut |out| self.encode(snapshot, out))
+    }
+
+    /// As [`Self::save`], for a `file` that returns its size. `name` gets the newest existing backup.
+    pub(crate) fn store(
+        &self,
+        cluster: &str,
+        name: &dyn Fn(Option<&Backup>) -> Backup,
+        file: &mut dyn FnMut(&mut dyn Write) -> io::Result<u64>,
+    ) -> Result<(Backup, Vec<Backup>), BackupError> {
         let mut older = Vec::new();
         for (file, bytes) in self.entries(cluster)?.files {
             older.extend(self.parse(cluster, &file, bytes));
@@ -174,11 +188,10 @@ impl Repository {
             }
         }
         older.sort();
-        let sequence = older.last().map_or(1, |it| it.sequence.saturating_add(1));
-        let mut backup = Backup::new(cluster, sequence, time, rand::random());
+        let mut backup = name(older.last());
         let path = self.path(&backup);
         let written = self.storage.write(&path, &mut |out| {
-            backup.bytes = self.encode(snapshot, out)?;
+            backup.bytes = file(out)?;
             Ok(())
         });
         written.map_err(BackupError::io(
@@ -308,7 +321,7 @@ impl Repository {
     fn read_error(&self, backup: &Backup, error: io::Error) -> BackupError {
         let location = self.location(backup);
         if error.raw_os_error().is_some()
-            || matches!(error.get_ref(), Some(it) if it.is::<RequestError>())
+            || matches!(error.get_ref(), Some(it) if it.is::<BucketError>())
         {
             return BackupError::io("read", location)(error);
         }

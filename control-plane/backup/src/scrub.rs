@@ -24,6 +24,7 @@ use crate::config::Destination;
 use crate::error::BackupError;
 use crate::ledger::{Ledger, Saved, State};
 use crate::priority;
+use crate::reason::Reason;
 use crate::repository::Repository;
 
 /// Every file is read again within this time, if backups are at least as frequent.
@@ -40,9 +41,6 @@ const ID_DIGITS: usize = 64;
 const KEY_DIGITS: usize = 16;
 const PACKS: &str = "data/";
 const METADATA: [&str; 3] = ["keys", "index", "snapshots"];
-
-/// The reason of a claim whose repository is marked as damaged.
-pub const DAMAGED: &str = "its repository is damaged, and has not been repaired yet";
 
 /// What a scrub reads. Each reads the files that were never read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -335,11 +333,7 @@ impl<'a> KnownDamage<'a> {
     }
 
     /// Why a snapshot may not restore.
-    pub fn of(
-        &mut self,
-        cluster: &str,
-        saved: &Saved,
-    ) -> Result<Option<&'static str>, BackupError> {
+    pub fn of(&mut self, cluster: &str, saved: &Saved) -> Result<Option<Reason>, BackupError> {
         let root = root(cluster, &saved.repository);
         if !self.marked.contains_key(cluster) {
             let marked = self.repository.damaged(cluster)?;
@@ -350,9 +344,9 @@ impl<'a> KnownDamage<'a> {
             self.snapshots.insert(root.clone(), snapshots);
         }
         if !self.snapshots[&root].contains(&saved.snapshot) {
-            return Ok(Some("its snapshot was lost to damage, or deleted"));
+            return Ok(Some(Reason::SnapshotLost));
         }
         let is_marked = self.marked[cluster].contains(&saved.repository);
-        Ok(is_marked.then_some(DAMAGED))
+        Ok(is_marked.then_some(Reason::Damaged))
     }
 }

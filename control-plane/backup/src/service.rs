@@ -12,6 +12,7 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use pintle_metrics::server::{BACKUP_FAILED, BACKUP_INTERVAL, BACKUP_SIZE, BACKUP_SUCCESS_TIME};
 use pintle_proto::admin::{Check, Health};
+use pintle_proto::node::ReadBackupResponse;
 use pintle_store::{Op, Priority, RangeRequest, Store, StoreError, Txn, WatchRequest};
 use pintle_util::backoff::Backoff;
 use pintle_util::error::chain;
@@ -20,9 +21,10 @@ use tokio::time::{Instant, sleep};
 
 use crate::catalog::Backup;
 use crate::config::{BackupConfig, Destination};
+use crate::copies::Fetch;
 use crate::error::BackupError;
 use crate::job::{Cluster, Outcome, Worker};
-use crate::plan::{self, Failure, Plan, Record, Settings, Success};
+use crate::plan::{self, Failure, LocalCopy, Plan, Record, Settings, Success};
 use crate::repository::Repository;
 
 /// Followed by the member ID.
@@ -34,6 +36,10 @@ const FIRST_LOCAL_DELAY: Duration = Duration::from_mins(10);
 /// Ends [`Settings::options`].
 const WITH_VOLUMES: &str = ", volumes";
 const RETRY: Backoff = Backoff::from_millis(10_000, 600_000);
+/// How long `pintle backup now` waits for the other servers' copies. They continue afterwards.
+const COPY_TIMEOUT: Duration = Duration::from_secs(30);
+const COPY_RETRY: Backoff = Backoff::from_millis(500, 600_000);
+const COPY_POLL: Duration = Duration::from_millis(50);
 
 type Reply = oneshot::Sender<Result<Outcome, BackupError>>;
 
@@ -47,6 +53,8 @@ pub struct Backups {
     requests: Mutex<Option<Vec<Reply>>>,
     requested: Notify,
     worker: Worker,
+    /// Reads for other servers.
+    reader: tokio::sync::Mutex<Worker>,
 }
 
 impl Backups {
@@ -54,6 +62,10 @@ impl Backups {
     pub fn new(config: BackupConfig, store: Store, node: &str) -> Result<Self, StoreError> {
         let mut record = read(&store, store.member_id())?.unwrap_or_default();
         node.clone_into(&mut record.node);
+        record.copy = config
+            .key_file
+            .is_none()
+            .then(|| record.copy.take().unwrap_or_default());
         Ok(Self {
             config,
             store,
@@ -61,6 +73,7 @@ impl Backups {
             requests: Mutex::new(Some(Vec::new())),
             requested: Notify::new(),
             worker: Worker::default(),
+            reader: tokio::sync::Mutex::default(),
         })
     }
 
@@ -73,7 +86,28 @@ impl Backups {
             .ok_or(BackupError::Interrupted)?
             .push(reply);
         self.requested.notify_one();
-        outcome.await.unwrap_or(Err(BackupError::Interrupted))
+        let outcome = outcome.await.unwrap_or(Err(BackupError::Interrupted))?;
+        let deadline = Instant::now() + COPY_TIMEOUT;
+        while self.plan().is_ok_and(|it| it.is_copying()) && Instant::now() < deadline {
+            sleep(COPY_POLL).await;
+        }
+        Ok(outcome)
+    }
+
+    /// A part of a backup in this server's data directory, or `None` if there is no such backup. It is not encrypted
+    /// and holds the CA's key, so only a server may receive it.
+    pub async fn read(
+        &self,
+        id: String,
+        offset: u64,
+    ) -> Result<Option<ReadBackupResponse>, BackupError> {
+        if self.config.key_file.is_some() {
+            return Ok(None);
+        }
+        let (reader, cluster) = (self.reader.lock().await, self.store.cluster_id().to_owned());
+        reader
+            .run(&self.config, move |it| it.chunk(&cluster, &id, offset))
+            .await
     }
 
     /// The line of `pintle status`.
@@ -129,6 +163,7 @@ impl Backups {
         let mut leadership = self.store.leadership();
         let started = Instant::now();
         let (mut retry_at, mut retry_delay) = (started, RETRY.first);
+        let (mut copy_at, mut copy_failures) = (started, 0);
         loop {
             self.load_settings(cluster.as_ref());
             self.publish().await;
@@ -138,6 +173,22 @@ impl Backups {
                 end,
                 ..WatchRequest::default()
             });
+            let (last, mut pause) = (self.record.lock().copy.clone(), POLL_INTERVAL);
+            if let Some((last, id)) = last.zip(self.plan().ok().and_then(|it| it.to_copy())) {
+                pause = pause.min(copy_at.duration_since(Instant::now()));
+                if last.id != id || pause.is_zero() {
+                    let is_held = Box::pin(self.hold(cluster.as_ref(), id)).await;
+                    (copy_at, copy_failures) = if is_held {
+                        (Instant::now() + POLL_INTERVAL, 0)
+                    } else {
+                        (
+                            Instant::now() + COPY_RETRY.delay(copy_failures),
+                            copy_failures + 1,
+                        )
+                    };
+                    continue;
+                }
+            }
             let due_in = self.plan().ok().and_then(|plan| {
                 export(&plan);
                 let is_first_local = self.config.key_file.is_none() && plan.success().is_none();
@@ -158,7 +209,7 @@ impl Backups {
             });
             if reply.is_none() && due_in != Some(Duration::ZERO) {
                 tokio::select! {
-                    () = sleep(due_in.unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)) => {}
+                    () = sleep(due_in.unwrap_or(pause).min(pause)) => {}
                     () = self.requested.notified() => {}
                     Ok(()) = leadership.changed() => {}
                     Some(_) = async { changes.ok()?.next().await?.ok() } => {}
@@ -176,6 +227,21 @@ impl Backups {
                 drop(reply.send(result));
             }
         }
+    }
+
+    /// Fetches a backup unless this server has it, and records the result.
+    async fn hold(&self, cluster: &dyn Cluster, id: String) -> bool {
+        let fetch = Fetch {
+            worker: &self.worker,
+            config: &self.config,
+            cluster,
+            cluster_id: self.store.cluster_id(),
+            id: &id,
+        };
+        let error = fetch.run().await.err().map(|it| chain(&it));
+        let is_held = error.is_none();
+        self.record.lock().copy = Some(LocalCopy { id, error });
+        is_held
     }
 
     async fn back_up(&self, cluster: &Arc<dyn Cluster>) -> Result<Outcome, BackupError> {
@@ -207,7 +273,11 @@ impl Backups {
                     target,
                     ca,
                     bytes: backup.bytes,
+                    id: Some(backup.id().to_owned()),
                 });
+                if let Some(copy) = &mut record.copy {
+                    (copy.id, copy.error) = (backup.id().to_owned(), None);
+                }
                 errors.join("; ")
             }
             Err(error) => chain(error),

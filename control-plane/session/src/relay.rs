@@ -178,7 +178,7 @@ impl Relay {
         })
     }
 
-    async fn connect(&self, server: &str) -> Result<Channel, tonic::transport::Error> {
+    pub(super) async fn connect(&self, server: &str) -> Result<Channel, tonic::transport::Error> {
         let (tls, server) = (self.tls.clone(), server.to_owned());
         Endpoint::from_static("https://server")
             .initial_stream_window_size(WINDOW)

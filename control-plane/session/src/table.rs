@@ -135,6 +135,19 @@ impl Sessions {
         self.inner.relay.get_or_init(|| relay);
     }
 
+    /// Connects to the API port of another server, with the certificate that only servers have.
+    pub async fn connect_server(
+        &self,
+        address: &str,
+    ) -> std::io::Result<tonic::transport::Channel> {
+        let relay = self
+            .inner
+            .relay
+            .get()
+            .ok_or(std::io::ErrorKind::NotConnected)?;
+        relay.connect(address).await.map_err(std::io::Error::other)
+    }
+
     /// From now on [`checks`](Self::checks) covers these nodes.
     pub(super) fn report_on(&self, nodes: Informer<Node>) {
         self.inner.all_nodes.get_or_init(|| nodes);

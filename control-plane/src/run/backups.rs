@@ -1,22 +1,33 @@
-//! Connects `pintle-backup` to the control plane's snapshots, CA and Events.
+//! Connects `pintle-backup` to the control plane's snapshots, CA, Events and other servers.
 
 use std::io::{self, Write};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use k8s_openapi::api::core::v1::ObjectReference;
 use pintle_api::auth::UserInfo;
+use pintle_api::auth::authenticate::PeerCertificate;
 use pintle_backup::{Backup, BackupConfig, Backups, Cluster, Ledger};
 use pintle_client::EventRecorder;
 use pintle_datastore::Datastore;
-use pintle_store::StoreError;
+use pintle_proto::node::backup_copies_client::BackupCopiesClient;
+use pintle_proto::node::backup_copies_server::{BackupCopies, BackupCopiesServer};
+use pintle_proto::node::{ReadBackupRequest, ReadBackupResponse};
+use pintle_store::{Store, StoreError, verify_member};
+use pintle_transfer::volume_backups::VolumeBackups;
+use pintle_util::error::chain;
+use rustls::pki_types::CertificateDer;
 use sha2::{Digest, Sha256};
 use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status};
 
 use super::ControlPlane;
 use crate::config::ControlPlaneConfig;
 use crate::snapshot::SnapshotError;
-use crate::volume_backups::VolumeBackups;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The limit for one part of a backup.
+const READ_TIMEOUT: Duration = Duration::from_mins(2);
 
 struct Source {
     server: ControlPlane,
@@ -78,6 +89,40 @@ pub(super) async fn run(server: ControlPlane, shutdown: CancellationToken) {
 #[tonic::async_trait]
 #[pintle_macros::without_bounds]
 impl Cluster for Source {
+    fn other_servers(&self) -> Vec<String> {
+        self.server
+            .inner
+            .servers
+            .borrow()
+            .iter()
+            .skip(1)
+            .cloned()
+            .collect()
+    }
+
+    async fn read_backup(
+        &self,
+        server: &str,
+        id: &str,
+        offset: u64,
+    ) -> io::Result<ReadBackupResponse> {
+        let inner = &self.server.inner;
+        let request = ReadBackupRequest {
+            cluster_id: inner.settings.cluster_id.clone(),
+            member_id: inner.store.own().map_or(0, Store::member_id),
+            id: id.to_owned(),
+            offset,
+        };
+        let channel =
+            pintle_progress::timeout(CONNECT_TIMEOUT, inner.sessions.connect_server(server));
+        let mut client = BackupCopiesClient::new(channel.await.map_err(io::Error::other)??);
+        let response = pintle_progress::timeout(READ_TIMEOUT, client.read(request)).await;
+        match response.map_err(io::Error::other)? {
+            Ok(response) => Ok(response.into_inner()),
+            Err(status) => Err(io::Error::other(status.message())),
+        }
+    }
+
     async fn before(&self, _: &BackupConfig) -> Result<(), String> {
         self.server.volume_backups().back_up().await
     }
@@ -121,5 +166,39 @@ impl Cluster for Source {
             ..ObjectReference::default()
         };
         self.events.record(node, "Warning", reason, message);
+    }
+}
+
+/// Serves the backups in this server's data directory to the other servers.
+pub(super) struct Copies(ControlPlane);
+
+pub(super) fn copies(server: ControlPlane) -> BackupCopiesServer<Copies> {
+    BackupCopiesServer::new(Copies(server))
+}
+
+#[tonic::async_trait]
+#[pintle_macros::without_bounds]
+impl BackupCopies for Copies {
+    async fn read(
+        &self,
+        request: Request<ReadBackupRequest>,
+    ) -> Result<Response<ReadBackupResponse>, Status> {
+        let certificate = request.extensions().get::<PeerCertificate>();
+        let certificate = certificate.map(|peer| CertificateDer::from(&*peer.der));
+        verify_member(certificate.as_ref())
+            .map_err(|error| Status::permission_denied(error.to_string()))?;
+        let (request, server) = (request.into_inner(), &self.0);
+        let members = server.members().unwrap_or_default();
+        let is_member = request.cluster_id == server.inner.settings.cluster_id
+            && members.iter().any(|it| it.id == request.member_id);
+        let backups = server.backups().filter(|_| is_member);
+        let backups = backups.ok_or_else(|| {
+            Status::permission_denied("the caller is not a server of this cluster")
+        })?;
+        match backups.read(request.id, request.offset).await {
+            Ok(Some(chunk)) => Ok(Response::new(chunk)),
+            Ok(None) => Err(Status::not_found("no such backup")),
+            Err(error) => Err(Status::unavailable(chain(&error))),
+        }
     }
 }

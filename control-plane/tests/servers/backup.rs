@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use k8s_openapi::api::core::v1::Event;
+use k8s_openapi::api::core::v1::{ConfigMap, Event};
 use pintle_api::auth::UserInfo;
 use pintle_client::ListParams;
 use pintle_control_plane::backup::{BackupConfig, Destination, Keys, Repository};
@@ -86,4 +86,55 @@ async fn a_restart_takes_no_extra_backup_and_a_lost_setting_is_an_event() {
     let server = Server::run(&config).await;
     until_event(&server, "BackupDestinationRemoved").await;
     server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn servers_copy_each_others_default_backups() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let first = Server::start(dirs[0].path(), [87, 4]).await;
+    // The backup has several chunks.
+    let client = first.control_plane.client(UserInfo::apiserver());
+    for name in ["a", "b", "c"] {
+        let noise: Vec<u8> = std::iter::repeat_with(rand::random).take(400_000).collect();
+        let map = serde_json::json!({"metadata": {"name": name, "namespace": "default"}, "data": {"noise": hex::encode(noise)}});
+        let map: ConfigMap = serde_json::from_value(map).unwrap();
+        client.create(&map).await.unwrap();
+    }
+    let take = async |server: &Server| {
+        server
+            .control_plane
+            .backups()
+            .unwrap()
+            .now()
+            .await
+            .unwrap()
+            .backup
+    };
+    take(&first).await;
+    let earlier = take(&first).await;
+    let mut config = config(dirs[1].path(), "node-b", [87, 5]);
+    first.admit(&mut config).await;
+    let second = Server::run(&config).await;
+    until_status(&first, "stored on node-a, node-b").await;
+    let later = take(&second).await;
+    for dir in &dirs {
+        let repository = Repository::open(&BackupConfig::local(&dir.path().join("data"))).unwrap();
+        let held = repository.list(None).unwrap();
+        assert!(
+            held.ends_with(&[earlier.clone(), later.clone()]),
+            "{held:?}"
+        );
+        repository.verify(&later).unwrap();
+    }
+
+    // A server that cannot store its copy says so, and the backup still succeeds.
+    let directory = dirs[1].path().join("data/backups");
+    std::fs::remove_dir_all(&directory).unwrap();
+    std::fs::write(&directory, "").unwrap();
+    take(&first).await;
+    until_status(&first, "stored on node-a; node-b lacks it").await;
+    until_status(&first, "Degraded").await;
+    std::fs::remove_file(&directory).unwrap();
+    until_status(&first, "Ok: last verified").await;
+    tokio::join!(first.stop(), second.stop());
 }

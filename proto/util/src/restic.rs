@@ -4,6 +4,10 @@ use serde::{Deserialize, Serialize};
 
 /// How S3 services say that a bucket or their disk is full, in lower case.
 const S3_FULL: [&str; 3] = ["quota", "minimum free", "insufficient storage"];
+/// How restic begins the report of a failed request to its backend.
+const REQUESTS: [&str; 4] = ["Load(<", "Save(<", "Stat(<", "List("];
+/// How `restic check` reports what the backend's own listing proves.
+const PACK_FAULTS: [&str; 2] = [": does not exist", ": unexpected file size"];
 
 /// The cause of a failure. Nodes send the variant's name, so it must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,6 +22,10 @@ pub enum Cause {
     InvalidKey,
     /// restic could not open the repository for another reason.
     OpenFailed,
+    /// The destination refused a request, and restic did not repeat it.
+    Refused,
+    /// Requests to the destination kept failing.
+    Unavailable,
     /// Any other cause, including those of later releases.
     #[serde(other)]
     Other,
@@ -32,13 +40,26 @@ impl Cause {
             .filter_map(|it| it.split_once("client.PutObject: "));
         let is_full =
             responses.any(|(_, text)| S3_FULL.iter().any(|it| text.to_lowercase().contains(it)));
+        let is_request = |line: &&str| REQUESTS.iter().any(|it| line.starts_with(it));
+        let request = match stderr.lines().rfind(is_request) {
+            Some(line) if line.contains(") operation successful") => None,
+            Some(_) if stderr.contains(") returned error, retrying") => Some(Self::Unavailable),
+            Some(_) => Some(Self::Refused),
+            None => None,
+        };
+        // restic counts a file that it was not allowed to read among the repository's errors.
+        let mut packs = stderr.lines().filter(|it| it.starts_with("pack "));
+        let is_proven =
+            request.is_none() || packs.any(|line| PACK_FAULTS.iter().any(|it| line.contains(it)));
         match command {
             _ if is_full => Self::Full,
             _ if is_stalled => Self::Stalled,
-            "check" if stderr.contains("repository contains errors") => Self::CheckFailed,
+            "check" if is_proven && stderr.contains("repository contains errors") => {
+                Self::CheckFailed
+            }
             "unlock" | "cat" if stderr.contains("config or key") => Self::InvalidKey,
             "unlock" | "cat" => Self::OpenFailed,
-            _ => Self::Other,
+            _ => request.unwrap_or(Self::Other),
         }
     }
 }
@@ -46,6 +67,29 @@ impl Cause {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_check_that_could_not_read_has_found_no_damage() {
+        let retry = "Load(<data/1a>, 9, 0) returned error, retrying after 1s: 503";
+        let refusal = "Load(<data/1a>, 9, 0) failed: the download cap is exceeded";
+        for (first, second, expected) in [
+            (refusal, "error for tree 2b", Cause::Refused),
+            (
+                retry,
+                "Load(<data/1a>, 9, 0) failed: 503",
+                Cause::Unavailable,
+            ),
+            (
+                retry,
+                "Load(<data/1a>, 9, 0) operation successful after 1 retries",
+                Cause::CheckFailed,
+            ),
+            ("pack 1a: does not exist", refusal, Cause::CheckFailed),
+        ] {
+            let stderr = format!("{first}\n{second}\nFatal: repository contains errors");
+            assert_eq!(Cause::of("check", false, &stderr), expected, "{stderr}");
+        }
+    }
 
     #[test]
     fn a_file_name_is_not_taken_for_a_cause() {

@@ -209,3 +209,19 @@ proptest! {
         prop_assert!(!kept.is_empty() || expired.is_empty());
     }
 }
+
+#[test]
+fn a_failed_dump_is_damage_only_if_a_check_confirms_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let refusal = "echo 'Load(<data/1a>, 9, 0) failed: capped'";
+    let errors = "echo 'Fatal: repository contains errors'; exit 1";
+    for (check, expected) in [
+        ("exit 0".to_owned(), Cause::Refused),
+        (format!("{refusal}; {errors}"), Cause::Refused),
+        (errors.to_owned(), Cause::CheckFailed),
+    ] {
+        let body = format!("case $1 in dump) {refusal}; exit 1;; check) {check};; esac >&2");
+        let restic = fake(dir.path(), "0.18.0", &body, s3()).unwrap();
+        assert_eq!(restic.verify("id").unwrap_err().kind(), expected, "{check}");
+    }
+}

@@ -3,6 +3,8 @@
 //! Requests go only to the configured endpoint, or through the environment's proxy. Credentials are always static:
 //! without any, `object_store` would query a cloud's metadata service.
 
+use std::cell::Cell;
+use std::error::Error as _;
 use std::io::{self, Read, Write};
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,7 +18,7 @@ use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path;
 use object_store::{
     GetOptions, GetRange, MultipartId, ObjectStore, ObjectStoreExt, PutPayload, RetryConfig,
-    StaticCredentialProvider,
+    RetryError, StaticCredentialProvider,
 };
 use pintle_progress::Progress;
 use pintle_tls::Roots;
@@ -28,7 +30,7 @@ use url::Url;
 
 use super::{Contents, Listing, Storage};
 use crate::config::{Credentials, S3Config};
-use crate::error::BackupError;
+use crate::error::{BackupError, BucketError};
 
 mod transport;
 
@@ -41,35 +43,33 @@ const RESUME_TIMEOUT: Duration = Duration::from_mins(5);
 const RESUME: Backoff = Backoff::from_millis(250, 30_000);
 const MAX_MESSAGE_CHARS: usize = 600;
 
-/// A failed request, as text that is safe for an Event or a terminal.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct RequestError(String);
-
-impl RequestError {
-    fn of(error: &object_store::Error) -> io::Error {
-        let (mut text, cause) = (error.to_string(), root_cause(error).to_string());
-        if !text.contains(&cause) {
-            text = format!("{text}: {cause}");
+fn classify(error: &object_store::Error) -> BucketError {
+    let (mut text, cause) = (error.to_string(), root_cause(error).to_string());
+    if !text.contains(&cause) {
+        text = format!("{text}: {cause}");
+    }
+    let element = |name: &str| {
+        let (_, rest) = text.split_once(&format!("<{name}>"))?;
+        Some(rest.split_once('<')?.0)
+    };
+    let code = element("Code");
+    // The rest of an error document can echo the request with its session token.
+    let summary = code.map(|code| format!("{code}: {}", element("Message").unwrap_or_default()));
+    let message = summary
+        .as_ref()
+        .unwrap_or(&text)
+        .replace(char::is_control, " ");
+    let message = message.chars().take(MAX_MESSAGE_CHARS).collect();
+    let mut causes = std::iter::successors(error.source(), |&it| it.source());
+    let status = causes.find_map(|it| it.downcast_ref::<RetryError>()?.status());
+    match (status.map(|it| it.as_u16()), code) {
+        (Some(408 | 429), _)
+        | (_, Some("RequestTimeout" | "OperationAborted" | "BadDigest" | "IncompleteBody")) => {
+            BucketError::Unavailable(message)
         }
-        let element = |name: &str| {
-            Some(
-                text.split_once(&format!("<{name}>"))?
-                    .1
-                    .split_once('<')?
-                    .0
-                    .to_owned(),
-            )
-        };
-        // The rest of an error document can echo the request with its session token.
-        let summary = element("Code")
-            .map(|code| format!("{code}: {}", element("Message").unwrap_or_default()));
-        let text = summary.unwrap_or(text).replace(char::is_control, " ");
-        let kind = match error {
-            object_store::Error::NotFound { .. } => io::ErrorKind::NotFound,
-            _ => io::ErrorKind::Other,
-        };
-        io::Error::new(kind, Self(text.chars().take(MAX_MESSAGE_CHARS).collect()))
+        (Some(404), _) if code != Some("NoSuchBucket") => BucketError::NotFound(message),
+        (Some(300..=499 | 501 | 507), _) => BucketError::Refused(message),
+        _ => BucketError::Unavailable(message),
     }
 }
 
@@ -106,15 +106,21 @@ pub(crate) fn client(config: &S3Config, progress: Progress) -> Result<AmazonS3, 
         secret_key,
         token,
     } = Credentials::load(&config.credentials_file)?;
-    let credentials = StaticCredentialProvider::new(AwsCredential {
-        key_id,
-        secret_key,
-        token,
-    });
+    let credential = || AwsCredential {
+        key_id: key_id.clone(),
+        secret_key: secret_key.clone(),
+        token: token.clone(),
+    };
     let failed = BackupError::io("create a client for", &config.endpoint);
-    let http = Transport::new(roots(config, &endpoint)?, progress).map_err(&failed)?;
+    let http = Transport::new(
+        roots(config, &endpoint)?,
+        credential(),
+        &config.region,
+        progress,
+    )
+    .map_err(&failed)?;
     AmazonS3Builder::new()
-        .with_credentials(Arc::new(credentials))
+        .with_credentials(Arc::new(StaticCredentialProvider::new(credential())))
         .with_http_connector(http)
         .with_endpoint(endpoint.as_str())
         .with_region(&config.region)
@@ -127,7 +133,7 @@ pub(crate) fn client(config: &S3Config, progress: Progress) -> Result<AmazonS3, 
             ..RetryConfig::default()
         })
         .build()
-        .map_err(|error| failed(RequestError::of(&error)))
+        .map_err(|error| failed(io::Error::other(error)))
 }
 
 fn roots(config: &S3Config, endpoint: &Url) -> Result<Roots, BackupError> {
@@ -158,6 +164,8 @@ pub(crate) struct Bucket {
     client: AmazonS3,
     prefix: String,
     cancel: CancellationToken,
+    /// Whether the bucket responded to the last request.
+    was_up: Cell<bool>,
     /// Its own, so that TLS and hashing stay off the API's threads.
     runtime: Runtime,
 }
@@ -175,6 +183,7 @@ impl Bucket {
             client: client(config, progress)?,
             prefix: config.prefix.clone(),
             cancel,
+            was_up: Cell::new(false),
             runtime: runtime.map_err(BackupError::io("create a client for", &config.endpoint))?,
         })
     }
@@ -183,25 +192,38 @@ impl Bucket {
         Path::parse(format!("{}/{path}", self.prefix)).map_err(io::Error::other)
     }
 
-    fn wait<T>(&self, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
-        let response = self
+    fn wait<T>(
+        &self,
+        request: impl Future<Output = object_store::Result<T>>,
+    ) -> Result<T, BucketError> {
+        match self
             .runtime
-            .block_on(self.cancel.run_until_cancelled(request));
-        response
-            .ok_or(io::ErrorKind::TimedOut)?
-            .map_err(|error| RequestError::of(&error))
+            .block_on(self.cancel.run_until_cancelled(request))
+        {
+            Some(response) => response.map_err(|error| classify(&error)),
+            None => Err(BucketError::Unavailable("timed out".to_owned())),
+        }
     }
 
-    /// As [`Self::wait`], and repeats the request through an outage, which would otherwise waste the transfer so far.
-    fn persist<T>(&self, request: impl AsyncFn() -> object_store::Result<T>) -> io::Result<T> {
+    /// Repeats a request through an outage, which would otherwise waste the work so far. A bucket that is down from the
+    /// start fails at once.
+    fn persist<T>(
+        &self,
+        request: impl AsyncFn() -> object_store::Result<T>,
+    ) -> Result<T, BucketError> {
         self.wait(async {
             let (mut first_failure, mut delay) = (None, RESUME.first);
             loop {
                 let result = request().await;
-                // A missing object or permission has a variant of its own.
-                if !matches!(result, Err(object_store::Error::Generic { .. }))
+                let is_down = matches!(
+                    result.as_ref().map_err(classify),
+                    Err(BucketError::Unavailable(_))
+                );
+                if !is_down
+                    || !self.was_up.get()
                     || first_failure.get_or_insert_with(Instant::now).elapsed() > RESUME_TIMEOUT
                 {
+                    self.was_up.set(!is_down);
                     return result;
                 }
                 tokio::time::sleep(delay).await;
@@ -213,10 +235,8 @@ impl Bucket {
 
 impl Storage for Bucket {
     fn list(&self, directory: &str) -> io::Result<Listing> {
-        let found = self.wait(
-            self.client
-                .list_with_delimiter(Some(&self.path(directory)?)),
-        )?;
+        let path = self.path(directory)?;
+        let found = self.persist(async || self.client.list_with_delimiter(Some(&path)).await)?;
         let name = |path: &Path| path.filename().unwrap_or_default().to_owned();
         Ok(Listing {
             directories: found.common_prefixes.iter().map(name).collect(),
@@ -248,10 +268,11 @@ impl Storage for Bucket {
     }
 
     fn read(&self, path: &str) -> io::Result<Box<dyn Read + '_>> {
-        let response = self.wait(self.client.get(&self.path(path)?))?;
+        let path = self.path(path)?;
+        let response = self.persist(async || self.client.get(&path).await)?;
         Ok(Box::new(Download {
             bucket: self,
-            path: self.path(path)?,
+            path,
             etag: response.meta.e_tag.clone(),
             left: response.range.clone(),
             has_advanced: false,
@@ -262,7 +283,7 @@ impl Storage for Bucket {
 
     fn delete(&self, path: &str) -> io::Result<()> {
         let path = self.path(path)?;
-        self.wait(self.client.delete(&path))
+        Ok(self.persist(async || self.client.delete(&path).await)?)
     }
 }
 
@@ -281,7 +302,7 @@ impl Upload<'_> {
         let (bucket, path) = (self.bucket, &self.path);
         let id = match self.id.clone() {
             Some(id) => id,
-            None => bucket.wait(bucket.client.create_multipart(path))?,
+            None => bucket.persist(async || bucket.client.create_multipart(path).await)?,
         };
         self.id = Some(id.clone());
         let (index, part) = (self.stored.len(), std::mem::take(&mut self.part));
@@ -295,16 +316,25 @@ impl Upload<'_> {
     fn finish(&mut self) -> io::Result<()> {
         let (bucket, client) = (self.bucket, &self.bucket.client);
         if self.id.is_none() {
-            let part = std::mem::take(&mut self.part).into();
-            return bucket.wait(client.put(&self.path, part)).map(drop);
+            let part = PutPayload::from(std::mem::take(&mut self.part));
+            bucket.persist(async || client.put(&self.path, part.clone()).await)?;
+            return Ok(());
         }
+        let size = (self.stored.len() * PART_BYTES + self.part.len()) as u64;
         let (id, parts) = (self.send_part()?, &self.stored);
         let complete = async || {
             client
                 .complete_multipart(&self.path, &id, parts.clone())
                 .await
         };
-        bucket.persist(complete).map(drop)
+        let Err(error) = bucket.persist(complete) else {
+            return Ok(());
+        };
+        // If only the response was lost, the repeated request finds no upload.
+        match bucket.persist(async || client.head(&self.path).await) {
+            Ok(stored) if stored.size == size => Ok(()),
+            _ => Err(error.into()),
+        }
     }
 }
 
@@ -361,7 +391,7 @@ impl Read for Download<'_> {
                 }
                 Ok(None) => self.left.end = self.left.start,
                 Err(_) if self.has_advanced => self.resume()?,
-                Err(error) => return Err(error),
+                Err(error) => return Err(error.into()),
             }
         }
         (&mut self.chunk).reader().read(into)

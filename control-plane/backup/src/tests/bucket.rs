@@ -7,8 +7,10 @@ use std::sync::Arc;
 use axum::extract::{DefaultBodyLimit, Query, State};
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use md5::{Digest as _, Md5};
 use parking_lot::Mutex;
 use pintle_progress::Progress;
 use tokio_util::sync::CancellationToken;
@@ -26,6 +28,10 @@ struct Mock {
     /// Requests with this method get this status and error code.
     refusal: Option<(Method, u16, &'static str)>,
     truncates: bool,
+    /// The next requests fail for as long as their methods are these, in reverse order.
+    failures: Vec<Method>,
+    /// The completion of an upload gets an error response. The value says whether the object is stored.
+    loses_completion: Option<bool>,
     /// This many requests for the second part of an upload fail.
     outage: usize,
     /// The next downloads break off after this many bytes, in reverse order.
@@ -102,6 +108,18 @@ async fn respond(
         mock.outage -= 1;
         return StatusCode::SERVICE_UNAVAILABLE.into_response();
     }
+    if mock.failures.pop_if(|it| *it == method).is_some() {
+        return StatusCode::BAD_GATEWAY.into_response();
+    }
+    // The bucket has Object Lock.
+    let checksum = BASE64_STANDARD.encode(Md5::digest(&body));
+    let is_signed = headers["authorization"]
+        .to_str()
+        .unwrap()
+        .contains("content-md5");
+    if method == Method::PUT && !(is_signed && headers["content-md5"] == checksum) {
+        return StatusCode::BAD_REQUEST.into_response();
+    }
     let key = uri.path().trim_start_matches("/bucket/").to_owned();
     let mut response = b"<Result><UploadId>1</UploadId><ETag>1</ETag></Result>".to_vec();
     match (method.as_str(), query.contains_key("uploadId")) {
@@ -114,7 +132,10 @@ async fn respond(
             let cut = mock.cuts.pop().unwrap();
             return broken_download(&mock.objects[&key], &headers, cut);
         }
-        ("GET", _) => {
+        ("HEAD", _) if !mock.objects.contains_key(&key) => {
+            return StatusCode::NOT_FOUND.into_response();
+        }
+        ("GET" | "HEAD", _) => {
             response = mock.objects[&key][..mock.objects[&key].len() - usize::from(mock.truncates)]
                 .to_vec();
         }
@@ -123,9 +144,16 @@ async fn respond(
         ("POST", false) => mock.upload = Some(Vec::new()),
         ("PUT", true) => mock.upload.as_mut().unwrap().push(body),
         ("POST", true) => {
-            let parts = mock.upload.take().unwrap();
+            let Some(parts) = mock.upload.take() else {
+                return (StatusCode::NOT_FOUND, "<Code>NoSuchUpload</Code>").into_response();
+            };
             assert!(parts.iter().rev().skip(1).all(|it| it.len() == PART_BYTES));
-            mock.objects.insert(key, parts.concat());
+            if mock.loses_completion != Some(false) {
+                mock.objects.insert(key, parts.concat());
+            }
+            if mock.loses_completion.is_some() {
+                return StatusCode::BAD_GATEWAY.into_response();
+            }
         }
         _ => mock.upload = None,
     }
@@ -177,6 +205,39 @@ fn an_upload_and_a_download_resume_after_an_outage() {
 }
 
 #[test]
+fn a_lost_completion_counts_only_if_the_object_is_stored() {
+    let mut fixture = Fixture::new(0);
+    let (mock, _) = Mock::start(&mut fixture, "p");
+    let (repository, data) = (fixture.open(), noise(PART_BYTES + 1));
+    let write = || {
+        repository
+            .storage
+            .write("large", &mut |out| out.write_all(&data))
+    };
+    mock.lock().loses_completion = Some(false);
+    fails(write(), "NoSuchUpload");
+    mock.lock().loses_completion = Some(true);
+    write().unwrap();
+    repository.storage.write("empty", &mut |_| Ok(())).unwrap();
+}
+
+#[test]
+fn a_small_backup_outlasts_an_outage_unless_the_bucket_is_down_from_the_start() {
+    let mut fixture = Fixture::new(0);
+    let (mock, _) = Mock::start(&mut fixture, "p");
+    mock.lock().failures = vec![Method::GET; 4];
+    fails(fixture.save(1), "the bucket is unavailable");
+    mock.lock().failures = [vec![Method::GET; 4], vec![Method::PUT; 4]].concat();
+    let backup = fixture.save(1).unwrap();
+    assert!(mock.lock().failures.is_empty());
+    for status in [403, 503] {
+        mock.lock().refusal = Some((Method::GET, status, "Capped"));
+        let repository = fixture.open();
+        assert!(!repository.is_damage(&backup, &repository.verify(&backup).unwrap_err()));
+    }
+}
+
+#[test]
 fn backups_are_pruned_with_and_without_a_prefix() {
     for prefix in ["", "a/b"] {
         let mut fixture = Fixture::new(0);
@@ -204,7 +265,7 @@ fn a_bucket_that_is_full_gone_or_lossy_keeps_the_last_good_backup() {
         (Method::GET, 403, "RequestTimeTooSkewed"),
     ] {
         mock.lock().refusal = Some((method, status, code));
-        let message = fails(fixture.save(2), code);
+        let message = fails(fixture.save(2), &format!("refused the request: {code}"));
         assert!(
             !message.contains('\x1b') && !message.contains("token"),
             "{message}"

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use crate::plan::{Failure, Plan, Record, Settings, Success};
+use crate::plan::{Failure, LocalCopy, Plan, Record, Settings, Success};
 
 fn at(hour: i64) -> Timestamp {
     Timestamp::from_second(hour * 3600).unwrap()
@@ -87,6 +87,33 @@ fn a_wrong_clock_neither_stops_backups_nor_multiplies_them() {
     says(&plan, 101, "Ok");
     (plan.own, plan.leader) = (1, Some(1));
     assert_eq!(due_hours(&plan, 9_001), Some(5));
+}
+
+#[test]
+fn a_local_backup_is_ok_only_on_a_majority_and_a_lost_one_is_replaced() {
+    let mut plan = plan([None; 3]);
+    succeed(&mut plan, 1, 10, 100);
+    // Servers of 0.4.0 keep no copies.
+    says(&plan, 101, "Ok");
+    for record in plan.records.values_mut() {
+        record.copy = Some(LocalCopy::default());
+    }
+    for (server, error, health, due, is_copying) in [
+        (1, None, "Degraded", 5, true),
+        (0, Some("unreachable"), "Degraded", 0, true),
+        (2, Some("full"), "Degraded", 0, false),
+        (2, None, "Ok", 5, false),
+    ] {
+        let (id, error) = (plan.to_copy().unwrap(), error.map(str::to_owned));
+        plan.records.get_mut(&server).unwrap().copy = Some(LocalCopy { id, error });
+        says(&plan, 101, health);
+        assert_eq!(
+            (due_hours(&plan, 101), plan.is_copying()),
+            (Some(due), is_copying)
+        );
+    }
+    succeed(&mut plan, 1, 11, 101);
+    says(&plan, 101, "Degraded");
 }
 
 #[test]

@@ -1,9 +1,14 @@
 //! The HTTP client of a bucket. Its requests time out only when no data moves.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bytes::Bytes;
+use md5::{Digest as _, Md5};
 use object_store::ClientOptions;
+use object_store::aws::{AwsAuthorizer, AwsCredential};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
     HttpResponseBody, HttpService,
@@ -21,11 +26,18 @@ pub(super) struct Transport {
     downloads: reqwest::Client,
     /// Without reqwest's read timeout, which runs from the first byte of a request.
     uploads: reqwest::Client,
+    credential: Arc<AwsCredential>,
+    region: String,
     progress: Progress,
 }
 
 impl Transport {
-    pub(super) fn new(roots: Roots, progress: Progress) -> io::Result<Self> {
+    pub(super) fn new(
+        roots: Roots,
+        credential: AwsCredential,
+        region: &str,
+        progress: Progress,
+    ) -> io::Result<Self> {
         let tls = (roots.client().map_err(io::Error::other)?).with_no_client_auth();
         let builder = || {
             let proxies = Proxies::of_node();
@@ -40,14 +52,35 @@ impl Transport {
         Ok(Self {
             downloads: downloads.map_err(io::Error::other)?,
             uploads: builder().build().map_err(io::Error::other)?,
+            credential: Arc::new(credential),
+            region: region.to_owned(),
             progress,
         })
+    }
+
+    /// A bucket with Object Lock accepts no upload without a checksum. Every service knows `Content-MD5`, unlike the
+    /// checksums that `object_store` offers. The signature must cover the header.
+    fn add_checksum(&self, request: &mut HttpRequest, data: &Bytes) -> io::Result<()> {
+        let checksum = BASE64_STANDARD.encode(Md5::digest(data)).parse();
+        request
+            .headers_mut()
+            .insert("content-md5", checksum.map_err(io::Error::other)?);
+        let signer = AwsAuthorizer::new(&self.credential, "s3", &self.region);
+        signer
+            .try_authorize(request, None)
+            .map_err(io::Error::other)
     }
 
     async fn upload(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (head, body) = request.into_parts();
         let data = HttpResponseBody::new(body).bytes().await?;
-        let progress = self.progress.clone();
+        let mut request = HttpRequest::from_parts(head, data.clone().into());
+        self.add_checksum(&mut request, &data)
+            .map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?;
+        if data.is_empty() {
+            return self.downloads.call(request).await;
+        }
+        let (head, progress) = (request.into_parts().0, self.progress.clone());
         let chunks = (0..data.len()).step_by(CHUNK_BYTES).map(move |start| {
             progress.advance();
             Ok::<_, io::Error>(data.slice(start..data.len().min(start + CHUNK_BYTES)))
@@ -74,7 +107,7 @@ impl Transport {
 #[async_trait::async_trait]
 impl HttpService for Transport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        if request.method() == reqwest::Method::PUT && request.body().content_length() > 0 {
+        if request.method() == reqwest::Method::PUT {
             self.upload(request).await
         } else {
             self.downloads.call(request).await
