@@ -2,8 +2,10 @@
 
 mod ledger;
 
+mod advice;
 mod bucket;
 mod partial;
+mod replace;
 
 use std::fs;
 use std::net::TcpStream;

@@ -14,6 +14,7 @@ mod installed;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
@@ -612,6 +613,17 @@ impl Node {
         Netns::of_process(shim.expect("a shim").split(' ').next().unwrap()).unwrap()
     }
 
+    /// The problems that `pintle why` reports for the healthy workloads of this server's cluster.
+    pub fn false_alarms(&self) -> Vec<String> {
+        if self.is_installed() {
+            return Vec::new();
+        }
+        let budget = Duration::from_millis(500);
+        let alarms = pintle_lab::verdicts::false_alarms(self.lab(), &pintle_binary(), budget);
+        eprintln!("pintle why on healthy workloads: {alarms:?}");
+        alarms.unwrap_or_default().found
+    }
+
     /// What may explain that something did not happen.
     fn state(&self) -> String {
         let objects = self.try_kubectl("get nodes,deploy,rs,pods,events -A -o wide");
@@ -628,6 +640,8 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
+        /// One server of each test is asked for false alarms.
+        static WAS_ASKED: AtomicBool = AtomicBool::new(false);
         if std::thread::panicking() {
             eprintln!("--- log of {} ---\n{}", self.name(), self.log_tail());
         }
@@ -635,11 +649,24 @@ impl Drop for Node {
             return installed::reset();
         }
         let _not_stalled = self.machine().disk().stall(false);
+        let is_asked = !std::thread::panicking()
+            && self.is_running()
+            && self.path("kubeconfig").exists()
+            && !WAS_ASKED.swap(true, Ordering::Relaxed);
+        let alarms = if is_asked {
+            self.false_alarms()
+        } else {
+            Vec::new()
+        };
         // Otherwise `down` waits out the grace period of each pod that ignores SIGTERM.
         let _killed = self.machine().kill();
         let _thawed = self.machine().pause(false);
         // The machine's removal would leave the instance's AppArmor profile.
         let _failed = self.lab().instance().down();
+        assert!(
+            alarms.is_empty(),
+            "pintle why calls healthy workloads broken: {alarms:#?}"
+        );
     }
 }
 

@@ -2,36 +2,43 @@
 #
 # Each gets a namespace of its name. `container` and `pod` are merged into the Deployment `app`, which sleeps.
 # `backend` adds the Deployment `db`, which listens on 8080, and the Service `db` on port 80. `then` is run with
-# kubectl once `app` is available. `pintle why ASK` must report a problem, and print every text of `expect`.
+# kubectl once `app` is available. `pintle why ASK` must report a problem, or with `note` exit with 0, and print every text of `expect`.
 
 # Names and connections
 host-in-another-namespace:
+  note: true
   container: {env: [{name: DB_HOST, value: orders}]}
   objects: [{apiVersion: v1, kind: Service, metadata: {name: orders, namespace: default}, spec: {ports: [{port: 80}]}}]
   expect: [orders.default]
 host-with-a-typo:
+  note: true
   backend: true
   container: {env: [{name: API_URL, value: "http://bd/v1"}]}
   expect: [no Service bd]
 client-uses-the-target-port:
+  note: true
   backend: true
   container: {envFrom: [{configMapRef: {name: settings}}]}
   objects: [{apiVersion: v1, kind: ConfigMap, metadata: {name: settings}, data: {DB_HOST: db, DB_PORT: "8080"}}]
   expect: [WrongPort, "8080"]
 localhost-for-another-pod:
+  note: true
   backend: true
   container: {env: [{name: DB_URL, value: "http://localhost:8080"}], command: [sh, -c, "while :; do wget -qO- $DB_URL; sleep 5; done"]}
   expect: [localhost is the pod itself]
 host-network-without-cluster-dns:
+  note: true
   backend: true
   pod: {hostNetwork: true}
   container: {env: [{name: DB_URL, value: "http://db"}]}
   expect: [ClusterFirstWithHostNet]
 compose-name-in-a-secret:
+  note: true
   container: {envFrom: [{secretRef: {name: login}}], command: [sh, -c, "while :; do wget -qO- $URL; sleep 5; done"]}
   objects: [{apiVersion: v1, kind: Secret, metadata: {name: login}, stringData: {URL: "http://user:never-shown@mongo:27017"}}]
   expect: [no Service mongo]
 egress-rule-has-the-service-port:
+  note: true
   backend: true
   container: {command: [sh, -c, "while :; do timeout 2 wget -qO- db/hostname; sleep 3; done"]}
   objects:
@@ -41,6 +48,7 @@ egress-rule-has-the-service-port:
       spec: {podSelector: {matchLabels: {app: app}}, policyTypes: [Egress], egress: [{ports: [{port: 80}, {port: 53, protocol: UDP}]}]}
   expect: [NetworkPolicy outbound]
 ingress-rule-names-a-missing-label:
+  note: true
   backend: true
   container: {env: [{name: DB_URL, value: "http://db"}]}
   objects:
@@ -55,6 +63,7 @@ udp-service-for-a-tcp-server:
   ask: service/web
   expect: [listens on that port with TCP]
 governing-service-selects-other-pods:
+  note: true
   objects:
     - {apiVersion: v1, kind: Service, metadata: {name: peers}, spec: {clusterIP: None, selector: {app: peer}}}
     - apiVersion: apps/v1
@@ -70,22 +79,26 @@ governing-service-selects-other-pods:
 
 # Settings
 variable-from-a-changed-config-map:
+  note: true
   container: {envFrom: [{configMapRef: {name: settings}}]}
   objects: [{apiVersion: v1, kind: ConfigMap, metadata: {name: settings}, data: {LEVEL: info}}]
   then: [patch, configmap/settings, -p, '{"data": {"LEVEL": "debug"}}']
   expect: [ConfigMap settings, rollout restart]
 sub-path-of-a-changed-config-map:
+  note: true
   pod: {volumes: [{name: v, configMap: {name: settings}}]}
   container: {volumeMounts: [{name: v, mountPath: /etc/app.conf, subPath: app.conf}]}
   objects: [{apiVersion: v1, kind: ConfigMap, metadata: {name: settings}, data: {app.conf: a}}]
   then: [patch, configmap/settings, -p, '{"data": {"app.conf": "b"}}']
   expect: [subPath, rollout restart]
 sub-path-is-not-a-key:
+  note: true
   pod: {volumes: [{name: v, configMap: {name: settings}}]}
   container: {volumeMounts: [{name: v, mountPath: /etc/app.yaml, subPath: app.yaml}]}
   objects: [{apiVersion: v1, kind: ConfigMap, metadata: {name: settings}, data: {app.yml: a}}]
   expect: [no key app.yaml, app.yml]
 variable-defined-too-late:
+  note: true
   container: {env: [{name: GREETING, value: "hello $(NAME)"}, {name: NAME, value: world}]}
   expect: [$(NAME)]
 shell-syntax-in-arguments:
@@ -96,6 +109,7 @@ service-link-shadows-a-variable:
   objects: [{apiVersion: v1, kind: Service, metadata: {name: redis}, spec: {ports: [{port: 6379}]}}]
   expect: [enableServiceLinks]
 password-ends-with-a-newline:
+  note: true
   container:
     envFrom: [{secretRef: {name: login}}]
     command: [sh, -c, 'while :; do test "$PASSWORD" = pw || echo "FATAL: password authentication failed for user app"; sleep 5; done']
@@ -106,6 +120,7 @@ secret-in-another-namespace:
   objects: [{apiVersion: v1, kind: Secret, metadata: {name: elsewhere, namespace: default}}]
   expect: [Secret elsewhere does not exist, in namespace secret-in-another-namespace]
 service-account-lacks-a-permission:
+  note: true
   container:
     command:
       - sh
@@ -167,6 +182,7 @@ more-replicas-than-anti-affinity-allows:
   then: [rollout, restart, deployment/app]
   expect: [pod anti-affinity]
 cron-job-runs-pile-up:
+  note: true
   objects:
     - apiVersion: batch/v1
       kind: CronJob

@@ -31,6 +31,7 @@ fn cases_without_faults_pass_on_one_node() {
     for (name, case) in cases {
         let run = || {
             case(&node);
+            assert_eq!(node.false_alarms(), [""; 0]);
             node.kubectl("delete deploy,jobs,rs,pods,events --all --grace-period=1 --timeout=3m");
         };
         // A panic's message names its thread.

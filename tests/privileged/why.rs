@@ -98,6 +98,19 @@ const MISTAKES: &[(&str, &str, &str)] = &[
     ("a finalizer has outlived its controller", "ConfigMap/held", "Finalizer"),
 ];
 
+/// The objects of [`MISTAKES`] whose causes are not problems.
+const STOP_NOTHING: &[&str] = &[
+    "Pod/waits",
+    "DaemonSet/nowhere",
+    "StatefulSet/peers",
+    "NetworkPolicy/typo",
+    "PodDisruptionBudget/tight",
+    "PodDisruptionBudget/typo",
+    "PodDisruptionBudget/second",
+    "RoleBinding/subject",
+    "Role/group",
+];
+
 const HEALTHY: &[&str] = &[
     "deploy/web",
     "deploy/idle",
@@ -230,7 +243,8 @@ fn everyday_mistakes_are_listed() {
                 let affected = ["kind", "name"]
                     .map(|it| link[it].as_str().unwrap())
                     .join("/");
-                let counts = cause["severity"] == "problem" || cause["code"] == "Starting";
+                let counts =
+                    cause["severity"] == "problem" || STOP_NOTHING.contains(&affected.as_str());
                 missed.retain(|(_, object, code)| {
                     !(counts && *object == affected && cause["code"] == *code)
                 });
@@ -285,6 +299,27 @@ fn each_broken_manifest_leads_to_its_cause() {
 
     wait_for(&node, Wait::default(), "-n half", 3, |it| {
         it.contains("podgroup/") && !it.contains("WaitingForGang")
+    })
+    .unwrap();
+
+    // The assertion that ends every test sees this node's healthy workloads.
+    Wait::default()
+        .retry("a verdict", || {
+            let alarms = pintle_lab::verdicts::false_alarms(
+                node.lab(),
+                &crate::harness::node::pintle_binary(),
+                PATIENCE,
+            )?;
+            assert!(alarms.found.is_empty(), "{alarms:?}");
+            anyhow::ensure!(alarms.checked > 0);
+            Ok(())
+        })
+        .unwrap();
+
+    // A variable that only looks like a Service's name is a note.
+    node.kubectl("run guess --image=busybox:1.36 --env=RABBITMQ_VHOST=orders.default.svc.cluster.local. -- sleep 900");
+    wait_for(&node, Wait::default(), "pod/guess", 0, |it| {
+        it.contains("NameNotResolved (note)")
     })
     .unwrap();
 

@@ -16,6 +16,7 @@ struct Mistake {
     container: Option<Map<String, Value>>,
     pod: Map<String, Value>,
     backend: bool,
+    note: bool,
     objects: Vec<Value>,
     then: Vec<String>,
     ask: Option<String>,
@@ -107,7 +108,7 @@ fn each_everyday_mistake_is_named() {
             let said = text(&output.stdout);
             assert!(!said.contains("never-shown"), "{said}");
             anyhow::ensure!(
-                output.status.code() == Some(3)
+                output.status.code() == Some(if mistake.note { 0 } else { 3 })
                     && mistake.expect.iter().all(|it| said.contains(it)),
                 "{said}"
             );

@@ -10,6 +10,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use pintle_lab::verdicts::{Alarms, false_alarms};
 use pintle_lab::{Cluster, Lan, Wait};
 use serde_json::json;
 
@@ -19,6 +20,8 @@ use crate::{setup, target_dir};
 
 const SOURCES: &str = "tests/programs";
 const SCRIPT_TIMEOUT: Duration = Duration::from_mins(20);
+/// Between two runs of `pintle why` on a program's healthy workloads.
+const WHY_INTERVAL: Duration = Duration::from_secs(3);
 /// The lab's router refuses queries at once, so that no lookup waits for an unreachable nameserver.
 const DNS_CONFIG: &str = "dns: {upstreams: ['198.18.0.254:53']}\n";
 
@@ -219,12 +222,27 @@ impl Program {
             .stdout(log.try_clone()?)
             .stderr(log)
             .spawn()?;
+        let (mut alarms, mut asked) = (Alarms::default(), Instant::now());
         let status = Wait::up_to(SCRIPT_TIMEOUT).retry("run.sh to exit", || {
+            // Most programs remove their workloads before they end. A program may also stop the API.
+            if asked.elapsed() >= WHY_INTERVAL {
+                let round =
+                    false_alarms(&cluster.nodes[0], pintle, WHY_INTERVAL).unwrap_or_default();
+                alarms.checked += round.checked;
+                alarms.found.extend(round.found);
+                asked = Instant::now();
+            }
             script.try_wait()?.context("it is still running")
         });
         cluster.save_logs(&self.logs)?;
         let status = status?;
         ensure!(status.success(), "run.sh ended with {status}");
+        let Alarms { checked, found } = alarms;
+        println!("programs: pintle why gave {checked} verdicts on healthy workloads");
+        ensure!(
+            found.is_empty(),
+            "pintle why calls healthy workloads broken: {found:#?}"
+        );
         Ok(())
     }
 }

@@ -13,6 +13,7 @@
 //! A [`survey()`] runs the same functions on every object, and groups the causes by the fault at which they end.
 
 mod admission;
+mod advice;
 mod announcement;
 mod answer;
 mod autoscaler;
@@ -40,6 +41,7 @@ mod pod;
 mod ports;
 mod probe;
 mod rbac;
+mod recovery;
 mod references;
 mod referent;
 mod refusal;
@@ -55,6 +57,8 @@ mod survey;
 mod symptom;
 #[cfg(test)]
 mod tests;
+mod topology;
+mod verdicts;
 mod words;
 mod workload;
 
@@ -67,6 +71,7 @@ use self::document::Document;
 use self::inquiry::Inquiry;
 pub use self::report::{Report, RootCause};
 pub use self::survey::survey;
+pub use self::verdicts::{Judgment, verdicts};
 use crate::{Api, ApiError, Target};
 
 /// Explains the state of an object at the time `now`. Fails only if that object cannot be read.
@@ -74,7 +79,8 @@ pub async fn why(api: &dyn Api, target: &Target, now: Timestamp) -> Result<Answe
     let object = api.object(&target.path()).await?;
     let document = Document::new(&target.resource, &object)?;
     let mut inquiry = Inquiry::new(api, now).inspecting();
-    let finding = explain(&mut inquiry, &document).await;
+    let mut finding = explain(&mut inquiry, &document).await;
+    advice::review(&mut inquiry, &mut finding.causes).await;
     Ok(Answer::new(
         document.link(),
         finding.summary,

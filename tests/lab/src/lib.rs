@@ -37,6 +37,7 @@ mod router;
 
 // Layer: clusters
 mod cluster;
+pub mod verdicts;
 
 #[cfg(test)]
 mod tests;

@@ -10,7 +10,7 @@ use super::inquiry::{Inquiry, Need};
 use super::{Cause, Code, has_problem, ingress, refusal, service};
 use crate::Resource;
 
-/// Seconds that an installation may take to inject a CA bundle, or to bind a policy.
+/// Seconds that an installation may take to inject a CA bundle.
 const INSTALL_TIMEOUT: i64 = 60;
 
 pub(super) async fn webhooks(inquiry: &mut Inquiry<'_>, configuration: &Document) -> Vec<Cause> {
@@ -112,11 +112,7 @@ pub(super) async fn unbound(inquiry: &mut Inquiry<'_>, policy: &Document) -> Opt
         "no binding names policy {}, so it applies to no request",
         policy.name()
     );
-    let cause = Cause::new(
-        Code::NoEffect,
-        inquiry.overdue(policy.created(), INSTALL_TIMEOUT),
-        summary,
-    );
+    let cause = Cause::note(Code::NoEffect, summary);
     Some(cause.advise(format!("Create a {} with that policyName", resource.kind)))
 }
 

@@ -4,6 +4,8 @@ use std::fmt;
 
 use serde::Serialize;
 
+use super::advice::Change;
+use super::words::Command;
 use crate::text::line;
 
 /// What `pintle why` found. Its strings are the cluster's, unescaped; `Display` escapes them.
@@ -123,6 +125,7 @@ pub enum Code {
     Terminating,
     NodeLost,
     NodeReturned,
+    DuplicateNode,
     VolumeOnLostNode,
     NodeNotReady,
     NodeBehind,
@@ -184,6 +187,15 @@ pub struct Step {
     /// Quoted for a POSIX shell.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub command: Option<String>,
+    /// What the step would destroy or strand.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub loss: Vec<String>,
+    /// A condition that only the user can confirm. The text states it too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub requires: Option<String>,
+    /// The changes whose losses are yet to be assessed.
+    #[serde(skip)]
+    pub(super) changes: Vec<Change>,
 }
 
 /// A check that could not be made.
@@ -275,9 +287,31 @@ impl Cause {
     }
 
     /// Adds a step. Its command is `None` if there is none, or none that can be shown safely.
-    pub(super) fn step(mut self, text: impl Into<String>, command: Option<String>) -> Self {
-        let text = text.into();
-        self.next.push(Step { text, command });
+    pub(super) fn step(mut self, text: impl Into<String>, command: Option<Command>) -> Self {
+        let (command, change) = command.map(|it| (it.line, it.change)).unzip();
+        self.next.push(Step {
+            text: text.into(),
+            command,
+            loss: Vec::new(),
+            requires: None,
+            changes: Vec::from_iter(change.flatten()),
+        });
+        self
+    }
+
+    /// Declares a change of the last step that its command does not show.
+    pub(super) fn changes(mut self, change: Change) -> Self {
+        if let Some(step) = self.next.last_mut() {
+            step.changes.push(change);
+        }
+        self
+    }
+
+    /// Makes the last step conditional.
+    pub(super) fn requires(mut self, condition: &str) -> Self {
+        if let Some(step) = self.next.last_mut() {
+            step.requires = Some(condition.to_owned());
+        }
         self
     }
 }
@@ -372,9 +406,13 @@ impl Cause {
         section(f, "evidence", self.evidence.iter().cloned())?;
         // The bar keeps a log line from passing for a line of ours.
         section(f, "log", self.log.iter().map(|text| format!("| {text}")))?;
-        let steps = self.next.iter().flat_map(|step| match &step.command {
-            Some(command) => vec![format!("{}:", step.text), format!("  {command}")],
-            None => vec![format!("{}.", step.text)],
+        let steps = self.next.iter().flat_map(|step| {
+            let end = if step.command.is_some() { ':' } else { '.' };
+            let losses = step.loss.iter().map(|it| format!("  ! {it}"));
+            let command = step.command.iter().map(|it| format!("  {it}"));
+            std::iter::once(format!("{}{end}", step.text))
+                .chain(losses)
+                .chain(command)
         });
         section(f, "next", steps)
     }

@@ -122,16 +122,17 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, budget: &Document) -> Fin
         return Finding::new(state, [Cause::progressing(Code::Condition, summary)]);
     }
     let coverage = coverage(inquiry, budget.namespace()).await;
-    let mut nodes = BTreeSet::new();
+    let (mut nodes, mut overlapping) = (BTreeSet::new(), None);
     for pod in pods
         .iter()
         .filter_map(|it| inquiry.decode(&Resource::POD, it))
     {
         match holders(&coverage, &pod) {
-            [] => {}
-            [_] => _ = nodes.insert(text(&pod["spec"]["nodeName"]).to_owned()),
-            several => return Finding::new(state, [overlap(&pod, several)]),
+            [] => continue,
+            [_] => {}
+            several => _ = overlapping.get_or_insert_with(|| overlap(&pod, several)),
         }
+        nodes.insert(text(&pod["spec"]["nodeName"]).to_owned());
     }
     if nodes.is_empty() {
         return Finding::new(state, None);
@@ -146,21 +147,25 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, budget: &Document) -> Fin
             cordoned.push(name);
         }
     }
+    // A budget stops nothing until a node is drained.
+    let blocks = if cordoned.is_empty() {
+        Severity::Note
+    } else {
+        Severity::Problem
+    };
+    if let Some(mut cause) = overlapping {
+        cause.severity = blocks;
+        return Finding::new(state, [cause]);
+    }
     let mut causes = Vec::new();
     let (severity, advice) = if has_failed || expected == 0 {
         (
-            Severity::Problem,
+            blocks,
             "Use an integer minAvailable, since the scale of the pods' owner is unknown",
         )
     } else if desired >= expected {
-        // An operator may hold a pod until it has moved its role, as that of a database's primary.
-        let is_intended = budget.meta.controller().is_some() && cordoned.is_empty();
         (
-            if is_intended {
-                Severity::Note
-            } else {
-                Severity::Problem
-            },
+            blocks,
             "Run more replicas, or let the budget allow one pod to be unavailable",
         )
     } else {
@@ -219,7 +224,7 @@ async fn without_pods(inquiry: &mut Inquiry<'_>, budget: &Document) -> Cause {
         "PodDisruptionBudget {} selects no pod, so it protects none",
         budget.name()
     );
-    let mut cause = Cause::problem(Code::SelectorMatchesNothing, summary);
+    let cause = Cause::note(Code::SelectorMatchesNothing, summary);
     if budget["spec"]["selector"].is_null() {
         return cause.step("Add spec.selector", budget.kubectl("edit", &[]));
     }
@@ -227,7 +232,6 @@ async fn without_pods(inquiry: &mut Inquiry<'_>, budget: &Document) -> Cause {
     if budget.meta.controller().is_some()
         || workload::would_match(inquiry, namespace, &selector).await
     {
-        cause.severity = Severity::Note;
         return cause.fact("its workload has no pods at present");
     }
     let pods = inquiry

@@ -47,6 +47,7 @@ pub(super) async fn from_pod(
         causes: Vec::new(),
     };
     let summary = Box::pin(walk.run()).await;
+    super::advice::review(&mut walk.inquiry, &mut walk.causes).await;
     let link = walk.client.link();
     let causes = under(&link, walk.causes);
     Connection {

@@ -11,7 +11,7 @@ use super::words::{count, duration, shorten};
 use super::{Cause, Code, Severity, probe, references};
 use crate::Resource;
 
-/// Seconds that an init container may run before it counts as stuck.
+/// Seconds after which a running init container gets advice. Slow work cannot be told from a hang.
 const INIT_TIMEOUT: i64 = 300;
 const LOG_LINES: usize = 10;
 const LOG_BYTES: &str = "262144";
@@ -281,10 +281,9 @@ pub(super) async fn initializing(
 ) -> Cause {
     let summary = format!("init container {} has not finished", container.name);
     let age = duration(inquiry.age(container.running_since()));
-    let severity = inquiry.overdue(container.running_since(), INIT_TIMEOUT);
     let mut cause =
-        Cause::new(Code::Starting, severity, summary).fact(format!("it has run for {age}"));
-    if severity == Severity::Problem {
+        Cause::progressing(Code::Starting, summary).fact(format!("it has run for {age}"));
+    if inquiry.age(container.running_since()) > INIT_TIMEOUT {
         cause = cause.advise("Unless its work takes this long, check what it waits for");
     }
     with_log(inquiry, pod, container, false, cause).await
@@ -298,6 +297,9 @@ pub(super) async fn with_log(
     previous: bool,
     mut cause: Cause,
 ) -> Cause {
+    if inquiry.is_brief {
+        return cause;
+    }
     let mut path = Resource::POD
         .object(pod.namespace(), pod.name())
         .join("log")

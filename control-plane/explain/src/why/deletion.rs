@@ -8,6 +8,7 @@ use pintle_kube_types::storage::{
 use pintle_util::reason;
 use serde_json::json;
 
+use super::advice::Change;
 use super::document::{Document, describe, has_ended, time};
 use super::inquiry::{Event, Inquiry, Need};
 use super::symptom::DELETION_SLACK;
@@ -118,7 +119,8 @@ async fn finalizers(inquiry: &mut Inquiry<'_>, object: &Document) -> Vec<Cause> 
                 causes.push(
                     cause
                         .at(link)
-                        .step("If its data is no longer needed, delete the claim", command),
+                        .step("If its data is no longer needed, delete the claim", command)
+                        .requires("its data is no longer needed"),
                 );
             }
             CRD_CLEANUP if object.kind() == "CustomResourceDefinition" => {
@@ -155,8 +157,13 @@ async fn finalizers(inquiry: &mut Inquiry<'_>, object: &Document) -> Vec<Cause> 
                 let cause = cause
                     .facts(manager(object, name).map(|it| format!("the finalizer was set by {it}")))
                     .advise(advice)
-                    .step("Only if it is permanently gone, skip its cleanup", command);
-                causes.push(cause);
+                    .step("Only if it is permanently gone, skip its cleanup", command)
+                    .requires("the controller of the finalizer is gone for good");
+                causes.push(if object.resource == Resource::PERSISTENT_VOLUME_CLAIM {
+                    cause.changes(Change::delete_claim(object))
+                } else {
+                    cause
+                });
             }
         }
     }
@@ -223,11 +230,12 @@ async fn claim_in_use(inquiry: &mut Inquiry<'_>, claim: &Document, cause: Cause)
         )
     }));
     if let Some(pod) = users.iter().find(|pod| !pod.is_deleted()) {
-        let advice = "Delete those pods, or scale their workload down";
+        let advice = "To let the deletion finish, delete those pods";
         return vec![
             cause
                 .at(pod.link())
-                .step(advice, pod.kubectl("delete", &[])),
+                .step(advice, pod.kubectl("delete", &[]))
+                .changes(Change::delete_claim(claim)),
         ];
     }
     // They are being deleted already, so what holds them is the root cause.

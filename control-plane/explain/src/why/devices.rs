@@ -156,20 +156,26 @@ enum Stage {
     NoDevices,
     ClassSelector,
     Mismatch,
+    /// The free devices do not satisfy the constraints together. Those in use may not either.
+    Combination,
     InUse,
 }
 
 impl Stage {
     fn of(text: &str) -> Option<Self> {
         let [_, why] = reason::CANNOT_ALLOCATE.parse(text)?;
+        let would_fit =
+            |[needed, _, matching]: [&str; 3]| needed.parse::<u64>().ok() <= matching.parse().ok();
         Some(if reason::NO_DEVICES.parse(why).is_some() {
             Self::NoDevices
         } else if reason::CLASS_SELECTOR.parse(why).is_some() {
             Self::ClassSelector
-        } else if reason::ALL_IN_USE.parse(why).is_some()
-            || reason::NEEDED_BY_OTHERS.parse(why).is_some()
-            || reason::TOO_FEW_FREE.parse(why).is_some()
+        } else if reason::NEEDED_BY_OTHERS.parse(why).is_some()
             || reason::NONE_AGREE.parse(why).is_some()
+        {
+            Self::Combination
+        } else if reason::ALL_IN_USE.parse(why).is_some()
+            || reason::TOO_FEW_FREE.parse(why).is_some_and(would_fit)
         {
             Self::InUse
         } else {
@@ -197,6 +203,10 @@ pub(super) async fn refine(
         Stage::InUse => cause
             .facts(holders(inquiry, pod).await)
             .advise("Wait for the pods that hold the devices, or delete one"),
+        Stage::Combination => cause.facts(holders(inquiry, pod).await).step(
+            "Compare the requests and their constraints with the published devices",
+            list,
+        ),
         Stage::Mismatch => cause.step("Compare the request with the published devices", list),
         Stage::NoDevices | Stage::ClassSelector => {
             let slices = inquiry

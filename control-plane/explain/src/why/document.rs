@@ -10,7 +10,7 @@ use pintle_kube_types::lookup::{entries, items, text};
 use serde_json::Value;
 
 use super::Link;
-use super::words::kubectl;
+use super::words::{Command, kubectl};
 use crate::{ApiError, Meta, Object, Resource};
 
 /// A decoded object. Indexing gives null for a missing field.
@@ -88,7 +88,7 @@ impl Document {
     }
 
     /// `kubectl VERB KIND/NAME -n NAMESPACE MORE…`. `verb` may be several words.
-    pub(super) fn kubectl(&self, verb: &str, more: &[&str]) -> Option<String> {
+    pub(super) fn kubectl(&self, verb: &str, more: &[&str]) -> Option<Command> {
         let (kind, group) = (self.kind().to_lowercase(), &*self.resource.group);
         let object = match group {
             "" | "apps" | "batch" => format!("{kind}/{}", self.name()),

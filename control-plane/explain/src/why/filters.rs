@@ -235,6 +235,7 @@ pub(super) async fn explain(
     let mut cause = cause.fact(format!("scheduler: {brief}"));
     let mut reasons = reasons(brief);
     cause = super::devices::refine(inquiry, pod, &reasons, cause).await;
+    cause = super::topology::refine(inquiry, pod, cause).await;
     let nodes = if reasons.is_empty() {
         None
     } else {

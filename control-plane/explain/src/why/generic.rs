@@ -71,6 +71,10 @@ async fn built_in(inquiry: &mut Inquiry<'_>, object: &Document) -> Vec<Cause> {
         _ => Vec::new(),
     };
     causes.extend(referent::of_object(inquiry, object).await);
+    // A missing pull Secret stops only a pod whose image needs it, and that pod reports it.
+    if object.resource == Resource::SERVICE_ACCOUNT {
+        pod::demote(&mut causes);
+    }
     causes
 }
 

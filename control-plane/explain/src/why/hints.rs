@@ -195,7 +195,7 @@ pub(super) fn of_running(
             "container {} is ready, but keeps logging an error",
             container.name
         );
-        let mut cause = Cause::problem(Code::ErrorInLog, summary);
+        let mut cause = Cause::note(Code::ErrorInLog, summary);
         cause.log.push(shorten(last));
         Some(cause)
     };
@@ -290,6 +290,7 @@ impl Denial {
         };
         cause
             .step("If it should, create a role", create("role", &flags[..2]))
+            .requires("the account should have this permission")
             .step("And bind it", create("rolebinding", &flags[2..]))
     }
 }

@@ -11,6 +11,7 @@ use pintle_kube_types::lookup::text;
 use pintle_util::reason;
 use serde_json::Value;
 
+use super::advice::Change;
 use super::budget::Coverage;
 use super::catalog::Catalog;
 use super::document::{Document, number, time};
@@ -78,8 +79,8 @@ impl Event {
 /// What a question about all objects adds to one about a single object.
 struct Survey {
     catalog: Catalog,
-    /// The causes below each object that has been explained, by UID.
-    explained: HashMap<String, Vec<Cause>>,
+    /// The causes below each object that has been explained, by UID, and 1 if a required check failed there.
+    explained: HashMap<String, (Vec<Cause>, usize)>,
     /// What remains of [`DETAIL_ITEMS`].
     detail_items: usize,
 }
@@ -102,6 +103,12 @@ pub(super) struct Inquiry<'a> {
     pub(super) coverage: HashMap<String, Coverage>,
     /// The NetworkPolicies of each namespace, with their `podSelector`s.
     pub(super) policies: HashMap<String, Vec<(LabelSelector, Document)>>,
+    /// What each advised change would destroy or strand.
+    pub(super) losses: HashMap<Change, Vec<String>>,
+    /// How often a required check could not be made.
+    pub(super) gaps: usize,
+    /// Only verdicts are wanted, so logs and notes about running pods are left out.
+    pub(super) is_brief: bool,
     survey: Option<Survey>,
 }
 
@@ -120,6 +127,9 @@ impl<'a> Inquiry<'a> {
             silent_nodes: HashMap::new(),
             coverage: HashMap::new(),
             policies: HashMap::new(),
+            losses: HashMap::new(),
+            gaps: 0,
+            is_brief: false,
             survey: None,
         }
     }
@@ -232,13 +242,17 @@ impl<'a> Inquiry<'a> {
     /// The causes below another object.
     pub(super) async fn follow(&mut self, object: &Document) -> Vec<Cause> {
         let uid = &object.meta.uid;
-        if let Some(known) = self.survey.as_ref().and_then(|it| it.explained.get(uid)) {
+        if let Some((known, gaps)) = self.survey.as_ref().and_then(|it| it.explained.get(uid)) {
+            self.gaps += gaps;
             return known.clone();
         }
+        let gaps = self.gaps;
         let causes = super::explain(self, object).await.causes;
         // If this ended a cycle, the outer call for the same object replaces the entry.
         if let Some(survey) = &mut self.survey {
-            survey.explained.insert(uid.clone(), causes.clone());
+            survey
+                .explained
+                .insert(uid.clone(), (causes.clone(), usize::from(self.gaps > gaps)));
         }
         causes
     }
@@ -246,6 +260,7 @@ impl<'a> Inquiry<'a> {
     /// Records a check that could not be made.
     pub(super) fn skip(&mut self, what: &str, reason: &str, need: Need) {
         let required = need == Need::Verdict;
+        self.gaps += usize::from(required);
         if let Some(position) = self.skipped.get(what) {
             self.not_checked[*position].required |= required;
             return;

@@ -226,7 +226,7 @@ pub(super) async fn denied(inquiry: &mut Inquiry<'_>, pod: &Document) -> Option<
             && !NO_INGRESS_RULE.is_in(&it.message)
             && it.age <= unchanged_for
     })?;
-    let cause = Cause::problem(
+    let cause = Cause::note(
         Code::Isolated,
         "NetworkPolicies deny connections that the pod tries to make",
     );
@@ -408,7 +408,7 @@ async fn without_pods(
     let summary = format!(
         "the podSelector {wanted} matches no pod or workload in namespace {namespace}, so the policy has no effect"
     );
-    let cause = Cause::problem(Code::SelectorMatchesNothing, summary)
+    let cause = Cause::note(Code::SelectorMatchesNothing, summary)
         .step(
             "Compare it with the pods' labels",
             kubectl(&["get", "pods"], namespace, &["--show-labels"]),

@@ -195,7 +195,7 @@ fn pile_up(
         "{} run at once, because new ones start before earlier ones finish",
         count(active.len(), "Job")
     );
-    let cause = Cause::problem(Code::RunsPileUp, summary)
+    let cause = Cause::note(Code::RunsPileUp, summary)
         .at(oldest.link())
         .fact(format!(
             "the oldest has run for {}",
@@ -239,6 +239,7 @@ fn skipped_runs(
             spec["schedule"]
         ))
         .step("If it hangs, delete it", job.kubectl("delete", &[]))
+        .requires("the Job hangs")
         .step(
             "Set activeDeadlineSeconds in the jobTemplate, or schedule fewer runs",
             cron_job.kubectl("edit", &[]),

@@ -1,4 +1,4 @@
-//! What was seen and done when a node was lost, and what waits for its machine.
+//! What was seen and done when a node was lost.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Node;
@@ -7,30 +7,25 @@ use pintle_fencing::reset_bound;
 use pintle_kube_codec::Codec as _;
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::reachability;
-use pintle_kube_types::storage::LOCAL_NODE;
 use pintle_util::formats::Newer;
-use serde_json::Value;
 
 use super::document::{Document, describe, has_ended, time};
 use super::inquiry::{Inquiry, Need};
-use super::storage::LAST_BACKUP;
-use super::words::{count, duration, some};
-use super::{Cause, Code, node};
+use super::words::{duration, some};
+use super::{Cause, Code};
 use crate::Resource;
-use crate::text::quote;
 
 /// The Events that belong in the timeline.
-const EVENTS: [&str; 5] = [
+const EVENTS: [&str; 6] = [
     "NodeUnreachable",
     "NodeReachable",
     "NodeNotReady",
     "NodeFenced",
     "FencingBlocked",
+    "FencingDisarmed",
 ];
 /// Seconds for which a node's return is mentioned.
 const RECENT: i64 = 3600;
-/// Volumes that get a fact and a command each.
-const MAX_VOLUMES: usize = 20;
 
 fn fencing(node: &Document) -> Result<(Option<Record>, Option<Report>), Newer> {
     let node = Node::from_json_value(&node.json).unwrap_or_default();
@@ -121,6 +116,7 @@ fn unfenced(node: &Document) -> Option<String> {
             problem: Some(problem),
             ..
         }) => problem,
+        Some(_) if record.is_tied => "volumes tie its pods to it, so none could move".to_owned(),
         Some(_) if record.plan.witnesses.is_empty() => {
             format!(
                 "no pod needed fencing, or there were fewer than {MIN_WITNESSES} other Ready nodes"
@@ -185,57 +181,4 @@ pub(super) async fn returned(inquiry: &mut Inquiry<'_>, node: &Document) -> Opti
         duration(inquiry.age(at))
     );
     Some(Cause::note(Code::NodeReturned, summary).facts(timeline(inquiry, node).await))
-}
-
-/// The cause for the built-in volumes on a lost node.
-pub(super) async fn volumes(inquiry: &mut Inquiry<'_>, lost: &Document) -> Option<Cause> {
-    let name = lost.name();
-    let mut volumes = inquiry
-        .all(&Resource::PERSISTENT_VOLUME, "", Need::Detail)
-        .await?;
-    volumes.retain(|it| {
-        it["metadata"]["annotations"][LOCAL_NODE] == name && it["status"]["phase"] == "Bound"
-    });
-    volumes.first()?;
-    let nodes = inquiry
-        .all(&Resource::NODE, "", Need::Detail)
-        .await
-        .unwrap_or_default();
-    let is_fit = |it: &&Document| {
-        it.name() != name && node::is_ready(it) && items(&it["spec"]["taints"]).is_empty()
-    };
-    let target = nodes.iter().find(is_fit).map_or("NODE", Document::name);
-    let summary = format!(
-        "node {name} has the data of {}, whose pods wait for the machine",
-        count(volumes.len(), "built-in volume")
-    );
-    let mut cause = Cause::problem(Code::VolumeOnLostNode, summary);
-    for volume in volumes.iter().take(MAX_VOLUMES) {
-        let [namespace, claim] =
-            ["namespace", "name"].map(|it| text(&volume["spec"]["claimRef"][it]));
-        let saved: Value =
-            serde_json::from_str(text(&volume["metadata"]["annotations"][LAST_BACKUP]))
-                .unwrap_or_default();
-        let subject = format!("volume {} of claim {namespace}/{claim}", volume.name());
-        if time(&saved["time"]).is_none() {
-            cause = cause.fact(format!("{subject} has no backup"));
-            continue;
-        }
-        let words = ["--namespace", namespace, "--claim", claim, "--node", target];
-        let words: Option<Vec<_>> = words.into_iter().map(quote).collect();
-        cause = cause.fact(format!("{subject} was backed up {}", inquiry.ago(&saved["time"]))).step(
-            format!("To restore {namespace}/{claim} on another node, scale its workload to 0, delete the claim, and run on a server"),
-            words.map(|it| format!("pintle backup restore latest {}", it.join(" "))),
-        );
-    }
-    let more = volumes
-        .len()
-        .checked_sub(MAX_VOLUMES + 1)
-        .map(|it| format!("and {} more", it + 1));
-    let advice = if cause.next.is_empty() {
-        "Only the machine has this data: start it again"
-    } else {
-        "Deleting a claim gives up what was written since its backup. To keep the claim and restore a copy, add --as NEW"
-    };
-    Some(cause.facts(more).advise(advice))
 }

@@ -5,6 +5,7 @@ use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::storage::BETA_CLASS;
 use serde_json::Value;
 
+use super::advice::Change;
 use super::document::{Document, plain, selector};
 use super::inquiry::{Inquiry, Need};
 use super::storage::claim_names;
@@ -178,10 +179,11 @@ pub(super) async fn passed_over(inquiry: &mut Inquiry<'_>, pod: &Document) -> Ve
                 class(&claim),
                 volume.name()
             );
-            let cause = Cause::problem(Code::WrongVolume, summary)
+            let cause = Cause::note(Code::WrongVolume, summary)
                 .at(volume.link())
                 .fact("they were created together, and differ only in their class");
             let cause = use_class_of(cause, &volume)
+                .changes(Change::delete_claim(&claim))
                 .advise("Copy the claim's data first: its volume may be deleted with it");
             causes.extend(under(&claim.link(), vec![cause]));
         }

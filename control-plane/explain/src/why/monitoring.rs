@@ -36,7 +36,7 @@ pub(super) async fn unselected(inquiry: &mut Inquiry<'_>, object: &Document) -> 
         return None;
     }
     let (prometheus, wanted) = selectors.first()?;
-    let cause = Cause::problem(Code::NoEffect, format!("no Prometheus selects this {}", object.kind()))
+    let cause = Cause::note(Code::NoEffect, format!("no Prometheus selects this {}", object.kind()))
         .fact(format!("the {field} of {} in namespace {} is {wanted}", prometheus.link(), prometheus.namespace()))
         .step("Add those labels", object.kubectl("edit", &[]))
         .advise(format!("Or set prometheus.prometheusSpec.{field}NilUsesHelmValues to false in the kube-prometheus-stack chart"));
@@ -53,7 +53,7 @@ pub(super) async fn closed_kubelet_port(
     }
     let mut nodes = inquiry.all(&Resource::NODE, "", Need::Detail).await?;
     nodes.retain(|it| number(&it["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"]) == 0);
-    let cause = Cause::problem(
+    let cause = Cause::note(
         Code::NotListening,
         "nodes do not listen on the kubelet's port",
     )

@@ -8,7 +8,7 @@ use pintle_util::reason;
 use super::announcement::CONFIG;
 use super::document::{Document, describe, has_ended};
 use super::inquiry::{Event, Inquiry, Lookup, Need};
-use super::{Cause, Code, Finding, Link, loss};
+use super::{Cause, Code, Finding, Link, Severity, loss};
 use crate::{ApiPath, Object, Resource};
 
 const CHECK_MACHINE: &str =
@@ -80,12 +80,13 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, node: &Document) -> Findi
     };
     if let Some(cause) = causes.pop_if(|it| it.code == Code::NodeLost) {
         causes.push(loss::with_history(inquiry, node, cause).await);
-        causes.extend(loss::volumes(inquiry, node).await);
+        causes.extend(super::recovery::volumes(inquiry, name).await);
     } else {
         causes.extend(loss::returned(inquiry, node).await);
     }
     causes.extend(super::server::slow(inquiry, node).await);
     causes.extend(full_table(inquiry, node).await);
+    causes.extend(duplicate(inquiry, node).await);
     for (type_, what) in PRESSURE {
         if node.condition(type_)["status"] == "True" {
             let cause = Cause::problem(Code::NodePressure, format!("node {name} {what}"))
@@ -104,6 +105,29 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, node: &Document) -> Findi
         causes.extend(super::budget::of_node(inquiry, node).await);
     }
     Finding::new(summary, causes)
+}
+
+/// The condition of the steps that give a node up.
+pub(super) fn is_down_for_good(name: &str) -> String {
+    format!("the machine of node {name} is off for good")
+}
+
+/// Another machine has claimed the node's name. That stops nothing while the node is ready.
+async fn duplicate(inquiry: &mut Inquiry<'_>, node: &Document) -> Option<Cause> {
+    let events = inquiry.events(node, Need::Detail).await;
+    let event = events
+        .iter()
+        .find(|it| it.reason == "DuplicateNode" && it.age < super::references::CURRENT_EVENT)?;
+    let severity = if is_ready(node) {
+        Severity::Note
+    } else {
+        Severity::Problem
+    };
+    let summary = format!(
+        "another machine or disk has claimed the name {}",
+        node.name()
+    );
+    Some(Cause::new(Code::DuplicateNode, severity, summary).fact(event.describe()))
 }
 
 /// The cause for a node whose connection table refuses entries, or for the Service that fills it.
@@ -231,4 +255,5 @@ async fn not_ready(inquiry: &mut Inquiry<'_>, node: &Document) -> Cause {
             "Only if the machine is permanently down, release its pods",
             node.kubectl("delete", &[]),
         )
+        .requires(&is_down_for_good(name))
 }

@@ -121,7 +121,7 @@ pub(super) async fn unready(
         .facts(failure.map(Event::describe))
         .fact(describe(probe))
         .fact(running);
-    if !is_failing {
+    if !is_failing || inquiry.is_brief {
         return cause;
     }
     if failure.is_none_or(|event| reason::REFUSED.is_in(&event.message)) {

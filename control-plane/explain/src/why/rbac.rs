@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::document::Document;
 use super::inquiry::{Inquiry, Need};
 use super::words::some;
-use super::{Cause, Code, Link, Severity, pod, referent};
+use super::{Cause, Code, Link, pod, referent};
 use crate::Resource;
 use crate::resource::BUILT_IN;
 
@@ -29,7 +29,7 @@ pub(super) async fn binding(inquiry: &mut Inquiry<'_>, binding: &Document) -> Ve
         };
         if subject["kind"] != "ServiceAccount"
             || inquiry
-                .exists(&resource, namespace, name, Need::Verdict)
+                .exists(&resource, namespace, name, Need::Detail)
                 .await
                 != Some(false)
         {
@@ -49,10 +49,8 @@ pub(super) async fn binding(inquiry: &mut Inquiry<'_>, binding: &Document) -> Ve
         let link = Link::new(&resource.kind, namespace, name);
         causes.push(referent::missing(binding, "subjects", link).facts(hint));
     }
-    // The binding still serves its other subjects.
-    if causes.len() < subjects.len() {
-        pod::demote(&mut causes);
-    }
+    // No pod can use a missing account, so none lacks the permissions.
+    pod::demote(&mut causes);
     let role = &binding["roleRef"];
     let resource = if role["kind"] == "Role" {
         Resource::ROLE
@@ -102,18 +100,12 @@ pub(super) fn role(role: &Document) -> Vec<Cause> {
                 .all(is_built_in)
                 .then_some((groups, name))
         })?;
-        // Many manifests keep rules for the group in which old versions of Kubernetes served workloads.
-        let severity = if has(groups, "extensions") {
-            Severity::Note
-        } else {
-            Severity::Problem
-        };
         let summary = format!(
             "a rule of {} names {name} in apiGroups {groups}, which have no such resource",
             role.link()
         );
         let change = format!("Name the resource {plural} in the API group {group:?}");
-        Some(Cause::new(Code::NoEffect, severity, summary).step(change, role.kubectl("edit", &[])))
+        Some(Cause::note(Code::NoEffect, summary).step(change, role.kubectl("edit", &[])))
     };
     BUILT_IN.iter().filter_map(misnamed).collect()
 }

@@ -235,7 +235,11 @@ async fn unreachable(inquiry: &mut Inquiry<'_>, name: &str, what: &str, why: &st
         return vec![cause];
     };
     let command = configuration.kubectl("delete", &[]);
-    let mut causes = vec![cause.step("Only if it is permanently gone, remove its checks", command)];
+    let mut causes = vec![
+        cause
+            .step("Only if it is permanently gone, remove its checks", command)
+            .requires("the webhook is gone for good"),
+    ];
     let service = &find(&configuration["webhooks"], "name", name)["clientConfig"]["service"];
     if !service.is_null() {
         let (namespace, name) = (text(&service["namespace"]), text(&service["name"]));

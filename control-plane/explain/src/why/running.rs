@@ -1,20 +1,21 @@
 //! Mistakes that a pod's status does not show. One running pod stands for its controller's.
+//!
+//! All are notes, because only the application knows whether they matter.
 
 use pintle_kube_types::lookup::{items, text};
 
 use super::document::{Document, time};
 use super::inquiry::{Inquiry, Need};
-use super::pod::fix;
+use super::pod::{demote, fix};
 use super::symptom::Container;
 use super::words::{duration, some};
 use super::{
-    Cause, Code, Severity, dependencies, hints, isolation, matching, ports, settings, under,
+    Cause, Code, dependencies, hints, isolation, matching, ports, settings, topology, under,
 };
 use crate::{Object, Resource};
 
-/// Seconds after which a server that outlives the pod's work counts as a sidecar, and after which any container does.
-const SERVER_LINGERS: i64 = 30;
-const CONTAINER_LINGERS: i64 = 3600;
+/// Seconds after which a container that outlives the pod's work may be a sidecar.
+const LINGERS: i64 = 30;
 /// How much of a running container's log is read.
 const LOG_SECONDS: &str = "60";
 const LOG_LINES: &str = "20";
@@ -37,13 +38,14 @@ fn runs(pod: &Document) -> bool {
 }
 
 pub(super) async fn check(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cause> {
-    if !runs(pod) {
+    if !runs(pod) || inquiry.is_brief {
         return Vec::new();
     }
     let mut causes = Vec::from_iter(lingering(inquiry, pod).await);
     causes.extend(settings::check(inquiry, pod).await);
     causes.extend(matching::passed_over(inquiry, pod).await);
     causes.extend(isolation::denied(inquiry, pod).await);
+    causes.extend(topology::of_running(inquiry, pod).await);
     if inquiry.may_inspect() {
         let logs = recent_logs(inquiry, pod).await;
         let node = text(&pod["spec"]["nodeName"]);
@@ -58,6 +60,7 @@ pub(super) async fn check(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Caus
                 .iter()
                 .any(|it| it.code == new.code && it.chain.last() == new.chain.last())
         });
+        demote(&mut found);
         causes.extend(found);
         for (container, log) in logs.iter().filter(|it| it.0.status["ready"] == true) {
             causes.extend(hints::of_running(pod, *container, log));
@@ -136,20 +139,15 @@ async fn lingering(inquiry: &mut Inquiry<'_>, pod: &Document) -> Option<Cause> {
             .filter_map(|it| time(&it.last_exit()["finishedAt"]))
             .max()?,
     ));
-    if idle < SERVER_LINGERS {
+    if idle < LINGERS {
         return None;
     }
     let sockets = ports::listening(inquiry, pod, Need::Detail)
         .await
         .filter(ports::Sockets::has_tcp);
-    let severity = if sockets.is_some() || idle > CONTAINER_LINGERS {
-        Severity::Problem
-    } else {
-        Severity::Progressing
-    };
     let [running, ended] = [running, ended].map(|all| some(all.iter().map(|it| it.name)));
     let summary = format!("the pod completes only when container {running} exits too");
-    let cause = Cause::new(Code::NeverCompletes, severity, summary)
+    let cause = Cause::note(Code::NeverCompletes, summary)
         .fact(format!("container {ended} finished {} ago", duration(idle)))
         .facts(sockets.map(|it| it.describe("TCP")));
     let change =

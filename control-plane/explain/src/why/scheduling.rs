@@ -7,7 +7,7 @@ use pintle_util::reason;
 use super::document::{Document, describe, number, pairs};
 use super::inquiry::{Inquiry, Lookup, Need};
 use super::pod::fix;
-use super::words::{count, duration, kubectl, some};
+use super::words::{Command, count, duration, kubectl, some};
 use super::{
     Cause, Code, Finding, Link, Severity, devices, filters, has_problem, refusal, storage, under,
 };
@@ -38,7 +38,8 @@ pub(super) async fn unscheduled(inquiry: &mut Inquiry<'_>, pod: &Document) -> Ve
             format!("scheduling gates hold the pod: {gates}"),
         )
         .advise("Check the controller that should remove them")
-        .step("Or remove them yourself", pod.kubectl("patch", &patch));
+        .step("Or remove them yourself", pod.kubectl("patch", &patch))
+        .requires("the pod may start without its controller");
         return vec![cause];
     }
     let mut claims = storage::of_pod(inquiry, pod).await;
@@ -294,7 +295,7 @@ async fn in_queue(inquiry: &mut Inquiry<'_>, message: &str) -> Option<Cause> {
     Some(cause)
 }
 
-fn open(queue: &str) -> Option<String> {
+fn open(queue: &str) -> Option<Command> {
     let patch = ["--type=merge", "-p", r#"{"spec":{"state":"Open"}}"#];
     kubectl(&["patch", &format!("queue.{GROUP}/{queue}")], "", &patch)
 }

@@ -242,12 +242,21 @@ async fn without_pods(inquiry: &mut Inquiry<'_>, service: &Document, ended: usiz
             .unwrap_or_default()
         {
             let labels = &owner["spec"]["template"]["metadata"]["labels"];
-            if entries(selector).any(|(key, value)| labels[key] != *value) {
+            // A StatefulSet adds this label to its template's.
+            let is_member = |key: &str, pod: &Value| {
+                key == "statefulset.kubernetes.io/pod-name"
+                    && resource == Resource::STATEFUL_SET
+                    && text(pod)
+                        .rsplit_once('-')
+                        .is_some_and(|it| it.0 == owner.name())
+            };
+            if entries(selector).any(|(key, value)| labels[key] != *value && !is_member(key, value))
+            {
                 continue;
             }
             if workload::replicas(&owner) == 0 {
                 let summary = format!("{} {} is scaled to zero", owner.kind(), owner.name());
-                let command = owner.kubectl("scale", &["--replicas=1"]);
+                let command = owner.kubectl("scale", &["--replicas=1", "--current-replicas=0"]);
                 causes.push(
                     Cause::problem(Code::ScaledToZero, summary)
                         .at(owner.link())

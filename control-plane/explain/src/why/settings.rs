@@ -12,7 +12,7 @@ use super::pod::{controlling_workload, fix};
 use super::references::keys;
 use super::symptom::Container;
 use super::words::{kubectl, some};
-use super::{Cause, Code, Severity};
+use super::{Cause, Code};
 use crate::Resource;
 
 const SHELLS: [&str; 5] = ["sh", "ash", "bash", "dash", "zsh"];
@@ -98,7 +98,7 @@ fn missing_file(
         .filter_map(|it| it.key);
     let key = files.find(|key| !present.contains(key))?;
     let summary = format!("ConfigMap {} has no key {key}", config_map.name());
-    let cause = Cause::problem(Code::ConfigMapKeyMissing, summary)
+    let cause = Cause::note(Code::ConfigMapKeyMissing, summary)
         .at(config_map.link())
         .fact(format!(
             "container {} mounts it with subPath, and gets an empty directory",
@@ -108,8 +108,8 @@ fn missing_file(
     Some(fix(cause, pod, "Set subPath to one of the keys"))
 }
 
-/// A manager's entry in `managedFields` has only the time of its last write. So the copy is known to be outdated only
-/// if the container uses every field of that manager.
+/// A manager's entry in `managedFields` has only the time of its last write. That write may have changed
+/// only fields that the container does not use.
 fn outdated(
     inquiry: &Inquiry<'_>,
     pod: &Document,
@@ -127,20 +127,15 @@ fn outdated(
                 .is_none_or(|key| field.strip_prefix("f:") == Some(key))
         })
     };
-    let write = |entry: &Value| -> Option<(bool, Timestamp)> {
+    let write = |entry: &Value| -> Option<Timestamp> {
         let (fields, at) = (
             &entry["fieldsV1"],
             time(&entry["time"]).filter(|at| *at > started)?,
         );
-        let data = entries(&fields["f:data"]).chain(entries(&fields["f:binaryData"]));
-        let used: Vec<bool> = data
-            .filter(|it| it.0 != ".")
-            .map(|it| is_used(it.0))
-            .collect();
-        let is_certain = !used.contains(&false) && fields["f:metadata"]["f:labels"].is_null();
-        used.contains(&true).then_some((is_certain, at))
+        let mut data = entries(&fields["f:data"]).chain(entries(&fields["f:binaryData"]));
+        data.any(|it| it.0 != "." && is_used(it.0)).then_some(at)
     };
-    let (is_certain, at) = items(&config_map["metadata"]["managedFields"])
+    let at = items(&config_map["metadata"]["managedFields"])
         .iter()
         .filter_map(write)
         .max()?;
@@ -149,17 +144,12 @@ fn outdated(
         config_map.name(),
         container.name
     );
-    let severity = if is_certain {
-        Severity::Problem
-    } else {
-        Severity::Note
-    };
     let rule = if copies.iter().any(|it| it.is_file) {
         "a file that is mounted with subPath is never updated"
     } else {
         "environment variables are read only when a container starts"
     };
-    let cause = Cause::new(Code::OutdatedSettings, severity, summary)
+    let cause = Cause::note(Code::OutdatedSettings, summary)
         .at(config_map.link())
         .fact(format!(
             "it was written {}; {rule}",
@@ -167,10 +157,10 @@ fn outdated(
         ));
     Some(match controlling_workload(pod) {
         Some(workload) => cause.step(
-            "Restart the pods",
+            "If its data changed, restart the pods",
             kubectl(&["rollout", "restart", &workload], pod.namespace(), &[]),
         ),
-        None => cause.advise("Recreate the pod"),
+        None => cause.advise("If its data changed, recreate the pod"),
     })
 }
 
@@ -186,7 +176,7 @@ fn millibytes(pod: &Document, container: Container<'_>) -> Option<Cause> {
         "the memory limit of container {} is {limit}, in thousandths of a byte",
         container.name
     );
-    let cause = Cause::problem(Code::OutOfMemory, summary)
+    let cause = Cause::note(Code::OutOfMemory, summary)
         .fact("it cannot start on a node that enforces limits");
     Some(fix(cause, pod, &format!("Write {number}Mi")))
 }
@@ -217,12 +207,12 @@ fn forward_reference(pod: &Document, container: Container<'_>) -> Option<Cause> 
         "$({name}) in variable {user} of container {} is not expanded",
         container.name
     );
-    let cause = Cause::problem(Code::NotExpanded, summary)
+    let cause = Cause::note(Code::NotExpanded, summary)
         .fact("a variable can refer only to those before it");
     Some(fix(cause, pod, &format!("Move {name} before {user}")))
 }
 
-/// `$NAME` in a command that has no shell. Some programs expand it themselves, so it is a problem only in one that fails.
+/// `$NAME` in a command that has no shell. Some programs expand it themselves.
 fn shell_syntax(pod: &Document, container: Container<'_>) -> Option<Cause> {
     let command = items(&container.spec["command"]);
     let words: Vec<&str> = command
@@ -248,16 +238,10 @@ fn shell_syntax(pod: &Document, container: Container<'_>) -> Option<Cause> {
         });
     let name = used
         .find(|name| !name.is_empty() && !find(&container.spec["env"], "name", name).is_null())?;
-    let is_sound = container.status["ready"] == true && container.last_exit().is_null();
-    let severity = if is_sound {
-        Severity::Note
-    } else {
-        Severity::Problem
-    };
     let summary = format!(
         "${name} in the command of container {} is not expanded",
         container.name
     );
-    let cause = Cause::new(Code::NotExpanded, severity, summary).fact("no shell runs the command");
+    let cause = Cause::note(Code::NotExpanded, summary).fact("no shell runs the command");
     Some(fix(cause, pod, &format!("Write $({name})")))
 }

@@ -8,6 +8,7 @@ use pintle_kube_types::storage::{
 };
 use pintle_util::reason;
 
+use super::advice::Change;
 use super::document::{Document, plain};
 use super::inquiry::{Event, Inquiry, Lookup, Need};
 use super::pod::fix;
@@ -42,7 +43,10 @@ pub(super) async fn of_pod(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cau
             // A failed expansion holds up no pod.
             Lookup::Found(claim) if claim["status"]["phase"] == "Bound" && !claim.is_deleted() => {
                 let message = text(&pod.condition("PodScheduled")["message"]);
-                if reason::VOLUME_AFFINITY.is_in(message) {
+                if reason::VOLUME_MOVING.is_in(message) {
+                    let summary = "`pintle volume move` is taking the volume to another node";
+                    causes.push(Cause::progressing(Code::Unschedulable, summary).at(link));
+                } else if reason::VOLUME_AFFINITY.is_in(message) {
                     causes.extend(missing_node(inquiry, &claim).await.map(|it| it.at(link)));
                 }
             }
@@ -97,8 +101,14 @@ async fn missing_node(inquiry: &mut Inquiry<'_>, claim: &Document) -> Option<Cau
         .step(
             "If the data is lost and has a backup, restore it",
             volume.kubectl("annotate", &[&format!("{RESTORE_REQUESTED}=true")]),
-        );
-    Some(cause.advise("Or replace the claim to start with an empty volume"))
+        )
+        .requires(&super::node::is_down_for_good(node))
+        .changes(Change::Overwrite(name.to_owned()));
+    Some(
+        cause
+            .advise("Or replace the claim to start with an empty volume")
+            .changes(Change::delete_claim(claim)),
+    )
 }
 
 pub(super) async fn claim(inquiry: &mut Inquiry<'_>, claim: &Document) -> Finding {
@@ -168,7 +178,11 @@ async fn backup(inquiry: &mut Inquiry<'_>, claim: &Document) -> Option<Cause> {
         return None;
     }
     let exclude = claim.kubectl("annotate", &[&format!("{BACKUP_EXCLUDED}=true")]);
-    Some(cause.step("If the claim needs no backup, exclude it", exclude))
+    Some(
+        cause
+            .step("If the claim needs no backup, exclude it", exclude)
+            .requires("the claim needs no backup"),
+    )
 }
 
 async fn restore(inquiry: &mut Inquiry<'_>, claim: &Document, volume: &Document) -> Cause {
@@ -188,6 +202,7 @@ async fn restore(inquiry: &mut Inquiry<'_>, claim: &Document, volume: &Document)
         .fact(event.describe())
         .advise("Fix the cause; `pintle backup now` repairs a damaged repository if the original volume exists")
         .advise("Or delete the claim, and restore it from another backup")
+        .changes(Change::delete_claim(claim))
 }
 
 fn volumes_off(fact: &str) -> Cause {
@@ -371,7 +386,8 @@ pub(super) async fn volume(inquiry: &mut Inquiry<'_>, volume: &Document) -> Find
             .step(
                 "Clean up its data, then delete it",
                 volume.kubectl("delete", &[]),
-            ),
+            )
+            .requires("its data is cleaned up"),
         "Released" if volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete" => {
             let events = inquiry.events(volume, Need::Verdict).await;
             match events.iter().find(|it| it.is_warning) {
@@ -385,15 +401,20 @@ pub(super) async fn volume(inquiry: &mut Inquiry<'_>, volume: &Document) -> Find
             }
         }
         "Released" => {
-            let patch = ["--type=merge", "-p", r#"{"spec":{"claimRef":null}}"#];
+            let patch = [
+                "--type=merge",
+                "-p",
+                r#"{"spec":{"claimRef":{"uid":null,"resourceVersion":null}}}"#,
+            ];
             Cause::note(
                 Code::ClaimMissing,
                 "its claim was deleted, and its data is retained",
             )
             .step(
-                "To offer the volume and its data to any claim",
+                "If the next claim of that name should get this data",
                 volume.kubectl("patch", &patch),
             )
+            .requires("the next claim of that name should get this data")
         }
         // A survey reports it for the claim.
         _ if inquiry.is_survey() => return Finding::new(phase, None),

@@ -106,7 +106,9 @@ pub async fn survey(api: &dyn Api, namespace: &str, now: Timestamp) -> Result<Re
                 continue;
             }
             if let Some(document) = inquiry.decode(resource, object) {
-                grouping.add(&document.link(), inquiry.follow(&document).await);
+                let mut causes = inquiry.follow(&document).await;
+                super::advice::review(&mut inquiry, &mut causes).await;
+                grouping.add(&document.link(), causes);
             }
         }
     }
@@ -114,7 +116,7 @@ pub async fn survey(api: &dyn Api, namespace: &str, now: Timestamp) -> Result<Re
 }
 
 /// Asks the agents of the ready nodes in batches, since a silent one takes seconds to time out.
-async fn ping(inquiry: &mut Inquiry<'_>, nodes: &[Object]) {
+pub(super) async fn ping(inquiry: &mut Inquiry<'_>, nodes: &[Object]) {
     let paths: Vec<_> = nodes
         .iter()
         .filter_map(|it| inquiry.decode(&Resource::NODE, it))
@@ -127,7 +129,11 @@ async fn ping(inquiry: &mut Inquiry<'_>, nodes: &[Object]) {
 }
 
 /// The catalog, and the resources whose lists are forbidden.
-async fn load(api: &dyn Api, namespace: &str, resources: &[Resource]) -> (Catalog, Vec<String>) {
+pub(super) async fn load(
+    api: &dyn Api,
+    namespace: &str,
+    resources: &[Resource],
+) -> (Catalog, Vec<String>) {
     let mut forbidden = Vec::new();
     let mut catalog = Catalog::new(namespace);
     for batch in resources.chunks(PARALLEL_LISTS) {

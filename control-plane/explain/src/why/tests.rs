@@ -169,6 +169,11 @@ fn problem(fake: &Fake, object: &str, codes: &[Code], parts: &[&str]) -> String 
 }
 
 #[track_caller]
+fn noted(fake: &Fake, object: &str, notes: &[Code], parts: &[&str]) {
+    expect(fake, object, Verdict::Healthy, notes, parts);
+}
+
+#[track_caller]
 fn healthy(fake: &Fake, object: &str, notes: &[Code]) {
     expect(fake, object, Verdict::Healthy, notes, &[]);
 }

@@ -1,5 +1,6 @@
 //! Wording: durations, counts, lists and shell commands.
 
+use super::advice::Change;
 use crate::text::quote;
 
 /// Characters of one fact or log line.
@@ -48,8 +49,26 @@ pub(super) fn between<'a>(text: &'a str, before: &str, after: &str) -> Option<&'
     Some(text.split_once(before)?.1.split_once(after)?.0)
 }
 
+/// A command that a step advises.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Command {
+    /// Quoted for a POSIX shell.
+    pub(super) line: String,
+    pub(super) change: Option<Change>,
+}
+
+impl Command {
+    pub(super) fn new<'a>(words: impl Iterator<Item = &'a str>) -> Option<Self> {
+        let quoted: Option<Vec<_>> = words.map(quote).collect();
+        Some(Self {
+            line: quoted?.join(" "),
+            change: None,
+        })
+    }
+}
+
 /// `kubectl WORDS… -n NAMESPACE MORE…`; `None` if a word has characters that a terminal must not receive.
-pub(super) fn kubectl(words: &[&str], namespace: &str, more: &[&str]) -> Option<String> {
+pub(super) fn kubectl(words: &[&str], namespace: &str, more: &[&str]) -> Option<Command> {
     let scope = ["-n", namespace];
     let scope = if namespace.is_empty() {
         &[][..]
@@ -57,8 +76,10 @@ pub(super) fn kubectl(words: &[&str], namespace: &str, more: &[&str]) -> Option<
         &scope[..]
     };
     let all = ["kubectl"].iter().chain(words).chain(scope).chain(more);
-    let quoted: Option<Vec<_>> = all.map(|word| quote(word)).collect();
-    Some(quoted?.join(" "))
+    Some(Command {
+        change: Change::of(words, namespace),
+        ..Command::new(all.copied())?
+    })
 }
 
 #[cfg(test)]
@@ -83,7 +104,9 @@ mod tests {
     fn a_command_with_a_control_character_is_not_offered() {
         assert_eq!(kubectl(&["get", "role/a\nb"], "", &[]), None);
         assert_eq!(
-            kubectl(&["get", "role/a b"], "shop", &["-o", "yaml"]).unwrap(),
+            kubectl(&["get", "role/a b"], "shop", &["-o", "yaml"])
+                .unwrap()
+                .line,
             "kubectl get 'role/a b' -n shop -o yaml"
         );
     }

@@ -315,10 +315,8 @@ pub(super) async fn stateful_set(inquiry: &mut Inquiry<'_>, set: &Document) -> F
         }
     }
     if let Some(mut cause) = without_names(inquiry, set).await {
-        // A single pod has no peers to look up.
-        if desired <= 1 {
-            cause.severity = Severity::Note;
-        }
+        // Its pods need not look one another up.
+        cause.severity = Severity::Note;
         causes.push(cause);
     }
     Finding::new(
@@ -333,7 +331,7 @@ async fn without_names(inquiry: &mut Inquiry<'_>, set: &Document) -> Option<Caus
         .as_str()
         .filter(|it| !it.is_empty())?;
     let service = match inquiry
-        .get(&Resource::SERVICE, set.namespace(), name, Need::Verdict)
+        .get(&Resource::SERVICE, set.namespace(), name, Need::Detail)
         .await
     {
         Lookup::Found(service) => service,
@@ -357,7 +355,7 @@ async fn without_names(inquiry: &mut Inquiry<'_>, set: &Document) -> Option<Caus
         return None;
     }
     let summary = format!("Service {name} selects none of its pods, so they have no DNS names");
-    let cause = Cause::problem(Code::SelectorMatchesNothing, summary)
+    let cause = Cause::note(Code::SelectorMatchesNothing, summary)
         .at(service.link())
         .facts(super::service::near_misses(selector, &pods));
     Some(cause.step("Correct spec.selector", service.kubectl("edit", &[])))
@@ -382,16 +380,8 @@ pub(super) async fn daemon_set(inquiry: &mut Inquiry<'_>, set: &Document) -> Fin
     }
     let selector = pairs(&set["spec"]["template"]["spec"]["nodeSelector"]);
     // Operators and installations keep DaemonSets for hardware and platforms that a cluster may lack.
-    let is_optional = set.meta.controller().is_some()
-        || selector.contains("kubernetes.io/os=windows")
-        || selector.contains("kubernetes.io/arch=");
-    let severity = if is_optional {
-        Severity::Note
-    } else {
-        Severity::Problem
-    };
     let summary = "no node matches its nodeSelector, affinity and tolerations";
-    let cause = Cause::new(Code::ScaledToZero, severity, summary).step(
+    let cause = Cause::note(Code::ScaledToZero, summary).step(
         "Label a node, or correct the template",
         set.kubectl("edit", &[]),
     );

@@ -11,7 +11,7 @@ use crate::why::document::{Document, pairs};
 use crate::why::inquiry::Need;
 use crate::why::isolation::{self, Direction};
 use crate::why::pod::fix;
-use crate::why::words::count;
+use crate::why::words::{Command, count};
 use crate::why::{Cause, Code, Link, has_problem, ports};
 use crate::{ApiError, Resource};
 
@@ -296,7 +296,7 @@ impl Walk<'_> {
                 .advise("Check the address: that of a pod or Service changes when it is recreated")
                 .step(
                     "Test the network between the nodes",
-                    Some("pintle net check".to_owned()),
+                    Command::new(["pintle", "net", "check"].into_iter()),
                 ),
         };
         vec![cause]

@@ -261,7 +261,7 @@ fn a_policy_must_select_a_pod_or_a_workload() {
     let fake = cluster(&[&policy(
         "podSelector: {matchLabels: {app: backup}}, policyTypes: [Ingress]",
     )]);
-    problem(
+    super::noted(
         &fake,
         "networkpolicy/guard",
         &[Code::SelectorMatchesNothing],

@@ -148,3 +148,32 @@ fn a_missing_cdi_spec_is_traced_to_the_driver() {
         &["cdiSpecDirs on node n1"],
     );
 }
+
+#[test]
+fn holders_are_blamed_only_if_their_devices_are_known_to_suffice() {
+    for (detail, is_blamed) in [
+        ("no free devices agree on matchAttribute a.b/numa", false),
+        (
+            "the pod's other requests need the matching devices that are free",
+            false,
+        ),
+        (
+            "needs 3 devices but only 1 of the 2 that match are free",
+            false,
+        ),
+        (
+            "needs 2 devices but only 1 of the 2 that match are free",
+            true,
+        ),
+    ] {
+        let fake = cluster(&[
+            CLASS,
+            SLICE,
+            &claim("name: c", ""),
+            &claim("name: held", HELD),
+            &rejected(detail),
+        ]);
+        let text = problem(&fake, "pod/p", UNAVAILABLE, &[detail]);
+        assert_eq!(text.contains("or delete one"), is_blamed, "{text}");
+    }
+}

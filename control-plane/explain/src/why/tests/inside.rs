@@ -1,10 +1,10 @@
 //! Mistakes that a pod's status does not show. `tests/privileged/why_mistakes.rs` has more, on a real node.
 
 use super::{
-    A_MINUTE_AGO, A_MOMENT_AGO, POD, Pod, YESTERDAY, ask, cluster, event, expect, healthy, problem,
+    A_MINUTE_AGO, A_MOMENT_AGO, POD, Pod, YESTERDAY, ask, cluster, event, healthy, noted, problem,
     running,
 };
-use crate::why::{Code, Verdict};
+use crate::why::Code;
 
 const LOG: &str = "/api/v1/namespaces/default/pods/web/log";
 
@@ -32,18 +32,12 @@ fn a_server_beside_a_finished_container_keeps_its_pod_from_completing() {
         "/api/v1/nodes/n1/proxy/sockets",
         r#"{"tcp": [], "udp": []}"#,
     );
-    expect(
-        &fake,
-        "pod/web",
-        Verdict::Progressing,
-        &[Code::NeverCompletes],
-        &[],
-    );
+    noted(&fake, "pod/web", &[Code::NeverCompletes], &[]);
     fake.serve(
         "/api/v1/nodes/n1/proxy/sockets",
         r#"{"tcp": ["0.0.0.0:80"], "udp": []}"#,
     );
-    problem(
+    noted(
         &fake,
         "pod/web",
         &[Code::NeverCompletes],
@@ -60,9 +54,9 @@ fn a_ready_pod_on_a_node_that_does_not_respond_is_not_healthy() {
 }
 
 #[test]
-fn a_memory_limit_of_less_than_a_byte_is_a_problem_where_it_is_not_enforced() {
+fn a_memory_limit_of_less_than_a_byte_is_noted_where_it_is_not_enforced() {
     let pod = |limit| with_container(&format!("resources: {{limits: {{memory: {limit}}}}},"));
-    problem(
+    noted(
         &cluster(&[&pod("128m")]),
         "pod/web",
         &[Code::OutOfMemory],
@@ -110,7 +104,7 @@ fn a_denied_connection_counts_until_the_policy_changes() {
         "Denied UDP to dns: no egress rule of NetworkPolicy lockdown allows it",
     );
     let fake = cluster(&[&POD.ready("web"), &policy(YESTERDAY), &denial]);
-    problem(
+    noted(
         &fake,
         "pod/web",
         &[Code::Isolated],
@@ -121,11 +115,11 @@ fn a_denied_connection_counts_until_the_policy_changes() {
 }
 
 #[test]
-fn a_changed_config_map_is_a_problem_only_if_the_container_uses_all_that_may_have_changed() {
+fn a_config_map_is_noted_if_the_container_uses_a_key_that_may_have_changed() {
     let pod =
         with_container("env: [{name: A, valueFrom: {configMapKeyRef: {name: settings, key: a}}}],");
     let fake = cluster(&[&pod, &config_map("'f:data': {'f:a': {}}")]);
-    problem(
+    noted(
         &fake,
         "pod/web",
         &[Code::OutdatedSettings],
@@ -149,7 +143,7 @@ fn only_a_reference_to_a_later_variable_is_not_expanded() {
             "env: [{{name: A}}, {{name: B, value: '{value}'}}, {{name: C}}],"
         ))
     };
-    problem(
+    noted(
         &cluster(&[&pod("$(A) $(C)")]),
         "pod/web",
         &[Code::NotExpanded],
@@ -192,7 +186,7 @@ fn an_error_in_a_ready_containers_log_must_repeat_and_be_current() {
         healthy(&fake, "pod/web", &[]);
     }
     fake.serve(LOG, error.repeat(2));
-    problem(
+    noted(
         &fake,
         "pod/web",
         &[Code::ErrorInLog],
@@ -210,7 +204,7 @@ fn a_log_cannot_suggest_a_role_for_another_account_or_with_a_wildcard() {
         fake.serve(LOG, format!("{line}\n{line}\n"));
     };
     serve("default:default", "list");
-    problem(
+    noted(
         &fake,
         "pod/web",
         &[Code::ErrorInLog],
@@ -251,7 +245,7 @@ fn a_claim_of_the_default_class_names_the_volume_without_one() {
         &["near miss: volume handmade", "storageClassName: \"\""],
     );
     fake.apply(&claim("Bound"));
-    problem(
+    noted(
         &fake,
         "pod/web",
         &[Code::WrongVolume],
@@ -300,7 +294,7 @@ fn the_settings_that_add_ons_need_are_named() {
         &[Code::CrashLoop],
         &["csi.kubeletRootDir"],
     );
-    problem(
+    noted(
         &fake,
         "servicemonitor/web",
         &[Code::NoEffect],
@@ -308,10 +302,43 @@ fn the_settings_that_add_ons_need_are_named() {
     );
     fake.apply(&monitor("release: stack"));
     healthy(&fake, "servicemonitor/web", &[]);
-    problem(
+    noted(
         &fake,
         "service/kubelet",
-        &[Code::NotListening, Code::NoEndpoints],
+        &[Code::NoEndpoints, Code::NotListening],
         &["kubeletPort: 10250"],
+    );
+}
+
+#[test]
+fn a_topology_key_that_no_node_has_is_named() {
+    let spread = |key: &str| {
+        format!(
+            "topologySpreadConstraints: [{{topologyKey: {key}, maxSkew: 1, whenUnsatisfiable: DoNotSchedule}}],"
+        )
+    };
+    let rule = |field: &str| {
+        format!(
+            "affinity: {{{field}: {{requiredDuringSchedulingIgnoredDuringExecution: [{{topologyKey: rack}}]}}}},"
+        )
+    };
+    let message = "0/1 nodes are available: 1 node(s) didn't match pod affinity rules.";
+    for (spec, is_named) in [
+        (spread("rack"), true),
+        (spread("disk"), false),
+        (rule("podAffinity"), true),
+        (rule("podAntiAffinity"), false),
+    ] {
+        let fake = cluster(&[&Pod { spec: &spec, ..POD }.unschedulable("p", message)]);
+        let text = problem(&fake, "pod/p", &[Code::Unschedulable], &[]);
+        assert_eq!(text.contains("no node has the label"), is_named, "{text}");
+    }
+    let spec = &rule("podAntiAffinity");
+    let fake = cluster(&[&Pod { spec, ..POD }.ready("p")]);
+    noted(
+        &fake,
+        "pod/p",
+        &[Code::NoEffect],
+        &["no node has the label rack"],
     );
 }

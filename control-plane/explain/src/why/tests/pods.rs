@@ -466,14 +466,14 @@ fn a_container_that_a_reboot_ended_has_not_crashed() {
 }
 
 #[test]
-fn an_init_container_that_does_not_finish_becomes_a_problem() {
+fn a_slow_init_container_gets_advice_but_is_no_problem() {
     let pod = Pod {
         spec: "nodeName: n1, initContainers: [{name: wait}],",
         ..POD
     };
-    for (since, verdict) in [
-        (A_MINUTE_AGO, Verdict::Progressing),
-        ("2026-01-01T11:54:59Z", Verdict::Problem),
+    for (since, part) in [
+        (A_MINUTE_AGO, "has run for 60s"),
+        ("2026-01-01T11:54:59Z", "check what it waits for"),
     ] {
         let status = format!(
             "initContainerStatuses: [{{name: wait, {}}}]",
@@ -483,9 +483,9 @@ fn an_init_container_that_does_not_finish_becomes_a_problem() {
         expect(
             &fake,
             "pod/p",
-            verdict,
+            Verdict::Progressing,
             &[Code::Starting],
-            &["init container wait"],
+            &["init container wait", part],
         );
     }
 }

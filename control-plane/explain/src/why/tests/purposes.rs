@@ -17,21 +17,26 @@ const DEFEATED: &[(&str, &str, &str, Code, &str)] = &[
     ("networking.k8s.io/v1", "Ingress", "spec: {tls: [{secretName: a}, {}]}, status: {loadBalancer: {ingress: [{}]}}", Code::SecretMissing, SECRET),
     ("networking.k8s.io/v1", "Ingress", "spec: {ingressClassName: a}", Code::ReferenceMissing, ""),
     ("networking.k8s.io/v1", "Ingress", "spec: {}", Code::NoAddress, ""),
-    ("v1", "ServiceAccount", "imagePullSecrets: [{name: a}]", Code::SecretMissing, SECRET),
     ("v1", "Service", "spec: {type: ExternalName, externalName: 192.0.2.1}", Code::NoEffect, ""),
     ("batch/v1", "CronJob", "spec: {jobTemplate: {spec: {template: {spec: {containers: [{envFrom: [{secretRef: {name: a}}, {configMapRef: {name: b, optional: true}}]}]}}}}}", Code::SecretMissing, SECRET),
-    ("apps/v1", "DaemonSet", "spec: {}", Code::ScaledToZero, ""),
     ("autoscaling/v2", "HorizontalPodAutoscaler", "spec: {scaleTargetRef: {kind: Deployment, name: a}}", Code::ReferenceMissing, ""),
     (RBAC, "RoleBinding", "roleRef: {kind: Role, name: a}", Code::ReferenceMissing, "{apiVersion: rbac.authorization.k8s.io/v1, kind: Role, metadata: {name: a}}"),
-    (RBAC, "RoleBinding", "subjects: [{kind: ServiceAccount, name: a}]", Code::ServiceAccountMissing, "{apiVersion: v1, kind: ServiceAccount, metadata: {name: a}}"),
-    (RBAC, "Role", "rules: [{apiGroups: [''], resources: [pod]}]", Code::NoEffect, ""),
-    (RBAC, "Role", "rules: [{apiGroups: [apps/v1], resources: [deployments]}]", Code::NoEffect, ""),
     (ADMISSION, "MutatingWebhookConfiguration", "webhooks: [{failurePolicy: Ignore, clientConfig: {service: {namespace: a, name: a}}}]", Code::BackendMissing, ""),
     (ADMISSION, "ValidatingAdmissionPolicyBinding", "spec: {policyName: a}", Code::ReferenceMissing, ""),
-    (ADMISSION, "ValidatingAdmissionPolicy", "spec: {}", Code::NoEffect, "{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicyBinding, metadata: {name: a}, spec: {policyName: it}}"),
     ("apiextensions.k8s.io/v1", "CustomResourceDefinition", "spec: {versions: [{}, {}], conversion: {webhook: {clientConfig: {service: {namespace: a, name: a}}}}}", Code::BackendMissing, ""),
     ("storage.k8s.io/v1", "VolumeAttachment", "status: {attachError: {message: busy}}", Code::VolumeFailed, ""),
     ("certificates.k8s.io/v1", "CertificateSigningRequest", "spec: {}", Code::Condition, ""),
+];
+
+/// The same for mistakes that stop nothing.
+#[rustfmt::skip]
+const IDLE: &[(&str, &str, &str, Code, &str)] = &[
+    ("v1", "ServiceAccount", "imagePullSecrets: [{name: a}]", Code::SecretMissing, SECRET),
+    ("apps/v1", "DaemonSet", "spec: {}", Code::ScaledToZero, ""),
+    (RBAC, "RoleBinding", "subjects: [{kind: ServiceAccount, name: a}]", Code::ServiceAccountMissing, "{apiVersion: v1, kind: ServiceAccount, metadata: {name: a}}"),
+    (RBAC, "Role", "rules: [{apiGroups: [''], resources: [pod]}]", Code::NoEffect, ""),
+    (RBAC, "Role", "rules: [{apiGroups: [apps/v1], resources: [deployments]}]", Code::NoEffect, ""),
+    (ADMISSION, "ValidatingAdmissionPolicy", "spec: {}", Code::NoEffect, "{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicyBinding, metadata: {name: a}, spec: {policyName: it}}"),
 ];
 
 /// Objects that only look like mistakes.
@@ -51,8 +56,10 @@ fn object(version: &str, kind: &str, content: &str) -> String {
 }
 
 #[test]
-fn a_defeated_purpose_is_a_problem() {
-    for (version, kind, content, code, repair) in DEFEATED {
+fn a_defeated_purpose_is_a_problem_if_it_stops_something() {
+    let defeated = DEFEATED.iter().map(|it| (it, Verdict::Problem));
+    let idle = IDLE.iter().map(|it| (it, Verdict::Healthy));
+    for ((version, kind, content, code, repair), verdict) in defeated.chain(idle) {
         let (fake, name) = (
             cluster(&[&object(version, kind, content)]),
             format!("{kind}/it"),
@@ -61,7 +68,7 @@ fn a_defeated_purpose_is_a_problem() {
         let first = answer.causes.first().map(|it| it.code);
         assert_eq!(
             (answer.verdict, first),
-            (Verdict::Problem, Some(*code)),
+            (verdict, Some(*code)),
             "{content}: {answer}"
         );
         if !repair.is_empty() {
@@ -92,12 +99,17 @@ fn a_drain_leads_to_its_budget_and_to_the_pod_that_uses_it_up() {
         object("policy/v1", "PodDisruptionBudget", &content)
     };
     let (fake, name) = (cluster(&[&budget(0, 0)]), "poddisruptionbudget/it");
-    problem(&fake, name, &[Code::SelectorMatchesNothing], &[]);
+    noted(
+        &fake,
+        name,
+        &[Code::SelectorMatchesNothing],
+        &["Correct spec.selector"],
+    );
     fake.apply(&deployment(0, 0, ""));
     healthy(&fake, name, &[Code::SelectorMatchesNothing]);
     fake.apply(&WEB.ready("a"));
     fake.apply(&budget(1, 1));
-    problem(&fake, name, &[Code::DrainBlocked], &["would block a drain"]);
+    noted(&fake, name, &[Code::DrainBlocked], &["would block a drain"]);
     fake.apply(&WEB.crashing("b", 1, "Error"));
     fake.apply(&budget(1, 2));
     healthy(&fake, name, &[Code::DrainBlocked, Code::CrashLoop]);

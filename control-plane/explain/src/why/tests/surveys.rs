@@ -294,3 +294,36 @@ fn forbidden_lists_share_a_line() {
     assert!(report.not_checked.len() > 10);
     assert_eq!(report.to_string().lines().count(), 5, "{report}");
 }
+
+#[test]
+fn the_verdicts_of_lists_are_those_of_single_objects() {
+    let web = Pod {
+        metadata: "labels: {app: web},",
+        ..POD
+    };
+    let orphan = SERVICE.replace("web", "orphan");
+    let fake = cluster(&[
+        SERVICE,
+        &orphan,
+        &web.ready("a"),
+        &POD.crashing("b", 1, "Error"),
+    ]);
+    fake.refuse("/sockets", 403);
+    let all = crate::why::verdicts(&fake, "", NOW.parse().unwrap())
+        .now_or_never()
+        .unwrap();
+    assert!(!fake.requests().iter().any(|it| it.contains("/log")));
+    for (object, verdict) in [
+        ("service/web", Verdict::Unknown),
+        ("service/orphan", Verdict::Problem),
+        ("pod/a", Verdict::Healthy),
+        ("pod/b", Verdict::Problem),
+        ("node/n1", Verdict::Healthy),
+    ] {
+        let both = [
+            all[&object.replace('/', "-")].verdict,
+            ask(&fake, object).verdict,
+        ];
+        assert_eq!(both, [verdict; 2], "{object}");
+    }
+}
