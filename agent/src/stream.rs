@@ -11,6 +11,7 @@ mod backlog;
 pub mod follow;
 pub mod logs;
 pub mod upgrade;
+mod volume_move;
 
 use bytes::Bytes;
 use pintle_cri::streaming::{exec, port_forward};
@@ -152,6 +153,9 @@ impl Streams {
             }
             Target::Metrics(target) => self.page(&target, sender).await,
             Target::Upgrade(target) => self.upgrades.serve(target, incoming, sender).await,
+            Target::VolumeMove(target) => {
+                Box::pin(volume_move::serve(&self.volumes, target, incoming, sender)).await
+            }
             Target::Volume(target) => tokio::select! {
                 served = Box::pin(self.volumes.serve(target)) => match served {
                     Ok(snapshot) => {

@@ -122,7 +122,11 @@ impl Streaming {
                 Target::PortForward(it) => {
                     port_forward::serve(runtime, it, &sandbox, frames, &sender).await
                 }
-                Target::Logs(_) | Target::Metrics(_) | Target::Upgrade(_) | Target::Volume(_) => {
+                Target::Logs(_)
+                | Target::Metrics(_)
+                | Target::Upgrade(_)
+                | Target::Volume(_)
+                | Target::VolumeMove(_) => {
                     Outcome::BadRequest("invalid target: expected a CRI stream".to_owned())
                 }
             };

@@ -162,9 +162,20 @@ impl Storage {
             hint: hint.to_owned(),
         };
         let hint = "the data is kept, and may be newer than a restored snapshot; to use it, create a PersistentVolume with the same name";
+        let leftovers = self.local.leftovers().into_iter().map(|path| Check {
+            health: Health::Ok.into(),
+            ..check(
+                format!(
+                    "{} is a copy from a volume move, which no pod uses",
+                    path.display()
+                ),
+                "",
+            )
+        });
         match self.local.orphans() {
             Ok(orphans) => (orphans.iter())
                 .map(|orphan| check(format!("no PersistentVolume for {orphan}"), hint))
+                .chain(leftovers)
                 .collect(),
             Err(error) => vec![check(chain(&error), "")],
         }

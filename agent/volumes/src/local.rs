@@ -7,6 +7,7 @@
 mod backup;
 mod capture;
 mod copy;
+mod moving;
 mod populate;
 mod project;
 mod reclaim;
@@ -32,6 +33,7 @@ pub use backup::BackupFailure;
 use capture::Lock;
 pub use capture::{Capture, CopyHost, Users};
 pub use copy::{KeepFree, Method};
+pub use moving::MoveFailure;
 use store::Limit;
 pub use store::{Entry, Store, StoreError};
 

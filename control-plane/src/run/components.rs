@@ -304,6 +304,15 @@ impl ControlPlane {
                 publishing.run(stop, client)
             },
         );
+        self.lead(
+            supervisor,
+            strict("volume-move"),
+            move |it, stop, client| async move {
+                let moves = it.volume_moves(client);
+                stop.run_until_cancelled(Box::pin(moves.lead())).await;
+                done
+            },
+        );
         if self.backups().is_some() {
             // Restores are idempotent and notes are conditional, so they need no fence.
             self.lead(

@@ -78,6 +78,7 @@ reasons! {
     TAINT_0_1 = "node(s) had untolerated taint {taint}";
     NODE_AFFINITY = "node(s) didn't match Pod's node affinity/selector";
     VOLUME_AFFINITY = "node(s) didn't match PersistentVolume's node affinity";
+    VOLUME_MOVING = "is being moved to another node";
     HOST_PORTS = "node(s) didn't have free ports for the requested pod ports";
     TOO_MANY_PODS = "Too many pods";
     INSUFFICIENT = "Insufficient {resource}";

@@ -64,6 +64,8 @@ pub(super) enum Lock {
     Capture,
     /// No further pod may get it.
     Publish,
+    /// A step of its move runs.
+    Move,
 }
 
 impl Lock {

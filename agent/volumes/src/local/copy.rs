@@ -7,6 +7,7 @@
 //! was clean, so a ctime is trusted only if it is older than the last [`Mirror::settle`], which cleans all pages.
 
 mod attributes;
+pub(super) mod remote;
 #[cfg(test)]
 mod tests;
 
@@ -74,6 +75,14 @@ pub(super) enum CopyError {
     Deadline,
     #[error("the copy was cancelled")]
     Cancelled,
+    #[error("the connection to the other node broke")]
+    Link(#[source] io::Error),
+    #[error("invalid message from the other node: expected {0}")]
+    Protocol(&'static str),
+    #[error(
+        "failed to verify {0:?}: a process outside the pods writes to it, or the new disk does not store it faithfully"
+    )]
+    Differs(PathBuf),
     #[error("failed to copy {0:?}")]
     Entry(OsString, #[source] io::Error),
     #[error(transparent)]
@@ -161,6 +170,24 @@ fn names(directory: &File) -> Result<impl Iterator<Item = Result<OsString, Errno
     Ok(names.filter(|name| !matches!(name, Ok(name) if name == "." || name == "..")))
 }
 
+fn check_space(target: &File, keep_free: &KeepFree, needed: u64) -> Result<(), CopyError> {
+    let disk = sys::fstatvfs(target)?;
+    let size = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+    let [bytes, inodes] = keep_free([size(disk.f_blocks), disk.f_files]);
+    if size(disk.f_bavail) < bytes.saturating_add(needed) {
+        Err(CopyError::NoSpace(format!("{}Mi", bytes >> 20)))
+    } else if disk.f_files > 0 && disk.f_favail < inodes {
+        Err(CopyError::NoSpace(format!("{inodes} inodes")))
+    } else {
+        Ok(())
+    }
+}
+
+fn has_reliable_ctimes(directory: &File) -> io::Result<bool> {
+    let kind = fstatfs(directory)?.filesystem_type();
+    Ok([EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, BTRFS_SUPER_MAGIC].contains(&kind))
+}
+
 impl Mirror {
     /// `target` is an empty directory that no pod can reach. Fails at once if a copy cannot fit.
     pub(super) fn new(
@@ -199,8 +226,7 @@ impl Mirror {
     /// Writes back all dirty pages. Returns false if the file system's ctimes may miss a write even then, as those of
     /// tmpfs do: every pass then copies everything.
     pub(super) fn settle(&mut self) -> io::Result<bool> {
-        let kind = fstatfs(&*self.source)?.filesystem_type();
-        if ![EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, BTRFS_SUPER_MAGIC].contains(&kind) {
+        if !has_reliable_ctimes(&self.source)? {
             return Ok(false);
         }
         let now = Instant::now();
@@ -238,16 +264,7 @@ impl Mirror {
     }
 
     fn check_space(&self, needed: u64) -> Result<(), CopyError> {
-        let disk = sys::fstatvfs(&*self.target)?;
-        let size = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-        let [bytes, inodes] = (self.keep_free)([size(disk.f_blocks), disk.f_files]);
-        if size(disk.f_bavail) < bytes.saturating_add(needed) {
-            Err(CopyError::NoSpace(format!("{}Mi", bytes >> 20)))
-        } else if disk.f_files > 0 && disk.f_favail < inodes {
-            Err(CopyError::NoSpace(format!("{inodes} inodes")))
-        } else {
-            Ok(())
-        }
+        check_space(&self.target, &self.keep_free, needed)
     }
 
     fn is_current(&self, source: &Metadata, copy: &Metadata) -> bool {

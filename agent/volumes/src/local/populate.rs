@@ -10,7 +10,7 @@ use futures_util::future::abortable;
 use futures_util::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use pintle_kube_types::snapshot::{self, COPY_BYTES, COPY_ERROR, COPY_METHOD, COPY_TIME};
-use pintle_kube_types::storage;
+use pintle_kube_types::{storage, volume_move};
 use pintle_util::atomic::{self, Durability};
 use pintle_util::backoff::Backoff;
 use pintle_util::formats::VOLUME_COPY;
@@ -55,6 +55,7 @@ impl Local {
             let volume = self.state.persistent_volume(&name);
             // A restored cluster may ask again for a copy that is complete.
             let wanted = volume
+                .filter(|it| !volume_move::holds_pods(it))
                 .filter(|it| it.metadata.deletion_timestamp.is_none())
                 .filter(|it| snapshot::is_unpopulated(it) || snapshot::is_snapshot(it))
                 .map(|it| (it.metadata.uid.clone(), snapshot::is_unpopulated(&it)));

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use pintle_kube_types::storage::{self, LOCAL_DRIVER, LOCAL_FINALIZER};
+use pintle_kube_types::volume_move;
 use pintle_view::{StorageChange, StorageSupport};
 use serde_json::json;
 use tokio::sync::watch;
@@ -92,12 +93,23 @@ impl Local {
             return Ok(Vec::new());
         }
         let mut entries = self.store.list()?;
-        entries.retain(|entry| self.state.persistent_volume(&entry.name).is_none());
+        entries.retain(|entry| {
+            !entry.is_leftover() && self.state.persistent_volume(&entry.name).is_none()
+        });
         Ok(entries)
     }
 
+    /// The old and the partial copies of moves. Blocks.
+    pub fn leftovers(&self) -> Vec<std::path::PathBuf> {
+        let entries = self.store.list().unwrap_or_default();
+        entries.iter().flat_map(Entry::leftovers).collect()
+    }
+
     fn report(&self, orphans: impl IntoIterator<Item = Entry>) {
-        for orphan in orphans {
+        for orphan in orphans
+            .into_iter()
+            .filter(|it| !it.is_leftover() && !it.is_moving)
+        {
             let message = format!("Keeping data that has no PersistentVolume: {orphan}");
             tracing::warn!("{message}");
             let node = self.state.node();
@@ -116,6 +128,7 @@ impl Local {
             && spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete")
             && claim.is_some_and(|uid| !uid.is_empty())
             && volume.metadata.deletion_timestamp.is_some()
+            && !volume_move::is_moving(volume)
             && finalizers.any(|finalizer| finalizer == LOCAL_FINALIZER)
             && storage::local_node(volume) == Some(&*self.node_name)
     }

@@ -7,6 +7,10 @@
 //!                       incoming/     holds `data` until it is complete, if it starts as a copy
 //!                       copy.json     how and when that copy was made
 //!                       capture/      a temporary copy of `data`, for a backup
+//!                       arriving/     holds `data` during a move to this node, and `move.json` once that is verified
+//!                       leaving/      `data` during the last pass of a move from this node
+//!                       moved/        the old copy after that move
+//!                       move.json     the move that took `data`
 //! DATA_DIR/agent/volumes-disk         exists if `volumes` has been a disk of its own
 //! ```
 
@@ -19,18 +23,23 @@ use std::path::{Path, PathBuf};
 
 use pintle_host::remove;
 use pintle_kube_types::quantity::{Format, Quantity};
+use pintle_kube_types::volume_move::Move;
 use pintle_util::atomic::{self, Durability};
-use pintle_util::formats::{LOCAL_VOLUME, Newer};
+use pintle_util::formats::{LOCAL_VOLUME, Newer, VOLUME_MOVE};
 use serde::{Deserialize, Serialize};
 
 use super::project;
 use crate::plugin::Stats;
 use crate::sys::quota;
 
-const RECORD: &str = "volume.json";
-const DATA: &str = "data";
+pub(super) const RECORD: &str = "volume.json";
+pub(super) const DATA: &str = "data";
 const DELETED: &str = "deleted";
 const INCOMING: &str = "incoming";
+pub(super) const ARRIVING: &str = "arriving";
+pub(super) const LEAVING: &str = "leaving";
+pub(super) const MOVED: &str = "moved";
+pub(super) const MOVE_RECORD: &str = "move.json";
 
 /// Why an operation on a volume's directory failed.
 #[derive(Debug, thiserror::Error)]
@@ -41,6 +50,27 @@ pub enum StoreError {
         .0.display()
     )]
     Lost(PathBuf),
+    /// A move has the volume's data.
+    #[error(
+        "the volume is being moved; if its PersistentVolume records no move, see docs/volume-move.md"
+    )]
+    Moving,
+    /// The cluster's state predates a move of the volume.
+    #[error(
+        "the volume was moved to node {to}, so the copy on this node is outdated: run `pintle volume move pv/{name} --to {to} --adopt`; to restore a backup here instead, remove {}",
+        record.display()
+    )]
+    Moved {
+        /// The volume.
+        name: String,
+        /// The node that got it.
+        to: String,
+        /// The file that says so.
+        record: PathBuf,
+    },
+    /// A move would replace or duplicate data that pods may have written.
+    #[error("{} exists and may be newer than the copy of the move: rename it if it is not", .0.display())]
+    Occupied(PathBuf),
     /// The volumes were on a disk of their own, which is not there.
     #[error(
         "the disk of {} is not mounted: mount it, or remove {} if it is permanently lost",
@@ -75,6 +105,15 @@ pub(super) fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error
     }
 }
 
+/// The record of a move in a directory.
+pub(super) fn read_move(directory: &Path) -> Result<Option<Move>, StoreError> {
+    let path = directory.join(MOVE_RECORD);
+    match fs::read(&path).and_then(|json| VOLUME_MOVE.decode(&json)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        read => read.map(Some).map_err(failed("read", &path)),
+    }
+}
+
 /// What a directory belongs to, for when there is no API object to ask.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
@@ -103,6 +142,21 @@ pub struct Entry {
     pub name: String,
     path: PathBuf,
     pub(super) record: Option<Record>,
+    /// A move may switch to this copy or return to it.
+    pub(super) is_moving: bool,
+}
+
+impl Entry {
+    /// Whether it has only the old or partial copy of a move, so that the volume's data is on another node. Blocks.
+    pub fn is_leftover(&self) -> bool {
+        let has = |part| self.path.join(part).exists();
+        !self.is_moving && !has(DATA) && (has(MOVE_RECORD) || has(ARRIVING))
+    }
+
+    pub(super) fn leftovers(&self) -> impl Iterator<Item = PathBuf> {
+        let paths = [MOVED, ARRIVING].map(|part| self.path.join(part));
+        paths.into_iter().filter(|path| path.exists())
+    }
 }
 
 impl std::fmt::Display for Entry {
@@ -162,13 +216,15 @@ impl Store {
     /// One volume, unless nothing of it is on disk.
     pub(super) fn entry(&self, name: &str) -> Option<Entry> {
         let path = self.root.join(name);
-        let parts = [RECORD, DATA, DELETED, INCOMING];
+        let parts = [RECORD, DATA, DELETED, INCOMING, ARRIVING, LEAVING, MOVED];
         parts
             .iter()
             .any(|part| path.join(part).exists())
             .then(|| Entry {
                 name: name.to_owned(),
                 record: self.record(name).ok().flatten(),
+                is_moving: path.join(LEAVING).exists()
+                    || path.join(ARRIVING).join(MOVE_RECORD).exists(),
                 path,
             })
     }
@@ -206,7 +262,7 @@ impl Store {
     }
 
     /// Fails if the volumes had a disk of their own and now have none: what is absent is then not gone.
-    fn check_disk(&self) -> Result<(), StoreError> {
+    pub(super) fn check_disk(&self) -> Result<(), StoreError> {
         let (root, note) = (&self.root, self.root.with_file_name("agent/volumes-disk"));
         let device = |path: &Path| fs::metadata(path).ok().map(|it| it.dev());
         let has_disk = remove::is_mount_point(root).map_err(failed("inspect", root))?
@@ -232,7 +288,9 @@ impl Store {
         bytes: u64,
         is_new: bool,
     ) -> Result<Limit, StoreError> {
-        self.check_disk()?;
+        if !self.has_data(name)? && self.entry(name).is_some_and(|it| it.is_moving) {
+            return Err(StoreError::Moving);
+        }
         let (data, old) = (self.data(name), self.record(name)?);
         if is_new && old.is_none() {
             Self::create(&data).map_err(failed("create", &data))?;
@@ -282,11 +340,39 @@ impl Store {
         (data.ancestors().take(4)).try_for_each(|directory| File::open(directory)?.sync_all())
     }
 
-    /// Whether the directory that pods see exists.
+    /// Whether the directory that pods see exists. Fails if a move has taken it, so that nothing older replaces it.
     pub(super) fn has_data(&self, name: &str) -> Result<bool, StoreError> {
         self.check_disk()?;
         let data = self.data(name);
-        data.try_exists().map_err(failed("inspect", &data))
+        if data.try_exists().map_err(failed("inspect", &data))? {
+            return Ok(true);
+        }
+        let path = self.root.join(name);
+        match read_move(&path)? {
+            None => Ok(false),
+            Some(_) if path.join(LEAVING).exists() => Err(StoreError::Moving),
+            Some(Move { to, .. }) => Err(StoreError::Moved {
+                name: name.to_owned(),
+                to,
+                record: path.join(MOVE_RECORD),
+            }),
+        }
+    }
+
+    /// Creates `data` in a staging directory, unless it is there, and returns the staging directory.
+    pub(super) fn stage(staging: &Path, name: &str) -> io::Result<File> {
+        if !staging.join(DATA).try_exists()? {
+            Self::create(&staging.join(DATA))?;
+        }
+        let directory = File::open(staging)?;
+        // Symlinks and special files get a project only at their creation, and cannot be renamed without it.
+        if quota::is_enforced(directory.as_fd())?
+            && project::own(&directory, &staging.join(".."))?.is_none()
+        {
+            let (id, _reservation) = project::allocate(&directory, name)?;
+            project::assign(&directory, staging, id)?;
+        }
+        Ok(directory)
     }
 
     /// Creates a volume's data from what `write` puts into an empty directory, durably and all at once. Does nothing
@@ -303,13 +389,7 @@ impl Store {
         let incoming = path.join(INCOMING);
         let steps = || {
             remove::tree(&incoming)?;
-            Self::create(&incoming.join(DATA))?;
-            let directory = File::open(&incoming)?;
-            // Symlinks and special files get a project only at their creation, and cannot be renamed without it.
-            if quota::is_enforced(directory.as_fd())? {
-                let (id, _reservation) = project::allocate(&directory, name)?;
-                project::assign(&directory, &incoming, id)?;
-            }
+            let directory = Self::stage(&incoming, name)?;
             write(&incoming.join(DATA))?;
             rustix::fs::syncfs(&directory)?;
             fs::rename(incoming.join(DATA), &data)?;

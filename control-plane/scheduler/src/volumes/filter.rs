@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use pintle_client::PodView;
+use pintle_kube_types::volume_move::holds_pods;
 use pintle_kube_types::{snapshot, storage};
 use pintle_util::reason;
 
@@ -74,7 +75,14 @@ impl Cache {
             plan.csi
                 .extend(csi.map(|(driver, id)| (driver.to_owned(), id.to_owned())));
             if let Some(volume) = bound_volume(claim) {
-                plan.bound.push(self.volumes.get(volume).cloned());
+                let volume = self.volumes.get(volume).cloned();
+                if volume.as_deref().is_some_and(holds_pods) {
+                    return Err(format!(
+                        "persistentvolumeclaim {name:?} {}",
+                        reason::VOLUME_MOVING.text()
+                    ));
+                }
+                plan.bound.push(volume);
                 continue;
             }
             let class = storage::claim_class(claim).and_then(|name| self.classes.get(name));

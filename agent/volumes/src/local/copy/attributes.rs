@@ -10,6 +10,7 @@ use rustix::io::Errno;
 
 /// `XATTR_SIZE_MAX` and `XATTR_LIST_MAX`.
 const XATTR_MAX: usize = 64 << 10;
+pub(super) const LABEL: &[u8] = b"security.selinux";
 
 /// A path for the calls that refuse an `O_PATH` descriptor. It resolves to a symlink itself, not to its target.
 pub(super) fn by_descriptor(file: &File) -> String {
@@ -28,33 +29,68 @@ fn xattr_names(path: &str) -> Result<Vec<Vec<u8>>, Errno> {
     Ok(names.map(<[u8]>::to_vec).collect())
 }
 
+pub(super) struct Attributes {
+    pub(super) uid: u32,
+    pub(super) gid: u32,
+    pub(super) mode: u32,
+    /// The seconds and nanoseconds of the atime, then those of the mtime.
+    pub(super) times: [i64; 4],
+    /// Each name with its value.
+    pub(super) xattrs: Vec<[Vec<u8>; 2]>,
+}
+
+impl Attributes {
+    pub(super) fn read(file: &File, metadata: &Metadata) -> Result<Self, Errno> {
+        let (path, mut xattrs) = (by_descriptor(file), Vec::new());
+        for name in xattr_names(&path)? {
+            let mut value = Vec::with_capacity(XATTR_MAX);
+            match sys::getxattr(&path, &*name, spare_capacity(&mut value)) {
+                Ok(length) => xattrs.push([name, value[..length].to_vec()]),
+                Err(Errno::NODATA) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Self {
+            uid: metadata.uid(),
+            gid: metadata.gid(),
+            mode: metadata.mode(),
+            times: [
+                metadata.atime(),
+                metadata.atime_nsec(),
+                metadata.mtime(),
+                metadata.mtime_nsec(),
+            ],
+            xattrs,
+        })
+    }
+
+    pub(super) fn apply(&self, target: &File) -> Result<(), Errno> {
+        // First, because it clears capabilities and the set-ID bits.
+        let (user, group) = (Uid::from_raw(self.uid), Gid::from_raw(self.gid));
+        let itself = AtFlags::EMPTY_PATH | AtFlags::SYMLINK_NOFOLLOW;
+        sys::chownat(target, "", Some(user), Some(group), itself)?;
+        let to = by_descriptor(target);
+        // These are inherited ACLs, or from an earlier pass. A label cannot be removed.
+        for name in xattr_names(&to)? {
+            if name != LABEL {
+                sys::removexattr(&to, name)?;
+            }
+        }
+        for [name, value] in &self.xattrs {
+            sys::setxattr(&to, &**name, value, XattrFlags::empty())?;
+        }
+        if !sys::FileType::from_raw_mode(self.mode).is_symlink() {
+            sys::chmod(&to, Mode::from_raw_mode(self.mode))?;
+        }
+        let time = |tv_sec, tv_nsec| Timespec { tv_sec, tv_nsec };
+        let times = Timestamps {
+            last_access: time(self.times[0], self.times[1]),
+            last_modification: time(self.times[2], self.times[3]),
+        };
+        sys::utimensat(sys::CWD, &to, &times, AtFlags::empty())
+    }
+}
+
 pub(super) fn copy(source: &File, metadata: &Metadata, target: &File) -> Result<(), Errno> {
-    // First, because it clears capabilities and the set-ID bits.
-    let (user, group) = (Uid::from_raw(metadata.uid()), Gid::from_raw(metadata.gid()));
-    let itself = AtFlags::EMPTY_PATH | AtFlags::SYMLINK_NOFOLLOW;
-    sys::chownat(target, "", Some(user), Some(group), itself)?;
-    let (from, to) = (by_descriptor(source), by_descriptor(target));
-    // These are inherited ACLs, or from an earlier pass. A label cannot be removed.
-    for name in xattr_names(&to)? {
-        if name != b"security.selinux" {
-            sys::removexattr(&to, name)?;
-        }
-    }
-    for name in xattr_names(&from)? {
-        let mut value = Vec::with_capacity(XATTR_MAX);
-        match sys::getxattr(&from, &*name, spare_capacity(&mut value)) {
-            Ok(_) => sys::setxattr(&to, name, &value, XattrFlags::empty())?,
-            Err(Errno::NODATA) => {}
-            Err(error) => return Err(error),
-        }
-    }
-    if !metadata.is_symlink() {
-        sys::chmod(&to, Mode::from_raw_mode(metadata.mode()))?;
-    }
-    let time = |tv_sec, tv_nsec| Timespec { tv_sec, tv_nsec };
-    let times = Timestamps {
-        last_access: time(metadata.atime(), metadata.atime_nsec()),
-        last_modification: time(metadata.mtime(), metadata.mtime_nsec()),
-    };
-    sys::utimensat(sys::CWD, &to, &times, AtFlags::empty())
+    Attributes::read(source, metadata)?.apply(target)
 }

@@ -24,7 +24,7 @@ fn mirror(root: &Path, keep_free: [u64; 2]) -> Result<Mirror, CopyError> {
 }
 
 /// All that a copy must keep, by path. Hard links show as the first path of their inode.
-fn describe(root: &Path) -> BTreeMap<PathBuf, String> {
+pub(super) fn describe(root: &Path) -> BTreeMap<PathBuf, String> {
     let (mut all, mut inodes) = (BTreeMap::new(), HashMap::new());
     for entry in walkdir::WalkDir::new(root).sort_by_file_name() {
         let path = entry.unwrap().into_path();
@@ -65,13 +65,23 @@ fn describe(root: &Path) -> BTreeMap<PathBuf, String> {
 
 #[test]
 fn every_kind_of_file_is_kept_and_nothing_outside_is_touched() {
-    in_mount_namespace(|root| {
+    with_every_kind_of_file(|root, change| {
         let mut mirror = mirror(root, [0, 0]).unwrap();
+        mirror.live_pass().unwrap();
+        change();
+        mirror.final_pass(None).unwrap();
+        assert_eq!(mirror.method, Method::Copy);
+    });
+}
+
+/// Checks a copy of `from` to `to`, which makes the given change between its passes.
+pub(super) fn with_every_kind_of_file(copy: fn(&Path, &dyn Fn())) {
+    in_mount_namespace(|root| {
         let path = |name: &str| root.join("from").join(name);
         let set = |name, key: &str, value: &[u8]| {
             sys::lsetxattr(path(name), key, value, XattrFlags::empty()).unwrap();
         };
-        for directory in ["../outside", "d", "mount"] {
+        for directory in ["", "../outside", "d", "mount"] {
             fs::create_dir(path(directory)).unwrap();
         }
         fs::write(path("../outside/marker"), "host").unwrap();
@@ -112,21 +122,35 @@ fn every_kind_of_file_is_kept_and_nothing_outside_is_touched() {
         ];
         set("", "system.posix_acl_default", &words(&acl));
         rustix::mount::mount_bind(path("../outside"), path("mount")).unwrap();
-        mirror.live_pass().unwrap();
-
-        fs::remove_file(path("swapped"))
-            .and(fs::create_dir(path("swapped")))
-            .unwrap();
-        fs::write(path("swapped/marker"), "pod").unwrap();
-        mirror.final_pass(None).unwrap();
+        copy(root, &|| {
+            fs::remove_file(path("swapped"))
+                .and(fs::create_dir(path("swapped")))
+                .unwrap();
+            fs::write(path("swapped/marker"), "pod").unwrap();
+        });
         let mut expected = describe(&path(""));
         expected.retain(|name, _| !name.starts_with("mount"));
         assert_eq!(describe(&root.join("to")), expected);
         assert_eq!(describe(&path("../outside")), outside);
         let blocks = root.join("to/hard").metadata().unwrap().blocks();
         assert_eq!(blocks, sparse.metadata().unwrap().blocks());
-        assert_eq!(mirror.method, Method::Copy);
     });
+}
+
+pub(super) fn change_at_random(from: &Path, random: &mut StdRng, round: u8) {
+    for _ in 0..15 {
+        let names = ["a", "b", "c", "a/a", "a/b", "b/a", "a/a/a"];
+        let [one, two] = [(); 2].map(|()| from.join(names[random.random_range(0..names.len())]));
+        let _may_fail = match random.random_range(0..9) {
+            0 | 1 => fs::write(one, round.to_string()),
+            2 | 3 => fs::create_dir(one),
+            4 => fs::rename(one, two),
+            5 => fs::hard_link(one, two),
+            6 => symlink("c", one),
+            7 => sys::lsetxattr(one, "user.a", &[round], XattrFlags::empty()).map_err(Into::into),
+            _ => remove::tree(&one),
+        };
+    }
 }
 
 #[test]
@@ -142,21 +166,7 @@ fn a_pass_catches_up_with_any_changes_and_skips_the_rest() {
         for round in 0..6 {
             // Longer than a tick of the kernel's clock.
             std::thread::sleep(std::time::Duration::from_millis(11));
-            for _ in 0..15 {
-                let names = ["a", "b", "c", "a/a", "a/b", "b/a", "a/a/a"];
-                let [one, two] =
-                    [(); 2].map(|()| from.join(names[random.random_range(0..names.len())]));
-                let _may_fail = match random.random_range(0..9) {
-                    0 | 1 => fs::write(one, round.to_string()),
-                    2 | 3 => fs::create_dir(one),
-                    4 => fs::rename(one, two),
-                    5 => fs::hard_link(one, two),
-                    6 => symlink("c", one),
-                    7 => sys::lsetxattr(one, "user.a", &[round], XattrFlags::empty())
-                        .map_err(Into::into),
-                    _ => remove::tree(&one),
-                };
-            }
+            change_at_random(&from, &mut random, round);
             mirror.final_pass(None).unwrap();
             assert_eq!(describe(&to), describe(&from), "seed {seed}, round {round}");
         }

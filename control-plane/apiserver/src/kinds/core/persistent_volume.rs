@@ -7,12 +7,14 @@ use pintle_api::table::{AGE, NAME, PrinterColumn, column, wide};
 use pintle_kube_types::defaults::{default, object_at};
 use pintle_kube_types::lookup::{at, entries, items, text};
 use pintle_kube_types::object::object_entry;
+use pintle_kube_types::storage::{LOCAL_DRIVER, LOCAL_NODE};
 use pintle_kube_types::time::format_time;
 use pintle_kube_types::validation::pod::csi_driver;
 use pintle_kube_types::validation::pod::scheduling::node_selector;
 use pintle_kube_types::validation::{
     IMMUTABLE, claim, immutable, iscsi, one_of_or_none, required_name,
 };
+use pintle_kube_types::volume_move::MOVE;
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names, resource_list};
 use serde_json::{Map, Value, json};
 
@@ -98,7 +100,15 @@ impl Strategy for VolumeStrategy {
             }
         }
         if let Change::Update(old) = change {
-            validate_update(spec, at(old, "/spec"), errors);
+            let mut before = at(old, "/spec").clone();
+            // The write that switches a built-in volume to another node.
+            if before["csi"]["driver"] == LOCAL_DRIVER
+                && old.annotation(MOVE).is_some()
+                && old.annotation(LOCAL_NODE) != new.annotation(LOCAL_NODE)
+            {
+                before["nodeAffinity"].take();
+            }
+            validate_update(spec, &before, errors);
         }
     }
 

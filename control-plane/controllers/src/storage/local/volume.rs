@@ -8,6 +8,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use pintle_client::{Client, DeleteParams, EventRecorder, Informer, InformerEvent};
 use pintle_kube_types::storage::{self, LOCAL_CREATED, LOCAL_FINALIZER};
+use pintle_kube_types::volume_move::is_moving;
 
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::objects;
@@ -146,7 +147,7 @@ fn decide(volume: &PersistentVolume, node_exists: bool) -> Action {
     let is_reclaimed = deletes_data && phase == "Released";
     if meta.deletion_timestamp.is_some() {
         let keeps_data = !deletes_data || phase == "Failed" || (is_reclaimed && !node_exists);
-        return if has_finalizer && keeps_data && phase != "Bound" {
+        return if has_finalizer && keeps_data && phase != "Bound" && !is_moving(volume) {
             Action::RemoveFinalizer
         } else {
             Action::None

@@ -1,0 +1,93 @@
+//! The record of a built-in volume's move to another node, on which leader, scheduler and nodes agree.
+
+use std::io;
+
+use k8s_openapi::api::core::v1::PersistentVolume;
+use pintle_util::formats::VOLUME_MOVE;
+use serde::{Deserialize, Serialize};
+
+use crate::storage::{annotation, local_node};
+
+/// Annotation of a volume that is being moved: a [`Move`] as JSON. Nodes cannot write it.
+pub const MOVE: &str = "pintle.io/move";
+/// Annotation of a volume whose last move was given up: the reason.
+pub const MOVE_FAILURE: &str = "pintle.io/move-failure";
+/// Annotation of a volume: the record of a cancelled move, until its new node has deleted the partial copy.
+pub const MOVE_LEFTOVER: &str = "pintle.io/move-leftover";
+
+/// How far a move is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Phase {
+    /// The files are copied while the pods run.
+    #[default]
+    Copying,
+    /// The pods are evicted, and the rest is copied and verified.
+    Stopping,
+    /// The volume belongs to the new node. This is final.
+    Switched,
+    /// The volume stays on the old node. This is final.
+    Cancelled,
+}
+
+/// A move in flight.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Move {
+    /// Tells it from other moves of the same volume.
+    pub id: String,
+    /// The old node.
+    pub from: String,
+    /// The new node.
+    pub to: String,
+    /// The volumes that move together. The record of the first decides for all.
+    pub volumes: Vec<String>,
+    /// How far it is.
+    pub phase: Phase,
+    /// The progress, or why the move waits or was cancelled. It is only shown.
+    pub status: String,
+    /// Pods that no controller replaces may be deleted.
+    pub force: bool,
+    /// Pods are deleted whatever their disruption budgets say.
+    pub disable_eviction: bool,
+}
+
+impl Move {
+    /// The move of a volume, if it has one.
+    pub fn of(volume: &PersistentVolume) -> io::Result<Option<Self>> {
+        let json = local_node(volume).and(annotation(&volume.metadata, MOVE));
+        json.map(|it| VOLUME_MOVE.decode(it.as_bytes())).transpose()
+    }
+
+    /// The record as it is stored.
+    pub fn encode(&self) -> String {
+        serde_json::json!(self).to_string()
+    }
+}
+
+/// Whether a volume has a move, even one that this release cannot read.
+pub fn is_moving(volume: &PersistentVolume) -> bool {
+    annotation(&volume.metadata, MOVE).is_some()
+}
+
+/// Whether the volume's pods must not be scheduled now.
+pub fn holds_pods(volume: &PersistentVolume) -> bool {
+    !Move::of(volume).is_ok_and(|record| {
+        record.is_none_or(|it| matches!(it.phase, Phase::Copying | Phase::Cancelled))
+    })
+}
+
+/// A node's report to the leader.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Report {
+    /// The node has the directory that pods would see.
+    pub has_data: bool,
+    /// The disk space of the volume's files.
+    pub used: u64,
+    /// The bytes that a copy may take on this node.
+    pub free: u64,
+    /// The bytes that the node has sent in this attempt.
+    pub sent: u64,
+    /// The live passes are done, so the pods can be stopped.
+    pub is_ready: bool,
+}
