@@ -27,6 +27,11 @@ impl Pod {
         start_pod(server, name, node.name(), &container);
         server.wait_ready(&format!("pod/{name}"));
         let netns = node.pod_netns(&server.field(&format!("pod/{name}"), "{.metadata.uid}"));
+        Self::listen(netns)
+    }
+
+    /// Listens in any network namespace, such as that of a machine outside the cluster.
+    pub(crate) fn listen(netns: Netns) -> Self {
         let listener = netns.run(|| TcpListener::bind(("0.0.0.0", PORT))).unwrap();
         Self { netns, listener }
     }

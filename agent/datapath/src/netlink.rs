@@ -5,6 +5,7 @@
 //! its own. Changes links, addresses, routes and neighbours; decides nothing.
 
 mod big_tcp;
+pub(crate) mod conntrack;
 mod filter;
 pub(crate) mod generic;
 mod modules;

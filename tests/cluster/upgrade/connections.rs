@@ -1,16 +1,18 @@
 //! Open connections across `pintle upgrade` from the last release and its rollback, and across a manual upgrade.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 
 use nix::sys::signal::Signal;
-use pintle_lab::Probe;
 use pintle_lab::Verdict::Blocked;
+use pintle_lab::{Netns, Probe};
+use serde_json::json;
 
 use super::Release;
 use super::rolling::Builds;
 use crate::connections::{Connections, PORT, Pod, connects};
 use crate::harness::maps;
-use crate::harness::node::{Node, Start as _, cluster, lan};
+use crate::harness::node::{Node, PATIENCE, Start as _, cluster, lan, pintle_binary, text};
+use crate::survival::start_pod;
 
 /// The release's maps have the same sizes on every machine.
 const CONFIG: &str = "dataPathMemory: 64Mi";
@@ -58,6 +60,66 @@ fn open_connections_of_the_third_release_are_adopted() {
     connections_survive(Release::Third);
 }
 
+/// A pod's masqueraded UDP flow to the external machine.
+struct EgressFlow {
+    client: UdpSocket,
+    server: UdpSocket,
+    /// The source after masquerading.
+    source: SocketAddr,
+}
+
+fn bind(netns: &Netns, port: u16) -> UdpSocket {
+    let socket = netns.run(|| UdpSocket::bind(("0.0.0.0", port))).unwrap();
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket
+}
+
+impl EgressFlow {
+    fn open(pod: &Netns, external: &Netns) -> Self {
+        let (client, server) = (bind(pod, 0), bind(external, PORT));
+        client.send_to(&[0], ("198.18.0.9", PORT)).unwrap();
+        let (_, source) = server.recv_from(&mut [0]).unwrap();
+        Self {
+            client,
+            server,
+            source,
+        }
+    }
+
+    /// Gives the flow's port to another pod, which then receives only the datagrams of other clients.
+    fn assert_survives_a_host_port(&self, server: &Node, node: &Node, external: &Netns) {
+        let port =
+            json!({"containerPort": PORT, "hostPort": self.source.port(), "protocol": "UDP"});
+        let container = json!({"name": "main", "image": "busybox:1.36", "command": ["sleep", "3600"], "ports": [port]});
+        server.enter();
+        start_pod(server, "rival", node.name(), &container);
+        server.wait_ready("pod/rival");
+        let rival = node.pod_netns(&server.field("pod/rival", "{.metadata.uid}"));
+        let rival = bind(&rival, PORT);
+        rival.set_nonblocking(true).unwrap();
+        node.enter();
+        node.wait("the hostPort is served", |_| {
+            bind(external, 0).send_to(&[0], self.source).unwrap();
+            rival.recv(&mut [0]).is_ok()
+        });
+        self.server.send_to(&[0], self.source).unwrap();
+        assert_eq!(self.client.recv(&mut [0]).unwrap(), 1);
+    }
+}
+
+/// The last release could not read that setting after a rollback.
+fn assert_ebpf_masquerade_is_refused(server: &Node) {
+    let config = server.path("masquerade.yaml");
+    std::fs::write(&config, "masquerade: ebpf").unwrap();
+    let mut check = server.machine().command(pintle_binary());
+    check.arg("check").arg("--config").arg(config);
+    check.arg("--data-dir").arg(server.path("data"));
+    check.arg("--run-dir").arg(server.path("run"));
+    let output = check.output().unwrap();
+    let said = text(&[output.stdout, output.stderr].concat());
+    assert!(said.contains("`pintle upgrade --finalize` first"), "{said}");
+}
+
 fn connections_survive(release: Release) {
     let Some(lan) = lan() else { return };
     let builds = Builds::after(&release.binary());
@@ -72,6 +134,7 @@ fn connections_survive(release: Release) {
     let at = |ip: &str, port| SocketAddr::new(ip.parse().unwrap(), port);
     let [open_ip, guarded_ip] = ["service/open", "service/guarded"]
         .map(|service| at(&server.field(service, "{.spec.clusterIP}"), PORT));
+    let outside = Pod::listen(external.clone());
     let paths = [
         ("external client", external, at("198.18.0.1", 30_070), &open),
         ("external client", external, at("198.18.0.2", 30_070), &open),
@@ -83,6 +146,7 @@ fn connections_survive(release: Release) {
         ),
         ("pod", &plain.netns, open_ip, &open),
         ("isolated pod", &confined.netns, guarded_ip, &guarded),
+        ("egress", &plain.netns, at("198.18.0.9", PORT), &outside),
     ];
     // Sockets use the Services of the node whose cgroup the test is in.
     let assert_paths_work = || {
@@ -118,9 +182,15 @@ fn connections_survive(release: Release) {
         }
         return assert_alive(&[&used, &quiet], "after the manual upgrade");
     }
+    let host = agent.machine().netns();
+    host.sysctl("netfilter/nf_conntrack_udp_timeout", "600")
+        .unwrap();
+    let flow = EgressFlow::open(&plain.netns, external);
     builds.succeeds(server, "new --timeout 3m");
     builds.assert_all(&nodes, "new", "old");
     assert_paths_work();
+    assert_ebpf_masquerade_is_refused(server);
+    flow.assert_survives_a_host_port(server, agent, external);
     let (later_used, later_quiet) = (open_on_each_path(100), open_on_each_path(100));
     assert_alive(&[&used, &later_used], "after the upgrade");
 

@@ -325,6 +325,10 @@ impl Synchroniser {
         self.broken = self.start().err().map(|error| error::chain(&error));
         self.arrivals = self.table.is_some().then(Arrivals::default);
         self.serve_outside(true);
+        if let Some(table) = &self.table {
+            // The programs that ran until now may be of a release that did not track them.
+            self.data_path.adopt_host_flows(table.frontend_keys());
+        }
     }
 
     /// The node is reached by another interface or address now, and returns the state afterwards.

@@ -209,6 +209,10 @@ impl Table {
         std::mem::take(&mut self.has_moved)
     }
 
+    pub(super) fn frontend_keys(&self) -> impl Iterator<Item = FrontendKey> {
+        self.frontends.keys().copied()
+    }
+
     fn reach_at(&mut self, address: u32) {
         if address != ANYWHERE && address != ANYWHERE_6 {
             let frontends = self.external.entry(address).or_default();
