@@ -245,6 +245,7 @@ impl Agent {
             pod_ips,
             instance_id: config.instance_id.clone(),
             host_firewall: config.interfaces.firewall,
+            masquerade: config.interfaces.masquerade,
             xdp: config.interfaces.xdp,
         })?;
         let state = ClusterState::new();

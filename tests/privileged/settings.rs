@@ -13,6 +13,7 @@ nodeExternalIp: 127.0.0.1 => nodeExternalIp (--node-external-ip): invalid addres
 nodeIp: 224.0.0.1 => nodeIp (--node-ip): invalid address 224.0.0.1
 closeInterfaces: ["eth0,eth1"] => invalid interface "eth0,eth1"
 hostFirewall: drop => expected one of bypass, enforce
+masquerade: bpf => expected one of netfilter, ebpf
 xdp: native => invalid xdp "native": expected auto, on or off
 podPidsLimit: 0 => podPidsLimit: invalid value 0
 podPidsLimit: 4194305 => podPidsLimit: invalid value 4194305
@@ -62,6 +63,10 @@ fn invalid_settings_are_refused_by_name() {
         valid,
     );
     check("xdp: off", valid);
+    check(
+        "masquerade: ebpf\npodNetwork: cni",
+        "`ebpf` is not supported",
+    );
     check("nodeIp: 203.0.113.9", "no interface of this host");
     check(
         "hostFirewall: enforce\npodNetwork: cni",

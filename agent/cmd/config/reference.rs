@@ -17,6 +17,7 @@ pub(crate) const SECTIONS: &[(&str, &[Row])] = &[
         ("excludeInterfaces", "none", "[interfaces](networking.md#host-interfaces) that serve no NodePorts, host ports or external addresses"),
         ("closeInterfaces", "none", "interfaces on which only nodes reach ClusterIPs, pod addresses and VXLAN"),
         ("hostFirewall", "`bypass`", "`enforce`: new connections to NodePorts, host ports and load balancers [pass the host's netfilter rules](networking.md#filter-external-clients)"),
+        ("masquerade", "`netfilter`", "`ebpf`: pods' outbound TCP [bypasses netfilter](egress.md#masquerade-in-ebpf)"),
         ("xdp", "`auto`", "`on` attaches [XDP](networking.md#xdp), which may reset the link; `off` detaches it"),
         ("kubeletPort", "`0`: off", "the node's [HTTPS port](runtime.md#the-nodes-https-port) for scrapers, usually 10250"),
         ("proxyHealthPort", "`0`: off", "serves kube-proxy's `/healthz` and `/livez` to external load balancers, usually on 10256"),

@@ -25,7 +25,7 @@ const ALLOWED: &str = "
     imageCacheSize imageGCHighThresholdPercent imageGCLowThresholdPercent imageMaximumGCAge
     imageMinimumGCAge imagePullCredentialsVerificationPolicy imageSharing
     kubeReserved.* kubeconfig kubeletDir kubeletPort largeClusterSizeThreshold loadBalancerRanges
-    maxPods memorySwap.swapBehavior nodeCertificateLife nodeEvictionRate nodeExternalIp nodeIp
+    masquerade maxPods memorySwap.swapBehavior nodeCertificateLife nodeEvictionRate nodeExternalIp nodeIp
     nodeLabels.* nodeMonitorGracePeriod nodeName nodeStartupGracePeriod podCidr podNetwork podPidsLimit
     podSecurity.defaults.* podSecurity.exemptions.* port proxyHealthPort raftAdvertise raftPort
     registries.*.caFile registries.*.certFile registries.*.insecureSkipVerify registries.*.keyFile

@@ -29,7 +29,8 @@ pub use link_address::LinkAddress;
 pub use node_address::{LastAddress, NodeAddress, Selected, routed};
 pub use node_ip::NodeRoutes;
 pub use settings::{
-    HostFirewall, InterfacePattern, InterfaceSettings, InvalidPattern, InvalidXdpMode, XdpMode,
+    HostFirewall, InterfacePattern, InterfaceSettings, InvalidPattern, InvalidXdpMode, Masquerade,
+    XdpMode,
 };
 
 /// Hardware types whose packets start at the IP header (the kernel's `dev_is_mac_header_xmit`).

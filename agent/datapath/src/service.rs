@@ -65,7 +65,7 @@ use shares::Shares;
 use sync::Synchroniser;
 
 use crate::cidr::ClusterCidr;
-use crate::links::{HostFirewall, XdpMode};
+use crate::links::{HostFirewall, Masquerade, XdpMode};
 
 pub use api_address::ApiFrontend;
 pub use arrivals::ServiceBackends;
@@ -117,6 +117,8 @@ pub struct ServiceConfig {
     pub instance_id: String,
     /// Whether external connections pass the host's netfilter rules.
     pub host_firewall: HostFirewall,
+    /// Whether the programs masquerade.
+    pub masquerade: Masquerade,
     /// When the XDP program is attached.
     pub xdp: XdpMode,
 }

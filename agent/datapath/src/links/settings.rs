@@ -1,4 +1,4 @@
-//! The settings `excludeInterfaces`, `closeInterfaces`, `hostFirewall` and `xdp`. Pure.
+//! The settings `excludeInterfaces`, `closeInterfaces`, `hostFirewall`, `masquerade` and `xdp`. Pure.
 
 use serde::Deserialize;
 
@@ -49,6 +49,17 @@ pub enum HostFirewall {
     Enforce,
 }
 
+/// Which part of the kernel masquerades pods' new TCP connections to external hosts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Masquerade {
+    /// The host's rules apply to the connections.
+    #[default]
+    Netfilter,
+    /// The connections bypass the host's rules and conntrack.
+    Ebpf,
+}
+
 /// When the XDP program is attached to the link with the node's address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
@@ -90,6 +101,8 @@ pub struct InterfaceSettings {
     pub close: Vec<InterfacePattern>,
     /// Applies to all links.
     pub firewall: HostFirewall,
+    /// Applies to the links that have the programs.
+    pub masquerade: Masquerade,
     /// Applies to the link with the node's address.
     pub xdp: XdpMode,
 }

@@ -58,6 +58,7 @@ impl TestNode {
             dual_stack: true,
             instance_id: "7e571a9e".to_owned(),
             host_firewall: crate::links::HostFirewall::Bypass,
+            masquerade: crate::links::Masquerade::Netfilter,
             xdp: crate::links::XdpMode::Auto,
             cluster_ips: "10.96.0.0/16,fd00:96::/108".parse().unwrap(),
             pod_ips: "10.244.0.0/16,fd00:244::/48".parse().unwrap(),

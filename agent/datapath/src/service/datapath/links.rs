@@ -7,12 +7,12 @@ use aya::Ebpf;
 use aya::maps::{Array, HashMap, LpmTrie, MapData};
 use pintle_ebpf_abi::link::{
     BRIDGE, CLOSED, ETHERNET, EXCLUDED, GUARDED, HAS_NODES, KERNEL, KERNEL_6, Link, MAP, NO_NODE_6,
-    PLAIN, PLAIN_MAP, SLOTS, TUNNELLED_MAP, WIREGUARD,
+    PLAIN, PLAIN_MAP, SLOTS, SOLE_ADDRESS, SOLE_ADDRESS_6, TUNNELLED_MAP, WIREGUARD,
 };
 use pintle_ebpf_abi::{Entry, FlowKey};
 
 use super::{DataPath, DataPathError, collect, map_error, remove_range, take};
-use crate::links::{HostLink, LinkKind};
+use crate::links::{HostLink, LinkKind, Masquerade};
 use crate::service::uplink::{ClusterAccess, ServedLink, Uplink};
 
 /// By interface index.
@@ -65,7 +65,9 @@ impl LinkMaps {
 
     /// Adds or updates these links. The programs need a link's entry from their first packet on it.
     pub(super) fn put(&mut self, links: &Links) -> Result<(), DataPathError> {
-        let plain = links.iter().filter(|(_, link)| link.flags == PLAIN);
+        let plain = links
+            .iter()
+            .filter(|(_, link)| link.flags & !(SOLE_ADDRESS | SOLE_ADDRESS_6) == PLAIN);
         for slot in 0..SLOTS {
             let index = plain.clone().find(|(index, _)| *index % SLOTS == slot);
             self.plain
@@ -112,8 +114,12 @@ impl DataPath {
             });
             let is_bridge = served.link.kind == LinkKind::Bridge && self.inner.firewall.is_enforced;
             let bridge = if is_bridge { BRIDGE } else { 0 };
+            let sole = match self.inner.masquerade {
+                Masquerade::Ebpf => sole_addresses(&served.link),
+                Masquerade::Netfilter => 0,
+            };
             Link {
-                flags: flags(served) | bridge | restriction | guard.map_or(0, |_| GUARDED),
+                flags: flags(served) | sole | bridge | restriction | guard.map_or(0, |_| GUARDED),
                 address: address.unwrap_or(0),
                 address_6: address_6.unwrap_or(0),
             }
@@ -130,6 +136,16 @@ impl DataPath {
         let served = uplink.attached().map(|it| (it.link.index, entry(it)));
         served.chain(overlay).collect()
     }
+}
+
+fn sole_addresses(link: &HostLink) -> u32 {
+    let is_sole = |is_ipv4| {
+        link.usable()
+            .filter(|it| it.ip.is_ipv4() == is_ipv4)
+            .count()
+            == 1
+    };
+    (SOLE_ADDRESS * u32::from(is_sole(true))) | (SOLE_ADDRESS_6 * u32::from(is_sole(false)))
 }
 
 fn flags(served: &ServedLink) -> u32 {

@@ -150,7 +150,9 @@ impl DataPath {
     ) -> Result<Outside, DataPathError> {
         let mut loaded = self.inner.loaded.lock();
         let is_quiet = uplink.is_none()
-            || reach == Reach::ClusterIps && !self.is_reached_still(&loaded.maps.addresses)?;
+            || reach == Reach::ClusterIps
+                && self.inner.masquerade == crate::links::Masquerade::Netfilter
+                && !self.is_reached_still(&loaded.maps.addresses)?;
         let quiet = &mut loaded.maps.quiet;
         quiet
             .set(ONLY_CLUSTER_IPS, u32::from(is_quiet), 0)
