@@ -5,8 +5,13 @@
 //! ```
 
 mod firewall;
+mod fragments;
 mod guest;
+mod masquerade;
+mod owners;
 mod ports;
+mod rfc;
+mod wire;
 
 use std::sync::Arc;
 
@@ -18,7 +23,7 @@ use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
 use super::ipv6::both;
 use super::uplink::NODE_PORT;
 use super::*;
-use crate::links::HostFirewall;
+use crate::links::{HostFirewall, Masquerade};
 use crate::service::cluster::fixtures::{adjusted, annotated};
 use crate::service::testing::Synchroniser;
 use crate::service::{PeerRole, Uplink};
@@ -182,6 +187,15 @@ impl Transit {
         back: (Kind, u32),
         firewall: HostFirewall,
     ) -> Option<Self> {
+        Self::configured(name, front, back, |it| it.host_firewall = firewall)
+    }
+
+    fn configured(
+        name: &str,
+        front: (Kind, u32),
+        back: (Kind, u32),
+        configure: impl Fn(&mut ServiceConfig),
+    ) -> Option<Self> {
         let test = TestNode::new(name)?;
         let [client, near, far] = [(); 3].map(|()| {
             let netns = Netns::new().unwrap();
@@ -207,7 +221,7 @@ impl Transit {
             network.pod_cidr = format!("10.244.{own}.0/24").parse().unwrap();
             network.ipv6.as_mut().unwrap().pod_cidr =
                 format!("fd00:244:0:{own}::/64").parse().unwrap();
-            service.host_firewall = firewall;
+            configure(&mut service);
             service.bpffs_dir.push(own.to_string());
             let data_path = host.run(|| DataPath::open(&service).unwrap());
             let mut services = test.synchroniser(data_path.clone());
