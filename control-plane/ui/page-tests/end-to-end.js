@@ -183,6 +183,14 @@ await test("pintle ui", async (t) => {
       .waitFor();
   });
 
+  await t.test("the list of Services has the verdicts of why", async () => {
+    await kubectl("expose deployment web-api --name=misdirected --port=81");
+    const services = page.getByRole("table", { name: "Services" });
+    await services.getByRole("row", { name: /misdirected.*WrongTargetPort/ }).waitFor();
+    await services.getByRole("row", { name: /kube-dns.*Healthy/ }).waitFor();
+    await kubectl("delete service misdirected");
+  });
+
   await t.test("a narrow window needs no horizontal scrolling", async () => {
     await page.setViewportSize({ width: 400, height: 800 });
     for (const view of ["problems", "workloads", "pods", "services", "nodes", "events", "Deployment/default/web-api"]) {

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { h } from "../page/dom.js";
 import { duration, quantity } from "../page/format.js";
-import { healthOf } from "../page/health.js";
+import { healthOf, setVerdicts } from "../page/health.js";
 import { shouldReopen } from "../page/logs.js";
 import { ancestors, family, podsOf } from "../page/relations.js";
 import { apply, collection, confinedNamespace, outage } from "../page/store.js";
@@ -38,39 +38,38 @@ await test("control characters are shown, not obeyed", () => {
   assert.deepEqual(h("p", {}, "a\u202eb\x1b\n\t", false, 0).children, ["a\\u{202e}b\\u{1b}\n\t", "0"]);
 });
 
-await test("a workload shows the state of its worst pod", () => {
-  const counts = { replicas: 1, updatedReplicas: 1 };
-  const web = add("Deployment", "web", { spec: { replicas: 1 }, status: counts });
-  add("ReplicaSet", "web-1", { owner: ["Deployment", "web"] });
-  const pod = (/** @type {object} */ state) =>
-    add("Pod", "web-1-a", { owner: ["ReplicaSet", "web-1"], spec: { nodeName: "n1" }, status: state });
-  pod(waiting("ContainerCreating"));
-  assert.deepEqual(healthOf(web), { tone: "busy", text: "Progressing" });
-  pod(waiting("ImagePullBackOff"));
-  assert.deepEqual(healthOf(web), { tone: "bad", text: "ImagePullBackOff" });
-  assert.deepEqual(healthOf(pod({ phase: "Failed", reason: "Evicted" })), { tone: "bad", text: "Evicted" });
-  const recovered = add("Deployment", "web", { spec: { replicas: 1 }, status: { ...counts, readyReplicas: 1 } });
-  assert.deepEqual(healthOf(recovered), { tone: "ok", text: "Ready" });
-});
-
-await test("a CronJob is as healthy as its last finished Job", () => {
-  const cron = add("CronJob", "report", {});
-  const job = (/** @type {string} */ type) =>
-    add("Job", "report-1", { owner: ["CronJob", "report"], status: { conditions: [{ type, status: "True" }] } });
-  job("Failed");
-  assert.deepEqual(healthOf(cron), { tone: "bad", text: "Job failed" });
-  job("Complete");
-  assert.deepEqual(healthOf(cron), { tone: "ok", text: "Scheduled" });
-});
-
-await test("a rollout of a StatefulSet ends at its partition", () => {
-  const text = (/** @type {object} */ updateStrategy) => {
-    const status = { readyReplicas: 3, updatedReplicas: 1 };
-    return healthOf(add("StatefulSet", "queue", { spec: { replicas: 3, updateStrategy }, status })).text;
-  };
-  assert.equal(text({ type: "RollingUpdate" }), "Progressing");
-  assert.equal(text({ type: "RollingUpdate", rollingUpdate: { partition: 2 } }), "Ready");
-  assert.equal(text({ type: "OnDelete" }), "Ready");
+await test("the verdict of why decides, whatever the status suggests", () => {
+  const labels = { "kubernetes.io/service-name": "broken" };
+  add("EndpointSlice", "broken-1", { labels, endpoints: [{ addresses: ["10.0.0.9"] }] });
+  const objects = [
+    add("Service", "kube-dns", {}),
+    add("Service", "broken", {}),
+    add("Pod", "pull", { spec: { nodeName: "n1" }, status: waiting("ImagePullBackOff") }),
+    add("Deployment", "rolling", {}),
+    add("Deployment", "idle", { spec: { replicas: 0 } }),
+    add("Service", "forbidden", {}),
+    add("Deployment", "new", { status: { readyReplicas: 1 } }),
+  ];
+  setVerdicts({
+    "kube-dns": { verdict: "healthy" },
+    broken: { verdict: "problem", code: "WrongTargetPort" },
+    pull: { verdict: "problem", code: "ImagePull" },
+    rolling: { verdict: "progressing", code: "RollingOut" },
+    idle: { verdict: "healthy" },
+    forbidden: { verdict: "unknown" },
+  });
+  assert.deepEqual(
+    objects.map(healthOf).map((it) => `${it.tone}: ${it.text}`),
+    [
+      "ok: Healthy",
+      "bad: WrongTargetPort",
+      "bad: ImagePullBackOff",
+      "busy: Progressing",
+      "idle: Scaled to 0",
+      "idle: Not checked",
+      "idle: Not checked",
+    ],
+  );
 });
 
 await test("a cycle of owners ends", () => {

@@ -13,7 +13,7 @@ import { WORKLOAD_KINDS, all } from "./store.js";
 import { table } from "./table.js";
 import { accessNotices, badge, empty, filterInput, mark, objectLink, placeholder, since } from "./widgets.js";
 
-const TONE_NAMES = { bad: "failing", busy: "in progress", ok: "healthy", idle: "inactive" };
+const TONE_NAMES = { bad: "failing", busy: "in progress", ok: "healthy", idle: "inactive or not checked" };
 const MAX_POD_MARKS = 8;
 
 /**

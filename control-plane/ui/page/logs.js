@@ -45,7 +45,9 @@ export function keepLogAtEnd() {
 /** @param {Pod[]} pods */
 export function logsTab(pods) {
   const { query } = route();
-  const urgency = (/** @type {Pod} */ it) => TONES.indexOf(healthOf(it).tone);
+  // The restarts decide between equal verdicts, and before those have arrived.
+  const hasRestarted = (/** @type {Pod} */ it) => it.status?.containerStatuses?.some((one) => one.restartCount);
+  const urgency = (/** @type {Pod} */ it) => 2 * TONES.indexOf(healthOf(it).tone) - (hasRestarted(it) ? 1 : 0);
   // The default is chosen once, so that it does not change while it is read.
   const choice = task(`log of ${route().path}`, () => ({ name: "" }));
   const named = (/** @type {string | undefined} */ name) => pods.find((it) => it.metadata.name === name);

@@ -10,7 +10,7 @@ import { nodesView } from "./nodes.js";
 import { href, route, update } from "./route.js";
 import { servicesView } from "./services.js";
 import { all, collection, confinedNamespace, outage, watch } from "./store.js";
-import { problemsView } from "./why.js";
+import { followVerdicts, problemsView } from "./why.js";
 import { badge, empty, loading, notice, select } from "./widgets.js";
 
 const SECTIONS = [
@@ -57,11 +57,13 @@ export function page() {
     ),
   );
   const unknown = () => empty("No such page", h("a", { href: href("workloads") }, "Go to the workloads"));
+  const scope = section?.title === "Nodes" ? undefined : (object?.namespace ?? query.ns ?? confinedNamespace());
+  const staleVerdicts = path !== "problems" && path !== "events" && followVerdicts(scope);
   const view = object ? detailView(object) : (section?.view ?? unknown)();
   const body = [
     h("button.button.skip", { onclick: () => document.querySelector("main")?.focus() }, "Skip to content"),
     header,
-    h("div.banner", { role: "alert" }, banner()),
+    h("div.banner", { role: "alert" }, banner(), staleVerdicts),
     h("main", { key: path, tabindex: -1 }, view),
     helpDialog(),
   ];

@@ -74,6 +74,11 @@ export function derived(compute) {
   };
 }
 
+/** Grows with each change of the store. */
+export function revision() {
+  return version;
+}
+
 /** The namespace that RBAC confines some kind to. */
 export function confinedNamespace() {
   return [...collections.values()].find((it) => it.namespace)?.namespace;

@@ -6,9 +6,10 @@
 import { poll, queryString } from "./api.js";
 import { h } from "./dom.js";
 import { count } from "./format.js";
+import { setVerdicts } from "./health.js";
 import { logText } from "./logs.js";
 import { route } from "./route.js";
-import { collection, confinedNamespace, outage } from "./store.js";
+import { collection, confinedNamespace, outage, revision } from "./store.js";
 import {
   accessNotices,
   badge,
@@ -60,6 +61,21 @@ const SECTIONS = [
 ];
 const MAX_CAUSES = 100;
 const MAX_AFFECTED = 20;
+
+/**
+ * Keeps the verdicts of the lists current for this frame. Returns a notice if that fails.
+ * @param {string | undefined} namespace
+ */
+export function followVerdicts(namespace) {
+  const pods = collection("Pod");
+  if (!pods.isLoaded && !pods.failure) return undefined;
+  // Each request lists the pods again, so a large cluster is asked less often.
+  const atMostEvery = Math.max(1000, 2 * pods.objects.size);
+  const options = { every: 10_000, atMostEvery, version: String(revision()) };
+  const { value, failure } = poll(`verdicts${queryString({ namespace })}`, options);
+  if (value) setVerdicts(value);
+  return failure && !outage() && failed("the current verdicts", failure);
+}
 
 export function problemsView() {
   // The list of pods tells whether RBAC confines the user to one namespace.

@@ -9,7 +9,7 @@ use axum::extract::{Query, State};
 use futures_util::{StreamExt, stream};
 use http::StatusCode;
 use pintle_explain::journey::{self, Journey, JourneyError};
-use pintle_explain::why::{Answer, Report, survey};
+use pintle_explain::why::{Answer, Judgment, Report, survey};
 use pintle_explain::{ApiPath, Resource, Target};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -120,6 +120,15 @@ pub(crate) async fn problems(
 ) -> Reply<Report> {
     let (namespace, now) = (scope.namespace.unwrap_or_default(), jiff::Timestamp::now());
     Ok(Json(survey(&*config.api, &namespace, now).await?))
+}
+
+/// `GET /api/verdicts`: the verdict of `pintle why` for each listed object, by UID.
+pub(crate) async fn verdicts(
+    State(config): State<Arc<Config>>,
+    Query(scope): Query<Scope>,
+) -> Json<BTreeMap<String, Judgment>> {
+    let (namespace, now) = (scope.namespace.unwrap_or_default(), jiff::Timestamp::now());
+    Json(pintle_explain::why::verdicts(&*config.api, &namespace, now).await)
 }
 
 /// `GET /api/flows`: each node's `/flows` page, or why it could not be read.

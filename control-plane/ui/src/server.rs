@@ -68,6 +68,7 @@ pub(crate) fn router(config: Config, sessions: Sessions) -> Router {
         .route("/api/live", get(live::stream))
         .route("/api/logs", get(logs::stream))
         .route("/api/problems", get(queries::problems))
+        .route("/api/verdicts", get(queries::verdicts))
         .route("/api/why", get(queries::why))
         .route("/api/journey", get(queries::journey))
         .route("/api/annotations", get(queries::annotations))

@@ -3,7 +3,8 @@
 use super::*;
 use crate::session::MAX_STREAMS;
 
-const ROUTES: [&str; 9] = [
+const ROUTES: [&str; 10] = [
+    "/api/verdicts",
     "/api/problems",
     "/api/cluster",
     "/api/live",
