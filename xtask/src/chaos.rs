@@ -1,7 +1,8 @@
 //! `cargo xtask chaos`: three servers and two workers under a seeded schedule of faults. See docs/chaos.md.
 //!
 //! A `trial` injects the `faults` of a `schedule` into a `cluster`, while `client`s record what they observe. Each of
-//! the `invariants` then judges its part of that record. After that, backups go to a faulty `destination`.
+//! the `invariants` then judges its part of that record. After that, backups go to a faulty `destination`,
+//! and an `operator` works on a cluster amid further faults.
 
 mod client;
 mod cluster;
@@ -9,6 +10,7 @@ mod destination;
 mod equipment;
 mod faults;
 mod invariants;
+mod operator;
 mod schedule;
 pub(crate) mod timeline;
 mod trial;
@@ -41,6 +43,9 @@ pub(crate) struct Options {
     /// Only the faults of the backup destination, which --kinds leaves out
     #[arg(long, conflicts_with = "kinds")]
     backups: bool,
+    /// Only the operator, which --kinds leaves out too; its rounds are half of --faults, plus one
+    #[arg(long, conflicts_with_all = ["kinds", "backups"])]
+    operator: bool,
     /// Seeds that run side by side
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     jobs: u8,
@@ -71,10 +76,16 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
     let seed = u64::from(options.seed.unwrap_or_else(|| fastrand::u32(..)));
     let seeds = options.seeds.unwrap_or(seed..seed + 1);
     let plan = |seed| schedule::generate(seed, options.faults.into(), &options.kinds);
+    let rounds = |seed| operator::plan::generate(seed, usize::from(options.faults) / 2 + 1);
+    let has_trial = !options.backups && !options.operator;
+    let has_operator = !options.backups && options.kinds.is_empty();
     if options.dry_run {
         for seed in seeds {
-            for fault in plan(seed) {
+            for fault in plan(seed).iter().filter(|_| !options.operator) {
                 println!("seed {seed}: {fault}");
+            }
+            for round in rounds(seed).iter().filter(|_| has_operator) {
+                println!("seed {seed}: operator: {round}");
             }
         }
         return Ok(());
@@ -90,7 +101,7 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
     crate::peers::kubectl(workspace)?;
     crate::peers::restic(workspace)?;
     let current = crate::binary(workspace, options.pintle)?;
-    let upgrades = !options.backups && seeds.clone().any(|it| plan(it)[0].kind == Kind::Upgrade);
+    let upgrades = has_trial && seeds.clone().any(|it| plan(it)[0].kind == Kind::Upgrade);
     let build_driver = || build::example(workspace, "pintle", "dra-driver");
     let find = |file: &Path| {
         file.canonicalize()
@@ -98,7 +109,11 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
     };
     let programs = Programs {
         current: find(&current)?,
-        dra_driver: find(&options.dra_driver.map_or_else(build_driver, Ok)?)?,
+        dra_driver: if has_trial {
+            find(&options.dra_driver.map_or_else(build_driver, Ok)?)?
+        } else {
+            PathBuf::new()
+        },
         routers: setup::routers(workspace)?,
         released: upgrades
             .then(|| released::binary(workspace, &released::LAST))
@@ -115,11 +130,19 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
                 while let Some(seed) = next() {
                     let dir = target_dir(workspace).join(format!("chaos/{seed}"));
                     let mut outcome = Ok(());
-                    if !options.backups {
+                    if has_trial {
                         outcome = trial::run(seed, &plan(seed), &programs, &dir);
                     }
-                    if options.kinds.is_empty() {
+                    if options.kinds.is_empty() && !options.operator {
                         outcome = outcome.and(destination::run(seed, &programs, &dir));
+                    }
+                    if has_operator {
+                        outcome = outcome.and(operator::run(
+                            seed,
+                            &rounds(seed),
+                            &programs,
+                            &dir.join("operator"),
+                        ));
                     }
                     if let Err(error) = outcome {
                         println!("seed {seed} FAILED: {error:#}; see {}", dir.display());

@@ -2,12 +2,13 @@
 
 use std::net::Ipv4Addr;
 use std::ops::{Deref, DerefMut};
+use std::path::Path;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use pintle_lab::{Api, ApiError, Machine, Request, Wait, load};
+use pintle_lab::{Api, ApiError, Lan, Machine, Nic, Request, Wait, load};
 use serde_json::Value;
 
 use super::timeline::Timeline;
@@ -42,6 +43,17 @@ pub(crate) struct Site {
 }
 
 impl Site {
+    /// The timeline is written to `dir`.
+    pub(crate) fn new(lan: &Lan, seed: u64, dir: &Path, is_current: bool) -> Result<Self> {
+        Ok(Self {
+            admin: OnceLock::new(),
+            machine: Machine::on(lan, "client", [Nic::new(0, 100)])?,
+            timeline: Timeline::create(seed, &dir.join("timeline"))?,
+            is_current: [is_current; SERVERS].map(AtomicBool::new),
+            numbers: AtomicU32::new(1),
+        })
+    }
+
     /// A number that no other caller gets.
     pub(crate) fn number(&self) -> u32 {
         self.numbers.fetch_add(1, Ordering::Relaxed)

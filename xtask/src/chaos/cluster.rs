@@ -180,7 +180,7 @@ impl Cluster {
     }
 
     /// Starts all nodes, gives the clients their credentials and creates the workloads.
-    pub(crate) fn bootstrap(&mut self, site: &Site, image: &Path) -> Result<()> {
+    pub(crate) fn bootstrap(&mut self, site: &Site, image: &Path, workloads: &str) -> Result<()> {
         for at in 0..NAMES.len() {
             self.start(at, (at > 0).then_some(at.saturating_sub(SERVERS)))?;
             wait_ready(&mut self.nodes[at])?;
@@ -191,9 +191,7 @@ impl Cluster {
         }
         let admin = self.nodes[0].api()?;
         site.admin.get_or_init(|| admin);
-        site.client(0)
-            .patient()
-            .create_all(include_str!("workloads.yaml"))
+        site.client(0).patient().create_all(workloads)
     }
 
     /// The administrator's.

@@ -132,7 +132,12 @@ impl Active {
 }
 
 /// The steps of docs/clusters.md, for a stopped server.
-fn replace(cluster: &mut Cluster, at: usize, via: usize) -> Result<()> {
+pub(super) fn replace(cluster: &mut Cluster, at: usize, via: usize) -> Result<()> {
+    remove_member(cluster, at, via)?;
+    rejoin(cluster, at, via)
+}
+
+pub(super) fn remove_member(cluster: &Cluster, at: usize, via: usize) -> Result<()> {
     let operator = &cluster.nodes[via];
     Wait::default().retry("the member's removal", || {
         match member(&cluster::members(operator)?, at) {
@@ -141,8 +146,7 @@ fn replace(cluster: &mut Cluster, at: usize, via: usize) -> Result<()> {
             }
             None => Ok(()),
         }
-    })?;
-    rejoin(cluster, at, via)
+    })
 }
 
 /// The steps of docs/backup.md, for stopped servers.

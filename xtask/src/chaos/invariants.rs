@@ -9,6 +9,7 @@ mod durability;
 pub(super) mod exclusivity;
 pub(super) mod leaks;
 mod linearizability;
+pub(super) mod operations;
 mod ownership;
 pub(super) mod progress;
 mod quota;

@@ -10,7 +10,7 @@ use pintle_lab::Pressure;
 /// Longer than a server may take to notice a fault.
 const MEDIUM: Duration = Duration::from_secs(25);
 /// Longer than the default `nodeMonitorGracePeriod`, and than fencing takes.
-const LONG: Duration = Duration::from_mins(1);
+pub(super) const LONG: Duration = Duration::from_mins(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Kind {

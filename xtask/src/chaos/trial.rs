@@ -2,14 +2,14 @@
 
 use std::fs;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{OnceLock, PoisonError, RwLock};
+use std::sync::atomic::Ordering;
+use std::sync::{PoisonError, RwLock};
 use std::thread::{self, ScopedJoinHandle};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use fastrand::Rng;
-use pintle_lab::{Machine, Nic, Request, Wait, load};
+use pintle_lab::{Request, Wait, load};
 use serde_json::json;
 
 use super::client::{NAMES, SERVERS, Site};
@@ -38,13 +38,7 @@ pub(super) fn run(seed: u64, faults: &[Fault], programs: &Programs, dir: &Path) 
         .as_ref()
         .filter(|_| faults[0].kind == Kind::Upgrade);
     let cluster = Cluster::new(released.unwrap_or(&programs.current))?;
-    let site = Site {
-        admin: OnceLock::new(),
-        machine: Machine::on(&cluster.lan, "client", [Nic::new(0, 100)])?,
-        timeline: Timeline::create(seed, &dir.join("timeline"))?,
-        is_current: [released.is_none(); SERVERS].map(AtomicBool::new),
-        numbers: AtomicU32::new(1),
-    };
+    let site = Site::new(&cluster.lan, seed, dir, released.is_none())?;
     let (record, running) = (Record::default(), RwLock::new(true));
     let mut trial = Trial {
         cluster,
@@ -77,7 +71,7 @@ struct Trial<'a> {
 }
 
 /// Ends the clients, also after a panic.
-struct StopOnDrop<'a>(&'a RwLock<bool>);
+pub(super) struct StopOnDrop<'a>(pub(super) &'a RwLock<bool>);
 
 impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
@@ -85,26 +79,55 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
+/// Runs a client for as long as `running` is true.
+pub(super) fn repeat(
+    running: &RwLock<bool>,
+    pause: Duration,
+    mut step: impl FnMut() -> Result<()>,
+) {
+    while let Ok(guard) = running.read()
+        && *guard
+    {
+        // A step records what matters of its failure.
+        let _expected_during_faults = step();
+        drop(guard);
+        thread::sleep(pause.mul_f64(0.5 + fastrand::f64()));
+    }
+}
+
+/// Notes each verdict, and fails if any does.
+pub(super) fn conclude(
+    timeline: &Timeline,
+    verdicts: impl Iterator<Item = (&'static str, Result<String>)>,
+) -> Result<()> {
+    let mut failed = Vec::new();
+    for (name, verdict) in verdicts {
+        match verdict {
+            Ok(counts) => timeline.note(format!("ok      {name}: {counts}")),
+            Err(error) => {
+                timeline.note(format!("FAILED  {name}: {error:#}"));
+                failed.push(name);
+            }
+        }
+    }
+    ensure!(failed.is_empty(), failed.join(", "));
+    Ok(())
+}
+
 impl Trial<'_> {
     fn judge(&mut self, faults: &[Fault]) -> Result<()> {
         let (site, record, running) = (self.site, self.record, self.running);
-        self.cluster.bootstrap(site, &self.programs.image)?;
+        self.cluster
+            .bootstrap(site, &self.programs.image, include_str!("workloads.yaml"))?;
         self.converge(None)?;
         self.equip()?;
         // Without any slowness first, since a schedule may have none.
         progress::write(&record.progress, site, 0, Duration::ZERO);
         let schedule = thread::scope(|scope| -> Result<()> {
             let _stop = StopOnDrop(running);
-            for (pause, mut step) in record.clients(site) {
+            for (pause, step) in record.clients(site) {
                 scope.spawn(move || {
-                    while let Ok(guard) = running.read()
-                        && *guard
-                    {
-                        // A step records what matters of its failure.
-                        let _expected_during_faults = step();
-                        drop(guard);
-                        thread::sleep(pause.mul_f64(0.5 + fastrand::f64()));
-                    }
+                    repeat(running, pause, step);
                 });
             }
             for (number, fault) in (1..).zip(faults) {
@@ -125,18 +148,7 @@ impl Trial<'_> {
 
         let steps = [("schedule", schedule), ("final reads", last_reads)];
         let steps = steps.map(|(name, result)| (name, result.map(|()| "complete".to_owned())));
-        let mut failed = Vec::new();
-        for (name, verdict) in steps.into_iter().chain(record.verdicts()) {
-            match verdict {
-                Ok(counts) => site.timeline.note(format!("ok      {name}: {counts}")),
-                Err(error) => {
-                    site.timeline.note(format!("FAILED  {name}: {error:#}"));
-                    failed.push(name);
-                }
-            }
-        }
-        ensure!(failed.is_empty(), failed.join(", "));
-        Ok(())
+        conclude(&site.timeline, steps.into_iter().chain(record.verdicts()))
     }
 
     /// Brings BGP and device claims into use, as soon as no node runs the last release.
