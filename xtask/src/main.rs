@@ -22,6 +22,7 @@ mod dist;
 mod fuzz;
 mod images;
 mod journey;
+mod judge;
 mod layout;
 mod manual;
 mod objects;
@@ -84,6 +85,8 @@ enum Task {
     Conformance(conformance::Options),
     /// Run one table of pods on Pintle and on a kubelet with containerd, and compare the results
     Oracle(oracle::Options),
+    /// Play seeded network histories against Pintle and kube-proxy, and compare what the sockets see
+    Judge(judge::Options),
     /// Install third-party programs such as Spark and Vault, and run each against two nodes
     Programs(programs::Options),
     /// Boot Debian's kernels in a VM and check limits and the data path there
@@ -140,7 +143,11 @@ enum Task {
         jobs: u64,
     },
     /// Build the demo's images from Debian packages into target/images/
-    Images,
+    Images {
+        /// Instead, the PostgreSQL image of the drills
+        #[arg(long)]
+        postgres: bool,
+    },
     /// Give the readers of logs, snapshots, messages and requests anything, guided by coverage
     Fuzz {
         /// One target; otherwise each in turn
@@ -286,6 +293,8 @@ enum Bench {
     Failover(bench::failover::Options),
     /// Three servers beside three members of etcd 3.5 under slow disks, delay, narrow links and CPU pauses
     Pressure(bench::pressure::Options),
+    /// The downtime of a pod whose built-in volume moves to another node
+    VolumeMove(bench::volume_move::Options),
     /// From a drain until BIRD and FRR have dropped the node's route
     Bgp {
         /// A binary built before, instead of a fresh release build
@@ -344,6 +353,7 @@ fn run(task: Task) -> Result<()> {
         Task::Bench {
             bench: Bench::Journey(options),
         } => bench::journey::run(&workspace, options),
+        Task::Judge(options) => judge::run(&workspace, &options),
         Task::Programs(options) => programs::run(&workspace, options),
         Task::Dist(options) => dist::run(&workspace, options),
         Task::Sign => dist::sign_from_environment(&workspace),
@@ -461,6 +471,9 @@ fn run(task: Task) -> Result<()> {
             bench: Bench::Pressure(options),
         } => bench::pressure::run(&workspace, options),
         Task::Bench {
+            bench: Bench::VolumeMove(options),
+        } => bench::volume_move::run(&workspace, options),
+        Task::Bench {
             bench: Bench::Bgp { pintle },
         } => bench::bgp::run(&workspace, &binary(&workspace, pintle)?),
         Task::Bench {
@@ -500,7 +513,10 @@ fn run(task: Task) -> Result<()> {
         } => cluster::down(&workspace),
         Task::Chaos(options) => chaos::run(&workspace, options),
         Task::Sim { seeds, jobs } => sim::run(&workspace, &sim::seeds(&seeds)?, jobs),
-        Task::Images => images::run(&workspace).map(drop),
+        Task::Images { postgres: true } => {
+            images::build_if_missing(&workspace, &images::postgres::RECIPE).map(drop)
+        }
+        Task::Images { postgres: false } => images::run(&workspace).map(drop),
         Task::Fuzz {
             target,
             seconds,

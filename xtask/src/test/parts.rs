@@ -5,7 +5,7 @@ use crate::vm;
 const PROGRAMS: &str = "test(/^(operators|ui|metrics|drill|local_volumes)::|::differential::/)";
 const UPGRADE: &str = "test(/^upgrade::/)";
 const PACKAGE: &str = "test(/^install::/)";
-const NETWORKS: &str = "test(/^topologies::/)";
+const NETWORKS: &str = "test(/^(topologies|judge)::/)";
 
 /// A part of `--full`.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -18,7 +18,7 @@ pub(crate) enum Part {
     Programs,
     /// Upgrades from each release, and `pintle upgrade`
     Upgrade,
-    /// The traffic matrix over all topologies, some of them in a VM
+    /// The traffic matrix over all topologies, some of them in a VM, and 1 000 histories against kube-proxy
     Networks,
     /// A short seed of `cargo xtask chaos`
     Chaos,

@@ -13,7 +13,7 @@ use super::steps;
 const SLOWEST: usize = 15;
 
 /// The skips that CI tolerates: a part of the test's name, and the start of the reason.
-const DECLARED: [(&str, &str); 2] = [
+const DECLARED: [(&str, &str); 3] = [
     // Debian 12 has Linux 6.1.
     ("without_btf::", "needs Linux 6.8"),
     // Debian has no kube-apiserver, so a machine without micromamba cannot get one.
@@ -21,6 +21,8 @@ const DECLARED: [(&str, &str); 2] = [
         "kube_apiserver::a_kube_apiserver_runs_on_the_store",
         "no kube-apiserver",
     ),
+    // kube-proxy comes in the same package.
+    ("judge::a_few_histories", "no kube-proxy"),
 ];
 
 #[derive(Default)]

@@ -1,0 +1,605 @@
+//! The accepted differences between the reference and Pintle, each with its reason. Pure.
+//!
+//! A rule names the situation and both outcomes. Where the reference misdelivers, it also requires that Pintle does not.
+
+use nix::libc::{EADDRNOTAVAIL, ECONNREFUSED, ECONNRESET, EHOSTUNREACH, ENETUNREACH, EPERM};
+
+use super::case::{Case, PINTLE, REFERENCE};
+use super::event::{Event, Peer};
+use super::history::{Action, Change, End, Host, Port, Setting, Shape, Step, Target};
+use super::packets::SYN;
+use super::trace::{Record, Trace};
+
+/// How a history goes on after an accepted difference.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Sequel {
+    Continue,
+    /// The step's socket is in another state in each cluster, so it is closed in both.
+    CloseSocket,
+    /// The clusters are in different states, so later steps cannot be compared.
+    Stop,
+}
+
+/// A difference in the client's address, as the same server sees it in the reference and in Pintle.
+struct SourceRule {
+    name: &'static str,
+    reason: &'static str,
+    applies: fn(&Case<'_>, [Peer; 2]) -> bool,
+}
+
+struct Rule {
+    name: &'static str,
+    reason: &'static str,
+    sequel: Sequel,
+    applies: fn(&Case<'_>) -> bool,
+}
+
+const PROBE: &str = "probe";
+const PROBE_REASON: &str = "A node connects to a removed TCP endpoint, to learn whether it must abort the connections to it.";
+
+const SOURCE_RULES: &[SourceRule] = &[
+    SourceRule {
+        name: "no-snat",
+        reason: "Pintle keeps the client's address wherever replies return without SNAT.",
+        applies: |it, [reference, pintle]| {
+            let host = it.client.host;
+            let via_own_node = host
+                .node()
+                .is_some_and(|node| pintle == Peer::Host(Host::Node(node)));
+            matches!(reference, Peer::Host(Host::Node(_)))
+                && !matches!(it.client.target, Target::Direct(_))
+                && (pintle == Peer::Client || pintle == Peer::Host(host) || via_own_node)
+        },
+    },
+    SourceRule {
+        name: "port-clash",
+        reason: "Of two flows between one port and one backend, one gets another source port. Which flows clash depends on SNAT.",
+        applies: |it, sources| {
+            let is_push =
+                |it: &Record| matches!(it.step, Step::On(_, Action::Send(End::Server, _)));
+            (it.shares_port() || it.is_udp() && it.on_port().any(|it| is_push(it.0)))
+                && sources.contains(&Peer::Client)
+                && sources.contains(&Peer::Host(it.client.host))
+        },
+    },
+    SourceRule {
+        name: "hairpin",
+        reason: "A pod that reaches itself sees the Service's address, and not the bridge's.",
+        applies: |it, sources| {
+            it.record.server(PINTLE) == Some(it.client.host)
+                && matches!(sources, [Peer::Host(Host::Node(_)), Peer::Target(_)])
+        },
+    },
+    SourceRule {
+        name: "high-port",
+        reason: "A pod's TCP connection that is translated per packet gets a high source port, so that other packets to the pod need no lookup.",
+        applies: |it, sources| {
+            !it.is_udp()
+                && !it.is_at_socket()
+                && it.client.host.node().is_some()
+                && !matches!(it.client.target, Target::Direct(_))
+                && sources == [Peer::Client, Peer::Host(it.client.host)]
+        },
+    },
+];
+
+const RULES: &[Rule] = &[
+    Rule {
+        name: "choice",
+        reason: "A new flow may get any eligible endpoint.",
+        sequel: Sequel::Stop,
+        applies: |it| {
+            it.is_served(REFERENCE)
+                && it.is_served(PINTLE)
+                && it.eligible().len() > 1
+                && bound_to(it).is_none_or(|host| {
+                    it.record.server(PINTLE) == Some(host)
+                        || it.record.server(REFERENCE) != Some(host)
+                })
+        },
+    },
+    Rule {
+        name: "tuple-in-use",
+        reason: "TCP is translated at the socket, so a bound port has one connection to each backend, and not one to each Service address.",
+        sequel: Sequel::CloseSocket,
+        applies: |it| {
+            it.is_at_socket()
+                && !it.is_udp()
+                && it.client.port != Port::Any
+                && (it.shares_port() && it.fails_with(PINTLE, &[EADDRNOTAVAIL])
+                    || it.fails_with(REFERENCE, &[EADDRNOTAVAIL]) && is_new_flow(it))
+        },
+    },
+    Rule {
+        name: "fails-at-once",
+        reason: "A client gets an error at once if the Service has no endpoints or, inside the cluster, none that may serve it.",
+        sequel: Sequel::Continue,
+        applies: |it| {
+            (it.client.host.node().is_some() || it.settings().is_some() && it.serving().is_empty())
+                && it.is_rightly_unserved(PINTLE)
+                && it.fails_with(PINTLE, &[EPERM, ECONNREFUSED])
+                && (it.is_silent(REFERENCE)
+                    || it.is_at_socket() && it.fails_with(REFERENCE, &[EPERM, ECONNREFUSED]))
+        },
+    },
+    Rule {
+        name: "excluded-source",
+        reason: "Pintle drops a client outside the source ranges even while the Service has no endpoints. kube-proxy then rejects it.",
+        sequel: Sequel::Continue,
+        applies: |it| {
+            it.is_excluded()
+                && it.serving().is_empty()
+                && it.fails_with(REFERENCE, &[ECONNREFUSED])
+                && it.is_silent(PINTLE)
+        },
+    },
+    Rule {
+        name: "unallocated",
+        reason: "Pintle rejects a ClusterIP without a Service. kube-proxy's iptables mode leaves it to the default route.",
+        sequel: Sequel::CloseSocket,
+        applies: |it| {
+            matches!(it.client.target, Target::ClusterIp(_))
+                && it.settings().is_none()
+                && (it.is_request() && it.is_silent(REFERENCE)
+                    || it.is_at_socket() && matches!(it.events(REFERENCE), [Event::Connected(..)]))
+                && it.fails_with(PINTLE, &[EHOSTUNREACH, ENETUNREACH])
+        },
+    },
+    Rule {
+        name: "stale-conntrack",
+        reason: "netfilter misdelivers: an old entry of the tuple leads to a former endpoint, or to none. Pintle follows the Service.",
+        sequel: Sequel::CloseSocket,
+        applies: |it| {
+            let is_stale = match it.record.server(REFERENCE) {
+                Some(host) if it.is_udp() => {
+                    let mut earlier = it.on_port().filter(|(request, target)| {
+                        *target == it.client.target && request.server(REFERENCE) == Some(host)
+                    });
+                    !it.is_serving(host)
+                        || earlier.any(|(request, target)| it.has_lost_endpoint(request, target))
+                }
+                Some(host) => !it.eligible().contains(&host),
+                None => follows_change(it),
+            };
+            it.reuses_tuple() && is_stale && is_new_flow(it)
+        },
+    },
+    Rule {
+        name: "conntrack-clash",
+        reason: "netfilter drops a first packet that races with another for one tuple. Pintle serves every client.",
+        sequel: Sequel::CloseSocket,
+        applies: |it| {
+            (it.is_raced() || matches!(it.record.step, Step::Burst(_)))
+                && it.is_served(PINTLE)
+                && !it.is_served(REFERENCE)
+                && it.record.server(REFERENCE) == it.record.server(PINTLE)
+        },
+    },
+    Rule {
+        name: "stray-segment",
+        reason: "After a segment outside the window, netfilter may reset the connection or drop its packets. Pintle does neither.",
+        sequel: Sequel::CloseSocket,
+        applies: |it| {
+            let is_stray = |it: &Record| matches!(it.step, Step::On(_, Action::Stray(..)));
+            let is_reset = |side| it.fails_with(side, &[ECONNRESET]);
+            match it.record.step {
+                Step::On(_, Action::Stray(..)) => is_reset(REFERENCE) && it.is_silent(PINTLE),
+                Step::On(_, action) if it.on_socket().any(is_stray) => {
+                    let arrives = matches!(it.events(PINTLE), [Event::Read(..) | Event::Eof(..)]);
+                    (it.is_silent(REFERENCE) || is_reset(REFERENCE))
+                        && (arrives || matches!(action, Action::Reset(_)) && is_reset(PINTLE))
+                }
+                _ => false,
+            }
+        },
+    },
+    Rule {
+        name: "masquerade-reopens",
+        reason: "netfilter masquerades this pod's connection in both clusters. After a FIN it may take a stray SYN for a new one, which resets the old.",
+        sequel: Sequel::CloseSocket,
+        applies: |it| {
+            let (Host::Pod(own) | Host::MeshPod(own)) = it.client.host else {
+                return false;
+            };
+            matches!(it.client.target, Target::NodePort(_, node) | Target::HostPort(node) if node != own)
+                && matches!(it.record.step, Step::On(_, Action::Stray(_, SYN)))
+                && it
+                    .on_socket()
+                    .any(|it| matches!(it.step, Step::On(_, Action::HalfClose(_))))
+                && it.fails_with(PINTLE, &[ECONNRESET])
+        },
+    },
+    Rule {
+        name: "node-socket",
+        reason: "A node's own UDP socket is translated at the socket, so its flow lasts as long as the socket and has no timeout.",
+        sequel: Sequel::Continue,
+        applies: |it| {
+            let is_new_socket = it.reuses_tuple()
+                && it
+                    .last_request()
+                    .is_none_or(|last| last.1 != it.client.target);
+            let moves = is_new_socket && it.is_served(PINTLE) && it.stays(REFERENCE);
+            it.is_at_socket()
+                && it.is_udp()
+                && (it.is_push() && is_push_delivered(it) || it.stays(PINTLE) || moves)
+        },
+    },
+    Rule {
+        name: "node-udp-connect",
+        reason: "No hook sees the datagrams of a node's connected UDP socket, so source ranges refuse its connect.",
+        sequel: Sequel::CloseSocket,
+        applies: |it| {
+            it.is_at_socket()
+                && it.is_udp()
+                && matches!(it.client.target, Target::LoadBalancer(_))
+                && it.eligible().is_empty()
+                && matches!(it.events(REFERENCE), [Event::Connected(..)])
+                && it.fails_with(PINTLE, &[EPERM])
+        },
+    },
+    Rule {
+        name: "node-mptcp-peer",
+        reason: "Linux runs the connect hook on an MPTCP subflow and the getpeername hook on its parent, so a node's socket reports the backend.",
+        sequel: Sequel::Continue,
+        applies: |it| {
+            it.shows_backend()
+                && it.is_served(REFERENCE)
+                && it.is_served(PINTLE)
+                && it.record.server(REFERENCE) == it.record.server(PINTLE)
+        },
+    },
+    Rule {
+        name: "shared-node-port",
+        reason: "If a node's UDP sockets share a port by SO_REUSEADDR, the kernel picks one by the backend's address, and not by the Service's.",
+        sequel: Sequel::Continue,
+        applies: |it| {
+            let replies = |side| {
+                it.events(side)
+                    .iter()
+                    .filter(|it| matches!(it, Event::Datagram { .. }))
+                    .count()
+            };
+            let is_at_other = |event: &Event| matches!(event, Event::Datagram { socket, .. } if Some(*socket) != it.record.step.socket());
+            it.is_at_socket()
+                && it.record.outcomes.iter().flatten().any(is_at_other)
+                && it.record.server(REFERENCE) == it.record.server(PINTLE)
+                && (it.is_push() || replies(REFERENCE) == replies(PINTLE))
+        },
+    },
+    Rule {
+        name: "equal-sockets",
+        reason: "The kernel may give a datagram to either of two sockets with the same port and peer.",
+        sequel: Sequel::Continue,
+        applies: |it| {
+            let receiver = |side| {
+                it.events(side).iter().find_map(|event| match *event {
+                    Event::Datagram { socket, from, .. } => Some((
+                        socket,
+                        from,
+                        it.trace
+                            .records
+                            .iter()
+                            .rfind(|it| it.step.socket() == Some(socket))?
+                            .client?,
+                    )),
+                    _ => None,
+                })
+            };
+            let is_twin = receiver(REFERENCE)
+                .zip(receiver(PINTLE))
+                .is_some_and(|(one, other)| {
+                    one.0 != other.0 && (one.1, one.2) == (other.1, other.2)
+                });
+            is_twin
+                && it.client.port != Port::Any
+                && it.events(REFERENCE).len() == it.events(PINTLE).len()
+                && it.record.server(REFERENCE) == it.record.server(PINTLE)
+        },
+    },
+    Rule {
+        name: "node-reconnect",
+        reason: "A node's UDP socket keeps the source address of its first connect. For a Service that is the pods' gateway, which is masqueraded and expires.",
+        sequel: Sequel::CloseSocket,
+        applies: |it| {
+            it.is_at_socket()
+                && it.is_push()
+                && it.client.connects
+                && it.is_silent(PINTLE)
+                && it.last_request().is_some_and(|(request, target)| {
+                    matches!(target, Target::Direct(_))
+                        && it.age(request).as_secs() >= 29
+                        && request.accepted == ["port-clash"]
+                })
+        },
+    },
+    Rule {
+        name: "node-sends-to-node-port",
+        reason: "The socket hook has no flows, so a node's datagram to its own NodePort or host port is translated even if it replies to a socket on that port.",
+        sequel: Sequel::Stop,
+        applies: |it| {
+            let server = if it.is_push() {
+                it.last_request().and_then(|it| it.0.server(PINTLE))
+            } else {
+                None
+            };
+            let is_local = server == Some(it.client.host)
+                || it.events(PINTLE).iter().any(
+                    |event| matches!(event, Event::Request { at, .. } if *at == it.client.host),
+                );
+            it.is_at_socket()
+                && it.is_udp()
+                && is_local
+                && matches!(it.client.port, Port::Node(_) | Port::Host)
+        },
+    },
+    Rule {
+        name: "former-snat-port",
+        reason: "netfilter gives a UDP flow a second SNAT port after a race or an expiry, and drops what the server sends to the other.",
+        sequel: Sequel::Continue,
+        applies: |it| {
+            let Some((request, target)) = it.last_request() else {
+                return false;
+            };
+            let was_raced = matches!(request.step, Step::On(_, Action::Send(_, Shape::Raced)))
+                && it.age(request).as_secs() < 32;
+            let is_renewed = it.on_port().any(|(later, to)| {
+                to == target && later.at > request.at && later.server(PINTLE).is_some()
+            });
+            it.is_push() && (was_raced || is_renewed) && is_push_delivered(it)
+        },
+    },
+    Rule {
+        name: "ended-flow",
+        reason: "After a UDP flow has expired or lost its endpoint, the server's datagram is ordinary traffic to the address that it saw.",
+        sequel: Sequel::CloseSocket,
+        applies: |it| {
+            let Some((request, target)) = it.last_request().filter(|_| it.is_push()) else {
+                return false;
+            };
+            let is_translated = |side| {
+                it.events(side).iter().any(|it| matches!(it, Event::Datagram { from, .. } if *from == Peer::Target(target)))
+            };
+            let has_expired = it.age(request).as_secs() >= 29 && !is_translated(REFERENCE);
+            (has_expired || it.has_lost_endpoint(request, target)) && !is_translated(PINTLE)
+        },
+    },
+    Rule {
+        name: "node-port-cleanup",
+        reason: "kube-proxy also deletes the entries of live UDP flows to another node's NodePort, and so loses their replies.",
+        sequel: Sequel::Continue,
+        applies: |it| {
+            let is_other = |target| matches!(target, Target::NodePort(_, node) if it.client.host.node().is_some_and(|own| own != node));
+            it.is_push() && it.on_port().any(|it| is_other(it.1)) && is_push_delivered(it)
+                || is_other(it.client.target)
+                    && it.silence().is_some_and(|it| it.as_secs() < 122)
+                    && it.stays(PINTLE)
+        },
+    },
+    Rule {
+        name: "timeout-edge",
+        reason: "Pintle counts timeouts in whole seconds, so a UDP flow may expire in one cluster just before the other.",
+        sequel: Sequel::Stop,
+        applies: |it| {
+            let is_at_edge = it
+                .silence()
+                .is_some_and(|it| matches!(it.as_secs(), 29..32 | 119..122));
+            let is_right = if it.is_push() {
+                it.is_silent(PINTLE) || is_push_delivered(it)
+            } else {
+                it.stays(PINTLE) || is_new_flow(it)
+            };
+            it.is_udp() && is_at_edge && is_right
+        },
+    },
+];
+
+/// Whether Pintle treats the request as Kubernetes specifies for a new flow.
+fn is_new_flow(it: &Case<'_>) -> bool {
+    it.is_request() && it.is_served(PINTLE) || it.is_rightly_unserved(PINTLE)
+}
+
+/// Whether the tuple was first used before the last change.
+fn follows_change(it: &Case<'_>) -> bool {
+    let first = it
+        .on_port()
+        .filter(|earlier| earlier.1 == it.client.target)
+        .last();
+    let change = it
+        .trace
+        .records
+        .iter()
+        .rfind(|it| matches!(it.step, Step::Change(_)));
+    first
+        .zip(change)
+        .is_some_and(|(first, change)| first.0.at < change.at)
+}
+
+/// Whether Pintle delivers a server's datagram from an address that the client has sent to, and the reference does not.
+fn is_push_delivered(it: &Case<'_>) -> bool {
+    let is_right = |event: &Event| matches!(event, Event::Datagram { from: Peer::Target(target), .. } if it.on_port().any(|it| it.1 == *target));
+    !it.is_silent(PINTLE)
+        && it.events(PINTLE).iter().all(is_right)
+        && !it.events(REFERENCE).iter().any(is_right)
+}
+
+/// The endpoint that session affinity or a live UDP flow ties the request to.
+fn bound_to(it: &Case<'_>) -> Option<Host> {
+    let has_affinity = it.has(Setting::Affinity);
+    let is_burst = |it: &Record| matches!(it.step, Step::Burst(_));
+    let binds = |earlier: &Record| {
+        let is_same = earlier.client.is_some_and(|client| {
+            (client.host, client.target) == (it.client.host, it.client.target)
+        });
+        let is_live = it.is_udp()
+            && it.age(earlier).as_secs() < 28
+            && it.on_socket().any(|it| it.at == earlier.at);
+        is_same && (has_affinity || is_live) && !is_burst(earlier) && !is_burst(it.record)
+    };
+    // Only the last change may lie in between, if it is one of the endpoints.
+    let mut changes = 0;
+    let recent = it.trace.records.iter().rev().take_while(|it| {
+        changes += match it.step {
+            Step::Change(Change::Endpoints(..)) => 1,
+            Step::Change(_) => 2,
+            _ => 0,
+        };
+        changes < 2
+    });
+    recent
+        .filter(|it| binds(it))
+        .find_map(|it| it.server(PINTLE))
+}
+
+/// The reason of the rule with this name.
+pub(super) fn reason(name: &str) -> &'static str {
+    let sources = SOURCE_RULES.iter().map(|it| (it.name, it.reason));
+    let mut all = sources.chain(RULES.iter().map(|it| (it.name, it.reason)));
+    all.find(|it| it.0 == name).map_or(PROBE_REASON, |it| it.1)
+}
+
+/// Adds the names of the rules that explain a step's outcomes to its record. Returns `None` if a difference remains.
+pub(super) fn explain(trace: &Trace, record: &mut Record) -> Option<Sequel> {
+    let was_endpoint = |host: Host| {
+        let mut earlier = trace.changes();
+        earlier.any(
+            |it| matches!(it, Change::Endpoints(_, list) if list.iter().any(|it| it.0 == host)),
+        )
+    };
+    let probes = record.outcomes[PINTLE].extract_if(
+        ..,
+        |it| matches!(*it, Event::Unsolicited(at) if was_endpoint(at)),
+    );
+    record
+        .accepted
+        .extend((probes.count() > 0).then_some(PROBE));
+    let [reference, pintle] = &record.outcomes;
+    if reference == pintle {
+        return Some(Sequel::Continue);
+    }
+    let case = Case {
+        trace,
+        record,
+        client: record.client?,
+    };
+    let by_source = |(one, other): (&Event, &Event)| match (*one, *other) {
+        (
+            Event::Request {
+                at,
+                port,
+                from: seen,
+                bytes,
+            },
+            Event::Request { from, .. },
+        ) if *other
+            == (Event::Request {
+                at,
+                port,
+                from,
+                bytes,
+            }) =>
+        {
+            SOURCE_RULES
+                .iter()
+                .find(|it| (it.applies)(&case, [seen, from]))
+                .map(|it| it.name)
+        }
+        _ => None,
+    };
+    let names: Option<Vec<_>> = reference
+        .iter()
+        .zip(pintle)
+        .filter(|it| it.0 != it.1)
+        .map(by_source)
+        .collect();
+    if let Some(names) = names.filter(|_| reference.len() == pintle.len()) {
+        record.accepted.extend(names);
+        record.accepted.dedup();
+        return Some(Sequel::Continue);
+    }
+    let rule = RULES.iter().find(|it| (it.applies)(&case))?;
+    record.accepted.push(rule.name);
+    Some(rule.sequel)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::super::event::Outcomes;
+    use super::super::history::{Client, Condition, Family, History, Node, Protocol};
+    use super::*;
+
+    const TARGET: Target = Target::NodePort(0, Node::A);
+    const BACKEND: Host = Host::Pod(Node::A);
+    const NODE: Peer = Peer::Host(Host::Node(Node::A));
+
+    fn served(at: Host, from: Peer) -> Vec<Event> {
+        vec![
+            Event::Connected(0, Peer::Target(TARGET)),
+            Event::Request {
+                at,
+                port: Port::Backend,
+                from,
+                bytes: 0,
+            },
+        ]
+    }
+
+    /// The rules for an outside client that connects again after its Service got an endpoint.
+    fn rules(outcomes: Outcomes) -> Option<Vec<&'static str>> {
+        let client = Client {
+            host: Host::Outside(0),
+            port: Port::Fixed,
+            target: TARGET,
+            connects: true,
+        };
+        let steps = vec![
+            Step::Open(0, client),
+            Step::Change(Change::Service(0, Vec::new())),
+            Step::Change(Change::Endpoints(0, vec![(BACKEND, Condition::Ready)])),
+        ];
+        let record = |(step, at): (&Step, u64)| Record {
+            step: step.clone(),
+            at: Duration::from_secs(at),
+            client: step.socket().map(|_| client),
+            outcomes: Outcomes::default(),
+            accepted: Vec::new(),
+        };
+        let mut last = Record {
+            outcomes,
+            ..record((&steps[0], 9))
+        };
+        let trace = Trace {
+            records: steps.iter().zip(0..).map(record).collect(),
+            history: History {
+                seed: 0,
+                protocol: Protocol::Tcp,
+                family: Family::V4,
+                steps,
+            },
+            differs: false,
+        };
+        explain(&trace, &mut last).map(|_| last.accepted)
+    }
+
+    #[test]
+    fn a_rule_excuses_the_reference_but_not_the_same_outcome_in_pintle() {
+        let right = served(BACKEND, Peer::Client);
+        for (worse, name) in [
+            (served(BACKEND, NODE), "no-snat"),
+            (vec![Event::NoAnswer], "stale-conntrack"),
+            (served(Host::Pod(Node::B), NODE), "stale-conntrack"),
+        ] {
+            assert_eq!(rules([worse.clone(), right.clone()]), Some(vec![name]));
+            assert_eq!(rules([right.clone(), worse]), None);
+        }
+    }
+
+    #[test]
+    fn a_fault_of_the_reference_does_not_excuse_one_of_pintle() {
+        assert_eq!(
+            rules([vec![Event::NoAnswer], served(Host::Pod(Node::B), NODE)]),
+            None
+        );
+    }
+}
