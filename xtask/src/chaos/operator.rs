@@ -106,13 +106,13 @@ impl Operator<'_> {
             scope.spawn(|| {
                 repeat(running, CLIENT_PAUSE, || {
                     operations::request(observed, site)
-                })
+                });
             });
             for pod in 0..PODS.len() {
                 scope.spawn(move || {
                     repeat(running, CLIENT_PAUSE, || {
                         operations::append(observed, site, pod)
-                    })
+                    });
                 });
             }
             self.settle()?;
