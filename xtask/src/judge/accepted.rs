@@ -5,7 +5,7 @@
 use nix::libc::{EADDRNOTAVAIL, ECONNREFUSED, ECONNRESET, EHOSTUNREACH, ENETUNREACH, EPERM};
 
 use super::case::{Case, PINTLE, REFERENCE};
-use super::event::{Event, Peer};
+use super::event::{Errno, Event, Peer};
 use super::history::{Action, Change, End, Host, Port, Setting, Shape, Step, Target};
 use super::packets::SYN;
 use super::trace::{Record, Trace};
@@ -75,8 +75,7 @@ const SOURCE_RULES: &[SourceRule] = &[
         reason: "A pod's TCP connection that is translated per packet gets a high source port, so that other packets to the pod need no lookup.",
         applies: |it, sources| {
             !it.is_udp()
-                && !it.is_at_socket()
-                && it.client.host.node().is_some()
+                && matches!(it.client.host, Host::Pod(_) | Host::MeshPod(_))
                 && !matches!(it.client.target, Target::Direct(_))
                 && sources == [Peer::Client, Peer::Host(it.client.host)]
         },
@@ -142,7 +141,9 @@ const RULES: &[Rule] = &[
                 && it.settings().is_none()
                 && (it.is_request() && it.is_silent(REFERENCE)
                     || it.is_at_socket() && matches!(it.events(REFERENCE), [Event::Connected(..)]))
-                && it.fails_with(PINTLE, &[EHOSTUNREACH, ENETUNREACH])
+                && (it.fails_with(PINTLE, &[EHOSTUNREACH, ENETUNREACH])
+// The kernel limits the rate of these errors.
+ || it.events(PINTLE) == [Event::Refused(Errno(EHOSTUNREACH)), Event::NoAnswer])
         },
     },
     Rule {
@@ -211,14 +212,18 @@ const RULES: &[Rule] = &[
     },
     Rule {
         name: "node-socket",
-        reason: "A node's own UDP socket is translated at the socket, so its flow lasts as long as the socket and has no timeout.",
-        sequel: Sequel::Continue,
+        reason: "A node's own UDP socket is translated at the socket, so its flow has no timeout, and ends with the socket or its next connect.",
+        sequel: Sequel::CloseSocket,
         applies: |it| {
-            let is_new_socket = it.reuses_tuple()
-                && it
-                    .last_request()
-                    .is_none_or(|last| last.1 != it.client.target);
-            let moves = is_new_socket && it.is_served(PINTLE) && it.stays(REFERENCE);
+            let mut since = it.on_socket().take_while(|it| it.server(PINTLE).is_none());
+            let chooses = it.last_request().is_none()
+                || since.any(|it| matches!(it.step, Step::On(_, Action::Retarget(_))));
+            let is_eligible = it
+                .record
+                .server(PINTLE)
+                .is_some_and(|host| it.eligible().contains(&host))
+                && it.events(PINTLE).len() == it.events(REFERENCE).len();
+            let moves = chooses && (is_eligible || is_new_flow(it)) && it.stays(REFERENCE);
             it.is_at_socket()
                 && it.is_udp()
                 && (it.is_push() && is_push_delivered(it) || it.stays(PINTLE) || moves)
@@ -235,6 +240,37 @@ const RULES: &[Rule] = &[
                 && it.eligible().is_empty()
                 && matches!(it.events(REFERENCE), [Event::Connected(..)])
                 && it.fails_with(PINTLE, &[EPERM])
+        },
+    },
+    Rule {
+        name: "node-early-connect",
+        reason: "A node's UDP socket is translated when it connects, so it misses a Service or host port that is created later.",
+        sequel: Sequel::CloseSocket,
+        applies: |it| {
+            let connects = |earlier: &Record| {
+                earlier.step.socket() == it.record.step.socket()
+                    && matches!(
+                        earlier.step,
+                        Step::Open(..) | Step::On(_, Action::Retarget(_))
+                    )
+            };
+            let mut trace = it.trace.clone();
+            trace.records.truncate(
+                it.trace
+                    .records
+                    .iter()
+                    .rposition(connects)
+                    .unwrap_or(usize::MAX),
+            );
+            let exists = |it: &Case<'_>| it.settings().is_some() || !it.serving().is_empty();
+            it.is_at_socket()
+                && it.is_udp()
+                && it.client.connects
+                && exists(it)
+                && !exists(&Case {
+                    trace: &trace,
+                    ..*it
+                })
         },
     },
     Rule {
@@ -345,7 +381,15 @@ const RULES: &[Rule] = &[
             let is_renewed = it.on_port().any(|(later, to)| {
                 to == target && later.at > request.at && later.server(PINTLE).is_some()
             });
-            it.is_push() && (was_raced || is_renewed) && is_push_delivered(it)
+            // netfilter masquerades a pod's flow to a machine in Pintle too.
+            let is_masqueraded = Host::PODS.contains(&it.client.host)
+                && (request
+                    .server(PINTLE)
+                    .is_some_and(|it| Host::MACHINES.contains(&it))
+                    || matches!(target, Target::NodePort(_, node) | Target::HostPort(node) if it.client.host.node() != Some(node)));
+            it.is_push()
+                && ((was_raced || is_renewed) && is_push_delivered(it)
+                    || was_raced && is_masqueraded && it.is_silent(PINTLE))
         },
     },
     Rule {

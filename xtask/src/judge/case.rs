@@ -140,7 +140,7 @@ impl Case<'_> {
                     .trace
                     .changes()
                     .find(|it| matches!(it, Change::HostPort(_)));
-                (latest == Some(&Change::HostPort(Some(node)))).then_some(Host::HostPortPod(node))
+                (latest == Some(&Change::HostPort(Some(node)))).then_some(Host::OwnPod(node))
             }
             target => {
                 let service = self.settings().and(target.service());
@@ -226,12 +226,12 @@ impl Case<'_> {
         for event in self.events(side) {
             match *event {
                 Event::Request { at, .. } | Event::Served(at) if hosts.contains(&at) => {
-                    requests += 1
+                    requests += 1;
                 }
                 Event::Connected(_, from) | Event::Datagram { from, .. }
                     if from == target || side == PINTLE && self.shows_backend() =>
                 {
-                    replies += 1
+                    replies += 1;
                 }
                 _ => return false,
             }
@@ -254,7 +254,9 @@ impl Case<'_> {
                     }
             )
         };
+        // A node's own listener gets the port only while no Service has it.
         self.is_request()
+            && (self.settings().is_none() || self.record.server(side).is_none())
             && self.eligible().is_empty()
             && !self.events(side).iter().any(is_at_backend)
     }

@@ -103,10 +103,10 @@ impl Game {
                 Step::Open(socket, client) => player.open(site, socket, client)?,
                 Step::On(socket, action) => player.act(site, socket, action)?,
                 Step::Listen(node, port, true) => {
-                    player.listen(&site.hosts[&Host::Node(node)], Host::Node(node), port)?
+                    player.listen(&site.hosts[&Host::Node(node)], Host::Node(node), port)?;
                 }
                 Step::Listen(node, port, false) => {
-                    drop(player.listeners.remove(&(Host::Node(node), port)))
+                    drop(player.listeners.remove(&(Host::Node(node), port)));
                 }
                 _ => {}
             }
@@ -192,7 +192,7 @@ impl Game {
         for step in self.rest() {
             match step {
                 Step::Change(next) if changes.iter().all(|it| object(it) != object(next)) => {
-                    changes.push(next.clone())
+                    changes.push(next.clone());
                 }
                 _ => break,
             }
@@ -237,7 +237,7 @@ impl Game {
         if let Some(node) = node {
             clusters.api.create(
                 PODS,
-                &objects::pod(&name, Host::HostPortPod(node), &self.scope.host_ports()),
+                &objects::pod(&name, Host::OwnPod(node), &self.scope.host_ports()),
             )?;
         }
         Ok(())
@@ -245,7 +245,7 @@ impl Game {
 
     /// Starts the servers of the new pod.
     pub(super) fn enter_pod(&mut self, clusters: &mut Clusters, node: Node) -> Result<()> {
-        let host = Host::HostPortPod(node);
+        let host = Host::OwnPod(node);
         let (stacks, pod) =
             clusters.mirror_pod(&self.scope.slot.name(0), host, &self.scope.host_ports())?;
         self.pod = Some(pod);

@@ -80,7 +80,7 @@ pub(super) enum Host {
     /// A pod that is annotated for translation per packet.
     MeshPod(Node),
     /// The history's own pod, while it has a host port.
-    HostPortPod(Node),
+    OwnPod(Node),
 }
 
 impl Host {
@@ -105,7 +105,7 @@ impl Host {
     pub(super) fn node(self) -> Option<Node> {
         match self {
             Self::Outside(_) => None,
-            Self::Node(it) | Self::Pod(it) | Self::MeshPod(it) | Self::HostPortPod(it) => Some(it),
+            Self::Node(it) | Self::Pod(it) | Self::MeshPod(it) | Self::OwnPod(it) => Some(it),
         }
     }
 }

@@ -124,7 +124,7 @@ pub(super) fn marker(port: u16, pod: [IpAddr; 2]) -> [Value; 3] {
 
 /// The Service with the [`BYSTANDER_PORTS`].
 pub(super) fn bystander(pod: [IpAddr; 2]) -> [Value; 3] {
-    own_service(1, &Vec::from_iter(BYSTANDER_PORTS), true, pod)
+    own_service(1, &BYSTANDER_PORTS.collect::<Vec<_>>(), true, pod)
 }
 
 /// A pod that only provides a network namespace and a cgroup.

@@ -71,7 +71,7 @@ impl Player {
         result
             .map_err(|it| {
                 self.events
-                    .push(Event::Failed(socket, end, call, it.into()))
+                    .push(Event::Failed(socket, end, call, it.into()));
             })
             .ok()
     }
@@ -105,7 +105,7 @@ impl Player {
 
     /// Closes the sockets of the pod with the host port, as the end of its process would.
     pub(super) fn leave_pod(&mut self) {
-        let is_pod = |host| matches!(host, Host::HostPortPod(_));
+        let is_pod = |host| matches!(host, Host::OwnPod(_));
         self.listeners.retain(|key, _| !is_pod(key.0));
         for flow in self.flows.values_mut() {
             if flow.server.take_if(|it| is_pod(it.0.0)).is_some() {
@@ -457,6 +457,10 @@ impl Player {
         };
         match result {
             Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(false),
+            // An MPTCP socket repeats this error after a reset.
+            Err(error) if error.kind() == ErrorKind::NotConnected && flow.at_eof[end as usize] => {
+                return Ok(false);
+            }
             Err(error) => {
                 self.events
                     .push(Event::Failed(number, end, Call::Receive, error.into()));
