@@ -289,6 +289,8 @@ fn linker_dir(workspace: &Path, llvm: u32) -> PathBuf {
 /// Debian packages, then bpf-linker compiled against Debian's LLVM.
 fn install_debian(workspace: &Path) -> Result<()> {
     println!("build-ebpf: installing a compiler for BPF from Debian (about 450 MB unpacked)");
+    // Old lists offer a compiler whose LLVM the linker cannot read.
+    setup::update(&[])?;
     setup::install(&["rustc-web", "rust-web-src"])?;
     let llvm = debian_llvm().context("failed to find the LLVM version of Debian's rustc-web")?;
     setup::install(&[
