@@ -1,8 +1,9 @@
 //! Which backend a new connection gets.
 //!
 //! Watches BACKENDS and PLACES; counts in TURNS, and remembers in AFFINITIES where the clients of a
-//! Service with session affinity went. Who reacts next: [`socket`](crate::socket), which translates, and [`flows`](crate::flows).
+//! Service with session affinity went. Who reacts next: [`socket`](crate::socket), which translates, and [`backend`](crate::backend).
 
+mod dsr;
 mod kept;
 
 use aya_ebpf::helpers::generated::{bpf_get_prandom_u32, bpf_ktime_get_ns};
@@ -13,6 +14,7 @@ use pintle_ebpf_abi::{
 
 use crate::maps::{self, Asker};
 use crate::sample;
+pub(crate) use dsr::allows_dsr;
 
 /// Slots in which a backend is looked for; behind them its clients choose anew.
 const SEARCHED: u32 = 256;
@@ -45,10 +47,6 @@ fn pick(client: u64, connection: u64, frontend: &Frontend) -> Option<Backend> {
     if frontend.affinity == 0 {
         return draw(connection, frontend).map(|(_, backend)| backend);
     }
-    if frontend.flags & DIRECT != 0 {
-        // The backend's node has to find the same one, and knows nothing of what is remembered here.
-        return draw(client, frontend).map(|(_, backend)| backend);
-    }
     let key = AffinityKey {
         client,
         service: frontend.service,
@@ -60,14 +58,14 @@ fn pick(client: u64, connection: u64, frontend: &Frontend) -> Option<Backend> {
     let owner = frontend.flags >> OWNER_SHIFT;
     let keep = || kept::keep_affinity(client, frontend.service, frontend.affinity, owner);
     // A new client is hashed by its address, so that all nodes pick the same backend. After the timeout that
-    // hash would lead to the old backend again, so the connection is hashed.
+    // hash would lead to the old backend again, so the connection is hashed, unless the backend's node has to agree.
     let hashed = match last(&key, frontend, now) {
         Last::Backend(backend) => {
             keep();
             return Some(backend);
         }
-        Last::Expired => connection,
-        Last::Unknown => client,
+        Last::Expired if frontend.flags & DIRECT == 0 => connection,
+        Last::Expired | Last::Unknown => client,
     };
     let (slot, backend) = draw(hashed, frontend)?;
     let affinity = Affinity {
@@ -88,11 +86,7 @@ fn pick(client: u64, connection: u64, frontend: &Frontend) -> Option<Backend> {
 #[inline(always)]
 fn draw(connection: u64, frontend: &Frontend) -> Option<(u32, Backend)> {
     let service = frontend.service;
-    let count = if frontend.places == 0 {
-        frontend.count
-    } else {
-        frontend.places
-    };
+    let count = places(frontend);
     let place = if frontend.flags & IN_TURNS != 0 {
         maps::turn(service).checked_rem(count).unwrap_or_default()
     } else {
@@ -112,6 +106,16 @@ fn draw(connection: u64, frontend: &Frontend) -> Option<(u32, Backend)> {
     match maps::backend(service, slot) {
         Some(backend) => Some((slot, backend)),
         None => Some((0, maps::backend(service, 0)?)),
+    }
+}
+
+/// The size of a frontend's lookup table, or without one the number of its backends.
+#[inline(always)]
+fn places(frontend: &Frontend) -> u32 {
+    if frontend.places == 0 {
+        frontend.count
+    } else {
+        frontend.places
     }
 }
 

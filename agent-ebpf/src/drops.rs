@@ -6,10 +6,9 @@
 
 use aya_ebpf::bindings::TC_ACT_SHOT;
 use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
-use aya_ebpf::macros::map;
-use aya_ebpf::maps::PerCpuArray;
 use pintle_ebpf_abi::{Dropped, FlowKey, Reason};
 
+use crate::arena::{self, Slots};
 use crate::{events, maps};
 
 /// Seconds after which something that is dropped again and again is told of again.
@@ -33,12 +32,10 @@ struct Told {
 }
 
 /// By hash.
-#[map]
-static TOLD: PerCpuArray<Told> = PerCpuArray::with_max_entries(SLOTS, 0);
+const TOLD: Slots<Told> = Slots::new(arena::TOLD, SLOTS);
 
 /// The second that is, and of how many drops it has heard, as `since`.
-#[map]
-static NOW: PerCpuArray<Told> = PerCpuArray::with_max_entries(1, 0);
+const NOW: Slots<Told> = Slots::new(arena::NOW, 1);
 
 /// Counts a packet, and tells of it; to be returned by the program that drops it. `pod` is the one of
 /// this node on whose behalf that happens, 0 when there is none.

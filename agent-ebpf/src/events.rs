@@ -22,12 +22,12 @@ use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::{Array, RingBuf};
 use pintle_ebpf_abi::{
-    Backend, FLOW_EVENT_BYTES, FOLLOWED_UNTIL, FlowEvent, FlowKey, Frontend, LOST_EVENTS, OPENED,
-    OPENING, REFUSED, Reason,
+    Backend, FLOW_EVENT_BYTES, FOLLOWED_UNTIL, Flow, FlowEvent, FlowKey, Frontend, LOST_EVENTS,
+    OPENED, REFUSED, Reason,
 };
 
-use crate::flows::{CLOSED_PORT, ends, key, ports};
-use crate::maps::{self, OF_OTHERS};
+use crate::maps;
+use crate::tuple::{CLOSED_PORT, ends, key, ports};
 
 /// Until when somebody follows, and what he has missed.
 #[map]
@@ -110,33 +110,16 @@ pub extern "C" fn socket_event(ends: u64, ports: u64, place: u64, socket: u64, k
     0
 }
 
-/// A connection whose packets are translated one by one, before it is remembered, with the [`Flow::flags`] that it
-/// gets.
-///
-/// [`Flow::flags`]: pintle_ebpf_abi::Flow::flags
+/// A connection that has got its record.
 #[inline(always)]
-pub(crate) fn tell_of_translation(flow: &FlowKey, backend: &Backend, flags: u32) {
-    translation_event(ends(flow), ports(flow), place(backend), flags);
-}
-
-#[unsafe(no_mangle)]
-#[inline(never)]
-pub extern "C" fn translation_event(ends: u64, ports: u64, place: u64, flags: u32) -> u32 {
-    let port = place as u16;
-    if !are_followed() || port == CLOSED_PORT {
-        return 0;
+pub(crate) fn tell_of_translation(key: &FlowKey, flow: &Flow) {
+    if are_followed() && flow.destination_port != CLOSED_PORT {
+        tell(|| FlowEvent {
+            endpoint: flow.destination,
+            endpoint_port: flow.destination_port,
+            ..event(key, OPENED)
+        });
     }
-    let flow = key(ends, ports);
-    // What opens a connection is sent again until it is answered.
-    if maps::flow_in_place(&flow, flags).is_some_and(|known| known.flags & OPENING != 0) {
-        return 0;
-    }
-    tell(|| FlowEvent {
-        endpoint: (place >> 32) as u32,
-        endpoint_port: port,
-        ..event(&flow, OPENED)
-    });
-    0
 }
 
 /// A packet for which there is no endpoint.
@@ -178,33 +161,5 @@ pub(crate) fn tell_of_refusal(flow: &FlowKey, reason: Reason) {
 /// A packet that opens a connection to an isolated pod, and has come by way of the node's own stack.
 #[inline(always)]
 pub(crate) fn tell_of_arrival(flow: &FlowKey) {
-    arrival_event(ends(flow), ports(flow));
-}
-
-#[unsafe(no_mangle)]
-#[inline(never)]
-pub extern "C" fn arrival_event(ends: u64, ports: u64) -> u32 {
-    if !are_followed() {
-        return 0;
-    }
-    let flow = key(ends, ports);
-    // Of those the socket has told, or who has translated the packet.
-    let is_of_here = maps::pod(flow.source).is_some() || maps::is_own(flow.source);
-    if is_of_here || maps::flow_in_place(&answer(&flow), OF_OTHERS).is_some() {
-        return 0;
-    }
-    tell(|| event(&flow, OPENED));
-    0
-}
-
-/// What comes back.
-#[inline(always)]
-fn answer(flow: &FlowKey) -> FlowKey {
-    FlowKey {
-        source: flow.destination,
-        destination: flow.source,
-        source_port: flow.destination_port,
-        destination_port: flow.source_port,
-        protocol: flow.protocol,
-    }
+    tell(|| event(flow, OPENED));
 }

@@ -6,20 +6,18 @@
 //! checks the MTU, so it is repeated for a packet that is longer than those before it.
 
 use aya_ebpf::bindings::{
-    __sk_buff, BPF_FIB_LKUP_RET_FRAG_NEEDED, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_SUCCESS,
-    bpf_fib_lookup as Route, bpf_redir_neigh as Neighbour,
+    __sk_buff, BPF_F_RECOMPUTE_CSUM, BPF_FIB_LKUP_RET_FRAG_NEEDED, BPF_FIB_LKUP_RET_NO_NEIGH,
+    BPF_FIB_LKUP_RET_SUCCESS, bpf_fib_lookup as Route, bpf_redir_neigh as Neighbour,
 };
 use aya_ebpf::helpers::generated::{
     bpf_jiffies64, bpf_redirect, bpf_redirect_neigh, bpf_skb_vlan_pop,
 };
-use aya_ebpf::macros::map;
-use aya_ebpf::maps::PerCpuArray;
 use aya_ebpf::programs::{TcContext, XdpContext};
 use pintle_ebpf_abi::link::{ETHERNET, WIREGUARD};
 
 use crate::alias::NOBODY;
+use crate::arena::{self, Slots};
 use crate::ip::{IP_CHECKSUM, IP_TTL};
-use crate::mtu::TOO_BIG;
 use crate::packet::Packet;
 use crate::tag::Tag;
 use crate::{ip6, link, route};
@@ -32,17 +30,20 @@ const UNKNOWN_LINK: u32 = 1 << 31;
 /// Packets up to this length are taken to fit any route: Linux's `min_pmtu`.
 pub(crate) const SHORT: u16 = 552;
 
+/// In place of a verdict, with the MTU in the lower bits: the packet is unchanged, and [`mtu`](crate::mtu) decides.
+pub(crate) const TOO_BIG: i32 = 1 << 16;
+/// The same for a packet whose TTL has run out.
+pub(crate) const EXPIRED: i32 = 1 << 17;
+
 /// Results of [`Exit::find`], besides a [`TOO_BIG`] verdict.
 pub(crate) const FOUND: i32 = 0;
 const NO_ROUTE: i32 = 1;
 
 /// By a hash of the addresses.
-#[map]
-static EXITS: PerCpuArray<Exit> = PerCpuArray::with_max_entries(1 << BITS, 0);
+const EXITS: Slots<Exit> = Slots::new(arena::EXITS, 1 << BITS);
 
 /// The route lookup in progress, for which the callers leave too little stack.
-#[map]
-static LOOKUP: PerCpuArray<Route> = PerCpuArray::with_max_entries(1, 0);
+const LOOKUP: Slots<Route> = Slots::new(arena::LOOKUP, 1);
 
 /// The interface and the next hop for packets between two addresses.
 #[repr(C)]
@@ -236,7 +237,12 @@ pub(crate) fn hop(ctx: &TcContext, packet: &Packet) -> Result<(), i64> {
         return Err(0);
     }
     if packet.is_ipv6() {
-        return ctx.store(packet.ip() + ip6::HOPS, &(ttl - 1), 0);
+        // No header checksum offsets the change in a sum that the device has computed.
+        return ctx.store(
+            packet.ip() + ip6::HOPS,
+            &(ttl - 1),
+            BPF_F_RECOMPUTE_CSUM.into(),
+        );
     }
     // The checksum is of 16-bit words: this one is time to live and protocol.
     let word = |ttl: u8| u64::from(u16::from_ne_bytes([ttl, packet.protocol()]));

@@ -15,12 +15,14 @@ use aya_ebpf::maps::LruHashMap;
 use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::firewall::priority;
 use pintle_ebpf_abi::link::{BRIDGE, WIREGUARD};
-use pintle_ebpf_abi::{Flow, FlowKey, Reason, THROUGH, UNTOUCHED};
+use pintle_ebpf_abi::{Flow, FlowKey, THROUGH, UNTOUCHED};
 
-use crate::maps::{self, OF_OTHERS};
+use crate::argument::{checked, checked_mut};
+use crate::conntrack::{self, OF_OTHERS, Translation};
 use crate::packet::{LATER_FRAGMENT, Packet};
 use crate::tag::Tag;
-use crate::{drops, flows, link, nat};
+use crate::tuple::copy;
+use crate::{link, maps, nat, snat};
 
 /// See [`pintle_ebpf_abi::firewall::ENABLED`].
 #[unsafe(no_mangle)]
@@ -31,7 +33,7 @@ static HOST_FIREWALL: u32 = 0;
 #[repr(C)]
 struct Pending {
     key: FlowKey,
-    /// As for [`flows::track`].
+    /// As for [`snat::bind`].
     plan: Flow,
 }
 
@@ -41,7 +43,7 @@ struct Pending {
 static PENDING: LruHashMap<u32, Pending> = LruHashMap::pinned(2_048, 0);
 
 #[inline(always)]
-pub(crate) fn is_enabled() -> bool {
+fn is_enabled() -> bool {
     // SAFETY: it is a static. Volatile, because the agent sets it before the program is loaded.
     unsafe { (&raw const HOST_FIREWALL).read_volatile() != 0 }
 }
@@ -62,9 +64,9 @@ fn set_priority(ctx: &TcContext, priority: u32) {
 
 /// The verdict on the first packet of a connection, or `TC_ACT_UNSPEC` if the caller is to track it at once.
 #[inline(always)]
-pub(crate) fn enter(ctx: &TcContext, packet: &Packet, key: &FlowKey, plan: &Flow) -> i32 {
+pub(crate) fn enter(ctx: &TcContext, packet: &Packet, new: &Translation) -> i32 {
     if is_enabled() {
-        firewall_enter(ctx.skb.skb, key, plan, packet.link)
+        firewall_enter(ctx.skb.skb, new, packet.link)
     } else {
         TC_ACT_UNSPEC
     }
@@ -73,14 +75,9 @@ pub(crate) fn enter(ctx: &TcContext, packet: &Packet, key: &FlowKey, plan: &Flow
 /// A global function, which the verifier checks once.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn firewall_enter(
-    skb: *mut __sk_buff,
-    key: *const FlowKey,
-    plan: *const Flow,
-    link: u32,
-) -> i32 {
+extern "C" fn firewall_enter(skb: *mut __sk_buff, new: &Translation, link: u32) -> i32 {
     let ctx = &TcContext::new(skb);
-    let Some((key, plan)) = flows::copies(key, plan) else {
+    let Some(&Translation { key, flow: plan }) = checked(new) else {
         return TC_ACT_OK;
     };
     // All packets for a backend on this node's network pass netfilter. WireGuard carries what another node has
@@ -125,47 +122,61 @@ pub(crate) fn resume(ctx: &TcContext) -> bool {
 /// If the packet has passed the firewall, tracks its connection, translates it and parses it again. False: it must be
 /// dropped.
 #[inline(always)]
-pub(crate) fn leave(ctx: &TcContext, packet: &mut Packet) -> bool {
+pub(crate) fn leave(ctx: &TcContext, packet: &mut Packet, new: &mut Translation) -> bool {
     if !is_enabled() || !Tag::Filtered.is_on(ctx) {
         return true;
     }
-    let is_admitted = firewall_leave(ctx.skb.skb, packet) != 0;
+    let skb = ctx.skb.skb;
+    let is_admitted = resume_plan(skb, packet, new) != 0
+        && snat::bind(ctx, packet, new)
+        && firewall_leave(skb, packet, new) != 0;
     packet.parse_on(ctx, packet.link);
     is_admitted
 }
 
+/// Restores what [`enter`] has saved. Returns 0 unless the packet is for the planned backend.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn firewall_leave(skb: *mut __sk_buff, packet: *const Packet) -> u32 {
-    // SAFETY: the only caller passes a `&Packet`. The verifier assumes that it may be null.
-    let Some(packet) = (unsafe { packet.as_ref() }) else {
+extern "C" fn resume_plan(skb: *mut __sk_buff, packet: &Packet, new: &mut Translation) -> u32 {
+    let ctx = &TcContext::new(skb);
+    let (Some(packet), Some(new), Some(Pending { key, plan })) =
+        (checked(packet), checked_mut(new), &pending(ctx))
+    else {
+        return 0;
+    };
+    (new.key, new.flow) = (copy(key), copy(plan));
+    if packet.is(LATER_FRAGMENT) {
+        let Some(flow) = conntrack::peek(key, OF_OTHERS) else {
+            return 0;
+        };
+        new.flow = copy(flow);
+    }
+    // Without the agent's table it was not translated, and so not filtered as a packet for its backend.
+    u32::from(conntrack::key(ctx, packet).is_some_and(|it| is_for(&it, plan)))
+}
+
+#[inline(always)]
+fn is_for(key: &FlowKey, flow: &Flow) -> bool {
+    (key.destination, key.destination_port) == (flow.destination, flow.destination_port)
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn firewall_leave(skb: *mut __sk_buff, packet: &Packet, new: &mut Translation) -> u32 {
+    let (Some(packet), Some(new)) = (checked(packet), checked_mut(new)) else {
         return 0;
     };
     let ctx = &TcContext::new(skb);
-    let Some(Pending { key, plan }) = &pending(ctx) else {
+    // A racing first packet may have chosen another backend than the one to which this one was routed.
+    let Some(current) = conntrack::key(ctx, packet).filter(|it| is_for(it, &new.flow)) else {
         return 0;
     };
-    let Some(current) = &nat::key(ctx, packet) else {
-        return 0;
-    };
-    // Without the agent's table it was not translated, and so not filtered as a packet for its backend.
-    if (current.destination, current.destination_port) != (plan.destination, plan.destination_port)
-    {
-        return 0;
+    if new.flow.flags & UNTOUCHED != 0 {
+        (new.flow.destination, new.flow.destination_port) =
+            (new.key.destination, new.key.destination_port);
     }
-    let flow = if packet.is(LATER_FRAGMENT) {
-        maps::flow(key, OF_OTHERS)
-    } else {
-        flows::track(skb, key, plan)
-    };
-    let Some(mut flow) = flow else {
-        drops::note(Reason::NoPort, key, 0, 0);
-        return 0;
-    };
-    if flow.flags & UNTOUCHED != 0 {
-        (flow.destination, flow.destination_port) = (key.destination, key.destination_port);
-    }
+    new.key = current;
     Tag::Translated.set(ctx);
     set_priority(ctx, 0);
-    u32::from(nat::translate(ctx, packet, current, &flow).is_ok())
+    u32::from(nat::rewrite(skb, packet, new) == TC_ACT_UNSPEC)
 }

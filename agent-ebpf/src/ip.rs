@@ -3,6 +3,7 @@
 //! Watches and changes nothing.
 
 use aya_ebpf::programs::TcContext;
+pub(crate) use pintle_ebpf_abi::conntrack::{ACK, FIN, RST, SYN};
 
 pub(crate) const ETH_P_IP: u32 = 0x0800_u16.to_be() as u32;
 pub(crate) const IPPROTO_ICMP: u8 = 1;
@@ -18,11 +19,6 @@ pub(crate) const IP_TTL: usize = 8;
 pub(crate) const IP_CHECKSUM: usize = 10;
 /// Offset of the source's address; the destination's follows it.
 pub(crate) const IP_SOURCE: usize = 12;
-pub(crate) const FIN: u8 = 0x01;
-pub(crate) const SYN: u8 = 0x02;
-pub(crate) const RST: u8 = 0x04;
-pub(crate) const PSH: u8 = 0x08;
-pub(crate) const ACK: u8 = 0x10;
 /// Bits of [`Header::fragment`] that say where in the datagram it belongs; none in the first one.
 pub(crate) const OFFSET: u16 = 0x1fff_u16.to_be();
 /// The bit there that says that it is not the last one.

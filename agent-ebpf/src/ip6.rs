@@ -116,3 +116,9 @@ pub(crate) fn is_of_link(address: &Address6) -> bool {
 pub(crate) fn is_loopback(address: &Address6) -> bool {
     address.a | address.b | address.c | (address.d ^ 1_u32.to_be()) == 0
 }
+
+#[inline(always)]
+pub(crate) fn words(address: Address6) -> [u32; 4] {
+    let Address6 { a, b, c, d } = address;
+    [a, b, c, d]
+}

@@ -2,13 +2,14 @@
 //!
 //! The agent writes both maps. The `extern` functions are global, so that the verifier checks each of them once.
 
-use aya_ebpf::bindings::{__sk_buff, BPF_F_NO_PREALLOC, TC_ACT_REDIRECT, TC_ACT_SHOT};
+use aya_ebpf::bindings::{__sk_buff, BPF_F_NO_PREALLOC, TC_ACT_REDIRECT};
 use aya_ebpf::helpers::generated::{bpf_skb_change_head, bpf_skb_vlan_pop};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::{Array, HashMap};
 use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::link::{
-    CAPACITY, CLOSED, ETHERNET, EXCLUDED, GUARDED, HAS_NODES, KERNEL, Link, PLAIN, SLOTS, WIREGUARD,
+    CAPACITY, ETHERNET, EXCLUDED, GUARDED, HAS_NODES, KERNEL, Link, NO_NODE_6, PLAIN, SLOTS,
+    SOLE_ADDRESS, SOLE_ADDRESS_6, WIREGUARD,
 };
 use pintle_ebpf_abi::{OVERLAY_PORT, Reason};
 
@@ -17,7 +18,7 @@ use crate::packet::{
     FRAGMENT, FROM_POD, HAS_ADDRESSES, Packet, TO_CLUSTER_IP, TO_POD, UDP_HEADER, gso_size,
     is_elsewhere,
 };
-use crate::{alias, cidr, drops, maps, wireguard};
+use crate::{alias, cidr, drops, maps};
 
 const ETH_P_8021Q: u32 = 0x8100_u16.to_be() as u32;
 const ETH_P_8021AD: u32 = 0x88a8_u16.to_be() as u32;
@@ -86,7 +87,7 @@ extern "C" fn push_ethernet(skb: *mut __sk_buff) -> u32 {
 #[inline(never)]
 pub(crate) extern "C" fn allows_dsr(ingress: u32, interface: u32, backend: u32) -> u32 {
     let egress = flags_of(interface, PLAIN);
-    if egress & (GUARDED | WIREGUARD) != 0 && !wireguard::carries_node_address(backend) {
+    if egress & (GUARDED | WIREGUARD) != 0 && !carries_node_address(backend) {
         return 0;
     }
     if egress & WIREGUARD != 0 {
@@ -96,17 +97,33 @@ pub(crate) extern "C" fn allows_dsr(ingress: u32, interface: u32, backend: u32) 
     u32::from(ingress & egress & ETHERNET != 0 && egress & EXCLUDED == 0 && !is_overlay)
 }
 
+/// The link's only address in the family of `destination`.
+#[inline(always)]
+pub(crate) fn sole_address(interface: u32, destination: u32) -> Option<u32> {
+    let link = get(interface)?;
+    let (flag, address) = if alias::is_of_ipv6(destination) {
+        (SOLE_ADDRESS_6, link.address_6)
+    } else {
+        (SOLE_ADDRESS, link.address)
+    };
+    match address {
+        _ if link.flags & flag == 0 => None,
+        0 => maps::node(destination),
+        _ => Some(address),
+    }
+}
+
 /// The SNAT source with which the replies of `backend` return over `interface`. Nodes know only the address `node`.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(crate) extern "C" fn snat_source(interface: u32, backend: u32, node: u32) -> u32 {
     let flags = flags_of(interface, PLAIN);
-    if flags & WIREGUARD != 0 && wireguard::carries_node_address(backend) {
+    if flags & WIREGUARD != 0 && carries_node_address(backend) {
         return node;
     }
     // A backend on the host network replies over WireGuard only to a pod address.
     let interface = if flags & GUARDED != 0 && maps::is_peer(backend) {
-        wireguard::device().unwrap_or(interface)
+        wireguard_device().unwrap_or(interface)
     } else {
         interface
     };
@@ -125,26 +142,10 @@ pub(crate) extern "C" fn snat_source(interface: u32, backend: u32, node: u32) ->
     }
 }
 
-/// 1 if the link's flags forbid the packet. It may have been decapsulated and parsed again.
-#[unsafe(no_mangle)]
-#[inline(never)]
-pub(crate) extern "C" fn link_drops(skb: *mut __sk_buff, packet: *mut Packet) -> u32 {
-    // SAFETY: the only caller passes a `&mut Packet`. The verifier assumes that it may be null.
-    let Some(packet) = (unsafe { packet.as_mut() }) else {
-        return 1;
-    };
-    let link = packet.link;
-    u32::from(
-        link & CLOSED != 0 && closed_link_drops(skb, packet) != 0
-            || link & (GUARDED | WIREGUARD) != 0
-                && wireguard::wireguard_ingress(skb, packet) == TC_ACT_SHOT,
-    )
-}
-
 /// 1 if a closed link must drop the packet, which is then counted.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn closed_link_drops(skb: *mut __sk_buff, packet: *const Packet) -> u32 {
+pub(crate) extern "C" fn closed_link_drops(skb: *mut __sk_buff, packet: *const Packet) -> u32 {
     // SAFETY: the only caller passes a `&Packet`. The verifier assumes that it may be null.
     let Some(packet) = (unsafe { packet.as_ref() }) else {
         return 1;
@@ -207,4 +208,17 @@ fn may_be_internal(ctx: &TcContext, packet: &Packet) -> bool {
     packet.is(FRAGMENT)
         || gso_size(ctx) != 0
         || ctx.load(packet.transport() + UDP_HEADER) == Ok(VXLAN_FLAGS)
+}
+
+/// The WireGuard device's index, if it exists.
+#[inline(always)]
+pub(crate) fn wireguard_device() -> Option<u32> {
+    maps::overlay_interface().filter(|index| flags_of(*index, 0) & WIREGUARD != 0)
+}
+
+/// Whether peers accept this node's address of the family of `other`.
+#[inline(always)]
+pub(crate) fn carries_node_address(other: u32) -> bool {
+    !alias::is_of_ipv6(other)
+        || wireguard_device().is_some_and(|it| flags_of(it, 0) & NO_NODE_6 == 0)
 }

@@ -8,64 +8,97 @@
 //! ([`policy`]), and let clients outside reach Services ([`uplink`]), and those in pods whose sockets are not
 //! this node's ([`cluster_ip`]). What does not get through is
 //! counted, and told to the agent ([`drops`]), and so is every connection while somebody follows them ([`events`]).
-//! The TC programs share one parser ([`packet`]) and the modules [`nat`], [`deliver`], [`exit`], [`link`] and [`mtu`].
+//!
+//! ```text
+//!   parse ──▶ conntrack ──known──────────────────────▶ NAT ──▶ policy ──▶ forward
+//!                  └──────new──▶ backend ──▶ SNAT port ──┘
+//! ```
+//! A hook calls these stages in turn with one [`Packet`] and one [`Translation`]. Policies see the backend's address, so
+//! for a reply they come before NAT. A module imports only from its own layer and those before it.
+//!
 //! Who reacts next: the kernel's network stack. They need
 //! Linux 6.1 and keep working while no agent runs.
 #![no_std]
 #![no_main]
 // The stable atomic types are not there for this target: it lacks some of their operations.
 #![feature(core_intrinsics)]
+#![feature(asm_experimental_arch)]
 #![allow(internal_features)]
 #![cfg_attr(
     not(target_arch = "bpf"),
     expect(unused, reason = "only built for BPF")
 )]
 
+// Layer: headers and maps
 #[macro_use]
 mod log;
 mod alias;
-mod announce;
-mod choice;
+mod arena;
+mod argument;
 mod cidr;
-mod cluster_ip;
-mod deliver;
-mod dns;
-mod drops;
-mod established;
-mod events;
-mod exit;
-mod firewall;
-mod flows;
-mod forwarded;
 mod ip;
 mod ip6;
-mod link;
 mod maps;
-mod mtu;
-mod nat;
-mod packet;
-mod pod;
-mod policy;
-mod ports;
-mod remote;
-mod route;
-mod sample;
-mod socket;
 mod table;
 mod tag;
-mod uplink;
-mod wireguard;
+mod tuple;
 mod zero;
 
-use aya_ebpf::bindings::{__sk_buff, TC_ACT_OK, TC_ACT_SHOT, TC_ACT_UNSPEC, xdp_md};
+// Layer: reports
+mod drops;
+mod events;
+mod sample;
+
+// Layer: parse
+mod packet;
+
+// Layer: conntrack
+mod conntrack;
+
+// Layer: policy
+mod policy;
+
+// Layer: backend
+mod backend;
+mod choice;
+
+// Layer: NAT
+mod clash;
+mod nat;
+mod ports;
+mod snat;
+
+// Layer: forward
+mod deliver;
+mod exit;
+mod firewall;
+mod forwarded;
+mod link;
+mod masquerade;
+mod mtu;
+mod remote;
+mod route;
+mod wireguard;
+
+// Layer: hooks
+mod announce;
+mod cluster_ip;
+mod dns;
+mod pod;
+mod socket;
+mod uplink;
+
+use aya_ebpf::bindings::{__sk_buff, TC_ACT_OK, TC_ACT_SHOT, TC_ACT_UNSPEC};
 use aya_ebpf::macros::{cgroup_sock, cgroup_sock_addr, classifier, xdp};
 use aya_ebpf::programs::{SockAddrContext, SockContext, TcContext, XdpContext};
 use pintle_ebpf_abi::link::{CLOSED, GUARDED, KERNEL, KERNEL_6, WIREGUARD};
 use pintle_ebpf_abi::{INSIDE, OF_POD, OUTSIDE};
 
-use established::settle;
-use packet::{ICMP_ERROR, Packet, TO_CLUSTER_IP, TO_POD};
-use tag::Tag;
+use conntrack::reorder::{ANY_LINK, reorder_fragment};
+use conntrack::{OF_OTHERS, Translation};
+use packet::{FRAGMENT, ICMP_ERROR, Packet, TO_CLUSTER_IP, TO_POD};
+use policy::deferred::settle;
+use tag::{Tag, noted};
 
 /// `connect(2)` on an IPv4 socket.
 #[cgroup_sock_addr(connect4)]
@@ -149,18 +182,21 @@ pub fn pod_egress(ctx: TcContext) -> i32 {
 #[inline(always)]
 fn on_pod_egress(ctx: TcContext) -> i32 {
     let skb = ctx.skb.skb;
-    let packet = &mut Packet::empty();
+    let (packet, found) = (&mut Packet::empty(), &mut Translation::empty());
     packet.parse(&ctx);
     // A pod with `NET_ADMIN` can set one.
     Tag::None.set(&ctx);
-    if !ports::of_pod(&ctx, packet) {
+    if packet.is(FRAGMENT) && reorder_fragment(skb, packet, link::index(&ctx)) == TC_ACT_SHOT {
+        return TC_ACT_SHOT;
+    }
+    if !clash::of_pod(&ctx, packet, found) {
         return TC_ACT_SHOT;
     }
     if noted(&ctx, u32::from(cluster_ip::is_request(packet))) != 0 {
         let verdict = if packet.is(ICMP_ERROR) {
             pod_errors(skb, packet)
         } else {
-            pod_requests(skb, packet)
+            cluster_ip::request(&ctx, packet, found)
         };
         let verdict = noted(&ctx, verdict as u32) as i32;
         if verdict != TC_ACT_OK {
@@ -174,7 +210,7 @@ fn on_pod_egress(ctx: TcContext) -> i32 {
         let outcome = if packet.is(ICMP_ERROR) {
             pod_error_replies(skb, packet)
         } else {
-            pod_replies(skb, packet)
+            go_on(uplink::answer(&ctx, packet, found))
         };
         verdict = noted(&ctx, outcome as u32) as i32;
     }
@@ -182,7 +218,7 @@ fn on_pod_egress(ctx: TcContext) -> i32 {
         pod_departures(skb, packet)
     } else if verdict == TC_ACT_UNSPEC {
         forwarded::reply(&ctx, packet)
-    } else if verdict >= mtu::TOO_BIG {
+    } else if verdict >= exit::TOO_BIG {
         mtu::handle(skb, packet, verdict)
     } else {
         verdict
@@ -197,18 +233,8 @@ fn pod_errors(skb: *mut __sk_buff, packet: &Packet) -> i32 {
 }
 
 #[inline(never)]
-fn pod_requests(skb: *mut __sk_buff, packet: &Packet) -> i32 {
-    cluster_ip::request(&TcContext::new(skb), packet)
-}
-
-#[inline(never)]
 fn pod_packets(skb: *mut __sk_buff, packet: &Packet) -> i32 {
     go_on(pod::egress(&TcContext::new(skb), packet))
-}
-
-#[inline(never)]
-fn pod_replies(skb: *mut __sk_buff, packet: &Packet) -> i32 {
-    go_on(uplink::answer(&TcContext::new(skb), packet))
 }
 
 #[inline(never)]
@@ -224,21 +250,17 @@ fn pod_departures(skb: *mut __sk_buff, packet: &Packet) -> i32 {
 /// What the host sends to a pod, seen there too.
 #[classifier]
 pub fn pod_answers(ctx: TcContext) -> i32 {
-    settle(on_pod_answers(ctx))
-}
-
-#[inline(always)]
-fn on_pod_answers(ctx: TcContext) -> i32 {
     if deliver::is_settled(&ctx) {
         return TC_ACT_UNSPEC;
     }
-    let packet = &mut Packet::empty();
+    let (packet, found) = (&mut Packet::empty(), &mut Translation::empty());
     packet.parse(&ctx);
-    if pod::drops_dhcp(packet) || !firewall::leave(&ctx, packet) {
+    if pod::drops_dhcp(packet) || !firewall::leave(&ctx, packet, found) {
         return TC_ACT_SHOT;
     }
-    if packet.may_be_reply() {
-        pod_translated(ctx.skb.skb, packet)
+    clash::to_pod(&ctx, packet);
+    if ports::may_be_reply(packet) {
+        nat::reverse(&ctx, packet, found, OF_POD)
     } else {
         TC_ACT_UNSPEC
     }
@@ -256,14 +278,15 @@ fn on_pod_ingress(ctx: TcContext) -> i32 {
         return TC_ACT_UNSPEC;
     }
     let skb = ctx.skb.skb;
-    let packet = &mut Packet::empty();
+    let (packet, found) = (&mut Packet::empty(), &mut Translation::empty());
     packet.parse(&ctx);
-    if pod::drops_dhcp(packet) || !firewall::leave(&ctx, packet) {
+    if pod::drops_dhcp(packet) || !firewall::leave(&ctx, packet, found) {
         return TC_ACT_SHOT;
     }
+    clash::to_pod(&ctx, packet);
     let verdict = noted(&ctx, pod_policies(skb, packet) as u32) as i32;
-    if verdict == TC_ACT_UNSPEC && packet.may_be_reply() {
-        pod_translated(skb, packet)
+    if verdict == TC_ACT_UNSPEC && ports::may_be_reply(packet) {
+        nat::reverse(&ctx, packet, found, OF_POD)
     } else {
         verdict
     }
@@ -272,11 +295,6 @@ fn on_pod_ingress(ctx: TcContext) -> i32 {
 #[inline(never)]
 fn pod_policies(skb: *mut __sk_buff, packet: &Packet) -> i32 {
     go_on(pod::ingress(&TcContext::new(skb), packet))
-}
-
-#[inline(never)]
-fn pod_translated(skb: *mut __sk_buff, packet: &Packet) -> i32 {
-    go_on(nat::reverse(&TcContext::new(skb), packet, OF_POD))
 }
 
 /// What comes in over one of the host's links.
@@ -291,7 +309,7 @@ pub fn uplink_ingress(ctx: TcContext) -> i32 {
 #[inline(always)]
 fn on_uplink_ingress(ctx: TcContext) -> i32 {
     let skb = ctx.skb.skb;
-    let packet = &mut Packet::empty();
+    let (packet, found) = (&mut Packet::empty(), &mut Translation::empty());
     packet.parse_on(&ctx, link::flags(&ctx));
     if announce::may_concern(packet) {
         let verdict = announce::announce_ingress(skb);
@@ -299,11 +317,17 @@ fn on_uplink_ingress(ctx: TcContext) -> i32 {
             return verdict;
         }
     }
-    if packet.link & (CLOSED | GUARDED | WIREGUARD) != 0 && link::link_drops(skb, packet) != 0 {
+    if packet.link & (CLOSED | GUARDED | WIREGUARD) != 0 && uplink::link_drops(skb, packet) != 0 {
+        return TC_ACT_SHOT;
+    }
+    if packet.is(FRAGMENT) && reorder_fragment(skb, packet, ANY_LINK) == TC_ACT_SHOT {
         return TC_ACT_SHOT;
     }
     if packet.control == ip::SYN | ip::ACK {
         sample::note_response(packet.key.source);
+    }
+    if !clash::of_client(&ctx, packet, found) {
+        return TC_ACT_SHOT;
     }
     if forwarded::is_request(&ctx, packet) {
         return pod_arrivals(skb, packet);
@@ -331,10 +355,15 @@ fn on_uplink_ingress(ctx: TcContext) -> i32 {
     let verdict = if packet.is(ICMP_ERROR) {
         uplink_errors(skb, packet)
     } else {
-        uplink_packets(skb, packet, noted(&ctx, u32::from(scope)))
+        go_on(uplink::ingress(
+            &ctx,
+            packet,
+            found,
+            noted(&ctx, scope.into()) as u8,
+        ))
     };
     let verdict = noted(&ctx, verdict as u32) as i32;
-    if verdict >= mtu::TOO_BIG {
+    if verdict >= exit::TOO_BIG {
         return mtu::handle(skb, packet, verdict);
     }
     if verdict != uplink::NEEDS_POLICY {
@@ -360,40 +389,25 @@ fn uplink_errors(skb: *mut __sk_buff, packet: &Packet) -> i32 {
     go_on(uplink::pass_on(&TcContext::new(skb), packet))
 }
 
-#[inline(never)]
-fn uplink_packets(skb: *mut __sk_buff, packet: &Packet, scope: u32) -> i32 {
-    go_on(uplink::ingress(&TcContext::new(skb), packet, scope as u8))
-}
-
 /// What goes out over it.
 #[classifier]
 pub fn uplink_egress(ctx: TcContext) -> i32 {
-    settle(on_uplink_egress(ctx))
-}
-
-#[inline(always)]
-fn on_uplink_egress(ctx: TcContext) -> i32 {
     if Tag::Translated.is_on(&ctx) || maps::is_quiet() {
         return TC_ACT_UNSPEC;
     }
-    let packet = &mut Packet::empty();
+    let (packet, found) = (&mut Packet::empty(), &mut Translation::empty());
     packet.parse_on(&ctx, link::flags(&ctx));
-    transmit(&ctx, packet)
+    transmit(&ctx, packet, found)
 }
 
 /// The same while WireGuard is on.
 #[classifier]
 pub fn guarded_egress(ctx: TcContext) -> i32 {
-    settle(on_guarded_egress(ctx))
-}
-
-#[inline(always)]
-fn on_guarded_egress(ctx: TcContext) -> i32 {
     let skb = ctx.skb.skb;
-    let packet = &mut Packet::empty();
+    let (packet, found) = (&mut Packet::empty(), &mut Translation::empty());
     packet.parse_on(&ctx, link::flags(&ctx));
     if !Tag::Translated.is_on(&ctx) && !maps::is_quiet() {
-        if noted(&ctx, transmit(&ctx, packet) as u32) as i32 == TC_ACT_SHOT {
+        if noted(&ctx, transmit(&ctx, packet, found) as u32) as i32 == TC_ACT_SHOT {
             return TC_ACT_SHOT;
         }
         packet.parse_on(&ctx, packet.link);
@@ -403,35 +417,17 @@ fn on_guarded_egress(ctx: TcContext) -> i32 {
 
 /// Translates what the host's stack transmits.
 #[inline(always)]
-fn transmit(ctx: &TcContext, packet: &mut Packet) -> i32 {
-    if !firewall::leave(ctx, packet) {
+fn transmit(ctx: &TcContext, packet: &mut Packet, found: &mut Translation) -> i32 {
+    if !firewall::leave(ctx, packet, found) {
         return TC_ACT_SHOT;
     }
     if Tag::Translated.is_on(ctx) {
         return TC_ACT_UNSPEC;
     }
-    if !ports::of_host(ctx, packet) {
+    if !clash::of_host(ctx, packet, found) {
         return TC_ACT_SHOT;
     }
-    translated(ctx.skb.skb, packet)
-}
-
-#[inline(never)]
-fn translated(skb: *mut __sk_buff, packet: &Packet) -> i32 {
-    go_on(nat::reverse(&TcContext::new(skb), packet, maps::OF_OTHERS))
-}
-
-/// What goes into a function of its own or comes out of it, by way of the packet's scratch space, of which the
-/// verifier knows nothing. Where it does know such a number, and a decision hangs on it, before Linux 6.4 it takes
-/// everything it knows for important, and hardly ever finds two ways that are the same to the rest.
-#[inline(always)]
-fn noted(ctx: &TcContext, number: u32) -> u32 {
-    // SAFETY: the context is valid for the whole program, and this is a place in it.
-    let scratch = unsafe { &raw mut (*ctx.skb.skb).cb[0] };
-    // SAFETY: as above; the space is for programs like this one.
-    unsafe { scratch.write_volatile(number) };
-    // SAFETY: as above.
-    unsafe { scratch.read_volatile() }
+    nat::reverse(ctx, packet, found, OF_OTHERS)
 }
 
 /// A packet that passes here is for the programs of others behind these as well: `TC_ACT_OK` would be
@@ -448,23 +444,13 @@ fn go_on(verdict: i32) -> i32 {
 /// What comes in there, where the interface's driver runs programs.
 #[xdp(frags)]
 pub fn uplink_xdp(ctx: XdpContext) -> u32 {
-    settle(driver_frames(ctx.ctx))
+    uplink::xdp::receive(ctx, uplink::xdp::Back::Transmitted)
 }
 
 /// The same for a veth.
 #[xdp(frags)]
 pub fn uplink_xdp_veth(ctx: XdpContext) -> u32 {
-    settle(veth_frames(ctx.ctx))
-}
-
-#[inline(never)]
-fn driver_frames(ctx: *mut xdp_md) -> u32 {
-    uplink::xdp::receive(XdpContext::new(ctx), uplink::xdp::Back::Transmitted)
-}
-
-#[inline(never)]
-fn veth_frames(ctx: *mut xdp_md) -> u32 {
-    uplink::xdp::receive(XdpContext::new(ctx), uplink::xdp::Back::Redirected)
+    uplink::xdp::receive(ctx, uplink::xdp::Back::Redirected)
 }
 
 #[panic_handler]

@@ -3,9 +3,9 @@
 //! The agent writes [`NODE`], [`ADDRESSES`], [`FRONTENDS`], [`BACKENDS`], [`PLACES`], [`SOURCES`], [`PODS`],
 //! [`NAMESPACES`] and what policies are compiled to: [`REMOTES`], [`PORTS`] and [`GENERATION`]; and what of this
 //! cannot be said by [`alias`]; of [`QUIET`] one half. The programs write the other one, [`PEERS`], [`TURNS`],
-//! [`OPEN`], [`LOADS`], [`AFFINITIES`], [`VERDICTS`], [`DROPS`], [`FLOWS`], [`POD_FLOWS`], [`FRAGMENTS`],
+//! [`OPEN`], [`LOADS`], [`AFFINITIES`], [`VERDICTS`], [`DROPS`], [`FRAGMENTS`],
 //! [`UDP_FLOWS`] and [`CONNECTED`], and count in [`REASONS`] and [`SERVICES`]; what they drop they tell of by
-//! [`DROPPED`]. From [`FLOWS`], [`POD_FLOWS`] and [`UDP_FLOWS`] the agent removes what sends datagrams to backends
+//! [`DROPPED`]. From [`UDP_FLOWS`] the agent removes what sends datagrams to backends
 //! that are gone; sockets that are [`CONNECTED`] to one it connects anew, and connections that are [`OPEN`] to one it
 //! ends; from [`DROPS`] it removes pods that are gone. What is for who follows connections is in [`events`](crate::events).
 //!
@@ -18,20 +18,21 @@ use aya_ebpf::bindings::{BPF_F_NO_PREALLOC, BPF_NOEXIST};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::lpm_trie::{Key, LpmTrie};
 use aya_ebpf::maps::{Array, HashMap, LruHashMap, PerCpuArray, PerCpuHashMap, RingBuf};
+use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::table::{OWNER_SHIFT, UNOWNED, pod_owner};
 use pintle_ebpf_abi::{
     ANYWHERE, ANYWHERE_6, ASKED_FROM_OUTSIDE, Address6, Affinity, AffinityKey, Backend, BackendKey,
-    COUNTED, Connection, DIRECT, DROPPED_BYTES, Dropped, EXTERNAL, Flow, FlowKey, FragmentKey,
-    Frontend, FrontendKey, MAX_ADDRESSES, MAX_AFFINITIES, MAX_BACKENDS, MAX_CONNECTED, MAX_COUNTED,
-    MAX_FLOWS, MAX_FRAGMENTS, MAX_FRONTENDS, MAX_LOADS, MAX_NAMESPACES, MAX_OPEN, MAX_PEERS,
-    MAX_PLACES, MAX_POD_FLOWS, MAX_PODS, MAX_PORTS, MAX_REASONS, MAX_REMOTES, MAX_SOURCES,
-    MAX_TURNS, MAX_UDP_FLOWS, MAX_VERDICTS, NO_PORT, NODE_ADDRESS, OF_POD, ONLY_CLUSTER_IPS,
-    OUTSIDE, OVERLAY_ADDRESS, OVERLAY_INTERFACE, OWN, PEER, Peer, PeerKey, PlaceKey, Pod, PortKey,
-    RESTRICTED, Range6, Reason, RemoteKey, ServiceCount, Source, UdpFlowKey, Verdict,
+    COUNTED, Connection, DIRECT, DROPPED_BYTES, Dropped, EXTERNAL, FlowKey, FragmentKey, Frontend,
+    FrontendKey, MAX_ADDRESSES, MAX_AFFINITIES, MAX_BACKENDS, MAX_CONNECTED, MAX_COUNTED,
+    MAX_FRAGMENTS, MAX_FRONTENDS, MAX_LOADS, MAX_NAMESPACES, MAX_OPEN, MAX_PEERS, MAX_PLACES,
+    MAX_PODS, MAX_PORTS, MAX_REASONS, MAX_REMOTES, MAX_SOURCES, MAX_TURNS, MAX_UDP_FLOWS,
+    MAX_VERDICTS, NO_PORT, NODE_ADDRESS, ONLY_CLUSTER_IPS, OUTSIDE, OVERLAY_ADDRESS,
+    OVERLAY_INTERFACE, OWN, PEER, Peer, PeerKey, PlaceKey, Pod, PortKey, RESTRICTED, Range6,
+    Reason, RemoteKey, ServiceCount, Source, UdpFlowKey, Verdict,
 };
 
+use crate::alias;
 use crate::ip::{IPPROTO_TCP, opens};
-use crate::{alias, established};
 
 /// Addresses that are translated.
 #[map]
@@ -83,16 +84,9 @@ static LOADS: LruHashMap<Backend, i32> = LruHashMap::pinned(MAX_LOADS, 0);
 #[map]
 static AFFINITIES: LruHashMap<AffinityKey, Affinity> = LruHashMap::pinned(MAX_AFFINITIES, 0);
 
-/// Connections whose packets are translated, in each direction, until they are [`established`] and after their end.
+/// See [`pintle_ebpf_abi::conntrack::CONNTRACK`].
 #[map]
-static FLOWS: LruHashMap<FlowKey, Flow> = LruHashMap::pinned(MAX_FLOWS, 0);
-
-/// Those of pods, which may open any number: the connections of clients outside must not be forgotten for them.
-#[map]
-static POD_FLOWS: LruHashMap<FlowKey, Flow> = LruHashMap::pinned(MAX_POD_FLOWS, 0);
-
-/// Whose connections are looked for, as [`Flow::flags`] say: those of pods are [`OF_POD`].
-pub(crate) const OF_OTHERS: u32 = 0;
+static CONNTRACK: Array<u32> = Array::pinned(2, 0);
 
 /// Ports of datagrams that come in fragments, of which only the first one has them.
 #[map]
@@ -443,66 +437,17 @@ pub(crate) fn remember_affinity(key: &AffinityKey, affinity: &Affinity) {
     _ = AFFINITIES.insert(key, affinity, 0);
 }
 
-/// Where flows with these flags are.
 #[inline(always)]
-fn flows(flags: u32) -> &'static LruHashMap<FlowKey, Flow> {
-    if flags & OF_POD == 0 {
-        &FLOWS
-    } else {
-        &POD_FLOWS
-    }
+pub(crate) fn conntrack_setting(index: u32) -> u32 {
+    CONNTRACK.get(index).copied().unwrap_or_default()
 }
 
-/// What the addresses of a packet, or of an answer to one, are replaced with.
+/// The pod at an address, if the packet is from its interface. Others' packets are dropped by [`pod`](crate::pod).
 #[inline(always)]
-pub(crate) fn flow(key: &FlowKey, whose: u32) -> Option<Flow> {
-    flow_in_place(key, whose).copied()
-}
-
-/// The same where it lies. Who hands on whether there is one does so by this: of a copy that is none the compiler
-/// may hand on what was never written, which the verifier refuses.
-#[inline(always)]
-pub(crate) fn flow_in_place<'a>(key: &FlowKey, whose: u32) -> Option<&'a Flow> {
-    flow_mut(key, whose).map(|flow| &*flow)
-}
-
-/// A flow whose flags may be written.
-#[inline(always)]
-pub(crate) fn flow_mut<'a>(key: &FlowKey, whose: u32) -> Option<&'a mut Flow> {
-    match established::get(key) {
-        Some(entry) if (entry.value.flags ^ whose) & OF_POD == 0 => Some(&mut entry.value),
-        _ => recent_flow(key, whose),
-    }
-}
-
-/// The same in the LRU maps alone.
-#[inline(always)]
-pub(crate) fn recent_flow<'a>(key: &FlowKey, whose: u32) -> Option<&'a mut Flow> {
-    // SAFETY: elements of a map stay readable and writable until the program ends. Reusing one takes as many new
-    // connections as the map has room for; the worst is one packet that is sent astray.
-    Some(unsafe { &mut *flows(whose).get_ptr_mut(key)? })
-}
-
-/// Writes one direction of a flow to its LRU map.
-#[inline(always)]
-pub(crate) fn remember_flow(key: &FlowKey, flow: &Flow) -> bool {
-    flows(flow.flags).insert(key, flow, 0).is_ok()
-}
-
-/// Forgets one way of a flow.
-#[inline(always)]
-pub(crate) fn forget_flow(key: &FlowKey, whose: u32) {
-    established::defer(established::Change::Supersede, key);
-    // It may be forgotten already.
-    _ = flows(whose).remove(key);
-}
-
-/// Remembers the way back, unless another connection's answers look the same.
-#[inline(always)]
-pub(crate) fn claim_flow(key: &FlowKey, flow: &Flow) -> bool {
-    flows(flow.flags)
-        .insert(key, flow, u64::from(BPF_NOEXIST))
-        .is_ok()
+pub(crate) fn sender(ctx: &TcContext, address: u32) -> Option<&'static Pod> {
+    // SAFETY: the context is valid for the whole program.
+    let ifindex = unsafe { (*ctx.skb.skb).ifindex };
+    pod(address).filter(|pod| pod.ifindex == ifindex)
 }
 
 /// Whether nobody outside has a connection by way of this node. Until the agent says so, somebody may.

@@ -1,105 +1,84 @@
 //! NAT of TCP and UDP packets, and of [`icmp`] errors about them.
-//!
-//! Reads and writes FRAGMENTS: only the first fragment of a datagram has ports, and the others are translated as it
-//! was. Changes nothing else but the packet.
 
 pub(crate) mod icmp;
 
-use aya_ebpf::bindings::{BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, TC_ACT_OK};
+use aya_ebpf::bindings::{__sk_buff, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, TC_ACT_UNSPEC};
 use aya_ebpf::helpers::generated::bpf_csum_update;
 use aya_ebpf::programs::TcContext;
-use pintle_ebpf_abi::{Flow, FlowKey, FragmentKey, Reason, THROUGH};
+use pintle_ebpf_abi::{Flow, FlowKey, Reason};
 
-use crate::alias::{self, NOBODY};
+use crate::argument::checked;
+use crate::conntrack::{self, NEW, REVERSE, Translation, UNTRACKED};
 use crate::drops::shot_unseen;
-use crate::flows::goes_on;
-use crate::ip::{IP_CHECKSUM, IP_SOURCE, IPPROTO_UDP, difference};
-use crate::packet::{FRAGMENT, HAS_TRANSPORT, LATER_FRAGMENT, Packet, VALID_LENGTH, is_elsewhere};
-use crate::route::words;
+use crate::ip::{IP_CHECKSUM, IP_SOURCE, difference};
+use crate::ip6::words;
+use crate::packet::{ICMP_ERROR, LATER_FRAGMENT, Packet};
 use crate::tag::Tag;
-use crate::{ip6, maps};
+use crate::{alias, ip6};
 use icmp::Quoted;
 
 /// Offsets in the transport headers.
 const TCP_CHECKSUM: usize = 16;
 const UDP_CHECKSUM: usize = 6;
 
-/// The key by which the packet's flow is tracked. `None`: NAT does not apply to it. The source is [`NOBODY`] for an
-/// IPv6 client that has no alias yet.
-#[inline(always)]
-pub(crate) fn key(ctx: &TcContext, packet: &Packet) -> Option<FlowKey> {
-    let is_served = packet.is_tcp() || packet.protocol() == IPPROTO_UDP;
-    if !is_served || !packet.is(HAS_TRANSPORT) || !packet.is(VALID_LENGTH) || is_elsewhere(ctx) {
-        return None;
-    }
-    let mut key = packet.key;
-    if packet.is_ipv6() {
-        if key.destination == NOBODY {
-            key.destination = alias::client(&ip6::address(ctx, packet.ip() + ip6::DESTINATION)?)?;
-        }
-        if key.source == NOBODY {
-            key.source =
-                alias::client(&ip6::address(ctx, packet.ip() + ip6::SOURCE)?).unwrap_or(NOBODY);
-        }
-    }
-    if packet.is(FRAGMENT) {
-        let datagram = FragmentKey {
-            source: if packet.is_ipv6() {
-                // A new client gets its alias between the first fragment and the second.
-                alias::hash(&ip6::address(ctx, packet.ip() + ip6::SOURCE)?) as u32
-            } else {
-                key.source
-            },
-            destination: key.destination,
-            id: packet.id as u16,
-            protocol: u16::from(packet.protocol()) | (packet.id >> 16) as u16 & 0xff00,
-        };
-        if packet.is(LATER_FRAGMENT) {
-            [key.source_port, key.destination_port] = maps::fragment(&datagram)?;
-        } else {
-            maps::remember_fragment(&datagram, &[key.source_port, key.destination_port]);
-        }
-    }
-    Some(key)
-}
-
 /// Applies reverse NAT to what the host's stack transmits: replies of backends on the host network, refusals, the
-/// host's own connections that [`ports`](crate::ports) has moved, and replies for a pod. `whose` is as for [`maps::flow`].
+/// host's own connections that [`clash`](crate::clash) has moved, and replies for a pod. `whose` is as for [`conntrack::peek`].
 #[inline(always)]
-pub(crate) fn reverse(ctx: &TcContext, packet: &Packet, whose: u32) -> i32 {
-    if let Some(key) = key(ctx, packet) {
-        if let Some(flow) = maps::flow(&key, whose)
-            && flow.flags & THROUGH == 0
-            && goes_on(&key, &flow, packet.control)
-        {
+pub(crate) fn reverse(
+    ctx: &TcContext,
+    packet: &Packet,
+    found: &mut Translation,
+    whose: u32,
+) -> i32 {
+    let skb = ctx.skb.skb;
+    if packet.is(ICMP_ERROR) {
+        return reverse_error(skb, packet, whose);
+    }
+    match conntrack::lookup(skb, packet, found, whose | REVERSE) {
+        UNTRACKED | NEW => TC_ACT_UNSPEC,
+        _ => {
             // A stacked device shows the packet again.
             Tag::Translated.set(ctx);
-            if translate(ctx, packet, &key, &flow).is_err() {
-                return shot_unseen(Reason::Unwritable);
-            }
+            rewrite(skb, packet, found)
         }
-    } else if let Some(quoted) = Quoted::read(ctx, packet)
-        && let Some(flow) = maps::flow(&quoted.answer, whose)
-        && flow.flags & THROUGH == 0
+    }
+}
+
+/// A global function, which the verifier checks once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn reverse_error(skb: *mut __sk_buff, packet: &Packet, whose: u32) -> i32 {
+    let ctx = &TcContext::new(skb);
+    if let Some(packet) = checked(packet)
+        && let Some(quoted) = Quoted::read(ctx, packet)
+        && let Some(flow) = conntrack::peek(&quoted.answer, whose | REVERSE).copied()
         && quoted.translate(ctx, packet, &flow).is_err()
     {
         return shot_unseen(Reason::Unwritable);
     }
-    TC_ACT_OK
+    TC_ACT_UNSPEC
+}
+
+/// [`translate`] as a global function. Returns `TC_ACT_UNSPEC`, or `TC_ACT_SHOT` after a failure.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(crate) extern "C" fn rewrite(skb: *mut __sk_buff, packet: &Packet, found: &Translation) -> i32 {
+    if let (Some(packet), Some(found)) = (checked(packet), checked(found))
+        && translate(&TcContext::new(skb), packet, &found.key, &found.flow).is_ok()
+    {
+        return TC_ACT_UNSPEC;
+    }
+    shot_unseen(Reason::Unwritable)
 }
 
 /// Replaces the addresses and ports of `key` with those of `flow` and updates the checksums, also offloaded ones.
 /// `packet` still describes the old headers afterwards.
 #[inline(always)]
-pub(crate) fn translate(
-    ctx: &TcContext,
-    packet: &Packet,
-    key: &FlowKey,
-    flow: &Flow,
-) -> Result<(), i64> {
-    let is_ipv6 = packet.is_ipv6();
-    let addresses = if is_ipv6 {
-        u64::from(readdress6(ctx, packet, flow)?)
+fn translate(ctx: &TcContext, packet: &Packet, key: &FlowKey, flow: &Flow) -> Result<(), i64> {
+    let addresses = if packet.is_ipv6() {
+        let addresses = readdress6(ctx, packet, flow)?;
+        keep_sum(ctx, addresses);
+        u64::from(addresses)
     } else {
         let addresses = u64::from(difference([
             (key.source, flow.source),
@@ -122,9 +101,6 @@ pub(crate) fn translate(
     };
     let flags = mangled | u64::from(BPF_F_PSEUDO_HDR);
     ctx.l4_csum_replace(checksum, 0, addresses, flags)?;
-    if is_ipv6 {
-        keep_sum(ctx, addresses as u32);
-    }
     let ports = difference([
         (u32::from(key.source_port), u32::from(flow.source_port)),
         (
@@ -177,9 +153,8 @@ pub(crate) fn difference6(before: &[u32; 8], after: &[u32; 8]) -> u32 {
     ])
 }
 
-/// Where an interface has summed up the whole packet, the kernel has just taken a checksum's change for one
-/// of that sum. With IPv4, whose header has a checksum of its own, it is one; here the addresses change it
-/// back.
+/// Adds a change of IPv6 addresses to the sum of the whole packet (`CHECKSUM_COMPLETE`), if it has one. With IPv4, the
+/// header's checksum offsets the change.
 #[inline(always)]
 fn keep_sum(ctx: &TcContext, addresses: u32) {
     // SAFETY: the context is valid for the whole program; the helper refuses where there is no such sum.

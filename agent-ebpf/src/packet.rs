@@ -6,17 +6,17 @@
 
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
+use pintle_ebpf_abi::FlowKey;
 use pintle_ebpf_abi::link::{ETHERNET, PLAIN};
-use pintle_ebpf_abi::{FlowKey, OF_POD};
 
 use crate::alias::{self, NOBODY};
+use crate::argument::checked;
 use crate::cidr::{self, CLUSTER_IPS, CLUSTER_IPS_6, POD_IPS, POD_IPS_6, contains, contains_6};
 use crate::ip::{
     self, ETH_P_IP, ETHER_TYPE, IPPROTO_ICMP, IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP, MORE, OFFSET,
     ether_type,
 };
 use crate::ip6::{self, ETH_P_IPV6, IPPROTO_ICMPV6};
-use crate::ports;
 use crate::zero::zeroed;
 
 // The bits of `Packet::flags`.
@@ -121,6 +121,33 @@ extern "C" fn parse_packet(skb: *mut __sk_buff, packet: *mut Packet, link: u32) 
     0
 }
 
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn read_sequence(skb: *mut __sk_buff, packet: &Packet) -> u64 {
+    let ctx = TcContext::new(skb);
+    let Some(packet) = checked(packet) else {
+        return 0;
+    };
+    let Ok(words) = ctx.load::<[u32; 3]>(packet.transport() + size_of::<[u16; 2]>()) else {
+        return 0;
+    };
+    let [mut sequence, ack, rest] = words.map(u32::from_be);
+    if packet.control & ip::RST == 0 {
+        let mut end = ctx.len();
+        // Ethernet pads a short frame.
+        if packet.flags & (COMMON | IPV4) == IPV4
+            && let Ok(length @ 1..) =
+                ctx.load::<u16>(packet.ip() + core::mem::offset_of!(ip::Header, length))
+        {
+            end = packet.ip() as u32 + u32::from(u16::from_be(length));
+        }
+        let data = end.wrapping_sub(u32::from(packet.transport) + (rest >> 28) * 4);
+        let flag = u32::from(packet.control & (ip::SYN | ip::FIN) != 0);
+        sequence = sequence.wrapping_add(data).wrapping_add(flag);
+    }
+    u64::from(sequence) << 32 | u64::from(ack)
+}
+
 impl Packet {
     /// A packet that is not IP.
     #[inline(always)]
@@ -186,12 +213,15 @@ impl Packet {
         usize::from(self.transport)
     }
 
-    /// Whether a packet for a pod may need reverse NAT: a reply to a port that NAT may have allocated, an ICMP error,
-    /// or a packet whose ports are unknown.
+    /// The end of a TCP segment's sequence numbers and its acknowledgment number, as conntrack's `Segment` has them.
     #[inline(always)]
-    pub(crate) fn may_be_reply(&self) -> bool {
-        self.is(FRAGMENT | ICMP_ERROR)
-            || ports::may_be_used(self.key.destination, self.key.destination_port, OF_POD)
+    pub(crate) fn sequence(&self, ctx: &TcContext) -> (u32, u32) {
+        let numbers = if self.is_tcp() {
+            read_sequence(ctx.skb.skb, self)
+        } else {
+            0
+        };
+        ((numbers >> 32) as u32, numbers as u32)
     }
 
     #[inline(always)]
@@ -425,4 +455,11 @@ pub(crate) fn is_elsewhere(ctx: &TcContext) -> bool {
     let tag = unsafe { (*ctx.skb.skb).vlan_tci };
     // Linux 6.1 keeps the value of a removed tag. A product spares its verifier a branch.
     kind == PACKET_OTHERHOST || is_tagged.wrapping_mul(tag) & VLAN_ID != 0
+}
+
+/// Whether the packet arrived on an interface, so that its source address proves nothing.
+#[inline(always)]
+pub(crate) fn is_forwarded(ctx: &TcContext) -> bool {
+    // SAFETY: the context is valid for the whole program.
+    unsafe { (*ctx.skb.skb).ingress_ifindex != 0 }
 }

@@ -13,12 +13,15 @@ use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_RECLASSIFY, TC_ACT_SHOT};
 use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::{FlowKey, LIMITED, OVERLAY_PORT, Reason};
 
+use crate::argument::checked;
+use crate::conntrack::{self, OF_OTHERS};
 use crate::deliver::enter;
 use crate::drops::{addresses, shot, shot_unseen};
 use crate::ip::{ETHER_TYPE, IPPROTO_UDP, ether_type};
-use crate::packet::{COMMON, HAS_ADDRESSES, IPV4, LINK_LOCAL, Packet};
-use crate::policy::{Subject, Way, is_isolated, node, permits};
-use crate::{events, maps};
+use crate::packet::{COMMON, HAS_ADDRESSES, IPV4, LINK_LOCAL, Packet, is_forwarded};
+use crate::policy::{Subject, Way, is_isolated, permits};
+use crate::tuple::reversed;
+use crate::{events, maps, ports};
 
 /// In place of a verdict: policies allow the packet, and [`answer`](crate::uplink::answer) decides.
 pub(crate) const MAY_BE_REPLY: i32 = TC_ACT_RECLASSIFY;
@@ -92,7 +95,7 @@ pub(crate) fn egress(ctx: &TcContext, packet: &Packet) -> i32 {
             MAY_BE_REPLY
         };
     };
-    let is_straight = pod.flags & LIMITED == 0 && !packet.may_be_reply();
+    let is_straight = pod.flags & LIMITED == 0 && !ports::may_be_reply(packet);
     enter(ctx, pod, is_straight)
 }
 
@@ -126,13 +129,13 @@ pub(crate) fn ingress(ctx: &TcContext, packet: &Packet) -> i32 {
     let destination = packet.key.destination;
     let Some(pod) = maps::pod(destination) else {
         // No rule can apply, as to ARP or multicast, so only the node itself may send it.
-        return if node::is_forwarded(ctx) {
+        return if is_forwarded(ctx) {
             shot_unseen(Reason::NoConnection)
         } else {
             TC_ACT_OK
         };
     };
-    if !is_isolated(pod) || packet.is(LINK_LOCAL) && !node::is_forwarded(ctx) {
+    if !is_isolated(pod) || packet.is(LINK_LOCAL) && !is_forwarded(ctx) {
         return TC_ACT_OK;
     }
     let Some(subject) = Subject::of(ctx, packet) else {
@@ -147,7 +150,23 @@ pub(crate) fn ingress(ctx: &TcContext, packet: &Packet) -> i32 {
         return TC_ACT_SHOT;
     }
     if subject.opens() {
-        events::tell_of_arrival(&subject.flow());
+        report_arrival(&subject.flow());
     }
     TC_ACT_OK
+}
+
+/// A global function, which the verifier checks once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn report_arrival(flow: &FlowKey) -> u32 {
+    // Local sockets and translated connections have been reported already.
+    if let Some(flow) = checked(flow)
+        && events::are_followed()
+        && maps::pod(flow.source).is_none()
+        && !maps::is_own(flow.source)
+        && conntrack::peek(&reversed(flow), OF_OTHERS).is_none()
+    {
+        events::tell_of_arrival(flow);
+    }
+    0
 }

@@ -16,7 +16,8 @@
 //! and unless the pod is [`STRICT`], the pod to the node.
 //! Who reacts next: [`drops`](crate::drops) hears of what is dropped, and DROPS counts it by pod.
 
-pub(crate) mod established;
+pub(crate) mod deferred;
+mod established;
 mod fragment;
 pub(crate) mod node;
 mod opener;
@@ -26,9 +27,10 @@ use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::{EVERY_PORT, FlowKey, NO_PORT, POD, Pod, REMOTE, Reason, STRICT, Verdict};
 
 use crate::ip::IPPROTO_TCP;
-use crate::packet::{FROM_POD, MORE_FRAGMENTS, Packet};
+use crate::packet::{self, FROM_POD, MORE_FRAGMENTS, Packet};
 use crate::table::seconds;
-use crate::{drops, maps, noted};
+use crate::tag::noted;
+use crate::{drops, maps};
 use subject::Role;
 pub(crate) use subject::Subject;
 
@@ -184,7 +186,7 @@ fn judge(
     } else {
         (pod.ingress, flow.source_port, Reason::PolicyIngress)
     };
-    let is_forwarded = || way == Way::In && node::is_forwarded(ctx);
+    let is_forwarded = || way == Way::In && packet::is_forwarded(ctx);
     if rules != 0 && !allows(rules, flow, port) {
         let is_strict = opener == POD && pod.flags & STRICT != 0;
         if is_strict || is_forwarded() || !node::has_address(flow.destination) {

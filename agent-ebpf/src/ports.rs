@@ -4,33 +4,31 @@
 //! |---|---|
 //! | a socket, a NodePort or a `hostPort` | SNAT skips the port ([`is_free`]) |
 //! | masqueraded UDP, which has no socket | likewise, by the time of its last datagram |
-//! | masqueraded TCP, which may be idle for days | the backend answers the SYN with an ACK, and SNAT gives way ([`is_foreign`]) |
-//! | SNAT | the later connection is [`MOVED`] to another port |
-//! | a UDP NodePort or `hostPort`, which netfilter does not know | a flow that is masqueraded to that port is [`MOVED`] |
+//! | masqueraded TCP, which may be idle for days | the backend answers the SYN with an ACK, and SNAT gives way |
+//! | a direct connection to a local backend | the same client's connection through a Service gets another port |
+//! | a tracked connection | the later one is [`MOVED`] to another port by [`clash`](crate::clash) |
+//! | the host's UDP from the port of a NodePort or `hostPort` | the frontend leaves it the replies ([`host_flows`](crate::conntrack::host_flows)) |
 //!
 //! Ports below [`FIRST_PORT`] cost other traffic a lookup only if [`LOW_PORTS`] lists its pod or backend.
 //! The `extern` functions are global, so that the verifier checks each of them once.
 
-use aya_ebpf::bindings::__sk_buff;
+use aya_ebpf::bindings::{__sk_buff, BPF_TCP_LISTEN};
 use aya_ebpf::helpers::generated::{bpf_sk_lookup_tcp, bpf_sk_lookup_udp, bpf_sk_release};
 use aya_ebpf::macros::map;
-use aya_ebpf::maps::{Array, PerCpuArray};
-use aya_ebpf::programs::TcContext;
+use aya_ebpf::maps::Array;
 use pintle_ebpf_abi::link::WIREGUARD_PORT;
-use pintle_ebpf_abi::{
-    FIRST_PORT, Flow, FlowKey, MOVED, OF_POD, OUTSIDE, OVERLAY_PORT, Reason, THROUGH, mix,
-};
+use pintle_ebpf_abi::{FIRST_PORT, FlowKey, MOVED, OF_POD, OUTSIDE, OVERLAY_PORT, THROUGH, mix};
 
-use crate::alias::{self, NOBODY};
-use crate::flows::{self, frontend, goes_on};
-use crate::ip::{IPPROTO_TCP, IPPROTO_UDP, opens};
-use crate::maps::{self, OF_OTHERS};
-use crate::packet::{Packet, TO_POD};
-use crate::policy::node::is_forwarded;
-use crate::route::words;
+use crate::arena::{self, Slots};
+use crate::argument::checked;
+use crate::backend::frontend;
+use crate::conntrack::Translation;
+use crate::ip::IPPROTO_UDP;
+use crate::ip6::words;
+use crate::packet::{FRAGMENT, ICMP_ERROR, Packet};
 use crate::table::seconds;
-use crate::tag::Tag;
-use crate::{cidr, cluster_ip, drops, ip6, nat};
+use crate::tuple::{self, is_tcp, reversed};
+use crate::{alias, cidr, maps};
 
 /// Slots of [`LOW_PORTS`] for backends, and as many for pods.
 const SLOTS: u32 = 512;
@@ -39,18 +37,33 @@ const UDP_TIMEOUT: u16 = 180;
 /// `BPF_F_CURRENT_NETNS`.
 const HOST_NAMESPACE: u64 = u64::MAX;
 
+const NO_SOCKET: u32 = 0;
+
+/// Which packets from links to a local address and port need a look at the connection table.
+#[derive(Clone, Copy)]
+pub(crate) enum Sharing {
+    /// The first ones, because clients have reached it through a Service with their own addresses.
+    Backend = 1,
+    /// All, because a direct connection to it has been moved.
+    Moved = 2,
+}
+
+/// A hash of a local backend → its [`Sharing`].
+const SHARED_PORTS: Slots<[u8; 1 << 12]> = Slots::new(arena::SHARED_PORTS, 1);
+
+/// A slot of [`LOW_PORTS`] → 1 while only UDP has caused it to be set.
+const UDP_PORTS: Slots<u32> = Slots::new(arena::UDP_PORTS, 2 * SLOTS);
+
 /// By the low bits of an address. A slot is never cleared, and one that is set needlessly costs only time.
 #[map]
 static LOW_PORTS: Array<u32> = Array::pinned(2 * SLOTS, 0);
 
 /// By a hash of the reply direction: the second of the last datagram that the host's stack forwarded. Flows that share
 /// a slot cost SNAT a port, but never hide each other.
-#[map]
-static MASQUERADED: Array<[u16; 1 << 16]> = Array::pinned(1, 0);
+const MASQUERADED: Slots<[u16; 1 << 16]> = Slots::new(arena::MASQUERADED, 1);
 
 /// A `struct bpf_sock_tuple`, for which the callers leave too little stack.
-#[map]
-static TUPLE: PerCpuArray<[u32; 9]> = PerCpuArray::with_max_entries(1, 0);
+const TUPLE: Slots<[u32; 9]> = Slots::new(arena::TUPLE, 1);
 
 /// `address` is a local pod's if `whose` has [`OF_POD`], and a backend's otherwise.
 #[inline(always)]
@@ -58,48 +71,91 @@ fn slot(address: u32, whose: u32) -> u32 {
     u32::from_be(address) % SLOTS + if whose & OF_POD == 0 { 0 } else { SLOTS }
 }
 
-/// Whether SNAT may be using this port, for a pod or towards a backend.
+/// Whether NAT may be using this port, for a pod or towards a backend.
 #[inline(always)]
-pub(crate) fn may_be_used(address: u32, port: u16, whose: u32) -> bool {
-    u16::from_be(port) >= FIRST_PORT || LOW_PORTS.get(slot(address, whose)) == Some(&1)
+pub(crate) fn may_be_used(address: u32, port: u16, whose: u32, is_udp: bool) -> bool {
+    let slot = slot(address, whose);
+    // SAFETY: the elements of an array are always there.
+    let is_only_udp = || {
+        UDP_PORTS
+            .get_ptr_mut(slot)
+            .is_some_and(|it| unsafe { *it } != 0)
+    };
+    u16::from_be(port) >= FIRST_PORT
+        || LOW_PORTS.get(slot) == Some(&1) && (is_udp || !is_only_udp())
+}
+
+/// Whether a packet for a pod may need reverse NAT: a reply to a port that NAT may have allocated, an ICMP error,
+/// or a packet whose ports are unknown.
+#[inline(always)]
+pub(crate) fn may_be_reply(packet: &Packet) -> bool {
+    packet.is(FRAGMENT | ICMP_ERROR)
+        || may_be_used(
+            packet.key.destination,
+            packet.key.destination_port,
+            OF_POD,
+            !packet.is_tcp(),
+        )
 }
 
 #[inline(always)]
-fn reversed(key: &FlowKey) -> FlowKey {
-    FlowKey {
-        source: key.destination,
-        destination: key.source,
-        source_port: key.destination_port,
-        destination_port: key.source_port,
-        protocol: key.protocol,
+fn note_low_port(slot: u32, is_udp: bool) -> Option<()> {
+    // SAFETY: the elements of an array are always there. Each TCP connection repairs what a race may have left.
+    let (is_used, is_only_udp) = unsafe {
+        (
+            &mut *LOW_PORTS.get_ptr_mut(slot)?,
+            &mut *UDP_PORTS.get_ptr_mut(slot)?,
+        )
+    };
+    if *is_used == 0 || !is_udp && *is_only_udp != 0 {
+        (*is_only_udp, *is_used) = (is_udp.into(), 1);
+    }
+    Some(())
+}
+
+#[inline(always)]
+fn shared<'a>(address: u32, port: u16) -> Option<&'a mut u8> {
+    // SAFETY: the elements of an array are always there, and values only rise.
+    let slots = unsafe { &mut *SHARED_PORTS.get_ptr_mut(0)? };
+    slots.get_mut(
+        ((u32::from_be(address) ^ u32::from(port) << 16).wrapping_mul(0x9e37_79b1) >> 20) as usize,
+    )
+}
+
+/// The [`Sharing`] of a destination on this node, or 0.
+#[inline(always)]
+pub(crate) fn sharing(address: u32, port: u16) -> u8 {
+    shared(address, port).map_or(0, |it| *it)
+}
+
+#[inline(always)]
+pub(crate) fn share(address: u32, port: u16, sharing: Sharing) {
+    if let Some(slot) = shared(address, port).filter(|it| **it < sharing as u8) {
+        *slot = sharing as u8;
     }
 }
 
-/// Whether a flow may have this reply direction, as far as others than flows are concerned.
+/// Whether a new flow may have its source port, as far as others than flows are concerned.
 #[inline(always)]
-pub(crate) fn is_free(skb: *mut __sk_buff, reply: &FlowKey, flow: *const Flow) -> bool {
-    port_is_reserved(reply, flow) == 0 && port_is_unbound(skb, reply, flow) != 0
-}
-
-/// Whether `flow` may take this reply direction from `holder` without [`is_free`]. That was checked for the holder, and
-/// while its entry exists, TCP connections on the tuple are [`MOVED`].
-#[inline(always)]
-pub(crate) fn stays_reserved(reply: &FlowKey, holder: &Flow, flow: &Flow) -> bool {
-    reply.protocol == u32::from(IPPROTO_TCP)
-        && holder.flags & flow.flags & THROUGH != 0
-        && u16::from_be(reply.destination_port) >= FIRST_PORT
+pub(crate) fn is_free(skb: *mut __sk_buff, new: &Translation) -> bool {
+    port_is_reserved(new) == 0 && port_is_unbound(skb, new) != 0
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn port_is_reserved(reply: *const FlowKey, flow: *const Flow) -> u32 {
-    let Some((reply, flow)) = &flows::copies(reply, flow) else {
+extern "C" fn port_is_reserved(new: &Translation) -> u32 {
+    let Some(Translation { key, flow }) = checked(new) else {
         return 1;
     };
+    let reply = &flow.reverse(key.protocol);
     let port = u16::from_be(reply.destination_port);
     let is_udp = reply.protocol == u32::from(IPPROTO_UDP);
     // Pods may not send to the first, and replies to the second would bypass WireGuard.
     if is_udp && matches!(port, OVERLAY_PORT | WIREGUARD_PORT) {
+        return 1;
+    }
+    // Only the change of the port tells the two directions of such a record apart.
+    if flow.flags & MOVED != 0 && flow.source_port == key.source_port {
         return 1;
     }
     if flow.flags & OF_POD != 0 || flow.flags & (THROUGH | MOVED) == 0 {
@@ -109,42 +165,56 @@ extern "C" fn port_is_reserved(reply: *const FlowKey, flow: *const Flow) -> u32 
     u32::from(may_be_masqueraded && is_masqueraded(reply) || frontend(reply, OUTSIDE).is_some())
 }
 
-/// 1 if no socket would receive the replies. It also updates [`LOW_PORTS`], before any of them can arrive.
+/// 1 if no other socket has the tuple. It also updates the filters, before any reply can arrive.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn port_is_unbound(
-    skb: *mut __sk_buff,
-    reply: *const FlowKey,
-    flow: *const Flow,
-) -> u32 {
-    let Some((reply, flow)) = &flows::copies(reply, flow) else {
+extern "C" fn port_is_unbound(skb: *mut __sk_buff, new: &Translation) -> u32 {
+    let Some(Translation { key, flow }) = checked(new) else {
         return 0;
     };
+    let reply = &flow.reverse(key.protocol);
     let (address, namespace) = if flow.flags & OF_POD != 0 {
         // A pod that is its own backend gets the Service's address.
         let Some(pod) = maps::pod(reply.destination) else {
             return 1;
         };
         (reply.destination, pod.namespace.into())
-    } else if flow.flags & (THROUGH | MOVED) != 0 {
+    } else if flow.flags & THROUGH != 0 || flow.flags & MOVED != 0 && maps::is_own(flow.source) {
         (reply.source, HOST_NAMESPACE)
     } else {
-        // The address is the client's.
-        return 1;
+        // The address is the client's, which may also have a direct connection to this local backend.
+        share(flow.destination, flow.destination_port, Sharing::Backend);
+        let namespace =
+            maps::pod(flow.destination).map_or(HOST_NAMESPACE, |it| it.namespace.into());
+        return u32::from(
+            !is_tcp(key)
+                || matches!(
+                    tuple_socket_state(skb, &reversed(reply), namespace),
+                    NO_SOCKET | BPF_TCP_LISTEN
+                ),
+        );
     };
     // The later fragments of a moved connection show no port.
-    if (u16::from_be(reply.destination_port) < FIRST_PORT || flow.flags & MOVED != 0)
-        && let Some(is_used) = LOW_PORTS.get_ptr_mut(slot(address, flow.flags))
-    {
-        // SAFETY: the elements of an array are always there, and nothing else is ever written to them.
-        unsafe { is_used.write(1) };
+    if u16::from_be(reply.destination_port) < FIRST_PORT || flow.flags & MOVED != 0 {
+        note_low_port(slot(address, flow.flags), !is_tcp(key));
     }
-    u32::from(has_socket(skb, reply, namespace) != Some(true))
+    let is_own = !is_tcp(key)
+        && flow.flags & (OF_POD | MOVED) == OF_POD
+        && flow.source_port == key.source_port;
+    u32::from(is_own || tuple_socket_state(skb, reply, namespace) == NO_SOCKET)
 }
 
-/// Whether a socket of the namespace would receive the packets with this key. `None`: an alias is unknown.
+/// The state of the namespace's socket that would receive the packets with this key, or [`NO_SOCKET`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn tuple_socket_state(skb: *mut __sk_buff, key: &FlowKey, namespace: u64) -> u32 {
+    checked(key)
+        .and_then(|key| find_socket(skb, key, namespace))
+        .unwrap_or(NO_SOCKET)
+}
+
 #[inline(always)]
-fn has_socket(skb: *mut __sk_buff, key: &FlowKey, namespace: u64) -> Option<bool> {
+fn find_socket(skb: *mut __sk_buff, key: &FlowKey, namespace: u64) -> Option<u32> {
     let slot = TUPLE.get_ptr_mut(0)?;
     // SAFETY: this CPU's value is not used elsewhere while the program runs.
     let tuple = unsafe { &mut *slot };
@@ -166,19 +236,18 @@ fn has_socket(skb: *mut __sk_buff, key: &FlowKey, namespace: u64) -> Option<bool
         // SAFETY: as above.
         unsafe { bpf_sk_lookup_tcp(skb.cast(), slot.cast(), size as u32, namespace, 0) }
     };
-    if socket.is_null() {
-        return Some(false);
-    }
+    // SAFETY: a socket that the lookup returns is valid until it is released.
+    let state = unsafe { socket.as_ref() }?.state;
     // SAFETY: the lookup took a reference.
     unsafe { bpf_sk_release(socket.cast()) };
-    Some(true)
+    Some(state)
 }
 
 #[inline(always)]
 fn last_datagram<'a>(reply: &FlowKey) -> Option<&'a mut u16> {
     // SAFETY: the elements of an array are always there, and CPUs that write at once write the same time.
     let times = unsafe { &mut *MASQUERADED.get_ptr_mut(0)? };
-    times.get_mut((mix(mix(flows::ends(reply)) ^ flows::ports(reply)) >> 48) as usize)
+    times.get_mut((mix(mix(tuple::ends(reply)) ^ tuple::ports(reply)) >> 48) as usize)
 }
 
 #[inline(always)]
@@ -187,122 +256,9 @@ fn is_masqueraded(reply: &FlowKey) -> bool {
         .is_some_and(|last| *last != 0 && (seconds() as u16).wrapping_sub(*last) <= UDP_TIMEOUT)
 }
 
-/// Whether a segment without SYN or RST, on a flow that has seen nothing but its SYN, is from a backend that has another
-/// connection on the tuple. The client would answer with a RST and end that one.
 #[inline(always)]
-pub(crate) fn is_foreign(key: &FlowKey, flow: &Flow) -> bool {
-    // Connections to pods are never masqueraded. No client sends such a segment, so the direction does not matter.
-    let may_be_shared = if flow.flags & OF_POD != 0 {
-        cidr::is_pod(key.destination)
-    } else {
-        flow.flags & (THROUGH | MOVED) != 0
-            && !cidr::is_pod(key.source)
-            && !cidr::is_pod(flow.destination)
-    };
-    // On the other ports it comes from `TIME_WAIT`, which the client's RST ends sooner than a retransmission would.
-    may_be_shared && u16::from_be(key.destination_port) < FIRST_PORT
-}
-
-/// Moves a packet that the host's stack transmits to another source port if necessary. False: it must be dropped.
-#[inline(always)]
-pub(crate) fn of_host(ctx: &TcContext, packet: &mut Packet) -> bool {
-    let key = packet.key;
-    let is_udp = packet.protocol() == IPPROTO_UDP;
-    let may_be_masqueraded = is_udp && is_forwarded(ctx) && !packet.is(TO_POD);
-    if may_be_masqueraded
-        && key.destination != NOBODY
-        && let Some(last) = last_datagram(&reversed(&key))
-    {
+pub(crate) fn note_masqueraded(reply: &FlowKey) {
+    if let Some(last) = last_datagram(reply) {
         *last = (seconds() as u16).max(1);
     }
-    if may_be_masqueraded && port_is_frontend(ctx.skb.skb, packet) != 0 {
-        return move_port(ctx.skb.skb, packet, OF_OTHERS, 1) != 0;
-    }
-    // `nat::reverse` translates the rest of a TCP connection.
-    !(is_udp || opens(packet.control))
-        || !may_be_used(key.destination, key.source_port, OF_OTHERS)
-        || move_port(ctx.skb.skb, packet, OF_OTHERS, 0) != 0
-}
-
-/// The same for a pod's packet.
-#[inline(always)]
-pub(crate) fn of_pod(ctx: &TcContext, packet: &mut Packet) -> bool {
-    !may_be_used(packet.key.source, packet.key.source_port, OF_POD)
-        || move_port(ctx.skb.skb, packet, OF_POD, 0) != 0
-}
-
-/// 1 if a frontend at the node's address would take the replies to this datagram for requests. An IPv6 destination then
-/// gets the alias that its flow needs.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn port_is_frontend(skb: *mut __sk_buff, packet: *const Packet) -> u32 {
-    // SAFETY: the only caller passes a `&Packet`. The verifier assumes that it may be null.
-    let Some(packet) = (unsafe { packet.as_ref() }) else {
-        return 0;
-    };
-    let reply = &reversed(&packet.key);
-    if frontend(reply, OUTSIDE).is_none() || !maps::is_own(reply.destination) {
-        return 0;
-    }
-    if packet.is_ipv6()
-        && let Some(address) = ip6::address(&TcContext::new(skb), packet.ip() + ip6::DESTINATION)
-    {
-        _ = alias::give_client(&address);
-    }
-    1
-}
-
-/// `is_frontend` is the result of [`port_is_frontend`].
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn move_port(
-    skb: *mut __sk_buff,
-    packet: *mut Packet,
-    whose: u32,
-    is_frontend: u32,
-) -> u32 {
-    // SAFETY: the callers pass a `&mut Packet`. The verifier assumes that it may be null.
-    let Some(packet) = (unsafe { packet.as_mut() }) else {
-        return 0;
-    };
-    let ctx = &TcContext::new(skb);
-    let Some(key) = &nat::key(ctx, packet) else {
-        return 1;
-    };
-    let is_moved =
-        |flow: &Flow| flow.flags & MOVED != 0 && flow.destination_port == key.destination_port;
-    let is_taken = || {
-        (!packet.is_tcp() || opens(packet.control))
-            && maps::flow_in_place(&reversed(key), whose).map_or(is_frontend != 0, |it| {
-                it.flags & (THROUGH | MOVED | OF_POD) != 0
-            })
-    };
-    let known = maps::flow_in_place(key, whose);
-    if !known.map_or_else(is_taken, is_moved)
-        || whose & OF_POD != 0 && cluster_ip::sender(ctx, key.source).is_none()
-    {
-        return 1;
-    }
-    let flow = match known {
-        Some(flow) if !opens(packet.control) && goes_on(key, flow, packet.control) => *flow,
-        _ => {
-            let (backend, port) = flows::same_destination(key, known);
-            let flags = whose & OF_POD | MOVED;
-            let Some(flow) = flows::remember(skb, key, &backend, key.source, port, flags) else {
-                drops::note(Reason::NoPort, key, 0, 0);
-                return 0;
-            };
-            flow
-        }
-    };
-    if nat::translate(ctx, packet, key, &flow).is_err() {
-        maps::count_reason(Reason::Unwritable);
-        return 0;
-    }
-    packet.key.source_port = flow.source_port;
-    // A pod's packet may yet be masqueraded.
-    if whose & OF_POD == 0 {
-        Tag::Translated.set(ctx);
-    }
-    1
 }

@@ -22,7 +22,7 @@ use pintle_ebpf_abi::link::{KERNEL, WIREGUARD};
 use crate::exit::{Exit, hop};
 use crate::packet::{FRAGMENT, FROM_POD, ICMP_ERROR, Packet, TO_POD, is_elsewhere};
 use crate::policy::{is_isolated, node};
-use crate::{deliver, maps};
+use crate::{deliver, maps, ports};
 
 /// Whether a packet that has come in is for a pod from another one, or says of such a packet that it did not arrive.
 #[inline(always)]
@@ -47,7 +47,7 @@ pub(crate) fn arrive(ctx: &TcContext, packet: &Packet) -> i32 {
         return TC_ACT_OK;
     }
     // On the host side are its limits, its policies, and what translates answers.
-    let is_straight = pod.flags & LIMITED == 0 && !is_isolated && !packet.may_be_reply();
+    let is_straight = pod.flags & LIMITED == 0 && !is_isolated && !ports::may_be_reply(packet);
     deliver::from_link(ctx, packet, pod, is_straight)
 }
 

@@ -6,8 +6,8 @@ use aya_ebpf::EbpfContext;
 use aya_ebpf::bindings::bpf_fib_lookup as Route;
 use aya_ebpf::helpers::generated::bpf_fib_lookup;
 use aya_ebpf::programs::TcContext;
-use pintle_ebpf_abi::Address6;
 
+use crate::ip6::words;
 use crate::packet::Packet;
 use crate::zero::zeroed;
 use crate::{alias, ip6};
@@ -64,12 +64,6 @@ pub(crate) fn of(ctx: &TcContext, route: &mut Route, packet: &Packet) -> Option<
 fn ask<C: EbpfContext>(ctx: &C, route: &mut Route) -> i64 {
     // SAFETY: the structure is as long as is said.
     unsafe { bpf_fib_lookup(ctx.as_ptr(), route, size_of::<Route>() as i32, 0) }
-}
-
-#[inline(always)]
-pub(crate) fn words(address: Address6) -> [u32; 4] {
-    let Address6 { a, b, c, d } = address;
-    [a, b, c, d]
 }
 
 /// A MAC address as 16-bit words.

@@ -8,15 +8,20 @@
 //! call cannot get lost. It could wait for its time-out; but that is for who finds another node in the meantime, and
 //! a process stays where it is. A load balancer's address that is
 //! not for this client is too: EPERM, as of a packet that the node's own firewall drops.
+//!
+//! A UDP program can tell this translation from kube-proxy's, so pods' datagrams are left to the TC programs; see
+//! [`has_packet_path`].
 
+mod origin;
 mod state;
 
 use aya_ebpf::EbpfContext as _;
 use aya_ebpf::helpers::generated::{bpf_get_netns_cookie, bpf_get_socket_cookie, bpf_set_retval};
 use aya_ebpf::programs::{SockAddrContext, SockContext};
+use pintle_ebpf_abi::kept::DISCARD_PORT;
 use pintle_ebpf_abi::{
-    Address6, Backend, COUNTED, Connection, ELSEWHERE, ENDED, FlowKey, Frontend, FrontendKey,
-    INSIDE, LEAST_USED, OPENED, PER_PACKET, Reason,
+    AT_SOCKET, Address6, Backend, COUNTED, Connection, ELSEWHERE, ENDED, FlowKey, Frontend,
+    FrontendKey, INSIDE, LEAST_USED, OPENED, PER_PACKET, Reason,
 };
 
 use crate::alias::{self, NOBODY};
@@ -243,6 +248,14 @@ fn is_loopback(address: u32) -> bool {
     matches!(address.to_ne_bytes()[0], 0 | 127)
 }
 
+/// Whether the TC programs are to translate what the socket hooks cannot translate faithfully. They do not see the host
+/// and the pods of CNI plugins, and they do not count a backend's connections.
+#[inline(always)]
+fn has_packet_path(owner: u32, frontend: &Frontend) -> bool {
+    frontend.flags & LEAST_USED == 0
+        && maps::pod(owner).is_some_and(|pod| pod.ifindex != 0 && pod.flags & AT_SOCKET == 0)
+}
+
 /// `connect`: TCP, and UDP sockets that settle for one peer.
 #[inline(always)]
 pub(crate) fn connect<const K: u8>(sock: &Sock<'_, K>) -> i32 {
@@ -251,13 +264,25 @@ pub(crate) fn connect<const K: u8>(sock: &Sock<'_, K>) -> i32 {
         return ALLOW;
     }
     let Some((key, frontend, client, owner)) = sock.frontend(protocol) else {
+        // The agent parks a socket at that port, and needs its state later.
+        if protocol == IPPROTO_UDP && sock.port() != DISCARD_PORT.to_be() {
+            state::disconnect(sock.cookie());
+        }
         pass(sock);
         return ALLOW;
     };
+    let cookie = sock.cookie();
+    let is_released = state::will_be_released(cookie) != 0;
+    if (protocol == IPPROTO_UDP || !is_released) && has_packet_path(owner, &frontend) {
+        // An earlier release may have connected it to a backend.
+        state::disconnect(cookie);
+        return ALLOW;
+    }
     if !maps::admits(&frontend, key.address, owner) {
         return bar(&key, &frontend, owner);
     }
-    let Some(backend) = choose(client, client, &frontend, Asker::SOCKET) else {
+    let chosen = choose(client, client, &frontend, Asker::SOCKET);
+    let Some(backend) = chosen.or_else(|| park(&key, &frontend, owner)) else {
         return refuse(&key, &frontend, owner);
     };
     let is_counted = frontend.flags & LEAST_USED != 0;
@@ -272,7 +297,9 @@ pub(crate) fn connect<const K: u8>(sock: &Sock<'_, K>) -> i32 {
         asked_port: key.port,
         rest: 0,
     };
-    if !state::open(sock.cookie(), &connection, owner) {
+    if !is_released {
+        state::open_evictable(cookie, &connection);
+    } else if !state::open(cookie, &connection, owner) {
         return refuse_for_room(&key, owner);
     }
     if events::are_followed() {
@@ -280,6 +307,22 @@ pub(crate) fn connect<const K: u8>(sock: &Sock<'_, K>) -> i32 {
     }
     sock.set(backend.address, backend.port);
     ALLOW
+}
+
+/// The peer of a UDP socket whose Service has no endpoint: its `connect` sends nothing, and so must succeed. The node
+/// refuses the datagrams until the agent reconnects the socket. A loopback peer would fix a loopback source address.
+#[inline(always)]
+fn park(key: &FrontendKey, frontend: &Frontend, owner: u32) -> Option<Backend> {
+    if u32::from(key.protocol) != IPPROTO_UDP {
+        return None;
+    }
+    let address = maps::node(key.address)?;
+    note(refusal(frontend), key, owner);
+    Some(Backend {
+        address,
+        port: DISCARD_PORT.to_be(),
+        flags: 0,
+    })
 }
 
 /// For who follows connections, one that needs no Service: of a pod, or of the node with a pod of its own.
@@ -344,14 +387,19 @@ fn tell_end(cookie: u64, connection: &Connection) {
 /// it would behind connection tracking, even where new ones find none.
 #[inline(always)]
 pub(crate) fn send<const K: u8>(sock: &Sock<'_, K>) -> i32 {
+    let (cookie, asked) = (sock.cookie(), pack(sock.address(), sock.port()));
     let Some((key, frontend, client, owner)) = sock.frontend(IPPROTO_UDP) else {
+        state::show_backend(cookie, asked);
         return ALLOW;
     };
+    // A socket keeps the backend that an earlier release gave it.
+    let mut backend = state::backend(cookie, asked, owner);
+    if backend == 0 && has_packet_path(owner, &frontend) {
+        return ALLOW;
+    }
     if !maps::admits(&frontend, key.address, owner) {
         return bar(&key, &frontend, owner);
     }
-    let (cookie, asked) = (sock.cookie(), pack(key.address, key.port));
-    let mut backend = state::backend(cookie, asked, owner);
     if backend == 0 {
         if !state::may_send(cookie, asked, owner) {
             return refuse_for_room(&key, owner);
@@ -412,15 +460,19 @@ fn bar(key: &FrontendKey, frontend: &Frontend, owner: u32) -> i32 {
 /// A Service without endpoints.
 #[inline(always)]
 fn refuse(key: &FrontendKey, frontend: &Frontend, owner: u32) -> i32 {
-    let reason = if frontend.flags & ELSEWHERE != 0 {
-        Reason::NoLocalEndpoints
-    } else {
-        Reason::NoEndpoints
-    };
-    note(reason, key, owner);
+    note(refusal(frontend), key, owner);
     // SAFETY: the helper is there for connect and sendmsg programs since Linux 5.18.
     unsafe { bpf_set_retval(-ECONNREFUSED) };
     REFUSE
+}
+
+#[inline(always)]
+fn refusal(frontend: &Frontend) -> Reason {
+    if frontend.flags & ELSEWHERE != 0 {
+        Reason::NoLocalEndpoints
+    } else {
+        Reason::NoEndpoints
+    }
 }
 
 /// Counts a refusal, and tells of it.

@@ -11,15 +11,19 @@ use aya_ebpf::bindings::{BPF_F_NO_PREALLOC, BPF_NOEXIST};
 use aya_ebpf::btf_maps::{self, ArrayOfMaps};
 use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 use aya_ebpf::macros::{btf_map, map};
-use aya_ebpf::maps::{Array, HashMap, RingBuf};
+use aya_ebpf::maps::{Array, HashMap, PerCpuArray, RingBuf};
 use pintle_ebpf_abi::DROPPED_BYTES;
-use pintle_ebpf_abi::table::{Counter, MAX_COUNTERS, MAX_TABLES, Room, Table, Tracked};
+use pintle_ebpf_abi::table::{
+    BATCH_SLOTS, Batch, Counter, MAX_COUNTERS, MAX_TABLES, Room, Table, Tracked,
+};
 
 type Key = [u32; 4];
 type Value = [u32; 6];
 type Map = btf_maps::HashMap<Key, Value, 1, { BPF_F_NO_PREALLOC as usize }>;
 
 const EEXIST: i32 = -17;
+/// A CPU adds a batch to the shared counters once it has this many entries.
+const BATCH: u32 = 16;
 
 #[btf_map]
 static TABLES: ArrayOfMaps<Map, { 2 * MAX_TABLES as usize }> = ArrayOfMaps::new();
@@ -33,6 +37,9 @@ static COUNTERS: HashMap<u32, i32> = HashMap::pinned(MAX_COUNTERS, BPF_F_NO_PREA
 #[map]
 static CORRECTIONS: HashMap<u32, i32> = HashMap::pinned(MAX_COUNTERS, BPF_F_NO_PREALLOC);
 
+#[map]
+static BATCHES: PerCpuArray<Batch> = PerCpuArray::pinned(BATCH_SLOTS, 0);
+
 /// It has the size of the other ring buffer, which suits every page size.
 #[map]
 static ALARMS: RingBuf = RingBuf::pinned(DROPPED_BYTES, 0);
@@ -44,6 +51,8 @@ pub(crate) enum Share {
     Half = 0,
     /// Up to eight ninths.
     Most = 3,
+    /// Nearly all, for a connection that was admitted with its SYN.
+    All = 7,
 }
 
 #[inline(always)]
@@ -87,7 +96,7 @@ pub(crate) fn insert_uncounted<K, V>(table: Table, key: &K, entry: &Tracked<V>) 
     let value: &Value = unsafe { &*core::ptr::from_ref(entry).cast() };
     match map.insert(raw(key), value, BPF_NOEXIST.into()) {
         Ok(()) => Some(1),
-        Err(error) => (error == EEXIST).then_some(0),
+        Err(errno) => (errno == EEXIST).then_some(0),
     }
 }
 
@@ -111,7 +120,7 @@ pub(crate) fn remove_uncounted<K>(table: Table, key: &K) -> bool {
     remove(table.current()) || previous
 }
 
-/// Changes an owner's counts, which all CPUs share.
+/// Changes an owner's counts.
 #[inline(always)]
 pub(crate) fn count(table: Table, owner: u32, change: i32) {
     count_entries(table as u32, owner, change);
@@ -132,7 +141,26 @@ pub(crate) fn seconds() -> u32 {
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn count_entries(table: u32, owner: u32, change: i32) -> u32 {
+extern "C" fn count_entries(table: u32, mut owner: u32, mut change: i32) -> u32 {
+    // Connections that come and go cancel out in a batch. The other tables are also changed by preemptible programs.
+    if table == Table::Connections as u32
+        && let Some(batch) = BATCHES.get_ptr_mut(owner % BATCH_SLOTS)
+    {
+        // SAFETY: this CPU's value is not used elsewhere while the program runs.
+        let batch = unsafe { &mut *batch };
+        if batch.owner == owner {
+            batch.change += change;
+            if batch.change.unsigned_abs() < BATCH {
+                return 0;
+            }
+            change = core::mem::take(&mut batch.change);
+        } else {
+            Batch { owner, change } = core::mem::replace(batch, Batch { owner, change });
+        }
+    }
+    if change == 0 {
+        return 0;
+    }
     add(Counter::Total.key(table), change);
     add(Counter::Namespace(owner).key(table), change);
     add(Counter::Member(owner).key(table), change);
@@ -147,6 +175,9 @@ extern "C" fn check_room(table: u32, owner: u32, shift: u32) -> u32 {
     };
     // SAFETY: the elements of an array are always there. Two CPUs may both raise the alarm, which is harmless.
     let room = unsafe { &mut *room };
+    if shift == Share::All as u32 && room.alarmed == 0 {
+        return 1;
+    }
     let total = used(Counter::Total.key(table));
     let free = u64::from(room.capacity).saturating_sub(total);
     if total < free {

@@ -28,3 +28,16 @@ impl Tag {
         unsafe { (*ctx.skb.skb).tc_index == self as u32 }
     }
 }
+
+/// What goes into a function of its own or comes out of it, by way of the packet's scratch space, of which the
+/// verifier knows nothing. Where it does know such a number, and a decision hangs on it, before Linux 6.4 it takes
+/// everything it knows for important, and hardly ever finds two ways that are the same to the rest.
+#[inline(always)]
+pub(crate) fn noted(ctx: &TcContext, number: u32) -> u32 {
+    // SAFETY: the context is valid for the whole program, and this is a place in it.
+    let scratch = unsafe { &raw mut (*ctx.skb.skb).cb[0] };
+    // SAFETY: as above; the space is for programs like this one.
+    unsafe { scratch.write_volatile(number) };
+    // SAFETY: as above.
+    unsafe { scratch.read_volatile() }
+}

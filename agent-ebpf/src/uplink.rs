@@ -1,8 +1,8 @@
 //! Services from outside the cluster: node ports, external addresses, load balancers.
 //!
-//! Watches FRONTENDS, PODS, NODE and FLOWS, on the interfaces with the node's addresses. A new
+//! Watches FRONTENDS, PODS, NODE and the connection table, on the interfaces with the node's addresses. A new
 //! connection to a Service's outside address gets a backend, and both directions are remembered in
-//! FLOWS; from then on each packet costs one lookup. ClusterIPs are such addresses too, for machines that send
+//! that table; from then on each packet costs one lookup. ClusterIPs are such addresses too, for machines that send
 //! here what is for them; as long as nothing else can be reached, other packets cost no lookup. What comes from
 //! clients that a load balancer's address is not for is dropped, unless it belongs to a connection of before.
 //!
@@ -35,53 +35,97 @@
 
 pub(crate) mod xdp;
 
-use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_RECLASSIFY, TC_ACT_REDIRECT, TC_ACT_UNSPEC};
+use aya_ebpf::bindings::{
+    __sk_buff, TC_ACT_OK, TC_ACT_RECLASSIFY, TC_ACT_REDIRECT, TC_ACT_SHOT, TC_ACT_UNSPEC,
+};
 use aya_ebpf::helpers::generated::bpf_redirect_neigh;
 use aya_ebpf::programs::TcContext;
-use pintle_ebpf_abi::link::{EXCLUDED, GUARDED, WIREGUARD};
+use pintle_ebpf_abi::link::{CLOSED, EXCLUDED, GUARDED, WIREGUARD};
+use pintle_ebpf_abi::table::OWNER_SHIFT;
 use pintle_ebpf_abi::{
-    DIRECT, Flow, FlowKey, HASHED, INSIDE, LIMITED, Pod, Reason, THROUGH, UNTOUCHED,
+    DIRECT, Flow, FlowKey, HASHED, INSIDE, LIMITED, MOVED, Pod, Reason, THROUGH, UNTOUCHED,
 };
 
+use crate::argument::{checked, checked_mut};
+use crate::backend::{self, ADDRESS, NOT_OURS, PLANNED, choose, frontend, silence};
+use crate::conntrack::{self, KNOWN, NEW, OF_OTHERS, Translation, UNTRACKED, host_flows};
 use crate::drops::{shot, shot_unseen};
-use crate::exit::{Exit, FOUND, SHORT, hop};
-use crate::flows::{self, ANY_PORT, choose, frontend, goes_on, silence};
+use crate::exit::{EXPIRED, Exit, FOUND, SHORT, TOO_BIG, hop};
 use crate::ip::opens;
-use crate::maps::{Asker, OF_OTHERS};
-use crate::mtu::TOO_BIG;
+use crate::maps::Asker;
 use crate::nat::icmp::Quoted;
-use crate::packet::Packet;
+use crate::packet::{Packet, TO_POD};
 use crate::policy::is_isolated;
 use crate::tag::Tag;
-use crate::{alias, announce, cidr, deliver, firewall, ip6, link, maps, nat};
+use crate::{
+    alias, announce, choice, cidr, deliver, firewall, ip6, link, maps, masquerade, nat, snat,
+    wireguard,
+};
 
 /// In place of a verdict: the packet is translated and for an isolated pod, so [`deliver::admit`] decides.
 pub(crate) const NEEDS_POLICY: i32 = TC_ACT_RECLASSIFY;
 
 /// What comes in, but for what is [`pass_on`]'s. `scope` is that of what it may ask for.
 #[inline(always)]
-pub(crate) fn ingress(ctx: &TcContext, packet: &Packet, scope: u8) -> i32 {
-    let Some(mut key) = nat::key(ctx, packet) else {
+pub(crate) fn ingress(ctx: &TcContext, packet: &Packet, found: &mut Translation, scope: u8) -> i32 {
+    let skb = ctx.skb.skb;
+    let outcome = conntrack::lookup(skb, packet, found, OF_OTHERS);
+    if outcome == UNTRACKED {
         return TC_ACT_OK;
-    };
-    let flags = packet.control;
-    let flow = match maps::flow_in_place(&key, OF_OTHERS) {
-        Some(flow) if !opens(flags) && goes_on(&key, flow, flags) => *flow,
-        known => match open(ctx, packet, &mut key, scope, known) {
-            Opened::Yes(flow) => flow,
-            Opened::NotOurs => return TC_ACT_OK,
-            Opened::Redirected => return TC_ACT_REDIRECT,
-            Opened::No(reason) => return shot(reason, &key, 0, 0),
-        },
-    };
-    let found = find_exit(ctx, &flow, packet.length);
-    if found >= TOO_BIG {
-        return found;
     }
-    if flow.flags & UNTOUCHED == 0 && nat::translate(ctx, packet, &key, &flow).is_err() {
-        return shot_unseen(Reason::Unwritable);
+    if outcome != KNOWN && !backend::is_kept(found, outcome, scope) {
+        let verdict = plan_for_client(skb, packet, found, scope.into());
+        if verdict != PLANNED {
+            return verdict;
+        }
+        if scope != INSIDE {
+            let verdict = firewall::enter(ctx, packet, found);
+            if verdict != TC_ACT_UNSPEC {
+                return verdict;
+            }
+        }
+        if !snat::bind(ctx, packet, found) {
+            return TC_ACT_SHOT;
+        }
     }
-    dispatch(ctx, packet, &flow, found)
+    forward_request(skb, packet, found)
+}
+
+/// The NAT and forwarding stages. A global function, which the verifier checks once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn forward_request(skb: *mut __sk_buff, packet: &Packet, found: &Translation) -> i32 {
+    let (Some(packet), Some(found @ Translation { flow, .. })) = (checked(packet), checked(found))
+    else {
+        return TC_ACT_SHOT;
+    };
+    let ctx = &TcContext::new(skb);
+    if flow.flags & THROUGH != 0 && packet.ttl <= 1 {
+        return EXPIRED;
+    }
+    let exit = find_exit(ctx, flow, packet.length);
+    if exit >= TOO_BIG {
+        return exit;
+    }
+    if flow.flags & UNTOUCHED == 0 && nat::rewrite(skb, packet, found) == TC_ACT_SHOT {
+        return TC_ACT_SHOT;
+    }
+    dispatch(ctx, packet, flow, exit)
+}
+
+/// 1 if the link's flags forbid the packet. It may have been decapsulated and parsed again.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(crate) extern "C" fn link_drops(skb: *mut __sk_buff, packet: &mut Packet) -> u32 {
+    let Some(packet) = checked_mut(packet) else {
+        return 1;
+    };
+    let link = packet.link;
+    u32::from(
+        link & CLOSED != 0 && link::closed_link_drops(skb, packet) != 0
+            || link & (GUARDED | WIREGUARD) != 0
+                && wireguard::wireguard_ingress(skb, packet) == TC_ACT_SHOT,
+    )
 }
 
 /// What comes in by ICMP: an error about a packet that was translated goes to who sent that packet.
@@ -90,7 +134,7 @@ pub(crate) fn pass_on(ctx: &TcContext, packet: &Packet) -> i32 {
     let Some(quoted) = Quoted::read(ctx, packet) else {
         return TC_ACT_OK;
     };
-    let Some(flow) = maps::flow(&quoted.answer, OF_OTHERS) else {
+    let Some(flow) = conntrack::peek(&quoted.answer, OF_OTHERS).copied() else {
         return TC_ACT_OK;
     };
     if flow.flags & UNTOUCHED == 0 && quoted.translate(ctx, packet, &flow).is_err() {
@@ -148,19 +192,31 @@ fn forward(ctx: &TcContext, packet: &Packet, flow: &Flow, found: i32) -> i32 {
 /// What a pod of this node sends to somebody outside: an answer leaves in the name that its client knows, as the
 /// question came.
 #[inline(always)]
-pub(crate) fn answer(ctx: &TcContext, packet: &Packet) -> i32 {
-    let Some(key) = &nat::key(ctx, packet) else {
-        return TC_ACT_OK;
-    };
-    // What the pod itself asks for is translated before its policies are asked, or not at all.
-    match maps::flow(key, OF_OTHERS) {
-        Some(flow) if goes_on(key, &flow, packet.control) => {
-            send_back(ctx, &flow, packet.length, || {
-                nat::translate(ctx, packet, key, &flow)
-            })
-        }
-        _ => TC_ACT_OK,
+pub(crate) fn answer(ctx: &TcContext, packet: &Packet, found: &mut Translation) -> i32 {
+    match conntrack::lookup(ctx.skb.skb, packet, found, OF_OTHERS) {
+        UNTRACKED | NEW if !masquerade::open(ctx, packet, found) => TC_ACT_OK,
+        _ => forward_reply(ctx.skb.skb, packet, found),
     }
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn forward_reply(skb: *mut __sk_buff, packet: &Packet, found: &Translation) -> i32 {
+    let (Some(packet), Some(found @ Translation { flow, .. })) = (checked(packet), checked(found))
+    else {
+        return TC_ACT_SHOT;
+    };
+    // A routed client's direct connection passes netfilter in both directions.
+    if flow.flags & MOVED != 0
+        && flow.source == found.key.source
+        && !packet.is(TO_POD)
+        && !(packet.is_tcp() && maps::is_peer(flow.destination))
+    {
+        return TC_ACT_OK;
+    }
+    send_back(&TcContext::new(skb), flow, packet.length, || {
+        nat::rewrite(skb, packet, found)
+    })
 }
 
 /// The same for an ICMP error about a client's packet.
@@ -169,20 +225,20 @@ pub(crate) fn answer_error(ctx: &TcContext, packet: &Packet) -> i32 {
     let Some(quoted) = Quoted::read(ctx, packet) else {
         return TC_ACT_OK;
     };
-    match maps::flow(&quoted.answer, OF_OTHERS) {
-        Some(flow) => send_back(ctx, &flow, SHORT, || quoted.translate(ctx, packet, &flow)),
+    match conntrack::peek(&quoted.answer, OF_OTHERS).copied() {
+        Some(flow) => send_back(ctx, &flow, SHORT, || {
+            match quoted.translate(ctx, packet, &flow) {
+                Ok(()) => TC_ACT_UNSPEC,
+                Err(_) => shot_unseen(Reason::Unwritable),
+            }
+        }),
         None => TC_ACT_OK,
     }
 }
 
 /// Translates and transmits a packet of this length, once its route is known.
 #[inline(always)]
-fn send_back(
-    ctx: &TcContext,
-    flow: &Flow,
-    length: u16,
-    translate: impl FnOnce() -> Result<(), i64>,
-) -> i32 {
+fn send_back(ctx: &TcContext, flow: &Flow, length: u16, translate: impl FnOnce() -> i32) -> i32 {
     let found = Exit::find(ctx, flow.source, flow.destination, length);
     if found >= TOO_BIG {
         return found;
@@ -191,20 +247,10 @@ fn send_back(
         // The stack says why, or `nat::reverse` sees it.
         return TC_ACT_OK;
     };
-    if translate().is_err() {
-        return shot_unseen(Reason::Unwritable);
+    if translate() == TC_ACT_SHOT {
+        return TC_ACT_SHOT;
     }
     exit.take(ctx)
-}
-
-enum Opened {
-    Yes(Flow),
-    /// The node's stack takes it, and refuses what is for nobody.
-    NotOurs,
-    /// To the address's previous holder, or on its way to the host's firewall.
-    Redirected,
-    /// Nobody is to answer.
-    No(Reason),
 }
 
 /// Who asks, by the address alone: each node has another alias for one of IPv6. A client of that gets one
@@ -267,32 +313,37 @@ extern "C" fn is_local_backend(backend: u32, node: u32) -> u32 {
     u32::from(backend == node || maps::pod(backend).is_some() || maps::is_own(backend))
 }
 
-/// A packet of no known connection, or one that opens a known one again.
-#[inline(always)]
-fn open(
-    ctx: &TcContext,
+/// The backend stage, for a packet without a record.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn plan_for_client(
+    skb: *mut __sk_buff,
     packet: &Packet,
-    key: &mut FlowKey,
-    scope: u8,
-    known: Option<&Flow>,
-) -> Opened {
+    new: &mut Translation,
+    scope: u32,
+) -> i32 {
+    let (Some(packet), Some(new)) = (checked(packet), checked_mut(new)) else {
+        return NOT_OURS;
+    };
+    let (ctx, key, scope) = (&TcContext::new(skb), &mut new.key, scope as u8);
     let flags = packet.control;
     let Some(mut frontend) = frontend(key, scope) else {
-        return Opened::NotOurs;
+        return NOT_OURS;
     };
-    if is_excluded(packet.link, scope.into(), key.source) != 0 {
-        return Opened::NotOurs;
+    if is_excluded(packet.link, scope.into(), key.source) != 0 || host_flows::is_reply(ctx, packet)
+    {
+        return NOT_OURS;
     }
     frontend.flags = own_flags(frontend.flags, frontend.count);
     if packet.is_tcp() && !opens(flags) {
         if maps::is_own(key.destination) {
-            return Opened::NotOurs;
+            return NOT_OURS;
         }
         // The previous holder would get the packet in clear.
         if packet.link & (GUARDED | WIREGUARD) == 0
             && announce::announce_drain(ctx.skb.skb) == TC_ACT_REDIRECT
         {
-            return Opened::Redirected;
+            return TC_ACT_REDIRECT;
         }
         // Of a connection that is forgotten, or that came by way of another node. With direct server return its
         // endpoint knows it, and is found again; else none does.
@@ -301,26 +352,24 @@ fn open(
         }
     }
     let Some(client) = client_of(ctx, packet, key) else {
-        return Opened::No(Reason::NoPort);
+        return shot(Reason::NoPort, key, 0, 0);
     };
     let key = &*key;
     let asker = Asker::packet(key.protocol, flags);
     if let Some(reason) = silence(&frontend, key, asker) {
         trace!(ctx, "nobody answers {:i}", u32::from_be(key.source));
-        return Opened::No(reason);
+        return shot(reason, key, 0, 0);
     }
-    // Another node decides by its table, which may have been another one before.
-    let known = known.filter(|flow| flow.flags & UNTOUCHED == 0);
     let chosen = if is_returned(frontend.flags, key.source, key.destination) == 0 {
-        choose(client, key, scope, &frontend, known, asker)
+        choose(client, key, &frontend, asker)
     } else {
-        Some(flows::same_destination(key, known))
+        Some(backend::same_destination(key))
     };
-    let Some((backend, port)) = chosen else {
-        return Opened::NotOurs;
+    let Some(backend) = chosen else {
+        return NOT_OURS;
     };
     let Some(node) = maps::node(backend.address) else {
-        return Opened::NotOurs;
+        return NOT_OURS;
     };
     if scope == INSIDE {
         maps::end_quiet();
@@ -334,36 +383,14 @@ fn open(
         if frontend.flags & DIRECT != 0
             && may_leave(key.source, key.destination) != 0
             && link::allows_dsr(packet.link, interface, backend.address) != 0
+            && choice::allows_dsr(ADDRESS | client, key, &frontend, &backend)
         {
             (key.source, THROUGH | UNTOUCHED)
         } else {
             (link::snat_source(interface, backend.address, node), THROUGH)
         }
     };
-    let keeps_port = flags & UNTOUCHED != 0 || port == ANY_PORT && is_here;
-    let plan = &Flow {
-        source,
-        destination: backend.address,
-        source_port: if keeps_port { key.source_port } else { port },
-        destination_port: backend.port,
-        flags,
-    };
-    if scope != INSIDE {
-        match firewall::enter(ctx, packet, key, plan) {
-            TC_ACT_UNSPEC => {}
-            TC_ACT_REDIRECT => return Opened::Redirected,
-            _ => return Opened::NotOurs,
-        }
-    }
-    match flows::track(ctx.skb.skb, key, plan) {
-        Some(flow) => Opened::Yes(flow),
-        None => {
-            trace!(
-                ctx,
-                "no port left towards {:i}",
-                u32::from_be(backend.address)
-            );
-            Opened::No(Reason::NoPort)
-        }
-    }
+    let owner = frontend.flags >> OWNER_SHIFT << OWNER_SHIFT;
+    backend::plan(new, &backend, source, owner | flags, flags != THROUGH);
+    PLANNED
 }

@@ -23,17 +23,18 @@ use aya_ebpf::helpers::generated::bpf_redirect;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::lpm_trie::{Key, LpmTrie};
 use aya_ebpf::programs::TcContext;
-use pintle_ebpf_abi::link::{NO_NODE_6, WIREGUARD, WIREGUARD_PORT};
+use pintle_ebpf_abi::link::{WIREGUARD, WIREGUARD_PORT};
 use pintle_ebpf_abi::{FlowKey, Reason, UNTOUCHED};
 
+use crate::conntrack::{self, OF_OTHERS};
 use crate::drops::{shot, shot_unseen};
 use crate::ip::{IPPROTO_UDP, fold, opens};
-use crate::maps::OF_OTHERS;
+use crate::ip6::words;
 use crate::nat::icmp::Quoted;
-use crate::packet::{FROM_POD, HAS_ADDRESSES, ICMP_ERROR, Packet, TO_POD, is_elsewhere};
-use crate::policy::node::is_forwarded;
-use crate::route::words;
-use crate::{alias, link, maps, nat};
+use crate::packet::{
+    FROM_POD, HAS_ADDRESSES, ICMP_ERROR, Packet, TO_POD, is_elsewhere, is_forwarded,
+};
+use crate::{alias, link, maps};
 
 const IPPROTO_IPIP: u8 = 4;
 const IPPROTO_IPV6: u8 = 41;
@@ -49,18 +50,6 @@ static TUNNELLED: LpmTrie<FlowKey, u32> = LpmTrie::pinned(16_384, 0);
 #[inline(always)]
 fn exact(key: FlowKey) -> Key<FlowKey> {
     Key::new(8 * size_of::<FlowKey>() as u32, key)
-}
-
-/// The device's index, if it exists.
-#[inline(always)]
-pub(crate) fn device() -> Option<u32> {
-    maps::overlay_interface().filter(|index| link::flags_of(*index, 0) & WIREGUARD != 0)
-}
-
-/// Whether peers accept this node's address of the family of `other`.
-#[inline(always)]
-pub(crate) fn carries_node_address(other: u32) -> bool {
-    !alias::is_of_ipv6(other) || device().is_some_and(|it| link::flags_of(it, 0) & NO_NODE_6 == 0)
 }
 
 #[inline(always)]
@@ -99,7 +88,7 @@ pub(crate) extern "C" fn wireguard_egress(skb: *mut __sk_buff, packet: *const Pa
     if backend == 0 && !needs_tunnel(ctx, packet) {
         return TC_ACT_UNSPEC;
     }
-    match device() {
+    match link::wireguard_device() {
         // SAFETY: the helper has no preconditions; the kernel drops the packet if the interface is gone.
         Some(device) => unsafe { bpf_redirect(device, 0) as i32 },
         None => refuse(ctx, packet),
@@ -137,10 +126,10 @@ extern "C" fn dsr_backend(skb: *mut __sk_buff, packet: *const Packet) -> u32 {
         return 0;
     };
     let ctx = &TcContext::new(skb);
-    let flow = if let Some(key) = nat::key(ctx, packet) {
-        maps::flow(&key, OF_OTHERS)
+    let flow = if let Some(key) = conntrack::key(ctx, packet) {
+        conntrack::peek(&key, OF_OTHERS)
     } else if let Some(quoted) = Quoted::read(ctx, packet) {
-        maps::flow(&quoted.answer, OF_OTHERS)
+        conntrack::peek(&quoted.answer, OF_OTHERS)
     } else {
         None
     };

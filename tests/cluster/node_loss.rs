@@ -118,6 +118,17 @@ impl Site {
         });
     }
 
+    /// A socket of the server's machine.
+    fn udp_socket(&self) -> UdpSocket {
+        let client = UdpSocket::bind("0.0.0.0:0").unwrap();
+        // The agent finds a socket through a process of its network namespace, and the test has only a thread there.
+        let mut holder = self.server.machine().command("sleep");
+        let shared = OwnedFd::from(client.try_clone().unwrap());
+        holder.arg("infinity").stdin(shared);
+        self.server.machine().spawn(&mut holder).map(drop).unwrap();
+        client
+    }
+
     /// A socket of the server's machine that is connected to the UDP backend on `node2`, and the one on the server.
     fn udp_client(&self) -> (UdpSocket, UdpSocket) {
         let backend = |node: &Node| {
@@ -132,12 +143,7 @@ impl Site {
             socket
         };
         let (near, far) = (backend(&self.server), backend(&self.workers[0]));
-        let client = UdpSocket::bind("0.0.0.0:0").unwrap();
-        // The agent finds a socket through a process of its network namespace, and the test has only a thread there.
-        let mut holder = self.server.machine().command("sleep");
-        let shared = OwnedFd::from(client.try_clone().unwrap());
-        holder.arg("infinity").stdin(shared);
-        self.server.machine().spawn(&mut holder).map(drop).unwrap();
+        let client = self.udp_socket();
         self.server.wait("a UDP flow to node2", |_| {
             client.connect("10.96.0.80:81").unwrap();
             client.send(b"before").is_ok() && far.recv(&mut [0; 8]).is_ok()
@@ -184,6 +190,93 @@ fn new_connections_leave_a_node_that_is_cut_off_and_established_ones_survive() {
     site.until_served_by(&["node2", "server1"]);
     accepted.write_all(b"!").unwrap();
     established.read_exact(&mut [0]).unwrap();
+}
+
+#[test]
+fn a_peer_that_filters_probes_keeps_its_traffic_until_it_is_cut_off() {
+    let Some(site) = Site::new(1) else { return };
+    let nft = |rules: &str| {
+        let output = site.workers[0]
+            .machine()
+            .command("nft")
+            .arg(rules)
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    // Counts the dropped echo requests for the pod gateway, of which a verdict takes 13.
+    let dropped = || {
+        let text = nft("list table inet fw");
+        let mut words = text.split_whitespace().skip_while(|it| *it != "packets");
+        words.nth(1).unwrap().parse::<u32>().unwrap()
+    };
+    let probes = "icmp type echo-request drop; icmpv6 type echo-request drop; tcp dport 9 drop";
+    nft(
+        "table inet fw { chain i { type filter hook input priority 0; \
+        ip saddr 10.244.0.0/16 icmp type echo-request counter; ip saddr 10.244.0.0/16 drop; }; }",
+    );
+    site.server
+        .wait("lost probes without traffic", |_| dropped() > 20);
+    assert!(!site.server.log().contains("a peer is unreachable"));
+
+    // Now the pod drops them too.
+    let uid = site.server.field("pod/web-node2", "{.metadata.uid}");
+    let rules =
+        format!("table inet fw {{ chain i {{ type filter hook input priority 0; {probes}; }}; }}");
+    let filter = || {
+        std::process::Command::new("nft")
+            .arg(&rules)
+            .status()
+            .unwrap()
+    };
+    assert!(site.workers[0].pod_netns(&uid).run(filter).success());
+    let before = dropped();
+    site.server
+        .wait("more lost probes", |_| dropped() > before + 30);
+    site.until_served_by(&["node2", "server1"]);
+
+    // With no probe left that passes, only the traffic shows that the pod is there.
+    let serve_through_a_verdict = || {
+        let before = dropped();
+        site.server.wait("lost probes with traffic", |_| {
+            reaches(CLUSTER_IPS[0], &["node2", "server1"]) && dropped() > before + 30
+        });
+    };
+    serve_through_a_verdict();
+    nft(&rules);
+    serve_through_a_verdict();
+
+    site.lan.plug("node2", false).unwrap();
+    site.until_served_by(&["server1"]);
+}
+
+#[test]
+fn a_hosts_udp_socket_connects_before_its_service_has_an_endpoint() {
+    let Some(site) = Site::new(1) else { return };
+    let service = |app: &str| {
+        site.server.apply(&json!({
+            "apiVersion": "v1", "kind": "Service", "metadata": {"name": "late"},
+            "spec": {"clusterIP": "10.96.0.82", "selector": {"app": app}, "ports": [{"port": 83, "protocol": "UDP"}]},
+        }));
+    };
+    service("none");
+    let client = site.udp_socket();
+    site.server
+        .wait("the Service", |_| client.connect("10.96.0.82:83").is_ok());
+    site.server
+        .kubectl("label pod web-node2 --overwrite app=late");
+    let uid = site.server.field("pod/web-node2", "{.metadata.uid}");
+    let far = site.workers[0]
+        .pod_netns(&uid)
+        .run(|| UdpSocket::bind("0.0.0.0:83"))
+        .unwrap();
+    far.set_read_timeout(Some(TIMEOUT)).unwrap();
+    service("late");
+    site.server.wait("a datagram", |_| {
+        client.send(b"?").is_ok() && far.recv(&mut [0]).is_ok()
+    });
+    assert_eq!(client.peer_addr().unwrap().to_string(), "10.96.0.82:83");
 }
 
 #[test]

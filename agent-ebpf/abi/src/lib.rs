@@ -29,7 +29,7 @@ pub const VERSION: u32 = 10;
 /// namespaces are whose. Programs of before and after an upgrade use them at the same time. What they
 /// hold must mean the same beside any other map, so no number of a rule set is in them; those of services
 /// follow from their names.
-pub const LASTING: [(&str, u32); 29] = [
+pub const LASTING: [(&str, u32); 32] = [
     (map::PEERS, 1),
     (map::UDP_FLOWS, 1),
     (map::CONNECTED, 1),
@@ -59,6 +59,9 @@ pub const LASTING: [(&str, u32); 29] = [
     (table::COUNTERS, 1),
     (table::CORRECTIONS, 1),
     (table::ALARMS, 1),
+    (table::BATCHES, 1),
+    (conntrack::EVICTIONS, 1),
+    (map::ARENA, 1),
 ];
 
 /// Folder of the [`LASTING`] maps, below that of an instance.
@@ -108,10 +111,9 @@ pub const MAX_OPEN: u32 = 65_536;
 pub const MAX_LOADS: u32 = 4_096;
 /// Clients whose backend is remembered for a Service with session affinity.
 pub const MAX_AFFINITIES: u32 = 16_384;
-/// Unanswered and closed connections whose packets are translated, two for each; the least recently used go first.
-pub const MAX_FLOWS: u32 = 65_536;
-/// Those of pods.
-pub const MAX_POD_FLOWS: u32 = 16_384;
+/// Capacity of [`map::FLOWS`] and [`map::POD_FLOWS`], unless an earlier release has created them. After a rollback, 0.4.0
+/// replaces maps of this size.
+pub const MAX_FLOWS: u32 = 64;
 /// Datagrams in fragments whose ports are remembered; the least recently used go first.
 pub const MAX_FRAGMENTS: u32 = 2_048;
 
@@ -221,16 +223,16 @@ pub const THROUGH: u32 = 1;
 pub const UNTOUCHED: u32 = 2;
 /// Flag of a [`Flow`]: its client is a pod of this node, at whose interface the answers are translated.
 pub const OF_POD: u32 = 4;
-/// Flag of a [`Flow`]: it is of a TCP connection, and nothing went that way yet but what opens one.
+/// Flag of a [`Flow`]: its sender has not completed the handshake, or has sent no datagram.
 pub const OPENING: u32 = 8;
-/// Flag of a [`Flow`]: it is in [`table::Table::Connections`], and its time says when its timeout was renewed. Release
-/// 0.3.0 sets it in the LRU maps, likewise only for established connections.
+/// Flag of a [`Flow`]: it is a valid entry of [`table::Table::Connections`], in any phase. In [`map::FLOWS`], its
+/// connection is established.
 pub const ESTABLISHED: u32 = 16;
-/// Flag of a [`Flow`]: a packet has gone that way, other than the first SYN and since the last RST.
+/// Flag of a [`Flow`] in [`map::FLOWS`]: a packet has gone that way, other than the first SYN and since the last RST.
 pub const SEEN: u32 = 64;
 /// Flag of a [`Flow`]: a FIN has gone that way.
 pub const FINISHED: u32 = 32;
-/// Flag of a [`Flow`]: it has no Service. The node or a pod opened it from a port that SNAT uses, so it has another one.
+/// Flag of a [`Flow`]: it has no Service. Another connection had its tuple, so it has another source port.
 pub const MOVED: u32 = 128;
 /// The flags of a [`Flow`] that say where it goes, and not what state it is in.
 pub const ROUTE_FLAGS: u32 = THROUGH | UNTOUCHED | OF_POD | MOVED;
@@ -238,8 +240,8 @@ pub const ROUTE_FLAGS: u32 = THROUGH | UNTOUCHED | OF_POD | MOVED;
 pub const TICK: u32 = 26;
 /// Seconds of silence after which an established TCP connection is forgotten: `nf_conntrack_tcp_timeout_established`.
 pub const TCP_TIMEOUT: u32 = 432_000;
-/// Bits of [`Flow::flags`] below the time when a packet passed that may have been the last one that way: any
-/// datagram, and what opens or ends a TCP connection. 0: it goes on.
+/// The bits of [`Flow::flags`] from here on belong to [`conntrack`]. In [`map::FLOWS`] they are the time of a packet that
+/// may have been the last one that way, or 0.
 pub const LAST: u32 = 8;
 
 /// SNAT prefers the ports from here on. By default, sockets (`net.ipv4.ip_local_port_range`) and masquerading use only
@@ -263,6 +265,8 @@ pub const LIMITED: u32 = 1;
 pub const PER_PACKET: u32 = 2;
 /// Flag of a [`Pod`]: its egress rules also apply to its own node.
 pub const STRICT: u32 = 4;
+/// Flag of a [`Pod`]: the socket hooks also translate its UDP and MPTCP sockets.
+pub const AT_SOCKET: u32 = 8;
 
 /// UDP port at which nodes take each other's packets of the overlay (VXLAN): the one that Linux has
 /// always used, and pod networks with it. Pods may not send there.
@@ -282,7 +286,8 @@ pub mod program {
     pub const POD_IPS_6: &str = "POD_IPS_6";
     /// Programs on the cgroup hook, which are also the names of their link pins. They are put in place in this
     /// order: what a socket's `connect` leaves in the maps is removed by a `sock_release` that knows of it.
-    pub const CGROUP: [&str; 9] = [
+    pub const CGROUP: [&str; 10] = [
+        "sock_create",
         "sock_release",
         "connect4",
         "connect6",
@@ -388,7 +393,9 @@ macro_rules! entry {
 }
 
 pub mod announce;
+pub mod conntrack;
 pub mod firewall;
+pub mod host_flows;
 pub mod kept;
 pub mod link;
 pub mod map;
@@ -899,7 +906,7 @@ pub struct Pod {
     /// In seconds of the monotonic clock. Until then a datagram of the pod may be the answer to
     /// one from before the pod was isolated, and opens nothing.
     pub settled: u32,
-    /// [`LIMITED`], [`PER_PACKET`] and [`STRICT`], and above them its [`table::owner`] once that is known.
+    /// [`LIMITED`], [`PER_PACKET`], [`AT_SOCKET`] and [`STRICT`], and above them its [`table::owner`] once that is known.
     pub flags: u32,
     /// Address of the interface in the pod.
     pub pod_mac: [u8; 6],

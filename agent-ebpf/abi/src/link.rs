@@ -33,6 +33,12 @@ pub const NO_NODE_6: u32 = 1 << 11;
 /// Flag: it is a bridge, on which `br_netfilter` may run the prerouting hook before the programs. Set only while
 /// external connections pass the host's firewall.
 pub const BRIDGE: u32 = 1 << 12;
+/// Flag: the link has one IPv4 address, which netfilter would also choose for masquerading. Set only with [`MASQUERADE`].
+pub const SOLE_ADDRESS: u32 = 1 << 13;
+/// Flag: the same for IPv6.
+pub const SOLE_ADDRESS_6: u32 = 1 << 14;
+/// The global variable that is 1 if the programs masquerade pods' TCP connections.
+pub const MASQUERADE: &str = "MASQUERADE";
 /// The flags of an Ethernet link without restrictions.
 pub const PLAIN: u32 = ETHERNET;
 

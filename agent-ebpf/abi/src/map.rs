@@ -22,12 +22,14 @@ pub const OPEN: &str = "OPEN";
 pub const LOADS: &str = "LOADS";
 /// `AffinityKey` → `Affinity`.
 pub const AFFINITIES: &str = "AFFINITIES";
-/// `FlowKey` → `Flow`, of clients outside.
+/// `FlowKey` → `Flow`, of external clients. Only releases up to 0.4.0 add entries.
 pub const FLOWS: &str = "FLOWS";
 /// The same of pods, `OF_POD`.
 pub const POD_FLOWS: &str = "POD_FLOWS";
 /// A slot for the address of a pod or a backend → 1 once SNAT has used a port below `FIRST_PORT` for it.
 pub const LOW_PORTS: &str = "LOW_PORTS";
+/// One entry, with the arrays that only the programs use.
+pub const ARENA: &str = "ARENA";
 /// `FragmentKey` → ports of source and destination.
 pub const FRAGMENTS: &str = "FRAGMENTS";
 /// `NODE_ADDRESS`, `OVERLAY_INTERFACE` or `OVERLAY_ADDRESS` → that.
@@ -85,3 +87,6 @@ pub const SERVICES: &str = "SERVICES";
 /// One entry, which the agent sets to 1 while the XDP program must pass every frame to TC. It is not pinned, and ends with
 /// the program.
 pub const XDP_PAUSED: &str = "XDP_PAUSED";
+/// Cookie of a TCP socket that may be the kernel's own → `Connection`. The `connect` hook writes it. No hook reports the
+/// end of such a socket, so the entry stays until it is evicted.
+pub const KERNEL_SOCKETS: &str = "KERNEL_SOCKETS";

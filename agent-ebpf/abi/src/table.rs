@@ -13,6 +13,10 @@ pub const ROOMS: &str = "ROOMS";
 pub const COUNTERS: &str = "COUNTERS";
 /// [`Counter::key`] → what to subtract from [`COUNTERS`]. Only the agent writes it, since it cannot add atomically.
 pub const CORRECTIONS: &str = "CORRECTIONS";
+/// A per-CPU array of [`Batch`]es, which the programs have not yet added to [`COUNTERS`].
+pub const BATCHES: &str = "BATCHES";
+/// Capacity of [`BATCHES`].
+pub const BATCH_SLOTS: u32 = 8;
 /// A ring buffer that wakes the agent when a table is half full.
 pub const ALARMS: &str = "ALARMS";
 
@@ -27,7 +31,7 @@ pub const NEVER: u32 = u32::MAX;
 #[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Table {
-    /// `FlowKey` → `Flow`, for each direction of an established connection that is translated per packet.
+    /// `FlowKey` → `Flow`, for each direction of a connection that is translated per packet; see [`conntrack`](crate::conntrack).
     Connections = 0,
     /// What belongs to a socket and ends with it; see [`kind`](crate::kept::kind).
     Sockets = 1,
@@ -106,6 +110,16 @@ entry! {
         limit: u32,
         /// 1 once the programs have written to [`ALARMS`]. The agent resets it.
         alarmed: u32,
+    }
+}
+
+entry! {
+    /// Changes of [`Table::Connections`] on one CPU.
+    Batch, 8 {
+        /// Their [`owner`].
+        owner: u32,
+        /// Insertions less removals.
+        change: i32,
     }
 }
 

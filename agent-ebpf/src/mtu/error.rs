@@ -1,7 +1,7 @@
-//! Turns a packet into an ICMP Fragmentation Needed (RFC 1191) or Packet Too Big (RFC 4443) for its sender.
+//! Turns a packet into an ICMP Fragmentation Needed (RFC 1191), Packet Too Big (RFC 4443) or Time Exceeded for its sender.
 //!
 //! The error returns to the previous hop, with the packet's destination as its source. So it passes every reverse-path
-//! filter, NAT and VPN that a reply passes. As in Linux, it has no rate limit; it is smaller than the packet it replaces.
+//! filter, NAT and VPN that a reply passes. As in Linux, only Time Exceeded has a rate limit.
 
 use aya_ebpf::bindings::bpf_adj_room_mode::BPF_ADJ_ROOM_MAC;
 use aya_ebpf::bindings::{__sk_buff, TC_ACT_SHOT};
@@ -12,9 +12,11 @@ use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::Reason;
 use pintle_ebpf_abi::link::ETHERNET;
 
+use crate::arena::{self, Slots};
 use crate::ip::{self, IPPROTO_ICMP, PLAIN, fold};
 use crate::ip6::{self, IPPROTO_ICMPV6};
 use crate::packet::{LATER_FRAGMENT, PACKET_HOST, Packet};
+use crate::table::seconds;
 use crate::tag::Tag;
 use crate::zero::zeroed;
 use crate::{link, maps, nat};
@@ -30,17 +32,44 @@ const TTL: u8 = 64;
 /// ICMP type and code.
 const FRAGMENTATION_NEEDED: [u8; 2] = [3, 4];
 const PACKET_TOO_BIG: [u8; 2] = [2, 0];
+const TIME_EXCEEDED: [u8; 2] = [11, 0];
+const TIME_EXCEEDED_6: [u8; 2] = [3, 0];
+/// In place of an MTU, for Time Exceeded.
+pub(super) const NO_MTU: u32 = 0;
+/// The most Time Exceeded messages of a CPU in a second: Linux's `icmp_msgs_burst`.
+const RATE: u32 = 50;
+
+/// A second, and the packets that expired in it.
+const EXPIRIES: Slots<[u32; 2]> = Slots::new(arena::EXPIRIES, 1);
+
+#[inline(always)]
+fn is_within_rate() -> bool {
+    // SAFETY: this CPU's value is not used elsewhere while the program runs.
+    let Some([second, count]) = EXPIRIES.get_ptr_mut(0).map(|it| unsafe { &mut *it }) else {
+        return false;
+    };
+    let now = seconds();
+    (*second, *count) = (now, if *second == now { *count + 1 } else { 1 });
+    *count <= RATE
+}
 
 /// Returns the verdict. A global function, which the verifier checks once.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(super) extern "C" fn send_too_big(skb: *mut __sk_buff, packet: *const Packet, mtu: u32) -> i32 {
+pub(super) extern "C" fn send_error(skb: *mut __sk_buff, packet: *const Packet, mtu: u32) -> i32 {
     // SAFETY: the only caller passes a `&Packet`. The verifier assumes that it may be null.
     let Some(packet) = (unsafe { packet.as_ref() }) else {
         return TC_ACT_SHOT;
     };
     let ctx = &TcContext::new(skb);
-    maps::count_reason(Reason::TooBig);
+    if mtu == NO_MTU {
+        maps::count_reason(Reason::Expired);
+        if !is_within_rate() {
+            return TC_ACT_SHOT;
+        }
+    } else {
+        maps::count_reason(Reason::TooBig);
+    }
     // SAFETY: the context is valid for the whole program.
     let is_unicast = unsafe { (*skb).pkt_type } == PACKET_HOST;
     // RFC 1812, section 4.3.2.7.
@@ -83,7 +112,7 @@ fn neutralise_offload(ctx: &TcContext, packet: &Packet) -> Option<()> {
 #[inline(always)]
 fn wrap_ipv4(ctx: &TcContext, packet: &Packet, mtu: u16) -> Result<(), i64> {
     const HEADER: usize = size_of::<ip::Header>();
-    insert_headers(ctx, HEADER, FRAGMENTATION_NEEDED, mtu)?;
+    insert_headers(ctx, HEADER, [FRAGMENTATION_NEEDED, TIME_EXCEEDED], mtu)?;
     let header = ip::Header {
         version: PLAIN,
         service: 0,
@@ -106,7 +135,7 @@ fn wrap_ipv4(ctx: &TcContext, packet: &Packet, mtu: u16) -> Result<(), i64> {
 fn wrap_ipv6(ctx: &TcContext, mtu: u16) -> Result<(), i64> {
     const LENGTH: u8 = (ICMP_HEADER + QUOTE) as u8;
     let addresses: [[u32; 4]; 2] = ctx.load(IP + ip6::SOURCE)?;
-    insert_headers(ctx, ip6::HEADER, PACKET_TOO_BIG, mtu)?;
+    insert_headers(ctx, ip6::HEADER, [PACKET_TOO_BIG, TIME_EXCEEDED_6], mtu)?;
     let start = u64::from_ne_bytes([0x60, 0, 0, 0, 0, LENGTH, IPPROTO_ICMPV6, TTL]);
     ctx.store(IP, &start, 0)?;
     ctx.store(IP + ip6::SOURCE, &addresses[1], 0)?;
@@ -117,7 +146,17 @@ fn wrap_ipv6(ctx: &TcContext, mtu: u16) -> Result<(), i64> {
 
 /// Inserts `header` bytes for IP, and the ICMP header, before the quote.
 #[inline(always)]
-fn insert_headers(ctx: &TcContext, header: usize, kind: [u8; 2], mtu: u16) -> Result<(), i64> {
+fn insert_headers(
+    ctx: &TcContext,
+    header: usize,
+    [too_big, expired]: [[u8; 2]; 2],
+    mtu: u16,
+) -> Result<(), i64> {
+    let kind = if u32::from(mtu) == NO_MTU {
+        expired
+    } else {
+        too_big
+    };
     ctx.adjust_room((header + ICMP_HEADER) as i32, BPF_ADJ_ROOM_MAC, 0)?;
     let icmp = [u16::from_ne_bytes(kind), 0, 0, mtu.to_be()];
     ctx.store(IP + header, &icmp, 0)

@@ -14,10 +14,10 @@ use pintle_ebpf_abi::link::ETHERNET;
 use pintle_ebpf_abi::{Reason, THROUGH, UNTOUCHED};
 
 use super::reassembled;
+use crate::conntrack::{self, OF_OTHERS, Translation};
 use crate::drops::shot_unseen;
 use crate::exit::{Exit, hop};
 use crate::ip::{DONT_FRAGMENT, Header, MORE, PLAIN, amend, difference, fold};
-use crate::maps::{self, OF_OTHERS};
 use crate::packet::{FRAGMENT, Packet, gso_size};
 use crate::{ip6, link, nat};
 
@@ -56,10 +56,10 @@ pub(super) extern "C" fn send_fragments(
     if !is_possible {
         return TC_ACT_OK;
     }
-    let Some(key) = nat::key(ctx, packet) else {
+    let Some(key) = conntrack::key(ctx, packet) else {
         return TC_ACT_OK;
     };
-    let Some(flow) = maps::flow(&key, OF_OTHERS) else {
+    let Some(flow) = conntrack::peek(&key, OF_OTHERS).copied() else {
         return TC_ACT_OK;
     };
     if !Exit::of(ctx, flow.source, flow.destination).is_some_and(|exit| exit.is_known()) {
@@ -68,9 +68,12 @@ pub(super) extern "C" fn send_fragments(
     if flow.flags & THROUGH != 0 && hop(ctx, packet).is_err() {
         return shot_unseen(Reason::Expired);
     }
-    if flow.flags & UNTOUCHED == 0 && nat::translate(ctx, packet, &key, &flow).is_err()
-        || !link::ensure_ethernet(ctx, packet)
+    if flow.flags & UNTOUCHED == 0
+        && nat::rewrite(skb, packet, &Translation { key, flow }) == TC_ACT_SHOT
     {
+        return TC_ACT_SHOT;
+    }
+    if !link::ensure_ethernet(ctx, packet) {
         return shot_unseen(Reason::Unwritable);
     }
     split_packet(skb, flow.source, flow.destination, step)

@@ -4,16 +4,19 @@
 //! Watches and changes nothing but the packet it is given. The quoted packet is one that was
 //! translated here, as it looked afterwards; its sender knows it as it was before.
 
-use aya_ebpf::bindings::BPF_F_PSEUDO_HDR;
+mod valid;
+
+use aya_ebpf::bindings::{__sk_buff, BPF_F_PSEUDO_HDR};
 use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::{Flow, FlowKey, THROUGH};
 
 use super::keep_sum;
 use crate::alias;
-use crate::ip::{Header, IP_CHECKSUM, IP_SOURCE, IPPROTO_TCP, IPPROTO_UDP, PLAIN, difference};
+use crate::argument::checked;
+use crate::ip::{self, IP_CHECKSUM, IP_SOURCE, IPPROTO_TCP, IPPROTO_UDP, OFFSET, difference};
 use crate::ip6;
+use crate::ip6::words;
 use crate::packet::{ICMP_ERROR, Packet, is_elsewhere};
-use crate::route::words;
 
 // Offsets count from the IP header.
 /// The ICMP header: type, code, checksum and four bytes that depend on the type.
@@ -26,7 +29,6 @@ const BAD_PARAMETER: u8 = 12;
 const QUOTED: usize = ICMP + 8;
 const QUOTED_CHECKSUM: usize = QUOTED + 10;
 const QUOTED_SOURCE: usize = QUOTED + 12;
-const QUOTED_PORTS: usize = QUOTED + 20;
 
 /// The same of IPv6; the header has no checksum, and eight bytes more are quoted there too.
 const ICMP_6: usize = ip6::HEADER;
@@ -37,6 +39,7 @@ const QUOTED_6: usize = ICMP_6 + 8;
 const EXTENSION: usize = 8;
 
 /// An error and the packet it is about.
+#[repr(C)]
 pub(crate) struct Quoted {
     /// What an answer to the quoted packet would look like: by that its connection is known.
     pub(crate) answer: FlowKey,
@@ -48,7 +51,10 @@ impl Quoted {
     /// `None`: something else.
     #[inline(always)]
     pub(crate) fn read(ctx: &TcContext, packet: &Packet) -> Option<Self> {
-        if !packet.is(ICMP_ERROR) || is_elsewhere(ctx) {
+        if !packet.is(ICMP_ERROR)
+            || is_elsewhere(ctx)
+            || valid::icmp_is_valid(ctx.skb.skb, packet) == 0
+        {
             return None;
         }
         if packet.is_ipv6() {
@@ -58,13 +64,12 @@ impl Quoted {
         if packet.transport() != packet.ip() + ICMP || !is_quoting {
             return None;
         }
-        let quoted: Header = ctx.load(packet.ip() + QUOTED).ok()?;
+        let (quoted, ports) = ip::header(ctx, packet.ip() + QUOTED)?;
         let is_known = quoted.protocol == IPPROTO_TCP || quoted.protocol == IPPROTO_UDP;
-        if quoted.version != PLAIN || !is_known {
+        if !is_known || quoted.fragment & OFFSET != 0 {
             return None;
         }
-        let [source_port, destination_port]: [u16; 2] =
-            ctx.load(packet.ip() + QUOTED_PORTS).ok()?;
+        let [source_port, destination_port]: [u16; 2] = ctx.load(ports).ok()?;
         Some(Self {
             answer: FlowKey {
                 source: quoted.destination,
@@ -73,7 +78,7 @@ impl Quoted {
                 destination_port: source_port,
                 protocol: u32::from(quoted.protocol),
             },
-            ports: packet.ip() + QUOTED_PORTS,
+            ports,
         })
     }
 
@@ -159,6 +164,14 @@ impl Quoted {
         packet: &Packet,
         flow: &Flow,
     ) -> Result<(), i64> {
+        match translate_error(ctx.skb.skb, self, packet, flow) {
+            0 => Err(0),
+            _ => Ok(()),
+        }
+    }
+
+    #[inline(always)]
+    fn rewrite(&self, ctx: &TcContext, packet: &Packet, flow: &Flow) -> Result<(), i64> {
         if packet.is_ipv6() {
             return self.translate6(ctx, packet, flow);
         }
@@ -195,12 +208,28 @@ impl Quoted {
             &[flow.destination, flow.source],
             0,
         )?;
-        ctx.store(
-            packet.ip() + QUOTED_PORTS,
-            &[flow.destination_port, flow.source_port],
-            0,
-        )
+        ctx.store(self.ports, &[flow.destination_port, flow.source_port], 0)
     }
+}
+
+/// A global function, which the verifier checks once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn translate_error(
+    skb: *mut __sk_buff,
+    quoted: &Quoted,
+    packet: &Packet,
+    flow: &Flow,
+) -> u32 {
+    let (Some(quoted), Some(packet), Some(flow)) =
+        (checked(quoted), checked(packet), checked(flow))
+    else {
+        return 0;
+    };
+    quoted
+        .rewrite(&TcContext::new(skb), packet, flow)
+        .is_ok()
+        .into()
 }
 
 /// Puts another address in the place of the one at `at`, and answers by what that changes sums.

@@ -8,16 +8,17 @@
 //! The `extern` functions are global, so that the verifier checks each of them once.
 
 use aya_ebpf::programs::TcContext;
+use pintle_ebpf_abi::conntrack::{PARTIAL_TIMEOUT, UDP_STREAM_TIMEOUT, UDP_TIMEOUT};
 use pintle_ebpf_abi::kept::PolicyFlow;
 use pintle_ebpf_abi::table::{Table, Tracked};
 use pintle_ebpf_abi::{FlowKey, POD, TCP_TIMEOUT, Verdict, mix};
 
+use super::deferred::defer_update;
 use super::opener;
-use crate::established::{Change, PARTIAL_TIMEOUT, UDP_STREAM_TIMEOUT, UDP_TIMEOUT, defer};
 use crate::ip::{FIN, IPPROTO_ICMP, IPPROTO_TCP, IPPROTO_UDP, RST};
 use crate::ip6::IPPROTO_ICMPV6;
 use crate::table::{self, Share, seconds};
-use crate::{alias, flows, maps};
+use crate::{alias, maps, tuple};
 
 // The bits of `Verdict::opener` above the opener. The programs of 0.3.0 ignore them.
 /// Shifted left by the sender: it has sent a packet other than the first SYN.
@@ -77,16 +78,6 @@ pub(super) fn copy(flow: *const FlowKey) -> Option<FlowKey> {
 fn verdict<'a>(flow: &FlowKey) -> Option<&'a mut Verdict> {
     // SAFETY: elements of a map stay accessible until the program ends; see `maps::verdict` for one that is reused.
     Some(unsafe { &mut *maps::verdict(flow)? })
-}
-
-/// Both pods of one packet may have a change.
-#[inline(always)]
-fn defer_update(flow: &FlowKey, sender: u32) {
-    if sender == POD {
-        defer(Change::Egress, flow);
-    } else {
-        defer(Change::Ingress, flow);
-    }
 }
 
 /// Writes a flow's verdict. A SYN for a connection in the table leaves it there, since anybody can send one.
@@ -203,7 +194,7 @@ pub(super) extern "C" fn kept_state(flow: *const FlowKey) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(crate) extern "C" fn update_policy_flow(ends: u64, ports: u64) -> u32 {
-    let mut key = flows::key(ends, ports);
+    let mut key = tuple::key(ends, ports);
     let Some(verdict) = verdict(&key) else {
         return 0;
     };

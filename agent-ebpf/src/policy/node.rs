@@ -5,7 +5,6 @@
 
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::lpm_trie::LpmTrie;
-use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::{MAX_LOCAL_ADDRESSES, Range6};
 
 use crate::cidr;
@@ -18,13 +17,6 @@ static LOCAL_ADDRESSES: LpmTrie<Range6, u32> = LpmTrie::pinned(MAX_LOCAL_ADDRESS
 #[inline(always)]
 pub(crate) fn has_address(address: u32) -> bool {
     local_address(address) != 0
-}
-
-/// Whether the packet arrived on an interface, so that its source address proves nothing.
-#[inline(always)]
-pub(crate) fn is_forwarded(ctx: &TcContext) -> bool {
-    // SAFETY: the context is valid for the whole program.
-    unsafe { (*ctx.skb.skb).ingress_ifindex != 0 }
 }
 
 /// A global function, which the verifier checks once.

@@ -10,7 +10,7 @@ use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::{FIRST_EPHEMERAL_PORT, FlowKey, POD, REMOTE};
 
 use crate::ip::IPPROTO_TCP;
-use crate::route::words;
+use crate::ip6::words;
 use crate::{alias, maps};
 
 /// Instead of a socket's state: there is none.

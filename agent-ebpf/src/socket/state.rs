@@ -14,6 +14,7 @@ use pintle_ebpf_abi::kept::{DISCARD_PORT, MAX_SOCKET_FLOWS, PARKED, STALE, Socke
 use pintle_ebpf_abi::table::{NEVER, Table, Tracked};
 use pintle_ebpf_abi::{Backend, Connection, Peer, PeerKey, UdpFlowKey};
 
+use super::origin;
 use crate::ip::{IPPROTO_TCP, IPPROTO_UDP};
 use crate::maps;
 use crate::table::{self, Share};
@@ -100,12 +101,32 @@ pub(super) fn open(cookie: u64, connection: &Connection, pod: u32) -> bool {
     }
     maps::count_load(connection, 1);
     if connection.protocol == u16::from(IPPROTO_UDP) {
-        let asked = pack(connection.asked_address, connection.asked_port);
-        maps::remember_connected(&key(cookie, asked, 0), &connection.backend());
-        let (backend, frontend) = connection.sides(cookie);
-        maps::remember_peer(&backend, &frontend);
+        open_evictable(cookie, connection);
     }
     true
+}
+
+/// Tracks a connection in LRU maps only.
+#[inline(always)]
+pub(super) fn open_evictable(cookie: u64, connection: &Connection) {
+    if connection.protocol != u16::from(IPPROTO_UDP) {
+        return origin::track(cookie, connection);
+    }
+    let asked = pack(connection.asked_address, connection.asked_port);
+    maps::remember_connected(&key(cookie, asked, 0), &connection.backend());
+    let (backend, frontend) = connection.sides(cookie);
+    maps::remember_peer(&backend, &frontend);
+}
+
+/// 1 if [`release`] is known to run for this socket.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(super) extern "C" fn will_be_released(cookie: u64) -> u32 {
+    u32::from(
+        origin::is_of_process(cookie)
+            || maps::connection(cookie).is_some()
+            || get::<Half>(cookie, 0, SERVER).is_some(),
+    )
 }
 
 #[unsafe(no_mangle)]
@@ -159,7 +180,7 @@ extern "C" fn close_in_table(cookie: u64) -> u32 {
 /// Calls `take` with the connection of a socket, if it has one.
 #[inline(always)]
 fn with_connection(cookie: u64, mut take: impl FnMut(&Connection)) {
-    match maps::connection(cookie) {
+    match maps::connection(cookie).or_else(|| origin::connection(cookie)) {
         Some(connection) => take(connection),
         None => with_overflow(cookie, |connection, _| take(connection)),
     }
@@ -253,6 +274,14 @@ pub(super) fn set_frontend(cookie: u64, backend: u64, frontend: u64) {
     }
 }
 
+/// Lets the replies of a backend show its own address, after the socket has sent to that.
+#[inline(always)]
+pub(super) fn show_backend(cookie: u64, backend: u64) {
+    if get::<SocketEntry>(cookie, backend, PEER).is_some() {
+        set_frontend(cookie, backend, backend);
+    }
+}
+
 /// The frontend that a socket believes it talks to when its peer is this backend, or 0.
 #[unsafe(no_mangle)]
 #[inline(never)]
@@ -277,9 +306,17 @@ pub(super) extern "C" fn frontend_of(cookie: u64, backend: u64, protocol: u32) -
     get::<SocketEntry>(cookie, backend, PEER).map_or(0, |it| pack(it.value.address, it.value.port))
 }
 
-/// Removes all that belongs to a socket. `ended` is called with its connection.
+/// Removes the connection of a socket that connects again without translation.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(super) extern "C" fn disconnect(cookie: u64) -> u32 {
+    close(cookie, |_| {});
+    0
+}
+
+/// Removes the connection of a socket, and calls `ended` with it.
 #[inline(always)]
-pub(super) fn release(cookie: u64, protocol: u32, ended: impl Fn(&Connection)) {
+fn close(cookie: u64, ended: impl Fn(&Connection)) {
     let end = |connection: &Connection| {
         ended(connection);
         if connection.protocol == u16::from(IPPROTO_UDP) {
@@ -297,6 +334,12 @@ pub(super) fn release(cookie: u64, protocol: u32, ended: impl Fn(&Connection)) {
         end(connection);
         close_in_table(cookie);
     });
+}
+
+/// Removes all that belongs to a socket. `ended` is called with its connection.
+#[inline(always)]
+pub(super) fn release(cookie: u64, protocol: u32, ended: impl Fn(&Connection)) {
+    close(cookie, ended);
     if protocol == u32::from(IPPROTO_TCP) {
         return;
     }

@@ -1,15 +1,17 @@
 //! Connections that go on to another node, before the kernel has made packets of their frames (XDP).
 //!
-//! Watches FLOWS, which [`uplink`](super) fills: the first and the last packets of a connection are not for here,
+//! Watches the connection table, which [`uplink`](super) fills: the first and the last packets of a connection are not for here,
 //! nor is anything out of the ordinary. All that passes untouched, and the same decision is made of it behind
 //! the driver. So nothing in a frame changes before it is certain that it goes out again, by the
 //! interface that it came by. Who reacts next: the next machine.
 
 use aya_ebpf::bindings::xdp_action::{XDP_PASS, XDP_TX};
+use aya_ebpf::bindings::xdp_md;
 use aya_ebpf::helpers::generated::bpf_redirect;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::Array;
 use aya_ebpf::programs::XdpContext;
+use pintle_ebpf_abi::conntrack::Segment;
 use pintle_ebpf_abi::{FlowKey, UNTOUCHED};
 
 mod ipv6;
@@ -62,11 +64,18 @@ pub(crate) enum Back {
 }
 
 #[inline(always)]
-pub(crate) fn receive(mut ctx: XdpContext, back: Back) -> u32 {
+pub(crate) fn receive(ctx: XdpContext, back: Back) -> u32 {
     if XDP_PAUSED.get(0) == Some(&1) {
         return XDP_PASS;
     }
-    send_on(&mut ctx, back).unwrap_or(XDP_PASS)
+    let verdict = forward_frame(ctx.ctx, back);
+    way::settle(verdict != XDP_PASS);
+    verdict
+}
+
+#[inline(never)]
+fn forward_frame(ctx: *mut xdp_md, back: Back) -> u32 {
+    send_on(&mut XdpContext::new(ctx), back).unwrap_or(XDP_PASS)
 }
 
 /// The first words of the frame, if it has so many.
@@ -130,8 +139,15 @@ fn translate<const COUNT: usize>(
     checksum: usize,
     back: Back,
 ) -> Option<u32> {
-    let way = way::find(ctx, key, flags)?;
-    let mut flow = way.flow;
+    let frame = words::<COUNT>(ctx)?;
+    let segment = segment(
+        frame,
+        PORTS,
+        u16::from_be(frame[LENGTH]).wrapping_sub(IPV4),
+        flags,
+    );
+    let way = way::find(ctx, key, segment)?;
+    let mut flow = way.found.flow;
     if flow.flags & UNTOUCHED != 0 {
         flow.destination = key.destination;
         flow.destination_port = key.destination_port;
@@ -171,6 +187,24 @@ fn translate<const COUNT: usize>(
     [frame[DESTINATION], frame[DESTINATION + 1]] = halves(flow.destination);
     [frame[PORTS], frame[PORTS + 1]] = [flow.source_port, flow.destination_port];
     Some(leave(frame, way, back))
+}
+
+/// The TCP segment of `length` bytes that begins at the word `ports`. The words of a UDP frame end before its numbers.
+#[inline(always)]
+fn segment(frame: &[u16], ports: usize, length: u16, control: u8) -> Segment {
+    let Some(&[a, b, c, d, offset]) = frame.get(ports + 2..ports + 7) else {
+        return Segment {
+            control,
+            end: 0,
+            ack: 0,
+        };
+    };
+    let data = length.wrapping_sub((u16::from_be(offset) >> 12) * 4);
+    Segment {
+        control,
+        end: u32::from_be(address([a, b])).wrapping_add(data.into()),
+        ack: u32::from_be(address([c, d])),
+    }
 }
 
 /// Addresses the frame to the next machine, and sends it there.

@@ -1,15 +1,17 @@
-//! How much stack the BPF programs use, with all that they call.
+//! How much stack and how many maps the BPF programs use, with all that they call.
 //!
 //! Reads the object and changes nothing. Linux before 6.9 counts each function in steps of 32 bytes, so that
 //! programs which a newer one takes can be too much for 6.1. Who reacts next: whoever builds them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, ensure};
 use object::{Object, ObjectSection, ObjectSymbol, RelocationTarget, SymbolKind};
 
 /// What they may use of the 512 bytes there are: other compilers need a little more.
 const MOST: u32 = 480;
+/// `MAX_USED_MAPS` of Linux 6.1.
+const MOST_MAPS: usize = 64;
 const STEP: u32 = 32;
 /// Bytes of one.
 const INSTRUCTION: u64 = 8;
@@ -35,13 +37,34 @@ struct Function {
     /// Bytes of stack, as they are counted.
     stack: u32,
     calls: Vec<Place>,
+    /// A section of constants or variables is one map.
+    maps: BTreeSet<Place>,
 }
 
 /// Refuses an object whose programs need too much.
 pub(super) fn check(object: &[u8]) -> Result<()> {
     let functions = functions(object).context("reading the functions of the BPF programs")?;
     let mut starts = functions.keys();
-    starts.try_for_each(|start| descend(&functions, *start, &[]))
+    starts.try_for_each(|start| descend(&functions, *start, &[]))?;
+    for function in functions.values() {
+        let (name, used) = (&function.name, maps(&functions, function).len());
+        ensure!(
+            used <= MOST_MAPS,
+            "the BPF function {name} uses {used} maps, and may use {MOST_MAPS}; hint: make an array a region of the arena"
+        );
+    }
+    Ok(())
+}
+
+/// The maps of a function and of all that it calls.
+fn maps(functions: &BTreeMap<Place, Function>, function: &Function) -> BTreeSet<Place> {
+    let called = BTreeSet::from_iter(&function.calls)
+        .into_iter()
+        .filter_map(|it| functions.get(it));
+    called
+        .flat_map(|it| maps(functions, it))
+        .chain(function.maps.iter().copied())
+        .collect()
 }
 
 /// Follows all calls, which end where there is no stack left.
@@ -72,13 +95,20 @@ fn functions(object: &[u8]) -> Result<BTreeMap<Place, Function>> {
             continue;
         };
         let section = file.section_by_index(index)?;
-        let mut relocated = BTreeMap::new();
+        let (mut relocated, mut maps) = (BTreeMap::new(), BTreeSet::new());
         for (at, relocation) in section.relocations() {
             if let RelocationTarget::Symbol(target) = relocation.target() {
                 let target = file.symbol_by_index(target)?;
                 if let Some(index) = target.section_index() {
                     let place = (index.0, target.address() / INSTRUCTION);
                     relocated.insert(at / INSTRUCTION, place);
+                    if at.wrapping_sub(symbol.address()) < symbol.size() {
+                        maps.extend(match file.section_by_index(index)?.name()? {
+                            ".text" => None,
+                            "maps" | ".maps" => Some(place),
+                            _ => Some((index.0, 0)),
+                        });
+                    }
                 }
             }
         }
@@ -90,6 +120,7 @@ fn functions(object: &[u8]) -> Result<BTreeMap<Place, Function>> {
             name: symbol.name()?.to_owned(),
             stack,
             calls,
+            maps,
         };
         functions.insert(start, function);
     }
@@ -165,6 +196,7 @@ mod tests {
             name: format!("uses_{stack}"),
             stack,
             calls: calls.iter().map(|at| (0, *at)).collect(),
+            maps: [(1, 0), (1, u64::from(stack))].into(),
         };
         let all = |middle| {
             BTreeMap::from([
@@ -174,6 +206,7 @@ mod tests {
             ])
         };
         assert!(descend(&all(384), (0, 0), &[]).is_ok());
+        assert_eq!(maps(&all(384), &function(32, &[1])).len(), 4);
         let error = descend(&all(416), (0, 0), &[]).unwrap_err().to_string();
         assert!(error.contains("512"), "{error}");
         assert!(

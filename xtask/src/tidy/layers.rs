@@ -17,7 +17,8 @@ use super::{error_text, keys};
 const HEADING: &str = "// Layer:";
 const CYCLIC: &str = "(cyclic)";
 /// The crates that compose others. They may declare no cyclic layer.
-const ACYCLIC: [&str; 4] = [
+const ACYCLIC: [&str; 5] = [
+    "agent-ebpf/src",
     "agent/cmd",
     "agent/src",
     "control-plane/src",

@@ -8,7 +8,7 @@ use super::{Back, ETHERNET, LIMITS, VERSION, address, halves, is_own, leave, way
 use crate::ip::{IPPROTO_TCP, IPPROTO_UDP, amend, difference, fold};
 use crate::ip6::HEADER;
 use crate::nat::difference6;
-use crate::{alias, route};
+use crate::{alias, ip6};
 
 // As for IPv4.
 const LENGTH: usize = 9;
@@ -74,10 +74,11 @@ fn translate<const COUNT: usize>(
         destination_port: frame[PORTS + 1],
         protocol: u32::from(protocol),
     };
-    let way = way::find(ctx, &key, flags)?;
-    let flow = way.flow;
-    let source = route::words(alias::address(flow.source)?);
-    let destination = route::words(alias::address(flow.destination)?);
+    let segment = super::segment(frame, PORTS, u16::from_be(frame[LENGTH]), flags);
+    let way = way::find(ctx, &key, segment)?;
+    let flow = way.found.flow;
+    let source = ip6::words(alias::address(flow.source)?);
+    let destination = ip6::words(alias::address(flow.destination)?);
 
     let frame = words::<COUNT>(ctx)?;
     if is_unfinished(frame, &before, protocol, frame[checksum]) || !is_own(frame, way) {

@@ -1,6 +1,6 @@
 //! How the packets of a connection go on by the interface that they came by.
 //!
-//! Watches FLOWS, where it notes what [`goes_on`] does, and the node's routes and neighbours. Changes [`WAYS`],
+//! Watches the connection table, where it tracks the packet, and the node's routes and neighbours. Changes [`WAYS`],
 //! where each processor keeps what it was told until the kernel's clock ticks again, a few milliseconds at most:
 //! packets come in trains, and to ask for each of them takes longer than all the rest.
 
@@ -8,12 +8,13 @@ use aya_ebpf::helpers::generated::bpf_jiffies64;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::PerCpuArray;
 use aya_ebpf::programs::XdpContext;
-use pintle_ebpf_abi::{Flow, FlowKey, THROUGH};
+use pintle_ebpf_abi::conntrack::{CURRENT, REPLY, Segment};
+use pintle_ebpf_abi::{FlowKey, OPENING};
 
 use super::ETHERNET;
+use crate::conntrack::{self, DUE, IN_DRIVER, KNOWN, OF_OTHERS, Translation};
 use crate::exit::Exit;
-use crate::flows::goes_on;
-use crate::maps::{self, OF_OTHERS};
+use crate::tuple::is_tcp;
 
 /// Bits of a place in [`WAYS`].
 const BITS: u32 = 10;
@@ -23,14 +24,11 @@ const BITS: u32 = 10;
 static WAYS: PerCpuArray<Way> = PerCpuArray::with_max_entries(1 << BITS, 0);
 
 /// What a packet goes on with.
-#[derive(Clone, Copy)]
 #[repr(C)]
 pub(super) struct Way {
     /// When the node said so, in ticks of the kernel's clock.
     tick: u64,
-    key: FlowKey,
-    /// Its next addresses and ports.
-    pub(super) flow: Flow,
+    pub(super) found: Translation,
     /// The interface that it came by and leaves by.
     pub(super) interface: u32,
     /// Hardware address of that.
@@ -41,9 +39,39 @@ pub(super) struct Way {
     length: u64,
 }
 
+/// A packet that changes its record. That needs more stack than [`find`] has left, so it waits for [`settle`].
+#[repr(C)]
+struct Update {
+    /// Its protocol is 0 if nothing is due.
+    key: FlowKey,
+    control: u32,
+    end: u32,
+    ack: u32,
+}
+
+#[map]
+static UPDATE: PerCpuArray<Update> = PerCpuArray::with_max_entries(1, 0);
+
+#[inline(always)]
+fn update<'a>() -> Option<&'a mut Update> {
+    // SAFETY: this CPU's value is not used elsewhere while the program runs.
+    Some(unsafe { &mut *UPDATE.get_ptr_mut(0)? })
+}
+
+/// Tracks the packet, unless TC will. If another CPU interferes, the next packet makes up for it.
+#[inline(always)]
+pub(super) fn settle(is_forwarded: bool) {
+    if let Some(due) = update().filter(|it| it.key.protocol != 0) {
+        if is_forwarded {
+            conntrack::advance_record(&due.key, due.control, due.end, due.ack);
+        }
+        due.key.protocol = 0;
+    }
+}
+
 /// `None`: it does not go on, or not like that. A packet that exceeds the route's MTU is left to TC.
 #[inline(always)]
-pub(super) fn find(ctx: &XdpContext, key: &FlowKey, flags: u8) -> Option<&'static Way> {
+pub(super) fn find(ctx: &XdpContext, key: &FlowKey, segment: Segment) -> Option<&'static Way> {
     let interface = ctx.ingress_ifindex() as u32;
     // SAFETY: the helper has no preconditions.
     let tick = unsafe { bpf_jiffies64() };
@@ -51,15 +79,28 @@ pub(super) fn find(ctx: &XdpContext, key: &FlowKey, flags: u8) -> Option<&'stati
     // SAFETY: this processor's values are nobody else's while the program runs.
     let known = unsafe { &mut *kept };
     let length = ((ctx.data_end() - ctx.data()) as u64).wrapping_sub(ETHERNET.into());
-    if known.tick == tick
+    // Conntrack follows the sequence numbers of each TCP segment.
+    if !is_tcp(key)
+        && known.tick == tick
         && length <= known.length
         && known.interface == interface
-        && known.key == *key
+        && known.found.key == *key
     {
         return Some(known);
     }
-    let flow = maps::flow(key, OF_OTHERS).filter(|flow| flow.flags & THROUGH != 0)?;
-    if !goes_on(key, &flow, flags) {
+    (known.tick, known.found.key) = (0, *key);
+    let Segment { control, end, ack } = segment;
+    let outcome =
+        conntrack::find_record(&mut known.found, control.into(), end, OF_OTHERS | IN_DRIVER);
+    let flow = &known.found.flow;
+    if outcome == DUE && flow.flags & (CURRENT | REPLY | OPENING) != CURRENT | REPLY | OPENING {
+        *update()? = Update {
+            key: *key,
+            control: control.into(),
+            end,
+            ack,
+        };
+    } else if outcome != KNOWN {
         return None;
     }
     // Connections to one backend share its next hop.
@@ -68,15 +109,8 @@ pub(super) fn find(ctx: &XdpContext, key: &FlowKey, flags: u8) -> Option<&'stati
     if exit.interface != interface {
         return None;
     }
-    *known = Way {
-        tick,
-        key: *key,
-        flow,
-        interface,
-        sender: [d, e, f],
-        receiver: [a, b, c],
-        length,
-    };
+    (known.tick, known.interface, known.length) = (tick, interface, length);
+    (known.sender, known.receiver) = ([d, e, f], [a, b, c]);
     Some(known)
 }
 

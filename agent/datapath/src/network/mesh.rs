@@ -38,6 +38,13 @@ pub(super) fn is_per_packet(
     }
 }
 
+/// Whether the pod asks for its UDP and MPTCP sockets to be translated like its TCP sockets.
+pub(super) fn is_at_socket(annotations: &BTreeMap<String, String>) -> bool {
+    annotations
+        .get(TRANSLATION)
+        .is_some_and(|it| it == "socket")
+}
+
 /// A socket would route by the backend's address, which may be on a secondary network. A macvlan cannot even reach its
 /// own node there, and so the API.
 pub(super) fn is_multihomed(annotations: &BTreeMap<String, String>) -> bool {
@@ -115,5 +122,6 @@ mod tests {
         assert_eq!(is_per_packet(&none, Some(&spec("ALL"))), Ok(true));
         assert_eq!(is_per_packet(&none, Some(&spec("NET_RAW"))), Ok(false));
         assert_eq!(is_per_packet(&socket, Some(&spec("NET_ADMIN"))), Ok(false));
+        assert!(is_at_socket(&socket) && !is_at_socket(&none));
     }
 }

@@ -254,7 +254,7 @@ impl Node {
                 uid,
                 address,
                 pod.bandwidth,
-                Some(pod.per_packet || pod.is_multihomed),
+                Some(pod.translation()),
             )
         });
         if connected.is_err() && is_new {
@@ -283,7 +283,7 @@ impl Node {
         uid: &str,
         address: Ipv4Addr,
         bandwidth: Bandwidth,
-        per_packet: Option<bool>,
+        translation: Option<u32>,
     ) -> Result<Connected, NetworkError> {
         let plan = PodPlan {
             by_netkit: self.has_netkit,
@@ -299,7 +299,7 @@ impl Node {
             near: &[],
         };
         plan.connect(netlink, inside, |connected| {
-            self.attach_data_path(uid, connected, address, per_packet)
+            self.attach_data_path(uid, connected, address, translation)
         })
     }
 
@@ -387,7 +387,7 @@ impl Node {
         uid: &str,
         connected: &Connected,
         address: Ipv4Addr,
-        per_packet: Option<bool>,
+        translation: Option<u32>,
     ) -> Result<(), NetworkError> {
         let link = &connected.link;
         if let Some(data_path) = &self.data_path {
@@ -399,7 +399,7 @@ impl Node {
                 address,
                 address_6: self.ipv6_of(address).map(|(second, _)| second),
                 is_limited: connected.is_limited,
-                per_packet,
+                translation,
                 namespace: connected.namespace,
                 namespace_id: link.peer_namespace,
                 pod_mac: pod_mac(address),
@@ -639,6 +639,8 @@ pub fn upgrade_masquerade(config: &NetworkConfig) -> std::io::Result<()> {
 fn install_masquerade(config: &NetworkConfig, exempt: &[IpAddr]) -> std::io::Result<()> {
     let name = table_name(&config.instance_id);
     nft::install::<Ipv4Addr>(&name, config.pod_cidr, config.cluster_cidr, exempt)?;
+    // The sysctl exists only once the table has loaded conntrack.
+    forwarding::extend_close_wait();
     match config.ipv6 {
         Some(ipv6) => nft::install::<Ipv6Addr>(&name, ipv6.pod_cidr, ipv6.cluster_cidr, exempt),
         None => Ok(()),

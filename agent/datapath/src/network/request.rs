@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::Pod;
+use pintle_ebpf_abi::{AT_SOCKET, PER_PACKET};
 use pintle_kube_types::external::{ExternalPort, Field, Reserved};
 
 use super::bandwidth::{Bandwidth, BandwidthError};
@@ -41,6 +42,8 @@ pub struct PodRequest {
     pub per_packet: bool,
     /// The same is preferred, because it has secondary networks.
     pub is_multihomed: bool,
+    /// Its UDP and MPTCP sockets are to be translated at the socket too.
+    pub at_socket: bool,
     /// Ports of the node that lead to it.
     pub ports: Vec<PortMapping>,
     /// Addresses that it wants; none: any.
@@ -78,10 +81,22 @@ impl PodRequest {
             bandwidth: Bandwidth::of(annotations)?,
             per_packet: mesh::is_per_packet(annotations, pod.spec.as_ref())?,
             is_multihomed: mesh::is_multihomed(annotations),
+            at_socket: mesh::is_at_socket(annotations),
             ports: ports(pod),
             addresses: addresses.map(|text| text.trim().to_owned()).collect(),
             hardware: annotations.get(MAC).cloned(),
         })
+    }
+
+    /// See [`PodLink::translation`](crate::service::PodLink::translation).
+    pub(super) fn translation(&self) -> u32 {
+        if self.per_packet || self.is_multihomed {
+            PER_PACKET
+        } else if self.at_socket {
+            AT_SOCKET
+        } else {
+            0
+        }
     }
 
     /// Drops the port mappings with which a CNI plugin would capture a reserved address.

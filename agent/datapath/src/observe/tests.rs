@@ -156,7 +156,7 @@ fn maps_grow_at_a_start_and_lose_nothing() {
     let changes = web(listener.local_addr().unwrap().port());
     let mut synchroniser = node.synchroniser(DataPath::open(&before).unwrap());
     assert_eq!(synchroniser.apply(changes.clone()).problem, None);
-    let (backends, flows) = (map::BACKENDS, map::FLOWS);
+    let (backends, flows) = (map::BACKENDS, map::VERDICTS);
     let was = (capacity(&before, backends), capacity(&before, flows));
     drop(synchroniser);
     TcpStream::connect(vip()).unwrap();

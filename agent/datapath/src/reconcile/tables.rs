@@ -80,6 +80,9 @@ impl Keeper {
             let is_new = self.synced.is_some_and(|it| it.elapsed() < TAKEOVER);
             self.next_adoption = Instant::now() + if is_new { INTERVAL } else { THOROUGH };
             tables.adopt()?;
+            if self.synced.is_some_and(|it| it.elapsed() >= THOROUGH) {
+                tables.clear_legacy()?;
+            }
         }
         for (spec, next) in SPECS.iter().zip(&mut self.next_sweeps) {
             let begun = Instant::now();

@@ -26,6 +26,7 @@ mod counts;
 mod dns;
 mod firewall;
 mod flows;
+mod host_flows;
 mod isolation;
 mod links;
 mod outside;
@@ -49,11 +50,9 @@ use aya::{Ebpf, Pod as Plain};
 use ipnet::{IpNet, Ipv4Net};
 use parking_lot::Mutex;
 use pintle_ebpf_abi::{
-    Backend, BackendKey, Entry, Frontend, FrontendKey, LIMITED, PER_PACKET, Peer, PeerKey, Pod,
-    Range6, Source, UdpFlowKey, is_alias, map, program,
+    AT_SOCKET, Backend, BackendKey, Entry, Frontend, FrontendKey, LIMITED, PER_PACKET, Peer,
+    PeerKey, Pod, Range6, Source, UdpFlowKey, is_alias, map, program,
 };
-#[cfg(test)]
-use pintle_ebpf_abi::{Flow, FlowKey};
 use tokio::sync::watch;
 
 use super::aliases::AliasBook;
@@ -66,10 +65,12 @@ use super::tables::Tables;
 use super::xdp::Attachment;
 use super::{ServiceConfig, bpffs, btf, pins, sizes};
 use crate::cidr::{Address, ClusterCidr};
+use crate::links::Masquerade;
 use crate::sys::{self, bpf};
 use aliases::AliasMaps;
 use counts::Counts;
 use firewall::FirewallTable;
+use host_flows::HostFlowMaps;
 use isolation::{Isolated, PolicyMaps};
 pub(crate) use isolation::{Isolation, PortPrefix, RemoteRange};
 use links::LinkMaps;
@@ -100,8 +101,9 @@ pub struct PodLink {
     pub address_6: Option<Ipv6Addr>,
     /// What comes to the pod has a limit, which is at that interface.
     pub is_limited: bool,
-    /// Its Service traffic is translated per packet and not at the socket; `None`: as before.
-    pub per_packet: Option<bool>,
+    /// Where its Service traffic is translated: [`PER_PACKET`], [`AT_SOCKET`], or 0 to decide by protocol. `None`: as
+    /// before.
+    pub translation: Option<u32>,
     /// Cookie of the pod's network namespace, where Services are to exist; `None`: as before.
     pub namespace: Option<u64>,
     /// Number of that namespace as seen from the caller's.
@@ -124,6 +126,7 @@ struct Inner {
     cgroup: PathBuf,
     tcx: bool,
     dual_stack: bool,
+    masquerade: Masquerade,
     aliases: AliasBook,
     firewall: FirewallTable,
     /// Whether the maps have the pods that were connected before they were made.
@@ -152,10 +155,6 @@ struct Maps {
     peers: TypedMap<PeerKey, Peer>,
     udp_flows: TypedMap<UdpFlowKey, Backend>,
     connected: TypedMap<UdpFlowKey, Backend>,
-    #[cfg(test)]
-    flows: TypedMap<FlowKey, Flow>,
-    #[cfg(test)]
-    pod_flows: TypedMap<FlowKey, Flow>,
     node: Array<MapData, u32>,
     node_6: Array<MapData, u32>,
     quiet: Array<MapData, u32>,
@@ -163,6 +162,7 @@ struct Maps {
     pods: HashMap<MapData, u32, <Pod as Entry>::Bytes>,
     namespaces: HashMap<MapData, u64, u32>,
     links: LinkMaps,
+    host_flows: HostFlowMaps,
     policy: PolicyMaps,
     counts: Counts,
     aliases: AliasMaps,
@@ -253,6 +253,7 @@ impl DataPath {
         })?;
         let has_pods = !pins::has_others(&config.bpffs_dir);
         let sizes = sizes::within(config.map_memory, config.dual_stack);
+        let sizes = sizes::for_cpus(sizes, aya::util::online_cpus().map_or(1, |it| it.len()));
         resize::resize(&config.bpffs_dir, &sizes)?;
         let mut loader = pins::loader(&config.bpffs_dir)?;
         for (map, entries) in &sizes {
@@ -263,6 +264,8 @@ impl DataPath {
         let firewall = FirewallTable::new(config);
         let is_enforced = u32::from(firewall.is_enforced);
         loader.override_global(pintle_ebpf_abi::firewall::ENABLED, &is_enforced, true);
+        let masquerades = u32::from(config.masquerade == Masquerade::Ebpf);
+        loader.override_global(pintle_ebpf_abi::link::MASQUERADE, &masquerades, true);
         let octets = |range: ClusterCidr| {
             let ClusterCidr { v4, v6 } = range;
             let v4 = [v4.network(), v4.netmask()].map(|address| address.octets());
@@ -297,10 +300,6 @@ impl DataPath {
             peers: take(&mut ebpf, map::PEERS)?,
             udp_flows: take(&mut ebpf, map::UDP_FLOWS)?,
             connected: take(&mut ebpf, map::CONNECTED)?,
-            #[cfg(test)]
-            flows: take(&mut ebpf, map::FLOWS)?,
-            #[cfg(test)]
-            pod_flows: take(&mut ebpf, map::POD_FLOWS)?,
             node: take(&mut ebpf, map::NODE)?,
             node_6: take(&mut ebpf, map::NODE_6)?,
             quiet: take(&mut ebpf, map::QUIET)?,
@@ -308,6 +307,7 @@ impl DataPath {
             pods: take(&mut ebpf, map::PODS)?,
             namespaces: take(&mut ebpf, map::NAMESPACES)?,
             links: LinkMaps::take(&mut ebpf)?,
+            host_flows: HostFlowMaps::take(&mut ebpf)?,
             policy: PolicyMaps::take(&mut ebpf)?,
             counts: take(&mut ebpf, map::SERVICES)?,
             aliases: AliasMaps::take(&mut ebpf)?,
@@ -323,6 +323,7 @@ impl DataPath {
                 cgroup: config.attach_cgroup.clone(),
                 tcx,
                 dual_stack: config.dual_stack,
+                masquerade: config.masquerade,
                 aliases,
                 firewall,
                 has_pods: watch::Sender::new(has_pods),
@@ -378,11 +379,9 @@ impl DataPath {
     pub fn attach_pod(&self, pod: &PodLink) -> Result<(), DataPathError> {
         let mut loaded = self.inner.loaded.lock();
         let before = loaded.pod(pod.address)?;
-        let translation = match pod.per_packet {
-            Some(true) => PER_PACKET,
-            Some(false) => 0,
-            None => before.map_or(0, |before| before.flags & PER_PACKET),
-        };
+        let translation = pod
+            .translation
+            .unwrap_or_else(|| before.map_or(0, |it| it.flags & (PER_PACKET | AT_SOCKET)));
         let entry = Pod {
             ifindex: pod.ifindex,
             // None is the caller's own, where no socket of the pod's is found.
@@ -545,6 +544,7 @@ impl DataPath {
 
     /// Performs writes in their order. An error comes with the number of those before it, which are done.
     pub(super) fn write(&self, ops: &[Op]) -> Result<(), (usize, DataPathError)> {
+        self.prepare_frontends(ops);
         let mut loaded = self.inner.loaded.lock();
         let maps = &mut loaded.maps;
         let aliases = &self.inner.aliases;

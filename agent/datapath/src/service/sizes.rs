@@ -4,7 +4,9 @@
 //! agent writes take memory as they fill, but for 16 bytes for each entry there is room for; those of what
 //! the programs remember of connections take it from the start, and forget the oldest when they are full.
 
-use pintle_ebpf_abi::map;
+use pintle_ebpf_abi::conntrack::EVICTIONS;
+use pintle_ebpf_abi::host_flows::HOST_FLOWS;
+use pintle_ebpf_abi::{MAX_FRAGMENTS, MAX_LOADS, MAX_TURNS, map};
 use pintle_kube_types::quantity::Quantity;
 
 /// Part of the machine's memory that full maps may take.
@@ -33,7 +35,7 @@ const fn sized(map: &'static str, entries: u32, bytes: u64) -> Sized {
 }
 
 /// Enough for 30 000 Services with several endpoints each, and as many connections from outside.
-const SIZED: [Sized; 12] = [
+const SIZED: [Sized; 11] = [
     sized(map::FRONTENDS, 65_536, 96),
     sized(map::BACKENDS, 262_144, 88),
     sized(map::SOURCES, 32_768, 64),
@@ -43,8 +45,8 @@ const SIZED: [Sized; 12] = [
     sized(map::UDP_FLOWS, 8_192, 88),
     sized(map::CONNECTED, 16_384, 88),
     sized(map::AFFINITIES, 8_192, 104),
-    sized(map::FLOWS, 65_536, 96),
-    sized(map::POD_FLOWS, 16_384, 96),
+    // A ticket, and part of a record: many tickets are of records that have since been established or removed.
+    sized(EVICTIONS, 49_152, 160),
     sized(map::VERDICTS, 32_768, 96),
 ];
 
@@ -104,12 +106,55 @@ pub(super) fn within(bytes: u64, dual_stack: bool) -> Sizes {
     of_both.chain(of_ipv6).collect()
 }
 
+/// The LRU maps whose size follows the memory.
+const SIZED_LRU: [&str; 9] = [
+    map::PEERS,
+    map::UDP_FLOWS,
+    map::CONNECTED,
+    map::AFFINITIES,
+    map::VERDICTS,
+    map::CLIENTS,
+    map::CLIENT_ADDRESSES,
+    map::REMOTE_ALIASES,
+    map::REMOTE_ADDRESSES,
+];
+
+/// The other LRU maps, with their entries on a machine with few CPUs.
+const FIXED_LRU: [(&str, u32); 10] = [
+    ("KERNEL_SOCKETS", 4_096),
+    (HOST_FLOWS, 4_096),
+    (map::TURNS, MAX_TURNS),
+    (map::LOADS, MAX_LOADS),
+    (map::FRAGMENTS, MAX_FRAGMENTS),
+    ("ALLOWED_FRAGMENTS", MAX_FRAGMENTS),
+    ("DATAGRAMS", MAX_FRAGMENTS),
+    ("HELD_FRAGMENTS", FEWEST),
+    ("FORWARDED", 4_096),
+    ("PENDING", 2_048),
+];
+
+/// Each CPU takes this many free entries of an LRU map at once. Once all are taken, the next CPU evicts, however
+/// empty the map is. Only kernels since mid-2025 lower the number for a small map.
+const LOCAL_FREE_TARGET: usize = 128;
+
+/// Enlarges the LRU maps so that the CPUs' free lists hold at most half of each.
+pub(super) fn for_cpus(mut sizes: Sizes, cpus: usize) -> Sizes {
+    let least = u32::try_from(2 * LOCAL_FREE_TARGET * cpus).unwrap_or(u32::MAX);
+    for (map, entries) in &mut sizes {
+        if SIZED_LRU.contains(map) && *entries > WITHOUT_IPV6 {
+            *entries = least.max(*entries);
+        }
+    }
+    sizes.extend(FIXED_LRU.map(|(map, entries)| (map, least.max(entries))));
+    sizes
+}
+
 /// The most entries of a [table](super::tables) that may take so many quarters of `bytes`.
 pub(super) fn table_limit(bytes: u64, quarters: u64) -> u32 {
     /// An element, and its bucket.
     const ENTRY: u64 = 96 + 16;
-    /// The kernel limits the buckets of a map to 4 GiB.
-    const LARGEST: u32 = 1 << 27;
+    /// The kernel limits the buckets of a map to 4 GiB, and the connection table has a reserve too.
+    const LARGEST: u32 = 1 << 26;
     let entries = (bytes.max(LEAST) / 4).saturating_mul(quarters) / ENTRY;
     u32::try_from(entries).unwrap_or(LARGEST).min(LARGEST)
 }
@@ -134,9 +179,12 @@ pub fn parse_memory(text: &str) -> Result<u64, String> {
 
 #[cfg(test)]
 mod tests {
+    use aya::maps::{MapInfo, MapType};
     use proptest::prelude::*;
 
     use super::*;
+    use crate::service::pins;
+    use crate::service::testing::TestNode;
 
     #[test]
     fn a_usual_machine_has_room_for_many_services() {
@@ -144,7 +192,7 @@ mod tests {
         let of = |map| sizes.iter().find(|(own, _)| *own == map).unwrap().1;
         assert!(of(map::FRONTENDS) >= 60_000);
         assert!(of(map::BACKENDS) >= 240_000);
-        assert!(of(map::FLOWS) >= 65_536);
+        assert!(of(EVICTIONS) >= 49_152);
         assert_eq!(parse_memory("64Mi"), Ok(64 << 20));
         assert!(parse_memory("1Mi").is_err() && parse_memory("much").is_err());
     }
@@ -155,6 +203,25 @@ mod tests {
         let connections = |machine| table_limit(default_memory(machine), 16) / 2 / 9 * 8;
         assert!(connections(1 << 30) >= 131_072);
         assert!(connections(16 << 30) >= 1_000_000);
+    }
+
+    #[test]
+    fn every_lru_map_of_the_programs_outlasts_the_free_lists_of_256_cpus() {
+        let Some(node) = TestNode::new("sizes-lru") else {
+            return;
+        };
+        let _open = node.open();
+        let sizes = for_cpus(within(LEAST, true), 256);
+        let mut checked = 0;
+        for (name, pin) in pins::present(&node.config().bpffs_dir).unwrap() {
+            let kind = MapInfo::from_pin(pin).unwrap().map_type().unwrap();
+            // The programs insert nothing into the flow maps of earlier releases.
+            if kind == MapType::LruHash && name != map::FLOWS && name != map::POD_FLOWS {
+                assert!(sizes.contains(&(name.as_str(), 65_536)), "{name}");
+                checked += 1;
+            }
+        }
+        assert_eq!(checked, SIZED_LRU.len() + FIXED_LRU.len());
     }
 
     proptest! {

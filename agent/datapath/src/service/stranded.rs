@@ -120,7 +120,7 @@ impl Stranded {
 
     fn connect(&self, data_path: &DataPath, socket: &UdpSocket) -> Result<(), ReconnectError> {
         let aliases = data_path.aliases();
-        // Refused if the last endpoint has gone since.
+        // If the last endpoint has gone since, the programs park the socket or refuse.
         if self.has_endpoints && socket.connect(self.service(&aliases)).is_ok() {
             return Ok(());
         }

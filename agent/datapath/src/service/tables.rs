@@ -1,10 +1,11 @@
 //! The agent's side of the BPF tables that never evict; see [`pintle_ebpf_abi::table`].
 //!
 //! This file reads and writes entries. [`upkeep`] resizes the tables and removes what has expired, and [`connections`]
-//! keeps the connection table and the LRU maps of flows consistent.
+//! has what is particular to the connection table.
 
 mod clients;
 pub(crate) mod connections;
+mod legacy;
 mod policies;
 mod sockets;
 pub(crate) mod upkeep;
@@ -13,9 +14,9 @@ use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 
-use aya::maps::{Array, ArrayOfMaps, HashMap, IterableMap, Map, MapData, MapError};
+use aya::maps::{Array, ArrayOfMaps, HashMap, IterableMap, Map, MapData, MapError, PerCpuArray};
 use pintle_ebpf_abi::Entry;
-use pintle_ebpf_abi::table::{self, Counter, Room, Table, Tracked};
+use pintle_ebpf_abi::table::{self, Batch, Counter, Room, Table, Tracked};
 
 use super::error::{is_not_found, os_error};
 use super::pins;
@@ -124,6 +125,11 @@ impl Tables {
         Map::from_map_data(MapData::from_pin(pins::of(&self.bpffs_dir, name))?)?.try_into()
     }
 
+    fn layout(&self, name: &str) -> Result<bpf::entries::Layout, MapError> {
+        let map = bpf::obj_get(&pins::of(&self.bpffs_dir, name))?;
+        Ok(bpf::entries::Layout::of(map.as_fd())?)
+    }
+
     fn slots(&self) -> Result<ArrayOfMaps<MapData, Inner>, MapError> {
         self.pinned(table::TABLES)
     }
@@ -166,9 +172,42 @@ impl Tables {
         Ok(own.collect())
     }
 
+    /// The changes that CPUs have not yet added to [`table::COUNTERS`]. A data path of 0.4.0 has none.
+    fn batches(&self, table: Table) -> Result<BTreeMap<Counter, u32>, MapError> {
+        let mut sums = BTreeMap::<Counter, u32>::new();
+        if table != Table::Connections || !pins::of(&self.bpffs_dir, table::BATCHES).exists() {
+            return Ok(sums);
+        }
+        let slots: PerCpuArray<MapData, <Batch as Entry>::Bytes> = self.pinned(table::BATCHES)?;
+        for slot in slots.iter() {
+            for batch in slot?
+                .iter()
+                .copied()
+                .map(Batch::from_bytes)
+                .filter(|it| it.change != 0)
+            {
+                for counter in counters_of(batch.owner, table) {
+                    let sum = sums.entry(counter).or_default();
+                    *sum = sum.wrapping_add_signed(batch.change);
+                }
+            }
+        }
+        Ok(sums)
+    }
+
+    /// All that the programs have counted.
+    fn counts(&self, table: Table) -> Result<BTreeMap<Counter, u32>, MapError> {
+        let mut counts = self.counters(table::COUNTERS, table)?;
+        for (counter, change) in self.batches(table)? {
+            let count = counts.entry(counter).or_default();
+            *count = count.wrapping_add(change);
+        }
+        Ok(counts)
+    }
+
     /// Reads only counters, however many entries there are.
     pub(crate) fn usage(&self, spec: &'static Spec) -> Result<Usage, MapError> {
-        let mut counters = self.counters(table::COUNTERS, spec.table)?;
+        let mut counters = self.counts(spec.table)?;
         for (counter, correction) in self.counters(table::CORRECTIONS, spec.table)? {
             let count = counters.entry(counter).or_default();
             *count = count.wrapping_sub(correction);
@@ -230,6 +269,16 @@ impl Opened {
         let mut maps = self.previous.iter_mut().chain([&mut self.current]);
         maps.try_for_each(|map| found(map.remove(&key.to_bytes())).map(drop))
     }
+}
+
+/// The counters that include an entry of this owner.
+fn counters_of(owner: u32, table: Table) -> [Counter; 3] {
+    [
+        Counter::Total,
+        Counter::Namespace(owner),
+        Counter::Member(owner),
+    ]
+    .map(|it| Counter::of(it.key(table as u32), table).unwrap_or(it))
 }
 
 fn descriptor(map: &Inner) -> BorrowedFd<'_> {

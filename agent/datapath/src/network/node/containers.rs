@@ -129,7 +129,7 @@ impl Node {
             near: &near,
         };
         let connected = plan.connect(netlink, pod, |connected| {
-            self.attach_data_path(uid, connected, address, Some(false))
+            self.attach_data_path(uid, connected, address, Some(0))
         })?;
         tracing::info!(container = attachment.container, %address, "connected a container of another runtime");
         Ok(Connection {

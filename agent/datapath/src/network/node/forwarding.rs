@@ -8,6 +8,7 @@ use crate::network::sysctl::{set_sysctl, sysctl_path};
 use crate::network::{NetworkError, ipam};
 
 pub(super) const FORWARDING: &str = "net/ipv4/ip_forward";
+pub(super) const CLOSE_WAIT: &str = "net/netfilter/nf_conntrack_tcp_timeout_close_wait";
 const FORWARDING_6: &str = "net/ipv6/conf/all/forwarding";
 const CONF: &str = "net/ipv6/conf";
 /// The files in which releases up to 0.4.0 kept the values that their teardown restored.
@@ -24,6 +25,16 @@ pub fn has_ipv6() -> bool {
 
 fn is_one(name: &str) -> bool {
     std::fs::read_to_string(sysctl_path(name)).is_ok_and(|it| it.trim() == "1")
+}
+
+/// Lets a masqueraded connection be silent for an hour after one FIN, as kube-proxy does. With Linux's default of 60 s, a
+/// client that closes its side after the request loses a slow response. Any other value is the administrator's, and stays.
+pub(super) fn extend_close_wait() {
+    if std::fs::read_to_string(sysctl_path(CLOSE_WAIT)).is_ok_and(|it| it.trim() == "60")
+        && let Err(error) = set_sysctl(CLOSE_WAIT, "3600")
+    {
+        tracing::warn!(%error, "failed to extend the timeout of half-closed connections");
+    }
 }
 
 /// Returns the sysctls that were off.

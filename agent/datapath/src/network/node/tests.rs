@@ -16,6 +16,7 @@ mod peers;
 mod policy;
 mod repair;
 mod transit;
+mod translation;
 mod uplink;
 
 use std::collections::BTreeSet;
@@ -295,6 +296,9 @@ fn what_belongs_to_no_pod_is_removed() {
     assert_eq!(std::fs::read_dir(state.path()).unwrap().count(), 0);
     let forwarding = host.run(|| std::fs::read_to_string(sysctl_path(FORWARDING)).unwrap());
     assert_eq!(forwarding.trim(), "1", "other programs may rely on it");
+    let close_wait = sysctl_path(super::forwarding::CLOSE_WAIT);
+    let close_wait = host.run(move || std::fs::read_to_string(close_wait).unwrap());
+    assert_eq!(close_wait.trim(), "3600", "as under kube-proxy");
     let notice = host.run(forwarding_notice).unwrap();
     assert!(
         notice.contains("ip_forward") && notice.contains("accept_ra"),

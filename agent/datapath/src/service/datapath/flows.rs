@@ -17,7 +17,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::{DataPath, DataPathError, is_not_found, map_error, pins};
 use crate::service::stranded::nowhere;
-use crate::service::tables::Tables;
+use crate::service::tables::{CONNECTIONS, Tables};
 use crate::sys::bpf;
 
 const TCP: u8 = 6;
@@ -78,12 +78,12 @@ impl DataPath {
             gone.push((way, flow));
         })?;
         let removed = off_runtime(|| Tables::at(&self.inner.bpffs_dir).remove_flows(&gone));
-        removed.map_err(|source| map_error(map::FLOWS, source))
+        removed.map_err(|source| map_error(CONNECTIONS, source))
     }
 
     fn each_flow(&self, visit: impl FnMut(FlowKey, Flow)) -> Result<(), DataPathError> {
         let read = off_runtime(|| Tables::at(&self.inner.bpffs_dir).each_flow(visit));
-        read.map_err(|source| map_error(map::FLOWS, source))
+        read.map_err(|source| map_error(CONNECTIONS, source))
     }
 
     /// Lets UDP sockets choose anew where their backend is gone, and answers those that cannot: they
@@ -126,10 +126,13 @@ impl DataPath {
         Ok(connected.into_iter().collect())
     }
 
-    /// The connections that sockets have by way of Services, by the sockets' cookies.
+    /// The connections that sockets have by way of Services, by the sockets' cookies. Those of the kernel's own
+    /// sockets may have ended.
     pub(in crate::service) fn connections(&self) -> Result<Vec<(u64, Connection)>, DataPathError> {
         let connections = off_runtime(|| Tables::at(&self.inner.bpffs_dir).connections());
-        Ok(connections.map_err(socket_error)?.into_iter().collect())
+        let mut all = self.entries(map::KERNEL_SOCKETS)?;
+        all.extend(connections.map_err(socket_error)?);
+        Ok(all)
     }
 
     /// All addresses that are remembered of sockets and connections.

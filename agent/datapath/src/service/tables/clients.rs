@@ -1,15 +1,14 @@
 //! The aliases of IPv6 clients, which must last as long as a connection in the connection table has them.
 
-use std::os::fd::AsFd;
-
 use aya::maps::{HashMap, MapData, MapError};
 use pintle_ebpf_abi::kept::{KeptAlias, alias_key, is_alias_key};
 use pintle_ebpf_abi::table::{NEVER, Table, Tracked};
 use pintle_ebpf_abi::{Address6, Entry, Flow, FlowKey, is_client_alias, map};
 
+use super::connections::is_evictable;
 use super::{Opened, Raw, Tables, found};
-use crate::service::{pins, sizes};
-use crate::sys::{bpf, clock};
+use crate::service::sizes;
+use crate::sys::clock;
 
 /// Seconds before a scan of the connections in which one that it misses may have been established.
 const GRACE: u32 = 2;
@@ -28,9 +27,7 @@ fn kept(table: &Opened) -> Result<Vec<(u32, Address6)>, MapError> {
 impl Tables {
     /// Whether the LRU map of clients is sized for a cluster with IPv6.
     pub(super) fn has_ipv6(&self) -> Result<bool, MapError> {
-        let map = bpf::obj_get(&pins::of(&self.bpffs_dir, map::CLIENTS))?;
-        let capacity = bpf::entries::Layout::of(map.as_fd())?.capacity;
-        Ok(capacity > sizes::WITHOUT_IPV6)
+        Ok(self.layout(map::CLIENTS)?.capacity > sizes::WITHOUT_IPV6)
     }
 
     /// The address of a client with established connections.
@@ -54,7 +51,7 @@ impl Tables {
         let connections = self.open(Table::Connections)?;
         connections.each(|key: FlowKey, entry: Tracked<Flow>| {
             let clients = [key.source, entry.value.destination].into_iter();
-            let clients = clients.filter(|it| is_client_alias(*it));
+            let clients = clients.filter(|it| is_client_alias(*it) && !is_evictable(&entry.value));
             owners.extend(clients.map(|alias| (alias, entry.owner)));
         })?;
         let mut table = self.open(Table::Clients)?;

@@ -1,136 +1,122 @@
-//! Connections that are translated per packet, in the connection table and the LRU maps.
-//!
-//! The programs of 0.3.0 know only the LRU maps. So what they have established is [adopted](Tables::adopt) after an
-//! upgrade.
+//! The records of connections that are translated per packet; see [`pintle_ebpf_abi::conntrack`].
 
-use std::os::fd::AsFd;
-
-use aya::maps::{HashMap, IterableMap, MapData, MapError};
+use aya::maps::{Array, MapData, MapError};
+use pintle_ebpf_abi::conntrack::{self, CURRENT, EVICTABLE, EVICTIONS, QUEUE_PARTS};
 use pintle_ebpf_abi::table::{Table, Tracked, UNOWNED};
-use pintle_ebpf_abi::{
-    ESTABLISHED, Entry, Flow, FlowKey, OF_POD, OPENING, ROUTE_FLAGS, SEEN, TCP_TIMEOUT, UNTOUCHED,
-    map,
-};
+use pintle_ebpf_abi::{ESTABLISHED, Flow, FlowKey, ROUTE_FLAGS};
 
-use super::{Opened, Raw, Tables, found};
-use crate::sys::{bpf, clock};
+use super::{Opened, Tables, found};
+use crate::sys::clock;
 
-const TCP: u32 = 6;
-
-/// `FLOWS` and `POD_FLOWS`.
-struct Recent([HashMap<MapData, Raw, Raw>; 2]);
-
-impl Recent {
-    fn of(&mut self, flow: &Flow) -> &mut HashMap<MapData, Raw, Raw> {
-        &mut self.0[usize::from(flow.flags & OF_POD != 0)]
-    }
-
-    /// The entry with this key in the map of `like`.
-    fn get(&mut self, key: &FlowKey, like: &Flow) -> Result<Option<Flow>, MapError> {
-        Ok(found(self.of(like).get(&key.to_bytes(), 0))?.map(Flow::from_bytes))
-    }
-
-    fn each(&self, mut visit: impl FnMut(FlowKey, Flow)) -> Result<(), MapError> {
-        let mut maps = self.0.iter().map(|map| map.map().fd().as_fd());
-        Ok(maps.try_for_each(|map| bpf::entries::visit(map, &mut visit))?)
-    }
-
-    /// Both directions of a TCP connection, if they show that its handshake is complete and that it has not ended.
-    fn established(
-        &mut self,
-        key: &FlowKey,
-        like: &Flow,
-    ) -> Result<Option<[(FlowKey, Flow); 2]>, MapError> {
-        let back = like.reverse(key.protocol);
-        let (Some(one), Some(other)) = (self.get(key, like)?, self.get(&back, like)?) else {
-            return Ok(None);
-        };
-        let is_pair = one.reverse(key.protocol) == back && other.reverse(key.protocol) == *key;
-        // The programs of 0.3.0 set no SEEN, and leave the replies of a local backend OPENING.
-        let is_answered = one.flags & SEEN == 0 || other.flags & SEEN != 0 || other.goes_on();
-        let is_open = one.goes_on() && !is_closed(&other);
-        Ok((is_pair && is_answered && is_open).then_some([(*key, one), (back, other)]))
-    }
+/// Whether the entry waits in an eviction queue, and so counts towards no share.
+pub(super) fn is_evictable(flow: &Flow) -> bool {
+    flow.flags & (CURRENT | EVICTABLE) == CURRENT | EVICTABLE
 }
 
-/// Whether an LRU entry of a TCP connection has passed a FIN or RST.
-fn is_closed(flow: &Flow) -> bool {
-    !flow.goes_on() && flow.flags & OPENING == 0
+impl Opened {
+    /// Adds both directions of an established connection whose sequence numbers are unknown.
+    pub(crate) fn insert_connection(
+        &mut self,
+        key: FlowKey,
+        flow: Flow,
+        timeout: u32,
+    ) -> Result<(), MapError> {
+        let flags = flow.flags & ROUTE_FLAGS | ESTABLISHED;
+        let reply = Flow {
+            source: key.destination,
+            destination: key.source,
+            source_port: key.destination_port,
+            destination_port: key.source_port,
+            flags,
+        };
+        let (expires, owner) = (clock::monotonic_seconds()?.saturating_add(timeout), UNOWNED);
+        let both = [
+            (flow.reverse(key.protocol), reply),
+            (key, Flow { flags, ..flow }),
+        ];
+        both.into_iter().try_for_each(|(key, value)| {
+            self.insert(
+                &key,
+                &Tracked {
+                    value,
+                    expires,
+                    owner,
+                },
+            )
+        })
+    }
 }
 
 impl Tables {
-    fn recent(&self) -> Result<Recent, MapError> {
-        Ok(Recent([
-            self.pinned(map::FLOWS)?,
-            self.pinned(map::POD_FLOWS)?,
-        ]))
+    /// Tells the programs what they cannot read from their maps.
+    pub(super) fn configure_conntrack(&self) -> Result<(), MapError> {
+        let mut settings: Array<MapData, u32> = self.pinned(conntrack::CONNTRACK)?;
+        settings.set(
+            conntrack::PART_SIZE,
+            self.layout(EVICTIONS)?.capacity / QUEUE_PARTS,
+            0,
+        )?;
+        settings.set(conntrack::HAS_LEGACY, u32::from(self.has_legacy()?), 0)
     }
 
-    /// Visits each direction of every connection; an established one may be visited twice.
+    /// The entries that a table's map holds beyond its capacity, for evictable records.
+    pub(super) fn reserve(&self, table: Table) -> Result<u32, MapError> {
+        if table != Table::Connections {
+            return Ok(0);
+        }
+        Ok(self.layout(EVICTIONS)?.capacity.saturating_mul(2))
+    }
+
+    /// Visits each direction of every connection, some twice. [`Flow::goes_on`] tells which are established.
     pub(crate) fn each_flow(&self, mut visit: impl FnMut(FlowKey, Flow)) -> Result<(), MapError> {
         self.recent()?.each(&mut visit)?;
         // `pintle net` may read a data path of 0.3.0.
         let Some(table) = found(self.open(Table::Connections))? else {
             return Ok(());
         };
-        table.each(|key, entry: Tracked<Flow>| visit(key, entry.value))
+        let now = clock::monotonic_seconds()?;
+        table.each(|key, mut entry: Tracked<Flow>| {
+            if is_evictable(&entry.value) {
+                entry.value.flags &= !ESTABLISHED;
+            }
+            if entry.expires >= now {
+                visit(key, entry.value);
+            }
+        })
     }
 
-    /// Removes these directions of connections.
+    /// Removes these directions of connections, unless a new connection has taken their place.
     pub(crate) fn remove_flows(&self, flows: &[(FlowKey, Flow)]) -> Result<(), MapError> {
         let mut recent = self.recent()?;
         self.change(Table::Connections, |table| {
             flows.iter().try_for_each(|(key, flow)| {
-                found(recent.of(flow).remove(&key.to_bytes()))?;
-                table.remove(key)
+                recent.remove(key, flow)?;
+                match table.get::<Flow>(key)? {
+                    Some(now) if now.value.reverse(0) == flow.reverse(0) => table.remove(key),
+                    _ => Ok(()),
+                }
             })
         })
     }
 
-    /// Removes the LRU entry of an expired TCP connection, which would keep its port. That of a UDP flow has a time.
-    pub(super) fn forget_copy(&self, table: &Opened, key: &Raw) -> Result<(), MapError> {
-        if FlowKey::from_bytes(*key).protocol == TCP
-            && let Some(entry) = table.get::<Flow>(key)?
-        {
-            found(self.recent()?.of(&entry.value).remove(key))?;
+    /// Lets time pass for all connections.
+    #[cfg(test)]
+    pub(crate) fn age(&self, seconds: u32) {
+        use conntrack::MARK;
+        let (mut table, mut all) = (self.open(Table::Connections).unwrap(), Vec::new());
+        table
+            .each(|key: FlowKey, entry: Tracked<Flow>| all.push((key, entry)))
+            .unwrap();
+        for (key, mut entry) in all {
+            entry.expires = entry.expires.saturating_sub(seconds);
+            if key.protocol == 17 {
+                let began = entry
+                    .value
+                    .flags
+                    .wrapping_sub(seconds << pintle_ebpf_abi::LAST);
+                entry.value.flags = entry.value.flags & !MARK | began & MARK;
+            }
+            table.update(&key, &entry).unwrap();
         }
-        Ok(())
-    }
-
-    /// Enters the established TCP connections that only the LRU maps have. Quiet ones would not promote themselves.
-    pub(crate) fn adopt(&self) -> Result<(), MapError> {
-        let (mut recent, mut open) = (self.recent()?, Vec::new());
-        recent.each(|key, flow| {
-            if key.protocol == TCP && flow.goes_on() && flow.flags & UNTOUCHED == 0 {
-                open.push((key, flow));
-            }
-        })?;
-        let mut table = self.open(Table::Connections)?;
-        let expires = clock::monotonic_seconds()?.saturating_add(TCP_TIMEOUT);
-        for (key, flow) in open {
-            if table.get::<Flow>(&key)?.is_some() {
-                continue;
-            }
-            let Some(pair) = recent.established(&key, &flow)? else {
-                continue;
-            };
-            if table.get::<Flow>(&pair[1].0)?.is_some() {
-                continue;
-            }
-            for (key, flow) in pair {
-                let flags = flow.flags & ROUTE_FLAGS | ESTABLISHED;
-                let entry = Tracked {
-                    value: Flow { flags, ..flow },
-                    expires,
-                    owner: UNOWNED,
-                };
-                table.insert(&key, &entry)?;
-            }
-            // It may have ended meanwhile.
-            if recent.established(&key, &flow)?.is_none() {
-                pair.iter().try_for_each(|(key, _)| table.remove(key))?;
-            }
-        }
-        Ok(())
     }
 }

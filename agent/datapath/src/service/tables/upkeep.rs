@@ -8,10 +8,13 @@ use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use aya::maps::{HashMap, MapData, MapError};
-use pintle_ebpf_abi::Entry;
 use pintle_ebpf_abi::table::{self, Counter, Room, Table};
+use pintle_ebpf_abi::{Entry, Flow, FlowKey};
 
-use super::{Inner, ONLY_NEW, Raw, SPECS, Spec, Tables, descriptor, found, id, is_added};
+use super::connections::is_evictable;
+use super::{
+    Inner, ONLY_NEW, Raw, SPECS, Spec, Tables, counters_of, descriptor, found, id, is_added,
+};
 use crate::service::{pins, sizes};
 use crate::sys::{bpf, clock};
 
@@ -23,7 +26,7 @@ const ON_DEMAND: u32 = 1;
 fn capacity_for(used: u32, capacity: u32, first: u32, limit: u32) -> u32 {
     let (used, present) = (u64::from(used), u64::from(capacity));
     let wanted = if 2 * used >= present {
-        (2 * used + 1).next_power_of_two()
+        (2 * used + 1).next_power_of_two().max(first.into())
     } else if 8 * used < present {
         (4 * used).next_power_of_two().max(first.into())
     } else {
@@ -45,12 +48,22 @@ impl Tables {
             let limit = sizes::table_limit(memory, spec.quarters);
             let mut slots = self.slots()?;
             if found(slots.get(&spec.table.current(), 0))?.is_none() {
-                let map = Inner::create(self.first(spec)?.min(limit), ON_DEMAND)?;
+                let map = self.create(spec.table, self.first(spec)?.min(limit))?;
                 slots.set(spec.table.current(), &map, 0)?;
             }
             self.set_room(spec.table, limit, false)?;
+            // The map of 0.4.0 has no reserve, so it may be too small before the first packet.
+            if self.reserve(spec.table)? > 0
+                && self.capacity(spec.table)? / 2 <= self.usage(spec)?.of(Counter::Total)
+            {
+                self.resize(spec)?;
+            }
         }
-        Ok(())
+        self.configure_conntrack()
+    }
+
+    fn create(&self, table: Table, capacity: u32) -> Result<Inner, MapError> {
+        Inner::create(capacity.saturating_add(self.reserve(table)?), ON_DEMAND)
     }
 
     fn first(&self, spec: &Spec) -> Result<u32, MapError> {
@@ -64,7 +77,8 @@ impl Tables {
 
     fn capacity(&self, table: Table) -> Result<u32, MapError> {
         let current = self.open(table)?.current;
-        Ok(bpf::entries::Layout::of(descriptor(&current))?.capacity)
+        let entries = bpf::entries::Layout::of(descriptor(&current))?.capacity;
+        Ok(entries.saturating_sub(self.reserve(table)?))
     }
 
     fn set_room(&self, table: Table, limit: u32, is_alarmed: bool) -> Result<(), MapError> {
@@ -96,7 +110,7 @@ impl Tables {
 
     /// Makes an empty map the current one. Writing a slot returns once no program uses its old content any more.
     pub(crate) fn replace(&self, table: Table, capacity: u32) -> Result<(), MapError> {
-        let new = Inner::create(capacity, ON_DEMAND)?;
+        let new = self.create(table, capacity)?;
         let mut slots = self.slots()?;
         slots.set(table.previous(), &self.open(table)?.current, 0)?;
         slots.set(table.current(), &new, 0)
@@ -135,35 +149,32 @@ impl Tables {
             Table::Connections | Table::Sockets | Table::Affinities => {}
         }
         let (now, mut opened) = (clock::monotonic_seconds()?, self.open(table)?);
-        let before = self.counters(table::COUNTERS, table)?;
+        let before = self.counts(table)?;
         let (mut owners, mut expired) = (foldhash::HashMap::<u32, u32>::default(), Vec::new());
         opened.each(|key: Raw, entry: table::Tracked<Raw>| {
             if entry.expires < now {
                 expired.push(key);
-            } else {
+            } else if table != Table::Connections || !is_evictable(&Flow::from_bytes(entry.value)) {
                 *owners.entry(entry.owner).or_default() += 1;
             }
         })?;
-        let after = self.counters(table::COUNTERS, table)?;
+        let after = self.counts(table)?;
         let scanned = Instant::now();
+        let has_legacy = table == Table::Connections && self.has_legacy()?;
+        let mut legacy = has_legacy.then(|| self.recent()).transpose()?;
         for key in expired {
             // A packet may have renewed it since.
-            if opened.get::<Raw>(&key)?.is_some_and(|it| it.expires < now) {
-                if table == Table::Connections {
-                    self.forget_copy(&opened, &key)?;
-                }
+            if let Some(entry) = opened.get::<Flow>(&key)?.filter(|it| it.expires < now) {
                 opened.remove(&key)?;
+                if let Some(legacy) = &mut legacy {
+                    legacy.remove(&FlowKey::from_bytes(key), &entry.value)?;
+                }
             }
         }
         let removals = scanned.elapsed();
         let mut live = BTreeMap::<Counter, u32>::new();
         for (owner, count) in owners {
-            for counter in [
-                Counter::Total,
-                Counter::Namespace(owner),
-                Counter::Member(owner),
-            ] {
-                let counter = Counter::of(counter.key(table as u32), table).unwrap_or(counter);
+            for counter in counters_of(owner, table) {
                 *live.entry(counter).or_default() += count;
             }
         }
@@ -179,6 +190,7 @@ impl Tables {
         [before, after]: [&BTreeMap<Counter, u32>; 2],
     ) -> Result<(), MapError> {
         let stale = self.counters(table::CORRECTIONS, table)?;
+        let batches = self.batches(table)?;
         let all: BTreeSet<_> = live
             .keys()
             .chain(after.keys())
@@ -190,7 +202,11 @@ impl Tables {
             let key = counter.key(table as u32);
             let [live, before, after] =
                 [live, before, after].map(|it| it.get(counter).copied().unwrap_or(0));
-            if live == 0 && before == after && *counter != Counter::Total {
+            if live == 0
+                && before == after
+                && *counter != Counter::Total
+                && !batches.contains_key(counter)
+            {
                 found(counters.remove(&key))?;
                 found(corrections.remove(&key))?;
                 continue;

@@ -97,7 +97,7 @@ impl Packet {
             let mut header = [self.ports[0].to_be_bytes(), self.ports[1].to_be_bytes()].concat();
             if self.protocol == TCP {
                 // Without options.
-                let numbers = [0, 0, 0, 1, 0, 0, 0, 1];
+                let numbers = [0, 0, 0, u8::from(self.flags & SYN == 0), 0, 0, 0, 1];
                 header.extend(numbers);
                 header.extend([0x50, self.flags, 0xff, 0xff, 0, 0, 0, 0]);
             } else {
@@ -288,8 +288,7 @@ impl Programs {
                 destination_port: BACKEND_PORT.to_be(),
                 flags: THROUGH,
             };
-            let flows = &mut loaded.maps.flows;
-            flows.insert(key.to_bytes(), flow.to_bytes(), 0).unwrap();
+            track(&data_path, key, flow);
         }
         // Isolated, so that its packets are looked at from all sides.
         let pod = Pod {
@@ -364,7 +363,12 @@ impl Programs {
         prop_assert_eq!(verdict, goes);
         let ports = 34 + 4 * usize::from(asked.options);
         let port = u16::from_be_bytes([out[ports], out[ports + 1]]);
-        prop_assert!(port >= 61_000, "{} is one that sockets choose", port);
+        let is_kept = asked.protocol == UDP && port == asked.ports[0];
+        prop_assert!(
+            is_kept || port >= 61_000,
+            "{} is one that sockets choose",
+            port
+        );
         let wanted = Packet {
             destination: BACKEND,
             ports: [port, BACKEND_PORT],
@@ -392,6 +396,15 @@ impl Programs {
         let program: &mut SchedClassifier = classifier(&mut loaded.ebpf, name).unwrap();
         run(frame, None, |options| program.test_run(options))
     }
+}
+
+/// Gives the flow an established record.
+fn track(data_path: &DataPath, key: FlowKey, flow: Flow) {
+    let tables = Tables::at(&data_path.inner.bpffs_dir);
+    let mut table = tables
+        .open(pintle_ebpf_abi::table::Table::Connections)
+        .unwrap();
+    table.insert_connection(key, flow, 3_600).unwrap();
 }
 
 fn serve_external(programs: &Programs) {
@@ -532,8 +545,7 @@ fn an_error_of_ipv6_is_about_the_packet_that_its_sender_knows() {
                 flow.destination,
             ];
             loaded.maps.aliases.write(&aliases, named).unwrap();
-            let flows = &mut loaded.maps.flows;
-            flows.insert(answer.to_bytes(), flow.to_bytes(), 0).unwrap();
+            track(&programs.data_path, answer, flow);
             drop(loaded);
             let (sender, known) = if is_receivers {
                 (backend, service)

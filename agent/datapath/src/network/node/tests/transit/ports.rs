@@ -2,15 +2,18 @@
 
 use std::os::fd::OwnedFd;
 
-use pintle_ebpf_abi::{Entry, FINISHED, FIRST_PORT, Flow, FlowKey, LAST, THROUGH, map};
+use pintle_ebpf_abi::conntrack::EVICTABLE;
+use pintle_ebpf_abi::table::{NEVER, Table, Tracked};
+use pintle_ebpf_abi::{FIRST_PORT, Flow, FlowKey};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketType};
 
 use super::*;
+use crate::service::tables::Tables;
 
-const VETH: (Kind, u32) = (Kind::Veth, 1_500);
+pub(super) const VETH: (Kind, u32) = (Kind::Veth, 1_500);
 pub(super) const PROTOCOLS: [SocketType; 2] = [SocketType::STREAM, SocketType::DGRAM];
-const CLUSTER_IP: Pair = (Ipv4Addr::new(10, 96, 0, 80), super::super::ipv6::SERVICE);
+pub(super) const CLUSTER_IP: Pair = (Ipv4Addr::new(10, 96, 0, 80), super::super::ipv6::SERVICE);
 
 /// Answers each byte with the client's port.
 pub(super) fn serve_ports(netns: &Netns) {
@@ -50,6 +53,7 @@ impl Connection {
         for direction in [Timeout::Send, Timeout::Recv] {
             set_socket_timeout(&socket, direction, Some(timeout))?;
         }
+        rustix::net::sockopt::set_socket_reuseaddr(&socket, true)?;
         rustix::net::bind(&socket, &SocketAddr::new(any, port))?;
         rustix::net::connect(&socket, &SocketAddr::from(to))?;
         let connection = Self(socket);
@@ -78,34 +82,39 @@ impl Connection {
     }
 }
 
-fn flows(transit: &Transit, name: &str) -> aya::maps::HashMap<MapData, [u8; 16], [u8; 16]> {
-    let pin = crate::service::pins::of(&transit.sites[NEAR].pins, name);
-    let map = Map::from_map_data(MapData::from_pin(pin).unwrap()).unwrap();
-    map.try_into().unwrap()
+fn tables(transit: &Transit) -> Tables {
+    Tables::at(&transit.sites[NEAR].pins)
 }
 
-/// Takes the other ports from [`FIRST_PORT`] on towards the backend of the connection that has this one.
-fn take_high_ports(transit: &Transit, name: &str, port: u16) {
-    let mut flows = flows(transit, name);
-    let entries: Vec<_> = flows.iter().flatten().collect();
-    for (key, flow) in entries {
-        let (mut key, mut flow) = (FlowKey::from_bytes(key), Flow::from_bytes(flow));
-        if key.destination_port != port.to_be() || flow.destination_port == 0 {
+/// Takes the ports from `first` on towards the backend of the connection that has `port`.
+fn take_ports(transit: &Transit, port: u16, first: u16) {
+    let (mut table, mut entries) = (
+        tables(transit).open(Table::Connections).unwrap(),
+        Vec::new(),
+    );
+    table
+        .each(|key: FlowKey, entry: Tracked<Flow>| entries.push((key, entry)))
+        .unwrap();
+    for (mut key, mut entry) in entries {
+        if key.destination_port != port.to_be() || entry.value.destination_port == 0 {
             continue;
         }
-        // Without a time, a flow never expires.
-        (flow.destination_port, flow.flags) = (0, flow.flags & !(u32::MAX << LAST));
-        for other in (FIRST_PORT..=u16::MAX).filter(|it| *it != port) {
+        (entry.value.destination_port, entry.expires) = (0, NEVER);
+        entry.value.flags &= !EVICTABLE;
+        for other in (first..=u16::MAX).filter(|it| *it != port) {
             key.destination_port = other.to_be();
-            flows.insert(key.to_bytes(), flow.to_bytes(), 0).unwrap();
+            table.insert(&key, &entry).unwrap();
         }
     }
+}
+
+fn take_high_ports(transit: &Transit, port: u16) {
+    take_ports(transit, port, FIRST_PORT);
 }
 
 /// `client` connects to the frontend, and then `rival` to the backend from the port that SNAT has chosen.
 fn check_rivals(
     transit: &Transit,
-    name: &str,
     [client, rival]: [&Netns; 2],
     frontend: (Pair, u16),
     backend: Pair,
@@ -132,8 +141,12 @@ fn check_rivals(
                 port
             };
             let high = check();
+            if protocol == SocketType::DGRAM && std::ptr::eq(client, rival) {
+                assert!(high < FIRST_PORT, "a pod's UDP keeps its port");
+                continue;
+            }
             assert!(high >= FIRST_PORT, "{high}");
-            take_high_ports(transit, name, high);
+            take_high_ports(transit, high);
             // The first connection's port may be free again.
             assert!((0..3).any(|_| check() < FIRST_PORT));
         }
@@ -151,7 +164,7 @@ fn the_node_connects_from_a_port_that_snat_uses() {
     for backend in [addresses, NODES[FAR]] {
         transit.set_backend(backend, "snat");
         let ends = [&transit.client, &transit.sites[NEAR].host];
-        check_rivals(&transit, map::FLOWS, ends, (FRONT, NODE_PORT), backend);
+        check_rivals(&transit, ends, (FRONT, NODE_PORT), backend);
     }
 }
 
@@ -168,13 +181,7 @@ fn a_pod_connects_from_a_port_of_its_translated_connections() {
         ..PodRequest::default()
     };
     let (client, _) = transit.attach(NEAR, request);
-    check_rivals(
-        &transit,
-        map::POD_FLOWS,
-        [&client; 2],
-        (CLUSTER_IP, 80),
-        backend,
-    );
+    check_rivals(&transit, [&client; 2], (CLUSTER_IP, 80), backend);
 }
 
 /// The ports that SNAT gives so many connections to the NodePort.
@@ -189,70 +196,35 @@ fn snat_ports(transit: &Transit, protocol: SocketType, to: IpAddr, count: u16) -
         .run(|| (2_000..2_000 + count).map(open).collect())
 }
 
-fn wire(address: Ipv4Addr) -> u32 {
-    u32::from_ne_bytes(address.octets())
-}
-
-/// The key of the client's TCP connection from this port to the NodePort.
-fn request_key(port: u16) -> [u8; 16] {
-    let key = FlowKey {
-        source: wire(CLIENT.0),
-        destination: wire(FRONT.0),
-        source_port: port.to_be(),
-        destination_port: NODE_PORT.to_be(),
-        protocol: 6,
-    };
-    key.to_bytes()
-}
-
-/// A client that reuses the port of a closed connection is first offered that connection's SNAT port.
-fn add_closed_flow(transit: &Transit, client_port: u16, backend: Ipv4Addr, snat_port: u16) {
-    let closed = Flow {
-        source: wire(NODES[NEAR].0),
-        destination: wire(backend),
-        source_port: snat_port.to_be(),
-        destination_port: 80_u16.to_be(),
-        flags: THROUGH | (1 << LAST),
-    };
-    flows(transit, map::FLOWS)
-        .insert(request_key(client_port), closed.to_bytes(), 0)
-        .unwrap();
-}
-
-fn wait_until_closed(transit: &Transit, client_port: u16) {
-    let recent = flows(transit, map::FLOWS);
-    let flags = || Flow::from_bytes(recent.get(&request_key(client_port), 0).unwrap()).flags;
-    pintle_lab::Wait::default()
-        .until("the connection to close", || flags() & FINISHED != 0)
-        .unwrap();
-}
-
+/// The order of the two connections, and whether the first is still open, make no difference.
 #[test]
-fn snat_reuses_its_port_and_a_connection_that_was_moved_from_it_goes_on() {
-    let Some(mut transit) = Transit::new("ports-reuse", VETH, VETH) else {
+fn a_client_reaches_a_backend_directly_and_through_a_service_from_one_port() {
+    let Some(mut transit) = Transit::new("ports-direct", VETH, VETH) else {
         return;
     };
-    let (pod, backend) = transit.attach(FAR, PodRequest::default());
+    let (pod, addresses) = transit.attach(NEAR, PodRequest::default());
     serve_ports(&pod);
-    transit.set_backend(backend, "snat");
-    let (front, tcp) = (IpAddr::from(FRONT.0), SocketType::STREAM);
-    let port = Connection::open(&transit.client, tcp, 1_999, (front, NODE_PORT)).port();
-    wait_until_closed(&transit, 1_999);
-    let own = Connection::open(&transit.sites[NEAR].host, tcp, port, (backend.0.into(), 80));
-    let moved = own.port();
-    assert_ne!(moved, port);
-
-    // The port is free once `TIME_WAIT` is over and the first client has gone on to another one.
-    let mut recent = flows(&transit, map::FLOWS);
-    let request = Flow::from_bytes(recent.get(&request_key(1_999), 0).unwrap());
-    let key = request.reverse(6).to_bytes();
-    let mut reply = Flow::from_bytes(recent.get(&key, 0).unwrap());
-    reply.flags = reply.flags.wrapping_sub(1_001 << LAST);
-    recent.insert(key, reply.to_bytes(), 0).unwrap();
-    add_closed_flow(&transit, 1_999, backend.0, 1_024);
-    add_closed_flow(&transit, 2_000, backend.0, port);
-    assert_eq!(snat_ports(&transit, tcp, front, 1), [port].into());
-    assert_eq!(own.port(), moved);
+    serve_ports(&transit.sites[NEAR].host);
+    let mut ports = 2_000..;
+    for backend in [addresses, NODES[NEAR]] {
+        transit.set_backend(backend, "snat");
+        for (front, backend) in each(NODES[NEAR]).into_iter().zip(each(backend)) {
+            let (service, direct) = ((front, NODE_PORT), (backend, 80));
+            for protocol in PROTOCOLS {
+                for (order, is_closed) in [
+                    ([service, direct], true),
+                    ([service, direct], false),
+                    ([direct, service], false),
+                ] {
+                    let port = ports.next().unwrap();
+                    let open = |to| Connection::open(&transit.sites[FAR].host, protocol, port, to);
+                    let first = Some(open(order[0])).filter(|_| !is_closed);
+                    assert_ne!(open(order[1]).port(), port, "{protocol:?} {order:?}");
+                    assert!(first.is_none_or(|it| it.port() == port));
+                }
+            }
+        }
+    }
 }
 
 #[test]
@@ -303,15 +275,28 @@ fn snat_leaves_masqueraded_connections_their_ports() {
         1_999,
         (front, NODE_PORT),
     );
-    take_high_ports(&transit, map::FLOWS, first.port());
+    take_high_ports(&transit, first.port());
     let forwarded = snat_ports(&transit, SocketType::DGRAM, front, 300);
     assert!(forwarded.len() == 300 && forwarded.is_disjoint(&masqueraded));
 
-    let idle = Connection::open(&pod, SocketType::STREAM, 0, backend);
-    let port = idle.port();
-    add_closed_flow(&transit, 2_000, NODES[FAR].0, port);
-    assert!(!snat_ports(&transit, SocketType::STREAM, front, 1).contains(&port));
-    assert_eq!(idle.port(), port);
+    // Some of the ports that are left to SNAT belong to idle masqueraded connections.
+    let rules = "add table inet test
+         add chain inet test out { type nat hook postrouting priority 99; }
+         add rule inet test out tcp dport 80 masquerade to :2000-2299";
+    nft(&transit.sites[NEAR].host, rules);
+    let tcp = SocketType::STREAM;
+    let idle: Vec<_> = (2_000..2_300)
+        .map(|port| Connection::open(&pod, tcp, port, backend))
+        .collect();
+    let first = Connection::open(&transit.client, tcp, 1_999, (front, NODE_PORT));
+    take_ports(&transit, first.port(), 5_000);
+    let open = |_| {
+        Connection::try_open(tcp, 0, (front, NODE_PORT), 10 * WAIT)
+            .unwrap()
+            .port()
+    };
+    let forwarded: BTreeSet<_> = transit.client.run(|| (0..50).map(open).collect());
+    assert!(idle.iter().all(|it| !forwarded.contains(&it.port())));
 }
 
 /// Netfilter picks the port at random, so a rule of the test picks it here.
@@ -336,32 +321,7 @@ fn a_connection_that_is_masqueraded_to_a_node_port_gets_its_replies() {
         serve_ports(server);
         for address in each(addresses) {
             let [tcp, udp] = PROTOCOLS.map(|it| Connection::open(&pod, it, 0, (address, 80)));
-            let moved = udp.port();
-            assert!(moved >= FIRST_PORT, "{address}: {moved}");
-            assert_eq!((tcp.port(), udp.port()), (NODE_PORT, moved));
+            assert_eq!((tcp.port(), udp.port()), (NODE_PORT, NODE_PORT));
         }
     }
-}
-
-/// A backend in `TIME_WAIT` may reject the SYN of another connection from the same port.
-#[test]
-fn snat_avoids_a_closed_port_after_its_client_has_gone_to_another_backend() {
-    let Some(mut transit) = Transit::new("ports-time-wait", VETH, VETH) else {
-        return;
-    };
-    let (pod, backend) = transit.attach(FAR, PodRequest::default());
-    serve_ports(&pod);
-    transit.set_backend(backend, "snat");
-    let connect = || snat_ports(&transit, SocketType::STREAM, FRONT.0.into(), 1);
-    let port = Connection::open(
-        &transit.client,
-        SocketType::STREAM,
-        1_999,
-        (FRONT.0.into(), NODE_PORT),
-    )
-    .port();
-    wait_until_closed(&transit, 1_999);
-    add_closed_flow(&transit, 1_999, NODES[FAR].0, port);
-    add_closed_flow(&transit, 2_000, backend.0, port);
-    assert_ne!(connect(), [port].into());
 }

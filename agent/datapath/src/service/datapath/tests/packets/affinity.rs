@@ -153,3 +153,29 @@ fn a_reused_source_port_is_load_balanced_once_its_connection_is_closed() {
         assert_ne!(send(programs, 3, SYN).0, first.0);
     });
 }
+
+#[test]
+fn a_dsr_client_keeps_its_backend_when_the_hash_changes_and_a_looping_syn_gets_snat() {
+    with_programs("packets-affinity-dsr", |programs| {
+        serve(programs, HASHED | DIRECT, 3_600);
+        let untranslated = |port| (EXTERNAL.octets()[3], port);
+        assert_eq!(send(programs, 1, SYN), untranslated(1));
+        let (mut map, key) = affinities(programs);
+        let hashed = Affinity::from_bytes(map.get(&key, 0).unwrap());
+        // As if an earlier table had selected another backend.
+        let other = 2 + (hashed.address.to_ne_bytes()[3] - 1) % BACKENDS;
+        let address = wire(Ipv4Addr::new(10, 244, 8, other));
+        map.insert(key, Affinity { address, ..hashed }.to_bytes(), 0)
+            .unwrap();
+        assert!((2..20).all(|port| send(programs, port, SYN) == untranslated(port)));
+        assert!((0..64).any(|_| send(programs, 20, SYN).0 == other));
+
+        expire(programs);
+        serve(programs, HASHED | DIRECT, 1);
+        assert!((0..8).all(|_| send(programs, 21, SYN) == untranslated(21)));
+        assert_eq!(
+            Affinity::from_bytes(map.get(&key, 0).unwrap()).address,
+            hashed.address
+        );
+    });
+}

@@ -160,8 +160,7 @@ fn a_cluster_ip_is_translated_per_packet_and_so_is_an_error_that_quotes_a_jumbog
                     destination_port: other_ports[0].to_be(),
                     flags: pintle_ebpf_abi::OF_POD,
                 };
-                let flows = &mut loaded.maps.pod_flows;
-                flows.insert(key.to_bytes(), flow.to_bytes(), 0).unwrap();
+                track(&programs.data_path, key, flow);
             }
             drop(loaded);
 

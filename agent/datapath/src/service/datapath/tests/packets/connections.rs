@@ -1,5 +1,10 @@
-//! The life of connections: promotion, expiry, growth, shares, ports, and adoption.
+//! The life of connections: phases, expiry, growth, shares, ports, and adoption.
 
+mod reuse;
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use pintle_ebpf_abi::conntrack::{CONNTRACK, FIN, HAS_LEGACY, PART_SIZE, PSH, RST};
 use pintle_ebpf_abi::table::{Counter, OWNER_SHIFT, Table as Kind, Tracked, owner};
 use pintle_ebpf_abi::{LAST, OPENING, TCP_TIMEOUT};
 
@@ -9,9 +14,9 @@ use crate::service::cluster::fixtures::service;
 use crate::service::tables::{SPECS, Tables, Usage};
 use crate::sys::clock::monotonic_seconds;
 
-const FIN: u8 = 0x01;
-const RST: u8 = 0x04;
-const PSH: u8 = 0x08;
+const FLOODED: u16 = 99;
+/// Small eviction queues, which a short flood fills.
+const PART: u32 = 256;
 
 /// A client of the external address, by its number.
 #[derive(Clone, Copy)]
@@ -125,38 +130,66 @@ fn serve(programs: &Programs, port: u16, (namespace, name): (&str, &str)) {
     }
 }
 
-/// Empties the LRU map, as a flood would.
+/// Sends more SYNs to another Service than the queue of unanswered connections holds.
 fn evict(programs: &Programs) {
-    let mut loaded = programs.data_path.inner.loaded.lock();
-    let flows = &mut loaded.maps.flows;
-    for key in collect(map::FLOWS, flows.keys()).unwrap() {
-        flows.remove(&key).unwrap();
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    serve(programs, FLOODED, ("other", "flooded"));
+    for _ in 0..5 * PART {
+        let number = NEXT.fetch_add(1, Ordering::Relaxed);
+        Client {
+            port: FLOODED,
+            ..Client::new(programs, number)
+        }
+        .send(SYN)
+        .unwrap();
     }
 }
 
-/// Lets all established connections time out.
+/// Lets all connections time out.
 fn expire(programs: &Programs) {
-    let mut table = tables(programs).open(Kind::Connections).unwrap();
-    let mut all = Vec::new();
-    table
-        .each(|key: FlowKey, entry: Tracked<Flow>| all.push((key, entry)))
+    tables(programs).age(2 * TCP_TIMEOUT);
+}
+
+fn pinned<M: TryFrom<Map, Error = aya::maps::MapError>>(programs: &Programs, name: &str) -> M {
+    let pin = pins::of(&programs.data_path.inner.bpffs_dir, name);
+    Map::from_map_data(MapData::from_pin(pin).unwrap())
+        .unwrap()
+        .try_into()
+        .unwrap()
+}
+
+fn configure(programs: &Programs, index: u32, value: u32) {
+    pinned::<Array<MapData, u32>>(programs, CONNTRACK)
+        .set(index, value, 0)
         .unwrap();
-    for (key, entry) in all {
-        table
-            .insert(
-                &key,
-                &Tracked {
-                    expires: 0,
-                    ..entry
-                },
-            )
-            .unwrap();
-    }
+}
+
+/// The entries of the table, in any phase.
+fn entries(programs: &Programs) -> u32 {
+    let (table, mut count) = (tables(programs).open(Kind::Connections).unwrap(), 0);
+    table
+        .each(|_: FlowKey, _: Tracked<Flow>| count += 1)
+        .unwrap();
+    count
+}
+
+/// The CPU may have a batch that the programs have not counted yet.
+#[track_caller]
+fn assert_about(connections: usize, wanted: usize) {
+    assert!(
+        connections.abs_diff(wanted) <= 8,
+        "{connections}, not {wanted}"
+    );
 }
 
 fn with_service(name: &str, test: impl FnOnce(&Programs) + Send) {
     with_programs(name, |programs| {
         serve(programs, SERVICE_PORT, ("default", "web"));
+        configure(programs, PART_SIZE, PART);
+        // Batches of other CPUs would blur the counts.
+        let mut cpus = nix::sched::CpuSet::new();
+        cpus.set(nix::sched::sched_getcpu().unwrap()).unwrap();
+        nix::sched::sched_setaffinity(nix::unistd::Pid::from_raw(0), &cpus).unwrap();
         test(programs);
     });
 }
@@ -199,14 +232,7 @@ fn unacknowledged_data_shortens_the_timeout_until_the_peer_responds() {
     with_service("connections-vanished", |programs| {
         let client = Client::new(programs, 1);
         let port = client.connect().unwrap();
-        // Both directions have been silent for long.
-        let mut table = tables(programs).open(Kind::Connections).unwrap();
-        let back = client.entry().unwrap().value.reverse(TCP.into());
-        for key in [client.key(), back] {
-            let mut entry: Tracked<Flow> = table.get(&key).unwrap().unwrap();
-            entry.value.flags |= u32::MAX << (LAST + 1);
-            table.insert(&key, &entry).unwrap();
-        }
+        tables(programs).age(60);
         assert!(client.receives(port, PSH | ACK));
         assert!(client.seconds_left() < 8_000);
         assert_eq!(client.send(ACK), Some(port));
@@ -225,10 +251,11 @@ fn a_udp_flow_is_kept_from_its_first_answer_until_it_expires() {
         assert_eq!(client.send(0), Some(port));
         assert_eq!(used(programs), 0);
         assert!(client.receives(port, 0));
-        assert!((30..120).contains(&client.seconds_left()));
+        assert!((20..=30).contains(&client.seconds_left()));
+        tables(programs).age(3);
         evict(programs);
         assert!(client.talks(port));
-        assert!(client.seconds_left() >= 120);
+        assert!(client.seconds_left() > 100);
         tables(programs).sweep(Kind::Connections).unwrap();
         assert_eq!(used(programs), 2);
         expire(programs);
@@ -246,9 +273,10 @@ fn a_table_grows_without_losing_a_connection_even_if_the_agent_dies() {
         tables.replace(Kind::Connections, 1_024).unwrap();
         tables.sweep(Kind::Connections).unwrap();
         tables.prepare(0).unwrap();
+        configure(programs, PART_SIZE, PART);
         let clients = || (0..).map(|it| Client::new(programs, it));
         let ports: Vec<u16> = clients().map_while(Client::connect).collect();
-        assert_eq!(ports.len(), 1_024 / 2 * 8 / 9 + 1);
+        assert_about(ports.len(), 1_024 / 2 * 8 / 9 + 1);
         assert_eq!(usage(programs).room.alarmed, 1);
         evict(programs);
 
@@ -262,7 +290,8 @@ fn a_table_grows_without_losing_a_connection_even_if_the_agent_dies() {
         Client::new(programs, 0).send(RST).unwrap();
         tables.resize(&SPECS[0]).unwrap();
         evict(programs);
-        assert_eq!(Client::new(programs, 0).entry(), None);
+        tables.age(11);
+        assert!(!Client::new(programs, 0).talks(ports[0]));
         assert!(
             clients()
                 .zip(&ports)
@@ -286,6 +315,7 @@ fn a_service_or_namespace_at_its_share_is_refused_and_named_while_others_connect
         tables.replace(Kind::Connections, 4_096).unwrap();
         tables.sweep(Kind::Connections).unwrap();
         tables.prepare(0).unwrap();
+        configure(programs, PART_SIZE, PART);
         let fill = |port, key| {
             serve(programs, port, key);
             let clients = (0..).map(|it| Client {
@@ -294,7 +324,7 @@ fn a_service_or_namespace_at_its_share_is_refused_and_named_while_others_connect
             });
             clients.map_while(Client::connect).count()
         };
-        assert_eq!(fill(SERVICE_PORT, ("default", "web")), 2_048 * 8 / 9 + 1);
+        assert_about(fill(SERVICE_PORT, ("default", "web")), 2_048 * 8 / 9 + 1);
         let cluster = || vec![service("web", "10.96.0.9", &[("", 80, "TCP")])];
         let crowded = crowding::describe(&usage(programs), true, cluster).unwrap();
         assert!(
@@ -303,9 +333,9 @@ fn a_service_or_namespace_at_its_share_is_refused_and_named_while_others_connect
         );
         assert!(crowded.service.is_some());
 
-        assert!(fill(90, ("default", "db")) > 100);
+        assert!(fill(90, ("default", "db")) > 80);
         assert_eq!(fill(91, ("default", "third")), 0);
-        assert!(fill(92, ("other", "web")) > 100);
+        assert!(fill(92, ("other", "web")) > 80);
         assert_eq!(usage(programs).of(Counter::Refusals), 4);
         let reasons = crate::observe::LiveMaps::open(&programs.data_path.inner.bpffs_dir);
         assert!(
@@ -342,7 +372,7 @@ fn a_backend_has_sixty_thousand_ports_and_expired_ones_are_reused_without_the_ag
 }
 
 #[test]
-fn connections_of_0_3_0_are_adopted() {
+fn connections_of_earlier_releases_are_adopted() {
     with_service("connections-releases", |programs| {
         let [old, closed, new] = [1, 2, 3].map(|it| Client::new(programs, it));
         let write = |client: Client<'_>, port: u16, [request, reply]: [u32; 2]| {
@@ -361,23 +391,34 @@ fn connections_of_0_3_0_are_adopted() {
                 destination_port: key.source_port,
                 flags: THROUGH | reply,
             };
-            let mut loaded = programs.data_path.inner.loaded.lock();
+            let mut flows: TypedMap<FlowKey, Flow> = pinned(programs, map::FLOWS);
             for (key, flow) in [(key, flow), (flow.reverse(key.protocol), back)] {
-                loaded
-                    .maps
-                    .flows
-                    .insert(key.to_bytes(), flow.to_bytes(), 0)
-                    .unwrap();
+                flows.insert(key.to_bytes(), flow.to_bytes(), 0).unwrap();
             }
         };
-        write(old, 61_001, [0, OPENING | 1 << LAST]);
-        write(closed, 61_002, [0, 1 << LAST]);
+        write(old, 1_026, [0, OPENING | 1 << LAST]);
+        write(closed, 1_027, [0, 1 << LAST]);
         let port = new.connect().unwrap();
         let tables = tables(programs);
         tables.adopt().unwrap();
         tables.sweep(Kind::Connections).unwrap();
         assert_eq!((used(programs), closed.entry()), (4, None));
         evict(programs);
-        assert!(old.talks(61_001) && new.talks(port));
+        assert!(old.talks(1_026) && new.talks(port));
+
+        // A handshake of 0.4.0 goes on, and its LRU entries end with its record.
+        configure(programs, HAS_LEGACY, 1);
+        let ticks = (u64::from(monotonic_seconds().unwrap()) - 1) * 1_000_000_000
+            / (1 << pintle_ebpf_abi::TICK);
+        let opening = Client::new(programs, 4);
+        write(
+            opening,
+            1_025,
+            [OPENING | u32::try_from(ticks % (1 << 24)).unwrap() << LAST; 2],
+        );
+        assert!(opening.receives(1_025, SYN | ACK) && opening.talks(1_025));
+        assert!(opening.seconds_left() >= TCP_TIMEOUT);
+        expire(programs);
+        assert!(!opening.talks(1_025) && !opening.talks(1_025));
     });
 }

@@ -83,8 +83,7 @@ pub(super) fn know_ipv6(programs: &Programs) {
             destination_port: BACKEND_PORT.to_be(),
             flags: THROUGH,
         };
-        let flows = &mut maps.flows;
-        flows.insert(key.to_bytes(), flow.to_bytes(), 0).unwrap();
+        track(&programs.data_path, key, flow);
     }
     let pod = Pod {
         ifindex: 1,

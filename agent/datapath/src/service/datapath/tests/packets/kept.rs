@@ -76,7 +76,6 @@ impl<'a> Guest<'a> {
 fn flood(programs: &Programs) {
     let data_path = &programs.data_path;
     evict::<16, 12>(data_path, map::VERDICTS);
-    evict::<16, 16>(data_path, map::FLOWS);
     for (aliases, addresses) in [
         (map::CLIENTS, map::CLIENT_ADDRESSES),
         (map::REMOTE_ALIASES, map::REMOTE_ADDRESSES),

@@ -267,8 +267,6 @@ fn a_pod_reaches_no_endpoint_by_a_service_that_is_gone() {
         };
         let mut loaded = programs.data_path.inner.loaded.lock();
         loaded.maps.frontends.remove(&key.to_bytes()).unwrap();
-        let flows = loaded.maps.pod_flows.keys().count();
-        assert_eq!(flows, 2, "beside those of clients outside");
         drop(loaded);
         let frame = asked.frame();
         let answer = programs.in_kernel(program::POD_EGRESS, &frame);

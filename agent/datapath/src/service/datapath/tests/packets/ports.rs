@@ -7,7 +7,7 @@ use pintle_ebpf_abi::{FIRST_PORT, OVERLAY_PORT};
 
 use super::*;
 
-/// As many as the LRU map holds; the connections stay unanswered.
+/// As many as the eviction queue holds; the connections stay unanswered.
 const CLIENTS: u16 = 28_000;
 
 #[test]
