@@ -160,7 +160,7 @@ impl Sharing {
             Ok(response) => response,
             Err(error) => {
                 return vec![format!(
-                    "failed to announce the image to the servers: {error}; the node keeps trying"
+                    "failed to announce the image to the servers: {error}; the node keeps trying, but repeat the import if Pintle restarts first"
                 )];
             }
         };

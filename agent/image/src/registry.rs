@@ -433,7 +433,10 @@ impl Source<'_> {
         let reference = self.reference.to_string();
         Err(match kind {
             Kind::NotFound => ImageError::RegistryNotFound { reference, message },
-            Kind::Refused => ImageError::Refused { reference, message },
+            Kind::Refused => ImageError::Refused {
+                reference,
+                message: reason::PULL_REFUSED.with([&message]),
+            },
             Kind::Denied => ImageError::Unauthorized {
                 reference,
                 message: reason::PULL_DENIED.with([&message]),

@@ -32,6 +32,7 @@ reasons! {
     PULL_FAILED = r#"Failed to pull image "{image}": {why}"#;
     PULL_BACKOFF = r#"Back-off pulling image "{image}": ErrImagePull: {why}"#;
     PULL_DENIED = "pull access denied, repository does not exist or may require authorization: {why}";
+    PULL_REFUSED = "the registry refuses this image: {why}";
     UNKNOWN_AUTHORITY = "x509: certificate signed by unknown authority";
     PULL_PEERS = "{why}; from peers: {peers}";
     PEERS_UNUSED = "other nodes have the image, but imagePullPolicy Always needs the registry";

@@ -90,6 +90,7 @@ pub(super) async fn pull(
         None => cause,
     };
     let is_denied = reason::PULL_DENIED.is_in(error);
+    let is_refused = reason::PULL_REFUSED.is_in(error);
     // The rest is the registry's text.
     let error = error.replace(image, "").to_lowercase();
     let says = |words: &[&str]| words.iter().any(|word| error.contains(word));
@@ -100,6 +101,9 @@ pub(super) async fn pull(
             pod,
             "Or change the image or its imagePullPolicy",
         )
+    } else if is_refused {
+        let advice = "Ask the registry's administrator which policy blocks the image";
+        fix(cause.advise(advice), pod, "Or use another image")
     } else if reason == "InvalidImageName" || says(&["not found", "manifest unknown"]) {
         fix(cause, pod, "Correct the image's name or tag")
     } else if secrets.is_some() {

@@ -366,6 +366,17 @@ fn a_failed_pull_is_explained_with_the_other_nodes_in_mind() {
 }
 
 #[test]
+fn a_registrys_refusal_is_not_taken_for_an_outage() {
+    let message =
+        pintle_util::reason::PULL_REFUSED.with([&"412 Precondition Failed: signature not found"]);
+    let fake = cluster(&[&POD.waiting("p", "ErrImagePull", &message)]);
+    let answer = serde_json::to_value(ask(&fake, "pod/p")).unwrap();
+    let next = answer["causes"][0]["next"].to_string();
+    assert!(next.contains("which policy blocks the image"), "{next}");
+    assert!(!next.contains("reach the registry"), "{next}");
+}
+
+#[test]
 fn the_json_has_the_documented_shape() {
     let fake = cluster(&[&POD.waiting("p", "ErrImagePull", "not found")]);
     fake.refuse("events", 403);
