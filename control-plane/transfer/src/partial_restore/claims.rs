@@ -87,12 +87,7 @@ impl<'a> Run<'a> {
             return Box::pin(self.with_data(source, claim, live, old, &saved)).await;
         }
         if let Some(live) = live {
-            let is_requested = self.scope.claim.is_some() && !self.is_restored(&live);
-            return Ok(if is_requested {
-                occupied()
-            } else {
-                Outcome::Exists
-            });
+            return Box::pin(self.existing(source, &live, old)).await;
         }
         let is_excluded =
             self.scope.claim.is_none() && source.annotation(BACKUP_EXCLUDED) == Some("true");
@@ -135,6 +130,29 @@ impl<'a> Run<'a> {
             Box::pin(self.create(&CLAIMS, source, claim)).await?;
         }
         Ok(Outcome::Created(details.join("; ")))
+    }
+
+    /// The outcome for a claim that exists, and whose data the backup does not provide.
+    async fn existing(
+        &self,
+        source: &Object,
+        live: &Object,
+        old: Option<&PersistentVolume>,
+    ) -> Result<Outcome, Refusal> {
+        if self.is_restored(live) {
+            return Ok(Outcome::Exists);
+        }
+        if self.scope.claim.is_some() {
+            return Ok(occupied());
+        }
+        let has_old_volume =
+            old.is_none_or(|it| it.metadata.name.as_deref() == live.str_at(VOLUME_NAME));
+        if live.uid() == source.uid() || has_old_volume {
+            return Ok(Outcome::Exists);
+        }
+        let mut details = vec!["it is another claim, without the saved one's volume".to_owned()];
+        details.extend(self.stranded(live, old).await?);
+        Ok(Outcome::Kept(details.join("; ")))
     }
 
     async fn with_data(

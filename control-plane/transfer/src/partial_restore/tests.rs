@@ -108,7 +108,9 @@ struct Fixture {
 async fn store(api: &TestApi, keyring: &Keyring, resource: &str, mut object: Value) {
     let group = resource.split_once('.').map_or("", |it| it.1);
     object["apiVersion"] = pintle_kube_types::gvk::api_version(group, "v1").into();
-    object["metadata"]["uid"] = object["metadata"]["name"].clone();
+    if object["metadata"]["uid"].is_null() {
+        object["metadata"]["uid"] = object["metadata"]["name"].clone();
+    }
     if !matches!(
         resource,
         "namespaces" | "persistentvolumes" | "nodes" | "clusterconfigs.config.pintle.io"
