@@ -99,7 +99,7 @@ pub(super) fn list(repository: &Repository, cluster: Option<&str>, output: Outpu
             .and_then(|mut it| damage.apply(&backup.cluster, &mut it).map(|()| it))
             .map_err(|error| chain(&error));
         let (status, summary) = match &ledger {
-            Ok(ledger) => (status(ledger), ledger.to_string()),
+            Ok(ledger) => (status(ledger), format!("{ledger:#}")),
             Err(error) => ("unreadable", error.clone()),
         };
         items.push(json!({
@@ -253,7 +253,7 @@ mod tests {
                 "annotated",
                 "ok",
                 "saved and verified",
-                "0 saved, 1 excluded",
+                "0 saved, 1 excluded, 0 failed",
             ),
             (
                 "failed",

@@ -130,6 +130,7 @@ impl Ledger {
     }
 }
 
+/// `{:#}` leaves out "0 failed", so that a search of a list for that word finds only the failed backups.
 impl fmt::Display for Ledger {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [saved, excluded, failed] =
@@ -140,8 +141,7 @@ impl fmt::Display for Ledger {
         }
         let excluded = excluded - left_out;
         write!(f, "{saved} saved, {excluded} excluded")?;
-        // A search of the list for "failed" must find only the failed backups.
-        if failed > 0 {
+        if failed > 0 || !f.alternate() {
             write!(f, ", {failed} failed")?;
         }
         Ok(())
