@@ -92,6 +92,9 @@ pub(crate) struct Announced {
     /// What its machine can hold; see [`crate::quota`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) quota: Option<pintle_api::storage::quota::Limits>,
+    /// Whether its clients are reading the history, which every server compacts.
+    #[serde(default, rename = "historyReaders", skip_serializing_if = "is_default")]
+    pub(crate) has_history_readers: bool,
     /// Its slow disk, link or CPU. ComponentStatus reads it on any server, for `pintle why`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) slow: Vec<pintle_util::slow::Slow>,
@@ -118,6 +121,7 @@ impl Announced {
             is_backlogged: false,
             heartbeat_delay_seconds: 0,
             quota: None,
+            has_history_readers: false,
             slow: Vec::new(),
             is_full: false,
         }

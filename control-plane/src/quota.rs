@@ -42,6 +42,8 @@ struct State {
     /// The size of the etcd API's keys at their last scan.
     etcd_api: u64,
     stage: Stage,
+    /// Whether another server has readers of the history.
+    has_remote_readers: bool,
 }
 
 /// See the module.
@@ -133,6 +135,7 @@ impl StoreQuota {
             Ok(registered) => {
                 let is_member = |id: &str| members.iter().any(|it| it.id.to_string() == id);
                 state.servers.retain(|id, _| is_member(id));
+                state.has_remote_readers = registered.iter().any(|it| it.1.has_history_readers);
                 for (_, other) in registered {
                     match other.quota {
                         Some(limits) => state.servers.insert(other.server, (other.node, limits)),
@@ -171,6 +174,11 @@ impl StoreQuota {
         }
     }
 
+    /// Whether a client of any server is reading the history.
+    fn has_history_readers(&self) -> bool {
+        self.quota().hub().has_history_readers() || self.state.lock().has_remote_readers
+    }
+
     /// Compacts the history once it outgrows its budget. Any server may do so.
     async fn bound_history(&self, store: &Store) {
         let mut history = History::default();
@@ -179,7 +187,7 @@ impl StoreQuota {
             let mark = (seen, usage.superseded + usage.other_writes);
             let disk = self.quota().report().and_then(|it| it.limits.disk);
             let mut budget = history::budget(disk.unwrap_or(u64::MAX));
-            if self.quota().hub().has_history_readers() {
+            if self.has_history_readers() {
                 budget = budget.max(2 * history::budget(capacity::disk_quota(&self.state_dir)));
             }
             if let Some(revision) = history.advance(mark, store.compacted_revision(), budget) {
@@ -269,5 +277,36 @@ impl StoreQuota {
             detail: self.describe(&self.state.lock(), &report),
             hint: hint.to_owned(),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pintle_store::{Op, Txn};
+
+    use super::*;
+    use crate::api_servers::Announced;
+    use crate::testing::TestApi;
+
+    #[tokio::test]
+    async fn another_servers_readers_count_for_the_history() {
+        let api = TestApi::start().await;
+        let store = Datastore::from(api.store().clone());
+        let config = ControlPlaneConfig::default();
+        let quota = StoreQuota::open(&config, &store, api.server(), "1".to_owned()).await;
+        for has_history_readers in [true, false] {
+            let other = Announced {
+                has_history_readers,
+                ..Announced::by("2".to_owned())
+            };
+            let key = format!("{}192.0.2.2:6443", pintle_api::storage::key::SERVERS);
+            let txn = Txn {
+                success: vec![Op::put(key, serde_json::to_vec(&other).unwrap())],
+                ..Txn::default()
+            };
+            store.txn(txn).await.unwrap();
+            quota.update().await;
+            assert_eq!(quota.has_history_readers(), has_history_readers);
+        }
     }
 }

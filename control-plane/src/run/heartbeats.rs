@@ -30,6 +30,7 @@ impl ControlPlane {
             is_backlogged: self.inner.sessions.is_backlogged(),
             heartbeat_delay_seconds: seconds,
             quota: *self.inner.quota.own.borrow(),
+            has_history_readers: self.inner.api.quota().hub().has_history_readers(),
             ..announced
         }
     }
