@@ -84,15 +84,17 @@ pub(crate) async fn run(instance: &Instance, command: VolumeCommand) -> Result<(
         force: args.force,
         disable_eviction: args.disable_eviction,
     };
-    execute(instance, request).await
+    execute(instance, request, Duration::MAX).await
 }
 
-/// Moves a PersistentVolume with the others of its pods, or follows the move that it is in.
+/// Moves a PersistentVolume with the others of its pods, or follows the move that it is in. Fails once the move has
+/// waited for one thing for `timeout`.
 pub(crate) async fn move_volume(
     instance: &Instance,
     name: &str,
     to: Option<&str>,
     dry_run: bool,
+    timeout: Duration,
 ) -> Result<()> {
     let request = MoveVolumeRequest {
         action: Action::Start.into(),
@@ -101,10 +103,10 @@ pub(crate) async fn move_volume(
         dry_run,
         ..MoveVolumeRequest::default()
     };
-    execute(instance, request).await
+    execute(instance, request, timeout).await
 }
 
-async fn execute(instance: &Instance, request: MoveVolumeRequest) -> Result<()> {
+async fn execute(instance: &Instance, request: MoveVolumeRequest, timeout: Duration) -> Result<()> {
     let (action, is_dry_run) = (request.action(), request.dry_run);
     let mut client = admin::connect_running(&instance.run_dir).await?;
     let plan = match client.move_volume(request).await {
@@ -140,6 +142,7 @@ async fn execute(instance: &Instance, request: MoveVolumeRequest) -> Result<()> 
     let mut request = MoveVolumeRequest::default();
     request.name.clone_from(first);
     let (mut shown, mut responded) = (String::new(), Instant::now());
+    let mut changed = Instant::now();
     let end = loop {
         tokio::time::sleep(POLL).await;
         let status = match client
@@ -163,8 +166,12 @@ async fn execute(instance: &Instance, request: MoveVolumeRequest) -> Result<()> 
         };
         if status != shown {
             eprintln!("{}", text::line(&status));
-            shown = status;
+            (shown, changed) = (status, Instant::now());
         }
+        ensure!(
+            changed.elapsed() < timeout,
+            "timed out, but the move continues; run the command again, or `pintle volume move pv/{first} --cancel`"
+        );
     };
     if action == Action::Cancel {
         return Ok(writeln!(

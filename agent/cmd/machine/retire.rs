@@ -60,7 +60,14 @@ pub(super) async fn run(instance: &Instance, own: &Settings, args: &Retire) -> R
         }
     );
     for volume in first.volumes.iter().filter(|_| first.is_ready) {
-        let checked = Box::pin(move_volume(instance, volume, args.to.as_deref(), true)).await;
+        let checked = Box::pin(move_volume(
+            instance,
+            volume,
+            args.to.as_deref(),
+            true,
+            target.timeout,
+        ))
+        .await;
         match checked.with_context(|| format!("volume {volume} cannot move")) {
             // The cause may be a pod that --force gives up. If it is not, the move itself fails.
             Err(error) if first.has_losses => eprintln!("warning: {error:#}"),
@@ -75,8 +82,13 @@ pub(super) async fn run(instance: &Instance, own: &Settings, args: &Retire) -> R
         args.yes,
     )?;
     perform(instance, target, Step::Cordon).await?;
+    let cancel = if first.volumes.is_empty() {
+        ""
+    } else {
+        ", and end a move that has begun with `pintle volume move pv/VOLUME --cancel`"
+    };
     say(&format!(
-        "cordoned node {name}; to give up, run `kubectl uncordon {name}`"
+        "cordoned node {name}; to give up, run `kubectl uncordon {name}`{cancel}"
     ));
     if first.is_ready {
         if args.force {
@@ -139,7 +151,14 @@ async fn move_volumes(instance: &Instance, args: &Retire) -> Result<()> {
             volume != last,
             "volume {volume} is still on the node; run the command again"
         );
-        let moved = Box::pin(move_volume(instance, &volume, args.to.as_deref(), false)).await;
+        let moved = Box::pin(move_volume(
+            instance,
+            &volume,
+            args.to.as_deref(),
+            false,
+            args.target.timeout,
+        ))
+        .await;
         moved.with_context(|| format!("failed to move volume {volume}"))?;
         last = volume;
     }

@@ -147,6 +147,9 @@ impl VolumeMoves {
         for pod in &group.pods {
             self.evict(record, pod, true).await?;
         }
+        if !record.disable_eviction {
+            self.check_budgets(&group.pods).await?;
+        }
         Ok(())
     }
 }

@@ -118,6 +118,19 @@ impl Group {
         Some(format!("has insufficient {short} for the volume's pods"))
     }
 
+    /// Why a node is no default. Without a pod, as between the runs of a CronJob, the tolerations are unknown.
+    pub(super) fn doubt(&self, node: &Node) -> Option<String> {
+        let mut taints = node.spec.iter().flat_map(|it| it.taints.iter().flatten());
+        let taint = taints.find(|it| it.effect != "PreferNoSchedule")?;
+        let is_idle = (self.pods.iter()).all(|it| it.metadata.deletion_timestamp.is_some());
+        is_idle.then(|| {
+            format!(
+                "has the taint {}; pass --to if the volume's pods tolerate it",
+                taint.key
+            )
+        })
+    }
+
     fn rejects(&self, node: &Node, residents: &[Pod], pod: &Pod) -> Option<String> {
         let (name, labels) = (
             node.metadata.name.as_deref()?,

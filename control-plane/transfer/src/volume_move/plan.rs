@@ -220,7 +220,9 @@ impl VolumeMoves {
             if name == record.from || !(record.to.is_empty() || name == record.to) {
                 continue;
             }
-            let checked = match group.obstacle(node, &self.pods_on(name, None).await?) {
+            let obstacle = group.obstacle(node, &self.pods_on(name, None).await?);
+            let doubt = || group.doubt(node).filter(|_| record.to.is_empty());
+            let checked = match obstacle.or_else(doubt) {
                 Some(reason) => refuse(format!("node {name} {reason}")),
                 None => self.check_disk(name, record, used).await,
             };

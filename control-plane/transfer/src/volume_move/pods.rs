@@ -1,9 +1,10 @@
 //! Finds and stops the pods of the volumes that move.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use pintle_client::{DeleteParams, ListParams, object_key};
 use pintle_kube_types::volume_move::Move;
-use pintle_kube_types::{GroupVersionResource, Object, Status, storage};
+use pintle_kube_types::{GroupVersionResource, LabelSelector, Object, Status, storage};
 use serde_json::json;
 
 use super::{MoveError, VolumeMoves, claim_of, found};
@@ -13,6 +14,13 @@ pub(super) fn uses(pod: &Pod, volume: &PersistentVolume) -> bool {
         pod.metadata.namespace.as_deref() == Some(namespace)
             && storage::pod_claims(pod).any(|(_, name)| name == claim)
     })
+}
+
+/// Whether its eviction counts against a budget.
+fn is_healthy(pod: &Pod) -> bool {
+    let mut conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
+    pod.metadata.deletion_timestamp.is_none()
+        && conditions.any(|it| it.type_ == "Ready" && it.status == "True")
 }
 
 impl VolumeMoves {
@@ -68,6 +76,35 @@ impl VolumeMoves {
                 return Err(MoveError::Refused(format!(
                     "{} {} ties pod {key} to node {}: remove nodeName from its template",
                     owner.kind, owner.name, record.from
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses pods of one namespace that a budget lets stop one at a time, but not all at once.
+    pub(super) async fn check_budgets(&self, pods: &[Pod]) -> Result<(), MoveError> {
+        let [first, _, ..] = pods else {
+            return Ok(());
+        };
+        let (namespace, all) = (first.metadata.namespace.as_deref(), ListParams::default());
+        let listed = self.client.list::<PodDisruptionBudget>(namespace, &all);
+        for budget in listed.await?.0 {
+            let selector = budget.spec.as_ref().and_then(|it| it.selector.as_ref());
+            let Some(Ok(selector)) = selector.map(|it| LabelSelector::from_typed(Some(it))) else {
+                continue;
+            };
+            let counted = pods.iter().filter(|pod| {
+                is_healthy(pod) && selector.matches_labels(pod.metadata.labels.as_ref())
+            });
+            let allowed = json!(budget.status)["disruptionsAllowed"]
+                .as_u64()
+                .unwrap_or(0);
+            let count = counted.count();
+            if count as u64 > allowed {
+                return Err(MoveError::Refused(format!(
+                    "{count} pods must stop together, and the disruption budget {} allows {allowed}; --disable-eviction overrides it",
+                    object_key(&budget.metadata)
                 )));
             }
         }

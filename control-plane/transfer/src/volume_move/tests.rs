@@ -352,6 +352,40 @@ async fn no_pod_stops_without_consent_its_budget_and_a_node_to_go_to() {
 }
 
 #[tokio::test]
+async fn no_pod_stops_while_a_budget_allows_only_some_of_them_to() {
+    let it = Fixture::new().await;
+    for name in ["one", "two"] {
+        it.pod(name, json!({"nodeName": "a"})).await;
+    }
+    let status = json!({"observedGeneration": 1, "disruptionsAllowed": 1, "currentHealthy": 2, "desiredHealthy": 1, "expectedPods": 2});
+    let budget = json!({"spec": {"selector": {}, "maxUnavailable": 1}, "status": status});
+    it.put("poddisruptionbudgets", "both", budget).await;
+    let forced = MoveVolumeRequest {
+        force: true,
+        ..request(Command::Start, "b")
+    };
+    it.moves.request(&forced, &[]).await.unwrap();
+    it.drive_until(OUTAGE_LIMIT, |it| {
+        it.phase == Phase::Copying && it.status.contains("2 pods must stop together")
+    })
+    .await;
+    let pods = it.moves.pods_on("a", None).await.unwrap();
+    assert!(
+        pods.iter()
+            .all(|it| it.metadata.deletion_timestamp.is_none())
+    );
+}
+
+#[tokio::test]
+async fn a_volume_without_pods_goes_to_a_tainted_node_only_on_request() {
+    let it = Fixture::new().await;
+    let taints = json!({"spec": {"taints": [{"key": "gpu", "effect": "NoSchedule"}]}});
+    it.node("b", taints).await;
+    it.refuses(Command::Start, "", "has the taint gpu").await;
+    assert_eq!(it.ask(Command::Start, "b").await.unwrap().to, "b");
+}
+
+#[tokio::test]
 async fn a_node_that_cannot_take_the_volumes_or_their_pods_is_refused() {
     let it = Fixture::new().await;
     it.node(
