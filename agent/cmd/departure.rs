@@ -5,9 +5,11 @@ use std::path::Path;
 
 use anyhow::Result;
 use nix::ifaddrs::getifaddrs;
+use pintle_agent::node::last_ip;
 use pintle_agent::session::departure::Departure;
 use pintle_control_plane::joined::Joined;
-use pintle_proto::node::{DepartingMember, DepartureResponse};
+use pintle_proto::node::{DepartingMember, DepartureRequest, DepartureResponse};
+use pintle_volumes::local::{Entry, Store};
 
 use crate::config::{Role, Settings};
 use crate::server::control_plane_config;
@@ -31,12 +33,19 @@ pub(crate) async fn inspect(
                 .and_then(|it| it.joined_at),
         );
     }
-    let member = Joined::stored_member(data_dir);
+    let volumes = Store::new(data_dir).list()?.into_iter();
+    let request = DepartureRequest {
+        member_id: Joined::stored_member(data_dir).unwrap_or(0),
+        moved_volumes: volumes
+            .filter(Entry::is_leftover)
+            .map(|it| it.name)
+            .collect(),
+    };
     let departure = Departure::open(
         &data_dir.join("agent"),
         &settings.node_name,
         servers,
-        member,
+        request,
     );
     let departure = departure.map_err(refused)?;
     let response = departure.inspect().await.map_err(refused)?;
@@ -61,16 +70,24 @@ fn has_address(wanted: IpAddr) -> bool {
         })
 }
 
-/// Whether this machine may have only a copy of the member's disk: the member runs elsewhere, or has another address.
-pub(crate) fn is_clone(member: &DepartingMember, settings: &Settings, is_running: bool) -> bool {
-    if member.is_running && !is_running {
+/// Whether this machine may have only a copy of the member's disk: a newer disk has run its node, or the member runs
+/// elsewhere or has another address.
+pub(crate) fn is_clone(
+    departure: &Departure,
+    member: &DepartingMember,
+    settings: &Settings,
+    is_running: bool,
+) -> bool {
+    if departure.is_older_copy(member) || member.is_running && !is_running {
         return true;
     }
     // A server that has always been alone has no Raft address.
     let Ok(address) = member.raft_address.parse::<SocketAddr>() else {
         return false;
     };
+    let last_ip = || Some(last_ip::load(departure.agent_dir())?.ip);
+    let node_ip = settings.fixed_node_ip().or_else(last_ip);
     let is_behind_nat = settings.raft_advertise.or(settings.advertise) == Some(address.ip())
-        && settings.fixed_node_ip().is_some_and(has_address);
+        && node_ip.is_some_and(has_address);
     !has_address(address.ip()) && !is_behind_nat
 }

@@ -51,11 +51,11 @@ struct Outlook {
 async fn look(data_dir: &Path, settings: &Settings) -> Outlook {
     let mut outlook = Outlook::default();
     let id = Joined::stored_member(data_dir);
-    let found = match departure::inspect(data_dir, settings).await {
-        Ok((_, found)) => found,
+    let (departure, found) = match departure::inspect(data_dir, settings).await {
+        Ok(inspected) => inspected,
         Err(error) => {
             outlook.impact.push(format!(
-                "not checked: the pods and claims that need this node: {error:#}"
+                "not checked: the pods and claims that need this node or its copies of moved volumes: {error:#}"
             ));
             outlook.impact.extend(id.map(|id| format!(
                 "not checked: the quorum. If the cluster has other servers, this one counts until `pintle member remove {id}`, and they may need it to run for that"
@@ -67,10 +67,10 @@ async fn look(data_dir: &Path, settings: &Settings) -> Outlook {
     outlook.has_other_servers = found.member.as_ref().is_none_or(|it| !it.is_last);
     let is_running = node::holder(&settings.run_dir).is_some();
     match found.member.zip(id) {
-        Some((member, id)) if departure::is_clone(&member, settings, is_running) => {
+        Some((member, id)) if departure::is_clone(&departure, &member, settings, is_running) => {
             outlook.is_clone = true;
             outlook.impact = vec![format!(
-                "note: member {id} has another address or runs elsewhere, so this disk counts as a copy, and the member stays; see `pintle member list`"
+                "note: member {id} has another address or a newer disk, or runs elsewhere, so this disk counts as a copy, and the member stays; see `pintle member list`"
             )];
         }
         Some((member, _)) => {

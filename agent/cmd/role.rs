@@ -185,7 +185,7 @@ pub(crate) async fn check_demotion(
     let (departure, found) = inspected.context("failed to reach a server with a quorum")?;
     if let Some(member) = &found.member {
         ensure!(
-            !departure::is_clone(member, settings, is_running),
+            !departure::is_clone(&departure, member, settings, is_running),
             "this machine may be a copy of the server at {}; if it is that server, first run `pintle member remove` on another",
             member.raft_address
         );

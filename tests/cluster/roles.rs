@@ -158,6 +158,23 @@ fn a_reset_server_leaves_the_membership_but_its_clone_does_not() {
 }
 
 #[test]
+#[ignore = "full: three servers, of which one restarts"]
+fn an_older_copy_at_a_servers_own_address_leaves_its_member() {
+    let Some(lan) = lan() else { return };
+    let mut servers = three(&lan);
+    let disk = servers[2].path("data/agent/disk.json");
+    servers[2].wait("a generation", |_| disk.exists());
+    servers[2].signal(Signal::SIGKILL);
+    let older = fs::read(&disk).unwrap();
+    servers[2].up();
+    start_with_claim(&servers[2], "third");
+    servers[2].signal(Signal::SIGKILL);
+    fs::write(&disk, older).unwrap();
+    says(&ok(&servers[2], "reset --yes"), "a newer disk");
+    assert_eq!(members(&servers[0]).len(), 3);
+}
+
+#[test]
 #[ignore = "full: waits for a step to count as slow"]
 fn a_reset_reports_a_hung_disk() {
     let Some(lan) = lan() else { return };

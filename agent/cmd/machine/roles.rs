@@ -16,6 +16,7 @@ use crate::flags::Instance;
 use crate::node::{self, RunDir};
 use crate::role::{self, Promotion, Request};
 
+const KEPT_BACKUPS: &str = "any backups in its DATA_DIR/backups remain, and contain the cluster's keys and Secrets; delete them once `pintle backup list` on a server shows a good one";
 pub(super) const NO_QUORUM: &str = "the other servers would have no quorum; promote another node, start those that are down, or run `pintle member remove` for them";
 
 /// Returns the role in which the node is running.
@@ -164,6 +165,7 @@ pub(super) async fn demote(instance: &Instance, own: &Settings, target: &Target)
         change(instance, target, &Request::Demote, Role::Agent).await?;
     }
     say(&format!("node {name} is a worker"));
+    say(KEPT_BACKUPS);
     Ok(())
 }
 
@@ -186,5 +188,6 @@ async fn demote_stopped(instance: &Instance, own: &Settings, target: &Target) ->
         "node {} is a worker; start Pintle as usual",
         target.name
     ));
+    say(KEPT_BACKUPS);
     Ok(())
 }

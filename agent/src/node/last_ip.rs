@@ -14,7 +14,8 @@ use pintle_util::formats::NODE_IP;
 
 const FILE: &str = "node-ip.json";
 
-pub(crate) fn load(agent_dir: &Path) -> Option<LastAddress> {
+/// The address that the node last had.
+pub fn load(agent_dir: &Path) -> Option<LastAddress> {
     NODE_IP
         .decode(&std::fs::read(agent_dir.join(FILE)).ok()?)
         .ok()

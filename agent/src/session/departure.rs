@@ -1,21 +1,21 @@
 //! Calls the servers' Departure service with the node's stored certificate, whether or not its agent is running.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use pintle_proto::node::departure_client::DepartureClient;
-use pintle_proto::node::{DepartureRequest, DepartureResponse};
+use pintle_proto::node::{DepartingMember, DepartureRequest, DepartureResponse};
 use pintle_util::error::chain;
 use pintle_view::checkpoint;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::channel;
 use super::identity::{self, Identity, IdentityStore};
 use super::link::SERVERS_EXTENSION;
 use super::membership::Membership;
+use super::{channel, disk};
 
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(30);
 const LEAVE_TIMEOUT: Duration = Duration::from_mins(2);
@@ -23,6 +23,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_mins(2);
 /// A machine's access to its cluster. It is a gRPC client, so its errors are gRPC's.
 #[derive(Debug)]
 pub struct Departure {
+    agent_dir: PathBuf,
     node_name: String,
     identity: Identity,
     ca_pem: String,
@@ -31,12 +32,12 @@ pub struct Departure {
 }
 
 impl Departure {
-    /// A server passes `more` addresses of servers, such as its own, and the ID of its member.
+    /// A server passes `more` addresses of servers, such as its own.
     pub fn open(
         agent_dir: &Path,
         node_name: &str,
         more: Vec<String>,
-        member_id: Option<u64>,
+        request: DepartureRequest,
     ) -> Result<Self, Status> {
         let directory = agent_dir.join("identity");
         let stored = identity::stored(&directory).map_err(|it| Status::internal(chain(&it)))?;
@@ -58,14 +59,24 @@ impl Departure {
         servers.sort();
         servers.dedup();
         Ok(Self {
+            agent_dir: agent_dir.to_owned(),
             node_name: node_name.to_owned(),
             identity,
             ca_pem,
             servers,
-            request: DepartureRequest {
-                member_id: member_id.unwrap_or(0),
-            },
+            request,
         })
+    }
+
+    /// The directory that it was opened with.
+    pub fn agent_dir(&self) -> &Path {
+        &self.agent_dir
+    }
+
+    /// Whether another disk has run the member's node since this one was copied from it.
+    pub fn is_older_copy(&self, member: &DepartingMember) -> bool {
+        let known = member.disk.as_ref();
+        known.is_some_and(|it| disk::is_behind(&self.agent_dir, it))
     }
 
     async fn client(&self, server: &str) -> Result<DepartureClient<Channel>, Status> {
@@ -76,7 +87,12 @@ impl Departure {
     }
 
     async fn inspect_at(&self, server: &str) -> Result<DepartureResponse, Status> {
-        let call = Box::pin(async { self.client(server).await?.inspect(self.request).await });
+        let call = Box::pin(async {
+            self.client(server)
+                .await?
+                .inspect(self.request.clone())
+                .await
+        });
         let response = pintle_progress::timeout(INSPECT_TIMEOUT, call).await;
         Ok(response.map_err(|_stalled| silent(server))??.into_inner())
     }
@@ -107,7 +123,8 @@ impl Departure {
             .filter(|it| !inspected.servers.contains(it));
         let servers: Vec<_> = inspected.servers.iter().chain(known).collect();
         for server in servers {
-            let call = Box::pin(async { self.client(server).await?.leave(self.request).await });
+            let call =
+                Box::pin(async { self.client(server).await?.leave(self.request.clone()).await });
             match pintle_progress::timeout(LEAVE_TIMEOUT, call).await {
                 Ok(Ok(response)) => {
                     let response = response.into_inner();

@@ -18,6 +18,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::requests::Pending;
 
+const FILE: &str = "disk.json";
 /// How often a node with built-in volumes raises the generation.
 const INTERVAL: Duration = Duration::from_secs(15);
 
@@ -33,6 +34,15 @@ impl Record {
         NODE_DISK.check_json(json)?;
         Ok(serde_json::from_slice(json).unwrap_or_default())
     }
+}
+
+/// Whether this disk is an older copy of `known`. The servers must have sent that before this call, because a running
+/// agent keeps raising the generation.
+pub(super) fn is_behind(agent_dir: &Path, known: &node::Disk) -> bool {
+    let stored = std::fs::read(agent_dir.join(FILE)).unwrap_or_default();
+    Record::decode(&stored).is_ok_and(|own| {
+        (own.id.is_empty() || own.id == known.id) && own.generation < known.generation
+    })
 }
 
 #[derive(Debug)]
@@ -55,7 +65,7 @@ impl Disk {
         has_run: bool,
         requests: mpsc::UnboundedSender<Pending>,
     ) -> Result<Arc<Self>, Newer> {
-        let path = agent_dir.join("disk.json");
+        let path = agent_dir.join(FILE);
         let Record { mut id, generation } =
             Record::decode(&std::fs::read(&path).unwrap_or_default())?;
         if id.is_empty() && !has_run {

@@ -18,7 +18,7 @@ use pintle_datastore::Datastore;
 use pintle_kube_types::impact::{Action, Impact};
 use pintle_kube_types::node_session::CONTESTED_QUERY;
 use pintle_proto::node::open_stream::Target;
-use pintle_proto::node::{Hello, MetricsTarget};
+use pintle_proto::node::{self, Hello, MetricsTarget};
 use pintle_store::{Compare, Op, Priority, RangeRequest, Revision, StoreError, Txn};
 use pintle_util::formats::{NODE_HOLDER, Newer};
 use serde::{Deserialize, Serialize};
@@ -46,6 +46,17 @@ impl Record {
         NODE_HOLDER.check_json(json)?;
         Ok(serde_json::from_slice(json).unwrap_or_default())
     }
+}
+
+/// The disk that last ran a node, from the local state.
+pub fn last_disk(store: &Datastore, node: &str) -> Result<Option<node::Disk>, StoreError> {
+    let Some(stored) = store.get(format!("{PREFIX}{node}").as_bytes())? else {
+        return Ok(None);
+    };
+    Ok(Record::decode(&stored.value)?.disk.map(|it| node::Disk {
+        id: it.id,
+        generation: it.generation,
+    }))
 }
 
 /// One session's claim to its node.

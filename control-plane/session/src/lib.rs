@@ -51,5 +51,6 @@ pub mod images;
 mod relay_server;
 mod service;
 
+pub use holder::last_disk;
 pub use service::{SessionConfig, serve};
 pub use table::Sessions;

@@ -1,8 +1,10 @@
 //! The Departure service, through which a machine learns what its reset would do, and leaves the store's group.
 
+use std::collections::BTreeSet;
+
 use k8s_openapi::api::core::v1::Node;
 use pintle_client::Patch;
-use pintle_kube_types::impact::{self, Action, Harm, Subject, assess};
+use pintle_kube_types::impact::{self, Action, Harm, Subject, Volume, assess};
 use pintle_proto::node::departure_server::Departure;
 use pintle_proto::node::{ClusterSettings, DepartingMember, DepartureRequest, DepartureResponse};
 use pintle_session::caller::{admits, peer_node, unavailable};
@@ -13,7 +15,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-use super::{Machines, has_role_label, members, name, store_unavailable};
+use super::{Machines, has_role_label, is_ready, members, name, store_unavailable};
 use crate::api_servers;
 use crate::members::{Members, RemoveError};
 
@@ -65,6 +67,22 @@ impl Departures {
         })
     }
 
+    /// What a move has left of a volume may be its last copy while the volume's node is not Ready.
+    async fn last_copies(&self, moved: &[String], nodes: &[Node]) -> Result<Vec<String>, Status> {
+        let moved = BTreeSet::from_iter(moved);
+        let mut lines = Vec::new();
+        for volume in self.machines.volumes().await?.iter().map(Volume::of) {
+            if let Some(node) = volume.node().filter(|_| moved.contains(&volume.name))
+                && !nodes.iter().any(|it| name(it) == node && is_ready(it))
+            {
+                lines.push(format!(
+                    "destroys what may be the last copy of {volume}, whose node {node} is not Ready"
+                ));
+            }
+        }
+        Ok(lines)
+    }
+
     fn response(
         &self,
         impact: Vec<String>,
@@ -92,13 +110,19 @@ impl Departure for Departures {
             state.members = caller.members;
         }
         let impact = assess(&state, Action::Reset(&caller.node));
+        let disk = pintle_session::last_disk(&self.machines.store, &caller.node);
+        let disk = disk.map_err(store_unavailable)?;
+        let moved = &request.get_ref().moved_volumes;
+        let mut lines = self.last_copies(moved, &caller.nodes).await?;
+        lines.extend(impact.lines());
         let member = caller.own.map(|own| DepartingMember {
+            disk,
             is_running: !matches!(own.health, MemberHealth::Unreachable),
             raft_address: own.member.address,
             is_last: impact.harm(&Subject::Cluster).is_some(),
             is_needed: impact.harm(&Subject::Quorum) == Some(Harm::Destroys),
         });
-        Ok(self.response(impact.lines(), member))
+        Ok(self.response(lines, member))
     }
 
     async fn leave(

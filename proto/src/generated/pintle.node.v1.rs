@@ -1124,11 +1124,14 @@ pub struct Disk {
     #[prost(uint64, tag = "2")]
     pub generation: u64,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DepartureRequest {
     /// The member whose state the caller has, or 0.
     #[prost(uint64, tag = "1")]
     pub member_id: u64,
+    /// The volumes of which the caller has only what a move has left.
+    #[prost(string, repeated, tag = "2")]
+    pub moved_volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DepartureResponse {
@@ -1155,6 +1158,9 @@ pub struct DepartingMember {
     /// The other members have no quorum without it.
     #[prost(bool, tag = "4")]
     pub is_needed: bool,
+    /// The disk that last ran its node. Absent for an agent before 0.5.0.
+    #[prost(message, optional, tag = "5")]
+    pub disk: ::core::option::Option<Disk>,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

@@ -29,7 +29,8 @@ pub struct NodeAddress {
 /// The primary address of an earlier run.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LastAddress {
-    ip: IpAddr,
+    /// The address.
+    pub ip: IpAddr,
     link: String,
 }
 

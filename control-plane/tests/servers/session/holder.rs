@@ -168,8 +168,24 @@ async fn an_older_copy_takes_a_node_with_volumes_only_after_its_deletion() {
         .await
         .unwrap();
     assert!(found.into_inner().impact[0].starts_with("destroys volume pv"));
+    let mut moved = volume;
+    moved.metadata.name = Some("moved".to_owned());
+    let annotations = moved.metadata.annotations.as_mut().unwrap();
+    annotations.insert(LOCAL_NODE.to_owned(), "lost".to_owned());
+    admin.create(&moved).await.unwrap();
+    let request = DepartureRequest {
+        moved_volumes: vec!["moved".to_owned()],
+        ..DepartureRequest::default()
+    };
+    let found = departure.inspect(request).await.unwrap().into_inner();
+    let expected = "destroys what may be the last copy of volume moved";
+    assert!(found.impact[0].starts_with(expected), "{found:?}");
     let member_id = access.server.control_plane.member_id().unwrap();
-    let foreign = departure.inspect(DepartureRequest { member_id }).await;
+    let request = DepartureRequest {
+        member_id,
+        ..DepartureRequest::default()
+    };
+    let foreign = departure.inspect(request).await;
     assert_eq!(foreign.unwrap_err().code(), tonic::Code::PermissionDenied);
     access.server.stop().await;
 }
