@@ -28,7 +28,7 @@ const INBOUND: u32 = 2;
 pub(crate) fn of_host(ctx: &TcContext, packet: &mut Packet, scratch: &mut Translation) -> bool {
     let is_udp = packet.protocol() == IPPROTO_UDP;
     // `nat::reverse` translates the rest of a TCP connection.
-    if !is_udp && !(packet.is_tcp() && opens(packet.control)) {
+    if !(is_udp || packet.is_tcp() && opens(packet.control)) {
         return true;
     }
     let place = note_outbound(ctx.skb.skb, packet, OF_OTHERS);

@@ -75,11 +75,10 @@ fn slot(address: u32, whose: u32) -> u32 {
 #[inline(always)]
 pub(crate) fn may_be_used(address: u32, port: u16, whose: u32, is_udp: bool) -> bool {
     let slot = slot(address, whose);
-    // SAFETY: the elements of an array are always there.
     let is_only_udp = || {
-        UDP_PORTS
-            .get_ptr_mut(slot)
-            .is_some_and(|it| unsafe { *it } != 0)
+        let flag = UDP_PORTS.get_ptr_mut(slot);
+        // SAFETY: the elements of an array are always there.
+        flag.is_some_and(|it| unsafe { *it } != 0)
     };
     u16::from_be(port) >= FIRST_PORT
         || LOW_PORTS.get(slot) == Some(&1) && (is_udp || !is_only_udp())

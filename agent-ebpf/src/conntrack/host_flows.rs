@@ -84,7 +84,7 @@ extern "C" fn note_host_flow(skb: *mut __sk_buff, packet: &Packet, is_reply: u32
     };
     let now = seconds();
     // SAFETY: an LRU element may be reused meanwhile, which at worst extends another flow.
-    let flow = HOST_FLOWS.get_ptr_mut(&key).map(|it| unsafe { &mut *it });
+    let flow = HOST_FLOWS.get_ptr_mut(key).map(|it| unsafe { &mut *it });
     if let Some(flow) = flow.filter(|it| it.expires >= now) {
         let is_stream = flow.is_answered != 0 && now.wrapping_sub(flow.opened) >= STREAM_AGE;
         flow.expires = now + if is_stream { stream_timeout } else { timeout };
@@ -97,7 +97,7 @@ extern "C" fn note_host_flow(skb: *mut __sk_buff, packet: &Packet, is_reply: u32
             opened: now,
             is_answered: 0,
         };
-        _ = HOST_FLOWS.insert(&key, &flow, 0);
+        _ = HOST_FLOWS.insert(key, flow, 0);
     }
     0
 }
