@@ -10,7 +10,7 @@ use pintle_lab::{Netns, Probe};
 use serde_json::{Value, json};
 
 use crate::departures::Client;
-use crate::harness::node::{Node, lan, run, text};
+use crate::harness::node::{Node, PATIENCE, lan, run, text};
 use crate::services::{names, place_of};
 use crate::virtual_machine::{CONFIG, answer_datagrams};
 
@@ -224,7 +224,7 @@ fn exchange(service: IpAddr) -> io::Result<String> {
 }
 
 /// What sockets of a pod see of `web`, by both families and by an IPv4 address within an IPv6 one, and of `late`, which
-/// has no endpoint: there the call itself fails.
+/// has no endpoint: a TCP connection is refused at once, and a datagram by an ICMP error.
 fn check_sockets(server: &Node, pod: &Netns, web: &[IpAddr], late: &[IpAddr]) {
     let mapped = web.iter().filter_map(|ip| match ip {
         IpAddr::V4(ip) => Some(IpAddr::from(ip.to_ipv6_mapped())),
@@ -246,10 +246,12 @@ fn check_sockets(server: &Node, pod: &Netns, web: &[IpAddr], late: &[IpAddr]) {
         let results = pod.run(move || {
             let (pages, datagrams) = ((service, 80), (service, 53));
             let socket = Probe::socket_for(service).unwrap();
+            socket.set_read_timeout(Some(PATIENCE)).unwrap();
+            socket.connect(datagrams).unwrap();
+            socket.send(b"hi").unwrap();
             [
                 TcpStream::connect(pages).map(drop),
-                socket.send_to(b"hi", datagrams).map(drop),
-                socket.connect(datagrams),
+                socket.recv(&mut [0]).map(drop),
             ]
         });
         for result in results {

@@ -8,10 +8,11 @@ use std::collections::{BTreeMap, HashSet};
 use std::os::fd::AsFd;
 
 use aya::maps::MapError;
+use pintle_ebpf_abi::conntrack::{CURRENT, RESET};
 use pintle_ebpf_abi::kept::PARKED;
 use pintle_ebpf_abi::{
-    Backend, Connection, Entry, Flow, FlowKey, FrontendKey, INSIDE, MOVED, OUTSIDE, Peer, PeerKey,
-    UdpFlowKey, map,
+    Backend, Connection, Entry, FINISHED, Flow, FlowKey, FrontendKey, INSIDE, MOVED, OUTSIDE, Peer,
+    PeerKey, UdpFlowKey, map,
 };
 use tokio::runtime::{Handle, RuntimeFlavor};
 
@@ -167,8 +168,10 @@ impl DataPath {
     ) -> Result<HashSet<u32>, DataPathError> {
         let mut addresses = HashSet::new();
         self.each_flow(|way, flow| {
+            // An evictable record may be that of a handshake, or of an open connection beyond its share.
+            let is_open = flow.flags & (CURRENT | FINISHED | RESET) == CURRENT;
             if way.protocol == u32::from(TCP)
-                && flow.goes_on()
+                && (flow.goes_on() || is_open)
                 && candidates.contains_key(&way.destination)
             {
                 addresses.insert(way.destination);

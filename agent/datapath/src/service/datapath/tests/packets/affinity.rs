@@ -58,6 +58,17 @@ fn send(programs: &Programs, port: u16, flags: u8) -> (u8, u16) {
     (out[33], u16::from_be_bytes([out[34], out[35]]))
 }
 
+/// Sends a segment from the backend that [`send`] has returned.
+fn reply(programs: &Programs, (host, port): (u8, u16), flags: u8) {
+    let packet = Packet {
+        flags,
+        ports: [BACKEND_PORT, port],
+        ..first_packet(Ipv4Addr::new(10, 244, 8, host), NODE, 0)
+    };
+    let (_, out) = programs.in_kernel(program::UPLINK_INGRESS, &packet.frame());
+    assert_eq!(out[30..34], CLIENT.octets());
+}
+
 type Affinities = aya::maps::HashMap<MapData, [u8; 16], [u8; 24]>;
 
 /// The pinned map, and the key of the client's entry in it.
@@ -131,12 +142,25 @@ fn a_client_keeps_its_backend_after_a_flood_of_others() {
 fn a_reused_source_port_is_load_balanced_once_its_connection_is_closed() {
     with_programs("packets-reused", |programs| {
         serve(programs, IN_TURNS, 0);
-        for (port, end) in [(1, FIN | ACK), (2, RST)] {
-            let first = send(programs, port, SYN);
-            assert_eq!(send(programs, port, SYN), first, "a retransmission");
-            assert_eq!(send(programs, port, ACK), first);
+        let connect = |port| {
+            let backend = send(programs, port, SYN);
+            assert_eq!(send(programs, port, SYN), backend, "a retransmission");
+            reply(programs, backend, SYN | ACK);
+            assert_eq!(send(programs, port, ACK), backend);
+            backend
+        };
+        let close = |port, backend| {
+            reply(programs, backend, FIN | ACK);
+            assert_eq!(send(programs, port, FIN | ACK), backend);
+        };
+        for (port, is_reset) in [(1, false), (2, true)] {
+            let first = connect(port);
             assert_eq!(send(programs, port, SYN), first, "the connection is open");
-            assert_eq!(send(programs, port, end), first);
+            if is_reset {
+                assert_eq!(send(programs, port, RST), first);
+            } else {
+                close(port, first);
+            }
             let second = send(programs, port, SYN);
             assert_ne!(second.0, first.0);
             assert_eq!(send(programs, port, SYN), second);
@@ -144,10 +168,12 @@ fn a_reused_source_port_is_load_balanced_once_its_connection_is_closed() {
         }
 
         serve(programs, IN_TURNS, 3_600);
-        let first = send(programs, 3, SYN);
-        send(programs, 3, FIN | ACK);
-        assert_eq!(send(programs, 3, SYN), first, "same backend, same port");
-        send(programs, 3, FIN | ACK);
+        let first = connect(3);
+        close(3, first);
+        let second = connect(3);
+        assert_eq!(second.0, first.0);
+        assert_ne!(second.1, first.1, "the backend has the port in TIME_WAIT");
+        close(3, second);
         serve(programs, IN_TURNS, 1);
         expire(programs);
         assert_ne!(send(programs, 3, SYN).0, first.0);

@@ -182,9 +182,16 @@ fn assert_about(connections: usize, wanted: usize) {
     );
 }
 
+/// Removes the fixture's connections, and serves one Service.
+fn prepare(programs: &Programs) {
+    expire(programs);
+    tables(programs).sweep(Kind::Connections).unwrap();
+    serve(programs, SERVICE_PORT, ("default", "web"));
+}
+
 fn with_service(name: &str, test: impl FnOnce(&Programs) + Send) {
     with_programs(name, |programs| {
-        serve(programs, SERVICE_PORT, ("default", "web"));
+        prepare(programs);
         configure(programs, PART_SIZE, PART);
         // Batches of other CPUs would blur the counts.
         let mut cpus = nix::sched::CpuSet::new();

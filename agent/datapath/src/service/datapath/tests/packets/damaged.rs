@@ -120,10 +120,12 @@ fn damaged_packets_are_left_alone_or_dropped() {
             let before = counted();
             let mut dropped = 0_u64;
             let mut judge = |name, frame: &[u8]| -> Result<(), TestCaseError> {
-                let (verdict, _) = programs.in_kernel(name, frame);
+                let (verdict, out) = programs.in_kernel(name, frame);
                 let is_known = [OK, SHOT, REDIRECT].contains(&verdict);
                 prop_assert!(is_known, "{}: {}", name, verdict);
-                dropped += u64::from(verdict == SHOT);
+                // A packet whose TTL has run out becomes an ICMP error.
+                let protocol = if is_ipv6 { 20 } else { 23 };
+                dropped += u64::from(verdict == SHOT || out.get(protocol) != frame.get(protocol));
                 Ok(())
             };
             for name in [

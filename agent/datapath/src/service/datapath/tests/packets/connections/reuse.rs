@@ -107,7 +107,7 @@ fn a_silent_udp_flow_expires_and_is_then_judged_by_the_source_ranges() {
 #[test]
 fn racing_cpus_give_each_connection_one_port_of_its_own() {
     with_programs("reuse-race", |programs| {
-        serve(programs, SERVICE_PORT, ("default", "web"));
+        prepare(programs);
         let open = || {
             let mut loaded = programs.data_path.inner.loaded.lock();
             let info = classifier(&mut loaded.ebpf, program::UPLINK_INGRESS)
