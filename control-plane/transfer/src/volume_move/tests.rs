@@ -381,6 +381,10 @@ async fn a_volume_without_pods_goes_to_a_tainted_node_only_on_request() {
     let it = Fixture::new().await;
     let taints = json!({"spec": {"taints": [{"key": "gpu", "effect": "NoSchedule"}]}});
     it.node("b", taints).await;
+    let (client, params) = (&it.moves.client, DeleteParams::default());
+    let deleted =
+        client.delete::<k8s_openapi::api::core::v1::Pod>(Some("shop"), "pending", &params);
+    deleted.await.unwrap();
     it.refuses(Command::Start, "", "has the taint gpu").await;
     assert_eq!(it.ask(Command::Start, "b").await.unwrap().to, "b");
 }
