@@ -108,8 +108,7 @@ extern "C" fn keep_backend(found: &Translation, scope: u32) -> u32 {
     0
 }
 
-/// The backend of a new connection. Where there is no endpoint it is one that refuses; `None`: the node's stack does so
-/// anyway.
+/// The backend of a new connection. Where there is no endpoint it is one that refuses; `None`: the node has no address.
 #[inline(always)]
 pub(crate) fn choose(
     client: u64,
@@ -172,14 +171,15 @@ fn connection_of(client: u64, key: &FlowKey) -> u64 {
     client << 32 | u64::from(key.source_port) << 16 | u64::from(key.destination_port)
 }
 
-/// Where the node's stack refuses what is for another address; `None`: it does so there.
+/// Where the node's stack refuses a connection. At the Service's own port, a process of the host might accept it.
 #[inline(always)]
 fn closed(address: u32) -> Option<Backend> {
-    if maps::is_own(address) {
-        return None;
-    }
     Some(Backend {
-        address: maps::node(address)?,
+        address: if maps::is_own(address) {
+            address
+        } else {
+            maps::node(address)?
+        },
         port: CLOSED_PORT,
         flags: 0,
     })

@@ -10,7 +10,7 @@ use crate::alias::NOBODY;
 use crate::argument::{checked, checked_mut};
 use crate::backend::{self, frontend};
 use crate::conntrack::{self, NEW, OF_OTHERS, Translation, host_flows, is_moved, recent};
-use crate::ip::{IPPROTO_UDP, opens};
+use crate::ip::{FIN, IPPROTO_UDP, opens};
 use crate::packet::{FROM_POD, LATER_FRAGMENT, Packet, TO_CLUSTER_IP, TO_POD, is_forwarded};
 use crate::ports::{self, Sharing};
 use crate::tag::Tag;
@@ -27,6 +27,9 @@ const INBOUND: u32 = 2;
 #[inline(always)]
 pub(crate) fn of_host(ctx: &TcContext, packet: &mut Packet, scratch: &mut Translation) -> bool {
     let is_udp = packet.protocol() == IPPROTO_UDP;
+    if packet.is_tcp() && packet.control & FIN != 0 {
+        note_close(packet);
+    }
     // `nat::reverse` translates the rest of a TCP connection.
     if !(is_udp || packet.is_tcp() && opens(packet.control)) {
         return true;
@@ -102,6 +105,16 @@ fn resolve(ctx: &TcContext, packet: &mut Packet, found: &mut Translation, place:
 extern "C" fn note_datagram(packet: &Packet) -> u32 {
     if let Some(packet) = checked(packet) {
         recent::note(&reversed(&packet.key));
+    }
+    0
+}
+
+/// The peer may keep the tuple in `TIME_WAIT`, and no socket of this node shows that.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn note_close(packet: &Packet) -> u32 {
+    if let Some(packet) = checked(packet) {
+        recent::note_of_host(&reversed(&packet.key));
     }
     0
 }

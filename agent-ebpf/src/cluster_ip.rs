@@ -79,7 +79,7 @@ extern "C" fn plan_for_pod(skb: *mut __sk_buff, packet: &Packet, new: &mut Trans
         return NOT_OURS;
     }
     let is_stray = packet.is_tcp() && !opens(packet.control);
-    if is_stray && maps::is_external(key.destination) {
+    if is_stray && (maps::is_external(key.destination) || maps::is_own(key.destination)) {
         // From before the Service had the address, and so with somebody else.
         return NOT_OURS;
     }

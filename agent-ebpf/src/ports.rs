@@ -4,6 +4,7 @@
 //! |---|---|
 //! | a socket, a NodePort or a `hostPort` | SNAT skips the port ([`is_free`]) |
 //! | masqueraded UDP, which has no socket | likewise, by the time of its last datagram |
+//! | the host's or masqueraded TCP that has just closed | likewise, by the time of its FIN |
 //! | masqueraded TCP, which may be idle for days | the backend answers the SYN with an ACK, and SNAT gives way |
 //! | a direct connection to a local backend | the same client's connection through a Service gets another port |
 //! | a tracked connection | the later one is [`MOVED`] to another port by [`clash`](crate::clash) |

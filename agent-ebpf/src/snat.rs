@@ -154,7 +154,7 @@ extern "C" fn vacate_port(new: &Translation, attempt: u32) -> u32 {
     let takes_closed = attempt >= CLOSED
         || attempt == 0 && new.flow.flags & PREVIOUS != 0
         || attempt >= LOW && is_tcp(reply) && Cursor::of(new).is_some_and(|it| it.is_hurried(now));
-    if !takes_closed && recent::has(reply) || legacy::has(reply, new.flow.flags) {
+    if !takes_closed && recent::has_any(reply) || legacy::has(reply, new.flow.flags) {
         return 0;
     }
     // A local backend's own flow would take the translated packets for its replies.

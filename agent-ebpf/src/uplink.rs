@@ -28,9 +28,9 @@
 //!
 //! Where there is no endpoint on this node, but on others, and connections are to stay here, nobody answers, as with
 //! kube-proxy: a client then tries the next node, which a refusal would keep it from.
-//! Where there is none at all the node's stack refuses. It does so in the node's own name only, and sends on
-//! what is for other addresses, perhaps back to the router that it came from. So that is translated too, to a
-//! port of the node where nobody can listen, and the refusal goes out as the Service's.
+//! Where there is none at all the node's stack refuses. It would forward packets for other addresses, and a process
+//! of the host may listen on a NodePort. So such a connection is translated too, to a port of the node where nobody can
+//! listen, and the refusal goes out as the Service's.
 //! Who reacts next: the pod, the next machine, or the node's network stack.
 
 pub(crate) mod xdp;

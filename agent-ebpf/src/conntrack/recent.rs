@@ -15,6 +15,9 @@ use crate::tuple::{copy, is_tcp};
 /// Seconds: the minute of Linux's `TIME_WAIT`, and the slack of its timer.
 pub(crate) const TIME_WAIT: u32 = 67;
 
+/// Flag of a slot: [`note`] has written it.
+const OF_NAT: u32 = 1 << 31;
+
 /// For each protocol, by the reply direction: a hash, and below it the second of the last use.
 const RECENT: Slots<[u32; 1 << 16]> = Slots::new(arena::RECENT, 2);
 
@@ -34,7 +37,7 @@ fn slot<'a>(reply: &FlowKey) -> Option<(&'a mut u32, u32)> {
     let slot = slots.get_mut(usize::from(hash as u16 ^ reply.destination_port))?;
     Some((
         slot,
-        (hash >> 32) as u32 & !0xffff | 1 << 31 | seconds() & 0xffff,
+        (hash >> 32) as u32 & !0xffff | OF_NAT | seconds() & 0xffff,
     ))
 }
 
@@ -47,16 +50,43 @@ pub(crate) fn note(reply: &FlowKey) {
     }
 }
 
+/// Notes a TCP connection that the host's stack has closed, its own or a masqueraded one. There may be very many, so they
+/// displace no tuple of NAT.
+#[inline(always)]
+pub(crate) fn note_of_host(reply: &FlowKey) {
+    if let Some((slot, now)) = slot(reply)
+        && (*slot & OF_NAT == 0 || age(*slot, now) > TIME_WAIT)
+    {
+        *slot = now & !OF_NAT;
+    }
+}
+
+#[inline(always)]
+fn age(then: u32, now: u32) -> u32 {
+    now.wrapping_sub(then) & 0xffff
+}
+
+/// Whether [`note`] has the tuple.
 #[inline(always)]
 pub(crate) fn has(reply: &FlowKey) -> bool {
+    matches(reply, u32::MAX)
+}
+
+/// Whether [`note`] or [`note_of_host`] has the tuple.
+#[inline(always)]
+pub(crate) fn has_any(reply: &FlowKey) -> bool {
+    matches(reply, !OF_NAT)
+}
+
+#[inline(always)]
+fn matches(reply: &FlowKey, mask: u32) -> bool {
     let timeout = if is_tcp(reply) {
         TIME_WAIT
     } else {
         UDP_STREAM_TIMEOUT
     };
-    slot(reply).is_some_and(|(slot, now)| {
-        (now ^ *slot) >> 16 == 0 && now.wrapping_sub(*slot) & 0xffff <= timeout
-    })
+    slot(reply)
+        .is_some_and(|(slot, now)| ((now ^ *slot) & mask) >> 16 == 0 && age(*slot, now) <= timeout)
 }
 
 /// Notes the port that NAT gave the connection with this original direction.

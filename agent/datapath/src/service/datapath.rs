@@ -310,7 +310,7 @@ impl DataPath {
             host_flows: HostFlowMaps::take(&mut ebpf)?,
             policy: PolicyMaps::take(&mut ebpf)?,
             counts: take(&mut ebpf, map::SERVICES)?,
-            aliases: AliasMaps::take(&mut ebpf)?,
+            aliases: AliasMaps::take(&mut ebpf, Tables::at(&config.bpffs_dir))?,
         };
         let aliases = AliasBook::default();
         aliases.adopt(maps.aliases.read()?);

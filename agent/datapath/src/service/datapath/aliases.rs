@@ -16,6 +16,7 @@ use pintle_ebpf_abi::{Address6, Entry, Range6, is_alias, map};
 use super::{DataPath, DataPathError, collect, is_not_found, map_error, take};
 use crate::cidr::Address;
 use crate::service::aliases::AliasBook;
+use crate::service::tables::Tables;
 use crate::sys::bpf::entries::Layout;
 
 type Bytes = <Address6 as Entry>::Bytes;
@@ -24,13 +25,15 @@ pub(super) struct AliasMaps {
     aliases: HashMap<MapData, Bytes, u32>,
     /// Also the addresses of IPv6 of the pods of this node, by their other ones.
     aliased: HashMap<MapData, u32, Bytes>,
+    tables: Tables,
 }
 
 impl AliasMaps {
-    pub(super) fn take(ebpf: &mut Ebpf) -> Result<Self, DataPathError> {
+    pub(super) fn take(ebpf: &mut Ebpf, tables: Tables) -> Result<Self, DataPathError> {
         Ok(Self {
             aliases: take(ebpf, map::ALIASES)?,
             aliased: take(ebpf, map::ALIASED)?,
+            tables,
         })
     }
 
@@ -55,8 +58,9 @@ impl AliasMaps {
             self.aliased
                 .insert(alias, address.octets(), 0)
                 .map_err(|source| map_error(map::ALIASED, source))?;
-            self.aliases
-                .insert(address.octets(), alias, 0)
+            let switch = || self.aliases.insert(address.octets(), alias, 0);
+            self.tables
+                .rename_client(Address6::from_bytes(address.octets()), alias, switch)
                 .map_err(|source| map_error(map::ALIASES, source))?;
             book.set_written(alias);
         }

@@ -41,6 +41,48 @@ impl Tables {
         found(self.open(Table::Clients))?.map_or(Ok(Vec::new()), |table| kept(&table))
     }
 
+    /// Keeps a client's established connections while `switch` gives its address the cluster's alias `new`, as when it
+    /// becomes an endpoint. The programs must already find the address for that alias.
+    pub(crate) fn rename_client(
+        &self,
+        address: Address6,
+        new: u32,
+        switch: impl FnOnce() -> Result<(), MapError>,
+    ) -> Result<(), MapError> {
+        let kept = self.open(Table::Clients)?.get::<KeptAlias>(&address)?;
+        let Some(old) = kept.map(|it| it.value.alias) else {
+            return switch();
+        };
+        let rename = |it: u32| if it == old { new } else { it };
+        let renamed = |mut key: FlowKey, mut entry: Tracked<Flow>| {
+            (key.source, key.destination) = (rename(key.source), rename(key.destination));
+            let flow = &mut entry.value;
+            (flow.source, flow.destination) = (rename(flow.source), rename(flow.destination));
+            (key, entry)
+        };
+        let (mut table, mut entries) = (self.open(Table::Connections)?, Vec::new());
+        table.each(|key: FlowKey, entry: Tracked<Flow>| {
+            let (is_client, flow) = ([key.source, key.destination].contains(&old), entry.value);
+            if !is_evictable(&flow) && (is_client || [flow.source, flow.destination].contains(&old))
+            {
+                entries.push((is_client, key, entry));
+            }
+        })?;
+        // No packet finds these copies yet.
+        for (_, key, entry) in entries.iter().filter(|it| it.0) {
+            let (key, entry) = renamed(*key, *entry);
+            table.insert(&key, &entry)?;
+        }
+        switch()?;
+        for (_, key, _) in entries.iter().filter(|it| !it.0) {
+            if let Some(entry) = table.get::<Flow>(key)? {
+                table.update(key, &renamed(*key, entry).1)?;
+            }
+        }
+        let mut replaced = entries.iter().filter(|it| it.0);
+        replaced.try_for_each(|(_, key, _)| table.remove(key))
+    }
+
     /// Removes the aliases that no connection has, and enters those of connections that were adopted.
     pub(super) fn prune_clients(&self) -> Result<(), MapError> {
         if !self.has_ipv6()? {

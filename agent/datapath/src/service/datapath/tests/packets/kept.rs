@@ -319,5 +319,13 @@ fn an_ipv6_client_keeps_its_alias_while_it_has_a_connection() {
         assert!(receives(ACK) && sends(ACK) && sends(RST));
         backdate();
         assert_eq!(sweep(programs, Kind::Clients), 0);
+
+        // It becomes an endpoint, and so gets an alias of the cluster.
+        assert!(sends(SYN) && receives(SYN | ACK) && sends(ACK));
+        let (book, mut loaded) = (data_path.aliases(), data_path.inner.loaded.lock());
+        let alias = book.wire(FAR_6.into());
+        loaded.maps.aliases.write(&book, [alias]).unwrap();
+        drop(loaded);
+        assert!(receives(ACK) && sends(ACK) && receives(FIN | ACK) && sends(FIN | ACK));
     });
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use pintle_ebpf_abi::RESTRICTED;
 
 use super::*;
+use crate::service::Uplink;
 
 /// A whole connection, which the backend closes first. Returns its port.
 fn request(client: Client<'_>) -> u16 {
@@ -25,6 +26,61 @@ fn no_port_is_reused_in_time_wait_although_closed_records_are_evicted() {
         assert_eq!(ports.len(), 12_000);
         assert!(entries(programs) <= 2 * PART + 2);
         assert!(waiting.talks(first));
+    });
+}
+
+#[test]
+fn snat_avoids_the_ports_of_connections_that_the_hosts_stack_has_just_closed() {
+    with_service("reuse-host", |programs| {
+        let closed = 1_024..40_000;
+        for port in closed.clone() {
+            let packet = Packet {
+                flags: FIN | ACK,
+                ports: [port, BACKEND_PORT],
+                ..first_packet(NODE, BACKEND, 0)
+            };
+            programs.in_kernel(program::UPLINK_EGRESS, &packet.frame());
+        }
+        let ports = (0..5_000).map(|it| request(Client::new(programs, it)));
+        let low: Vec<_> = ports.filter(|it| *it < 61_000).collect();
+        assert!(low.len() > 400 && !low.iter().any(|it| closed.contains(it)));
+    });
+}
+
+#[test]
+fn a_node_port_without_endpoints_is_not_left_to_a_listener_of_the_host() {
+    with_service("reuse-listener", |programs| {
+        let uplink = Uplink::of(NODE.into()).unwrap();
+        let (data_path, none) = (&programs.data_path, std::iter::empty());
+        (data_path.set_addresses(Some(&uplink), &[].into(), none)).unwrap();
+        for (protocol, scope, name, client) in [
+            (TCP, OUTSIDE, program::UPLINK_INGRESS, CLIENT),
+            (UDP, OUTSIDE, program::UPLINK_INGRESS, CLIENT),
+            (TCP, INSIDE, program::POD_EGRESS, OPEN),
+            (UDP, INSIDE, program::POD_EGRESS, OPEN),
+        ] {
+            let key = FrontendKey {
+                address: wire(NODE),
+                port: SERVICE_PORT.to_be(),
+                protocol,
+                scope,
+            };
+            programs.serve_by(key, Frontend::default());
+            let port_of = |flags| {
+                let packet = Packet {
+                    protocol,
+                    flags,
+                    ..first_packet(client, NODE, 7)
+                };
+                let (verdict, out) = programs.in_kernel(name, &packet.frame());
+                assert_eq!((verdict, &out[30..34]), (OK, &NODE.octets()[..]));
+                u16::from_be_bytes([out[36], out[37]])
+            };
+            if protocol == TCP {
+                assert_eq!(port_of(ACK), SERVICE_PORT, "an older connection goes on");
+            }
+            assert_eq!(port_of(SYN), 0);
+        }
     });
 }
 
