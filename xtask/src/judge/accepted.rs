@@ -6,7 +6,7 @@ use nix::libc::{EADDRNOTAVAIL, ECONNREFUSED, ECONNRESET, EHOSTUNREACH, ENETUNREA
 
 use super::case::{Case, PINTLE, REFERENCE};
 use super::event::{Errno, Event, Peer};
-use super::history::{Action, Change, End, Host, Port, Setting, Shape, Step, Target};
+use super::history::{Action, Change, End, Host, Port, Protocol, Setting, Shape, Step, Target};
 use super::packets::SYN;
 use super::trace::{Record, Trace};
 
@@ -34,6 +34,7 @@ struct Rule {
     applies: fn(&Case<'_>) -> bool,
 }
 
+const SHARED_NODE_PORT: &str = "shared-node-port";
 const PROBE: &str = "probe";
 const PROBE_REASON: &str = "A node connects to a removed TCP endpoint, to learn whether it must abort the connections to it.";
 
@@ -211,6 +212,32 @@ const RULES: &[Rule] = &[
         },
     },
     Rule {
+        name: "syn-after-removal",
+        reason: "A SYN on a half-closed or challenged connection whose endpoint is removed opens a new one. netfilter would send it to the old endpoint.",
+        sequel: Sequel::CloseSocket,
+        applies: |it| {
+            let opened = it.trace.records.iter().rfind(|earlier| {
+                matches!(earlier.step, Step::Open(..))
+                    && earlier.step.socket() == it.record.step.socket()
+            });
+            let is_doubted = |it: &Record| {
+                matches!(
+                    it.step,
+                    Step::On(
+                        _,
+                        Action::HalfClose(_) | Action::Close(_) | Action::Stray(..)
+                    )
+                )
+            };
+            matches!(it.record.step, Step::On(_, Action::Stray(End::Client, SYN)))
+                && it.on_socket().any(is_doubted)
+                && opened
+                    .and_then(|it| it.server(PINTLE))
+                    .is_some_and(|host| !it.eligible().contains(&host))
+                && it.is_silent(REFERENCE)
+        },
+    },
+    Rule {
         name: "node-socket",
         reason: "A node's own UDP socket is translated at the socket, so its flow has no timeout, and ends with the socket or its next connect.",
         sequel: Sequel::CloseSocket,
@@ -239,6 +266,18 @@ const RULES: &[Rule] = &[
                 && matches!(it.client.target, Target::LoadBalancer(_))
                 && it.eligible().is_empty()
                 && matches!(it.events(REFERENCE), [Event::Connected(..)])
+                && it.fails_with(PINTLE, &[EPERM])
+        },
+    },
+    Rule {
+        name: "node-source-range",
+        reason: "A node's unconnected UDP socket has no flow that could expire, so new source ranges apply to its next datagram.",
+        sequel: Sequel::CloseSocket,
+        applies: |it| {
+            it.is_at_socket()
+                && it.is_udp()
+                && it.is_excluded()
+                && it.reuses_tuple()
                 && it.fails_with(PINTLE, &[EPERM])
         },
     },
@@ -285,7 +324,7 @@ const RULES: &[Rule] = &[
         },
     },
     Rule {
-        name: "shared-node-port",
+        name: SHARED_NODE_PORT,
         reason: "If a node's UDP sockets share a port by SO_REUSEADDR, the kernel picks one by the backend's address, and not by the Service's.",
         sequel: Sequel::Continue,
         applies: |it| {
@@ -296,9 +335,16 @@ const RULES: &[Rule] = &[
                     .count()
             };
             let is_at_other = |event: &Event| matches!(event, Event::Datagram { socket, .. } if Some(*socket) != it.record.step.socket());
+            // As in `node-socket`, the socket may have kept its endpoint.
+            let has_stayed = it.record.server(PINTLE).is_some_and(|host| {
+                it.is_serving(host)
+                    && it
+                        .last_request()
+                        .is_some_and(|it| it.0.server(PINTLE) == Some(host))
+            });
             it.is_at_socket()
                 && it.record.outcomes.iter().flatten().any(is_at_other)
-                && it.record.server(REFERENCE) == it.record.server(PINTLE)
+                && (it.record.server(REFERENCE) == it.record.server(PINTLE) || has_stayed)
                 && (it.is_push() || replies(REFERENCE) == replies(PINTLE))
         },
     },
@@ -494,6 +540,26 @@ fn bound_to(it: &Case<'_>) -> Option<Host> {
         .find_map(|it| it.server(PINTLE))
 }
 
+/// Whether a reply to a node's socket has reached the node's listener on that port, which knows of no Service. Any step
+/// may be the one that reads it.
+fn is_reply_at_listener(reference: &[Event], pintle: &[Event]) -> bool {
+    let sender = |events: &[Event]| match *events {
+        [
+            Event::Request {
+                at: at @ Host::Node(_),
+                port: port @ (Port::Node(_) | Port::Host),
+                from,
+                bytes,
+            },
+        ] => Some(((at, port, bytes), from)),
+        _ => None,
+    };
+    matches!(
+        sender(reference).zip(sender(pintle)),
+        Some(((one, Peer::Target(_)), (other, Peer::Host(_)))) if one == other
+    )
+}
+
 /// The reason of the rule with this name.
 pub(super) fn reason(name: &str) -> &'static str {
     let sources = SOURCE_RULES.iter().map(|it| (it.name, it.reason));
@@ -518,6 +584,10 @@ pub(super) fn explain(trace: &Trace, record: &mut Record) -> Option<Sequel> {
         .extend((probes.count() > 0).then_some(PROBE));
     let [reference, pintle] = &record.outcomes;
     if reference == pintle {
+        return Some(Sequel::Continue);
+    }
+    if trace.history.protocol == Protocol::Udp && is_reply_at_listener(reference, pintle) {
+        record.accepted.push(SHARED_NODE_PORT);
         return Some(Sequel::Continue);
     }
     let case = Case {
@@ -570,7 +640,7 @@ mod tests {
     use std::time::Duration;
 
     use super::super::event::Outcomes;
-    use super::super::history::{Client, Condition, Family, History, Node, Protocol};
+    use super::super::history::{Client, Condition, Family, History, Node};
     use super::*;
 
     const TARGET: Target = Target::NodePort(0, Node::A);
