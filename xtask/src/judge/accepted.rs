@@ -540,6 +540,19 @@ fn bound_to(it: &Case<'_>) -> Option<Host> {
         .find_map(|it| it.server(PINTLE))
 }
 
+/// Whether the event is an error on a socket that the player still holds in a deleted pod, where no process would see it.
+fn is_in_deleted_pod(trace: &Trace, event: &Event) -> bool {
+    let Event::Failed(socket, End::Server, ..) = *event else {
+        return false;
+    };
+    let is_open = |it: &Record| matches!(it.step, Step::Open(opened, _) if opened == socket);
+    trace.records.iter().rposition(is_open).is_some_and(|at| {
+        let mut later = trace.records[at..].iter();
+        matches!(trace.records[at].server(PINTLE), Some(Host::OwnPod(_)))
+            && later.any(|it| matches!(it.step, Step::Change(Change::HostPort(_))))
+    })
+}
+
 /// Whether a reply to a node's socket has reached the node's listener on that port, which knows of no Service. Any step
 /// may be the one that reads it.
 fn is_reply_at_listener(reference: &[Event], pintle: &[Event]) -> bool {
@@ -582,6 +595,11 @@ pub(super) fn explain(trace: &Trace, record: &mut Record) -> Option<Sequel> {
     record
         .accepted
         .extend((probes.count() > 0).then_some(PROBE));
+    if record.outcomes[REFERENCE] != record.outcomes[PINTLE] {
+        for events in &mut record.outcomes {
+            events.retain(|it| !is_in_deleted_pod(trace, it));
+        }
+    }
     let [reference, pintle] = &record.outcomes;
     if reference == pintle {
         return Some(Sequel::Continue);

@@ -12,7 +12,7 @@ use aya::maps::{Array, HashMap, MapData};
 use pintle_ebpf_abi::host_flows::{HOST_FLOWS, HOST_TIMEOUTS, HostFlow, WATCHED_PORTS};
 use pintle_ebpf_abi::{Entry, FrontendKey, ONLY_CLUSTER_IPS, OUTSIDE};
 
-use super::{DataPath, DataPathError, Maps, Op, take};
+use super::{DataPath, DataPathError, Maps, Op, is_not_found, take};
 use crate::links::HostLinks;
 use crate::netlink::conntrack::{self, UDP, UdpFlow};
 use crate::sys::clock::monotonic_seconds;
@@ -66,9 +66,23 @@ impl DataPath {
         }
     }
 
+    /// Gives the clients of a listener of the host to the frontend, as kube-proxy does. If the port was already watched,
+    /// the programs have taken that listener's replies for flows of the host.
+    fn release_inbound(&self, flows: &[UdpFlow], ports: &BTreeSet<u16>) -> io::Result<()> {
+        let map = &mut self.inner.loaded.lock().maps.host_flows.flows;
+        for flow in flows.iter().filter(|it| ports.contains(&it.server.port())) {
+            match map.remove(&key(flow.server, flow.client)) {
+                Err(error) if !is_not_found(&error) => return Err(io::Error::other(error)),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
     fn copy_host_flows(&self, ports: &BTreeSet<u16>) -> io::Result<()> {
         watch(&mut self.inner.loaded.lock().maps, ports).map_err(io::Error::other)?;
         let mut flows = conntrack::udp_flows(self.inner.dual_stack)?;
+        self.release_inbound(&flows, ports)?;
         flows.retain(|flow| ports.contains(&flow.client.port()));
         if flows.is_empty() {
             return Ok(());
@@ -83,7 +97,7 @@ impl DataPath {
                 opened: 0,
                 is_answered: flow.is_answered.into(),
             };
-            map.insert(key(flow), value.to_bytes(), 0)
+            map.insert(key(flow.client, flow.server), value.to_bytes(), 0)
                 .map_err(io::Error::other)?;
         }
         Ok(())
@@ -105,15 +119,15 @@ fn watch(maps: &mut Maps, ports: &BTreeSet<u16>) -> Result<(), aya::maps::MapErr
 }
 
 /// The bytes of a [`HostFlowKey`](pintle_ebpf_abi::host_flows::HostFlowKey).
-fn key(flow: &UdpFlow) -> [u8; 36] {
+fn key(host: SocketAddr, peer: SocketAddr) -> [u8; 36] {
     let octets = |end: SocketAddr| match end.ip() {
         IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
         IpAddr::V6(ip) => ip.octets(),
     };
     let mut key = [0; 36];
-    key[..16].copy_from_slice(&octets(flow.client));
-    key[16..32].copy_from_slice(&octets(flow.server));
-    key[32..34].copy_from_slice(&flow.client.port().to_be_bytes());
-    key[34..].copy_from_slice(&flow.server.port().to_be_bytes());
+    key[..16].copy_from_slice(&octets(host));
+    key[16..32].copy_from_slice(&octets(peer));
+    key[32..34].copy_from_slice(&host.port().to_be_bytes());
+    key[34..].copy_from_slice(&peer.port().to_be_bytes());
     key
 }

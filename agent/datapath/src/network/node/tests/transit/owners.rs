@@ -113,6 +113,28 @@ fn the_hosts_flows_keep_their_replies_whether_they_are_older_or_newer_than_a_fro
 }
 
 #[test]
+fn a_recreated_service_takes_over_the_clients_of_the_hosts_listener() {
+    let Some(mut transit) = Transit::new("owners-listener", VETH, VETH) else {
+        return;
+    };
+    let (far, backend) = transit.attach(FAR, PodRequest::default());
+    transit.set_backend(backend, "snat");
+    let ClusterChange::Service(name, _) = both(&[], &[]).remove(0) else {
+        panic!("the first change is the Service");
+    };
+    let Site { host, services, .. } = &mut transit.sites[NEAR];
+    host.run(|| services.apply(vec![ClusterChange::Service(name, None)]));
+    let front = SocketAddr::from((FRONT.0, NODE_PORT));
+    let listener = bind(host, front.ip(), NODE_PORT);
+    let client = bind(&transit.client, front.ip(), 0);
+    let source = pass(&client, front, &listener);
+    pass(&listener, source, &client);
+
+    transit.set_backend(backend, "snat");
+    pass(&client, front, &bind(&far, front.ip(), 80));
+}
+
+#[test]
 fn a_client_of_a_frontend_keeps_its_tuple_when_the_host_sends_to_it() {
     let Some(mut transit) = Transit::new("owners-client", VETH, VETH) else {
         return;
