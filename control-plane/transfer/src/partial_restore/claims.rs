@@ -143,7 +143,7 @@ impl<'a> Run<'a> {
             return Ok(Outcome::Exists);
         }
         if self.scope.claim.is_some() {
-            return Ok(occupied());
+            return self.occupied(live, old).await;
         }
         let has_old_volume =
             old.is_none_or(|it| it.metadata.name.as_deref() == live.str_at(VOLUME_NAME));
@@ -153,6 +153,18 @@ impl<'a> Run<'a> {
         let mut details = vec!["it is another claim, without the saved one's volume".to_owned()];
         details.extend(self.stranded(live, old).await?);
         Ok(Outcome::Kept(details.join("; ")))
+    }
+
+    /// The outcome for a claim whose name another one has.
+    async fn occupied(
+        &self,
+        live: &Object,
+        old: Option<&PersistentVolume>,
+    ) -> Result<Outcome, Refusal> {
+        let message = "a claim of this name exists and is not overwritten: use --as, or stop its pods and delete it";
+        let mut parts = vec![message.to_owned()];
+        parts.extend(self.stranded(live, old).await?);
+        Ok(Outcome::Failed(parts.join("; ")))
     }
 
     async fn with_data(
@@ -170,7 +182,7 @@ impl<'a> Run<'a> {
                 if name != volume_name(name.split('-').nth(1).unwrap_or_default(), live, saved) {
                     let is_original = self.scope.claim.is_none() && live.uid() == source.uid();
                     if !is_original {
-                        return Ok(occupied());
+                        return Box::pin(self.occupied(live, Some(old))).await;
                     }
                     let note = self.unmoved(old, storage::local_node(old));
                     return Ok(note.map_or(Outcome::Exists, Outcome::Kept));
@@ -192,7 +204,7 @@ impl<'a> Run<'a> {
                 return Ok(note.map_or(Outcome::Exists, Outcome::Kept));
             }
             (Some(live), None) if live.annotation(BIND_COMPLETED).is_some() => {
-                return Ok(occupied());
+                return Box::pin(self.occupied(&live, Some(old))).await;
             }
             (live, _) => {
                 self.check_backup(&name, saved)?;
@@ -403,13 +415,6 @@ pub(super) fn is_ready(node: &Node) -> bool {
         .iter()
         .flat_map(|it| it.conditions.iter().flatten());
     conditions.any(|it| it.type_ == "Ready" && it.status == "True")
-}
-
-fn occupied() -> Outcome {
-    Outcome::Failed(
-        "a claim of this name exists and is not overwritten: use --as, or stop its pods and delete it"
-            .to_owned(),
-    )
 }
 
 /// The name proves which claim and snapshot a volume is for, so a tenant's claim cannot lead a repeated restore to

@@ -152,21 +152,23 @@ async fn a_retained_volume_is_named_and_used_only_once_it_is_reserved() {
 
 #[tokio::test]
 async fn a_recreated_claim_is_reported_with_the_retained_volume_that_it_does_not_use() {
-    let mut it = Box::pin(Fixture::new()).await;
-    let volume = it.put_claim("data", false, json!({})).await;
-    it.back_up().await;
-    it.put_live("persistentvolumes", volume).await;
-    it.put_live("namespaces", namespace(&json!({}))).await;
-    let claim = json!({
-        "kind": "PersistentVolumeClaim",
-        "metadata": {"name": "data", "uid": "later"},
-        "spec": {"volumeName": "empty"},
-    });
-    it.put_live("persistentvolumeclaims", claim).await;
-    says(
-        &it.restore_as("").await,
-        &["it is another claim", "strands volume pv-data"],
-    );
+    for (is_saved, verdict) in [(false, "it is another claim"), (true, "is not overwritten")] {
+        let mut it = Box::pin(Fixture::new()).await;
+        let volume = it.put_claim("data", is_saved, json!({})).await;
+        it.back_up().await;
+        it.put_live("persistentvolumes", volume).await;
+        it.put_live("namespaces", namespace(&json!({}))).await;
+        let claim = json!({
+            "kind": "PersistentVolumeClaim",
+            "metadata": {"name": "data", "uid": "later"},
+            "spec": {"volumeName": "empty"},
+        });
+        it.put_live("persistentvolumeclaims", claim).await;
+        says(
+            &it.restore_as("").await,
+            &[verdict, "strands volume pv-data"],
+        );
+    }
 }
 
 #[tokio::test]
