@@ -76,7 +76,11 @@ async fn fetch(instance: &Instance) -> Result<StatusResponse> {
 fn firewall_check(instance: &Instance) -> Option<Check> {
     let settings = Settings::load(instance).ok()??;
     let (dns, api) = pod_destinations(&settings);
-    net::firewall(&settings).check(&settings.instance_id(), dns, api)
+    let mut check = net::firewall(&settings).check(&settings.instance_id(), dns, api)?;
+    if settings.interfaces.masquerade == pintle_datapath::links::Masquerade::Ebpf {
+        check.detail += "; pods' outbound TCP bypasses the host's rules with `masquerade: ebpf`";
+    }
+    Some(check)
 }
 
 /// What pods connect to on this machine: the cluster DNS and, on a server, the API.

@@ -23,8 +23,11 @@ impl Agent {
         checks.extend(inner.server.lock().upgrade().map(|server| server.check()));
         let report = inner.view.health.now();
         if let Some(detail) = report.problem(Subsystem::Registration) {
-            let hint = "restart Pintle on this machine to register it again";
-            checks.push(check("node", "registration", Health::Failed, detail, hint));
+            let hint = format!(
+                "restart Pintle on this machine to register it again; if it was retired, run `pintle reset`, or first `kubectl delete configmap -n kube-node-lease node-keys.{}`",
+                inner.config.node_name
+            );
+            checks.push(check("node", "registration", Health::Failed, detail, &hint));
         }
         for (subsystem, name) in Subsystem::REQUIRED {
             let component = match subsystem {

@@ -228,7 +228,7 @@ impl Heartbeat {
 
     /// Waits until the Node exists again, as after a restore. Only the next agent process creates it.
     async fn stay_deleted(&self, message: String) {
-        tracing::warn!("{message}; restart the agent to register it again");
+        tracing::warn!("{message}; unless it was retired, restart the agent to register it again");
         self.health.fail(Subsystem::Registration, message);
         self.health.announce(false);
         // The deletion may not have reached the node's copy yet.
