@@ -131,6 +131,11 @@ fn a_move_survives_a_power_loss_of_each_machine_at_each_step() {
                 journal.path(&nodes[roles[witness]], file),
                 journal.path(&nodes[roles[2]], "data"),
             );
+            // A node notices the leader's last power loss only with its next message.
+            let dry_run = [&MOVE[..], &["--dry-run"]].concat();
+            Wait::default()
+                .retry("both nodes' sessions", || nodes[0].lab().pintle(&dry_run))
+                .unwrap();
             let mut command = nodes[0]
                 .pintle(&MOVE)
                 .stdout(Stdio::null())
