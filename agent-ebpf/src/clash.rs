@@ -176,7 +176,7 @@ extern "C" fn may_move(skb: *mut __sk_buff, packet: &Packet, place: u32) -> u32 
                     place == FROM_FRONTEND || holder.flags & (THROUGH | MOVED | OF_POD) != 0
                 }
                 // The backend may still hold the tuple in `TIME_WAIT`.
-                None => place != INBOUND && packet.is_tcp() && recent::has(reply),
+                None => packet.is_tcp() && recent::has(reply),
             };
             if !is_taken && !packet.is_tcp() {
                 recent::note(reply);

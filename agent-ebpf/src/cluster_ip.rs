@@ -29,7 +29,7 @@ use crate::maps::{Asker, sender};
 use crate::nat::icmp::Quoted;
 use crate::packet::{Packet, TO_CLUSTER_IP, TO_POD};
 use crate::tuple::CLOSED_PORT;
-use crate::{deliver, link, maps, nat, snat};
+use crate::{deliver, link, maps, nat, ports, snat};
 
 /// Whether a pod's packet is for any address of a Service. Pod-to-pod packets cost no lookup.
 #[inline(always)]
@@ -53,6 +53,9 @@ pub(crate) fn request(ctx: &TcContext, packet: &Packet, found: &mut Translation)
         let verdict = plan_for_pod(skb, packet, found);
         if verdict != PLANNED {
             return verdict;
+        }
+        if ports::is_of_host(skb, &found.key) {
+            return NOT_OURS;
         }
         if !snat::bind(ctx, packet, found) {
             return TC_ACT_SHOT;

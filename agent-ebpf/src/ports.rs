@@ -8,13 +8,16 @@
 //! | masqueraded TCP, which may be idle for days | the backend answers the SYN with an ACK, and SNAT gives way |
 //! | a direct connection to a local backend | the same client's connection through a Service gets another port |
 //! | a tracked connection | the later one is [`MOVED`] to another port by [`clash`](crate::clash) |
+//! | the host's TCP from the port of a NodePort or `hostPort` | a SYN goes to its socket ([`is_of_host`]) |
 //! | the host's UDP from the port of a NodePort or `hostPort` | the frontend leaves it the replies ([`host_flows`](crate::conntrack::host_flows)) |
 //!
 //! Ports below [`FIRST_PORT`] cost other traffic a lookup only if [`LOW_PORTS`] lists its pod or backend.
 //! The `extern` functions are global, so that the verifier checks each of them once.
 
-use aya_ebpf::bindings::{__sk_buff, BPF_TCP_LISTEN};
-use aya_ebpf::helpers::generated::{bpf_sk_lookup_tcp, bpf_sk_lookup_udp, bpf_sk_release};
+use aya_ebpf::bindings::{
+    __sk_buff, BPF_TCP_ESTABLISHED, BPF_TCP_LISTEN, BPF_TCP_NEW_SYN_RECV, BPF_TCP_TIME_WAIT,
+};
+use aya_ebpf::helpers::generated::{bpf_sk_lookup_udp, bpf_sk_release, bpf_skc_lookup_tcp};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::Array;
 use pintle_ebpf_abi::link::WIREGUARD_PORT;
@@ -141,6 +144,17 @@ pub(crate) fn is_free(skb: *mut __sk_buff, new: &Translation) -> bool {
     port_is_reserved(new) == 0 && port_is_unbound(skb, new) != 0
 }
 
+/// Whether a SYN for a frontend has the tuple of an open connection of the host, whose socket must answer it (RFC 5961, 4.2).
+#[inline(always)]
+pub(crate) fn is_of_host(skb: *mut __sk_buff, key: &FlowKey) -> bool {
+    is_tcp(key)
+        && maps::is_own(key.destination)
+        && !matches!(
+            tuple_socket_state(skb, key, HOST_NAMESPACE),
+            NO_SOCKET | BPF_TCP_LISTEN | BPF_TCP_TIME_WAIT | BPF_TCP_NEW_SYN_RECV
+        )
+}
+
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn port_is_reserved(new: &Translation) -> u32 {
@@ -188,10 +202,12 @@ extern "C" fn port_is_unbound(skb: *mut __sk_buff, new: &Translation) -> u32 {
             maps::pod(flow.destination).map_or(HOST_NAMESPACE, |it| it.namespace.into());
         return u32::from(
             !is_tcp(key)
-                || matches!(
-                    tuple_socket_state(skb, &reversed(reply), namespace),
-                    NO_SOCKET | BPF_TCP_LISTEN
-                ),
+                || match tuple_socket_state(skb, &reversed(reply), namespace) {
+                    NO_SOCKET | BPF_TCP_LISTEN => true,
+                    // A client may reopen its own port.
+                    BPF_TCP_TIME_WAIT | BPF_TCP_NEW_SYN_RECV => flow.source_port == key.source_port,
+                    _ => false,
+                },
         );
     };
     // The later fragments of a moved connection show no port.
@@ -229,13 +245,20 @@ fn find_socket(skb: *mut __sk_buff, key: &FlowKey, namespace: u64) -> Option<u32
         [tuple[0], tuple[1], tuple[2]] = [key.source, key.destination, ports];
         size_of::<[u32; 3]>()
     };
-    let socket = if key.protocol == u32::from(IPPROTO_UDP) {
+    // The verifier lets no instruction read both kinds of socket.
+    if key.protocol == u32::from(IPPROTO_UDP) {
         // SAFETY: the tuple has at least this size, which gives its family.
-        unsafe { bpf_sk_lookup_udp(skb.cast(), slot.cast(), size as u32, namespace, 0) }
-    } else {
-        // SAFETY: as above.
-        unsafe { bpf_sk_lookup_tcp(skb.cast(), slot.cast(), size as u32, namespace, 0) }
-    };
+        let socket =
+            unsafe { bpf_sk_lookup_udp(skb.cast(), slot.cast(), size as u32, namespace, 0) };
+        if socket.is_null() {
+            return None;
+        }
+        // SAFETY: the lookup took a reference.
+        unsafe { bpf_sk_release(socket.cast()) };
+        return Some(BPF_TCP_ESTABLISHED);
+    }
+    // SAFETY: as above. This lookup also finds sockets in `TIME_WAIT`.
+    let socket = unsafe { bpf_skc_lookup_tcp(skb.cast(), slot.cast(), size as u32, namespace, 0) };
     // SAFETY: a socket that the lookup returns is valid until it is released.
     let state = unsafe { socket.as_ref() }?.state;
     // SAFETY: the lookup took a reference.

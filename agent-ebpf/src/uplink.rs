@@ -58,8 +58,8 @@ use crate::packet::{Packet, TO_POD};
 use crate::policy::is_isolated;
 use crate::tag::Tag;
 use crate::{
-    alias, announce, choice, cidr, deliver, firewall, ip6, link, maps, masquerade, nat, snat,
-    wireguard,
+    alias, announce, choice, cidr, deliver, firewall, ip6, link, maps, masquerade, nat, ports,
+    snat, wireguard,
 };
 
 /// In place of a verdict: the packet is translated and for an isolated pod, so [`deliver::admit`] decides.
@@ -77,6 +77,9 @@ pub(crate) fn ingress(ctx: &TcContext, packet: &Packet, found: &mut Translation,
         let verdict = plan_for_client(skb, packet, found, scope.into());
         if verdict != PLANNED {
             return verdict;
+        }
+        if ports::is_of_host(skb, &found.key) {
+            return NOT_OURS;
         }
         if scope != INSIDE {
             let verdict = firewall::enter(ctx, packet, found);

@@ -167,6 +167,22 @@ const RULES: &[Rule] = &[
         },
     },
     Rule {
+        name: "vanished-endpoint",
+        reason: "Both send the first SYN on a tuple that was never closed to its former endpoint. If that is gone, Pintle's node says so.",
+        sequel: Sequel::CloseSocket,
+        applies: |it| {
+            let has_vanished = it.on_port().any(|(earlier, target)| {
+                target == it.client.target
+                    && matches!(earlier.step, Step::On(_, Action::Vanish(End::Client)))
+            });
+            it.is_request()
+                && has_vanished
+                && follows_change(it)
+                && it.is_silent(REFERENCE)
+                && it.fails_with(PINTLE, &[EHOSTUNREACH, ENETUNREACH])
+        },
+    },
+    Rule {
         name: "conntrack-clash",
         reason: "netfilter drops a first packet that races with another for one tuple. Pintle serves every client.",
         sequel: Sequel::CloseSocket,

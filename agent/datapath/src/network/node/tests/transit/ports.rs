@@ -325,3 +325,35 @@ fn a_connection_that_is_masqueraded_to_a_node_port_gets_its_replies() {
         }
     }
 }
+
+#[test]
+fn a_moved_connection_avoids_the_ports_that_a_local_backend_has_in_time_wait() {
+    let Some(mut transit) = Transit::new("ports-waiting", VETH, VETH) else {
+        return;
+    };
+    let (pod, addresses) = transit.attach(NEAR, PodRequest::default());
+    transit.set_backend(addresses, "snat");
+    let listener = pod.run(|| TcpListener::bind("0.0.0.0:80").unwrap());
+    let (client, direct) = (&transit.sites[FAR].host, (addresses.0.into(), 80));
+    let (closed, ends) = std::sync::mpsc::channel();
+    thread::spawn(move || {
+        let mut open = Vec::new();
+        while let Ok((mut stream, peer)) = listener.accept() {
+            stream.read_exact(&mut [0]).unwrap();
+            stream.write_all(&[0; 2]).unwrap();
+            open.extend((peer.port() < FIRST_PORT).then_some(stream));
+            closed.send(peer.port()).unwrap();
+        }
+    });
+    client.run(move || {
+        for port in FIRST_PORT..=u16::MAX {
+            let _closes_second = Connection::try_open(SocketType::STREAM, port, direct, WAIT);
+            assert_eq!(ends.recv_timeout(WAIT), Ok(port));
+        }
+        let service = (NODES[NEAR].0.into(), NODE_PORT);
+        let _open = [service, direct]
+            .map(|to| Connection::try_open(SocketType::STREAM, 2_000, to, WAIT).unwrap());
+        let ports = [(); 2].map(|()| ends.recv_timeout(WAIT).unwrap());
+        assert!(ports[1] != 2_000 && ports[1] < FIRST_PORT, "{ports:?}");
+    });
+}

@@ -1,6 +1,7 @@
 //! Tuples and ports that recur. No agent runs in these tests.
 
 use std::collections::BTreeSet;
+use std::net::{TcpListener, TcpStream};
 
 use pintle_ebpf_abi::RESTRICTED;
 
@@ -81,6 +82,40 @@ fn a_node_port_without_endpoints_is_not_left_to_a_listener_of_the_host() {
             }
             assert_eq!(port_of(SYN), 0);
         }
+    });
+}
+
+/// Both ends of a real connection in this network namespace, to a port of the node.
+fn connection(port: u16) -> (TcpStream, TcpStream) {
+    let up = Command::new("ip")
+        .args(["link", "set", "lo", "up"])
+        .status();
+    assert!(up.unwrap().success());
+    let listener = TcpListener::bind((NODE, port)).unwrap();
+    let client = TcpStream::connect((NODE, port)).unwrap();
+    (client, listener.accept().unwrap().0)
+}
+
+#[test]
+fn a_syn_on_the_tuple_of_the_hosts_connection_goes_to_its_socket() {
+    with_service("reuse-host-syn", |programs| {
+        let uplink = Uplink::of(NODE.into()).unwrap();
+        let (data_path, none) = (&programs.data_path, std::iter::empty());
+        (data_path.set_addresses(Some(&uplink), &[].into(), none)).unwrap();
+        let key = FrontendKey {
+            address: wire(NODE),
+            port: SERVICE_PORT.to_be(),
+            protocol: TCP,
+            scope: OUTSIDE,
+        };
+        programs.serve(key, 1, 0);
+        let (client, _server) = connection(SERVICE_PORT);
+        let is_translated = |port| {
+            let frame = first_packet(NODE, NODE, port).frame();
+            programs.in_kernel(program::UPLINK_INGRESS, &frame).1 != frame
+        };
+        assert!(!is_translated(client.local_addr().unwrap().port()));
+        assert!(is_translated(7));
     });
 }
 
