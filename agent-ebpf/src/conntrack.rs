@@ -303,7 +303,9 @@ pub(crate) extern "C" fn advance_record(key: &FlowKey, control: u32, end: u32, a
     if !own_seen.replace(own, after.own) || !is_single && !other_seen.replace(other, after.other) {
         return DUE;
     }
-    let expires = expiry(state, key.protocol, own.expires);
+    // As in netfilter, the first reply does not yet make a UDP flow a stream.
+    let timed = if is_tcp(key) { state } else { pack(before) };
+    let expires = expiry(timed, key.protocol, own.expires);
     let is_renewed = expires != own.expires;
     (own.expires, other.expires) = (expires, expires);
     if (other_seen.flags() ^ after.own) & EVICTABLE != 0 {

@@ -257,9 +257,9 @@ fn a_udp_flow_is_kept_from_its_first_answer_until_it_expires() {
         let port = client.send(0).unwrap();
         assert_eq!(client.send(0), Some(port));
         assert_eq!(used(programs), 0);
+        tables(programs).age(3);
         assert!(client.receives(port, 0));
         assert!((20..=30).contains(&client.seconds_left()));
-        tables(programs).age(3);
         evict(programs);
         assert!(client.talks(port));
         assert!(client.seconds_left() > 100);
