@@ -58,7 +58,18 @@ const SOURCE_RULES: &[SourceRule] = &[
         applies: |it, sources| {
             let is_push =
                 |it: &Record| matches!(it.step, Step::On(_, Action::Send(End::Server, _)));
-            (it.shares_port() || it.is_udp() && it.on_port().any(|it| is_push(it.0)))
+            // A burst uses up the ports that SNAT prefers.
+            let is_snat_port = matches!(
+                (it.client.host, it.client.port),
+                (Host::Node(_), Port::High)
+            ) && it
+                .trace
+                .records
+                .iter()
+                .any(|it| matches!(it.step, Step::Burst(_)));
+            (it.shares_port()
+                || is_snat_port
+                || it.is_udp() && it.on_port().any(|it| is_push(it.0)))
                 && sources.contains(&Peer::Client)
                 && sources.contains(&Peer::Host(it.client.host))
         },
@@ -117,7 +128,8 @@ const RULES: &[Rule] = &[
         applies: |it| {
             (it.client.host.node().is_some() || it.settings().is_some() && it.serving().is_empty())
                 && it.is_rightly_unserved(PINTLE)
-                && it.fails_with(PINTLE, &[EPERM, ECONNREFUSED])
+                && (it.fails_with(PINTLE, &[EPERM, ECONNREFUSED])
+                    || it.events(PINTLE) == [Event::Refused(Errno(EPERM)), Event::NoAnswer])
                 && (it.is_silent(REFERENCE)
                     || it.is_at_socket() && it.fails_with(REFERENCE, &[EPERM, ECONNREFUSED]))
         },
@@ -467,6 +479,31 @@ const RULES: &[Rule] = &[
             };
             let has_expired = it.age(request).as_secs() >= 29 && !is_translated(REFERENCE);
             (has_expired || it.has_lost_endpoint(request, target)) && !is_translated(PINTLE)
+        },
+    },
+    Rule {
+        name: "reused-tuple",
+        reason: "Once a UDP flow has expired, another from the same port to the same backend may get its tuple, and so the server's late datagram.",
+        sequel: Sequel::CloseSocket,
+        applies: |it| {
+            let is_of_later_flow = |request: &Record| {
+                let is_later = |target| {
+                    it.on_port().any(|(later, to)| {
+                        to == target
+                            && later.at > request.at
+                            && later.server(PINTLE) == request.server(PINTLE)
+                    })
+                };
+                !it.is_silent(PINTLE)
+                    && it.events(PINTLE).iter().all(|event| {
+                        matches!(*event, Event::Datagram { from: Peer::Target(target), .. } if is_later(target))
+                    })
+            };
+            it.is_push()
+                && it.shares_port()
+                && it.last_request().is_some_and(|(request, _)| {
+                    it.age(request).as_secs() >= 29 && is_of_later_flow(request)
+                })
         },
     },
     Rule {
