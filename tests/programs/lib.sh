@@ -11,7 +11,7 @@ diagnose() {
   echo "FAILED: $1"
   set +e
   kubectl get pods,events --all-namespaces -o wide
-  for pod in $(kubectl get pods -o name); do timeout 10 kubectl logs --prefix --tail=100 "$pod"; done
+  for pod in $(kubectl get pods -o name); do timeout 10 kubectl logs --prefix --all-containers --tail=100 "$pod"; done
 }
 trap '[ $? = 0 ] || diagnose "$current_step"' EXIT
 
@@ -35,9 +35,13 @@ fails_with() {
   [[ $output =~ $1 ]] || { echo "${*:2}: expected '$1', got '$output'"; return 1; }
 }
 
-# eventually COMMAND...: the command succeeds within three minutes.
+# result TEXT: the task prints this at the end.
+result() { echo "result: $*"; }
+
+# eventually COMMAND...: the command succeeds within $eventually_seconds.
+eventually_seconds=180
 eventually() {
-  local deadline=$((SECONDS + 180)) output
+  local deadline=$((SECONDS + eventually_seconds)) output
   until output=$("$@" 2>&1); do
     ((SECONDS < deadline)) || { echo "timed out: $*: $output"; return 1; }
     sleep 1

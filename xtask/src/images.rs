@@ -5,6 +5,7 @@
 //! serve, so that a rolling update can be seen.
 
 pub(crate) mod archive;
+pub(crate) mod ceph;
 pub(crate) mod postgres;
 
 use std::fs;
@@ -100,6 +101,12 @@ pub(crate) fn build_if_missing(workspace: &Path, recipe: &Recipe) -> Result<Path
     cached(workspace, recipe, Arch::HOST, &[])
 }
 
+/// The same for an image that is too large for target/images, all of which the demo and the tests import.
+pub(crate) fn build_into(workspace: &Path, recipe: &Recipe, dir: &Path) -> Result<PathBuf> {
+    let debs = crate::target_dir(workspace).join("debs");
+    cached_in(workspace, recipe, Arch::HOST, &[], dir, &debs)
+}
+
 /// The path of the archive of `NAME:1`, an image of one static program in its root directory. It is built on first use.
 pub(crate) fn of_program(
     workspace: &Path,
@@ -137,11 +144,22 @@ fn cached(workspace: &Path, recipe: &Recipe, arch: Arch, apt: &[String]) -> Resu
         out.set_file_name(format!("images-{}", arch.debian()));
         debs.push(arch.debian());
     }
-    fs::create_dir_all(&out).with_context(|| format!("creating {}", out.display()))?;
+    cached_in(workspace, recipe, arch, apt, &out, &debs)
+}
+
+fn cached_in(
+    workspace: &Path,
+    recipe: &Recipe,
+    arch: Arch,
+    apt: &[String],
+    out: &Path,
+    debs: &Path,
+) -> Result<PathBuf> {
+    fs::create_dir_all(out).with_context(|| format!("creating {}", out.display()))?;
     let archive = out.join(format!("{}.tar", recipe.file));
     if !archive.exists() {
         println!("images: building {} from Debian packages", recipe.reference);
-        let download = |package: &&str| setup::download_by(apt, &debs, package);
+        let download = |package: &&str| setup::download_by(apt, debs, package);
         let debs = recipe
             .packages
             .iter()

@@ -87,7 +87,7 @@ enum Task {
     Oracle(oracle::Options),
     /// Play seeded network histories against Pintle and kube-proxy, and compare what the sockets see
     Judge(judge::Options),
-    /// Install third-party programs such as Spark and Vault, and run each against two nodes
+    /// Install third-party programs such as Spark, Vault and Ceph, and run each against a new cluster
     Programs(programs::Options),
     /// Boot Debian's kernels in a VM and check limits and the data path there
     Vm {

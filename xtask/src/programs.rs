@@ -1,27 +1,28 @@
 //! `cargo xtask programs`: runs unmodified third-party programs, each against a new cluster of two lab machines.
 //!
 //! A program is a directory in `tests/programs`. CONTRIBUTING.md lists its files, and `lib.sh` there the variables
-//! that its script receives.
+//! that its script receives. [`ceph`] has a larger cluster, and comes from Debian.
 
-use std::fs::{self, File};
+mod ceph;
+mod script;
+
+use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use pintle_lab::verdicts::{Alarms, false_alarms};
-use pintle_lab::{Cluster, Lan, Wait};
+use pintle_lab::{Cluster, Lan};
 use serde_json::json;
 
+use self::script::Script;
 use crate::command::{is_root, quiet};
 use crate::images::{self, Recipe};
 use crate::{setup, target_dir};
 
 const SOURCES: &str = "tests/programs";
 const SCRIPT_TIMEOUT: Duration = Duration::from_mins(20);
-/// Between two runs of `pintle why` on a program's healthy workloads.
-const WHY_INTERVAL: Duration = Duration::from_secs(3);
 /// The lab's router refuses queries at once, so that no lookup waits for an unreachable nameserver.
 const DNS_CONFIG: &str = "dns: {upstreams: ['198.18.0.254:53']}\n";
 
@@ -58,10 +59,20 @@ pub(crate) struct Options {
     /// Install the programs without running them
     #[arg(long, conflicts_with = "pintle")]
     install_only: bool,
+    /// After a failure, keep the cluster until the script `enter` among the logs is deleted
+    #[arg(long, conflicts_with = "install_only")]
+    keep: bool,
+    /// For ceph: the binary that the VMs run until the upgrade, such as the last release's
+    #[arg(long, value_name = "FILE", conflicts_with = "install_only")]
+    upgrade_from: Option<PathBuf>,
 }
 
 pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
     let programs = select(workspace, &options.names)?;
+    ensure!(
+        options.upgrade_from.is_none() || programs.iter().any(Program::is_ceph),
+        "invalid programs: expected `ceph` with --upgrade-from"
+    );
     ensure!(is_root(), "this task needs root");
     setup::require(&[
         ("ip", "iproute2"),
@@ -69,11 +80,13 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
         ("nft", "nftables"),
         ("envsubst", "gettext-base"),
     ])?;
-    let image = images::build_if_missing(workspace, &BASE_IMAGE)?;
     for program in &programs {
-        program
-            .install()
-            .with_context(|| format!("failed to install {}", program.name))?;
+        let installed = if program.is_ceph() {
+            ceph::install(workspace, program).map(drop)
+        } else {
+            images::build_if_missing(workspace, &BASE_IMAGE).and_then(|_| program.install())
+        };
+        installed.with_context(|| format!("failed to install {}", program.name))?;
     }
     if options.install_only {
         return Ok(());
@@ -86,7 +99,14 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
     for program in &programs {
         let (name, start) = (program.name.as_str(), Instant::now());
         println!("{name}: running, with logs in {}", program.logs.display());
-        match program.run(&pintle, &image) {
+        let result = if program.is_ceph() {
+            let old = options.upgrade_from.as_deref().unwrap_or(&pintle);
+            ceph::run(workspace, program, &pintle, old, options.keep)
+        } else {
+            let image = images::build_if_missing(workspace, &BASE_IMAGE)?;
+            program.run(&pintle, &image, options.keep)
+        };
+        match result {
             Ok(()) => println!("{name}: passed in {} s", start.elapsed().as_secs()),
             Err(error) => {
                 println!("{name}: FAILED: {error:#}");
@@ -129,12 +149,16 @@ fn select(workspace: &Path, names: &[String]) -> Result<Vec<Program>> {
 struct Program {
     name: String,
     source: PathBuf,
-    /// Its conda environment.
+    /// Its conda environment, or what else is installed for it.
     prefix: PathBuf,
     logs: PathBuf,
 }
 
 impl Program {
+    fn is_ceph(&self) -> bool {
+        self.name == "ceph"
+    }
+
     /// One of its files. A missing one is empty.
     fn read(&self, file: &str) -> Result<String> {
         let path = self.source.join(file);
@@ -179,9 +203,7 @@ impl Program {
         Ok(fs::write(stamp, wanted)?)
     }
 
-    fn run(&self, pintle: &Path, image: &Path) -> Result<()> {
-        fs::create_dir_all(&self.logs)?;
-        let log = File::create(self.logs.join("run.log"))?;
+    fn run(&self, pintle: &Path, image: &Path, is_kept: bool) -> Result<()> {
         let lan = Lan::new()?;
         lan.route(&[0])?;
         let builder = Cluster::builder(pintle)
@@ -196,54 +218,10 @@ impl Program {
         cluster.nodes[0].machine.set_hostname("server");
         cluster.nodes[1].machine.set_hostname("agent");
         cluster.start()?;
-        let [server, agent] = [0, 1].map(|at| &cluster.nodes[at].machine);
-        let home = server.dir().join("home");
-        fs::create_dir(&home)?;
-        // The caller's proxies, credentials and tool settings must not reach the programs.
-        let mut script = server
-            .command("bash")
-            .arg(self.source.join("run.sh"))
-            .current_dir(&home)
-            .env_clear()
-            .env(
-                "PATH",
-                format!(
-                    "{}/bin:/usr/sbin:/usr/bin:/sbin:/bin",
-                    self.prefix.display()
-                ),
-            )
-            .env("HOME", &home)
-            .env("KUBECONFIG", server.pintle(pintle).kubeconfig())
-            .env("SOURCE", &self.source)
-            .env("PREFIX", &self.prefix)
-            .env("IMAGE", BASE_IMAGE.reference)
-            .env("AGENT_CGROUP", agent.cgroup())
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            .spawn()?;
-        let (mut alarms, mut asked) = (Alarms::default(), Instant::now());
-        let status = Wait::up_to(SCRIPT_TIMEOUT).retry("run.sh to exit", || {
-            // Most programs remove their workloads before they end. A program may also stop the API.
-            if asked.elapsed() >= WHY_INTERVAL {
-                let round =
-                    false_alarms(&cluster.nodes[0], pintle, WHY_INTERVAL).unwrap_or_default();
-                alarms.checked += round.checked;
-                alarms.found.extend(round.found);
-                asked = Instant::now();
-            }
-            script.try_wait()?.context("it is still running")
-        });
-        cluster.save_logs(&self.logs)?;
-        let status = status?;
-        ensure!(status.success(), "run.sh ended with {status}");
-        let Alarms { checked, found } = alarms;
-        println!("programs: pintle why gave {checked} verdicts on healthy workloads");
-        ensure!(
-            found.is_empty(),
-            "pintle why calls healthy workloads broken: {found:#?}"
-        );
-        Ok(())
+        let mut script = Script::new(self, &cluster, &[&self.prefix.join("bin")])?;
+        script.set("IMAGE", BASE_IMAGE.reference);
+        script.set("AGENT_CGROUP", cluster.nodes[1].machine.cgroup());
+        script.run(SCRIPT_TIMEOUT, is_kept, || Ok(()))
     }
 }
 

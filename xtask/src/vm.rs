@@ -27,7 +27,7 @@ use crate::command::{find, output, quiet};
 use crate::{dist, images, setup};
 pub(crate) use arm64::{Board, run_arm64};
 pub(crate) use kernel::Kernel;
-pub(crate) use systemd::{Part, SystemdOptions, run_systemd};
+pub(crate) use systemd::{Part, SystemdOptions, Worker, run_systemd};
 
 /// The programs that build a guest, and their packages.
 const NEEDS: [(&str, &str); 5] = [

@@ -10,6 +10,7 @@ mod invariants;
 mod schedule;
 mod site;
 mod trial;
+mod worker;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,14 +18,19 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 
-use self::guest::Guest;
+use self::guest::{Guest, Hardware};
 use self::image::Image;
 use self::schedule::{Outage, Round};
 use self::site::Site;
 use self::trial::Trial;
+pub(crate) use self::worker::Worker;
 use crate::command::is_root;
 use crate::dist::{self, Compression, copy};
 use crate::{images, released, setup, test};
+
+/// Kernel parameters that keep Docker from starting.
+const WITHOUT_DOCKER: &str =
+    "systemd.mask=docker.service systemd.mask=docker.socket systemd.mask=containerd.service";
 
 /// A script in tests/vm/systemd/.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -71,9 +77,7 @@ impl Part {
             Self::Selinux => "lsm=selinux enforcing=1",
             Self::NoIpv6 => "ipv6.disable=1",
             // Docker's units would keep all cgroup controllers enabled, and hide the faults that these scripts look for.
-            _ => {
-                "systemd.mask=docker.service systemd.mask=docker.socket systemd.mask=containerd.service"
-            }
+            _ => WITHOUT_DOCKER,
         }
     }
 }
@@ -147,10 +151,16 @@ pub(crate) fn run_systemd(
         // The last disks stay after the run, for inspection with debugfs.
         let disks = image.install(&inputs, &empty(dir.join("disks"))?, part.is_trial())?;
         let mut site = Site::new(workspace, &logs)?;
+        let hardware = Hardware {
+            disks,
+            cpus: 2,
+            tap: site::TAP.to_owned(),
+            mac: site::GUEST_MAC.to_owned(),
+        };
         let mut guest = Guest::new(
             workspace,
             &site.lan,
-            disks,
+            hardware,
             &logs,
             part.kernel_parameters(),
             options.keep,

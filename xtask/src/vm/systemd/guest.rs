@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::image::Disks;
 use super::schedule::{Outage, Resource};
-use super::site::{GUEST_MAC, Process, TAP};
+use super::site::Process;
 use crate::vm::console::{self, Report};
 use crate::vm::qemu;
 
@@ -43,8 +43,17 @@ struct Boot {
     monitor: BufReader<UnixStream>,
 }
 
-pub(super) struct Guest {
+/// What differs between guests.
+pub(super) struct Hardware {
     pub(super) disks: Disks,
+    pub(super) cpus: u8,
+    /// The port of its card, which the caller has added to the LAN.
+    pub(super) tap: String,
+    pub(super) mac: String,
+}
+
+pub(super) struct Guest {
+    pub(super) hardware: Hardware,
     workspace: PathBuf,
     lan: Lan,
     logs: PathBuf,
@@ -59,7 +68,7 @@ impl Guest {
     pub(super) fn new(
         workspace: &Path,
         lan: &Lan,
-        disks: Disks,
+        hardware: Hardware,
         logs: &Path,
         parameters: &'static str,
         is_kept: bool,
@@ -72,7 +81,7 @@ impl Guest {
             );
         }
         Ok(Self {
-            disks,
+            hardware,
             workspace: workspace.to_owned(),
             lan: lan.clone(),
             logs: logs.to_owned(),
@@ -102,7 +111,7 @@ impl Guest {
             monitor: BufReader::new(monitor),
         });
         self.monitor("qmp_capabilities", &json!({}))?;
-        if self.disks.data.is_some() && !missing.contains(&Resource::Disk) {
+        if self.hardware.disks.data.is_some() && !missing.contains(&Resource::Disk) {
             self.insert_disk()?;
         }
         self.set_carrier(!missing.contains(&Resource::Carrier))?;
@@ -113,6 +122,12 @@ impl Guest {
     }
 
     fn command(&self) -> Result<Command> {
+        let Hardware {
+            disks,
+            cpus,
+            tap,
+            mac,
+        } = &self.hardware;
         let shell = if self.is_kept {
             "systemd.debug_shell=ttyS1"
         } else {
@@ -123,12 +138,13 @@ impl Guest {
             "root=/dev/vda ro cryptomgr.notests init_on_alloc=0 lsm=apparmor {} {shell}",
             self.parameters
         );
-        let mut qemu = qemu::machine(&self.workspace, &self.disks.kernel, &parameters)?;
+        let mut qemu = qemu::machine(&self.workspace, &disks.kernel, &parameters)?;
+        qemu.args(["-smp", &cpus.to_string()]);
         // Huge pages speed up QEMU's lookup of translated code.
         qemu.env("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1");
         // This chipset has no watchdog, so /dev/watchdog is the BMC's.
         qemu.args(["-machine", "pc", "-nodefaults", "-S", "-initrd"])
-            .arg(&self.disks.initramfs);
+            .arg(&disks.initramfs);
         let (logs, sockets) = (qemu::escape(&self.logs), qemu::escape(self.sockets.path()));
         for name in ["console", "journal"] {
             qemu.arg("-chardev")
@@ -139,16 +155,15 @@ impl Guest {
             qemu.arg(option)
                 .arg(format!("unix:{sockets}/{name},server=on,wait=off"));
         }
-        qemu.arg("-drive")
-            .arg(qemu::drive("root", &self.disks.root));
-        if let Some(data) = &self.disks.data {
+        qemu.arg("-drive").arg(qemu::drive("root", &disks.root));
+        if let Some(data) = &disks.data {
             qemu.arg("-drive").arg(qemu::drive("data", data));
         }
         qemu.arg("-netdev")
-            .arg(format!("tap,id=lan,ifname={TAP},script=no,downscript=no"));
+            .arg(format!("tap,id=lan,ifname={tap},script=no,downscript=no"));
         // The index names the card eno1.
         qemu.arg("-device").arg(format!(
-            "igb,id=nic,netdev=lan,mac={GUEST_MAC},acpi-index=1,romfile="
+            "igb,id=nic,netdev=lan,mac={mac},acpi-index=1,romfile="
         ));
         qemu.args(DEVICES.iter().flat_map(|it| ["-device", it]));
         Ok(qemu)

@@ -36,6 +36,7 @@ impl Image {
         let dir = parent.join(format!("debian-{}", hex::encode(&key[..4])));
         if !dir.exists() {
             println!("vm: building the image of Debian 13");
+            fs::create_dir_all(&parent)?;
             let staging = tempfile::tempdir_in(parent)?;
             let [root, out] = ["root", "out"].map(|name| staging.path().join(name));
             bootstrap::unpack(workspace, Base::Stock13, PACKAGES, &root)?;
@@ -61,6 +62,20 @@ impl Image {
         let mut script = with_private_mounts(&inputs.join("image/install.sh"));
         quiet(script.args([inputs, &disks.root]).args(&disks.data))?;
         Ok(disks)
+    }
+}
+
+impl Disks {
+    /// Copies a file or directory of the host to this path on the root disk, with its owners and modes.
+    pub(super) fn add(&self, source: &Path, path: &str) -> Result<()> {
+        let script =
+            r#"mount -o loop "$0" "$1"; mkdir -p "$1${3%/*}"; cp -aT "$2" "$1$3"; umount "$1""#;
+        let mount_point = tempfile::tempdir()?;
+        quiet(
+            Command::new("unshare")
+                .args(["--mount", "sh", "-ec", script])
+                .args([&self.root, mount_point.path(), source, Path::new(path)]),
+        )
     }
 }
 

@@ -229,7 +229,14 @@ impl<'a> Trial<'a> {
     }
 
     fn check_unmounted(&self) -> Result<()> {
-        for disk in self.guest.disks.data.iter().chain([&self.site.lun()]) {
+        for disk in self
+            .guest
+            .hardware
+            .disks
+            .data
+            .iter()
+            .chain([&self.site.lun()])
+        {
             ensure!(
                 image::is_clean(disk)?,
                 "the shutdown did not unmount {} cleanly",
