@@ -54,10 +54,13 @@ pub(crate) fn preload() {
 
 /// Restricts a cgroup to the default devices and `extra`.
 pub(crate) fn restrict(cgroup: BorrowedFd<'_>, extra: &[Rule]) -> io::Result<()> {
-    match (DEFAULT.get(), extra) {
-        (Some(Some(default)), []) => sys::attach_device_program(cgroup, default),
-        _ => sys::attach_device_program(cgroup, &load(extra)?),
+    // The cgroup of an interrupted start has the default filter already, and the kernel refuses that program again.
+    if let (Some(Some(default)), []) = (DEFAULT.get(), extra)
+        && sys::attach_device_program(cgroup, default).is_ok()
+    {
+        return Ok(());
     }
+    sys::attach_device_program(cgroup, &load(extra)?)
 }
 
 fn load(extra: &[Rule]) -> io::Result<OwnedFd> {

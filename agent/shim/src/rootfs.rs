@@ -8,6 +8,7 @@
 
 mod masks;
 mod target;
+mod volume_devices;
 
 use std::ffi::OsString;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -102,6 +103,7 @@ pub(crate) fn build(spec: &ContainerSpec, sources: Sources) -> Result<Root, Setu
         target::of_volume(root.directory.as_fd(), &mount.target, tree.as_fd())
             .and_then(|place| Ok(attach(tree.as_fd(), place.as_fd())?))
             .map_err(step(format_args!("mount {}", mount.target.display())))?;
+        volume_devices::create(spec, mount, tree.as_fd())?;
     }
     Ok(root)
 }
@@ -448,7 +450,7 @@ impl Root {
         pivot(&self.directory)
     }
 
-    /// Makes a device node. No volume is mounted yet, so it lands in /dev or the writable layer.
+    /// Makes a device node. No volume is mounted yet, so it lands in /dev or the writable layer; see [`volume_devices`].
     fn device(&self, device: &Device, first_id: u32, replaces: bool) -> rustix::io::Result<()> {
         let target = &device.target;
         let (Some(parent), Some(name)) = (target.parent(), target.file_name()) else {

@@ -66,6 +66,18 @@ pub struct SandboxSpec {
     pub metadata: String,
 }
 
+impl SandboxSpec {
+    /// The annotation of a pod worker's sandbox that has the handler of the pod's RuntimeClass.
+    pub const HANDLER: &str = "runtime-handler";
+
+    /// That handler; empty for the default.
+    pub fn runtime_handler(&self) -> &str {
+        let handler = self.annotations.get(Self::HANDLER);
+        let handler = handler.filter(|_| self.owner == Owner::PodWorker);
+        handler.map_or("", String::as_str)
+    }
+}
+
 /// The component that creates and removes a sandbox.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Owner {

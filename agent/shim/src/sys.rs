@@ -391,11 +391,13 @@ pub(crate) fn attach_device_program(cgroup: BorrowedFd<'_>, loaded: &OwnedFd) ->
     }
     const BPF_PROG_ATTACH: libc::c_int = 8;
     const BPF_CGROUP_DEVICE: u32 = 6;
+    // As runc, so that KubeVirt can replace the filter. A further filter can only deny more.
+    const BPF_F_ALLOW_MULTI: u32 = 2;
     let attach = Attach {
         target: cgroup.as_raw_fd().cast_unsigned(),
         program: loaded.as_fd().as_raw_fd().cast_unsigned(),
         hook: BPF_CGROUP_DEVICE,
-        flags: 0,
+        flags: BPF_F_ALLOW_MULTI,
     };
     // SAFETY: Attach is a prefix of bpf_attr for this command.
     check(unsafe {

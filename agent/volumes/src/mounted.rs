@@ -19,7 +19,8 @@ use crate::directory::{empty_mode, make_directory, set_mode};
 
 /// `f_type` of a tmpfs (linux/magic.h).
 const TMPFS_MAGIC: i64 = 0x0102_1994;
-const TMPFS_FLAGS: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV);
+/// Of an `emptyDir`. Rook copies a device node into one; the device filter decides who may open it.
+const TMPFS_FLAGS: MountFlags = MountFlags::NOSUID;
 
 /// Makes `directory`, in memory: Secrets must not reach a disk, or the host's other users.
 pub fn ensure_memory(directory: &Path) -> Result<(), VolumeError> {
@@ -27,7 +28,7 @@ pub fn ensure_memory(directory: &Path) -> Result<(), VolumeError> {
     if is_tmpfs(directory) {
         return set_mode(directory, 0o700);
     }
-    mount_tmpfs(directory, "mode=700")
+    mount_tmpfs(directory, TMPFS_FLAGS | MountFlags::NODEV, "mode=700")
 }
 
 /// Makes a directory a tmpfs of its own, for all to write to. It has its group from the first on.
@@ -47,12 +48,12 @@ pub fn ensure_tmpfs(
     if let Some(group) = group {
         options = format!("{options},gid={group}");
     }
-    mount_tmpfs(directory, &options)
+    mount_tmpfs(directory, TMPFS_FLAGS, &options)
 }
 
-fn mount_tmpfs(directory: &Path, options: &str) -> Result<(), VolumeError> {
+fn mount_tmpfs(directory: &Path, flags: MountFlags, options: &str) -> Result<(), VolumeError> {
     without_swap(options, |options| {
-        mount("tmpfs", directory, "tmpfs", TMPFS_FLAGS, Some(options))
+        mount("tmpfs", directory, "tmpfs", flags, Some(options))
     })
     .map_err(VolumeError::file("mount a tmpfs on", directory))
 }
@@ -87,6 +88,12 @@ fn without_swap(options: &str, mount: impl Fn(&CStr) -> rustix::io::Result<()>) 
 fn tmpfs_refuses(flag: &str) -> bool {
     fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)
         .is_ok_and(|context| fsconfig_set_flag(&context, flag) == Err(rustix::io::Errno::INVAL))
+}
+
+/// Whether a directory is on a `noexec` mount, as /run is on Debian and Ubuntu.
+pub(crate) fn is_noexec(directory: &Path) -> bool {
+    let flags = rustix::fs::statvfs(directory).map(|it| it.f_flag);
+    flags.is_ok_and(|it| it.contains(rustix::fs::StatVfsMountFlags::NOEXEC))
 }
 
 fn is_tmpfs(directory: &Path) -> bool {
@@ -151,7 +158,7 @@ pub(crate) fn in_mount_namespace(test: impl FnOnce(&Path) + Send) {
             nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();
             let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
             mount_change("/", private).unwrap();
-            mount_tmpfs(&root, "mode=755").unwrap();
+            mount_tmpfs(&root, TMPFS_FLAGS, "mode=755").unwrap();
             test(&root);
         });
     });

@@ -7,6 +7,7 @@ pub mod image;
 mod nested;
 mod payload;
 mod persistent;
+mod propagation;
 mod resolv;
 mod token;
 
@@ -127,6 +128,7 @@ impl Volumes {
         let (this, pod) = (self.clone(), pod.clone());
         file_work(false, move || {
             let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+            this.share_empty_dirs(&pod, uid)?;
             manager.alias_ephemeral(&pod, |name| this.path(&pod, uid, name));
             Ok(())
         })
@@ -270,7 +272,8 @@ impl Volumes {
             mounts.push(Mount {
                 writable_submounts: mount.read_only == Some(true)
                     && mount.recursive_read_only.as_deref() == Some("Disabled"),
-                propagation: self.propagation(pod, mount, &source)?,
+                propagation: self.propagation(pod, container, mount, &source)?,
+                options: self.mount_options(pod, &mount.name),
                 source,
                 target,
                 readonly: mount.read_only.unwrap_or(false)
@@ -292,6 +295,14 @@ impl Volumes {
             }
         }
         Ok(mounts)
+    }
+
+    /// A script in a ConfigMap or Secret can be executed, whatever the flags of the run directory.
+    fn mount_options(&self, pod: &Pod, name: &str) -> Vec<String> {
+        let is_image = volumes(pod).any(|it| it.name == name && it.image.is_some());
+        let needs_exec =
+            is_payload(pod, name) && !is_image && mounted::is_noexec(&self.config.memory_dir);
+        Vec::from_iter(needs_exec.then(|| "exec".to_owned()))
     }
 
     fn mount_source(

@@ -345,6 +345,7 @@ impl Cluster {
         let listed = listed.into_iter().flatten().flatten().map(Value::to_string);
         found
             .lines()
+            .filter(|it| !it.ends_with("Devices/staging") && !it.ends_with("Devices/publish"))
             .chain(mounts)
             .map(str::to_owned)
             .chain(listed)

@@ -62,12 +62,49 @@ pub(super) fn remove(config: &ManagerConfig, path: &Path) -> Result<(), PluginEr
 pub(super) fn prune(config: &ManagerConfig, directory: &Path) {
     let _parents = PARENTS.lock();
     for parent in directory.ancestors() {
-        // `pods` and `plugins` stay: drivers have them mounted.
         let inner = parent.strip_prefix(config.kubelet_dir.path());
-        if !inner.is_ok_and(|inner| inner.components().count() > 1)
+        if !inner.is_ok_and(|inner| !is_permanent(inner))
             || fs::remove_dir(parent).is_err_and(|error| error.kind() != ErrorKind::NotFound)
         {
             break;
+        }
+    }
+}
+
+/// Whether a directory outlasts its volumes, as under the kubelet. A driver may have it mounted, as Longhorn's has
+/// `plugins/kubernetes.io/csi`, and could create nothing in it after its removal.
+fn is_permanent(inner: &Path) -> bool {
+    let depth = inner.components().count();
+    match inner.strip_prefix("plugins/kubernetes.io/csi") {
+        Ok(rest) => {
+            depth <= 4
+                || ["volumeDevices/publish", "volumeDevices/staging"]
+                    .map(Path::new)
+                    .contains(&rest)
+        }
+        Err(_) => depth <= 1 || (inner.starts_with("plugins") && depth <= 3),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_directories_of_one_volume_or_pod_are_removed() {
+        for (path, expected) in [
+            ("pods", true),
+            ("pods/UID", false),
+            ("plugins/kubernetes.io", true),
+            ("plugins/kubernetes.io/csi", true),
+            ("plugins/kubernetes.io/csi/driver.longhorn.io", true),
+            ("plugins/kubernetes.io/csi/driver.longhorn.io/HASH", false),
+            ("plugins/kubernetes.io/csi/volumeDevices/publish", true),
+            ("plugins/kubernetes.io/csi/volumeDevices/publish/PV", false),
+            ("plugins/kubernetes.io/csi/volumeDevices/PV", false),
+            ("plugins/kubernetes.io/iscsi/VOLUME", false),
+        ] {
+            assert_eq!(is_permanent(Path::new(path)), expected, "{path}");
         }
     }
 }

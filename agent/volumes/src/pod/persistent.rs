@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Container, Pod, VolumeMount};
-use pintle_shim::spec::{ContainerSpec, Device, Propagation};
+use k8s_openapi::api::core::v1::{Container, Pod};
+use pintle_shim::spec::{ContainerSpec, Device};
 use pintle_view::pod::volumes;
 
 use crate::labelling::Labelling;
 use crate::manager::{Mounted, VolumeManager, is_managed};
-use crate::{VolumeError, Volumes, propagation};
+use crate::{VolumeError, Volumes};
 
 impl Volumes {
     /// Of a pod's volume, by name.
@@ -94,42 +94,5 @@ impl Volumes {
             }
         }
         Ok(())
-    }
-
-    /// The propagation of a mount, once its `source` is fit for it.
-    pub(super) fn propagation(
-        &self,
-        pod: &Pod,
-        mount: &VolumeMount,
-        source: &Path,
-    ) -> Result<Propagation, VolumeError> {
-        let wanted = match mount.mount_propagation.as_deref() {
-            Some("HostToContainer") => Propagation::HostToContainer,
-            Some("Bidirectional") => Propagation::Bidirectional,
-            _ => return Ok(Propagation::Private),
-        };
-        let config = &self.config;
-        if source.starts_with(&config.memory_dir) || source.starts_with(&config.pods_dir) {
-            return propagation::share(source, None).map(|()| wanted);
-        }
-        if source.starts_with(config.kubelet_dir.path()) {
-            propagation::share_kubelet_dir(&config.kubelet_dir, &config.memory_dir)?;
-        }
-        let (path, holder) = propagation::mount_of(source)?;
-        if holder.is_shared || (holder.is_slave && wanted == Propagation::HostToContainer) {
-            return Ok(wanted);
-        }
-        let error = VolumeError::NotShared {
-            path,
-            mount: holder.point,
-        };
-        if wanted == Propagation::Bidirectional {
-            return Err(error);
-        }
-        // The container still sees the mounts that exist when it starts.
-        if let Some(manager) = &self.manager {
-            manager.warn(pod, "MountPropagationUnavailable", error.to_string());
-        }
-        Ok(wanted)
     }
 }
