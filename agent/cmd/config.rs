@@ -27,7 +27,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use pintle_agent::config::{PodPlugins, ResourceConfig, SysctlAllowlist};
+use pintle_agent::config::{PodPlugins, ResourceConfig, RuntimeHandlers, SysctlAllowlist};
 use pintle_agent::image::{ImageConfig, Registry, VerificationPolicy};
 use pintle_agent::session::membership::Membership;
 use pintle_control_plane::audit::AuditConfig;
@@ -165,6 +165,9 @@ pub(crate) struct ConfigFile {
     backup: Option<backup::Backup>,
     pod_network: Option<PodNetwork>,
     cni_conf_dir: Option<PathBuf>,
+    cni_chain: Option<PathBuf>,
+    #[serde(default)]
+    runtime_handlers: RuntimeHandlers,
     #[serde(default)]
     cni_bin_dirs: Vec<PathBuf>,
     #[serde(default)]
@@ -244,6 +247,23 @@ impl ConfigFile {
         Ok(Some(PodPlugins {
             networks: absolute("config", networks)?,
         }))
+    }
+
+    fn cni_chain(&self) -> Result<Option<PathBuf>, ConfigError> {
+        let Some(path) = &self.cni_chain else {
+            return Ok(None);
+        };
+        let reason = if self.pod_network == Some(PodNetwork::Cni) {
+            "with `podNetwork: cni`, add the plugins to that network's own list"
+        } else if path.is_relative() || path.extension().is_none_or(|it| it != "conflist") {
+            "expected the absolute path of a .conflist file, such as /etc/cni/net.d/10-pintle.conflist"
+        } else {
+            return Ok(Some(path.clone()));
+        };
+        Err(ConfigError::Field {
+            field: "cniChain",
+            reason: reason.to_owned(),
+        })
     }
 
     fn cni_bin_dirs(&self) -> Result<Vec<PathBuf>, ConfigError> {
@@ -359,6 +379,10 @@ pub(crate) struct Settings {
     pub(crate) pod_plugins: Option<PodPlugins>,
     #[serde(skip)]
     pub(crate) cni_bin_dirs: Vec<PathBuf>,
+    #[serde(skip)]
+    pub(crate) cni_chain: Option<PathBuf>,
+    #[serde(skip)]
+    pub(crate) runtime_handlers: RuntimeHandlers,
     /// Eviction, reserved resources and node shutdown.
     #[serde(skip)]
     pub(crate) resources: ResourceConfig,
@@ -443,6 +467,7 @@ impl Settings {
         let cluster = up.config.is_some().then(|| file.cluster());
         let datastore = datastore(up, &file)?;
         let (pod_plugins, cni_bin_dirs) = (file.pod_plugins()?, file.cni_bin_dirs()?);
+        let cni_chain = file.cni_chain()?;
         let resources = file.resources()?;
         let images = file.images()?;
         let node_name = match up.node_name.clone().or(file.node_name) {
@@ -526,6 +551,8 @@ impl Settings {
             dns_upstreams: file.dns.upstreams,
             pod_plugins,
             cni_bin_dirs,
+            cni_chain,
+            runtime_handlers: file.runtime_handlers,
             cluster,
             cluster_flags: ClusterSpec {
                 api_address: up.api_address,
@@ -561,6 +588,7 @@ impl Settings {
         };
         let defaults = ControlPlaneConfig::default();
         let (pod_plugins, cni_bin_dirs) = (file.pod_plugins()?, file.cni_bin_dirs()?);
+        let cni_chain = file.cni_chain()?;
         let resources = file.resources()?;
         let images = file.images()?;
         let settings = Self {
@@ -608,6 +636,8 @@ impl Settings {
             backup: None,
             pod_plugins,
             cni_bin_dirs,
+            cni_chain,
+            runtime_handlers: file.runtime_handlers,
             max_pods: file.max_pods.unwrap_or(110),
             pod_pids_limit: file.pod_pids_limit,
             allowed_sysctls: file.allowed_unsafe_sysctls,

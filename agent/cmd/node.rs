@@ -325,6 +325,8 @@ pub(crate) fn offline_agent_config(
         images: settings.images.clone(),
         pod_plugins: settings.pod_plugins.clone(),
         cni_bin_dirs: settings.cni_bin_dirs.clone(),
+        cni_chain: settings.cni_chain.clone(),
+        runtime_handlers: settings.runtime_handlers.clone(),
         dns_upstreams: settings.dns_upstreams.clone(),
         shim_command: vec!["/proc/self/exe".into(), "shim".into()],
         keeper_command: vec!["/proc/self/exe".into(), "keep-sockets".into()],

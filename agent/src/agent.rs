@@ -43,7 +43,7 @@ use pintle_volumes::{VolumeConfig, VolumeError};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::cgroup::{CgroupError, CgroupTree};
+use crate::cgroup::{CgroupError, CgroupTree, PODS_SUFFIX};
 use crate::config::AgentConfig;
 use crate::device::{CheckpointError, Devices, DraDrivers};
 use crate::eviction::measure::Meter;
@@ -652,6 +652,8 @@ impl Agent {
                 resources: self.node_resources(),
                 cluster_domain: inner.config.cluster_domain.clone(),
                 allowed_sysctls: inner.config.allowed_sysctls.clone(),
+                runtime_handlers: inner.config.runtime_handlers.clone(),
+                upgrade_record: inner.config.upgrade_record(),
             },
             dirs: Directories {
                 pods_dir: inner.config.pods_dir(),
@@ -685,6 +687,7 @@ impl Agent {
                     version: inner.config.version.clone(),
                     kubernetes_version: kubernetes_version(&inner.config.version),
                     missing_controllers: missing,
+                    runtime_handlers: inner.config.runtime_handlers.clone(),
                 },
                 address: inner.net.address.clone(),
                 periods: Periods::default(),
@@ -749,10 +752,16 @@ impl Agent {
     }
 }
 
+/// Node agents recognise a pod's process by `kubepods` in its cgroup. Releases before 0.5.0 know only the name without
+/// that, which therefore stays while it may have pods and while the node can roll back.
 fn cgroup_root(config: &AgentConfig) -> PathBuf {
-    config
-        .cgroup_root
-        .join(format!("pintle-{}", config.instance_id))
+    let name = |suffix| format!("pintle-{}{suffix}", config.instance_id);
+    let [earlier, current] = ["", PODS_SUFFIX].map(|it| config.cgroup_root.join(name(it)));
+    if earlier.exists() || (config.upgrade_record().exists() && !current.exists()) {
+        earlier
+    } else {
+        current
+    }
 }
 
 fn runtime_config(config: &AgentConfig, cgroups: CgroupTree) -> RuntimeConfig {

@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use crate::pod::confinement::Confinement;
+pub use crate::pod::handler::RuntimeHandlers;
 
 pub use pintle_kube_types::sysctl::Allowlist as SysctlAllowlist;
 use serde::{Deserialize, Serialize};
@@ -111,11 +112,15 @@ pub struct AgentConfig {
     pub allowed_sysctls: SysctlAllowlist,
     /// Containers without a `seccompProfile` get `RuntimeDefault`.
     pub seccomp_default: bool,
+    /// Further names of the runtime.
+    pub runtime_handlers: RuntimeHandlers,
     /// Eviction, reserved resources and node shutdown.
     pub resources: ResourceConfig,
     /// CNI plugins that connect pods, in place of Pintle's own network.
     pub pod_plugins: Option<PodPlugins>,
-    /// Directories of CNI plugins, for that and for secondary networks.
+    /// The conflist whose plugins run after Pintle's own network.
+    pub cni_chain: Option<PathBuf>,
+    /// Directories of CNI plugins, for those and for secondary networks.
     pub cni_bin_dirs: Vec<PathBuf>,
     /// Resolvers for names outside the cluster; empty: those of the host's `/etc/resolv.conf`.
     pub dns_upstreams: Vec<Nameserver>,
@@ -152,7 +157,12 @@ impl AgentConfig {
 
     /// Detects the host's security modules.
     pub(crate) fn confinement(&self) -> Confinement {
-        Confinement::detect(&self.agent_dir(), &self.instance_id, self.seccomp_default)
+        Confinement::detect(
+            &self.agent_dir(),
+            self.kubelet_dir.path(),
+            &self.instance_id,
+            self.seccomp_default,
+        )
     }
 
     /// What pods that plugins connect need.
@@ -160,6 +170,7 @@ impl AgentConfig {
         let plugins = self.pod_plugins.as_ref();
         PluginsConfig {
             networks: plugins.map(|plugins| plugins.networks.clone()),
+            chain: self.cni_chain.clone(),
             folders: self.cni_bin_dirs.clone(),
             state_dir: self.agent_dir().join("cni"),
             netns_dir: self.run_dir.join("netns"),
@@ -191,6 +202,11 @@ impl AgentConfig {
     /// Directory of the agent's durable state.
     pub fn agent_dir(&self) -> PathBuf {
         self.data_dir.join("agent")
+    }
+
+    /// The file that exists from the start of `pintle upgrade` until it is finalized or rolled back.
+    pub(crate) fn upgrade_record(&self) -> PathBuf {
+        self.data_dir.join("upgrade/record.json")
     }
 
     /// Where the node's key and certificate lie.

@@ -16,6 +16,7 @@ pub mod build;
 pub mod confinement;
 pub mod env_file;
 pub mod environment;
+pub mod handler;
 pub(crate) mod journey;
 pub mod machine;
 mod message;

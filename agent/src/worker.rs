@@ -13,6 +13,7 @@ mod cancel;
 mod devices;
 mod ephemeral;
 mod exits;
+mod handler;
 mod handles;
 mod image;
 mod listen;

@@ -148,7 +148,7 @@ fn pods_are_connected_by_the_plugins_of_a_cni_network() {
     let uid = server.field("pod/web", "{.metadata.uid}");
     let record = fs::read_to_string(server.path("data/agent/cni").join(uid)).unwrap();
     assert!(
-        record.contains(r#""sandbox":"/run/netns/cni-pintle-"#),
+        record.contains(r#""sandbox":"/var/run/netns/cni-pintle-"#),
         "{record}"
     );
 

@@ -25,6 +25,7 @@ mod api_address;
 mod backup;
 mod bgp;
 mod ca_rotation;
+mod chained_plugins;
 mod cluster_config;
 mod cni_network;
 mod connection_table;

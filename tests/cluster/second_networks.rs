@@ -121,7 +121,7 @@ fn leases(server: &Node, network: &str) -> usize {
         .count()
 }
 
-fn reaches(server: &Node, from: &Netns, to: &str, name: &str) {
+pub(crate) fn reaches(server: &Node, from: &Netns, to: &str, name: &str) {
     server.wait(&format!("{name} to respond at {to}"), |_| {
         from.run(|| http::get(to.parse().unwrap()).is_ok_and(|it| it.contains(name)))
     });
@@ -134,7 +134,7 @@ pub(crate) fn await_event(server: &Node, pod: &str, part: &str) {
     });
 }
 
-fn install(server: &Node, name: &str, script: &str) {
+pub(crate) fn install(server: &Node, name: &str, script: &str) {
     let path = server.path("bin").join(name);
     fs::create_dir_all(server.path("bin")).unwrap();
     fs::write(

@@ -31,6 +31,16 @@ pub fn run(node: &Node, pod: &str, script: &str) -> String {
     printed.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
+/// Kills the containers of the pod with this UID.
+pub fn kill(node: &Node, uid: &str) {
+    let files = format!(
+        "find {} -path '*/pod{uid}/*/cgroup.kill'",
+        node.cgroup().display()
+    );
+    let script = format!("echo 1 | tee $({files} | grep .)");
+    crate::harness::node::run(std::process::Command::new("sh").args(["-c", &script]));
+}
+
 /// Waits until a pod is Pending with these words in its status, and has a warning.
 pub fn refused(node: &Node, pod: &str, words: &str) {
     node.wait(&format!("{pod} waits with {words:?}"), |node| {

@@ -18,8 +18,9 @@ use crate::static_build::Arch;
 pub(crate) const BUILD_NEEDS: [(&str, &str); 2] = [("cc", "gcc"), ("make", "make")];
 
 /// What tests and benchmarks need besides.
-const TEST_NEEDS: [(&str, &str); 10] = [
+const TEST_NEEDS: [(&str, &str); 11] = [
     ("ip", "iproute2"),
+    ("bpftool", "bpftool"),
     ("ethtool", "ethtool"),
     ("busybox", "busybox-static"),
     ("etcdctl", "etcd-client"),

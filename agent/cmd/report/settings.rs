@@ -16,7 +16,7 @@ const ALLOWED: &str = "
     backup.destination backup.interval backup.keep backup.keyFile backup.maxSize
     backup.s3.caFile backup.s3.credentialsFile backup.s3.endpoint backup.s3.region
     backup.volumes.credentialsFile backup.volumes.timeout
-    bind cdiSpecDirs cgroupParent closeInterfaces clusterDomain cniBinDirs cniConfDir containerLogDir
+    bind cdiSpecDirs cgroupParent closeInterfaces clusterDomain cniBinDirs cniChain cniConfDir containerLogDir
     dataPathMemory datastore datastoreCa datastoreCert datastoreKey
     defaultNotReadyTolerationSeconds defaultUnreachableTolerationSeconds denyServiceExternalIPs
     dns.hosts.* dns.rewrites.* dns.stubDomains.* dns.upstreams etcdListen
@@ -29,7 +29,7 @@ const ALLOWED: &str = "
     nodeLabels.* nodeMonitorGracePeriod nodeName nodeStartupGracePeriod podCidr podNetwork podPidsLimit
     podSecurity.defaults.* podSecurity.exemptions.* port proxyHealthPort raftAdvertise raftPort
     registries.*.caFile registries.*.certFile registries.*.insecureSkipVerify registries.*.keyFile
-    registries.*.mirrors registries.*.passwordFile registries.*.plainHttp
+    registries.*.mirrors registries.*.passwordFile registries.*.plainHttp runtimeHandlers.*
     schedulerScoringStrategy seccompDefault secondaryNodeEvictionRate secretsKeyFile serviceCidr
     shutdownGracePeriod shutdownGracePeriodByPodPriority.* shutdownGracePeriodCriticalPods
     staticPodPath storeQuota strictNetworkPolicy systemReserved.* terminatedPodGcThreshold tlsSans

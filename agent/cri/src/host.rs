@@ -61,6 +61,8 @@ pub struct PodInfo {
     pub annotations: BTreeMap<String, String>,
     /// Its addresses, the primary one first.
     pub ips: Vec<IpAddr>,
+    /// Whether each of its containers is privileged, by name.
+    pub privileged: BTreeMap<String, bool>,
 }
 
 /// A seccomp or AppArmor profile.

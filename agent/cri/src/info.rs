@@ -28,14 +28,22 @@ pub(crate) fn sandbox(is_wanted: bool, state: &SandboxState) -> Info {
     })
 }
 
-pub(crate) fn container(is_wanted: bool, sandbox_id: &str, container: &ContainerState) -> Info {
+/// Falco reads `privileged`, which is known for a cluster's pods.
+pub(crate) fn container(
+    is_wanted: bool,
+    sandbox_id: &str,
+    container: &ContainerState,
+    privileged: Option<bool>,
+) -> Info {
     let is_running = container.state == ContainerStatus::Running;
     let pid = if is_running { container.pid } else { 0 };
-    verbose(
-        is_wanted,
-        "info",
-        || json!({"sandboxID": sandbox_id, "pid": pid}),
-    )
+    verbose(is_wanted, "info", || {
+        let mut info = json!({"sandboxID": sandbox_id, "pid": pid});
+        if let Some(privileged) = privileged {
+            info["privileged"] = privileged.into();
+        }
+        info
+    })
 }
 
 impl Core {

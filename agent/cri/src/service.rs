@@ -221,9 +221,11 @@ impl RuntimeService for Server {
         let request = request.into_inner();
         let (sandbox_id, container) = self.0.find_container(&request.container_id)?;
         let sandbox = self.0.find_sandbox(&sandbox_id)?;
+        let pod = self.0.pod_info(&sandbox.spec);
+        let privileged = pod.privileged.get(&container.name).copied();
         Ok(Response::new(v1::ContainerStatusResponse {
             status: Some(self.0.container_status(&sandbox.spec, &container)),
-            info: info::container(request.verbose, &sandbox_id, &container),
+            info: info::container(request.verbose, &sandbox_id, &container, privileged),
         }))
     }
 

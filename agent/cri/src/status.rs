@@ -108,12 +108,13 @@ fn namespace_options(spec: &SandboxSpec) -> v1::NamespaceOption {
 }
 
 impl Core {
-    fn pod_info(&self, spec: &SandboxSpec) -> PodInfo {
+    pub(crate) fn pod_info(&self, spec: &SandboxSpec) -> PodInfo {
         if spec.owner == Owner::Cri {
             return PodInfo {
                 labels: spec.labels.clone(),
                 annotations: spec.annotations.clone(),
                 ips: self.ips(&spec.id).unwrap_or_default(),
+                ..PodInfo::default()
             };
         }
         let mut info = self.host.pod(&spec.pod_uid).unwrap_or_default();
@@ -152,7 +153,7 @@ impl Core {
             }),
             labels: info.labels,
             annotations: info.annotations,
-            runtime_handler: String::new(),
+            runtime_handler: spec.runtime_handler().to_owned(),
         }
     }
 

@@ -106,6 +106,19 @@ pub struct NetworkConfig {
     pub plugins: Option<PluginsConfig>,
 }
 
+impl NetworkConfig {
+    fn has_chain(&self) -> bool {
+        self.plugins.as_ref().is_some_and(|it| it.chain.is_some())
+    }
+
+    /// Addresses that NetworkPolicy treats as the node's although no interface has them. They are routed nowhere, so a
+    /// pod cannot use that to leave the node.
+    fn probe_sources(&self) -> impl Iterator<Item = IpAddr> + use<> {
+        let has_chain = self.has_chain();
+        mesh::PROBE_SOURCES.into_iter().filter(move |_| has_chain)
+    }
+}
+
 /// Ranges of a cluster with both families. A pod's address has the place in the node's range that its IPv4
 /// address has in the other one, so one lease is for both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -325,7 +338,11 @@ impl Network {
 
     /// Connects the network namespace at `netns` for the pod; the same pod gets the same
     /// address again, and what exists already is kept.
-    pub async fn attach(&self, pod: PodRequest, netns: &Path) -> Result<PodNetwork, NetworkError> {
+    pub async fn attach(
+        &self,
+        mut pod: PodRequest,
+        netns: &Path,
+    ) -> Result<PodNetwork, NetworkError> {
         if let Some(plugins) = self.plugins_of(&pod.uid) {
             let (ips, warning) = Box::pin(plugins.attach(&pod, netns)).await?;
             let (node, netns, known) = (self.node.clone(), netns.to_owned(), ips.clone());
@@ -335,6 +352,8 @@ impl Network {
         if !pod.addresses.is_empty() || pod.hardware.is_some() {
             return Err(NetworkError::FixedAddress);
         }
+        // Any pod may get a chained plugin's rules, also while it runs.
+        pod.per_packet |= self.node.config().has_chain() && !pod.at_socket;
         if let Some(policies) = &self.policies {
             policies.enforced().await?;
         }

@@ -4,6 +4,7 @@
 //! stale. `spec` is their format, and `edits` turns their edits into parts of a [`ContainerSpec`].
 
 mod edits;
+mod nvidia;
 mod spec;
 #[cfg(test)]
 mod tests;
@@ -44,6 +45,11 @@ pub enum CdiError {
         /// The specs.
         paths: [PathBuf; 2],
     },
+    /// `NVIDIA_VISIBLE_DEVICES` has an item that is no device of NVIDIA's.
+    #[error(
+        "invalid device {0:?} in NVIDIA_VISIBLE_DEVICES: expected all, none, void, an index, a UUID or a CDI name of nvidia.com"
+    )]
+    Gpu(String),
     /// An edit is invalid, or not supported.
     #[error("failed to apply CDI device {name} of {path}: {reason}")]
     Edit {
@@ -104,6 +110,13 @@ impl Cdi {
         Ok(())
     }
 
+    /// Applies the devices that a finished spec names in `NVIDIA_VISIBLE_DEVICES`. Call it after [`Self::inject`]:
+    /// NVIDIA's specs set the variable to `void`, so that an allocated GPU does not bring an image's `all` into force.
+    pub async fn inject_visible_gpus(&self, spec: &mut ContainerSpec) -> Result<(), CdiError> {
+        let names = nvidia::visible_devices(&spec.env)?;
+        self.inject(&names, &BTreeMap::new(), spec).await
+    }
+
     fn resolve(&self, names: Vec<String>) -> Result<Edits, CdiError> {
         let mut skipped = Vec::new();
         let by_precedence = self.spec_dirs.iter().rev();
@@ -111,6 +124,7 @@ impl Cdi {
             .map(|it| read_specs(it, &mut skipped))
             .collect();
         let (mut edits, mut applied, mut missing) = (Edits::default(), BTreeSet::new(), Vec::new());
+        let no_edits = spec::ContainerEdits::default();
         for name in names {
             let Some((kind, device)) = spec::split_name(&name) else {
                 return Err(CdiError::Name(name));
@@ -128,8 +142,13 @@ impl Cdi {
                     return Err(CdiError::Conflict { name, paths });
                 }
                 None => {
-                    missing.push(name);
-                    continue;
+                    let mut specs = directories.iter().flatten();
+                    let common = specs.find(|(_, spec)| name == nvidia::NONE && spec.kind == kind);
+                    let Some((path, spec)) = common else {
+                        missing.push(name);
+                        continue;
+                    };
+                    (path, spec, &no_edits)
                 }
             };
             // A spec's common edits precede those of its first device.

@@ -1,6 +1,6 @@
 //! The instance's cgroup v2 tree: limits, statistics, killing, removal.
 //!
-//! `<v2 mount>/pintle-<instance>/[burstable|besteffort]/pod<uid>/<container>`,
+//! `<v2 mount>/pintle-<instance>-kubepods/[burstable|besteffort]/pod<uid>/<container>`,
 //! with guaranteed pods directly under the root. Shims run in `pintle-<instance>-shims/<uid>`.
 //! Changes cgroup files only; the runtime decides what goes where.
 
@@ -58,6 +58,9 @@ pub enum CgroupError {
 
 /// Controllers that limits need, in the order they are named to people.
 pub const WANTED_CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
+
+/// Ends the name of the pods' root, except on a node that has not rebooted since it ran 0.4.0.
+pub const PODS_SUFFIX: &str = "-kubepods";
 
 /// The leaf of a pod's cgroup in which releases before 0.3.0 start its shim.
 pub(crate) const SHIM: &str = "shim";

@@ -218,7 +218,18 @@ impl Host for Node {
     fn pod(&self, uid: &str) -> Option<PodInfo> {
         let pod = self.table.get(uid)?.pod;
         let ips = pod.status.iter().flat_map(|it| &it.pod_ips).flatten();
+        let regular = pintle_view::resources::all_containers(&pod);
+        let regular = regular.map(|it| (&it.name, &it.security_context));
+        let ephemeral = pod.spec.iter().flat_map(|it| &it.ephemeral_containers);
+        let ephemeral = ephemeral
+            .flatten()
+            .map(|it| (&it.name, &it.security_context));
+        let privileged = regular.chain(ephemeral).map(|(name, security)| {
+            let privileged = security.as_ref().and_then(|it| it.privileged);
+            (name.clone(), privileged == Some(true))
+        });
         Some(PodInfo {
+            privileged: privileged.collect(),
             labels: pod.metadata.labels.clone().unwrap_or_default(),
             annotations: pod.metadata.annotations.clone().unwrap_or_default(),
             ips: ips.flat_map(|it| it.ip.parse()).collect(),

@@ -134,6 +134,11 @@ impl Devices {
         Ok(())
     }
 
+    /// Adds the GPUs that a spec names in `NVIDIA_VISIBLE_DEVICES`, after [`Self::complete`].
+    pub async fn add_visible_gpus(&self, spec: &mut ContainerSpec) -> Result<(), StartError> {
+        Ok(self.0.config.cdi.inject_visible_gpus(spec).await?)
+    }
+
     async fn pre_start(&self, grant: &Grant) -> Result<(), StartError> {
         let plugin = self
             .0

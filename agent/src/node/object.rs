@@ -18,6 +18,7 @@ use pintle_view::health::Subsystem;
 
 use super::allocatable::Reserved;
 use crate::host::HostInfo;
+use crate::pod::handler::RuntimeHandlers;
 
 /// Images named in the status, at most (the kubelet's `nodeStatusMaxImages`).
 const IMAGES: usize = 50;
@@ -49,6 +50,8 @@ pub struct NodeFacts {
     pub kubernetes_version: String,
     /// Wanted controllers that are not on cgroup v2.
     pub missing_controllers: Vec<&'static str>,
+    /// The handlers that RuntimeClasses may name.
+    pub runtime_handlers: RuntimeHandlers,
 }
 
 /// What to do about missing controllers.
@@ -193,7 +196,7 @@ pub fn status(
         features: Some(NodeFeatures {
             supplemental_groups_policy: Some(true),
         }),
-        runtime_handlers: Some(runtime_handlers(facts.host.has_user_namespaces)),
+        runtime_handlers: Some(runtime_handlers(facts)),
         images: Some(images.into_iter().take(IMAGES).collect()),
         node_info: Some(NodeSystemInfo {
             architecture: facts.host.architecture.clone(),
@@ -215,17 +218,16 @@ pub fn status(
 }
 
 /// The default handler, whose name is empty, and its aliases.
-fn runtime_handlers(has_user_namespaces: bool) -> Vec<NodeRuntimeHandler> {
+fn runtime_handlers(facts: &NodeFacts) -> Vec<NodeRuntimeHandler> {
     let features = NodeRuntimeHandlerFeatures {
         recursive_read_only_mounts: Some(true),
-        user_namespaces: Some(has_user_namespaces),
+        user_namespaces: Some(facts.host.has_user_namespaces),
     };
     let handler = |name: &str| NodeRuntimeHandler {
         name: Some(name.to_owned()),
         features: Some(features.clone()),
     };
-    let names = [""].into_iter().chain(node_features::RUNTIME_HANDLERS);
-    names.map(handler).collect()
+    facts.runtime_handlers.names().map(handler).collect()
 }
 
 fn resources(facts: &NodeFacts) -> BTreeMap<String, Quantity> {
@@ -410,6 +412,7 @@ mod tests {
             version: "0.1.0".into(),
             kubernetes_version: "v1.36.0-pintle".into(),
             missing_controllers: missing,
+            runtime_handlers: RuntimeHandlers::default(),
         }
     }
 

@@ -33,7 +33,8 @@ pub enum ConfinementError {
 /// The node's security modules and settings. The default has no module and no default filter.
 #[derive(Debug, Default)]
 pub struct Confinement {
-    seccomp_dir: PathBuf,
+    /// The agent's own directory of profiles, and the kubelet's, to which installers write.
+    seccomp_dirs: [PathBuf; 2],
     seccomp_default: bool,
     apparmor: Option<AppArmor>,
     selinux: Option<SeLinux>,
@@ -41,9 +42,14 @@ pub struct Confinement {
 
 impl Confinement {
     /// Finds out which modules the host has enabled.
-    pub fn detect(agent_dir: &Path, instance_id: &str, seccomp_default: bool) -> Self {
+    pub fn detect(
+        agent_dir: &Path,
+        kubelet_dir: &Path,
+        instance_id: &str,
+        seccomp_default: bool,
+    ) -> Self {
         Self {
-            seccomp_dir: agent_dir.join("seccomp"),
+            seccomp_dirs: [agent_dir, kubelet_dir].map(|it| it.join("seccomp")),
             seccomp_default,
             apparmor: AppArmor::detect(instance_id),
             selinux: SeLinux::detect(),
@@ -123,7 +129,11 @@ impl Confinement {
             |all| all.seccomp_profile.as_ref(),
         );
         match profile.map(|it| (it.type_.as_str(), it.localhost_profile.as_deref())) {
-            Some(("Localhost", Some(name))) => Seccomp::Localhost(self.seccomp_dir.join(name)),
+            Some(("Localhost", Some(name))) => {
+                let [own, kubelets] = self.seccomp_dirs.each_ref().map(|it| it.join(name));
+                let is_kubelets = !own.exists() && kubelets.exists();
+                Seccomp::Localhost(if is_kubelets { kubelets } else { own })
+            }
             Some(("Unconfined", _)) => Seccomp::Unconfined,
             None if !self.seccomp_default => Seccomp::Unconfined,
             _ => Seccomp::RuntimeDefault,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod};
 use pintle_datapath::network::PodNetwork;
+use pintle_shim::spec::SandboxSpec;
 use pintle_util::error::chain;
 use pintle_view::pod::is_host_network;
 use pintle_view::{Announcement, Clock, ClusterState, EventSink, RequestError};
@@ -477,6 +478,10 @@ async fn start_sandbox(handles: &Handles, pod: &Pod, replace: bool) -> Event {
             message: forbidden.to_string(),
         };
     }
+    let handler = match Box::pin(super::handler::resolve(handles, pod)).await {
+        Ok(handler) => handler,
+        Err(refusal) => return refusal,
+    };
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     if replace && let Err(error) = handles.backends.sandboxes.remove_sandbox(uid).await {
         return Event::SandboxFailed {
@@ -487,12 +492,13 @@ async fn start_sandbox(handles: &Handles, pod: &Pod, replace: bool) -> Event {
         Ok(logs) => logs,
         Err(message) => return Event::SandboxFailed { message },
     };
-    let spec = build::sandbox(
+    let mut spec = build::sandbox(
         pod,
         &handles.settings.cluster_domain,
         logs,
         &handles.settings.resources,
     );
+    (spec.annotations).extend(handler.map(|name| (SandboxSpec::HANDLER.to_owned(), name)));
     if let Err(message) = build::check_host_name(&spec) {
         return Event::SandboxFailed { message };
     }

@@ -13,6 +13,7 @@ use crate::device::Devices;
 use crate::node::NodeAddress;
 use crate::pod::PodTable;
 use crate::pod::confinement::Confinement;
+use crate::pod::handler::RuntimeHandlers;
 use crate::pod::seams::{Images, Networks, Sandboxes};
 use crate::status::StatusPublisher;
 
@@ -72,6 +73,10 @@ pub struct Settings {
     pub cluster_domain: String,
     /// Sysctls that pods may set.
     pub allowed_sysctls: SysctlAllowlist,
+    /// The handlers that pods' RuntimeClasses may name.
+    pub runtime_handlers: RuntimeHandlers,
+    /// A file that exists while the node can roll back to an earlier release.
+    pub upgrade_record: PathBuf,
 }
 
 /// Where pods' records and logs are stored.

@@ -1,4 +1,4 @@
-//! A pod's secondary networks, which follow its primary network and precede its containers.
+//! A pod's chained CNI plugins and secondary networks, which follow its primary network and precede its containers.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use pintle_datapath::network::PodRequest;
-use pintle_datapath::network::secondary::{SecondaryError, Wanted};
+use pintle_datapath::network::secondary::{ChainError, SecondaryError, Wanted};
 use pintle_kube_types::Object;
 use pintle_kube_types::lookup::{at, text};
 use pintle_kube_types::networks::{
@@ -21,7 +21,7 @@ use serde_json::json;
 
 use super::Handles;
 
-const API_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const API_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
@@ -49,7 +49,7 @@ pub(super) async fn attach(handles: &Handles, pod: &Pod, ips: &[IpAddr]) -> Resu
     let uid = meta.uid.as_deref().unwrap_or_default();
     let is_requested =
         networks::is_requested(meta.annotations.as_ref()) && !secondary.is_delegated();
-    if !is_requested && !secondary.holds(uid) {
+    if !is_requested && !secondary.has_chain() && !secondary.holds(uid) {
         return Ok(());
     }
     let state = handles
@@ -66,12 +66,24 @@ pub(super) async fn attach(handles: &Handles, pod: &Pod, ips: &[IpAddr]) -> Resu
         ..PodRequest::default()
     };
     let is_running = !state.containers.is_empty();
+    let chained = || {
+        let chain = secondary.chain(pod, || handles.cluster.state.pods());
+        chain.map_err(SecondaryError::Chain)
+    };
     match &status {
+        Some(_) if !is_requested => return Ok(()),
         // Adoption needs no control plane.
         Some(known) if Some(known) == meta.annotations.as_ref().and_then(|it| it.get(STATUS)) => {
             return Ok(());
         }
         Some(_) => {}
+        // It was started without a chain. An installer that is waiting for the list still needs it to be created.
+        None if is_running && !is_requested => {
+            if let Err(SecondaryError::Chain(error @ ChainError::Create(..))) = chained() {
+                tracing::warn!("{}", chain(&error));
+            }
+            return Ok(());
+        }
         None if is_running => {
             let message =
                 format!("the pod was started without the interfaces of {NETWORKS}; recreate it");
@@ -84,11 +96,24 @@ pub(super) async fn attach(handles: &Handles, pod: &Pod, ips: &[IpAddr]) -> Resu
         None => {
             // An earlier sandbox's leases are released even if its definitions are gone.
             secondary.detach(uid).await?;
+            let chain = chained()?;
             if is_requested {
                 let wanted = resolve(handles, pod, &id).await?;
                 let reserved = reserved(&handles.cluster.state, &id.namespace);
-                let attached = secondary.attach(&id, &netns, ips, &wanted, reserved);
+                let attached = secondary.attach(&id, &netns, ips, chain, &wanted, reserved);
                 status = Some(Box::pin(attached).await?);
+            } else {
+                if chain.is_some() {
+                    let none = ReservedAddresses::default();
+                    Box::pin(secondary.attach(&id, &netns, ips, chain, &[], none)).await?;
+                }
+                // Only the status of an earlier sandbox's networks is left to remove.
+                let annotations = meta.annotations.as_ref();
+                if secondary.is_delegated()
+                    || !annotations.is_some_and(|it| it.contains_key(STATUS))
+                {
+                    return Ok(());
+                }
             }
         }
     }

@@ -175,6 +175,10 @@ async fn run(handles: &Handles, start: Start) -> Result<i64, (StartFailure, Stri
     if shim.as_ref().is_some_and(|shim| shim.revision == 1) {
         omit_newer_defaults(&handles.cluster.events, pod, &start.container, &mut spec);
     }
+    if shim.as_ref().is_some_and(|shim| shim.revision < 3) {
+        // Such a shim knows no mount options, and the pod has run without `exec` so far.
+        spec.mounts.iter_mut().for_each(|it| it.options.clear());
+    }
     if shim
         .as_ref()
         .is_some_and(|shim| shim.revision < ISOLATING_REVISION)
@@ -184,6 +188,8 @@ async fn run(handles: &Handles, start: Start) -> Result<i64, (StartFailure, Stri
     }
     let complete = super::devices::complete(handles, pod, &start.container, &mut spec);
     Box::pin(complete).await.map_err(config_error)?;
+    let by_handler = super::handler::complete(handles, &uid, &mut spec);
+    (Box::pin(by_handler).await).map_err(|error| config_error(error.to_string()))?;
     match handles
         .backends
         .sandboxes

@@ -47,6 +47,7 @@ mod referent;
 mod refusal;
 mod report;
 mod running;
+mod sandbox;
 mod scheduling;
 mod server;
 mod service;

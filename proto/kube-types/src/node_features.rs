@@ -16,13 +16,15 @@ pub const RESIZE_INIT_CONTAINERS: &str = "InPlacePodVerticalScalingInitContainer
 pub const RESIZE_POD_LEVEL: &str = "InPlacePodLevelResourcesVerticalScaling";
 /// Copies built-in volumes, for snapshots and clones.
 pub const VOLUME_COPIES: &str = "LocalVolumeCopies";
+/// Looks up the handler of a pod's RuntimeClass. A node of 0.4.0 would run any pod with the built-in runtime.
+pub const HANDLERS: &str = "RuntimeHandlers";
 /// Attaches the networks that a pod selects by annotation.
 pub const SECONDARY_NETWORKS: &str = "SecondaryNetworks";
 /// Serves the ClusterIPs of every ServiceCIDR.
 pub const SERVICE_CIDRS: &str = "ServiceCIDRs";
 
 /// What this version's agent declares, sorted. A server of 0.4.0 withholds a feature from a node that does not declare it.
-pub const DECLARED: [&str; 10] = [
+pub const DECLARED: [&str; 11] = [
     DNS_RULES,
     EXTENDED_RESOURCE_CLAIMS,
     RESOURCE_CLAIMS,
@@ -31,6 +33,7 @@ pub const DECLARED: [&str; 10] = [
     RESIZE,
     RESIZE_INIT_CONTAINERS,
     VOLUME_COPIES,
+    HANDLERS,
     SECONDARY_NETWORKS,
     SERVICE_CIDRS,
 ];
@@ -38,3 +41,14 @@ pub const DECLARED: [&str; 10] = [
 /// The `RuntimeClass` handlers that select the built-in runtime; none promises more isolation than it gives.
 /// Kubernetes' end-to-end tests expect `test-handler` as an alias of the default runtime.
 pub const RUNTIME_HANDLERS: [&str; 4] = ["pintle", "runc", "crun", "test-handler"];
+
+/// Whether a handler has the name of a runtime that isolates pods further, or runs WebAssembly. A pod that asks for one
+/// must not get the built-in runtime.
+pub fn is_sandbox_handler(handler: &str) -> bool {
+    const PREFIXES: [&str; 6] = ["firecracker", "gvisor", "kata", "runsc", "sysbox", "wasm"];
+    const NAMES: [&str; 8] = [
+        "edera", "krun", "lunatic", "runv", "slight", "spin", "urunc", "wws",
+    ];
+    let mut words = handler.split('-');
+    words.any(|word| NAMES.contains(&word) || PREFIXES.iter().any(|it| word.starts_with(it)))
+}

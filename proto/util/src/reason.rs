@@ -44,6 +44,7 @@ reasons! {
     REFUSED = "connection refused";
 
     // The agent: pods and volumes
+    NO_HANDLER = r#"no runtime for "{handler}" is configured"#;
     REJECTED = "Pod was rejected: {why}";
     EMPTY_DIR_LIMIT = r#"Usage of EmptyDir volume "{name}" exceeds the limit "{limit}". "#;
     POD_DISK_LIMIT = "Pod ephemeral local storage usage exceeds the total limit of containers {limit}. ";
@@ -64,6 +65,7 @@ reasons! {
     NO_NETWORK_DEVICE = r#"NetworkAttachmentDefinition "{name}": each attachment needs a device of "{resource}" in a container's resources.limits"#;
     ADDRESS_RESERVED = "address {address} is reserved for {owner}";
     PLUGIN_FAILED = r#"plugin type="{plugin}" failed ({command}): {why}"#;
+    CHAIN_FAILED = "chained CNI plugins: {why}";
     NO_PLUGIN = "not found in {directories}";
     NO_INGRESS_RULE = "no ingress rule of {policies} allows it";
 

@@ -146,6 +146,8 @@ impl Machine {
                 },
                 cluster_domain: membership.cluster_domain,
                 allowed_sysctls: pintle_agent::config::SysctlAllowlist::default(),
+                runtime_handlers: pintle_agent::config::RuntimeHandlers::default(),
+                upgrade_record: dir.join("upgrade"),
             },
             dirs: Directories {
                 pods_dir: dir.join("pods"),
@@ -232,5 +234,6 @@ fn facts(name: &str, address: IpAddr, version: &str) -> NodeFacts {
         version: version.to_owned(),
         kubernetes_version: format!("v1.36.0-pintle{version}"),
         missing_controllers: Vec::new(),
+        runtime_handlers: pintle_agent::config::RuntimeHandlers::default(),
     }
 }

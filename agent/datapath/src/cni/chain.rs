@@ -82,9 +82,18 @@ impl Joined {
     /// ADD: each plugin gets the result of the one before. Returns that of the last; after an error
     /// [`del`](Self::del) has to follow.
     pub async fn add(&self, netns: &Path, patience: Duration) -> Result<Value, CallError> {
+        self.add_after(None, netns, patience).await
+    }
+
+    /// The same, with the `result` of whatever has connected the container so far.
+    pub(crate) async fn add_after(
+        &self,
+        mut result: Option<Value>,
+        netns: &Path,
+        patience: Duration,
+    ) -> Result<Value, CallError> {
         let variables = self.variables(Some(netns));
         let caller = self.caller(&variables, patience);
-        let mut result = None;
         for plugin in &self.network.plugins {
             let request = self.request(plugin, result.as_ref());
             result = Some(caller.call("ADD", kind(plugin), &request).await?);

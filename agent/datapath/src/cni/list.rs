@@ -98,6 +98,14 @@ impl NetworkList {
         Ok((path, list))
     }
 
+    /// The list in one file.
+    pub(crate) fn read(path: &Path) -> Result<Self, ListError> {
+        Self::parse(&read(path)?).map_err(|reason| ListError::Invalid {
+            path: path.to_owned(),
+            reason,
+        })
+    }
+
     /// The configuration in a folder that has this `name`.
     pub(crate) fn document_named(folder: &Path, name: &str) -> Result<Option<Value>, ListError> {
         for path in files(folder, &[&[LIST], &SINGLE[..]].concat())? {

@@ -4,6 +4,7 @@
 //! socket hooks must leave the ClusterIP in place for it.
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use k8s_openapi::api::core::v1::PodSpec;
 use pintle_kube_types::networks;
@@ -12,8 +13,17 @@ use pintle_util::reason::INVALID_ANNOTATION;
 /// The annotation by which a pod chooses: `socket` or `packet`.
 const TRANSLATION: &str = "pintle.io/service-translation";
 
-/// What the injectors of Istio, Linkerd, Kuma and Consul add to a pod together with its sidecar.
-const INJECTED: [&str; 4] = [
+/// The sources to which Istio's ambient mode translates the node's probes, on the node itself.
+pub(super) const PROBE_SOURCES: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(169, 254, 7, 127)),
+    IpAddr::V6(Ipv6Addr::new(
+        0xfd16, 0x9254, 0x7127, 0x1337, 0xffff, 0xffff, 0xffff, 0xffff,
+    )),
+];
+
+/// What Istio, Linkerd, Kuma and Consul add to a pod together with its sidecar, or with the rules of ambient mode.
+const INJECTED: [&str; 5] = [
+    "ambient.istio.io/redirection",
     "sidecar.istio.io/status",
     "linkerd.io/proxy-version",
     "kuma.io/sidecar-injected",
@@ -89,6 +99,7 @@ mod tests {
             (&[][..], Ok(false)),
             (&[("sidecar.istio.io/inject", "false")], Ok(false)),
             (&[istio], Ok(true)),
+            (&[("ambient.istio.io/redirection", "enabled")], Ok(true)),
             (&[("linkerd.io/proxy-version", "edge")], Ok(true)),
             (&[(TRANSLATION, "packet")], Ok(true)),
             (&[istio, (TRANSLATION, "socket")], Ok(false)),

@@ -189,7 +189,8 @@ impl Node {
 
     pub(super) fn sync_addresses(&self) -> Result<(), NetworkError> {
         if let Some(data_path) = &self.data_path {
-            let addresses = super::node_addresses().map_err(NetworkError::ListAddresses)?;
+            let mut addresses = super::node_addresses().map_err(NetworkError::ListAddresses)?;
+            addresses.extend(self.config.probe_sources());
             data_path.set_local_addresses(&addresses)?;
         }
         Ok(())
@@ -596,6 +597,7 @@ fn make_unreachable<A: Address>(
 ) -> Result<(), NetworkError> {
     let mut wanted = own.to_vec();
     wanted.extend(added.iter().map(|it| A::try_from_net(*it)));
+    wanted.extend(config.probe_sources().map(|it| A::try_from_net(it.into())));
     let metric = route_metric(&config.instance_id);
     for route in netlink.routes_of::<A>()? {
         // Routes to peers stay until the peers are known: a restart breaks no connection.

@@ -42,6 +42,8 @@ const LEAST_BURST: u64 = 1 << 18;
 pub struct PluginsConfig {
     /// Folder of the networks; `None`: new pods are on Pintle's own.
     pub networks: Option<PathBuf>,
+    /// The conflist whose plugins run after Pintle's own network.
+    pub chain: Option<PathBuf>,
     /// Folders of the plugins.
     pub folders: Vec<PathBuf>,
     /// Folder of the files.
@@ -496,21 +498,20 @@ async fn replace(state_dir: &Path, uid: &str, joined: &Joined) -> io::Result<()>
     tokio::task::spawn_blocking(write).await?
 }
 
-/// `CNI_NETNS`: the name in /run/netns, which plugins' daemons mount. A pod that was added under the other path, as
-/// by earlier releases, keeps that, because CHECK compares it with the result.
+/// `CNI_NETNS`: the name in /var/run/netns, spelled as containerd does, because plugins' daemons mount that directory. A
+/// pod that was added under another path, as by earlier releases, keeps that, because CHECK compares it with the result.
 pub(super) fn cni_netns(config: &PluginsConfig, joined: &Joined) -> PathBuf {
     let held = config.netns_dir.join(&joined.container);
     let named = named_netns::path(&config.instance_id, &joined.container);
-    let interfaces = joined
-        .result
-        .iter()
-        .filter_map(|it| it["interfaces"].as_array());
-    let mut paths = interfaces.flatten().filter_map(|it| it["sandbox"].as_str());
-    if paths.any(|it| Path::new(it) == held) || !is_same(&named, &held) {
-        held
-    } else {
-        named
-    }
+    let spelled = Path::new("/var").join(named.strip_prefix("/").unwrap_or(&named));
+    let mut paths = vec![spelled, named];
+    paths.retain(|it| is_same(it, &held));
+    paths.push(held);
+    let interfaces = joined.result.iter();
+    let interfaces = interfaces.filter_map(|it| it["interfaces"].as_array());
+    let mut used = interfaces.flatten().filter_map(|it| it["sandbox"].as_str());
+    let earlier = used.find_map(|used| paths.iter().position(|it| it == Path::new(used)));
+    paths.swap_remove(earlier.unwrap_or(0))
 }
 
 /// Whether a network namespace is held there; after a reboot there is none.
@@ -592,6 +593,7 @@ mod tests {
         let network = json!({"cniVersion": "1.0.0", "name": "n", "plugins": [{"type": "true"}]});
         std::fs::write(networks.join("n.conflist"), network.to_string()).unwrap();
         let config = PluginsConfig {
+            chain: None,
             networks: Some(networks),
             folders: vec!["/bin".into()],
             state_dir: dir.path().join("cni"),

@@ -1,9 +1,10 @@
-//! Secondary networks: further interfaces of a pod, from CNI plugins.
+//! Secondary networks: further interfaces of a pod, from CNI plugins. [Chained plugins](chained) run before them.
 //!
 //! Owns a record per pod, `networks/UID`, and a mount of its network namespace, which keeps that for DEL. An attachment
 //! is synced to the record before its ADD and leaves it after its DEL, so DEL needs neither the pod nor the definition.
 //! Only the pod's worker calls in, so a hung plugin delays no other pod.
 
+mod chained;
 mod definition;
 mod guard;
 mod outcome;
@@ -13,7 +14,8 @@ use std::collections::HashMap;
 use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Instant;
 
 use futures_util::future::join_all;
 use ipnet::IpNet;
@@ -26,6 +28,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
+pub use chained::ChainError;
 pub use definition::Wanted;
 use guard::Guard;
 
@@ -35,7 +38,7 @@ use super::{NetworkError, PodRequest, blocking, multihoming, named_netns, nft};
 use crate::cni::NetworkList;
 use crate::cni::chain::{Joined, kind};
 use crate::cni::exec::CallError;
-use crate::netlink::{Netlink, NetlinkError};
+use crate::netlink::{Link, Netlink, NetlinkError};
 
 /// Why a pod's secondary networks were not attached or detached.
 #[derive(Debug, thiserror::Error)]
@@ -43,6 +46,9 @@ pub enum SecondaryError {
     /// Of the definition with this name.
     #[error("{}", reason::NETWORK_FAILED.with([.0]))]
     Attachment(Box<str>, #[source] Failure),
+    /// Of the chained plugins.
+    #[error("{}", reason::CHAIN_FAILED.with([&error::chain(.0)]))]
+    Chain(ChainError),
     /// The record or the mount.
     #[error(transparent)]
     File(#[from] PluginsError),
@@ -86,7 +92,7 @@ pub enum Failure {
 #[derive(Serialize, Deserialize)]
 struct Record {
     version: u8,
-    /// Each with the name of its definition.
+    /// Each with the name of its definition, or [`chained::NAME`].
     attachments: Vec<(String, Joined)>,
     /// The network-status annotation, while all are attached.
     status: Option<String>,
@@ -99,6 +105,8 @@ pub struct Secondary {
     cidrs: Vec<IpNet>,
     /// A pod's teardown may begin while its cancelled start still runs a plugin.
     locks: parking_lot::Mutex<HashMap<String, Weak<Mutex<()>>>>,
+    /// When a pod first waited for the installer of a chained plugin.
+    first_wait: OnceLock<Instant>,
 }
 
 impl Secondary {
@@ -135,13 +143,14 @@ impl Secondary {
         status.filter(|_| named_netns::is_same(&self.config.netns_dir.join(uid), netns))
     }
 
-    /// Attaches all networks or none, in place of any earlier ones. `ips` are those of the primary network. `reserved` has the
+    /// Runs the `chain` and attaches all networks, or does neither, in place of any earlier ones. `ips` are those of the primary network. `reserved` has the
     /// added ServiceCIDRs, and gets the other pod and Service CIDRs here. Returns the network-status annotation.
     pub async fn attach(
         &self,
         pod: &PodRequest,
         netns: &Path,
         ips: &[IpAddr],
+        chain: Option<NetworkList>,
         wanted: &[Wanted],
         mut reserved: ReservedAddresses,
     ) -> Result<String, SecondaryError> {
@@ -154,10 +163,13 @@ impl Secondary {
             }
         }
         let guard = Guard::new(reserved).map_err(NetworkError::from)?;
-        let result = Box::pin(self.add(pod, netns, ips, wanted, &guard)).await;
+        let result = Box::pin(self.add(pod, netns, ips, chain, wanted, &guard)).await;
         let failed_add = match &result {
             Ok(_) => return result,
-            Err(SecondaryError::Attachment(_, Failure::Plugin(error))) => Some(error),
+            Err(
+                SecondaryError::Attachment(_, Failure::Plugin(error))
+                | SecondaryError::Chain(ChainError::Plugin(error)),
+            ) => Some(error),
             Err(_) => None,
         };
         if let Err(error) = self.release(&pod.uid, failed_add).await {
@@ -182,7 +194,8 @@ impl Secondary {
         for directory in [&self.config.state_dir, &self.config.netns_dir] {
             plugins::remove(directory, pintle_host::remove::tree)?;
         }
-        Ok(())
+        let chain = self.config.chain.as_deref();
+        Ok(chain.map_or(Ok(()), chained::remove_if_empty)?)
     }
 
     async fn lock(&self, uid: &str) -> OwnedMutexGuard<()> {
@@ -196,19 +209,31 @@ impl Secondary {
         lock.lock_owned().await
     }
 
-    /// Pins the primary network. Returns a socket in the namespace, and that network's status.
-    fn enter(
-        netns: &Path,
-        ips: &[IpAddr],
-        cidrs: &[IpNet],
-    ) -> Result<(Netlink, Value), NetworkError> {
+    /// A socket in the namespace, and the primary interface.
+    fn enter(netns: &Path) -> Result<(Netlink, Link), NetworkError> {
         let mut socket = Inside::open(netns)?.socket;
         let link = socket.link(INSIDE)?;
         let link = link.ok_or_else(|| NetworkError::LinkGone(INSIDE.to_owned()))?;
-        multihoming::pin(&mut socket, link.index, ips, cidrs)?;
-        let mut status = outcome::status(INSIDE, Some(&link), ips);
-        (status["name"], status["default"]) = ("pintle".into(), true.into());
-        Ok((socket, status))
+        Ok((socket, link))
+    }
+
+    /// Syncs an attachment to the record before its ADD. The first one also holds the namespace.
+    async fn begin<'a>(
+        &self,
+        record: &'a mut Record,
+        netns: &Path,
+        (name, joined): (String, Joined),
+    ) -> Result<&'a mut Joined, SecondaryError> {
+        let (uid, index) = (joined.container.clone(), record.attachments.len());
+        record.attachments.push((name, joined));
+        self.write(&uid, record).await?;
+        if index == 0 {
+            let held = self.config.netns_dir.join(&uid);
+            fs::create_dir_all(&self.config.netns_dir)
+                .and_then(|()| named_netns::bind(netns, &held))
+                .map_err(file("bind-mount a network namespace at", &held))?;
+        }
+        Ok(&mut record.attachments[index].1)
     }
 
     fn pin_replies(netns: &Path, ips: &[IpAddr], cidrs: &[IpNet]) -> std::io::Result<()> {
@@ -240,14 +265,21 @@ impl Secondary {
         pod: &PodRequest,
         netns: &Path,
         ips: &[IpAddr],
+        chain: Option<NetworkList>,
         wanted: &[Wanted],
         guard: &Guard,
     ) -> Result<String, SecondaryError> {
         let failed = |wanted: &Wanted, failure| {
             SecondaryError::Attachment(wanted.selection.reference(&pod.namespace).into(), failure)
         };
-        let (mut socket, primary) = Self::enter(netns, ips, guard.cidrs())?;
-        Self::pin_replies(netns, ips, guard.cidrs()).map_err(SecondaryError::Replies)?;
+        let (mut socket, link) = Self::enter(netns)?;
+        let mut primary = outcome::status(INSIDE, Some(&link), ips);
+        (primary["name"], primary["default"]) = ("pintle".into(), true.into());
+        if !wanted.is_empty() {
+            multihoming::pin(&mut socket, link.index, ips, guard.cidrs())
+                .map_err(NetworkError::from)?;
+            Self::pin_replies(netns, ips, guard.cidrs()).map_err(SecondaryError::Replies)?;
+        }
         let mut plans = Vec::new();
         for wanted in wanted {
             let verdict = guard.check_request(&wanted.selection);
@@ -262,18 +294,19 @@ impl Secondary {
             attachments: Vec::new(),
             status: None,
         };
-        let held = self.config.netns_dir.join(&pod.uid);
-        for (index, (wanted, joined)) in wanted.iter().zip(plans).enumerate() {
-            record
-                .attachments
-                .push((wanted.selection.reference(&pod.namespace), joined));
-            self.write(&pod.uid, &record).await?;
-            if index == 0 {
-                fs::create_dir_all(&self.config.netns_dir)
-                    .and_then(|()| named_netns::bind(netns, &held))
-                    .map_err(file("bind-mount a network namespace at", &held))?;
-            }
-            let (_, joined) = &mut record.attachments[index];
+        if let Some(network) = chain {
+            let joined = self
+                .plan_chain(pod, network)
+                .map_err(SecondaryError::Chain)?;
+            let attachment = (chained::NAME.to_owned(), joined);
+            let joined = self.begin(&mut record, netns, attachment).await?;
+            let added = self.add_chain(joined, &mut socket, &link, ips).await;
+            added.map_err(SecondaryError::Chain)?;
+        }
+        let first = record.attachments.len();
+        for (wanted, joined) in wanted.iter().zip(plans) {
+            let attachment = (wanted.selection.reference(&pod.namespace), joined);
+            let joined = self.begin(&mut record, netns, attachment).await?;
             let result = joined
                 .add(&plugins::cni_netns(&self.config, joined), PATIENCE)
                 .await;
@@ -283,8 +316,7 @@ impl Secondary {
             verdict.map_err(|it| failed(wanted, it))?;
         }
         // After all plugins, any of which may add a default route.
-        let results = record
-            .attachments
+        let results = record.attachments[first..]
             .iter()
             .filter_map(|(_, it)| it.result.as_ref());
         let others = wanted.iter().zip(results).map(|(wanted, result)| {
@@ -314,7 +346,10 @@ impl Secondary {
             let was_interrupted = record.status.take().is_none() && failed_add.is_none();
             // Only tells the next agent to look for running plugins, so a full disk must not prevent DEL.
             drop(self.write(uid, &record).await);
-            for (name, joined) in std::mem::take(&mut record.attachments).into_iter().rev() {
+            for (name, mut joined) in std::mem::take(&mut record.attachments).into_iter().rev() {
+                if name == chained::NAME {
+                    chained::omit_uninstalled(&mut joined);
+                }
                 if was_interrupted {
                     let joined = joined.clone();
                     blocking(move || {
@@ -328,10 +363,11 @@ impl Secondary {
                 if let Err(error) =
                     release::release(&joined, netns.as_deref(), failed_add.take()).await
                 {
-                    outcome = Err(SecondaryError::Attachment(
-                        name.as_str().into(),
-                        error.into(),
-                    ));
+                    outcome = Err(if name == chained::NAME {
+                        SecondaryError::Chain(error.into())
+                    } else {
+                        SecondaryError::Attachment(name.as_str().into(), error.into())
+                    });
                     record.attachments.insert(0, (name, joined));
                 }
             }

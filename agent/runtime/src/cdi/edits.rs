@@ -136,15 +136,8 @@ fn device(node: &spec::DeviceNode) -> Result<Device, String> {
             if kind.is_some_and(|kind| kind != found.kind) {
                 return Err(failed(format!("its type is not {}", node.r#type)));
             }
-            if major == 0 {
-                found
-            } else {
-                DeviceNode {
-                    major,
-                    minor,
-                    ..found
-                }
-            }
+            // A dynamic major, such as nvidia-uvm's, may be another driver's since the spec was written.
+            found
         }
     };
     Ok(Device {

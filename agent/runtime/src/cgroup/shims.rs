@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use pintle_shim::spec::{Resources, limits};
 
 use super::limits::DEFAULT_PERIOD;
-use super::{CgroupError, CgroupTree, Level, SHIM, WANTED_CONTROLLERS, files};
+use super::{CgroupError, CgroupTree, Level, PODS_SUFFIX, SHIM, WANTED_CONTROLLERS, files};
 
 /// For the shim, the OCI hooks that it runs and the page cache of its logs.
 const MEMORY: u64 = 256 << 20;
@@ -23,9 +23,9 @@ const MAX_QUOTA: u64 = DEFAULT_PERIOD;
 impl CgroupTree {
     /// The parent of all shims' cgroups.
     pub fn shims_root(&self) -> PathBuf {
-        let mut path = self.root.clone().into_os_string();
-        path.push("-shims");
-        path.into()
+        let name = self.root.file_name().unwrap_or_default().to_string_lossy();
+        let name = name.strip_suffix(PODS_SUFFIX).unwrap_or(&name);
+        self.root.with_file_name(format!("{name}-shims"))
     }
 
     /// The cgroup of a sandbox's shim.

@@ -91,6 +91,7 @@ async fn node_may(lister: &Lister, access: &Access<'_>, node: &str) -> Result<()
         ("", "services" | "endpoints", None) | ("discovery.k8s.io", "endpointslices", None) => {
             plain(access.reads())
         }
+        ("node.k8s.io", "runtimeclasses", None) => plain(access.reads()),
         ("" | "events.k8s.io", "events", None) => plain(writes),
         // For its HTTPS port.
         ("authentication.k8s.io", "tokenreviews", None)

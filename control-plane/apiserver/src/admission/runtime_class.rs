@@ -1,11 +1,11 @@
 //! `RuntimeClass`: gives a new pod the overhead and scheduling constraints of its class.
 //!
-//! Every node has the same runtime, so an unknown handler is refused here and not by the agent.
+//! The node decides whether it has the handler. Nodes of 0.4.0 do not, so other handlers than theirs are refused beside them.
 
 use pintle_api::admission::{Plugin, Review};
 use pintle_api::storage::lister::Lister;
 use pintle_kube_types::lookup::{at, entries, items, text};
-use pintle_kube_types::node_features::RUNTIME_HANDLERS;
+use pintle_kube_types::node_features::{HANDLERS, RUNTIME_HANDLERS};
 use pintle_kube_types::{Object, Status, resource_list};
 use pintle_macros::async_trait;
 use serde_json::Value;
@@ -52,6 +52,16 @@ impl Plugin for RuntimeClass {
     async fn validate(&self, review: &mut Review<'_>, pod: Option<&Object>) -> Result<(), Status> {
         let Some(pod) = pod else { return Ok(()) };
         let class = self.class_of(review, pod).await?.unwrap_or_default();
+        if let Some(handler) = at(&class, "/handler").as_str()
+            && !RUNTIME_HANDLERS.contains(&handler)
+            && let Some(node) = self.earlier_node()?
+        {
+            let why = format!(
+                "pod rejected: node {node} runs an earlier Pintle release, which would ignore the \
+                 handler {handler:?}; upgrade or delete that node"
+            );
+            return Err(review.refuse(pod, &why));
+        }
         if resource_list::parse(at(pod, "/spec/overhead"))
             == resource_list::parse(&overhead(&class))
         {
@@ -67,7 +77,7 @@ impl Plugin for RuntimeClass {
 }
 
 impl RuntimeClass {
-    /// The class that a pod names, which must exist and have a known handler.
+    /// The class that a pod names, which must exist.
     async fn class_of(&self, review: &Review<'_>, pod: &Object) -> Result<Option<Object>, Status> {
         let Some(name) = at(pod, "/spec/runtimeClassName").as_str() else {
             return Ok(None);
@@ -76,15 +86,21 @@ impl RuntimeClass {
             .0
             .get_or_catch_up("node.k8s.io", "runtimeclasses", name)
             .await?;
-        let fault = match class.as_ref().map(|class| text(at(class, "/handler"))) {
-            Some(handler) if RUNTIME_HANDLERS.contains(&handler) => return Ok(class),
-            Some(handler) => format!(
-                "has unsupported handler {handler:?}: expected one of {}",
-                RUNTIME_HANDLERS.join(", ")
-            ),
-            None => "not found".to_owned(),
-        };
-        Err(review.refuse(pod, &format!("pod rejected: RuntimeClass {name:?} {fault}")))
+        let why = || format!("pod rejected: RuntimeClass {name:?} not found");
+        class.map(Some).ok_or_else(|| review.refuse(pod, &why()))
+    }
+
+    /// A node that would run every pod with the built-in runtime.
+    fn earlier_node(&self) -> Result<Option<String>, Status> {
+        for entry in self.0.list("", "nodes", None) {
+            let node = entry.object_with_version()?;
+            let runtime = text(at(&node, "/status/nodeInfo/containerRuntimeVersion"));
+            let declared = items(at(&node, "/status/declaredFeatures"));
+            if runtime.starts_with("pintle://") && declared.iter().all(|it| text(it) != HANDLERS) {
+                return Ok(node.name().map(str::to_owned));
+            }
+        }
+        Ok(None)
     }
 }
 

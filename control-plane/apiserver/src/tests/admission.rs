@@ -301,12 +301,38 @@ async fn pods_get_the_priority_of_their_class_or_the_default() {
 }
 
 #[tokio::test]
+async fn any_handler_is_stored_unless_a_node_would_ignore_it() {
+    let api = Api::start().await;
+    api.create(RUNTIMES, named("kata", "handler: kata")).await;
+    api.create(RUNTIMES, named("plain", "handler: runc")).await;
+    let node = |name, features: &str| {
+        let info = "nodeInfo: {containerRuntimeVersion: 'pintle://0'}";
+        named(
+            name,
+            &format!("status: {{{info}, declaredFeatures: [{features}]}}"),
+        )
+    };
+    api.create("/api/v1/nodes", node("new", "RuntimeHandlers"))
+        .await;
+    api.create(PODS, pod_with("a", "runtimeClassName: kata"))
+        .await;
+    api.create("/api/v1/nodes", node("old", "")).await;
+    // The list of nodes is served from the cache that admission reads.
+    api.get("/api/v1/nodes").await;
+    let refusal = api
+        .post(PODS, pod_with("b", "runtimeClassName: kata"))
+        .await;
+    refused(&refusal, 403, "node old runs an earlier Pintle release");
+    api.create(PODS, pod_with("b", "runtimeClassName: plain"))
+        .await;
+}
+
+#[tokio::test]
 async fn runtime_classes_shape_or_refuse_pods() {
     let api = Api::start().await;
     let class = "handler: runc, overhead: {podFixed: {cpu: 10m}}, \
                  scheduling: {nodeSelector: {a: b}, tolerations: [{operator: Exists}]}";
     api.create(RUNTIMES, named("r", class)).await;
-    api.create(RUNTIMES, named("kata", "handler: kata")).await;
     let created = api
         .create(
             PODS,
@@ -323,10 +349,6 @@ async fn runtime_classes_shape_or_refuse_pods() {
         (
             "runtimeClassName: gvisor",
             r#"is forbidden: pod rejected: RuntimeClass "gvisor" not found"#,
-        ),
-        (
-            "runtimeClassName: kata",
-            r#"has unsupported handler "kata""#,
         ),
         (
             "runtimeClassName: r, nodeSelector: {a: ''}",

@@ -55,7 +55,14 @@ pub(super) async fn blocked(
         )
     } else if reason::NO_CDI_DEVICES.is_in(message) {
         let node = text(&pod["spec"]["nodeName"]);
-        cause.advise(format!("Check that the device's driver has written a CDI spec to one of cdiSpecDirs on node {node}"))
+        let cause = cause.advise(format!("Check that the device's driver has written a CDI spec to one of cdiSpecDirs on node {node}"));
+        if message.contains("nvidia.com/gpu=") {
+            cause.advise("For NVIDIA's, run `nvidia-ctk cdi generate --output=/var/run/cdi/nvidia.yaml` there")
+        } else {
+            cause
+        }
+    } else if let Some(cause) = super::sandbox::missing_handler(pod, message) {
+        cause
     } else {
         fix(cause, pod, "Correct the container's spec")
     }

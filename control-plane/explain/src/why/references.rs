@@ -185,7 +185,10 @@ fn in_mount(pod: &Document, event: &Event) -> Option<Cause> {
 
 /// The cause of a `FailedCreatePodSandBox` Event.
 fn in_sandbox(pod: &Document, message: &str) -> Cause {
-    if let Some(cause) = super::networks::in_sandbox(pod, message) {
+    let specific = super::networks::in_sandbox(pod, message)
+        .or_else(|| super::sandbox::missing_handler(pod, message))
+        .or_else(|| super::sandbox::chain(pod, message));
+    if let Some(cause) = specific {
         return cause;
     }
     if !reason::INVALID_ANNOTATION.is_in(message) && !reason::INVALID_BANDWIDTH.is_in(message) {
