@@ -15,6 +15,7 @@ mod datastore;
 mod dns;
 pub(crate) mod flags;
 mod images;
+mod kubeconfig;
 mod paths;
 #[cfg(test)]
 pub(crate) mod reference;
@@ -29,11 +30,12 @@ use std::time::Duration;
 
 use pintle_agent::config::{PodPlugins, ResourceConfig, RuntimeHandlers, SysctlAllowlist};
 use pintle_agent::image::{ImageConfig, Registry, VerificationPolicy};
+use pintle_agent::node::taints::NodeTaints;
 use pintle_agent::session::membership::Membership;
 use pintle_control_plane::audit::AuditConfig;
 use pintle_control_plane::backup::BackupConfig;
 use pintle_control_plane::cidr::{CidrError, IpNet};
-use pintle_control_plane::config::{ClusterSpec, Scoring};
+use pintle_control_plane::config::{Access, ClusterSpec, Scoring};
 use pintle_control_plane::joined::Joined;
 use pintle_control_plane::{
     ClusterCidr, ControlPlaneConfig, DatastoreConfig, EtcdAddress, EtcdListen, Forwarding,
@@ -57,6 +59,8 @@ use datastore::datastore;
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(crate) struct ConfigFile {
     kubeconfig: Option<PathBuf>,
+    kubeconfig_mode: Option<String>,
+    kubeconfig_group: Option<String>,
     bind: Option<IpAddr>,
     api_address: Option<IpAddr>,
     advertise: Option<IpAddr>,
@@ -83,6 +87,8 @@ pub(crate) struct ConfigFile {
     xdp: XdpMode,
     #[serde(default)]
     node_labels: BTreeMap<String, String>,
+    #[serde(default)]
+    node_taints: NodeTaints,
     #[serde(default, deserialize_with = "parsed")]
     pod_cidr: Option<ClusterCidr>,
     #[serde(default, deserialize_with = "parsed")]
@@ -158,6 +164,10 @@ pub(crate) struct ConfigFile {
     pod_security: Option<pintle_control_plane::config::pod_security::PodSecurity>,
     traffic_failover: Option<bool>,
     image_sharing: Option<bool>,
+    traefik: Option<bool>,
+    traefik_image: Option<String>,
+    local_path_class: Option<bool>,
+    default_kubelet_port: Option<i64>,
     fencing: Option<bool>,
     watchdog_device: Option<PathBuf>,
     wire_guard: Option<bool>,
@@ -220,6 +230,10 @@ impl ConfigFile {
             pod_security: self.pod_security.clone(),
             traffic_failover: self.traffic_failover,
             image_sharing: self.image_sharing,
+            traefik: self.traefik,
+            traefik_image: self.traefik_image.clone(),
+            local_path_class: self.local_path_class,
+            default_kubelet_port: self.default_kubelet_port,
             fencing: self.fencing,
             wireguard: self.wire_guard,
         }
@@ -301,6 +315,8 @@ pub(crate) struct Settings {
     pub(crate) data_dir: PathBuf,
     pub(crate) run_dir: PathBuf,
     pub(crate) kubeconfig: PathBuf,
+    #[serde(skip)]
+    pub(crate) kubeconfig_access: Option<Access>,
     pub(crate) bind: IpAddr,
     #[serde(default)]
     pub(crate) advertise: Option<IpAddr>,
@@ -320,13 +336,15 @@ pub(crate) struct Settings {
     pub(crate) node_external_ip: Option<Ipv4Addr>,
     #[serde(skip)]
     pub(crate) interfaces: InterfaceSettings,
-    /// 0 is off, like `None`.
+    /// 0 is off; `None` follows the cluster's `defaultKubeletPort`.
     #[serde(skip)]
     pub(crate) kubelet_port: Option<u16>,
-    /// Likewise.
+    /// 0 is off, like `None`.
     #[serde(skip)]
     pub(crate) proxy_health_port: Option<u16>,
     pub(crate) node_labels: BTreeMap<String, String>,
+    #[serde(skip)]
+    pub(crate) node_taints: NodeTaints,
     #[serde(with = "cidr_text")]
     pub(crate) pod_cidr: ClusterCidr,
     #[serde(with = "cidr_text")]
@@ -465,7 +483,7 @@ impl Settings {
         bind::fill(&mut file, up, stored)?;
         stored.fill_server(&mut file, up, joined.is_some())?;
         let cluster = up.config.is_some().then(|| file.cluster());
-        let datastore = datastore(up, &file)?;
+        let (datastore, kubeconfig_access) = (datastore(up, &file)?, file.kubeconfig_access()?);
         let (pod_plugins, cni_bin_dirs) = (file.pod_plugins()?, file.cni_bin_dirs()?);
         let cni_chain = file.cni_chain()?;
         let resources = file.resources()?;
@@ -491,6 +509,7 @@ impl Settings {
                     .or(file.kubeconfig)
                     .unwrap_or(defaults.kubeconfig),
             )?,
+            kubeconfig_access,
             bind: up.bind.or(file.bind).unwrap_or(defaults.bind),
             advertise: up.advertise.or(file.advertise),
             detected_address: None,
@@ -512,6 +531,7 @@ impl Settings {
                 xdp: file.xdp,
             },
             node_labels: file.node_labels,
+            node_taints: file.node_taints,
             pod_cidr: of_cluster(
                 "pod-cidr",
                 up.pod_cidr.or(file.pod_cidr),
@@ -596,6 +616,7 @@ impl Settings {
             data_dir: absolute("data-dir", &instance.data_dir)?,
             run_dir: absolute("run-dir", &instance.run_dir)?,
             kubeconfig: PathBuf::new(),
+            kubeconfig_access: None,
             bind: defaults.bind,
             advertise: None,
             detected_address: None,
@@ -617,6 +638,7 @@ impl Settings {
                 xdp: file.xdp,
             },
             node_labels: file.node_labels,
+            node_taints: file.node_taints,
             pod_cidr: cluster("podCidr", &membership.pod_cidr)?,
             service_cidr: cluster("serviceCidr", &membership.service_cidr)?,
             cluster_domain: membership.cluster_domain.clone(),
@@ -697,6 +719,7 @@ impl Settings {
             cluster_domain: self.cluster_domain.clone(),
             node_name: self.node_name.clone(),
             kubeconfig: self.kubeconfig.clone(),
+            kubeconfig_access: self.kubeconfig_access,
             etcd_listen: self.etcd_listen,
             write_out: Some(pintle_agent::sys::write_out),
             prioritize_thread: Some(pintle_agent::sys::prioritize_thread),
@@ -891,6 +914,8 @@ impl ConfigFile {
         let file = read_file(path)?;
         for (field, is_given) in [
             ("kubeconfig", file.kubeconfig.is_some()),
+            ("kubeconfigMode", file.kubeconfig_mode.is_some()),
+            ("kubeconfigGroup", file.kubeconfig_group.is_some()),
             ("bind", file.bind.is_some()),
             ("apiAddress", file.api_address.is_some()),
             ("advertise", file.advertise.is_some()),
@@ -908,6 +933,10 @@ impl ConfigFile {
             ("anonymousAuth", file.anonymous_auth.is_some()),
             ("trafficFailover", file.traffic_failover.is_some()),
             ("imageSharing", file.image_sharing.is_some()),
+            ("traefik", file.traefik.is_some()),
+            ("traefikImage", file.traefik_image.is_some()),
+            ("localPathClass", file.local_path_class.is_some()),
+            ("defaultKubeletPort", file.default_kubelet_port.is_some()),
             ("fencing", file.fencing.is_some()),
             ("wireGuard", file.wire_guard.is_some()),
             ("a rule in dns", !file.dns.rules().is_empty()),

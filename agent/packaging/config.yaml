@@ -12,6 +12,8 @@
 # The public address of a node behind NAT.
 #nodeExternalIp: 198.51.100.7
 #nodeLabels: {disk: ssd}
+# Set only when the Node is created.
+#nodeTaints: ["dedicated=db:NoSchedule"]
 #maxPods: 110
 #registries: {docker.io: {mirrors: ["https://mirror.example.com"]}}
 # Default: the nameservers of /etc/resolv.conf.
@@ -26,6 +28,8 @@
 #port: 6443
 # Additional names for the API's serving certificate.
 #tlsSans: [api.example.com]
+# Every user who can read the admin kubeconfig is a cluster administrator.
+#kubeconfigMode: "0600"
 # Choose these before the first start. They must not overlap the host's networks.
 #podCidr: 10.244.0.0/16
 #serviceCidr: 10.96.0.0/16

@@ -56,7 +56,7 @@ use crate::pod::seams::NetworkSlot;
 use crate::pod::{Message, PodTable};
 use crate::runtime::cdi::Cdi;
 use crate::runtime::{Runtime, RuntimeConfig, RuntimeError};
-use crate::server::{Server, ServerError};
+use crate::server::{Port, Server, ServerError};
 use crate::session::requests::StreamRequests;
 use crate::session::{Link, LinkBuildError, LinkConfig, SessionHandle};
 use crate::sharing::Sharing;
@@ -169,8 +169,7 @@ struct Inner {
     ready: watch::Sender<bool>,
     host: HostInfo,
     session: SessionHandle,
-    /// The HTTPS port, while it is served.
-    server: Mutex<std::sync::Weak<Server>>,
+    port: Arc<Port>,
     static_pods: StaticPods,
     /// What `run` takes.
     parts: Mutex<Option<Parts>>,
@@ -354,7 +353,7 @@ impl Agent {
                 ready: watch::Sender::new(false),
                 host,
                 session,
-                server: Mutex::default(),
+                port: Arc::default(),
                 static_pods: StaticPods::default(),
                 parts: Mutex::new(Some(Parts {
                     link,
@@ -566,23 +565,30 @@ impl Agent {
     }
 
     fn start_server(&self, supervisor: &Supervisor) -> Result<(), AgentError> {
-        let (inner, config) = (&self.inner, &self.inner.config);
-        let Some(port) = config.kubelet_port else {
+        let (inner, config) = (self.inner.clone(), &self.inner.config);
+        let own = config.kubelet_port;
+        if own == Some(0) || config.is_standalone() {
             return Ok(());
+        }
+        let bind = move |port| {
+            let (session, pages) = (Arc::new(inner.session.clone()), inner.pages.clone());
+            let trust = inner.session.trust.clone();
+            Server::bind(port, &inner.config.node_name, trust, session, pages).map(Arc::new)
         };
-        let (session, pages) = (Arc::new(inner.session.clone()), inner.pages.clone());
-        let server = Server::bind(
-            port,
-            &config.node_name,
-            inner.session.trust.clone(),
-            session,
-            pages,
-        )?;
-        let server = Arc::new(server);
-        *inner.server.lock() = Arc::downgrade(&server);
-        let state = inner.view.state.clone();
+        let (port, view) = (self.inner.port.clone(), self.inner.view.clone());
+        // The node's own setting stops the start if its port is taken. The cluster's must not.
+        let fixed = own.map(&bind).transpose()?;
         let component = supervisor.component("node/kubelet-port");
-        component.restart(move || server.clone().run(state.clone()));
+        component.restart(move || {
+            let (port, view, fixed, bind) =
+                (port.clone(), view.clone(), fixed.clone(), bind.clone());
+            async move {
+                match fixed {
+                    Some(server) => port.serve(server, view.state).await,
+                    None => Box::pin(port.follow(&view, bind)).await,
+                }
+            }
+        });
         Ok(())
     }
 
@@ -676,6 +682,7 @@ impl Agent {
                 facts: NodeFacts {
                     name: inner.config.node_name.clone(),
                     labels: inner.config.node_labels.clone(),
+                    taints: inner.config.node_taints.clone(),
                     host: inner.host.clone(),
                     external_ip: inner.config.node_external_ip,
                     withheld: resources
@@ -683,13 +690,14 @@ impl Agent {
                         .with_thresholds(&resources.eviction, &inner.host),
                     volume_disk: crate::eviction::volumes::disk(&inner.config.data_dir),
                     max_pods: inner.config.max_pods,
-                    kubelet_port: inner.config.kubelet_port.unwrap_or(0),
+                    kubelet_port: 0,
                     version: inner.config.version.clone(),
                     kubernetes_version: kubernetes_version(&inner.config.version),
                     missing_controllers: missing,
                     runtime_handlers: inner.config.runtime_handlers.clone(),
                 },
                 address: inner.net.address.clone(),
+                kubelet_port: inner.port.watch(),
                 periods: Periods::default(),
             },
             inner.view.health.clone(),

@@ -100,7 +100,9 @@ pub struct AgentConfig {
     pub interfaces: InterfaceSettings,
     /// Labels to put on the Node object besides the well-known ones.
     pub node_labels: BTreeMap<String, String>,
-    /// The node's HTTPS port; `None`: closed.
+    /// Taints with which the Node is created.
+    pub node_taints: crate::node::taints::NodeTaints,
+    /// The node's HTTPS port; 0: closed; `None`: the cluster's `defaultKubeletPort`.
     pub kubelet_port: Option<u16>,
     /// The port of kube-proxy's health checks; `None`: closed.
     pub proxy_health_port: Option<u16>,

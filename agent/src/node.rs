@@ -10,6 +10,7 @@
 //! - [`oom`]: reports that the machine ran out of memory.
 //! - [`process`]: the agent's own OOM score and open-file limit.
 //! - [`shutdown`]: the order and the time in which pods stop (pure).
+//! - [`taints`]: the taints with which the Node is created (pure).
 //! - `teardown`: stops the pods and unmounts their volumes in that order.
 //! - [`heartbeat`]: registers, refreshes, renews the Lease.
 
@@ -20,6 +21,7 @@ pub mod object;
 pub mod oom;
 pub mod process;
 pub mod shutdown;
+pub mod taints;
 pub(crate) mod teardown;
 
 pub use heartbeat::{Heartbeat, HeartbeatConfig, Periods};

@@ -1,10 +1,11 @@
 //! The node's HTTPS port: the read-only part of the kubelet's API, for Prometheus and metrics-server.
 //!
-//! Off unless configured. Every request is authenticated and authorized by the API server (`access`), and answered
+//! Off unless the node or the cluster has a setting for it (`port`). Every request is authenticated and authorized by the API server (`access`), and answered
 //! from [`Pages`]. The serving certificate comes from a CertificateSigningRequest (`certificate`).
 
 mod access;
 mod certificate;
+mod port;
 
 use std::convert::Infallible;
 use std::io;
@@ -34,6 +35,7 @@ use crate::session::trust::NodeTrust;
 use crate::stats::{PageError, Pages};
 use access::{Access, Refusal, User};
 use certificate::ServingCertificate;
+pub(crate) use port::Port;
 
 /// Further connections wait in the listen queue.
 const MAX_CONNECTIONS: usize = 512;
@@ -115,12 +117,12 @@ impl Server {
     }
 
     /// For `pintle status`.
-    pub(crate) fn check(&self) -> Check {
+    fn check(&self) -> Check {
         self.certificate.check(self.port)
     }
 
     /// Serves, and renews the certificate, until dropped.
-    pub(crate) async fn run(self: Arc<Self>, state: ClusterState) {
+    async fn run(self: Arc<Self>, state: ClusterState) {
         let renew = Box::pin(self.certificate.run(state));
         tokio::join!(renew, self.clone().accept());
     }

@@ -9,6 +9,7 @@
 //!                              inventory ──▶ `pintle status` of every server
 //! ```
 
+mod bundled;
 mod directory;
 mod document;
 mod inventory;
@@ -33,6 +34,7 @@ use pintle_util::backoff::Backoff;
 use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::{Instant, sleep};
 
+pub(crate) use self::bundled::Bundled;
 use self::directory::Directory;
 use self::inventory::{Server, Shared};
 use self::reconciler::Reconciler;

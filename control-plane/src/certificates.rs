@@ -35,6 +35,7 @@ pub(crate) struct Certificates {
     pub(crate) member: Arc<MemberCertificate>,
     /// Path of the admin kubeconfig.
     pub(crate) kubeconfig: PathBuf,
+    pub(crate) access: Option<crate::config::Access>,
     /// The endpoint that it names.
     pub(crate) server: Mutex<SocketAddr>,
     /// The TLS error, while this server's clock disagrees with all the others'.
@@ -53,7 +54,7 @@ impl Certificates {
             ADMIN_USER,
             &pki.admin(),
         );
-        kubeconfig::write(&self.kubeconfig, &text)
+        kubeconfig::write(&self.kubeconfig, &text, self.access)
     }
 
     /// Renews what is due. Never returns.
@@ -197,6 +198,7 @@ mod tests {
                 .certificate,
             pki: Arc::new(pki),
             kubeconfig: directory.path().join("kubeconfig"),
+            access: None,
             skew: Mutex::default(),
             server: Mutex::new(([127, 0, 0, 1], 6443).into()),
         };

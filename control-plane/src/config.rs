@@ -76,10 +76,12 @@ pub struct ControlPlaneConfig {
     pub node_name: String,
     /// `--kubeconfig`: where the administrator's kubeconfig is written.
     pub kubeconfig: PathBuf,
+    /// `kubeconfigMode` and `kubeconfigGroup`; `None`: only its owner may read it.
+    pub kubeconfig_access: Option<Access>,
     /// `nodeCertificateLife`: how long the certificate of a node lives. It is renewed after
     /// three quarters of that.
     pub node_certificate_life: Duration,
-    /// Nodes get serving certificates for their own names. On if the server has a `kubeletPort`.
+    /// Nodes get serving certificates for their own names, also without `defaultKubeletPort`. On if the server has a `kubeletPort`.
     pub approves_node_serving: bool,
     /// For `imageSharing`; without them, nodes of this server pull only from registries.
     pub registries: Option<std::sync::Arc<dyn crate::images::Registries>>,
@@ -105,6 +107,15 @@ pub struct ControlPlaneConfig {
     pub commit: Option<&'static str>,
     /// The components of this process.
     pub components: pintle_supervisor::Registry,
+}
+
+/// Who may read the admin kubeconfig.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Access {
+    /// Its permission bits.
+    pub mode: u32,
+    /// Its group; `None`: that of the process.
+    pub group: Option<u32>,
 }
 
 /// Life of a node's certificate unless the operator says otherwise.
@@ -136,6 +147,7 @@ impl Default for ControlPlaneConfig {
             cluster_domain: "cluster.local".to_owned(),
             node_name: "localhost".to_owned(),
             kubeconfig: PathBuf::from("/etc/pintle/admin.kubeconfig"),
+            kubeconfig_access: None,
             node_certificate_life: NODE_CERTIFICATE_LIFE,
             approves_node_serving: false,
             registries: None,

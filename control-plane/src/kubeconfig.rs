@@ -3,7 +3,10 @@
 //! Changes the file that `--kubeconfig` names, at every start (the port or the certificate may
 //! be new); kubectl and the tests read it. A user's is only printed.
 
+use std::fs::{self, File, Permissions};
 use std::io;
+use std::io::Write as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -11,7 +14,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use pintle_api::auth::NODE_USER_PREFIX;
 pub use pintle_pki::{ADMIN_GROUP, ADMIN_USER};
-use pintle_pki::{Identity, Pki, PkiError, files};
+use pintle_pki::{Identity, Pki, PkiError};
+use pintle_util::atomic::{self, Durability};
+
+use crate::config::Access;
 
 /// Longest life of a user's certificate: only a CA rotation revokes one.
 pub const LONGEST_LIFE: Duration = Duration::from_hours(365 * 24);
@@ -111,15 +117,38 @@ fn quoted(text: &str) -> String {
     }
 }
 
-/// Writes the kubeconfig, creating its directory; an unchanged file is left alone.
-pub fn write(path: &Path, text: &str) -> io::Result<()> {
-    if std::fs::read(path).is_ok_and(|old| old == text.as_bytes()) {
+/// Writes the kubeconfig, creating its directory. An unchanged file is left alone, without `access` whatever its mode.
+pub fn write(path: &Path, text: &str, access: Option<Access>) -> io::Result<()> {
+    // The comment makes the file differ once the settings are changed or removed.
+    let comment = access.map(|Access { mode, group }| {
+        let group = group.map(|it| format!(", kubeconfigGroup: {it}"));
+        format!(
+            "# kubeconfigMode: {mode:04o}{}\n",
+            group.unwrap_or_default()
+        )
+    });
+    let text = format!("{text}{}", comment.unwrap_or_default());
+    let is_applied = |Access { mode, group }| {
+        let has =
+            |it: fs::Metadata| it.mode() & 0o777 == mode && group.is_none_or(|id| id == it.gid());
+        path.metadata().is_ok_and(has)
+    };
+    if access.is_none_or(is_applied) && fs::read(path).is_ok_and(|old| old == text.as_bytes()) {
         return Ok(());
     }
     if let Some(parent) = path.parent().filter(|p| !p.as_os_str().is_empty()) {
-        std::fs::create_dir_all(parent)?;
+        fs::create_dir_all(parent)?;
     }
-    files::write_secret(path, text.as_bytes())
+    atomic::replace(path, Durability::Full, |temporary| {
+        let mut options = File::options();
+        options.write(true).create_new(true).mode(0o600);
+        let mut file = options.open(temporary)?;
+        if let Some(Access { mode, group }) = access {
+            fchown(&file, None, group)?;
+            file.set_permissions(Permissions::from_mode(mode))?;
+        }
+        file.write_all(text.as_bytes())
+    })
 }
 
 #[cfg(test)]
@@ -146,8 +175,31 @@ mod tests {
         }
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("sub/admin.kubeconfig");
-        write(&path, &text).unwrap();
-        assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
+        write(&path, &text, None).unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), text);
+    }
+
+    #[test]
+    fn the_mode_follows_the_setting_and_returns_without_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("admin.kubeconfig");
+        let written = |text: &str, mode: Option<u32>| {
+            write(&path, text, mode.map(|mode| Access { mode, group: None })).unwrap();
+            path.metadata().unwrap().mode() & 0o777
+        };
+        let chmod = |mode| fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();
+        assert_eq!(written("a\n", None), 0o600);
+        chmod(0o640);
+        assert_eq!(
+            written("a\n", None),
+            0o640,
+            "an administrator's chmod stays"
+        );
+        assert_eq!(written("a\n", Some(0o644)), 0o644);
+        assert_eq!(written("renewed\n", Some(0o644)), 0o644);
+        chmod(0o666);
+        assert_eq!(written("renewed\n", Some(0o644)), 0o644);
+        assert_eq!(written("renewed\n", None), 0o600);
     }
 
     #[test]

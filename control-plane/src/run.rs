@@ -45,7 +45,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::addons::Addons;
+use crate::addons::{Addons, Bundled};
 use crate::api_address::ApiAddress;
 use crate::ca::{Ca, CaError};
 use crate::certificates::Certificates;
@@ -92,6 +92,7 @@ struct Inner {
     quota: StoreQuota,
     config_file: ConfigFile,
     addons: Option<Addons>,
+    bundled: Bundled,
     api_address: ApiAddress,
     /// `None` on an external etcd.
     backups: Option<Backups>,
@@ -264,6 +265,7 @@ impl ControlPlane {
             pki: Arc::clone(&pki),
             member: Arc::clone(&member_tls.certificate),
             kubeconfig: config.kubeconfig.clone(),
+            access: config.kubeconfig_access,
             skew: Mutex::default(),
             server: Mutex::new(config.local_endpoint(address.port())),
         };
@@ -299,6 +301,7 @@ impl ControlPlane {
                 quota,
                 config_file,
                 addons,
+                bundled: Bundled::default(),
                 api_address,
                 backups,
                 volume_backups: OnceLock::new(),
@@ -534,6 +537,7 @@ impl ControlPlane {
         checks.push(self.inner.config_file.status(&servers));
         checks.extend(self.inner.api_address.status());
         checks.extend(self.inner.addons.as_ref().and_then(Addons::status));
+        checks.extend(self.inner.bundled.status());
         checks.extend(guards::check(&servers));
         checks.extend(self.upgrades().status());
         if let Some(etcd) = self.inner.etcd {
@@ -572,6 +576,7 @@ impl ControlPlane {
                 store: self.inner.store.clone(),
                 node_certificate_ttl: config.node_certificate_life,
                 approves_node_serving: config.approves_node_serving,
+                settings: client.dyn_informer(&pintle_kube_types::cluster_config::RESOURCE),
                 cidrs: [config.pod_cidr, config.service_cidr],
             })),
             ..ControllersConfig::new(client, config.pod_cidr.to_string(), self.ca_pem())

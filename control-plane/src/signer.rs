@@ -16,9 +16,11 @@ use k8s_openapi::api::certificates::v1::CertificateSigningRequestSpec;
 use k8s_openapi::api::core::v1::{Node, ServiceAccount};
 use pintle_api::auth::pkcs10::CertificateRequest;
 use pintle_api::auth::{GROUP_MASTERS, GROUP_NODES, NODE_USER_PREFIX};
+use pintle_client::{DynamicObject, Informer};
 use pintle_controllers::{Signer, Signing};
 use pintle_datastore::Datastore;
 use pintle_kube_types::Status;
+use pintle_kube_types::cluster_config::{self, Spec};
 use pintle_pki::service_account::{Reference, ServiceAccountTokens};
 use pintle_pki::{Pki, Requested, ServingNames, clock, key_hash};
 use pintle_session::node_keys::NodeKeys;
@@ -38,6 +40,8 @@ pub(crate) struct ClusterSigner {
     pub(crate) store: Datastore,
     pub(crate) node_certificate_ttl: Duration,
     pub(crate) approves_node_serving: bool,
+    /// The ClusterConfig.
+    pub(crate) settings: Informer<DynamicObject>,
     /// The pod and Service CIDRs.
     pub(crate) cidrs: [ClusterCidr; 2],
 }
@@ -84,9 +88,11 @@ impl Signer for ClusterSigner {
         nodes: &[Arc<Node>],
         service_cidrs: &[pintle_kube_types::cidr::IpNet],
     ) -> Result<(), String> {
-        if !self.approves_node_serving {
+        let config = self.settings.get(cluster_config::NAME);
+        let default_port = config.and_then(|it| Spec::of(&it.object).kubelet_port(None));
+        if !self.approves_node_serving && default_port.is_none() {
             return Err(
-                "nodes get serving certificates only if the servers have a kubeletPort".to_owned(),
+                "nodes get serving certificates only if the servers have a kubeletPort, or the cluster a defaultKubeletPort".to_owned(),
             );
         }
         let own = self.cidrs.into_iter().flat_map(ClusterCidr::iter);

@@ -35,6 +35,7 @@ mod drain;
 mod etcdctl;
 mod eviction;
 mod firewall;
+mod first_hour;
 mod host;
 mod image_volumes;
 mod images;

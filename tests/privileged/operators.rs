@@ -7,6 +7,7 @@ use std::process::Command;
 
 use serde_json::json;
 
+use crate::first_hour::{follow_advice, set};
 use crate::harness::http;
 use crate::harness::node::{Node, run, target_dir, text};
 
@@ -91,6 +92,86 @@ fn traefik_routes_by_its_custom_resources() {
     node.wait("the route is gone", |_| {
         http::get(address).is_err_and(|error| error.to_string().contains("404"))
     });
+}
+
+/// The steps of docs/ingress.md. The real program is mounted into a stand-in image, which has its C library.
+#[test]
+#[ignore = "full: installs Traefik"]
+fn the_bundled_traefik_serves_http_and_https() {
+    let binary = target_dir().join("tools/traefik/bin/traefik");
+    if !binary.exists() {
+        println!("skipped: no {}", binary.display());
+        return;
+    }
+    let config =
+        "bind: 198.18.0.1\nloadBalancerRanges: [198.18.0.240/32]\ntraefikImage: nginx:1.27";
+    let Some(server) = Node::start_with(config) else {
+        return;
+    };
+    server.import(&["nginx-1.27"]);
+    let [certificate, key] = ["tls.crt", "tls.key"].map(|it| server.path(it).display().to_string());
+    let request = format!(
+        "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 1 -keyout {key} -out {certificate} \
+         -subj /CN=site.example.com -addext subjectAltName=DNS:site.example.com"
+    );
+    run(server.machine().command("openssl").args(request.split(' ')));
+    server.kubectl("create deployment site --image=nginx:1.27");
+    server.kubectl("expose deployment site --port=80");
+    server.kubectl(&format!(
+        "create secret tls site --cert={certificate} --key={key}"
+    ));
+    // It is older than the class, so it has none.
+    server.kubectl("create ingress site --rule=site.example.com/*=site:80,tls=site");
+    follow_advice(&server, "ingress/site", "traefik");
+
+    server.kubectl("-n kube-system wait --for=create deployment/traefik");
+    let program = json!({"spec": {"template": {"spec": {
+        "containers": [{"name": "traefik", "command": ["/traefik"], "volumeMounts": [{"name": "program", "mountPath": "/traefik"}]}],
+        "volumes": [{"name": "program", "hostPath": {"path": binary}}],
+    }}}});
+    server.kubectl(&format!(
+        "-n kube-system patch deployment traefik -p {program}"
+    ));
+    let fetch = |scheme: &str, port: u16| {
+        let mut curl = server.machine().command("curl");
+        curl.args([
+            "--disable",
+            "--silent",
+            "--include",
+            "--noproxy",
+            "*",
+            "--max-time",
+            "5",
+        ]);
+        curl.args(["--cacert", &certificate, "--resolve"]);
+        curl.arg(format!("site.example.com:{port}:198.18.0.240"));
+        text(
+            &curl
+                .arg(format!("{scheme}://site.example.com/"))
+                .output()
+                .unwrap()
+                .stdout,
+        )
+    };
+    for (scheme, port) in [("http", 80), ("https", 443)] {
+        server.wait(scheme, |_| fetch(scheme, port).contains("nginx:1.27"));
+    }
+    server.wait("the Ingress has its address", |server| {
+        server.field("ingress site", "{.status.loadBalancer.ingress[0].ip}") == "198.18.0.240"
+    });
+    server.kubectl("-n kube-system set env deployment/traefik TRAEFIK_ENTRYPOINTS_WEB_HTTP_REDIRECTIONS_ENTRYPOINT_TO=:443");
+    server.wait("HTTP is redirected", |_| {
+        fetch("http", 80).contains("Location: https://site.example.com/")
+    });
+
+    set(&server, &json!({"traefik": false}));
+    server.wait("all of Traefik is gone", |server| {
+        let kinds = "all,serviceaccounts,clusterroles,clusterrolebindings,ingressclasses";
+        !server
+            .kubectl(&format!("-n kube-system get {kinds} -o name"))
+            .contains("traefik")
+    });
+    server.kubectl("get ingress/site secret/site service/site");
 }
 
 #[test]

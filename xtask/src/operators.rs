@@ -46,6 +46,7 @@ const KOPF: Recipe = Recipe {
 
 /// Installs and builds what is missing.
 pub(crate) fn prepare(workspace: &Path) -> Result<()> {
+    setup::require(&[("curl", "curl"), ("openssl", "openssl")])?;
     for (name, version) in PROGRAMS {
         crate::peers::from_conda(workspace, name, version)?;
     }

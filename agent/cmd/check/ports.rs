@@ -72,6 +72,13 @@ pub(super) fn of(plan: &Plan) -> Vec<Port> {
     for (purpose, port, if_taken) in [
         ("kubeletPort", settings.kubelet_port, Health::Failed),
         (
+            "defaultKubeletPort",
+            (settings.cluster.as_ref())
+                .filter(|_| settings.kubelet_port.is_none())
+                .and_then(|it| it.kubelet_port(None)),
+            Health::Degraded,
+        ),
+        (
             "proxyHealthPort",
             settings.proxy_health_port,
             Health::Degraded,

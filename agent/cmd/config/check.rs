@@ -85,8 +85,16 @@ pub(super) fn all(settings: &Settings) -> Result<(), ConfigError> {
             "invalid path: expected another directory than staticPodPath".to_owned(),
         );
     }
-    if let Some(reason) = masquerade_obstacle(settings) {
+    if settings.interfaces.masquerade != Masquerade::Netfilter && settings.pod_plugins.is_some() {
+        let reason = "`ebpf` is not supported with `podNetwork: cni`";
         return invalid("masquerade", reason.to_owned());
+    }
+    if let Some(field) = newer_than_0_4(settings)
+        && let Some(previous) = Slot::of(&settings.data_dir).rollback_version()
+        && previous.starts_with("0.4.")
+    {
+        let reason = "a rollback to 0.4 could not start with this setting; hint: run `pintle upgrade --finalize` first";
+        return invalid(field, reason.to_owned());
     }
     if let Some(path) = (settings.watchdog_device.as_ref()).filter(|it| it.is_relative()) {
         let path = path.display();
@@ -198,14 +206,24 @@ fn cluster(settings: &Settings) -> Result<(), ConfigError> {
     Ok(())
 }
 
-fn masquerade_obstacle(settings: &Settings) -> Option<&'static str> {
-    if settings.interfaces.masquerade == Masquerade::Netfilter {
-        None
-    } else if settings.pod_plugins.is_some() {
-        Some("`ebpf` is not supported with `podNetwork: cni`")
-    } else {
-        let previous = Slot::of(&settings.data_dir).rollback_version()?;
-        let reason = "a rollback to 0.4 could not start with this setting; hint: run `pintle upgrade --finalize` first";
-        previous.starts_with("0.4.").then_some(reason)
-    }
+/// A setting in use that release 0.4 refuses.
+pub(super) fn newer_than_0_4(settings: &Settings) -> Option<&'static str> {
+    let cluster = settings.cluster.clone().unwrap_or_default();
+    let all = [
+        (
+            "masquerade",
+            settings.interfaces.masquerade != Masquerade::Netfilter,
+        ),
+        ("nodeTaints", !settings.node_taints.0.is_empty()),
+        ("registries", settings.images.registries.contains_key("*")),
+        (
+            "kubeconfigMode or kubeconfigGroup",
+            settings.kubeconfig_access.is_some(),
+        ),
+        ("traefik", cluster.traefik.is_some()),
+        ("traefikImage", cluster.traefik_image.is_some()),
+        ("localPathClass", cluster.local_path_class.is_some()),
+        ("defaultKubeletPort", cluster.default_kubelet_port.is_some()),
+    ];
+    all.into_iter().find(|it| it.1).map(|it| it.0)
 }

@@ -297,7 +297,7 @@ fn a_flag_wins_over_the_file() {
     let settings = resolve(&["--config", file, "--port", "8443"]).expect("resolves");
     assert_eq!((settings.port, settings.node_name.as_str()), (8443, "n1"));
     let mirrors = &settings.images.registries["docker.io"].mirrors;
-    assert_eq!(format!("{mirrors:?}"), "[http://127.0.0.1:5000/v2/]");
+    assert_eq!(format!("{mirrors:?}"), "Some([http://127.0.0.1:5000/v2/])");
     std::fs::write(file, "nodeLabels: {node-role.kubernetes.io/db: \"\"}\n").expect("written");
     let error = resolve(&["--config", file])
         .expect_err("refused")
@@ -310,4 +310,42 @@ fn a_flag_wins_over_the_file() {
         .expect_err("refused")
         .to_string();
     assert!(error.contains("prot"), "{error}");
+}
+
+#[test]
+fn settings_that_owners_bring_are_checked_and_known_to_be_new() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let settings = |text: &str| {
+        std::fs::write(&file, text).unwrap();
+        resolve(&["--config", file.path().to_str().unwrap()])
+    };
+    assert_eq!(check::newer_than_0_4(&settings("").unwrap()), None);
+    for text in [
+        "nodeTaints: ['a=b:NoSchedule']",
+        "registries: {'*': {mirrors: [m.test]}}",
+        "kubeconfigMode: '0644'",
+        "traefik: false",
+        "traefikImage: r.test:5000/traefik:v3",
+        "localPathClass: true",
+        "defaultKubeletPort: 10250",
+    ] {
+        let key = text.split(':').next().unwrap();
+        let newer = check::newer_than_0_4(&settings(text).unwrap());
+        assert!(newer.unwrap().starts_with(key), "{text}");
+        let is_for_nodes = matches!(key, "nodeTaints" | "registries");
+        let of_agent = ConfigFile::of_agent(Some(file.path()));
+        assert_eq!(of_agent.is_ok(), is_for_nodes, "{text}");
+    }
+    for (text, expected) in [
+        ("nodeTaints: [a=b]", "expected KEY[=VALUE]:EFFECT"),
+        ("registries: {'*': {plainHttp: true}}", "only mirrors"),
+        ("registries: {'*.test': {}}", "invalid registry name"),
+        ("traefikImage: 'a b'", "expected an image reference"),
+        ("traefikImage: ''", "expected an image reference"),
+        ("defaultKubeletPort: 22", "from 10000 to 29999"),
+        ("defaultKubeletPort: 75786", "from 10000 to 29999"),
+    ] {
+        let error = pintle_util::error::chain(&settings(text).unwrap_err());
+        assert!(error.contains(expected), "{text}: {error}");
+    }
 }

@@ -17,7 +17,7 @@ const ALLOWED: &str = "
     backup.s3.caFile backup.s3.credentialsFile backup.s3.endpoint backup.s3.region
     backup.volumes.credentialsFile backup.volumes.timeout
     bind cdiSpecDirs cgroupParent closeInterfaces clusterDomain cniBinDirs cniChain cniConfDir containerLogDir
-    dataPathMemory datastore datastoreCa datastoreCert datastoreKey
+    dataPathMemory datastore datastoreCa datastoreCert datastoreKey defaultKubeletPort
     defaultNotReadyTolerationSeconds defaultUnreachableTolerationSeconds denyServiceExternalIPs
     dns.hosts.* dns.rewrites.* dns.stubDomains.* dns.upstreams etcdListen
     evictionHard.* evictionMaxPodGracePeriod evictionMinimumReclaim.* evictionPressureTransitionPeriod
@@ -25,6 +25,7 @@ const ALLOWED: &str = "
     imageCacheSize imageGCHighThresholdPercent imageGCLowThresholdPercent imageMaximumGCAge
     imageMinimumGCAge imagePullCredentialsVerificationPolicy imageSharing
     kubeReserved.* kubeconfig kubeletDir kubeletPort largeClusterSizeThreshold loadBalancerRanges
+    kubeconfigGroup kubeconfigMode localPathClass nodeTaints traefik traefikImage
     masquerade maxPods memorySwap.swapBehavior nodeCertificateLife nodeEvictionRate nodeExternalIp nodeIp
     nodeLabels.* nodeMonitorGracePeriod nodeName nodeStartupGracePeriod podCidr podNetwork podPidsLimit
     podSecurity.defaults.* podSecurity.exemptions.* port proxyHealthPort raftAdvertise raftPort

@@ -15,13 +15,16 @@ use super::digest::Digest;
 use super::reference::{self, DEFAULT_REGISTRY, Reference};
 use super::types::{LoginKind, RegistryLogin};
 
+/// In place of a host: every registry without mirrors of its own.
+const ANY: &str = "*";
+
 /// Settings of one host, whether it serves as a registry or as a mirror. Files are read at each
 /// pull, so they can be rotated.
 #[derive(Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub struct Registry {
-    /// Tried in order before the registry.
-    pub mirrors: Vec<Mirror>,
+    /// Tried in order before the registry; `None`: those of the host `*`.
+    pub mirrors: Option<Vec<Mirror>>,
     /// Certificates (PEM) trusted in addition to the system's.
     pub ca_file: Option<PathBuf>,
     /// Client certificate chain (PEM).
@@ -54,7 +57,7 @@ impl fmt::Debug for Registry {
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
     /// The name is not a host.
-    #[error("invalid registry name: expected HOST or HOST:PORT")]
+    #[error("invalid registry name: expected HOST, HOST:PORT or *")]
     Host,
     /// A mirror is not a URL.
     #[error("invalid mirror: expected [http[s]://]HOST[:PORT][/PATH]")]
@@ -94,6 +97,21 @@ pub(super) fn read<T>(
 impl Registry {
     /// Checks the settings of `host` and reads their files.
     pub fn validate(&self, host: &str) -> Result<(), RegistryError> {
+        if host == ANY {
+            // A login here would be sent to any registry that a pod names.
+            let has_more = self.has_tls_settings()
+                || self.plain_http.is_some()
+                || self.username.is_some()
+                || self.password.is_some()
+                || self.password_file.is_some()
+                || self.key_file.is_some();
+            let expected = "only mirrors; put the other settings under the mirror's own host";
+            return if has_more {
+                Err(RegistryError::Combination(expected))
+            } else {
+                Ok(())
+            };
+        }
         let is_host = !host.contains(['/', '@', '*']) && host.parse::<Mirror>().is_ok();
         if !is_host {
             return Err(RegistryError::Host);
@@ -277,8 +295,19 @@ pub(super) fn endpoints(
         found.map(|(_, it)| it.clone()).unwrap_or_default()
     };
     let own = settings(&reference.registry);
+    let host = match reference.registry.as_str() {
+        DEFAULT_REGISTRY => "registry-1.docker.io",
+        other => other,
+    };
+    let mut root: Mirror = host.parse().ok().ok_or(RegistryError::Host)?;
+    let mirrors = own.mirrors.clone().unwrap_or_else(|| {
+        // A mirror has no copy of this machine's registry, and does not stand in for itself.
+        let mut shared = settings(ANY).mirrors.unwrap_or_default();
+        shared.retain(|it| !is_loopback(&root.0) && key(&it.host()) != key(&reference.registry));
+        shared
+    });
     let mut endpoints = Vec::new();
-    for mirror in &own.mirrors {
+    for mirror in &mirrors {
         let host = mirror.host();
         let (_, prefix) = mirror.0.path().split_once("/v2/").unwrap_or_default();
         endpoints.push(Endpoint {
@@ -289,11 +318,6 @@ pub(super) fn endpoints(
             settings: settings(&host),
         });
     }
-    let host = match reference.registry.as_str() {
-        DEFAULT_REGISTRY => "registry-1.docker.io",
-        other => other,
-    };
-    let mut root: Mirror = host.parse().ok().ok_or(RegistryError::Host)?;
     let by_default = is_loopback(&root.0) && !own.has_tls_settings();
     if own.plain_http.unwrap_or(by_default) {
         root = format!("http://{host}").parse()?;
@@ -313,6 +337,35 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn the_wildcard_serves_registries_without_mirrors_of_their_own() {
+        let registries = serde_json::from_value(json!({
+            "*": {"mirrors": ["all.test"]},
+            "all.test": {"username": "mirror", "password": "a"},
+            "private.test": {"username": "registry", "password": "b"},
+            "own.test": {"mirrors": ["m.test"]},
+            "direct.test": {"mirrors": []},
+        }))
+        .unwrap();
+        let of = |name: &str| endpoints(&registries, &name.parse().unwrap()).unwrap();
+        for (name, hosts) in [
+            ("app", "all.test registry-1.docker.io"),
+            ("private.test/app", "all.test private.test"),
+            ("own.test/app", "m.test own.test"),
+            ("direct.test/app", "direct.test"),
+            ("all.test/app", "all.test"),
+            ("localhost:5000/app", "localhost:5000"),
+        ] {
+            let found: Vec<_> = of(name).iter().map(Endpoint::host).collect();
+            assert_eq!(found.join(" "), hosts, "{name}");
+        }
+        let private = of("private.test/app");
+        let url = "https://all.test/v2/app/x?ns=private.test";
+        assert_eq!(private[0].url("x").as_str(), url);
+        let users = private.into_iter().filter_map(|it| it.settings.username);
+        assert_eq!(users.collect::<Vec<_>>(), ["mirror", "registry"]);
+    }
 
     #[test]
     fn mirrors_come_before_the_registry() {

@@ -20,7 +20,7 @@ impl Agent {
         let mut checks = Vec::from_iter((!is_standalone).then(|| self.session_check()));
         checks.extend(certificate::check(&inner.config));
         checks.extend(crate::node::last_ip::check(&inner.net.address));
-        checks.extend(inner.server.lock().upgrade().map(|server| server.check()));
+        checks.extend(inner.port.check());
         let report = inner.view.health.now();
         if let Some(detail) = report.problem(Subsystem::Registration) {
             let hint = format!(

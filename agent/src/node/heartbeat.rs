@@ -48,6 +48,8 @@ pub struct HeartbeatConfig {
     pub facts: NodeFacts,
     /// Where the node is; looked up for every status.
     pub address: NodeAddress,
+    /// The HTTPS port that is open, or 0; likewise.
+    pub kubelet_port: watch::Receiver<u16>,
     /// How often it is heard of.
     pub periods: Periods,
 }
@@ -264,6 +266,7 @@ impl Heartbeat {
                 Ok(()) = resyncs.changed() => return RequestError::Disconnected,
                 Ok(()) = moves.changed() => true,
                 Ok(()) = self.lag.changed() => false,
+                Ok(()) = self.config.kubelet_port.changed() => false,
                 changed = health.changed() => {
                     if changed.is_err() {
                         return RequestError::Disconnected;
@@ -282,6 +285,7 @@ impl Heartbeat {
     fn status(&mut self) -> NodeStatus {
         self.config.address.check_routes();
         self.config.facts.host.addresses = self.config.address.reported();
+        self.config.facts.kubelet_port = *self.config.kubelet_port.borrow();
         let node = self.state.node();
         let before = self
             .sent
@@ -327,6 +331,14 @@ impl Heartbeat {
                 "Starting",
                 "Starting kubelet.".to_owned(),
             );
+            let taints = &self.config.facts.taints;
+            let keys = node.as_deref().map(|it| taints.missing_from(it));
+            if let Some(keys) = keys.filter(|it| !it.is_empty()) {
+                tracing::warn!(
+                    ?keys,
+                    "the Node lacks taints of nodeTaints, which applies only when it is created; hint: use `kubectl taint`"
+                );
+            }
             let missing = &self.config.facts.missing_controllers;
             if !missing.is_empty() {
                 self.events.node(

@@ -17,6 +17,7 @@ use pintle_view::HealthReport;
 use pintle_view::health::Subsystem;
 
 use super::allocatable::Reserved;
+use super::taints::NodeTaints;
 use crate::host::HostInfo;
 use crate::pod::handler::RuntimeHandlers;
 
@@ -32,6 +33,8 @@ pub struct NodeFacts {
     pub name: String,
     /// Labels from the configuration.
     pub labels: BTreeMap<String, String>,
+    /// Taints from the configuration.
+    pub taints: NodeTaints,
     /// The machine.
     pub host: HostInfo,
     /// Its public address, if it is behind NAT.
@@ -146,7 +149,10 @@ pub fn node(facts: &NodeFacts, status: NodeStatus) -> Node {
             ),
             ..ObjectMeta::default()
         },
-        spec: Some(NodeSpec::default()),
+        spec: Some(NodeSpec {
+            taints: Some(facts.taints.0.clone()).filter(|it| !it.is_empty()),
+            ..NodeSpec::default()
+        }),
         status: Some(status),
     }
 }
@@ -399,6 +405,7 @@ mod tests {
         NodeFacts {
             name: "n1".into(),
             labels: BTreeMap::new(),
+            taints: NodeTaints::default(),
             host: HostInfo {
                 cpus: 2,
                 memory: 4 << 30,

@@ -37,6 +37,7 @@ mod matching;
 mod monitoring;
 mod networks;
 mod node;
+mod optional;
 mod pod;
 mod ports;
 mod probe;

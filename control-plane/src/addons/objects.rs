@@ -84,7 +84,11 @@ impl Objects {
         ))
     }
 
-    async fn get(&self, id: &Id, gvr: &GroupVersionResource) -> Result<Option<Object>, Status> {
+    pub(super) async fn get(
+        &self,
+        id: &Id,
+        gvr: &GroupVersionResource,
+    ) -> Result<Option<Object>, Status> {
         match self
             .client
             .dyn_get(gvr, id.namespace.as_deref(), &id.name)
@@ -228,7 +232,7 @@ impl Objects {
 }
 
 /// The tool whose mark is on `live` and does not come from the file.
-fn manager(live: &Object, declared: &Object) -> Option<&'static str> {
+pub(super) fn manager(live: &Object, declared: &Object) -> Option<&'static str> {
     let has = |object: &Object, key: &str| {
         object.label(key).is_some() || object.annotation(key).is_some()
     };

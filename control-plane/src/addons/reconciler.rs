@@ -17,7 +17,7 @@ use super::objects::{Objects, stage};
 use super::report::{Report, summary};
 
 /// Unlike the API server itself, this user is subject to webhooks and admission policies.
-const USER: &str = "system:addons";
+pub(super) const USER: &str = "system:addons";
 /// After a failure this slow, such as a webhook's timeout, other objects of that kind wait for the next pass.
 const SLOW: Duration = Duration::from_secs(5);
 

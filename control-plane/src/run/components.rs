@@ -293,6 +293,15 @@ impl ControlPlane {
         );
         self.lead(
             supervisor,
+            strict("bundled-addons"),
+            move |Self { inner }, stop, client| async move {
+                let run = inner.bundled.run(&client, &inner.store);
+                stop.run_until_cancelled(Box::pin(run)).await;
+                done
+            },
+        );
+        self.lead(
+            supervisor,
             strict("api-servers"),
             |Self { inner }, stop, client| {
                 let publishing = Publishing {

@@ -64,6 +64,23 @@ pub const IMAGE_SHARING: &str = "imageSharing";
 pub const FENCING: &str = "fencing";
 /// The key of [`Spec::wireguard`].
 pub const WIREGUARD: &str = "wireGuard";
+/// The key of [`Spec::traefik`].
+pub const TRAEFIK: &str = "traefik";
+/// The key of [`Spec::traefik_image`].
+pub const TRAEFIK_IMAGE: &str = "traefikImage";
+/// The key of [`Spec::local_path_class`].
+pub const LOCAL_PATH_CLASS: &str = "localPathClass";
+/// The key of [`Spec::default_kubelet_port`].
+pub const DEFAULT_KUBELET_PORT: &str = "defaultKubeletPort";
+
+/// The annotation on an object that [`TRAEFIK`] or [`LOCAL_PATH_CLASS`] has created: a digest of its manifest.
+pub const BUNDLED: &str = "pintle.io/bundled";
+
+/// The command that merges `spec` into the settings. Its text must have no single quote.
+pub fn patch_command(spec: &Value) -> String {
+    let patch = json!({"spec": spec});
+    format!("kubectl patch clusterconfig {NAME} --type=merge -p '{patch}'")
+}
 
 /// How often a node renews its Lease.
 const HEARTBEAT: Duration = Duration::from_secs(10);
@@ -144,6 +161,14 @@ pub struct Spec {
     pub fencing: Option<bool>,
     /// Whether pod and Service traffic between nodes is encrypted.
     pub wireguard: Option<bool>,
+    /// Whether the bundled ingress controller is installed.
+    pub traefik: Option<bool>,
+    /// Its image.
+    pub traefik_image: Option<String>,
+    /// Whether the StorageClass `local-path` is installed.
+    pub local_path_class: Option<bool>,
+    /// The HTTPS port of the nodes that have no `kubeletPort`; 0 is off.
+    pub default_kubelet_port: Option<i64>,
 }
 
 /// A setting whose value is out of range.
@@ -194,6 +219,10 @@ impl Spec {
             image_sharing: spec[IMAGE_SHARING].as_bool(),
             fencing: spec[FENCING].as_bool(),
             wireguard: spec[WIREGUARD].as_bool(),
+            traefik: spec[TRAEFIK].as_bool(),
+            traefik_image: spec[TRAEFIK_IMAGE].as_str().map(str::to_owned),
+            local_path_class: spec[LOCAL_PATH_CLASS].as_bool(),
+            default_kubelet_port: spec[DEFAULT_KUBELET_PORT].as_i64(),
         }
     }
 
@@ -202,7 +231,7 @@ impl Spec {
         let ranges = &self.load_balancer_ranges;
         let ranges: Option<Value> =
             (!ranges.is_empty()).then(|| ranges.iter().map(ToString::to_string).collect());
-        let all: [(&str, Value); 17] = [
+        let all: [(&str, Value); _] = [
             (
                 API_ADDRESS,
                 self.api_address.map(|it| it.to_string()).into(),
@@ -226,6 +255,10 @@ impl Spec {
             (IMAGE_SHARING, self.image_sharing.into()),
             (FENCING, self.fencing.into()),
             (WIREGUARD, self.wireguard.into()),
+            (TRAEFIK, self.traefik.into()),
+            (TRAEFIK_IMAGE, self.traefik_image.clone().into()),
+            (LOCAL_PATH_CLASS, self.local_path_class.into()),
+            (DEFAULT_KUBELET_PORT, self.default_kubelet_port.into()),
         ];
         let set = all.into_iter().filter(|(_, value)| !value.is_null());
         let dns = (!self.dns.is_empty()).then(|| (DNS, json!(self.dns)));
@@ -234,6 +267,12 @@ impl Spec {
             .chain(dns)
             .chain(pod_security.map(|it| (POD_SECURITY, json!(it))));
         set.map(|(key, value)| (key.to_owned(), value)).collect()
+    }
+
+    /// The HTTPS port of a node whose `kubeletPort` is `own`; `None` if it is closed.
+    pub fn kubelet_port(&self, own: Option<u16>) -> Option<u16> {
+        let port = own.or_else(|| self.default_kubelet_port?.try_into().ok());
+        port.filter(|it| *it != 0)
     }
 
     /// The values that are out of range.
@@ -272,6 +311,20 @@ impl Spec {
         for error in self.dns.validate(&Path::new(DNS)) {
             let value = format!("{:?} at {}", error.value, error.path);
             refuse(DNS, &value, error.reason);
+        }
+        // Every node binds it at boot, so a mistake such as 22 or 6443 could lock the administrator out.
+        if let Some(port) = self.default_kubelet_port
+            && !matches!(port, 0 | 10_000..30_000)
+        {
+            let reason = "expected 0 or a port from 10000 to 29999, usually 10250";
+            refuse(DEFAULT_KUBELET_PORT, &port, reason);
+        }
+        let is_in_reference = |it: char| it.is_ascii_alphanumeric() || "._-:/@[]".contains(it);
+        if let Some(image) = &self.traefik_image
+            && (image.is_empty() || image.contains("://") || !image.chars().all(is_in_reference))
+        {
+            let reason = "expected an image reference, such as registry.example.com/traefik:v3.7";
+            refuse(TRAEFIK_IMAGE, &format!("{image:?}"), reason);
         }
         let fraction = self.unhealthy_zone_threshold;
         if let Some(fraction) = fraction.filter(|it| !(0.0..=1.0).contains(it)) {

@@ -161,6 +161,7 @@ impl Machine {
                 facts: facts(name, address, &version),
                 address: NodeAddress::fixed(address),
                 periods,
+                kubelet_port: tokio::sync::watch::channel(0).1,
             },
             health.clone(),
             fleet.images.clone(),
@@ -211,6 +212,7 @@ fn facts(name: &str, address: IpAddr, version: &str) -> NodeFacts {
     NodeFacts {
         name: name.to_owned(),
         kubelet_port: 0,
+        taints: pintle_agent::node::taints::NodeTaints::default(),
         external_ip: None,
         labels: BTreeMap::from([("hollow".to_owned(), "true".to_owned())]),
         host: HostInfo {

@@ -202,6 +202,10 @@ fn samples_of_the_cluster_config() {
         image_sharing: Some(true),
         fencing: Some(true),
         wireguard: Some(true),
+        traefik: Some(true),
+        traefik_image: Some("registry.example.com/traefik:v3".to_owned()),
+        local_path_class: Some(true),
+        default_kubelet_port: Some(10250),
     };
     let written = json!({
         "apiVersion": format!("{}/{}", cluster_config::GROUP, cluster_config::VERSION),
@@ -222,6 +226,10 @@ fn samples_of_the_cluster_config() {
         }
         if sample["spec"][cluster_config::IMAGE_SHARING].is_null() {
             expected.image_sharing = None;
+        }
+        if sample["spec"][cluster_config::TRAEFIK].is_null() {
+            (expected.traefik, expected.traefik_image) = (None, None);
+            (expected.local_path_class, expected.default_kubelet_port) = (None, None);
         }
         assert_eq!(Spec::from_json(&sample["spec"]), expected);
     }

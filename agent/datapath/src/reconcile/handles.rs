@@ -40,7 +40,7 @@ pub struct Config {
     pub dns_keeper: KeeperConfig,
     /// `HOST:PORT` of the servers and their datastore, which no Service may capture.
     pub servers: Vec<String>,
-    /// The node's HTTPS port, likewise.
+    /// The node's HTTPS port, likewise; `None`: the cluster's default.
     pub kubelet_port: Option<u16>,
     /// The port of kube-proxy's health checks, likewise.
     pub proxy_health_port: Option<u16>,

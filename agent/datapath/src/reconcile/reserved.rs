@@ -77,10 +77,12 @@ fn publish(net: &Networking, endpoints: &Endpoints) {
     reserved.is_fencing_off = !is_fencing_on && !has_fencing_record(net);
     let wireguard = super::wireguard::is_on(net).then_some(WIREGUARD_PORT);
     let shares_images = net.view.state.watch_cluster_config().borrow().image_sharing == Some(true);
+    let settings = net.view.state.watch_cluster_config();
+    let kubelet_port = settings.borrow().kubelet_port(config.kubelet_port);
     for (port, protocol) in [
         (Some(OVERLAY_PORT), "UDP"),
         (wireguard, "UDP"),
-        (config.kubelet_port, "TCP"),
+        (kubelet_port, "TCP"),
         (config.proxy_health_port, "TCP"),
         (shares_images.then_some(IMAGE_PORT), "TCP"),
     ] {

@@ -8,7 +8,7 @@ use super::inquiry::{Inquiry, Need};
 use super::pod::fix;
 use super::symptom::Container;
 use super::words::{count, duration, shorten};
-use super::{Cause, Code, Severity, probe, references};
+use super::{Cause, Code, Severity, optional, probe, references};
 use crate::Resource;
 
 /// Seconds after which a running init container gets advice. Slow work cannot be told from a hang.
@@ -94,7 +94,8 @@ pub(super) async fn pull(
         .facts(secrets.map(super::inquiry::Event::describe));
     let cause = match peer_advice(peers, node) {
         Some(advice) => cause.advise(advice),
-        None => cause,
+        None if reason == "InvalidImageName" => cause,
+        None => optional::image_elsewhere(inquiry, cause, container.spec, node).await,
     };
     let is_denied = reason::PULL_DENIED.is_in(error);
     let is_refused = reason::PULL_REFUSED.is_in(error);

@@ -34,7 +34,7 @@ static HINTS: [Hint; 12] = [
         texts: &[&[":10250/", "connection refused"]],
         applies: |_, _| true,
         cause: "nodes do not listen on the kubelet's port by default",
-        remedy: "Set `kubeletPort: 10250` on every node",
+        remedy: r#"Open it on every node: kubectl patch clusterconfig cluster --type=merge -p '{"spec":{"defaultKubeletPort":10250}}'"#,
     },
     Hint {
         texts: &[&["/containerd/"]],

@@ -1,16 +1,19 @@
 //! Ingresses: their backends, certificates and controller.
 
+use pintle_kube_types::cluster_config::BUNDLED;
 use pintle_kube_types::lookup::{items, text};
 use serde_json::Value;
 
 use super::document::{Document, plain};
 use super::inquiry::{Inquiry, Need};
 use super::words::{count, some};
-use super::{Cause, Code, Finding, Link, referent, service};
+use super::{Cause, Code, Finding, Link, Severity, optional, referent, service};
 use crate::Resource;
 
 /// Seconds that a controller may take to publish an address.
 const ADDRESS_TIMEOUT: i64 = 30;
+/// The name of the bundled controller's IngressClass, and of its Service in kube-system.
+const TRAEFIK: &str = "traefik";
 
 pub(super) async fn explain(inquiry: &mut Inquiry<'_>, ingress: &Document) -> Finding {
     let (spec, namespace) = (&ingress["spec"], ingress.namespace());
@@ -41,8 +44,9 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, ingress: &Document) -> Fi
             .extend(service.and_then(|service| missing_port(ingress, &service, &backend["port"])));
     }
     causes.extend(referent::of_object(inquiry, ingress).await);
-    if items(&ingress["status"]["loadBalancer"]["ingress"]).is_empty() {
-        causes.extend(without_address(inquiry, ingress).await);
+    // An address stays in the status after its controller is gone.
+    if !has_address(ingress) || spec["ingressClassName"] == TRAEFIK {
+        causes.extend(controller(inquiry, ingress).await);
     }
     Finding::new(
         format!("it routes to {}", count(names.len(), "Service")),
@@ -50,7 +54,24 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, ingress: &Document) -> Fi
     )
 }
 
-async fn without_address(inquiry: &mut Inquiry<'_>, ingress: &Document) -> Option<Cause> {
+fn has_address(ingress: &Document) -> bool {
+    !items(&ingress["status"]["loadBalancer"]["ingress"]).is_empty()
+}
+
+/// What is wrong with the Service or the pods of the bundled controller.
+async fn bundled(inquiry: &mut Inquiry<'_>) -> Vec<Cause> {
+    let found = inquiry
+        .get(&Resource::SERVICE, "kube-system", TRAEFIK, Need::Detail)
+        .await;
+    let Some(service) = found.found() else {
+        return Vec::new();
+    };
+    let mut causes = inquiry.follow(&service).await;
+    causes.retain(|it| it.severity != Severity::Note);
+    causes
+}
+
+async fn controller(inquiry: &mut Inquiry<'_>, ingress: &Document) -> Vec<Cause> {
     let class = ingress["spec"]["ingressClassName"].as_str();
     let mut facts = vec![format!("ingressClassName: {}", class.unwrap_or("none"))];
     if let Some(all) = inquiry
@@ -60,10 +81,14 @@ async fn without_address(inquiry: &mut Inquiry<'_>, ingress: &Document) -> Optio
         let known = format!("IngressClasses: {}", some(all.iter().map(Document::name)));
         if let Some(name) = class.filter(|name| all.iter().all(|it| it.name() != *name)) {
             let link = Link::new("IngressClass", "", name);
-            let cause = referent::missing(ingress, "spec.ingressClassName", link).fact(known);
-            return Some(
-                cause.fact("an ingress controller brings its class; Pintle includes none"),
-            );
+            let mut cause = referent::missing(ingress, "spec.ingressClassName", link).fact(known);
+            if name == TRAEFIK {
+                cause.next.clear();
+                return vec![optional::traefik(inquiry, cause).await];
+            }
+            return vec![cause.fact(
+                "an ingress controller brings its class; that of the bundled one is traefik",
+            )];
         }
         if all.is_empty() {
             let summary = "no ingress controller has published an address, and the cluster has no IngressClass";
@@ -72,13 +97,23 @@ async fn without_address(inquiry: &mut Inquiry<'_>, ingress: &Document) -> Optio
                 inquiry.overdue(ingress.created(), ADDRESS_TIMEOUT),
                 summary,
             );
-            return Some(
-                cause
-                    .shared(summary)
-                    .advise("Install an ingress controller; Pintle includes none"),
-            );
+            let cause = optional::traefik(inquiry, cause.shared(summary)).await;
+            return vec![cause.advise("Or install another ingress controller")];
+        }
+        let is_bundled = |it: &Document| {
+            it.name() == class.unwrap_or(TRAEFIK)
+                && it["metadata"]["annotations"][BUNDLED].is_string()
+        };
+        if all.iter().any(is_bundled) {
+            let causes = bundled(inquiry).await;
+            if !causes.is_empty() {
+                return causes;
+            }
         }
         facts.push(known);
+    }
+    if has_address(ingress) {
+        return Vec::new();
     }
     // Some controllers serve an Ingress without a class and without publishing an address.
     let what = format!(
@@ -88,7 +123,7 @@ async fn without_address(inquiry: &mut Inquiry<'_>, ingress: &Document) -> Optio
     );
     let reason = format!("none has published an address ({})", facts.join("; "));
     inquiry.skip(&what, &reason, Need::Verdict);
-    None
+    Vec::new()
 }
 
 /// The cause, if `user` names a port that the Service lacks. `wanted` has its `name` or `number`.

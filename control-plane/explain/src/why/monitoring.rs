@@ -1,9 +1,12 @@
 //! What keeps the Prometheus operator from scraping: monitors that it does not select, and the kubelet's closed port.
 
+use pintle_kube_types::cluster_config::DEFAULT_KUBELET_PORT;
+use serde_json::json;
+
 use super::document::{Document, number, selector};
 use super::inquiry::{Inquiry, Need};
 use super::words::some;
-use super::{Cause, Code};
+use super::{Cause, Code, optional};
 use crate::Resource;
 
 const PROMETHEUS: Resource = Resource::new(
@@ -59,8 +62,12 @@ pub(super) async fn closed_kubelet_port(
     )
     .at(nodes.first()?.link())
     .fact(format!(
-        "nodes without kubeletPort: {}",
+        "nodes on which it is closed: {}",
         some(nodes.iter().map(Document::name))
     ));
-    Some(cause.advise("Set `kubeletPort: 10250` on every node"))
+    let spec = json!({DEFAULT_KUBELET_PORT: 10250});
+    let cause = optional::offer(cause, "Open it on every node", &spec);
+    Some(cause.advise(
+        "Where it stays closed, run `pintle status`, and check for `kubeletPort: 0` or release 0.4",
+    ))
 }

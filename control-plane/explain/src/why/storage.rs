@@ -315,14 +315,14 @@ async fn pending(inquiry: &mut Inquiry<'_>, claim: &Document) -> Cause {
                 .await;
             let classes = classes
                 .map(|all| format!("StorageClasses: {}", some(all.iter().map(Document::name))));
-            return cause(
-                Severity::Problem,
-                &format!("StorageClass {class_name} does not exist"),
-            )
-            .at(link)
-            .shared(class_name)
-            .facts(classes)
-            .advise("Recreate the claim with another storageClassName, or create that class");
+            let summary = format!("StorageClass {class_name} does not exist");
+            let missing = cause(Severity::Problem, &summary).at(link);
+            let missing = missing.shared(class_name).facts(classes);
+            if class_name == "local-path" {
+                return super::optional::local_path(inquiry, missing).await;
+            }
+            return missing
+                .advise("Recreate the claim with another storageClassName, or create that class");
         }
     };
     let events = inquiry.events(claim, Need::Detail).await;

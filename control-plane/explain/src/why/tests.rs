@@ -6,6 +6,7 @@ mod devices;
 mod inside;
 mod losses;
 mod networks;
+mod optional;
 mod others;
 mod pods;
 mod purposes;

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use pintle_kube_types::balancing::Forwarding;
-use pintle_kube_types::cluster_config::{self, DNS, RANGES, TRAFFIC_FAILOVER};
+use pintle_kube_types::cluster_config::{
+    self, DEFAULT_KUBELET_PORT, DNS, RANGES, TRAFFIC_FAILOVER,
+};
 use pintle_kube_types::external::API_SERVICE;
 use pintle_kube_types::lookup::at;
 use pintle_kube_types::node_session::NetworkSettings;
@@ -65,7 +67,7 @@ impl Board {
         let config = informers.bgp.settings.get(cluster_config::NAME);
         let config = config.zip(self.added_cidrs()).map(|(config, cidrs)| {
             let spec = at(&config.object, "/spec");
-            json!({DNS: spec[DNS], cluster_config::IMAGE_SHARING: self.shares_images(), RANGES: spec[RANGES], TRAFFIC_FAILOVER: spec[TRAFFIC_FAILOVER], service_cidr::SETTING: cidrs}).to_string()
+            json!({DNS: spec[DNS], cluster_config::IMAGE_SHARING: self.shares_images(), RANGES: spec[RANGES], TRAFFIC_FAILOVER: spec[TRAFFIC_FAILOVER], DEFAULT_KUBELET_PORT: spec[DEFAULT_KUBELET_PORT], service_cidr::SETTING: cidrs}).to_string()
         });
         NodeSettings {
             cluster_config: config.unwrap_or_default(),

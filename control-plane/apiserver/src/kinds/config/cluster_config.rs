@@ -49,7 +49,7 @@ impl Defined for ClusterConfig {
     fn definition() -> Value {
         let number =
             |about: &str| json!({"type": "number", "format": "double", "description": about});
-        let settings = json!({
+        let mut settings = json!({
             config::API_ADDRESS: string("An unused IPv4 address on the servers' subnet or announced by BGP, at which a healthy server serves the API."),
             config::RANGES: list("Unused addresses on the nodes' link, for Services of type LoadBalancer: CIDRs, or ranges FIRST-LAST, which are stored as CIDRs.", &json!({"type": "string"})),
             config::DNS: dns_schema(),
@@ -70,6 +70,9 @@ impl Defined for ClusterConfig {
             config::WIREGUARD: {"type": "boolean", "description": "Encrypts pod and Service traffic between nodes, and drops what cannot be encrypted. Defaults to false."},
             config::ANONYMOUS_AUTH: {"type": "boolean", "description": "Serves requests without credentials as system:anonymous, with what RBAC grants that user. Defaults to false."},
         });
+        for (key, schema) in entries(&add_ons_schema()) {
+            settings[key] = schema.clone();
+        }
         let file = json!({
             "server": string("The server's ID."),
             "node": string("The name of its node."),
@@ -89,6 +92,15 @@ impl Defined for ClusterConfig {
             }),
         )
     }
+}
+
+fn add_ons_schema() -> Value {
+    json!({
+        config::TRAEFIK: {"type": "boolean", "description": "Installs the ingress controller Traefik in kube-system, behind a LoadBalancer Service. Defaults to false."},
+        config::TRAEFIK_IMAGE: string("Traefik's image. Defaults to a release of Traefik 3, pinned by its digest."),
+        config::LOCAL_PATH_CLASS: {"type": "boolean", "description": "Installs the StorageClass local-path, for built-in volumes whose sizes may exceed the disk. Defaults to false."},
+        config::DEFAULT_KUBELET_PORT: integer("The HTTPS port for scrapers on each node that has no kubeletPort of its own, usually 10250. Defaults to 0, which is off."),
+    })
 }
 
 fn pod_security_schema() -> Value {

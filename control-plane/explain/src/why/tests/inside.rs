@@ -262,9 +262,9 @@ fn a_hint_about_a_chart_needs_that_charts_error() {
     };
     let refused = "dial tcp 192.0.2.1:10250: connect: connection refused\n";
     let scrape = format!("Get \"https://192.0.2.1:10250/metrics/resource\": {refused}");
-    assert!(explain("web:1", &scrape).contains("kubeletPort"));
+    assert!(explain("web:1", &scrape).contains("defaultKubeletPort"));
     let webhook = format!("Post \"https://webhook.default.svc:443/validate\": {refused}");
-    assert!(!explain("web:1", &webhook).contains("kubeletPort"));
+    assert!(!explain("web:1", &webhook).contains("defaultKubeletPort"));
 
     let socket = "dial unix /run/containerd/containerd.sock: no such file or directory\n";
     assert!(explain("spegel:1", socket).contains("imageSharing"));
@@ -306,7 +306,7 @@ fn the_settings_that_add_ons_need_are_named() {
         &fake,
         "service/kubelet",
         &[Code::NoEndpoints, Code::NotListening],
-        &["kubeletPort: 10250"],
+        &[r#"-p '{"spec":{"defaultKubeletPort":10250}}'"#],
     );
 }
 

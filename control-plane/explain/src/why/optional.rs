@@ -1,0 +1,115 @@
+//! Features that are off by default, and the commands that turn them on.
+
+use pintle_kube_types::cluster_config::{self as config, patch_command};
+use pintle_kube_types::lookup::{items, text};
+use serde_json::{Value, json};
+
+use super::Cause;
+use super::announcement::CONFIG;
+use super::document::Document;
+use super::inquiry::{Inquiry, Need};
+use super::words::{Command, some};
+use crate::Resource;
+
+/// Seconds for which an Event about a bundled add-on is current. The leader repeats it at least every five minutes.
+const EVENT_AGE: i64 = 400;
+
+/// Adds the step that merges `spec` into the cluster's settings.
+pub(super) fn offer(cause: Cause, text: &str, spec: &Value) -> Cause {
+    let command = Command {
+        line: patch_command(spec),
+        change: None,
+    };
+    cause.step(text, Some(command))
+}
+
+async fn settings(inquiry: &mut Inquiry<'_>) -> Option<Document> {
+    let found = inquiry.get(&CONFIG, "", config::NAME, Need::Detail).await;
+    found.found()
+}
+
+/// Adds why the add-on of `setting` is missing although that is on.
+async fn failure(
+    inquiry: &mut Inquiry<'_>,
+    settings: &Document,
+    setting: &str,
+    cause: Cause,
+) -> Cause {
+    let events = inquiry.events(settings, Need::Detail).await;
+    let failures = events.iter().filter(|it| it.reason == "AddonFailed");
+    let current = failures.filter(|it| it.age < EVENT_AGE);
+    cause
+        .fact(format!("the cluster setting {setting} is on"))
+        .facts(current.map(super::inquiry::Event::describe))
+        .advise("See `bundled add-ons` in `pintle status` on the leading server")
+}
+
+/// Adds how to get the StorageClass `local-path`.
+pub(super) async fn local_path(inquiry: &mut Inquiry<'_>, cause: Cause) -> Cause {
+    let key = config::LOCAL_PATH_CLASS;
+    match settings(inquiry).await {
+        Some(it) if it["spec"][key] == true => failure(inquiry, &it, key, cause).await,
+        _ => offer(cause, "Install this class", &json!({key: true})),
+    }
+}
+
+/// Adds how to get the bundled ingress controller.
+pub(super) async fn traefik(inquiry: &mut Inquiry<'_>, cause: Cause) -> Cause {
+    let key = config::TRAEFIK;
+    match settings(inquiry).await {
+        Some(it) if it["spec"][key] == true => failure(inquiry, &it, key, cause).await,
+        _ => offer(cause, "Install the bundled Traefik", &json!({key: true})),
+    }
+}
+
+/// Adds how `node` gets an image that other nodes have.
+pub(super) async fn image_elsewhere(
+    inquiry: &mut Inquiry<'_>,
+    cause: Cause,
+    container: &Value,
+    node: &str,
+) -> Cause {
+    let image = text(&container["image"]);
+    let nodes = inquiry.all(&Resource::NODE, "", Need::Detail).await;
+    let mut holders = nodes.unwrap_or_default();
+    holders.retain(|it| {
+        let images = items(&it["status"]["images"]).iter();
+        let mut names = images.flat_map(|it| items(&it["names"]));
+        it.name() != node && names.any(|it| is_name_of(text(it), image))
+    });
+    if holders.is_empty() {
+        return cause;
+    }
+    let holders = some(holders.iter().map(Document::name));
+    let mut cause = cause.fact(format!("nodes that have an image of this name: {holders}"));
+    let key = config::IMAGE_SHARING;
+    if settings(inquiry)
+        .await
+        .is_none_or(|it| it["spec"][key] != true)
+    {
+        cause = offer(
+            cause,
+            "Let nodes fetch images from one another",
+            &json!({key: true}),
+        )
+        .requires("the image was imported, and is in no registry");
+    }
+    cause = cause.advise("With sharing on, repeat `pintle image import FILE` on a server");
+    if container["imagePullPolicy"] == "IfNotPresent" {
+        cause
+    } else {
+        cause.advise("And set imagePullPolicy: IfNotPresent")
+    }
+}
+
+/// Whether a full name in a Node's status is what a pod means by `image`.
+fn is_name_of(name: &str, image: &str) -> bool {
+    ["", "docker.io/", "docker.io/library/"]
+        .iter()
+        .any(|prefix| {
+            let rest = name
+                .strip_prefix(prefix)
+                .and_then(|it| it.strip_prefix(image));
+            matches!(rest, Some("" | ":latest"))
+        })
+}
