@@ -7,6 +7,11 @@ BINARY=$PREFIX/bin/pintle
 CONFIG=/etc/pintle/config.yaml
 # Beside the binary, so that a rename installs it. /tmp may be small or mounted noexec.
 STAGING=$PREFIX/bin/.pintle-install
+KUBECTL=$PREFIX/bin/kubectl
+# The SHA-512 of each client tarball is from Kubernetes' CHANGELOG-1.36.md.
+KUBECTL_VERSION=v1.36.3
+KUBECTL_AMD64=f68e81568b0356e81d27073876356f5516b84f3bc55ddfd7ebab199045b82a720e2adbac7124e800b8b705d1647721b1a529ba524b982d4ff433f62f26f5cdc9
+KUBECTL_ARM64=81c427328605de156d45c0378ef6949c74255b34a22c370f11d16ded14202be463968e17be5334327df600fa40c1f42d6d27766968d8a57f85c0d25f240695b5
 
 usage() {
     cat <<'EOF'
@@ -18,6 +23,8 @@ command that starts this machine, by default `up`.
   --sha256 HEX       Checksum of SOURCE [default: from SHA256SUMS beside it]
   --key KEY          minisign public key, or its file, that signed SHA256SUMS
   --token-file FILE  Read the join token from FILE [default: $PINTLE_TOKEN]
+  --kubectl          Also download kubectl, unless it is installed
+  --no-kubectl       Do not [default: ask on a server's terminal]
   --no-start         Only install
 EOF
 }
@@ -103,6 +110,40 @@ unpack() {
     [ "${version%% *}" = pintle ] || fail "invalid release $source: its binary is not Pintle"
 }
 
+# Asks only on a terminal, and not for ever: a script may run under `ssh -t`.
+wants_kubectl() { # COMMAND
+    [ "$kubectl" != no ] || return 1
+    if has kubectl || [ -e "$KUBECTL" ] || [ -L "$KUBECTL" ]; then
+        [ -z "$kubectl" ] || say "keeping the kubectl that is installed"
+        return 1
+    fi
+    [ -z "$kubectl" ] || return 0
+    [ "$1" != agent ] || return 1
+    if [ -t 0 ] && [ -t 2 ]; then
+        printf 'install.sh: download kubectl %s from dl.k8s.io to %s? [y/N] ' "$KUBECTL_VERSION" "$KUBECTL" >&2
+        # GNU's timeout would put the reader in the background. BusyBox's does not, and may lack the option.
+        if timeout --foreground 5 true 2>/dev/null; then set -- --foreground; else set --; fi
+        # In a background job, the read fails instead of stopping the script.
+        answer=$(timeout "$@" 30 sh -c 'trap "" TTIN; exec head -n 1' 2>/dev/null) || echo >&2
+        case $answer in [Yy] | [Yy][Ee][Ss]) return 0 ;; esac
+    fi
+    say "kubectl is not installed; to download it, repeat this command with --kubectl"
+    return 1
+}
+
+download_kubectl() {
+    case $(uname -m) in
+    x86_64) arch=amd64 expected=$KUBECTL_AMD64 ;;
+    *) arch=arm64 expected=$KUBECTL_ARM64 ;;
+    esac
+    url=https://dl.k8s.io/$KUBECTL_VERSION/kubernetes-client-linux-$arch.tar.gz
+    fetch "$url" "$work/client" || fail "failed to download $url; to install without kubectl, pass --no-kubectl"
+    actual=$(sha512sum <"$work/client" | cut -d ' ' -f 1)
+    [ "$actual" = "$expected" ] || fail "invalid checksum of $url: expected $expected, found $actual"
+    tar -xzOf "$work/client" kubernetes/client/bin/kubectl >"$work/files/bin/kubectl" || fail "failed to unpack $url"
+    chmod 755 "$work/files/bin/kubectl"
+}
+
 # Each file appears whole, and the binary last.
 install_files() {
     if [ -e "$BINARY" ] && [ "$(checksum "$BINARY")" != "$(checksum "$staged")" ]; then
@@ -156,7 +197,7 @@ set_option() { # NAME VALUE
 }
 
 main() {
-    sha256='' key='' source='' starts=true
+    sha256='' key='' source='' kubectl='' starts=true
     for argument; do
         [ "${argument%%=*}" != --token ] || fail "--token shows in the process list; use --token-file or PINTLE_TOKEN"
     done
@@ -164,6 +205,8 @@ main() {
         case $1 in
         -h | --help) usage && exit ;;
         --no-start) starts=false ;;
+        --kubectl) kubectl=yes ;;
+        --no-kubectl) kubectl=no ;;
         --sha256=* | --key=* | --token-file=*) set_option "${1%%=*}" "${1#*=}" ;;
         --sha256 | --key | --token-file)
             set_option "$1" "${2-}"
@@ -196,6 +239,7 @@ main() {
     mkdir -m 700 "$work"
     download
     unpack
+    if wants_kubectl "$1"; then download_kubectl; fi
     install_files
     rm -rf "$work"
     if $starts; then start "$@"; fi
