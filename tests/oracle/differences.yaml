@@ -39,6 +39,11 @@
   facts: [status.containerStatuses.c.*.message, events.c.Failed, events.c.InspectFailed, events.absent.Unhealthy]
   pintle: ['*exec: "*', "*cannot load seccomp profile*", "*Connection refused*", "*must be lowercase"]
   stock: ['*exec: "*', "*cannot load seccomp profile*", "*connection refused*", "*must be lowercase"]
+- reason: The runtime names a handler that it lacks in its own words.
+  pods: [handler-unknown]
+  facts: [events.FailedCreatePodSandBox]
+  pintle: ["Warning kubelet: Failed to create pod sandbox: *no runtime for*"]
+  stock: ["Warning kubelet: Failed to create pod sandbox: *no runtime for*"]
 - reason: Masks come from a read-only tmpfs that no path in the container leads to.
   facts: ["*.mount./proc/*", "*.mode./proc/acpi", "*.mode./sys/firmware"]
   pintle: [tmpfs ro, "drwxr-xr-x 0:0"]
@@ -65,9 +70,23 @@
   pintle: ["drwxrwxrwx 0:0", "drwxrwsrwx 0:*000"]
   stock: ["drwxrwxrwt 0:0", "drwxrwsrwt 0:*000"]
 - reason: Images are pulled and the network is set up while volumes are mounted, so that pods start sooner.
-  pods: [volume-secret-absent, volume-key-absent, host-path-absent]
+  pods: [volume-secret-absent, volume-key-absent, host-path-absent, handler-unknown]
   facts: [events.c.Pulled, status.podIP, status.podIPs.*]
   stock: [(absent)]
+- reason: A container's root is mounted only in its own namespace, so that a crash leaks no mount. docs/charts.md has KubeVirt's remedy.
+  pods: [node-agent]
+  facts: [exec.host-mount./]
+  pintle: [""]
+  stock: [rw]
+- reason: The kubelet directory has a pod's volumes, and not the kubelet's private files.
+  pods: [node-agent]
+  facts: [exec.pods.has.containers/c, exec.pods.has.etc-hosts]
+  pintle: [""]
+  stock: ["yes"]
+- reason: Every volume is a mount, so the kubelet directory propagates by default. That also shows the volumes in memory.
+  pods: [node-agent]
+  facts: [exec.pods.*.empty-dir/memory/file, exec.pods.*.secret/secret/password]
+  stock: [""]
 - reason: The agent watches ConfigMaps and Secrets, and caches none for a time.
   facts: [metadata.annotations.node.alpha.kubernetes.io/ttl]
   pintle: [(absent)]
@@ -91,17 +110,17 @@
   facts: ["*.process.Seccomp"]
   pintle: ["2"]
   stock: ["0"]
-- reason: A memory-backed emptyDir honours neither set-user-ID bits nor device nodes.
-  pods: [empty-dirs]
-  facts: [logs.c.mount./dev/shm, logs.c.mount./v/memory]
-  pintle: ["tmpfs rw,nosuid,nodev size=8192k"]
-  stock: ["tmpfs rw size=8192k"]
+- reason: A memory-backed emptyDir does not honour set-user-ID bits.
+  pods: [empty-dirs, node-agent]
+  facts: [logs.c.mount./dev/shm, logs.c.mount./v/memory, exec.host-mount./memory]
+  pintle: ["tmpfs rw,nosuid size=8192k", "rw,nosuid"]
+  stock: ["tmpfs rw size=8192k", rw]
 - reason: The node's HTTPS port is closed by default.
   facts: [status.daemonEndpoints.kubeletEndpoint.Port]
   pintle: ["0"]
 - reason: The image is spelled as in the spec.
   facts: ["status.*.image"]
-  pintle: ["busybox:1.36", "nginx:1.27", "configured:1"]
+  pintle: ["busybox:1.36", "nginx:1.27", "configured:1", "agent:1"]
   stock: [docker.io/library/*]
 - reason: A waiting container has the ID of its next image, which protects that from garbage collection.
   facts: ["*.imageID"]

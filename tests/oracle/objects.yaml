@@ -22,3 +22,13 @@ spec: {clusterIP: 10.96.0.80, selector: {app: none}, ports: [{name: http, port: 
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: robot}
+---
+apiVersion: node.k8s.io/v1
+kind: RuntimeClass
+metadata: {name: runc}
+handler: runc
+---
+apiVersion: node.k8s.io/v1
+kind: RuntimeClass
+metadata: {name: absent}
+handler: absent

@@ -137,7 +137,7 @@ fn compare_pods<'a>(
     })
 }
 
-/// The demo's images, and one that sets a user, a directory, variables and a volume.
+/// The demo's images, one that sets a user, a directory, variables and a volume, and one for node agents.
 fn archives(workspace: &Path) -> Result<Vec<PathBuf>> {
     let recipe = images::Recipe {
         file: "../oracle/configured",
@@ -146,10 +146,27 @@ fn archives(workspace: &Path) -> Result<Vec<PathBuf>> {
         prepare: None,
         config: || json!({"User": "www-data", "WorkingDir": "/srv/app", "Env": ["FROM_IMAGE=1", "PATH=/bin"], "Volumes": {"/v/image": {}}}),
     };
+    let agent = images::Recipe {
+        file: "../oracle/agent",
+        reference: "docker.io/library/agent:1",
+        packages: &[
+            "base-files",
+            "base-passwd",
+            "busybox-static",
+            "bpftool",
+            "libc6",
+            "libcap2",
+            "libelf1",
+            "zlib1g",
+        ],
+        prepare: None,
+        config: || json!({"Env": ["PATH=/bin:/usr/sbin"]}),
+    };
     // Not in target/images, all of which the demo and the tests import.
     std::fs::create_dir_all(target_dir(workspace).join("oracle"))?;
     let mut archives = images::run(workspace)?;
     archives.push(images::build_if_missing(workspace, &recipe)?);
+    archives.push(images::build_if_missing(workspace, &agent)?);
     Ok(archives)
 }
 

@@ -13,6 +13,8 @@ pub(super) struct Table {
     pub(super) cases: BTreeMap<String, Case>,
     /// The script that prints what a container sees.
     pub(super) inspect: String,
+    /// The one that prints what a node agent sees of another pod.
+    pub(super) inspect_node: String,
 }
 
 #[derive(Deserialize)]
@@ -21,6 +23,9 @@ pub(super) struct Case {
     #[serde(default)]
     metadata: Value,
     spec: Value,
+    /// The spec of a second pod, which the step `inspect-node` creates.
+    #[serde(default)]
+    later: Value,
     #[serde(default = "default_steps")]
     pub(super) steps: Vec<Step>,
     /// Patterns of the facts that depend on timing or chance, even between two runs of the kubelet.
@@ -39,6 +44,8 @@ pub(super) enum Step {
     Patch(Value),
     /// A script, or else the one that inspects the container. Its output becomes facts.
     Exec(Option<String>),
+    /// Starts the case's later pod, and prints what this one sees of it.
+    InspectNode,
 }
 
 const READY: &str = "status.conditions.Ready.status=True";
@@ -67,6 +74,7 @@ impl TryFrom<String> for Step {
             ("delete", "") => Self::Delete,
             ("patch", patch) => Self::Patch(serde_json::from_str(patch)?),
             ("inspect-exec", "") => Self::Exec(None),
+            ("inspect-node", "") => Self::InspectNode,
             ("exec", script) => Self::Exec(Some(script.to_owned())),
             _ => bail!("invalid step {text:?}"),
         })
@@ -88,12 +96,31 @@ impl Table {
             }
         }
         let inspect = fs::read_to_string(dir.join("inspect.sh"))?;
-        Ok(Self { cases, inspect })
+        let inspect_node = fs::read_to_string(dir.join("inspect-node.sh"))?;
+        Ok(Self {
+            cases,
+            inspect,
+            inspect_node,
+        })
     }
 
-    /// The Pod of a case. By default a container is named `c`, and inspects itself in busybox. `{{DIR}}` becomes `dir`.
+    /// The later Pod of a case, which has no finalizer.
+    pub(super) fn later_pod(&self, name: &str, case: &Case, dir: &str) -> Result<Value> {
+        self.pod_of(&format!("{name}-later"), &case.later, dir)
+    }
+
+    /// The Pod of a case.
     pub(super) fn pod(&self, name: &str, case: &Case, dir: &str) -> Result<Value> {
-        let mut spec: Value = serde_json::from_str(&case.spec.to_string().replace("{{DIR}}", dir))?;
+        let mut pod = self.pod_of(name, &case.spec, dir)?;
+        pod["metadata"] = case.metadata.clone();
+        pod["metadata"]["name"] = name.into();
+        pod["metadata"]["finalizers"] = json!(["example.com/oracle"]);
+        Ok(pod)
+    }
+
+    /// By default a container is named `c`, and inspects itself in busybox. `{{DIR}}` becomes `dir`.
+    fn pod_of(&self, name: &str, spec: &Value, dir: &str) -> Result<Value> {
+        let mut spec: Value = serde_json::from_str(&spec.to_string().replace("{{DIR}}", dir))?;
         let default = |object: &mut Value, field: &str, value: Value| {
             if object[field].is_null() {
                 object[field] = value;
@@ -113,11 +140,7 @@ impl Table {
                 default(container, "command", json!(["sh", "-c", script]));
             }
         }
-        let mut pod =
-            json!({"apiVersion": "v1", "kind": "Pod", "metadata": case.metadata, "spec": spec});
-        pod["metadata"]["name"] = name.into();
-        pod["metadata"]["finalizers"] = json!(["example.com/oracle"]);
-        Ok(pod)
+        Ok(json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}))
     }
 }
 

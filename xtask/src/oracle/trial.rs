@@ -58,17 +58,39 @@ impl<'a> Trial<'a> {
                 Step::Delete => self.call(&Request::delete(&self.path))?,
                 Step::Patch(patch) => self.call(&Request::patch(&self.path, patch))?,
                 Step::Exec(script) => {
-                    let script = script.as_ref().unwrap_or(&self.table.inspect);
-                    let said = output(
-                        self.node
-                            .kubectl()?
-                            .args(["exec", self.name, "--", "sh", "-c", script]),
-                    )?;
-                    self.executed.add_lines("exec", &said);
+                    self.exec(script.as_ref().unwrap_or(&self.table.inspect), &[])?;
                 }
+                Step::InspectNode => self.inspect_node()?,
             }
         }
         Ok(())
+    }
+
+    fn exec(&mut self, script: &str, arguments: &[&str]) -> Result<()> {
+        let mut kubectl = self.node.kubectl()?;
+        kubectl.args(["exec", self.name, "--", "sh", "-c", script, "sh"]);
+        self.executed
+            .add_lines("exec", &output(kubectl.args(arguments))?);
+        Ok(())
+    }
+
+    fn inspect_node(&mut self) -> Result<()> {
+        let dir = self.node.machine().dir().to_string_lossy();
+        let pod = self.table.later_pod(self.name, self.case, &dir)?;
+        self.call(&Request::post(&format!("{NAMESPACE}/pods"), &pod))?;
+        let path = format!("{}-later", self.path);
+        let pod = Wait::up_to(TIMEOUT).retry("the later pod", || {
+            let pod = self.node.connect()?.get(&path)?;
+            ensure!(
+                pod["status"]["containerStatuses"][0]["ready"] == true,
+                "{pod}"
+            );
+            Ok(pod)
+        })?;
+        let [uid, container] = ["/metadata/uid", "/status/containerStatuses/0/containerID"]
+            .map(|it| pod.pointer(it).and_then(Value::as_str).unwrap_or_default());
+        self.exec(&self.table.inspect_node, &[uid, container])?;
+        self.call(&Request::delete(&path))
     }
 
     /// The stable facts, at a time when the last `wait` step holds.
