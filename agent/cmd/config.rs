@@ -35,7 +35,7 @@ use pintle_agent::session::membership::Membership;
 use pintle_control_plane::audit::AuditConfig;
 use pintle_control_plane::backup::BackupConfig;
 use pintle_control_plane::cidr::{CidrError, IpNet};
-use pintle_control_plane::config::{Access, ClusterSpec, Scoring};
+use pintle_control_plane::config::{Access, ClusterSpec, Scoring, load_balancer};
 use pintle_control_plane::joined::Joined;
 use pintle_control_plane::{
     ClusterCidr, ControlPlaneConfig, DatastoreConfig, EtcdAddress, EtcdListen, Forwarding,
@@ -95,6 +95,11 @@ pub(crate) struct ConfigFile {
     service_cidr: Option<ClusterCidr>,
     #[serde(default, deserialize_with = "cidr_text::list::deserialize")]
     load_balancer_ranges: Vec<IpNet>,
+    #[serde(default)]
+    load_balancer_pools: Vec<load_balancer::Pool>,
+    #[serde(default)]
+    load_balancer_classes: Vec<String>,
+    load_balancer_node_addresses: Option<bool>,
     #[serde(default, deserialize_with = "parsed")]
     forwarding: Option<Forwarding>,
     strict_network_policy: Option<bool>,
@@ -215,6 +220,9 @@ impl ConfigFile {
         ClusterSpec {
             api_address: self.api_address,
             load_balancer_ranges: self.load_balancer_ranges.clone(),
+            load_balancer_pools: self.load_balancer_pools.clone(),
+            load_balancer_classes: self.load_balancer_classes.clone(),
+            load_balancer_node_addresses: self.load_balancer_node_addresses,
             dns: self.dns.rules(),
             scoring: self.scheduler_scoring_strategy,
             grace: self.node_monitor_grace_period,
@@ -680,10 +688,17 @@ impl Settings {
         Ok(settings)
     }
 
-    /// The `loadBalancerRanges` of the config file and the flags. The cluster may have others.
+    /// The load balancer CIDRs of the config file and the flags. The cluster may have others.
     pub(crate) fn load_balancer_ranges(&self) -> impl Iterator<Item = IpNet> {
         let specs = self.cluster.iter().chain([&self.cluster_flags]);
-        specs.flat_map(|it| &it.load_balancer_ranges).copied()
+        specs.flat_map(ClusterSpec::load_balancer_cidrs)
+    }
+
+    /// Whether they name this one address, which may therefore be the machine's own.
+    pub(crate) fn names_address(&self, cidr: IpNet) -> bool {
+        let specs = self.cluster.iter().chain([&self.cluster_flags]);
+        let mut singles = specs.flat_map(ClusterSpec::load_balancer_single_addresses);
+        singles.any(|it| IpNet::from(it) == cidr)
     }
 
     /// The control plane's part of the settings.
@@ -927,6 +942,15 @@ impl ConfigFile {
             ("podCidr", file.pod_cidr.is_some()),
             ("serviceCidr", file.service_cidr.is_some()),
             ("loadBalancerRanges", !file.load_balancer_ranges.is_empty()),
+            ("loadBalancerPools", !file.load_balancer_pools.is_empty()),
+            (
+                "loadBalancerClasses",
+                !file.load_balancer_classes.is_empty(),
+            ),
+            (
+                "loadBalancerNodeAddresses",
+                file.load_balancer_node_addresses.is_some(),
+            ),
             ("forwarding", file.forwarding.is_some()),
             ("strictNetworkPolicy", file.strict_network_policy.is_some()),
             ("podSecurity", file.pod_security.is_some()),

@@ -51,6 +51,7 @@ pub(crate) fn check(settings: &Settings, node: IpAddr, is_new: bool) -> Result<(
 
 fn find(settings: &Settings, all: &[LinkAddress]) -> Result<(), RangeError> {
     let balanced = settings.load_balancer_ranges();
+    let balanced = balanced.filter(|it| !settings.names_address(*it));
     let balanced = balanced.map(|range| GivenRange {
         option: BALANCED,
         range,
@@ -133,6 +134,14 @@ mod tests {
             "the rest of a large network"
         );
         assert_eq!(found(&[], "192.168.1.7", 24), "");
+    }
+
+    #[test]
+    fn load_balancers_may_have_the_machines_address_but_no_range_with_it() {
+        for (range, is_allowed) in [("192.0.2.7/32", true), ("192.0.2.7-192.0.2.20", false)] {
+            let error = found(&["--load-balancer-range", range], "192.0.2.7", 24);
+            assert_eq!(error.is_empty(), is_allowed, "{error}");
+        }
     }
 
     #[test]

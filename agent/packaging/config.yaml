@@ -36,3 +36,5 @@
 # Unused addresses on the nodes' subnet, for Services of type LoadBalancer.
 # `kubectl edit clusterconfig cluster` changes them without a restart.
 #loadBalancerRanges: [192.0.2.240/28]
+# Without unused addresses, serve them at the nodes' own.
+#loadBalancerNodeAddresses: true

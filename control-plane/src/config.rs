@@ -18,7 +18,7 @@ use pintle_kube_types::cidr::{self, IpNet, Ipv4Net};
 use pintle_kube_types::cluster_config::OutOfRange;
 pub use pintle_kube_types::cluster_config::{Scoring, Spec as ClusterSpec};
 use pintle_kube_types::cluster_dns::ClusterDns;
-pub use pintle_kube_types::{dns_rules, pod_security};
+pub use pintle_kube_types::{dns_rules, load_balancer, pod_security};
 use pintle_store::{KeepMemory, WriteOut};
 
 use crate::cidr::ClusterCidr;
@@ -244,6 +244,9 @@ pub enum ConfigError {
         /// What was given.
         value: String,
     },
+    /// Pools with an address in common.
+    #[error("loadBalancerPools: {0}")]
+    LoadBalancerPools(load_balancer::Overlap),
     /// Addresses that are in use already.
     #[error(
         "loadBalancerRanges {value}: overlaps {own}; use unused addresses on the nodes' subnet"
@@ -320,7 +323,10 @@ impl ControlPlaneConfig {
                 return Err(ConfigError::ApiAddress(address, own));
             }
         }
-        for &value in specs().flat_map(|it| &it.load_balancer_ranges) {
+        if let Some(overlap) = specs().find_map(|it| load_balancer::overlap(&it.pools())) {
+            return Err(ConfigError::LoadBalancerPools(overlap));
+        }
+        for value in specs().flat_map(ClusterSpec::load_balancer_cidrs) {
             let mut others = services.clone().chain(pods.clone());
             if let Some(own) = others.find(|own| cidr::overlaps(own.range, value)) {
                 return Err(ConfigError::LoadBalancerRange { value, own });

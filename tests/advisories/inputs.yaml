@@ -440,6 +440,30 @@
   tests:
     - control-plane/controllers/src/service/pool/tests.rs::an_address_moves_only_on_request_or_if_another_service_had_it_first
     - control-plane/controllers/src/service/pool/tests.rs::services_share_an_address_by_consent
+- input: a Service's labels, and its address-pool and hold-address annotations
+  writer: tenant
+  used_for: choosing a pool, and reserving addresses
+  guard: A pool's namespaces apply to every way of requesting or holding an address, and no label stands in for the namespace.
+  accepted: A tenant can give its Service the labels of a pool that has only serviceSelectors.
+  tests:
+    - control-plane/controllers/src/service/pool/tests.rs::a_service_gets_its_address_from_a_pool_that_admits_it
+    - proto/kube-types/src/load_balancer.rs::a_label_does_not_pass_for_a_namespace
+- input: the ports of a LoadBalancer Service at the nodes' addresses
+  writer: tenant
+  used_for: the nodes' frontends
+  guard: The mode is off by default. Each node keeps its host's ports, and the oldest Service has each other port.
+  accepted: An older Service can take a younger one's port by adding it, as with externalIPs.
+  tests:
+    - agent/datapath/src/service/own_addresses.rs::a_node_serves_only_its_own_addresses_and_no_port_of_its_host
+    - control-plane/controllers/src/service/pool/tests.rs::services_share_the_nodes_addresses_by_port_and_leave_the_hosts_ports
+- input: Node status.addresses and pintle.io/host-ports
+  writer: node
+  used_for: publishing LoadBalancer Services at the nodes' addresses
+  guard: No other node translates such an address, an announced address stays announced, and a label limits the nodes that are believed.
+  accepted: Without that label, a node can put any address into the status of Services that use the nodes' addresses.
+  tests:
+    - control-plane/controllers/src/service/pool/tests.rs::labels_select_the_nodes
+    - control-plane/controllers/src/service/pool/tests.rs::a_pool_may_name_a_nodes_address_but_no_node_takes_an_announced_one
 - input: the number of ports, addresses and source ranges of Services
   writer: tenant
   used_for: the nodes' BPF maps

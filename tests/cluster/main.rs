@@ -53,6 +53,7 @@ mod load;
 mod members;
 mod nat;
 mod network_policy;
+mod node_addresses;
 mod node_failure;
 mod node_identity;
 mod node_loss;

@@ -121,6 +121,9 @@ pub(crate) const SECTIONS: &[(&str, &[Row])] = &[
     ]),
     ("Load balancers", &[
         ("loadBalancerRanges", "none", "CIDRs or ranges `FIRST-LAST` for [LoadBalancer Services](networking.md#loadbalancer)"),
+        ("loadBalancerPools", "none", "[named pools](load-balancers.md#pools) of addresses, for all Services or for selected ones"),
+        ("loadBalancerClasses", "none", "the [values of `loadBalancerClass`](load-balancers.md#classes) that Pintle serves"),
+        ("loadBalancerNodeAddresses", "`false`", "serves a LoadBalancer without a pool at the [nodes' own addresses](load-balancers.md#the-nodes-own-addresses)"),
         ("apiAddress", "none", "the [API's virtual IP](clusters.md#one-address-for-the-api)"),
     ]),
     ("Scheduler", &[

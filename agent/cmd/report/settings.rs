@@ -26,6 +26,7 @@ const ALLOWED: &str = "
     imageMinimumGCAge imagePullCredentialsVerificationPolicy imageSharing
     kubeReserved.* kubeconfig kubeletDir kubeletPort largeClusterSizeThreshold loadBalancerRanges
     kubeconfigGroup kubeconfigMode localPathClass nodeTaints traefik traefikImage
+    loadBalancerClasses loadBalancerNodeAddresses loadBalancerPools.*
     masquerade maxPods memorySwap.swapBehavior nodeCertificateLife nodeEvictionRate nodeExternalIp nodeIp
     nodeLabels.* nodeMonitorGracePeriod nodeName nodeStartupGracePeriod podCidr podNetwork podPidsLimit
     podSecurity.defaults.* podSecurity.exemptions.* port proxyHealthPort raftAdvertise raftPort

@@ -11,6 +11,7 @@ mod interfaces;
 mod nat;
 mod network;
 mod observe;
+mod own_addresses;
 mod peers;
 mod pod_cidr;
 mod proxy_health;
@@ -67,7 +68,8 @@ impl Reconcilers {
         network::start(net, data_path.clone(), pods, supervisor);
         interfaces::start(net, supervisor);
         reserved::start(net, supervisor);
-        services::start(net, proxy, supervisor);
+        let guard = own_addresses::start(net, supervisor);
+        services::start(net, proxy, guard, supervisor);
         self.observer.start(&net.services, flows, supervisor);
         if !net.config.is_standalone {
             reachability::start(net, data_path.clone(), supervisor);

@@ -22,6 +22,7 @@ mod host_ports;
 mod local_endpoints;
 mod log;
 mod orphans;
+mod own_addresses;
 mod peers;
 pub(crate) mod pins;
 mod places;
@@ -75,6 +76,7 @@ pub(crate) use datapath::{Isolation, PortPrefix, RemoteRange};
 pub use error::DataPathError;
 pub use hook::has_tcx;
 pub(crate) use local_endpoints::local_endpoints;
+pub(crate) use own_addresses::{OwnAddresses, UsedPorts};
 pub use peers::{PeerAddresses, PeerRole};
 pub use reserved::release_endpoints;
 pub use served::{Served, ServedBy};
@@ -165,6 +167,7 @@ pub struct ServiceHandle {
     uplink: watch::Sender<Option<Uplink>>,
     peers: watch::Sender<PeerAddresses>,
     reserved: watch::Sender<Reserved>,
+    own_addresses: watch::Sender<OwnAddresses>,
     api: watch::Sender<Option<ApiFrontend>>,
     status: watch::Sender<ServiceStatus>,
     served: watch::Sender<Option<Served>>,
@@ -193,6 +196,7 @@ impl ServiceProxy {
                 uplink: watch::Sender::default(),
                 peers: watch::Sender::default(),
                 reserved: watch::Sender::default(),
+                own_addresses: watch::Sender::default(),
                 api: watch::Sender::default(),
                 status: watch::Sender::default(),
                 served: watch::Sender::default(),
@@ -276,6 +280,8 @@ impl ServiceProxy {
         synchroniser.set_peers(peers.borrow_and_update().since(&mut cursor));
         let mut reserved = self.handle.reserved();
         synchroniser.reserve(reserved.borrow_and_update().clone());
+        let mut own = self.handle.own_addresses.subscribe();
+        own.mark_changed();
         let mut api = self.handle.api.subscribe();
         synchroniser.set_api_frontend(*api.borrow_and_update());
         let mut unreachable = self.reachability.subscribe();
@@ -301,10 +307,7 @@ impl ServiceProxy {
                     drop(reply.send(synchroniser.backends(keys)));
                     continue;
                 }
-                Ok(()) = uplink.changed() => {
-                    let uplink = uplink.borrow_and_update().clone();
-                    synchroniser.set_uplink(uplink)
-                }
+                Ok(()) = uplink.changed() => synchroniser.set_uplink(latest(&mut uplink)),
                 Ok(()) = peers.changed() => {
                     let changes = peers.borrow_and_update().since(&mut cursor);
                     let Some(status) = synchroniser.set_peers(changes) else {
@@ -312,14 +315,9 @@ impl ServiceProxy {
                     };
                     status
                 }
-                Ok(()) = reserved.changed() => {
-                    let reserved = reserved.borrow_and_update().clone();
-                    synchroniser.reserve(reserved)
-                }
-                Ok(()) = api.changed() => {
-                    let frontend = *api.borrow_and_update();
-                    synchroniser.set_api_frontend(frontend)
-                }
+                Ok(()) = reserved.changed() => synchroniser.reserve(latest(&mut reserved)),
+                Ok(()) = own.changed() => synchroniser.set_own_addresses(latest(&mut own)),
+                Ok(()) = api.changed() => synchroniser.set_api_frontend(latest(&mut api)),
                 Ok(()) = unreachable.changed() => {
                     let unreachable = unreachable.borrow_and_update().clone();
                     synchroniser.set_unreachable(&unreachable)
@@ -330,6 +328,10 @@ impl ServiceProxy {
                     }
                     let _barriers: Vec<_> = batch.extract_if(.., |it| matches!(it, ClusterChange::Barrier(_))).collect();
                     let _timer = pintle_metrics::node::SERVICE_SYNC.time([]);
+                    // The host's ports are reserved before a Service can take one.
+                    if own.has_changed().unwrap_or(false) {
+                        synchroniser.set_own_addresses(latest(&mut own));
+                    }
                     synchroniser.apply(batch.drain(..))
                 }
             };
@@ -374,6 +376,10 @@ impl ServiceProxy {
             }
         }
     }
+}
+
+fn latest<T: Clone>(values: &mut watch::Receiver<T>) -> T {
+    values.borrow_and_update().clone()
 }
 
 impl ServiceHandle {
@@ -432,7 +438,13 @@ impl ServiceHandle {
         }
     }
 
-    /// Follows them.
+    /// Replaces the load balancer settings. They take effect before any later [change](Self::apply).
+    pub(crate) fn set_own_addresses(&self, own: OwnAddresses) {
+        self.own_addresses
+            .send_if_modified(|known| std::mem::replace(known, own) != *known);
+    }
+
+    /// Follows the addresses that this node depends on.
     pub fn reserved(&self) -> watch::Receiver<Reserved> {
         self.reserved.subscribe()
     }

@@ -201,7 +201,7 @@ fn reserved(state: &ClusterState, namespace: &str) -> ReservedAddresses {
     let cidrs = state.watch_service_cidrs().borrow().clone();
     let mut reserved = ReservedAddresses {
         cidrs: cidrs.unwrap_or_default(),
-        ranges: config.load_balancer_ranges.clone(),
+        ranges: config.load_balancer_cidrs(),
         ..ReservedAddresses::default()
     };
     for node in state.peers().into_iter().chain(state.node()) {

@@ -1,4 +1,4 @@
-//! Sends the node's reports of its announced addresses, BGP sessions and watchdog.
+//! Sends the node's reports of its announced addresses, BGP sessions, watchdog and host ports.
 
 use std::time::Duration;
 
@@ -51,8 +51,8 @@ async fn send(
     control_plane: &dyn ControlPlane,
 ) -> Result<(), RequestError> {
     let request = match report {
-        // A server of 0.4.0 has no request for this report.
-        NodeReport::Fencing(_) => {
+        // A server of 0.4.0 has no request for these reports.
+        NodeReport::Fencing(_) | NodeReport::HostPorts(_) => {
             let patch = report.patch();
             return control_plane
                 .patch::<Node>(None, node, &patch, None)

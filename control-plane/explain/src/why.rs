@@ -17,6 +17,7 @@ mod advice;
 mod announcement;
 mod answer;
 mod autoscaler;
+mod balancer;
 mod budget;
 mod catalog;
 mod connection;

@@ -20,6 +20,8 @@ pub const ANNOUNCES: &str = "pintle.io/announces";
 pub const ELECTED: &str = "pintle.io/elected";
 /// Label of nodes that announce no LoadBalancer address.
 pub const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+/// A label that no node can give itself. Once a node has it, only such nodes are believed about their addresses.
+pub const TRUSTED: &str = "node-restriction.kubernetes.io/announcer";
 
 /// What a node that takes part in elections publishes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -126,7 +128,8 @@ impl Announcer {
     }
 }
 
-pub(crate) fn is_ready(node: &Node) -> bool {
+/// Whether the node's condition Ready is true.
+pub fn is_ready(node: &Node) -> bool {
     let mut conditions = node
         .status
         .iter()

@@ -90,7 +90,7 @@ impl Neighbor {
             .filter(|it| it.cidrs.is_empty())
         {
             match rule.kind {
-                RouteKind::LoadBalancer => rule.cidrs.clone_from(&settings.load_balancer_ranges),
+                RouteKind::LoadBalancer => rule.cidrs = settings.load_balancer_cidrs(),
                 RouteKind::ApiAddress => rule.cidrs.extend(settings.api_address.map(IpNet::from)),
                 RouteKind::PodCidr => {}
             }

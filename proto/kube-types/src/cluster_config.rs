@@ -1,5 +1,6 @@
 //! The settings that all servers share: the spec of the ClusterConfig, and the same keys of a config file.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -8,6 +9,7 @@ use serde_json::{Map, Value, json};
 
 use crate::cidr::{self, IpNet};
 use crate::dns_rules::DnsRules;
+use crate::load_balancer::{self, Pool};
 use crate::lookup::{at, items, text};
 use crate::pod_security::PodSecurity;
 use crate::time::parse_duration;
@@ -30,6 +32,12 @@ pub const NAME: &str = "cluster";
 pub const API_ADDRESS: &str = "apiAddress";
 /// The key of [`Spec::load_balancer_ranges`].
 pub const RANGES: &str = "loadBalancerRanges";
+/// The key of [`Spec::load_balancer_pools`].
+pub const POOLS: &str = "loadBalancerPools";
+/// The key of [`Spec::load_balancer_classes`].
+pub const CLASSES: &str = "loadBalancerClasses";
+/// The key of [`Spec::load_balancer_node_addresses`].
+pub const NODE_ADDRESSES: &str = "loadBalancerNodeAddresses";
 /// The key of [`Spec::dns`].
 pub const DNS: &str = "dns";
 /// The key of [`Spec::pod_security`].
@@ -127,6 +135,12 @@ pub struct Spec {
     pub api_address: Option<IpAddr>,
     /// The addresses for Services of type LoadBalancer, in the order of allocation.
     pub load_balancer_ranges: Vec<IpNet>,
+    /// Further addresses, by name and for selected Services.
+    pub load_balancer_pools: Vec<Pool>,
+    /// The values of `loadBalancerClass` that are served.
+    pub load_balancer_classes: Vec<String>,
+    /// Whether a Service without a pool is served at the nodes' own addresses.
+    pub load_balancer_node_addresses: Option<bool>,
     /// The fixed hosts, stub domains and rewrites of cluster DNS.
     pub dns: DnsRules,
     /// The defaults and exemptions of Pod Security admission.
@@ -202,6 +216,13 @@ impl Spec {
         Self {
             api_address: text(&spec[API_ADDRESS]).parse().ok(),
             load_balancer_ranges: ranges.filter_map(|it| cidr::parse(text(it))).collect(),
+            load_balancer_pools: (items(&spec[POOLS]).iter())
+                .filter_map(|it| serde_json::from_value(it.clone()).ok())
+                .collect(),
+            load_balancer_classes: (items(&spec[CLASSES]).iter())
+                .map(|it| text(it).to_owned())
+                .collect(),
+            load_balancer_node_addresses: spec[NODE_ADDRESSES].as_bool(),
             dns: DnsRules::from_json(&spec[DNS]),
             pod_security: serde_json::from_value(spec[POD_SECURITY].clone()).unwrap_or_default(),
             scoring: text(&spec[SCORING]).parse().ok(),
@@ -224,6 +245,33 @@ impl Spec {
             local_path_class: spec[LOCAL_PATH_CLASS].as_bool(),
             default_kubelet_port: spec[DEFAULT_KUBELET_PORT].as_i64(),
         }
+    }
+
+    /// All pools in the order of allocation. `loadBalancerRanges` is the last one, and has no name.
+    pub fn pools(&self) -> Vec<Pool> {
+        let mut pools = self.load_balancer_pools.clone();
+        pools.sort_by_key(Pool::rank);
+        pools.extend((!self.load_balancer_ranges.is_empty()).then(|| Pool {
+            addresses: self.load_balancer_ranges.clone(),
+            ..Pool::default()
+        }));
+        pools
+    }
+
+    fn address_lists(&self) -> impl Iterator<Item = &[IpNet]> {
+        let named = self.load_balancer_pools.iter().map(|it| &it.addresses[..]);
+        std::iter::once(&self.load_balancer_ranges[..]).chain(named)
+    }
+
+    /// The CIDRs of `loadBalancerRanges` and of all pools.
+    pub fn load_balancer_cidrs(&self) -> Vec<IpNet> {
+        self.address_lists().flatten().copied().collect()
+    }
+
+    /// The [single addresses](load_balancer::single_addresses) among them.
+    pub fn load_balancer_single_addresses(&self) -> BTreeSet<IpAddr> {
+        let lists = self.address_lists();
+        lists.flat_map(load_balancer::single_addresses).collect()
     }
 
     /// The settings that are set, in canonical form: `1m` and `60s` give equal values.
@@ -266,6 +314,14 @@ impl Spec {
         let set = set
             .chain(dns)
             .chain(pod_security.map(|it| (POD_SECURITY, json!(it))));
+        let balancing = [
+            (POOLS, json!(self.load_balancer_pools)),
+            (CLASSES, json!(self.load_balancer_classes)),
+            (NODE_ADDRESSES, json!(self.load_balancer_node_addresses)),
+        ];
+        let balancing = (balancing.into_iter())
+            .filter(|(_, value)| value.is_boolean() || !items(value).is_empty());
+        let set = set.chain(balancing);
         set.map(|(key, value)| (key.to_owned(), value)).collect()
     }
 
@@ -325,6 +381,15 @@ impl Spec {
         {
             let reason = "expected an image reference, such as registry.example.com/traefik:v3.7";
             refuse(TRAEFIK_IMAGE, &format!("{image:?}"), reason);
+        }
+        for error in load_balancer::validate_pools(&self.load_balancer_pools, &Path::new(POOLS)) {
+            let value = format!("{:?} at {}", error.value, error.path);
+            refuse(POOLS, &value, error.reason);
+        }
+        for class in &self.load_balancer_classes {
+            if !crate::names::qualified_name(class).is_empty() {
+                refuse(CLASSES, class, "expected a class such as example.com/name");
+            }
         }
         let fraction = self.unhealthy_zone_threshold;
         if let Some(fraction) = fraction.filter(|it| !(0.0..=1.0).contains(it)) {

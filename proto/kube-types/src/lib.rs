@@ -53,6 +53,7 @@ pub mod external;
 pub mod fencing;
 pub mod impact;
 pub mod job;
+pub mod load_balancer;
 pub mod nat;
 pub mod networks;
 pub mod node_features;

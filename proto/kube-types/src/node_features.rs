@@ -14,6 +14,8 @@ pub const RESIZE: &str = "InPlacePodVerticalScaling";
 pub const RESIZE_INIT_CONTAINERS: &str = "InPlacePodVerticalScalingInitContainers";
 /// Resizes pod-level resources.
 pub const RESIZE_POD_LEVEL: &str = "InPlacePodLevelResourcesVerticalScaling";
+/// Serves LoadBalancer Services at the node's own addresses.
+pub const NODE_ADDRESSES: &str = "LoadBalancerNodeAddresses";
 /// Copies built-in volumes, for snapshots and clones.
 pub const VOLUME_COPIES: &str = "LocalVolumeCopies";
 /// Looks up the handler of a pod's RuntimeClass. A node of 0.4.0 would run any pod with the built-in runtime.
@@ -24,7 +26,7 @@ pub const SECONDARY_NETWORKS: &str = "SecondaryNetworks";
 pub const SERVICE_CIDRS: &str = "ServiceCIDRs";
 
 /// What this version's agent declares, sorted. A server of 0.4.0 withholds a feature from a node that does not declare it.
-pub const DECLARED: [&str; 11] = [
+pub const DECLARED: [&str; 12] = [
     DNS_RULES,
     EXTENDED_RESOURCE_CLAIMS,
     RESOURCE_CLAIMS,
@@ -32,6 +34,7 @@ pub const DECLARED: [&str; 11] = [
     RESIZE_POD_LEVEL,
     RESIZE,
     RESIZE_INIT_CONTAINERS,
+    NODE_ADDRESSES,
     VOLUME_COPIES,
     HANDLERS,
     SECONDARY_NETWORKS,

@@ -1,6 +1,6 @@
 //! The settings that nodes receive and the reports that they send, and the annotations in which the API stores both.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use k8s_openapi::api::core::v1::{Node, Service};
@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use crate::balancing::{Forwarding, USUAL_FORWARDING};
 use crate::bgp::SessionState;
 use crate::external::{API_ADDRESS, SERVER_ENDPOINTS};
+use crate::load_balancer::{self, Port};
 use crate::{announce, bgp, fencing, wireguard};
 
 /// The Node condition that is true while the node's state takes long to reach it. The node stays Ready, as a kubelet
@@ -61,6 +62,8 @@ pub enum NodeReport {
     Bgp(BTreeMap<String, SessionState>),
     /// Its watchdog, and the fencing plan that it enforces.
     Fencing(fencing::Report),
+    /// The ports that its host uses; `None` if it serves no LoadBalancer at its own addresses.
+    HostPorts(Option<BTreeSet<Port>>),
 }
 
 impl NodeReport {
@@ -68,6 +71,10 @@ impl NodeReport {
         match self {
             Self::Announcements(report) => (announce::ANNOUNCES, Some(report.encode())),
             Self::Fencing(report) => (fencing::REPORT, Some(report.encode())),
+            Self::HostPorts(ports) => (
+                load_balancer::HOST_PORTS,
+                ports.as_ref().map(load_balancer::format_ports),
+            ),
             Self::Bgp(sessions) if sessions.is_empty() => (bgp::SESSIONS, None),
             Self::Bgp(sessions) => {
                 let states = sessions.iter().map(|(name, it)| (name, it.to_string()));

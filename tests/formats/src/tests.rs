@@ -178,6 +178,15 @@ fn samples_of_the_cluster_config() {
     let spec = Spec {
         api_address: Some([192, 0, 2, 10].into()),
         load_balancer_ranges: vec!["192.0.2.128/25".parse().unwrap()],
+        load_balancer_pools: serde_json::from_value(json!([{
+            "name": "public", "addresses": ["198.51.100.0/24"], "autoAssign": false, "avoidBuggyIPs": true,
+            "disabled": true, "priority": 1, "namespaces": ["shop"],
+            "namespaceSelectors": [{"matchLabels": {"team": "a"}}],
+            "serviceSelectors": [{"matchExpressions": [{"key": "public", "operator": "Exists"}]}],
+        }]))
+        .unwrap(),
+        load_balancer_classes: vec!["example.com/lb".to_owned()],
+        load_balancer_node_addresses: Some(true),
         dns: DnsRules::from_json(&json!({
             "hosts": [{"ip": "192.0.2.7", "hostnames": ["nas.example.com"]}],
             "stubDomains": [{"domain": "consul", "nameservers": ["192.0.2.53:8600"]}],
@@ -230,6 +239,11 @@ fn samples_of_the_cluster_config() {
         if sample["spec"][cluster_config::TRAEFIK].is_null() {
             (expected.traefik, expected.traefik_image) = (None, None);
             (expected.local_path_class, expected.default_kubelet_port) = (None, None);
+        }
+        if sample["spec"][cluster_config::POOLS].is_null() {
+            expected.load_balancer_pools.clear();
+            expected.load_balancer_classes.clear();
+            expected.load_balancer_node_addresses = None;
         }
         assert_eq!(Spec::from_json(&sample["spec"]), expected);
     }

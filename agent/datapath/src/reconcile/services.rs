@@ -6,27 +6,40 @@ use pintle_view::health::{self, Subsystem};
 use tokio_util::sync::CancellationToken;
 
 use super::Networking;
+use super::own_addresses::HostGuard;
 use crate::links::XdpMode;
 use crate::service::ServiceProxy;
 
-pub(super) fn start(net: &Networking, proxy: ServiceProxy, supervisor: &Supervisor) {
+pub(super) fn start(
+    net: &Networking,
+    proxy: ServiceProxy,
+    guard: HostGuard,
+    supervisor: &Supervisor,
+) {
     let proxy = proxy.with_events(net.view.events.clone());
     let proxy = proxy.avoiding(net.paths.reachability.clone());
-    let state = (net.clone(), proxy, supervisor.shutdown());
+    let state = (net.clone(), proxy, guard, supervisor.shutdown());
     let component = supervisor.component("node/services").graceful();
     component.restart_with(state, |mut state| async move {
-        let (net, proxy, shutdown) = &mut *state;
-        Box::pin(run(net, proxy, shutdown)).await;
+        let (net, proxy, guard, shutdown) = &mut *state;
+        Box::pin(run(net, proxy, guard.clone(), shutdown)).await;
     });
 }
 
-async fn run(net: &Networking, proxy: &mut ServiceProxy, shutdown: &CancellationToken) {
+async fn run(
+    net: &Networking,
+    proxy: &mut ServiceProxy,
+    guard: HostGuard,
+    shutdown: &CancellationToken,
+) {
     let health = &net.view.health;
     let _running = health.running(Subsystem::DataPath);
     proxy.reset();
+    guard.reset();
     let (mut changes, services) = (net.view.state.subscribe_cluster(), net.services.clone());
     pintle_supervisor::spawn(async move {
         while let Some(change) = changes.recv().await {
+            guard.observe(&change);
             services.apply(change);
         }
     });

@@ -13,10 +13,12 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_kube_types::balancing::Forwarding;
 use pintle_kube_types::external::{Claim, Claims, ExternalPort, Field, Refusal, Reserved};
+use pintle_kube_types::load_balancer;
 use pintle_kube_types::node_session::NetworkSettings;
 use pintle_view::ClusterChange;
 
 use super::host_ports;
+use super::own_addresses::OwnAddresses;
 
 /// Label by which an EndpointSlice names its Service.
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
@@ -29,6 +31,9 @@ const HEADLESS: &str = "service.kubernetes.io/headless";
 #[derive(Debug, Default)]
 pub(crate) struct ClusterServices {
     services: HashMap<String, Arc<Service>>,
+    /// The Services with an address in `ipMode: Proxy`, before [`OwnAddresses::localize`].
+    originals: HashMap<String, Arc<Service>>,
+    own_addresses: OwnAddresses,
     slices: HashMap<String, Arc<EndpointSlice>>,
     slices_of: HashMap<String, BTreeSet<String>>,
     /// Those that have host ports.
@@ -73,6 +78,7 @@ impl ClusterServices {
     pub(crate) fn apply(&mut self, change: ClusterChange) -> Vec<Owner> {
         match change {
             ClusterChange::Service(key, service) => {
+                let service = self.localize(&key, service);
                 let after = service.as_deref().map(Claim::of);
                 let before = match service {
                     Some(service) => self.services.insert(key.clone(), service),
@@ -116,6 +122,42 @@ impl ClusterServices {
         }
     }
 
+    fn localize(&mut self, key: &str, service: Option<Arc<Service>>) -> Option<Arc<Service>> {
+        self.originals.remove(key);
+        let service = service?;
+        if load_balancer::proxy_addresses(&service).next().is_none() {
+            return Some(service);
+        }
+        let local = self.own_addresses.localize(&service);
+        self.originals.insert(key.to_owned(), Arc::clone(&service));
+        Some(local.map_or(service, Arc::new))
+    }
+
+    /// Replaces the load balancer settings, and returns the owners that may have gained or lost a port.
+    pub(super) fn set_own_addresses(&mut self, new: OwnAddresses) -> BTreeSet<Owner> {
+        let old = std::mem::replace(&mut self.own_addresses, new);
+        let mut concerned = self.reserve(self.reserved.clone());
+        if old.served != self.own_addresses.served || old.classes != self.own_addresses.classes {
+            for (key, service) in self.originals.clone() {
+                concerned.extend(self.apply(ClusterChange::Service(key, Some(service))));
+            }
+        }
+        concerned
+    }
+
+    /// Whether no other node has the frontends of a Service at this address.
+    pub(super) fn serves_alone(&self, key: &str, address: IpAddr) -> bool {
+        let mut served = self.own_addresses.served.values();
+        self.originals.contains_key(key) && served.any(|it| it.contains(&address))
+    }
+
+    /// A Service of the built-in load balancer, with the status that the API has.
+    pub(super) fn balanced_service(&self, key: &str) -> Option<&Arc<Service>> {
+        let service = self.proxied_service(key)?;
+        let service = self.originals.get(key).unwrap_or(service);
+        load_balancer::is_served(service, &self.own_addresses.classes).then_some(service)
+    }
+
     /// Adds or removes another node's address, and returns the owners that may have gained or lost a port.
     pub(super) fn set_peer(&mut self, address: IpAddr, is_peer: bool) -> BTreeSet<Owner> {
         self.claims.set_peer(address, is_peer)
@@ -125,6 +167,9 @@ impl ClusterServices {
     pub(super) fn reserve(&mut self, mut reserved: Reserved) -> BTreeSet<Owner> {
         self.reserved.clone_from(&reserved);
         reserved.endpoints.extend(&self.published);
+        reserved
+            .host_ports
+            .clone_from(&self.own_addresses.host_ports);
         reserved.peers.clone_from(&self.claims.reserved().peers);
         self.claims.reserve(reserved)
     }

@@ -261,6 +261,8 @@ fn ports_of(
             );
         }
         for (at, restricted) in &from_outside {
+            // DSR needs the frontend on the backend's node too.
+            let direct = direct && !cluster.serves_alone(key, at.0);
             add(stays_outside, *restricted, direct, frontend(*at, OUTSIDE));
         }
         // Who is in the cluster reaches all endpoints by the outside addresses, as with kube-proxy.

@@ -30,7 +30,7 @@ impl ServedBy {
 /// The addresses that have a frontend in the maps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Served {
-    /// From the status of Services without a `loadBalancerClass`; never `externalIPs`, which tenants choose.
+    /// From the status of the built-in load balancer's Services; never a node's address, or `externalIPs`, which tenants choose.
     pub balancers: BTreeMap<IpAddr, ServedBy>,
     /// The API's address, on a server.
     pub api: Option<IpAddr>,
@@ -46,14 +46,11 @@ impl Served {
         let mut balancers = BTreeMap::new();
         for key in cluster.keys() {
             let Some((service, spec)) = cluster
-                .proxied_service(key)
+                .balanced_service(key)
                 .and_then(|it| Some((it, it.spec.as_ref()?)))
             else {
                 continue;
             };
-            if spec.type_.as_deref() != Some("LoadBalancer") || spec.load_balancer_class.is_some() {
-                continue;
-            }
             for (address, field) in external_addresses(service) {
                 if field != Field::LoadBalancer || !written.contains(&address) {
                     continue;
@@ -136,5 +133,11 @@ mod tests {
                 api: None
             }
         );
+        cluster.set_own_addresses(super::super::OwnAddresses {
+            classes: vec!["example.com/lb".to_owned()],
+            ..super::super::OwnAddresses::default()
+        });
+        let served = Served::of(&cluster, None, &[ip(3)].into());
+        assert_eq!(served.balancers, [(ip(3), ServedBy::AnyNode)].into());
     }
 }

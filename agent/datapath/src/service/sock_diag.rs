@@ -10,6 +10,7 @@ use std::mem::offset_of;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use pintle_kube_types::external::ExternalPort;
 use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use rtnetlink::sys::Socket;
 use rtnetlink::sys::protocols::NETLINK_SOCK_DIAG;
@@ -22,6 +23,7 @@ const SOCK_DESTROY: u16 = 21;
 const IPV4: u8 = 2;
 const IPV6: u8 = 10;
 const TCP: u8 = 6;
+const UDP: u8 = 17;
 /// A bit for each state in which a process may wait for the other side: `SYN_SENT`, `ESTABLISHED`, and
 /// `FIN_WAIT1` and `FIN_WAIT2`, when it has finished itself (`net/tcp_states.h`).
 const WAITING: u32 = 0b11_0110;
@@ -71,12 +73,21 @@ impl Connected {
 
     /// Whom it is to.
     pub(super) fn peer(&self) -> SocketAddr {
+        self.end(20, 2)
+    }
+
+    fn local(&self) -> SocketAddr {
+        self.end(4, 0)
+    }
+
+    /// The end whose address and port are at these offsets.
+    fn end(&self, address: usize, port: usize) -> SocketAddr {
         let address: IpAddr = if self.family == IPV4 {
-            Ipv4Addr::from(self.bytes::<4>(20)).into()
+            Ipv4Addr::from(self.bytes::<4>(address)).into()
         } else {
-            Ipv6Addr::from(self.bytes::<16>(20)).to_canonical()
+            Ipv6Addr::from(self.bytes::<16>(address)).to_canonical()
         };
-        SocketAddr::new(address, u16::from_be_bytes(self.bytes(2)))
+        SocketAddr::new(address, u16::from_be_bytes(self.bytes(port)))
     }
 }
 
@@ -205,6 +216,37 @@ impl Listeners {
             .map(|it| u16::from_be_bytes(it.subject.bytes(0)))
             .collect())
     }
+}
+
+/// The listening TCP sockets and the unconnected UDP sockets of the caller's network namespace.
+pub(super) fn bound_ports() -> io::Result<BTreeSet<ExternalPort>> {
+    let Connections(socket) = Connections::open()?;
+    let mut ports = BTreeSet::new();
+    for family in [IPV4, IPV6] {
+        for (protocol, states) in [(TCP, TCP_LISTEN), (UDP, LISTENING)] {
+            let request = [
+                &[family, protocol, 0, 0][..],
+                &states.to_ne_bytes(),
+                &NOBODY,
+            ]
+            .concat();
+            for response in raw::request(&socket, SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &request)? {
+                let at = ExternalPort::tcp(Message::parse(&response)?.subject.local());
+                ports.insert(ExternalPort { protocol, ..at });
+            }
+        }
+    }
+    Ok(ports)
+}
+
+/// The local ports of its open TCP connections, except those on loopback.
+pub(super) fn connected_ports() -> io::Result<BTreeSet<u16>> {
+    let all = Connections::open()?.of_both(OPEN)?.into_iter();
+    let ends = all.map(|it| it.subject.local());
+    Ok(ends
+        .filter(|it| !it.ip().is_loopback())
+        .map(|it| it.port())
+        .collect())
 }
 
 /// Whether the kernel ends connections for those who may ask it to.

@@ -34,7 +34,7 @@ use super::stranded::{Stranded, is_nowhere};
 use super::table::{Op, TABLES, Table};
 use super::uplink::Uplink;
 use super::warnings::{Refused, Warnings};
-use super::{PeerRole, ServiceStatus, host_ports};
+use super::{OwnAddresses, PeerRole, ServiceStatus, host_ports};
 
 /// Writes that are done together, and owners for whom a second thread is worth its start.
 const TOGETHER: usize = 4_096;
@@ -247,6 +247,15 @@ impl Synchroniser {
             super::reserved::release(self.data_path.bpffs_dir(), &reserved);
         }
         let concerned = self.cluster.reserve(reserved);
+        if self.table.is_some() {
+            self.write(concerned);
+        }
+        self.apply([])
+    }
+
+    /// Replaces the load balancer settings, and returns the state afterwards.
+    pub(super) fn set_own_addresses(&mut self, own: OwnAddresses) -> ServiceStatus {
+        let concerned = self.cluster.set_own_addresses(own);
         if self.table.is_some() {
             self.write(concerned);
         }

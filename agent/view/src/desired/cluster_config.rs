@@ -33,7 +33,7 @@ impl ClusterState {
         network.map_or_else(Vec::new, |it| it.server_endpoints.clone())
     }
 
-    /// Follows `dns` and `loadBalancerRanges`. The other settings are unset.
+    /// Follows the settings that nodes use, such as `dns` and those of load balancers. The others are unset.
     pub fn watch_cluster_config(&self) -> watch::Receiver<Arc<Spec>> {
         self.0.lock().cluster_config.spec.subscribe()
     }

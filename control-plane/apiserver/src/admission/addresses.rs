@@ -207,15 +207,15 @@ impl Addresses {
             }
         }
         // Outside the ranges, another controller may have given a Service the address of this node.
+        let ranges = settings.load_balancer_cidrs();
         let allocated = added.into_iter().find(|address| {
-            let mut ranges = settings.load_balancer_ranges.iter();
-            ranges.any(|range| range.contains(address))
+            ranges.iter().any(|range| range.contains(address))
                 && self
                     .services
                     .lock()
                     .refresh()
                     .claims()
-                    .is_balanced(*address)
+                    .is_virtual_ip(*address)
         });
         if let Some(address) = allocated {
             review.warnings.push(format!(

@@ -1,6 +1,7 @@
-//! Keeps the ClusterConfig's `loadBalancerRanges` and `apiAddress` off the cluster's own addresses, and warns of the
+//! Keeps the ClusterConfig's load balancer addresses and `apiAddress` off the cluster's own addresses, and warns of the
 //! effects of a change or a reset.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
@@ -12,11 +13,11 @@ use pintle_api::storage::lister::Lister;
 use pintle_api::table::format::first_three;
 use pintle_kube_codec::Codec;
 use pintle_kube_types::announce::Report;
-use pintle_kube_types::cluster_config::{API_ADDRESS, GROUP, PLURAL, RANGES, Spec};
+use pintle_kube_types::cluster_config::{API_ADDRESS, GROUP, PLURAL, POOLS, RANGES, Spec};
 use pintle_kube_types::dns_rules::{self, DnsRules, Pattern};
 use pintle_kube_types::external::{self, API_SERVICE, Reserved};
 use pintle_kube_types::lookup::{at, items, text};
-use pintle_kube_types::{Object, Status, bgp, cidr, cluster_dns};
+use pintle_kube_types::{Object, Status, bgp, cidr, cluster_dns, load_balancer};
 use pintle_macros::async_trait;
 use serde_json::Value;
 
@@ -58,31 +59,25 @@ impl Plugin for ClusterConfig {
             self.lister.catch_up().await?;
             self.check_dns(review, new, &after.dns)?;
         }
-        let api_address = before.api_address;
-        let (before, after) = (before.load_balancer_ranges, after.load_balancer_ranges);
         // A server has checked its config file, and must be able to import what an earlier release accepted.
-        if before == after || review.attributes.user.name == UserInfo::apiserver().name {
+        if !changes_balancing(&before, &after)
+            || review.attributes.user.name == UserInfo::apiserver().name
+        {
             return Ok(());
         }
         self.lister.catch_up().await?;
-        for (taken, owner) in self.taken(api_address)? {
-            let mut added = after.iter().filter(|range| !before.contains(range));
-            if let Some(range) = added.find(|range| cidr::overlaps(**range, taken)) {
-                let range = as_written(*range, &after);
-                let why = if cidr::size(taken) == 1 {
-                    format!(
-                        "spec.{RANGES}: {range} contains {}, an address of {owner}",
-                        taken.addr()
-                    )
-                } else {
-                    format!("spec.{RANGES}: {range} overlaps {taken}, which belongs to {owner}")
-                };
-                return Err(review.refuse(new, &why));
-            }
+        if let Some(why) = self.pools_error(&before, &after)? {
+            return Err(review.refuse(new, &why));
         }
         review.warnings.extend(self.warnings(&before, &after)?);
         Ok(())
     }
+}
+
+fn changes_balancing(before: &Spec, after: &Spec) -> bool {
+    before.pools() != after.pools()
+        || before.load_balancer_classes != after.load_balancer_classes
+        || before.load_balancer_node_addresses != after.load_balancer_node_addresses
 }
 
 fn lost_api_address(before: &Spec, after: &Spec) -> Option<String> {
@@ -100,16 +95,7 @@ fn address(value: &Value) -> Option<IpAddr> {
 
 /// `FIRST-LAST` for a CIDR that adjoins its neighbours in the list, since such a range has been expanded by now.
 fn as_written(net: IpNet, list: &[IpNet]) -> String {
-    let adjoins = |one: &IpNet, next: &IpNet| match (one.broadcast(), next.network()) {
-        (IpAddr::V4(last), IpAddr::V4(first)) => {
-            last.to_bits().checked_add(1) == Some(first.to_bits())
-        }
-        (IpAddr::V6(last), IpAddr::V6(first)) => {
-            last.to_bits().checked_add(1) == Some(first.to_bits())
-        }
-        _ => false,
-    };
-    match list.chunk_by(adjoins).find(|run| run.contains(&net)) {
+    match load_balancer::runs(list).find(|run| run.contains(&net)) {
         Some([first, .., last]) => format!("{}-{}", first.network(), last.broadcast()),
         _ => net.to_string(),
     }
@@ -157,8 +143,7 @@ impl ClusterConfig {
             ));
         }
         review.warnings.extend(lost_api_address(&before, &after));
-        let (before, after) = (before.load_balancer_ranges, after.load_balancer_ranges);
-        if before != after {
+        if changes_balancing(&before, &after) {
             review.warnings.extend(self.warnings(&before, &after)?);
         }
         Ok(())
@@ -206,6 +191,40 @@ impl ClusterConfig {
         }
         review.warnings.extend(self.unqualified(rules)?);
         Ok(())
+    }
+
+    /// Why an added address cannot be allocated. A pool may name a node's address, but no range may contain one.
+    fn pools_error(&self, before: &Spec, after: &Spec) -> Result<Option<String>, Status> {
+        let (known, pools) = (before.load_balancer_cidrs(), after.pools());
+        if let Some(overlap) = load_balancer::overlap(&pools) {
+            return Ok(Some(format!("spec.{POOLS}: {overlap}")));
+        }
+        let mut nodes = BTreeSet::new();
+        for node in self.lister.list_decoded("", "nodes", None)? {
+            let all = items(at(&node, "/status/addresses")).iter();
+            nodes.extend(all.filter_map(|it| address(&it["address"])));
+        }
+        let singles = &after.load_balancer_single_addresses() & &nodes;
+        let taken = self.taken(before.api_address)?;
+        for pool in &pools {
+            for range in &pool.addresses {
+                let is_node = cidr::size(*range) == 1 && singles.contains(&range.addr());
+                let found = taken.iter().find(|it| cidr::overlaps(*range, it.0));
+                let Some((taken, owner)) = found.filter(|_| !is_node && !known.contains(range))
+                else {
+                    continue;
+                };
+                let key = if pool.name.is_empty() { RANGES } else { POOLS };
+                let range = as_written(*range, &pool.addresses);
+                return Ok(Some(if cidr::size(*taken) == 1 {
+                    let address = taken.addr();
+                    format!("spec.{key}: {range} contains {address}, an address of {owner}")
+                } else {
+                    format!("spec.{key}: {range} overlaps {taken}, which belongs to {owner}")
+                }));
+            }
+        }
+        Ok(None)
     }
 
     /// Why the servers could not announce an address.
@@ -265,33 +284,58 @@ impl ClusterConfig {
     }
 
     /// Names the Services that the change affects.
-    fn warnings(&self, before: &[IpNet], after: &[IpNet]) -> Result<Vec<String>, Status> {
+    fn warnings(&self, before: &Spec, after: &Spec) -> Result<Vec<String>, Status> {
         let has = |ranges: &[IpNet], value: &Value| {
             address(value).is_some_and(|it| ranges.iter().any(|range| range.contains(&it)))
         };
-        let (mut outside, mut inside) = (Vec::new(), Vec::new());
+        let (old, new) = (before.load_balancer_cidrs(), after.load_balancer_cidrs());
+        let [had_nodes, has_nodes] =
+            [before, after].map(|it| it.load_balancer_node_addresses == Some(true));
+        let [mut kept, mut lost, mut exposed]: [Vec<String>; 3] = Default::default();
         for service in self.lister.list_decoded("", "services", None)? {
-            let mut ingress = items(at(&service, "/status/loadBalancer/ingress")).iter();
-            if at(&service, "/spec/loadBalancerClass").is_null()
-                && ingress.any(|it| {
-                    !has(after, &it["ip"]) && (has(before, &it["ip"]) || !after.is_empty())
-                })
+            let class = at(&service, "/spec/loadBalancerClass").as_str();
+            let [was_served, is_served] = [before, after].map(|spec| {
+                class.is_none_or(|class| spec.load_balancer_classes.iter().any(|it| it == class))
+            });
+            let ingress = items(at(&service, "/status/loadBalancer/ingress"));
+            let is_on_nodes = |it: &Value| {
+                it["ipMode"] == load_balancer::PROXY && (had_nodes || has(&old, &it["ip"]))
+            };
+            let is_lost = |it: &Value| match (is_served, is_on_nodes(it)) {
+                (false, _) => was_served,
+                (true, true) => !has_nodes && !has(&new, &it["ip"]),
+                (true, false) => (has_nodes || !new.is_empty()) && !has(&new, &it["ip"]),
+            };
+            if ingress.iter().any(is_lost) {
+                lost.push(service.key());
+            } else if is_served
+                && new.is_empty()
+                && ingress
+                    .iter()
+                    .any(|it| has(&old, &it["ip"]) && !is_on_nodes(it))
             {
-                outside.push(service.key());
+                kept.push(service.key());
             }
             let mut external = items(at(&service, "/spec/externalIPs")).iter();
-            if external.any(|it| has(after, it) && !has(before, it)) {
-                inside.push(service.key());
+            if external.any(|it| has(&new, it) && !has(&old, it)) {
+                exposed.push(service.key());
             }
         }
-        let effect = if after.is_empty() {
-            "keep their addresses until they are deleted or change their type"
-        } else {
-            "lose their addresses, which are outside the ranges"
-        };
-        let exposed = "have externalIPs that can now be allocated to other Services";
-        let affected = [(outside, effect), (inside, exposed)].into_iter();
-        Ok(affected
+        let affected = [
+            (
+                kept,
+                "keep their addresses until they are deleted or change their type",
+            ),
+            (
+                lost,
+                "lose their addresses, which the settings no longer give them",
+            ),
+            (
+                exposed,
+                "have externalIPs that can now be allocated to other Services",
+            ),
+        ];
+        Ok((affected.into_iter())
             .filter(|(names, _)| !names.is_empty())
             .map(|(names, effect)| format!("these Services {effect}: {}", first_three(&names, "")))
             .collect())

@@ -151,7 +151,7 @@ impl SecondaryNetworks {
         let spec = config.as_ref().map(Spec::of).unwrap_or_default();
         let mut reserved = ReservedAddresses {
             cidrs: [self.cidrs.clone(), super::service_addresses::added(lister)?].concat(),
-            ranges: spec.load_balancer_ranges,
+            ranges: spec.load_balancer_cidrs(),
             hosts: spec.api_address.into_iter().collect(),
             ..ReservedAddresses::default()
         };

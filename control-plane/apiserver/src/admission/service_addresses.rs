@@ -13,7 +13,7 @@ use pintle_api::storage::lister::Lister;
 use pintle_client::PodView;
 use pintle_kube_types::access::Meta;
 use pintle_kube_types::announce::Report;
-use pintle_kube_types::cluster_config::RANGES;
+use pintle_kube_types::cluster_config::{POOLS, RANGES};
 use pintle_kube_types::external::{self, API_SERVICE, Reserved};
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::service_cidr::{DEFAULT, MAX};
@@ -169,7 +169,10 @@ impl ServiceAddresses {
         let endpoints = external::published_endpoints(api.as_ref()).into_iter();
         let servers = endpoints.map(|it| it.address).chain(settings.api_address);
         let pods = self.pods.iter().map(|it| (*it, "pods"));
+        let pools = settings.load_balancer_pools.iter();
+        let pools = pools.flat_map(|it| &it.addresses).map(|it| (*it, POOLS));
         let all = pods
+            .chain(pools)
             .chain(servers.map(|it| (IpNet::from(it), "the servers")))
             .chain(settings.load_balancer_ranges.iter().map(|it| (*it, RANGES)));
         Ok(all.map(|(it, owner)| (it, owner.to_owned())).collect())

@@ -43,6 +43,41 @@ async fn invalid_settings_and_other_names_are_refused() {
             " 192.0.2.5-192.0.2.20 contains 192.0.2.7, an address of node n1",
         ),
         ("loadBalancerRanges: [192.0.2.9-192.0.2.8]", "ascending"),
+        ("loadBalancerRanges: [192.0.2.7-192.0.2.20]", "node n1"),
+        (
+            "loadBalancerPools: [{name: a, addresses: [192.0.2.0/24]}]",
+            "loadBalancerPools: 192.0.2.0/24 contains",
+        ),
+        (
+            "loadBalancerPools: [{name: a, addresses: [10.96.0.7/32]}]",
+            "pods and ClusterIPs",
+        ),
+        (
+            "loadBalancerPools: [{name: a, addresses: [192.0.2.9]}]",
+            "loadBalancerPools[0].addresses[0]",
+        ),
+        ("loadBalancerPools: [{name: a}]", "at least one CIDR"),
+        (
+            "loadBalancerPools: [{addresses: [192.0.2.9/32]}]",
+            "loadBalancerPools[0].name",
+        ),
+        (
+            "loadBalancerPools: [{name: a, addresses: [192.0.2.9/32]}, {name: a, addresses: [192.0.2.8/32]}]",
+            "loadBalancerPools[1].name",
+        ),
+        (
+            "loadBalancerPools: [{name: a, addresses: [192.0.2.9/32], priority: -1}]",
+            "priority",
+        ),
+        (
+            "loadBalancerPools: [{name: a, addresses: [192.0.2.9/32], serviceSelectors: [{matchExpressions: [{key: a, operator: In}]}]}]",
+            "serviceSelectors[0]",
+        ),
+        (
+            "loadBalancerPools: [{name: a, addresses: [192.0.2.9/32]}]\nloadBalancerRanges: [192.0.2.8/30]",
+            "of the pool a overlaps `loadBalancerRanges`",
+        ),
+        ("loadBalancerClasses: ['a b']", "expected a class"),
         ("dns: {hosts: [{ip: nas, hostnames: [a]}]}", "hosts[0].ip"),
         ("dns: {hosts: [{ip: '::1'}]}", "at least one hostname"),
         (
@@ -307,5 +342,44 @@ async fn a_change_of_ranges_warns_of_the_services_that_it_affects() {
             warning.contains(expected) && warning.contains("default/web"),
             "{warning}"
         );
+    }
+}
+
+#[tokio::test]
+async fn a_pool_may_name_a_node_and_its_removal_warns_of_its_services() {
+    let api = start().await;
+    let addresses = json!([{"type": "InternalIP", "address": "192.0.2.7"}]);
+    let node = json!({"metadata": {"name": "n1"}, "status": {"addresses": addresses}});
+    api.create("/api/v1/nodes", node).await;
+    let all = "{loadBalancerRanges: [192.0.2.7/32], loadBalancerClasses: [a.example/lb], loadBalancerNodeAddresses: true,
+        loadBalancerPools: [{name: a, addresses: [192.0.2.8-192.0.2.10], serviceSelectors: [{}]}]}";
+    for (name, ip, mode) in [
+        ("pooled", "192.0.2.9", "VIP"),
+        ("own", "192.0.2.6", "Proxy"),
+    ] {
+        let spec = json!({"type": "LoadBalancer", "loadBalancerClass": "a.example/lb", "ports": [{"port": 80}]});
+        api.create(SERVICES, json!({"metadata": {"name": name}, "spec": spec}))
+            .await;
+        let status = json!({"status": {"loadBalancer": {"ingress": [{"ip": ip, "ipMode": mode}]}}});
+        let path = format!("{SERVICES}/{name}/status");
+        api.patch(&path, "merge-patch+json", status).await;
+    }
+    for (change, expected) in [
+        ("loadBalancerPools: null", [true, false]),
+        ("loadBalancerNodeAddresses: false", [false, true]),
+        ("loadBalancerClasses: null", [true, true]),
+    ] {
+        let stored = set(&api, all).await.body;
+        let pool = json!({"name": "a", "addresses": ["192.0.2.8/31", "192.0.2.10/32"], "serviceSelectors": [{}]});
+        assert_eq!(
+            stored["spec"]["loadBalancerPools"],
+            json!([pool]),
+            "{stored}"
+        );
+        let answer = set(&api, change).await;
+        let warning = answer.headers["warning"].to_str().unwrap();
+        assert!(warning.contains("lose their addresses"), "{warning}");
+        let named = ["default/pooled", "default/own"].map(|it| warning.contains(it));
+        assert_eq!(named, expected, "{change}: {warning}");
     }
 }

@@ -1,10 +1,10 @@
 //! The load balancer controller: gives Services of type LoadBalancer an address of each of their
 //! families, and a node that answers for these.
 //!
-//! Watches: the ClusterConfig, Services, Nodes and EndpointSlices. Changes: the status of such Services, and which node
+//! Watches: the ClusterConfig, Services, Namespaces, Nodes and EndpointSlices. Changes: the status of such Services, and which node
 //! is named in their annotation. Who reacts next: the nodes of the address's link, which elect its holder
-//! (see [`Announcer`]), and the data path of all nodes. Services with a `loadBalancerClass` are left to
-//! whoever serves that class.
+//! (see [`Announcer`]), and the data path of all nodes. Services with a `loadBalancerClass` that is not in
+//! `loadBalancerClasses` are left to that class's controller.
 //!
 //! The statuses are the only record of allocations. The pool starts from a live list of them, and every write is
 //! conditional on the revision that it was decided on, so a stale cache neither changes nor doubles an address.
@@ -15,32 +15,34 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::core::v1::{LoadBalancerIngress, Namespace, Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
 use pintle_client::{Client, EventRecorder, Informer, ListParams, Patch, object_key};
 use pintle_kube_types::ANNOUNCED_BY;
-use pintle_kube_types::announce::{Announcer, EXCLUDED, Report};
+use pintle_kube_types::announce::{Announcer, EXCLUDED, Report, TRUSTED, is_ready};
 use pintle_kube_types::cidr::IpNet;
 use pintle_kube_types::external::Claims;
+use pintle_kube_types::load_balancer::{self, Applicant, PROXY, Pool, Port};
+use pintle_kube_types::selector::Labels;
 use serde_json::json;
 
 use super::endpointslice::SERVICE_NAME;
 use super::membership::HEADLESS_LABEL;
-use super::pool::{AddressPool, Refused};
-use super::request::{self, Request};
+use super::pool::{AddressPool, Demand, NodeHost, Refused};
+use super::request::{self, Request, Surroundings, addresses};
 use super::{balancing, contested, unserved};
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
 use crate::runtime::objects;
 use crate::runtime::queue::WorkQueue;
 
-/// Index of the Services that this controller serves, all under the empty value.
-const OURS: &str = "load-balanced";
+/// Index of the Services of type LoadBalancer, under their namespace and under the empty value.
+const BALANCERS: &str = "load-balanced";
+/// Index of Services by their NodePorts.
+const NODE_PORTS: &str = "node-port";
 const NAME: &str = "service-controller";
 /// Index of Services by the fixed addresses that they request.
 const REQUESTED: &str = "requested-address";
-/// A label that no node can give itself. Once a node has it, only such nodes are believed about their subnets.
-const TRUSTED: &str = "node-restriction.kubernetes.io/announcer";
 const LIST_RETRY: Duration = Duration::from_secs(1);
 
 /// The controller; see the module documentation.
@@ -49,6 +51,9 @@ pub(crate) struct LoadBalancers {
     services: Informer<Service>,
     nodes: Informer<Node>,
     slices: Informer<EndpointSlice>,
+    namespaces: Informer<Namespace>,
+    /// `loadBalancerClasses`.
+    classes: Mutex<Vec<String>>,
     pool: Mutex<AddressPool>,
     /// The Services whose last allocation had a warning.
     unsatisfied: Mutex<BTreeSet<String>>,
@@ -64,17 +69,30 @@ impl LoadBalancers {
             services: client.informer(),
             nodes: client.informer(),
             slices: client.informer(),
+            namespaces: client.informer(),
+            classes: Mutex::default(),
             pool: Mutex::default(),
             unsatisfied: Mutex::default(),
             queue: WorkQueue::new(),
             recorder: host.recorder(NAME, NAME),
             client,
         });
-        this.services.add_index(OURS, |service| {
-            is_ours(service).then(String::new).into_iter().collect()
+        this.services.add_index(BALANCERS, |service| {
+            let keys = [objects::namespace(&service.metadata), ""];
+            keys.into_iter()
+                .filter(|_| is_balancer(service))
+                .map(str::to_owned)
+                .collect()
+        });
+        this.services.add_index(NODE_PORTS, |service| {
+            let ports = node_ports(service);
+            ports
+                .iter()
+                .map(|it| load_balancer::format_ports([it]))
+                .collect()
         });
         this.services.add_index(REQUESTED, |service| {
-            let fixed = is_ours(service).then(|| request::fixed(service).unwrap_or_default());
+            let fixed = is_balancer(service).then(|| request::fixed(service).unwrap_or_default());
             fixed.iter().flatten().map(ToString::to_string).collect()
         });
         {
@@ -85,6 +103,11 @@ impl LoadBalancers {
                 unserved::report(recorder, &event);
                 balancing::report(recorder, &event);
                 contested::report(recorder, services, &mut claims, &event);
+                if let (Some(old), new) = objects::sides(&event)
+                    && !node_ports(old).is_subset(&new.map(node_ports).unwrap_or_default())
+                {
+                    controller.retry_unsatisfied();
+                }
                 if let Some(service) = objects::latest(&event) {
                     controller.queue.add(object_key(&service.metadata));
                 }
@@ -102,6 +125,13 @@ impl LoadBalancers {
                 this.look_at_all();
             }
         });
+        host.route(&this.namespaces, &this, |this, event| {
+            if let (old, Some(new)) = objects::sides(event)
+                && old.is_none_or(|old| old.metadata.labels != new.metadata.labels)
+            {
+                this.look_at(objects::name(&new.metadata));
+            }
+        });
         host.enqueue(&this.slices, &this.queue, |event| {
             let meta = &objects::latest(event)?.metadata;
             Some(objects::sibling(meta, objects::label(meta, SERVICE_NAME)?))
@@ -109,9 +139,11 @@ impl LoadBalancers {
         {
             let controller = Arc::clone(&this);
             host.watch_settings(move |spec| {
-                let mut pool = controller.pool.lock();
-                pool.ranges.clone_from(&spec.load_balancer_ranges);
-                pool.api_address = spec.api_address;
+                controller.pool.lock().configure(spec);
+                controller
+                    .classes
+                    .lock()
+                    .clone_from(&spec.load_balancer_classes);
                 controller.look_at_all();
             });
         }
@@ -120,6 +152,7 @@ impl LoadBalancers {
             controller.services.synced().await;
             controller.nodes.synced().await;
             controller.slices.synced().await;
+            controller.namespaces.synced().await;
             while let Err(error) = controller.occupy().await {
                 tracing::warn!(%error, "failed to list LoadBalancer Services; retrying");
                 pintle_supervisor::retrying("list LoadBalancer Services", &error, LIST_RETRY);
@@ -148,8 +181,42 @@ impl LoadBalancers {
         Ok(())
     }
 
+    /// Whether the address is for this controller to give.
+    fn is_ours(&self, service: &Service) -> bool {
+        load_balancer::is_served(service, &self.classes.lock())
+    }
+
+    fn namespace_labels(&self, service: &Service) -> Labels {
+        let namespace = self.namespaces.get(objects::namespace(&service.metadata));
+        namespace
+            .and_then(|it| it.metadata.labels.clone())
+            .unwrap_or_default()
+    }
+
+    /// One of its ports that, at a node's address, would hide the NodePort of an older Service.
+    fn hidden_node_port(&self, service: &Service) -> Option<Port> {
+        let created = |it: &Service| it.metadata.creation_timestamp.as_ref().map(|time| time.0);
+        let mut ports = request::ports(service, |it| Some(it.port)).into_iter();
+        ports.find(|port| {
+            let owners = self
+                .services
+                .by_index(NODE_PORTS, &load_balancer::format_ports([port]));
+            (owners.iter()).any(|it| {
+                it.metadata.uid != service.metadata.uid && created(it) <= created(service)
+            })
+        })
+    }
+
     fn observe(&self, key: &str, service: &Service) {
-        let (revision, request) = (objects::revision(&service.metadata), Request::of(service));
+        let around = Surroundings {
+            is_foreign: !self.is_ours(service),
+            namespace_labels: self.namespace_labels(service),
+            node_port: self.hidden_node_port(service),
+        };
+        let (revision, request) = (
+            objects::revision(&service.metadata),
+            Request::of(service, around),
+        );
         let mut pool = self.pool.lock();
         if pool.observe(key, revision, request, &addresses(service)) {
             for sharer in pool.sharers(key) {
@@ -161,17 +228,22 @@ impl LoadBalancers {
 
     fn observe_node(&self, name: &str) {
         let mut pool = self.pool.lock();
-        let before = match self.nodes.get(name) {
-            Some(node) => pool.nodes.insert(name.to_owned(), subnets(&node)),
-            None => pool.nodes.remove(name),
-        };
-        if before.as_ref() != pool.nodes.get(name) {
+        let before = (pool.nodes.remove(name), pool.hosts.remove(name));
+        if let Some(node) = self.nodes.get(name) {
+            pool.nodes.insert(name.to_owned(), subnets(&node));
+            pool.hosts.insert(name.to_owned(), NodeHost::of(&node));
+        }
+        if (before.0.as_ref(), before.1.as_ref()) != (pool.nodes.get(name), pool.hosts.get(name)) {
             self.look_at_all();
         }
     }
 
     fn look_at_all(&self) {
-        for service in self.services.by_index(OURS, "") {
+        self.look_at("");
+    }
+
+    fn look_at(&self, namespace: &str) {
+        for service in self.services.by_index(BALANCERS, namespace) {
             self.queue.add(object_key(&service.metadata));
         }
     }
@@ -208,44 +280,47 @@ impl LoadBalancers {
         Ok(())
     }
 
-    /// The addresses for the status; `None` leaves it to another controller.
-    fn allocate(&self, key: &str, service: &Service, is_announced: bool) -> Option<Vec<IpAddr>> {
+    /// The addresses for the status, and their entries; `None` leaves it to another controller.
+    fn allocate(
+        &self,
+        key: &str,
+        service: &Service,
+        is_announced: bool,
+    ) -> Option<(Vec<IpAddr>, Vec<LoadBalancerIngress>)> {
         let current = addresses(service);
-        let is_requested = |it: IpAddr| {
-            !self
-                .services
-                .by_index(REQUESTED, &it.to_string())
-                .is_empty()
+        let is_requested = |address: IpAddr, pool: &Pool| {
+            let requesters = self.services.by_index(REQUESTED, &address.to_string());
+            requesters.iter().any(|it| {
+                self.is_ours(it) && pool.admits(&Applicant::of(it, self.namespace_labels(it)))
+            })
+        };
+        let endpoints = self.with_endpoints(service);
+        let demand = Demand {
+            is_requested: &is_requested,
+            endpoints: endpoints.as_ref(),
         };
         let mut pool = self.pool.lock();
-        let (given, refused) = pool.allocate(key, &current, &is_requested);
-        let is_allocated = is_announced || pool.is_allocated(key);
+        let (given, refused) = pool.allocate(key, &current, &demand);
+        let ingress = pool.ingress(key, &given);
+        let is_allocated = is_announced
+            || pool.is_allocated(key)
+            || ingress.iter().any(is_on_node)
+            || !request::on_nodes(service).is_empty();
         if !is_allocated && !current.is_empty() && refused.contains(&Refused::Unmanaged) {
             return None;
         }
-        for reason in refused {
+        for refusal in refused {
             self.unsatisfied.lock().insert(key.to_owned());
-            let name = if reason == Refused::NamedPool {
-                "InvalidAnnotation"
-            } else {
-                "AllocationFailed"
-            };
-            self.recorder.record(
-                objects::reference(service),
-                "Warning",
-                name,
-                reason.to_string(),
-            );
+            let reference = objects::reference(service);
+            self.recorder
+                .record(reference, "Warning", refusal.reason(), refusal.to_string());
         }
-        is_allocated.then_some(given)
+        is_allocated.then_some((given, ingress))
     }
 
     /// The node for addresses that the nodes do not elect: the present one, as long as it is eligible.
     fn announcer(&self, service: &Service, address: IpAddr) -> Option<String> {
-        let spec = service.spec.as_ref();
-        let stays_local =
-            spec.and_then(|spec| spec.external_traffic_policy.as_deref()) == Some("Local");
-        let with_endpoints = stays_local.then(|| self.with_endpoints(service));
+        let with_endpoints = self.with_endpoints(service);
         let nodes = self.nodes.list();
         let mut able: Vec<&str> = nodes
             .iter()
@@ -278,8 +353,11 @@ impl LoadBalancers {
         chosen.map(str::to_owned)
     }
 
-    /// Names of the nodes with ready endpoints of the Service.
-    fn with_endpoints(&self, service: &Service) -> BTreeSet<String> {
+    /// With `externalTrafficPolicy: Local`, the names of the nodes with ready endpoints of the Service.
+    fn with_endpoints(&self, service: &Service) -> Option<BTreeSet<String>> {
+        if service.spec.as_ref()?.external_traffic_policy.as_deref() != Some("Local") {
+            return None;
+        }
         let name = service.metadata.name.as_ref();
         let slices = self
             .slices
@@ -295,9 +373,7 @@ impl LoadBalancers {
             let conditions = endpoint.conditions.as_ref();
             conditions.and_then(|conditions| conditions.ready) != Some(false)
         });
-        ready
-            .filter_map(|endpoint| endpoint.node_name.clone())
-            .collect()
+        Some(ready.filter_map(|it| it.node_name.clone()).collect())
     }
 
     /// Returns the new revision. Fails if the Service has changed since it was read.
@@ -305,12 +381,9 @@ impl LoadBalancers {
         &self,
         service: &Service,
         addresses: &[IpAddr],
+        ingress: &[LoadBalancerIngress],
         announcer: &Announcer,
     ) -> Result<u64, ReconcileError> {
-        let ingress = addresses.iter();
-        let ingress: Vec<_> = ingress
-            .map(|address| json!({"ip": address, "ipMode": "VIP"}))
-            .collect();
         let ingress = Some(ingress).filter(|ingress| !ingress.is_empty());
         let mut annotations = announcer.annotations();
         annotations[request::ALLOCATED_FOR] = request::record(service, addresses).into();
@@ -332,30 +405,30 @@ impl LoadBalancers {
     }
 }
 
-/// Whether the address is for this controller to give.
-fn is_ours(service: &Service) -> bool {
-    service.spec.as_ref().is_some_and(|spec| {
-        spec.type_.as_deref() == Some("LoadBalancer") && spec.load_balancer_class.is_none()
-    })
+fn is_balancer(service: &Service) -> bool {
+    let kind = service.spec.as_ref().and_then(|spec| spec.type_.as_deref());
+    kind == Some("LoadBalancer")
 }
 
-/// Whether a Service that is not this controller's still has an announcer, or an address that no
+fn node_ports(service: &Service) -> BTreeSet<Port> {
+    request::ports(service, |it| it.node_port)
+}
+
+fn is_on_node(ingress: &LoadBalancerIngress) -> bool {
+    ingress.ip_mode.as_deref() == Some(PROXY)
+}
+
+/// Whether a Service that is not this controller's still has an announcer, a node's address, or an address that no
 /// controller owns: the API of 0.1.0 kept the status when the type changed.
 fn has_leftovers(service: &Service) -> bool {
-    let kind = service.spec.as_ref().and_then(|spec| spec.type_.as_deref());
     Announcer::of(service) != Announcer::default()
-        || (kind != Some("LoadBalancer") && !addresses(service).is_empty())
+        || !request::on_nodes(service).is_empty()
+        || (!is_balancer(service) && !addresses(service).is_empty())
 }
 
 /// Whether clients outside can be sent to the node.
 fn is_eligible(node: &Node) -> bool {
-    let labels = node.metadata.labels.as_ref();
-    let status = node.status.as_ref();
-    let mut conditions = status
-        .into_iter()
-        .flat_map(|status| status.conditions.iter().flatten());
-    conditions.any(|it| it.type_ == "Ready" && it.status == "True")
-        && !labels.is_some_and(|labels| labels.contains_key(EXCLUDED))
+    is_ready(node) && objects::label(&node.metadata, EXCLUDED).is_none()
 }
 
 fn is_trusted(node: &Node) -> bool {
@@ -394,18 +467,6 @@ fn subnets(node: &Node) -> Vec<IpNet> {
     internal.map(IpNet::from).chain(links).collect()
 }
 
-/// The addresses it has.
-fn addresses(service: &Service) -> Vec<IpAddr> {
-    let status = service.status.as_ref();
-    let balancer = status.and_then(|status| status.load_balancer.as_ref());
-    let ingress = balancer.and_then(|balancer| balancer.ingress.as_ref());
-    let texts = ingress
-        .into_iter()
-        .flatten()
-        .filter_map(|it| it.ip.as_ref());
-    texts.filter_map(|text| text.parse().ok()).collect()
-}
-
 fn announced_by(service: &Service) -> Option<&str> {
     let annotations = service.metadata.annotations.as_ref()?;
     annotations.get(ANNOUNCED_BY).map(String::as_str)
@@ -423,9 +484,10 @@ impl Reconcile for LoadBalancers {
             return Err(ReconcileError::Stale);
         }
         let (current, announcer) = (addresses(&service), Announcer::of(&service));
-        if !is_ours(&service) {
+        if !self.is_ours(&service) {
             if has_leftovers(&service) {
-                self.write(&service, &[], &Announcer::default()).await?;
+                self.write(&service, &[], &[], &Announcer::default())
+                    .await?;
             } else if current.is_empty() {
                 self.remove(key);
             } else {
@@ -435,20 +497,35 @@ impl Reconcile for LoadBalancers {
             return Ok(());
         }
         self.observe(key, &service);
-        let Some(given) = self.allocate(key, &service, announcer != Announcer::default()) else {
+        let Some((given, ingress)) =
+            self.allocate(key, &service, announcer != Announcer::default())
+        else {
             self.commit(key, revision, &current);
             return Ok(());
         };
-        let node = given.first().and_then(|it| self.announcer(&service, *it));
-        let chosen = choose(&given, node, &self.nodes.list());
+        let announced = given.iter().zip(&ingress).filter(|it| !is_on_node(it.1));
+        let announced: Vec<IpAddr> = announced.map(|it| *it.0).collect();
+        let node = announced
+            .first()
+            .and_then(|it| self.announcer(&service, *it));
+        let chosen = choose(&announced, node, &self.nodes.list());
         let is_recorded =
             request::recorded(&service) == request::record(&service, &given).as_deref();
-        if current != given || announcer != chosen || !is_recorded {
-            revision = self.write(&service, &given, &chosen).await?;
+        let stored = request::ingress(&service)
+            .iter()
+            .filter(|it| is_on_node(it));
+        let is_published = stored.eq(ingress.iter().filter(|it| is_on_node(it)));
+        if current != given || announcer != chosen || !is_recorded || !is_published {
+            revision = self.write(&service, &given, &ingress, &chosen).await?;
         }
         self.commit(key, revision, &given);
         // A pending Service may be able to share the new address.
-        if current != given && Request::of(&service).sharing_key.is_some() {
+        let is_shared = || {
+            Request::of(&service, Surroundings::default())
+                .sharing_key
+                .is_some()
+        };
+        if current != given && is_shared() {
             self.retry_unsatisfied();
         }
         for address in given.iter().filter(|address| !current.contains(address)) {

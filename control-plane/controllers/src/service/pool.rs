@@ -3,12 +3,17 @@
 //! The pool covers every address in a Service's status, in the ranges or not, and every address that a write in flight
 //! may add. An address is free again only once no status has it.
 
+mod node_addresses;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use pintle_kube_types::cidr::{self, IpNet};
+use pintle_kube_types::cluster_config::Spec;
 use pintle_kube_types::external::{describe_service, namespace_of};
+use pintle_kube_types::load_balancer::Pool;
 
+pub(super) use self::node_addresses::NodeHost;
 use super::request::{Conflict, Family, Invalid, Request};
 
 /// How many addresses of the ranges one node's report can keep from Services, for each IP family.
@@ -18,29 +23,70 @@ const RESERVED_PER_NODE: usize = 4;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refused {
     #[error(
-        "failed to allocate a LoadBalancer address: set `loadBalancerRanges` with `kubectl edit clusterconfig cluster`, or run a load balancer controller"
+        "failed to allocate a LoadBalancer address: set `loadBalancerRanges` or `loadBalancerNodeAddresses` with `kubectl edit clusterconfig cluster`, or run a load balancer controller"
     )]
     Unmanaged,
-    #[error("`loadBalancerRanges` has no {0} CIDR")]
-    NoRange(Family),
-    #[error("all usable {0} addresses in `loadBalancerRanges` are allocated")]
-    Exhausted(Family),
+    #[error("there is no {0} CIDR in {1}")]
+    NoRange(Family, String),
+    #[error("all usable {0} addresses in {1} are allocated")]
+    Exhausted(Family, String),
+    #[error(
+        "no pool assigns addresses to this Service; name one in the annotation metallb.io/address-pool"
+    )]
+    NoPool,
+    #[error("the requested pool {0:?} is not in `loadBalancerPools`")]
+    UnknownPool(String),
+    #[error("address {0} is not in the requested pool {1}")]
+    OtherPool(IpAddr, String),
+    #[error("{0} is limited to other namespaces or Services")]
+    NotAdmitted(String),
+    #[error("{0} is disabled")]
+    Disabled(String),
+    #[error("address {0} is reserved for {1}, which has the annotation pintle.io/hold-address")]
+    Held(IpAddr, String),
+    #[error("port {1} is in use on the host of node {0}, and is not served there")]
+    HostPorts(String, String),
+    #[error("port {0}/{1} of the nodes' addresses belongs to {2}")]
+    PortTaken(i32, String, String),
+    #[error(
+        "no node serves the Service at its own address yet: it must be selected by the labels, have any address that the Service requests, and run 0.5.0 or later"
+    )]
+    NoNode,
     #[error(transparent)]
     Invalid(Invalid),
-    #[error("the requested address {0} is not in `loadBalancerRanges`")]
+    #[error("the requested address {0} is not in `loadBalancerRanges` or `loadBalancerPools`")]
     Foreign(IpAddr),
     #[error("address {0} is unusable: it is {1}; request another with spec.loadBalancerIP")]
     Unusable(IpAddr, &'static str),
     #[error("address {0} is already allocated to {1}, and cannot be shared: {2}")]
     Taken(IpAddr, String, Conflict),
     #[error(
-        "the address-pool annotation is ignored: `loadBalancerRanges` has no named pools; request an address with metallb.io/loadBalancerIPs"
+        "the address-pool annotation is ignored: the cluster has no named pools; define it in `loadBalancerPools`"
     )]
     NamedPool,
     #[error(
         "the Service keeps {0}, which was allocated without regard to its annotation; to move it to {1}, remove the annotation and add it again"
     )]
     Kept(IpAddr, IpAddr),
+}
+
+impl Refused {
+    /// The reason of its Event.
+    pub(super) fn reason(&self) -> &'static str {
+        match self {
+            Self::NamedPool => "InvalidAnnotation",
+            Self::HostPorts(..) => "HostPortInUse",
+            _ => "AllocationFailed",
+        }
+    }
+}
+
+/// What an allocation needs to know of other objects.
+pub(super) struct Demand<'a> {
+    /// Whether a Service that the pool admits requests the address.
+    pub(super) is_requested: &'a dyn Fn(IpAddr, &Pool) -> bool,
+    /// With `externalTrafficPolicy: Local`, the nodes with a ready endpoint.
+    pub(super) endpoints: Option<&'a BTreeSet<String>>,
 }
 
 #[derive(Debug)]
@@ -56,8 +102,14 @@ struct Holder {
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct AddressPool {
-    pub(super) ranges: Vec<IpNet>,
-    pub(super) api_address: Option<IpAddr>,
+    /// In the order of allocation.
+    pools: Vec<Pool>,
+    /// The addresses that they name one by one.
+    singles: BTreeSet<IpAddr>,
+    /// `loadBalancerNodeAddresses`.
+    has_node_addresses: bool,
+    api_address: Option<IpAddr>,
+    pub(super) hosts: BTreeMap<String, NodeHost>,
     /// The addresses of each node, with their prefix lengths.
     pub(super) nodes: BTreeMap<String, Vec<IpNet>>,
     holders: BTreeMap<String, Holder>,
@@ -66,6 +118,13 @@ pub(super) struct AddressPool {
 }
 
 impl AddressPool {
+    pub(super) fn configure(&mut self, spec: &Spec) {
+        self.pools = spec.pools();
+        self.singles = spec.load_balancer_single_addresses();
+        self.has_node_addresses = spec.load_balancer_node_addresses == Some(true);
+        self.api_address = spec.api_address;
+    }
+
     /// Records a Service and the addresses in its status; true if other Services may now share differently.
     pub(super) fn observe(
         &mut self,
@@ -151,47 +210,80 @@ impl AddressPool {
         owners.filter(|it| *it != key).cloned().collect()
     }
 
-    /// Chooses and holds the addresses of an observed Service. One that `is_requested` goes only to its requester.
+    /// Chooses and holds the addresses of an observed Service. A requested address goes only to its requester.
     pub(super) fn allocate(
         &mut self,
         key: &str,
         current: &[IpAddr],
-        is_requested: &dyn Fn(IpAddr) -> bool,
+        demand: &Demand<'_>,
     ) -> (Vec<IpAddr>, Vec<Refused>) {
-        // Without ranges, no address is withdrawn.
-        let Some(holder) = self.holders.get(key).filter(|_| !self.ranges.is_empty()) else {
+        let Some(holder) = self.holders.get(key) else {
             return (current.to_vec(), vec![Refused::Unmanaged]);
         };
         let request = &holder.request;
-        let mut given = Vec::new();
-        let mut refused = Vec::from_iter(request.names_pool.then_some(Refused::NamedPool));
+        let (given, mut refused) = if request.is_held {
+            return (Vec::new(), Vec::new());
+        } else if self.uses_nodes(holder) {
+            self.choose_nodes(key, request, demand.endpoints)
+        } else if self.pools.is_empty() {
+            // Without pools, only the nodes' addresses are withdrawn.
+            let kept = current.iter().filter(|it| !request.on_nodes.contains(*it));
+            return (kept.copied().collect(), vec![Refused::Unmanaged]);
+        } else {
+            self.choose_from_pools(key, holder, current, demand)
+        };
+        if request.pool.is_some() && self.named(request).is_none() {
+            refused.insert(0, Refused::NamedPool);
+        }
+        refused.dedup();
+        self.hold(key, &given);
+        (given, refused)
+    }
+
+    fn choose_from_pools(
+        &self,
+        key: &str,
+        holder: &Holder,
+        current: &[IpAddr],
+        demand: &Demand<'_>,
+    ) -> (Vec<IpAddr>, Vec<Refused>) {
+        let request = &holder.request;
+        let (mut given, mut refused) = (Vec::new(), Vec::new());
         for &family in &request.families {
-            // Sharers are edited one at a time, so a conflict of ports or policies moves no address.
             let mut kept = current.to_vec();
-            kept.retain(|it| {
-                Family::of(*it) == family
-                    && self.contains(*it)
-                    && self
-                        .check_owners(key, *it, |other| request.consent(other))
-                        .is_ok()
-            });
-            match self.choose(key, holder, family, &kept, is_requested) {
+            kept.retain(|it| Family::of(*it) == family && self.may_keep(key, request, *it));
+            match self.choose(key, holder, family, &kept, demand) {
                 Ok(chosen) => given.extend(chosen),
-                Err(Refused::NoRange(_)) if request.is_preference => {}
+                Err(Refused::NoRange(..)) if request.is_preference => {}
                 Err(reason) => {
                     refused.push(reason);
                     given.extend(kept);
                 }
             }
         }
-        refused.extend(
-            given
-                .iter()
-                .filter_map(|it| self.check(key, request, *it).err()),
-        );
-        refused.dedup();
-        self.hold(key, &given);
+        for address in &given {
+            let pool = self.check_pool(request, *address, false);
+            refused.extend(
+                pool.and_then(|()| self.check_use(key, request, *address))
+                    .err(),
+            );
+            if self.is_on_node(*address) {
+                refused.extend(self.host_conflict(request, *address));
+            }
+        }
         (given, refused)
+    }
+
+    /// Sharers are edited one at a time, so a conflict of ports or policies moves no address.
+    fn may_keep(&self, key: &str, request: &Request, address: IpAddr) -> bool {
+        if self.is_on_node(address) {
+            return request.node_port.is_none() && self.has_free_port(request, address);
+        }
+        self.contains(address)
+            && !request.on_nodes.contains(&address)
+            && self
+                .check_owners(key, address, |other| request.consent(other))
+                .is_ok()
     }
 
     fn choose(
@@ -200,7 +292,7 @@ impl AddressPool {
         holder: &Holder,
         family: Family,
         kept: &[IpAddr],
-        is_requested: &dyn Fn(IpAddr) -> bool,
+        demand: &Demand<'_>,
     ) -> Result<Vec<IpAddr>, Refused> {
         let request = &holder.request;
         let mut fixed = Vec::from_iter(request.fixed.clone().map_err(Refused::Invalid)?);
@@ -214,40 +306,150 @@ impl AddressPool {
         if !fixed.is_empty() {
             return Ok(fixed);
         }
-        if let Some(address) = kept.first() {
+        if let Some(address) = kept
+            .iter()
+            .find(|it| self.check_pool(request, **it, false).is_ok())
+        {
             return Ok(vec![*address]);
         }
-        let mut ranges = self
-            .ranges
+        let is_wanted = |it: &IpAddr| Family::of(*it) == family && !request.avoided.contains(it);
+        let is_usable = |it: &IpAddr| self.check(key, request, *it).is_ok();
+        // A write that failed may have been stored.
+        let mut unwritten = holder
+            .addresses
             .iter()
-            .filter(|it| Family::of(it.addr()) == family)
-            .peekable();
-        ranges.peek().ok_or(Refused::NoRange(family))?;
-        let shared = request.sharing_key.iter().flat_map(|_| self.owners.keys());
-        let free = ranges
-            .flat_map(|range| (0..u128::MAX).map_while(|index| cidr::nth(*range, index)))
-            .filter(|it| {
-                !self.owners.contains_key(it) && !is_requested(*it) && !self.is_doubtful(*it)
-            });
-        let preferred = request.preferred.iter();
-        let preferred = preferred.filter(|it| self.owners.contains_key(it) || !is_requested(**it));
-        let others = preferred.chain(shared).copied().chain(free);
-        let others = others.filter(|it| !request.avoided.contains(it));
-        // Its own come first: a write that failed may have been stored.
-        let mut candidates = holder.addresses.iter().copied().chain(others);
-        let found = candidates
-            .find(|it| Family::of(*it) == family && self.check(key, request, *it).is_ok());
-        Ok(vec![found.ok_or(Refused::Exhausted(family))?])
+            .copied()
+            .filter(|it| !request.on_nodes.contains(it));
+        if let Some(address) = unwritten.find(|it| Family::of(*it) == family && is_usable(it)) {
+            return Ok(vec![address]);
+        }
+        for address in request.preferred.iter().copied().filter(is_wanted) {
+            let is_requested =
+                |pool: &Pool| pool.contains(address) && (demand.is_requested)(address, pool);
+            let is_free =
+                self.owners.contains_key(&address) || !self.pools.iter().any(is_requested);
+            match self.check(key, request, address) {
+                Ok(()) if is_free => return Ok(vec![address]),
+                // Services that share an address get it once the last of them is released.
+                Err(held @ Refused::Held(..)) => return Err(held),
+                _ => {}
+            }
+        }
+        let pools = self.candidates(request, family)?;
+        let shared = request
+            .sharing_key
+            .iter()
+            .flat_map(|_| self.owners.keys().copied());
+        let shared = shared.filter(|address| pools.iter().any(|it| it.contains(*address)));
+        let free = pools.iter().flat_map(|pool| {
+            let ranges = pool
+                .addresses
+                .iter()
+                .filter(|it| Family::of(it.addr()) == family);
+            let all =
+                ranges.flat_map(|range| (0..u128::MAX).map_while(|index| cidr::nth(*range, index)));
+            all.filter(move |it| {
+                self.is_on_node(*it)
+                    || !(self.owners.contains_key(it)
+                        || (demand.is_requested)(*it, pool)
+                        || self.is_doubtful(*it))
+            })
+        });
+        if let Some(address) = shared.chain(free).filter(is_wanted).find(is_usable) {
+            return Ok(vec![address]);
+        }
+        // A node's address is never exhausted: a port is in the way.
+        let mut on_nodes = self.singles.iter().copied().filter(|address| {
+            is_wanted(address)
+                && self.is_on_node(*address)
+                && pools.iter().any(|it| it.contains(*address))
+        });
+        let conflict = on_nodes.find_map(|it| self.check(key, request, it).err());
+        Err(conflict.unwrap_or_else(|| Refused::Exhausted(family, describe(&pools))))
+    }
+
+    /// The pool that a Service names. As in 0.4.0, a cluster without named pools ignores that.
+    fn named<'a>(&self, request: &'a Request) -> Option<&'a str> {
+        let has_names = self.pools.iter().any(|it| !it.name.is_empty());
+        request.pool.as_deref().filter(|_| has_names)
+    }
+
+    /// The pools from which a Service gets an address of this family without asking for a particular one.
+    fn candidates(&self, request: &Request, family: Family) -> Result<Vec<&Pool>, Refused> {
+        let pools: Vec<&Pool> = if let Some(name) = self.named(request) {
+            let pool = self.pools.iter().find(|it| it.name == name);
+            let pool = pool.ok_or_else(|| Refused::UnknownPool(name.to_owned()))?;
+            check_access(pool, request, true)?;
+            vec![pool]
+        } else {
+            let automatic = self.pools.iter().filter(|it| it.auto_assign != Some(false));
+            automatic
+                .filter(|it| check_access(it, request, true).is_ok())
+                .collect()
+        };
+        let mut ranges = pools.iter().flat_map(|it| &it.addresses);
+        if ranges.any(|it| Family::of(it.addr()) == family) {
+            Ok(pools)
+        } else if pools.is_empty() {
+            Err(Refused::NoPool)
+        } else {
+            Err(Refused::NoRange(family, describe(&pools)))
+        }
     }
 
     fn contains(&self, address: IpAddr) -> bool {
-        self.ranges.iter().any(|range| range.contains(&address))
+        self.pools.iter().any(|it| it.contains(address))
     }
 
     /// Whether a Service could be given an address now.
     fn check(&self, key: &str, request: &Request, address: IpAddr) -> Result<(), Refused> {
-        if !self.contains(address) {
-            return Err(Refused::Foreign(address));
+        self.check_pool(request, address, true)?;
+        self.check_use(key, request, address)?;
+        let reserves = |other: &Request| {
+            other.is_held
+                && !other.is_foreign
+                && (other.preferred.contains(&address)
+                    || other.fixed.as_ref().is_ok_and(|it| it.contains(&address)))
+                && self.check_pool(other, address, false).is_ok()
+        };
+        match self.holders.iter().find(|(_, it)| reserves(&it.request)) {
+            Some((other, _)) if !self.is_on_node(address) => Err(Refused::Held(
+                address,
+                describe_service(other, namespace_of(key)),
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether a pool gives the address to this Service. Pools overlap only if a config file adds one that does.
+    fn check_pool(&self, request: &Request, address: IpAddr, is_new: bool) -> Result<(), Refused> {
+        let check = |pool: &Pool| {
+            if let Some(name) = self.named(request).filter(|it| *it != pool.name) {
+                return Err(if self.pools.iter().any(|it| it.name == name) {
+                    Refused::OtherPool(address, name.to_owned())
+                } else {
+                    Refused::UnknownPool(name.to_owned())
+                });
+            }
+            if pool.avoids(address) {
+                return Err(Refused::Unusable(address, "excluded by avoidBuggyIPs"));
+            }
+            check_access(pool, request, is_new)
+        };
+        let verdicts = self
+            .pools
+            .iter()
+            .filter(|it| it.contains(address))
+            .map(check);
+        verdicts
+            .reduce(Result::or)
+            .unwrap_or(Err(Refused::Foreign(address)))
+    }
+
+    /// Whether other Services or machines are in the way.
+    fn check_use(&self, key: &str, request: &Request, address: IpAddr) -> Result<(), Refused> {
+        if self.is_on_node(address) {
+            return self.check_node(key, request, address);
         }
         self.check_owners(key, address, |other| request.fits(other))?;
         self.other_use(address)
@@ -269,6 +471,12 @@ impl AddressPool {
             })?;
         }
         Ok(())
+    }
+
+    fn has_entry(&self, address: IpAddr) -> bool {
+        self.pools
+            .iter()
+            .any(|it| it.addresses.contains(&address.into()))
     }
 
     fn subnets(&self, address: IpAddr) -> impl Iterator<Item = &IpNet> {
@@ -313,8 +521,23 @@ impl AddressPool {
             IpAddr::V4(address) => matches!(address.octets()[3], 0 | 255),
             IpAddr::V6(address) => address.segments()[4..] == [0; 4],
         };
-        is_edge && self.subnets(address).next().is_none() && !self.ranges.contains(&address.into())
+        is_edge && self.subnets(address).next().is_none() && !self.has_entry(address)
     }
+}
+
+fn check_access(pool: &Pool, request: &Request, is_new: bool) -> Result<(), Refused> {
+    if !pool.admits(&request.applicant) {
+        Err(Refused::NotAdmitted(pool.to_string()))
+    } else if is_new && pool.disabled == Some(true) {
+        Err(Refused::Disabled(pool.to_string()))
+    } else {
+        Ok(())
+    }
+}
+
+fn describe(pools: &[&Pool]) -> String {
+    let names: Vec<_> = pools.iter().take(5).map(ToString::to_string).collect();
+    names.join(" or ")
 }
 
 #[cfg(test)]

@@ -6,7 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
-use k8s_openapi::api::core::v1::Service;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service, ServicePort};
+use pintle_kube_types::announce::Announcer;
+use pintle_kube_types::load_balancer::{self, Applicant, HOLD, POOL_ANNOTATIONS, Port};
+use pintle_kube_types::selector::Labels;
 use pintle_kube_types::storage::{self, AVOIDED_ADDRESSES, RESTORED_ADDRESSES};
 
 use super::endpointslice::families;
@@ -19,10 +23,6 @@ const METALLB_IPS: [&str; 2] = [
 const METALLB_KEY: [&str; 2] = [
     "metallb.io/allow-shared-ip",
     "metallb.universe.tf/allow-shared-ip",
-];
-const METALLB_POOL: [&str; 2] = [
-    "metallb.io/address-pool",
-    "metallb.universe.tf/address-pool",
 ];
 const CILIUM_IPS: [&str; 2] = ["lbipam.cilium.io/ips", "io.cilium/lb-ipam-ips"];
 const CILIUM_KEY: [&str; 2] = [
@@ -97,9 +97,29 @@ pub(super) enum Conflict {
     Policy,
 }
 
+/// What allocation depends on outside a Service.
+#[derive(Debug, Default)]
+pub(super) struct Surroundings {
+    /// Whether it has a `loadBalancerClass` that another controller serves.
+    pub(super) is_foreign: bool,
+    pub(super) namespace_labels: Labels,
+    /// One of its ports that is an older Service's NodePort.
+    pub(super) node_port: Option<Port>,
+}
+
 /// What allocation depends on in a Service.
 #[derive(Debug, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub(super) struct Request {
+    pub(super) created: Option<Timestamp>,
+    pub(super) is_foreign: bool,
+    pub(super) is_held: bool,
+    pub(super) applicant: Applicant,
+    pub(super) node_port: Option<Port>,
+    /// The addresses in its status that this controller has published as a node's.
+    pub(super) on_nodes: BTreeSet<IpAddr>,
+    /// Those that it has had announced.
+    pub(super) announced: BTreeSet<IpAddr>,
     pub(super) families: Vec<Family>,
     /// `PreferDualStack`: a family without a range is no error.
     pub(super) is_preference: bool,
@@ -110,12 +130,12 @@ pub(super) struct Request {
     pub(super) preferred: BTreeSet<IpAddr>,
     /// The addresses that a restored Service gets only if it requests them.
     pub(super) avoided: BTreeSet<IpAddr>,
-    pub(super) names_pool: bool,
+    pub(super) pool: Option<String>,
     pub(super) sharing_key: Option<String>,
     namespace: String,
     /// The other namespaces that it shares with, comma-separated; `*` is all.
     partners: String,
-    ports: BTreeSet<(i32, String)>,
+    pub(super) ports: BTreeSet<Port>,
     /// The selector, if `externalTrafficPolicy` is `Local`.
     local: Option<BTreeMap<String, String>>,
 }
@@ -169,6 +189,39 @@ pub(super) fn fixed(service: &Service) -> Result<BTreeSet<IpAddr>, Invalid> {
     Ok(all)
 }
 
+/// One number of each of a Service's ports, with the protocol.
+pub(super) fn ports(service: &Service, number: fn(&ServicePort) -> Option<i32>) -> BTreeSet<Port> {
+    let all = service.spec.iter().flat_map(|it| it.ports.iter().flatten());
+    let port = |it: &ServicePort| {
+        Some((
+            number(it)?,
+            it.protocol.as_deref().unwrap_or("TCP").to_owned(),
+        ))
+    };
+    all.filter_map(port).collect()
+}
+
+/// The entries of `status.loadBalancer`.
+pub(super) fn ingress(service: &Service) -> &[LoadBalancerIngress] {
+    let status = service.status.as_ref();
+    let balancer = status.and_then(|status| status.load_balancer.as_ref());
+    balancer
+        .and_then(|it| it.ingress.as_deref())
+        .unwrap_or_default()
+}
+
+/// The addresses in its status.
+pub(super) fn addresses(service: &Service) -> Vec<IpAddr> {
+    let texts = ingress(service).iter().filter_map(|it| it.ip.as_ref());
+    texts.filter_map(|text| text.parse().ok()).collect()
+}
+
+/// Those that this controller has published as a node's.
+pub(super) fn on_nodes(service: &Service) -> BTreeSet<IpAddr> {
+    let proxies = load_balancer::proxy_addresses(service);
+    proxies.filter(|_| recorded(service).is_some()).collect()
+}
+
 /// The stored value of [`ALLOCATED_FOR`].
 pub(super) fn recorded(service: &Service) -> Option<&str> {
     Some(service.metadata.annotations.as_ref()?.get(ALLOCATED_FOR)?)
@@ -192,7 +245,7 @@ fn summary(service: &Service) -> String {
 }
 
 impl Request {
-    pub(super) fn of(service: &Service) -> Self {
+    pub(super) fn of(service: &Service, around: Surroundings) -> Self {
         let spec = service.spec.clone().unwrap_or_default();
         let value = |names| annotation(service, names).map(|(_, value)| value);
         // MetalLB shares across namespaces; Cilium only by consent.
@@ -200,14 +253,24 @@ impl Request {
         // The announcers of two load balancers do not coordinate.
         let key = value(CILIUM_KEY)
             .or(value(METALLB_KEY))
-            .filter(|_| spec.load_balancer_class.is_none());
-        let ports = spec.ports.into_iter().flatten();
+            .filter(|_| !around.is_foreign);
+        let on_nodes = on_nodes(service);
+        let is_announced = Announcer::of(service) != Announcer::default();
+        let mut announced = BTreeSet::from_iter(addresses(service));
+        announced.retain(|it| is_announced && !on_nodes.contains(it));
         let is_local = spec.external_traffic_policy.as_deref() == Some("Local");
         let listed = |key: &str| {
             let list = storage::annotation(&service.metadata, key).unwrap_or_default();
             list.split(',').filter_map(|it| it.parse::<IpAddr>().ok())
         };
         Self {
+            created: service.metadata.creation_timestamp.as_ref().map(|it| it.0),
+            is_foreign: around.is_foreign,
+            is_held: load_balancer::is_held(storage::annotation(&service.metadata, HOLD)),
+            applicant: Applicant::of(service, around.namespace_labels),
+            node_port: around.node_port,
+            on_nodes,
+            announced,
             preferred: listed(RESTORED_ADDRESSES).take(MAX_ADDRESSES).collect(),
             avoided: listed(AVOIDED_ADDRESSES).collect(),
             families: families(service)
@@ -218,13 +281,11 @@ impl Request {
             fixed: fixed(service),
             may_move: spec.load_balancer_ip.is_some_and(|it| !it.is_empty())
                 || recorded(service).is_some_and(|it| it != summary(service)),
-            names_pool: value(METALLB_POOL).is_some(),
+            pool: value(POOL_ANNOTATIONS).map(|it| it.chars().take(253).collect()),
             sharing_key: key.map(str::to_owned),
             namespace: objects::namespace(&service.metadata).to_owned(),
             partners: value(CILIUM_NAMESPACES).unwrap_or(default).to_owned(),
-            ports: ports
-                .map(|it| (it.port, it.protocol.unwrap_or_else(|| "TCP".to_owned())))
-                .collect(),
+            ports: ports(service, |it| Some(it.port)),
             local: is_local.then(|| spec.selector.unwrap_or_default()),
         }
     }
@@ -244,12 +305,18 @@ impl Request {
             .ok_or(Conflict::Namespace)
     }
 
+    /// Whether they have no port in common, which is all that a node's address requires.
+    pub(super) fn has_other_ports(&self, other: &Self) -> Result<(), Conflict> {
+        let common = self.ports.intersection(&other.ports).next();
+        common.map_or(Ok(()), |(port, protocol)| {
+            Err(Conflict::Port(*port, protocol.clone()))
+        })
+    }
+
     /// Whether they agree, and one announcer can serve all ports of both.
     pub(super) fn fits(&self, other: &Self) -> Result<(), Conflict> {
         self.consent(other)?;
-        if let Some((port, protocol)) = self.ports.intersection(&other.ports).next() {
-            return Err(Conflict::Port(*port, protocol.clone()));
-        }
+        self.has_other_ports(other)?;
         match (&self.local, &other.local) {
             (None, None) => Ok(()),
             (Some(own), Some(theirs))

@@ -188,3 +188,75 @@ async fn an_annotation_moves_an_address_only_when_it_changes() {
     until_address(&cluster, "old", "192.0.2.43").await;
     cluster.stop().await;
 }
+
+async fn until_pending(cluster: &Cluster, name: &str) {
+    let key = format!("default/{name}");
+    let is_pending = || {
+        cluster
+            .get::<Service>(&key)
+            .is_some_and(|it| address(&it).is_none())
+    };
+    cluster
+        .until(&format!("no address for {name}"), is_pending)
+        .await;
+}
+
+#[tokio::test]
+async fn a_service_follows_the_classes_and_the_labels_of_its_namespace() {
+    let pool = json!({"name": "a", "addresses": ["192.0.2.40/30"], "namespaceSelectors": [{"matchLabels": {"team": "a"}}]});
+    let cluster = start(json!({"loadBalancerPools": [pool]})).await;
+    let mut classed = service("web", 80, &json!({"lbipam.cilium.io/ips": "192.0.2.42"}));
+    classed["spec"]["loadBalancerClass"] = "io.cilium/l2-announcer".into();
+    cluster.create::<Service>(classed).await;
+    set(
+        &cluster,
+        json!({"loadBalancerClasses": ["io.cilium/l2-announcer"]}),
+    )
+    .await;
+    until_event(&cluster, "AllocationFailed", "the pool a is limited").await;
+    let labels = json!({"metadata": {"labels": {"team": "a"}}});
+    merge::<k8s_openapi::api::core::v1::Namespace>(&cluster, "default", labels).await;
+    until_address(&cluster, "web", "192.0.2.42").await;
+    let hold = |value| json!({"metadata": {"annotations": {"pintle.io/hold-address": value}}});
+    merge::<Service>(&cluster, "web", hold("true")).await;
+    until_pending(&cluster, "web").await;
+    merge::<Service>(&cluster, "web", hold("false")).await;
+    until_address(&cluster, "web", "192.0.2.42").await;
+    set(&cluster, json!({"loadBalancerClasses": null})).await;
+    until_pending(&cluster, "web").await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_nodes_address_is_published_but_never_announced() {
+    let mut cluster = start(json!({"loadBalancerNodeAddresses": true})).await;
+    let status = json!({"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}], "declaredFeatures": ["LoadBalancerNodeAddresses"]});
+    merge::<Node>(&cluster, "node1", json!({"status": status})).await;
+    let report = json!({"metadata": {"annotations": {"pintle.io/host-ports": "22/TCP"}}});
+    merge::<Node>(&cluster, "node1", report).await;
+    let mut older = service("older", 80, &json!({}));
+    older["spec"] = json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": 32400}]});
+    let mut git = service("git", 80, &json!({}));
+    git["spec"]["ports"] = json!([{"name": "ssh", "port": 22}, {"name": "web", "port": 80}]);
+    for service in [older, git, service("media", 32400, &json!({}))] {
+        cluster.create::<Service>(service).await;
+    }
+    until_event(&cluster, "HostPortInUse", "22/TCP").await;
+    until_event(&cluster, "AllocationFailed", "as its NodePort").await;
+    until_address(&cluster, "git", "192.0.2.1").await;
+    let git = serde_json::to_value(&*cluster.get::<Service>("default/git").unwrap()).unwrap();
+    let ports = json!([{"port": 22, "protocol": "TCP", "error": "pintle.io/HostPortInUse"}, {"port": 80, "protocol": "TCP"}]);
+    let ingress = json!([{"ip": "192.0.2.1", "ipMode": "Proxy", "ports": ports}]);
+    assert_eq!(git["status"]["loadBalancer"]["ingress"], ingress);
+    assert!(git["metadata"]["annotations"][pintle_kube_types::ANNOUNCED_BY].is_null());
+    let params = DeleteParams::default();
+    let deleted = cluster
+        .client
+        .delete::<Service>(Some("default"), "older", &params);
+    deleted.await.unwrap();
+    until_address(&cluster, "media", "192.0.2.1").await;
+    cluster.restart_controllers();
+    set(&cluster, json!({"loadBalancerNodeAddresses": null})).await;
+    until_pending(&cluster, "git").await;
+    cluster.stop().await;
+}

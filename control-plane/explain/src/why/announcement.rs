@@ -8,6 +8,7 @@ use pintle_kube_codec::Codec as _;
 use pintle_kube_types::announce::{Announcer, EXCLUDED};
 use pintle_kube_types::bgp::{self, Neighbor, RouteKind, covers};
 use pintle_kube_types::cluster_config::{self as config, GROUP, Spec, VERSION};
+use pintle_kube_types::load_balancer::PROXY;
 use pintle_kube_types::lookup::{items, text};
 use serde_json::Value;
 
@@ -63,15 +64,19 @@ pub(super) fn neighbor(inquiry: &Inquiry<'_>, neighbor: &Document) -> Finding {
 /// The causes in a Service that has a ready endpoint.
 pub(super) async fn of_service(inquiry: &mut Inquiry<'_>, service: &Document) -> Vec<Cause> {
     let mut causes = Vec::new();
-    if service["spec"]["type"] != "LoadBalancer" || service["spec"]["loadBalancerClass"].is_string()
-    {
+    if service["spec"]["type"] != "LoadBalancer" {
         return causes;
     }
     let announcer = Service::from_json_value(&service.json)
         .map(|it| Announcer::of(&it))
         .unwrap_or_default();
+    if service["spec"]["loadBalancerClass"].is_string() && announcer == Announcer::default() {
+        return causes;
+    }
     for ingress in items(&service["status"]["loadBalancer"]["ingress"]) {
-        if let Ok(address) = text(&ingress["ip"]).parse() {
+        if ingress["ipMode"] != PROXY
+            && let Ok(address) = text(&ingress["ip"]).parse()
+        {
             causes.extend(of_address(inquiry, service, &announcer, address).await);
         }
     }

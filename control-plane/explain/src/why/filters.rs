@@ -242,6 +242,9 @@ pub(super) async fn explain(
         inquiry.all(&Resource::NODE, "", Need::Detail).await
     };
     let (Some(mut nodes), Ok(typed)) = (nodes, Pod::from_json_value(&pod.json)) else {
+        if reason::NO_STORAGE.is_in(brief) {
+            return super::storage::no_space(inquiry, pod, cause).await;
+        }
         return fix(
             cause,
             pod,
@@ -310,6 +313,10 @@ pub(super) async fn explain(
             }
             _ => format!("rejected for one of the scheduler's other reasons: {names}"),
         });
+        if reasons.iter().any(|it| reason::NO_STORAGE.is_in(it.1)) {
+            reasons.retain(|it| !reason::NO_STORAGE.is_in(it.1));
+            cause = super::storage::no_space(inquiry, pod, cause).await;
+        }
         if !reasons.is_empty() {
             cause = fix(
                 cause,

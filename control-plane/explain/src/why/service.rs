@@ -6,15 +6,13 @@ use pintle_kube_types::lookup::{entries, items, text};
 use serde_json::Value;
 
 use super::document::{Document, has_ended, pairs};
-use super::inquiry::{Event, Inquiry, Lookup, Need};
+use super::inquiry::{Inquiry, Lookup, Need};
 use super::pod::{self, Leftovers};
 use super::symptom::{Symptom, symptoms};
 use super::words::{count, kubectl, some};
 use super::{Cause, Code, Finding, Link, Severity, is_explained, isolation, ports, workload};
 use crate::{Object, Resource};
 
-/// Seconds that a load balancer may take to assign an address.
-const ADDRESS_TIMEOUT: i64 = 120;
 /// Sets of labels that are shown as near misses.
 const MAX_NEAR_MISSES: usize = 3;
 pub(super) const PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
@@ -82,11 +80,7 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, service: &Document) -> Fi
     } else {
         Vec::new()
     };
-    if spec["type"] == "LoadBalancer"
-        && items(&service["status"]["loadBalancer"]["ingress"]).is_empty()
-    {
-        causes.push(no_address(inquiry, service).await);
-    }
+    causes.extend(super::balancer::causes(inquiry, service).await);
     if ready > Some(0) {
         causes.extend(super::announcement::of_service(inquiry, service).await);
     }
@@ -162,23 +156,6 @@ pub(super) async fn ready_endpoints(
         }
     }
     Some(ready.len())
-}
-
-async fn no_address(inquiry: &mut Inquiry<'_>, service: &Document) -> Cause {
-    let events = inquiry.events(service, Need::Detail).await;
-    let failure = events.iter().find(|it| it.is_warning);
-    let summary = "the LoadBalancer has no external address";
-    if failure.is_none() && inquiry.age(service.created()) < ADDRESS_TIMEOUT {
-        return Cause::progressing(Code::NoAddress, summary);
-    }
-    Cause::problem(Code::NoAddress, summary)
-        .facts(failure.map(Event::describe))
-        .advise(match service["spec"]["loadBalancerClass"].as_str() {
-            Some(class) => format!("Check the controller of the loadBalancerClass {class}"),
-None if service["spec"]["loadBalancerIP"].is_string() => "Remove spec.loadBalancerIP, or name a free address of the ClusterConfig's `loadBalancerRanges`".to_owned(),
-            None => "Add addresses to `loadBalancerRanges` with `kubectl edit clusterconfig cluster`, or use a NodePort"
-                .to_owned(),
-        })
 }
 
 async fn selected(

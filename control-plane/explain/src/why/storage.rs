@@ -1,10 +1,12 @@
 //! Claims and volumes.
 
+use std::collections::BTreeSet;
+
 use pintle_kube_types::Quantity;
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::storage::{
-    BACKUP_EXCLUDED, BACKUP_FAILURE, BETA_CLASS, LOCAL_CREATED, LOCAL_NODE, NO_PROVISIONER,
-    RESTORE_REQUESTED, SELECTED_NODE,
+    BACKUP_EXCLUDED, BACKUP_FAILURE, BETA_CLASS, LOCAL_CREATED, LOCAL_DRIVER, LOCAL_NODE,
+    LOCAL_OVERCOMMIT, NO_PROVISIONER, RESTORE_REQUESTED, SELECTED_NODE,
 };
 use pintle_util::reason;
 
@@ -82,6 +84,57 @@ pub(super) async fn of_pod(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cau
     }
     causes.retain(|cause| cause.severity != Severity::Note);
     causes
+}
+
+/// Adds the claims that fit on no disk, and the next steps, to the cause of an unschedulable pod.
+pub(super) async fn no_space(inquiry: &mut Inquiry<'_>, pod: &Document, mut cause: Cause) -> Cause {
+    let (resource, namespace) = (Resource::PERSISTENT_VOLUME_CLAIM, pod.namespace());
+    let (mut unbound, mut classes) = (Vec::new(), BTreeSet::new());
+    for (name, _) in claim_names(pod) {
+        let claim = inquiry.get(&resource, namespace, &name, Need::Detail).await;
+        if let Some(claim) = claim.found().filter(|it| it["status"]["phase"] != "Bound") {
+            let size = plain(&claim["spec"]["resources"]["requests"]["storage"]);
+            let beta = claim["metadata"]["annotations"][BETA_CLASS].as_str();
+            let class = beta.unwrap_or(text(&claim["spec"]["storageClassName"]));
+            cause = cause.fact(format!(
+                "claim {name} requests {size} of StorageClass {class}"
+            ));
+            classes.insert(class.to_owned());
+            unbound.push(name);
+        }
+    }
+    if unbound.is_empty() {
+        return fix(
+            cause,
+            pod,
+            "Free the space that volumes reserve, or request less ephemeral-storage",
+        );
+    }
+    cause = cause.advise(format!(
+        "Add a node with enough free storage, or recreate with a smaller size: claim {}",
+        some(unbound)
+    ));
+    for name in classes {
+        let class = inquiry
+            .get(&Resource::STORAGE_CLASS, "", &name, Need::Detail)
+            .await;
+        if class.found().is_some_and(|it| {
+            it["provisioner"] == LOCAL_DRIVER
+                && it["metadata"]["annotations"][LOCAL_OVERCOMMIT] != "true"
+        }) {
+            let annotation = format!("{LOCAL_OVERCOMMIT}=true");
+            let command = kubectl(
+                &["annotate", "storageclass", &name],
+                "",
+                &["--overwrite", &annotation],
+            );
+            cause = cause.step(
+                "Or let the claims of that class exceed the disk, which their data can then fill",
+                command,
+            );
+        }
+    }
+    cause
 }
 
 /// A claim whose built-in volume is on a node that was deleted.

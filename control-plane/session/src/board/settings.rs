@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use pintle_kube_types::balancing::Forwarding;
 use pintle_kube_types::cluster_config::{
-    self, DEFAULT_KUBELET_PORT, DNS, RANGES, TRAFFIC_FAILOVER,
+    self, CLASSES, DEFAULT_KUBELET_PORT, DNS, NODE_ADDRESSES, POOLS, RANGES, Spec, TRAFFIC_FAILOVER,
 };
 use pintle_kube_types::external::API_SERVICE;
 use pintle_kube_types::lookup::at;
@@ -67,7 +67,17 @@ impl Board {
         let config = informers.bgp.settings.get(cluster_config::NAME);
         let config = config.zip(self.added_cidrs()).map(|(config, cidrs)| {
             let spec = at(&config.object, "/spec");
-            json!({DNS: spec[DNS], cluster_config::IMAGE_SHARING: self.shares_images(), RANGES: spec[RANGES], TRAFFIC_FAILOVER: spec[TRAFFIC_FAILOVER], DEFAULT_KUBELET_PORT: spec[DEFAULT_KUBELET_PORT], service_cidr::SETTING: cidrs}).to_string()
+            let mut sent = json!({DNS: spec[DNS], cluster_config::IMAGE_SHARING: self.shares_images(), RANGES: spec[RANGES], TRAFFIC_FAILOVER: spec[TRAFFIC_FAILOVER], DEFAULT_KUBELET_PORT: spec[DEFAULT_KUBELET_PORT], service_cidr::SETTING: cidrs});
+            for key in [POOLS, CLASSES, NODE_ADDRESSES] {
+                if !spec[key].is_null() {
+                    sent[key] = spec[key].clone();
+                }
+            }
+            // An agent of 0.4.0 reserves only the ranges.
+            if !spec[POOLS].is_null() {
+                sent[RANGES] = json!(Spec::from_json(spec).load_balancer_cidrs());
+            }
+            sent.to_string()
         });
         NodeSettings {
             cluster_config: config.unwrap_or_default(),

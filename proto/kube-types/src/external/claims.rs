@@ -102,8 +102,19 @@ impl<K: Clone + Ord + AsRef<str>> Claims<K> {
     }
 
     /// Whether a load balancer has the address.
-    pub fn is_balanced(&self, address: IpAddr) -> bool {
+    fn is_balanced(&self, address: IpAddr) -> bool {
         self.balanced.contains_key(&Balanced::Address(address))
+    }
+
+    /// Whether a load balancer has it as a virtual IP, which all nodes translate.
+    pub fn is_virtual_ip(&self, address: IpAddr) -> bool {
+        let first = Balanced::Port(ExternalPort {
+            address,
+            port: 0,
+            protocol: 0,
+        });
+        let next = self.balanced.range(first..).next();
+        matches!(next, Some((Balanced::Port(at), _)) if at.address == address)
     }
 
     /// The objects that claim a port and may use it, by precedence: the first one owns it.

@@ -36,6 +36,9 @@ pub enum Refusal {
     /// A pod or Service CIDR.
     #[error("is in {0}, which is reserved for pods and ClusterIPs")]
     Cidr(IpNet),
+    /// A socket or `hostPort` at one of the node's own addresses.
+    #[error("is in use on the node's host")]
+    HostPort,
     /// The namespace is not named, because the client may have no right to see it.
     #[error("is reserved for a load balancer of another namespace")]
     LoadBalancer,
@@ -58,6 +61,8 @@ pub struct Reserved {
     pub local: BTreeSet<IpAddr>,
     /// The addresses of other nodes.
     pub peers: BTreeSet<IpAddr>,
+    /// The ports that the host uses at the addresses where this node serves load balancers.
+    pub host_ports: BTreeSet<ExternalPort>,
     /// Frees [`FENCING_PORT`] on the nodes' addresses.
     pub is_fencing_off: bool,
 }
@@ -101,6 +106,9 @@ impl Reserved {
         }
         if self.is_endpoint(at) || (self.may_carry_fencing(at) && self.is_node(address)) {
             return Err(Refusal::Endpoint);
+        }
+        if field == Field::LoadBalancer && self.host_ports.contains(at) {
+            return Err(Refusal::HostPort);
         }
         // An administrator may run the site's nameserver in the cluster.
         let is_trusted = field == Field::LoadBalancer || namespace_of(key) == DNS_NAMESPACE;

@@ -23,7 +23,7 @@ pub struct ReservedAddress {
 pub struct ReservedAddresses {
     /// Of pods and ClusterIPs.
     pub cidrs: Vec<IpNet>,
-    /// `loadBalancerRanges`.
+    /// `loadBalancerRanges` and `loadBalancerPools`.
     pub ranges: Vec<IpNet>,
     /// Of nodes, servers and the API.
     pub hosts: BTreeSet<IpAddr>,

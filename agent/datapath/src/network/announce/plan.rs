@@ -14,6 +14,7 @@ use pintle_ebpf_abi::announce::Address;
 use pintle_kube_types::announce::{Announcer, EXCLUDED};
 use pintle_kube_types::bgp::{NodeConfig, covers};
 use pintle_kube_types::external::Reserved;
+use pintle_kube_types::load_balancer;
 
 use super::election::{BEST, CURRENT, Candidacy, ELIGIBLE, SCHEDULABLE, SERVING};
 use super::responder::{encode, mac_word};
@@ -108,6 +109,8 @@ fn addresses(service: &Service) -> impl Iterator<Item = IpAddr> {
         .iter()
         .filter_map(|it| it.load_balancer.as_ref());
     let ingress = balancer.flat_map(|it| it.ingress.iter().flatten());
+    // A node's own address needs no announcement.
+    let ingress = ingress.filter(|it| it.ip_mode.as_deref() != Some(load_balancer::PROXY));
     ingress.filter_map(|it| it.ip.as_ref()?.parse().ok())
 }
 

@@ -279,6 +279,11 @@ impl Planner<'_> {
 
         let balancer = service.status.iter().flat_map(|it| &it.load_balancer);
         let ingress = balancer.flat_map(|it| it.ingress.iter().flatten());
+        // At such a port, the node's host would answer.
+        let ingress = ingress.filter(|entry| {
+            let mut ports = entry.ports.iter().flatten();
+            !ports.any(|it| it.port == i32::from(number) && it.error.is_some())
+        });
         let addresses = ingress.filter_map(|it| it.ip.as_ref()?.parse::<IpAddr>().ok());
         for ip in addresses.filter(|it| it.is_ipv4() == is_ipv4) {
             let address = SocketAddr::new(ip, number);

@@ -51,7 +51,7 @@ impl Defined for BgpNeighbor {
         let strings = |about: &str| list(about, &json!({"type": "string"}));
         let rule = json!({
             "type": string("LoadBalancer, APIAddress or PodCIDR."),
-            "cidrs": strings("For LoadBalancer and PodCIDR: only routes within these CIDRs or ranges FIRST-LAST. For LoadBalancer, defaults to the cluster's loadBalancerRanges."),
+            "cidrs": strings("For LoadBalancer and PodCIDR: only routes within these CIDRs or ranges FIRST-LAST. For LoadBalancer, defaults to the cluster's loadBalancerRanges and loadBalancerPools."),
             "communities": strings("Standard (A:B) or large (A:B:C) communities, no-export or no-advertise."),
             "localPreference": integer("LOCAL_PREF, for iBGP only. Defaults to 100."),
         });

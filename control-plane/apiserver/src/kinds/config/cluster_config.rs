@@ -18,6 +18,7 @@ use pintle_api::table::format::{NONE, age, name, or};
 use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
 use pintle_kube_types::cluster_config::{self as config, Scoring, Spec};
 use pintle_kube_types::defaults::default_absent;
+use pintle_kube_types::load_balancer::{Pool, validate_pools};
 use pintle_kube_types::lookup::{at, entries, items, text};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::schema::Defined;
@@ -26,7 +27,7 @@ use pintle_kube_types::validation::not_negative;
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, Status, cidr};
 use serde_json::{Map, Value, json};
 
-use super::schema::{integer, list, object, string};
+use super::schema::{boolean, integer, list, object, string};
 
 pub(crate) fn resource() -> Resource {
     Resource::of::<ClusterConfig>(ClusterConfig, &TABLE).with_generation()
@@ -73,6 +74,14 @@ impl Defined for ClusterConfig {
         for (key, schema) in entries(&add_ons_schema()) {
             settings[key] = schema.clone();
         }
+        settings[config::POOLS] = pools_schema();
+        settings[config::CLASSES] = list(
+            "The values of loadBalancerClass that are served. A Service without a class always is.",
+            &json!({"type": "string"}),
+        );
+        settings[config::NODE_ADDRESSES] = boolean(
+            "Serves a LoadBalancer Service for which there is no pool at the nodes' own addresses. Defaults to false.",
+        );
         let file = json!({
             "server": string("The server's ID."),
             "node": string("The name of its node."),
@@ -101,6 +110,54 @@ fn add_ons_schema() -> Value {
         config::LOCAL_PATH_CLASS: {"type": "boolean", "description": "Installs the StorageClass local-path, for built-in volumes whose sizes may exceed the disk. Defaults to false."},
         config::DEFAULT_KUBELET_PORT: integer("The HTTPS port for scrapers on each node that has no kubeletPort of its own, usually 10250. Defaults to 0, which is off."),
     })
+}
+
+fn pools_schema() -> Value {
+    let strings = |about: &str| list(about, &json!({"type": "string"}));
+    let selector =
+        json!({"$ref": "#/components/schemas/io.k8s.apimachinery.pkg.apis.meta.v1.LabelSelector"});
+    let pool = json!({
+        "name": string("The name that a Service gives in the annotation metallb.io/address-pool. Required."),
+        "addresses": strings("CIDRs, or ranges FIRST-LAST, which are stored as CIDRs. Required."),
+        "autoAssign": boolean("If false, a Service must name the pool or one of its addresses. Defaults to true."),
+        "avoidBuggyIPs": boolean("Skips IPv4 addresses that end in .0 or .255. Defaults to false."),
+        "disabled": boolean("Allocates no more addresses; Services keep theirs. Defaults to false."),
+        "priority": integer("The pool with the lowest value is tried first, and those with 0 or none last."),
+        "namespaces": strings("Limits the pool to these namespaces and to those of namespaceSelectors."),
+        "namespaceSelectors": list("Limits the pool to the namespaces that match any of these, and to those in namespaces.", &selector),
+        "serviceSelectors": list("Limits the pool to the Services that match any of these.", &selector),
+    });
+    list(
+        "Named pools of addresses for Services of type LoadBalancer.",
+        &object("A pool.", &pool),
+    )
+}
+
+/// Checks what [`Spec`] would drop or change when it reads the pools.
+fn validate_pool_syntax(pools: &Value, path: &Path, errors: &mut ErrorList) {
+    for (index, pool) in items(pools).iter().enumerate() {
+        let (path, priority) = (path.index(index), &pool["priority"]);
+        validate_ranges(&pool["addresses"], &path.child("addresses"), errors);
+        if priority
+            .as_i64()
+            .is_some_and(|it| u32::try_from(it).is_err())
+        {
+            let why = "expected a number between 0 and 4294967295";
+            errors.push(FieldError::invalid(&path.child("priority"), priority, why));
+        } else if errors.is_empty()
+            && let Err(error) = serde_json::from_value::<Pool>(pool.clone())
+        {
+            errors.push(FieldError::invalid_omitted(&path, error.to_string()));
+        }
+    }
+}
+
+fn validate_ranges(ranges: &Value, path: &Path, errors: &mut ErrorList) {
+    for (index, range) in items(ranges).iter().enumerate() {
+        if let Some(why) = range_error(text(range)) {
+            errors.push(FieldError::invalid(&path.index(index), range, why));
+        }
+    }
 }
 
 fn pod_security_schema() -> Value {
@@ -153,7 +210,12 @@ fn dns_schema() -> Value {
 
 impl Strategy for ClusterConfig {
     fn defaults(&self, root: &mut Map<String, Value>) {
-        super::ranges::expand(object_entry(root, "spec").get_mut(config::RANGES));
+        let spec = object_entry(root, "spec");
+        super::ranges::expand(spec.get_mut(config::RANGES));
+        let pools = spec.get_mut(config::POOLS).and_then(Value::as_array_mut);
+        for pool in pools.into_iter().flatten() {
+            super::ranges::expand(pool.get_mut("addresses"));
+        }
     }
 
     fn validate_and_warn(
@@ -173,12 +235,8 @@ impl Strategy for ClusterConfig {
         let spec = at(new, "/spec");
         let path = |key: &str| Path::new("spec").child(key);
         let invalid = |key: &str, why: &str| FieldError::invalid(&path(key), &spec[key], why);
-        for (index, range) in items(&spec[config::RANGES]).iter().enumerate() {
-            if let Some(why) = range_error(text(range)) {
-                let path = path(config::RANGES).index(index);
-                errors.push(FieldError::invalid(&path, range, why));
-            }
-        }
+        validate_ranges(&spec[config::RANGES], &path(config::RANGES), errors);
+        validate_pool_syntax(&spec[config::POOLS], &path(config::POOLS), errors);
         if spec[config::API_ADDRESS].is_string() && Spec::of(new).api_address.is_none() {
             let why = "expected an IPv4 address without a port, such as 192.0.2.100";
             errors.push(invalid(config::API_ADDRESS, why));
@@ -199,7 +257,13 @@ impl Strategy for ClusterConfig {
             not_negative(errors, &path(key), spec[key].as_i64().unwrap_or(0));
         }
         let mut settings = Spec::of(new);
-        for error in std::mem::take(&mut settings.dns).validate(&path(config::DNS)) {
+        let pools = std::mem::take(&mut settings.load_balancer_pools);
+        let mut found = std::mem::take(&mut settings.dns).validate(&path(config::DNS));
+        // The indexes are wrong if a pool was dropped.
+        if pools.len() == items(&spec[config::POOLS]).len() {
+            found.extend(validate_pools(&pools, &path(config::POOLS)));
+        }
+        for error in found {
             errors.push(FieldError::invalid(&error.path, error.value, error.reason));
         }
         for error in settings.out_of_range() {
@@ -308,7 +372,11 @@ fn range_error(range: &str) -> Option<String> {
 static TABLE: Printer = Printer {
     columns: &[
         NAME.column,
-        column("LB-Ranges", "string", "Addresses for load balancers."),
+        column(
+            "LB-Ranges",
+            "string",
+            "Addresses and pools for load balancers.",
+        ),
         column("Scoring", "string", "The scheduler's strategy."),
         column("Node-Grace", "string", "Time until a node is Unknown."),
         AGE.column,
@@ -319,7 +387,9 @@ static TABLE: Printer = Printer {
 
 fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
     let spec = at(object, "/spec");
-    let ranges: Vec<_> = items(&spec[config::RANGES]).iter().map(text).collect();
+    let pools = items(&spec[config::POOLS]).iter().map(|it| &it["name"]);
+    let ranges = items(&spec[config::RANGES]).iter().chain(pools);
+    let ranges: Vec<_> = ranges.map(text).collect();
     vec![
         name(object),
         or(&ranges.join(","), NONE).into(),

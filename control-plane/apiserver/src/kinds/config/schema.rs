@@ -6,6 +6,10 @@ pub(super) fn string(about: &str) -> Value {
     json!({"type": "string", "description": about})
 }
 
+pub(super) fn boolean(about: &str) -> Value {
+    json!({"type": "boolean", "description": about})
+}
+
 pub(super) fn integer(about: &str) -> Value {
     json!({"type": "integer", "format": "int64", "description": about})
 }

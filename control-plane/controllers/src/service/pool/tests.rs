@@ -3,6 +3,7 @@
 use pintle_kube_codec::Codec;
 use serde_json::json;
 
+use super::super::request::Surroundings;
 use super::*;
 
 /// An address or CIDR, in which a leading dot stands for `192.0.2.`.
@@ -17,11 +18,46 @@ fn pool(ranges: &str, node: &str) -> AddressPool {
             .map(|it| full(it).parse().unwrap())
             .collect()
     };
-    AddressPool {
-        ranges: parse(ranges),
+    let mut pool = AddressPool {
         nodes: [("n".to_owned(), parse(node))].into(),
         ..AddressPool::default()
+    };
+    pool.configure(&Spec {
+        load_balancer_ranges: parse(ranges),
+        ..Spec::default()
+    });
+    pool
+}
+
+fn configured(spec: &serde_json::Value) -> AddressPool {
+    let mut pool = AddressPool::default();
+    pool.configure(&Spec::from_json(spec));
+    pool
+}
+
+/// Adds a node that serves its addresses. `fields` are `NAME=VALUE`.
+fn add_node(pool: &mut AddressPool, name: &str, fields: &str) {
+    let mut node = json!({
+        "metadata": {"annotations": {"pintle.io/host-ports": ""}},
+        "status": {"declaredFeatures": ["LoadBalancerNodeAddresses"], "conditions": [{"type": "Ready", "status": "True"}]},
+    });
+    let mut addresses = Vec::new();
+    for field in fields.split_whitespace() {
+        match field.split_once('=').unwrap() {
+            ("used", ports) => {
+                node["metadata"]["annotations"]["pintle.io/host-ports"] = ports.into();
+            }
+            ("ready", value) => node["status"]["conditions"][0]["status"] = value.into(),
+            ("feature", value) => node["status"]["declaredFeatures"][0] = value.into(),
+            (label, value) if label.contains('/') => {
+                node["metadata"]["labels"][label] = value.into();
+            }
+            (kind, address) => addresses.push(json!({"type": kind, "address": full(address)})),
+        }
     }
+    node["status"]["addresses"] = addresses.into();
+    let host = NodeHost::of(&Codec::from_json_value(&node).unwrap());
+    pool.hosts.insert(name.to_owned(), host);
 }
 
 /// Runs lines of `NAME FIELD=VALUE... => ADDRESSES[ ! PART OF THE WARNING]`.
@@ -40,8 +76,23 @@ fn run(pool: &mut AddressPool, steps: &str) {
             json!({"namespace": "one"}),
             json!({"ports": [{"port": 53}]}),
         );
+        let (mut around, mut endpoints) = (Surroundings::default(), None);
         for word in words {
             match word.split_once('=').unwrap() {
+                ("team", value) => {
+                    around.namespace_labels = [("team".to_owned(), value.to_owned())].into();
+                }
+                ("endpoint", node) => endpoints = Some(BTreeSet::from([node.to_owned()])),
+                ("label", label) => {
+                    let (name, value) = label.split_once('=').unwrap();
+                    meta["labels"][name] = value.into();
+                }
+                ("ports", list) => {
+                    let ports = list
+                        .split(',')
+                        .map(|it| json!({"port": it.parse::<u16>().unwrap()}));
+                    spec["ports"] = ports.collect();
+                }
                 ("status", value) => current = full(value).parse().into_iter().collect(),
                 ("namespace", value) => meta["namespace"] = value.into(),
                 ("protocol", value) => spec["ports"][0]["protocol"] = value.into(),
@@ -58,9 +109,27 @@ fn run(pool: &mut AddressPool, steps: &str) {
             }
         }
         let service = Codec::from_json_value(&json!({"metadata": meta, "spec": spec})).unwrap();
-        pool.observe(key, 1, Request::of(&service), &current);
-        let (given, refused) = pool.allocate(key, &current, &|_| false);
+        let mut request = Request::of(&service, around);
+        if let Some(before) = pool.holders.get(key) {
+            request.on_nodes.clone_from(&before.request.on_nodes);
+            request.announced.clone_from(&before.request.announced);
+        }
+        pool.observe(key, 1, request, &current);
+        let demand = Demand {
+            is_requested: &|_, _| false,
+            endpoints: endpoints.as_ref(),
+        };
+        let (given, refused) = pool.allocate(key, &current, &demand);
+        let modes = pool
+            .ingress(key, &given)
+            .into_iter()
+            .map(|it| it.ip_mode.unwrap());
+        let (on_nodes, announced): (Vec<_>, Vec<_>) =
+            given.iter().zip(modes).partition(|it| it.1 == "Proxy");
         pool.commit(key, 2, &given);
+        let stored = &mut pool.holders.get_mut(key).unwrap().request;
+        stored.on_nodes = on_nodes.into_iter().map(|it| *it.0).collect();
+        stored.announced = announced.into_iter().map(|it| *it.0).collect();
         let expected: Vec<IpAddr> = expected
             .split_whitespace()
             .map(|it| full(it).parse().unwrap())
@@ -94,7 +163,10 @@ fn an_address_moves_only_on_request_or_if_another_service_had_it_first() {
 fn overlapping_ranges_hand_out_each_address_once() {
     let ranges = ["192.0.2.241-192.0.2.250", "192.0.2.245-192.0.2.252"];
     let mut pool = pool("", "");
-    pool.ranges = ranges.map(|it| cidr::parse_range(it).unwrap()).concat();
+    pool.configure(&Spec {
+        load_balancer_ranges: ranges.map(|it| cidr::parse_range(it).unwrap()).concat(),
+        ..Spec::default()
+    });
     for last in 241..=252 {
         run(&mut pool, &format!("s{last} => .{last}"));
     }
@@ -212,4 +284,160 @@ fn a_restored_service_gets_its_former_address_only_if_it_could_request_it() {
          node backup.pintle.io/addresses=.23 => .18
          foreign backup.pintle.io/addresses=.99 => .19",
     );
+}
+
+#[test]
+fn a_service_gets_its_address_from_a_pool_that_admits_it() {
+    let mut spec = json!({"loadBalancerRanges": ["192.0.2.100/31"], "loadBalancerPools": [
+        {"name": "open", "addresses": ["192.0.2.90/32"]},
+        {"name": "manual", "addresses": ["192.0.2.10-192.0.2.13"], "autoAssign": false},
+        {"name": "team", "addresses": ["192.0.2.20/30"], "namespaces": ["two"], "namespaceSelectors": [{"matchLabels": {"team": "a"}}]},
+        {"name": "first", "addresses": ["192.0.2.30/32"], "priority": 1, "serviceSelectors": [{"matchLabels": {"tier": "edge"}}]},
+        {"name": "buggy", "addresses": ["192.0.2.255/32"], "avoidBuggyIPs": true, "autoAssign": false},
+        {"name": "off", "addresses": ["192.0.2.40/30"], "disabled": true},
+    ]});
+    let mut pool = configured(&spec);
+    let steps = "a team=a label=tier=edge => .30
+        b team=a label=tier=edge => .20
+        c namespace=two => .21
+        d => .90
+        e => .100
+        e POOL=manual => .10
+        e POOL=nowhere => .10 ! \"nowhere\" is not in `loadBalancerPools`
+        e => .10
+        f POOL=nowhere => ! \"nowhere\" is not in
+        f POOL=team => ! the pool team is limited
+        f loadBalancerIP=.22 => ! the pool team is limited
+        f backup.pintle.io/addresses=.22 POOL=off => ! the pool off is disabled
+        f POOL=buggy => ! all usable IPv4 addresses in the pool buggy
+        f POOL=manual loadBalancerIP=.101 => ! not in the requested pool
+        f POOL=manual families=IPv6 => ! no IPv6 CIDR in the pool manual
+        f loadBalancerIP=.11 metallb.io/allow-shared-ip=k => .11
+        g metallb.io/allow-shared-ip=k port=1 => .100
+        h status=.40 => .40
+        i backup.pintle.io/addresses=.13 => .13
+        c => .101
+        b => .20 ! the pool team is limited";
+    run(&mut pool, &steps.replace("POOL", "metallb.io/address-pool"));
+    spec["loadBalancerPools"] =
+        json!([{"name": "renamed", "addresses": ["192.0.2.100/31"], "autoAssign": false}]);
+    spec["loadBalancerRanges"] = json!([]);
+    pool.configure(&Spec::from_json(&spec));
+    run(&mut pool, "c => .101\n d => ! no pool assigns");
+}
+
+#[test]
+fn a_held_address_goes_to_no_service_until_all_its_sharers_are_released() {
+    let steps = "a HOLD OLD=.16 KEY =>
+        b HOLD OLD=.16 KEY port=1 =>
+        c => .17
+        d loadBalancerIP=.16 => ! reserved for Service a
+        a OLD=.16 KEY => ! reserved for Service b
+        b OLD=.16 KEY port=1 => .16
+        a OLD=.16 KEY => .16
+        c HOLD loadBalancerIP=.17 =>
+        e => .18"
+        .replace("HOLD", "pintle.io/hold-address=true")
+        .replace("OLD", "backup.pintle.io/addresses")
+        .replace("KEY", "metallb.io/allow-shared-ip=k");
+    run(&mut pool(".16/30", ""), &steps);
+}
+
+#[test]
+fn services_share_the_nodes_addresses_by_port_and_leave_the_hosts_ports() {
+    let mut spec = json!({"loadBalancerNodeAddresses": true});
+    let mut pool = configured(&spec);
+    add_node(&mut pool, "old", "InternalIP=.9 feature=Other");
+    run(&mut pool, "a ports=80,443 => ! no node serves");
+    add_node(
+        &mut pool,
+        "n1",
+        "InternalIP=.1 InternalIP=2001:db8::1 used=22/TCP,25/TCP,53/UDP",
+    );
+    add_node(&mut pool, "n2", "InternalIP=.2 used=22/TCP");
+    add_node(&mut pool, "down", "InternalIP=.3 ready=Unknown used=22/TCP");
+    run(
+        &mut pool,
+        "a ports=80,443 => .1 .2
+         b ports=443,8443 namespace=two => ! port 443/TCP of the nodes' addresses belongs to
+         c port=8443 families=IPv4,IPv6 => .1 .2 2001:db8::1
+         d port=22 => ! port 22/TCP is in use on the host of node n1
+         d ports=22,23 => .1 .2 ! port 22/TCP
+         e port=25 => .2 ! node n1
+         f port=53 endpoint=n2 => .2
+         f port=53 endpoint=gone => .1 .2
+         g port=1 loadBalancerIP=.1 => .1
+         h port=1 loadBalancerIP=.2 => .2
+         i port=2 loadBalancerIP=.77 => ! no node serves",
+    );
+    add_node(&mut pool, "n2", "InternalIP=.2 ExternalIP=198.51.100.2");
+    run(&mut pool, "a ports=80,443 => 198.51.100.2");
+    spec["loadBalancerRanges"] = json!(["192.0.2.16/30"]);
+    pool.configure(&Spec::from_json(&spec));
+    run(
+        &mut pool,
+        "a ports=80,443 => 198.51.100.2\n j port=3 => .16",
+    );
+    pool.configure(&Spec::default());
+    run(
+        &mut pool,
+        "a => ! loadBalancerNodeAddresses\n j => .16 ! loadBalancerNodeAddresses",
+    );
+}
+
+#[test]
+fn labels_select_the_nodes() {
+    const K3S: &str = "svccontroller.k3s.cattle.io";
+    let mut pool = configured(&json!({"loadBalancerNodeAddresses": true}));
+    add_node(&mut pool, "n1", "InternalIP=.1");
+    add_node(
+        &mut pool,
+        "n2",
+        "InternalIP=.2 node.kubernetes.io/exclude-from-external-load-balancers=",
+    );
+    run(&mut pool, "c port=1 => .1");
+    add_node(
+        &mut pool,
+        "n3",
+        &format!("InternalIP=.3 {K3S}/enablelb=true {K3S}/lbpool=x"),
+    );
+    add_node(
+        &mut pool,
+        "n4",
+        &format!("InternalIP=.4 {K3S}/enablelb=true {K3S}/lbpool=y"),
+    );
+    run(
+        &mut pool,
+        &format!("a label={K3S}/lbpool=x => .3\n b label={K3S}/lbpool=y => .4\n c port=1 => .3 .4"),
+    );
+    add_node(
+        &mut pool,
+        "n5",
+        "InternalIP=.5 node-restriction.kubernetes.io/announcer=",
+    );
+    run(&mut pool, "c port=1 => .5");
+}
+
+#[test]
+fn a_pool_may_name_a_nodes_address_but_no_node_takes_an_announced_one() {
+    let mut pool = pool(".1/32 .9/32", "");
+    add_node(&mut pool, "n1", "InternalIP=.1 used=22/TCP");
+    run(
+        &mut pool,
+        "a port=80 => .1
+         b port=443 namespace=two => .1
+         c port=80 => .9
+         d port=22 => ! port 22/TCP is in use on the host
+         d port=443 => ! both use port 443/TCP",
+    );
+    add_node(&mut pool, "liar", "InternalIP=.9");
+    pool.hosts.remove("n1");
+    run(
+        &mut pool,
+        "a port=80 => .1 ! no node serves\n c port=80 => .9",
+    );
+    for (key, mode) in [("a", "Proxy"), ("c", "VIP")] {
+        let ingress = pool.ingress(key, &pool.holders[key].addresses);
+        assert_eq!(ingress[0].ip_mode.as_deref(), Some(mode));
+    }
 }

@@ -52,3 +52,64 @@ fn neighbors_whose_cidrs_miss_the_address_are_named() {
         &parts,
     );
 }
+
+#[test]
+fn a_pending_load_balancer_has_its_cause_and_the_command() {
+    for (settings, annotations, class, parts) in [
+        (
+            "",
+            "",
+            "",
+            vec![r#"-p '{"spec":{"loadBalancerNodeAddresses":true}}'"#],
+        ),
+        (
+            "loadBalancerClasses: [a/b]",
+            "",
+            "loadBalancerClass: c/d",
+            vec![r#"{"loadBalancerClasses":["a/b","c/d"]}"#],
+        ),
+        (
+            "loadBalancerClasses: [c/d]",
+            "",
+            "loadBalancerClass: c/d",
+            vec!["loadBalancerNodeAddresses"],
+        ),
+        (
+            "loadBalancerPools: [{name: lan, addresses: [192.0.2.0/28]}]",
+            "metallb.io/address-pool: wan",
+            "",
+            vec!["pool wan, which does not exist", "loadBalancerPools: lan"],
+        ),
+        (
+            "",
+            "pintle.io/hold-address: 'true'",
+            "",
+            vec!["pintle.io/hold-address-", "no other cluster"],
+        ),
+    ] {
+        let service = format!(
+            "{{apiVersion: v1, kind: Service, metadata: {{name: web, creationTimestamp: '{YESTERDAY}', annotations: {{{annotations}}}}}, spec: {{type: LoadBalancer, {class}}}}}"
+        );
+        let objects = OBJECTS.replace("loadBalancerRanges: [203.0.113.0/28]", settings);
+        problem(
+            &cluster(&[&objects, &service]),
+            "svc/web",
+            &[Code::NoAddress],
+            &parts,
+        );
+    }
+}
+
+#[test]
+fn a_port_of_the_host_is_a_problem_only_if_no_address_serves_it() {
+    let refused = "{ip: 203.0.113.1, ipMode: Proxy, ports: [{port: 22, protocol: TCP, error: pintle.io/HostPortInUse}]}";
+    let with = |ingress: &str| cluster(&[&OBJECTS.replace("{ip: 203.0.113.1}", ingress)]);
+    problem(&with(refused), "svc/web", &[Code::NotServed], &["22/TCP"]);
+    let both = format!("{refused}, {{ip: 203.0.113.2, ipMode: Proxy}}");
+    noted(
+        &with(&both),
+        "svc/web",
+        &[Code::NotServed],
+        &["at 203.0.113.1,"],
+    );
+}

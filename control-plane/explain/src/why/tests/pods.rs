@@ -500,3 +500,38 @@ fn a_slow_init_container_gets_advice_but_is_no_problem() {
         );
     }
 }
+
+#[test]
+fn a_claim_that_fits_on_no_disk_is_named() {
+    let pod = Pod {
+        spec: "volumes: [{name: v, persistentVolumeClaim: {claimName: library}}],",
+        ..POD
+    };
+    let pod = pod.unschedulable(
+        "p",
+        "0/1 nodes are available: 1 node(s) did not have enough free storage.",
+    );
+    let claim = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: library},
+        spec: {storageClassName: big, resources: {requests: {storage: 100Ti}}}, status: {phase: Pending}}";
+    for (provisioner, is_built_in) in [
+        (pintle_kube_types::storage::LOCAL_DRIVER, true),
+        ("csi.example.com", false),
+    ] {
+        let class = format!(
+            "{{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {{name: big}}, provisioner: {provisioner}, volumeBindingMode: WaitForFirstConsumer}}"
+        );
+        let fake = cluster(&[&pod, claim, &class]);
+        let text = problem(
+            &fake,
+            "pod/p",
+            &[Code::Unschedulable],
+            &["claim library requests 100Ti"],
+        );
+        assert_eq!(
+            text.contains("storageclass big --overwrite local.pintle.io/overcommit=true"),
+            is_built_in,
+            "{text}"
+        );
+        assert!(!text.contains("relax"), "{text}");
+    }
+}

@@ -1,0 +1,181 @@
+//! LoadBalancer Services without an address, and their ports that a node's host uses.
+
+use std::collections::BTreeMap;
+
+use pintle_kube_types::cluster_config::{
+    self as config, CLASSES, NODE_ADDRESSES, POOLS, RANGES, Spec,
+};
+use pintle_kube_types::load_balancer::{HOLD, POOL_ANNOTATIONS, PORT_IN_USE, is_held};
+use pintle_kube_types::lookup::{items, text};
+use serde_json::{Value, json};
+
+use super::announcement::CONFIG;
+use super::document::{Document, number};
+use super::inquiry::{Event, Inquiry, Need};
+use super::words::{Command, kubectl, some};
+use super::{Cause, Code, Severity};
+
+/// Seconds that a load balancer may take to assign an address.
+const ADDRESS_TIMEOUT: i64 = 120;
+const SUMMARY: &str = "the LoadBalancer has no external address";
+const FREE_THE_PORT: &str = "Give the Service another port, or move the host's program or the pod's hostPort to another one";
+
+pub(super) async fn causes(inquiry: &mut Inquiry<'_>, service: &Document) -> Vec<Cause> {
+    let ingress = items(&service["status"]["loadBalancer"]["ingress"]);
+    if service["spec"]["type"] != "LoadBalancer" {
+        Vec::new()
+    } else if ingress.is_empty() {
+        vec![no_address(inquiry, service).await]
+    } else {
+        refused_ports(ingress)
+    }
+}
+
+/// A port that no address serves is a problem.
+fn refused_ports(ingress: &[Value]) -> Vec<Cause> {
+    let mut refused: BTreeMap<(i64, &str), Vec<&str>> = BTreeMap::new();
+    for entry in ingress {
+        for port in items(&entry["ports"])
+            .iter()
+            .filter(|it| it["error"] == PORT_IN_USE)
+        {
+            let port = (number(&port["port"]), text(&port["protocol"]));
+            refused.entry(port).or_default().push(text(&entry["ip"]));
+        }
+    }
+    let causes = refused.into_iter().map(|((port, protocol), addresses)| {
+        let severity = if addresses.len() == ingress.len() {
+            Severity::Problem
+        } else {
+            Severity::Note
+        };
+        let summary = format!(
+            "port {port}/{protocol} is not served at {}, where the node's host uses it",
+            some(addresses)
+        );
+        Cause::new(Code::NotServed, severity, summary).advise(FREE_THE_PORT)
+    });
+    causes.collect()
+}
+
+fn set(key: &str, value: &Value) -> Command {
+    Command {
+        line: config::patch_command(&json!({key: value})),
+        change: None,
+    }
+}
+
+fn edit_settings() -> Option<Command> {
+    kubectl(&["edit", "clusterconfig", config::NAME], "", &[])
+}
+
+async fn no_address(inquiry: &mut Inquiry<'_>, service: &Document) -> Cause {
+    let annotations = &service["metadata"]["annotations"];
+    if is_held(annotations[HOLD].as_str()) {
+        return Cause::problem(
+            Code::NoAddress,
+            format!("the annotation {HOLD} keeps the LoadBalancer from getting its address"),
+        )
+        .step(
+            "If no other cluster announces the address, release it",
+            service.kubectl("annotate", &[&format!("{HOLD}-")]),
+        )
+        .requires("no other cluster announces the address");
+    }
+    let events = inquiry.events(service, Need::Detail).await;
+    // The controller records an ignored annotation along with the cause.
+    let failure = events
+        .iter()
+        .find(|it| it.is_warning && it.reason != "InvalidAnnotation");
+    let severity = match failure {
+        Some(_) => Severity::Problem,
+        None => inquiry.overdue(service.created(), ADDRESS_TIMEOUT),
+    };
+    let cause = |summary: &str| {
+        Cause::new(Code::NoAddress, severity, summary).facts(failure.map(Event::describe))
+    };
+    let settings = inquiry
+        .get(&CONFIG, "", config::NAME, Need::Detail)
+        .await
+        .found();
+    let settings = settings.map(|it| Spec::from_json(&it["spec"]));
+    if let Some(class) = service["spec"]["loadBalancerClass"].as_str() {
+        let classes = settings.as_ref().map(|it| it.load_balancer_classes.clone());
+        if !classes.iter().flatten().any(|it| it == class) {
+            let added = classes.map(|all| [all, vec![class.to_owned()]].concat());
+            return cause(&format!(
+                "no controller of the loadBalancerClass {class} has assigned an address"
+            ))
+            .step(
+                format!(
+                    "If none is installed, add the class to {CLASSES}, so that Pintle serves it"
+                ),
+                added.map(|it| set(CLASSES, &json!(it))),
+            )
+            .advise("Otherwise check that controller");
+        }
+    }
+    if let Some(settings) = &settings {
+        let pools = &settings.load_balancer_pools;
+        let mut names = POOL_ANNOTATIONS
+            .iter()
+            .map(|it| text(&annotations[*it]).trim());
+        if let Some(name) = names.find(|it| !it.is_empty())
+            && !pools.is_empty()
+            && pools.iter().all(|it| it.name != name)
+        {
+            return Cause::problem(
+                Code::NoAddress,
+                format!("the Service requests the address pool {name}, which does not exist"),
+            )
+            .fact(format!(
+                "{POOLS}: {}",
+                some(pools.iter().map(|it| &it.name))
+            ))
+            .step(
+                "Correct its address-pool annotation",
+                service.kubectl("edit", &[]),
+            )
+            .step(format!("Or add the pool to {POOLS}"), edit_settings());
+        }
+    }
+    let is_off = settings
+        .as_ref()
+        .map(|it| it.pools().is_empty() && it.load_balancer_node_addresses != Some(true));
+    if is_off == Some(true) {
+        return cause(SUMMARY)
+            .fact("the cluster has no addresses for load balancers")
+            .step(
+                "Serve LoadBalancers at the nodes' own addresses",
+                Some(set(NODE_ADDRESSES, &json!(true))),
+            )
+            .step(
+                format!("Or add unused addresses of the nodes' subnet to {RANGES}"),
+                edit_settings(),
+            );
+    }
+    let requests = [
+        "metallb.io/loadBalancerIPs",
+        "metallb.universe.tf/loadBalancerIPs",
+        "lbipam.cilium.io/ips",
+        "io.cilium/lb-ipam-ips",
+    ];
+    let has_request = service["spec"]["loadBalancerIP"].is_string()
+        || requests.iter().any(|it| annotations[*it].is_string());
+    let has_nodes = settings.is_some_and(|it| it.load_balancer_node_addresses == Some(true));
+    match failure {
+        _ if severity != Severity::Problem => cause(SUMMARY),
+        Some(event) if event.reason == "HostPortInUse" => cause(SUMMARY).advise(FREE_THE_PORT),
+        _ if has_request => cause(SUMMARY).step(
+            format!("Request no address, or a free one of {RANGES} or {POOLS}"),
+            service.kubectl("edit", &[]),
+        ),
+        _ if has_nodes => cause(SUMMARY)
+            .advise("At the nodes' addresses, use ports that no other Service has")
+            .step(format!("Or add unused addresses to {RANGES} or {POOLS}"), edit_settings()),
+        _ => cause(SUMMARY).step(
+            format!("Add addresses to {RANGES} or to a pool that admits the Service, or set {NODE_ADDRESSES}"),
+            edit_settings(),
+        ),
+    }
+}
