@@ -53,11 +53,24 @@ pub(super) async fn local_path(inquiry: &mut Inquiry<'_>, cause: Cause) -> Cause
     }
 }
 
+/// Whether the settings give a LoadBalancer Service an address.
+fn has_addresses(spec: &Value) -> bool {
+    spec[config::NODE_ADDRESSES] == true
+        || !items(&spec[config::RANGES]).is_empty()
+        || !items(&spec[config::POOLS]).is_empty()
+}
+
 /// Adds how to get the bundled ingress controller.
 pub(super) async fn traefik(inquiry: &mut Inquiry<'_>, cause: Cause) -> Cause {
     let key = config::TRAEFIK;
     match settings(inquiry).await {
         Some(it) if it["spec"][key] == true => failure(inquiry, &it, key, cause).await,
+        Some(it) if !has_addresses(&it["spec"]) => offer(
+            cause,
+            "Install the bundled Traefik, and serve it and all other LoadBalancers on the nodes' addresses",
+            &json!({key: true, config::NODE_ADDRESSES: true}),
+        )
+        .requires("no other load balancer controller runs in the cluster"),
         _ => offer(cause, "Install the bundled Traefik", &json!({key: true})),
     }
 }

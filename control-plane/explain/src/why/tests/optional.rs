@@ -26,6 +26,9 @@ fn an_ingress_gets_traefiks_command_and_then_its_faults() {
         &settings("loadBalancerRanges: [192.0.2.0/28]"),
     ]);
     problem(&fake, "ingress/shop", &[Code::NoAddress], &[&install]);
+    let bare = cluster(&[&ingress("", ""), &settings("")]);
+    let both = [r#""traefik":true"#, r#""loadBalancerNodeAddresses":true"#];
+    problem(&bare, "ingress/shop", &[Code::NoAddress], &both);
     // The address is left from a Traefik that was turned off.
     let address = "loadBalancer: {ingress: [{ip: 192.0.2.1}]}";
     fake.apply(&ingress("ingressClassName: traefik", address));
