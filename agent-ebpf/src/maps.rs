@@ -86,7 +86,7 @@ static AFFINITIES: LruHashMap<AffinityKey, Affinity> = LruHashMap::pinned(MAX_AF
 
 /// See [`pintle_ebpf_abi::conntrack::CONNTRACK`].
 #[map]
-static CONNTRACK: Array<u32> = Array::pinned(2, 0);
+static CONNTRACK: Array<u32> = Array::pinned(4, 0);
 
 /// Ports of datagrams that come in fragments, of which only the first one has them.
 #[map]
@@ -348,7 +348,7 @@ pub(crate) fn admits(frontend: &Frontend, at: u32, client: u32) -> bool {
 }
 
 #[inline(always)]
-fn range6(id: u32, address: Address6) -> Key<Range6> {
+pub(crate) fn range6(id: u32, address: Address6) -> Key<Range6> {
     Key::new(Range6::PREFIX + 128, Range6::of(id, address))
 }
 

@@ -13,7 +13,8 @@
 //! When the policies have changed, each flow is judged again by the rules for its opener. Nobody has followed the
 //! TCP connections of a pod without policies. Once it has some, its sockets tell who opened them, and of those
 //! that it only forwards, as for a virtual machine in it, their ports do. A pod's own [`node`] may always connect to it,
-//! and unless the pod is [`STRICT`], the pod to the node.
+//! and unless the pod is [`STRICT`], the pod to the node. ClusterNetworkPolicies compile to the same rule sets, and their
+//! [`variants`].
 //! Who reacts next: [`drops`](crate::drops) hears of what is dropped, and DROPS counts it by pod.
 
 pub(crate) mod deferred;
@@ -22,8 +23,10 @@ mod fragment;
 pub(crate) mod node;
 mod opener;
 mod subject;
+mod variants;
 
 use aya_ebpf::programs::TcContext;
+use pintle_ebpf_abi::tiers::listed_protocol;
 use pintle_ebpf_abi::{EVERY_PORT, FlowKey, NO_PORT, POD, Pod, REMOTE, Reason, STRICT, Verdict};
 
 use crate::ip::IPPROTO_TCP;
@@ -189,7 +192,12 @@ fn judge(
     let is_forwarded = || way == Way::In && packet::is_forwarded(ctx);
     if rules != 0 && !allows(rules, flow, port) {
         let is_strict = opener == POD && pod.flags & STRICT != 0;
-        if is_strict || is_forwarded() || !node::has_address(flow.destination) {
+        if is_strict {
+            let is_established = role == Role::Within || state > POD | CERTAIN;
+            if !variants::allow(flow, rules, pod.ifindex, is_established) {
+                return Err(reason);
+            }
+        } else if is_forwarded() || !node::has_address(flow.destination) {
             return Err(reason);
         }
     }
@@ -226,7 +234,7 @@ fn allows(rules: u32, flow: &FlowKey, port: u16) -> bool {
     match maps::ports(rules, flow.destination) {
         NO_PORT => false,
         EVERY_PORT => true,
-        ports => maps::has_port(ports, flow.protocol as u16, port),
+        ports => maps::has_port(ports, listed_protocol(flow.protocol as u8).into(), port),
     }
 }
 

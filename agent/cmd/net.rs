@@ -247,11 +247,15 @@ fn policy(view: &View, list: &NetList) -> Result<()> {
     let head = ["POD", "ADDRESS", "INGRESS", "EGRESS"];
     let words = |isolation: &Option<Isolation>| match isolation {
         None => "open".to_owned(),
-        Some(isolation) => format!(
-            "{} ({} rules)",
-            isolation.policies.join(", "),
-            isolation.rules.len()
-        ),
+        Some(isolation) => {
+            let cluster = isolation.cluster_rules.iter();
+            let mut names: Vec<_> = cluster
+                .map(|it| format!("clusternetworkpolicy/{}", it.policy))
+                .collect();
+            names.dedup();
+            names.extend(isolation.policies.iter().cloned());
+            format!("{} ({} rules)", names.join(", "), isolation.rules.len())
+        }
     };
     print(list, head, rows, |row| {
         [
@@ -294,7 +298,46 @@ fn rules(row: &PolicyRow) -> Result<()> {
             lines.push([direction, "none", ""].map(str::to_owned));
         }
     }
-    table::print(&lines)
+    table::print(&lines)?;
+    cluster_rules(row)
+}
+
+/// The rules of a pod's ClusterNetworkPolicies, and the addresses of their domain names.
+fn cluster_rules(row: &PolicyRow) -> Result<()> {
+    let mut rules = vec![["TIER", "PRIORITY", "POLICY", "RULE", "ACTION"].map(str::to_owned)];
+    let mut names = vec![["DOMAIN", "ADDRESS", "EXPIRES"].map(str::to_owned)];
+    for it in row
+        .ingress
+        .iter()
+        .chain(&row.egress)
+        .flat_map(|it| &it.cluster_rules)
+    {
+        rules.push(
+            [
+                &it.tier,
+                &it.priority.to_string(),
+                &it.policy,
+                &it.rule,
+                &it.action,
+            ]
+            .map(String::clone),
+        );
+        names.extend(it.resolved.iter().map(|it| {
+            let expires = it
+                .remaining_seconds
+                .map_or_else(|| "expired".to_owned(), |it| format!("in {it}s"));
+            [it.domain.clone(), it.address.to_string(), expires]
+        }));
+    }
+    if rules.len() > 1 {
+        writeln!(std::io::stdout())?;
+        table::print(&rules)?;
+    }
+    if names.len() > 1 {
+        writeln!(std::io::stdout())?;
+        table::print(&names)?;
+    }
+    Ok(())
 }
 
 /// Which drops, and how they are shown.

@@ -695,6 +695,7 @@ impl Agent {
                     kubernetes_version: kubernetes_version(&inner.config.version),
                     missing_controllers: missing,
                     runtime_handlers: inner.config.runtime_handlers.clone(),
+                    has_network_plugins: inner.net.config.has_plugins(),
                 },
                 address: inner.net.address.clone(),
                 kubelet_port: inner.port.watch(),

@@ -719,3 +719,10 @@
   guard: The name must be the hash of that claim's namespace, name and snapshot.
   tests:
     - control-plane/transfer/src/partial_restore/tests.rs::what_is_in_the_cluster_stays
+- input: a pod's DNS queries, and the responses for a domain that its owner controls
+  writer: tenant
+  used_for: the addresses that the domainNames of a ClusterNetworkPolicy allow
+  guard: Only the queried name counts, only for the pod that asked, and a pod's addresses are limited.
+  tests:
+    - agent/datapath/src/network/node/tests/policy/tiers.rs::a_name_allows_its_addresses_for_one_pod_until_the_ttl_ends
+    - proto/kube-types/src/cluster_policy.rs::a_wildcard_matches_whole_labels

@@ -1,6 +1,7 @@
 //! NetworkPolicies as users write them, between pods of two nodes and from outside.
 
 mod strict;
+mod tiers;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};

@@ -51,7 +51,23 @@ first_port_only() {
 check policy-port-name-means-the-first-port first_port_only
 node_reaches_isolated_pod() { timeout 5 wget -q -O- "http://[$pod]:81/" && timeout 5 wget -q -O- http://10.96.0.80/; }
 check node-reaches-an-isolated-pod node_reaches_isolated_pod
-k delete networkpolicies,pods -l test=policy --wait=false
+k apply -f - <<'END'
+apiVersion: policy.networking.k8s.io/v1alpha2
+kind: ClusterNetworkPolicy
+metadata: {name: names, labels: {test: policy}}
+spec:
+  tier: Admin
+  priority: 1
+  subject: {pods: {podSelector: {matchLabels: {app: client}}}}
+  egress:
+  - {action: Accept, to: [{domainNames: ['*.default.pod.cluster.local']}]}
+END
+allowed_by_name() {
+    at=$(k get pod twice -o 'jsonpath={.status.podIP}' | tr . -) &&
+        k exec client -- timeout 5 wget -q -O- "http://$at.default.pod.cluster.local.:90/hostname"
+}
+check cluster-policy-allows-a-domain-name allowed_by_name
+k delete clusternetworkpolicies,networkpolicies,pods -l test=policy --wait=false
 
 # Of two Nodes with overlapping podCIDRs, only the first gets a route.
 k create -f - <<'END'

@@ -15,12 +15,14 @@ use crate::{ESTABLISHED, FINISHED, LAST, OPENING, ROUTE_FLAGS, SEEN, TCP_TIMEOUT
 pub const EVICTIONS: &str = "EVICTIONS";
 /// The queues divide [`EVICTIONS`] into this many equal parts.
 pub const QUEUE_PARTS: u32 = 6;
-/// An array of settings that the agent writes, at the next two indexes.
+/// An array of settings that the agent writes, at the indexes below.
 pub const CONNTRACK: &str = "CONNTRACK";
 /// The slots in one of the [`QUEUE_PARTS`].
 pub const PART_SIZE: u32 = 0;
 /// 1 if `FLOWS` and `POD_FLOWS` are those of an earlier release, and may hold connections.
 pub const HAS_LEGACY: u32 = 1;
+/// The host's `nf_conntrack_udp_timeout`, and at the next index its `nf_conntrack_udp_timeout_stream`.
+pub const HOST_TIMEOUTS: u32 = 2;
 
 /// Flag: the flags below and [`OPENING`] are valid.
 pub const CURRENT: u32 = 1 << 31;

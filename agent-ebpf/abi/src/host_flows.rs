@@ -9,8 +9,6 @@ pub const HOST_FLOWS: &str = "HOST_FLOWS";
 pub const WATCHED_PORTS: &str = "WATCHED_PORTS";
 /// The entries of [`WATCHED_PORTS`].
 pub const WORDS: u32 = 1_024;
-/// 0 → `nf_conntrack_udp_timeout` and `nf_conntrack_udp_timeout_stream`. Only the agent writes it.
-pub const HOST_TIMEOUTS: &str = "HOST_TIMEOUTS";
 
 /// The local address, the remote address, and then both ports in that order, all as on the wire. An IPv4 address is
 /// IPv4-mapped.

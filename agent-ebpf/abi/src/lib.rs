@@ -29,7 +29,7 @@ pub const VERSION: u32 = 10;
 /// namespaces are whose. Programs of before and after an upgrade use them at the same time. What they
 /// hold must mean the same beside any other map, so no number of a rule set is in them; those of services
 /// follow from their names.
-pub const LASTING: [(&str, u32); 32] = [
+pub const LASTING: [(&str, u32); 33] = [
     (map::PEERS, 1),
     (map::UDP_FLOWS, 1),
     (map::CONNECTED, 1),
@@ -62,6 +62,7 @@ pub const LASTING: [(&str, u32); 32] = [
     (table::BATCHES, 1),
     (conntrack::EVICTIONS, 1),
     (map::ARENA, 1),
+    (tiers::RESOLVED, 1),
 ];
 
 /// Folder of the [`LASTING`] maps, below that of an instance.
@@ -158,6 +159,10 @@ pub const EVERY_PORT: u32 = u32::MAX;
 pub const REMOTE: u32 = 0;
 /// Who opened a flow: the pod.
 pub const POD: u32 = 1;
+/// In [`Verdict::opener`], shifted left by the sender: it has sent a packet other than the first SYN.
+pub const SENT_PACKET: u32 = 1 << 8;
+/// Shifted likewise: it has sent a FIN.
+pub const SENT_FIN: u32 = 1 << 10;
 
 /// Address of frontends that are at all addresses of the node.
 pub const ANYWHERE: u32 = 0;
@@ -401,6 +406,7 @@ pub mod link;
 pub mod map;
 pub mod sample;
 pub mod table;
+pub mod tiers;
 
 /// Who gives an [`alias`], and to whom.
 #[repr(u8)]

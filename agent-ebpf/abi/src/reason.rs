@@ -34,8 +34,8 @@ macro_rules! reasons {
 }
 
 reasons! {
-    PolicyIngress = 0, "policy-ingress", "no ingress rule of the destination pod's NetworkPolicies allows it";
-    PolicyEgress = 1, "policy-egress", "no egress rule of the source pod's NetworkPolicies allows it";
+    PolicyIngress = 0, "policy-ingress", "no ingress rule of the destination pod's NetworkPolicies allows it, or a ClusterNetworkPolicy denies it";
+    PolicyEgress = 1, "policy-egress", "no egress rule of the source pod's NetworkPolicies allows it, or a ClusterNetworkPolicy denies it";
     NoConnection = 2, "no-connection", "a packet of an isolated pod belongs to no tracked connection";
     NoEndpoints = 3, "no-endpoints", "the Service has no ready endpoints";
     SourceRange = 4, "source-range", "the client is outside the Service's loadBalancerSourceRanges";

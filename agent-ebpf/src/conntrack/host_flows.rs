@@ -8,10 +8,12 @@ use aya_ebpf::helpers::generated::bpf_skb_load_bytes;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::{Array, LruHashMap};
 use aya_ebpf::programs::TcContext;
+use pintle_ebpf_abi::conntrack::HOST_TIMEOUTS;
 use pintle_ebpf_abi::host_flows::{HostFlow, HostFlowKey, WORDS};
 
 use crate::argument::checked;
 use crate::ip6;
+use crate::maps::conntrack_setting;
 use crate::packet::{Packet, TO_CLUSTER_IP};
 use crate::table::seconds;
 
@@ -23,9 +25,6 @@ static HOST_FLOWS: LruHashMap<HostFlowKey, HostFlow> = LruHashMap::pinned(4_096,
 
 #[map]
 static WATCHED_PORTS: Array<u64> = Array::pinned(WORDS, 0);
-
-#[map]
-static HOST_TIMEOUTS: Array<[u32; 2]> = Array::pinned(1, 0);
 
 /// Whether a UDP frontend has this port, or is about to get it.
 #[inline(always)]
@@ -79,21 +78,18 @@ extern "C" fn note_host_flow(skb: *mut __sk_buff, packet: &Packet, is_reply: u32
             key.swap(word, word + 4);
         }
     }
-    let Some([timeout, stream_timeout]) = HOST_TIMEOUTS.get(0) else {
-        return 0;
-    };
     let now = seconds();
     // SAFETY: an LRU element may be reused meanwhile, which at worst extends another flow.
     let flow = HOST_FLOWS.get_ptr_mut(key).map(|it| unsafe { &mut *it });
     if let Some(flow) = flow.filter(|it| it.expires >= now) {
         let is_stream = flow.is_answered != 0 && now.wrapping_sub(flow.opened) >= STREAM_AGE;
-        flow.expires = now + if is_stream { stream_timeout } else { timeout };
+        flow.expires = now + conntrack_setting(HOST_TIMEOUTS + u32::from(is_stream));
         flow.is_answered |= is_reply;
         return 1;
     }
     if is_reply == 0 {
         let flow = HostFlow {
-            expires: now + timeout,
+            expires: now + conntrack_setting(HOST_TIMEOUTS),
             opened: now,
             is_answered: 0,
         };

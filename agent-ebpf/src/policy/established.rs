@@ -11,7 +11,7 @@ use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::conntrack::{PARTIAL_TIMEOUT, UDP_STREAM_TIMEOUT, UDP_TIMEOUT};
 use pintle_ebpf_abi::kept::PolicyFlow;
 use pintle_ebpf_abi::table::{Table, Tracked};
-use pintle_ebpf_abi::{FlowKey, POD, TCP_TIMEOUT, Verdict, mix};
+use pintle_ebpf_abi::{FlowKey, POD, SENT_FIN, SENT_PACKET, TCP_TIMEOUT, Verdict, mix};
 
 use super::deferred::defer_update;
 use super::opener;
@@ -21,12 +21,8 @@ use crate::table::{self, Share, seconds};
 use crate::{alias, maps, tuple};
 
 // The bits of `Verdict::opener` above the opener. The programs of 0.3.0 ignore them.
-/// Shifted left by the sender: it has sent a packet other than the first SYN.
-const SEEN: u32 = 1 << 8;
-const BOTH_SEEN: u32 = SEEN | SEEN << 1;
-/// Shifted likewise: it has sent a FIN.
-const FINISHED: u32 = 1 << 10;
-const BOTH_FINISHED: u32 = FINISHED | FINISHED << 1;
+const BOTH_SEEN: u32 = SENT_PACKET | SENT_PACKET << 1;
+const BOTH_FINISHED: u32 = SENT_FIN | SENT_FIN << 1;
 /// The flow is in the table.
 const KEPT: u32 = 1 << 12;
 /// It needs no entry there: a socket accounts for it, or it is closed, or it is ICMP.
@@ -54,7 +50,7 @@ pub(super) fn has_room(pod: u32) -> bool {
 #[inline(always)]
 pub(super) fn is_due(state: u32, sender: u32, flags: u8, is_next_second: bool) -> bool {
     state & SETTLED == 0
-        && (is_next_second || flags & (FIN | RST) != 0 || state & SEEN << sender == 0)
+        && (is_next_second || flags & (FIN | RST) != 0 || state & SENT_PACKET << sender == 0)
 }
 
 /// Advances the state of a flow by a packet that has passed.
@@ -118,12 +114,12 @@ extern "C" fn advance(flow: *const FlowKey, sender: u32, flags: u32) -> u32 {
     };
     let (before, sender, flags) = (verdict.opener, sender & POD, flags as u8);
     let mut state = before;
-    let is_answered = state & SEEN << (sender ^ 1) != 0;
+    let is_answered = state & SENT_PACKET << (sender ^ 1) != 0;
     if flow.protocol != u32::from(IPPROTO_TCP) || sender != state & POD || is_answered {
-        state |= SEEN << sender;
+        state |= SENT_PACKET << sender;
     }
     if flags & FIN != 0 {
-        state |= FINISHED << sender;
+        state |= SENT_FIN << sender;
     }
     if flags & RST != 0 {
         // If it was forged, the next packets establish the flow again.

@@ -65,7 +65,7 @@ pub(crate) const SECTIONS: &[(&str, &[Row])] = &[
         ("addonPath", "`/etc/pintle/addons` (`DATA_DIR/addons`)", "the directory of [manifests that are applied and pruned](addons.md)"),
         ("nodeCertificateLife", "`365d`", "validity of node certificates"),
         ("secretsKeyFile", "none: derived from the CA key", "[root keys for Secrets](security.md#use-a-key-file), one per line; read at startup"),
-        ("authenticationConfigFile", "none", "an `AuthenticationConfiguration` for [OIDC login](security.md#oidc-login); read at startup"),
+        ("authenticationConfigFile", "none", "an `AuthenticationConfiguration` for [OIDC login](security.md#oidc-login); reloaded"),
         ("raftPort", "`2380`", "Raft port; closed on a single server"),
         ("storeQuota", "follows memory and disk", "this server's limits of the [store's quota](clusters.md#store-quota); at least `16Mi`"),
         ("raftAdvertise", "the API's address", "Raft address advertised to other servers"),
@@ -115,7 +115,7 @@ pub(crate) const SECTIONS: &[(&str, &[Row])] = &[
     ("DNS", &[
         ("dns.hosts dns.stubDomains dns.rewrites", "none", "[rules of cluster DNS](networking.md#hosts-stub-domains-and-rewrites); an edit of one in a file writes all three"),
     ]),
-    ("Encryption", &[
+    ("Between nodes", &[
         ("imageSharing", "`false`", "nodes [fetch images from one another](images.md#sharing-between-nodes)"),
         ("wireGuard", "`false`", "[encrypts](wireguard.md) pod and Service traffic between nodes"),
     ]),

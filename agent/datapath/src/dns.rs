@@ -75,7 +75,8 @@ pub struct DnsConfig {
     /// Address and port to answer at, usually the tenth address of the Service range, port 53.
     /// The address need not exist yet.
     pub listen: SocketAddr,
-    /// Steers port 53 of an IPv4 address to the sockets; `None`: they are bound to `listen`.
+    /// Steers port 53 of an IPv4 address to the sockets, and allows the addresses of `domainNames`. `None`: the sockets
+    /// are bound to `listen`.
     pub steering: Option<DataPath>,
     /// Addresses of all Services, for reverse look-ups.
     pub service_ranges: Vec<IpNet>,
@@ -118,6 +119,7 @@ pub struct Dns {
     address: SocketAddr,
     /// As long as it is open, whoever keeps the sockets knows that there is an agent.
     kept: Option<io::PipeWriter>,
+    data_path: Option<DataPath>,
     zone: Arc<RwLock<Zone>>,
     handle: DnsHandle,
     changes: mpsc::UnboundedReceiver<ClusterChange>,
@@ -152,6 +154,7 @@ impl Dns {
             address: config.listen,
             source,
         };
+        let data_path = config.steering.clone();
         let steering = match config.listen {
             SocketAddr::V4(address) => config.steering.map(|data_path| (data_path, address)),
             SocketAddr::V6(_) => None,
@@ -190,6 +193,7 @@ impl Dns {
             retiring,
             address,
             kept,
+            data_path,
             zone: zone.clone(),
             handle: DnsHandle {
                 changes: sender,
@@ -226,6 +230,7 @@ impl Dns {
             self.handle.rules.clone(),
             synced.subscribe(),
             Forwarder::new(self.handle.upstreams.clone()),
+            self.data_path.take(),
         );
         if let Some(sockets) = self.retiring {
             let stop = shutdown.child_token();

@@ -61,6 +61,7 @@ pub use paths::{Choice, Choices, Path as PeerPath, PathReport, Prober};
 pub use plugins::{PluginsConfig, PluginsError};
 pub use pod_cidrs::{PeerTable, PodCidrs};
 pub(crate) use pod_cidrs::{Site, internal_ips};
+pub(crate) use policy::Ruling;
 pub(crate) use policy::isolating;
 pub use policy::{Direction, Explainer, Opinion, Policies, PolicyHandle};
 pub use request::{IPS, MAC, PodRequest, PortMapping, RequestError};

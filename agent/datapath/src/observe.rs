@@ -25,6 +25,7 @@ pub mod maps;
 pub mod metrics;
 pub mod names;
 pub mod rules;
+pub mod tiers;
 pub mod trace;
 pub mod traffic;
 pub mod view;

@@ -70,9 +70,13 @@ use crate::links::{HostFirewall, Masquerade, XdpMode};
 
 pub use api_address::ApiFrontend;
 pub use arrivals::ServiceBackends;
+#[cfg(test)]
+pub(crate) use datapath::MAX_PER_POD;
 pub use datapath::probe::{lacks_context_types, probe_programs};
 pub use datapath::{DataPath, PodLink};
-pub(crate) use datapath::{Isolation, PortPrefix, RemoteRange};
+pub(crate) use datapath::{
+    Isolation, PortPrefix, RemoteRange, Variants, domain_selector, split_key,
+};
 pub use error::DataPathError;
 pub use hook::has_tcx;
 pub(crate) use local_endpoints::local_endpoints;

@@ -55,6 +55,8 @@ pub struct NodeFacts {
     pub missing_controllers: Vec<&'static str>,
     /// The handlers that RuntimeClasses may name.
     pub runtime_handlers: RuntimeHandlers,
+    /// Whether it has `podNetwork: cni`.
+    pub has_network_plugins: bool,
 }
 
 /// What to do about missing controllers.
@@ -188,6 +190,10 @@ pub fn status(
         type_: "Hostname".to_owned(),
         address: facts.name.clone(),
     });
+    let plugins = facts
+        .has_network_plugins
+        .then_some(node_features::NETWORK_PLUGINS);
+    let features = node_features::DECLARED.into_iter().chain(plugins);
     NodeStatus {
         capacity: Some(capacity),
         allocatable: Some(allocatable),
@@ -198,7 +204,7 @@ pub fn status(
                 port: facts.kubelet_port.into(),
             }),
         }),
-        declared_features: Some(node_features::DECLARED.map(str::to_owned).into()),
+        declared_features: Some(features.map(str::to_owned).collect()),
         features: Some(NodeFeatures {
             supplemental_groups_policy: Some(true),
         }),
@@ -420,6 +426,7 @@ mod tests {
             kubernetes_version: "v1.36.0-pintle".into(),
             missing_controllers: missing,
             runtime_handlers: RuntimeHandlers::default(),
+            has_network_plugins: false,
         }
     }
 

@@ -355,7 +355,10 @@ impl Link {
             cluster_id: self.cluster_id.value.clone(),
             resources: RESOURCES
                 .into_iter()
-                .chain([pintle_kube_types::bgp::GROUP_RESOURCE])
+                .chain([
+                    pintle_kube_types::bgp::GROUP_RESOURCE,
+                    pintle_kube_types::cluster_policy::GROUP_RESOURCE,
+                ])
                 .map(str::to_owned)
                 .collect(),
             agent_id: self.agent_id.clone(),

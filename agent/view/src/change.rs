@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use pintle_kube_types::cluster_dns::ClusterDns;
+use pintle_kube_types::cluster_policy::{Addresses, ClusterPolicy};
 use pintle_kube_types::node_session::NetworkSettings;
 
 use crate::journal::Changes;
@@ -39,6 +40,8 @@ pub enum ClusterChange {
 pub enum PolicyChange {
     /// A NetworkPolicy appeared or changed, or is gone.
     Policy(String, Option<Arc<NetworkPolicy>>),
+    /// A ClusterNetworkPolicy appeared or changed, or is gone.
+    ClusterPolicy(String, Option<(Arc<ClusterPolicy>, Addresses)>),
     /// The labels of a namespace. Told of only while there are policies, as are peers.
     Namespace(String, Option<Arc<Namespace>>),
     /// A pod of any node: its labels, addresses and named ports.

@@ -19,6 +19,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use parking_lot::Mutex;
 use pintle_kube_codec::Codec;
+use pintle_kube_types::cluster_policy::{self, ClusterPolicy};
 use pintle_kube_types::node_session::NetworkSettings;
 use pintle_proto::node::{Change, Delta, Resource};
 use tokio::sync::{mpsc, watch};
@@ -280,6 +281,11 @@ impl ClusterState {
     /// The NetworkPolicies of a namespace.
     pub fn network_policies(&self, namespace: &str) -> Vec<Arc<NetworkPolicy>> {
         self.0.lock().policies.of_namespace(namespace)
+    }
+
+    /// The ClusterNetworkPolicies that select a pod, with their names, in the order of evaluation.
+    pub fn cluster_policies(&self, pod: &Pod) -> Vec<(String, Arc<ClusterPolicy>)> {
+        self.0.lock().policies.selecting(pod)
     }
 
     /// Applies a batch of the control plane and tells the subscribers; true when it changed anything.
@@ -629,6 +635,10 @@ impl Inner {
             }
             Resource::NetworkPolicy | Resource::Namespace | Resource::PeerPod => {
                 self.policies.change(change, &mut news.policies);
+            }
+            Resource::Unspecified if change.group_resource == cluster_policy::GROUP_RESOURCE => {
+                news.policies
+                    .extend(self.policies.put_cluster_policy(change));
             }
             Resource::Unspecified if bgp::is_config(change) => {}
             Resource::Unspecified => news.storage.extend(self.storage.change(change)),

@@ -6,6 +6,7 @@ pub(crate) mod anonymous;
 pub(crate) mod certificate;
 pub(crate) mod claim_status;
 pub(crate) mod cluster_config;
+pub(crate) mod cluster_policy;
 pub(crate) mod devices;
 pub(crate) mod escalation;
 pub(crate) mod expression;

@@ -20,6 +20,7 @@ mod autoscaler;
 mod balancer;
 mod budget;
 mod catalog;
+mod cluster_policy;
 mod connection;
 mod container;
 mod deletion;
@@ -132,6 +133,9 @@ fn explain<'a>(inquiry: &'a mut Inquiry<'_>, object: &'a Document) -> BoxFuture<
             ("batch", "CronJob") => job::cron_job(inquiry, object).await,
             ("networking.k8s.io", "Ingress") => ingress::explain(inquiry, object).await,
             ("networking.k8s.io", "NetworkPolicy") => isolation::policy(inquiry, object).await,
+            ("policy.networking.k8s.io", "ClusterNetworkPolicy") => {
+                cluster_policy::explain(inquiry, object).await
+            }
             ("policy", "PodDisruptionBudget") => budget::explain(inquiry, object).await,
             ("resource.k8s.io", "ResourceClaim") => devices::claim(inquiry, object).await,
             ("scheduling.k8s.io", "PodGroup") => scheduling::pod_group(inquiry, object).await,

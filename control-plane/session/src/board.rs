@@ -5,13 +5,14 @@
 //! of its node and a node's heartbeat none of the others'. Who reacts next: the [`super::feed`]
 //! of each session.
 //!
-//! - What every node is told of (the other nodes, Services, EndpointSlices, CSIDrivers, NetworkPolicies and,
+//! - What every node is told of (the other nodes, Services, EndpointSlices, CSIDrivers, network policies and,
 //!   while there are any, their [`peers`]) is encoded once and numbered ([`Posts`]); a session
 //!   remembers the one number up to which its node knows all.
 //! - What concerns a node alone (its object, its pods, what they use, its [`storage`]) goes to the inboxes of its
 //!   sessions as keys.
 
 mod bgp;
+mod cluster_policies;
 mod data;
 mod pacing;
 mod peers;
@@ -31,8 +32,11 @@ use k8s_openapi::api::networking::v1::{NetworkPolicy, ServiceCIDR};
 use k8s_openapi::api::storage::v1::{CSINode, VolumeAttachment};
 use parking_lot::Mutex;
 use pintle_api::auth::graph::Graph;
-use pintle_client::{Cached, Client, Informer, InformerEvent, Kind, PodView, View, object_key};
+use pintle_client::{
+    Cached, Client, DynamicObject, Informer, InformerEvent, Kind, PodView, View, object_key,
+};
 use pintle_kube_types::cluster_dns::ClusterDns;
+use pintle_kube_types::cluster_policy::{self, Addresses};
 use pintle_kube_types::nat;
 use pintle_kube_types::wireguard;
 use pintle_supervisor::{Supervisor, contain_sync};
@@ -57,6 +61,7 @@ struct Inner {
     informers: Informers,
     /// Cluster DNS, with `strictNetworkPolicy`.
     strict_dns: Option<ClusterDns>,
+    addresses: Addresses,
     state: Mutex<State>,
     /// Number of the newest post that the sessions were woken for.
     newest: watch::Sender<u64>,
@@ -72,6 +77,7 @@ pub(super) struct Informers {
     pub(super) services: Informer<Service>,
     pub(super) endpoint_slices: Informer<EndpointSlice>,
     pub(super) network_policies: Informer<NetworkPolicy>,
+    cluster_policies: Informer<DynamicObject>,
     pub(super) namespaces: Informer<Namespace>,
     pub(super) config_maps: Informer<Cached<ConfigMap>>,
     pub(super) secrets: Informer<Cached<Secret>>,
@@ -101,8 +107,10 @@ impl Informers {
 #[derive(Default)]
 struct State {
     posts: Posts,
-    /// Keys of the NetworkPolicies: without any, nobody is told of their peers.
+    /// Keys of the NetworkPolicies and ClusterNetworkPolicies: without any, nobody is told of their peers.
     policies: HashSet<String>,
+    /// The label keys of nodes that each ClusterNetworkPolicy reads.
+    node_selectors: HashMap<String, BTreeSet<String>>,
     /// Keys of the pods of each node.
     pods: HashMap<String, BTreeSet<Arc<str>>>,
     readers: HashMap<u64, (Arc<str>, Arc<Inbox>)>,
@@ -233,6 +241,11 @@ impl Posts {
 }
 
 impl State {
+    /// The keys of the labels that peer nodes are posted with.
+    fn node_labels(&self) -> BTreeSet<String> {
+        self.node_selectors.values().flatten().cloned().collect()
+    }
+
     fn tell_node(&self, node: &str, kind: Watched, key: &str) {
         for id in self.of_node.get(node).into_iter().flatten() {
             if let Some((_, inbox)) = self.readers.get(id) {
@@ -286,10 +299,15 @@ impl State {
 
 impl Board {
     /// An empty board, which [`run`](Self::run) fills.
-    pub(crate) fn new(client: &Client, strict_dns: Option<ClusterDns>) -> Self {
+    pub(crate) fn new(
+        client: &Client,
+        strict_dns: Option<ClusterDns>,
+        addresses: Addresses,
+    ) -> Self {
         Self {
             inner: Arc::new(Inner {
                 strict_dns,
+                addresses,
                 informers: Informers {
                     client: client.clone(),
                     nodes: client.informer(),
@@ -297,6 +315,7 @@ impl Board {
                     services: client.informer(),
                     endpoint_slices: client.informer(),
                     network_policies: client.informer(),
+                    cluster_policies: client.dyn_informer(&cluster_policy::RESOURCE),
                     namespaces: client.informer(),
                     config_maps: client.informer(),
                     secrets: client.informer(),
@@ -365,6 +384,7 @@ impl Board {
                 it.shared(Watched::EndpointSlice, key, event);
             }),
             self.handle(&informers.network_policies, Self::network_policy),
+            self.handle_cluster_policies(),
             self.handle(&informers.namespaces, Self::namespace),
             self.handle(&informers.config_maps, |it, key, _| {
                 it.used(Watched::ConfigMap, key);
@@ -405,7 +425,8 @@ impl Board {
     }
 
     fn node(&self, key: &str, event: &InformerEvent<Node>) {
-        let object = present(event).and_then(peer);
+        let labels = self.inner.state.lock().node_labels();
+        let object = present(event).and_then(|node| peer(node, &labels));
         let mut state = self.inner.state.lock();
         state.tell_node(key, Watched::Node, key);
         if state.posts.put(Watched::PeerNode, key, object) {
@@ -611,7 +632,7 @@ pub(super) fn json<K: Kind>(object: &K) -> Option<Bytes> {
 
 /// A node as its peers see it. The same however often its status is refreshed, so that a
 /// heartbeat of one node is not sent to all others.
-fn peer(node: &Node) -> Option<Bytes> {
+fn peer(node: &Node, labels: &BTreeSet<String>) -> Option<Bytes> {
     let spec = node.spec.as_ref()?;
     let addresses: Vec<_> = node
         .status
@@ -628,6 +649,11 @@ fn peer(node: &Node) -> Option<Bytes> {
         "spec": {"podCIDR": spec.pod_cidr, "podCIDRs": spec.pod_cidrs},
         "status": {"addresses": addresses},
     });
+    for key in labels {
+        if let Some(value) = node.metadata.labels.as_ref().and_then(|it| it.get(key)) {
+            object["metadata"]["labels"][key] = value.as_str().into();
+        }
+    }
     if let Some(address) = nat::observed(node) {
         object["metadata"]["annotations"][nat::OBSERVED] = address.to_string().into();
     }
@@ -677,7 +703,7 @@ mod tests {
             .unwrap()
         };
         let mut posts = Posts::default();
-        let mut put = |node: &Node| posts.put(Watched::PeerNode, "b", peer(node));
+        let mut put = |node: &Node| posts.put(Watched::PeerNode, "b", peer(node, &BTreeSet::new()));
         assert!(put(&node("1", "True", "192.0.2.2")));
         assert!(!put(&node("2", "False", "192.0.2.2")));
         assert!(put(&node("3", "True", "192.0.2.3")));

@@ -59,6 +59,7 @@ impl Source for Objects<'_> {
             | Watched::Service
             | Watched::EndpointSlice
             | Watched::NetworkPolicy
+            | Watched::ClusterPolicy
             | Watched::Namespace
             | Watched::PeerPod => None,
         }

@@ -11,6 +11,7 @@ use pintle_api::auth::UserInfo;
 use pintle_client::Client;
 use pintle_datastore::Datastore;
 use pintle_kube_types::cluster_dns::ClusterDns;
+use pintle_kube_types::cluster_policy::Addresses;
 use pintle_pki::service_account::ServiceAccountTokens;
 use pintle_progress::Progress;
 use pintle_proto::MAX_MESSAGE_BYTES;
@@ -101,7 +102,16 @@ pub struct SessionConfig {
 pub fn serve(config: SessionConfig) -> Routes {
     let supervisor = &config.supervisor;
     let (shutdown, tasks) = (supervisor.shutdown(), supervisor.requests());
-    let board = Board::new(&config.client, config.strict_dns);
+    let addresses = Addresses {
+        dns: config.settings.cluster_dns.parse().ok(),
+        pod_cidrs: config
+            .settings
+            .pod_cidr
+            .split(',')
+            .map(|it| it.trim().to_owned())
+            .collect(),
+    };
+    let board = Board::new(&config.client, config.strict_dns, addresses);
     board.supervise(supervisor);
     config.sessions.report_on(board.informers().nodes.clone());
     let (client, keys, sessions) = (

@@ -51,7 +51,9 @@ pub(super) enum Watched {
     EndpointSlice,
     /// Every NetworkPolicy.
     NetworkPolicy,
-    /// The labels of every namespace, while there is a NetworkPolicy.
+    /// Every ClusterNetworkPolicy.
+    ClusterPolicy,
+    /// The labels of every namespace, while there is a policy of either kind.
     Namespace,
     /// Every pod as policies see it, while there is one.
     PeerPod,
@@ -89,6 +91,7 @@ impl Watched {
             Self::Secret => Resource::Secret,
             Self::Pod => Resource::Pod,
             Self::Bgp
+            | Self::ClusterPolicy
             | Self::CsiDriver
             | Self::CsiNode
             | Self::Attachment
@@ -105,7 +108,11 @@ impl Watched {
 }
 
 /// The kinds that an agent receives only if its Hello names them.
-const ON_REQUEST: [(Watched, &str); 6] = [
+const ON_REQUEST: [(Watched, &str); 7] = [
+    (
+        Watched::ClusterPolicy,
+        pintle_kube_types::cluster_policy::GROUP_RESOURCE,
+    ),
     (Watched::Bgp, pintle_kube_types::bgp::GROUP_RESOURCE),
     (Watched::CsiDriver, "csidrivers.storage.k8s.io"),
     (Watched::CsiNode, "csinodes.storage.k8s.io"),

@@ -45,6 +45,21 @@ pub struct Check {
     pub result: Outcome,
     /// What was observed, or why nothing was.
     pub detail: String,
+    /// Set if a ClusterNetworkPolicy denies the connection, or would accept it by a domain name.
+    #[serde(rename = "clusterPolicy", skip_serializing_if = "Option::is_none")]
+    pub cluster_policy: Option<Box<ClusterDenial>>,
+}
+
+/// The part that ClusterNetworkPolicies have in a denial.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ClusterDenial {
+    /// The policy with the `Deny` rule. `None`: NetworkPolicies deny it.
+    pub policy: Option<String>,
+    /// The `domainNames` of earlier rules, which cluster DNS has not resolved to the address for this pod.
+    pub domains: Vec<String>,
+    /// The address of cluster DNS.
+    pub dns: Option<IpAddr>,
 }
 
 impl Stage {
@@ -54,6 +69,7 @@ impl Stage {
             stage: self,
             result,
             detail: detail.into(),
+            cluster_policy: None,
         }
     }
 }

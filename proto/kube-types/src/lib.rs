@@ -46,6 +46,7 @@ pub mod balancing;
 pub mod bgp;
 pub mod cluster_config;
 pub mod cluster_dns;
+pub mod cluster_policy;
 pub mod connection;
 pub mod device_claims;
 pub mod dns_rules;

@@ -1,5 +1,7 @@
 //! Names in a Node's `status.declaredFeatures`. The API refuses a pod update that the pod's node cannot carry out.
 
+/// Enforces ClusterNetworkPolicies on Pintle's pod network.
+pub const CLUSTER_NETWORK_POLICY: &str = "ClusterNetworkPolicy";
 /// Applies the `dns` setting of the ClusterConfig.
 pub const DNS_RULES: &str = "DNSRules";
 /// Gives containers the devices of `status.extendedResourceClaimStatus`. A kubelet does so without declaring it.
@@ -24,9 +26,12 @@ pub const HANDLERS: &str = "RuntimeHandlers";
 pub const SECONDARY_NETWORKS: &str = "SecondaryNetworks";
 /// Serves the ClusterIPs of every ServiceCIDR.
 pub const SERVICE_CIDRS: &str = "ServiceCIDRs";
+/// Has `podNetwork: cni`. Only such nodes declare it.
+pub const NETWORK_PLUGINS: &str = "ThirdPartyPodNetwork";
 
 /// What this version's agent declares, sorted. A server of 0.4.0 withholds a feature from a node that does not declare it.
-pub const DECLARED: [&str; 12] = [
+pub const DECLARED: [&str; 13] = [
+    CLUSTER_NETWORK_POLICY,
     DNS_RULES,
     EXTENDED_RESOURCE_CLAIMS,
     RESOURCE_CLAIMS,

@@ -212,6 +212,7 @@ fn facts(name: &str, address: IpAddr, version: &str) -> NodeFacts {
     NodeFacts {
         name: name.to_owned(),
         kubelet_port: 0,
+        has_network_plugins: false,
         taints: pintle_agent::node::taints::NodeTaints::default(),
         external_ip: None,
         labels: BTreeMap::from([("hollow".to_owned(), "true".to_owned())]),

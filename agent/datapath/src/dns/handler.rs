@@ -1,7 +1,9 @@
 //! One DNS request: from the rules or the zone, or forwarded, and the response written.
 //!
-//! Watches the zone; changes nothing. Who reacts next: the client.
+//! Watches the zone. Before a response leaves, the data path allows its addresses for the pod, if a ClusterNetworkPolicy
+//! accepts the name. Who reacts next: the client.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +19,7 @@ use tokio::time::timeout;
 use super::forward::Forwarder;
 use super::rules::{Rules, Verdict};
 use super::zone::{Answer, Reply, Zone};
+use crate::service::DataPath;
 
 /// How long a question about the cluster waits after a start for the Services to be known.
 const SYNC_PATIENCE: Duration = Duration::from_secs(3);
@@ -26,6 +29,10 @@ const PAYLOAD: u16 = 1_232;
 const PLAIN_PAYLOAD: u16 = 512;
 /// Aliases followed within the cluster before giving up.
 const MAX_ALIASES: usize = 8;
+/// Seconds past its TTL for which an address allows new connections. The JVM caches any response this long.
+const TTL_GRACE: u32 = 30;
+/// The longest TTL that counts for that.
+const MAX_TTL: u32 = 86_400;
 
 /// Answers requests.
 #[derive(Clone, Debug)]
@@ -34,6 +41,7 @@ pub(super) struct Handler {
     rules: Arc<RwLock<Rules>>,
     synced: watch::Receiver<bool>,
     forwarder: Arc<Forwarder>,
+    data_path: Option<DataPath>,
 }
 
 /// A reply, and whether this server is the authority for it.
@@ -48,12 +56,30 @@ impl Handler {
         rules: Arc<RwLock<Rules>>,
         synced: watch::Receiver<bool>,
         forwarder: Forwarder,
+        data_path: Option<DataPath>,
     ) -> Self {
         Self {
             zone,
             rules,
             synced,
             forwarder: Arc::new(forwarder),
+            data_path,
+        }
+    }
+
+    /// Only the queried name counts: the owner of any other name could put an accepted one into its CNAME chain.
+    fn allow(&self, client: IpAddr, name: &Name, reply: &Reply) {
+        let records = reply.answers.iter();
+        let addresses: Vec<_> = records.clone().filter_map(|it| it.data.ip_addr()).collect();
+        let (Some(data_path), IpAddr::V4(client), false) =
+            (&self.data_path, client, addresses.is_empty())
+        else {
+            return;
+        };
+        let ttl = records.map(|it| it.ttl).fold(MAX_TTL, u32::min) + TTL_GRACE;
+        if let Err(error) = data_path.allow_resolved(client, &name.to_ascii(), &addresses, ttl) {
+            let error = pintle_util::error::chain(&error);
+            tracing::warn!(%client, error, "failed to allow the addresses of a domain name");
         }
     }
 
@@ -189,6 +215,11 @@ impl RequestHandler for Handler {
             Ok(info) => {
                 let mut outcome = self.answer(info.query.original(), dnssec).await;
                 spread(&mut outcome.reply, request.metadata.id);
+                self.allow(
+                    request.src().ip(),
+                    info.query.original().name(),
+                    &outcome.reply,
+                );
                 outcome
             }
         };

@@ -145,7 +145,7 @@ impl Plugins {
         self.config.networks.as_ref()?;
         Some(match self.network() {
             Ok((file, network)) => format!(
-                "pods are connected by the CNI network {} ({}); its plugins are responsible for NetworkPolicy and routes between nodes",
+                "pods are connected by the CNI network {} ({}); its plugins are responsible for NetworkPolicy, ClusterNetworkPolicy and routes between nodes",
                 network.name,
                 file.display()
             ),

@@ -1,4 +1,4 @@
-//! NetworkPolicies, enforced on this node.
+//! NetworkPolicies and ClusterNetworkPolicies, enforced on this node.
 //!
 //! Watches NetworkPolicies, the pods of this node and, by labels, those of all nodes. Looks for the
 //! difference between what the policies of each pod here allow and what the kernel enforces, and
@@ -7,7 +7,8 @@
 //!
 //! - [`rules`]: a policy's selectors, ranges and ports.
 //! - [`cluster`]: who they speak of.
-//! - [`compile`]: both become rule sets (pure).
+//! - [`tiers`]: the ordered rules of ClusterNetworkPolicies, and the [`nodes`] that they select (pure).
+//! - [`compile`]: all of these become rule sets (pure).
 //! - [`capacity`]: which of them fit into the maps (pure).
 //! - [`table`]: what the maps hold, and the writes to what they should hold (pure).
 //! - [`sync`]: does them.
@@ -18,10 +19,12 @@ mod capacity;
 mod cluster;
 mod compile;
 mod explain;
+mod nodes;
 mod ports;
 mod rules;
 pub(crate) mod sync;
 mod table;
+mod tiers;
 
 use std::time::Duration;
 
@@ -33,9 +36,10 @@ use super::NetworkError;
 use crate::service::DataPath;
 use sync::Synchroniser;
 
-pub use compile::Direction;
 pub(crate) use explain::isolating;
 pub use explain::{Explainer, Opinion};
+pub use rules::Direction;
+pub(crate) use tiers::Ruling;
 
 /// When writes that failed are tried again, if nothing changes before. Nobody tells when a map has
 /// room.

@@ -12,12 +12,14 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use pintle_ebpf_abi::{Dropped, Reason};
+use pintle_kube_types::cluster_policy::{Action, DENIED};
 use pintle_kube_types::external::namespace_of;
 use pintle_util::reason::NO_INGRESS_RULE;
 use pintle_view::{Announcement, ClusterState, EventSink};
 
 use super::names::{Names, protocol_name};
-use crate::network::{Direction, isolating};
+use super::tiers;
+use crate::network::{Direction, Explainer, Ruling, isolating};
 
 /// `reason` of the Events.
 const REASON: &str = "NetworkPolicyDenied";
@@ -80,10 +82,10 @@ impl Denials {
 
     /// Takes a drop, of whatever reason.
     pub(super) fn take(&mut self, dropped: &Dropped, address: &dyn Fn(u32) -> IpAddr) {
-        if let Some((pod, message)) = self.announce(dropped, address) {
+        if let Some((pod, reason, message)) = self.announce(dropped, address) {
             let announcement = Announcement {
                 warning: true,
-                reason: REASON,
+                reason,
                 message,
                 field_path: None,
             };
@@ -96,7 +98,7 @@ impl Denials {
         &mut self,
         dropped: &Dropped,
         address: &dyn Fn(u32) -> IpAddr,
-    ) -> Option<(Arc<Pod>, String)> {
+    ) -> Option<(Arc<Pod>, &'static str, String)> {
         let (direction, remote) = match Reason::of(dropped.reason)? {
             Reason::PolicyIngress => (Direction::Ingress, dropped.source),
             Reason::PolicyEgress => (Direction::Egress, dropped.destination),
@@ -120,19 +122,57 @@ impl Denials {
         // Few, by what is said above.
         let names = Names::of(&self.state);
         let ends = (address(remote), address(dropped.destination));
-        let message = words(dropped, direction, ends, &names, namespace, &policies);
-        Some((pod, message))
+        let ruling = self
+            .ruling(&pod, direction, ends.0, dropped)
+            .unwrap_or_default();
+        let (reason, cause) = match ruling.decision.filter(|it| it.action == Action::Deny) {
+            Some(rule) => (DENIED, format!("{rule} denies it{}", rule.reason)),
+            None => (REASON, no_rule(direction, &policies)),
+        };
+        let mut message = format!(
+            "Denied {}: {cause}",
+            connection(dropped, direction, ends, &names, namespace)
+        );
+        if !ruling.domains.is_empty() {
+            message += "; its domainNames allow only addresses that cluster DNS has given this pod";
+            let dns_policy = pod.spec.as_ref().and_then(|it| it.dns_policy.as_deref());
+            if let Some(other @ ("Default" | "None")) = dns_policy {
+                message = format!("{message}, which has dnsPolicy {other}");
+            }
+        }
+        Some((pod, reason, message))
+    }
+
+    fn ruling(
+        &self,
+        pod: &Pod,
+        direction: Direction,
+        remote: IpAddr,
+        dropped: &Dropped,
+    ) -> Option<Ruling> {
+        if !tiers::has_rules(&self.state, pod, direction) {
+            return None;
+        }
+        let key = format!(
+            "{}/{}",
+            pod.metadata.namespace.as_ref()?,
+            pod.metadata.name.as_ref()?
+        );
+        let port = (
+            u8::try_from(dropped.protocol).ok()?,
+            u16::from_be(dropped.destination_port),
+        );
+        Explainer::of(&self.state, Vec::new()).ruling(&key, direction, (remote, port), &|_| false)
     }
 }
 
 /// Names only objects of `namespace`, whose users read the Event.
-fn words(
+fn connection(
     dropped: &Dropped,
     direction: Direction,
     (remote, destination): (IpAddr, IpAddr),
     names: &Names,
     namespace: &str,
-    policies: &[String],
 ) -> String {
     let protocol = u8::try_from(dropped.protocol).unwrap_or_default();
     let port = u16::from_be(dropped.destination_port);
@@ -147,7 +187,7 @@ fn words(
         0 => String::new(),
         port => format!(" port {port}"),
     };
-    let what = match direction {
+    match direction {
         Direction::Ingress => {
             let service = names.service_of(destination, port, protocol);
             let service = service.filter(|it| !is_foreign(it.trim_start_matches("Service ")));
@@ -160,18 +200,20 @@ fn words(
             format!("{kind} from {remote}{at}")
         }
         Direction::Egress => format!("{kind} to {remote}{at}"),
-    };
+    }
+}
+
+fn no_rule(direction: Direction, policies: &[String]) -> String {
     let no_rule = |of: String| match direction {
         Direction::Ingress => NO_INGRESS_RULE.with([&of]),
         Direction::Egress => format!("no egress rule of {of} allows it"),
     };
-    let policies = match policies {
+    match policies {
         // They have changed since.
         [] => "NetworkPolicies do not allow it".to_owned(),
         [one] => no_rule(format!("NetworkPolicy {one}")),
         several => no_rule(format!("NetworkPolicies {}", several.join(", "))),
-    };
-    format!("Denied {what}: {policies}")
+    }
 }
 
 /// The pod of this node with that address.
@@ -217,7 +259,7 @@ mod tests {
         let mut denials = denials();
         let mut said = |reason, source| {
             let said = denials.announce(&dropped(reason, source, 80, 10), &v4);
-            said.map(|(pod, message)| (pod.metadata.name.clone().unwrap(), message))
+            said.map(|(pod, _, message)| (pod.metadata.name.clone().unwrap(), message))
         };
         let (pod, message) = said(Reason::PolicyIngress, [10, 244, 1, 4]).unwrap();
         assert_eq!(pod, "web");
@@ -237,9 +279,8 @@ mod tests {
         let ends = (v4(dropped.source), v4(dropped.destination));
         let names = Names::of(&cluster());
         assert_eq!(
-            words(&dropped, Direction::Ingress, ends, &names, "other", &[]),
-            "Denied TCP from a Pod of another namespace (10.244.1.4) to port 80: \
-             NetworkPolicies do not allow it"
+            connection(&dropped, Direction::Ingress, ends, &names, "other"),
+            "TCP from a Pod of another namespace (10.244.1.4) to port 80"
         );
     }
 

@@ -5,6 +5,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
+use pintle_ebpf_abi::tiers::{OTHER_PROTOCOLS, listed_protocol};
 use pintle_ebpf_abi::{EVERY_PORT, NO_PORT, Pod, PortKey, Prefix, STRICT, map};
 use pintle_kube_types::cluster_dns;
 use pintle_kube_types::connection::Isolation;
@@ -86,9 +87,9 @@ impl RuleSets {
         match ports {
             NO_PORT => false,
             EVERY_PORT => true,
-            ports => self
-                .ranges(ports)
-                .any(|own| own.protocol == protocol && (own.first..=own.last).contains(&port)),
+            ports => self.ranges(ports).any(|own| {
+                own.protocol == listed_protocol(protocol) && (own.first..=own.last).contains(&port)
+            }),
         }
     }
 
@@ -148,6 +149,7 @@ impl PortRange {
     fn name(self) -> String {
         let protocol = protocol_name(self.protocol);
         match (self.first, self.last) {
+            _ if self.protocol == OTHER_PROTOCOLS => "other protocols".to_owned(),
             (0, u16::MAX) => protocol,
             (first, last) if first == last => format!("{protocol} {first}"),
             (first, last) => format!("{protocol} {first}-{last}"),

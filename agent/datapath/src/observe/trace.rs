@@ -4,6 +4,7 @@
 //! BPF programs have; which policies select a pod, on whatever node, is what this node knows of the cluster.
 
 mod hop;
+mod ruling;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -12,6 +13,7 @@ use pintle_ebpf_abi::{
     ANYWHERE, ANYWHERE_6, Backend, BackendKey, ELSEWHERE, Frontend, FrontendKey, INSIDE, OUTSIDE,
     RESTRICTED, STRICT, map,
 };
+use pintle_kube_types::connection::ClusterDenial;
 use pintle_kube_types::wireguard::PublicKey;
 use serde::Serialize;
 
@@ -92,6 +94,9 @@ pub struct Trace {
     pub steps: Vec<Step>,
     /// What is in the way, when nothing gets through.
     pub blocked_by: Option<String>,
+    /// The part that ClusterNetworkPolicies have in that.
+    #[serde(skip)]
+    pub cluster_policy: Option<Box<ClusterDenial>>,
 }
 
 /// Stands for the node itself among clients of that family.
@@ -460,7 +465,15 @@ impl View {
                 Direction::Egress => ("egress", "to"),
             };
             let opinions = explainer.opinions(pod, direction, remote, (end.protocol, end.port));
-            if opinions.is_empty() {
+            let tiers = self.tiers(
+                explainer,
+                sets,
+                (pod, pods.get(&own)),
+                direction,
+                (remote, end),
+            )?;
+            let tiers = tiers.filter(|_| own != remote);
+            if opinions.is_empty() && tiers.is_none() {
                 let words = format!("no NetworkPolicy isolates Pod {pod} for {word}");
                 trace.step("policy", Outcome::Ok, words);
                 continue;
@@ -483,7 +496,16 @@ impl View {
                     .is_some_and(|node| self.node_of(own).as_deref() == Some(node))
                     || self.cluster_dns == Some(remote)
             };
-            let is_strict = match pods.get(&own) {
+            if let Some(tiers) = &tiers
+                && (tiers.is_decided() || opinions.is_empty())
+            {
+                tiers.conclude(&format!("Pod {pod} {what}"), is_own_node, trace);
+                if trace.blocked_by.is_some() {
+                    return Ok(());
+                }
+                continue;
+            }
+            let is_strict = match pods.get(&own).filter(|_| tiers.is_none()) {
                 Some(pod) => direction == Direction::Egress && pod.flags & STRICT != 0,
                 None => opinions.iter().any(|one| one.is_strict),
             };
@@ -509,9 +531,19 @@ impl View {
                 let words = format!(
                     "Pod {pod} is isolated for {word} by NetworkPolicy {names}, and no rule allows {what}{note}"
                 );
-                trace.block("policy", words);
+                match &tiers {
+                    Some(tiers) => tiers.deny(None, &words, trace),
+                    None => trace.block("policy", words),
+                }
                 return Ok(());
             };
+            if let Some(tiers) = &tiers {
+                tiers.allow(&words, is_own_node, trace);
+                if trace.blocked_by.is_some() {
+                    return Ok(());
+                }
+                continue;
+            }
             let set = pods.get(&own).map_or(0, |pod| match direction {
                 Direction::Ingress => pod.ingress,
                 Direction::Egress => pod.egress,

@@ -22,6 +22,7 @@ use super::firewall::Firewall;
 use super::maps::{LiveMaps, MapsError};
 use super::names::{Names, PortOwner, protocol_name};
 use super::rules::{Rule, RuleSets};
+use super::tiers::{self, ClusterRule};
 use crate::network::{Direction, Explainer, isolating};
 
 /// Why there is nothing to see.
@@ -104,6 +105,9 @@ pub struct PolicyRow {
 pub struct Isolation {
     /// The policies that select the pod.
     pub policies: Vec<String>,
+    /// The rules of the ClusterNetworkPolicies that do, in the order of evaluation.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub cluster_rules: Vec<ClusterRule>,
     /// Number of the rule set in the maps; pods that are treated alike share one.
     pub rule_set: u32,
     /// What it says.
@@ -264,18 +268,25 @@ impl View {
         let mut rows = Vec::new();
         for (address, pod) in self.pods()? {
             let key = self.names.pod(address).unwrap_or_default();
-            let isolation = |set: u32, direction| {
-                (set != 0).then(|| Isolation {
+            let isolation = |set: u32, direction| -> Result<_, MapsError> {
+                let cluster_rules = match self.state.pod(key) {
+                    Some(object) => {
+                        tiers::rules((&self.state, &self.maps), (&object, &pod), direction)?
+                    }
+                    None => Vec::new(),
+                };
+                Ok((set != 0).then(|| Isolation {
                     policies: self.isolating(key, direction),
+                    cluster_rules,
                     rule_set: set,
                     rules: sets.rules(set),
-                })
+                }))
             };
             rows.push(PolicyRow {
                 pod: key.to_owned(),
                 address: address.to_string(),
-                ingress: isolation(pod.ingress, Direction::Ingress),
-                egress: isolation(pod.egress, Direction::Egress),
+                ingress: isolation(pod.ingress, Direction::Ingress)?,
+                egress: isolation(pod.egress, Direction::Egress)?,
             });
         }
         rows.sort();

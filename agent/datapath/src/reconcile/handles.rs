@@ -58,7 +58,7 @@ pub struct Config {
 
 impl Config {
     /// Whether CNI plugins connect new pods.
-    pub(super) fn has_plugins(&self) -> bool {
+    pub fn has_plugins(&self) -> bool {
         self.plugins.networks.is_some()
     }
 

@@ -24,6 +24,7 @@ mod aliases;
 mod cgroup;
 mod counts;
 mod dns;
+mod domains;
 mod firewall;
 mod flows;
 mod host_flows;
@@ -69,6 +70,10 @@ use crate::links::Masquerade;
 use crate::sys::{self, bpf};
 use aliases::AliasMaps;
 use counts::Counts;
+use domains::Domains;
+#[cfg(test)]
+pub(crate) use domains::MAX_PER_POD;
+pub(crate) use domains::{Variants, domain_selector, split_key};
 use firewall::FirewallTable;
 use host_flows::HostFlowMaps;
 use isolation::{Isolated, PolicyMaps};
@@ -132,6 +137,7 @@ struct Inner {
     /// Whether the maps have the pods that were connected before they were made.
     has_pods: watch::Sender<bool>,
     loaded: Mutex<Loaded>,
+    domains: Mutex<Domains>,
 }
 
 #[derive(Debug)]
@@ -312,6 +318,7 @@ impl DataPath {
             counts: take(&mut ebpf, map::SERVICES)?,
             aliases: AliasMaps::take(&mut ebpf, Tables::at(&config.bpffs_dir))?,
         };
+        let domains = Mutex::new(Domains::take(&mut ebpf, &config.bpffs_dir)?);
         let aliases = AliasBook::default();
         aliases.adopt(maps.aliases.read()?);
         maps.set_namespace(HOST, own_namespace()?)?;
@@ -326,6 +333,7 @@ impl DataPath {
                 masquerade: config.masquerade,
                 aliases,
                 firewall,
+                domains,
                 has_pods: watch::Sender::new(has_pods),
                 loaded: Mutex::new(Loaded {
                     log,

@@ -3,11 +3,12 @@
 //! Watches the same Deltas and keeps the policies, the namespaces' labels and the pods of all nodes
 //! as policies see them. Who reacts next: the pod network, by [`PolicyChange`]s.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
+use pintle_kube_types::cluster_policy::{Addresses, ClusterPolicy, GROUP_RESOURCE, Sent};
 use pintle_proto::node::{Change, Delta, Resource};
 use tokio::sync::mpsc;
 
@@ -17,9 +18,26 @@ use crate::PolicyChange;
 #[derive(Debug, Default)]
 pub(super) struct Policies {
     objects: BTreeMap<String, Arc<NetworkPolicy>>,
+    cluster: BTreeMap<String, Received>,
     namespaces: BTreeMap<String, Arc<Namespace>>,
     peers: BTreeMap<String, Arc<Pod>>,
     subscribers: Vec<mpsc::UnboundedSender<Vec<PolicyChange>>>,
+}
+
+/// A ClusterNetworkPolicy.
+#[derive(Debug)]
+struct Received {
+    policy: Arc<ClusterPolicy>,
+    addresses: Addresses,
+    /// As the server sent it, for the checkpoint.
+    json: Vec<u8>,
+}
+
+impl Received {
+    fn change(&self, name: &str) -> PolicyChange {
+        let policy = (self.policy.clone(), self.addresses.clone());
+        PolicyChange::ClusterPolicy(name.to_owned(), Some(policy))
+    }
 }
 
 impl Policies {
@@ -37,7 +55,56 @@ impl Policies {
             .objects
             .iter()
             .map(|(key, object)| PolicyChange::Policy(key.clone(), Some(object.clone())));
-        namespaces.chain(peers).chain(policies)
+        let cluster = self.cluster.iter().map(|(name, it)| it.change(name));
+        namespaces.chain(peers).chain(policies).chain(cluster)
+    }
+
+    /// The ClusterNetworkPolicies that select a pod, in the order of evaluation.
+    pub(super) fn selecting(&self, pod: &Pod) -> Vec<(String, Arc<ClusterPolicy>)> {
+        let namespace = pod
+            .metadata
+            .namespace
+            .as_ref()
+            .and_then(|it| self.namespaces.get(it));
+        let namespace = namespace.and_then(|it| it.metadata.labels.as_ref());
+        let mut found: Vec<_> = (self.cluster.iter())
+            .filter(|(_, it)| {
+                it.policy
+                    .subject
+                    .selects(namespace, pod.metadata.labels.as_ref())
+            })
+            .map(|(name, it)| (name.clone(), it.policy.clone()))
+            .collect();
+        found.sort_by_key(|(_, it)| (it.tier, it.priority));
+        found
+    }
+
+    /// `None` if the copy stays as it is.
+    pub(super) fn put_cluster_policy(&mut self, change: &Change) -> Option<PolicyChange> {
+        let name = &change.key;
+        if change.object.is_empty() {
+            self.cluster.remove(name)?;
+            return Some(PolicyChange::ClusterPolicy(name.clone(), None));
+        }
+        if self
+            .cluster
+            .get(name)
+            .is_some_and(|it| it.json == change.object)
+        {
+            return None;
+        }
+        let sent = serde_json::from_slice::<Sent>(&change.object).inspect_err(|error| {
+            tracing::error!(name, %error, "failed to decode a ClusterNetworkPolicy; keeping the previous version");
+        });
+        let sent = sent.ok()?;
+        let received = Received {
+            policy: Arc::new(ClusterPolicy::read(&sent.spec).0),
+            addresses: sent.addresses,
+            json: change.object.to_vec(),
+        };
+        let told = received.change(name);
+        self.cluster.insert(name.clone(), received);
+        Some(told)
     }
 
     pub(super) fn objects(&self) -> &BTreeMap<String, Arc<NetworkPolicy>> {
@@ -72,6 +139,12 @@ impl Policies {
 
     pub(super) fn snapshot(&self, changes: &mut Vec<Change>) {
         encode(changes, Resource::NetworkPolicy, &self.objects);
+        changes.extend(self.cluster.iter().map(|(name, it)| Change {
+            resource: Resource::Unspecified.into(),
+            group_resource: GROUP_RESOURCE.to_owned(),
+            key: name.clone(),
+            object: it.json.clone().into(),
+        }));
         encode(changes, Resource::Namespace, &self.namespaces);
         encode(changes, Resource::PeerPod, &self.peers);
     }
@@ -81,6 +154,13 @@ impl Policies {
         for key in missing(&mut self.objects, delta, Resource::NetworkPolicy) {
             told.push(PolicyChange::Policy(key, None));
         }
+        let named = delta
+            .changes
+            .iter()
+            .filter(|it| it.group_resource == GROUP_RESOURCE);
+        let named: BTreeSet<&String> = named.map(|it| &it.key).collect();
+        let gone = self.cluster.extract_if(.., |name, _| !named.contains(name));
+        told.extend(gone.map(|(name, _)| PolicyChange::ClusterPolicy(name, None)));
         for key in missing(&mut self.namespaces, delta, Resource::Namespace) {
             told.push(PolicyChange::Namespace(key, None));
         }
@@ -173,11 +253,34 @@ mod tests {
                 PolicyChange::Peer(key, object) => format!("peer {key} {}", object.is_some()),
                 PolicyChange::Pod(key, object) => format!("pod {key} {}", object.is_some()),
                 PolicyChange::Strict(dns) => format!("strict {}", dns.is_some()),
+                PolicyChange::ClusterPolicy(key, it) => format!("cluster {key} {}", it.is_some()),
                 PolicyChange::Nodes(..) => "nodes".to_owned(),
                 PolicyChange::Synced => "synced".to_owned(),
             });
         }
         seen
+    }
+
+    #[test]
+    fn a_cluster_policy_is_in_the_checkpoint_until_a_snapshot_lacks_it() {
+        let state = ClusterState::new();
+        let snapshot = |changes| Delta {
+            snapshot: true,
+            changes,
+            ..Delta::default()
+        };
+        state.apply(&snapshot(vec![Change {
+            group_resource: GROUP_RESOURCE.to_owned(),
+            object: r#"{"spec": {"tier": "Admin", "subject": {"namespaces": {}}}}"#.into(),
+            ..gone(Resource::Unspecified, "guard")
+        }]));
+        let copy = ClusterState::new();
+        copy.recall(&state.snapshot());
+        let mut changes = copy.subscribe_policies();
+        assert_eq!(seen(&mut changes), ["cluster guard true", "synced"]);
+        assert_eq!(copy.cluster_policies(&Pod::default()).len(), 1);
+        copy.apply(&snapshot(Vec::new()));
+        assert_eq!(seen(&mut changes), ["cluster guard false"]);
     }
 
     #[test]

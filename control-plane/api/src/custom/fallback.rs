@@ -1,4 +1,5 @@
-//! Definitions that are served while no CRD of their name is established: volume snapshots and secondary networks.
+//! Definitions that are served while no CRD of their name is established: volume snapshots, secondary networks and
+//! ClusterNetworkPolicies.
 //!
 //! They are not stored, because Helm and `kubectl create` refuse to install a CRD that exists. Their objects have
 //! the keys of custom resources, so a user's CRD takes them over.
@@ -15,7 +16,11 @@ use crate::storage::value::Encoded;
 pub(super) const UID: &str = "built-in";
 
 /// The source of each definition, by the name of its CRD.
-pub(super) const DEFINITIONS: [(&str, &str); 4] = [
+pub(super) const DEFINITIONS: [(&str, &str); 5] = [
+    (
+        pintle_kube_types::cluster_policy::GROUP_RESOURCE,
+        include_str!("fallback/cluster_policy.json"),
+    ),
     (
         "network-attachment-definitions.k8s.cni.cncf.io",
         include_str!("fallback/network.json"),

@@ -15,6 +15,7 @@ use crate::admission::announcer::AnnouncerAnnotations;
 use crate::admission::anonymous::AnonymousBinding;
 use crate::admission::claim_status::ClaimStatus;
 use crate::admission::cluster_config::ClusterConfig;
+use crate::admission::cluster_policy::ClusterPolicies;
 use crate::admission::devices::AdminAccess;
 use crate::admission::in_use::ClaimInUse;
 use crate::admission::ingress_class::DefaultIngressClass;
@@ -69,6 +70,7 @@ pub(super) fn admission(
         Box::new(ClaimResize(lister.clone())),
         Box::new(DefaultIngressClass(lister.clone())),
         Box::new(PolicyDns(lister.clone(), config.exempt_dns)),
+        Box::new(ClusterPolicies(lister.clone())),
         Box::new(ServiceAddresses::new(lister, config)),
         Box::new(AnnouncerAnnotations(authorizers.clone())),
         Box::new(ClusterConfig::new(lister, config)),

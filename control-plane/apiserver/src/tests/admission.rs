@@ -7,6 +7,7 @@ use pintle_kube_types::patch::merge::merge_patch;
 use super::*;
 
 mod claims;
+mod cluster_policy;
 mod devices;
 mod inputs;
 mod networks;

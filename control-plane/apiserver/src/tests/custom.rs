@@ -595,7 +595,7 @@ async fn discovery_orders_groups_by_name_and_versions_by_priority() {
         let last: Value = groups
             .as_array()
             .unwrap()
-            .last_chunk::<4>()
+            .last_chunk::<5>()
             .unwrap()
             .to_vec()
             .into();
@@ -605,6 +605,7 @@ async fn discovery_orders_groups_by_name_and_versions_by_priority() {
                 "a.example.com",
                 "example.com",
                 "k8s.cni.cncf.io",
+                "policy.networking.k8s.io",
                 "snapshot.storage.k8s.io"
             ])
         );

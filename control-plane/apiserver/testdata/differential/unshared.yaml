@@ -28,6 +28,10 @@
   kind: NetworkAttachmentDefinition
   metadata: {name: lan}
   spec: {config: '{"cniVersion": "1.0.0", "type": "macvlan"}'}
+- apiVersion: policy.networking.k8s.io/v1alpha2
+  kind: ClusterNetworkPolicy
+  metadata: {name: metadata}
+  spec: {tier: Admin, priority: 1, subject: {namespaces: {}}, egress: [{action: Deny, to: [{networks: [192.0.2.0/24]}]}]}
 - apiVersion: snapshot.storage.k8s.io/v1
   kind: VolumeSnapshotClass
   metadata: {name: fast}

@@ -9,7 +9,7 @@ mod name;
 mod report;
 mod service;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use jiff::Timestamp;
 use pintle_kube_types::connection::{Check, Outcome, Stage};
@@ -43,6 +43,7 @@ pub(super) async fn from_pod(
         inquiry: Inquiry::new(api, now),
         client,
         to,
+        nameservers: Vec::new(),
         steps: Vec::new(),
         causes: Vec::new(),
     };
@@ -108,6 +109,8 @@ struct Walk<'a> {
     inquiry: Inquiry<'a>,
     client: Document,
     to: &'a Destination,
+    /// Those that have resolved its name.
+    nameservers: Vec<IpAddr>,
     steps: Vec<Observation>,
     causes: Vec<Cause>,
 }
@@ -130,6 +133,7 @@ impl Walk<'_> {
         let Some(resolved) = self.resolve().await else {
             return self.early_summary();
         };
+        self.nameservers.clone_from(&resolved.nameservers);
         let Some((port, protocol)) = self.port(&resolved.name).await else {
             return self.early_summary();
         };
@@ -211,6 +215,7 @@ impl Walk<'_> {
             stage,
             result,
             detail,
+            ..
         } = &step.check;
         if *result == Outcome::Unknown {
             self.inquiry.skip(&report::lowercase(stage), detail, need);

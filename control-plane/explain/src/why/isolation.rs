@@ -14,7 +14,7 @@ use super::document::{Document, has_ended, plain, selector, time};
 use super::inquiry::{Event, Inquiry, Need};
 use super::ports::{declared, protocol, samples, target};
 use super::words::{count, kubectl, some};
-use super::{Cause, Code, Finding, Severity, workload};
+use super::{Cause, Code, Finding, Severity, cluster_policy, workload};
 use crate::{ApiError, Meta, Object, Resource};
 
 const POLICY: Resource = Resource::new(
@@ -27,7 +27,7 @@ const POLICY: Resource = Resource::new(
 pub(super) const ALLOW_DNS: &str = "Allow egress to UDP and TCP port 53 of the nameserver; cluster DNS is k8s-app=kube-dns in kube-system";
 const ENFORCED: &str = "what NetworkPolicies allow";
 /// Seconds for which a denial counts as current. A node reports repeated ones at least every 5 minutes.
-const CURRENT_DENIAL: i64 = 360;
+pub(super) const CURRENT_DENIAL: i64 = 360;
 /// Rules that the evidence lists.
 const MAX_RULES: usize = 10;
 /// Namespaces of one peer in which workloads are looked for.
@@ -185,6 +185,7 @@ pub(super) async fn check(
         let cause = if policies
             .iter()
             .all(|it| Direction::Ingress.rules(it).is_empty())
+            && !cluster_policy::may_accept_ingress(inquiry.api()).await
         {
             Some(Cause::problem(
                 Code::Isolated,

@@ -45,6 +45,7 @@ pub(super) async fn check(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Caus
     causes.extend(settings::check(inquiry, pod).await);
     causes.extend(matching::passed_over(inquiry, pod).await);
     causes.extend(isolation::denied(inquiry, pod).await);
+    causes.extend(super::cluster_policy::denied(inquiry, pod, isolation::CURRENT_DENIAL).await);
     causes.extend(topology::of_running(inquiry, pod).await);
     if inquiry.may_inspect() {
         let logs = recent_logs(inquiry, pod).await;

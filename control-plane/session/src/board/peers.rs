@@ -32,6 +32,35 @@ fn mark(strict: Option<ClusterDns>, policy: &mut NetworkPolicy) {
     }
 }
 
+impl State {
+    /// Posts a policy of either kind. The peers come with the first one, and go with the last.
+    pub(super) fn put_policy(
+        &mut self,
+        informers: &Informers,
+        kind: Watched,
+        key: &str,
+        policy: Option<Bytes>,
+    ) {
+        let had_any = !self.policies.is_empty();
+        if policy.is_some() {
+            self.policies.insert(key.to_owned());
+        } else {
+            self.policies.remove(key);
+        }
+        let has_any = !self.policies.is_empty();
+        if has_any && !had_any {
+            // In one step with the policy, so that no node takes it to be about nobody.
+            post_all(self, informers);
+        }
+        self.posts.put(kind, key, policy);
+        if had_any && !has_any {
+            for kind in KINDS {
+                self.posts.withdraw(kind);
+            }
+        }
+    }
+}
+
 impl Board {
     pub(super) fn network_policy(&self, key: &str, _: &InformerEvent<NetworkPolicy>) {
         let informers = self.informers();
@@ -41,25 +70,7 @@ impl Board {
             mark(self.inner.strict_dns, &mut policy);
             encode(&policy)
         });
-        self.post(|state| {
-            let had_any = !state.policies.is_empty();
-            if policy.is_some() {
-                state.policies.insert(key.to_owned());
-            } else {
-                state.policies.remove(key);
-            }
-            let has_any = !state.policies.is_empty();
-            if has_any && !had_any {
-                // In one step with the policy, so that no node takes it to be about nobody.
-                post_all(state, informers);
-            }
-            state.posts.put(Watched::NetworkPolicy, key, policy);
-            if had_any && !has_any {
-                for kind in KINDS {
-                    state.posts.withdraw(kind);
-                }
-            }
-        });
+        self.post(|state| state.put_policy(informers, Watched::NetworkPolicy, key, policy));
     }
 
     pub(super) fn namespace(&self, key: &str, _: &InformerEvent<Namespace>) {

@@ -1,4 +1,4 @@
-//! The table and the chart of the README.
+//! The README's table, and the chart of docs/performance.md.
 
 use crate::bench::Figure;
 use crate::bench::stats::number;

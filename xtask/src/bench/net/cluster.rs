@@ -211,7 +211,12 @@ impl<'a> Cluster<'a> {
     /// Isolates the pods by `count` policies, of which the last allows the measured traffic.
     pub(super) fn isolate(&self, count: u16) -> Result<()> {
         let unrelated: Vec<_> = (1..count).map(objects::unrelated_policy).collect();
-        self.write(&unrelated)?;
+        self.isolate_by(&unrelated, objects::allowing_policy())
+    }
+
+    /// Isolates the pods by some policies, and then allows the measured traffic by another.
+    pub(super) fn isolate_by(&self, denying: &[Request], allowing: Request) -> Result<()> {
+        self.write(denying)?;
         let client = self.site.client();
         let address = [SocketAddrV4::new(
             self.site.pod(Role::Server).ip,
@@ -224,7 +229,7 @@ impl<'a> Cluster<'a> {
             ensure!(took.is_none(), "the server answers");
             Ok(())
         })?;
-        self.write(&[objects::allowing_policy()])?;
+        self.write(&[allowing])?;
         Probe::reach(self.lab, client, &address)
     }
 

@@ -214,3 +214,18 @@ fn policy(name: &str, peer: &Value, ports: &[u16]) -> Request {
     });
     Request::post(POLICIES, &policy)
 }
+
+/// A Baseline policy that denies traffic between pods, and an Admin policy that accepts the measured traffic.
+pub(super) fn cluster_policies() -> [Request; 2] {
+    const VERSION: &str = "policy.networking.k8s.io/v1alpha2";
+    let ports = [ANSWER_PORT, ECHO_PORT, IPERF_PORT]
+        .map(|port| json!({"tcp": {"destinationPort": {"number": port}}}));
+    [("Baseline", "Deny", Value::Null), ("Admin", "Accept", json!(ports))].map(|(tier, action, protocols)| {
+        let rules = |peers: &str| json!([{"action": action, peers: [{"namespaces": {}}], "protocols": protocols}]);
+        let policy = json!({
+            "apiVersion": VERSION, "kind": "ClusterNetworkPolicy", "metadata": {"name": tier.to_lowercase()},
+            "spec": {"tier": tier, "priority": 1, "subject": {"namespaces": {}}, "ingress": rules("from"), "egress": rules("to")},
+        });
+        Request::post(&format!("/apis/{VERSION}/clusternetworkpolicies"), &policy)
+    })
+}

@@ -129,6 +129,7 @@ pub(super) fn build(lab: &Lab, options: &Options) -> Result<Vec<Table>> {
     }
     if options.wants(Part::Policies) {
         others.push(policies(lab, &small, options.policies())?);
+        others.push(cluster_policies(lab, &small)?);
     }
     if options.wants(Part::Dns) {
         others.push(dns(lab, &small)?);
@@ -522,7 +523,26 @@ fn policies(lab: &Lab, without: &Cluster<'_>, count: u16) -> Result<Table> {
     let isolated = Cluster::start(lab, "isolated", Underlay::default())?;
     isolated.isolate(count)?;
     let with = format!("{} policies", grouped(&count.to_string()));
-    let mut table = Table::new("NetworkPolicy", &[&with, "no policy"]);
+    Ok(policy_table("NetworkPolicy", (&with, &isolated), without))
+}
+
+fn cluster_policies(lab: &Lab, without: &Cluster<'_>) -> Result<Table> {
+    let isolated = Cluster::start(lab, "tiers", Underlay::default())?;
+    let [denying, allowing] = objects::cluster_policies();
+    isolated.isolate_by(&[denying], allowing)?;
+    Ok(policy_table(
+        "ClusterNetworkPolicy",
+        ("two tiers", &isolated),
+        without,
+    ))
+}
+
+fn policy_table(
+    title: &'static str,
+    (with, isolated): (&str, &Cluster<'_>),
+    without: &Cluster<'_>,
+) -> Table {
+    let mut table = Table::new(title, &[with, "no policy"]);
     let sites = [Some(&isolated.site), Some(&without.site)];
     let rows = POD_WORKS.map(|(work, port)| pod_row(work, "one node", &sites, Role::Server, port));
     for mut row in rows {
@@ -531,7 +551,7 @@ fn policies(lab: &Lab, without: &Cluster<'_>, count: u16) -> Result<Table> {
         }
         table.rows.push(row);
     }
-    Ok(table)
+    table
 }
 
 pub(super) fn write_queries(lab: &Lab, cluster: &Cluster<'_>) -> Result<()> {

@@ -24,9 +24,9 @@ pub(super) struct Blocks {
 }
 
 impl Blocks {
-    pub(super) fn of(rules: &[Rule]) -> Self {
+    pub(super) fn of<'a>(rules: impl IntoIterator<Item = &'a Rule>) -> Self {
         let mut cidrs: BTreeMap<IpNet, Mentions> = BTreeMap::new();
-        for (rule, Rule { peers, .. }) in rules.iter().enumerate() {
+        for (rule, Rule { peers, .. }) in rules.into_iter().enumerate() {
             for (position, peer) in peers.iter().enumerate() {
                 let Peer::Block(block) = peer else { continue };
                 let id = (rule, (!block.except.is_empty()).then_some(position));

@@ -6,17 +6,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 use pintle_kube_types::cluster_dns::{self, ClusterDns};
+use pintle_kube_types::cluster_policy::ClusterPolicy;
 use pintle_view::PolicyChange;
 use pintle_view::pod::is_host_network;
 
-use super::rules::{NamedPort, Policy, container_port};
+use super::nodes::Nodes;
+use super::ports::PortRange;
+use super::rules::{IPPROTO_TCP, IPPROTO_UDP, NamedPort, Namespaces, Peer, Policy, container_port};
+use crate::cidr;
 use crate::network::PodCidrs;
 
-type Labels = BTreeMap<String, String>;
+pub(super) type Labels = BTreeMap<String, String>;
 
 /// What a pod is for policies.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -31,6 +36,31 @@ pub(super) struct Member {
 }
 
 impl Member {
+    /// The pod that cluster DNS counts as.
+    pub(super) fn cluster_dns() -> Self {
+        let port = |(protocol, name): (u8, &str)| {
+            let name = name.to_owned();
+            (NamedPort { protocol, name }, cluster_dns::PORT)
+        };
+        Self {
+            namespace: cluster_dns::NAMESPACE.to_owned(),
+            labels: [("k8s-app".to_owned(), cluster_dns::SERVICE.to_owned())].into(),
+            ports: [(IPPROTO_UDP, "dns"), (IPPROTO_TCP, "dns-tcp")]
+                .map(port)
+                .into(),
+            ..Self::default()
+        }
+    }
+
+    /// The numbers of those named ports that the pod has.
+    pub(super) fn resolve(&self, named: &[NamedPort]) -> Vec<PortRange> {
+        let ports = named.iter().filter_map(|name| {
+            let port = self.ports.get(name)?;
+            Some(PortRange::one(name.protocol, *port))
+        });
+        ports.collect()
+    }
+
     /// A node reports its pods' addresses itself, so one in another node's `podCIDR` gives no identity.
     fn may_have(&self, address: IpAddr, cidrs: &PodCidrs) -> bool {
         self.node.iter().all(|node| cidrs.admits(node, address))
@@ -41,6 +71,8 @@ impl Member {
 #[derive(Debug, Default)]
 pub(super) struct Cluster {
     policies: BTreeMap<String, Policy>,
+    /// The ClusterNetworkPolicies.
+    tiered: BTreeMap<String, Arc<ClusterPolicy>>,
     namespaces: BTreeMap<String, Labels>,
     peers: BTreeMap<String, Member>,
     /// Keys of `peers`. A pod that ends and the one that gets its address next may both be known.
@@ -50,6 +82,11 @@ pub(super) struct Cluster {
     owners: PodCidrs,
     /// With `strictNetworkPolicy`.
     pub(super) strict_dns: Option<ClusterDns>,
+    pub(super) nodes: Nodes,
+    /// The address of cluster DNS, which comes with the ClusterNetworkPolicies.
+    pub(super) dns: Option<IpAddr>,
+    /// Likewise.
+    pub(super) pod_cidrs: Vec<IpNet>,
 }
 
 /// What changes concern.
@@ -59,7 +96,10 @@ pub(super) struct Touched {
     pub(super) pods: BTreeSet<String>,
     /// Uids of those that are no more.
     pub(super) gone: Vec<String>,
+    /// Addresses whose pods have changed.
     pub(super) addresses: BTreeSet<IpAddr>,
+    /// Those whose nodes have.
+    pub(super) nodes: BTreeSet<IpAddr>,
 }
 
 impl Cluster {
@@ -85,6 +125,18 @@ impl Cluster {
                     None => self.policies.remove(&key),
                 };
             }
+            PolicyChange::ClusterPolicy(name, policy) => {
+                touched.pods.extend(self.pods.keys().cloned());
+                self.tiered.remove(&name);
+                if let Some((policy, addresses)) = policy {
+                    let cidrs = addresses
+                        .pod_cidrs
+                        .iter()
+                        .filter_map(|it| cidr::around_text(it));
+                    (self.dns, self.pod_cidrs) = (addresses.dns, cidrs.collect());
+                    self.tiered.insert(name, policy);
+                }
+            }
             PolicyChange::Strict(dns) => {
                 self.strict_dns = dns;
                 touched.pods.extend(self.pods.keys().cloned());
@@ -95,9 +147,10 @@ impl Cluster {
                 if self.namespaces.get(&name) == labels.as_ref() {
                     return;
                 }
-                if name == cluster_dns::NAMESPACE {
-                    touched.pods.extend(self.pods.keys().cloned());
-                }
+                let is_affected =
+                    |pod: &Member| name == cluster_dns::NAMESPACE || pod.namespace == name;
+                let pods = self.pods.iter().filter(|(_, pod)| is_affected(pod));
+                touched.pods.extend(pods.map(|(key, _)| key.clone()));
                 let peers = self.peers.values().filter(|peer| peer.namespace == name);
                 touched
                     .addresses
@@ -114,13 +167,19 @@ impl Cluster {
                 let object = object.filter(|pod| !is_host_network(pod));
                 self.pod(key, object.map(|object| member(&object)), touched);
             }
-            PolicyChange::Nodes(own, others) if self.owners.has_cluster_cidrs() => {
+            PolicyChange::Nodes(own, others) => {
+                touched
+                    .nodes
+                    .extend(self.nodes.update(own.as_deref(), others.clone()));
+                if !self.owners.has_cluster_cidrs() {
+                    return;
+                }
                 for cidr in self.owners.update(own.as_deref(), others).cidrs {
                     let pods = self.by_address.range(cidr.network()..=cidr.broadcast());
                     touched.addresses.extend(pods.map(|(address, _)| *address));
                 }
             }
-            PolicyChange::Nodes(..) | PolicyChange::Synced => {}
+            PolicyChange::Synced => {}
         }
     }
 
@@ -188,6 +247,27 @@ impl Cluster {
             .filter(move |(_, policy)| policy.pods.matches_labels(Some(&pod.labels)))
     }
 
+    /// The ClusterNetworkPolicies in the order of evaluation. Names order those of equal priority.
+    pub(super) fn cluster_policies(&self) -> Vec<(&String, &ClusterPolicy)> {
+        let mut all: Vec<_> = self.tiered.iter().map(|(name, it)| (name, &**it)).collect();
+        all.sort_by_key(|(_, it)| (it.tier, it.priority));
+        all
+    }
+
+    /// Whether a peer's selectors match a pod.
+    pub(super) fn selects(&self, peer: &Peer, pod: &Member) -> bool {
+        let Peer::Pods { namespaces, pods } = peer else {
+            return false;
+        };
+        let is_there = match namespaces {
+            Namespaces::Own(name) => pod.namespace == *name,
+            Namespaces::Labelled(labels) => self
+                .namespace(&pod.namespace)
+                .is_some_and(|own| labels.matches_labels(Some(own))),
+        };
+        is_there && pods.matches_labels(Some(&pod.labels))
+    }
+
     /// Keys of the policies that select no pod of any node.
     pub(super) fn idle_policies(&self) -> impl Iterator<Item = &String> {
         let idle = self.policies.iter().filter(|(key, policy)| {
@@ -247,8 +327,6 @@ fn member(pod: &Pod) -> Member {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use serde_json::{Value, json};
 
     use super::*;

@@ -16,27 +16,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use pintle_ebpf_abi::Address6;
+use pintle_ebpf_abi::tiers::OWN_NODE;
 use pintle_kube_types::cluster_dns;
 
 use super::blocks::Blocks;
 use super::cluster::{Cluster, Member};
 use super::ports::{PortRange, Ports};
-use super::rules::{IPPROTO_TCP, IPPROTO_UDP, NamedPort, Namespaces, Peer, Policy, Rule};
+use super::rules::{Direction, IPPROTO_TCP, IPPROTO_UDP, Peer, Policy, Rule};
+use super::tiers::Tiers;
+use crate::service::domain_selector;
 
 /// The largest [`complexity`] that is compiled. One task compiles the policies of all namespaces.
 pub(super) const MAX_COMPLEXITY: usize = 1 << 22;
 
 /// A rule set as the maps hold it.
 pub(super) type Ranges = BTreeMap<IpNet, Ports>;
-
-/// Who opens the connections that a rule set is for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Direction {
-    /// The other side.
-    Ingress,
-    /// The pod.
-    Egress,
-}
 
 impl Policy {
     /// `None`: it says nothing of this direction.
@@ -48,26 +43,83 @@ impl Policy {
     }
 }
 
-/// What a pod allows in one direction: any of these rules.
+/// What a pod allows in one direction: any of these rules, as far as the tiers leave the decision to them.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Recipe {
     rules: Vec<Rule>,
     blocks: Blocks,
-    /// For egress with `strictNetworkPolicy`: the DNS address and all that is allowed there. It is an address of the
-    /// node, so no rule opens its other ports.
+    tiers: Option<Tiers>,
+    /// For egress with `strictNetworkPolicy` or tiers: the DNS address and all that is allowed there. It is an address
+    /// of the node, so no rule opens its other ports.
     dns: Option<(IpAddr, Ports)>,
+    own_node: OwnNode,
     /// The rules exceed [`MAX_COMPLEXITY`] and are left out.
     pub(super) is_too_complex: bool,
+}
+
+/// What applies to connections with the pod's own node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum OwnNode {
+    Nothing,
+    /// They are exempt from NetworkPolicies, but not from ClusterNetworkPolicies.
+    Tiers,
+    Everything,
 }
 
 impl Recipe {
     /// `None`: no policy isolates the pod in this direction.
     pub(super) fn of(cluster: &Cluster, pod: &Member, direction: Direction) -> Option<Self> {
         let policies = cluster.policies(pod).map(|(_, policy)| policy);
-        Self::new(policies.collect(), cluster, pod, direction)
+        let own = Self::new(policies.collect(), cluster, pod, direction);
+        let Some(tiers) = Tiers::of(cluster, pod, direction, own.is_some()) else {
+            return own;
+        };
+        let is_exempt = own.as_ref().is_some_and(|it| !it.is_strict());
+        let mut recipe = own.unwrap_or_else(|| Self::open(None, None));
+        if direction == Direction::Egress {
+            recipe.own_node = if is_exempt {
+                OwnNode::Tiers
+            } else {
+                OwnNode::Everything
+            };
+            if let Some(address) = cluster.dns {
+                let by_policies = recipe.dns.map_or(Ports::Every, |(_, ports)| ports);
+                recipe.dns = Some((address, tiers.at_dns(cluster, address, &by_policies)));
+            }
+        }
+        recipe.tiers = Some(tiers);
+        Some(recipe)
     }
 
-    /// The same for some of its policies.
+    /// Without NetworkPolicies.
+    fn open(tiers: Option<Tiers>, dns: Option<(IpAddr, Ports)>) -> Self {
+        let rules = vec![Rule::everything()];
+        Self {
+            blocks: Blocks::of(&rules),
+            rules,
+            tiers,
+            dns,
+            own_node: OwnNode::Nothing,
+            is_too_complex: false,
+        }
+    }
+
+    /// Its [variants](pintle_ebpf_abi::tiers), each with its selectors.
+    pub(super) fn variants(&self) -> Vec<(Vec<Address6>, Self)> {
+        let Some(tiers) = &self.tiers else {
+            return Vec::new();
+        };
+        let own_node =
+            (self.own_node == OwnNode::Tiers).then(|| (vec![OWN_NODE], tiers.for_own_node()));
+        let domains = tiers.for_domains().into_iter();
+        let domains =
+            domains.map(|(names, tiers)| (names.into_iter().map(domain_selector).collect(), tiers));
+        let all = own_node.into_iter().chain(domains);
+        all.map(|(selectors, tiers)| (selectors, Self::open(Some(tiers), self.dns.clone())))
+            .collect()
+    }
+
+    /// The same for some of its NetworkPolicies alone.
     pub(super) fn new(
         mut policies: Vec<&Policy>,
         cluster: &Cluster,
@@ -87,7 +139,7 @@ impl Recipe {
             if direction == Direction::Ingress {
                 // The names are those of the pod's own ports.
                 let named = std::mem::take(&mut rule.named);
-                rule.ports.extend(resolve(&named, pod));
+                rule.ports.extend(pod.resolve(&named));
             }
             if !rules.contains(&rule) {
                 rules.push(rule);
@@ -100,6 +152,12 @@ impl Recipe {
         Some(Self {
             blocks: Blocks::of(&rules),
             rules,
+            tiers: None,
+            own_node: if dns.is_some() {
+                OwnNode::Everything
+            } else {
+                OwnNode::Nothing
+            },
             dns,
             is_too_complex,
         })
@@ -107,20 +165,21 @@ impl Recipe {
 
     /// Whether it also applies to the pod's own node.
     pub(super) fn is_strict(&self) -> bool {
-        self.dns.is_some()
+        self.own_node != OwnNode::Nothing
     }
 
-    /// Whether its rule set changes with the cluster's pods.
+    /// Whether its rule set changes with the cluster's pods or nodes.
     pub(super) fn depends_on_pods(&self) -> bool {
         let is_selector = |peer: &Peer| matches!(peer, Peer::Pods { .. });
         let mut rules = self.rules.iter();
         rules.any(|rule| !rule.named.is_empty() || rule.peers.iter().any(is_selector))
+            || self.tiers.as_ref().is_some_and(Tiers::has_selectors)
     }
 
     /// The ports that are allowed with one address.
     pub(super) fn allowed(&self, cluster: &Cluster, address: IpAddr) -> Ports {
         let own = self.at(cluster, address);
-        own.unwrap_or_else(|| self.in_blocks(IpNet::from(address)))
+        own.unwrap_or_else(|| self.in_blocks(cluster, IpNet::from(address)))
     }
 
     /// The whole rule set.
@@ -128,9 +187,12 @@ impl Recipe {
         let mut ranges: Ranges = self
             .blocks
             .cidrs()
-            .map(|range| (range, self.in_blocks(range)))
+            .chain(self.tiers.iter().flat_map(Tiers::cidrs))
+            .map(|range| (range, self.in_blocks(cluster, range)))
             .collect();
-        let pods = self.depends_on_pods().then(|| cluster.addresses());
+        let pods = self
+            .depends_on_pods()
+            .then(|| cluster.addresses().chain(cluster.nodes.addresses()));
         let dns = self.dns.as_ref().map(|(address, _)| *address);
         for address in pods.into_iter().flatten().chain(dns) {
             if let Some(ports) = self.at(cluster, address) {
@@ -147,21 +209,31 @@ impl Recipe {
         }
         let range = IpNet::from(address);
         let by_block = self.blocks.rules_for(range);
-        let without_pods = self.ports_of(&by_block);
+        let mut without_pods = self.ports_of(&by_block);
         let mut ports = without_pods.clone();
         for pod in cluster.at(address) {
             let rules = self.rules.iter().enumerate().filter(|(at, rule)| {
-                by_block.contains(at) || rule.peers.iter().any(|it| selects(it, cluster, pod))
+                by_block.contains(at) || rule.peers.iter().any(|it| cluster.selects(it, pod))
             });
             let rules: Vec<&Rule> = rules.map(|(_, rule)| rule).collect();
             ports.join(rules.iter().map(|rule| &rule.ports));
-            ports.extend(rules.iter().flat_map(|rule| resolve(&rule.named, pod)));
+            ports.extend(rules.iter().flat_map(|rule| pod.resolve(&rule.named)));
         }
-        (ports != without_pods || self.blocks.names(range)).then_some(ports)
+        let mut is_named = self.blocks.names(range);
+        if let Some(tiers) = &self.tiers {
+            ports = tiers.at(cluster, address, &ports);
+            without_pods = tiers.in_cidr(cluster, range, &without_pods);
+            is_named |= tiers.names(range);
+        }
+        (ports != without_pods || is_named).then_some(ports)
     }
 
-    fn in_blocks(&self, range: IpNet) -> Ports {
-        self.ports_of(&self.blocks.rules_for(range))
+    fn in_blocks(&self, cluster: &Cluster, range: IpNet) -> Ports {
+        let ports = self.ports_of(&self.blocks.rules_for(range));
+        match &self.tiers {
+            Some(tiers) => tiers.in_cidr(cluster, range, &ports),
+            None => ports,
+        }
     }
 
     fn ports_of(&self, rules: &BTreeSet<usize>) -> Ports {
@@ -206,31 +278,6 @@ fn dns(policies: &[&Policy], cluster: &Cluster) -> Option<(IpAddr, Ports)> {
         }
     }
     Some((dns.address, ports))
-}
-
-/// Whether a peer's selectors match a pod.
-fn selects(peer: &Peer, cluster: &Cluster, pod: &Member) -> bool {
-    match peer {
-        Peer::Block(_) => false,
-        Peer::Pods { namespaces, pods } => {
-            let is_there = match namespaces {
-                Namespaces::Own(name) => pod.namespace == *name,
-                Namespaces::Labelled(labels) => cluster
-                    .namespace(&pod.namespace)
-                    .is_some_and(|own| labels.matches_labels(Some(own))),
-            };
-            is_there && pods.matches_labels(Some(&pod.labels))
-        }
-    }
-}
-
-/// The numbers of those named ports that the pod has.
-fn resolve(named: &[NamedPort], pod: &Member) -> Vec<PortRange> {
-    let ports = named.iter().filter_map(|name| {
-        let port = pod.ports.get(name)?;
-        Some(PortRange::one(name.protocol, *port))
-    });
-    ports.collect()
 }
 
 #[cfg(test)]

@@ -11,8 +11,9 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use pintle_view::ClusterState;
 
 use super::cluster::{Cluster, Touched};
-use super::compile::{Direction, Recipe};
-use super::rules::Policy;
+use super::compile::Recipe;
+use super::rules::{Direction, Policy};
+use super::tiers::{Ruling, Tiers};
 
 /// A policy that selects a pod, and whether it allows a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,6 +43,29 @@ impl Explainer {
     /// The policies (`namespace/name`) that select no pod of any node, and so isolate none.
     pub fn idle_policies(&self) -> Vec<String> {
         self.0.idle_policies().cloned().collect()
+    }
+
+    /// What ClusterNetworkPolicies say of a connection; `None` if they have no rule for the pod. The arguments are those
+    /// of [`opinions`](Self::opinions), and whether cluster DNS has given the pod `remote` for an entry of `domainNames`.
+    pub(crate) fn ruling(
+        &self,
+        pod: &str,
+        direction: Direction,
+        (remote, port): (IpAddr, (u8, u16)),
+        is_resolved: &dyn Fn(&str) -> bool,
+    ) -> Option<Ruling> {
+        let pod = self.0.member(pod)?;
+        let is_isolated = self
+            .0
+            .policies(pod)
+            .any(|(_, it)| it.rules(direction).is_some());
+        let tiers = Tiers::of(&self.0, pod, direction, is_isolated)?;
+        Some(tiers.ruling(&self.0, remote, port, is_resolved))
+    }
+
+    /// The address of cluster DNS, if the cluster has a ClusterNetworkPolicy.
+    pub(crate) fn dns(&self) -> Option<IpAddr> {
+        self.0.dns
     }
 
     /// What the policies that isolate a pod (`namespace/name`, of any node) in that direction say of

@@ -4,14 +4,18 @@
 
 use std::collections::BTreeSet;
 
+use pintle_ebpf_abi::tiers::{OTHER_PROTOCOLS, listed_protocol};
+
 use crate::service::PortPrefix;
 
 const LAST: u16 = u16::MAX;
+/// All that a set can list, in order.
+const PROTOCOLS: [u8; 4] = [OTHER_PROTOCOLS, 6, 17, 132];
 
 /// Ports of one protocol that follow each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PortRange {
-    /// `IPPROTO_TCP`, `IPPROTO_UDP` or `IPPROTO_SCTP`.
+    /// `IPPROTO_TCP`, `IPPROTO_UDP`, `IPPROTO_SCTP` or, with all ports, [`OTHER_PROTOCOLS`].
     pub(super) protocol: u8,
     pub(super) first: u16,
     pub(super) last: u16,
@@ -100,6 +104,49 @@ impl Ports {
                 _ => own.push(range),
             }
         }
+        if *own == PROTOCOLS.map(PortRange::all) {
+            *self = Self::Every;
+        }
+    }
+
+    fn complement(&self) -> Self {
+        let Self::These(own) = self else {
+            return Self::NONE;
+        };
+        let mut gaps = Vec::new();
+        for protocol in PROTOCOLS {
+            let gap = |first, last| PortRange {
+                protocol,
+                first,
+                last,
+            };
+            let mut next = Some(0);
+            for range in own.iter().filter(|it| it.protocol == protocol) {
+                let first = next.filter(|first| *first < range.first);
+                gaps.extend(first.map(|first| gap(first, range.first - 1)));
+                next = range.last.checked_add(1);
+            }
+            gaps.extend(next.map(|first| gap(first, LAST)));
+        }
+        Self::of(gaps)
+    }
+
+    /// The difference.
+    pub(super) fn without(&self, other: &Self) -> Self {
+        if *other == Self::Every {
+            return Self::NONE;
+        }
+        let mut rest = self.complement();
+        rest.join([other]);
+        rest.complement()
+    }
+
+    /// The intersection.
+    pub(super) fn within(&self, other: &Self) -> Self {
+        match (self, other) {
+            (Self::Every, only) | (only, Self::Every) => only.clone(),
+            _ => self.without(&other.complement()),
+        }
     }
 
     /// Whether a port is in it.
@@ -107,7 +154,8 @@ impl Ports {
         match self {
             Self::Every => true,
             Self::These(ranges) => ranges.iter().any(|range| {
-                range.protocol == protocol && (range.first..=range.last).contains(&port)
+                range.protocol == listed_protocol(protocol)
+                    && (range.first..=range.last).contains(&port)
             }),
         }
     }

@@ -12,6 +12,7 @@ use k8s_openapi::api::networking::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector as TypedSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use pintle_kube_types::cluster_policy::{self, ClusterPolicy};
 use pintle_kube_types::selector::LabelSelector;
 
 use super::ports::{PortRange, Ports};
@@ -19,7 +20,26 @@ use crate::cidr;
 
 pub(super) const IPPROTO_TCP: u8 = 6;
 pub(super) const IPPROTO_UDP: u8 = 17;
-const IPPROTO_SCTP: u8 = 132;
+pub(super) const IPPROTO_SCTP: u8 = 132;
+
+/// Who opens the connections that a rule set is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    /// The other side.
+    Ingress,
+    /// The pod.
+    Egress,
+}
+
+impl Direction {
+    /// The rules of a ClusterNetworkPolicy for this direction.
+    pub(crate) fn of(self, policy: &ClusterPolicy) -> &[cluster_policy::Rule] {
+        match self {
+            Self::Ingress => &policy.ingress,
+            Self::Egress => &policy.egress,
+        }
+    }
+}
 
 /// A policy: which pods of its namespace it isolates, and what they may do all the same.
 #[derive(Debug)]
@@ -101,6 +121,11 @@ impl Policy {
 }
 
 impl Rule {
+    /// All ports with all addresses.
+    pub(super) fn everything() -> Self {
+        Self::read("", None, None)
+    }
+
     fn read(
         namespace: &str,
         peers: Option<&[NetworkPolicyPeer]>,
@@ -109,12 +134,7 @@ impl Rule {
         let peers = match peers {
             // Everybody.
             None | Some([]) => [cidr::ALL_V4, cidr::ALL_V6]
-                .map(|range| {
-                    Peer::Block(Block {
-                        range,
-                        except: Vec::new(),
-                    })
-                })
+                .map(|range| Peer::Block(Block::whole(range)))
                 .into(),
             Some(peers) => peers
                 .iter()
@@ -154,6 +174,13 @@ impl Peer {
 }
 
 impl Block {
+    pub(super) fn whole(range: IpNet) -> Self {
+        Self {
+            range,
+            except: Vec::new(),
+        }
+    }
+
     fn read(block: &IPBlock) -> Option<Self> {
         let except = block
             .except

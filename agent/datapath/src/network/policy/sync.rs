@@ -7,17 +7,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
-use pintle_ebpf_abi::NO_PORT;
+use pintle_ebpf_abi::{Address6, NO_PORT};
 use pintle_util::error;
 use pintle_view::PolicyChange;
 
 use super::capacity::{self, Entries};
 use super::cluster::{Cluster, Touched};
-use super::compile::{Direction, MAX_COMPLEXITY, Ranges, Recipe};
+use super::compile::{MAX_COMPLEXITY, Ranges, Recipe};
 use super::ports::{PortRange, Ports};
+use super::rules::Direction;
 use super::table::{Op, Table, Wanted};
 use crate::cidr;
-use crate::service::{DataPath, DataPathError, Isolation, RemoteRange};
+use crate::service::{DataPath, DataPathError, Isolation, RemoteRange, Variants};
 
 /// State of the synchroniser's task.
 #[derive(Debug)]
@@ -29,6 +30,8 @@ pub(crate) struct Synchroniser {
     /// `None` before that.
     table: Option<Table>,
     sets: BTreeMap<u32, RuleSet>,
+    /// As the map has them.
+    variants: Variants,
     capacity: Entries,
     last_set: u32,
     /// By the pod's uid.
@@ -43,6 +46,8 @@ pub(crate) struct Synchroniser {
 #[derive(Debug)]
 struct RuleSet {
     recipe: Recipe,
+    /// The selectors and the rule set of each variant.
+    variants: Vec<(Vec<Address6>, u32)>,
     /// As last measured. Pods may have come or gone since.
     entries: Entries,
     is_suspended: bool,
@@ -52,11 +57,14 @@ struct RuleSet {
 struct LocalPod {
     namespace: String,
     isolation: Isolation,
+    /// The variants of its egress rule set.
+    variants: Vec<u32>,
 }
 
 impl LocalPod {
-    fn sets(&self) -> [u32; 2] {
-        [self.isolation.ingress, self.isolation.egress]
+    fn sets(&self) -> impl Iterator<Item = u32> {
+        let own = [self.isolation.ingress, self.isolation.egress];
+        own.into_iter().chain(self.variants.iter().copied())
     }
 }
 
@@ -69,6 +77,7 @@ impl Synchroniser {
             is_complete: false,
             table: None,
             sets: BTreeMap::new(),
+            variants: Variants::new(),
             last_set: 0,
             pods: BTreeMap::new(),
             wanted: Wanted::new(),
@@ -105,6 +114,7 @@ impl Synchroniser {
             }
             touched.pods.extend(self.cluster.own_keys().cloned());
         }
+        touched.addresses.append(&mut touched.nodes);
         self.update_sets(&touched.addresses);
         self.select(&touched, &mut adopted);
         self.drop_unused(&adopted);
@@ -211,6 +221,12 @@ impl Synchroniser {
         let isolations = self.data_path.isolations()?;
         let in_use = isolations.iter().flat_map(|own| [own.ingress, own.egress]);
         let in_use = in_use.chain(ranges.iter().map(|range| range.rules));
+        self.variants = self.data_path.variants()?;
+        let in_use = in_use.chain(
+            self.variants
+                .iter()
+                .flat_map(|((rules, _), set)| [*rules, *set]),
+        );
         self.last_set = in_use.max().unwrap_or_default();
         let table = Table::adopt(
             ranges
@@ -272,11 +288,18 @@ impl Synchroniser {
                 is_strict,
                 owner: pintle_ebpf_abi::table::owner(&namespace, name),
             };
+            let variants = self
+                .sets
+                .get(&egress)
+                .into_iter()
+                .flat_map(|it| &it.variants);
+            let variants = variants.map(|(_, set)| *set).collect();
             let before = self.pods.insert(
                 uid.clone(),
                 LocalPod {
                     namespace,
                     isolation,
+                    variants,
                 },
             );
             if before.map(|pod| pod.isolation) != Some(isolation) {
@@ -290,6 +313,10 @@ impl Synchroniser {
         if let Some((id, _)) = self.sets.iter().find(|(_, own)| own.recipe == recipe) {
             return *id;
         }
+        let variants = recipe.variants().into_iter();
+        let variants = variants
+            .map(|(selectors, it)| (selectors, self.set(it, adopted)))
+            .collect();
         let ranges = recipe.ranges(&self.cluster);
         let present = adopted.iter().position(|(_, own)| *own == ranges);
         let id = if let Some(at) = present {
@@ -300,6 +327,7 @@ impl Synchroniser {
         };
         let set = RuleSet {
             recipe,
+            variants,
             entries: capacity::entries(&ranges),
             is_suspended: present.is_none(),
         };
@@ -340,7 +368,43 @@ impl Synchroniser {
         }
     }
 
+    fn wanted_variants(&self) -> Variants {
+        let mut wanted = Variants::new();
+        for (id, set) in &self.sets {
+            for (selectors, variant) in &set.variants {
+                wanted.extend(selectors.iter().map(|it| ((*id, *it), *variant)));
+            }
+        }
+        wanted
+    }
+
+    /// Writes the given variants that differ; `None` removes one. A missing variant allows nothing.
+    fn write_variants(
+        &mut self,
+        changes: Vec<((u32, Address6), Option<u32>)>,
+    ) -> Result<(), DataPathError> {
+        for (key, set) in changes {
+            if self.variants.get(&key) != set.as_ref() {
+                self.is_stale = true;
+                self.data_path.set_variant(key, set)?;
+                match set {
+                    Some(set) => self.variants.insert(key, set),
+                    None => self.variants.remove(&key),
+                };
+            }
+        }
+        Ok(())
+    }
+
     fn write(&mut self) -> Result<(), DataPathError> {
+        let variants = self.wanted_variants();
+        // Before a pod gets their rule set, and the others only after it has left theirs.
+        let added = self.write_variants(
+            variants
+                .iter()
+                .map(|(key, set)| (*key, Some(*set)))
+                .collect(),
+        );
         let Some(table) = &mut self.table else {
             return Ok(());
         };
@@ -354,11 +418,13 @@ impl Synchroniser {
             self.wanted.clear();
         }
         self.is_stale |= writer.has_written;
+        let unused = self.variants.keys().filter(|it| !variants.contains_key(it));
+        let removed = self.write_variants(unused.map(|key| (*key, None)).collect());
         if self.is_stale {
             self.data_path.judge_again()?;
             self.is_stale = false;
         }
-        written
+        written.and(added).and(removed)
     }
 }
 

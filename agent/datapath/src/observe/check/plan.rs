@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
 use super::{Checker, External, Kind, Scope};
 use crate::network::paths::{PathStatus, gateway};
 use crate::network::{Direction, PodCidrs, internal_ips, isolating};
+use crate::observe::tiers;
 use crate::service::cluster::{ClusterServices, is_proxied};
 
 /// Per node and family.
@@ -87,7 +88,9 @@ impl<'a> Cluster<'a> {
                 .spec
                 .as_ref()
                 .is_some_and(|it| it.host_network == Some(true));
-            if !is_on_host && !isolating(&policies, &pod, Direction::Ingress).is_empty() {
+            let is_isolated = !isolating(&policies, &pod, Direction::Ingress).is_empty()
+                || tiers::has_rules(state, &pod, Direction::Ingress);
+            if !is_on_host && is_isolated {
                 let addresses = pod.status.iter().flat_map(|it| it.pod_ips.iter().flatten());
                 isolated.extend(addresses.filter_map(|it| it.ip.parse::<IpAddr>().ok()));
             }

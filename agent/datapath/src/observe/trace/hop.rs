@@ -311,7 +311,10 @@ impl Tracer<'_> {
 fn first_step(stage: Stage, trace: Trace) -> Check {
     match trace.steps.into_iter().next() {
         Some(step) if step.outcome == super::Outcome::Ok => stage.check(Outcome::Ok, step.words),
-        Some(step) => stage.check(Outcome::Failed, step.words),
+        Some(step) => Check {
+            cluster_policy: trace.cluster_policy,
+            ..stage.check(Outcome::Failed, step.words)
+        },
         None => stage.check(Outcome::Unknown, "the node knows no pod with this address"),
     }
 }

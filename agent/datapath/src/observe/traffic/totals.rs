@@ -284,9 +284,12 @@ impl<'a> Resolver<'a> {
         }
     }
 
-    /// The NetworkPolicies that isolate a pod of this node.
+    /// The NetworkPolicies that isolate a pod of this node, unless a ClusterNetworkPolicy may be the cause.
     fn policies(&self, address: IpAddr, direction: Direction) -> Option<Vec<String>> {
         let pod = self.state.pod(self.names.pod(address)?)?;
+        if crate::observe::tiers::has_rules(self.state, &pod, direction) {
+            return None;
+        }
         let namespace = pod.metadata.namespace.as_deref()?;
         let policies = self.state.network_policies(namespace);
         Some(isolating(&policies, &pod, direction))

@@ -9,7 +9,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use aya::Ebpf;
 use aya::maps::{Array, HashMap, MapData};
-use pintle_ebpf_abi::host_flows::{HOST_FLOWS, HOST_TIMEOUTS, HostFlow, WATCHED_PORTS};
+use pintle_ebpf_abi::conntrack::{CONNTRACK, HOST_TIMEOUTS};
+use pintle_ebpf_abi::host_flows::{HOST_FLOWS, HostFlow, WATCHED_PORTS};
 use pintle_ebpf_abi::{Entry, FrontendKey, ONLY_CLUSTER_IPS, OUTSIDE};
 
 use super::{DataPath, DataPathError, Maps, Op, is_not_found, take};
@@ -21,7 +22,7 @@ pub(super) struct HostFlowMaps {
     flows: HashMap<MapData, [u8; 36], <HostFlow as Entry>::Bytes>,
     /// A port stays watched after its frontend is gone, which costs only a lookup.
     watched: Array<MapData, u64>,
-    timeouts: Array<MapData, [u32; 2]>,
+    settings: Array<MapData, u32>,
 }
 
 impl HostFlowMaps {
@@ -29,7 +30,7 @@ impl HostFlowMaps {
         Ok(Self {
             flows: take(ebpf, HOST_FLOWS)?,
             watched: take(ebpf, WATCHED_PORTS)?,
-            timeouts: take(ebpf, HOST_TIMEOUTS)?,
+            settings: take(ebpf, CONNTRACK)?,
         })
     }
 }
@@ -106,9 +107,11 @@ impl DataPath {
 
 fn watch(maps: &mut Maps, ports: &BTreeSet<u16>) -> Result<(), aya::maps::MapError> {
     let HostFlowMaps {
-        watched, timeouts, ..
+        watched, settings, ..
     } = &mut maps.host_flows;
-    timeouts.set(0, conntrack::udp_timeouts(), 0)?;
+    for (index, timeout) in (HOST_TIMEOUTS..).zip(conntrack::udp_timeouts()) {
+        settings.set(index, timeout, 0)?;
+    }
     for port in ports {
         let index = u32::from(port / 64);
         let word = watched.get(&index, 0)?;

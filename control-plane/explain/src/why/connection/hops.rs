@@ -12,7 +12,7 @@ use crate::why::inquiry::Need;
 use crate::why::isolation::{self, Direction};
 use crate::why::pod::fix;
 use crate::why::words::{Command, count};
-use crate::why::{Cause, Code, Link, has_problem, ports};
+use crate::why::{Cause, Code, Link, cluster_policy, has_problem, ports};
 use crate::{ApiError, Resource};
 
 /// Pages that one trace requests. It also ends a loop between nodes that disagree.
@@ -253,6 +253,22 @@ impl Walk<'_> {
 
     async fn explain(&mut self, leg: &Leg, check: &Check, server: Option<&Document>) -> Vec<Cause> {
         let problem = |code| Cause::problem(code, &check.detail);
+        if let Some(denial) = &check.cluster_policy {
+            let cause = problem(Code::Isolated);
+            // A query to a nameserver is denied before any name is resolved.
+            let name = (self.to.host.as_str(), &self.nameservers[..]);
+            let resolver = cluster_policy::other_resolver(&cause, denial, &self.client, name);
+            if let Some(cause) = resolver.filter(|_| leg.to.port() != cluster_dns::PORT) {
+                return vec![cause];
+            }
+            if let Some(policy) = &denial.policy {
+                let is_dns = Some(leg.to.ip()) == denial.dns;
+                let fact = is_dns.then(|| {
+                    "cluster DNS counts as a pod with k8s-app=kube-dns in kube-system".to_owned()
+                });
+                return vec![cluster_policy::blame(cause.facts(fact), policy)];
+            }
+        }
         let cause = match (check.stage, server) {
             (Stage::Egress | Stage::Ingress, _) => {
                 self.denied(problem(Code::Isolated), leg, check.stage, server)

@@ -319,3 +319,39 @@ fn a_workload_is_suggested_for_a_missing_pod() {
     assert!(error("web").contains("--from deployment/web"));
     assert!(!error("other").contains("--from"));
 }
+
+#[test]
+fn another_nameserver_defeats_domain_names() {
+    let fake = two_nodes();
+    let mut denial = hop("egress", "failed", None);
+    denial["branches"][0]["checks"][0]["clusterPolicy"] =
+        json!({"policy": "guard", "domains": ["*.example.com"], "dns": "10.96.0.10"});
+    serve(&fake, "n1", "connection", &denial);
+    for (host, nameserver, part) in [
+        (
+            "www.example.com",
+            "192.0.2.53",
+            "via nameserver 192.0.2.53, so cluster DNS never",
+        ),
+        (
+            "www.example.com",
+            "10.96.0.10",
+            "kubectl edit clusternetworkpolicy/guard",
+        ),
+        (
+            "example.org",
+            "192.0.2.53",
+            "kubectl edit clusternetworkpolicy/guard",
+        ),
+    ] {
+        let found = json!({"addresses": ["192.0.2.1"], "name": host, "nameservers": [nameserver]});
+        serve(&fake, "n1", "resolve", &found);
+        connect(
+            &fake,
+            &format!("{host}:443"),
+            Verdict::Problem,
+            &[Code::Isolated],
+            part,
+        );
+    }
+}

@@ -2,6 +2,7 @@
 
 mod capacity;
 mod own_node;
+mod tiers;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -185,11 +186,15 @@ impl Echo {
 }
 
 /// Sends the first packet of an SCTP association, which this kernel need not know.
-fn associate(from: &Namespace, (address, port): (Ipv4Addr, u16)) {
+fn associate(from: &Namespace, to: (Ipv4Addr, u16)) {
+    send_raw(from, 132, to);
+}
+
+fn send_raw(from: &Namespace, protocol: u8, (address, port): (Ipv4Addr, u16)) {
     let mut packet = vec![0; 20 + 12 + 20];
     packet[0] = 0x45;
     packet[8] = 64;
-    packet[9] = 132;
+    packet[9] = protocol;
     packet[16..20].copy_from_slice(&address.octets());
     packet[20..22].copy_from_slice(&9_999_u16.to_be_bytes());
     packet[22..24].copy_from_slice(&port.to_be_bytes());

@@ -1,10 +1,12 @@
 //! Rule sets against what Kubernetes says of policies, read directly from the objects.
 
 mod examples;
+mod tiers;
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use pintle_ebpf_abi::tiers::listed_protocol;
 use pintle_view::PolicyChange;
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -190,13 +192,9 @@ impl World {
         &self.namespaces[usize::from(name == "b")]
     }
 
-    /// Whether the first pod may be reached from, or may reach, an address.
-    fn allows(&self, direction: Direction, remote: &str, protocol: u8, port: u16) -> bool {
-        let own = &self.pods[0];
-        let (kind, rules, peers) = match direction {
-            Direction::Ingress => ("Ingress", "ingress", "from"),
-            Direction::Egress => ("Egress", "egress", "to"),
-        };
+    /// The policies that isolate the first pod.
+    fn isolating(&self, direction: Direction) -> Vec<&Value> {
+        let (own, kind) = (&self.pods[0], format!("{direction:?}"));
         let isolating = self.policies.iter().filter(|policy| {
             let spec = &policy["spec"];
             let is_of_type = match spec["policyTypes"].as_array() {
@@ -207,7 +205,16 @@ impl World {
                 && selects(&spec["podSelector"], &own["metadata"]["labels"])
                 && is_of_type
         });
-        let isolating: Vec<&Value> = isolating.collect();
+        isolating.collect()
+    }
+
+    /// Whether the first pod may be reached from, or may reach, an address.
+    fn allows(&self, direction: Direction, remote: &str, protocol: u8, port: u16) -> bool {
+        let (own, isolating) = (&self.pods[0], self.isolating(direction));
+        let (rules, peers) = match direction {
+            Direction::Ingress => ("ingress", "from"),
+            Direction::Egress => ("egress", "to"),
+        };
         let there = |pod: &&Value| pod["status"]["podIPs"][0]["ip"] == remote;
         // Also nobody: then only blocks of addresses speak of it.
         let others = self.pods.iter().filter(there).map(Some);
@@ -312,7 +319,7 @@ fn look_up(ranges: &Ranges, address: std::net::IpAddr, protocol: u8, port: u16) 
         Some((_, Ports::Every)) => true,
         Some((_, ports @ Ports::These(_))) => ports.prefixes().iter().any(|own| {
             let bits = 16 - u32::from(own.prefix);
-            own.protocol == protocol && u32::from(own.port ^ port) >> bits == 0
+            own.protocol == listed_protocol(protocol) && u32::from(own.port ^ port) >> bits == 0
         }),
     }
 }

@@ -7,8 +7,8 @@ use super::super::ipv6::{FAR_6, NEAR_6, second};
 use super::*;
 use crate::network::way_to;
 
-const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 244, 7, 1);
-const DNS: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
+pub(super) const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 244, 7, 1);
+pub(super) const DNS: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 
 fn deny_all() -> Value {
     json!({"podSelector": {}, "policyTypes": ["Ingress", "Egress"]})
@@ -22,7 +22,10 @@ fn strict() -> PolicyChange {
 }
 
 /// One datagram of a new flow.
-fn datagram((from, source): (&Namespace, IpAddr), (to, address): (&Namespace, IpAddr)) -> Probe {
+pub(super) fn datagram(
+    (from, source): (&Namespace, IpAddr),
+    (to, address): (&Namespace, IpAddr),
+) -> Probe {
     let receiver = to.run(move || UdpSocket::bind((address, 0)).unwrap());
     let sender = from.run(move || UdpSocket::bind((source, 0)).unwrap());
     Probe::one_way(&sender, &receiver)
@@ -36,7 +39,7 @@ impl Bench {
     }
 
     /// A machine on the link that routes both pod CIDRs to the node.
-    fn router(&self) -> Namespace {
+    pub(super) fn router(&self) -> Namespace {
         let router = Namespace::new();
         link(&self.host, &router);
         ip(&self.host, "address add 2001:db8::1/64 dev uplink nodad");
