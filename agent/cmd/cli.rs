@@ -122,6 +122,7 @@ pub(crate) enum Command {
     /// Move built-in volumes between nodes
     #[command(subcommand)]
     Volume(crate::volume::VolumeCommand),
+    Import(Box<crate::import::Import>),
     /// Import, pull, list and remove this node's container images
     #[command(subcommand)]
     Image(ImageCommand),

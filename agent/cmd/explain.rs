@@ -73,7 +73,7 @@ impl Access {
 }
 
 /// The files that kubectl would read.
-fn user_kubeconfigs(
+pub(crate) fn user_kubeconfigs(
     flag: Option<PathBuf>,
     variable: Option<OsString>,
     home: Option<PathBuf>,
@@ -95,7 +95,7 @@ fn user_kubeconfigs(
 }
 
 /// The administrator's kubeconfig of the instance on this machine.
-async fn local_kubeconfig(instance: &Instance) -> Result<PathBuf> {
+pub(crate) async fn local_kubeconfig(instance: &Instance) -> Result<PathBuf> {
     const NONE: &str = "no kubeconfig found: pass --kubeconfig or set KUBECONFIG";
     let has_default_data = instance.data_dir == Path::new(DATA_DIR);
     let file = if has_default_data && instance.run_dir != Path::new(RUN_DIR) {

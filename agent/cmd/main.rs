@@ -52,6 +52,7 @@ mod cri;
 mod down;
 mod explain;
 mod image;
+mod import;
 mod journey;
 mod kubeconfig;
 mod machine;
@@ -100,6 +101,9 @@ fn main() -> ExitCode {
         Some(word) if word == "keep-sockets" => return pintle_shim::keep(args),
         Some(word) if word == feeder::COMMAND => return feeder::main(),
         Some(word) if word == flush::COMMAND => return flush::main(args.next()),
+        Some(word) if word == pintle_import::COPY_COMMAND => {
+            return pintle_volumes::local::pipe::main(args);
+        }
         Some(word) if word == DESCRIBE => return version::describe(),
         Some(word) if word == pintle_volumes::freeze::WATCHDOG_COMMAND => {
             return pintle_volumes::freeze::watchdog(args);
@@ -246,6 +250,10 @@ fn run(cli: Cli) -> Result<()> {
         Command::Why(args) => {
             let status = command_runtime()?.block_on(Box::pin(why::run(&cli.instance, args)))?;
             std::process::exit(status)
+        }
+        Command::Import(args) => {
+            let run = Box::pin(import::run(&cli.instance, *args));
+            std::process::exit(command_runtime()?.block_on(run)?)
         }
         Command::Image(command) => {
             need_root("image", "only root may access the admin socket")?;

@@ -726,3 +726,12 @@
   tests:
     - agent/datapath/src/network/node/tests/policy/tiers.rs::a_name_allows_its_addresses_for_one_pod_until_the_ttl_ends
     - proto/kube-types/src/cluster_policy.rs::a_wildcard_matches_whole_labels
+
+# Import
+- input: the labels, images and annotations of the old cluster's workloads
+  writer: tenant
+  used_for: choosing what `pintle import` suspends, stops or leaves running
+  guard: The administrator confirms each change. A pod that mounts a claim must be gone, unless it has the random ID of the import.
+  accepted: A tenant can have a Kustomization listed for suspension, or its own workload left behind.
+  tests:
+    - control-plane/import/src/tests.rs::a_stop_reaches_every_writer_in_order_and_is_reversible

@@ -21,6 +21,7 @@ mod demo;
 mod dist;
 mod fuzz;
 mod images;
+mod import;
 mod journey;
 mod judge;
 mod layout;
@@ -85,6 +86,12 @@ enum Task {
     Conformance(conformance::Options),
     /// Run one table of pods on Pintle and on a kubelet with containerd, and compare the results
     Oracle(oracle::Options),
+    /// Move a stock cluster to Pintle with `pintle import`, and back
+    Import {
+        /// A binary built before, instead of a fresh release build
+        #[arg(long, value_name = "FILE")]
+        pintle: Option<PathBuf>,
+    },
     /// Play seeded network histories against Pintle and kube-proxy, and compare what the sockets see
     Judge(judge::Options),
     /// Install third-party programs such as Spark, Vault and Ceph, and run each against a new cluster
@@ -353,6 +360,7 @@ fn run(task: Task) -> Result<()> {
         Task::Bench {
             bench: Bench::Journey(options),
         } => bench::journey::run(&workspace, options),
+        Task::Import { pintle } => import::run(&workspace, &binary(&workspace, pintle)?),
         Task::Judge(options) => judge::run(&workspace, &options),
         Task::Programs(options) => programs::run(&workspace, options),
         Task::Dist(options) => dist::run(&workspace, options),

@@ -180,6 +180,10 @@ const ARROWS: &[(&str, &[&str])] = &[
             "pintle-kube-types",
         ],
     ),
+    (
+        "pintle-import",
+        &["pintle-explain", "pintle-transfer", "pintle-kube-types"],
+    ),
     ("pintle-ui", &["pintle-explain"]),
     ("pintle-host", &[]),
     (
@@ -285,6 +289,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "pintle-view",
             "pintle-volumes",
             "pintle-explain",
+            "pintle-import",
             "pintle-ui",
             "pintle-shim",
             "pintle-proto",

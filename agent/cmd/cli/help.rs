@@ -17,7 +17,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 6] = [
     (
         "Manage the cluster",
         &[
-            "token", "node", "member", "volume", "upgrade", "backup", "snapshot",
+            "token", "node", "member", "volume", "upgrade", "backup", "snapshot", "import",
         ],
     ),
     ("Manage credentials", &["kubeconfig", "secrets", "ca"]),

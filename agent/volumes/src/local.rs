@@ -8,6 +8,7 @@ mod backup;
 mod capture;
 mod copy;
 mod moving;
+pub mod pipe;
 mod populate;
 mod project;
 mod reclaim;

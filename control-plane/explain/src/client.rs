@@ -134,6 +134,11 @@ impl Client {
         &self.context
     }
 
+    /// The HTTP client with the context's credentials, for a command that writes.
+    pub fn transport(&self) -> kube_client::Client {
+        self.transport.clone()
+    }
+
     async fn send(&self, path: &ApiPath) -> Result<ByteStream, ApiError> {
         let request = http::Request::get(path.to_uri()?)
             .header(http::header::ACCEPT, path.accept())

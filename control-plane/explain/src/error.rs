@@ -74,7 +74,7 @@ impl ApiError {
     }
 
     /// The error of a response, whose body is a Status or whatever a proxy wrote.
-    pub(crate) fn from_response(code: u16, body: &[u8]) -> Self {
+    pub fn from_response(code: u16, body: &[u8]) -> Self {
         #[derive(Deserialize)]
         struct Status {
             message: String,

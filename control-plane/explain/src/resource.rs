@@ -297,9 +297,7 @@ impl dyn Api + '_ {
     }
     /// Each resource that can be watched, at its preferred version, and the group versions whose discovery failed.
     /// The other resources, such as metrics, are computed on request.
-    pub(crate) async fn watchable(
-        &self,
-    ) -> Result<(Vec<Resource>, Vec<(String, ApiError)>), ApiError> {
+    pub async fn watchable(&self) -> Result<(Vec<Resource>, Vec<(String, ApiError)>), ApiError> {
         let (mut resources, mut failures, mut seen) = (Vec::new(), Vec::new(), HashSet::new());
         for (group, version) in self.group_versions().await? {
             match self.discover(&group, &version).await {

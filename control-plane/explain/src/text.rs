@@ -36,7 +36,7 @@ pub fn line(text: &str) -> Cow<'_, str> {
 }
 
 /// The text as one word of a shell command; `None` if it has characters that a terminal must not receive.
-pub(crate) fn quote(word: &str) -> Option<Cow<'_, str>> {
+pub fn quote(word: &str) -> Option<Cow<'_, str>> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@+".contains(c);
     if word.contains(is_unsafe) {
         None

@@ -28,6 +28,7 @@ mod dependencies;
 mod devices;
 mod document;
 mod filters;
+mod foreign;
 mod generic;
 mod hints;
 mod ingress;
@@ -143,6 +144,11 @@ fn explain<'a>(inquiry: &'a mut Inquiry<'_>, object: &'a Document) -> BoxFuture<
             ("config.pintle.io", "BGPNeighbor") => announcement::neighbor(inquiry, object),
             _ => generic::explain(inquiry, object).await,
         };
+        let ignored = foreign::ignored(inquiry, object).await;
+        if let Some(cause) = ignored.iter().find(|it| it.severity == Severity::Problem) {
+            finding.summary.clone_from(&cause.summary);
+        }
+        finding.causes.extend(ignored);
         inquiry.leave();
         finding.causes = under(&object.link(), finding.causes);
         finding

@@ -7,6 +7,7 @@ mod archive;
 mod claims;
 mod guards;
 mod owners;
+pub mod portable;
 mod rules;
 mod scope;
 mod services;

@@ -52,6 +52,7 @@ pub mod device_claims;
 pub mod dns_rules;
 pub mod external;
 pub mod fencing;
+pub mod foreign;
 pub mod impact;
 pub mod job;
 pub mod load_balancer;

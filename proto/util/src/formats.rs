@@ -83,6 +83,7 @@ formats! {
     VOLUME_MOVE = "volumeMove", 1, "annotation `pintle.io/move`, annotation `pintle.io/move-leftover`, `volumes/PV/move.json`", FORMAT_FIELD;
     SHIM = "shim", 1, "`RUN_DIR/pods/ID/`, and the shim's protocol", "field `format` of `sandbox.json`";
     START_FLAGS = "startFlags", 1, "`RUN_DIR/start-flags.json`", FORMAT_FIELD;
+    IMPORT = "import", 1, "`journal.json` in the state directory of `pintle import`", FORMAT_FIELD;
     FENCING = "fencing", 1, "`RUN_DIR/fencing.json`", FORMAT_FIELD;
     FENCING_RECORD = "fencingRecord", 1, "annotation `pintle.io/fencing`", FORMAT_FIELD;
     FENCING_REPORT = "fencingReport", 1, "annotation `pintle.io/fencing-report`", FORMAT_FIELD;

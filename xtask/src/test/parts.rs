@@ -22,7 +22,7 @@ pub(crate) enum Part {
     Networks,
     /// A short seed of `cargo xtask chaos`
     Chaos,
-    /// One table of pods on Pintle and on a stock node
+    /// One table of pods on Pintle and on a stock node, and the import of a stock cluster
     Oracle,
     /// The static binary's data path, isolation, limits, fencing and saturated servers on both kernels
     Kernels,

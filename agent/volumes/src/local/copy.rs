@@ -83,6 +83,8 @@ pub(super) enum CopyError {
         "failed to verify {0:?}: a process outside the pods writes to it, or the new disk does not store it faithfully"
     )]
     Differs(PathBuf),
+    #[error("the directory holds other data, which differs at {0:?} and was left as it is")]
+    Occupied(OsString),
     #[error("failed to copy {0:?}")]
     Entry(OsString, #[source] io::Error),
     #[error(transparent)]

@@ -8,7 +8,8 @@ use std::time::Duration;
 use pintle_kube_types::schema::{Defined, KindSchema};
 use pintle_kube_types::validation::{meta, ratchet, sysctl};
 use pintle_kube_types::{
-    ErrorList, GroupKind, GroupResource, GroupVersionKind, GroupVersionResource, Object,
+    ErrorList, GroupKind, GroupResource, GroupVersionKind, GroupVersionResource, Object, foreign,
+    lookup,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -307,6 +308,11 @@ impl Resource {
         warnings: &mut Vec<String>,
     ) -> ErrorList {
         let mut errors = self.check(new, change, warnings);
+        if !matches!(change, Change::Status(_)) {
+            let group = new.api_version().split_once('/').map_or("", |it| it.0);
+            let rows = foreign::conventions(group, new.kind(), lookup::at(new, "/metadata"));
+            warnings.extend(rows.filter_map(|it| it.warning(new.kind())));
+        }
         // A custom resource's schema ratchets by itself, and never a transition rule.
         if self.is_custom() {
             return errors;

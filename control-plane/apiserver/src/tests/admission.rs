@@ -80,6 +80,19 @@ fn warnings(answer: &Answer) -> Vec<String> {
 }
 
 #[tokio::test]
+async fn an_object_that_only_another_program_reads_gets_a_warning() {
+    let api = Api::start().await;
+    let map = yaml("apiVersion: v1, kind: ConfigMap, metadata: {name: coredns-custom}");
+    let path = |namespace: &str| format!("/api/v1/namespaces/{namespace}/configmaps");
+    let found = warnings(&api.post(&path("kube-system"), map.clone()).await);
+    assert!(
+        found.len() == 1 && found[0].contains("no effect"),
+        "{found:?}"
+    );
+    assert!(warnings(&api.post(&path("default"), map).await).is_empty());
+}
+
+#[tokio::test]
 async fn pod_security_refuses_pods_and_warns_about_the_rest() {
     let api = Api::start().await;
     for name in ["a", "b"] {

@@ -3,6 +3,7 @@
 mod announcements;
 mod connections;
 mod devices;
+mod foreign;
 mod inside;
 mod losses;
 mod networks;

@@ -36,6 +36,17 @@ fn require(holds: bool, flag: &'static str, expected: &str) -> Result<(), Restor
 }
 
 impl Scope {
+    /// A whole namespace, under its own name.
+    pub(super) fn whole(namespace: &str) -> Self {
+        Self {
+            from: namespace.to_owned(),
+            to: namespace.to_owned(),
+            claim: None,
+            nodes: BTreeMap::new(),
+            is_dry_run: false,
+        }
+    }
+
     pub(super) fn parse(request: &RestoreRequest) -> Result<Self, RestoreError> {
         let (from, old) = (request.namespace.as_str(), request.claim.as_str());
         let (to, new) = match request.new_name.as_str() {

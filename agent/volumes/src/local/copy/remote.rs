@@ -11,6 +11,6 @@ mod sender;
 mod tests;
 mod wire;
 
-pub(in crate::local) use receiver::receive;
+pub(in crate::local) use receiver::{compare, receive};
 pub(in crate::local) use sender::Sender;
 pub(in crate::local) use wire::Link;

@@ -32,6 +32,22 @@ pub(in crate::local) fn receive(
     keep_free: KeepFree,
     cancel: CancellationToken,
 ) -> Result<(), CopyError> {
+    serve(target, link, keep_free, cancel, true)
+}
+
+/// Succeeds if `target` already equals the sender's directory. It changes nothing.
+pub(in crate::local) fn compare(target: &Path, link: Link) -> Result<(), CopyError> {
+    let keep_free = std::sync::Arc::new(|_| [0, 0]);
+    serve(target, link, keep_free, CancellationToken::new(), false)
+}
+
+fn serve(
+    target: &Path,
+    link: Link,
+    keep_free: KeepFree,
+    cancel: CancellationToken,
+    may_write: bool,
+) -> Result<(), CopyError> {
     let mut this = Receiver {
         root: File::open(target)?,
         link,
@@ -48,6 +64,7 @@ pub(in crate::local) fn receive(
         let done = match operation.ok_or(CopyError::Protocol("a known operation"))? {
             Operation::Verified(()) => return Ok(()),
             Operation::List(()) => this.list_all(),
+            _ if !may_write => Err(CopyError::Occupied(OsStr::from_bytes(&path).to_owned())),
             Operation::Delete(()) => this
                 .parent(&path)
                 .and_then(|(directory, name)| Ok(delete(&directory, name)?)),

@@ -87,6 +87,12 @@ impl<'a> Sender<'a> {
         ))
     }
 
+    /// Ends the receiver after a live pass, when another connection will finish the copy.
+    pub(in crate::local) fn leave(mut self) -> Result<(), CopyError> {
+        self.request(Path::new(""), 0, Operation::Verified(()))?;
+        self.link.flush()
+    }
+
     fn pass(&mut self) -> Result<(), CopyError> {
         let listing = self.listing.take().map_or_else(|| self.list(), Ok)?;
         self.scanner.begin_pass();

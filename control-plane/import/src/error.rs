@@ -1,0 +1,87 @@
+//! Why an import stops.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use pintle_explain::{ApiError, ConnectError};
+
+/// A failed check, import or undo.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages say what each is")]
+pub enum ImportError {
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    #[error("failed to {action}")]
+    Api { action: String, source: ApiError },
+    #[error("failed to use {}", path.display())]
+    File { path: PathBuf, source: io::Error },
+    #[error("{} is not a YAML mapping", .0.display())]
+    Yaml(PathBuf),
+    #[error("{} has no Kubernetes manifests", .0.display())]
+    NoManifests(PathBuf),
+    #[error("the old cluster has no namespace {0}")]
+    NoNamespace(String),
+    #[error("{cluster} does not serve {kind}")]
+    NotServed { cluster: &'static str, kind: String },
+    #[error("the import is blocked")]
+    Blocked,
+    #[error("the import was not confirmed")]
+    Declined,
+    #[error("timed out waiting for {what}: {reason}")]
+    Timeout { what: String, reason: String },
+    #[error("failed to run a command in {place}: {reason}")]
+    Exec { place: String, reason: String },
+    #[error(
+        "no node of the new cluster can run all the pods that mount claim {0}; label a node, or pass --node"
+    )]
+    NoNode(String),
+    #[error(
+        "pod {pod} runs on {architecture}: pass Pintle's static binary for it with --copy-program"
+    )]
+    Architecture { pod: String, architecture: String },
+    #[error(
+        "the directory of {0} had data in the old cluster, and is empty here; an export does not contain it"
+    )]
+    MissingData(String),
+    #[error(
+        "{0} runs in the old cluster, so the copy may be stale; run `pintle import --undo` and begin again"
+    )]
+    Restarted(String),
+    #[error(
+        "the new cluster is not Pintle, or is the old one; choose it with --kubeconfig or --context"
+    )]
+    NotPintle,
+    #[error("failed to find the new cluster: {0}")]
+    NoCluster(String),
+    #[error("{0} is not the one with which this import began")]
+    OtherCluster(&'static str),
+    #[error("{} records no import; begin one with --from, and --namespace or --all-namespaces", .0.display())]
+    NoJournal(PathBuf),
+    #[error("{} records an import with another {what}; choose another --state", path.display())]
+    OtherImport { path: PathBuf, what: &'static str },
+    #[error("{} records an undo; finish it with --undo, or begin again with another --state", .0.display())]
+    Undone(PathBuf),
+    #[error("another process is using {}", .0.display())]
+    Locked(PathBuf),
+    #[error("{} is not empty; choose another directory", .0.display())]
+    NotEmpty(PathBuf),
+    #[error("must run as root: an export keeps the owners of files")]
+    NotRoot,
+}
+
+pub(crate) type Result<T, E = ImportError> = std::result::Result<T, E>;
+
+impl ImportError {
+    pub(crate) fn file(path: &Path) -> impl FnOnce(io::Error) -> Self {
+        let path = path.to_owned();
+        |source| Self::File { path, source }
+    }
+
+    /// The HTTP status of a refusal.
+    pub(crate) fn code(&self) -> Option<u16> {
+        match self {
+            Self::Api { source, .. } => source.code(),
+            _ => None,
+        }
+    }
+}

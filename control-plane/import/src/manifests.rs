@@ -1,0 +1,267 @@
+//! Reads a directory of manifests, and k3s's files. It renders nothing, and names what it therefore cannot judge.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use pintle_kube_types::Object;
+use pintle_kube_types::lookup::{entries, items, text};
+use serde_json::Value;
+
+use crate::error::{ImportError, Result};
+use crate::k3s::Files;
+use crate::object::{kind, name};
+use crate::scope::{charts, runs};
+
+const MAX_FILE_BYTES: u64 = 32 << 20;
+const TEMPLATES: [&str; 9] = [
+    "j2",
+    "jinja",
+    "tpl",
+    "tmpl",
+    "gotmpl",
+    "jsonnet",
+    "libsonnet",
+    "cue",
+    "tf",
+];
+/// The fields of a kustomization that only list what is read anyway, or change nothing that is judged.
+const PLAIN: [&str; 11] = [
+    "apiVersion",
+    "kind",
+    "metadata",
+    "resources",
+    "bases",
+    "namespace",
+    "labels",
+    "commonLabels",
+    "commonAnnotations",
+    "generatorOptions",
+    "configMapGenerator",
+];
+
+#[derive(Default)]
+pub(crate) struct Manifests {
+    pub(crate) objects: Vec<Object>,
+    /// Each file that was not judged, or not fully, and why.
+    pub(crate) open: Vec<(String, String)>,
+}
+
+/// The parser's messages quote the text, which can be a secret.
+pub(crate) fn yaml(text: &str) -> Option<Vec<Value>> {
+    let options = serde_saphyr::options! {
+        with_snippet: false,
+        legacy_octal_numbers: true,
+        budget: serde_saphyr::budget! {
+            max_documents: 100_000,
+            max_nodes: 4_000_000,
+            max_events: 8_000_000,
+        },
+    };
+    serde_saphyr::from_multiple_with_options(text, options).ok()
+}
+
+fn sorted(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let mut paths = fs::read_dir(directory)?
+        .map(|it| Ok(it?.path()))
+        .collect::<std::io::Result<Vec<_>>>()?;
+    paths.sort();
+    Ok(paths)
+}
+
+fn mapping(path: &Path) -> Result<Value> {
+    let text = match fs::read_to_string(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Value::Null),
+        read => read.map_err(ImportError::file(path))?,
+    };
+    let first = yaml(&text).map(|it| it.into_iter().next().unwrap_or_default());
+    first
+        .filter(|it| it.is_object() || it.is_null())
+        .ok_or_else(|| ImportError::Yaml(path.to_owned()))
+}
+
+/// Reads `config.yaml`, `config.yaml.d` and `registries.yaml`, any of which may be missing.
+pub(crate) fn k3s(directory: &Path) -> Result<Files> {
+    sorted(directory).map_err(ImportError::file(directory))?;
+    let mut files = Files {
+        registries: mapping(&directory.join("registries.yaml"))?,
+        ..Files::default()
+    };
+    files.merge(&mapping(&directory.join("config.yaml"))?);
+    let more = directory.join("config.yaml.d");
+    if more.is_dir() {
+        for path in sorted(&more).map_err(ImportError::file(&more))? {
+            if path
+                .extension()
+                .is_some_and(|it| it == "yaml" || it == "yml")
+            {
+                files.merge(&mapping(&path)?);
+            }
+        }
+    }
+    Ok(files)
+}
+
+/// Whether a manifest's kind has no namespace. Without discovery, only these matter to a translation.
+fn is_clusterwide(object: &Object) -> bool {
+    let kind = object.kind();
+    [
+        "Cluster",
+        "Global",
+        "CiliumBGP",
+        "CiliumL2",
+        "CiliumLoadBalancer",
+        "CiliumClusterwide",
+    ]
+    .iter()
+    .any(|it| kind.starts_with(it) && kind != *it)
+        || kind.ends_with("Class")
+        || kind.ends_with("WebhookConfiguration")
+        || matches!(
+            kind,
+            "Namespace"
+                | "Node"
+                | "PersistentVolume"
+                | "CustomResourceDefinition"
+                | "APIService"
+                | "CSIDriver"
+        )
+}
+
+impl Manifests {
+    pub(crate) fn read(root: &Path) -> Result<Self> {
+        let mut this = Self::default();
+        sorted(root).map_err(ImportError::file(root))?;
+        this.directory(root, root, "");
+        if this.objects.is_empty() && this.open.is_empty() {
+            return Err(ImportError::NoManifests(root.to_owned()));
+        }
+        Ok(this)
+    }
+
+    fn leave(&mut self, root: &Path, path: &Path, reason: impl Into<String>) {
+        let relative = path.strip_prefix(root).unwrap_or(path);
+        self.open
+            .push((relative.display().to_string(), reason.into()));
+    }
+
+    /// `namespace` is that of the nearest kustomization.
+    fn directory(&mut self, root: &Path, directory: &Path, namespace: &str) {
+        let paths = match sorted(directory) {
+            Ok(paths) => paths,
+            Err(error) => return self.leave(root, directory, error.to_string()),
+        };
+        let own = ["kustomization.yaml", "kustomization.yml"].map(|it| directory.join(it));
+        let own = own
+            .iter()
+            .find(|it| it.is_file() && !it.is_symlink())
+            .and_then(|it| mapping(it).ok())
+            .unwrap_or_default();
+        let namespace = own["namespace"].as_str().unwrap_or(namespace);
+        for path in paths {
+            let extension = path
+                .extension()
+                .and_then(|it| it.to_str())
+                .unwrap_or_default();
+            let is_manifest = matches!(extension, "yaml" | "yml" | "json");
+            if path
+                .file_name()
+                .is_some_and(|it| it.as_encoded_bytes().starts_with(b"."))
+            {
+                continue;
+            }
+            if path.is_symlink() {
+                if is_manifest || path.is_dir() {
+                    self.leave(root, &path, "a symbolic link, which is not followed");
+                }
+            } else if path.is_dir() {
+                self.directory(root, &path, namespace);
+            } else if TEMPLATES.contains(&extension) {
+                self.leave(root, &path, "a template");
+            } else if is_manifest && let Some(reason) = self.file(&path, namespace) {
+                self.leave(root, &path, reason);
+            }
+        }
+    }
+
+    /// Adds the objects of a file, and says why it cannot be fully judged.
+    fn file(&mut self, path: &Path, namespace: &str) -> Option<String> {
+        if !fs::metadata(path).is_ok_and(|it| it.is_file() && it.len() <= MAX_FILE_BYTES) {
+            return Some("not a regular file of at most 32 MiB".to_owned());
+        }
+        let source = match fs::read_to_string(path) {
+            Ok(source) => source,
+            Err(error) => return Some(error.to_string()),
+        };
+        let in_chart = path
+            .ancestors()
+            .any(|it| it.ends_with("templates") && it.with_file_name("Chart.yaml").exists());
+        let is_template = source.contains("{{") || source.contains("{%");
+        let Some(mut documents) = yaml(&source).filter(|_| !(in_chart && is_template)) else {
+            return Some(
+                if is_template {
+                    "a template"
+                } else {
+                    "invalid YAML"
+                }
+                .to_owned(),
+            );
+        };
+        let lists = documents.extract_if(.., |it| it["kind"] == "List");
+        let listed: Vec<_> = lists.flat_map(|it| items(&it["items"]).to_vec()).collect();
+        let mut reasons = Vec::new();
+        for document in documents
+            .into_iter()
+            .chain(listed)
+            .filter(|it| !it.is_null())
+        {
+            reasons.extend(self.document(document, path, namespace));
+        }
+        reasons.dedup();
+        (!reasons.is_empty()).then(|| reasons.join("; "))
+    }
+
+    fn document(&mut self, document: Value, path: &Path, namespace: &str) -> Option<String> {
+        if document["sops"].is_object() {
+            return Some("encrypted with SOPS".to_owned());
+        }
+        let is_kustomization = text(&document["apiVersion"])
+            .starts_with("kustomize.config.k8s.io/")
+            || path.file_stem().is_some_and(|it| it == "kustomization")
+                && document["apiVersion"].is_null();
+        if is_kustomization {
+            let is_remote = items(&document["resources"])
+                .iter()
+                .any(|it| text(it).contains("://") || text(it).starts_with("github.com/"));
+            let field = entries(&document)
+                .map(|it| it.0)
+                .find(|it| !PLAIN.contains(it));
+            return field
+                .or(is_remote.then_some("resources"))
+                .map(|it| format!("Kustomize is not run, so its `{it}` are not applied"));
+        }
+        // A shell script or a dashboard has its own variables.
+        let has_variables = document["kind"] != "ConfigMap" && document.to_string().contains("${");
+        let object = Object::from_value(document).filter(|it| {
+            !it.api_version().is_empty() && !it.kind().is_empty() && !name(it).is_empty()
+        });
+        let Some(mut object) = object else {
+            return Some(
+                "not a Kubernetes object: perhaps a chart's values, or a patch".to_owned(),
+            );
+        };
+        if object.namespace().is_none() && !namespace.is_empty() && !is_clusterwide(&object) {
+            object.set_namespace(Some(namespace));
+        }
+        let reason = match charts(&object).first() {
+            Some(chart) if runs(&object).is_none() => {
+                Some(format!("the chart {chart} is not rendered"))
+            }
+            _ if kind(&object) == ("argoproj.io", "ApplicationSet") => {
+                Some("a template of Applications".to_owned())
+            }
+            _ => has_variables.then(|| "its variables are not substituted".to_owned()),
+        };
+        self.objects.push(object);
+        reason
+    }
+}

@@ -1,0 +1,563 @@
+//! Writes Cilium's and Calico's policies as NetworkPolicies and ClusterNetworkPolicies.
+//!
+//! All three add up their rules that allow, so leaving one out only narrows. Leaving out a rule that denies would widen,
+//! so its whole policy then allows nothing until the owner waives it.
+
+mod calico;
+mod cilium;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use pintle_kube_types::Object;
+use pintle_kube_types::lookup::{at, items, text};
+use serde_json::{Value, json};
+
+use crate::object::{self, NAME_LABEL, name, namespace, node_addresses, pruned, selects, subject};
+use crate::report::{Outcome, Sheet};
+use crate::scope::Place;
+
+/// The most rules, peers, protocols, networks or names in a list of a ClusterNetworkPolicy.
+const LIST: usize = 25;
+/// The priorities of rules that deny and accept. They leave the lower numbers to the owner.
+const DENY: u16 = 900;
+const ACCEPT: u16 = 950;
+const LAST: u16 = 1000;
+const DIRECTIONS: [Direction; 2] = [Direction::Ingress, Direction::Egress];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Direction {
+    Ingress,
+    Egress,
+}
+
+impl Direction {
+    /// The fields of its rules and their peers, and its `policyTypes`.
+    fn words(self) -> [&'static str; 3] {
+        match self {
+            Self::Ingress => ["ingress", "from", "Ingress"],
+            Self::Egress => ["egress", "to", "Egress"],
+        }
+    }
+}
+
+/// Pods, by `matchExpressions`.
+#[derive(Clone, Debug, Default)]
+struct Pods {
+    /// `None` is the policy's own namespace.
+    namespaces: Option<Vec<Value>>,
+    labels: Vec<Value>,
+}
+
+#[derive(Clone, Debug)]
+enum Peer {
+    Any,
+    Pods(Pods),
+    /// A CIDR without some of its parts.
+    Network(IpNet, Vec<IpNet>),
+    Nodes(Vec<Value>),
+    Name(String),
+}
+
+#[derive(Clone, Debug)]
+enum Port {
+    Range(&'static str, u16, u16),
+    Named(&'static str, String),
+}
+
+#[derive(Clone, Debug)]
+struct Rule {
+    direction: Direction,
+    denies: bool,
+    /// Empty matches nothing.
+    peers: Vec<Peer>,
+    /// Empty matches all.
+    ports: Vec<Port>,
+}
+
+#[derive(Debug, Default)]
+struct Policy {
+    /// `None` if it cannot be translated.
+    subject: Option<Pods>,
+    isolates: Vec<Direction>,
+    rules: Vec<Rule>,
+    /// What is left out, and whether that widens access.
+    gaps: Vec<(String, bool)>,
+}
+
+/// What the meaning of a policy depends on.
+pub(crate) struct Context<'a> {
+    objects: &'a [Object],
+    /// The labels of each namespace that moves.
+    namespaces: BTreeMap<String, Value>,
+    pods: Vec<IpNet>,
+    nodes: Vec<IpNet>,
+    /// The first address of each node's pod CIDR, which is its source address in the tunnel.
+    gateways: Vec<IpNet>,
+}
+
+impl<'a> Context<'a> {
+    /// `nodes` are those that will enforce the policies, as far as they are known.
+    pub(crate) fn new(
+        objects: &'a [Object],
+        places: &[Place],
+        nodes: &[&Object],
+        sheet: &Sheet,
+    ) -> Self {
+        let mut namespaces = BTreeMap::new();
+        for (it, _) in objects
+            .iter()
+            .zip(places)
+            .filter(|it| *it.1 == Place::Moves)
+        {
+            let is_namespace = object::kind(it) == object::NAMESPACE;
+            let name = if is_namespace {
+                name(it)
+            } else {
+                namespace(it)
+            };
+            if !name.is_empty() && (is_namespace || !namespaces.contains_key(name)) {
+                let own = at(it, "/metadata/labels");
+                let mut labels = if is_namespace && own.is_object() {
+                    own.clone()
+                } else {
+                    json!({})
+                };
+                labels[NAME_LABEL] = name.into();
+                namespaces.insert(name.to_owned(), labels);
+            }
+        }
+        let cidrs = nodes.iter().flat_map(|it| items(at(it, "/spec/podCIDRs")));
+        let cidrs: Vec<IpNet> = cidrs.filter_map(|it| text(it).parse().ok()).collect();
+        // The API does not have the cluster's CIDR, from which further nodes get theirs.
+        let around =
+            |it: &IpNet| IpNet::new(it.addr(), if it.addr().is_ipv4() { 16 } else { 48 }).ok();
+        let mut pods: Vec<IpNet> = cidrs
+            .iter()
+            .filter_map(around)
+            .map(|it| it.trunc())
+            .collect();
+        let configured = sheet.server.get("podCidr").map_or("10.244.0.0/16", text);
+        pods.extend(
+            configured
+                .split(',')
+                .filter_map(|it| it.parse::<IpNet>().ok()),
+        );
+        let addresses = nodes.iter().flat_map(|it| node_addresses(it));
+        Self {
+            objects,
+            namespaces,
+            pods: IpNet::aggregate(&pods),
+            nodes: addresses
+                .filter_map(|it| it.parse::<IpAddr>().ok())
+                .map(IpNet::from)
+                .collect(),
+            gateways: cidrs
+                .iter()
+                .filter_map(|it| pintle_kube_types::cidr::nth(*it, 1))
+                .map(IpNet::from)
+                .collect(),
+        }
+    }
+}
+
+fn expression(key: &str, operator: &str, values: &[&str]) -> Value {
+    pruned(json!({"key": key, "operator": operator, "values": values}))
+}
+
+fn selector(expressions: &[Value]) -> Value {
+    let (mut selector, mut others) = (json!({}), Vec::new());
+    for it in expressions {
+        match (text(&it["key"]), items(&it["values"])) {
+            (key, [value])
+                if it["operator"] == "In" && selector["matchLabels"].get(key).is_none() =>
+            {
+                selector["matchLabels"][key] = value.clone();
+            }
+            _ => others.push(it),
+        }
+    }
+    selector["matchExpressions"] = json!(others);
+    pruned(selector)
+}
+
+/// An address or a CIDR.
+fn network(value: &Value) -> Result<IpNet, String> {
+    let word = text(value);
+    let single = || word.parse::<IpAddr>().ok().map(IpNet::from);
+    let parsed = word.parse::<IpNet>().ok().or_else(single);
+    parsed
+        .map(|it| it.trunc())
+        .ok_or_else(|| format!("the CIDR {word:?}"))
+}
+
+fn everywhere() -> impl Iterator<Item = IpNet> {
+    ["0.0.0.0/0", "::/0"]
+        .into_iter()
+        .filter_map(|it| it.parse().ok())
+}
+
+/// `None` if nothing is left of the CIDR.
+fn without(cidr: IpNet, holes: &[IpNet]) -> Option<Peer> {
+    let inside: Vec<IpNet> = holes
+        .iter()
+        .filter(|it| cidr.contains(*it))
+        .copied()
+        .collect();
+    (!holes.iter().any(|it| it.contains(&cidr)))
+        .then(|| Peer::Network(cidr, IpNet::aggregate(&inside)))
+}
+
+/// The CIDRs that cover `cidr` and none of the holes.
+fn subtract(cidr: IpNet, holes: &[IpNet]) -> Vec<IpNet> {
+    if holes.iter().any(|it| it.contains(&cidr)) {
+        return Vec::new();
+    }
+    match cidr.subnets(cidr.prefix_len() + 1) {
+        Ok(halves) if holes.iter().any(|it| cidr.contains(it)) => {
+            halves.flat_map(|it| subtract(it, holes)).collect()
+        }
+        _ => vec![cidr],
+    }
+}
+
+impl Rule {
+    /// The rule of a NetworkPolicy, for the peers that it can name.
+    fn namespaced(&self) -> Option<Value> {
+        let peer = |peer: &Peer| match peer {
+            Peer::Pods(pods) => Some(pruned(json!({
+                "namespaceSelector": pods.namespaces.as_deref().map(selector), "podSelector": selector(&pods.labels),
+            }))),
+            Peer::Network(cidr, except) => {
+                Some(json!({"ipBlock": pruned(json!({"cidr": cidr, "except": except}))}))
+            }
+            Peer::Any | Peer::Nodes(_) | Peer::Name(_) => None,
+        };
+        let port = |port: &Port| match port {
+            Port::Range(protocol, 1, u16::MAX) => json!({"protocol": protocol}),
+            Port::Range(protocol, first, last) => pruned(
+                json!({"protocol": protocol, "port": first, "endPort": (first != last).then_some(last)}),
+            ),
+            Port::Named(protocol, name) => json!({"protocol": protocol, "port": name}),
+        };
+        let is_any = self.peers.iter().any(|it| matches!(it, Peer::Any));
+        let peers: Vec<_> = self
+            .peers
+            .iter()
+            .filter(|_| !is_any)
+            .filter_map(peer)
+            .collect();
+        let ports: Vec<_> = self.ports.iter().map(port).collect();
+        let field = self.direction.words()[1];
+        (is_any || !peers.is_empty()).then(|| pruned(json!({field: peers, "ports": ports})))
+    }
+
+    /// The rules of a ClusterNetworkPolicy for some of the peers, and what they cannot express.
+    fn clusterwide(
+        &self,
+        home: &str,
+        wanted: impl Fn(&Peer) -> bool,
+    ) -> (Vec<Value>, Option<&'static str>) {
+        let (mut peers, mut networks, mut names, mut gap) =
+            (Vec::new(), Vec::new(), Vec::new(), None);
+        let mut any = false;
+        for peer in self.peers.iter().filter(|it| wanted(it)) {
+            any = true;
+            match (peer, self.direction) {
+                (Peer::Pods(pods), _) => match across(pods, home) {
+                    Some(pods) => peers.push(pods),
+                    None => {
+                        gap = Some("a peer in its own namespace, which the manifest does not name");
+                    }
+                },
+                (Peer::Any, Direction::Egress) => networks.extend(everywhere()),
+                (Peer::Network(cidr, holes), Direction::Egress) => {
+                    networks.extend(subtract(*cidr, holes));
+                }
+                (Peer::Nodes(labels), Direction::Egress) => {
+                    peers.push(json!({"nodes": selector(labels)}));
+                }
+                (Peer::Name(name), Direction::Egress) => names.push(name),
+                (peer, Direction::Ingress) => {
+                    peers.extend(matches!(peer, Peer::Any).then(|| json!({"namespaces": {}})));
+                    gap =
+                        Some("clients that are not pods, which a ClusterNetworkPolicy cannot name");
+                }
+            }
+        }
+        peers.extend(networks.chunks(LIST).map(|it| json!({"networks": it})));
+        names.sort();
+        names.dedup();
+        peers.extend(names.chunks(LIST).map(|it| json!({"domainNames": it})));
+        let mut protocols = Vec::new();
+        for port in &self.ports {
+            let Port::Range(protocol, first, last) = port else {
+                return (Vec::new(), any.then_some("a named port"));
+            };
+            let port = if first == last {
+                json!({"number": first})
+            } else {
+                json!({"range": {"start": first, "end": last}})
+            };
+            protocols.push(json!({protocol.to_lowercase(): {"destinationPort": port}}));
+        }
+        let mut lists: Vec<_> = protocols.chunks(LIST).collect();
+        if lists.is_empty() {
+            lists.push(&[]);
+        }
+        let (action, field) = (
+            if self.denies { "Deny" } else { "Accept" },
+            self.direction.words()[1],
+        );
+        let rules = peers.chunks(LIST).flat_map(|peers| {
+            lists
+                .iter()
+                .map(move |it| pruned(json!({"action": action, field: peers, "protocols": it})))
+        });
+        (rules.collect(), gap)
+    }
+}
+
+/// Pods as a subject or peer of a ClusterNetworkPolicy.
+fn across(pods: &Pods, home: &str) -> Option<Value> {
+    let own = || (!home.is_empty()).then(|| vec![expression(NAME_LABEL, "In", &[home])]);
+    let namespaces = pods.namespaces.clone().or_else(own)?;
+    Some(
+        json!({"pods": {"namespaceSelector": selector(&namespaces), "podSelector": selector(&pods.labels)}}),
+    )
+}
+
+/// As many ClusterNetworkPolicies as the rules need. They all have one action, so their order does not matter.
+fn cluster_policies(
+    name: &str,
+    tier: &str,
+    priority: u16,
+    subject: &Value,
+    rules: &[(Direction, Value)],
+) -> Vec<Object> {
+    let one = |(index, rules): (usize, &[(Direction, Value)])| {
+        let name = if index == 0 {
+            name.to_owned()
+        } else {
+            format!("{name}-{index}")
+        };
+        let mut policy = object::new(
+            "policy.networking.k8s.io/v1alpha2",
+            "ClusterNetworkPolicy",
+            "",
+            &name,
+        );
+        let [ingress, egress] = DIRECTIONS.map(|wanted| {
+            rules
+                .iter()
+                .filter(|it| it.0 == wanted)
+                .map(|it| &it.1)
+                .collect::<Vec<_>>()
+        });
+        let spec = json!({"tier": tier, "priority": priority, "subject": subject, "ingress": ingress, "egress": egress});
+        policy.set_path(&["spec"], pruned(spec));
+        policy
+    };
+    rules.chunks(LIST).enumerate().map(one).collect()
+}
+
+/// Writes one policy of `source`, and adds what it cannot to its gaps.
+fn write(
+    policy: &mut Policy,
+    source: &Object,
+    base: &str,
+    context: &Context<'_>,
+    sheet: &Sheet,
+) -> Vec<Object> {
+    let (Some(mut pods), home) = (policy.subject.clone(), namespace(source)) else {
+        return Vec::new();
+    };
+    let mut homes = vec![home];
+    let mut long = format!("{base}.{home}");
+    if let Some(wanted) = &mut pods.namespaces {
+        let matching = context
+            .namespaces
+            .iter()
+            .filter(|it| selects(&selector(wanted), it.1));
+        homes = matching.map(|it| it.0.as_str()).collect();
+        base.clone_into(&mut long);
+        if !sheet.choices.is_whole() {
+            // The policy must not reach what the new cluster already runs.
+            let Some(first) = homes.first() else {
+                policy.gaps.clear();
+                return Vec::new();
+            };
+            long = format!("{base}.{first}");
+            wanted.push(expression(NAME_LABEL, "In", &homes));
+        }
+    }
+    let (across, mut admin) = (across(&pods, home), [Vec::new(), Vec::new()]);
+    for rule in &policy.rules {
+        let has_own = !rule.denies && policy.isolates.contains(&rule.direction);
+        let (rules, mut gap) = rule.clusterwide(home, |it| {
+            !has_own || matches!(it, Peer::Nodes(_) | Peer::Name(_))
+        });
+        if across.is_none() && !rules.is_empty() {
+            gap = Some("its namespace, which the manifest does not name");
+        }
+        let verb = if rule.denies { "denies" } else { "allows" };
+        policy
+            .gaps
+            .extend(gap.map(|it| (format!("a rule that {verb}: {it}"), rule.denies)));
+        admin[usize::from(rule.denies)].extend(rules.into_iter().map(|it| (rule.direction, it)));
+    }
+    if policy.gaps.iter().any(|it| it.1) && !sheet.choices.waives(&subject(source)) {
+        policy.rules.retain(|it| it.denies);
+        admin[0].clear();
+    }
+    let mut spec = json!({"podSelector": selector(&pods.labels)});
+    spec["policyTypes"] = policy.isolates.iter().map(|it| it.words()[2]).collect();
+    let allowing = |direction: Direction| {
+        policy
+            .rules
+            .iter()
+            .filter(move |it| !it.denies && it.direction == direction)
+    };
+    for direction in &policy.isolates {
+        spec[direction.words()[0]] = allowing(*direction).filter_map(Rule::namespaced).collect();
+    }
+    let mut objects = Vec::new();
+    for home in homes.iter().filter(|_| !policy.isolates.is_empty()) {
+        let mut object = object::new("networking.k8s.io/v1", "NetworkPolicy", home, base);
+        object.set_path(&["spec"], pruned(spec.clone()));
+        objects.push(object);
+    }
+    let Some(across) = across else { return objects };
+    objects.extend(cluster_policies(
+        &format!("{long}.accept"),
+        "Admin",
+        ACCEPT,
+        &across,
+        &admin[0],
+    ));
+    objects.extend(cluster_policies(
+        &format!("{long}.deny"),
+        "Admin",
+        DENY,
+        &across,
+        &admin[1],
+    ));
+    if pods.namespaces.is_some() && sheet.choices.is_whole() {
+        // The baseline reaches only namespaces that are created later, where no NetworkPolicy isolates the pods.
+        let (mut accepts, mut denies) = (Vec::new(), Vec::new());
+        for &direction in &policy.isolates {
+            let rest = Rule {
+                direction,
+                denies: true,
+                peers: vec![Peer::Any],
+                ports: Vec::new(),
+            };
+            let of = |rule: &Rule| {
+                rule.clusterwide(home, |it| !matches!(it, Peer::Nodes(_) | Peer::Name(_)))
+                    .0
+            };
+            accepts.extend(allowing(direction).flat_map(of).map(|it| (direction, it)));
+            denies.extend(of(&rest).into_iter().map(|it| (direction, it)));
+        }
+        objects.extend(cluster_policies(
+            &format!("{long}.baseline-accept"),
+            "Baseline",
+            ACCEPT,
+            &across,
+            &accepts,
+        ));
+        objects.extend(cluster_policies(
+            &format!("{long}.baseline-deny"),
+            "Baseline",
+            LAST,
+            &across,
+            &denies,
+        ));
+    }
+    objects
+}
+
+pub(crate) fn translate(source: &Object, context: &Context<'_>, sheet: &mut Sheet) {
+    let (prefix, policies) = match source.kind() {
+        "CiliumNetworkPolicy" => ("cilium", cilium::read(source, context)),
+        "CiliumClusterwideNetworkPolicy" => ("cilium-clusterwide", cilium::read(source, context)),
+        "NetworkPolicy" => ("calico", vec![calico::read(source, context)]),
+        _ => ("calico-global", vec![calico::read(source, context)]),
+    };
+    let (subject, mut counts) = (subject(source), BTreeMap::<String, usize>::new());
+    for (index, mut policy) in policies.into_iter().enumerate() {
+        let number = if index == 0 {
+            String::new()
+        } else {
+            index.to_string()
+        };
+        let objects = write(
+            &mut policy,
+            source,
+            &format!("{prefix}{number}.{}", name(source)),
+            context,
+            sheet,
+        );
+        for (gap, widens) in &policy.gaps {
+            let effect = if *widens {
+                "a waiver widens access"
+            } else {
+                "a waiver leaves that traffic denied"
+            };
+            sheet.block(&subject, format!("cannot translate {gap}; {effect}"));
+        }
+        if !objects.is_empty() && policy.isolates.contains(&Direction::Egress) {
+            sheet
+                .server
+                .insert("strictNetworkPolicy".to_owned(), true.into());
+        }
+        let is_open = policy.isolates.contains(&Direction::Ingress)
+            && objects.iter().any(|it| at(it, "/spec/tier") == "Baseline");
+        if is_open {
+            sheet.block(&subject, "in a namespace that is created later, only pods are denied; copy its NetworkPolicy there to deny other clients");
+        }
+        let mut peers = policy
+            .rules
+            .iter()
+            .filter(|it| !it.denies)
+            .flat_map(|it| &it.peers);
+        if prefix.starts_with("cilium") && peers.any(|it| matches!(it, Peer::Network(cidr, _) if cidr.prefix_len() < cidr.max_prefix_len())) {
+            let known = if context.nodes.is_empty() { "no node's address is known here" } else { "the present ones are excepted" };
+            sheet.add(Outcome::Note, "ipBlock", format!("unlike Cilium's CIDRs it matches nodes, and {known}; except each node that joins"));
+        }
+        for object in objects {
+            *counts.entry(object.kind().to_owned()).or_default() += 1;
+            sheet.objects.push(object);
+        }
+    }
+    if !counts.is_empty() {
+        let counts: Vec<_> = counts
+            .iter()
+            .map(|(kind, count)| format!("{count} {kind}"))
+            .collect();
+        sheet.translated(&subject, format!("into {}", counts.join(" and ")));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_difference_covers_exactly_the_other_addresses(holes in prop::collection::vec((any::<u8>(), 23_u8..=32), 0..5)) {
+            let address = |last| IpAddr::V4(Ipv4Addr::new(192, 0, 2, last));
+            let holes: Vec<_> = holes.iter().map(|it| IpNet::new(address(it.0), it.1).unwrap().trunc()).collect();
+            let rest = subtract("192.0.2.0/24".parse().unwrap(), &holes);
+            for address in (0..=255).map(address) {
+                let has = |all: &[IpNet]| all.iter().any(|it| it.contains(&address));
+                prop_assert_ne!(has(&rest), has(&holes));
+            }
+        }
+    }
+}

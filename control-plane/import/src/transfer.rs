@@ -1,0 +1,608 @@
+//! The order of an import, an export and an undo. Each step reads the clusters first, so a repeated command continues.
+
+mod copy;
+pub(crate) mod create;
+mod halt;
+mod preflight;
+mod start;
+
+use std::cell::RefCell;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use pintle_kube_types::Object;
+use pintle_kube_types::cluster_config as config;
+use pintle_kube_types::lookup::at;
+use pintle_transfer::partial_restore::portable::ORIGIN;
+use pintle_util::formats::IMPORT;
+use tokio::time::Instant;
+
+use crate::assess::Assessment;
+use crate::check::require_namespaces;
+use crate::choices::Choices;
+use crate::cluster::{Access, Cluster, NEW, OLD};
+use crate::error::{ImportError, Result};
+use crate::journal::{Journal, Phase, State};
+use crate::object::{self, POD, SERVICE, controller, is_workload, kind, subject};
+use crate::report::Verdict;
+use crate::stop::{self, Step, Stop};
+
+const POLL: Duration = Duration::from_millis(500);
+/// A wait is mentioned once it has lasted this long.
+const QUIET: Duration = Duration::from_secs(10);
+
+/// The user's terminal.
+pub trait Console {
+    /// Prints lines, which may hold untrusted text.
+    fn say(&self, text: &str);
+    /// Asks whether to go on.
+    fn confirm(&self, what: &str) -> bool;
+}
+
+/// What a command does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// Begins or resumes an import.
+    Import,
+    /// Stops the old cluster's workloads, and saves them in the state directory.
+    Export,
+    /// Stops the workloads in the new cluster, and starts them in the old one.
+    Undo,
+}
+
+/// One run of the command.
+pub struct Transfer<'a> {
+    /// What it does.
+    pub mode: Mode,
+    /// It only prints the plan.
+    pub is_dry_run: bool,
+    /// The state directory.
+    pub state: PathBuf,
+    /// The old cluster; by default that of the journal.
+    pub from: Option<Access>,
+    /// The new cluster, or why none was found. An export needs none.
+    pub to: Result<Access, String>,
+    /// Whether the choices name what moves. They are added to those of the journal.
+    pub has_scope: bool,
+    /// The owner's decisions.
+    pub choices: Choices,
+    /// The image of the copy pods.
+    pub image: String,
+    /// A static Pintle for nodes of another architecture.
+    pub program: Option<PathBuf>,
+    /// How long a wait may make no progress.
+    pub timeout: Duration,
+    /// The user's terminal.
+    pub console: &'a dyn Console,
+}
+
+struct Run<'a> {
+    options: &'a Transfer<'a>,
+    /// `None` until a new import is confirmed.
+    state: RefCell<Option<State>>,
+    journal: RefCell<Journal>,
+    id: String,
+    choices: Choices,
+}
+
+fn settings() -> Object {
+    object::new(
+        &format!("{}/{}", config::GROUP, config::VERSION),
+        config::KIND,
+        "",
+        config::NAME,
+    )
+}
+
+impl Transfer<'_> {
+    /// Runs until the command's work is complete.
+    pub async fn run(&self) -> Result<()> {
+        let state = State::open(&self.state)?;
+        let found = state.as_ref().map(State::journal).transpose()?.flatten();
+        let state = state.filter(|_| found.is_some());
+        let mut journal = match found {
+            Some(journal) => journal,
+            None if self.from.is_none() || !self.has_scope || self.mode == Mode::Undo => {
+                return Err(ImportError::NoJournal(self.state.clone()));
+            }
+            None => Journal {
+                format: IMPORT.version,
+                id: format!("import-{}", &uuid::Uuid::new_v4().simple().to_string()[..8]),
+                choices: self.choices.clone(),
+                is_export: self.mode == Mode::Export,
+                ..Journal::default()
+            },
+        };
+        let other = |what| {
+            Err(ImportError::OtherImport {
+                path: self.state.clone(),
+                what,
+            })
+        };
+        if self.has_scope && self.choices.namespaces != journal.choices.namespaces {
+            return other("set of namespaces");
+        }
+        if self.mode == Mode::Export && !journal.is_export {
+            return other("mode");
+        }
+        let (own, new) = (&mut journal.choices, self.choices.clone());
+        // Claims and volumes cannot change once they exist.
+        if journal.new.is_some()
+            && new
+                .classes
+                .iter()
+                .any(|(old, it)| own.classes.get(old).is_some_and(|known| known != it))
+        {
+            return other("--storage-class");
+        }
+        own.classes.extend(new.classes);
+        own.nodes.extend(new.nodes);
+        own.waived.extend(new.waived);
+        own.skipped.extend(new.skipped);
+        if let Some(from) = &self.from {
+            journal.from.clone_from(from);
+        }
+        let (id, choices) = (journal.id.clone(), journal.choices.clone());
+        let run = Run {
+            options: self,
+            state: RefCell::new(state),
+            journal: RefCell::new(journal),
+            id,
+            choices,
+        };
+        match self.mode {
+            Mode::Undo => Box::pin(run.undo()).await,
+            _ if run.phase() >= Phase::Undoing => Err(ImportError::Undone(self.state.clone())),
+            _ => Box::pin(run.import()).await,
+        }
+    }
+}
+
+impl Run<'_> {
+    fn say(&self, text: impl AsRef<str>) {
+        self.options.console.say(text.as_ref());
+    }
+
+    fn phase(&self) -> Phase {
+        self.journal.borrow().phase
+    }
+
+    fn with_state<T>(&self, action: impl FnOnce(&State) -> Result<T>) -> Result<T> {
+        let mut state = self.state.borrow_mut();
+        match &*state {
+            Some(state) => action(state),
+            None => action(state.insert(State::create(&self.options.state)?)),
+        }
+    }
+
+    /// Changes the journal, durably.
+    fn record(&self, change: impl FnOnce(&mut Journal)) -> Result<()> {
+        change(&mut self.journal.borrow_mut());
+        self.with_state(|it| it.save(&self.journal.borrow()))
+    }
+
+    fn is_own(&self, object: &Object) -> bool {
+        object.annotation(ORIGIN) == Some(self.id.as_str())
+    }
+
+    /// Polls until nothing is pending. The timeout begins again whenever the reason changes.
+    async fn wait(
+        &self,
+        what: &str,
+        mut pending: impl AsyncFnMut() -> Result<Option<String>>,
+    ) -> Result<()> {
+        let (mut last, mut since, mut is_said) = (String::new(), Instant::now(), false);
+        while let Some(reason) = pending().await? {
+            if reason != last {
+                (last, since, is_said) = (reason, Instant::now(), false);
+            } else if since.elapsed() > self.options.timeout {
+                return Err(ImportError::Timeout {
+                    what: what.to_owned(),
+                    reason,
+                });
+            } else if since.elapsed() > QUIET && !std::mem::replace(&mut is_said, true) {
+                self.say(format!("waiting for {what}: {reason}"));
+            }
+            tokio::time::sleep(POLL).await;
+        }
+        Ok(())
+    }
+
+    async fn old(&self) -> Result<Cluster> {
+        let from = self.journal.borrow().from.clone();
+        let cluster = Cluster::connect(&from, OLD).await?;
+        let identity = cluster.identity().await?;
+        let mut journal = self.journal.borrow_mut();
+        if !journal.old.is_empty() && journal.old != identity {
+            return Err(ImportError::OtherCluster(OLD));
+        }
+        // The current context may change before the next run.
+        (journal.old, journal.from.context) = (identity, Some(cluster.context().to_owned()));
+        Ok(cluster)
+    }
+
+    /// The new cluster and its identity.
+    async fn pintle(&self) -> Result<(Cluster, String)> {
+        let access = self
+            .options
+            .to
+            .as_ref()
+            .map_err(|it| ImportError::NoCluster(it.clone()))?;
+        let cluster = Cluster::connect(access, NEW).await?;
+        let (identity, is_pintle) = (
+            cluster.identity().await?,
+            cluster.serves(&settings()).await?,
+        );
+        let journal = self.journal.borrow();
+        if !is_pintle || identity == journal.old {
+            return Err(ImportError::NotPintle);
+        }
+        if journal.new.as_ref().is_some_and(|it| *it != identity) {
+            return Err(ImportError::OtherCluster(NEW));
+        }
+        Ok((cluster, identity))
+    }
+
+    /// The old cluster's objects as they would be had this import not touched them.
+    async fn read_old(&self, old: &Cluster) -> Result<Vec<Object>> {
+        let mut objects = old.read_all(&self.choices).await?;
+        let has_changes = !self.journal.borrow().changes.is_empty();
+        if let Some(earlier) = has_changes
+            .then(|| self.with_state(State::objects))
+            .transpose()?
+            .flatten()
+        {
+            // Where the pods ran, and what was ready, is known only from before the stop.
+            objects.retain(|it| kind(it) != POD || controller(it).is_null());
+            for object in objects
+                .iter_mut()
+                .filter(|it| is_workload(it) || kind(it) == SERVICE)
+            {
+                if let Some(before) = earlier
+                    .iter()
+                    .find(|it| it.uid() == object.uid())
+                    .filter(|_| !object::has_finished(object))
+                {
+                    object.set_path(&["status"], at(before, "/status").clone());
+                }
+            }
+            objects.extend(
+                earlier
+                    .into_iter()
+                    .filter(|it| kind(it) == POD && !controller(it).is_null()),
+            );
+        }
+        stop::restore(&mut objects, &self.journal.borrow().changes);
+        Ok(objects)
+    }
+
+    fn saved(&self) -> Result<Vec<Object>> {
+        self.with_state(State::objects)?
+            .ok_or_else(|| ImportError::NoJournal(self.options.state.clone()))
+    }
+
+    /// Judges the objects against the new cluster, if there is one. Prints the report if it blocks, or is wanted.
+    async fn assess<'o>(
+        &self,
+        objects: &'o [Object],
+        new: Option<&Cluster>,
+        is_shown: bool,
+    ) -> Result<Assessment<'o>> {
+        let nodes = match new {
+            Some(new) => Some(new.list("v1", "Node", "").await?),
+            None => None,
+        };
+        let mut assessment = Assessment::new(objects, &self.choices, None, nodes.as_deref());
+        if self.phase() < Phase::Created {
+            self.check_old(&mut assessment);
+            if let Some((new, nodes)) = new.zip(nodes) {
+                Box::pin(self.check_new(new, &nodes, &mut assessment)).await?;
+            }
+        }
+        let report = assessment.report();
+        let is_blocked = report.verdict == Verdict::Blocked;
+        if is_shown || is_blocked {
+            self.say(report.to_string());
+        }
+        if is_blocked {
+            Err(ImportError::Blocked)
+        } else {
+            Ok(assessment)
+        }
+    }
+
+    async fn stop_plan<'o>(
+        &self,
+        assessment: &Assessment<'o>,
+        new: Option<&Cluster>,
+    ) -> Result<Stop<'o>> {
+        let mut doubled = Vec::new();
+        if let Some(new) = new {
+            doubled.extend(
+                new.list("apps/v1", "Deployment", "")
+                    .await?
+                    .iter()
+                    .filter(|it| !self.is_own(it))
+                    .filter_map(stop::outside_writer),
+            );
+        }
+        Ok(Stop::plan(
+            assessment.objects,
+            &assessment.places,
+            &self.choices,
+            &doubled,
+            &self.id,
+        ))
+    }
+
+    fn ask(&self, what: &str) -> Result<()> {
+        self.options
+            .console
+            .confirm(what)
+            .then_some(())
+            .ok_or(ImportError::Declined)
+    }
+
+    /// Lists what the rest of the import will change.
+    async fn announce(
+        &self,
+        assessment: &Assessment<'_>,
+        old: Option<&Cluster>,
+        new: Option<&Cluster>,
+    ) -> Result<()> {
+        if let Some(old) = old.filter(|_| self.phase() < Phase::Released) {
+            let stop = self.stop_plan(assessment, new).await?;
+            self.say(format!("\nChanges in the old cluster, {}", old.server()));
+            for volume in assessment.volumes.iter().filter(|it| it.is_copied()) {
+                self.say(format!(
+                    "  {}: mount it read-only in a copy pod, which runs as root",
+                    subject(volume.claim)
+                ));
+            }
+            if assessment
+                .volumes
+                .iter()
+                .any(crate::storage::Volume::is_copied)
+            {
+                self.say("  a Pod Security level that refuses a copy pod is lifted while that pod is created");
+            }
+            for line in stop
+                .changes
+                .iter()
+                .map(stop::Change::line)
+                .chain(stop.notes)
+            {
+                self.say(format!("  {line}"));
+            }
+        }
+        if let Some(new) = new {
+            self.say(format!("\nChanges in the new cluster, {}", new.server()));
+            self.say(
+                "  the objects above are created, and no pod starts in their namespaces meanwhile",
+            );
+            self.say("  the old Service CIDR is added if ClusterIPs need it");
+            for (key, value) in self.new_settings(new, assessment).await? {
+                self.say(format!("  the setting `{key}` becomes {value}"));
+            }
+        }
+        Ok(())
+    }
+
+    async fn import(&self) -> Result<()> {
+        let is_export = self.journal.borrow().is_export;
+        if is_export
+            && std::fs::metadata("/proc/self").is_ok_and(|it| it.uid() != 0)
+            && !self.options.is_dry_run
+        {
+            return Err(ImportError::NotRoot);
+        }
+        let exports = is_export && self.phase() < Phase::Released;
+        if self.phase() == Phase::Started || (self.options.mode == Mode::Export && !exports) {
+            self.say(format!(
+                "Nothing is left to do; {} has the record.",
+                self.options.state.display()
+            ));
+            return Ok(());
+        }
+        let old = match Box::pin(self.old()).await {
+            // The old cluster may have given its machine to the new one.
+            Err(_) if self.phase() >= Phase::Released => None,
+            other => Some(other?),
+        };
+        let (new, identity) = if exports {
+            None
+        } else {
+            Some(Box::pin(self.pintle()).await?)
+        }
+        .unzip();
+        let (old, new) = (old.as_ref(), new.as_ref());
+        let mut objects = match old {
+            Some(old) if self.phase() == Phase::Planned => Box::pin(self.read_old(old)).await?,
+            _ => self.saved()?,
+        };
+        require_namespaces(&objects, &self.choices)?;
+        let assessment = self
+            .assess(&objects, new, self.phase() < Phase::Created)
+            .await?;
+        if self.phase() < Phase::Created {
+            Box::pin(self.announce(&assessment, old, new)).await?;
+        }
+        if self.options.is_dry_run {
+            return Ok(());
+        }
+        self.ask(if self.phase() == Phase::Planned {
+            "This stops workloads of the old cluster"
+        } else {
+            "This resumes the import"
+        })?;
+        self.record(|it| it.new = identity)?;
+        self.say(format!(
+            "The record is in {}, with Secrets. After a failure, repeat the command or add --undo.",
+            self.options.state.display()
+        ));
+        let mut copier = copy::Copier::new(self, old, new);
+        for cluster in old.iter().chain(&new) {
+            self.clean(cluster).await?;
+        }
+        if let Some(old) = old.filter(|_| self.phase() == Phase::Planned) {
+            if let Some(new) = new {
+                Box::pin(self.prepare(new, &assessment)).await?;
+            }
+            Box::pin(copier.copy(&assessment, false)).await?;
+            // The first copy can take hours.
+            objects = Box::pin(self.read_old(old)).await?;
+            let assessment = self.assess(&objects, new, false).await?;
+            self.with_state(|it| it.save_objects(&objects))?;
+            let stop = self.stop_plan(&assessment, new).await?;
+            Box::pin(self.halt(old, &stop)).await?;
+            objects = Box::pin(self.read_old(old)).await?;
+            self.with_state(|it| it.save_objects(&objects))?;
+            self.record(|it| it.phase = Phase::Stopped)?;
+        }
+        let assessment = self.assess(&objects, new, false).await?;
+        Box::pin(self.complete(&assessment, old, new, copier)).await
+    }
+
+    /// Goes on from a stopped old cluster.
+    async fn complete(
+        &self,
+        assessment: &Assessment<'_>,
+        old: Option<&Cluster>,
+        new: Option<&Cluster>,
+        mut copier: copy::Copier<'_>,
+    ) -> Result<()> {
+        let stop = self.stop_plan(assessment, new).await?;
+        if let Some(old) = old {
+            if self.phase() == Phase::Stopped {
+                // A writer that has returned since the last run is stopped again, before the data is read.
+                Box::pin(self.halt(old, &stop)).await?;
+                if let Some(new) = new {
+                    Box::pin(self.prepare(new, assessment)).await?;
+                }
+                Box::pin(copier.copy(assessment, true)).await?;
+                self.require_stopped(old, &stop).await?;
+                self.record(|it| it.phase = Phase::Copied)?;
+            }
+            self.require_stopped(old, &stop).await?;
+            if self.phase() == Phase::Copied {
+                self.clean(old).await?;
+                Box::pin(self.apply(old, &stop, Step::Seal)).await?;
+                Box::pin(self.release(old, &stop, assessment.objects)).await?;
+                self.record(|it| it.phase = Phase::Released)?;
+            }
+        }
+        let Some(new) = new else {
+            let state = self.options.state.display();
+            self.say(format!("The export is complete. Stop the old cluster and its pods, start Pintle, and run `pintle import --state {state}`."));
+            return Ok(());
+        };
+        if self.phase() == Phase::Released {
+            if self.journal.borrow().is_export {
+                Box::pin(self.prepare(new, assessment)).await?;
+                Box::pin(copier.copy(assessment, true)).await?;
+            }
+            self.record(|it| it.phase = Phase::Filled)?;
+        }
+        if self.phase() == Phase::Filled {
+            self.clean(new).await?;
+            Box::pin(self.create_all(new, assessment)).await?;
+            if let Some(old) = old {
+                self.require_stopped(old, &stop).await?;
+            }
+            self.record(|it| {
+                (it.phase, it.switched) = (
+                    Phase::Created,
+                    Some(jiff::Timestamp::now().strftime("%FT%TZ").to_string()),
+                );
+            })?;
+        }
+        Box::pin(self.start(new, assessment)).await?;
+        self.record(|it| it.phase = Phase::Started)?;
+        self.say("The import is complete. The old cluster keeps its objects and data, stopped; --undo returns to it.");
+        Ok(())
+    }
+
+    async fn undo(&self) -> Result<()> {
+        if self.phase() == Phase::Undone {
+            self.say("The import is already undone.");
+            return Ok(());
+        }
+        let (is_written, switched, is_export) = {
+            let journal = self.journal.borrow();
+            (
+                journal.new.is_some(),
+                journal.switched.clone(),
+                journal.is_export,
+            )
+        };
+        let old = Box::pin(self.old()).await;
+        // On one machine the old cluster starts only after the new one has stopped.
+        let old = if is_export { old } else { Ok(old?) };
+        let new = match self.phase() {
+            phase if phase == Phase::Withdrawn || !is_written => None,
+            _ => match Box::pin(self.pintle()).await {
+                // Nothing of this import has ever run there, or the owner knows that it is gone.
+                Err(_) if switched.is_none() || self.choices.waived.contains("new-cluster") => None,
+                Err(error) => {
+                    self.say("The new cluster may still run the workloads. If it is switched off for good, pass --waive new-cluster.");
+                    return Err(error);
+                }
+                Ok((new, _)) => Some(new),
+            },
+        };
+        let objects = match &new {
+            Some(new) => new.read_all(&self.choices).await?,
+            None => Vec::new(),
+        };
+        let stop = Stop::plan(
+            &objects,
+            &self.own_places(&objects),
+            &self.choices,
+            &[],
+            &self.id,
+        );
+        self.say("Changes in the new cluster, where all volumes stay");
+        for change in &stop.changes {
+            self.say(format!("  {}", change.line()));
+        }
+        for key in self.journal.borrow().settings.keys() {
+            self.say(format!(
+                "  the setting `{key}` gets its former value, unless you have changed it"
+            ));
+        }
+        self.say("Reversed in the old cluster");
+        for change in &self.journal.borrow().changes {
+            self.say(format!("  {}", change.line()));
+        }
+        if let Some(time) = switched {
+            self.say(format!("warning: pods have been able to write in the new cluster since {time}. Those writes are not copied back, and stay in:"));
+            for claim in object::all(&objects, object::CLAIM).filter(|it| self.is_own(it)) {
+                self.say(format!("  {}", subject(claim)));
+            }
+            self.say(match new {
+                Some(_) => "  the objects of the new cluster",
+                None => "  the claims and objects of the new cluster",
+            });
+        }
+        if self.options.is_dry_run {
+            return Ok(());
+        }
+        self.ask("This returns the workloads to the old cluster")?;
+        self.record(|it| it.phase = it.phase.max(Phase::Undoing))?;
+        if let Some(new) = &new {
+            self.clean(new).await?;
+            Box::pin(self.halt(new, &stop)).await?;
+            Box::pin(self.apply(new, &stop, Step::Seal)).await?;
+            Box::pin(self.release(new, &stop, &objects)).await?;
+            Box::pin(self.withdraw(new)).await?;
+        }
+        self.record(|it| it.phase = Phase::Withdrawn)?;
+        let old = old.inspect_err(|_| self.say("The new cluster's workloads are stopped. Start the old cluster, and repeat the command."))?;
+        self.clean(&old).await?;
+        Box::pin(self.revert(&old)).await?;
+        self.record(|it| it.phase = Phase::Undone)?;
+        self.say("The import is undone. Before another one, delete its namespaces in the new cluster, which retains their volumes.");
+        Ok(())
+    }
+}

@@ -1,0 +1,612 @@
+//! Copies the files of volumes with the mirror of `pintle volume move`, which verifies every block.
+//!
+//! A copy pod has only a shell. The command uploads its own program, runs one side of the mirror in each cluster, and
+//! relays between them. The new cluster's scheduler places a pod there as it would place the workload.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use pintle_kube_types::lookup::{at, items, text};
+use pintle_kube_types::{Object, resource_list};
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::Run;
+use crate::COPY_COMMAND;
+use crate::assess::Assessment;
+use crate::cluster::{Cluster, OLD};
+use crate::error::{ImportError, Result};
+use crate::journal::{Lifted, Phase};
+use crate::object::{self, IMPORT_ID, name, namespace, pod_labels, selects, subject};
+use crate::placement::{self, Group};
+use crate::storage::{Data, Volume};
+
+const SECURITY: &str = "pod-security.kubernetes.io/enforce";
+/// Label of a copy pod, which the pods of one workload share.
+const WORKLOAD: &str = "import.pintle.io/workload";
+const PROGRAM: &str = "/proc/self/exe";
+const PIPE_BYTES: usize = 1 << 20;
+/// A copy pod that was left behind ends by itself. The deadline also lets it pass the quota.
+const DEADLINE_SECONDS: u32 = 30 * 24 * 3600;
+
+fn hash(text: &str) -> String {
+    hex::encode(&Sha256::digest(text)[..5])
+}
+
+fn words(all: &[&str]) -> Vec<String> {
+    all.iter().map(|it| (*it).to_owned()).collect()
+}
+
+/// A directory, and how to run a program beside it.
+enum End<'a> {
+    Pod {
+        cluster: &'a Cluster,
+        pod: Object,
+        program: Vec<String>,
+        directory: String,
+    },
+    Local(PathBuf),
+}
+
+impl End<'_> {
+    async fn run(
+        &self,
+        role: &str,
+        mut input: impl AsyncRead + Unpin,
+        mut output: impl AsyncWrite + Unpin,
+    ) -> Result<()> {
+        let directory = match self {
+            Self::Local(directory) => directory,
+            Self::Pod {
+                cluster,
+                pod,
+                program,
+                directory,
+            } => {
+                let command = [program.clone(), words(&[COPY_COMMAND, role, directory])].concat();
+                return Box::pin(cluster.exec(pod, &command, &mut input, &mut output)).await;
+            }
+        };
+        let mut command = tokio::process::Command::new(PROGRAM);
+        command
+            .args([COPY_COMMAND, role])
+            .arg(directory)
+            .kill_on_drop(true);
+        let piped = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        let mut child = piped
+            .spawn()
+            .map_err(ImportError::file(Path::new(PROGRAM)))?;
+        let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
+        let feed = async {
+            if let Some(mut stdin) = stdin {
+                drop(tokio::io::copy(&mut input, &mut stdin).await);
+            }
+            std::future::pending().await
+        };
+        let drain = async {
+            if let Some(mut stdout) = stdout {
+                drop(tokio::io::copy(&mut stdout, &mut output).await);
+            }
+            child.wait_with_output().await
+        };
+        let exit: std::io::Result<std::process::Output> =
+            tokio::select! { exit = drain => exit, never = feed => never };
+        let exit = exit.map_err(ImportError::file(directory))?;
+        let reason = String::from_utf8_lossy(&exit.stderr).trim().to_owned();
+        exit.status
+            .success()
+            .then_some(())
+            .ok_or_else(|| ImportError::Exec {
+                place: directory.display().to_string(),
+                reason,
+            })
+    }
+
+    async fn is_empty(&self) -> Result<bool> {
+        let Self::Pod {
+            cluster,
+            pod,
+            directory,
+            ..
+        } = self
+        else {
+            return Ok(false);
+        };
+        let names = shell(cluster, pod, &["ls", "-A", directory]).await?;
+        Ok(names.lines().all(|it| it == "lost+found"))
+    }
+}
+
+async fn shell(cluster: &Cluster, pod: &Object, command: &[&str]) -> Result<String> {
+    let mut output = Vec::new();
+    Box::pin(cluster.exec(pod, &words(command), &mut tokio::io::empty(), &mut output)).await?;
+    Ok(String::from_utf8_lossy(&output).into_owned())
+}
+
+async fn upload(cluster: &Cluster, pod: &Object, path: &Path, target: &str) -> Result<()> {
+    let mut file = tokio::fs::File::open(path)
+        .await
+        .map_err(ImportError::file(path))?;
+    let length = file
+        .metadata()
+        .await
+        .map_err(ImportError::file(path))?
+        .len()
+        .to_string();
+    let script = r#"head -c "$1" >"$0" && [ "$(stat -c %s "$0")" = "$1" ] && chmod 700 "$0""#;
+    let command = words(&["sh", "-c", script, target, &length]);
+    Box::pin(cluster.exec(pod, &command, &mut file, &mut tokio::io::sink())).await
+}
+
+async fn mirror(from: &End<'_>, sender: &str, to: &End<'_>, receiver: &str) -> Result<()> {
+    let ((data_in, data_out), (lists_in, lists_out)) =
+        (tokio::io::duplex(PIPE_BYTES), tokio::io::duplex(PIPE_BYTES));
+    tokio::try_join!(
+        Box::pin(to.run(receiver, data_in, lists_out)),
+        Box::pin(from.run(sender, lists_in, data_out))
+    )
+    .map(drop)
+}
+
+/// The shared libraries of this process, which a release has none of.
+fn libraries() -> BTreeSet<PathBuf> {
+    let maps = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
+    let paths = maps
+        .lines()
+        .filter_map(|it| it.find('/').map(|start| &it[start..]));
+    paths
+        .filter(|it| it.rsplit('/').next().is_some_and(|it| it.contains(".so.")))
+        .map(PathBuf::from)
+        .collect()
+}
+
+/// The scheduling constraints of the pod that receives a group's claims.
+fn constraints(group: &Group<'_>, nodes: &[Object], pod: &mut Object) -> Option<()> {
+    let fits = |node: &&Object| {
+        at(node, "/spec/unschedulable") != true
+            && placement::allows(&json!({"tolerations": [{"operator": "Exists"}]}), node)
+            && group
+                .consumers
+                .iter()
+                .all(|it| placement::allows(&it.spec, node))
+            && (!group.consumers.is_empty() || placement::allows(&Value::Null, node))
+    };
+    let term = |node: &Object| json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [name(node)]}]});
+    let terms: Vec<_> = nodes.iter().filter(fits).map(term).collect();
+    terms.first()?;
+    let mut affinity = json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}});
+    // The volumes of replicas must be as far apart as the replicas.
+    let mut running = group
+        .consumers
+        .iter()
+        .filter(|it| !it.workload.is_empty() && !matches!(it.source.kind(), "Job" | "CronJob"));
+    if let Some(consumer) = running.next() {
+        let workload = hash(&consumer.workload);
+        pod.set_label(WORKLOAD, &workload);
+        let apart = |key: &Value| json!({"labelSelector": {"matchLabels": {WORKLOAD: workload}}, "topologyKey": key});
+        let is_own = |it: &&Value| selects(&it["labelSelector"], pod_labels(consumer.source));
+        let required = items(&consumer.spec["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]).iter();
+        affinity["podAntiAffinity"] = json!({
+            "requiredDuringSchedulingIgnoredDuringExecution": required.filter(is_own).map(|it| apart(&it["topologyKey"])).collect::<Vec<_>>(),
+            "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": apart(&"kubernetes.io/hostname".into())}],
+        });
+        let spread = items(&consumer.spec["topologySpreadConstraints"])
+            .iter()
+            .filter(is_own)
+            .map(|it| {
+                let mut own = apart(&it["topologyKey"]);
+                own["maxSkew"] = it["maxSkew"].clone();
+                own["whenUnsatisfiable"] = it["whenUnsatisfiable"].clone();
+                own
+            });
+        pod.set_path(&["spec", "topologySpreadConstraints"], spread.collect());
+        let mut requests = resource_list::pod_requests(&consumer.spec);
+        requests.retain(|it, _| matches!(it.as_str(), "cpu" | "memory"));
+        *pod.pointer_mut("/spec/containers/0/resources")? =
+            json!({"requests": resource_list::to_value(&requests)});
+    }
+    pod.set_path(&["spec", "affinity"], affinity);
+    Some(())
+}
+
+impl Run<'_> {
+    async fn set_level(&self, cluster: &Cluster, home: &str, level: Option<&str>) -> Result<()> {
+        let patch = json!({"metadata": {"labels": {SECURITY: level}}});
+        cluster
+            .patch(&object::new("v1", "Namespace", "", home), None, &patch)
+            .await
+            .map(drop)
+    }
+
+    /// Restores the Pod Security level that was lifted in a cluster.
+    async fn lower(&self, cluster: &Cluster) -> Result<()> {
+        let lifted = self.journal.borrow().lifted.clone();
+        if let Some(lifted) = lifted.filter(|it| it.is_old == (cluster.role == OLD)) {
+            self.set_level(cluster, &lifted.namespace, lifted.level.as_deref())
+                .await?;
+            self.record(|it| it.lifted = None)?;
+        }
+        Ok(())
+    }
+
+    /// Removes this import's copy pods from a cluster, and waits until they can no longer write.
+    pub(super) async fn clean(&self, cluster: &Cluster) -> Result<()> {
+        self.lower(cluster).await?;
+        let pending = async || {
+            let mut pods = cluster.list("v1", "Pod", "").await?;
+            pods.retain(|it| it.label(IMPORT_ID) == Some(self.id.as_str()));
+            for pod in pods.iter().filter(|it| it.deletion_timestamp().is_none()) {
+                cluster.delete(pod).await?;
+            }
+            Ok(pods.first().map(subject))
+        };
+        self.wait(
+            &format!("the copy pods of {} to end", cluster.role),
+            pending,
+        )
+        .await
+    }
+
+    fn copy_pod(&self, home: &str, claims: &[&str], is_read_only: bool) -> Object {
+        let mut pod = object::new(
+            "v1",
+            "Pod",
+            home,
+            &format!("pintle-{}-{}", self.id, hash(&claims.join(","))),
+        );
+        pod.set_label(IMPORT_ID, &self.id);
+        pod.set_label("sidecar.istio.io/inject", "false");
+        pod.set_annotation("linkerd.io/inject", "disabled");
+        let (mut volumes, mut mounts) = (
+            vec![json!({"name": "work", "emptyDir": {}})],
+            vec![json!({"name": "work", "mountPath": "/work"})],
+        );
+        for (index, claim) in claims.iter().enumerate() {
+            volumes.push(
+                json!({"name": format!("v{index}"), "persistentVolumeClaim": {"claimName": claim}}),
+            );
+            mounts.push(json!({"name": format!("v{index}"), "mountPath": format!("/v{index}"), "readOnly": is_read_only}));
+        }
+        let spec = json!({
+            "restartPolicy": "Never", "activeDeadlineSeconds": DEADLINE_SECONDS, "terminationGracePeriodSeconds": 1,
+            "automountServiceAccountToken": false, "enableServiceLinks": false, "tolerations": [{"operator": "Exists"}], "volumes": volumes,
+            // With any other type, SELinux would relabel the volume, and lock its running pods out.
+            "securityContext": {"runAsUser": 0, "runAsGroup": 0, "seLinuxOptions": {"type": "spc_t"}},
+            "containers": [{
+                "name": "copy", "image": self.options.image, "imagePullPolicy": "IfNotPresent",
+                "command": ["sleep", DEADLINE_SECONDS.to_string()], "volumeMounts": mounts, "resources": {},
+            }],
+        });
+        pod.set_path(&["spec"], spec);
+        pod
+    }
+
+    /// Starts a copy pod, uploads the program, and returns the command that runs it.
+    async fn launch(&self, cluster: &Cluster, pod: &Object) -> Result<Vec<String>> {
+        match cluster.create(pod, false).await {
+            Err(error) if error.code() == Some(403) => {
+                let home = cluster
+                    .get(&object::new("v1", "Namespace", "", namespace(pod)))
+                    .await?
+                    .unwrap_or_default();
+                let lifted = Lifted {
+                    is_old: cluster.role == OLD,
+                    namespace: namespace(pod).to_owned(),
+                    level: home.label(SECURITY).map(str::to_owned),
+                };
+                self.record(|it| it.lifted = Some(lifted))?;
+                self.set_level(cluster, namespace(pod), Some("privileged"))
+                    .await?;
+                let created = self.create_pod(cluster, pod).await;
+                self.lower(cluster).await?;
+                created?;
+            }
+            other => drop(other?),
+        }
+        let is_pending = async || {
+            let live = cluster.get(pod).await?.unwrap_or_default();
+            let waiting = text(at(
+                &live,
+                "/status/containerStatuses/0/state/waiting/reason",
+            ));
+            let mut conditions = items(at(&live, "/status/conditions")).iter();
+            let unscheduled = conditions
+                .find(|it| it["type"] == "PodScheduled")
+                .map_or("", |it| text(&it["message"]));
+            // The two reasons of a failing pull alternate.
+            let reason = if waiting.contains("Image") {
+                "its image cannot be pulled; see --copy-image"
+            } else {
+                waiting
+            };
+            Ok((at(&live, "/status/phase") != "Running").then(|| {
+                format!(
+                    "it is {} {reason}{unscheduled}",
+                    text(at(&live, "/status/phase"))
+                )
+            }))
+        };
+        self.wait(&format!("{} in {}", subject(pod), cluster.role), is_pending)
+            .await?;
+        let architecture = shell(cluster, pod, &["uname", "-m"])
+            .await?
+            .trim()
+            .to_owned();
+        let (program, libraries) = match &self.options.program {
+            _ if architecture == std::env::consts::ARCH => (Path::new(PROGRAM), libraries()),
+            Some(program) => (program.as_path(), BTreeSet::new()),
+            None => {
+                return Err(ImportError::Architecture {
+                    pod: subject(pod),
+                    architecture,
+                });
+            }
+        };
+        let mut command = words(&["/work/pintle"]);
+        let named = libraries.iter().map(|it| {
+            (
+                it.as_path(),
+                it.file_name().unwrap_or_default().to_string_lossy(),
+            )
+        });
+        for (path, name) in named.chain([(program, "pintle".into())]) {
+            let target = format!("/work/{name}");
+            // A failure here would otherwise prolong the downtime by a whole run.
+            if Box::pin(upload(cluster, pod, path, &target)).await.is_err() {
+                Box::pin(upload(cluster, pod, path, &target)).await?;
+            }
+            if name.starts_with("ld-") {
+                command = words(&[&target, "--library-path", "/work", "/work/pintle"]);
+            }
+        }
+        Ok(command)
+    }
+}
+
+/// Keeps the new cluster's copy pods from the first pass to the last.
+pub(super) struct Copier<'a> {
+    run: &'a Run<'a>,
+    old: Option<&'a Cluster>,
+    new: Option<&'a Cluster>,
+    /// By the subject of the claim.
+    receivers: BTreeMap<String, End<'a>>,
+}
+
+impl<'a> Copier<'a> {
+    pub(super) fn new(
+        run: &'a Run<'a>,
+        old: Option<&'a Cluster>,
+        new: Option<&'a Cluster>,
+    ) -> Self {
+        Self {
+            run,
+            old,
+            new,
+            receivers: BTreeMap::new(),
+        }
+    }
+
+    /// Starts the pods that the claims still lack, which creates their volumes, and retains those.
+    async fn start_receivers(
+        &mut self,
+        new: &'a Cluster,
+        assessment: &Assessment<'_>,
+    ) -> Result<()> {
+        let (run, nodes) = (self.run, new.list("v1", "Node", "").await?);
+        let missing: Vec<_> = assessment
+            .volumes
+            .iter()
+            .filter(|it| it.is_copied() && !self.receivers.contains_key(&subject(it.claim)))
+            .collect();
+        for home in missing
+            .iter()
+            .map(|it| namespace(it.claim))
+            .collect::<BTreeSet<_>>()
+        {
+            let own = || missing.iter().filter(|it| namespace(it.claim) == home);
+            let names: Vec<_> = own().map(|it| name(it.claim)).collect();
+            let shared: Vec<_> = own()
+                .filter(|it| it.is_shared() && it.data == Data::Files)
+                .map(|it| name(it.claim))
+                .collect();
+            for group in placement::groups(
+                home,
+                &names,
+                &shared,
+                assessment.objects,
+                &run.choices.nodes,
+            ) {
+                let claims: Vec<_> = group.claims.iter().copied().collect();
+                let mut pod = run.copy_pod(home, &claims, false);
+                constraints(&group, &nodes, &mut pod)
+                    .ok_or_else(|| ImportError::NoNode(format!("{home}/{}", claims.join(", "))))?;
+                let program = Box::pin(run.launch(new, &pod)).await?;
+                for (index, claim) in claims.iter().enumerate() {
+                    let claim = object::new("v1", "PersistentVolumeClaim", home, claim);
+                    let bound = new.get(&claim).await?.unwrap_or_default();
+                    let volume = object::new(
+                        "v1",
+                        "PersistentVolume",
+                        "",
+                        text(at(&bound, "/spec/volumeName")),
+                    );
+                    new.patch(
+                        &volume,
+                        None,
+                        &json!({"spec": {"persistentVolumeReclaimPolicy": "Retain"}}),
+                    )
+                    .await?;
+                    let end = End::Pod {
+                        cluster: new,
+                        pod: pod.clone(),
+                        program: program.clone(),
+                        directory: format!("/v{index}"),
+                    };
+                    self.receivers.insert(subject(&claim), end);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn exported(&self, claim: &Object) -> PathBuf {
+        self.run
+            .options
+            .state
+            .join("volumes")
+            .join(hash(&subject(claim)) + "-" + &name(claim).replace('/', "-"))
+    }
+
+    /// Starts a pod that mounts volumes of one namespace and node, and returns their directories.
+    async fn start_sender(
+        &self,
+        old: &'a Cluster,
+        volumes: &[&Volume<'_>],
+        assessment: &Assessment<'_>,
+    ) -> Result<Vec<End<'a>>> {
+        let Some(first) = volumes.first() else {
+            return Ok(Vec::new());
+        };
+        let (home, claims) = (
+            namespace(first.claim),
+            volumes.iter().map(|it| name(it.claim)).collect::<Vec<_>>(),
+        );
+        let mut pod = self.run.copy_pod(home, &claims, true);
+        if let Some(node) = first.nodes.first() {
+            pod.set_path(&["spec", "nodeName"], (*node).into());
+        }
+        let mut quotas = object::all(assessment.objects, ("", "ResourceQuota"));
+        if quotas.any(|it| namespace(it) == home && it.label(IMPORT_ID).is_none())
+            && let Some(resources) = pod.pointer_mut("/spec/containers/0/resources")
+        {
+            *resources = json!({"requests": {"cpu": "10m", "memory": "32Mi"}, "limits": {"cpu": "500m", "memory": "512Mi"}});
+        }
+        let program = Box::pin(self.run.launch(old, &pod)).await?;
+        let end = |index: usize| End::Pod {
+            cluster: old,
+            pod: pod.clone(),
+            program: program.clone(),
+            directory: format!("/v{index}"),
+        };
+        Ok((0..claims.len()).map(end).collect())
+    }
+
+    /// A static path may be the very directory that the old cluster uses, or hold somebody's data. So it is written only
+    /// if it was empty, and only after the writers have stopped.
+    async fn copy_in_place(
+        &self,
+        volume: &Volume<'_>,
+        from: Option<&End<'_>>,
+        is_final: bool,
+    ) -> Result<()> {
+        let (run, subject) = (self.run, subject(volume.claim));
+        match (from, self.receivers.get(&subject)) {
+            (Some(from), None) if !from.is_empty().await? => {
+                run.record(|it| it.occupied.extend([subject]))
+            }
+            (None, Some(to))
+                if to.is_empty().await? && run.journal.borrow().occupied.contains(&subject) =>
+            {
+                Err(ImportError::MissingData(subject))
+            }
+            (Some(from), Some(to @ End::Pod { cluster, pod, .. })) if is_final => {
+                if to.is_empty().await? {
+                    run.record(|it| it.vacant.extend([subject.clone()]))?;
+                }
+                if !run.journal.borrow().vacant.contains(&subject) {
+                    return mirror(from, "send", to, "compare").await;
+                }
+                // Only this node will have the files.
+                if let Some(source) = volume
+                    .bound
+                    .filter(|it| at(it, "/spec/nodeAffinity").is_null())
+                {
+                    let live = cluster.get(pod).await?.unwrap_or_default();
+                    let term = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [at(&live, "/spec/nodeName")]}]});
+                    cluster.patch(source, None, &json!({"spec": {"nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}}})).await?;
+                }
+                mirror(from, "send", to, "receive").await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Copies volumes that one pod of the old cluster can mount. Without that cluster they come from the export.
+    async fn copy_together(
+        &self,
+        old: Option<&'a Cluster>,
+        volumes: &[&Volume<'_>],
+        assessment: &Assessment<'_>,
+        is_final: bool,
+    ) -> Result<()> {
+        let senders = match old {
+            Some(old) => Box::pin(self.start_sender(old, volumes, assessment)).await?,
+            None => Vec::new(),
+        };
+        let (sender, verb) = if is_final {
+            ("send", "copying and verifying")
+        } else {
+            ("send-live", "copying while its pods run")
+        };
+        for (index, volume) in volumes.iter().enumerate() {
+            let (subject, directory) = (subject(volume.claim), self.exported(volume.claim));
+            let local = End::Local(directory.clone());
+            if volume.data == Data::Files || is_final {
+                self.run.say(format!("{subject}: {verb}"));
+            }
+            if volume.data == Data::InPlace {
+                Box::pin(self.copy_in_place(volume, senders.get(index), is_final)).await?;
+                continue;
+            }
+            let from = senders.get(index).unwrap_or(&local);
+            if let Some(to) = self.receivers.get(&subject) {
+                Box::pin(mirror(from, sender, to, "receive")).await?;
+            } else {
+                std::fs::create_dir_all(&directory).map_err(ImportError::file(&directory))?;
+                Box::pin(mirror(from, sender, &local, "export")).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// One pass over all volumes. The first, beside the running pods, also proves that the last can work.
+    pub(super) async fn copy(&mut self, assessment: &Assessment<'_>, is_final: bool) -> Result<()> {
+        if let Some(new) = self.new {
+            Box::pin(self.start_receivers(new, assessment)).await?;
+        }
+        let old = self.old.filter(|_| self.run.phase() < Phase::Released);
+        let has_one_node = object::all(assessment.objects, object::NODE).count() == 1;
+        let mut batches = BTreeMap::<_, Vec<&Volume<'_>>>::new();
+        for volume in assessment
+            .volumes
+            .iter()
+            .filter(|it| it.is_copied() && (is_final || !it.has_mode("ReadWriteOncePod")))
+        {
+            // The scheduler finds the node of a volume that no pod has mounted.
+            let place = match volume.nodes.first() {
+                _ if has_one_node => ("", ""),
+                Some(node) => (*node, ""),
+                None => ("", name(volume.claim)),
+            };
+            batches
+                .entry((namespace(volume.claim), place))
+                .or_default()
+                .push(volume);
+        }
+        for volumes in batches.values() {
+            let copied = Box::pin(self.copy_together(old, volumes, assessment, is_final)).await;
+            // A node can run only so many pods.
+            let cleaned = match old {
+                Some(old) => self.run.clean(old).await,
+                None => Ok(()),
+            };
+            copied.and(cleaned)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,586 @@
+//! Creates the objects in the new cluster, behind a quota that keeps their pods from starting.
+//!
+//! So every Secret, status and owner is in place before an operator that moves sees its custom resources.
+
+use std::collections::BTreeSet;
+
+use pintle_kube_types::lookup::{at, entries, items, text};
+use pintle_kube_types::storage::{
+    BETA_CLASS, BETA_IS_DEFAULT_CLASS, IS_DEFAULT_CLASS, RESTORED_ADDRESSES, RESTORED_REVISION,
+};
+use pintle_kube_types::{Object, load_balancer};
+use pintle_transfer::partial_restore::portable;
+use serde_json::{Value, json};
+
+use super::{Run, settings};
+use crate::assess::Assessment;
+use crate::cluster::Cluster;
+use crate::error::{ImportError, Result};
+use crate::object::{
+    self, CLAIM, CLASS, DEFINITION, NAMESPACE, POD, RBAC, SERVICE, STATEFUL_SET, VOLUME, addresses,
+    all, kind, name, namespace, owners, subject,
+};
+use crate::placement::rename_nodes;
+use crate::report::Sheet;
+use crate::stop::{self, APPLICATION, KUSTOMIZATION, SKIP_RECONCILE, outside_writer};
+use crate::storage::Data;
+
+/// The quota in the new cluster.
+pub(super) const HOLD: &str = "pintle-import-hold";
+/// A controller may adopt an object at the same time.
+const ATTEMPTS: usize = 8;
+
+/// When an object is created.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Wave {
+    /// Before the copy.
+    Namespaces,
+    Definitions,
+    Volumes,
+    Claims,
+    /// Behind the quota.
+    Held,
+    /// Webhooks and policies of admission, once their pods run.
+    Hooks,
+    /// Pods without a controller, which a quota would refuse.
+    Pods,
+    /// The programs that would remove from a DNS zone or a bucket what is not there yet.
+    Writers,
+}
+
+fn wave(object: &Object) -> Wave {
+    match kind(object) {
+        NAMESPACE => Wave::Namespaces,
+        DEFINITION | CLASS => Wave::Definitions,
+        VOLUME => Wave::Volumes,
+        CLAIM => Wave::Claims,
+        ("admissionregistration.k8s.io" | "apiregistration.k8s.io", _) => Wave::Hooks,
+        POD => Wave::Pods,
+        _ if outside_writer(object).is_some() => Wave::Writers,
+        _ => Wave::Held,
+    }
+}
+
+/// The old and translated objects of some waves, in the order of their creation.
+pub(super) fn of_waves<'a>(
+    assessment: &'a Assessment<'_>,
+    first: Wave,
+    last: Wave,
+) -> Vec<&'a Object> {
+    let mut objects: Vec<&Object> = assessment.moving().collect();
+    objects.extend(
+        assessment
+            .sheet
+            .objects
+            .iter()
+            .filter(|it| !assessment.sheet.choices.skips(&subject(it))),
+    );
+    objects.retain(|it| (first..=last).contains(&wave(it)));
+    objects.sort_by_key(|it| (wave(it), portable::order(it)));
+    objects
+}
+
+fn drop_annotations(object: &mut Object, prefixes: &[&str]) {
+    if let Some(all) = object
+        .pointer_mut("/metadata/annotations")
+        .and_then(Value::as_object_mut)
+    {
+        all.retain(|key, _| !prefixes.iter().any(|it| key.starts_with(it)));
+    }
+}
+
+/// The object to create, and what the user should know about it.
+pub(crate) fn adapt(
+    source: &Object,
+    assessment: &Assessment<'_>,
+    id: &str,
+) -> (Object, Vec<String>) {
+    let (mut object, mut notes) = portable::prepare(source, id);
+    let choices = &assessment.sheet.choices;
+    // No controller of the new cluster would remove these.
+    let mut finalizers = source.finalizers();
+    finalizers.retain(|it| {
+        !it.starts_with("wrangler.cattle.io/") && !matches!(kind(source), SERVICE | CLAIM | VOLUME)
+    });
+    object.set_finalizers(&finalizers);
+    for field in ["/spec", "/data/spec"] {
+        if let Some(value) = object
+            .pointer_mut(field)
+            .filter(|_| kind(source) != DEFINITION)
+        {
+            rename_nodes(value, &choices.nodes);
+        }
+    }
+    match kind(source) {
+        ("batch", "Job") => {
+            object.set_path(
+                &["spec", "suspend"],
+                (at(source, "/spec/suspend") == true).into(),
+            );
+            notes = vec!["it had not finished, and begins again".to_owned()];
+        }
+        CLAIM => {
+            drop_annotations(
+                &mut object,
+                &[
+                    "pv.kubernetes.io/",
+                    "volume.kubernetes.io/",
+                    "volume.beta.kubernetes.io/storage-provisioner",
+                ],
+            );
+            let planned = assessment
+                .volumes
+                .iter()
+                .find(|it| std::ptr::eq(it.claim, source));
+            if let Some(planned) = planned
+                .filter(|it| matches!(it.data, Data::Files | Data::Unbound) && !it.class.is_empty())
+            {
+                drop_annotations(&mut object, &[BETA_CLASS]);
+                object.set_path(&["spec", "storageClassName"], planned.class.as_str().into());
+            }
+            if planned.is_some_and(|it| it.data == Data::Files) {
+                for field in [
+                    "volumeName",
+                    "selector",
+                    "dataSource",
+                    "dataSourceRef",
+                    "volumeAttributesClassName",
+                ] {
+                    object.remove_path(&["spec", field]);
+                }
+            } else if at(source, "/spec/storageClassName").is_null()
+                && source.annotation(BETA_CLASS).is_none()
+                && at(source, "/spec/volumeName").is_string()
+            {
+                // The default class would keep it from its volume.
+                object.set_path(&["spec", "storageClassName"], "".into());
+            }
+        }
+        VOLUME => {
+            drop_annotations(&mut object, &["pv.kubernetes.io/bound-by-controller"]);
+            object.set_path(&["spec", "persistentVolumeReclaimPolicy"], "Retain".into());
+            for field in ["uid", "resourceVersion"] {
+                object.remove_path(&["spec", "claimRef", field]);
+            }
+        }
+        CLASS if !choices.is_whole() => {
+            drop_annotations(&mut object, &[IS_DEFAULT_CLASS, BETA_IS_DEFAULT_CLASS]);
+        }
+        STATEFUL_SET => {
+            let templates = object
+                .pointer_mut("/spec/volumeClaimTemplates")
+                .and_then(Value::as_array_mut);
+            for class in templates
+                .into_iter()
+                .flatten()
+                .filter_map(|it| it.pointer_mut("/spec/storageClassName"))
+            {
+                if let Some(named) = choices.classes.get(text(class)) {
+                    *class = named.as_str().into();
+                }
+            }
+        }
+        SERVICE => {
+            drop_annotations(
+                &mut object,
+                &[
+                    pintle_kube_types::ANNOUNCED_BY,
+                    pintle_kube_types::announce::ELECTED,
+                    "pintle.io/allocated-for",
+                ],
+            );
+            if !addresses(source).is_empty() {
+                object.set_annotation(RESTORED_ADDRESSES, &addresses(source).join(","));
+                object.set_annotation(load_balancer::HOLD, "true");
+            }
+        }
+        // Its other subjects have not moved, and their names may be somebody else's in the new cluster.
+        (RBAC, "ClusterRoleBinding") if !choices.is_whole() => {
+            if let Some(subjects) = object
+                .pointer_mut("/subjects")
+                .and_then(Value::as_array_mut)
+            {
+                subjects.retain(|it| choices.includes(text(&it["namespace"])));
+            }
+        }
+        // Git still has the programs that Pintle replaces, and would install them.
+        KUSTOMIZATION | APPLICATION | ("argoproj.io", "ApplicationSet") => {
+            match source.kind() {
+                "Kustomization" => object.set_path(&["spec", "suspend"], true.into()),
+                "Application" => object.set_annotation(SKIP_RECONCILE, "true"),
+                _ => object.set_path(
+                    &[
+                        "spec",
+                        "template",
+                        "metadata",
+                        "annotations",
+                        SKIP_RECONCILE,
+                    ],
+                    "true".into(),
+                ),
+            }
+            notes.push("it is suspended; resume it once Git has the files of --check, and no replaced program".to_owned());
+        }
+        _ => {}
+    }
+    (object, notes)
+}
+
+/// The namespaces in which pods are held back.
+pub(super) fn held<'a>(assessment: &Assessment<'a>) -> BTreeSet<&'a str> {
+    assessment
+        .moving()
+        .map(namespace)
+        .filter(|it| !it.is_empty())
+        .collect()
+}
+
+impl Run<'_> {
+    /// Retries a refusal, since admission sees a new account, level or quota a moment after it is written.
+    pub(super) async fn create_pod(&self, cluster: &Cluster, pod: &Object) -> Result<()> {
+        for _ in 0..20 {
+            match cluster.create(pod, false).await {
+                Err(error) if error.code() == Some(403) => tokio::time::sleep(super::POLL).await,
+                other => return other.map(drop),
+            }
+        }
+        cluster.create(pod, false).await.map(drop)
+    }
+
+    /// Gives a namespace or an account that the new cluster already has what it lacks of the old one.
+    async fn complement(&self, new: &Cluster, object: &Object, live: &Object) -> Result<()> {
+        let mut patch = json!({});
+        for field in ["labels", "annotations"] {
+            let own = &at(live, "/metadata")[field];
+            for (key, value) in entries(&at(object, "/metadata")[field])
+                .filter(|it| own[it.0].is_null() && it.0 != portable::ORIGIN)
+            {
+                patch["metadata"][field][key] = value.clone();
+            }
+        }
+        for field in ["imagePullSecrets", "automountServiceAccountToken"] {
+            if let Some(value) = object.0.get(field).filter(|_| !live.0.contains_key(field)) {
+                patch[field] = value.clone();
+            }
+        }
+        if patch != json!({}) {
+            new.patch(live, None, &patch).await?;
+        }
+        Ok(())
+    }
+
+    /// Tries a Service with its addresses and ports, then without those that are refused.
+    async fn create_service(
+        &self,
+        new: &Cluster,
+        service: &Object,
+        notes: &mut Vec<String>,
+    ) -> Result<Option<Object>> {
+        let mut refusal = None;
+        for (keeps_address, keeps_ports) in
+            [(true, true), (false, true), (true, false), (false, false)]
+        {
+            let (mut attempt, mut lost) = (service.clone(), Vec::new());
+            if !keeps_address && at(service, "/spec/clusterIP") != "None" {
+                attempt.remove_path(&["spec", "clusterIPs"]);
+                lost.extend(
+                    attempt
+                        .remove_path(&["spec", "clusterIP"])
+                        .map(|it| format!("a new ClusterIP replaces {}", text(&it))),
+                );
+            }
+            if !keeps_ports {
+                let mut ports =
+                    Vec::from_iter(attempt.remove_path(&["spec", "healthCheckNodePort"]));
+                let all = attempt
+                    .pointer_mut("/spec/ports")
+                    .and_then(Value::as_array_mut);
+                ports.extend(
+                    all.into_iter()
+                        .flatten()
+                        .filter_map(|it| it.as_object_mut()?.remove("nodePort")),
+                );
+                lost.extend(
+                    ports
+                        .iter()
+                        .map(|it| format!("a new NodePort replaces {it}")),
+                );
+            }
+            match new.create(&attempt, false).await {
+                Err(error) if error.code() == Some(422) => refusal = Some(error),
+                other => return other.inspect(|_| notes.extend(lost)),
+            }
+        }
+        refusal.map_or(Ok(None), Err)
+    }
+
+    /// Creates an object unless it exists, and gives a custom resource its status.
+    pub(super) async fn create(
+        &self,
+        new: &Cluster,
+        source: &Object,
+        assessment: &Assessment<'_>,
+    ) -> Result<()> {
+        let (object, mut notes) = adapt(source, assessment, &self.id);
+        let live = match new.get(&object).await? {
+            Some(live) => Some(live),
+            None if kind(source) == POD => return self.create_pod(new, &object).await,
+            None => {
+                let created = if kind(source) == SERVICE {
+                    self.create_service(new, &object, &mut notes).await?
+                } else {
+                    new.create(&object, false).await?
+                };
+                for note in notes.iter().filter(|_| created.is_some()) {
+                    self.say(format!("{}: {note}", subject(source)));
+                }
+                if created.is_some() {
+                    created
+                } else {
+                    new.get(&object).await?
+                }
+            }
+        };
+        let Some(live) = live else { return Ok(()) };
+        if !self.is_own(&live) {
+            if matches!(kind(source), NAMESPACE | ("", "ServiceAccount")) {
+                self.complement(new, &object, &live).await?;
+            }
+            return Ok(());
+        }
+        // Without it, an operator would repeat what it has done, such as a backup or the order of a certificate.
+        let mut status = at(source, "/status").clone();
+        if let Some(fields) = status.as_object_mut().filter(|_| {
+            object::is_custom(kind(source).0) && at(&live, "/status") != at(source, "/status")
+        }) {
+            fields.remove("observedGeneration");
+            if let Err(error) = new
+                .patch(&live, Some("status"), &json!({"status": fields}))
+                .await
+            {
+                error.code().ok_or(error)?;
+                self.say(format!(
+                    "{}: its status was refused, and is left out",
+                    subject(source)
+                ));
+            }
+        }
+        if let Some(revision) = live.annotation(RESTORED_REVISION) {
+            if at(&live, "/status/currentRevision").is_null() {
+                new.patch(
+                    &live,
+                    Some("status"),
+                    &json!({"status": {"currentRevision": revision}}),
+                )
+                .await?;
+            }
+            new.patch(
+                &live,
+                None,
+                &json!({"metadata": {"annotations": {RESTORED_REVISION: null}}}),
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Gives an object the owners that have moved, with their new UIDs, and its field managers.
+    pub(super) async fn link(&self, new: &Cluster, source: &Object) -> Result<()> {
+        for attempt in 1..=ATTEMPTS {
+            let Some(live) = new.get(source).await?.filter(|it| self.is_own(it)) else {
+                return Ok(());
+            };
+            let mut references = owners(&live).to_vec();
+            for reference in owners(source) {
+                let like = object::new(
+                    text(&reference["apiVersion"]),
+                    text(&reference["kind"]),
+                    namespace(source),
+                    text(&reference["name"]),
+                );
+                let owner = new
+                    .get(&like)
+                    .await?
+                    .filter(|it| it.deletion_timestamp().is_none());
+                let Some(uid) = owner.as_ref().and_then(Object::uid) else {
+                    continue;
+                };
+                if !references.iter().any(|it| {
+                    it["uid"] == uid
+                        || (it["controller"] == true && reference["controller"] == true)
+                }) {
+                    let mut reference = reference.clone();
+                    reference["uid"] = uid.into();
+                    references.push(reference);
+                }
+            }
+            if references == owners(&live) {
+                break;
+            }
+            let patch = json!({"metadata": {"resourceVersion": live.resource_version(), "ownerReferences": references}});
+            match new.patch(&live, None, &patch).await {
+                Err(error) if error.code() == Some(409) && attempt < ATTEMPTS => {}
+                other => {
+                    other?;
+                    break;
+                }
+            }
+        }
+        self.restore_managers(new, source, at(source, "/metadata/managedFields"))
+            .await
+    }
+
+    /// Creates what the copy needs, and has the API judge all the rest.
+    pub(super) async fn prepare(&self, new: &Cluster, assessment: &Assessment<'_>) -> Result<()> {
+        for source in of_waves(assessment, Wave::Namespaces, Wave::Claims) {
+            Box::pin(self.create(new, source, assessment)).await?;
+        }
+        let mut sheet = Sheet::default();
+        for source in of_waves(assessment, Wave::Held, Wave::Writers)
+            .into_iter()
+            .filter(|it| kind(it) != POD)
+        {
+            let mut object = adapt(source, assessment, &self.id).0;
+            if kind(source) == SERVICE {
+                // It can do without the addresses and ports that are taken.
+                object.remove_path(&["spec", "clusterIPs"]);
+                object.remove_path(&["spec", "healthCheckNodePort"]);
+                if at(&object, "/spec/clusterIP") != "None" {
+                    object.remove_path(&["spec", "clusterIP"]);
+                }
+                let ports = object
+                    .pointer_mut("/spec/ports")
+                    .and_then(Value::as_array_mut);
+                for port in ports.into_iter().flatten().filter_map(Value::as_object_mut) {
+                    port.remove("nodePort");
+                }
+            }
+            let is_pending =
+                async || Ok((!new.serves(&object).await?).then(|| object.kind().to_owned()));
+            self.wait("the new cluster to serve a kind", is_pending)
+                .await?;
+            match new.create(&object, true).await {
+                Err(ImportError::Api { source: error, .. })
+                    if matches!(error.code(), Some(400 | 403 | 413 | 422)) =>
+                {
+                    sheet.refuse(&subject(source), format!("the new cluster refuses it: {error}; correct it, or leave it behind with --skip"));
+                }
+                other => drop(other?),
+            }
+        }
+        let changed = self.new_settings(new, assessment).await?;
+        if let Err(error) = new.try_patch(&settings(), &json!({"spec": changed})).await {
+            sheet.refuse(
+                "ClusterConfig/cluster",
+                format!(
+                    "{}; set what you need yourself",
+                    pintle_util::error::chain(&error)
+                ),
+            );
+        }
+        if sheet.findings.is_empty() {
+            return Ok(());
+        }
+        self.say(sheet.report(std::iter::empty()).to_string());
+        Err(ImportError::Blocked)
+    }
+
+    /// Adds the old cluster's Service CIDRs, so that its ClusterIPs can stay.
+    async fn add_service_cidrs(&self, new: &Cluster, assessment: &Assessment<'_>) -> Result<()> {
+        let cidrs = |it: &Object| {
+            items(at(it, "/spec/cidrs"))
+                .iter()
+                .filter_map(|it| text(it).parse().ok())
+                .collect::<Vec<ipnet::IpNet>>()
+        };
+        let known: Vec<_> = new
+            .list("networking.k8s.io/v1", "ServiceCIDR", "")
+            .await?
+            .iter()
+            .flat_map(cidrs)
+            .collect();
+        for old in all(assessment.objects, ("networking.k8s.io", "ServiceCIDR")) {
+            let is_needed = |cidr: &ipnet::IpNet| {
+                let mut used = assessment.moving().filter_map(|it| {
+                    text(at(it, "/spec/clusterIP"))
+                        .parse::<std::net::IpAddr>()
+                        .ok()
+                });
+                used.any(|it| cidr.contains(&it) && !known.iter().any(|known| known.contains(&it)))
+            };
+            if cidrs(old).iter().any(is_needed) {
+                let mut added = object::new(
+                    "networking.k8s.io/v1",
+                    "ServiceCIDR",
+                    "",
+                    &format!("imported-{}", name(old)),
+                );
+                added.set_path(&["spec"], at(old, "/spec").clone());
+                if let Err(error) = new.create(&added, false).await {
+                    self.say(format!("warning: {}", pintle_util::error::chain(&error)));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn create_all(
+        &self,
+        new: &Cluster,
+        assessment: &Assessment<'_>,
+    ) -> Result<()> {
+        self.say("creating the objects");
+        for home in held(assessment) {
+            self.fence(new, &stop::quota(home, HOLD, None, &self.id))
+                .await?;
+        }
+        Box::pin(self.add_service_cidrs(new, assessment)).await?;
+        let objects = of_waves(assessment, Wave::Namespaces, Wave::Held);
+        for source in &objects {
+            Box::pin(self.create(new, source, assessment)).await?;
+        }
+        for source in &objects {
+            Box::pin(self.link(new, source)).await?;
+        }
+        // The Services now hold their addresses, so no other gets one of them from a new pool.
+        let changed = self.new_settings(new, assessment).await?;
+        let before = new.get(&settings()).await?.unwrap_or_default();
+        let note = |after: &Value| {
+            self.record(|journal| {
+                for key in changed.keys() {
+                    let entry = journal.settings.entry(key.clone());
+                    entry.or_insert_with(|| [at(&before, "/spec")[key].clone(), Value::Null])[1] =
+                        after[key].clone();
+                }
+            })
+        };
+        note(&json!(changed))?;
+        let after = new
+            .patch(&settings(), None, &json!({"spec": changed}))
+            .await?;
+        note(at(&after.unwrap_or_default(), "/spec"))
+    }
+
+    /// After an undo's stop, removes what would burden the new cluster's other users: its settings, unless the owner has
+    /// changed them since, and its quotas outside the namespaces that it created.
+    pub(super) async fn withdraw(&self, new: &Cluster) -> Result<()> {
+        let live = new.get(&settings()).await?.unwrap_or_default();
+        let made = self.journal.borrow().settings.clone();
+        for (key, [before, after]) in made {
+            if at(&live, "/spec")[&key] == after {
+                new.patch(&live, None, &json!({"spec": {key: before}}))
+                    .await?;
+            }
+        }
+        let namespaces = new.list("v1", "Namespace", "").await?;
+        for quota in new.list("v1", "ResourceQuota", "").await? {
+            let is_shared = !namespaces
+                .iter()
+                .any(|it| name(it) == namespace(&quota) && self.is_own(it));
+            if is_shared && quota.label(object::IMPORT_ID) == Some(self.id.as_str()) {
+                new.delete(&quota).await?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,332 @@
+//! Makes the planned changes in a cluster, sees its writers gone, and reverses the changes.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use pintle_kube_types::Object;
+use pintle_kube_types::lookup::{at, items, text};
+use pintle_transfer::partial_restore::portable;
+use serde_json::{Value, json};
+
+use super::Run;
+use crate::cluster::{Cluster, OLD};
+use crate::error::{ImportError, Result};
+use crate::object::{
+    self, IMPORT_ID, NAMESPACE, VOLUME, addresses, controller, kind, name, namespace, owners,
+    subject,
+};
+use crate::scope::Place;
+use crate::stop::{Change, Step, Stop};
+
+/// No API shows that a speaker has stopped to answer for an address. They follow a watch, so this is ample.
+const ANNOUNCER_DELAY: Duration = Duration::from_secs(3);
+/// How long an undo waits for a Service's former address, in seconds.
+const ADDRESS_SECONDS: u32 = 30;
+const CLEANUP: &str = "service.kubernetes.io/load-balancer-cleanup";
+
+fn some(subjects: &[String]) -> Option<String> {
+    subjects.first().map(|first| match subjects.len() {
+        1 => first.clone(),
+        count => format!("{first} and {} more", count - 1),
+    })
+}
+
+impl Run<'_> {
+    /// Records a change of the old cluster, and then makes it.
+    async fn change(&self, cluster: &Cluster, change: &Change) -> Result<()> {
+        let is_known = self
+            .journal
+            .borrow()
+            .changes
+            .iter()
+            .any(|it| it.is_same(change));
+        if !is_known {
+            if cluster.role == OLD {
+                self.record(|it| it.changes.push(change.clone()))?;
+            }
+            self.say(change.line());
+        }
+        match change.step {
+            Step::Pods => cluster.delete(&change.object).await,
+            Step::Fence | Step::Seal => self.fence(cluster, &change.object).await,
+            _ => cluster
+                .patch(&change.object, None, &change.patch)
+                .await
+                .map(drop),
+        }
+    }
+
+    /// Creates a quota, and waits until it applies.
+    pub(super) async fn fence(&self, cluster: &Cluster, quota: &Object) -> Result<()> {
+        cluster.create(quota, false).await?;
+        let is_pending = async || {
+            let live = cluster.get(quota).await?.unwrap_or_default();
+            Ok((at(&live, "/status/hard/pods") != "0").then(|| subject(quota)))
+        };
+        self.wait("a quota to apply", is_pending).await
+    }
+
+    pub(super) async fn apply(&self, cluster: &Cluster, stop: &Stop<'_>, step: Step) -> Result<()> {
+        for change in stop.changes.iter().filter(|it| it.step == step) {
+            Box::pin(self.change(cluster, change)).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until a step's pods are gone, and deletes those that no workload ends. It never forces a deletion: only a
+    /// pod's node knows that it has stopped.
+    async fn drain(&self, cluster: &Cluster, stop: &Stop<'_>, step: Step) -> Result<()> {
+        let pending = async || {
+            let mut pods = cluster.list("v1", "Pod", "").await?;
+            pods.retain(|it| stop.is_writer(it, step));
+            for pod in pods
+                .iter()
+                .filter(|it| it.deletion_timestamp().is_none() && !stop.ends_itself(it))
+            {
+                if controller(pod).is_null() {
+                    Box::pin(self.change(cluster, &Change::deletion(pod))).await?;
+                } else {
+                    cluster.delete(pod).await?;
+                }
+            }
+            Ok(some(&pods.iter().map(subject).collect::<Vec<_>>()))
+        };
+        self.wait(&format!("the pods of {} to end", cluster.role), pending)
+            .await
+    }
+
+    pub(super) async fn halt(&self, cluster: &Cluster, stop: &Stop<'_>) -> Result<()> {
+        for step in [
+            Step::Prepare,
+            Step::Fence,
+            Step::Controllers,
+            Step::Workloads,
+            Step::Pods,
+        ] {
+            self.apply(cluster, stop, step).await?;
+            if matches!(step, Step::Controllers | Step::Pods) {
+                Box::pin(self.drain(cluster, stop, step)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn require_stopped(&self, old: &Cluster, stop: &Stop<'_>) -> Result<()> {
+        let pods = old.list("v1", "Pod", "").await?;
+        let running = pods.iter().find(|it| stop.is_writer(it, Step::Pods));
+        running.map_or(Ok(()), |it| Err(ImportError::Restarted(subject(it))))
+    }
+
+    /// Makes a cluster give up the external addresses and the attached volumes that the other one is about to use.
+    pub(super) async fn release(
+        &self,
+        cluster: &Cluster,
+        stop: &Stop<'_>,
+        objects: &[Object],
+    ) -> Result<()> {
+        self.apply(cluster, stop, Step::Release).await?;
+        let services: Vec<_> = stop
+            .changes
+            .iter()
+            .filter(|it| it.step == Step::Release)
+            .collect();
+        let claims = object::all(objects, object::CLAIM).filter(|it| stop.has_claim(it));
+        let volumes: BTreeSet<_> = claims.map(|it| text(at(it, "/spec/volumeName"))).collect();
+        let pending = async || {
+            let mut held = Vec::new();
+            for change in &services {
+                let live = cluster.get(&change.object).await?.unwrap_or_default();
+                // k3s removes the finalizer once ServiceLB's pods are deleted.
+                if !addresses(&live).is_empty()
+                    || at(&live, "/spec/type") == "LoadBalancer"
+                    || live.finalizers().contains(&CLEANUP)
+                {
+                    held.push(subject(&change.object));
+                }
+            }
+            for attachment in cluster
+                .list("storage.k8s.io/v1", "VolumeAttachment", "")
+                .await?
+            {
+                if volumes.contains(text(at(&attachment, "/spec/source/persistentVolumeName"))) {
+                    held.push(subject(&attachment));
+                }
+            }
+            held.retain(|it| !self.choices.waives(it));
+            Ok(some(&held))
+        };
+        self.wait(
+            &format!("{} to release its addresses and volumes", cluster.role),
+            pending,
+        )
+        .await?;
+        if !services.is_empty() {
+            tokio::time::sleep(ANNOUNCER_DELAY).await;
+        }
+        Ok(())
+    }
+
+    /// The objects of the new cluster that this import has brought, or that came from those.
+    pub(super) fn own_places(&self, objects: &[Object]) -> Vec<Place> {
+        let homes: BTreeSet<_> = object::all(objects, NAMESPACE)
+            .filter(|it| self.is_own(it))
+            .map(name)
+            .collect();
+        let mut own = BTreeSet::<&str>::new();
+        loop {
+            let is_own = |it: &&Object| {
+                self.is_own(it)
+                    || homes.contains(namespace(it))
+                    || owners(it).iter().any(|it| own.contains(text(&it["uid"])))
+            };
+            let found: BTreeSet<_> = objects
+                .iter()
+                .filter(is_own)
+                .filter_map(Object::uid)
+                .collect();
+            if found.len() == own.len() {
+                break;
+            }
+            own = found;
+        }
+        objects
+            .iter()
+            .map(|it| {
+                if it.uid().is_some_and(|it| own.contains(it)) {
+                    Place::Moves
+                } else {
+                    Place::Outside
+                }
+            })
+            .collect()
+    }
+
+    /// Asks for the Service's former address until it has it, which its manifest may not do.
+    async fn reclaim(&self, old: &Cluster, change: &Change) -> Result<()> {
+        let (former, mut patch) = (addresses(&change.object), change.revert.clone());
+        let Some(live) = old.get(&change.object).await? else {
+            return Ok(());
+        };
+        let is_requested = live
+            .annotations()
+            .keys()
+            .any(|it| it.ends_with("IPs") || it.ends_with("ips"));
+        let pins = former.len() == 1
+            && !is_requested
+            && patch["spec"]["type"] == "LoadBalancer"
+            && patch["spec"]["loadBalancerIP"].is_null();
+        if pins {
+            patch["spec"]["loadBalancerIP"] = former[0].into();
+        }
+        old.patch(&change.object, None, &patch).await?;
+        let mut is_back = former.is_empty();
+        for _ in 0..ADDRESS_SECONDS {
+            is_back = is_back
+                || old
+                    .get(&change.object)
+                    .await?
+                    .is_some_and(|it| addresses(&it) == former);
+            if is_back {
+                break;
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        if !is_back {
+            self.say(format!(
+                "warning: {} has not got {} back yet",
+                subject(&change.object),
+                former.join(", ")
+            ));
+        }
+        Ok(())
+    }
+
+    /// Reverses the recorded changes: quotas first, so that pods can start, and GitOps last.
+    pub(super) async fn revert(&self, old: &Cluster) -> Result<()> {
+        let mut changes = self.journal.borrow().changes.clone();
+        changes.sort_by_key(|it| {
+            (
+                !matches!(it.step, Step::Fence | Step::Seal),
+                std::cmp::Reverse(it.step),
+            )
+        });
+        for change in &changes {
+            let live = old.get(&change.object).await?;
+            match (change.step, live) {
+                (Step::Fence | Step::Seal, Some(quota))
+                    if quota.label(IMPORT_ID) == Some(self.id.as_str()) =>
+                {
+                    old.delete(&quota).await?;
+                }
+                (Step::Pods, _) => {
+                    let is_pending = async || {
+                        let live = old.get(&change.object).await?;
+                        Ok(live
+                            .filter(|it| it.deletion_timestamp().is_some())
+                            .map(|it| subject(&it)))
+                    };
+                    self.wait("a pod to end", is_pending).await?;
+                    let mut pod = portable::prepare(&change.object, &self.id).0;
+                    pod.remove_path(&["metadata", "annotations", portable::ORIGIN]);
+                    Box::pin(self.create_pod(old, &pod)).await?;
+                }
+                (Step::Fence | Step::Seal, _) | (_, None) => {}
+                // The policy Delete would now delete the data of a volume that has lost its claim.
+                (_, Some(volume))
+                    if kind(&volume) == VOLUME && at(&volume, "/status/phase") != "Bound" =>
+                {
+                    self.say(format!(
+                        "{} has lost its claim, and keeps the policy Retain",
+                        subject(&volume)
+                    ));
+                }
+                (step, Some(_)) => {
+                    if step == Step::Release {
+                        Box::pin(self.reclaim(old, change)).await?;
+                    }
+                    old.patch(&change.object, None, &change.revert).await?;
+                    Box::pin(self.restore_managers(
+                        old,
+                        &change.object,
+                        at(&change.object, "/metadata/managedFields"),
+                    ))
+                    .await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns an object's fields to their managers, whose next apply would otherwise conflict with this command.
+    pub(super) async fn restore_managers(
+        &self,
+        cluster: &Cluster,
+        object: &Object,
+        managers: &Value,
+    ) -> Result<()> {
+        let entries: Vec<_> = items(managers)
+            .iter()
+            .filter(|it| it["subresource"] != "status")
+            .collect();
+        if entries.is_empty() {
+            return Ok(());
+        }
+        match cluster
+            .patch(
+                object,
+                None,
+                &json!({"metadata": {"managedFields": entries}}),
+            )
+            .await
+        {
+            Err(error) if error.code().is_some() => {
+                self.say(format!(
+                    "warning: the next server-side apply of {} may need --force-conflicts",
+                    subject(object)
+                ));
+                Ok(())
+            }
+            other => other.map(drop),
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Finds what the objects that move expect of their cluster and its machines.
+
+use pintle_kube_types::lookup::{at, entries, items, text};
+use pintle_kube_types::{Object, foreign};
+use serde_json::{Value, json};
+
+use crate::object::{SERVICE, defines_pods, find, images, kind, name, pod_spec, subject};
+use crate::report::{Outcome, Sheet, append};
+use crate::scope::charts;
+
+const VOLUME_TYPES: [&str; 13] = [
+    "name",
+    "configMap",
+    "secret",
+    "downwardAPI",
+    "projected",
+    "emptyDir",
+    "hostPath",
+    "nfs",
+    "iscsi",
+    "csi",
+    "image",
+    "ephemeral",
+    "persistentVolumeClaim",
+];
+/// Paths that every machine has, and that hold no application's data.
+const SYSTEM_PATHS: [&str; 15] = [
+    "/dev",
+    "/proc",
+    "/sys",
+    "/run",
+    "/var/run",
+    "/var/log",
+    "/etc",
+    "/lib",
+    "/usr",
+    "/boot",
+    "/tmp",
+    "/opt/cni",
+    "/var/lib/kubelet",
+    "/var/lib/iscsi",
+    "/var/lib/docker",
+];
+/// Versions that Kubernetes no longer serves.
+const REMOVED: [&str; 11] = [
+    "extensions/v1beta1",
+    "apps/v1beta1",
+    "apps/v1beta2",
+    "policy/v1beta1",
+    "batch/v1beta1",
+    "autoscaling/v2beta1",
+    "autoscaling/v2beta2",
+    "networking.k8s.io/v1beta1",
+    "rbac.authorization.k8s.io/v1beta1",
+    "apiextensions.k8s.io/v1beta1",
+    "admissionregistration.k8s.io/v1beta1",
+];
+
+fn host_path(workload: &Object, volume: &Value, sheet: &mut Sheet) {
+    let (path, spec) = (text(&volume["hostPath"]["path"]), pod_spec(workload));
+    let containers = items(&spec["containers"])
+        .iter()
+        .chain(items(&spec["initContainers"]));
+    let is_mounted = containers
+        .flat_map(|it| items(&it["volumeMounts"]))
+        .any(|it| it["name"] == volume["name"]);
+    let is_system = path == "/"
+        || SYSTEM_PATHS
+            .iter()
+            .any(|it| std::path::Path::new(path).starts_with(it));
+    if ["containerd", "/k3s", "docker.sock"]
+        .iter()
+        .any(|it| path.contains(it))
+    {
+        sheet.block(&subject(workload), format!("it mounts {path}, which Pintle's nodes lack; their CRI socket is /run/pintle/cri.sock"));
+    } else if is_mounted && !is_system {
+        sheet.block(
+            &subject(workload),
+            format!("its hostPath {path} is not copied; put the files on the new node yourself"),
+        );
+    }
+}
+
+fn pods(workload: &Object, objects: &[Object], sheet: &mut Sheet) {
+    let (subject, spec) = (subject(workload), pod_spec(workload));
+    for volume in items(&spec["volumes"]) {
+        if let Some((type_, _)) = entries(volume).find(|it| !VOLUME_TYPES.contains(&it.0)) {
+            sheet.block(
+                &subject,
+                format!("Pintle cannot mount a `{type_}` volume, so its pods will not start"),
+            );
+        } else if volume["hostPath"].is_object() {
+            host_path(workload, volume, sheet);
+        }
+    }
+    if let Some(class) = spec["runtimeClassName"].as_str() {
+        let found = find(objects, ("node.k8s.io", "RuntimeClass"), "", class);
+        let handler = found.map_or(class, |it| text(at(it, "/handler")));
+        let runtime = match handler {
+            "runc" | "crun" => Some("default"),
+            _ => handler.starts_with("nvidia").then_some("nvidia"),
+        };
+        if let Some(runtime) = runtime {
+            sheet
+                .server
+                .entry("runtimeHandlers")
+                .or_insert_with(|| json!({}))[handler] = runtime.into();
+            sheet.translated(
+                &format!("RuntimeClass/{class}"),
+                "into the setting `runtimeHandlers` of the nodes that run its pods",
+            );
+        } else {
+            sheet.block(
+                &subject,
+                format!(
+                    "Pintle has no runtime for the handler {handler}, so its pods will not start"
+                ),
+            );
+        }
+    }
+    if images(workload)
+        .any(|it| it.contains("istio/install-cni") || it.contains("linkerd/cni-plugin"))
+    {
+        sheet.block(&subject, "a mesh's CNI plugin runs only with the node setting `cniChain`; set that, or pods bypass the mesh");
+    }
+}
+
+fn service(service: &Object, sheet: &mut Sheet) {
+    let (subject, spec) = (subject(service), at(service, "/spec"));
+    if items(&spec["ports"])
+        .iter()
+        .any(|it| it["protocol"] == "SCTP")
+    {
+        sheet.block(&subject, "Pintle does not serve SCTP ports");
+    }
+    let class = text(&spec["loadBalancerClass"]);
+    if ["cilium", "metallb", "kube-vip", "calico"]
+        .iter()
+        .any(|it| class.contains(it))
+    {
+        append(&mut sheet.cluster, &["loadBalancerClasses"], class.into());
+        sheet.translated(
+            &format!("loadBalancerClass/{class}"),
+            "into the setting `loadBalancerClasses`",
+        );
+    }
+    for row in foreign::conventions("", "Service", at(service, "/metadata")) {
+        let detail = format!("{} has no effect; {}", row.subject("Service"), row.instead);
+        match row.fate {
+            foreign::Fate::Translated => {}
+            foreign::Fate::Replaced => sheet.add(Outcome::Note, &subject, detail),
+            foreign::Fate::Unsupported => sheet.block(&subject, detail),
+        }
+    }
+}
+
+fn scrapes_kubelets(object: &Object) -> bool {
+    let stacks = [
+        "kube-prometheus",
+        "prometheus",
+        "victoria-metrics-k8s-stack",
+        "k8s-monitoring",
+    ];
+    charts(object)
+        .iter()
+        .any(|it| stacks.iter().any(|stack| it.starts_with(stack)) && !it.ends_with("exporter"))
+        || (kind(object) == SERVICE && object.label("k8s-app") == Some("kubelet"))
+        || (matches!(object.kind(), "ServiceMonitor" | "VMNodeScrape")
+            && name(object).contains("kubelet"))
+        || (object.kind() == "ConfigMap"
+            && entries(at(object, "/data"))
+                .any(|it| text(it.1).contains(":10250") || text(it.1).contains("role: node")))
+}
+
+/// `has_bundled_traefik` says whether k3s's Traefik serves the old cluster.
+pub(crate) fn judge(
+    object: &Object,
+    objects: &[Object],
+    has_bundled_traefik: bool,
+    sheet: &mut Sheet,
+) {
+    let (subject, spec) = (subject(object), at(object, "/spec"));
+    if REMOVED.contains(&object.api_version()) {
+        sheet.block(
+            &subject,
+            format!("Kubernetes no longer serves {}", object.api_version()),
+        );
+    }
+    if scrapes_kubelets(object) {
+        sheet
+            .cluster
+            .insert("defaultKubeletPort".to_owned(), 10250.into());
+        sheet.translated(
+            "port 10250",
+            "into the setting `defaultKubeletPort`, because the kubelets are scraped",
+        );
+    }
+    let is_cilium = text(&spec["controllerName"]).starts_with("io.cilium/")
+        || spec["gatewayClassName"] == "cilium"
+        || spec["ingressClassName"] == "cilium";
+    match kind(object) {
+        _ if defines_pods(object) => pods(object, objects, sheet),
+        SERVICE => service(object, sheet),
+        ("networking.k8s.io" | "gateway.networking.k8s.io", _) if is_cilium => {
+            sheet.block(
+                &subject,
+                "Cilium serves it, so it gets no traffic until you install another controller",
+            );
+        }
+        ("traefik.io" | "traefik.containo.us", _) if has_bundled_traefik => {
+            sheet.block(&subject, "the Traefik of the setting `traefik` reads only Ingresses; install Traefik's chart for this kind");
+        }
+        ("objectbucket.io", "ObjectBucketClaim") => {
+            sheet.block(&subject, "its bucket is not copied; use an S3 client");
+        }
+        ("policy.networking.k8s.io", "AdminNetworkPolicy" | "BaselineAdminNetworkPolicy") => {
+            sheet.block(&subject, "Pintle does not enforce it, so a waiver widens access; write it as a ClusterNetworkPolicy");
+        }
+        _ => {}
+    }
+}

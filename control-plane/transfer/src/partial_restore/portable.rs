@@ -1,0 +1,28 @@
+//! The rules of a restore that also hold for `pintle import`: which objects are created, in which order and without
+//! which fields. Pure.
+
+use pintle_kube_types::Object;
+
+use super::{Scope, name_of, rules};
+
+/// Annotation of a created object: the backup or import that it comes from.
+pub const ORIGIN: &str = rules::RESTORED_FROM;
+
+fn scope(object: &Object) -> Scope {
+    Scope::whole(object.namespace().unwrap_or_else(|| name_of(object)))
+}
+
+/// Why an object is not created. `services` are those of its namespace.
+pub fn skip(object: &Object, services: &[Object]) -> Option<&'static str> {
+    rules::skip(object, &scope(object), services)
+}
+
+/// The object to create, and what the user should know about it.
+pub fn prepare(object: &Object, origin: &str) -> (Object, Vec<String>) {
+    rules::prepare(object, &scope(object), origin)
+}
+
+/// Objects are created in the order of this number.
+pub fn order(object: &Object) -> u8 {
+    rules::stage(object) as u8
+}
