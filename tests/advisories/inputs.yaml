@@ -28,6 +28,29 @@
   tests:
     - control-plane/api/src/storage/hub/cold/tests.rs::a_load_gives_the_same_version_or_an_error_and_an_idle_reader_holds_no_thread
 
+# Node agents
+- input: NVIDIA_VISIBLE_DEVICES in a container or its image
+  writer: tenant
+  used_for: choosing CDI devices without an allocation
+  guard: Only a pod of a handler that the node's owner has mapped to nvidia counts, and only NVIDIA's CDI kinds can be named.
+  accepted: As with NVIDIA's runtime, such a pod can take every GPU of the node.
+  tests:
+    - tests/privileged/runtime_classes.rs::the_node_decides_on_a_handler_and_nvidia_is_opt_in
+    - agent/runtime/src/cdi/nvidia.rs::the_variable_is_read_as_nvidias_runtime_reads_it
+- input: a writable hostPath of the directory of cniChain
+  writer: tenant
+  used_for: starting a mesh's installer without the chained plugins
+  guard: Pod Security's baseline level refuses the volume.
+  accepted: A pod with that volume can rewrite the list itself, so skipping the plugins gives it nothing more.
+  tests:
+    - tests/cluster/chained_plugins.rs::a_meshs_plugin_runs_after_the_pod_network_also_after_a_reboot
+- input: a devicePath inside a volume, and the symlinks in that volume
+  writer: tenant
+  used_for: the place at which the node creates a device node
+  guard: The path is resolved within the container's root, so a symlink leads to no directory of the host.
+  tests:
+    - tests/privileged/node_agents.rs::a_device_path_inside_a_volume_is_created_in_that_volume
+
 # Volumes
 - input: the fields and the Secret of an inline iscsi volume
   writer: tenant
