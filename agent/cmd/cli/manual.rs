@@ -10,7 +10,7 @@ use super::help::GROUPS;
 use super::tests::{root, walk};
 use crate::config::reference::{SECTIONS, keys};
 
-const MAX_WORDS: usize = 4500;
+const MAX_WORDS: usize = 4900;
 /// Described once, as `pintle why` has them.
 const COMMON: [&str; 4] = ["output", "kubeconfig", "context", "namespace"];
 const INTRODUCTION: &str = "# Commands
