@@ -93,7 +93,7 @@ pub(crate) async fn run(instance: &Instance, args: Upgrade) -> Result<()> {
             || datastore::address_of(&instance.data_dir)?.is_none(),
         "the cluster state is in an external etcd; run `etcdctl snapshot save`, then pass --no-snapshot"
     );
-    let link = Link::new(instance, !args.no_snapshot);
+    let link = Link::new(instance, !args.no_snapshot, args.timeout);
     let roll = Roll {
         cluster: &link,
         skip: &args.skip,

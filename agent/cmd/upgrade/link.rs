@@ -26,17 +26,31 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// For requests that copy a binary within a machine.
 const WRITE_TIMEOUT: Duration = Duration::from_mins(30);
 
+/// How long a machine may take to respond.
+fn call_limit(request: &Request, timeout: Duration) -> Duration {
+    match request {
+        // The server and the node end a copy that makes no progress.
+        Request::Stage { .. } => Duration::MAX,
+        Request::CheckInstall | Request::Install => WRITE_TIMEOUT,
+        // Its first response includes the hash of its binary.
+        _ => READ_TIMEOUT.max(timeout / 2),
+    }
+}
+
 pub(super) struct Link<'a> {
     instance: &'a Instance,
     saves_snapshot: bool,
+    /// `--timeout`.
+    timeout: Duration,
     spinner: ProgressBar,
 }
 
 impl<'a> Link<'a> {
-    pub(super) fn new(instance: &'a Instance, saves_snapshot: bool) -> Self {
+    pub(super) fn new(instance: &'a Instance, saves_snapshot: bool, timeout: Duration) -> Self {
         Self {
             instance,
             saves_snapshot,
+            timeout,
             spinner: ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear),
         }
     }
@@ -108,12 +122,7 @@ impl Cluster for Link<'_> {
     }
 
     async fn call(&self, node: &str, request: &Request, file: &str) -> Result<Report> {
-        let limit = match request {
-            // The server and the node end a copy that makes no progress.
-            Request::Stage { .. } => Duration::MAX,
-            Request::CheckInstall | Request::Install => WRITE_TIMEOUT,
-            _ => READ_TIMEOUT,
-        };
+        let limit = call_limit(request, self.timeout);
         let call = CallNodeRequest {
             node: node.to_owned(),
             request: serde_json::to_vec(request)?.into(),
@@ -143,5 +152,16 @@ impl Cluster for Link<'_> {
         self.spinner.reset();
         self.spinner.set_message(text::line(line).into_owned());
         self.spinner.enable_steady_tick(Duration::from_millis(120));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_longer_timeout_also_gives_a_slow_machine_time_to_report() {
+        let limit = |seconds| call_limit(&Request::Report, Duration::from_secs(seconds)).as_secs();
+        assert_eq!([10, 60, 300].map(limit), [30, 30, 150]);
     }
 }
