@@ -64,11 +64,22 @@ pub(super) fn run(
     let mut vms = BTreeMap::new();
     for (name, host) in VMS {
         println!("ceph: starting {name}");
-        let mut vm = Worker::new(workspace, &lan, name, host, &program.logs)?;
-        vm.join(&first, server)
-            .with_context(|| format!("failed to start {name}"))?;
-        vms.insert(name, vm);
+        vms.insert(
+            name,
+            Worker::new(workspace, &lan, name, host, &program.logs)?,
+        );
     }
+    // Each takes minutes on one core.
+    std::thread::scope(|scope| {
+        let first = &first;
+        let joins: Vec<_> = (vms.iter_mut())
+            .map(|(name, vm)| (name, scope.spawn(move || vm.join(first, server))))
+            .collect();
+        joins.into_iter().try_for_each(|(name, join)| {
+            let joined = join.join().unwrap_or_else(|_| bail!("its thread panicked"));
+            joined.with_context(|| format!("failed to start {name}"))
+        })
+    })?;
 
     let listener = server
         .machine
