@@ -224,7 +224,14 @@ impl AddressPool {
         let (given, mut refused) = if request.is_held {
             return (Vec::new(), Vec::new());
         } else if self.uses_nodes(holder) {
-            self.choose_nodes(key, request, demand.endpoints)
+            let named = self.named(request);
+            match named.map(|_| self.choose_from_pools(key, holder, current, demand)) {
+                Some(moved) if !moved.0.is_empty() => moved,
+                failed => {
+                    let (given, refused) = self.choose_nodes(key, request, demand.endpoints);
+                    (given, [failed.unwrap_or_default().1, refused].concat())
+                }
+            }
         } else if self.pools.is_empty() {
             // Without pools, only the nodes' addresses are withdrawn.
             let kept = current.iter().filter(|it| !request.on_nodes.contains(*it));

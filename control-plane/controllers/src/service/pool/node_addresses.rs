@@ -180,7 +180,10 @@ impl AddressPool {
     /// Whether `loadBalancerNodeAddresses` applies to a Service. A new pool moves none away from the nodes.
     pub(super) fn uses_nodes(&self, holder: &Holder) -> bool {
         let request = &holder.request;
-        if !self.has_node_addresses || request.is_foreign || self.named(request).is_some() {
+        // One that names a pool leaves the nodes only once that pool gives it an address.
+        let is_elsewhere =
+            self.named(request).is_some() && request.on_nodes.is_subset(&self.singles);
+        if !self.has_node_addresses || request.is_foreign || is_elsewhere {
             return false;
         }
         let is_pooled = |it: &IpAddr| {

@@ -386,6 +386,22 @@ fn services_share_the_nodes_addresses_by_port_and_leave_the_hosts_ports() {
 }
 
 #[test]
+fn a_service_leaves_the_nodes_only_for_a_pool_that_gives_it_an_address() {
+    let one = json!({"name": "one", "addresses": ["192.0.2.16/32"], "autoAssign": false});
+    let mut pool =
+        configured(&json!({"loadBalancerNodeAddresses": true, "loadBalancerPools": [one]}));
+    add_node(&mut pool, "n1", "InternalIP=.1");
+    let steps = "a port=1 => .1
+        b port=2 => .1
+        a port=1 POOL=noe => .1 ! \"noe\" is not in
+        a port=1 POOL=one => .16
+        a port=1 POOL=one => .16
+        b port=2 POOL=one => .1 ! are allocated
+        c port=3 POOL=noe => ! \"noe\" is not in";
+    run(&mut pool, &steps.replace("POOL", "metallb.io/address-pool"));
+}
+
+#[test]
 fn labels_select_the_nodes() {
     const K3S: &str = "svccontroller.k3s.cattle.io";
     let mut pool = configured(&json!({"loadBalancerNodeAddresses": true}));
