@@ -73,6 +73,7 @@ use jiff::Timestamp;
 pub use self::answer::{Answer, Cause, Code, Link, NotChecked, Severity, Step, Verdict};
 pub use self::connection::{Connection, Destination, InvalidDestination, Observation, connection};
 use self::document::Document;
+pub use self::foreign::{IMPORT_ID, IMPORT_REPLICAS};
 use self::inquiry::Inquiry;
 pub use self::report::{Report, RootCause};
 pub use self::survey::survey;

@@ -27,8 +27,50 @@ pub(super) async fn causes(inquiry: &mut Inquiry<'_>, service: &Document) -> Vec
     } else if ingress.is_empty() {
         vec![no_address(inquiry, service).await]
     } else {
-        refused_ports(ingress)
+        let mut causes = refused_ports(ingress);
+        if named_pool(service).is_some()
+            && let Some(settings) = settings(inquiry).await
+        {
+            causes.extend(unknown_pool(service, &settings, Severity::Note));
+        }
+        causes
     }
+}
+
+async fn settings(inquiry: &mut Inquiry<'_>) -> Option<Spec> {
+    let found = inquiry
+        .get(&CONFIG, "", config::NAME, Need::Detail)
+        .await
+        .found();
+    found.map(|it| Spec::from_json(&it["spec"]))
+}
+
+fn named_pool(service: &Document) -> Option<&str> {
+    let annotations = &service["metadata"]["annotations"];
+    let mut names = POOL_ANNOTATIONS
+        .iter()
+        .map(|it| text(&annotations[*it]).trim());
+    names.find(|it| !it.is_empty())
+}
+
+/// A cluster without named pools ignores the annotation.
+fn unknown_pool(service: &Document, settings: &Spec, severity: Severity) -> Option<Cause> {
+    let (name, pools) = (named_pool(service)?, &settings.load_balancer_pools);
+    if pools.is_empty() || pools.iter().any(|it| it.name == name) {
+        return None;
+    }
+    let summary = format!("the Service requests the address pool {name}, which does not exist");
+    let cause = Cause::new(Code::NoAddress, severity, summary)
+        .fact(format!(
+            "{POOLS}: {}",
+            some(pools.iter().map(|it| &it.name))
+        ))
+        .step(
+            "Correct its address-pool annotation",
+            service.kubectl("edit", &[]),
+        )
+        .step(format!("Or add the pool to {POOLS}"), edit_settings());
+    Some(cause)
 }
 
 /// A port that no address serves is a problem.
@@ -94,11 +136,7 @@ async fn no_address(inquiry: &mut Inquiry<'_>, service: &Document) -> Cause {
     let cause = |summary: &str| {
         Cause::new(Code::NoAddress, severity, summary).facts(failure.map(Event::describe))
     };
-    let settings = inquiry
-        .get(&CONFIG, "", config::NAME, Need::Detail)
-        .await
-        .found();
-    let settings = settings.map(|it| Spec::from_json(&it["spec"]));
+    let settings = settings(inquiry).await;
     if let Some(class) = service["spec"]["loadBalancerClass"].as_str() {
         let classes = settings.as_ref().map(|it| it.load_balancer_classes.clone());
         if !classes.iter().flatten().any(|it| it == class) {
@@ -115,29 +153,11 @@ async fn no_address(inquiry: &mut Inquiry<'_>, service: &Document) -> Cause {
             .advise("Otherwise check that controller");
         }
     }
-    if let Some(settings) = &settings {
-        let pools = &settings.load_balancer_pools;
-        let mut names = POOL_ANNOTATIONS
-            .iter()
-            .map(|it| text(&annotations[*it]).trim());
-        if let Some(name) = names.find(|it| !it.is_empty())
-            && !pools.is_empty()
-            && pools.iter().all(|it| it.name != name)
-        {
-            return Cause::problem(
-                Code::NoAddress,
-                format!("the Service requests the address pool {name}, which does not exist"),
-            )
-            .fact(format!(
-                "{POOLS}: {}",
-                some(pools.iter().map(|it| &it.name))
-            ))
-            .step(
-                "Correct its address-pool annotation",
-                service.kubectl("edit", &[]),
-            )
-            .step(format!("Or add the pool to {POOLS}"), edit_settings());
-        }
+    if let Some(cause) = settings
+        .as_ref()
+        .and_then(|it| unknown_pool(service, it, Severity::Problem))
+    {
+        return cause;
     }
     let is_off = settings
         .as_ref()
@@ -162,6 +182,8 @@ async fn no_address(inquiry: &mut Inquiry<'_>, service: &Document) -> Cause {
     ];
     let has_request = service["spec"]["loadBalancerIP"].is_string()
         || requests.iter().any(|it| annotations[*it].is_string());
+    let pool = named_pool(service)
+        .filter(|_| settings.iter().any(|it| !it.load_balancer_pools.is_empty()));
     let has_nodes = settings.is_some_and(|it| it.load_balancer_node_addresses == Some(true));
     match failure {
         _ if severity != Severity::Problem => cause(SUMMARY),
@@ -170,6 +192,9 @@ async fn no_address(inquiry: &mut Inquiry<'_>, service: &Document) -> Cause {
             format!("Request no address, or a free one of {RANGES} or {POOLS}"),
             service.kubectl("edit", &[]),
         ),
+        _ if pool.is_some() => cause(SUMMARY)
+            .step("Name a pool that admits the Service and has a free address", service.kubectl("edit", &[]))
+            .step(format!("Or change its pool in {POOLS}"), edit_settings()),
         _ if has_nodes => cause(SUMMARY)
             .advise("At the nodes' addresses, use ports that no other Service has")
             .step(format!("Or add unused addresses to {RANGES} or {POOLS}"), edit_settings()),

@@ -137,6 +137,10 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, object: &Document) -> Fin
     };
     pods.retain(|it| it["spec"]["hostNetwork"] != true && !has_ended(it));
     let summary = format!("selects {}", count(pods.len(), "pod"));
+    if pods.is_empty() {
+        let cause = Cause::note(Code::SelectorMatchesNothing, "its subject selects no pod");
+        causes.push(cause.advise("Check the labels in spec.subject"));
+    }
     pods.retain(|it| matches!(text(&it["spec"]["dnsPolicy"]), "Default" | "None"));
     if let Some(pod) = pods.first()
         && policy.egress.iter().any(|it| it.domains().next().is_some())

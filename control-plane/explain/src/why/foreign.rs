@@ -1,4 +1,5 @@
-//! Objects and annotations that only another distribution's program reads, while that program is not installed.
+//! Objects and annotations that only another distribution's program reads, while that program is not installed, and the
+//! marks of an import from such a distribution.
 
 use pintle_kube_types::cluster_config as config;
 use pintle_kube_types::foreign::{Pattern, Program, conventions};
@@ -8,6 +9,11 @@ use super::document::Document;
 use super::inquiry::{Inquiry, Need};
 use super::{Cause, Code, Severity};
 use crate::Resource;
+
+/// Label of an import's copy pods and quotas: its ID.
+pub const IMPORT_ID: &str = "import.pintle.io/id";
+/// Annotation of a workload that an import has stopped: its former replicas.
+pub const IMPORT_REPLICAS: &str = "import.pintle.io/replicas";
 
 const SETTINGS: Resource = Resource::new(
     config::GROUP,
@@ -44,6 +50,15 @@ pub(super) async fn ignored(inquiry: &mut Inquiry<'_>, object: &Document) -> Vec
         causes.push(cause);
     }
     causes
+}
+
+/// The advice for what an import has stopped. Starting it by hand would let both clusters write.
+pub(super) fn stopped_by_import(cause: Cause) -> Cause {
+    cause
+        .fact(
+            "`pintle import` keeps it stopped, because the other cluster may have the current data",
+        )
+        .advise("If it should run here, resume the import or pass --undo, with the same --state")
 }
 
 /// `None` if the workloads cannot be listed.

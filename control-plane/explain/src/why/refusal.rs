@@ -158,6 +158,9 @@ async fn quota(
         .get(&Resource::RESOURCE_QUOTA, namespace, name, Need::Detail)
         .await
     {
+        Lookup::Found(quota) if quota["metadata"]["labels"][super::IMPORT_ID].is_string() => {
+            return super::foreign::stopped_by_import(cause);
+        }
         Lookup::Found(quota) => {
             let hard = resource_list::parse(&quota["spec"]["hard"]);
             let used = resource_list::parse(&quota["status"]["used"]);

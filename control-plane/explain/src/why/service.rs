@@ -234,10 +234,12 @@ async fn without_pods(inquiry: &mut Inquiry<'_>, service: &Document, ended: usiz
             if workload::replicas(&owner) == 0 {
                 let summary = format!("{} {} is scaled to zero", owner.kind(), owner.name());
                 let command = owner.kubectl("scale", &["--replicas=1", "--current-replicas=0"]);
+                let cause = Cause::problem(Code::ScaledToZero, summary).at(owner.link());
                 causes.push(
-                    Cause::problem(Code::ScaledToZero, summary)
-                        .at(owner.link())
-                        .step("Scale it up", command),
+                    match owner["metadata"]["annotations"][super::IMPORT_REPLICAS] {
+                        Value::Null => cause.step("Scale it up", command),
+                        _ => super::foreign::stopped_by_import(cause),
+                    },
                 );
             } else {
                 let mut found = inquiry.follow(&owner).await;

@@ -40,6 +40,24 @@ fn an_address_without_a_bgp_route_is_traced_to_its_nodes() {
 }
 
 #[test]
+fn a_misspelt_pool_is_noted_while_the_service_keeps_its_address() {
+    let objects = OBJECTS
+        .replace(
+            "announced-by: n1",
+            "announced-by: n1, metallb.io/address-pool: lna",
+        )
+        .replace(
+            "loadBalancerRanges: [203.0.113.0/28]",
+            "loadBalancerPools: [{name: lan, addresses: [203.0.113.0/28]}]",
+        );
+    let (codes, parts) = (
+        [Code::NoAddress, Code::NotAnnounced],
+        ["pool lna, which does not exist"],
+    );
+    noted(&cluster(&[&objects]), "svc/web", &codes, &parts);
+}
+
+#[test]
 fn neighbors_whose_cidrs_miss_the_address_are_named() {
     let neighbor = NEIGHBOR.replace("LoadBalancer", "LoadBalancer, cidrs: [198.51.100.0/28]");
     let fake = cluster(&[OBJECTS, &neighbor]);

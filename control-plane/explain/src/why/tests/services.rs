@@ -70,6 +70,10 @@ fn a_service_without_pods_leads_to_their_workload() {
         &[Code::ScaledToZero],
         &["kubectl scale deployment/web"],
     );
+    let mark = "metadata: {annotations: {import.pintle.io/replicas: '1'}, ";
+    fake.apply(&deployment(0, 0, "").replacen("metadata: {", mark, 1));
+    let text = problem(&fake, "svc/web", &[Code::ScaledToZero], &["--undo"]);
+    assert!(!text.contains("kubectl scale"), "{text}");
 
     // The webhook refuses the pods of its own Service.
     fake.apply(&refused(

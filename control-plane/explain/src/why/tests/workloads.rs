@@ -159,6 +159,9 @@ fn a_quota_that_was_raised_is_no_longer_a_problem() {
         &[Code::QuotaExceeded],
         &["allows it now"],
     );
+    fake.apply(&quota(0).replace("name: q", "name: q, labels: {import.pintle.io/id: a}"));
+    let text = problem(&fake, "deploy/web", &[Code::QuotaExceeded], &["--undo"]);
+    assert!(!text.contains("raise the quota"), "{text}");
 }
 
 #[test]
