@@ -178,6 +178,12 @@ pub(crate) async fn run(instance: &Instance, args: Import) -> Result<i32> {
         .map(std::path::absolute)
         .transpose()
         .context("invalid --from")?;
+    if let Some(path) = path.as_ref().filter(|it| !it.exists()) {
+        anyhow::bail!(
+            "invalid --from: expected a kubeconfig or a directory of manifests, but {} does not exist",
+            path.display()
+        );
+    }
     let from = path.map(|it| Access {
         kubeconfigs: vec![it],
         context: args.from_context.clone(),

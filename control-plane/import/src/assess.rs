@@ -6,7 +6,7 @@ use pintle_kube_types::Object;
 use pintle_kube_types::foreign::{self, Fate, Program};
 use pintle_kube_types::lookup::at;
 
-use crate::choices::Choices;
+use crate::choices::{Choices, matches};
 use crate::k3s::{self, Files};
 use crate::object::{
     NODE, POD, SERVICE, addresses, all, custom_owner, kind, namespace, node_addresses, subject,
@@ -141,7 +141,33 @@ impl<'a> Assessment<'a> {
             self.sheet.add(
                 Outcome::Replaced,
                 name,
-                format!("{}. Objects that stay: {count}{among}", program.instead),
+                format!(
+                    "{}. Objects left in the old cluster: {count}{among}",
+                    program.instead
+                ),
+            );
+        }
+    }
+
+    /// Names each `--waive` and `--skip` that matches nothing.
+    pub(crate) fn note_unused_choices(&mut self) {
+        let Sheet {
+            choices,
+            findings,
+            objects,
+            ..
+        } = &self.sheet;
+        let mut subjects: Vec<_> = self.objects.iter().chain(objects).map(subject).collect();
+        subjects.extend(findings.iter().map(|it| it.subject.clone()));
+        let unused: Vec<_> = (choices.waived.union(&choices.skipped))
+            .filter(|pattern| !subjects.iter().any(|it| matches(pattern, it)))
+            .cloned()
+            .collect();
+        for pattern in unused {
+            self.sheet.add(
+                Outcome::Note,
+                &pattern,
+                "this --waive or --skip matches nothing",
             );
         }
     }

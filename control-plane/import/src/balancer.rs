@@ -114,7 +114,7 @@ fn neighbor(source: &Object, name: &str, spec: Value, has_password: bool, sheet:
     if spec["announce"].is_null() {
         return sheet.block(
             &subject,
-            "nothing that is translated is announced to a peer, which is left out",
+            "no translated advertisement applies to one of its peers, so that peer is left out",
         );
     }
     if has_password {

@@ -44,14 +44,17 @@ pub struct Check {
 }
 
 /// Fails on a chosen namespace that has no objects.
-pub(crate) fn require_namespaces(objects: &[Object], choices: &Choices) -> Result<()> {
+pub(crate) fn require_namespaces(objects: &[Object], choices: &Choices, place: &str) -> Result<()> {
     let has = |wanted: &str| {
         objects
             .iter()
             .any(|it| namespace(it) == wanted || (it.kind() == "Namespace" && name(it) == wanted))
     };
     match choices.namespaces.iter().find(|it| !has(it)) {
-        Some(missing) => Err(ImportError::NoNamespace(missing.clone())),
+        Some(missing) => Err(ImportError::NoNamespace {
+            place: place.to_owned(),
+            name: missing.clone(),
+        }),
         None => Ok(()),
     }
 }
@@ -73,10 +76,12 @@ impl Check {
                 }
             }
         };
-        require_namespaces(&objects, &self.choices)?;
+        require_namespaces(&objects, &self.choices, "--from")?;
         let mut files = all(&objects, NODE).find_map(Files::of_node);
+        let mut has_config = true;
         if let Some(directory) = &self.k3s {
             let (read, files) = (manifests::k3s(directory)?, files.get_or_insert_default());
+            has_config = !read.config.is_empty();
             files.merge(&Value::Object(read.config));
             files.registries = read.registries;
         }
@@ -84,6 +89,11 @@ impl Check {
         for (what, reason) in open {
             assessment.sheet.add(Outcome::NotJudged, &what, reason);
         }
+        if !has_config {
+            let detail = "the directory of --k3s has no settings, so k3s's defaults are assumed";
+            assessment.sheet.add(Outcome::Note, "config.yaml", detail);
+        }
+        assessment.note_unused_choices();
         if files.is_some() && self.k3s.is_none() {
             assessment.sheet.add(
                 Outcome::Note,
@@ -131,8 +141,8 @@ fn write(out: &Path, sheet: &Sheet) -> Result<()> {
     fs::create_dir_all(out).map_err(ImportError::file(out))?;
     let is_foreign =
         |name: &str| fs::read(out.join(name)).is_ok_and(|it| !it.starts_with(HEADER.as_bytes()));
-    if files.iter().any(|it| is_foreign(it.0)) {
-        return Err(ImportError::NotEmpty(out.to_owned()));
+    if let Some((name, ..)) = files.iter().find(|it| is_foreign(it.0)) {
+        return Err(ImportError::NotOwn(out.join(name)));
     }
     for (name, purpose, documents) in files {
         let (path, mut text) = (out.join(name), format!("{HEADER}\n# {purpose}\n"));

@@ -19,11 +19,15 @@ pub struct Choices {
     pub skipped: BTreeSet<String>,
 }
 
-fn lists(patterns: &BTreeSet<String>, subject: &str) -> bool {
-    patterns.iter().any(|it| match it.strip_suffix('*') {
+pub(crate) fn matches(pattern: &str, subject: &str) -> bool {
+    match pattern.strip_suffix('*') {
         Some(prefix) => subject.starts_with(prefix),
-        None => it == subject,
-    })
+        None => pattern == subject,
+    }
+}
+
+fn lists(patterns: &BTreeSet<String>, subject: &str) -> bool {
+    patterns.iter().any(|it| matches(it, subject))
 }
 
 impl Choices {

@@ -52,7 +52,16 @@ fn optional<T>(result: Result<T>) -> Result<Option<T>> {
 
 impl Cluster {
     pub(crate) async fn connect(access: &Access, role: &'static str) -> Result<Self> {
-        let client = Client::connect(&access.kubeconfigs, access.context.as_deref()).await?;
+        let client = Client::connect(&access.kubeconfigs, access.context.as_deref()).await;
+        let client = client.map_err(|source| ImportError::Connect {
+            cluster: role,
+            flags: if role == OLD {
+                "--from and --from-context"
+            } else {
+                "--kubeconfig and --context"
+            },
+            source,
+        })?;
         Ok(Self {
             client,
             role,

@@ -9,18 +9,26 @@ use pintle_explain::{ApiError, ConnectError};
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages say what each is")]
 pub enum ImportError {
-    #[error(transparent)]
-    Connect(#[from] ConnectError),
+    #[error("failed to use the kubeconfig of {cluster}, which {flags} choose")]
+    Connect {
+        cluster: &'static str,
+        flags: &'static str,
+        source: ConnectError,
+    },
     #[error("failed to {action}")]
     Api { action: String, source: ApiError },
     #[error("failed to use {}", path.display())]
     File { path: PathBuf, source: io::Error },
-    #[error("{} is not a YAML mapping", .0.display())]
-    Yaml(PathBuf),
+    #[error("failed to read {}: {reason}", path.display())]
+    Yaml { path: PathBuf, reason: String },
+    #[error("invalid --k3s: expected the directory of config.yaml, not the file {}", .0.display())]
+    NotDirectory(PathBuf),
+    #[error("{} was not written by this command; choose another --out", .0.display())]
+    NotOwn(PathBuf),
     #[error("{} has no Kubernetes manifests", .0.display())]
     NoManifests(PathBuf),
-    #[error("the old cluster has no namespace {0}")]
-    NoNamespace(String),
+    #[error("the old cluster ({place}) has no namespace {name}")]
+    NoNamespace { place: String, name: String },
     #[error("{cluster} does not serve {kind}")]
     NotServed { cluster: &'static str, kind: String },
     #[error("the import is blocked")]
@@ -55,7 +63,7 @@ pub enum ImportError {
     NoCluster(String),
     #[error("{0} is not the one with which this import began")]
     OtherCluster(&'static str),
-    #[error("{} records no import; begin one with --from, and --namespace or --all-namespaces", .0.display())]
+    #[error("{} records no import; to begin one, pass both --from and either --namespace or --all-namespaces", .0.display())]
     NoJournal(PathBuf),
     #[error("{} records an import with another {what}; choose another --state", path.display())]
     OtherImport { path: PathBuf, what: &'static str },

@@ -46,8 +46,8 @@ pub(crate) struct Manifests {
     pub(crate) open: Vec<(String, String)>,
 }
 
-/// The parser's messages quote the text, which can be a secret.
-pub(crate) fn yaml(text: &str) -> Option<Vec<Value>> {
+/// An error has only the line, because the parser's messages quote the text, which can be a secret.
+pub(crate) fn yaml(text: &str) -> Result<Vec<Value>, String> {
     let options = serde_saphyr::options! {
         with_snippet: false,
         legacy_octal_numbers: true,
@@ -57,7 +57,12 @@ pub(crate) fn yaml(text: &str) -> Option<Vec<Value>> {
             max_events: 8_000_000,
         },
     };
-    serde_saphyr::from_multiple_with_options(text, options).ok()
+    serde_saphyr::from_multiple_with_options(text, options).map_err(|error| {
+        match error.location() {
+            Some(at) => format!("invalid YAML in line {}", at.line()),
+            None => "invalid YAML".to_owned(),
+        }
+    })
 }
 
 fn sorted(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
@@ -74,13 +79,22 @@ fn mapping(path: &Path) -> Result<Value> {
         read => read.map_err(ImportError::file(path))?,
     };
     let first = yaml(&text).map(|it| it.into_iter().next().unwrap_or_default());
-    first
-        .filter(|it| it.is_object() || it.is_null())
-        .ok_or_else(|| ImportError::Yaml(path.to_owned()))
+    let reason = match first {
+        Ok(value) if value.is_object() || value.is_null() => return Ok(value),
+        Ok(_) => "expected a YAML mapping".to_owned(),
+        Err(reason) => reason,
+    };
+    Err(ImportError::Yaml {
+        path: path.to_owned(),
+        reason,
+    })
 }
 
 /// Reads `config.yaml`, `config.yaml.d` and `registries.yaml`, any of which may be missing.
 pub(crate) fn k3s(directory: &Path) -> Result<Files> {
+    if directory.is_file() {
+        return Err(ImportError::NotDirectory(directory.to_owned()));
+    }
     sorted(directory).map_err(ImportError::file(directory))?;
     let mut files = Files {
         registries: mapping(&directory.join("registries.yaml"))?,
@@ -196,15 +210,10 @@ impl Manifests {
             .ancestors()
             .any(|it| it.ends_with("templates") && it.with_file_name("Chart.yaml").exists());
         let is_template = source.contains("{{") || source.contains("{%");
-        let Some(mut documents) = yaml(&source).filter(|_| !(in_chart && is_template)) else {
-            return Some(
-                if is_template {
-                    "a template"
-                } else {
-                    "invalid YAML"
-                }
-                .to_owned(),
-            );
+        let mut documents = match yaml(&source) {
+            Ok(documents) if !(in_chart && is_template) => documents,
+            Err(reason) if !is_template => return Some(reason),
+            _ => return Some("a template".to_owned()),
         };
         let lists = documents.extract_if(.., |it| it["kind"] == "List");
         let listed: Vec<_> = lists.flat_map(|it| items(&it["items"]).to_vec()).collect();

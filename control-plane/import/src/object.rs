@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+pub(crate) use pintle_explain::why::{IMPORT_ID, IMPORT_REPLICAS as REPLICAS};
 use pintle_kube_types::lookup::{at, entries, items, text};
 use pintle_kube_types::{LabelSelector, Object};
 use serde::Deserialize;
@@ -23,10 +24,6 @@ pub(crate) const DAEMON_SET: Kind<'_> = ("apps", "DaemonSet");
 pub(crate) const RBAC: &str = "rbac.authorization.k8s.io";
 pub(crate) const NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
-/// Label of an import's copy pods and quotas: its ID.
-pub(crate) const IMPORT_ID: &str = "import.pintle.io/id";
-/// Annotation of a workload that an import has stopped: its former replicas.
-pub(crate) const REPLICAS: &str = "import.pintle.io/replicas";
 /// The label that a stopped DaemonSet selects, and no node has.
 pub(crate) const STOPPED: &str = "import.pintle.io/stopped";
 

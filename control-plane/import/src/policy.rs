@@ -511,6 +511,10 @@ pub(crate) fn translate(source: &Object, context: &Context<'_>, sheet: &mut Shee
             sheet
                 .server
                 .insert("strictNetworkPolicy".to_owned(), true.into());
+            sheet.translated(
+                "isolation of egress",
+                "into the setting `strictNetworkPolicy`, which applies to every NetworkPolicy",
+            );
         }
         let is_open = policy.isolates.contains(&Direction::Ingress)
             && objects.iter().any(|it| at(it, "/spec/tier") == "Baseline");

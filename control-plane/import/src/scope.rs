@@ -149,6 +149,11 @@ fn is_infrastructure(object: &Object) -> bool {
             (is_system && release(object).is_none())
                 || object.label("kubernetes.io/bootstrapping").is_some()
         }
+        // Every cluster has its own.
+        SERVICE | ("", "Endpoints") => (home, name) == ("kube-system", "kube-dns"),
+        ("discovery.k8s.io", _) => {
+            home == "kube-system" && object.label("kubernetes.io/service-name") == Some("kube-dns")
+        }
         ("", "Secret") if home == "kube-system" => {
             at(object, "/type") == "bootstrap.kubernetes.io/token"
                 || name.ends_with(".node-password.k3s")

@@ -111,6 +111,20 @@ impl Change {
     pub(crate) fn line(&self) -> String {
         format!("{}: {}", subject(&self.object), self.what)
     }
+
+    /// What reverses it.
+    pub(crate) fn undo_line(&self) -> String {
+        let replicas = &self.revert["spec"]["replicas"];
+        let what = match (self.step, self.object.kind()) {
+            (Step::Fence | Step::Seal, _) => "delete it",
+            (Step::Pods, _) => "create it again",
+            (Step::Release, _) => "give it its external addresses back",
+            (_, "PersistentVolume") => "restore its reclaim policy",
+            _ if replicas.is_u64() => &format!("scale it back to {replicas}"),
+            _ => "resume it",
+        };
+        format!("{}: {what}", subject(&self.object))
+    }
 }
 
 /// A quota that admits no pod of a scope, or none at all.
@@ -229,7 +243,7 @@ fn release(service: &Object) -> Option<Change> {
     } else if held.is_empty() {
         return None;
     }
-    let what = format!("take its external addresses [{}]", held.join(", "));
+    let what = format!("release its external addresses [{}]", held.join(", "));
     let mut change = Change::patch(Step::Release, what, service, patch);
     // The API drops the NodePorts with the type.
     change.revert["spec"]["ports"] = spec["ports"].clone();

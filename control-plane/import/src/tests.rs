@@ -16,7 +16,7 @@ use crate::{Check, Choices, Source, Verdict, placement};
 
 fn value(text: &str) -> Value {
     yaml(text)
-        .unwrap_or_else(|| panic!("invalid YAML: {text}"))
+        .unwrap_or_else(|error| panic!("{error}: {text}"))
         .remove(0)
 }
 
@@ -263,6 +263,7 @@ async fn a_check_of_files_names_what_it_cannot_judge_and_writes_no_secret() {
             git.join("web.yaml"),
             "{{ if .Values.hunter2 }}\nkind: Pod\n{{ end }}",
         ),
+        (git.join("broken.yaml"), "a: hunter2\nb: c: d"),
         (
             k3s.join("config.yaml"),
             "token: hunter2\ndatastore-endpoint: 'postgres://a:hunter2@b'\nwrite-kubeconfig-mode: '0644'\ndisable: [traefik]\nnode-taint: ['a=b:NoSchedule']",
@@ -281,12 +282,15 @@ async fn a_check_of_files_names_what_it_cannot_judge_and_writes_no_secret() {
         out: Some(out.clone()),
         choices: Choices::default(),
     };
+    check.choices.skipped.insert("Typo/*".to_owned());
     let report = Box::pin(check.run()).await.unwrap().to_string();
     for part in [
         "secret.sops.yaml: encrypted with SOPS",
         "web.yaml: a template",
         "its password is not copied",
-        "blocked: 1 to resolve; 2 not judged",
+        "broken.yaml: invalid YAML in line 2",
+        "Typo/*: this --waive or --skip matches nothing",
+        "blocked: 1 to resolve; 3 not judged",
     ] {
         assert!(report.contains(part), "{report}");
     }
@@ -400,7 +404,7 @@ fn longhorn_stays_and_its_claims_need_a_named_class() {
         .classes
         .insert("fast".to_owned(), "local".to_owned());
     let assessment = assess(&objects, &choices);
-    says(&assessment, Verdict::Ready, "Objects that stay: 3");
+    says(&assessment, Verdict::Ready, "left in the old cluster: 3");
     let created: Vec<_> = assessment
         .moving()
         .map(|it| at(&adapt(it, &assessment, "id").0, "/spec").clone())
@@ -527,6 +531,10 @@ fn a_stop_reaches_every_writer_in_order_and_is_reversible() {
     let expected = "Kustomization/flux/shop Kustomization/flux/root ResourceQuota/shop/pintle-import Deployment/dns/dns Deployment/ops/operator \
         StatefulSet/shop/db CronJob/shop/report ResourceQuota/shop/pintle-import-jobs Service/shop/web";
     assert_eq!(changed.join(" "), expected);
+    assert_eq!(
+        stop.changes[5].undo_line(),
+        "StatefulSet/shop/db: scale it back to 2"
+    );
     assert!(stop.is_writer(&objects[9], Step::Pods) && !stop.ends_itself(&objects[9]));
     assert!(!stop.is_writer(
         &object("v1 Pod blog/a", "metadata: {labels: {app: blog}}"),

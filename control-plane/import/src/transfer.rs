@@ -300,6 +300,7 @@ impl Run<'_> {
                 Box::pin(self.check_new(new, &nodes, &mut assessment)).await?;
             }
         }
+        assessment.note_unused_choices();
         let report = assessment.report();
         let is_blocked = report.verdict == Verdict::Blocked;
         if is_shown || is_blocked {
@@ -421,7 +422,11 @@ impl Run<'_> {
             Some(old) if self.phase() == Phase::Planned => Box::pin(self.read_old(old)).await?,
             _ => self.saved()?,
         };
-        require_namespaces(&objects, &self.choices)?;
+        require_namespaces(
+            &objects,
+            &self.choices,
+            old.map_or("the export", Cluster::server),
+        )?;
         let assessment = self
             .assess(&objects, new, self.phase() < Phase::Created)
             .await?;
@@ -562,7 +567,7 @@ impl Run<'_> {
             &[],
             &self.id,
         );
-        self.say("Changes in the new cluster, where all volumes stay");
+        self.say("Changes in the new cluster, where all volumes and any added ServiceCIDR stay");
         for change in &stop.changes {
             self.say(format!("  {}", change.line()));
         }
@@ -571,9 +576,9 @@ impl Run<'_> {
                 "  the setting `{key}` gets its former value, unless you have changed it"
             ));
         }
-        self.say("Reversed in the old cluster");
+        self.say("Changes in the old cluster");
         for change in &self.journal.borrow().changes {
-            self.say(format!("  {}", change.line()));
+            self.say(format!("  {}", change.undo_line()));
         }
         if let Some(time) = switched {
             self.say(format!("warning: pods have been able to write in the new cluster since {time}. Those writes are not copied back, and stay in:"));

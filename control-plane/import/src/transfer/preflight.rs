@@ -117,7 +117,7 @@ impl Run<'_> {
             match (&planned.data, provisioner.as_deref()) {
                 (Data::Files, None) => sheet.refuse(
                     &subject,
-                    format!("the new cluster has no StorageClass {}", planned.class),
+                    format!("the new cluster has no StorageClass {0}; create it, or name another with --storage-class {0}=CLASS", planned.class),
                 ),
                 (Data::Files, Some(LOCAL_DRIVER)) if planned.is_shared() => {
                     sheet.refuse(&subject, "the built-in provisioner serves one node at a time; name a class that several nodes can mount");
@@ -229,7 +229,7 @@ impl Run<'_> {
                     sheet.add(Outcome::Note, &subject, "the new cluster keeps its own, which differs");
                 }
                 _ if custom_owner(&live).is_some() => sheet.block(&subject, "an operator of the new cluster has made its own, which a waiver keeps"),
-                _ => sheet.block(&subject, "the new cluster has another of this name, which a waiver keeps"),
+                _ => sheet.block(&subject, "the new cluster has a different object of this name; a waiver keeps that one"),
             }
         }
         Ok(())
