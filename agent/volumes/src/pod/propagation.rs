@@ -14,7 +14,7 @@ fn requested(mount: &VolumeMount) -> Option<Propagation> {
     match mount.mount_propagation.as_deref()? {
         "HostToContainer" => Some(Propagation::HostToContainer),
         "Bidirectional" => Some(Propagation::Bidirectional),
-        _ => None,
+        _ => Some(Propagation::Private),
     }
 }
 
@@ -42,6 +42,7 @@ impl Volumes {
             }
         };
         let wanted = match requested(mount) {
+            Some(Propagation::Private) => return Ok(Propagation::Private),
             Some(wanted) => wanted,
             None if !self.shows_pods(pod, mount, source) => return Ok(Propagation::Private),
             // The kubelet's emptyDirs are plain directories, which such a mount shows. Ours are mounts there.
@@ -87,7 +88,8 @@ impl Volumes {
     /// Shares the `emptyDir` volumes that have propagation, so that their aliases become their peers.
     pub(super) fn share_empty_dirs(&self, pod: &Pod, uid: &str) -> Result<(), VolumeError> {
         let mounts = all_containers(pod).flat_map(|it| it.volume_mounts.iter().flatten());
-        for mount in mounts.filter(|it| requested(it).is_some()) {
+        for mount in mounts.filter(|it| requested(it).is_some_and(|it| it != Propagation::Private))
+        {
             if volumes(pod).any(|it| it.name == mount.name && it.empty_dir.is_some())
                 && let Some(path) = self.path(pod, uid, &mount.name)
             {
