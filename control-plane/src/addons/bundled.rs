@@ -86,7 +86,7 @@ struct Entry {
 }
 
 impl Entry {
-    /// `None` if the object is missing, or if somebody else has created it or taken it over.
+    /// `None` if the object is missing, or if another client has created it or taken it over.
     fn applied_digest(&self) -> Option<&str> {
         let live = self.live.as_ref()?;
         live.annotation(BUNDLED)
@@ -227,7 +227,7 @@ async fn reconcile(
     if !(bundle.is_on)(spec) {
         return remove(&api, entries).await;
     }
-    // All or nothing: the binding must not give its role to somebody else's account.
+    // All or nothing: the binding must not give its role to an account that it did not create.
     for entry in &mut entries {
         if entry.live.is_some() && entry.applied_digest().is_none() {
             return Err(BundleError::Foreign(entry.id.to_string()));

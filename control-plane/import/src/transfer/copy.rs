@@ -496,7 +496,7 @@ impl<'a> Copier<'a> {
         Ok((0..claims.len()).map(end).collect())
     }
 
-    /// A static path may be the very directory that the old cluster uses, or hold somebody's data. So it is written only
+    /// A static path may be the very directory that the old cluster uses, or hold unrelated data. So it is written only
     /// if it was empty, and only after the writers have stopped.
     async fn copy_in_place(
         &self,

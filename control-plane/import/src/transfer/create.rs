@@ -194,7 +194,7 @@ pub(crate) fn adapt(
                 object.set_annotation(load_balancer::HOLD, "true");
             }
         }
-        // Its other subjects have not moved, and their names may be somebody else's in the new cluster.
+        // Its other subjects have not moved, and their names may belong to other accounts in the new cluster.
         (RBAC, "ClusterRoleBinding") if !choices.is_whole() => {
             if let Some(subjects) = object
                 .pointer_mut("/subjects")
