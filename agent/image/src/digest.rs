@@ -4,8 +4,8 @@ use std::fmt;
 use std::io::{self, Read};
 use std::str::FromStr;
 
+use aws_lc_rs::digest::{Context, SHA256, digest};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 
 use super::error::ImageError;
 
@@ -17,7 +17,7 @@ pub struct Digest(String);
 impl Digest {
     /// Of some bytes.
     pub fn of(bytes: &[u8]) -> Self {
-        Self(hex::encode(Sha256::digest(bytes)))
+        Self(hex::encode(digest(&SHA256, bytes)))
     }
 
     /// Without the algorithm.
@@ -61,9 +61,15 @@ impl From<Digest> for String {
     }
 }
 
-/// Computes a digest piece by piece.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Hasher(Sha256);
+/// Computes a digest piece by piece. Unlike the sha2 crate, AWS-LC has assembly for arm64 and for x86 without SHA-NI.
+#[derive(Clone)]
+pub(super) struct Hasher(Context);
+
+impl Default for Hasher {
+    fn default() -> Self {
+        Self(Context::new(&SHA256))
+    }
+}
 
 impl Hasher {
     pub(super) fn update(&mut self, bytes: &[u8]) {
@@ -71,12 +77,11 @@ impl Hasher {
     }
 
     pub(super) fn finish(self) -> Digest {
-        Digest(hex::encode(self.0.finalize()))
+        Digest(hex::encode(self.0.finish()))
     }
 }
 
 /// Computes the digest of what is read through it.
-#[derive(Debug)]
 pub(super) struct HashingReader<R> {
     inner: R,
     hasher: Hasher,
