@@ -253,6 +253,10 @@ impl<'a> Client<'a> {
         self.endpoint.host()
     }
 
+    pub(super) fn url(&self, object: &str) -> Url {
+        self.endpoint.url(object)
+    }
+
     /// The login, if the registry has asked for one.
     pub(super) fn used_login(&self) -> Option<&'a RegistryLogin> {
         self.login

@@ -172,6 +172,14 @@ impl ImageError {
         printable(&pintle_util::error::chain(self), MAX_MESSAGE)
     }
 
+    /// Whether a later pull could continue this one. Bad content and a full disk would only fail it again.
+    pub(super) fn is_interruption(&self) -> bool {
+        matches!(
+            self,
+            Self::Registry { .. } | Self::Unauthorized { .. } | Self::Interrupted { .. }
+        )
+    }
+
     /// Whether another source would fail in the same way.
     pub(super) fn is_local(&self) -> bool {
         matches!(
@@ -199,7 +207,10 @@ pub(super) fn printable(text: &str, limit: usize) -> String {
     line
 }
 
-pub(super) fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> ImageError {
+pub(super) fn failed(
+    operation: &'static str,
+    path: &Path,
+) -> impl FnOnce(io::Error) -> ImageError + use<> {
     let path = path.to_owned();
     move |source| ImageError::Store {
         operation,

@@ -15,7 +15,7 @@ use super::error::ImageError;
 use super::install::{Installation, Installer};
 use super::manifest::{self, Descriptor, Document, Manifest};
 use super::reference::Reference;
-use super::store::{MAX_DOCUMENT_BYTES, Staging};
+use super::store::{MAX_DOCUMENT_BYTES, Staging, has_headroom};
 use super::types::Progress;
 
 /// Layers that are downloaded at a time.
@@ -81,6 +81,10 @@ impl Fetch<'_> {
             let (reference, error) = (self.reference, error.message());
             tracing::info!(%reference, error, "failed to download a layer for the image cache");
         }
+        // Before the commit, whose sync would write them to the disk.
+        let blobs = manifest.layers.iter().chain([&manifest.config]);
+        let blobs = blobs.map(|blob| blob.digest.clone()).collect();
+        self.installer.discard_downloads(blobs).await?;
         Ok(image)
     }
 
@@ -147,6 +151,11 @@ impl Fetch<'_> {
             });
         };
         let (count, downloads) = (&count, &Semaphore::new(PARALLEL_DOWNLOADS));
+        // A restart loses the unpacked layers, which are not synced yet, so their downloads stay if they fit.
+        let is_resumable = has_headroom(
+            &installer.lease.root,
+            manifest::size(manifest.layers.iter()),
+        );
         let mut pipelines: Vec<BoxFuture<'_, Result<(), ImageError>>> = Vec::new();
         for (blob, is_present) in missing {
             pipelines.push(Box::pin(async move {
@@ -157,6 +166,10 @@ impl Fetch<'_> {
                 let unpacked = image.unpack(&blob.digest).await;
                 if unpacked.is_ok() {
                     installer.stage(&blob.digest);
+                }
+                if !is_resumable {
+                    let blobs = vec![blob.digest.clone()];
+                    installer.discard_downloads(blobs).await?;
                 }
                 // If the pull fails, the next one unpacks an unfinished layer again.
                 if !image.is_unfinished(&blob.digest) {

@@ -17,6 +17,10 @@ use super::{ImageStore, blocking};
 
 /// Interval of the threshold check, which also follows each pull.
 const PERIOD: Duration = Duration::from_mins(5);
+/// How long the downloads of an interrupted pull are kept.
+const DOWNLOAD_TTL: Duration = Duration::from_hours(24);
+/// The same above the threshold: twice the longest backoff between a pod's pulls.
+const SHORT_DOWNLOAD_TTL: Duration = Duration::from_mins(10);
 
 /// When images are removed. The defaults are the kubelet's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -206,7 +210,12 @@ impl ImageStore {
             let disk = &store.inner.disk;
             let minimum_age = store.inner.config.gc.minimum_age;
             // What failed pulls and removed containers left goes first.
-            let mut freed = if bytes > 0 { disk.sweep()? } else { 0 };
+            let mut freed = disk.expire_downloads(match bytes {
+                0 => DOWNLOAD_TTL,
+                _ if under_pressure => Duration::ZERO,
+                _ => SHORT_DOWNLOAD_TTL,
+            });
+            freed += if bytes > 0 { disk.sweep()? } else { 0 };
             freed += disk.reclaim_cache(bytes.saturating_sub(freed), |usage| {
                 usage.origin != Origin::Imported
                     && (under_pressure || age(usage.added) >= minimum_age)

@@ -155,6 +155,16 @@ impl Installer {
         })
         .await
     }
+
+    /// Deletes the downloads of blobs that the node has unpacked, including those of earlier pulls.
+    pub(super) async fn discard_downloads(&self, blobs: Vec<Digest>) -> Result<(), ImageError> {
+        let lease = Arc::clone(&self.lease);
+        blocking(move || {
+            lease.discard_downloads(&blobs);
+            Ok(())
+        })
+        .await
+    }
 }
 
 impl Installation {

@@ -9,20 +9,23 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::ops::Deref;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
 use super::digest::Digest;
 use super::error::{ImageError, failed};
-use super::store::{Content, Disk};
+use super::manifest::Descriptor;
+use super::store::{Content, Disk, downloads};
 
 /// Write access to the store's content.
 #[derive(Debug)]
 pub(super) struct Lease {
     disk: Arc<Disk>,
     held: Mutex<BTreeSet<Content>>,
+    /// The downloads that the pull has opened.
+    downloads: Mutex<Vec<PathBuf>>,
 }
 
 impl Lease {
@@ -30,6 +33,7 @@ impl Lease {
         Arc::new(Self {
             disk: Arc::clone(disk),
             held: Mutex::default(),
+            downloads: Mutex::default(),
         })
     }
 
@@ -56,6 +60,21 @@ impl Lease {
     pub(super) fn discard_blob(&self, digest: &Digest) {
         if self.held.lock().remove(&Content::Blob(digest.clone())) {
             self.disk.unhold_and_discard(digest);
+        }
+    }
+
+    /// The file for a blob's download from `url`. It outlives the lease, unless it is empty or discarded.
+    pub(super) fn download(&self, url: &str, blob: &Descriptor) -> PathBuf {
+        let path = self.download_path(url, blob);
+        self.downloads.lock().push(path.clone());
+        path
+    }
+
+    /// Deletes the downloads that this pull has opened, so that the next one starts them over.
+    pub(super) fn abandon_downloads(&self) {
+        let opened = std::mem::take(&mut *self.downloads.lock());
+        for path in &opened {
+            downloads::discard(path);
         }
     }
 
@@ -93,5 +112,10 @@ impl Deref for Lease {
 impl Drop for Lease {
     fn drop(&mut self) {
         self.disk.unhold(self.held.get_mut());
+        for path in self.downloads.get_mut() {
+            if path.metadata().is_ok_and(|it| it.len() == 0) {
+                downloads::discard(path);
+            }
+        }
     }
 }

@@ -40,6 +40,7 @@ mod client;
 mod fetch;
 mod from_peers;
 mod install;
+mod partial;
 mod registry;
 mod serve;
 mod sources;
@@ -118,7 +119,7 @@ impl Drop for Pulling<'_> {
 }
 
 impl ImageStore {
-    /// Opens (or makes) the store and drops what an interrupted pull left.
+    /// Opens (or makes) the store and drops what an interrupted pull left, except its downloads.
     pub async fn open(config: ImageConfig) -> Result<Self, ImageError> {
         let root = config.root.clone();
         let disk = blocking(move || Disk::open(&root)).await?;

@@ -6,28 +6,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use http::header::{ACCEPT, CONTENT_RANGE, RANGE};
+use http::header::{ACCEPT, RANGE};
 use http::{HeaderMap, HeaderValue, Method};
 use pintle_progress::RetryLimits;
 use pintle_util::reason;
 use reqwest::Response;
-use tokio::io::{AsyncWriteExt, BufWriter};
 
 use super::access::{self, Granted};
 use super::client::{self, Backoff, Client, Failure, Kind, Retry};
 use super::config::ImageConfig;
-use super::digest::{Digest, Hasher};
-use super::error::{ImageError, failed};
+use super::digest::Digest;
+use super::error::ImageError;
 use super::fetch::{Count, Fetch, MAX_MANIFEST_BYTES, Remote};
 use super::from_peers::FromPeers;
 use super::hosts::{self, Endpoint, RegistryError, tls};
 use super::install::{Installation, Installer};
 use super::lease::Lease;
 use super::manifest::{self, Descriptor};
+use super::partial::Partial;
 use super::reference::Reference;
 use super::tally::Tally;
 use super::types::RegistryLogin;
-use super::{blocking, inflate, login};
+use super::{blocking, login};
 use pintle_util::error::chain;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -69,7 +69,16 @@ pub(super) async fn fetch(
             } else {
                 Retry::Throttled
             };
-            match Box::pin(source.fetch(retry, installer, peers)).await {
+            let result = Box::pin(source.fetch(retry, installer, peers)).await;
+            if result.as_ref().is_err_and(|error| !error.is_interruption()) {
+                let lease = Arc::clone(&installer.lease);
+                blocking(move || {
+                    lease.abandon_downloads();
+                    Ok(())
+                })
+                .await?;
+            }
+            match result {
                 Ok(image) => {
                     let granted = granted(endpoint, source.client.used_login());
                     let failed = |error| settings_error(reference, &endpoint.host(), &error);
@@ -235,13 +244,6 @@ struct Source<'a> {
     reference: &'a Reference,
 }
 
-/// A blob while it is downloaded.
-struct Partial {
-    file: BufWriter<tokio::fs::File>,
-    hasher: Hasher,
-    length: u64,
-}
-
 impl Remote for Source<'_> {
     fn manifest<'a>(&'a self, digest: &'a Digest) -> BoxFuture<'a, Result<Vec<u8>, ImageError>> {
         Box::pin(self.manifest_by_digest(digest))
@@ -252,14 +254,7 @@ impl Remote for Source<'_> {
         blob: &'a Descriptor,
         count: Count<'a>,
     ) -> BoxFuture<'a, Result<(), ImageError>> {
-        Box::pin(async move {
-            let host = self.client.host();
-            let count = |bytes| {
-                self.tally.add_registry(&host, bytes);
-                count(bytes);
-            };
-            self.download(blob, &count).await
-        })
+        Box::pin(self.download(blob, count))
     }
 }
 
@@ -364,21 +359,42 @@ impl Source<'_> {
         Ok(bytes)
     }
 
-    /// Downloads a blob, resuming where a connection broke for as long as that makes progress.
-    async fn download(
-        &self,
-        blob: &Descriptor,
-        count: &(dyn Fn(u64) + Sync),
-    ) -> Result<(), ImageError> {
-        let path = self.lease.temporary();
-        // Not on another thread, which could create it after a cancelled pull has cleaned up.
-        let file = std::fs::File::create(&path).map(tokio::fs::File::from_std);
-        let mut partial = Partial {
-            file: BufWriter::with_capacity(inflate::CHUNK, file.map_err(failed("create", &path))?),
-            hasher: Hasher::default(),
-            length: 0,
-        };
+    /// Downloads a blob, or the rest of it if an earlier pull has begun it.
+    async fn download(&self, blob: &Descriptor, count: Count<'_>) -> Result<(), ImageError> {
         let object = format!("blobs/{}", blob.digest);
+        let url = self.client.url(&object);
+        let mut partial = Partial::open(self.lease, url.as_str(), blob).await?;
+        let resumed = partial.length;
+        if resumed > 0 {
+            count(resumed);
+        }
+        self.complete(&mut partial, &object, blob, count).await?;
+        // A power failure may have damaged what the earlier pull wrote.
+        if resumed > 0 && partial.digest() != blob.digest {
+            partial.delete()?;
+            partial = Partial::open(self.lease, url.as_str(), blob).await?;
+            self.complete(&mut partial, &object, blob, &|_| {}).await?;
+        }
+        if let Err(error) = self.verify("blob", &blob.digest, &partial.digest()) {
+            partial.delete()?;
+            return Err(error);
+        }
+        partial.keep(self.lease, &blob.digest).await
+    }
+
+    /// Requests the rest of a blob, again where a connection broke for as long as that makes progress.
+    async fn complete(
+        &self,
+        partial: &mut Partial,
+        object: &str,
+        blob: &Descriptor,
+        count: Count<'_>,
+    ) -> Result<(), ImageError> {
+        let host = self.client.host();
+        let count = |bytes| {
+            self.tally.add_registry(&host, bytes);
+            count(bytes);
+        };
         let mut backoff = Backoff::new(Retry::Unreachable);
         while partial.length < blob.size {
             let before = partial.length;
@@ -388,26 +404,24 @@ impl Source<'_> {
             {
                 headers.insert(RANGE, range);
             }
-            let failure = match self.client.request(Method::GET, &object, headers).await {
-                Ok(response) => {
-                    let appended = partial.append(response, blob.size, count).await;
-                    appended.map_err(failed("write", &path))?
-                }
+            let failure = match self.client.request(Method::GET, object, headers).await {
+                Ok(response) => partial.append(response, blob.size, &count).await?,
                 Err(failure) => Some(failure),
             };
             if partial.length > before {
                 backoff = Backoff::new(Retry::Unreachable);
             }
-            if let Some(mut failure) = failure {
-                failure.message =
-                    format!("failed to download {}: {}", blob.digest, failure.message);
-                self.wait(&mut backoff, failure).await?;
+            let Some(mut failure) = failure else {
+                continue;
+            };
+            // The server may refuse ranges, so the next pull must not ask for one.
+            if failure.kind == Kind::Other {
+                partial.delete()?;
             }
+            failure.message = format!("failed to download {}: {}", blob.digest, failure.message);
+            self.wait(&mut backoff, failure).await?;
         }
-        partial.file.flush().await.map_err(failed("write", &path))?;
-        self.verify("blob", &blob.digest, &partial.hasher.finish())?;
-        let (lease, digest) = (Arc::clone(self.lease), blob.digest.clone());
-        blocking(move || lease.keep(&path, &digest)).await
+        Ok(())
     }
 
     fn verify(&self, what: &str, expected: &Digest, actual: &Digest) -> Result<(), ImageError> {
@@ -444,53 +458,6 @@ impl Source<'_> {
             _ => ImageError::Registry { reference, message },
         })
     }
-}
-
-impl Partial {
-    /// Appends what a response has beyond the bytes received so far, up to `size` in all. Returns
-    /// why the blob is still incomplete; only a failed write is an error.
-    async fn append(
-        &mut self,
-        mut response: Response,
-        size: u64,
-        count: &(dyn Fn(u64) + Sync),
-    ) -> std::io::Result<Option<Failure>> {
-        let host = hosts::host_of(response.url());
-        let failure = |kind, text| Ok(Some(Failure::new(kind, format!("{host}: {text}"))));
-        // A server that ignores the range sends everything again.
-        let start = match client::header(&response, CONTENT_RANGE.as_str()) {
-            Some(range) => range_start(range),
-            None => Some(0),
-        };
-        let Some(mut skip) = start.and_then(|start| self.length.checked_sub(start)) else {
-            return failure(Kind::Other, "unexpected Content-Range");
-        };
-        loop {
-            let chunk = match response.chunk().await {
-                Ok(Some(chunk)) => chunk,
-                _ if self.length == size => return Ok(None),
-                Ok(None) => return failure(Kind::Transient, "shorter than the manifest says"),
-                Err(error) => return Ok(Some(Failure::of_transport(response.url(), &error))),
-            };
-            let skipped = usize::try_from(skip).map_or(chunk.len(), |n| n.min(chunk.len()));
-            skip -= skipped as u64;
-            let chunk = chunk.slice(skipped..);
-            let length = chunk.len() as u64;
-            if length > size - self.length {
-                return failure(Kind::Other, "longer than the manifest says");
-            }
-            self.hasher.update(&chunk);
-            self.file.write_all(&chunk).await?;
-            self.length += length;
-            count(length);
-        }
-    }
-}
-
-/// The first byte of `bytes 100-199/200`.
-fn range_start(range: &str) -> Option<u64> {
-    let (start, _) = range.strip_prefix("bytes ")?.split_once('-')?;
-    start.parse().ok()
 }
 
 fn accept_manifests() -> HeaderMap {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! blobs/sha256/HEX      manifests and configs; layers until they are unpacked
-//! ingest/               what is on its way; emptied at start
+//! ingest/               what is on its way; emptied at start, except for downloads
 //! snapshots/N/          unpacked layers, short names for overlayfs
 //! snapshots/cache/      blobs for other nodes; here, so that 0.3.0 deletes them after a rollback
 //! containers/ID/        upper, work, merged, and the layers it stands on
@@ -13,6 +13,7 @@
 //! moment leaves files that [`Disk::open`] and garbage collection remove.
 
 mod cache;
+pub(super) mod downloads;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -41,6 +42,8 @@ pub(super) use cache::{Shared, Staging};
 
 /// Size of a blob that is read into memory.
 pub(super) const MAX_DOCUMENT_BYTES: u64 = 16 << 20;
+/// A pull keeps its blobs only if this many times their size is free, since they are also unpacked.
+const HEADROOM: u64 = 4;
 
 /// An image with everything it keeps alive.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -129,7 +132,7 @@ impl Drop for Temporary {
 /// The store's directories and index.
 #[derive(Debug)]
 pub(super) struct Disk {
-    root: PathBuf,
+    pub(super) root: PathBuf,
     index: Mutex<Index>,
     next_temporary: AtomicU64,
     /// Containers prepared by this process and not yet released: never
@@ -170,6 +173,13 @@ pub(super) fn capacity(path: &Path) -> Result<u64, ImageError> {
     })
 }
 
+/// Whether the file system at `path` can keep the blobs of an image of this size beside its unpacked layers.
+pub(super) fn has_headroom(path: &Path, size: u64) -> bool {
+    let info = rustix::fs::statvfs(path);
+    let free = info.map_or(0, |it| it.f_bavail.saturating_mul(it.f_frsize));
+    size.saturating_mul(HEADROOM) <= free
+}
+
 impl Disk {
     pub(super) fn open(root: &Path) -> Result<Self, ImageError> {
         for dir in ["blobs/sha256", "ingest", "snapshots", "containers"] {
@@ -204,7 +214,9 @@ impl Disk {
 
     fn discard_unfinished(&self) -> Result<(), ImageError> {
         for entry in entries(&self.root.join("ingest"))? {
-            remove(&entry)?;
+            if downloads::blob_of(&entry).is_none() {
+                remove(&entry)?;
+            }
         }
         let known: BTreeSet<String> = self
             .index

@@ -9,6 +9,8 @@ mod hostile;
 mod mock;
 #[path = "image/pulls.rs"]
 mod pulls;
+#[path = "image/resume.rs"]
+mod resume;
 #[path = "image/sharing.rs"]
 mod sharing;
 #[path = "image/unpack.rs"]
@@ -313,6 +315,13 @@ async fn names_move_and_collection_keeps_what_is_used() {
     assert_eq!(snapshots(), 0);
     let missing = store.remove("demo").await;
     assert!(matches!(missing, Err(ImageError::NotFound { .. })));
+}
+
+/// The names in `ingest`, apart from the downloads that a later pull resumes.
+fn temporaries(root: &Path) -> Vec<String> {
+    let entries = fs::read_dir(root.join("ingest")).unwrap();
+    let names = entries.map(|it| it.unwrap().file_name().into_string().unwrap());
+    names.filter(|it| !it.starts_with("download-")).collect()
 }
 
 fn request(reference: impl Into<String>) -> PullRequest {

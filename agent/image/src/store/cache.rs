@@ -17,16 +17,13 @@ use pintle_metrics::node::IMAGE_CACHE_BYTES;
 use pintle_proto::node::announce_images_request::{Image, Import};
 use serde::{Deserialize, Serialize};
 
-use super::{Disk, Temporary, entries, make_dir};
+use super::{Disk, Temporary, entries, has_headroom, make_dir};
 use crate::access::MAX_GRANTS;
 use crate::digest::Digest;
 use crate::error::{ImageError, failed};
 use crate::gc::{Origin, Usage};
 use crate::tally::Claim;
 use crate::types::RegistryLogin;
-
-/// A pull keeps its blobs only if this many times their size is free, since they are also unpacked.
-const HEADROOM: u64 = 4;
 
 /// What other nodes may know of an image under one name.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -96,9 +93,7 @@ impl Staging {
 
     /// Whether the cache and the disk have the capacity for an image of this size.
     pub(crate) fn fits(&self, size: u64) -> bool {
-        let info = rustix::fs::statvfs(&*self.dir);
-        let free = info.map_or(0, |it| it.f_bavail.saturating_mul(it.f_frsize));
-        size <= self.limit && size.saturating_mul(HEADROOM) <= free
+        size <= self.limit && has_headroom(&self.dir, size)
     }
 }
 

@@ -18,7 +18,7 @@ async fn pull_fresh(registries: Value, request: PullRequest) -> Result<ImageReco
     let dir = tempfile::tempdir().unwrap();
     let store = configured(dir.path(), registries).await;
     let result = store.pull(request, quiet()).await;
-    assert_eq!(fs::read_dir(dir.path().join("ingest")).unwrap().count(), 0);
+    assert_eq!(temporaries(dir.path()), [""; 0]);
     assert_eq!(store.list().len(), usize::from(result.is_ok()));
     result.map_err(|error| error.message())
 }
@@ -182,26 +182,6 @@ async fn a_silent_registry_gets_longer_at_the_next_pull() {
         took.push(began.elapsed().as_secs());
     }
     assert!(took[0] >= 15 && took[1] > took[0] * 3 / 2, "{took:?}");
-}
-
-#[tokio::test]
-async fn a_cancelled_pull_leaves_no_partial_file() {
-    let dir = tempfile::tempdir().unwrap();
-    let registry = Registry::start(&image("x"), None, |_, mut reply| {
-        if reply.body.starts_with(&[0x1f, 0x8b]) {
-            (reply.cut, reply.stalls) = (Some(10), true);
-        }
-        reply
-    })
-    .await;
-    let store = configured(dir.path(), json!({})).await;
-    let (send, mut steps) = tokio::sync::mpsc::unbounded_channel();
-    let progress: ProgressFn = Arc::new(move |step| send.send(step).unwrap());
-    tokio::select! {
-        result = store.pull(registry.request(), progress) => panic!("{result:?}"),
-        () = async { while steps.recv().await != Some(Progress::Downloaded { bytes: 20 }) {} } => {}
-    }
-    assert_eq!(fs::read_dir(dir.path().join("ingest")).unwrap().count(), 0);
 }
 
 #[tokio::test]
