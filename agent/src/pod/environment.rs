@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{
 };
 use pintle_host::budget::{Budget, Exceeded};
 use pintle_util::reason::{NO_CONFIG_MAP, NO_KEY, NO_SECRET, Reason};
+use pintle_view::Unreadable;
 use pintle_volumes::downward::{Downward, DownwardError, expand, field_value, resource_value};
 
 use super::env_file;
@@ -32,6 +33,9 @@ pub enum EnvironmentError {
         /// Its name.
         name: String,
     },
+    /// It exists, but the node does not have its data.
+    #[error(transparent)]
+    Unreadable(#[from] Unreadable),
     /// It lacks a key.
     #[error("{}", NO_KEY.with([.key, .kind, .namespace, .name]))]
     NoKey {
@@ -74,9 +78,9 @@ pub enum EnvironmentError {
 /// Where ConfigMaps and Secrets are looked up.
 pub trait Sources {
     /// A ConfigMap of the pod's namespace.
-    fn config_map(&self, name: &str) -> Option<Arc<ConfigMap>>;
+    fn config_map(&self, name: &str) -> Result<Option<Arc<ConfigMap>>, Unreadable>;
     /// A Secret of the pod's namespace.
-    fn secret(&self, name: &str) -> Option<Arc<Secret>>;
+    fn secret(&self, name: &str) -> Result<Option<Arc<Secret>>, Unreadable>;
     /// A file in one of the pod's volumes.
     fn file(&self, volume: &str, path: &str) -> io::Result<Vec<u8>>;
 }
@@ -109,7 +113,7 @@ pub fn environment(
         let prefix = source.prefix.as_deref().unwrap_or_default();
         if let Some(reference) = &source.config_map_ref {
             let optional = reference.optional.unwrap_or(false);
-            match sources.config_map(&reference.name) {
+            match sources.config_map(&reference.name)? {
                 Some(map) => {
                     for (key, value) in map.data.iter().flatten() {
                         define(&mut result, format!("{prefix}{key}"), value.clone())?;
@@ -121,7 +125,7 @@ pub fn environment(
         }
         if let Some(reference) = &source.secret_ref {
             let optional = reference.optional.unwrap_or(false);
-            match sources.secret(&reference.name) {
+            match sources.secret(&reference.name)? {
                 Some(secret) => {
                     for (key, value) in secret.data.iter().flatten() {
                         let value = String::from_utf8_lossy(&value.0).into_owned();
@@ -184,7 +188,7 @@ fn value_from(
     }
     if let Some(reference) = &source.config_map_key_ref {
         let optional = reference.optional.unwrap_or(false);
-        let Some(map) = sources.config_map(&reference.name) else {
+        let Some(map) = sources.config_map(&reference.name)? else {
             return if optional {
                 Ok(None)
             } else {
@@ -204,7 +208,7 @@ fn value_from(
     }
     if let Some(reference) = &source.secret_key_ref {
         let optional = reference.optional.unwrap_or(false);
-        let Some(secret) = sources.secret(&reference.name) else {
+        let Some(secret) = sources.secret(&reference.name)? else {
             return if optional {
                 Ok(None)
             } else {
@@ -348,11 +352,11 @@ mod tests {
     }
 
     impl Sources for Maps {
-        fn config_map(&self, name: &str) -> Option<Arc<ConfigMap>> {
-            self.config.get(name).cloned()
+        fn config_map(&self, name: &str) -> Result<Option<Arc<ConfigMap>>, Unreadable> {
+            Ok(self.config.get(name).cloned())
         }
-        fn secret(&self, name: &str) -> Option<Arc<Secret>> {
-            self.secrets.get(name).cloned()
+        fn secret(&self, name: &str) -> Result<Option<Arc<Secret>>, Unreadable> {
+            Ok(self.secrets.get(name).cloned())
         }
         fn file(&self, volume: &str, path: &str) -> io::Result<Vec<u8>> {
             let content = ((volume, path) == ("v", "env")).then(|| b"A='1'\nE=''".to_vec());

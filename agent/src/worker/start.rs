@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, Secret};
 use pintle_shim::protocol::CallError;
 use pintle_shim::spec::{ContainerSpec, NamespaceMode};
 use pintle_util::error::chain;
-use pintle_view::{ClusterState, EventSink};
+use pintle_view::{ClusterState, EventSink, Unreadable};
 use pintle_volumes::downward::Downward;
 use pintle_volumes::pod::{file_work, may_hang};
 use pintle_volumes::{Volumes, logs, subpath};
@@ -43,12 +43,12 @@ struct NamespaceSources<'a> {
 }
 
 impl Sources for NamespaceSources<'_> {
-    fn config_map(&self, name: &str) -> Option<Arc<ConfigMap>> {
-        self.state.config_map(self.namespace, name)
+    fn config_map(&self, name: &str) -> Result<Option<Arc<ConfigMap>>, Unreadable> {
+        self.state.try_config_map(self.namespace, name)
     }
 
-    fn secret(&self, name: &str) -> Option<Arc<Secret>> {
-        self.state.secret(self.namespace, name)
+    fn secret(&self, name: &str) -> Result<Option<Arc<Secret>>, Unreadable> {
+        self.state.try_secret(self.namespace, name)
     }
 
     fn file(&self, volume: &str, path: &str) -> io::Result<Vec<u8>> {

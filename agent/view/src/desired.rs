@@ -10,8 +10,9 @@ mod policies;
 mod settings;
 mod static_pods;
 mod storage;
+mod unreadable;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, Secret, Service};
@@ -32,6 +33,7 @@ use policies::Policies;
 use static_pods::StaticPods;
 pub use storage::RESOURCES;
 use storage::Storage;
+pub use unreadable::Unreadable;
 
 /// Label of nodes.
 const ZONE: &str = "topology.kubernetes.io/zone";
@@ -54,6 +56,7 @@ struct Inner {
     slices: BTreeMap<String, Arc<EndpointSlice>>,
     secrets: BTreeMap<String, Arc<Secret>>,
     config_maps: BTreeMap<String, Arc<ConfigMap>>,
+    unreadable: BTreeSet<(Resource, String)>,
     nodes: BTreeMap<String, Arc<Node>>,
     /// The other nodes, as far as they are told of.
     peers: BTreeMap<String, Arc<Node>>,
@@ -311,6 +314,7 @@ impl ClusterState {
             let apply = || inner.change(change, &mut news);
             drop(pintle_supervisor::contain_sync(&change.key, apply));
         }
+        inner.note_unreadable(delta, &mut news);
         inner.apply_settings(delta, &mut news);
         inner.apply_cluster_config(delta);
         inner.revision = if delta.snapshot {
@@ -375,6 +379,7 @@ impl ClusterState {
         encode(&mut changes, Resource::PeerNode, &inner.peers);
         encode(&mut changes, Resource::Secret, &inner.secrets);
         encode(&mut changes, Resource::ConfigMap, &inner.config_maps);
+        changes.extend(inner.unreadable_changes());
         encode(&mut changes, Resource::Service, &inner.services);
         encode(&mut changes, Resource::EndpointSlice, &inner.slices);
         inner.policies.snapshot(&mut changes);
@@ -459,7 +464,7 @@ fn missing<T>(
     delta: &Delta,
     resource: Resource,
 ) -> Vec<String> {
-    let named: std::collections::BTreeSet<&str> = delta
+    let named: BTreeSet<&str> = delta
         .changes
         .iter()
         .filter(|change| change.resource() == resource && !change.object.is_empty())

@@ -31,7 +31,7 @@ pub mod testing;
 
 pub use change::{ClusterChange, PodChange, PolicyChange, StorageChange, StorageSupport};
 pub use clock::Clock;
-pub use desired::ClusterState;
+pub use desired::{ClusterState, Unreadable};
 pub use events::{Announcement, EventSink, Events};
 pub use handles::View;
 pub use health::{Health, HealthReport};

@@ -29,6 +29,9 @@ pub enum VolumeError {
         /// Its name.
         name: String,
     },
+    /// It exists, but the node does not have its data.
+    #[error(transparent)]
+    Unreadable(#[from] pintle_view::Unreadable),
     /// It lacks a key.
     #[error("{}{}", if *.kind == NO_CONFIG_ITEM { "configmap " } else { "" }, .kind.with([.key]))]
     NoKey {

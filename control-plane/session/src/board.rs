@@ -13,7 +13,7 @@
 
 mod bgp;
 mod cluster_policies;
-mod data;
+pub(crate) mod data;
 mod pacing;
 mod peers;
 mod settings;

@@ -12,13 +12,12 @@ use pintle_client::{Cached, Kind, PodView};
 use pintle_kube_types::access::Meta;
 use pintle_kube_types::external::API_SERVICE;
 use pintle_kube_types::storage::local_node;
-use pintle_proto::node::{Delta, Hello, NodeSettings, Resource};
+use pintle_proto::node::{Delta, Hello, NodeSettings};
 
+use super::board::data::Unreadable;
 use super::board::{Board, Informers, Reader, json};
+use super::unread::{Data, UNREAD, Unread};
 use super::view::{Current, Entry, News, Resources, Source, View, Watched};
-
-/// Stands for an object whose data is only in the store, until [`Feed::next_delta`] has read it.
-const UNREAD: &[u8] = b"unread";
 
 /// The objects as the informers hold them, seen by one node.
 struct Objects<'a> {
@@ -116,6 +115,17 @@ fn encode<K: Kind>(object: Option<Arc<K>>) -> Option<Current> {
     })
 }
 
+impl Data for Board {
+    async fn load(&self, (kind, key): &Entry) -> Result<Option<Bytes>, Unreadable> {
+        let informers = self.informers();
+        if *kind == Watched::Secret {
+            informers.read(&informers.secrets, key).await
+        } else {
+            informers.read(&informers.config_maps, key).await
+        }
+    }
+}
+
 /// The feed of one session.
 pub(super) struct Feed {
     board: Board,
@@ -128,6 +138,7 @@ pub(super) struct Feed {
     /// `Hello.peers_digest`, which holds until the first delta.
     known_peers: Vec<u8>,
     settings: SentSettings,
+    unread: Unread,
 }
 
 #[derive(Default)]
@@ -160,6 +171,7 @@ impl Feed {
             is_first: true,
             known_peers: hello.peers_digest.to_vec(),
             settings: SentSettings::default(),
+            unread: Unread::default(),
         }
     }
 
@@ -171,7 +183,16 @@ impl Feed {
             && !self.settings.is_stale
         {
             let told = self.view.told();
-            self.reader.changed(told).await;
+            tokio::select! {
+                () = self.reader.changed(told) => {}
+                (kind, key) = self.unread.recovered() => {
+                    let objects = Objects {
+                        node: &self.node,
+                        informers: self.board.informers(),
+                    };
+                    self.view.touch(kind, &key, &objects);
+                }
+            }
             self.take();
             if self.view.is_dirty() || self.reader.newest() > told {
                 return;
@@ -183,18 +204,7 @@ impl Feed {
     /// connection would.
     pub(super) async fn next_delta(&mut self) -> Option<Delta> {
         let mut delta = self.compose()?;
-        let informers = self.board.informers();
-        for change in delta.changes.iter_mut().filter(|it| it.object == UNREAD) {
-            let json = if change.resource() == Resource::Secret {
-                informers.read(&informers.secrets, &change.key).await
-            } else {
-                informers.read(&informers.config_maps, &change.key).await
-            };
-            change.object = json.unwrap_or_default();
-        }
-        if delta.snapshot {
-            delta.changes.retain(|change| !change.object.is_empty());
-        }
+        (self.unread.fill(&mut delta, &mut self.view, &self.board)).await;
         Some(delta)
     }
 

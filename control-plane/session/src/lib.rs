@@ -33,6 +33,7 @@ mod board;
 mod feed;
 mod known;
 mod requests;
+mod unread;
 mod view;
 
 // Layer: open sessions and their streams

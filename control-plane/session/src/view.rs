@@ -237,6 +237,13 @@ impl View {
         self.dirty.extend(self.uses.keys().cloned());
     }
 
+    /// Notes that the node has received no data of an object, which is therefore due when it is touched.
+    pub(super) fn forget_version(&mut self, entry: &Entry) {
+        if let Some(version) = self.sent.get_mut(entry) {
+            version.clear();
+        }
+    }
+
     /// Forgets what the node was told, all of which is due again.
     pub(super) fn begin_anew(&mut self) {
         self.touch_all_sent();

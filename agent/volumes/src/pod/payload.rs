@@ -80,12 +80,14 @@ pub(super) fn of_volume(
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let config_map = |name: &str, items, optional: Option<bool>, default, payload: &mut Builder| {
         let optional = optional.unwrap_or(false);
-        let data = config_map_data(state.config_map(namespace, name).as_deref(), name, optional)?;
+        let map = state.try_config_map(namespace, name)?;
+        let data = config_map_data(map.as_deref(), name, optional)?;
         select(NO_CONFIG_ITEM, data, items, default, optional, payload)
     };
     let secret = |name: &str, items, optional: Option<bool>, default, payload: &mut Builder| {
         let optional = optional.unwrap_or(false);
-        let data = secret_data(state.secret(namespace, name).as_deref(), name, optional)?;
+        let secret = state.try_secret(namespace, name)?;
+        let data = secret_data(secret.as_deref(), name, optional)?;
         select(NO_SECRET_ITEM, data, items, default, optional, payload)
     };
     let mut payload = Builder::new(budget);

@@ -17,6 +17,7 @@ use pintle_supervisor::work;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 
+use super::data::{RETRY_INTERVAL, Unreadable};
 use super::{Board, Informers, key};
 use crate::view::{Current, Entry, Watched};
 
@@ -32,6 +33,8 @@ struct Snapshot {
     neighbors: BTreeMap<String, Neighbor>,
     /// By neighbor.
     passwords: BTreeMap<String, ByteString>,
+    /// A Secret could not be read, so its neighbor keeps the password that it had.
+    has_unreadable: bool,
     cordoned: BTreeSet<String>,
     successors: Vec<Successors>,
 }
@@ -94,12 +97,18 @@ impl Snapshot {
                 tracing::error!(name, "failed to decode a BGPNeighbor");
                 continue;
             };
-            if let Some(key) = secret_key(&neighbor)
-                && let Some(json) = informers.read(&informers.secrets, &key).await
-                && let Ok(secret) = Secret::from_response(json)
-                && let Some(password) = secret.data.and_then(|mut it| it.remove("password"))
-            {
-                snapshot.passwords.insert(name.clone(), password);
+            if let Some(key) = secret_key(&neighbor) {
+                let read = informers.read(&informers.secrets, &key).await;
+                snapshot.has_unreadable |= read.is_err();
+                let password = read.map_or_else(
+                    |Unreadable| {
+                        let before = informers.bgp.snapshot.borrow().clone()?;
+                        before.passwords.get(&name).cloned()
+                    },
+                    |json| Secret::from_response(json?).ok()?.data?.remove("password"),
+                );
+                let password = password.map(|it| (name.clone(), it));
+                snapshot.passwords.extend(password);
             }
             snapshot.neighbors.insert(name, neighbor);
         }
@@ -194,8 +203,10 @@ impl Board {
             let used: BTreeSet<_> = snapshot.neighbors.values().filter_map(secret_key).collect();
             // The board's other futures share this task.
             tokio::task::yield_now().await;
+            let mut retry = Box::pin(pintle_progress::sleep(RETRY_INTERVAL));
             while changed.is_empty() {
                 tokio::select! {
+                    () = &mut retry, if snapshot.has_unreadable => break,
                     _ = neighbors.next() => break,
                     _ = settings.next() => break,
                     Some(event) = secrets.next() => if key(&event).is_some_and(|it| used.contains(&it)) {
