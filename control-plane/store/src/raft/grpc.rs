@@ -10,6 +10,7 @@
 //! A server of another cluster has a certificate of another CA. Where one answers in the place of a member, that
 //! is told as its refusal, so that it does not look like a network that fails.
 
+mod compression;
 mod socket;
 #[cfg(test)]
 mod tests;
@@ -52,6 +53,7 @@ use tonic::{Request, Response, Status};
 use super::group::HANG;
 use super::inbox::PeerService;
 use super::transport::{Lane, Peer, Transport, TransportError, displaced};
+use compression::Compression;
 use socket::{Liveness, MAX_SILENCE, Socket};
 
 /// The DNS name that the certificate of every member carries, whatever its address.
@@ -165,7 +167,11 @@ impl GrpcTransport {
             });
             match open.await {
                 Ok((sender, connection)) => {
-                    drop(made.send(Ok(Connection { sender })));
+                    let compression = Arc::default();
+                    drop(made.send(Ok(Connection {
+                        sender,
+                        compression,
+                    })));
                     if let Err(error) = connection.await {
                         tracing::debug!(%error, "outbound peer connection failed");
                     }
@@ -188,12 +194,17 @@ impl GrpcTransport {
                 });
             }
         };
+        let compression = Arc::clone(&connection.compression);
         let origin = http::Uri::from_static("https://raft.pintle.internal");
         let mut client = RaftClient::with_origin(connection, origin)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
-        match client.call(Request::new(request)).await {
-            Ok(response) => Ok(response.into_inner()),
+        let (bytes, began) = (request.body.len(), Instant::now());
+        match client.call(compression.encode(request)).await {
+            Ok(response) => {
+                compression.record(bytes, began.elapsed(), &response);
+                Ok(response.into_inner())
+            }
             Err(status) => Err(TransportError::unanswered(
                 &peer,
                 format!("{}: {}", status.code(), status.message()),
@@ -255,6 +266,7 @@ impl From<TransportError> for NoConnection {
 #[derive(Debug, Clone)]
 struct Connection {
     sender: client::SendRequest<Body>,
+    compression: Arc<Compression>,
 }
 
 async fn connect(address: &str) -> io::Result<TcpStream> {
@@ -291,7 +303,7 @@ impl tower_service::Service<http::Request<Body>> for Connection {
 #[pintle_macros::without_bounds]
 impl Raft for PeerService {
     async fn call(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
-        Ok(Response::new(self.handle(request.into_inner()).await))
+        compression::serve(request, |message| self.handle(message)).await
     }
 }
 
