@@ -17,6 +17,10 @@ const MOST: u64 = 1 << 30;
 /// Entries are counted from this one on: a map of less is no use.
 const FEWEST: u32 = 1_024;
 
+/// The memory from which on a node has the sizes of [`SIZED`]. Changing it would resize the maps of some machines.
+const UNIT: u64 = 64_256 << 10;
+const _: () = assert!(full(&SIZED) <= UNIT);
+
 /// A map whose size is chosen.
 struct Sized {
     map: &'static str,
@@ -41,9 +45,10 @@ const SIZED: [Sized; 11] = [
     sized(map::SOURCES, 32_768, 64),
     sized(map::REMOTES, 262_144, 64),
     sized(map::PORTS, 32_768, 64),
-    sized(map::PEERS, 16_384, 88),
-    sized(map::UDP_FLOWS, 8_192, 88),
-    sized(map::CONNECTED, 16_384, 88),
+    // These three have only copies of what the table of sockets holds.
+    sized(map::PEERS, 4_096, 88),
+    sized(map::UDP_FLOWS, 2_048, 88),
+    sized(map::CONNECTED, 4_096, 88),
     sized(map::AFFINITIES, 8_192, 104),
     // A ticket, and part of a record: many tickets are of records that have since been established or removed.
     sized(EVICTIONS, 49_152, 160),
@@ -81,7 +86,7 @@ pub(super) type Sizes = Vec<(&'static str, u32)>;
 /// The largest sizes that fit, all of them halved or doubled together.
 pub(super) fn within(bytes: u64, dual_stack: bool) -> Sizes {
     let bytes = bytes.max(LEAST);
-    let unit = full(&SIZED) + if dual_stack { full(&SIZED_6) } else { 0 };
+    let unit = UNIT + if dual_stack { full(&SIZED_6) } else { 0 };
     let (mut up, mut down) = (0_u32, 0_u32);
     while unit << (up + 1) <= bytes {
         up += 1;
@@ -233,7 +238,7 @@ mod tests {
                 .map(|((_, entries), sized)| u64::from(*entries) * sized.bytes)
                 .sum();
             prop_assert!(full <= bytes);
-            prop_assert!(full > bytes / 2 || bytes > 1 << 37, "half of it is not used");
+            prop_assert!(full > bytes / 20 * 9 || bytes > 1 << 37, "most of it is not used");
         }
     }
 }

@@ -445,7 +445,7 @@ fn udp_sockets_see_the_service_and_keep_their_backend() {
 
 #[test]
 fn flows_are_found_however_many_there_are() {
-    const FLOWS: u64 = 10_000;
+    const FLOWS: u64 = 5_000;
     let Some(node) = TestNode::new("flows") else {
         return;
     };
