@@ -1,4 +1,4 @@
-//! Loads the programs that every node needs. The kernel's verifier takes about half of a node's start, so two threads
+//! Loads the programs that every node needs. The kernel's verifier takes about half of a node's start, so several threads
 //! share the work.
 
 use std::thread;
@@ -10,7 +10,10 @@ use pintle_ebpf_abi::program;
 
 use super::DataPathError;
 
-/// The largest come first, so that both threads finish at about the same time.
+/// With more, the largest program alone decides the time.
+const MAX_THREADS: usize = 4;
+
+/// The largest come first, so that the threads finish at about the same time.
 const CLASSIFIERS: [&str; 5] = [
     program::POD_EGRESS,
     program::UPLINK_INGRESS,
@@ -32,15 +35,17 @@ pub(super) fn load(ebpf: &mut Ebpf) -> Result<(), DataPathError> {
         let next = || queue.lock().next();
         std::iter::from_fn(next).try_for_each(|(name, program)| load_one(name, program))
     };
+    let cores = thread::available_parallelism().map_or(1, usize::from);
     thread::scope(|scope| {
-        let second = thread::Builder::new().spawn_scoped(scope, work);
-        let own = work();
-        match second.map(thread::ScopedJoinHandle::join) {
-            Ok(Ok(result)) => own.and(result),
-            Ok(Err(panic)) => std::panic::resume_unwind(panic),
-            // This thread has done all the work.
-            Err(_no_thread) => own,
+        // This thread does the share of one that fails to start.
+        let spawn = |_| thread::Builder::new().spawn_scoped(scope, work).ok();
+        let others: Vec<_> = (1..cores.min(MAX_THREADS)).filter_map(spawn).collect();
+        let mut result = work();
+        for other in others {
+            let joined = other.join();
+            result = result.and(joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
         }
+        result
     })
 }
 
