@@ -39,7 +39,7 @@ impl DeltaFilter for Reporter {
         delta.changes.retain(|change| {
             let text = || str::from_utf8(&change.object).unwrap_or_default();
             match change.resource() {
-                Resource::PeerNode => return false,
+                Resource::PeerNode | Resource::EndpointSlice => return false,
                 Resource::Pod => {
                     self.pod(&change.key, text());
                     return false;

@@ -49,6 +49,9 @@ pub(crate) struct Options {
     /// How many nodes join. Each gets 30 pods, and a fifth are deleted
     #[arg(long, value_name = "N", default_value_t = 5000, value_parser = clap::value_parser!(u32).range(5..=5000))]
     nodes: u32,
+    /// Give the Deployments' pods a service account token, and each Deployment a Service
+    #[arg(long)]
+    services: bool,
 }
 
 pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
@@ -74,6 +77,7 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
         fleet,
         probe,
         nodes: options.nodes,
+        services: options.services,
         figures: Vec::new(),
     };
     let result = run.phases();
@@ -87,6 +91,7 @@ struct Run<'a> {
     fleet: Fleet,
     probe: Client<'a>,
     nodes: u32,
+    services: bool,
     figures: Vec<Figure>,
 }
 
@@ -96,11 +101,12 @@ impl Run<'_> {
         let (kept, replicated) = (nodes - nodes / 5, nodes * (PODS_PER_NODE - 1));
         let api = &mut Client::new(cluster);
         self.phase("join", |fleet| {
-            create(api, "DaemonSet", "daemon", None)?;
+            create(api, "DaemonSet", "daemon", None, false)?;
             fleet.wait("ready")?;
             wait_daemons(api, nodes)
         })?;
-        self.phase("pods", |fleet| start_pods(api, fleet, replicated))?;
+        let services = self.services;
+        self.phase("pods", |fleet| start_pods(api, fleet, replicated, services))?;
         self.phase("idle", |_| {
             sleep(IDLE);
             Ok(())
@@ -240,7 +246,7 @@ fn join<T>(thread: thread::ScopedJoinHandle<'_, T>) -> T {
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-fn start_pods(api: &mut Client<'_>, fleet: &Fleet, pods: u32) -> Result<()> {
+fn start_pods(api: &mut Client<'_>, fleet: &Fleet, pods: u32, services: bool) -> Result<()> {
     let count = pods.div_ceil(REPLICAS);
     for number in 0..count + CONCURRENCY {
         if let Some(oldest) = number.checked_sub(CONCURRENCY) {
@@ -255,7 +261,16 @@ fn start_pods(api: &mut Client<'_>, fleet: &Fleet, pods: u32) -> Result<()> {
         fleet.check()?;
         if number < count {
             let replicas = REPLICAS.min(pods - number * REPLICAS);
-            create(api, "Deployment", &format!("load-{number}"), Some(replicas))?;
+            let name = format!("load-{number}");
+            if services {
+                let spec = json!({"selector": {"app": name}, "ports": [{"port": 80}]});
+                let service = json!({"metadata": {"name": name}, "spec": spec});
+                api.call(&Request::post(
+                    "/api/v1/namespaces/default/services",
+                    &service,
+                ))?;
+            }
+            create(api, "Deployment", &name, Some(replicas), services)?;
         }
     }
     Ok(())
@@ -272,7 +287,7 @@ fn wait_recovery(api: &mut Client<'_>, phase: &str, nodes: u32) -> Result<()> {
     let started = Instant::now();
     let elected =
         revision(&api.get(&format!("{LEASES}?limit=1"))?).context("no resourceVersion")?;
-    create(api, "Deployment", phase, Some(1))?;
+    create(api, "Deployment", phase, Some(1), false)?;
     wait_ready(api, phase)?;
     println!(
         "scale: {phase}: a new Deployment is ready after {:.1?}",
@@ -319,12 +334,18 @@ fn pods_of(node: u32) -> String {
     format!("/api/v1/pods?fieldSelector=spec.nodeName=hollow-{node:05}")
 }
 
-fn create(api: &mut Client<'_>, kind: &str, name: &str, replicas: Option<u32>) -> Result<()> {
+fn create(
+    api: &mut Client<'_>,
+    kind: &str,
+    name: &str,
+    replicas: Option<u32>,
+    has_token: bool,
+) -> Result<()> {
     let requests = json!({"cpu": "100m", "memory": "400Mi"});
     let mut object = json!({"apiVersion": "apps/v1", "kind": kind, "metadata": {"name": name}, "spec": {
         "selector": {"matchLabels": {"app": name}},
         "template": {"metadata": {"labels": {"app": name}}, "spec": {
-            "automountServiceAccountToken": false,
+            "automountServiceAccountToken": has_token,
             "nodeSelector": {"hollow": "true"},
             "containers": [{"name": "main", "image": "hollow:1", "resources": {"requests": requests}}],
         }},
