@@ -1,16 +1,18 @@
-//! Decompresses a layer. A second thread inflates and hashes it while the caller writes its files.
+//! Decompresses a layer. One thread inflates it and another hashes it, while the caller writes its files.
 
 use std::fs::File;
 use std::io::{self, Cursor, Read};
 use std::sync::mpsc::{self, Receiver, Sender, SyncSender};
 use std::thread;
 
-use super::digest::{Digest, HashingReader};
+use super::digest::{Digest, Hasher};
 
 /// Bytes that are read, passed between the threads and written at a time.
 pub(super) const CHUNK: usize = 256 << 10;
-/// Chunks by which inflating may be ahead.
+/// Chunks by which a thread may be ahead of the next.
 const QUEUED_CHUNKS: usize = 8;
+
+type Chunk = io::Result<Vec<u8>>;
 
 /// Opens a gzip, zstd or plain stream by its first bytes.
 pub(super) fn decompress(mut file: File) -> io::Result<Box<dyn Read>> {
@@ -28,37 +30,44 @@ pub(super) fn decompress(mut file: File) -> io::Result<Box<dyn Read>> {
     })
 }
 
-/// The decompressed content of a blob. Its thread ends when this is dropped.
+/// The decompressed content of a blob. Its threads end when this is dropped.
 pub(super) struct Inflated {
     current: Cursor<Vec<u8>>,
-    chunks: Receiver<io::Result<Vec<u8>>>,
+    chunks: Receiver<Chunk>,
     /// Returns buffers for reuse.
     spent: Sender<Vec<u8>>,
-    thread: thread::JoinHandle<Option<Digest>>,
+    /// Returns whether it has read the whole blob.
+    inflating: thread::JoinHandle<bool>,
+    hashing: thread::JoinHandle<Digest>,
 }
 
 impl Inflated {
     pub(super) fn new(blob: File) -> io::Result<Self> {
-        let (send, chunks) = mpsc::sync_channel(QUEUED_CHUNKS);
+        let (send, inflated) = mpsc::sync_channel(QUEUED_CHUNKS);
+        let (forward, chunks) = mpsc::sync_channel(QUEUED_CHUNKS);
         let (spent, buffers) = mpsc::channel();
-        let thread = thread::Builder::new().name("inflate".to_owned());
-        let thread = thread.spawn(move || {
+        let named = |name: &str| thread::Builder::new().name(name.to_owned());
+        let inflating = named("inflate").spawn(move || {
             let result = produce(blob, &send, &buffers);
-            result.map_err(|error| drop(send.send(Err(error)))).ok()
+            result.map_err(|error| drop(send.send(Err(error)))).is_ok()
         })?;
+        let hashing = named("hash").spawn(move || hash(&inflated, &forward))?;
         Ok(Self {
             current: Cursor::default(),
             chunks,
             spent,
-            thread,
+            inflating,
+            hashing,
         })
     }
 
     /// Reads what is left and returns the digest of all the content.
     pub(super) fn finish(mut self) -> io::Result<Digest> {
         io::copy(&mut self, &mut io::sink())?;
-        let digest = self.thread.join().ok().flatten();
-        digest.ok_or_else(|| io::Error::other("failed to decompress"))
+        match (self.inflating.join(), self.hashing.join()) {
+            (Ok(true), Ok(digest)) => Ok(digest),
+            _ => Err(io::Error::other("failed to decompress")),
+        }
     }
 }
 
@@ -75,24 +84,32 @@ impl Read for Inflated {
 }
 
 /// Sends chunks, none of them empty.
-fn produce(
-    blob: File,
-    send: &SyncSender<io::Result<Vec<u8>>>,
-    buffers: &Receiver<Vec<u8>>,
-) -> io::Result<Digest> {
-    let mut plain = HashingReader::new(decompress(blob)?);
+fn produce(blob: File, send: &SyncSender<Chunk>, buffers: &Receiver<Vec<u8>>) -> io::Result<()> {
+    let mut plain = decompress(blob)?;
     loop {
         let mut chunk = buffers.try_recv().unwrap_or_default();
         chunk.resize(CHUNK, 0);
         let length = plain.read(&mut chunk)?;
         if length == 0 {
-            return plain.finish();
+            return Ok(());
         }
         chunk.truncate(length);
         if send.send(Ok(chunk)).is_err() {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
     }
+}
+
+/// Forwards chunks until either side ends, and returns their digest.
+fn hash(chunks: &Receiver<Chunk>, forward: &SyncSender<Chunk>) -> Digest {
+    let mut hasher = Hasher::default();
+    for chunk in chunks {
+        hasher.update(chunk.as_deref().unwrap_or_default());
+        if forward.send(chunk).is_err() {
+            break;
+        }
+    }
+    hasher.finish()
 }
 
 #[cfg(test)]

@@ -77,7 +77,7 @@ use lease::Lease;
 use store::Disk;
 use tally::Claims;
 
-/// Layers that are unpacked at a time, each by two threads. Fewer on fewer cores.
+/// Layers that are unpacked at a time, each by three threads. Fewer on fewer cores.
 const PARALLEL_UNPACKS: usize = 4;
 /// Hex digits of the shortest ID prefix that finds an image.
 const MIN_ID_PREFIX: usize = 4;
