@@ -445,11 +445,13 @@ fn udp_sockets_see_the_service_and_keep_their_backend() {
 
 #[test]
 fn flows_are_found_however_many_there_are() {
-    const FLOWS: u64 = 5_000;
+    const FLOWS: u64 = 10_000;
     let Some(node) = TestNode::new("flows") else {
         return;
     };
-    let data_path = DataPath::open(&node.config()).unwrap();
+    let mut config = node.config();
+    config.map_memory = 512 << 20;
+    let data_path = DataPath::open(&config).unwrap();
     let flow = |cookie| UdpFlowKey {
         cookie,
         address: wire(Ipv4Addr::new(10, 96, 77, 1)),
