@@ -134,8 +134,11 @@ fn connections_go_on_from_the_driver() {
     // A paused program leaves the connection to the host, which resets it.
     host.run(move || services.set_uplink(None));
     assert!(attachment(&test).is_some());
-    streams[0].write_all(b"x").unwrap();
-    let error = streams[0].read_exact(&mut [0]).unwrap_err();
+    // A delayed ACK may draw the RST before the write does.
+    let sent = streams[0].write_all(b"x");
+    let error = sent
+        .and_then(|()| streams[0].read_exact(&mut [0]))
+        .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
 }
 
