@@ -44,4 +44,14 @@ impl Settings {
         settings.bgp_passwords = passwords.collect();
         Some(settings)
     }
+
+    /// A server sends an empty password for a Secret that it cannot read, which must not end a BGP session.
+    pub(crate) fn keep_unknown_passwords(&mut self, before: &Self) {
+        self.bgp_passwords.retain(|name, password| {
+            if password.is_empty() {
+                *password = before.bgp_passwords.get(name).cloned().unwrap_or_default();
+            }
+            !password.is_empty()
+        });
+    }
 }

@@ -16,10 +16,11 @@ impl super::Inner {
             delta.settings.is_some() || (self.receives_settings && !delta.snapshot);
         let mut new = match &delta.settings {
             Some(sent) => {
-                let Some(new) = Settings::decode(sent) else {
+                let Some(mut new) = Settings::decode(sent) else {
                     tracing::error!("failed to decode the settings; keeping the previous ones");
                     return;
                 };
+                new.keep_unknown_passwords(&self.settings);
                 stored::store_passwords(&new.bgp_passwords, &mut self.secrets);
                 new
             }

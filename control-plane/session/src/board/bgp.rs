@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Node, Secret};
 use pintle_client::{Client, DynamicObject, Informer, InformerEvent, View as _, object_key};
@@ -31,7 +32,7 @@ pub(crate) struct Bgp {
 #[derive(Default)]
 struct Snapshot {
     neighbors: BTreeMap<String, Neighbor>,
-    /// By neighbor.
+    /// By neighbor. See [`password`].
     passwords: BTreeMap<String, ByteString>,
     /// A Secret could not be read, so its neighbor keeps the password that it had.
     has_unreadable: bool,
@@ -100,13 +101,8 @@ impl Snapshot {
             if let Some(key) = secret_key(&neighbor) {
                 let read = informers.read(&informers.secrets, &key).await;
                 snapshot.has_unreadable |= read.is_err();
-                let password = read.map_or_else(
-                    |Unreadable| {
-                        let before = informers.bgp.snapshot.borrow().clone()?;
-                        before.passwords.get(&name).cloned()
-                    },
-                    |json| Secret::from_response(json?).ok()?.data?.remove("password"),
-                );
+                let before = informers.bgp.snapshot.borrow().clone().unwrap_or_default();
+                let password = password(read, before.passwords.get(&name));
                 let password = password.map(|it| (name.clone(), it));
                 snapshot.passwords.extend(password);
             }
@@ -150,6 +146,18 @@ impl Snapshot {
         }
         config
     }
+}
+
+/// What nodes are sent of a Secret. Empty means unknown, and a node then keeps the password that it has.
+fn password(
+    secret: Result<Option<Bytes>, Unreadable>,
+    before: Option<&ByteString>,
+) -> Option<ByteString> {
+    let Ok(json) = secret else {
+        return Some(before.cloned().unwrap_or_default());
+    };
+    let mut data = Secret::from_response(json?).ok()?.data?;
+    data.remove("password").filter(|it| !it.0.is_empty())
 }
 
 fn secret_key(neighbor: &Neighbor) -> Option<String> {
@@ -236,5 +244,24 @@ impl Board {
         for node in changed {
             state.tell_node(&node, kind, &key);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unreadable_secret_gives_an_unknown_password() {
+        let old = ByteString(b"old".to_vec());
+        assert_eq!(password(Err(Unreadable), Some(&old)), Some(old.clone()));
+        assert_eq!(password(Err(Unreadable), None), Some(ByteString::default()));
+        assert_eq!(password(Ok(None), Some(&old)), None);
+        let of = |value: &str| {
+            let json = serde_json::json!({"data": {"password": value}});
+            password(Ok(Some(json.to_string().into())), Some(&old))
+        };
+        assert_eq!(of("bmV3"), Some(ByteString(b"new".to_vec())));
+        assert_eq!(of(""), None);
     }
 }

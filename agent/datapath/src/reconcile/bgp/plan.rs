@@ -163,7 +163,7 @@ impl Situation<'_> {
 
     fn password(&self, name: &str, secret: &str) -> Result<Password, String> {
         let stored = self.bgp.passwords.get(name).ok_or_else(|| {
-            format!("Secret {SECRET_NAMESPACE}/{secret} or its key `password` is missing, or no server has sent it since the node booted")
+            format!("Secret {SECRET_NAMESPACE}/{secret} or its key `password` is missing or empty, or no server has sent it since the node booted")
         })?;
         // As an editor saves a file for `kubectl create secret --from-file`.
         let mut bytes = stored.strip_prefix("\u{feff}".as_bytes()).unwrap_or(stored);

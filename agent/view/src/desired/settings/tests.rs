@@ -131,6 +131,21 @@ fn unknown_or_invalid_settings_keep_their_values() {
 }
 
 #[test]
+fn a_password_that_the_server_cannot_read_stays() {
+    let state = ClusterState::new();
+    let steps = [
+        (Some(""), None),
+        (Some("secret"), Some("secret")),
+        (Some(""), Some("secret")),
+        (None, None),
+    ];
+    for (sent, expected) in steps {
+        state.apply(&typed(sent));
+        assert_eq!(seen(&state), all_on(expected));
+    }
+}
+
+#[test]
 fn the_checkpoint_keeps_the_settings_as_0_4_0_reads_them() {
     let dir = tempfile::tempdir().unwrap();
     let (log, key) = (dir.path().join("log"), dir.path().join("key"));
