@@ -360,7 +360,7 @@ extern "C" fn plan_for_client(
     let key = &*key;
     let asker = Asker::packet(key.protocol, flags);
     if let Some(reason) = silence(&frontend, key, asker) {
-        trace!(ctx, "nobody answers {:i}", u32::from_be(key.source));
+        // No `trace!` in this program: with the maps of the log, it would use more than 64.
         return shot(reason, key, 0, 0);
     }
     let chosen = if is_returned(frontend.flags, key.source, key.destination) == 0 {
