@@ -178,7 +178,9 @@ extern "C" fn may_move(skb: *mut __sk_buff, packet: &Packet, place: u32) -> u32 
                 // The backend may still hold the tuple in `TIME_WAIT`.
                 None => packet.is_tcp() && recent::has(reply),
             };
-            if !is_taken && !packet.is_tcp() {
+            // A pod's translated datagram may leave through the host's stack, and its record already holds the tuple.
+            let is_translated = || packet.is(FROM_POD) && conntrack::peek(reply, OF_POD).is_some();
+            if !is_taken && !packet.is_tcp() && !(place == OF_OTHERS && is_translated()) {
                 recent::note(reply);
             }
             is_taken

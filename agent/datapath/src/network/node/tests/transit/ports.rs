@@ -184,6 +184,31 @@ fn a_pod_connects_from_a_port_of_its_translated_connections() {
     check_rivals(&transit, [&client; 2], (CLUSTER_IP, 80), backend);
 }
 
+/// Fragments pass the host's stack, whose own datagrams keep NAT off their ports for longer than such a flow lasts.
+#[test]
+fn a_pods_udp_flow_keeps_its_port_after_it_has_expired() {
+    let Some(mut transit) = Transit::new("ports-again", VETH, VETH) else {
+        return;
+    };
+    let (pod, backend) = transit.attach(FAR, PodRequest::default());
+    serve_ports(&pod);
+    transit.set_backend(backend, "snat");
+    let request = PodRequest {
+        per_packet: true,
+        ..PodRequest::default()
+    };
+    let (client, _) = transit.attach(NEAR, request);
+    for to in each(CLUSTER_IP) {
+        for port in [40_000, FIRST_PORT + 1] {
+            let flow = Connection::open(&client, SocketType::DGRAM, port, (to, 80));
+            rustix::net::send(&flow.0, &[0; 3_200], SendFlags::empty()).unwrap();
+            rustix::net::recv(&flow.0, &mut [0; 2], RecvFlags::empty()).unwrap();
+            tables(&transit).age(600);
+            assert_eq!(flow.port(), port, "{to}");
+        }
+    }
+}
+
 /// The ports that SNAT gives so many connections to the NodePort.
 fn snat_ports(transit: &Transit, protocol: SocketType, to: IpAddr, count: u16) -> BTreeSet<u16> {
     let open = |port| {
