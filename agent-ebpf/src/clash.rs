@@ -180,7 +180,7 @@ extern "C" fn may_move(skb: *mut __sk_buff, packet: &Packet, place: u32) -> u32 
             };
             // A pod's translated datagram may leave through the host's stack, and its record already holds the tuple.
             let is_translated = || packet.is(FROM_POD) && conntrack::peek(reply, OF_POD).is_some();
-            if !is_taken && !packet.is_tcp() && !(place == OF_OTHERS && is_translated()) {
+            if !(is_taken || packet.is_tcp() || place == OF_OTHERS && is_translated()) {
                 recent::note(reply);
             }
             is_taken
