@@ -61,7 +61,8 @@ pub(crate) fn add_reset(
         .push((at, NAMES[machine], is_justified));
 }
 
-/// Fails until all writers run, and each node is armed with all others as its witnesses.
+/// Fails until all writers run, and each one's node is armed with all others as its witnesses. A node whose writer has
+/// moved away keeps only a pod that its volume ties to it, so it is not armed.
 pub(crate) fn sample(observed: &Mutex<Observed>, state: &State) -> Result<()> {
     state.check_workloads(&[("writer", NAMES.len(), false)])?;
     for node in &state.nodes {
@@ -71,9 +72,13 @@ pub(crate) fn sample(observed: &Mutex<Observed>, state: &State) -> Result<()> {
         });
         let fenced = record["fence"]["fenced"].as_str();
         (lock(observed).fences).extend(fenced.map(|it| (name(node).to_owned(), it.to_owned())));
+        let has_writer = state.pods.iter().any(|it| {
+            it["metadata"]["labels"]["app"] == "writer" && it["spec"]["nodeName"] == name(node)
+        });
+        let is_armed = items(&record["witnesses"]).len() == NAMES.len() - 1
+            && record["ticket"] == report["ticket"];
         ensure!(
-            items(&record["witnesses"]).len() == NAMES.len() - 1
-                && record["ticket"] == report["ticket"],
+            is_armed || !has_writer,
             "{} is not armed: {record}, {report}",
             name(node)
         );
