@@ -181,7 +181,7 @@ fn print<T: Serialize, const N: usize>(
         return table::print_json(&rows);
     }
     if let Some(filter) = list.filter.as_ref().filter(|_| rows.is_empty()) {
-        eprintln!("Nothing on this node matches {filter:?}.");
+        eprintln!("No row matches {filter:?}.");
     }
     let head = std::iter::once(head.map(str::to_owned));
     table::print_each::<N>(head.chain(rows.iter().map(&cells)))
