@@ -69,13 +69,15 @@ impl Handler {
 
     /// Only the queried name counts: the owner of any other name could put an accepted one into its CNAME chain.
     fn allow(&self, client: IpAddr, name: &Name, reply: &Reply) {
-        let records = reply.answers.iter();
-        let addresses: Vec<_> = records.clone().filter_map(|it| it.data.ip_addr()).collect();
-        let (Some(data_path), IpAddr::V4(client), false) =
-            (&self.data_path, client, addresses.is_empty())
-        else {
+        let data_path = self.data_path.as_ref().filter(|it| it.may_allow_resolved());
+        let (Some(data_path), IpAddr::V4(client)) = (data_path, client) else {
             return;
         };
+        let records = reply.answers.iter();
+        let addresses: Vec<_> = records.clone().filter_map(|it| it.data.ip_addr()).collect();
+        if addresses.is_empty() {
+            return;
+        }
         let ttl = records.map(|it| it.ttl).fold(MAX_TTL, u32::min) + TTL_GRACE;
         if let Err(error) = data_path.allow_resolved(client, &name.to_ascii(), &addresses, ttl) {
             let error = pintle_util::error::chain(&error);

@@ -71,6 +71,8 @@ pub(super) struct Domains {
     bpffs_dir: PathBuf,
     pods: aya::maps::HashMap<MapData, u32, <Pod as Entry>::Bytes>,
     variants: Trie<u32>,
+    /// Whether `variants` has had an entry since it was opened.
+    had_variants: bool,
     resolved: Trie<<Slots as Entry>::Bytes>,
     /// When each address in `resolved` expires, by the pod's interface.
     expiries: HashMap<u32, HashMap<Address6, u32>>,
@@ -92,10 +94,12 @@ impl Domains {
             bpffs_dir: bpffs_dir.to_owned(),
             pods: pods.map_err(|source| map_error(map::PODS, source))?,
             variants: take(ebpf, VARIANTS)?,
+            had_variants: false,
             resolved: take(ebpf, RESOLVED)?,
             expiries: HashMap::new(),
             open: None,
         };
+        domains.had_variants = domains.variants.keys().next().is_some();
         for (key, slots) in domains.read::<Prefix6, Slots>(RESOLVED)? {
             domains.note(split_key(key), &slots);
         }
@@ -248,6 +252,11 @@ fn renew(slots: &mut Slots, selector: Address6, expires: u32) {
 pub(crate) type Variants = BTreeMap<(u32, Address6), u32>;
 
 impl DataPath {
+    /// Whether [`Self::allow_resolved`] can have an effect. It costs a system call, which most clusters' queries are spared.
+    pub(crate) fn may_allow_resolved(&self) -> bool {
+        self.inner.domains.lock().had_variants
+    }
+
     /// Lets the pod at `client` connect to the addresses for `ttl` seconds, as far as a rule accepts the name.
     pub(crate) fn allow_resolved(
         &self,
@@ -277,6 +286,7 @@ impl DataPath {
         set: Option<u32>,
     ) -> Result<(), DataPathError> {
         let (mut domains, key) = (self.inner.domains.lock(), key(rules, selector));
+        domains.had_variants |= set.is_some();
         match set {
             Some(set) => put_range(VARIANTS, &mut domains.variants, &key, set),
             None => remove_range(VARIANTS, &mut domains.variants, &key),

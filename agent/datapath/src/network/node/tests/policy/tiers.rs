@@ -100,10 +100,12 @@ fn a_name_allows_its_addresses_for_one_pod_until_the_ttl_ends() {
     router.serve(81);
     let earlier = "{action: Deny, to: [{networks: [192.0.2.0/24]}], protocols: [{tcp: {destinationPort: {number: 81}}}]}";
     let rules = [earlier, NAMES, DENY];
+    assert!(!bench.data_path.may_allow_resolved());
     bench.apply(egress("Admin", &rules));
     let (a, a_ip) = bench.start("a");
     let (b, b_ip) = bench.start("b");
     let resolve = |bench: &Bench, pod, name, ttl| {
+        assert!(bench.data_path.may_allow_resolved());
         let addresses = [FAR.into(), FAR_6.into()];
         bench
             .data_path
