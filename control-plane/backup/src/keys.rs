@@ -3,11 +3,10 @@
 //! A key is used as age's passphrase. Unlike a public key, that also authenticates a backup: write access to the
 //! destination is not enough to forge one.
 
-use std::io::{self, Cursor, Read, Write};
+use std::io::{self, BufWriter, Cursor, Read, Write};
 use std::iter::once;
 use std::path::Path;
 
-use age::stream::StreamWriter;
 use age::{DecryptError, Decryptor, Encryptor, scrypt};
 use aws_lc_rs::hmac;
 use base64::Engine;
@@ -61,11 +60,20 @@ impl Keys {
         self.derive("pintle backup key ID")[0][..8].to_owned()
     }
 
-    pub(crate) fn encrypt<W: Write>(&self, out: W) -> io::Result<StreamWriter<W>> {
+    /// Encrypts what `plaintext` writes into `out`.
+    pub(crate) fn encrypt(
+        &self,
+        out: impl Write,
+        plaintext: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<()> {
         let mut recipient = scrypt::Recipient::new(self.0[0].clone().into());
         recipient.set_work_factor(WORK_FACTOR);
         let encryptor = Encryptor::with_recipients(once(&recipient as &dyn age::Recipient));
-        encryptor.map_err(io::Error::other)?.wrap_output(out)
+        // age turns an error of the header's write into debug text without a kind. The buffer defers that write.
+        let out = BufWriter::new(out);
+        let mut encrypted = encryptor.map_err(io::Error::other)?.wrap_output(out)?;
+        plaintext(&mut encrypted)?;
+        encrypted.finish()?.flush()
     }
 
     /// The plaintext of `input`. A read fails at the first modified chunk, and at a premature end.
@@ -99,4 +107,21 @@ fn open<'a>(
     input: Box<dyn Read + 'a>,
 ) -> Result<Box<dyn Read + 'a>, DecryptError> {
     Ok(Box::new(Decryptor::new(input)?.decrypt(once(identity))?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_destination_that_fills_up_at_any_byte_gives_its_own_error() {
+        let keys = Keys(vec![Keys::generate()]);
+        let encrypt = |out: &mut dyn Write| keys.encrypt(out, |it| it.write_all(b"state"));
+        let mut whole = Vec::new();
+        encrypt(&mut whole).unwrap();
+        for room in [0, 30, whole.len() - 30, whole.len() - 1] {
+            let error = encrypt(&mut &mut whole[..room]).unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::WriteZero, "{room}: {error}");
+        }
+    }
 }

@@ -4,7 +4,7 @@
 //! backup, spares its readers the download.
 
 use std::fmt;
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read};
 
 use jiff::Timestamp;
 use pintle_store::StoreError;
@@ -195,9 +195,7 @@ impl Repository {
             let Some(keys) = &self.keys else {
                 return out.write_all(json.as_bytes());
             };
-            let mut encrypted = keys.encrypt(out)?;
-            encrypted.write_all(json.as_bytes())?;
-            encrypted.finish().map(drop)
+            keys.encrypt(out, |it| it.write_all(json.as_bytes()))
         });
         written.map_err(self.failed("write", &path))
     }

@@ -274,9 +274,7 @@ impl Repository {
             compressed.finish().map(drop)
         };
         if let Some(keys) = &self.keys {
-            let mut encrypted = keys.encrypt(&mut out)?;
-            compress(&mut encrypted)?;
-            encrypted.finish()?;
+            keys.encrypt(&mut out, compress)?;
         } else {
             compress(&mut out)?;
         }
