@@ -1,7 +1,7 @@
 //! The node's lines of `pintle status`.
 
 use pintle_proto::admin::{Check, Health};
-use pintle_view::health::{State, Subsystem, check};
+use pintle_view::health::{Pressure, State, Subsystem, check};
 
 use super::{Agent, certificate, shims};
 use crate::pod::confinement::apparmor;
@@ -44,6 +44,7 @@ impl Agent {
             };
             checks.push(check(component, name, health, detail.to_owned(), hint));
         }
+        checks.extend(pressure_check(report.pressure));
         let missing = inner.runtime.cgroups().missing_controllers();
         checks.push(crate::host::controllers::check(&missing));
         checks.extend(inner.reconcilers.checks());
@@ -76,5 +77,29 @@ impl Agent {
             )
         };
         check("node", "session", health, detail, hint)
+    }
+}
+
+fn pressure_check(pressure: Pressure) -> Option<Check> {
+    let conditions = pressure.conditions().join(", ");
+    (!conditions.is_empty()).then(|| {
+        let detail = format!("{conditions}: the node may evict pods and reject new ones");
+        let hint = "free that resource, or lower its threshold in `evictionHard` or `evictionSoft`";
+        check("node", "pressure", Health::Degraded, detail, hint)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_under_pressure_is_degraded() {
+        let mut pressure = Pressure::default();
+        assert_eq!(pressure_check(pressure), None);
+        (pressure.disk, pressure.pids) = (true, true);
+        let check = pressure_check(pressure).unwrap();
+        assert_eq!(check.health(), Health::Degraded);
+        assert!(check.detail.starts_with("DiskPressure, PIDPressure: "));
     }
 }

@@ -71,7 +71,7 @@ pub(crate) fn check(address: &NodeAddress) -> Option<Check> {
     let hint = "check the link and the DHCP server; if the address is gone for good, restart with --reconfigure or set `nodeIp`";
     Some(pintle_view::health::check(
         "node",
-        "node ip",
+        "previous node IP",
         Health::Failed,
         cause(address)?,
         hint,
