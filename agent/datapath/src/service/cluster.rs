@@ -419,15 +419,15 @@ pub(crate) mod fixtures {
         ClusterChange::Service(key, Some(Arc::new(service)))
     }
 
-    /// The Service or slice with a label whose value is empty.
-    pub(crate) fn labelled(mut change: ClusterChange, name: &str) -> ClusterChange {
+    /// The Service or slice with a label.
+    pub(crate) fn labelled(mut change: ClusterChange, name: &str, value: &str) -> ClusterChange {
         let metadata = match &mut change {
             ClusterChange::Service(_, Some(service)) => &mut Arc::make_mut(service).metadata,
             ClusterChange::EndpointSlice(_, Some(slice)) => &mut Arc::make_mut(slice).metadata,
             other => panic!("{other:?} has no labels"),
         };
         let labels = metadata.labels.get_or_insert_default();
-        labels.insert(name.to_owned(), String::new());
+        labels.insert(name.to_owned(), value.to_owned());
         change
     }
 

@@ -966,7 +966,7 @@ mod tests {
     #[test]
     fn a_service_of_another_proxy_is_not_served() {
         let (web, slice) = checked();
-        let foreign = labelled(web.clone(), "service.kubernetes.io/service-proxy-name");
+        let foreign = labelled(web.clone(), "service.kubernetes.io/service-proxy-name", "");
         let mut cluster = cluster(vec![foreign, slice]);
         assert_eq!(served(&cluster), (vec![], None));
         assert!(cluster.service("default/web").is_some(), "DNS needs it");
@@ -978,9 +978,9 @@ mod tests {
     fn the_headless_label_hides_a_slice_but_not_a_service() {
         const LABEL: &str = "service.kubernetes.io/headless";
         let (web, slice) = checked();
-        let mut cluster = cluster(vec![labelled(web, LABEL), slice.clone()]);
+        let mut cluster = cluster(vec![labelled(web, LABEL, ""), slice.clone()]);
         assert_eq!(served(&cluster), (vec![1], Some(1)));
-        cluster.apply(labelled(slice, LABEL));
+        cluster.apply(labelled(slice, LABEL, ""));
         assert_eq!(served(&cluster), (vec![0], Some(0)));
         assert_eq!(cluster.slices("default/web").count(), 1, "DNS needs it");
     }

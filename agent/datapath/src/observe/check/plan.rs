@@ -11,7 +11,7 @@ use super::{Checker, External, Kind, Scope};
 use crate::network::paths::{PathStatus, gateway};
 use crate::network::{Direction, PodCidrs, internal_ips, isolating};
 use crate::observe::tiers;
-use crate::service::cluster::{ClusterServices, is_proxied};
+use crate::service::cluster::{ClusterServices, PROXY_NAME, is_proxied};
 
 /// Per node and family.
 const PODS: usize = 2;
@@ -204,6 +204,7 @@ pub(super) fn plan(cluster: &Cluster<'_>, scope: &Scope, has_plugins: bool) -> P
         if let Some(service) = cluster.services.service(key)
             && let Some(spec) = &service.spec
             && (scope.namespace.is_none() || scope.namespace == service.metadata.namespace)
+            && !is_own_dns(service)
         {
             for address in spec
                 .cluster_ips
@@ -220,6 +221,13 @@ pub(super) fn plan(cluster: &Cluster<'_>, scope: &Scope, has_plugins: bool) -> P
     planner.sample_pods();
     planner.plan.tests.sort_by_key(|test| test.check);
     planner.plan
+}
+
+/// Whether each node serves the Service with its own DNS server, which has its own test.
+fn is_own_dns(service: &Service) -> bool {
+    let labels = service.metadata.labels.as_ref();
+    let proxy = labels.and_then(|it| it.get(PROXY_NAME));
+    proxy.is_some_and(|it| it == pintle_kube_types::cluster_dns::PROXY)
 }
 
 impl Planner<'_> {
@@ -368,11 +376,12 @@ mod tests {
 
     use super::*;
     use crate::network::PathReport;
-    use crate::service::cluster::fixtures::{adjusted, balanced, endpoint, service, slice};
+    use crate::service::cluster::fixtures::{
+        adjusted, balanced, endpoint, labelled, service, slice,
+    };
 
-    /// The addresses that node `a` sends to, for a LoadBalancer Service with an endpoint on node `b`.
-    fn targets(adjust: fn(&mut ServiceSpec), isolated: &[&str], scope: &Scope) -> Vec<String> {
-        let checker = Checker {
+    fn checker() -> Checker {
+        Checker {
             node: "a".to_owned(),
             state: ClusterState::new(),
             paths: PathReport::default(),
@@ -380,7 +389,25 @@ mod tests {
             dns: IpAddr::from([10, 96, 0, 10]),
             domain: "cluster.local".to_owned(),
             running: Arc::default(),
-        };
+        }
+    }
+
+    #[test]
+    fn only_a_foreign_proxy_is_reported_as_one() {
+        for (proxy, expected) in [("pintle-dns", false), ("other", true)] {
+            let checker = checker();
+            let mut cluster = Cluster::of(&checker);
+            let dns = service("kube-dns", "10.96.0.10", &[("", 53, "TCP")]);
+            cluster.services.apply(labelled(dns, PROXY_NAME, proxy));
+            let tests = plan(&cluster, &Scope::default(), false).tests;
+            let skip = Action::Skip("served by another proxy");
+            assert_eq!(tests.iter().any(|it| it.action == skip), expected);
+        }
+    }
+
+    /// The addresses that node `a` sends to, for a LoadBalancer Service with an endpoint on node `b`.
+    fn targets(adjust: fn(&mut ServiceSpec), isolated: &[&str], scope: &Scope) -> Vec<String> {
+        let checker = checker();
         let mut cluster = Cluster::of(&checker);
         cluster.nodes = [("a", 1), ("b", 2)]
             .map(|(name, host)| (name.to_owned(), IpAddr::from([192, 0, 2, host])))
