@@ -50,6 +50,7 @@ reasons! {
     POD_DISK_LIMIT = "Pod ephemeral local storage usage exceeds the total limit of containers {limit}. ";
     CONTAINER_DISK_LIMIT = r#"Container {name} exceeded its local ephemeral storage limit "{limit}". "#;
     VOLUME_FAILED = r#"{operation} failed for volume "{name}" "#;
+    VOLUME_LOST = "the volume's data is missing from {path}: ";
     NO_CONFIG_ITEM = "references non-existent config key: {key}";
     NO_SECRET_ITEM = "references non-existent secret key: {key}";
     BACKUP_DESTINATION_FULL = "the backup destination is full: {why}";

@@ -46,8 +46,8 @@ pub(super) const MOVE_RECORD: &str = "move.json";
 pub enum StoreError {
     /// The volume was in use before, and its directory is gone.
     #[error(
-        "the volume's data is missing from {}: mount its disk or restore the directory; if it has a backup, annotate its PersistentVolume with backup.pintle.io/restore=true; otherwise delete the claim to start with an empty volume",
-        .0.display()
+        "{}mount its disk or restore the directory; if it has a backup, annotate its PersistentVolume with backup.pintle.io/restore=true; otherwise delete the claim to start with an empty volume",
+        pintle_util::reason::VOLUME_LOST.with([&.0.display()])
     )]
     Lost(PathBuf),
     /// A move has the volume's data.

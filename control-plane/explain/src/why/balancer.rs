@@ -18,6 +18,7 @@ use super::{Cause, Code, Severity};
 /// Seconds that a load balancer may take to assign an address.
 const ADDRESS_TIMEOUT: i64 = 120;
 const SUMMARY: &str = "the LoadBalancer has no external address";
+const NAME_A_POOL: &str = "Name a pool that admits the Service and has a free address";
 const FREE_THE_PORT: &str = "Give the Service another port, or move the host's program or the pod's hostPort to another one";
 
 pub(super) async fn causes(inquiry: &mut Inquiry<'_>, service: &Document) -> Vec<Cause> {
@@ -32,6 +33,7 @@ pub(super) async fn causes(inquiry: &mut Inquiry<'_>, service: &Document) -> Vec
             && let Some(settings) = settings(inquiry).await
         {
             causes.extend(unknown_pool(service, &settings, Severity::Note));
+            causes.extend(outside_pool(inquiry, service, &settings).await);
         }
         causes
     }
@@ -70,6 +72,26 @@ fn unknown_pool(service: &Document, settings: &Spec, severity: Severity) -> Opti
             service.kubectl("edit", &[]),
         )
         .step(format!("Or add the pool to {POOLS}"), edit_settings());
+    Some(cause)
+}
+
+/// A Service keeps its address while the pool that it requests refuses it.
+async fn outside_pool(
+    inquiry: &mut Inquiry<'_>,
+    service: &Document,
+    settings: &Spec,
+) -> Option<Cause> {
+    let (name, pools) = (named_pool(service)?, &settings.load_balancer_pools);
+    let pool = pools.iter().find(|it| it.name == name)?;
+    let ingress = items(&service["status"]["loadBalancer"]["ingress"]).iter();
+    let mut addresses = ingress.filter_map(|it| text(&it["ip"]).parse().ok());
+    let address = addresses.find(|it| !pool.contains(*it))?;
+    let events = inquiry.events(service, Need::Detail).await;
+    let refusal = events.iter().find(|it| it.reason == "AllocationFailed");
+    let summary = format!("the Service requests the address pool {name}, but has {address}");
+    let cause = Cause::new(Code::NoAddress, Severity::Note, summary)
+        .facts(refusal.map(Event::describe))
+        .step(NAME_A_POOL, service.kubectl("edit", &[]));
     Some(cause)
 }
 
@@ -193,7 +215,7 @@ async fn no_address(inquiry: &mut Inquiry<'_>, service: &Document) -> Cause {
             service.kubectl("edit", &[]),
         ),
         _ if pool.is_some() => cause(SUMMARY)
-            .step("Name a pool that admits the Service and has a free address", service.kubectl("edit", &[]))
+            .step(NAME_A_POOL, service.kubectl("edit", &[]))
             .step(format!("Or change its pool in {POOLS}"), edit_settings()),
         _ if has_nodes => cause(SUMMARY)
             .advise("At the nodes' addresses, use ports that no other Service has")

@@ -324,7 +324,11 @@ fn failed(inquiry: &Inquiry<'_>, pod: &Document, reason: &str) -> Cause {
         text(&pod["spec"]["nodeName"]),
     );
     let disruption = pod.condition("DisruptionTarget");
-    let cause = if reason == "Evicted" {
+    let cause = if reason == "Evicted" && reason::REJECTED.parse(message).is_some() {
+        let summary = "the node rejected the pod, because it was short of a resource";
+        let command = kubectl(&["describe", &format!("node/{node}")], "", &[]);
+        Cause::problem(Code::Evicted, summary).step("See what fills the node", command)
+    } else if reason == "Evicted" {
         let cause = Cause::problem(Code::Evicted, "the node evicted the pod");
         if reason::EMPTY_DIR_LIMIT.is_in(message)
             || reason::POD_DISK_LIMIT.is_in(message)

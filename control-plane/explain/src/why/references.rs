@@ -3,6 +3,7 @@
 //! Secrets are never requested. The node's message says which one is missing, or which key.
 
 use pintle_kube_types::lookup::{entries, items, text};
+use pintle_kube_types::storage::RESTORE_REQUESTED;
 use pintle_util::reason;
 use serde_json::Value;
 
@@ -167,6 +168,16 @@ async fn config_map_volumes(inquiry: &mut Inquiry<'_>, pod: &Document) -> Option
 fn in_mount(pod: &Document, event: &Event) -> Option<Cause> {
     let [_, name] = reason::VOLUME_FAILED.find(&event.message)?;
     let user = format!("volume {name}");
+    if reason::VOLUME_LOST.is_in(&event.message) {
+        let node = text(&pod["spec"]["nodeName"]);
+        let summary = format!("the data of {user} is missing on node {node}");
+        let cause = Cause::problem(Code::MountFailed, summary)
+            .advise("Mount its disk, if that is missing")
+            .advise(format!(
+                "Or, if it has a backup, annotate its PersistentVolume with {RESTORE_REQUESTED}=true"
+            ));
+        return Some(cause);
+    }
     if let Some((kind, name)) = not_found(&event.message) {
         return Some(missing(pod, &user, kind, name));
     }

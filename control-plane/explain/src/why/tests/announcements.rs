@@ -40,7 +40,7 @@ fn an_address_without_a_bgp_route_is_traced_to_its_nodes() {
 }
 
 #[test]
-fn a_misspelt_pool_is_noted_while_the_service_keeps_its_address() {
+fn a_misspelt_or_refusing_pool_is_noted_while_the_service_keeps_its_address() {
     let objects = OBJECTS
         .replace(
             "announced-by: n1",
@@ -54,6 +54,12 @@ fn a_misspelt_pool_is_noted_while_the_service_keeps_its_address() {
         [Code::NoAddress, Code::NotAnnounced],
         ["pool lna, which does not exist"],
     );
+    noted(&cluster(&[&objects]), "svc/web", &codes, &parts);
+    let objects = objects.replace(
+        "Pools: [",
+        "Pools: [{name: lna, addresses: [192.0.2.0/28]}, ",
+    );
+    let parts = ["pool lna, but has 203.0.113.1"];
     noted(&cluster(&[&objects]), "svc/web", &codes, &parts);
 }
 

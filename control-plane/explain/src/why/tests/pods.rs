@@ -444,6 +444,22 @@ fn an_invalid_network_annotation_is_not_blamed_on_the_node() {
 }
 
 #[test]
+fn a_pod_that_a_full_node_rejected_is_not_blamed() {
+    let status = "phase: Failed, reason: Evicted, message: 'Pod was rejected: The node had condition: [DiskPressure]. '";
+    let fake = cluster(&[&POD.with_status("p", status)]);
+    problem(&fake, "pod/p", &[Code::Evicted], &["rejected the pod"]);
+}
+
+#[test]
+fn a_volume_without_its_data_gets_the_restore_as_a_step() {
+    let message = "MountVolume.SetUp failed for volume \"v\" : the volume's data is missing from /v: mount its disk";
+    let pod = POD.waiting("p", "ContainerCreating", "");
+    let fake = cluster(&[&pod, &event("pod-p", "FailedMount", message)]);
+    let parts = ["data of volume v is missing", "Or, if it has a backup"];
+    problem(&fake, "pod/p", &[Code::MountFailed], &parts);
+}
+
+#[test]
 fn a_container_that_a_reboot_ended_has_not_crashed() {
     const LOST: &str = "ContainerStatusUnknown";
     let ended = |code, reason, at| last_exit(code, reason, at).replace("lastState", "state");
