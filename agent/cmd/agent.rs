@@ -29,7 +29,7 @@ use crate::{addresses, clock, identity, notify, ranges};
 #[derive(Debug, thiserror::Error)]
 enum AgentError {
     #[error(
-        "--data-dir {}: this machine is already a server of its own cluster; start it with `pintle up`, or make it a worker with `pintle node demote`", .0.display()
+        "--data-dir {}: this machine is already a server of its own cluster; start it with `pintle up`, or make it a worker of that cluster with `pintle node demote`. To join another, first run `pintle reset`, which deletes this machine's state and volumes", .0.display()
     )]
     IsServer(PathBuf),
     #[error(

@@ -22,7 +22,7 @@ use pintle_proto::token::{JoinToken, TokenFormatError};
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum JoinError {
     #[error(
-        "--data-dir {}: this machine is already a server of its own cluster, which --join would destroy; start it without --join or, if that cluster was restored elsewhere or has removed this server, run `pintle member rejoin`", .0.display()
+        "--data-dir {}: this machine is already a server of its own cluster, which --join would destroy; start it without --join or, if that cluster was restored elsewhere or has removed this server, run `pintle member rejoin`. To join another cluster, first run `pintle reset`, which deletes this machine's state and volumes", .0.display()
     )]
     OwnCluster(PathBuf),
     #[error(

@@ -29,7 +29,7 @@ pub(crate) enum MemberCommand {
     #[command(visible_alias = "rm")]
     Remove {
         /// Member ID from `pintle member list`
-        #[arg(value_name = "ID")]
+        #[arg(value_name = "ID", value_parser = member_id)]
         id: u64,
         /// Remove it even if that loses quorum and stops the API
         #[arg(long)]
@@ -63,6 +63,11 @@ pub(crate) enum MemberCommand {
         #[arg(long)]
         force: bool,
     },
+}
+
+fn member_id(text: &str) -> Result<u64, &'static str> {
+    text.parse()
+        .or(Err("expected a number from `pintle member list`"))
 }
 
 /// Runs a command on the running instance, or on its data while it is stopped.

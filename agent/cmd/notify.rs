@@ -50,7 +50,11 @@ impl Ready {
 
 /// Shows one effect of a join, also to a command that has no log.
 pub(crate) fn warn_of_join(effect: &str) {
-    let line = format!("this join: {}", pintle_explain::text::line(effect));
+    let effect = pintle_explain::text::line(effect);
+    let line = match effect.strip_prefix("note: ") {
+        Some(note) => format!("after this join, {note}"),
+        None => format!("this join: {effect}"),
+    };
     if tracing::dispatcher::has_been_set() {
         Ready::from_environment().warn(&line);
     } else {

@@ -65,6 +65,10 @@ pub(crate) async fn run(instance: &Instance, args: Why) -> Result<i32> {
     }
     let target = match cluster.api.target(&object, &cluster.namespace).await {
         Err(error @ ResolveError::Usage { .. }) => return Ok(usage(&error)),
+        // `pintle net trace` takes NAMESPACE/POD.
+        Err(error @ ResolveError::UnknownKind { .. }) if to.is_some() => {
+            anyhow::bail!("{error}; --from takes POD or KIND/NAME, and -n the namespace")
+        }
         target => target?,
     };
     if let Some(to) = to {

@@ -40,7 +40,8 @@ fn status(ledger: &Ledger) -> &'static str {
 
 fn warn_if_state_only(ledger: &Ledger) {
     if let count @ 1.. = ledger.left_out() {
-        eprintln!("warning: the backup lacks the data of {count} claims: {VOLUMES_OFF}");
+        let claims = if count == 1 { "claim" } else { "claims" };
+        eprintln!("warning: the backup lacks the data of {count} {claims}: {VOLUMES_OFF}");
     }
 }
 
