@@ -494,7 +494,7 @@ pub struct NodeSettings {
     /// Present with strictNetworkPolicy: where policies expect cluster DNS.
     #[prost(message, optional, tag = "2")]
     pub strict_dns: ::core::option::Option<node_settings::StrictDns>,
-    /// By the name of each BGPNeighbor that selects the node.
+    /// By the name of each BGPNeighbor that selects the node. A password is empty if unknown: the node keeps what it has.
     #[prost(map = "string, bytes", tag = "3")]
     pub bgp_passwords: ::std::collections::HashMap<
         ::prost::alloc::string::String,
