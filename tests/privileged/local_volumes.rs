@@ -100,11 +100,11 @@ fn a_claim_keeps_its_data_until_it_is_deleted() {
 
     // A directory that is missing is not replaced by an empty one.
     node.kubectl("delete pod db");
-    fs::rename(&directory, node.path("unmounted")).unwrap();
+    fs::rename(&directory, node.path("data/unmounted")).unwrap();
     create(&node, "db", None);
     wait_for_event(&node, "the volume's data is missing");
     wait_for_event(&node, "backup.pintle.io/restore=true");
-    fs::rename(node.path("unmounted"), &directory).unwrap();
+    fs::rename(node.path("data/unmounted"), &directory).unwrap();
     wait_for_starts(&node, "db", 3);
 
     node.kubectl(&format!("delete pv {name} --wait=false"));
