@@ -109,12 +109,11 @@ async fn result(cluster: Cluster, reason: &str) -> JobStatus {
         (status.active, status.ready, status.terminating),
         (None, Some(0), Some(0))
     );
-    assert!(
-        cluster
-            .all::<Pod>()
-            .iter()
-            .all(|pod| pod.metadata.finalizers.is_none())
-    );
+    // The pod informer may be behind that of Jobs.
+    let all = pintle_client::ListParams::default();
+    let (pods, _) = cluster.client.list::<Pod>(None, &all).await.unwrap();
+    let held = pods.iter().find(|pod| pod.metadata.finalizers.is_some());
+    assert_eq!(held, None);
     cluster.stop().await;
     status
 }
