@@ -2,6 +2,7 @@
 //! change returns which objects the collector must look at.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
@@ -57,7 +58,8 @@ pub(crate) enum Work {
 #[derive(Debug, Clone)]
 pub(crate) struct Item {
     pub(crate) identity: Identity,
-    pub(crate) owners: Vec<OwnerReference>,
+    /// The pods of a workload share theirs.
+    pub(crate) owners: Arc<[OwnerReference]>,
     pub(crate) dependents: BTreeSet<String>,
     /// Owners that are known to be deleted, even if their kind is no longer served.
     pub(crate) deleted_owners: Vec<String>,
@@ -71,13 +73,14 @@ pub(crate) struct Item {
 /// The graph. Keys are uids.
 #[derive(Debug, Default)]
 pub(crate) struct Graph {
-    items: HashMap<String, Item>,
+    /// In boxes, because up to half of the table is empty, and it is copied when it grows.
+    items: HashMap<String, Box<Item>>,
 }
 
 impl Graph {
     /// The object with this uid.
     pub(crate) fn get(&self, uid: &str) -> Option<&Item> {
-        self.items.get(uid)
+        self.items.get(uid).map(Box::as_ref)
     }
 
     /// A check of every owner that is referenced but was never observed.
@@ -95,7 +98,7 @@ impl Graph {
             .get(uid)
             .into_iter()
             .flat_map(|item| &item.dependents)
-            .filter_map(|dependent| self.items.get(dependent).cloned())
+            .filter_map(|dependent| self.get(dependent).cloned())
             .collect()
     }
 
@@ -119,6 +122,15 @@ impl Graph {
         )
     }
 
+    /// The copy that a sibling has, if it is equal.
+    fn shared(&self, owners: Vec<OwnerReference>) -> Arc<[OwnerReference]> {
+        let owner = owners.first().and_then(|it| self.get(&it.uid));
+        match owner.and_then(|it| self.get(it.dependents.first()?)) {
+            Some(sibling) if *sibling.owners == *owners => sibling.owners.clone(),
+            _ => owners.into(),
+        }
+    }
+
     /// An object was created or changed.
     pub(crate) fn observe(&mut self, seen: Observed) -> Vec<Work> {
         let uid = seen.identity.uid.clone();
@@ -134,26 +146,27 @@ impl Graph {
                 }
             }
         }
+        let owners = self.shared(seen.owners);
         let before = if let Some(item) = self.items.get_mut(&uid) {
             item.identity = seen.identity;
             item.guessed = false;
-            std::mem::replace(&mut item.owners, seen.owners.clone())
+            std::mem::replace(&mut item.owners, owners.clone())
         } else {
             self.items.insert(
                 uid.clone(),
-                Item {
+                Box::new(Item {
                     identity: seen.identity,
-                    owners: seen.owners.clone(),
+                    owners: owners.clone(),
                     dependents: BTreeSet::new(),
                     deleted_owners: Vec::new(),
                     deleting_dependents: false,
                     deleting: false,
                     guessed: false,
-                },
+                }),
             );
-            Vec::new()
+            Arc::default()
         };
-        self.link(&uid, &before, &seen.owners, &mut work);
+        self.link(&uid, &before, &owners, &mut work);
 
         let started =
             |flag: &str| seen.deleting && seen.finalizers.iter().any(|finalizer| finalizer == flag);
@@ -205,20 +218,22 @@ impl Graph {
             if before.iter().any(|o| o.uid == owner.uid) {
                 continue;
             }
-            let item = self.items.entry(owner.uid.clone()).or_insert_with(|| Item {
-                identity: Identity {
-                    api_version: owner.api_version.clone(),
-                    kind: owner.kind.clone(),
-                    namespace: namespace.clone(),
-                    name: owner.name.clone(),
-                    uid: owner.uid.clone(),
-                },
-                owners: Vec::new(),
-                dependents: BTreeSet::new(),
-                deleted_owners: Vec::new(),
-                deleting_dependents: false,
-                deleting: false,
-                guessed: true,
+            let item = self.items.entry(owner.uid.clone()).or_insert_with(|| {
+                Box::new(Item {
+                    identity: Identity {
+                        api_version: owner.api_version.clone(),
+                        kind: owner.kind.clone(),
+                        namespace: namespace.clone(),
+                        name: owner.name.clone(),
+                        uid: owner.uid.clone(),
+                    },
+                    owners: Arc::default(),
+                    dependents: BTreeSet::new(),
+                    deleted_owners: Vec::new(),
+                    deleting_dependents: false,
+                    deleting: false,
+                    guessed: true,
+                })
             });
             item.dependents.insert(uid.to_owned());
             if item.guessed {
@@ -289,7 +304,7 @@ impl Graph {
             return Vec::new();
         };
         let mut work: Vec<Work> = item.dependents.into_iter().map(Work::Delete).collect();
-        for owner in &item.owners {
+        for owner in &*item.owners {
             self.unlink(uid, &owner.uid);
             let waiting = self
                 .items
@@ -456,5 +471,18 @@ mod tests {
         assert_eq!(graph.blockers("set"), Some(vec![delete("pod")]));
         graph.observe(deleting("pod", &[owner("set", true)], "other"));
         assert_eq!(graph.blockers("set"), Some(Vec::new()));
+    }
+
+    #[test]
+    fn siblings_share_their_owners_only_while_those_are_equal() {
+        let mut graph = Graph::default();
+        for uid in ["a", "b", "c"] {
+            graph.observe(object(uid, &[owner("rs", true)]));
+        }
+        graph.observe(object("b", &[owner("rs", false)]));
+        let [a, b, c] = ["a", "b", "c"].map(|uid| &graph.get(uid).unwrap().owners);
+        assert!(Arc::ptr_eq(a, c));
+        assert_eq!(**a, [owner("rs", true)]);
+        assert_eq!(**b, [owner("rs", false)]);
     }
 }
