@@ -9,6 +9,8 @@ pub mod cached;
 mod columns;
 pub mod format;
 
+use std::borrow::Cow;
+
 use jiff::Timestamp;
 use pintle_kube_types::Status;
 use pintle_kube_types::object::Object;
@@ -315,7 +317,7 @@ pub(crate) fn write_entry(
 }
 
 /// What a row needs of an entry. No column shows the data of a ConfigMap or Secret.
-pub(crate) fn shown(entry: &Entry, include: IncludeObject) -> Result<&Encoded, Status> {
+pub(crate) fn shown(entry: &Entry, include: IncludeObject) -> Result<Cow<'_, Encoded>, Status> {
     match include {
         IncludeObject::Object => entry.value(),
         IncludeObject::None | IncludeObject::Metadata => Ok(entry.resident()),

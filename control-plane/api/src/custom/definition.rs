@@ -158,7 +158,7 @@ impl Definition {
             spec,
             status,
         } = crd;
-        let stored = Arc::new(Mutex::new(entry.resident().clone()));
+        let stored = Arc::new(Mutex::new(entry.resident().into_owned()));
         let revision = format!("{}/{}", metadata.uid, metadata.generation);
         let version = |(index, version): (usize, VersionSpec)| {
             let kind = status.accepted_names.kind.clone();
@@ -195,7 +195,7 @@ impl Definition {
             && crd.metadata.generation == self.generation
             && crd.status.accepted_names == self.names;
         if is_same {
-            *self.stored.lock() = entry.resident().clone();
+            *self.stored.lock() = entry.resident().into_owned();
             let terminating = crd.metadata.deletion_timestamp.is_some();
             self.terminating.store(terminating, Ordering::Relaxed);
         }

@@ -236,7 +236,7 @@ async fn send_json(
         if hold.is_some() {
             entry.stored_len()
         } else {
-            entry.resident().len()
+            entry.resident_len()
         }
     });
     let size = lengths.sum();

@@ -195,7 +195,7 @@ impl Frames {
                 &*self.resource.table,
                 version,
                 &Stored::new(
-                    table::shown(entry, self.wanted.include)?.clone(),
+                    table::shown(entry, self.wanted.include)?.into_owned(),
                     entry.revision(),
                 ),
                 self.wanted.include,

@@ -131,7 +131,7 @@ impl Core {
             let is_stored = !options.dry_run || last.stored_len() == entry.stored_len();
             page.items
                 .push(if large_bytes > MAX_RESIDENT_BYTES && is_stored {
-                    self.hub().without_data(last, current_at)
+                    self.hub().without_data(last, current_at).into()
                 } else {
                     last.into()
                 });

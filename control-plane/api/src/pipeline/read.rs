@@ -243,7 +243,7 @@ impl Core {
                 if !filter.matches(&entry) {
                     continue;
                 }
-                let entry = self.hub().without_data(entry, revision);
+                let entry = Arc::new(self.hub().without_data(entry, revision));
                 items.push(entry.clone());
                 if limit > 0 && items.len() == limit {
                     let more = remaining > 0;

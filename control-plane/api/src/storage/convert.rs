@@ -107,7 +107,7 @@ impl Converter {
         const BATCH_BYTES: usize = 2 << 20;
         let (mut batch, mut bytes) = (Vec::new(), 0);
         for entry in entries {
-            if self.is_current(entry.value()?, entry.revision()) || self.recall(entry) {
+            if self.is_current(&*entry.value()?, entry.revision()) || self.recall(entry) {
                 continue;
             }
             bytes += entry.stored_len();

@@ -34,12 +34,14 @@ use crate::storage::value::Encoded;
 
 mod cold;
 mod load;
+mod packed;
 mod protobuf;
 mod select;
 mod trimmed;
 mod usage;
 
 use cold::{Bodies, Cold};
+use packed::Resident;
 pub(crate) use select::Query;
 use trimmed::Trimmed;
 use usage::Ledger;
@@ -84,7 +86,7 @@ pub struct Entry {
     /// Length of the resource's prefix in `key`.
     prefix: usize,
     /// Only an outline if the entry is cold.
-    value: Encoded,
+    value: Resident,
     cold: Option<Box<Cold>>,
     revision: u64,
     derived: OnceLock<Box<Derived>>,
@@ -94,6 +96,10 @@ pub struct Entry {
 
 impl Entry {
     pub(crate) fn new(key: Bytes, prefix: usize, value: Encoded, revision: u64) -> Self {
+        Self::of(key, prefix, Resident::Plain(value), revision)
+    }
+
+    fn of(key: Bytes, prefix: usize, value: Resident, revision: u64) -> Self {
         Self {
             key,
             prefix,
@@ -109,7 +115,7 @@ impl Entry {
     pub(super) fn at(&self, revision: u64) -> Self {
         Self {
             cold: self.cold.as_ref().map(|it| Box::new(it.duplicate())),
-            ..Self::new(self.key.clone(), self.prefix, self.value.clone(), revision)
+            ..Self::of(self.key.clone(), self.prefix, self.value.clone(), revision)
         }
     }
 
@@ -129,16 +135,22 @@ impl Entry {
     }
 
     /// The encoded object. It fails for a cold entry, which must be [loaded](Self::load) first.
-    pub fn value(&self) -> Result<&Encoded, Status> {
+    pub fn value(&self) -> Result<Cow<'_, Encoded>, Status> {
         match self.cold {
-            None => Ok(&self.value),
+            None => Ok(self.resident()),
             Some(_) => Err(Status::internal_error("the object's data was not loaded")),
         }
     }
 
     /// What is in memory: the encoded object, but of a large ConfigMap or Secret only an outline without its data.
-    pub fn resident(&self) -> &Encoded {
-        &self.value
+    /// Each call may decompress an Event.
+    pub fn resident(&self) -> Cow<'_, Encoded> {
+        self.value.get()
+    }
+
+    /// The length of what is [resident](Self::resident).
+    pub(crate) fn resident_len(&self) -> usize {
+        self.value.len()
     }
 
     /// The length of the encoded object, whether or not it is in memory.
@@ -153,12 +165,12 @@ impl Entry {
 
     /// The JSON of what is [resident](Self::resident), with its resourceVersion and without `managedFields`.
     pub fn resident_json(&self) -> Bytes {
-        self.value.json_unmanaged(self.revision)
+        self.resident().json_unmanaged(self.revision)
     }
 
     /// What is [resident](Self::resident), as the result of a read.
     pub(crate) fn resident_stored(&self) -> Stored {
-        Stored::new(self.value.clone(), self.revision)
+        Stored::new(self.resident().into_owned(), self.revision)
     }
 
     /// Decodes the object, with its resourceVersion.
@@ -174,7 +186,7 @@ impl Entry {
     /// Labels and selectable fields, decoded at first use.
     pub fn selectable(&self, fields: &Arc<[SelectableField]>) -> Cow<'_, Selectable> {
         let read = || {
-            Selectable::read(self.value.as_json(), fields).unwrap_or_else(|| {
+            Selectable::read(self.resident().as_json(), fields).unwrap_or_else(|| {
                 tracing::error!(key = %self.object_key(), "failed to decode a stored object");
                 Selectable::default()
             })
@@ -422,6 +434,7 @@ impl Cached {
         match change.kind {
             EventKind::Put => {
                 let revision = change.kv.mod_revision;
+                let count = self.objects.len();
                 let slot = self.objects.get_mut(&change.kv.key);
                 let before = slot.as_deref().map(Arc::as_ref);
                 // All revisions share one copy: the store's key may be part of a larger buffer.
@@ -434,6 +447,7 @@ impl Cached {
                 if let Some(bodies) = &self.bodies {
                     bodies.admit(&mut entry);
                 }
+                entry.pack(count);
                 let entry = Arc::new(entry);
                 let prev = match slot {
                     Some(slot) => Some(std::mem::replace(slot, entry.clone())),

@@ -18,6 +18,8 @@ pub use self::endpoints::{ReadyEndpoints, Slice};
 pub use self::pod::{Conditions, PodSteps};
 pub use self::workload::WorkloadSteps;
 use super::hub::Entry;
+use super::scan;
+use super::value::Encoded;
 
 /// The key prefix of pods.
 pub const PODS: &str = "/registry/pods/";
@@ -126,10 +128,12 @@ impl Kind {
 }
 
 /// Decodes the few fields that `T` names, and skips the others without allocating.
-pub fn project<'a, T: Deserialize<'a>>(entry: &'a Entry) -> Option<T> {
-    let decoded = serde_json::from_str(entry.resident().text()?);
+pub fn project<'a, T: Deserialize<'a>>(value: &'a Encoded) -> Option<T> {
+    let decoded = serde_json::from_str(value.text()?);
     let log = |error: &serde_json::Error| {
-        tracing::warn!(key = %entry.object_key(), %error, "failed to decode a stored object");
+        let found = scan::pick(value.as_json(), &["/metadata/name"]);
+        let name = found.and_then(|found| scan::string(found[0]?));
+        tracing::warn!(?name, %error, "failed to decode a stored object");
     };
     decoded.inspect_err(log).ok()
 }

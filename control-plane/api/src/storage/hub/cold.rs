@@ -15,7 +15,7 @@ use pintle_kube_types::Status;
 use pintle_store::{Hold, KeyValue, Store, StoreError};
 use tokio::sync::{Semaphore, oneshot};
 
-use super::{Entry, Hub};
+use super::{Entry, Hub, Resident};
 use crate::storage::encryption::{Keyring, SECRETS};
 use crate::storage::persist::store_failed;
 use crate::storage::scan::Scanner;
@@ -128,10 +128,10 @@ impl Bodies {
         if entry.value.len() < MIN_BYTES || !has_data(&entry.key) {
             return None;
         }
-        let outline = outline(&entry.value)?;
-        let cold = Cold::new(self.clone(), current_at, entry.value.len());
-        entry.cold = Some(Box::new(cold));
-        Some(std::mem::replace(&mut entry.value, outline))
+        let value = entry.resident().into_owned();
+        entry.value = Resident::Plain(outline(&value)?);
+        entry.cold = Some(Box::new(Cold::new(self.clone(), current_at, value.len())));
+        Some(value)
     }
 
     /// Makes the entry of a new revision cold, if it is large.
@@ -256,11 +256,11 @@ impl Hub {
     }
 
     /// Makes a large entry cold. Its value must be the one that the store had at the revision `current_at`.
-    pub(crate) fn without_data(&self, mut entry: Entry, current_at: u64) -> Arc<Entry> {
+    pub(crate) fn without_data(&self, mut entry: Entry, current_at: u64) -> Entry {
         if let Some(bodies) = &self.bodies {
             bodies.evict(&mut entry, current_at);
         }
-        Arc::new(entry)
+        entry
     }
 
     /// How often data was read from the store, and how many such reads are in flight; `None` with an external etcd.

@@ -82,11 +82,12 @@ impl Hub {
             let Some(entry) = decode_entry(key, kv.value, kv.mod_revision) else {
                 continue;
             };
-            let entry = hub.without_data(entry, revision);
+            let mut entry = hub.without_data(entry, revision);
             let cache = hub.resource(&String::from_utf8_lossy(&entry.key[..entry.prefix]));
             let mut cached = cache.inner.write();
+            entry.pack(cached.objects.len());
             cached.ledger.add(&entry);
-            cached.objects.insert(entry.key.clone(), entry);
+            cached.objects.insert(entry.key.clone(), Arc::new(entry));
         }
         hub.recount();
         Ok(hub)

@@ -103,7 +103,7 @@ impl Index {
     }
 
     fn value(&self, entry: &Entry) -> String {
-        self.field.value(entry.value.as_json()).into_owned()
+        self.field.value(entry.resident().as_json()).into_owned()
     }
 
     fn notify(&self, value: &str, revision: u64) {

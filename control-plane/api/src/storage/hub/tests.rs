@@ -169,7 +169,7 @@ async fn the_only_member_keeps_its_commit_times_after_a_stall() {
     }
 }
 
-fn empty_hub() -> Arc<Hub> {
+pub(super) fn empty_hub() -> Arc<Hub> {
     Arc::new(Hub {
         resources: RwLock::default(),
         revision: watch::Sender::new(0),

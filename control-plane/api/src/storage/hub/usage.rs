@@ -193,8 +193,9 @@ impl Hub {
         let caches = resources.iter();
         let (prefix, cache) = caches.max_by_key(|it| cost(it.1.inner.read().ledger.usage.live))?;
         let cached = cache.inner.read();
-        let sample = cached.objects.values().next()?.value.as_json();
-        let kind = scan::pick(sample, &["/kind"]).and_then(|found| scan::string(found[0]?));
+        let sample = cached.objects.values().next()?.resident();
+        let kind =
+            scan::pick(sample.as_json(), &["/kind"]).and_then(|found| scan::string(found[0]?));
         let namespaces = cached.ledger.namespaces.iter();
         let namespace = namespaces.max_by_key(|(_, size)| cost(**size));
         Some(Largest {

@@ -85,7 +85,8 @@ impl ReadyEndpoints {
     }
 
     pub(super) fn after(&self, entry: &Entry, commit: Step) -> Option<Self> {
-        let slice: Slice<'_> = project(entry)?;
+        let value = entry.resident();
+        let slice: Slice<'_> = project(&value)?;
         let since = |(uid, _)| {
             let mut since = self.since(uid);
             since.reach(true, commit);

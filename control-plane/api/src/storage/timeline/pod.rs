@@ -88,9 +88,9 @@ impl PodSteps {
     }
 
     pub(super) fn after(&self, entry: &Entry, commit: Step) -> Option<Self> {
-        let [deleted, node, phase, conditions] = scan::pick(entry.resident().as_json(), &READS)?
-            .try_into()
-            .ok()?;
+        let value = entry.resident();
+        let [deleted, node, phase, conditions] =
+            scan::pick(value.as_json(), &READS)?.try_into().ok()?;
         let [node, phase] = [node, phase].map(|it| it.and_then(scan::string).unwrap_or_default());
         let conditions: Conditions<'_> =
             serde_json::from_slice(conditions.unwrap_or(b"[]")).ok()?;

@@ -68,7 +68,7 @@ impl WorkloadSteps {
 
     /// The steps of a workload whose creation this server did not see.
     pub(super) fn found(entry: &Entry) -> Option<Self> {
-        let Workload { metadata } = project(entry)?;
+        let Workload { metadata } = project(&entry.resident())?;
         let mut steps = Self {
             created: Step::Unknown,
             generation: metadata.generation,
@@ -81,7 +81,7 @@ impl WorkloadSteps {
 
     /// Decodes both revisions only for a new generation; most writes are of the status.
     pub(super) fn after(&self, prev: &Entry, entry: &Entry, commit: Step) -> Option<Self> {
-        let Workload { metadata } = project(entry)?;
+        let Workload { metadata } = project(&entry.resident())?;
         let mut steps = self.clone();
         let is_deleting = metadata.deletion_timestamp.is_some();
         steps.deleting.reach(is_deleting, commit);

@@ -110,7 +110,8 @@ impl Plan {
             if !ready.pods().any(|uid| pods.contains(&uid)) {
                 continue;
             }
-            let Some(slice) = project::<Slice<'_>>(&entry) else {
+            let value = entry.resident();
+            let Some(slice) = project::<Slice<'_>>(&value) else {
                 continue;
             };
             let Some(headless) = is_headless(hub, namespace, slice.service()) else {
@@ -156,7 +157,8 @@ impl Plan {
         let nodes = hub.resource(&key::resource("", "nodes")).snapshot("");
         self.nodes = nodes.entries.len();
         let ready = nodes.entries.iter().filter(|entry| {
-            project::<Node<'_>>(entry).is_some_and(|node| node.status.conditions.is_ready())
+            project::<Node<'_>>(&entry.resident())
+                .is_some_and(|node| node.status.conditions.is_ready())
         });
         let names = ready.map(|entry| entry.object_key().to_owned());
         names.take(SAMPLE).collect()

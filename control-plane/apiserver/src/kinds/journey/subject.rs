@@ -81,7 +81,9 @@ pub(super) async fn all(
         let scope = key::scope(prefix, attributes.namespace.as_deref());
         let snapshot = context.storage().hub().resource(prefix).snapshot(&scope);
         for entry in snapshot.entries {
-            if let Some((head, timeline)) = project::<Head>(&entry).zip(Timeline::of(&entry)) {
+            if let Some((head, timeline)) =
+                project::<Head>(&entry.resident()).zip(Timeline::of(&entry))
+            {
                 subjects.push(Subject {
                     api_version: head.api_version,
                     kind: head.kind,

@@ -76,7 +76,7 @@ async fn a_load_gives_the_same_version_or_an_error_and_an_idle_reader_holds_no_t
     assert_eq!(entries[0].load().await.unwrap_err().code, 410);
     for entry in &entries[1..3] {
         let whole = entry.load().await.unwrap();
-        assert_eq!(whole.value().unwrap(), &secret("x"));
+        assert_eq!(*whole.value().unwrap(), secret("x"));
         assert_eq!(whole.revision(), entry.revision());
         assert!(Arc::ptr_eq(&whole, &entry.load().await.unwrap()));
     }

@@ -104,7 +104,7 @@ async fn start(storage: &Arc<Storage>, entry: &Arc<Entry>) -> (u64, Option<Abort
 fn current(entry: &Entry) -> Current {
     Current {
         key: entry.store_key().clone(),
-        value: entry.resident().clone(),
+        value: entry.resident().into_owned(),
         revision: entry.revision(),
     }
 }

@@ -49,7 +49,7 @@ impl Handler for Bind {
             .and_then(|entry| {
                 let current = Current {
                     key: key.clone(),
-                    value: entry.resident().clone(),
+                    value: entry.resident().into_owned(),
                     revision: entry.revision(),
                 };
                 assign(&key, &current, &binding, node, &now).ok()

@@ -144,7 +144,7 @@ async fn budget_of(
         }
         let current = Current {
             key: entry.store_key().clone(),
-            value: entry.resident().clone(),
+            value: entry.resident().into_owned(),
             revision: entry.revision(),
         };
         let name = budget.name().unwrap_or_default().to_owned();
