@@ -290,7 +290,7 @@ pub(crate) fn write_entry(
 ) -> Result<(), Status> {
     let (value, revision) = (shown(entry, include)?, entry.revision());
     let Some(cells) = printer.cached() else {
-        let stored = entry.resident_stored();
+        let stored = Stored::new(value.into_owned(), revision);
         return write_row(printer, api_version, &stored, include, now, out);
     };
     let row = entry.row(|| {

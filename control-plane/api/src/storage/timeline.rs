@@ -131,9 +131,9 @@ impl Kind {
 pub fn project<'a, T: Deserialize<'a>>(value: &'a Encoded) -> Option<T> {
     let decoded = serde_json::from_str(value.text()?);
     let log = |error: &serde_json::Error| {
-        let found = scan::pick(value.as_json(), &["/metadata/name"]);
-        let name = found.and_then(|found| scan::string(found[0]?));
-        tracing::warn!(?name, %error, "failed to decode a stored object");
+        let field = |pointer| scan::string(scan::pick(value.as_json(), &[pointer])?[0]?);
+        let (namespace, name) = (field("/metadata/namespace"), field("/metadata/name"));
+        tracing::warn!(?namespace, ?name, %error, "failed to decode a stored object");
     };
     decoded.inspect_err(log).ok()
 }

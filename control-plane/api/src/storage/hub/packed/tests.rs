@@ -1,3 +1,5 @@
+//! Tests that only Events are compressed, and that every reader gets them whole.
+
 use std::sync::Arc;
 
 use pintle_datastore::Datastore;
@@ -107,6 +109,8 @@ fn indexes_watches_and_the_quota_see_compressed_events_whole() {
     let [found]: [Arc<Entry>; 1] = cache.select(&query).0.entries.try_into().unwrap();
     assert!(packed_len(&found).is_some());
     assert_eq!(found.json().unwrap(), usual(last).json(hub.revision()));
+    let transcoded = found.protobuf(|json| Ok(json.to_vec())).unwrap();
+    assert_eq!(transcoded, usual(last).json(hub.revision()));
     let counted = Size::of_object(PREFIX.as_bytes(), value.len(), value.len());
     let after = cache.inner.read().ledger.usage.live;
     assert_eq!(after.memory - before.memory, counted.memory);
