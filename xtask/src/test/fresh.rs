@@ -41,12 +41,7 @@ pub(super) fn run(workspace: &Path) -> Result<()> {
         &root.0,
     )?;
     export_sources(workspace, &root.directory(workspace)?)?;
-    for name in BUILD_CACHES {
-        let cache = target.join(name);
-        if cache.exists() {
-            copy_cache(&cache, &root.directory(&cache)?)?;
-        }
-    }
+    let caches = BUILD_CACHES.iter().filter(|it| target.join(it).exists());
 
     // A node needs an address and a default route. The bridge has no port.
     machine.netns().ip("link add eth0 up type bridge
@@ -69,6 +64,7 @@ pub(super) fn run(workspace: &Path) -> Result<()> {
             .args(["sh", "xtask/src/test/fresh/boot.sh"])
             .arg(&root.0)
             .args([sysroot.trim(), &format!("http://{proxy}")])
+            .args(caches)
             .env_clear()
             .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
             .env("CARGO_HOME", cargo_home)
@@ -130,17 +126,6 @@ fn export_sources(workspace: &Path, into: &Path) -> Result<()> {
             let path = entry.path()?;
             let modified = workspace.join(&path).metadata()?.modified()?;
             fs::File::open(into.join(&path))?.set_modified(modified)?;
-        }
-    }
-    Ok(())
-}
-
-/// Copies a build directory without the compiler's incremental state, which is most of its size.
-fn copy_cache(cache: &Path, into: &Path) -> Result<()> {
-    for entry in fs::read_dir(cache)? {
-        let path = entry?.path();
-        if !path.ends_with("incremental") {
-            quiet(Command::new("cp").arg("--archive").args([&path, into]))?;
         }
     }
     Ok(())

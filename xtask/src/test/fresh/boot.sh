@@ -3,6 +3,7 @@
 set -eu
 [ $$ = 1 ] || { echo "run this with: cargo xtask test --full --part fresh" >&2; exit 1; }
 root=$1 toolchain=$2 proxy=$3 workspace=$PWD
+shift 3
 
 borrow() { # DIRECTORY ro|rw
     mkdir -p "$root$1"
@@ -11,6 +12,14 @@ borrow() { # DIRECTORY ro|rw
 mount --bind "$root" "$root"
 borrow "$toolchain" ro
 borrow "$CARGO_HOME/registry" rw
+# Cargo's output is borrowed copy-on-write: a copy has up to 20 GB, and could put the demo's node under disk pressure.
+for name; do (
+    cache=$CARGO_TARGET_DIR/$name layers=$root/.caches/$name
+    mkdir -p "$root$cache" "$layers/lower" "$layers/upper" "$layers/work"
+    mount --bind -o ro "$cache" "$layers/lower"
+    cd "$layers"
+    mount -t overlay -o lowerdir=lower,upperdir=upper,workdir=work overlay "$root$cache"
+) done
 mount --rbind /dev "$root/dev"
 mount -t tmpfs tmpfs "$root/dev/shm"
 mount -t tmpfs -o mode=755 tmpfs "$root/run"
