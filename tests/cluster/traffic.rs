@@ -278,7 +278,9 @@ pub(crate) fn in_vain(to: SocketAddr, progress: &Progress) -> io::Result<()> {
 /// A new connection, and a page, again and again.
 pub(crate) fn pages(to: SocketAddr, progress: &Progress) -> io::Result<()> {
     while !progress.is_over() {
-        http::get(to)?;
+        // The test notices a failure only later, and then needs its place in the nodes' logs.
+        let began = jiff::Timestamp::now();
+        http::get(to).map_err(|error| io::Error::other(format!("request at {began}: {error}")))?;
         progress.step();
     }
     Ok(())

@@ -12,11 +12,27 @@ pub fn get(address: SocketAddr) -> std::io::Result<String> {
     stream.set_read_timeout(Some(pintle_lab::Probe::timeout()))?;
     stream.write_all(b"GET / HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n")?;
     let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
+    if let Err(error) = stream.read_to_string(&mut answer) {
+        let (bytes, state) = (answer.len(), state_of(&stream));
+        let message = format!("{error} after {bytes} bytes; {state}");
+        return Err(std::io::Error::new(error.kind(), message));
+    }
     if !answer.starts_with("HTTP/1.1 200") {
         return Err(std::io::Error::other(format!("not 200: {answer:.40}")));
     }
     Ok(answer)
+}
+
+/// What `ss` knows of an open connection, such as whether the request was acknowledged.
+fn state_of(stream: &TcpStream) -> String {
+    let shown = stream.local_addr().and_then(|local| {
+        let mut ss = std::process::Command::new("ss");
+        ss.args(["-HtniO", "src", &local.to_string()]).output()
+    });
+    shown.map_or_else(
+        |error| format!("ss failed: {error}"),
+        |it| String::from_utf8_lossy(&it.stdout).trim().to_owned(),
+    )
 }
 
 /// A client that opens a new connection every 10 ms until told to stop.
