@@ -187,9 +187,12 @@ impl Version<'_> {
     }
 
     /// Writes whose result does not depend on their order, once the object has labels.
-    fn racers(&self) -> Vec<Write> {
+    fn racers(&self, object: &Value) -> Vec<Write> {
+        // Without managedFields, an update gets an owner only if it comes after the first apply.
+        let is_tracked = !items(&object["metadata"]["managedFields"]).is_empty();
+        let third = if is_tracked { MERGE } else { APPLY };
         // The first goes alone, and creates the map. An apply could conflict with an owner of `labels: {}`.
-        let writes = [MERGE, APPLY, MERGE, APPLY, APPLY].into_iter().enumerate();
+        let writes = [MERGE, APPLY, third, APPLY, APPLY].into_iter().enumerate();
         writes
             .map(|(index, content_type)| {
                 let name = format!("racer{index}");
@@ -301,7 +304,7 @@ impl Run {
                 history.push(now.clone());
             }
             if exists && queued.is_empty() && rng.random_ratio(1, 16) {
-                let mut racers = version.racers();
+                let mut racers = version.racers(&now[1]);
                 let rest = racers.split_off(1);
                 queued = vec![rest, racers];
             }
