@@ -22,7 +22,7 @@ pub const OPEN: &str = "OPEN";
 pub const LOADS: &str = "LOADS";
 /// `AffinityKey` → `Affinity`.
 pub const AFFINITIES: &str = "AFFINITIES";
-/// `FlowKey` → `Flow`, of external clients. Only releases up to 0.4.0 add entries.
+/// `FlowKey` → `Flow`, of external clients. Only releases up to 0.4.0 track connections there.
 pub const FLOWS: &str = "FLOWS";
 /// The same of pods, `OF_POD`.
 pub const POD_FLOWS: &str = "POD_FLOWS";

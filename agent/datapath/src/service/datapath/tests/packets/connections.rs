@@ -429,3 +429,40 @@ fn connections_of_earlier_releases_are_adopted() {
         assert!(!opening.talks(1_025) && !opening.talks(1_025));
     });
 }
+
+/// After a rollback, 0.4.0 may drop the record's reply entry in a new connection's handshake, and then uses the copy.
+#[test]
+fn a_local_backends_replies_have_a_copy_for_the_last_release() {
+    with_service("connections-rollback", |programs| {
+        let [fresh, remote, local] = [1, 2, 3].map(|it| Client::new(programs, it));
+        let copy = |client: Client<'_>| {
+            client.send(SYN);
+            client.entry().unwrap().value.reverse(TCP.into())
+        };
+        let flows: TypedMap<FlowKey, Flow> = pinned(programs, map::FLOWS);
+        let get = |key: FlowKey| flows.get(&key.to_bytes(), 0).ok().map(Flow::from_bytes);
+        configure(programs, HAS_LEGACY, 1);
+        assert_eq!(get(copy(remote)), None);
+
+        let pod = Pod {
+            ifindex: 1,
+            ..Pod::default()
+        };
+        let mut loaded = programs.data_path.inner.loaded.lock();
+        let pods = &mut loaded.maps.pods;
+        pods.insert(wire(BACKEND), pod.to_bytes(), 0).unwrap();
+        drop(loaded);
+        let (back, tables) = (copy(local), tables(programs));
+        tables.clear_legacy().unwrap();
+        let kept = get(back).unwrap();
+        assert_eq!(kept.reverse(TCP.into()), local.key());
+        assert!(!kept.goes_on());
+        expire(programs);
+        tables.sweep(Kind::Connections).unwrap();
+        tables.clear_legacy().unwrap();
+        assert_eq!(get(back), None);
+
+        configure(programs, HAS_LEGACY, 0);
+        assert_eq!(get(copy(fresh)), None);
+    });
+}
