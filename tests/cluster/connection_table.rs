@@ -1,6 +1,7 @@
 //! Established connections under churn and floods, while the connection table grows, and at its limit.
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use pintle_ebpf_abi::Reason;
@@ -148,7 +149,7 @@ fn expose(node: &Node, clients: &Netns, [namespace, name, pod]: [&str; 3], first
     Service { sockets, generated }
 }
 
-/// A UDP flow that has had two exchanges.
+/// A UDP flow that has lasted long enough to count as a stream.
 struct Stream {
     client: UdpSocket,
     backend: UdpSocket,
@@ -173,8 +174,12 @@ impl Stream {
             backend,
             peer,
         };
-        stream.assert_alive();
-        stream.assert_alive();
+        // A younger flow times out after 30 s and not 120 s, which is less than a flood takes on a busy host.
+        let began = Instant::now();
+        while began.elapsed() < Duration::from_secs(3) {
+            stream.assert_alive();
+            std::thread::park_timeout(Duration::from_millis(100));
+        }
         stream
     }
 
