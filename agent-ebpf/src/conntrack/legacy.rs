@@ -80,8 +80,8 @@ extern "C" fn copy_reply(key: &FlowKey, back: &FlowKey, flags: u32) -> u32 {
     };
     // The copy has expired already, so it holds no port and is never imported. A time of 0 would mean that it is open.
     let expired = (ticks().wrapping_sub(IDLE + 2) | 1) << LAST;
-    let flow = reply_flow(key, flags & ROUTE_FLAGS | expired);
-    u32::from(flows(flags).insert(back, &flow, 0).is_ok())
+    let flow = &reply_flow(key, flags & ROUTE_FLAGS | expired);
+    u32::from(flows(flags).insert(back, flow, 0).is_ok())
 }
 
 /// Whether such a connection has the tuple.
