@@ -1,5 +1,5 @@
 //! Takes over connections from the LRU maps of earlier releases. Release 0.4.0 has its handshakes and closed connections
-//! there, and 0.3.0 all of them. The agent adopts the idle ones, and then empties the maps.
+//! there, and 0.3.0 all of them. The agent adopts the idle ones, and then removes the entries that have no record.
 //!
 //! For a rollback, the maps also get a [copy](keep_reply) of some new records.
 
