@@ -43,6 +43,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (ASYNC_UTILS[0], &[]),
     (ASYNC_UTILS[1], &[]),
     ("pintle-metrics", &[]),
+    ("pintle-reason", &[]),
     ("pintle-tls", &[]),
     ("pintle-fencing", &["pintle-kube-types"]),
     ("pintle-inotify", &[]),
@@ -79,6 +80,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-apiserver",
         &[
+            "pintle-reason",
             "pintle-api",
             "pintle-datastore",
             "pintle-store",
@@ -92,6 +94,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-controllers",
         &[
+            "pintle-reason",
             "pintle-fencing",
             "pintle-metrics",
             "pintle-client",
@@ -102,6 +105,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-scheduler",
         &[
+            "pintle-reason",
             "pintle-cel",
             "pintle-metrics",
             "pintle-client",
@@ -113,6 +117,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-backup",
         &[
+            "pintle-reason",
             "pintle-tls",
             "pintle-store",
             "pintle-proto",
@@ -137,6 +142,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-transfer",
         &[
+            "pintle-reason",
             "pintle-api",
             "pintle-backup",
             "pintle-client",
@@ -174,6 +180,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-explain",
         &[
+            "pintle-reason",
             "pintle-fencing",
             "pintle-tls",
             "pintle-kube-codec",
@@ -189,6 +196,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-image",
         &[
+            "pintle-reason",
             "pintle-tls",
             "pintle-host",
             "pintle-shim",
@@ -198,7 +206,12 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     (
         "pintle-runtime",
-        &["pintle-metrics", "pintle-host", "pintle-shim"],
+        &[
+            "pintle-reason",
+            "pintle-metrics",
+            "pintle-host",
+            "pintle-shim",
+        ],
     ),
     (
         "pintle-cri",
@@ -224,6 +237,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-datapath",
         &[
+            "pintle-reason",
             "pintle-bgp",
             "pintle-metrics",
             "pintle-proto",
@@ -238,6 +252,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-volumes",
         &[
+            "pintle-reason",
             "pintle-inotify",
             "pintle-metrics",
             "pintle-proto",
@@ -252,6 +267,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-agent",
         &[
+            "pintle-reason",
             "pintle-fencing",
             "pintle-inotify",
             "pintle-metrics",

@@ -112,7 +112,7 @@ impl Failure {
         let cause = printable(&cause.to_string(), EXCERPT);
         let hint = if cause.contains("InvalidContentType") {
             " (not a TLS server; set plainHttp if it serves HTTP)"
-        } else if pintle_util::reason::UNKNOWN_AUTHORITY.is_in(&cause) {
+        } else if pintle_reason::UNKNOWN_AUTHORITY.is_in(&cause) {
             " (set caFile to trust it, or install ca-certificates)"
         } else {
             ""

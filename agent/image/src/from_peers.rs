@@ -14,8 +14,8 @@ use pintle_progress::Progress;
 use pintle_proto::node::blob_response::Status;
 use pintle_proto::node::locate_image_response::Holder;
 use pintle_proto::node::{BlobRequest, BlobResponse, LocateImageRequest, LocateImageResponse};
+use pintle_reason as reason;
 use pintle_util::error::chain;
-use pintle_util::reason;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt, BufWriter};
 use tokio::time::Instant;
 

@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use http::header::{ACCEPT, RANGE};
 use http::{HeaderMap, HeaderValue, Method};
 use pintle_progress::RetryLimits;
-use pintle_util::reason;
+use pintle_reason as reason;
 use reqwest::Response;
 
 use super::access::{self, Granted};

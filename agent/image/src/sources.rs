@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
+use pintle_reason as reason;
 use pintle_util::error::chain;
-use pintle_util::reason;
 
 use super::access::Granted;
 use super::config::ImageConfig;

@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use pintle_reason as reason;
 use pintle_shim::spec::ContainerSpec;
-use pintle_util::reason;
 
 use edits::Edits;
 use spec::Spec;

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use pintle_reason as reason;
 use pintle_shim::protocol::{CallError, Exit};
 use pintle_shim::spec::{ResolvedUser, Resources, SandboxSpec};
-use pintle_util::reason;
 use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 

@@ -4,7 +4,7 @@
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use pintle_kube_types::quantity::Quantity;
-use pintle_util::reason;
+use pintle_reason as reason;
 use pintle_view::resources;
 
 use super::rank::Usage;

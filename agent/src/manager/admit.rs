@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use pintle_fencing::record::{self as fencing, is_protected};
+use pintle_reason as reason;
 use pintle_util::error::chain;
-use pintle_util::reason;
 use pintle_view::pod::key;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

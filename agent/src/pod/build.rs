@@ -7,12 +7,12 @@ use k8s_openapi::api::core::v1::{
 };
 use oci_spec::image::ImageConfiguration;
 use pintle_kube_types::sysctl::normalize;
+use pintle_reason::NON_ROOT;
 use pintle_shim::protocol::CallError;
 use pintle_shim::spec::{
     CgroupSpec, ContainerSpec, IdRange, Mount, RootfsSpec, SandboxSpec, Seccomp, UserSpec,
     default_masked_paths, default_readonly_paths,
 };
-use pintle_util::reason::NON_ROOT;
 use pintle_view::pod::{HOST_NAME_MAX, is_host_network, kernel_host_name};
 use pintle_view::resources::{self, NodeResources};
 

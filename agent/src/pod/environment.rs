@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{
     ConfigMap, Container, EnvVarSource, FileKeySelector, Pod, Secret, Service,
 };
 use pintle_host::budget::{Budget, Exceeded};
-use pintle_util::reason::{NO_CONFIG_MAP, NO_KEY, NO_SECRET, Reason};
+use pintle_reason::{NO_CONFIG_MAP, NO_KEY, NO_SECRET, Reason};
 use pintle_view::Unreadable;
 use pintle_volumes::downward::{Downward, DownwardError, expand, field_value, resource_value};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use pintle_kube_types::names::dns1123_label;
 use pintle_kube_types::node_features::{RUNTIME_HANDLERS, is_sandbox_handler};
-use pintle_util::reason;
+use pintle_reason as reason;
 use serde::Deserialize;
 
 /// What a handler does.

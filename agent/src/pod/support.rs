@@ -8,7 +8,7 @@ mod tests;
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec, Volume};
 use pintle_kube_codec::Codec;
-use pintle_util::reason::UNSUPPORTED;
+use pintle_reason::UNSUPPORTED;
 use pintle_view::resources::all_containers;
 
 /// A field that is set and cannot be honoured.

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, Probe};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use pintle_reason::PROBE_RESULT;
 use pintle_util::duration;
 use pintle_util::error::chain;
-use pintle_util::reason::PROBE_RESULT;
 use pintle_volumes::freeze::Freezer;
 
 use super::http::{self, HttpRequest, Response};

@@ -5,7 +5,7 @@
 use std::io;
 use std::sync::Arc;
 
-use pintle_util::reason::REFUSED;
+use pintle_reason::REFUSED;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::{DigitallySignedStruct, InvalidMessage, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};

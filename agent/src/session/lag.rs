@@ -7,7 +7,8 @@ use k8s_openapi::api::core::v1::{NodeCondition, NodeStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use pintle_kube_types::node_session::BEHIND_CONDITION;
-use pintle_util::{duration, reason, text};
+use pintle_reason as reason;
+use pintle_util::{duration, text};
 use tokio::sync::watch;
 use tokio::time::Instant;
 

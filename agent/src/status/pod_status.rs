@@ -10,8 +10,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use pintle_kube_types::qos::QosClass;
 use pintle_kube_types::resize;
+use pintle_reason::{PULL_BACKOFF, REJECTED};
 use pintle_util::duration;
-use pintle_util::reason::{PULL_BACKOFF, REJECTED};
 
 use crate::pod::machine::{
     ContainerFacts, Facts, ID_SCHEME, Image, ImageFailure, Life, Machine, RESTARTING_ALL, Role,

@@ -13,8 +13,8 @@ use pintle_kube_types::lookup::{at, text};
 use pintle_kube_types::networks::{
     self, NETWORKS, RESOURCE_NAME, ReservedAddresses, STATUS, Selection, SelectionError,
 };
+use pintle_reason as reason;
 use pintle_util::error::chain;
-use pintle_util::reason;
 use pintle_view::requests::{ApiRequest, Verb};
 use pintle_view::{ClusterChange, ClusterState, RequestError};
 use serde_json::json;

@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use pintle_host::budget::Exceeded;
-use pintle_util::reason::{NO_CONFIG_ITEM, Reason, VOLUME_FAILED};
+use pintle_reason::{NO_CONFIG_ITEM, Reason, VOLUME_FAILED};
 use pintle_view::RequestError;
 
 use crate::downward::DownwardError;

@@ -21,7 +21,7 @@ use std::time::Duration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pintle_host::remove;
 use pintle_proto::node::ResticRepository;
-use pintle_util::reason::{BACKUP_DESTINATION_FULL, RESTIC_FAILED, RESTIC_STALLED};
+use pintle_reason::{BACKUP_DESTINATION_FULL, RESTIC_FAILED, RESTIC_STALLED};
 use pintle_util::restic::Cause;
 use serde::Deserialize;
 use tokio_util::sync::CancellationToken;

@@ -5,11 +5,11 @@
 
 use std::fmt;
 
-use pintle_util::reason::NO_BACKUP_YET;
+use pintle_reason::NO_BACKUP_YET;
 use serde::{Deserialize, Serialize};
 
 /// The message of [`Reason::VolumesOff`].
-pub const VOLUMES_OFF: &str = pintle_util::reason::VOLUMES_OFF.text();
+pub const VOLUMES_OFF: &str = pintle_reason::VOLUMES_OFF.text();
 /// The message of [`Reason::Damaged`].
 pub const DAMAGED: &str = "its repository is damaged, and has not been repaired yet";
 /// The start of the message of [`Reason::AwaitsRestore`].

@@ -8,7 +8,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use pintle_util::reason;
+use pintle_reason as reason;
 
 use crate::cluster::{Cluster, NodeId};
 use crate::framework::{PluginState, Rejection};

@@ -6,7 +6,7 @@ pub(crate) mod node_resources;
 pub(crate) mod node_rules;
 pub(crate) mod pod_topology_spread;
 
-use pintle_util::reason;
+use pintle_reason as reason;
 
 /// The greatest score of a plugin for a node.
 pub(crate) const MAX_SCORE: i64 = 100;

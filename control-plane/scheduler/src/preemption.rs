@@ -8,7 +8,7 @@ use std::sync::Arc;
 use foldhash::HashMap;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use pintle_kube_types::LabelSelector;
-use pintle_util::reason;
+use pintle_reason as reason;
 
 use crate::cluster::{Cluster, NodeId};
 use crate::core::{self, Prepared, Reasons};

@@ -11,7 +11,7 @@ pub(super) const RULE: Rule = Rule {
     list: "xtask/src/tidy/error_text.txt",
     exempt: &["tests"],
     action: "decides by text",
-    advice: "use an error's type, reason or cause, or pintle_util::reason where only text can travel, and list the text of other programs in",
+    advice: "use an error's type, reason or cause, or pintle-reason where only text can travel, and list the text of other programs in",
 };
 
 const SEARCHES: &str = "contains starts_with ends_with strip_prefix strip_suffix split_once rsplit_once find rfind matches";

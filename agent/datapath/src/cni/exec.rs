@@ -9,7 +9,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use pintle_progress::{RetryLimits, Stalled};
-use pintle_util::reason::{NO_PLUGIN, PLUGIN_FAILED};
+use pintle_reason::{NO_PLUGIN, PLUGIN_FAILED};
 use serde_json::Value;
 use tokio::io::AsyncWriteExt;
 

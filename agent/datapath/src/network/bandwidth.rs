@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use netlink_packet_route::tc::TcOption;
 use pintle_kube_types::quantity::{Quantity, QuantityError};
-use pintle_util::reason::INVALID_BANDWIDTH;
+use pintle_reason::INVALID_BANDWIDTH;
 use rtnetlink::packet_core::DefaultNla;
 
 use crate::netlink::{Link, Netlink, NetlinkError};

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use k8s_openapi::api::core::v1::PodSpec;
 use pintle_kube_types::networks;
-use pintle_util::reason::INVALID_ANNOTATION;
+use pintle_reason::INVALID_ANNOTATION;
 
 /// The annotation by which a pod chooses: `socket` or `packet`.
 const TRANSLATION: &str = "pintle.io/service-translation";

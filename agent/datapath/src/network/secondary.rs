@@ -20,10 +20,10 @@ use std::time::Instant;
 use futures_util::future::join_all;
 use ipnet::IpNet;
 use pintle_kube_types::networks::{ReservedAddress, ReservedAddresses};
+use pintle_reason as reason;
 use pintle_util::atomic::{self, Durability};
 use pintle_util::error;
 use pintle_util::formats::NETWORKS;
-use pintle_util::reason;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -76,7 +76,7 @@ pub enum Failure {
     #[error(transparent)]
     Reserved(#[from] ReservedAddress),
     /// The pod asks for the MAC address of a node or gateway.
-    #[error("MAC {}", pintle_util::reason::ADDRESS_RESERVED.with([.0, &"a node or its gateway"]))]
+    #[error("MAC {}", pintle_reason::ADDRESS_RESERVED.with([.0, &"a node or its gateway"]))]
     ReservedMac(String),
     /// DEL would remove an interface that ADD did not create.
     #[error("the pod already has an interface {0}")]

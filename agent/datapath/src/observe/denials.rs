@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::Pod;
 use pintle_ebpf_abi::{Dropped, Reason};
 use pintle_kube_types::cluster_policy::{Action, DENIED};
 use pintle_kube_types::external::namespace_of;
-use pintle_util::reason::NO_INGRESS_RULE;
+use pintle_reason::NO_INGRESS_RULE;
 use pintle_view::{Announcement, ClusterState, EventSink};
 
 use super::names::{Names, protocol_name};

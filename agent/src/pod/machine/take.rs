@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use k8s_openapi::jiff::Timestamp;
-use pintle_util::reason::{PROBE_KILL, PULL_FAILED, REJECTED};
+use pintle_reason::{PROBE_KILL, PULL_FAILED, REJECTED};
 use pintle_view::clock;
 
 use super::{

@@ -47,7 +47,7 @@ pub enum StoreError {
     /// The volume was in use before, and its directory is gone.
     #[error(
         "{}mount its disk or restore the directory; if it has a backup, annotate its PersistentVolume with backup.pintle.io/restore=true; otherwise delete the claim to start with an empty volume",
-        pintle_util::reason::VOLUME_LOST.with([&.0.display()])
+        pintle_reason::VOLUME_LOST.with([&.0.display()])
     )]
     Lost(PathBuf),
     /// A move has the volume's data.

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{
     ConfigMap, DownwardAPIVolumeFile, KeyToPath, Pod, Secret, Volume,
 };
 use pintle_host::budget::Budget;
-use pintle_util::reason::{NO_CONFIG_ITEM, NO_CONFIG_MAP, NO_SECRET, NO_SECRET_ITEM, Reason};
+use pintle_reason::{NO_CONFIG_ITEM, NO_CONFIG_MAP, NO_SECRET, NO_SECRET_ITEM, Reason};
 use pintle_view::ClusterState;
 
 use super::token::Tokens;

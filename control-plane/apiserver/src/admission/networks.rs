@@ -19,7 +19,7 @@ use pintle_kube_types::networks::{
 use pintle_kube_types::node_session::NetworkSettings;
 use pintle_kube_types::{Object, Status, names};
 use pintle_macros::async_trait;
-use pintle_util::reason;
+use pintle_reason as reason;
 
 use super::MIRROR;
 

@@ -19,8 +19,8 @@ use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::resource_list::{self, ResourceList};
 use pintle_kube_types::{Object, Quantity, Status, quota};
 use pintle_macros::async_trait;
+use pintle_reason as reason;
 use pintle_store::{Compare, CompareOp, CompareTarget, Op};
-use pintle_util::reason;
 use tokio::sync::Mutex;
 
 const QUOTAS: &str = "resourcequotas";

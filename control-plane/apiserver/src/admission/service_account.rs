@@ -12,7 +12,7 @@ use pintle_kube_types::Object;
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::status::Status;
 use pintle_macros::async_trait;
-use pintle_util::reason;
+use pintle_reason as reason;
 use serde_json::{Value, json};
 
 use super::references::{mounted_secrets, uses_secrets, volume_sources};

@@ -18,7 +18,7 @@ use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::patch::json::apply_json_patch;
 use pintle_kube_types::{Object, Status, names};
 use pintle_macros::async_trait;
-use pintle_util::reason::WEBHOOK_FAILED;
+use pintle_reason::WEBHOOK_FAILED;
 use serde_json::{Value, json};
 
 use super::expression::{Input, MatchConditions};

@@ -57,8 +57,5 @@ async fn a_self_signed_certificate_may_be_its_own_ca_file() {
     list(own.pem()).await.unwrap();
     let error = list(other.unwrap().pem()).await.unwrap_err();
     let cause = pintle_util::error::root_cause(&error).to_string();
-    assert!(
-        pintle_util::reason::UNKNOWN_AUTHORITY.is_in(&cause),
-        "{cause}"
-    );
+    assert!(pintle_reason::UNKNOWN_AUTHORITY.is_in(&cause), "{cause}");
 }

@@ -13,7 +13,7 @@ use pintle_client::{Client, Informer, InformerEvent, Patch, PodView, object_key}
 use pintle_kube_types::Status;
 use pintle_kube_types::access::Meta;
 use pintle_kube_types::device_claims::{self, ClaimName, ENTRY_ANNOTATION};
-use pintle_util::reason;
+use pintle_reason as reason;
 use serde_json::json;
 
 use super::{ACCOUNT, LazyQueue, WORKERS};

@@ -15,7 +15,7 @@ use pintle_client::{
     Client, DeleteParams, Informer, ListParams, ObjectEventKind, PropagationPolicy, ResourceInfo,
 };
 use pintle_kube_types::{GroupVersionResource, Object};
-use pintle_util::reason;
+use pintle_reason as reason;
 use serde_json::json;
 
 use crate::runtime::clock::Clock;

@@ -11,7 +11,7 @@ use pintle_client::{
 };
 use pintle_kube_types::access::Meta;
 use pintle_kube_types::{Object, Status};
-use pintle_util::reason;
+use pintle_reason as reason;
 use serde::Deserialize;
 
 use super::adoption::{self, Owner};

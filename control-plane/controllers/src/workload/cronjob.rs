@@ -14,7 +14,7 @@ use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pintle_client::{Client, DeleteParams, EventRecorder, Informer, PropagationPolicy};
 use pintle_kube_types::Status;
-use pintle_util::reason;
+use pintle_reason as reason;
 
 use super::job;
 use crate::runtime::clock::Clock;

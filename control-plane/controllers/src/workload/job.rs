@@ -20,7 +20,7 @@ use pintle_client::{Client, Informer, ListParams, PodView};
 use pintle_kube_types::access::Meta;
 use pintle_kube_types::scheduling::gang_size;
 use pintle_kube_types::{LabelSelector, Status, selector};
-use pintle_util::reason;
+use pintle_reason as reason;
 
 use crate::runtime::adoption::Owner;
 use crate::runtime::clock::Clock;

@@ -1,7 +1,7 @@
 //! HorizontalPodAutoscalers: what is behind the conditions that their controller reports.
 
 use pintle_kube_types::lookup::text;
-use pintle_util::reason;
+use pintle_reason as reason;
 
 use super::document::{Document, describe};
 use super::inquiry::{Inquiry, Lookup, Need};

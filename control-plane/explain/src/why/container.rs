@@ -1,7 +1,7 @@
 //! Containers that cannot start, or that exit.
 
 use pintle_kube_types::lookup::{items, text};
-use pintle_util::reason;
+use pintle_reason as reason;
 
 use super::document::{Document, has_ended, number, plain};
 use super::inquiry::{Inquiry, Need};

@@ -5,7 +5,7 @@ use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::storage::{
     ATTRIBUTES_CLASS_PROTECTION, CLAIM_PROTECTION, LOCAL_FINALIZER, LOCAL_NODE, VOLUME_PROTECTION,
 };
-use pintle_util::reason;
+use pintle_reason as reason;
 use serde_json::json;
 
 use super::advice::Change;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use pintle_kube_types::device_claims::MAX_CONSUMERS;
 use pintle_kube_types::lookup::{items, text};
-use pintle_util::reason;
+use pintle_reason as reason;
 use serde_json::Value;
 
 use super::document::{Document, find, has_ended};

@@ -10,7 +10,7 @@ use pintle_kube_codec::Codec as _;
 use pintle_kube_types::lookup::{entries, items, text};
 use pintle_kube_types::resource_list::{self, ResourceList};
 use pintle_kube_types::{Quantity, placement};
-use pintle_util::reason::{self, CORDONED, INSUFFICIENT, NODE_AFFINITY, NOT_NAMED, TAINT};
+use pintle_reason::{self as reason, CORDONED, INSUFFICIENT, NODE_AFFINITY, NOT_NAMED, TAINT};
 
 use super::Cause;
 use super::document::{Document, containers, has_ended, number};

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use jiff::Timestamp;
 use pintle_kube_types::LabelSelector;
 use pintle_kube_types::lookup::text;
-use pintle_util::reason;
+use pintle_reason as reason;
 use serde_json::Value;
 
 use super::advice::Change;

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use pintle_kube_types::connection::Isolation;
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::{LabelSelector, cluster_dns};
-use pintle_util::reason::NO_INGRESS_RULE;
+use pintle_reason::NO_INGRESS_RULE;
 use serde_json::Value;
 
 use super::document::{Document, has_ended, plain, selector, time};

@@ -2,7 +2,7 @@
 
 use pintle_kube_types::lookup::text;
 use pintle_kube_types::networks::SHARED_WITH;
-use pintle_util::reason;
+use pintle_reason as reason;
 
 use super::document::Document;
 use super::pod::fix;

@@ -3,7 +3,7 @@
 use pintle_kube_types::lookup::text;
 use pintle_kube_types::node_session::BEHIND_CONDITION;
 use pintle_kube_types::{cluster_config, wireguard};
-use pintle_util::reason;
+use pintle_reason as reason;
 
 use super::announcement::CONFIG;
 use super::document::{Document, describe, has_ended};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pintle_kube_types::lookup::{items, text};
-use pintle_util::reason;
+use pintle_reason as reason;
 
 use super::document::{Document, describe, has_ended, time};
 use super::inquiry::{Inquiry, Lookup, Need};

@@ -1,7 +1,7 @@
 //! Probes that fail.
 
 use pintle_kube_types::lookup::text;
-use pintle_util::reason::{self, PROBE_KILL};
+use pintle_reason::{self as reason, PROBE_KILL};
 use serde_json::Value;
 
 use super::container::with_log;

@@ -4,7 +4,7 @@
 
 use pintle_kube_types::lookup::{entries, items, text};
 use pintle_kube_types::storage::RESTORE_REQUESTED;
-use pintle_util::reason;
+use pintle_reason as reason;
 use serde_json::Value;
 
 use super::document::{Document, containers, find, has_ended, time};

@@ -2,7 +2,7 @@
 
 use pintle_kube_types::lookup::{entries, items, text};
 use pintle_kube_types::resource_list;
-use pintle_util::reason;
+use pintle_reason as reason;
 
 use super::document::{Document, find, plain};
 use super::inquiry::{Event, Inquiry, Lookup, Need};

@@ -2,7 +2,7 @@
 
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::scheduling::{GROUP, QUEUE_LABEL, SCHEDULED, VERSION};
-use pintle_util::reason;
+use pintle_reason as reason;
 
 use super::document::{Document, describe, number, pairs};
 use super::inquiry::{Inquiry, Lookup, Need};

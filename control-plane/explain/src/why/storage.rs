@@ -8,7 +8,7 @@ use pintle_kube_types::storage::{
     BACKUP_EXCLUDED, BACKUP_FAILURE, BETA_CLASS, LOCAL_CREATED, LOCAL_DRIVER, LOCAL_NODE,
     LOCAL_OVERCOMMIT, NO_PROVISIONER, RESTORE_REQUESTED, SELECTED_NODE,
 };
-use pintle_util::reason;
+use pintle_reason as reason;
 
 use super::advice::Change;
 use super::document::{Document, plain};

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Node, NodeSelector, PodExtendedResourceClaimSta
 use k8s_openapi::api::resource::v1::{AllocationResult, DeviceClass, ResourceClaim, ResourceSlice};
 use pintle_client::{PodView, object_key};
 use pintle_kube_types::device_claims::{self, is_for_pod};
-use pintle_util::reason;
+use pintle_reason as reason;
 
 use super::budget::{Budgets, Meter, PER_NODE};
 use super::demand::{Compiler, Demand};

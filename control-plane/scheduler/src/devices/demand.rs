@@ -8,7 +8,7 @@ use k8s_openapi::api::resource::v1::{
 };
 use pintle_cel::device::{Selector, SelectorError};
 use pintle_kube_types::Quantity;
-use pintle_util::reason::{CANNOT_ALLOCATE, CLASS_SELECTOR};
+use pintle_reason::{CANNOT_ALLOCATE, CLASS_SELECTOR};
 
 use super::amounts::Amounts;
 use super::budget::{Exhausted, Meter};

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::resource::v1::DeviceAttribute;
-use pintle_util::reason;
+use pintle_reason as reason;
 
 use super::budget::{Exhausted, Meter};
 use super::demand::{Choice, Demand};

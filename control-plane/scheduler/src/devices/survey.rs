@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use pintle_kube_types::device_claims::tolerates;
-use pintle_util::reason;
+use pintle_reason as reason;
 
 use super::amounts;
 use super::budget::{Exhausted, Meter};

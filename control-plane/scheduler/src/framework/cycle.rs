@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use pintle_client::PodView;
-use pintle_util::reason;
+use pintle_reason as reason;
 use tokio::time::Instant;
 
 use super::{Action, Change, Framework, Policy};

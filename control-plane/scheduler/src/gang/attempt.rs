@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use pintle_util::reason;
+use pintle_reason as reason;
 
 use super::claim::{Claim, Purpose};
 use super::plan::{Trial, is_shared};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use pintle_kube_types::scheduling::SCHEDULED;
-use pintle_util::reason;
+use pintle_reason as reason;
 use tokio::time::Instant;
 
 use super::api::Write;

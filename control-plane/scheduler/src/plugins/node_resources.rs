@@ -2,7 +2,7 @@
 //! sums over its pods.
 
 use foldhash::HashSet;
-use pintle_util::reason;
+use pintle_reason as reason;
 
 use super::{MAX_SCORE, Unfit};
 use crate::Scoring;

@@ -7,7 +7,7 @@ use pintle_kube_types::storage::LocalDisk;
 
 use crate::framework::Rejection;
 
-pub(super) const NO_SPACE: &str = pintle_util::reason::NO_STORAGE.text();
+pub(super) const NO_SPACE: &str = pintle_reason::NO_STORAGE.text();
 
 /// Bytes by node. No sum of 64-bit sizes overflows.
 #[derive(Default)]

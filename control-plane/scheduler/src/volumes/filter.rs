@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use pintle_client::PodView;
 use pintle_kube_types::volume_move::holds_pods;
 use pintle_kube_types::{snapshot, storage};
-use pintle_util::reason;
+use pintle_reason as reason;
 
 use super::cache::{Cache, Choice, Labels, bound_volume, claim_key, iscsi_targets};
 use super::disks::NO_SPACE;

@@ -1,6 +1,6 @@
 //! Reads the cause of a failure from a node's Status.
 
-use pintle_util::reason::{BACKUP_DESTINATION_FULL, RESTIC_FAILED, RESTIC_STALLED};
+use pintle_reason::{BACKUP_DESTINATION_FULL, RESTIC_FAILED, RESTIC_STALLED};
 use pintle_util::restic::Cause;
 use serde::Deserialize as _;
 use serde_json::Value;

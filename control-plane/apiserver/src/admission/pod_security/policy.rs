@@ -4,7 +4,7 @@ use std::fmt;
 
 use pintle_kube_types::pod_security::{self, LABEL_PREFIX, PodSecurity, minor_version};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path};
-use pintle_util::reason::POD_SECURITY;
+use pintle_reason::POD_SECURITY;
 
 use super::pod::{Pod, Violation};
 use super::{baseline, restricted};

@@ -7,7 +7,7 @@ use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::status::Cause;
 use pintle_kube_types::{Object, Reason, Status};
 use pintle_macros::async_trait;
-use pintle_util::reason;
+use pintle_reason as reason;
 use serde_json::Value;
 
 use super::{

@@ -9,7 +9,7 @@ use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::status::Cause;
 use pintle_kube_types::{Object, Reason, Status};
 use pintle_macros::async_trait;
-use pintle_util::reason::POLICY_DENIED;
+use pintle_reason::POLICY_DENIED;
 use serde_json::{Value, json};
 
 use super::{Invocation, Policies, Rules, VALIDATING_BINDINGS, VALIDATING_POLICIES, View};

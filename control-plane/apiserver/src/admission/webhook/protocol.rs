@@ -6,7 +6,7 @@ use base64::Engine as _;
 use pintle_api::outbound;
 use pintle_kube_types::lookup::text;
 use pintle_kube_types::{Object, Reason, Status};
-use pintle_util::reason::WEBHOOK_DENIED;
+use pintle_reason::WEBHOOK_DENIED;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 

@@ -22,7 +22,7 @@ use pintle_client::PodView;
 use pintle_kube_codec::Codec as _;
 use pintle_kube_types::quantity::Format;
 use pintle_kube_types::{Quantity, resource_list};
-use pintle_util::reason;
+use pintle_reason as reason;
 
 use super::metrics::{ReadError, Sample, Source};
 use crate::runtime::{objects, pods};

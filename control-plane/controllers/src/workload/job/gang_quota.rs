@@ -16,7 +16,7 @@ use pintle_kube_types::lookup::at;
 use pintle_kube_types::resource_list::{self, ResourceList};
 use pintle_kube_types::scheduling::{finished_members, gang_size, group_name};
 use pintle_kube_types::{Object, Status, quota};
-use pintle_util::reason;
+use pintle_reason as reason;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::Instant;
 

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use pintle_client::{Informer, object_key};
-use pintle_util::reason;
+use pintle_reason as reason;
 
 use super::{Observed, StatefulSets, identity};
 use crate::runtime::harness::{Host, ReconcileError, is_namespace_terminating};

@@ -33,7 +33,7 @@ fn a_node_needs_a_key_while_wireguard_is_on() {
 
 #[test]
 fn a_definition_of_another_namespace_needs_sharing() {
-    let message = pintle_util::reason::NETWORK_NOT_SHARED.with([&"network/lan", &"default"]);
+    let message = pintle_reason::NETWORK_NOT_SHARED.with([&"network/lan", &"default"]);
     let fake = cluster(&[
         &POD.waiting("p", "ContainerCreating", ""),
         &event("pod-p", "FailedCreatePodSandBox", &message),

@@ -315,7 +315,7 @@ fn a_lost_node_outweighs_the_last_status_of_its_pod() {
 
 #[test]
 fn a_node_that_is_behind_explains_a_pod_that_has_not_started() {
-    let message = pintle_util::reason::BEHIND.with([&"20s", &"1.1MiB", &"117.2KiB"]);
+    let message = pintle_reason::BEHIND.with([&"20s", &"1.1MiB", &"117.2KiB"]);
     let condition =
         format!("conditions: [{{type: StateBehind, status: 'True', message: '{message}'}}, ");
     let behind = node("n1", "", "True").replace("conditions: [", &condition);
@@ -338,7 +338,7 @@ fn a_node_that_is_behind_explains_a_pod_that_has_not_started() {
 
 #[test]
 fn a_failed_pull_is_explained_with_the_other_nodes_in_mind() {
-    use pintle_util::reason;
+    use pintle_reason as reason;
 
     for (peers, advice) in [
         (
@@ -368,7 +368,7 @@ fn a_failed_pull_is_explained_with_the_other_nodes_in_mind() {
 #[test]
 fn a_registrys_refusal_is_not_taken_for_an_outage() {
     let message =
-        pintle_util::reason::PULL_REFUSED.with([&"412 Precondition Failed: signature not found"]);
+        pintle_reason::PULL_REFUSED.with([&"412 Precondition Failed: signature not found"]);
     let fake = cluster(&[&POD.waiting("p", "ErrImagePull", &message)]);
     let answer = serde_json::to_value(ask(&fake, "pod/p")).unwrap();
     let next = answer["causes"][0]["next"].to_string();
