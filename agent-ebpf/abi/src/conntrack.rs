@@ -3,8 +3,8 @@
 //! A connection's record is one entry of [`Table::Connections`](crate::table::Table) for each direction. The flags of an
 //! entry say what its sender has sent, and a [`Pair`] of them gives the [`Phase`] and the timeout.
 //!
-//! Release 0.4.0 uses the same entries during an upgrade and after a rollback. It overwrites the bits from [`LAST`] on,
-//! which clears [`CURRENT`].
+//! The entries of release 0.4.0 are adopted in place. It has overwritten the bits from [`LAST`] on, so they lack
+//! [`CURRENT`].
 
 #[cfg(test)]
 mod tests;

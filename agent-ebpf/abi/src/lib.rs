@@ -112,8 +112,7 @@ pub const MAX_OPEN: u32 = 65_536;
 pub const MAX_LOADS: u32 = 4_096;
 /// Clients whose backend is remembered for a Service with session affinity.
 pub const MAX_AFFINITIES: u32 = 16_384;
-/// Capacity of [`map::FLOWS`] and [`map::POD_FLOWS`], unless an earlier release has created them. After a rollback, 0.4.0
-/// replaces maps of this size.
+/// Capacity of [`map::FLOWS`] and [`map::POD_FLOWS`], unless an earlier release has created them.
 pub const MAX_FLOWS: u32 = 64;
 /// Datagrams in fragments whose ports are remembered; the least recently used go first.
 pub const MAX_FRAGMENTS: u32 = 2_048;

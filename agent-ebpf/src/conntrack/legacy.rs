@@ -1,7 +1,5 @@
 //! Takes over connections from the LRU maps of earlier releases. Release 0.4.0 has its handshakes and closed connections
-//! there, and 0.3.0 all of them. The agent adopts the idle ones, and then removes the entries that have no record.
-//!
-//! For a rollback, the maps also get a [copy](keep_reply) of some new records.
+//! there, and 0.3.0 all of them. The agent adopts the idle ones, and then empties the maps.
 
 use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 use aya_ebpf::macros::map;
@@ -9,8 +7,8 @@ use aya_ebpf::maps::LruHashMap;
 use pintle_ebpf_abi::conntrack::{CURRENT, EVICTABLE, HAS_LEGACY, UDP_TIMEOUT};
 use pintle_ebpf_abi::table::{Table, UNOWNED};
 use pintle_ebpf_abi::{
-    ESTABLISHED, FINISHED, Flow, FlowKey, LAST, MAX_FLOWS, OF_POD, OPENING, ROUTE_FLAGS, THROUGH,
-    TICK, UNTOUCHED,
+    ESTABLISHED, FINISHED, Flow, FlowKey, LAST, MAX_FLOWS, OF_POD, OPENING, ROUTE_FLAGS, TICK,
+    UNTOUCHED,
 };
 
 use super::record::{Entry, reply_flow};
@@ -58,30 +56,6 @@ fn ticks() -> u32 {
 #[inline(always)]
 fn is_live(flow: &Flow) -> bool {
     flow.goes_on() || ticks().wrapping_sub(flow.flags >> LAST) & (u32::MAX >> LAST) <= IDLE
-}
-
-/// Copies the reply direction of a new record whose replies come to the client's own port.
-///
-/// The agent of 0.4.0 removes the two entries of an expired record at different times. A client that reuses its port in
-/// between gets no new reply entry: the programs drop the old one at the first reply, and rely on its copy in the LRU map.
-#[inline(always)]
-pub(super) fn keep_reply(key: &FlowKey, back: &FlowKey, flags: u32) {
-    if flags & THROUGH == 0 && is_present() {
-        copy_reply(key, back, flags);
-    }
-}
-
-/// A global function, which the verifier checks once.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn copy_reply(key: &FlowKey, back: &FlowKey, flags: u32) -> u32 {
-    let (Some(key), Some(back)) = (checked(key), &checked(back).map(copy)) else {
-        return 0;
-    };
-    // The copy has expired already, so it holds no port and is never imported. A time of 0 would mean that it is open.
-    let expired = (ticks().wrapping_sub(IDLE + 2) | 1) << LAST;
-    let flow = &reply_flow(key, flags & ROUTE_FLAGS | expired);
-    u32::from(flows(flags).insert(back, flow, 0).is_ok())
 }
 
 /// Whether such a connection has the tuple.

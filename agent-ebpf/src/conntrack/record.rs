@@ -178,7 +178,6 @@ pub(crate) extern "C" fn create_record(new: &mut Translation, end: u32) -> u32 {
     };
     if table::insert_uncounted(Table::Connections, key, &entry) == Some(1) {
         queue::push(key, original, entry.expires, OPENING);
-        legacy::keep_reply(key, back, flags);
         return CREATED;
     }
     let winner = get(key).filter(|it| (it.value.flags ^ flags) & OF_POD == 0);

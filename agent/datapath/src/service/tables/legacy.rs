@@ -72,18 +72,12 @@ impl Tables {
         Ok(self.layout(map::FLOWS)?.capacity > MAX_FLOWS)
     }
 
-    /// Removes the entries that have no record, once the earlier release's programs are gone and what was not adopted has
-    /// timed out. The others end with their record, and 0.4.0 needs them after a rollback.
+    /// Empties the maps, once the earlier release's programs are gone and what was not adopted has timed out.
     pub(crate) fn clear_legacy(&self) -> Result<(), MapError> {
         let (mut recent, mut all) = (self.recent()?, Vec::new());
         recent.each(|key, flow| all.push((key, flow)))?;
-        let table = self.open(Table::Connections)?;
-        for (key, flow) in all {
-            if table.get::<Flow>(&key)?.is_none() {
-                recent.remove(&key, &flow)?;
-            }
-        }
-        Ok(())
+        all.iter()
+            .try_for_each(|(key, flow)| recent.remove(key, flow))
     }
 
     /// Enters the established TCP connections that only the LRU maps have. Quiet ones would not promote themselves.

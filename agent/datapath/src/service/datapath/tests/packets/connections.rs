@@ -4,9 +4,9 @@ mod reuse;
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use pintle_ebpf_abi::conntrack::{CONNTRACK, FIN, HAS_LEGACY, PART_SIZE, PSH, RST};
+use pintle_ebpf_abi::conntrack::{CONNTRACK, CURRENT, FIN, HAS_LEGACY, PART_SIZE, PSH, RST};
 use pintle_ebpf_abi::table::{Counter, OWNER_SHIFT, Table as Kind, Tracked, owner};
-use pintle_ebpf_abi::{LAST, OPENING, TCP_TIMEOUT};
+use pintle_ebpf_abi::{ESTABLISHED, LAST, OPENING, ROUTE_FLAGS, SEEN, TCP_TIMEOUT};
 
 use super::*;
 use crate::observe::crowding;
@@ -413,6 +413,13 @@ fn connections_of_earlier_releases_are_adopted() {
         evict(programs);
         assert!(old.talks(1_026) && new.talks(port));
 
+        // An adopted connection needs its LRU entries no longer.
+        let flows: TypedMap<FlowKey, Flow> = pinned(programs, map::FLOWS);
+        assert_eq!(flows.keys().count(), 4);
+        tables.clear_legacy().unwrap();
+        assert_eq!(flows.keys().count(), 0);
+        assert!(old.talks(1_026));
+
         // A handshake of 0.4.0 goes on, and its LRU entries end with its record.
         configure(programs, HAS_LEGACY, 1);
         let ticks = (u64::from(monotonic_seconds().unwrap()) - 1) * 1_000_000_000
@@ -430,39 +437,27 @@ fn connections_of_earlier_releases_are_adopted() {
     });
 }
 
-/// After a rollback, 0.4.0 may drop the record's reply entry in a new connection's handshake, and then uses the copy.
+/// Release 0.4.0 keeps the time of the last renewal where this one has its state and a sequence number.
 #[test]
-fn a_local_backends_replies_have_a_copy_for_the_last_release() {
-    with_service("connections-rollback", |programs| {
-        let [fresh, remote, local] = [1, 2, 3].map(|it| Client::new(programs, it));
-        let copy = |client: Client<'_>| {
-            client.send(SYN);
-            client.entry().unwrap().value.reverse(TCP.into())
-        };
-        let flows: TypedMap<FlowKey, Flow> = pinned(programs, map::FLOWS);
-        let get = |key: FlowKey| flows.get(&key.to_bytes(), 0).ok().map(Flow::from_bytes);
-        configure(programs, HAS_LEGACY, 1);
-        assert_eq!(get(copy(remote)), None);
-
-        let pod = Pod {
-            ifindex: 1,
-            ..Pod::default()
-        };
-        let mut loaded = programs.data_path.inner.loaded.lock();
-        let pods = &mut loaded.maps.pods;
-        pods.insert(wire(BACKEND), pod.to_bytes(), 0).unwrap();
-        drop(loaded);
-        let (back, tables) = (copy(local), tables(programs));
-        tables.clear_legacy().unwrap();
-        let kept = get(back).unwrap();
-        assert_eq!(kept.reverse(TCP.into()), local.key());
-        assert!(!kept.goes_on());
-        expire(programs);
+fn records_of_the_fourth_release_are_adopted_in_place() {
+    with_service("connections-in-place", |programs| {
+        let client = Client::new(programs, 1);
+        let port = client.connect().unwrap();
+        let tables = tables(programs);
+        let mut table = tables.open(Kind::Connections).unwrap();
+        let back = client.entry().unwrap().value.reverse(TCP.into());
+        for key in [client.key(), back] {
+            let mut entry: Tracked<Flow> = table.get(&key).unwrap().unwrap();
+            let route = entry.value.flags & ROUTE_FLAGS;
+            entry.value.flags = route | ESTABLISHED | SEEN | 0x1_2345 << LAST;
+            table.remove(&key).unwrap();
+            table.insert(&key, &entry).unwrap();
+        }
         tables.sweep(Kind::Connections).unwrap();
-        tables.clear_legacy().unwrap();
-        assert_eq!(get(back), None);
-
-        configure(programs, HAS_LEGACY, 0);
-        assert_eq!(get(copy(fresh)), None);
+        evict(programs);
+        assert_eq!(client.entry().unwrap().value.flags & CURRENT, 0);
+        assert!(client.talks(port));
+        assert_eq!(client.entry().unwrap().value.flags & CURRENT, CURRENT);
+        assert!(client.seconds_left() >= TCP_TIMEOUT);
     });
 }
