@@ -4,6 +4,7 @@ use std::sync::LazyLock;
 
 use pintle_proto::admin::{Check, Component, Health};
 use pintle_supervisor::{Health as State, Registry, Report};
+use pintle_util::sort::Order as _;
 
 /// Shared by the control plane, the agent and the admin socket.
 pub(crate) static REGISTRY: LazyLock<Registry> = LazyLock::new(Registry::default);
@@ -17,7 +18,7 @@ pub(crate) fn check(reports: &[Report]) -> Check {
         .iter()
         .filter(|it| it.health != State::Running)
         .collect();
-    troubled.sort_by_key(|it| it.health.is_working());
+    troubled.order_by_key(|it| it.health.is_working());
     let shown = troubled.iter().take(SHOWN);
     let mut details: Vec<_> = shown
         .map(|it| format!("{} is {}", it.id, it.health))

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use pintle_agent::remove;
+use pintle_util::sort::Order as _;
 
 use crate::config::INSTANCE_FILE;
 
@@ -35,7 +36,7 @@ pub(crate) fn parts(data_dir: &Path, found: Vec<PathBuf>) -> Result<()> {
     }
     // The state last: without it the next start begins another cluster, which must not find
     // anything of this one.
-    found.sort_by_key(|path| path.ends_with("control-plane"));
+    found.order_by_key(|path| path.ends_with("control-plane"));
     let found: Vec<PathBuf> = found.into_iter().map(set_aside).collect::<Result<_>>()?;
     File::open(data_dir)
         .and_then(|directory| directory.sync_all())

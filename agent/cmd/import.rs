@@ -10,6 +10,7 @@ use pintle_explain::text;
 use pintle_import::{
     Access, Check, Choices, Console, ImportError, Mode, Source, Transfer, Verdict,
 };
+use pintle_util::sort::CollectTree as _;
 
 use crate::explain::{local_kubeconfig, user_kubeconfigs};
 use crate::flags::{Instance, Output};
@@ -166,11 +167,11 @@ async fn check(args: Import, from: Access, choices: Choices) -> Result<i32> {
 /// Returns the exit status.
 pub(crate) async fn run(instance: &Instance, args: Import) -> Result<i32> {
     let choices = Choices {
-        namespaces: args.namespace.iter().cloned().collect(),
-        classes: args.storage_class.iter().cloned().collect(),
-        nodes: args.node.iter().cloned().collect(),
-        waived: args.waive.iter().cloned().collect(),
-        skipped: args.skip.iter().cloned().collect(),
+        namespaces: args.namespace.iter().cloned().collect_tree(),
+        classes: args.storage_class.iter().cloned().collect_tree(),
+        nodes: args.node.iter().cloned().collect_tree(),
+        waived: args.waive.iter().cloned().collect_tree(),
+        skipped: args.skip.iter().cloned().collect_tree(),
     };
     let path = args
         .from

@@ -16,6 +16,7 @@ use jiff::tz::TimeZone;
 use pintle_datapath::observe::view::{FlowRow, Isolation, PolicyRow};
 use pintle_datapath::observe::{Firewall, Outcome, Trace, View};
 use pintle_proto::admin::{Drop, FlowEnd, ListDropsRequest};
+use pintle_util::sort::CollectTree as _;
 use serde::Serialize;
 use serde_json::json;
 
@@ -372,7 +373,7 @@ impl Wanted {
             let counts: serde_json::Map<_, _> = counts
                 .iter()
                 .map(|(reason, count)| (reason.name().to_owned(), json!(count)))
-                .collect();
+                .collect_tree();
             let newest: Vec<_> = newest.iter().map(drop_json).collect();
             return table::print_json(&json!({"counts": counts, "newest": newest}));
         }

@@ -10,6 +10,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use pintle_proto::admin::{Check, Health};
+use pintle_util::sort::Order as _;
 use tracing_appender::non_blocking::{ErrorCounter, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::SubscriberExt;
@@ -89,7 +90,7 @@ fn with_aliases(filter: &str) -> String {
         .map(|it| it.split_once('=').unwrap_or((it, "trace")))
         .filter(|(target, _)| target.starts_with("pintle_") || target.starts_with("pintle::"))
         .collect();
-    directives.sort_by_key(|(target, _)| target.len());
+    directives.order_by_key(|(target, _)| target.len());
     let mut all = Vec::new();
     for (target, level) in directives {
         for (old, new) in ALIASES {

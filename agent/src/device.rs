@@ -35,6 +35,7 @@ use k8s_openapi::api::core::v1::{Node, Pod, PodStatus, ResourceHealth, ResourceS
 use pintle_proto::deviceplugin::registration_server::RegistrationServer;
 use pintle_proto::podresources::pod_resources_lister_server::PodResourcesListerServer;
 use pintle_supervisor::work;
+use pintle_util::sort::CollectTree as _;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -233,7 +234,9 @@ impl Devices {
     pub fn ids(&self, uid: &str, resource: &str) -> std::collections::BTreeSet<String> {
         let ledger = self.0.ledger.borrow();
         let grants = ledger.of(uid).iter().filter(|it| it.resource == resource);
-        grants.flat_map(|it| it.devices.keys().cloned()).collect()
+        grants
+            .flat_map(|it| it.devices.keys().cloned())
+            .collect_tree()
     }
 
     /// Frees the devices of a pod whose sandbox is gone. Idempotent.

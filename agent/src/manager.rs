@@ -25,6 +25,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_supervisor::{contain, contain_sync};
 use pintle_util::backoff::Backoff;
 use pintle_util::error::chain;
+use pintle_util::sort::CollectTree as _;
 use pintle_view::pod::key;
 use pintle_view::resources::allocation::Allocation;
 use pintle_view::static_pod::is_static;
@@ -120,7 +121,7 @@ impl Manager {
     pub async fn run(&mut self, inputs: &mut Inputs, shutdown: CancellationToken) {
         if !std::mem::replace(&mut self.has_started, true) {
             let running = (inputs.list)().into_iter().filter(|sandbox| sandbox.alive);
-            self.adopted = running.map(|sandbox| sandbox.spec.pod_uid).collect();
+            self.adopted = running.map(|sandbox| sandbox.spec.pod_uid).collect_tree();
             self.stop_stale_static_pods(&shutdown);
         }
         loop {
@@ -326,7 +327,7 @@ impl Manager {
             }
         };
         let sandboxes = list();
-        let mut uids: BTreeSet<String> = recorded.into_iter().collect();
+        let mut uids: BTreeSet<String> = recorded.into_iter().collect_tree();
         uids.extend(sandboxes.iter().map(|state| state.spec.pod_uid.clone()));
         uids.extend(self.handles.backends.volumes.managed_pods());
         uids.extend(self.handles.backends.devices.pods());

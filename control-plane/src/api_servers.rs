@@ -35,6 +35,7 @@ use pintle_store::{
     WatchEvent, WatchRequest, prefix_end,
 };
 use pintle_util::formats::SERVER_REGISTRATION;
+use pintle_util::sort::CollectTree as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -211,7 +212,7 @@ pub(crate) fn registrations(
             };
             Some((it.server.parse().ok()?, registration))
         });
-        Ok(members.collect())
+        Ok(members.collect_tree())
     })
 }
 
@@ -263,7 +264,7 @@ pub(crate) async fn known(
         .iter()
         .filter_map(|kv| address(&kv.key))
         .chain([own])
-        .collect())
+        .collect_tree())
 }
 
 /// As agents are told: this server first, at the address `public`.

@@ -17,6 +17,7 @@ use pintle_kube_types::cluster_config::{GROUP, KIND, NAME, RESOURCE, Spec, VERSI
 use pintle_kube_types::{GroupVersionKind, Object, Status};
 use pintle_pki::{ADMIN_GROUP, ADMIN_USER};
 use pintle_proto::admin::{Check, Health};
+use pintle_util::sort::CollectTree as _;
 use tokio::time::timeout;
 
 use self::merge::File;
@@ -53,7 +54,7 @@ impl ConfigFile {
             own: File {
                 server,
                 node: config.node_name.clone(),
-                settings: config.cluster.iter().flat_map(Spec::to_json).collect(),
+                settings: config.cluster.iter().flat_map(Spec::to_json).collect_tree(),
             },
             is_given: config.cluster.is_some(),
             client: client.clone(),

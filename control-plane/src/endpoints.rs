@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use pintle_util::sort::CollectTree as _;
+
 use crate::config::ControlPlaneConfig;
 
 impl ControlPlaneConfig {
@@ -32,7 +34,7 @@ impl ControlPlaneConfig {
         let wildcards = bound.iter().filter(|at| at.ip().is_unspecified());
         let ports = wildcards.map(SocketAddr::port).chain([self.port]);
         let listeners = ports.flat_map(on_all).chain(bound.iter().copied());
-        listeners.filter(|at| at.port() != 0).collect()
+        listeners.filter(|at| at.port() != 0).collect_tree()
     }
 }
 

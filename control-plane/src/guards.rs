@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use pintle_proto::admin::{Check, Health};
+use pintle_util::sort::CollectTree as _;
 
 use crate::api_servers::Announced;
 use crate::config::ControlPlaneConfig;
@@ -16,12 +17,12 @@ pub(crate) fn enabled(config: &ControlPlaneConfig) -> BTreeSet<String> {
         ("strictNetworkPolicy", config.strict_network_policy),
     ];
     let enabled = settings.into_iter().filter(|(_, is_on)| *is_on);
-    enabled.map(|(name, _)| name.to_owned()).collect()
+    enabled.map(|(name, _)| name.to_owned()).collect_tree()
 }
 
 /// `None` if no running server has one of the settings.
 pub(crate) fn check(servers: &[Announced]) -> Option<Check> {
-    let settings: BTreeSet<_> = servers.iter().flat_map(|it| &it.guards).collect();
+    let settings: BTreeSet<_> = servers.iter().flat_map(|it| &it.guards).collect_tree();
     let (mut health, mut hint, mut details) = (Health::Ok, "", Vec::new());
     for setting in settings {
         let names = |is_on| {

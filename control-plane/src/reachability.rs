@@ -18,6 +18,7 @@ use pintle_kube_types::cluster_config::{self, Spec};
 use pintle_kube_types::reachability::{CONDITION, Report, condition_status, is_unreachable};
 use pintle_proto::node::MetricsTarget;
 use pintle_proto::node::open_stream::Target;
+use pintle_util::sort::CollectTree as _;
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -140,7 +141,7 @@ pub(crate) async fn run(client: Client, agents: &dyn NodeProxy, own: String) {
         sessions.retain(|node, _| suspects.contains_key(node.as_str()));
         let concerned = suspects.keys().copied();
         let concerned = concerned.chain(evidence.marked.iter().map(String::as_str));
-        let concerned: BTreeSet<&str> = concerned.collect();
+        let concerned: BTreeSet<&str> = concerned.collect_tree();
         let mut writes = Vec::new();
         for node in concerned.into_iter().filter_map(|it| nodes.get(it)) {
             let mut witnesses = suspects.get(name(&node));

@@ -41,6 +41,7 @@ use pintle_session::{SessionConfig, Sessions};
 use pintle_store::{MEMBER_NAME, Member, SnapshotInfo, StoreError};
 use pintle_supervisor::Supervisor;
 use pintle_transfer::volume_backups::VolumeBackups;
+use pintle_util::sort::Tree as _;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -530,7 +531,7 @@ impl ControlPlane {
         let backups = self.inner.backups.as_ref().map(Backups::status);
         checks.extend(backups.map(|it| self.volume_backups().qualify(it)));
         checks.extend(self.volume_backups().status(jiff::Timestamp::now()));
-        let mut addresses = BTreeSet::from([self.inner.endpoint.to_string()]);
+        let mut addresses = BTreeSet::from_items([self.inner.endpoint.to_string()]);
         addresses.extend(self.inner.servers.borrow().iter().cloned());
         let registration = |address: &String| api_servers::registration(&self.inner.store, address);
         let servers: Vec<_> = addresses.iter().filter_map(registration).collect();

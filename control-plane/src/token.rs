@@ -31,6 +31,7 @@ use pintle_client::{Client, DeleteParams, ListParams};
 use pintle_kube_types::status::Status;
 use pintle_pki::clock;
 use pintle_proto::token::{ID_LENGTH, JoinToken, SECRET_LENGTH, split_credential};
+use pintle_util::sort::{CollectTree as _, Order as _};
 use rand::Rng as _;
 use sha2::{Digest as _, Sha256};
 
@@ -207,7 +208,7 @@ impl JoinTokens {
             .await
             .map_err(TokenError::Api)?;
         let mut tokens: Vec<TokenInfo> = secrets.iter().filter_map(info).collect();
-        tokens.sort_by(|a, b| (a.expires, &a.id).cmp(&(b.expires, &b.id)));
+        tokens.order_by(|a, b| (a.expires, &a.id).cmp(&(b.expires, &b.id)));
         Ok(tokens)
     }
 
@@ -344,7 +345,7 @@ fn secret(token: &JoinToken, role: Role, expires: SystemTime, description: &str)
     ]
     .into_iter()
     .map(|(name, value)| (name.to_owned(), ByteString(value.into_bytes())))
-    .collect();
+    .collect_tree();
     Secret {
         metadata: ObjectMeta {
             name: Some(format!("{NAME_PREFIX}{}", token.id)),

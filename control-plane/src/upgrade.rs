@@ -20,6 +20,7 @@ use pintle_proto::node::{Channel, StreamData, StreamFrame, UpgradeTarget};
 pub use pintle_session::version_skew::minor;
 use pintle_session::{Sessions, node_keys};
 use pintle_store::{Compare, Op, StoreError, Txn};
+use pintle_util::sort::{CollectTree as _, Order as _};
 use prost::Message as _;
 use serde_json::Value;
 use tokio::io::AsyncReadExt as _;
@@ -81,7 +82,7 @@ impl Upgrades {
             server: true,
             version: String::new(),
         }));
-        machines.sort_by_key(|it| (!it.server, it.name == self.node));
+        machines.order_by_key(|it| (!it.server, it.name == self.node));
         Ok(SurveyResponse {
             machines,
             absent_servers,
@@ -103,7 +104,7 @@ impl Upgrades {
         };
         known.retain(|(id, _)| !running.iter().any(|(_, it)| it.server == *id));
         Ok((
-            running.into_iter().map(|(_, it)| it.node).collect(),
+            running.into_iter().map(|(_, it)| it.node).collect_tree(),
             known.into_iter().map(|(_, name)| name).collect(),
         ))
     }

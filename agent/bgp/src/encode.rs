@@ -20,6 +20,7 @@ use netgauze_bgp_pkt::path_attribute::{
 };
 use netgauze_bgp_pkt::update::BgpUpdateMessage;
 use netgauze_iana::address_family::AddressType;
+use pintle_util::sort::Order as _;
 
 use crate::error::Error;
 use crate::peer::{Attributes, Community, Config, Restart};
@@ -115,7 +116,7 @@ pub(crate) fn announce(
         values.push(Value::LargeCommunities(LargeCommunities::new(large)));
     }
     // MP_REACH_NLRI first (RFC 7606, section 5.1), then by type.
-    values.sort_by_key(|it| {
+    values.order_by_key(|it| {
         (
             !matches!(it, Value::MpReach(_)),
             it.path_attribute_type().map(u8::from),

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use pintle_datapath::observe::check::{Finding, Kind, Report, Verdict, check_external};
 use pintle_explain::{Api, ApiError, ApiPath, Resource, text};
 use pintle_proto::admin::CheckNetworkRequest;
+use pintle_util::sort::{CollectTree as _, Order as _};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
@@ -63,7 +64,10 @@ struct Row<'a> {
 
 pub(super) async fn run(instance: &Instance, args: &Check) -> Result<()> {
     let mut reports = collect(instance, args).await?;
-    let external: BTreeSet<_> = reports.iter().flat_map(|it| it.external.clone()).collect();
+    let external: BTreeSet<_> = reports
+        .iter()
+        .flat_map(|it| it.external.clone())
+        .collect_tree();
     if !args.skip_external && !external.is_empty() {
         reports.push(Report {
             node: CLIENT.to_owned(),
@@ -154,7 +158,7 @@ async fn all_nodes(api: Arc<dyn Api>, namespace: Option<&str>) -> Result<Vec<Rep
         });
     }
     let mut reports = requests.join_all().await;
-    reports.sort_by(|a, b| a.node.cmp(&b.node));
+    reports.order_by(|a, b| a.node.cmp(&b.node));
     Ok(reports)
 }
 

@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
+use pintle_util::sort::Order as _;
 use regex::{Captures, Regex};
 use serde_json::Value;
 
@@ -55,7 +56,7 @@ impl Redactor {
                 encoded.push(STANDARD_NO_PAD.encode(&rest[..rest.len() / 3 * 3]));
             }
         }
-        secrets.sort_by_key(|it| Reverse(it.len()));
+        secrets.order_by_key(|it| Reverse(it.len()));
         secrets.dedup();
         encoded.retain(|it| !it.is_empty());
         Self { secrets, encoded }

@@ -11,6 +11,7 @@ use anyhow::{Context, Result, ensure};
 use pintle_supervisor::Supervisor;
 use pintle_util::atomic::{self, Durability};
 use pintle_util::mountinfo::{self, Mount};
+use pintle_util::sort::CollectTree as _;
 
 use crate::config::Settings;
 
@@ -68,10 +69,10 @@ fn drop_in(after: &str, mounts: &[Mount], directories: &[PathBuf]) -> Option<Str
     let is_used = |point: &Path| paths.iter().any(|it| it.starts_with(point));
     let points = mounts.iter().map(|it| it.point.as_path());
     let points = points.filter(|it| it.parent().is_some() && is_used(it));
-    let units: BTreeSet<_> = points.map(mount_unit).collect();
+    let units: BTreeSet<_> = points.map(mount_unit).collect_tree();
     // systemctl quotes a name that has an escape.
     let plain = |name: &str| name.replace(['"', '\\'], "");
-    let after: BTreeSet<_> = after.split_whitespace().map(plain).collect();
+    let after: BTreeSet<_> = after.split_whitespace().map(plain).collect_tree();
     let mut needed = units.iter().map(String::as_str).chain(MARKERS);
     if needed.all(|it| after.contains(&plain(it))) {
         return None;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use pintle_runtime::{ContainerState, ContainerStatus, SandboxState};
+use pintle_util::sort::CollectTree as _;
 use serde_json::{Value, json};
 
 use crate::error::{Result, invalid};
@@ -13,7 +14,7 @@ type Info = BTreeMap<String, String>;
 
 fn verbose(is_wanted: bool, key: &str, value: impl FnOnce() -> Value) -> Info {
     let entry = is_wanted.then(|| (key.to_owned(), value().to_string()));
-    entry.into_iter().collect()
+    entry.into_iter().collect_tree()
 }
 
 /// `pid` is the shim's, which is in all of the sandbox's shared namespaces.

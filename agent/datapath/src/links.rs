@@ -20,6 +20,7 @@ use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, Addres
 use netlink_packet_route::link::{
     InfoKind, InfoPortKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
+use pintle_util::sort::CollectTree as _;
 
 use crate::link_names::is_own_link;
 use crate::netlink::{BALANCED_PROTOCOL, Link, Netlink, NetlinkError, local_address};
@@ -236,7 +237,12 @@ pub struct HostLinks(BTreeMap<u32, HostLink>);
 
 impl FromIterator<HostLink> for HostLinks {
     fn from_iter<T: IntoIterator<Item = HostLink>>(links: T) -> Self {
-        Self(links.into_iter().map(|link| (link.index, link)).collect())
+        Self(
+            links
+                .into_iter()
+                .map(|link| (link.index, link))
+                .collect_tree(),
+        )
     }
 }
 

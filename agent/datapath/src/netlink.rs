@@ -43,6 +43,7 @@ use netlink_packet_route::route::{
 };
 use netlink_packet_route::tc::{TcAttribute, TcHandle, TcMessage, TcOption};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use pintle_util::sort::CollectTree as _;
 use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage,
 };
@@ -178,7 +179,10 @@ pub fn balanced_addresses() -> BTreeSet<Ipv6Addr> {
         tracing::debug!(%error, "failed to list LoadBalancer addresses");
         Vec::new()
     });
-    listed.iter().map(|balanced| balanced.address).collect()
+    listed
+        .iter()
+        .map(|balanced| balanced.address)
+        .collect_tree()
 }
 
 /// One socket in one network namespace.

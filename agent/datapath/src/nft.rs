@@ -37,6 +37,7 @@ use nix::libc::{ARPHRD_ETHER, ARPHRD_LOOPBACK};
 use nix::sys::socket::{setsockopt, sockopt::ReceiveTimeout, sockopt::SndBufForce};
 use nix::sys::time::{TimeVal, TimeValLike};
 use pintle_ebpf_abi::{FIRST_EPHEMERAL_PORT, FIRST_PORT, LOWEST_PORT};
+use pintle_util::sort::Tree as _;
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 
 use crate::cidr::Address;
@@ -162,7 +163,7 @@ pub(crate) fn listing<A: Address>(name: &str, exempt: &[IpAddr]) -> Option<Vec<u
     if exempt.is_empty() {
         return list_table(family, name, 1, 4);
     }
-    let is_intact = nodes::list(family, name).ok()? == BTreeSet::from_iter(exempt);
+    let is_intact = nodes::list(family, name).ok()? == BTreeSet::from_items(exempt);
     list_table(family, name, 2, 6).filter(|_| is_intact)
 }
 

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use pintle_util::sort::CollectTree as _;
 use serde::{Deserialize, Serialize};
 
 use super::digest::Digest;
@@ -81,7 +82,7 @@ impl Access {
     pub(super) fn new(repository: String, granted: &Granted) -> Self {
         let is_private = granted.node.is_empty() && !granted.secret.is_empty();
         let entry = is_private.then(|| (repository, granted.secret.clone()));
-        Self(entry.into_iter().collect())
+        Self(entry.into_iter().collect_tree())
     }
 
     /// Adds what was known of the same image before `record` was stored.

@@ -10,6 +10,7 @@ use std::io;
 use std::path::{Component, Path, PathBuf};
 
 use pintle_host::budget::Budget;
+use pintle_util::sort::Order as _;
 use serde_json::json;
 use tar::EntryType;
 
@@ -253,7 +254,7 @@ fn select<'a>(
             }
         }
         // The name goes to the last one, which is of the lowest variant.
-        suitable.sort_by(|(a, _), (b, _)| b.cmp(a));
+        suitable.order_by(|(a, _), (b, _)| b.cmp(a));
         selected.extend(suitable.into_iter().map(|(_, it)| (it, names.clone())));
     }
     Ok(selected)

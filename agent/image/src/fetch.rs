@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::future::{BoxFuture, try_join_all};
+use pintle_util::sort::{CollectTree as _, Order as _};
 use tokio::sync::Semaphore;
 
 use super::archive::Found;
@@ -128,15 +129,18 @@ impl Fetch<'_> {
         image: &Installation,
     ) -> Result<(), ImageError> {
         let installer = self.installer;
-        let layers: BTreeMap<&Digest, &Descriptor> =
-            manifest.layers.iter().map(|it| (&it.digest, it)).collect();
+        let layers: BTreeMap<&Digest, &Descriptor> = manifest
+            .layers
+            .iter()
+            .map(|it| (&it.digest, it))
+            .collect_tree();
         let mut missing: Vec<(&Descriptor, bool)> = Vec::new();
         for digest in image.missing() {
             let is_present = installer.lease.has_blob(digest) && !image.is_private(digest);
             missing.extend(layers.get(digest).map(|blob| (*blob, is_present)));
         }
         // The largest first, since it takes the longest to unpack.
-        missing.sort_by_key(|(blob, _)| Reverse(blob.size));
+        missing.order_by_key(|(blob, _)| Reverse(blob.size));
         let absent = missing.iter().filter(|(_, is_present)| !is_present);
         let progress = &installer.progress;
         progress(Progress::Resolved {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use pintle_util::sort::CollectTree as _;
 use serde::{Deserialize, Serialize};
 
 use super::error::{ImageError, failed};
@@ -244,11 +245,11 @@ impl ImageStore {
     /// IDs of the images of the node's pods.
     fn wanted(&self) -> BTreeSet<String> {
         let references = self.inner.wanted.lock().as_ref().map(|list| (list.0)());
-        let references: BTreeSet<String> = references.into_iter().flatten().collect();
+        let references: BTreeSet<String> = references.into_iter().flatten().collect_tree();
         references
             .iter()
             .filter_map(|reference| Some(self.lookup(reference)?.id))
-            .collect()
+            .collect_tree()
     }
 }
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use oci_spec::image::ImageConfiguration;
 use parking_lot::Mutex;
 use pintle_host::budget::Budget;
+use pintle_util::sort::Order as _;
 use tokio::sync::Semaphore;
 
 use super::access::{Access, Granted};
@@ -253,7 +254,7 @@ impl Installation {
             let digests = found.documents.iter();
             repo_digests.extend(digests.map(|digest| format!("{}@{digest}", name.name())));
         }
-        repo_digests.sort();
+        repo_digests.order();
         repo_digests.dedup();
         let record = ImageRecord {
             id: found.config.to_string(),

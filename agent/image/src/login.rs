@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use k8s_openapi::api::core::v1::Secret;
+use pintle_util::sort::Order as _;
 use serde::Deserialize;
 
 use super::reference::canonical_registry;
@@ -87,7 +88,7 @@ pub(super) fn matching<'a>(logins: &'a [RegistryLogin], name: &str) -> Vec<&'a R
             host_matches(pattern, canonical_registry(host)) && repository.starts_with(prefix)
         })
         .collect();
-    found.sort_by_key(|&login| std::cmp::Reverse(login.key()));
+    found.order_by_key(|&login| std::cmp::Reverse(login.key()));
     found
 }
 

@@ -5,6 +5,7 @@ use std::path::{Component, Path, PathBuf};
 
 use oci_spec::image::Config;
 use pintle_shim::spec::Mount;
+use pintle_util::sort::Order as _;
 
 /// Program and arguments: `command` replaces the image's entrypoint and command, `args` alone replaces the command.
 pub fn arguments(
@@ -90,7 +91,7 @@ pub fn volumes(image: Option<&Config>, mounts: &[Mount]) -> Vec<PathBuf> {
         .flatten()
         .map(|path| clean(Path::new(path)))
         .collect();
-    paths.sort();
+    paths.order();
     let covered: Vec<PathBuf> = mounts.iter().map(|mount| clean(&mount.target)).collect();
     paths.retain(|path| path.parent().is_some() && !covered.iter().any(|it| path.starts_with(it)));
     paths.dedup_by(|path, above| path.starts_with(above));

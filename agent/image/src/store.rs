@@ -28,6 +28,7 @@ use parking_lot::Mutex;
 use pintle_host::regular;
 use pintle_shim::spec::RootfsSpec;
 use pintle_util::atomic::{self, Durability};
+use pintle_util::sort::{CollectTree as _, Order as _};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
@@ -224,7 +225,7 @@ impl Disk {
             .snapshots
             .values()
             .map(u64::to_string)
-            .collect();
+            .collect_tree();
         for entry in entries(&self.root.join("snapshots"))? {
             let name = entry
                 .file_name()
@@ -395,7 +396,7 @@ impl Disk {
             let known = measured.get(&number).copied();
             (number, known.unwrap_or_else(|| measure(&path)))
         });
-        *measured = current.collect();
+        *measured = current.collect_tree();
         let blobs = measure(&self.root.join("blobs"));
         let cache = measure(&self.cache_dir());
         measured.values().copied().chain([blobs, cache]).sum()
@@ -412,7 +413,7 @@ impl Disk {
         let (visible, private): (Vec<_>, Vec<_>) =
             images.partition(|it| it.is_visible(logins, confirmed));
         let layers = private.iter().flat_map(|it| &it.record.layers);
-        let mut layers: BTreeSet<String> = layers.cloned().collect();
+        let mut layers: BTreeSet<String> = layers.cloned().collect_tree();
         for layer in visible.iter().flat_map(|it| &it.record.layers) {
             layers.remove(layer);
         }
@@ -621,7 +622,7 @@ impl Disk {
             Content::Blob(digest) => Some(digest),
             Content::Snapshot(_) => None,
         }));
-        let used = used.map(|blob| self.blob_path(blob)).collect();
+        let used = used.map(|blob| self.blob_path(blob)).collect_tree();
         self.move_to_ingest("blobs/sha256", &used)
     }
 
@@ -634,7 +635,7 @@ impl Disk {
             .flatten()
             .filter_map(|chain| chain.parse().ok().map(Content::Snapshot))
             .chain(index.leased.keys().cloned())
-            .collect();
+            .collect_tree();
         let is_used = |chain: &Digest| used.contains(&Content::Snapshot(chain.clone()));
         let before = index.snapshots.len();
         index.snapshots.retain(|chain, _| is_used(chain));
@@ -649,7 +650,7 @@ impl Disk {
         let snapshots = self.root.join("snapshots");
         let numbers = index.snapshots.values().chain(index.unsynced.values());
         let used = numbers.map(|n| snapshots.join(n.to_string()));
-        let used = used.chain([self.cache_dir()]).collect();
+        let used = used.chain([self.cache_dir()]).collect_tree();
         self.move_to_ingest("snapshots", &used)
     }
 
@@ -710,7 +711,7 @@ fn merge(into: &mut Vec<String>, from: &[String]) {
             into.push(name.clone());
         }
     }
-    into.sort();
+    into.order();
 }
 
 pub(super) fn make_dir(path: &Path, mode: u32) -> Result<(), ImageError> {

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use pintle_metrics::node::CGROUP_OPERATIONS;
 use pintle_shim::spec::{CgroupSpec, QosClass, Resources};
+use pintle_util::sort::CollectTree as _;
 
 pub use hugetlb::{HugePages, pools};
 pub(crate) use limits::validate;
@@ -187,7 +188,7 @@ impl CgroupTree {
                 .map(str::to_owned)
         })
         .chain(shims.filter_map(|path| path.file_name()?.to_str().map(str::to_owned)))
-        .collect()
+        .collect_tree()
     }
 
     /// Where a new pod's cgroup goes: below its class, or below the parent that it names.

@@ -37,6 +37,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pintle_shim::protocol::{Answer, Call, Event, FdRole, Message};
+use pintle_util::sort::Order as _;
 use tokio::net::unix::pipe;
 use tokio::sync::{broadcast, oneshot};
 use tokio::task::JoinSet;
@@ -507,7 +508,7 @@ impl Runtime {
         let mut pods = files::list_dirs(&self.inner.config.run_dir.join("pods"))?;
         pods.extend(self.inner.config.cgroups.pods());
         pods.extend(self.inner.sandboxes.lock().keys().cloned());
-        pods.sort();
+        pods.order();
         pods.dedup();
         for pod_uid in pods {
             if self.handle(&pod_uid).is_err()

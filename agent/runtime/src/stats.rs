@@ -12,6 +12,8 @@ mod procfs;
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use pintle_util::sort::CollectTree as _;
+
 pub use disk::{DiskMeter, DiskUsage};
 pub use procfs::{boot_time, host, host_network, host_threads, kib_field};
 
@@ -85,7 +87,7 @@ impl SandboxState {
 fn of_pod(cgroup: &Path, ids: &[&str]) -> Option<(Usage, BTreeMap<String, Usage>)> {
     let mut pod = read(cgroup)?;
     let child = |&id: &&str| Some((id.to_owned(), of_container(&cgroup.join(id))?));
-    let children: BTreeMap<_, _> = ids.iter().filter_map(child).collect();
+    let children: BTreeMap<_, _> = ids.iter().filter_map(child).collect_tree();
     let sum = |value: fn(&Usage) -> Option<u64>| {
         let known = children.values().filter_map(value);
         known.reduce(u64::saturating_add)

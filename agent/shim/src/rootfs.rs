@@ -15,6 +15,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Component, Path, PathBuf};
 
+use pintle_util::sort::Order as _;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use rustix::mount::{
     MountAttrFlags, MountFlags, MountPropagationFlags, MoveMountFlags, UnmountFlags,
@@ -74,7 +75,7 @@ pub(crate) fn collect(spec: &ContainerSpec, shm: Option<OwnedFd>) -> Result<Sour
 /// Parents before what is mounted below them.
 fn sorted(mounts: &[Mount]) -> impl Iterator<Item = &Mount> {
     let mut order: Vec<&Mount> = mounts.iter().collect();
-    order.sort_by_key(|mount| mount.target.components().count());
+    order.order_by_key(|mount| mount.target.components().count());
     order.into_iter()
 }
 

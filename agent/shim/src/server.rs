@@ -19,6 +19,7 @@ use std::time::Instant;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use pintle_util::atomic::{self, Durability};
+use pintle_util::sort::CollectTree as _;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::clock;
@@ -327,7 +328,7 @@ impl Server {
                 .containers
                 .iter()
                 .map(|(id, container)| (id.clone(), container.state.clone()))
-                .collect(),
+                .collect_tree(),
         }
     }
 

@@ -12,6 +12,8 @@ use std::io;
 use std::mem::{size_of, zeroed};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
+use pintle_util::sort::Order as _;
+
 /// The C library's constant has a type too small for it.
 const CLONE_INTO_CGROUP: u64 = 0x2_0000_0000;
 
@@ -421,7 +423,7 @@ pub(crate) fn close_files_from(first: u32) {
 /// Closes every descriptor but the standard streams and these.
 pub(crate) fn close_files_except<const N: usize>(kept: [BorrowedFd<'_>; N]) {
     let mut kept = kept.map(|fd| fd.as_raw_fd().cast_unsigned());
-    kept.sort_unstable();
+    kept.order();
     let mut first = 3;
     for fd in kept {
         // SAFETY: the caller uses no other descriptor afterwards. An empty range only fails.

@@ -16,6 +16,7 @@ use std::path::Path;
 
 use nix::sched::{CloneFlags, setns};
 use nix::unistd::{Gid, Pid, Uid, setfsgid, setfsuid};
+use pintle_util::sort::CollectTree as _;
 use rustix::fs::{AtFlags, CWD};
 use rustix::mount::{MountPropagationFlags, MoveMountFlags, OpenTreeFlags};
 
@@ -116,7 +117,7 @@ impl UserNamespace {
         let layers = images.flat_map(|mount| &mount.layers).chain(&rootfs.lowers);
         let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
         rustix::mount::mount_change("/", private).map_err(step("make / private"))?;
-        for layer in layers.collect::<BTreeSet<_>>() {
+        for layer in layers.collect_tree::<BTreeSet<_>>() {
             let clone = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
             let tree = rustix::mount::open_tree(CWD, layer, clone).map_err(step("open a layer"))?;
             self.idmap(tree.as_fd(), layer)?;

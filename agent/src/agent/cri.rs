@@ -16,6 +16,7 @@ use pintle_datapath::reconcile::Networking;
 use pintle_kube_types::networks::{self, DEFAULT_NETWORK, NETWORKS};
 use pintle_macros::async_trait;
 use pintle_supervisor::Supervisor;
+use pintle_util::sort::CollectTree as _;
 use pintle_view::health::{State, Subsystem};
 use pintle_view::{Health, HealthReport};
 
@@ -229,7 +230,7 @@ impl Host for Node {
             (name.clone(), privileged == Some(true))
         });
         Some(PodInfo {
-            privileged: privileged.collect(),
+            privileged: privileged.collect_tree(),
             labels: pod.metadata.labels.clone().unwrap_or_default(),
             annotations: pod.metadata.annotations.clone().unwrap_or_default(),
             ips: ips.flat_map(|it| it.ip.parse()).collect(),

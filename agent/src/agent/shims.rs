@@ -1,6 +1,7 @@
 //! The check of `pintle status` for pods that still run under the shim of an earlier release.
 
 use pintle_proto::admin::{Check, Health};
+use pintle_util::sort::Order as _;
 
 use crate::runtime::{ISOLATING_REVISION, SandboxState};
 
@@ -10,7 +11,7 @@ pub(super) fn check(sandboxes: &[SandboxState]) -> Option<Check> {
         .filter(|it| (it.sandbox.as_ref()).is_some_and(|shim| shim.revision < ISOLATING_REVISION))
         .map(|it| format!("{}/{}", it.spec.namespace, it.spec.name))
         .collect();
-    pods.sort();
+    pods.order();
     (!pods.is_empty()).then(|| Check {
         component: "node".to_owned(),
         name: "outdated shims".to_owned(),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use k8s_openapi::api::core::v1::Pod;
 use pintle_util::error::chain;
+use pintle_util::sort::CollectTree as _;
 use pintle_view::ClusterState;
 use pintle_view::resources::priority;
 use pintle_volumes::VolumeError;
@@ -102,7 +103,7 @@ impl Node<'_> {
 
     /// A pod has no worker before a server has confirmed it, so the pod table alone is incomplete.
     fn members(&self) -> Vec<Member> {
-        let mut uids: BTreeSet<String> = self.uses.keys().cloned().collect();
+        let mut uids: BTreeSet<String> = self.uses.keys().cloned().collect_tree();
         let sandboxes = if let Some(inner) = self.agent() {
             let pods = inner.table.select(|it| !it.is_released);
             uids.extend(pods.iter().map(|it| it.uid().to_owned()));

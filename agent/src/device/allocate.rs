@@ -12,6 +12,7 @@ use pintle_proto::deviceplugin::{
     AllocateRequest, ContainerAllocateRequest, ContainerPreferredAllocationRequest,
     PreferredAllocationRequest,
 };
+use pintle_util::sort::CollectTree as _;
 use pintle_volumes::sockets::client::call_with_backoff;
 
 use super::inventory::Link;
@@ -125,7 +126,7 @@ impl Devices {
         let active = self
             .active_pods()
             .filter_map(|pod| pod.metadata.uid.clone());
-        let active: BTreeSet<String> = active.collect();
+        let active: BTreeSet<String> = active.collect_tree();
         let (inventory, ledger) = (self.0.inventory.borrow(), self.0.ledger.borrow());
         let grants = ledger.of(uid).iter().filter(|it| it.resource == name);
         let held: Vec<&String> = grants.flat_map(|it| it.devices.keys()).collect();
@@ -195,7 +196,7 @@ impl Plan {
         Ok(Grant {
             container: request.container.clone(),
             resource: resource.to_owned(),
-            devices: devices.collect(),
+            devices: devices.collect_tree(),
             pre_start_required: self.plugin.options.pre_start_required,
             edits: response.into(),
         })

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use pintle_proto::deviceplugin::{ContainerAllocateResponse, PreStartContainerRequest};
 use pintle_shim::spec::{ContainerSpec, Device, Mount};
+use pintle_util::sort::CollectTree as _;
 use pintle_volumes::sockets::client::call;
 use serde::{Deserialize, Serialize};
 
@@ -47,8 +48,8 @@ impl From<ContainerAllocateResponse> for Edits {
     /// Of two entries for one container path the first counts, as in the kubelet.
     fn from(response: ContainerAllocateResponse) -> Self {
         let mut edits = Self {
-            env: response.envs.into_iter().collect(),
-            annotations: response.annotations.into_iter().collect(),
+            env: response.envs.into_iter().collect_tree(),
+            annotations: response.annotations.into_iter().collect_tree(),
             cdi_devices: response.cdi_devices.into_iter().map(|it| it.name).collect(),
             ..Self::default()
         };

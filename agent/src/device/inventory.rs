@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pintle_proto::deviceplugin::Device;
+use pintle_util::sort::CollectTree as _;
 use pintle_view::health::Count;
 use tokio::time::Instant;
 
@@ -71,7 +72,8 @@ impl<P> Inventory<P> {
             allocatable: resource.healthy.len(),
         };
         let all = self.iter();
-        all.map(|(name, it)| (name.clone(), count(it))).collect()
+        all.map(|(name, it)| (name.clone(), count(it)))
+            .collect_tree()
     }
 
     /// A device's `health` in a pod's status.
@@ -112,7 +114,7 @@ impl<P> Inventory<P> {
             return false;
         };
         let by_id: BTreeMap<&str, &Device> =
-            devices.iter().map(|it| (it.id.as_str(), it)).collect();
+            devices.iter().map(|it| (it.id.as_str(), it)).collect_tree();
         let healthy = by_id
             .values()
             .filter(|it| it.health == HEALTHY)
@@ -120,7 +122,7 @@ impl<P> Inventory<P> {
                 let nodes = device.topology.iter().flat_map(|it| &it.nodes);
                 (device.id.clone(), nodes.map(|node| node.id).collect())
             });
-        resource.healthy = healthy.collect();
+        resource.healthy = healthy.collect_tree();
         resource.capacity = by_id.len();
         resource.link = Link::Connected(number, plugin.clone());
         true

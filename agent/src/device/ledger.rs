@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::Pod;
 use pintle_kube_types::{Quantity, resource_list};
+use pintle_util::sort::CollectTree as _;
 use serde::{Deserialize, Serialize};
 
 use super::DeviceSet;
@@ -50,7 +51,7 @@ impl Ledger {
         healthy: &DeviceSet,
         counts: impl Fn(&str) -> bool,
     ) -> Picker {
-        let mut free: BTreeSet<String> = healthy.keys().cloned().collect();
+        let mut free: BTreeSet<String> = healthy.keys().cloned().collect_tree();
         let pods = self.0.iter().filter(|(uid, _)| counts(uid));
         let grants = pods.flat_map(|(_, grants)| grants);
         for grant in grants.filter(|grant| grant.resource == resource) {
@@ -137,8 +138,12 @@ impl Picker {
         request: &Request,
         preferred: &[String],
     ) -> Result<BTreeSet<String>, Shortage> {
-        let mut picked: BTreeSet<String> =
-            self.reusable.iter().take(request.count).cloned().collect();
+        let mut picked: BTreeSet<String> = self
+            .reusable
+            .iter()
+            .take(request.count)
+            .cloned()
+            .collect_tree();
         let (requested, available) = (request.count - picked.len(), self.free.len());
         if requested > available {
             return Err(Shortage {

@@ -6,6 +6,8 @@
 use std::fs;
 use std::path::Path;
 
+use pintle_util::sort::CollectTree as _;
+
 use super::rank::Usage;
 use super::threshold::Resource;
 use crate::runtime::stats;
@@ -29,7 +31,7 @@ pub(super) fn usage<'a>(
     let container = |(name, id): (&str, &str)| (name.to_owned(), of(&pod.join(id)));
     Usage {
         total: of(pod),
-        containers: containers.into_iter().map(container).collect(),
+        containers: containers.into_iter().map(container).collect_tree(),
         ..Usage::default()
     }
 }

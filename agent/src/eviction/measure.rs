@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use k8s_openapi::jiff::Timestamp;
 use pintle_kube_types::storage::pod_claims;
+use pintle_util::sort::CollectTree as _;
 use pintle_volumes::Volumes;
 
 use super::cgroup;
@@ -111,7 +112,7 @@ impl Meter {
             let path = self.volumes.writable_path(&entry.pod, &volume.name)?;
             Some((claim, *volumes.recent.get(&path)?))
         });
-        usage.claims = written.collect();
+        usage.claims = written.collect_tree();
         usage.total += usage.claims.values().sum::<u64>();
         usage
     }

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{Pod, ResourceRequirements, Taint};
 use pintle_kube_types::placement::tolerates;
 use pintle_kube_types::quantity::Quantity;
 use pintle_shim::spec::QosClass;
+use pintle_util::sort::CollectTree as _;
 use pintle_view::health::Pressure;
 use pintle_view::resources::{self, CRITICAL_PRIORITY, priority};
 
@@ -118,7 +119,9 @@ pub fn notice(breach: &Breach, pod: &Pod, usage: Option<&Usage>) -> Notice {
     let annotations = annotations.into_iter();
     Notice {
         message: parts.concat(),
-        annotations: annotations.map(|(key, it)| (key.to_owned(), it)).collect(),
+        annotations: annotations
+            .map(|(key, it)| (key.to_owned(), it))
+            .collect_tree(),
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pintle_kube_types::quantity::{Format, Quantity};
+use pintle_util::sort::{CollectTree as _, Tree as _};
 
 /// What the node can run out of. Memory is reclaimed first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -197,7 +198,7 @@ const DEFAULT_TRANSITION: Duration = Duration::from_mins(5);
 impl EvictionSettings {
     /// Checks them and applies the defaults.
     pub fn parse(&self) -> Result<EvictionConfig, ThresholdError> {
-        let mut hard = BTreeMap::from(DEFAULT_HARD);
+        let mut hard = BTreeMap::from_items(DEFAULT_HARD);
         hard.extend(amounts("evictionHard", &self.hard)?);
         let mut min_reclaim = amounts("evictionMinimumReclaim", &self.min_reclaim)?;
         for (signal, like) in [
@@ -271,6 +272,6 @@ fn amounts(
         })?;
         Ok((signal, amount))
     };
-    let parsed: Result<_, String> = given.iter().map(parse).collect();
+    let parsed: Result<_, String> = given.iter().map(parse).collect_tree();
     parsed.map_err(|reason| ThresholdError { setting, reason })
 }

@@ -7,6 +7,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Stdio;
 
+use pintle_util::sort::Order as _;
 use tokio::process::Command;
 
 /// Starts `modprobe` if the device is missing. The feeder finds the device once it exists.
@@ -52,7 +53,7 @@ fn listed(etc: &Path, index: &str) -> Vec<String> {
         .flatten();
     let mut files: Vec<_> = entries.flatten().map(|it| it.path()).collect();
     files.retain(|it| it.extension().is_some_and(|it| it == "conf"));
-    files.sort();
+    files.order();
     let mut modules = Vec::new();
     for text in files.iter().filter_map(|it| fs::read_to_string(it).ok()) {
         let names = text.lines().map(|it| it.trim().replace('-', "_"));

@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 
 use pintle_proto::admin::{Check, Health};
 use pintle_runtime::cgroup::WANTED_CONTROLLERS;
+use pintle_util::sort::Order as _;
 
 /// The line of `pintle status` and `pintle check`.
 pub(crate) fn check(missing: &[&str]) -> Check {
@@ -81,7 +82,7 @@ fn remedy_for(missing: &[&str], command_line: &str, table: &str) -> String {
         }
     };
     let mut steps: Vec<_> = missing.iter().map(step).collect();
-    steps.sort();
+    steps.order();
     steps.dedup();
     steps.join("; ")
 }

@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::Pod;
 use pintle_fencing::record::{self as fencing, is_protected};
 use pintle_reason as reason;
 use pintle_util::error::chain;
+use pintle_util::sort::Order as _;
 use pintle_view::pod::key;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -104,7 +105,7 @@ impl Manager {
     /// The node's pods in admission order: those that were admitted before, then the oldest.
     pub(super) fn admission_order(&self) -> Vec<Arc<Pod>> {
         let mut pods = self.handles.cluster.state.pods();
-        pods.sort_by_cached_key(|pod| {
+        pods.order_by_cached_key(|pod| {
             let meta = &pod.metadata;
             let is_new = !self.is_exempt(meta.uid.as_deref().unwrap_or_default(), pod);
             (is_new, meta.creation_timestamp.as_ref().map(|time| time.0))

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use pintle_shim::spec::QosClass;
+use pintle_util::sort::Order as _;
 use pintle_view::pod::key;
 use pintle_view::resources::{pod_request, priority, qos};
 use pintle_view::static_pod::is_static;
@@ -33,7 +34,7 @@ fn victims<'a>(
     if !fits(&spared) {
         return None;
     }
-    candidates.sort_by_key(|(other, _)| {
+    candidates.order_by_key(|(other, _)| {
         let class = [QosClass::Guaranteed, QosClass::Burstable].map(|it| qos(other) == it);
         Reverse((class, ["memory", "cpu"].map(|it| pod_request(other, it))))
     });

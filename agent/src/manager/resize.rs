@@ -6,6 +6,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 use pintle_kube_types::resize;
 use pintle_shim::spec::QosClass;
+use pintle_util::sort::Order as _;
 use pintle_view::resources;
 use pintle_view::resources::allocation::Allocation;
 
@@ -84,7 +85,7 @@ impl Manager {
             Some((pod.clone(), Share::of(pod), handle.share.clone()?))
         });
         let mut queued: Vec<_> = with_shares.collect();
-        queued.sort_by_key(|(pod, new, old)| {
+        queued.order_by_key(|(pod, new, old)| {
             let is_guaranteed = resources::qos(pod) == QosClass::Guaranteed;
             (
                 new.exceeds(old),

@@ -13,6 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use pintle_kube_types::node_session::BEHIND_CONDITION;
 use pintle_progress::Stalled;
 use pintle_util::backoff::Backoff;
+use pintle_util::sort::Order as _;
 use pintle_view::health::{State, Subsystem};
 use pintle_view::{Clock, ClusterState, ControlPlane, EventSink, Health, RequestError};
 use tokio::sync::{Notify, mpsc, watch};
@@ -471,7 +472,7 @@ impl Heartbeat {
                 size_bytes: i64::try_from(record.size).ok(),
             })
             .collect();
-        images.sort_by_key(|image| std::cmp::Reverse(image.size_bytes));
+        images.order_by_key(|image| std::cmp::Reverse(image.size_bytes));
         images
     }
 }

@@ -13,6 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
 use pintle_kube_types::storage::LOCAL_DISK;
 use pintle_kube_types::{nat, node_features};
+use pintle_util::sort::CollectTree as _;
 use pintle_view::HealthReport;
 use pintle_view::health::Subsystem;
 
@@ -253,7 +254,7 @@ fn resources(facts: &NodeFacts) -> BTreeMap<String, Quantity> {
     ]
     .into_iter()
     .map(|(name, amount)| (name.to_owned(), Quantity(amount)))
-    .collect()
+    .collect_tree()
 }
 
 fn conditions(

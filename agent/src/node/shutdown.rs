@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
+use pintle_util::sort::{CollectTree as _, Tree};
 use pintle_view::resources::CRITICAL_PRIORITY;
 
 use crate::pod::machine::Disruption;
@@ -80,7 +81,10 @@ impl ShutdownPolicy {
 
     /// For `shutdownGracePeriod` and `shutdownGracePeriodCriticalPods`.
     pub fn regular_and_critical(regular: Duration, critical: Duration) -> Self {
-        Self::by_priority([(0, regular), (CRITICAL_PRIORITY, critical)].into())
+        Self::by_priority(Tree::from_items([
+            (0, regular),
+            (CRITICAL_PRIORITY, critical),
+        ]))
     }
 
     /// For `shutdownGracePeriodByPodPriority`.
@@ -90,7 +94,7 @@ impl ShutdownPolicy {
             (lowest, Group { grace, total })
         });
         Self {
-            groups: groups.collect(),
+            groups: groups.collect_tree(),
             is_configured: true,
         }
     }

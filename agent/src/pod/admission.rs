@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{Node, Pod, PodSpec};
 use pintle_kube_codec::Codec;
 use pintle_kube_types::{Quantity, device_claims, placement, resize, resource_list};
+use pintle_util::sort::CollectTree as _;
 
 /// Resources that are checked first, in the kubelet's order. The others follow by name.
 const FIRST: [&str; 4] = ["pods", "cpu", "memory", "ephemeral-storage"];
@@ -81,7 +82,7 @@ impl Share {
             .map(|(name, quantity)| (name.clone(), amount(name, quantity)))
             .chain([("pods".to_owned(), 1)]);
         Self {
-            requests: requests.collect(),
+            requests: requests.collect_tree(),
             ports: host_ports(spec),
         }
     }

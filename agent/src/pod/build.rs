@@ -13,6 +13,7 @@ use pintle_shim::spec::{
     CgroupSpec, ContainerSpec, IdRange, Mount, RootfsSpec, SandboxSpec, Seccomp, UserSpec,
     default_masked_paths, default_readonly_paths,
 };
+use pintle_util::sort::CollectTree as _;
 use pintle_view::pod::{HOST_NAME_MAX, is_host_network, kernel_host_name};
 use pintle_view::resources::{self, NodeResources};
 
@@ -89,7 +90,7 @@ pub fn sandbox(
             .into_iter()
             .flatten()
             .map(|sysctl| (normalize(&sysctl.name), sysctl.value.clone()))
-            .collect(),
+            .collect_tree(),
         cgroup: CgroupSpec {
             qos: plan.qos,
             resources: plan.cgroup.clone(),

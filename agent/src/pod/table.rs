@@ -9,6 +9,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use parking_lot::{Mutex, RwLock};
 use pintle_proto::admin::PodSummary;
+use pintle_util::sort::Order as _;
 use tokio::sync::watch;
 
 use crate::pod::journey::Journeys;
@@ -128,7 +129,7 @@ impl PodTable {
             .values()
             .map(|entry| entry.summary.clone())
             .collect();
-        list.sort_by(|one, other| {
+        list.order_by(|one, other| {
             (&one.namespace, &one.name).cmp(&(&other.namespace, &other.name))
         });
         list

@@ -8,6 +8,7 @@ use futures_util::stream::FuturesUnordered;
 use pintle_proto::node::departure_client::DepartureClient;
 use pintle_proto::node::{DepartingMember, DepartureRequest, DepartureResponse};
 use pintle_util::error::chain;
+use pintle_util::sort::Order as _;
 use pintle_view::checkpoint;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -56,7 +57,7 @@ impl Departure {
             list.lines().map(str::to_owned).collect()
         };
         servers.extend(more);
-        servers.sort();
+        servers.order();
         servers.dedup();
         Ok(Self {
             agent_dir: agent_dir.to_owned(),

@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use pintle_proto::node::{Change, Delta, Resource};
 use pintle_proto::pieces::{DIGEST_BYTES, MAX_KNOWN_OBJECTS, MIN_KNOWN_BYTES};
+use pintle_util::sort::Order as _;
 use pintle_view::ClusterState;
 use sha2::{Digest as _, Sha256};
 
@@ -53,7 +54,7 @@ impl Known {
     pub(super) fn offer(&mut self, state: &ClusterState) -> Bytes {
         self.load(state);
         let mut objects: Vec<_> = self.objects.values().collect();
-        objects.sort_unstable_by_key(|(_, object)| Reverse(object.len()));
+        objects.order_by_key(|(_, object)| Reverse(object.len()));
         objects.truncate(MAX_KNOWN_OBJECTS);
         objects.iter().flat_map(|(digest, _)| *digest).collect()
     }

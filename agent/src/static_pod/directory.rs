@@ -11,6 +11,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use pintle_inotify::DirectoryWatch;
+use pintle_util::sort::{CollectTree as _, Order as _};
 use pintle_view::static_pod::{FILE, annotation, is_static};
 use tokio::time::timeout;
 
@@ -80,7 +81,7 @@ impl Directory {
             Some((file, Arc::new(pod)))
         });
         Self {
-            pods: recorded.collect(),
+            pods: recorded.collect_tree(),
             path,
             node,
             watch: DirectoryWatch::default(),
@@ -103,7 +104,7 @@ impl Directory {
         }
         self.watch.commit("static pod manifests");
         let pods = self.pods.values();
-        scan.pods = pods.map(|pod| (key(pod), pod.clone())).collect();
+        scan.pods = pods.map(|pod| (key(pod), pod.clone())).collect_tree();
         scan
     }
 
@@ -116,7 +117,7 @@ impl Directory {
                 files.push(entry.path());
             }
         }
-        files.sort();
+        files.order();
         Ok(files)
     }
 
@@ -146,7 +147,7 @@ impl Directory {
             found.extend(pod.map(|pod| (path, pod, known)));
         }
         // Of two files that declare the same name, the one that had it before keeps it.
-        found.sort_by_cached_key(|(_, pod, known)| known.as_deref().map(key) != Some(key(pod)));
+        found.order_by_cached_key(|(_, pod, known)| known.as_deref().map(key) != Some(key(pod)));
         let mut owners: HashMap<String, PathBuf> = HashMap::new();
         let mut pods = BTreeMap::new();
         for (path, pod, known) in found {

@@ -5,6 +5,8 @@
 
 use std::collections::HashMap;
 
+use pintle_util::sort::Order as _;
+
 use super::exposition::Number::{Integer, Nanos};
 use super::exposition::{Exposition, Number, time};
 use super::sampler::{Measured, Snapshot};
@@ -96,7 +98,7 @@ fn row<'a>(
 
 fn with<'a>(labels: &Labels<'a>, more: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
     let mut all = [&labels[..], more].concat();
-    all.sort_unstable();
+    all.order();
     all
 }
 

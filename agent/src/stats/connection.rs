@@ -13,6 +13,7 @@ use pintle_datapath::service::has_dual_stack_listener;
 use pintle_host::regular;
 use pintle_kube_types::cluster_dns;
 use pintle_kube_types::connection::{Check, Outcome, Stage};
+use pintle_util::sort::CollectTree as _;
 
 use super::query::{parse_protocol, parse_value, required};
 use super::{PageError, Sources, sockets};
@@ -56,7 +57,7 @@ pub(super) fn hop(sources: &Sources, query: &str) -> Result<Vec<u8>, PageError> 
         from,
         to,
         protocol,
-        pods: shims.keys().copied().collect(),
+        pods: shims.keys().copied().collect_tree(),
         has_plugins: network.has_netkit().is_none(),
         paths: &checker.paths,
         socket: &|pod, mut to| {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use pintle_datapath::link_names::is_own_link;
+use pintle_util::sort::Order as _;
 use tokio::sync::Mutex;
 use tokio::task::JoinError;
 
@@ -128,7 +129,7 @@ impl State {
         let all_pods = self.all_pods(&root, &node);
         let mut sandboxes = self.runtime.list();
         // After a forced deletion two pods can have one name. The newer one is reported.
-        sandboxes.sort_by_key(|sandbox| sandbox.created_at);
+        sandboxes.order_by_key(|sandbox| sandbox.created_at);
         let mut pods = BTreeMap::new();
         for pod in sandboxes.iter().filter_map(|sandbox| self.pod(sandbox)) {
             let summary = &pod.entry.summary;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use pintle_util::sort::CollectTree as _;
 use serde_json::json;
 
 use super::PageError;
@@ -56,7 +57,7 @@ fn parse(table: &str, wanted: &str) -> BTreeSet<SocketAddr> {
         let port = u16::from_str_radix(port, 16).ok()?;
         Some(SocketAddr::new(ip(address)?, port))
     };
-    table.lines().filter_map(socket).collect()
+    table.lines().filter_map(socket).collect_tree()
 }
 
 /// The kernel prints an address as 32-bit words in the host's byte order.

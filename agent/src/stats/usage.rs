@@ -2,6 +2,7 @@
 //!
 //! The kubelet has no such page. The API server reads it for `metrics.k8s.io`, so that it needs no history.
 
+use pintle_util::sort::CollectTree as _;
 use serde_json::{Map, Value, json};
 
 use super::sampler::{Measured, Pod, Snapshot};
@@ -28,6 +29,6 @@ fn pod(pod: &Pod) -> Option<(String, Value)> {
 }
 
 pub(super) fn page(snapshot: &Snapshot) -> Value {
-    let pods: Map<_, _> = snapshot.pods.iter().filter_map(pod).collect();
+    let pods: Map<_, _> = snapshot.pods.iter().filter_map(pod).collect_tree();
     json!({"node": figures(&snapshot.node), "pods": pods})
 }

@@ -12,6 +12,7 @@ use pintle_kube_types::qos::QosClass;
 use pintle_kube_types::resize;
 use pintle_reason::{PULL_BACKOFF, REJECTED};
 use pintle_util::duration;
+use pintle_util::sort::Order as _;
 
 use crate::pod::machine::{
     ContainerFacts, Facts, ID_SCHEME, Image, ImageFailure, Life, Machine, RESTARTING_ALL, Role,
@@ -111,7 +112,7 @@ pub fn pod_status(machine: &Machine, host: &HostAddresses, now: Timestamp) -> Po
         &mut status.ephemeral_container_statuses,
     ];
     for list in lists.into_iter().flatten() {
-        list.sort_by(|one, other| one.name.cmp(&other.name));
+        list.order_by(|one, other| one.name.cmp(&other.name));
     }
     // The kubelet reports only why it rejects a pod, so kubectl shows the reason.
     let message = status.message.as_deref().unwrap_or_default();

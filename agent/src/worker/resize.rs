@@ -2,6 +2,7 @@
 //! more than the pod's: the pod grows first and shrinks last, and containers shrink before others grow.
 
 use pintle_util::error::chain;
+use pintle_util::sort::Order as _;
 use pintle_view::resources;
 
 use super::Worker;
@@ -117,7 +118,7 @@ impl Cgroups<'_> {
         widest.memory_max = wider(widest.memory_max, whole.memory_max);
         widest.cpu_quota = wider(widest.cpu_quota, whole.cpu_quota);
         self.write(pod, &widest).await?;
-        parts.sort_by_key(|(target, now)| {
+        parts.order_by_key(|(target, now)| {
             let new = &target.resources;
             (
                 wider(new.memory_max, now.memory_max) != now.memory_max,

@@ -9,6 +9,7 @@ use pintle_control_plane::upgrade::minor;
 use pintle_explain::text;
 use pintle_proto::admin::{Machine, SurveyResponse, UpgradeState};
 use pintle_util::error::chain;
+use pintle_util::sort::Order as _;
 use tokio::time::{Instant, sleep};
 
 use crate::error::Error::{self, Transient};
@@ -262,7 +263,7 @@ impl Roll<'_> {
         self.record("rolling back".to_owned(), hint, false).await?;
         reports.reverse();
         // An unhealthy server would hold up the others.
-        reports.sort_by_key(|(machine, it)| !(machine.server && it.problem.is_some()));
+        reports.order_by_key(|(machine, it)| !(machine.server && it.problem.is_some()));
         self.clear(&reports).await?;
         for (machine, Report { build, record, .. }) in &reports {
             if record.is_none() && from.as_ref().is_some_and(|it| !it.is_same_release(build)) {

@@ -23,6 +23,7 @@ use pintle_kube_codec::Codec;
 use pintle_kube_types::cluster_policy::{self, ClusterPolicy};
 use pintle_kube_types::node_session::NetworkSettings;
 use pintle_proto::node::{Change, Delta, Resource};
+use pintle_util::sort::CollectTree as _;
 use tokio::sync::{mpsc, watch};
 
 use crate::journal::{Changes, Cursor, Journal};
@@ -469,7 +470,7 @@ fn missing<T>(
         .iter()
         .filter(|change| change.resource() == resource && !change.object.is_empty())
         .map(|change| change.key.as_str())
-        .collect();
+        .collect_tree();
     let gone: Vec<String> = objects
         .keys()
         .filter(|key| !named.contains(key.as_str()))

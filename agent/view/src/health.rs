@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use pintle_proto::admin::{self, Check};
+use pintle_util::sort::CollectTree as _;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -272,7 +273,7 @@ impl Health {
             let valid = stored
                 .iter()
                 .filter(|name| in_use.is_some_and(|all| all.contains(*name)));
-            let now: (BTreeSet<String>, bool) = (valid.cloned().collect(), !stored.is_empty());
+            let now: (BTreeSet<String>, bool) = (valid.cloned().collect_tree(), !stored.is_empty());
             let changed = report.volumes_reported != now.0 || report.has_stored_volumes != now.1;
             (report.volumes_reported, report.has_stored_volumes) = now;
             changed

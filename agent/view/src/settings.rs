@@ -6,6 +6,7 @@ use pintle_kube_types::balancing::Forwarding;
 use pintle_kube_types::cluster_dns::ClusterDns;
 use pintle_kube_types::node_session::NetworkSettings;
 use pintle_proto::node::NodeSettings;
+use pintle_util::sort::CollectTree as _;
 
 /// By BGP neighbor.
 pub(crate) type Passwords = BTreeMap<String, Vec<u8>>;
@@ -41,7 +42,7 @@ impl Settings {
         }
         let passwords = sent.bgp_passwords.iter();
         let passwords = passwords.map(|(name, it)| (name.clone(), it.to_vec()));
-        settings.bgp_passwords = passwords.collect();
+        settings.bgp_passwords = passwords.collect_tree();
         Some(settings)
     }
 

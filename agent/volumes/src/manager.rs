@@ -35,6 +35,7 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use pintle_reason as reason;
 use pintle_util::backoff::Backoff;
+use pintle_util::sort::CollectTree as _;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, timeout_at};
@@ -173,7 +174,7 @@ impl Shared {
     fn report_in_use(&self, state: &State) {
         let volumes = state.volumes.iter();
         let attachable = volumes.filter(|(_, entry)| entry.machine.volume.attachable);
-        let names = attachable.map(|(name, _)| name.clone()).collect();
+        let names = attachable.map(|(name, _)| name.clone()).collect_tree();
         self.health.set_volumes_in_use(names);
     }
 }

@@ -21,6 +21,7 @@ use k8s_openapi::jiff::Timestamp;
 use pintle_host::budget::Budget;
 use pintle_image::process::clean;
 use pintle_shim::spec::Mount;
+use pintle_util::sort::Order as _;
 use pintle_view::pod::volumes;
 use pintle_view::{Clock, ClusterState, ControlPlane, resources};
 
@@ -283,7 +284,7 @@ impl Volumes {
             });
         }
         // Mounts on top of mounts come later.
-        mounts.sort_by_cached_key(|mount| clean(&mount.target).components().count());
+        mounts.order_by_cached_key(|mount| clean(&mount.target).components().count());
         let payloads: Vec<PathBuf> = volumes(pod)
             .filter(|volume| is_payload(pod, &volume.name))
             .map(|volume| self.memory_path(uid, &volume.name))

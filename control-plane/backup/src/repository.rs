@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use jiff::Timestamp;
 use pintle_progress::Progress;
 use pintle_store::{SnapshotInfo, StoreError, verify_snapshot_from};
+use pintle_util::sort::Order as _;
 use tokio_util::sync::CancellationToken;
 
 use crate::catalog::{self, Backup};
@@ -109,7 +110,7 @@ impl Repository {
             let files = self.entries(&cluster)?.files.into_iter();
             backups.extend(files.filter_map(|(file, bytes)| self.parse(&cluster, &file, bytes)));
         }
-        backups.sort();
+        backups.order();
         Ok(backups)
     }
 
@@ -187,7 +188,7 @@ impl Repository {
                 self.discard(&format!("{cluster}/{file}"));
             }
         }
-        older.sort();
+        older.order();
         let mut backup = name(older.last());
         let path = self.path(&backup);
         let written = self.storage.write(&path, &mut |out| {

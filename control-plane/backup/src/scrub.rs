@@ -17,6 +17,7 @@ use jiff::Timestamp;
 use pintle_store::StoreError;
 use pintle_util::error::chain;
 use pintle_util::formats::BACKUP_CHECKS;
+use pintle_util::sort::{CollectTree as _, Order as _};
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::Backup;
@@ -102,7 +103,7 @@ fn due<'a>(files: &'a [File], record: &Record, sample: Option<(i64, Duration)>) 
     let recent = now.saturating_sub(max_age)..=now;
     let total: u64 = files.iter().map(|it| it.bytes).sum();
     let mut budget = total.div_ceil(ROUNDS).max(MIN_SAMPLE_BYTES);
-    known.sort_by_key(|it| last_read(it));
+    known.order_by_key(|it| last_read(it));
     for file in known {
         if METADATA.iter().any(|it| file.path.starts_with(it)) {
             due.push(file);
@@ -119,7 +120,7 @@ impl Repository {
     pub fn damaged(&self, cluster: &str) -> Result<BTreeSet<String>, BackupError> {
         let files = self.entries(&format!("{cluster}/checks"))?.files;
         let names = files.iter().filter_map(|(it, _)| it.strip_suffix(MARKER));
-        Ok(names.map(str::to_owned).collect())
+        Ok(names.map(str::to_owned).collect_tree())
     }
 
     /// Has the next backup read the whole repository and repair it. The marker is empty, so it fits a full disk.
@@ -169,7 +170,7 @@ impl Repository {
         }
         record.since_damage = is_marked;
         let files = self.hashed_files(&root)?;
-        let present: BTreeSet<_> = files.iter().map(File::key).collect();
+        let present: BTreeSet<_> = files.iter().map(File::key).collect_tree();
         let mut known = record.read.keys();
         if scrub == Scrub::Abandoned
             && !files.is_empty()
@@ -239,7 +240,7 @@ impl Repository {
     pub fn snapshots(&self, cluster: &str, name: &str) -> Result<BTreeSet<String>, BackupError> {
         let listing = self.entries(&format!("{}/snapshots", root(cluster, name)))?;
         let names = listing.files.into_iter().map(|(file, _)| file);
-        Ok(names.filter(|it| it.len() == ID_DIGITS).collect())
+        Ok(names.filter(|it| it.len() == ID_DIGITS).collect_tree())
     }
 
     fn load_checks(&self, path: &str) -> Result<Record, BackupError> {

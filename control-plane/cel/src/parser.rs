@@ -1,5 +1,7 @@
 //! Parses tokens into a syntax tree of bounded height, and prints errors as cel-go does.
 
+use pintle_util::sort::Order as _;
+
 use crate::lexer::{self, Issue, Literal, Token, TokenKind};
 use crate::types::RESERVED;
 
@@ -19,7 +21,7 @@ const EXPECTING_OPERAND: &str = "{'[', '{', '(', '.', '-', '!', 'true', 'false',
 pub(crate) fn report(source: &str, mut issues: Vec<Issue>) -> String {
     let truncated = issues.len().saturating_sub(MAX_ISSUES);
     issues.truncate(MAX_ISSUES);
-    issues.sort_by_key(|issue| issue.at);
+    issues.order_by_key(|issue| issue.at);
     let mut lines = Vec::new();
     for Issue { at, message } in issues {
         let Some(at) = at else {

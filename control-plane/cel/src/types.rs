@@ -4,6 +4,8 @@ use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 
+use pintle_util::sort::Order as _;
+
 /// A CEL type. Cheap to clone. `==` ignores sizes and list types; `Display` is cel-go's: `list(string)`.
 #[derive(Clone, Debug)]
 pub struct Type {
@@ -153,7 +155,7 @@ impl Type {
             .into_iter()
             .map(|(name, of)| (name.into(), of))
             .collect();
-        fields.sort_by(|a, b| a.0.cmp(&b.0));
+        fields.order_by(|a, b| a.0.cmp(&b.0));
         Self::of(Kind::Object(Arc::new(Object {
             name: name.into(),
             fields,

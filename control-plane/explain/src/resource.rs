@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 use std::fmt;
 
+use pintle_util::sort::Order as _;
 use serde::Deserialize;
 
 use crate::{Api, ApiError, ApiPath};
@@ -321,7 +322,7 @@ impl dyn Api + '_ {
         let list: GroupList = self.json(&ApiPath::new("/apis")).await?;
         for mut group in list.groups {
             let preferred = group.preferred_version.as_ref();
-            group.versions.sort_by_key(|it| Some(it) != preferred);
+            group.versions.order_by_key(|it| Some(it) != preferred);
             for Version { version } in group.versions {
                 versions.push((group.name.clone(), version));
             }

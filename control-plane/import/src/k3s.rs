@@ -2,6 +2,7 @@
 
 use pintle_kube_types::Object;
 use pintle_kube_types::lookup::{at, entries, items, text};
+use pintle_util::sort::CollectTree as _;
 use serde_json::{Map, Value, json};
 
 use crate::object::pruned;
@@ -191,7 +192,7 @@ fn setting(key: &str, value: &Value, sheet: &mut Sheet) -> Option<&'static str> 
                 "nodeLabels",
                 pairs
                     .map(|(key, it)| (key.to_owned(), Value::from(it)))
-                    .collect::<Map<_, _>>()
+                    .collect_tree::<Map<_, _>>()
                     .into(),
             )
         }

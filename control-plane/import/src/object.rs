@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 pub(crate) use pintle_explain::why::{IMPORT_ID, IMPORT_REPLICAS as REPLICAS};
 use pintle_kube_types::lookup::{at, entries, items, text};
 use pintle_kube_types::{LabelSelector, Object};
+use pintle_util::sort::CollectTree as _;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -159,7 +160,7 @@ pub(crate) fn claims(object: &Object) -> impl Iterator<Item = &str> {
 
 pub(crate) fn labels(value: &Value) -> BTreeMap<String, String> {
     let pairs = entries(value).map(|(key, it)| (key.to_owned(), text(it).to_owned()));
-    pairs.collect()
+    pairs.collect_tree()
 }
 
 /// Whether a label selector matches. An absent or invalid one matches nothing.

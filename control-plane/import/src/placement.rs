@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::core::v1::{NodeSelectorTerm, Taint, Toleration};
 use pintle_kube_types::lookup::{at, entries, items, text};
 use pintle_kube_types::{Object, placement};
+use pintle_util::sort::{CollectTree as _, Tree};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -106,7 +107,7 @@ impl<'a> Consumer<'a> {
             source,
             spec,
             workload,
-            claims: claims(source).collect(),
+            claims: claims(source).collect_tree(),
         }
     }
 }
@@ -156,7 +157,7 @@ pub(crate) fn groups<'a>(
     let mut groups: Vec<_> = names
         .iter()
         .map(|it| Group {
-            claims: [*it].into(),
+            claims: Tree::from_items([*it]),
             consumers: Vec::new(),
         })
         .collect();

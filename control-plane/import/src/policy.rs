@@ -12,6 +12,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use pintle_kube_types::Object;
 use pintle_kube_types::lookup::{at, items, text};
+use pintle_util::sort::Order as _;
 use serde_json::{Value, json};
 
 use crate::object::{self, NAME_LABEL, name, namespace, node_addresses, pruned, selects, subject};
@@ -287,7 +288,7 @@ impl Rule {
             }
         }
         peers.extend(networks.chunks(LIST).map(|it| json!({"networks": it})));
-        names.sort();
+        names.order();
         names.dedup();
         peers.extend(names.chunks(LIST).map(|it| json!({"domainNames": it})));
         let mut protocols = Vec::new();

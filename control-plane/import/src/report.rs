@@ -5,6 +5,7 @@ use std::fmt;
 
 use pintle_explain::text::{line, quote};
 use pintle_kube_types::Object;
+use pintle_util::sort::Order as _;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -112,7 +113,7 @@ impl Sheet {
 
     pub(crate) fn report<'a>(&self, moving: impl Iterator<Item = &'a Object>) -> Report {
         let mut findings = self.findings.clone();
-        findings.sort();
+        findings.order();
         findings.dedup();
         let mut moves = BTreeMap::<String, BTreeMap<String, usize>>::new();
         for object in moving {

@@ -6,6 +6,7 @@ use pintle_kube_types::Object;
 use pintle_kube_types::foreign::{self, Convention, PROGRAMS, Program};
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_transfer::partial_restore::portable;
+use pintle_util::sort::CollectTree as _;
 use serde_json::Value;
 
 use crate::choices::Choices;
@@ -395,7 +396,7 @@ pub(crate) fn places(objects: &[Object], choices: &Choices) -> Vec<Place> {
         .iter()
         .enumerate()
         .filter_map(|(index, it)| Some((it.uid()?, index)))
-        .collect();
+        .collect_tree();
     for _ in 0..4 {
         for (index, object) in objects.iter().enumerate() {
             for owner in owners(object)
@@ -419,7 +420,9 @@ pub(crate) fn places(objects: &[Object], choices: &Choices) -> Vec<Place> {
             .map(|it| it.0)
             .collect();
         let operators = moving.iter().filter(|it| object::is_workload(it));
-        let groups: BTreeSet<_> = operators.flat_map(|it| operated(it, objects)).collect();
+        let groups: BTreeSet<_> = operators
+            .flat_map(|it| operated(it, objects))
+            .collect_tree();
         for (object, place) in objects.iter().zip(&mut places) {
             let is_operated =
                 kind(object) == DEFINITION && groups.contains(text(at(object, "/spec/group")));

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use pintle_kube_types::Object;
 use pintle_kube_types::lookup::{at, entries, items, text};
 use pintle_kube_types::patch::merge::merge_patch;
+use pintle_util::sort::{CollectTree as _, Order as _, Tree as _};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -389,10 +390,10 @@ impl<'a> Stop<'a> {
         let owning: BTreeSet<_> = pairs()
             .filter(|it| this.namespaces.contains(namespace(it.0)))
             .filter_map(|it| custom_owner(it.0))
-            .collect();
+            .collect_tree();
         let (publishes, mut open) = (
             moving.iter().any(|it| is_published(it)),
-            BTreeSet::from(["kube-system"]),
+            BTreeSet::from_items(["kube-system"]),
         );
         for (object, place) in
             pairs().filter(|it| !has_finished(it.0) && it.0.label(IMPORT_ID) != Some(id))
@@ -491,7 +492,7 @@ impl<'a> Stop<'a> {
             this.changes
                 .extend(applied.iter().filter_map(|it| suspend(it)));
         }
-        this.changes.sort_by_key(|it| it.step);
+        this.changes.order_by_key(|it| it.step);
         this
     }
 

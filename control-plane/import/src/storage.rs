@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::storage::{BETA_CLASS, LOCAL_DRIVER, LOCAL_OVERCOMMIT, PROVISIONED_BY};
 use pintle_kube_types::{Object, foreign};
+use pintle_util::sort::CollectTree as _;
 use serde_json::Value;
 
 use crate::object::{
@@ -163,7 +164,7 @@ fn plan_claim<'a>(claim: &'a Object, objects: &'a [Object], sheet: &mut Sheet) -
     });
     let nodes: BTreeSet<_> = users
         .filter_map(|it| it.str_at(&["spec", "nodeName"]))
-        .collect();
+        .collect_tree();
     let (class, as_files) = new_class(&subject, class, volume, objects, sheet);
     let data = match volume {
         None => Data::Unbound,

@@ -24,6 +24,7 @@ use std::time::{Duration, SystemTime};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use parking_lot::{Mutex, RwLock};
+use pintle_util::sort::Order as _;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData as _,
@@ -150,14 +151,14 @@ impl ServingNames {
                 Err(_not_an_address) => names.push(name.clone()),
             }
         }
-        names.sort_unstable();
+        names.order();
         names.dedup();
         let mut addresses: Vec<IpAddr> = addresses
             .into_iter()
             .filter(|a| !a.is_unspecified())
             .chain([IpAddr::from([127, 0, 0, 1])])
             .collect();
-        addresses.sort_unstable();
+        addresses.order();
         addresses.dedup();
         Self { names, addresses }
     }
@@ -693,8 +694,8 @@ fn alternative_names(certificate: &CertificateDer<'_>) -> Option<ServingNames> {
             _ => return None,
         }
     }
-    names.sort_unstable();
-    addresses.sort_unstable();
+    names.order();
+    addresses.order();
     Some(ServingNames { names, addresses })
 }
 

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use pintle_reason as reason;
+use pintle_util::sort::{CollectTree as _, Order as _};
 
 use crate::cluster::{Cluster, NodeId};
 use crate::framework::{PluginState, Rejection};
@@ -351,7 +352,7 @@ impl Reasons {
         let mut counts: BTreeMap<String, usize> = (others.iter())
             .filter(|(_, count)| *count > 0)
             .map(|(reason, count)| ((*reason).to_owned(), *count))
-            .collect();
+            .collect_tree();
         for (unfit, count) in &self.nodes {
             let reasons: Vec<String> = match *unfit {
                 Unfit::Resources { lacking, .. } => {
@@ -369,7 +370,7 @@ impl Reasons {
         let mut parts: Vec<String> = (counts.into_iter())
             .map(|(reason, count)| format!("{count} {reason}"))
             .collect();
-        parts.sort();
+        parts.order();
         parts.join(", ")
     }
 }

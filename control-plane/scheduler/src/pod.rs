@@ -13,6 +13,7 @@ use pintle_client::pod::SpecView;
 use pintle_kube_types::device_claims::{self, ClaimName};
 use pintle_kube_types::selector::Operator;
 use pintle_kube_types::{LabelSelector, placement};
+use pintle_util::sort::Order as _;
 
 use crate::resources::{self, Resources};
 
@@ -89,7 +90,7 @@ impl Term {
         if namespaces.is_empty() && term.namespace_selector.is_none() {
             namespaces.push(namespace.to_owned());
         }
-        namespaces.sort();
+        namespaces.order();
         namespaces.dedup();
         let namespace_selector = term.namespace_selector.as_ref();
         Self {

@@ -8,6 +8,7 @@ use pintle_client::PodView;
 use pintle_client::pod::{ContainerStatusView, ContainerView, StatusView};
 use pintle_kube_types::Quantity;
 use pintle_kube_types::resource_list::{Amount, peak};
+use pintle_util::sort::CollectTree as _;
 
 /// Counted for scoring when a container asks for no CPU, so that such pods spread too.
 const DEFAULT_MILLI_CPU: i64 = 100;
@@ -106,7 +107,7 @@ impl Amount for Resources {
             .scalar
             .keys()
             .filter_map(|name| Some((name.clone(), *other.scalar.get(name)?)));
-        let scalar = shared.collect();
+        let scalar = shared.collect_tree();
         self.add(&Self { scalar, ..*other });
     }
 

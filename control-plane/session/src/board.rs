@@ -40,6 +40,7 @@ use pintle_kube_types::cluster_policy::{self, Addresses};
 use pintle_kube_types::nat;
 use pintle_kube_types::wireguard;
 use pintle_supervisor::{Supervisor, contain_sync};
+use pintle_util::sort::CollectTree as _;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Notify, watch};
 
@@ -243,7 +244,11 @@ impl Posts {
 impl State {
     /// The keys of the labels that peer nodes are posted with.
     fn node_labels(&self) -> BTreeSet<String> {
-        self.node_selectors.values().flatten().cloned().collect()
+        self.node_selectors
+            .values()
+            .flatten()
+            .cloned()
+            .collect_tree()
     }
 
     fn tell_node(&self, node: &str, kind: Watched, key: &str) {

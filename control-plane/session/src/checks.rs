@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::Node;
 use pintle_kube_types::node_session::BEHIND_CONDITION;
 use pintle_proto::admin::{Check, Health};
 use pintle_util::duration;
+use pintle_util::sort::Order as _;
 
 use crate::admission::Admission;
 
@@ -45,7 +46,7 @@ fn lag(node: &Node) -> Option<String> {
 
 pub(super) fn behind(nodes: &[Arc<Node>]) -> Option<Check> {
     let mut lags: Vec<_> = nodes.iter().filter_map(|it| lag(it)).collect();
-    lags.sort_unstable();
+    lags.order();
     if lags.len() > MAX_NAMED {
         let more = lags.drain(MAX_NAMED..).count();
         lags.push(format!("and {more} more"));

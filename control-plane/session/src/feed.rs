@@ -13,6 +13,7 @@ use pintle_kube_types::access::Meta;
 use pintle_kube_types::external::API_SERVICE;
 use pintle_kube_types::storage::local_node;
 use pintle_proto::node::{Delta, Hello, NodeSettings};
+use pintle_util::sort::CollectTree as _;
 
 use super::board::data::Unreadable;
 use super::board::{Board, Informers, Reader, json};
@@ -92,7 +93,7 @@ pub(super) fn entries(edges: Edges) -> BTreeSet<Entry> {
         };
         Some((kind, Arc::from(key)))
     };
-    edges.into_iter().filter_map(entry).collect()
+    edges.into_iter().filter_map(entry).collect_tree()
 }
 
 fn version(metadata: &impl Meta) -> String {

@@ -27,6 +27,7 @@ use pintle_proto::node::{
     AnnounceImagesRequest, AnnounceImagesResponse, AuthorizePeerRequest, AuthorizePeerResponse,
     LocateImageRequest, LocateImageResponse,
 };
+use pintle_util::sort::Order as _;
 use rand::seq::SliceRandom as _;
 use sha2::{Digest as _, Sha256};
 use tonic::{Request, Response, Status};
@@ -178,7 +179,7 @@ impl Directory {
         });
         let mut holders: Vec<Holder> = holders.collect();
         holders.shuffle(&mut rand::rng());
-        holders.sort_by_cached_key(|it| {
+        holders.order_by_cached_key(|it| {
             let state = self.state(&it.node);
             state.map(|it| (!it.is_ready, Some(it.architecture) != own))
         });

@@ -39,6 +39,7 @@ use pintle_kube_types::impact::Action;
 use pintle_kube_types::status::Status;
 use pintle_pki::clock;
 use pintle_store::{RangeRequest, Store, StoreError};
+use pintle_util::sort::CollectTree as _;
 
 use crate::takeover;
 
@@ -531,7 +532,7 @@ impl Record {
         let data: BTreeMap<String, String> = fields
             .into_iter()
             .filter_map(|(name, value)| Some((name.to_owned(), value?)))
-            .collect();
+            .collect_tree();
         object.data = Some(data);
         // The record of a server's node outlives the Node: the server has no other.
         let owner = self

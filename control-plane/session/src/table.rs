@@ -22,6 +22,7 @@ use pintle_proto::admin::Check;
 use pintle_proto::node::open_stream::Target;
 use pintle_proto::node::server_message::Message as ToAgent;
 use pintle_proto::node::{OpenStream, ServerMessage};
+use pintle_util::sort::Order as _;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -180,7 +181,7 @@ impl Sessions {
             .filter(|(_, entry)| entry.session.is_some())
             .map(|(name, _)| name.clone())
             .collect();
-        names.sort_unstable();
+        names.order();
         names
     }
 

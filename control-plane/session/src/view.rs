@@ -14,6 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use pintle_client::PodView;
 use pintle_proto::node::{Change, Delta, NodeSettings, Resource};
+use pintle_util::sort::{CollectTree as _, Order as _};
 
 /// No delta of ours has a number beyond this: an agent that names one is taken at no word.
 const HIGHEST: u64 = u64::MAX / 2;
@@ -300,7 +301,7 @@ impl View {
         if changes.is_empty() && !snapshot && news.settings.is_none() {
             return None;
         }
-        changes.sort_by(|(one, _), (other, _)| match (one.0, other.0) {
+        changes.order_by(|(one, _), (other, _)| match (one.0, other.0) {
             // They can be thousands, and their order has no meaning.
             (Watched::PeerNode, Watched::PeerNode) => std::cmp::Ordering::Equal,
             _ => one.cmp(other),
@@ -339,7 +340,7 @@ impl View {
         let mut due: BTreeSet<Entry> = (self.dirty.iter())
             .filter(|(of, _)| *of == kind)
             .cloned()
-            .collect();
+            .collect_tree();
         if kind == Watched::Claim && self.dirty.iter().any(|(of, _)| *of == Watched::Volume) {
             // A volume that changed may no longer be bound to its claim.
             let affected = self

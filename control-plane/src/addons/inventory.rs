@@ -8,6 +8,7 @@ use std::fmt;
 use pintle_datastore::Datastore;
 use pintle_store::{Compare, Op, Revision, StoreError, Txn};
 use pintle_util::formats::{ADDONS, Newer};
+use pintle_util::sort::CollectTree as _;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster_config::ConfigFile;
@@ -139,7 +140,7 @@ impl Shared {
             return Ok((Inventory::new(), 0));
         };
         Ok((
-            decode(&stored.value)?.into_iter().collect(),
+            decode(&stored.value)?.into_iter().collect_tree(),
             stored.mod_revision,
         ))
     }
@@ -187,7 +188,7 @@ impl Shared {
         members: &ConfigFile,
     ) -> Result<(), InventoryError> {
         let claims = self.read()?.0.into_values().flat_map(|entry| entry.claims);
-        let servers: BTreeSet<_> = claims.map(|(id, claim)| (id, claim.node)).collect();
+        let servers: BTreeSet<_> = claims.map(|(id, claim)| (id, claim.node)).collect_tree();
         for (id, node) in servers {
             if id != self.server.id && members.is_member(&id, &node).await.is_ok_and(|it| !it) {
                 self.update(|inventory| {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use pintle_client::{Client, DeleteParams, ListParams, Patch, PropagationPolicy, ResourceInfo};
 use pintle_kube_types::{GroupVersionKind, GroupVersionResource, Object, Status};
+use pintle_util::sort::CollectTree as _;
 
 use super::inventory::Id;
 use super::usage::User;
@@ -55,7 +56,7 @@ impl Objects {
             client: client.clone(),
             resources: resources
                 .map(|it| ((it.gvr.group.to_string(), it.kind.clone()), it))
-                .collect(),
+                .collect_tree(),
         }
     }
 
@@ -151,7 +152,7 @@ impl Objects {
         let owners = claims
             .into_iter()
             .flat_map(|it| it.metadata.owner_references.unwrap_or_default());
-        Ok(owners.map(|it| it.uid).collect())
+        Ok(owners.map(|it| it.uid).collect_tree())
     }
 
     /// Those of the `removed` objects that a kept one or a remaining StatefulSet depends on, each with the reason.

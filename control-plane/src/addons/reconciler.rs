@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use pintle_client::user::{GROUP_AUTHENTICATED, GROUP_MASTERS};
 use pintle_client::{Client, EventRecorder, UserInfo};
 use pintle_kube_types::{GroupVersionResource, Object, Status};
+use pintle_util::sort::{CollectTree as _, Order as _};
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 
@@ -87,7 +88,11 @@ impl Reconciler {
             .iter()
             .map(|(id, reason)| format!("{id} ({reason})"))
             .collect();
-        let problems: BTreeSet<_> = report.problems.iter().map(|it| summary([it], "")).collect();
+        let problems: BTreeSet<_> = report
+            .problems
+            .iter()
+            .map(|it| summary([it], ""))
+            .collect_tree();
         for problem in problems.difference(&self.logged) {
             tracing::warn!(problem, "failed to reconcile the add-ons");
         }
@@ -115,7 +120,7 @@ impl Reconciler {
             .map(|(name, (time, _))| (name.clone(), *time))
             .collect();
         let unterminated = files.iter().filter(|(_, (_, it))| it.may_be_truncated);
-        let unterminated: BTreeSet<_> = unterminated.map(|(name, _)| name.clone()).collect();
+        let unterminated: BTreeSet<_> = unterminated.map(|(name, _)| name.clone()).collect_tree();
         let api = Objects::discover(&self.client);
         let mut declared = self.declare(&api, files, report);
         self.kept.retain(|id, _| !declared.contains_key(id));
@@ -128,7 +133,7 @@ impl Reconciler {
                 removed.insert(id, claim.file);
             }
         }
-        let shrunk: BTreeSet<_> = removed.values().cloned().collect();
+        let shrunk: BTreeSet<_> = removed.values().cloned().collect_tree();
         let truncated = &shrunk & &unterminated;
         declared.retain(|_, it| !truncated.contains(&it.file));
         for file in truncated {
@@ -228,7 +233,7 @@ impl Reconciler {
             .into_iter()
             .filter(|(id, _)| pending.contains(id))
             .collect();
-        pending.sort_by_key(|(id, it)| (stage(id), it.position));
+        pending.order_by_key(|(id, it)| (stage(id), it.position));
         Ok(pending)
     }
 
@@ -288,7 +293,7 @@ impl Reconciler {
             last
         });
         let mut last = withdraw.await?;
-        last.sort_by_key(|id| std::cmp::Reverse(stage(id)));
+        last.order_by_key(|id| std::cmp::Reverse(stage(id)));
         let owners = api.claim_owners().await.map_err(Box::new)?;
         let mut used = Box::pin(api.in_use(&last, &owners))
             .await

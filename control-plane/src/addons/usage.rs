@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pintle_kube_types::lookup::{at, entries, items, text};
 use pintle_kube_types::{LabelSelector, Object};
+use pintle_util::sort::CollectTree as _;
 use serde_json::Value;
 
 /// A kind, and the part of a field's name that refers to it, as in `secretKeyRef` or `imagePullSecrets`.
@@ -52,7 +53,7 @@ impl User {
         let own = &self.object;
         let labels: BTreeMap<_, _> = entries(at(own, "/spec/template/metadata/labels"))
             .map(|(key, value)| (key, text(value)))
-            .collect();
+            .collect_tree();
         let has_pods = !labels.is_empty() && own.namespace() == other.namespace();
         match other.kind() {
             "Service" => {

@@ -11,6 +11,7 @@ use pintle_session::caller::{admits, peer_node, unavailable};
 use pintle_session::node_keys::ROLE_LABEL;
 use pintle_store::{MemberHealth, MemberStatus};
 use pintle_util::error::chain;
+use pintle_util::sort::Tree as _;
 use serde_json::json;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
@@ -69,7 +70,7 @@ impl Departures {
 
     /// What a move has left of a volume may be its last copy while the volume's node is not Ready.
     async fn last_copies(&self, moved: &[String], nodes: &[Node]) -> Result<Vec<String>, Status> {
-        let moved = BTreeSet::from_iter(moved);
+        let moved = BTreeSet::from_items(moved);
         let mut lines = Vec::new();
         for volume in self.machines.volumes().await?.iter().map(Volume::of) {
             if let Some(node) = volume.node().filter(|_| moved.contains(&volume.name))

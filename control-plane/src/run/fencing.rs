@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use pintle_controllers::FencingContext;
+use pintle_util::sort::CollectTree as _;
 
 use super::ControlPlane;
 use crate::{api_servers, upgrade};
@@ -26,6 +27,6 @@ impl FencingContext for ControlPlane {
         let others = addresses.iter().filter_map(registration).map(|it| it.node);
         others
             .chain([self.inner.config.node_name.clone()])
-            .collect()
+            .collect_tree()
     }
 }

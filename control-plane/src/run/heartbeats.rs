@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use pintle_controllers::Heartbeats;
+use pintle_util::sort::CollectTree as _;
 
 use super::ControlPlane;
 use crate::api_servers::{self, Announced};
@@ -26,7 +27,9 @@ impl ControlPlane {
             seconds => (seconds + 1).next_power_of_two(),
         };
         Announced {
-            unhealthy: unhealthy.map(|it| (it.id, it.health.to_string())).collect(),
+            unhealthy: unhealthy
+                .map(|it| (it.id, it.health.to_string()))
+                .collect_tree(),
             is_backlogged: self.inner.sessions.is_backlogged(),
             heartbeat_delay_seconds: seconds,
             quota: *self.inner.quota.own.borrow(),

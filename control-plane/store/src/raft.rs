@@ -70,6 +70,7 @@ use openraft::metrics::RaftServerMetrics;
 use openraft::{BasicNode, Config, Raft, ServerState, SnapshotPolicy};
 use pintle_progress::Stalled;
 use pintle_util::error::chain;
+use pintle_util::sort::Tree as _;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::StoreConfig;
@@ -232,7 +233,7 @@ impl Engine {
                 addr: address.to_owned(),
             };
             self.raft
-                .initialize(BTreeMap::from([(self.node_id, member)]))
+                .initialize(BTreeMap::from_items([(self.node_id, member)]))
                 .await
                 .map_err(|error| self.stopped(&error))?;
         }

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use openraft::{BasicNode, EntryPayload, Membership};
+use pintle_util::sort::Tree as _;
 
 use crate::config::StoreConfig;
 use crate::data_dir::{DataDir, Identity};
@@ -286,8 +287,8 @@ pub(crate) fn stand_alone(
         index: applied.map_or(0, |applied| applied.index + 1),
     };
     let members = Membership::new(
-        vec![BTreeSet::from([member_id])],
-        BTreeMap::from([(member_id, BasicNode::default())]),
+        vec![BTreeSet::from_items([member_id])],
+        BTreeMap::from_items([(member_id, BasicNode::default())]),
     );
     let entry = RaftEntry {
         log_id: log_id(position),

@@ -12,6 +12,7 @@ use axum::extract::{Query, State};
 use axum::response::Response;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use pintle_explain::{Api, ApiError, Change, Object, watch};
+use pintle_util::sort::CollectTree as _;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -137,7 +138,7 @@ fn coalesce(updates: Vec<Update>) -> Value {
         match update.change {
             Ok(Change::Reset(objects)) => {
                 delta.is_reset = true;
-                delta.objects = objects.into_iter().map(entry).collect();
+                delta.objects = objects.into_iter().map(entry).collect_tree();
             }
             Ok(Change::Applied(object)) => delta.objects.extend([entry(object)]),
             Ok(Change::Deleted(object)) => delta.objects.extend([(object.meta.uid, None)]),

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use pintle_explain::Resource;
+use pintle_util::sort::CollectTree as _;
 use serde_json::{Map, Value};
 
 use Field::{Only, Whole};
@@ -188,5 +189,5 @@ pub(crate) fn redact(annotations: BTreeMap<String, String>) -> BTreeMap<String, 
             || ENV_MARKS.iter().any(|mark| value.contains(mark));
         (key, (!is_withheld).then_some(value))
     };
-    annotations.into_iter().map(redact).collect()
+    annotations.into_iter().map(redact).collect_tree()
 }

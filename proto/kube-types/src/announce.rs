@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::{Node, Service};
+use pintle_util::sort::CollectTree as _;
 use serde_json::{Value, json};
 
 use crate::ANNOUNCED_BY;
@@ -46,8 +47,11 @@ impl Report {
             Some((address.parse().ok()?, term.parse().ok()?))
         };
         Some(Self {
-            links: items.clone().filter_map(|it| it.parse().ok()).collect(),
-            held: items.filter_map(held).collect(),
+            links: items
+                .clone()
+                .filter_map(|it| it.parse().ok())
+                .collect_tree(),
+            held: items.filter_map(held).collect_tree(),
         })
     }
 

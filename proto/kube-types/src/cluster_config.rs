@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use pintle_util::sort::{CollectTree as _, Order as _};
 use serde_json::{Map, Value, json};
 
 use crate::cidr::{self, IpNet};
@@ -250,7 +251,7 @@ impl Spec {
     /// All pools in the order of allocation. `loadBalancerRanges` is the last one, and has no name.
     pub fn pools(&self) -> Vec<Pool> {
         let mut pools = self.load_balancer_pools.clone();
-        pools.sort_by_key(Pool::rank);
+        pools.order_by_key(Pool::rank);
         pools.extend((!self.load_balancer_ranges.is_empty()).then(|| Pool {
             addresses: self.load_balancer_ranges.clone(),
             ..Pool::default()
@@ -271,7 +272,9 @@ impl Spec {
     /// The [single addresses](load_balancer::single_addresses) among them.
     pub fn load_balancer_single_addresses(&self) -> BTreeSet<IpAddr> {
         let lists = self.address_lists();
-        lists.flat_map(load_balancer::single_addresses).collect()
+        lists
+            .flat_map(load_balancer::single_addresses)
+            .collect_tree()
     }
 
     /// The settings that are set, in canonical form: `1m` and `60s` give equal values.
@@ -322,7 +325,8 @@ impl Spec {
         let balancing = (balancing.into_iter())
             .filter(|(_, value)| value.is_boolean() || !items(value).is_empty());
         let set = set.chain(balancing);
-        set.map(|(key, value)| (key.to_owned(), value)).collect()
+        set.map(|(key, value)| (key.to_owned(), value))
+            .collect_tree()
     }
 
     /// The HTTPS port of a node whose `kubeletPort` is `own`; `None` if it is closed.

@@ -11,6 +11,7 @@ use k8s_openapi::api::networking::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector as TypedSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use pintle_util::sort::Tree as _;
 
 use crate::cidr::IpNet;
 use crate::selector::LabelSelector;
@@ -45,7 +46,7 @@ impl ClusterDns {
         protocol: &str,
         labels: Option<&Labels>,
     ) -> bool {
-        let pod = Labels::from([("k8s-app".to_owned(), "kube-dns".to_owned())]);
+        let pod = Labels::from_items([("k8s-app".to_owned(), "kube-dns".to_owned())]);
         let is_peer = |peer: &NetworkPolicyPeer| {
             if let Some(block) = &peer.ip_block {
                 return self.is_in(block);

@@ -13,6 +13,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service, ServicePort, ServiceSpec};
+use pintle_util::sort::CollectTree as _;
 
 pub use claims::{Claim, Claims};
 pub use reserved::{
@@ -149,7 +150,7 @@ pub fn external_addresses(service: &Service) -> BTreeMap<IpAddr, Field> {
     let balanced = parse(balanced.filter_map(|it| it.ip.as_ref())).into_iter();
     let balanced = balanced.map(|address| (address, Field::LoadBalancer));
     let external = external.map(|address| (address, Field::ExternalIp));
-    external.chain(balanced).collect()
+    external.chain(balanced).collect_tree()
 }
 
 /// The ports of a Service, up to the limit.
@@ -190,7 +191,9 @@ fn ingress(service: &Service) -> impl Iterator<Item = &LoadBalancerIngress> {
 /// Without the unspecified address, which in the maps stands for every address of a node.
 fn parse<'a>(texts: impl IntoIterator<Item = &'a String>) -> BTreeSet<IpAddr> {
     let parsed = texts.into_iter().filter_map(|text| text.parse().ok());
-    parsed.filter(|it: &IpAddr| !it.is_unspecified()).collect()
+    parsed
+        .filter(|it: &IpAddr| !it.is_unspecified())
+        .collect_tree()
 }
 
 #[cfg(test)]

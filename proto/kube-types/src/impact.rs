@@ -10,6 +10,7 @@ mod tests;
 use std::fmt;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
+use pintle_util::sort::Order as _;
 
 pub use self::state::{Location, Member, Pod, State, Volume};
 
@@ -170,7 +171,7 @@ pub fn assess(state: &State, action: Action<'_>) -> Impact {
             found.volumes(Harm::Strands, why, |it| !saved.contains(&it.name));
         }
     }
-    found.effects.sort_by_key(|it| it.harm);
+    found.effects.order_by_key(|it| it.harm);
     Impact {
         effects: found.effects,
         unchecked: state.unchecked.clone(),

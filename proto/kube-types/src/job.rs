@@ -4,6 +4,7 @@ use std::fmt;
 use std::ops::Range;
 
 use k8s_openapi::api::batch::v1::{JobCondition, JobSpec, JobStatus};
+use pintle_util::sort::Order as _;
 
 /// The condition of a type, if it is true.
 pub fn condition<'a>(status: &'a JobStatus, type_: &str) -> Option<&'a JobCondition> {
@@ -92,7 +93,7 @@ impl IndexSet {
 
     fn merge(mut ranges: Vec<Range<i32>>) -> Self {
         ranges.retain(|range| range.start < range.end);
-        ranges.sort_by_key(|range| range.start);
+        ranges.order_by_key(|range| range.start);
         ranges.dedup_by(|next, kept| {
             let touches = next.start <= kept.end;
             if touches {

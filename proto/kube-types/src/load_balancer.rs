@@ -11,6 +11,7 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use pintle_util::sort::{CollectTree as _, Order as _};
 use serde::{Deserialize, Deserializer, Serialize, de};
 
 use crate::cidr::{self, IpNet};
@@ -251,7 +252,7 @@ pub fn overlap(pools: &[Pool]) -> Option<Overlap> {
         all.extend(pool.addresses.iter().map(|it| (*it, index)));
     }
     // A CIDR sorts before those that it contains.
-    all.sort_unstable();
+    all.order();
     let mut outer = *all.first()?;
     for (cidr, index) in all {
         if !outer.0.contains(&cidr) {
@@ -298,7 +299,7 @@ pub fn host_ports(node: &Node) -> Option<BTreeSet<Port>> {
         let (number, protocol) = item.split_once('/')?;
         Some((number.parse().ok()?, protocol.to_owned()))
     });
-    Some(ports.collect())
+    Some(ports.collect_tree())
 }
 
 /// `22/TCP,53/UDP`.

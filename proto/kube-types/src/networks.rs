@@ -8,6 +8,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use pintle_util::reason;
+use pintle_util::sort::{CollectTree as _, Tree as _};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -144,7 +145,7 @@ pub fn parse(text: &str, namespace: &str) -> Result<Vec<Selection>, SelectionErr
             "expected default-route on at most one network".to_owned(),
         ));
     }
-    let mut interfaces = BTreeSet::from(["eth0".to_owned(), "lo".to_owned()]);
+    let mut interfaces = BTreeSet::from_items(["eth0".to_owned(), "lo".to_owned()]);
     for (index, selection) in all.iter_mut().enumerate() {
         if selection.namespace.is_empty() {
             namespace.clone_into(&mut selection.namespace);
@@ -179,7 +180,7 @@ fn from_json(text: &str) -> Result<Vec<Selection>, serde_json::Error> {
     let decode = |keys: Map<String, Value>| {
         let given = keys.into_iter().filter(|(_, value)| !value.is_null());
         let given = given.map(|(key, value)| (key.to_ascii_lowercase(), value));
-        serde_json::from_value(Value::Object(given.collect()))
+        serde_json::from_value(Value::Object(given.collect_tree()))
     };
     all.into_iter().map(decode).collect()
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use k8s_openapi::api::core::v1::{Node, Service};
+use pintle_util::sort::CollectTree as _;
 use serde_json::{Value, json};
 
 use crate::balancing::{Forwarding, USUAL_FORWARDING};
@@ -78,7 +79,7 @@ impl NodeReport {
             Self::Bgp(sessions) if sessions.is_empty() => (bgp::SESSIONS, None),
             Self::Bgp(sessions) => {
                 let states = sessions.iter().map(|(name, it)| (name, it.to_string()));
-                let states: BTreeMap<_, _> = states.collect();
+                let states: BTreeMap<_, _> = states.collect_tree();
                 (bgp::SESSIONS, Some(json!(states).to_string()))
             }
         }

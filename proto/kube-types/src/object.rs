@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use pintle_util::sort::CollectTree as _;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -213,7 +214,7 @@ impl Object {
             .map(|map| {
                 map.iter()
                     .filter_map(|(k, v)| Some((k.as_str(), v.as_str()?)))
-                    .collect()
+                    .collect_tree()
             })
             .unwrap_or_default()
     }

@@ -3,6 +3,8 @@
 //! The API's registry reads the object, patches it here, and then defaults, validates and stores the
 //! result as it would an update.
 
+use pintle_util::sort::Order as _;
+
 pub mod apply;
 pub mod fieldset;
 pub mod json;
@@ -129,7 +131,7 @@ pub fn go_text(value: &serde_json::Value) -> String {
         }
         Value::Object(map) => {
             let mut names: Vec<&String> = map.keys().collect();
-            names.sort();
+            names.order();
             let parts: Vec<String> = names
                 .into_iter()
                 .map(|name| format!("{name}:{}", map.get(name).map(go_text).unwrap_or_default()))

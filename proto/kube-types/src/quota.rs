@@ -5,6 +5,7 @@
 use std::collections::HashMap;
 
 use jiff::{SignedDuration, Timestamp};
+use pintle_util::sort::Tree as _;
 use serde_json::Value;
 
 use crate::device_claims::{CLASS_PREFIX, EXTENDED_ANNOTATION, extended_name};
@@ -165,7 +166,7 @@ fn usage(resource: &str, object: &Object, now: Timestamp) -> ResourceList {
     let count =
         |n: usize| Quantity::from_units(n.try_into().unwrap_or(i64::MAX), Format::DecimalSi);
     let spec = at(object, "/spec");
-    let mut usage = ResourceList::from([(format!("count/{resource}"), count(1))]);
+    let mut usage = ResourceList::from_items([(format!("count/{resource}"), count(1))]);
     match resource {
         "pods" if is_finished(object) || expiry(object).is_some_and(|end| end <= now) => {
             return usage;

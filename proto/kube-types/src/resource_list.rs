@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, PodSpec};
+use pintle_util::sort::CollectTree as _;
 use serde_json::Value;
 
 use crate::Quantity;
@@ -15,13 +16,13 @@ pub type ResourceList = BTreeMap<String, Quantity>;
 pub fn parse(list: &Value) -> ResourceList {
     entries(list)
         .filter_map(|(name, amount)| Some((name.to_owned(), text(amount).parse().ok()?)))
-        .collect()
+        .collect_tree()
 }
 
 /// The JSON form of a list.
 pub fn to_value(list: &ResourceList) -> Value {
     let entry = |(name, amount): (&String, &Quantity)| (name.clone(), amount.to_string().into());
-    Value::Object(list.iter().map(entry).collect())
+    Value::Object(list.iter().map(entry).collect_tree())
 }
 
 /// Rounds up to thousandths, as Kubernetes' defaults do.

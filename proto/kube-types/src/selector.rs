@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
+use pintle_util::sort::{CollectTree as _, Order as _, Tree as _};
 
 use crate::names;
 
@@ -174,10 +175,10 @@ impl LabelSelector {
             .into_iter()
             .map(|(k, v)| Requirement {
                 key: k.into(),
-                operator: Operator::In(BTreeSet::from([v.into()])),
+                operator: Operator::In(BTreeSet::from_items([v.into()])),
             })
             .collect();
-        requirements.sort_by(|a, b| a.key.cmp(&b.key));
+        requirements.order_by(|a, b| a.key.cmp(&b.key));
         Self {
             requirements,
             nothing: false,
@@ -191,7 +192,8 @@ impl LabelSelector {
         };
         let mut result = Self::from_set(selector.match_labels.clone().unwrap_or_default());
         for expression in selector.match_expressions.iter().flatten() {
-            let values: BTreeSet<String> = expression.values.iter().flatten().cloned().collect();
+            let values: BTreeSet<String> =
+                expression.values.iter().flatten().cloned().collect_tree();
             let fits = match expression.operator.as_str() {
                 "In" | "NotIn" => !values.is_empty(),
                 _ => values.is_empty(),
@@ -212,7 +214,7 @@ impl LabelSelector {
                 operator,
             });
         }
-        result.requirements.sort_by(|a, b| a.key.cmp(&b.key));
+        result.requirements.order_by(|a, b| a.key.cmp(&b.key));
         Ok(result)
     }
 
@@ -223,7 +225,7 @@ impl LabelSelector {
             next: 0,
         };
         let mut requirements = parser.selector()?;
-        requirements.sort_by(|a, b| a.key.cmp(&b.key));
+        requirements.order_by(|a, b| a.key.cmp(&b.key));
         Ok(Self {
             requirements,
             nothing: false,
@@ -400,11 +402,11 @@ impl<'a> Parser<'a> {
             Token::End | Token::Symbol(",") => Operator::Exists,
             Token::Symbol("=" | "==") => {
                 self.next += 1;
-                Operator::In(BTreeSet::from([self.exact(&key)?]))
+                Operator::In(BTreeSet::from_items([self.exact(&key)?]))
             }
             Token::Symbol("!=") => {
                 self.next += 1;
-                Operator::NotIn(BTreeSet::from([self.exact(&key)?]))
+                Operator::NotIn(BTreeSet::from_items([self.exact(&key)?]))
             }
             Token::Symbol(symbol @ (">" | "<")) => {
                 self.next += 1;

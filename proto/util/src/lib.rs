@@ -11,6 +11,7 @@ pub mod mountinfo;
 pub mod reason;
 pub mod restic;
 pub mod slow;
+pub mod sort;
 pub mod store_quota;
 pub mod text;
 pub mod zoneinfo;

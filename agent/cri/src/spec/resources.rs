@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use pintle_runtime::Resources;
+use pintle_util::sort::CollectTree as _;
 
 use super::{ensure, given};
 use crate::error::{Result, invalid};
@@ -76,7 +77,7 @@ fn huge_pages(request: &Request) -> Result<BTreeMap<u64, u64>> {
         let size = bytes(&limit.page_size).ok_or_else(|| invalid("hugepage_limits", reason()))?;
         Ok((size, limit.limit))
     });
-    limits.collect()
+    limits.collect_tree()
 }
 
 /// The sum of a sandbox's containers, plus the overhead where they have a limit.

@@ -6,6 +6,7 @@
 use std::net::IpAddr;
 
 use pintle_runtime::{CgroupSpec, Owner, SandboxSpec};
+use pintle_util::sort::Tree;
 
 use super::{absolute, ensure, given, known, refuse_windows, required, sandbox_limits};
 use crate::error::{Result, invalid};
@@ -78,8 +79,8 @@ pub(crate) fn sandbox(
         labels: config.labels.clone(),
         annotations: config.annotations.clone(),
         metadata: record::encode(&v1::PodSandboxConfig {
-            labels: [].into(),
-            annotations: [].into(),
+            labels: Tree::from_items([]),
+            annotations: Tree::from_items([]),
             ..config.clone()
         }),
         ..SandboxSpec::default()

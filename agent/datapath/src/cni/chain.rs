@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use pintle_util::sort::CollectTree as _;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -62,7 +63,7 @@ impl Joined {
         let told = told.filter(|(capability, _)| wants(plugin, capability));
         let told: Map<String, Value> = told
             .map(|(key, value)| (key.clone(), value.clone()))
-            .collect();
+            .collect_tree();
         if !told.is_empty() {
             request.insert("runtimeConfig".to_owned(), told.into());
         }

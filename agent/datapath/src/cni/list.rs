@@ -6,6 +6,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use pintle_util::sort::Order as _;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -234,7 +235,7 @@ fn files(folder: &Path, endings: &[&str]) -> Result<Vec<PathBuf>, ListError> {
         ending.is_some_and(|ending| endings.contains(&ending)) && path.is_file()
     };
     let mut paths: Vec<PathBuf> = paths.filter(is_network).collect();
-    paths.sort_unstable();
+    paths.order();
     Ok(paths)
 }
 

@@ -10,6 +10,7 @@ use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::rdata::PTR;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use pintle_kube_types::dns_rules::{self, DnsRules, Pattern};
+use pintle_util::sort::Order as _;
 
 use super::forward::Forwarder;
 use super::nameserver::Nameserver;
@@ -245,7 +246,7 @@ impl Rules {
             let problems = stub.forwarder.upstreams.problems().into_iter();
             all.extend(problems.map(|it| format!("stub domain {domain}: {it}")));
         }
-        all.sort_unstable();
+        all.order();
         all
     }
 }

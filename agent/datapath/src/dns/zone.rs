@@ -14,6 +14,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::Endpoint;
 use pintle_progress::{Hint, Reachability};
+use pintle_util::sort::CollectTree as _;
 use pintle_view::ClusterChange;
 
 use super::{DnsConfig, DnsError};
@@ -423,7 +424,7 @@ impl Zone {
                     let number = u16::try_from(port.port?).ok()?;
                     Some(((name, protocol), number))
                 })
-                .collect();
+                .collect_tree();
             for endpoint in slice.endpoints.iter().flatten() {
                 if !unready_too && !is_ready(endpoint) {
                     continue;

@@ -9,6 +9,7 @@ use std::net::Ipv6Addr;
 
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags};
+use pintle_util::sort::CollectTree as _;
 
 use super::{Netlink, NetlinkError, gone_is_fine};
 
@@ -25,7 +26,7 @@ impl Netlink {
         let prefix = DISCARD | u128::from(mark) << 32;
         let proxy =
             |(index, address): &(u32, Ipv6Addr)| (*index, prefix | address.to_bits() & GROUP_BITS);
-        let mut missing: BTreeSet<_> = addresses.iter().map(proxy).collect();
+        let mut missing: BTreeSet<_> = addresses.iter().map(proxy).collect_tree();
         let request = self
             .handle
             .neighbours()

@@ -17,6 +17,7 @@ use std::time::Duration;
 use pintle_ebpf_abi::announce::{BALLOT_BYTES, REPLY};
 use pintle_kube_types::announce::Report;
 use pintle_util::error::chain;
+use pintle_util::sort::CollectTree as _;
 use tokio::time::Instant;
 
 use super::routes::route_metric;
@@ -155,7 +156,7 @@ impl Speaker {
             .election
             .leases()
             .map(|(address, it)| (decode(address), it.term))
-            .collect();
+            .collect_tree();
         for address in held.keys().filter(|it| !self.held.contains_key(it)) {
             tracing::info!(%address, "announcing an address");
         }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::AddressHeaderFlags;
+use pintle_util::sort::CollectTree as _;
 
 use crate::netlink::{Netlink, local_address};
 
@@ -19,5 +20,7 @@ pub(crate) fn node_addresses() -> io::Result<BTreeSet<IpAddr>> {
     let is_scoped = |address: &IpAddr| {
         address.is_loopback() || matches!(address, IpAddr::V6(it) if it.is_unicast_link_local())
     };
-    Ok(addresses.filter(|address| !is_scoped(address)).collect())
+    Ok(addresses
+        .filter(|address| !is_scoped(address))
+        .collect_tree())
 }

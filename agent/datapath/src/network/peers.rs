@@ -15,6 +15,7 @@ use ipnet::IpNet;
 use netlink_packet_route::route::RouteType;
 use pintle_kube_types::cidr::overlaps;
 use pintle_util::error::chain;
+use pintle_util::sort::CollectTree as _;
 
 use super::overlay::{self, Overlay, overlay_name};
 use super::paths::{Choice, Choices, Mode, Path, Transport, gateway, minimum_mtu};
@@ -146,7 +147,7 @@ impl Peers<'_> {
             }
         }
         let targets = before.iter().chain(after).flat_map(|it| self.targets(it));
-        Ok(targets.map(|it| it.pods).collect())
+        Ok(targets.map(|it| it.pods).collect_tree())
     }
 
     fn pass(
@@ -160,7 +161,7 @@ impl Peers<'_> {
         let links = netlink.links()?.into_iter();
         let mut pass = Pass {
             node: self,
-            mtus: links.map(|it| (it.index, it.mtu)).collect(),
+            mtus: links.map(|it| (it.index, it.mtu)).collect_tree(),
             netlink,
             stale,
             overlay: None,
@@ -196,7 +197,7 @@ impl Peers<'_> {
         Ok(routes
             .iter()
             .map(|it| (destination_of::<A>(it).into(), PathTo::from(it)))
-            .collect())
+            .collect_tree())
     }
 
     /// A CIDR outside the cluster's or over this node's gets no route: it would capture other traffic.

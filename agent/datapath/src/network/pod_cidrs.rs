@@ -19,6 +19,7 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
 use pintle_kube_types::cidr::overlaps;
 use pintle_kube_types::nat;
+use pintle_util::sort::{CollectTree as _, Order as _};
 use pintle_view::journal::Changes;
 
 pub use self::table::PeerTable;
@@ -72,7 +73,7 @@ impl Claim {
     fn of(node: &Node) -> Self {
         let spec = node.spec.iter();
         let cidrs = spec.flat_map(|spec| spec.pod_cidrs.iter().flatten().chain(&spec.pod_cidr));
-        let cidrs: BTreeSet<_> = cidrs.filter_map(|cidr| cidr::parse(cidr)).collect();
+        let cidrs: BTreeSet<_> = cidrs.filter_map(|cidr| cidr::parse(cidr)).collect_tree();
         Self {
             name: node.metadata.name.clone().unwrap_or_default(),
             created: node.metadata.creation_timestamp.as_ref().map(|time| time.0),
@@ -154,7 +155,7 @@ impl PodCidrs {
         };
         let unchanged = before.iter().filter(|it| !affected.nodes.contains(it.0));
         claims.extend(unchanged.map(|(_, it)| it.claim.clone()));
-        claims.sort_by(|a, b| a.rank().cmp(&b.rank()));
+        claims.order_by(|a, b| a.rank().cmp(&b.rank()));
         let peers: Vec<Peer> = claims.into_iter().map(|it| self.assign(it)).collect();
         for mut peer in peers {
             peer.route = self.route(&mut peer);
@@ -195,7 +196,7 @@ impl PodCidrs {
     ) -> BTreeMap<String, Peer> {
         let irregular = take(&mut self.irregular);
         let names = irregular.union(changed);
-        let mut released: BTreeMap<_, _> = names.filter_map(|it| self.release(it)).collect();
+        let mut released: BTreeMap<_, _> = names.filter_map(|it| self.release(it)).collect_tree();
         let claims = released.values().map(|it| &it.claim).chain(claims);
         let cidrs = claims.flat_map(|it| &it.cidrs);
         let owners = cidrs.flat_map(|it| self.overlapping(*it));
@@ -236,7 +237,7 @@ impl PodCidrs {
     /// To the other nodes' pods, the oldest Node's first.
     pub fn routes(&self) -> Vec<PeerRoute> {
         let mut peers: Vec<_> = self.peers.values().collect();
-        peers.sort_by_key(|it| it.claim.rank());
+        peers.order_by_key(|it| it.claim.rank());
         peers.iter().filter_map(|it| it.route.clone()).collect()
     }
 

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 use pintle_util::atomic::{self, Durability};
+use pintle_util::sort::CollectTree as _;
 
 use super::{NetworkError, PortMapping};
 
@@ -40,7 +41,7 @@ impl ReservedPorts {
         Self {
             note,
             settings,
-            by_pod: Mutex::new(pods.collect()),
+            by_pod: Mutex::new(pods.collect_tree()),
         }
     }
 
@@ -49,7 +50,7 @@ impl ReservedPorts {
         let ports = ports.iter().filter(|port| port.protocol == "udp");
         let mut ports: Ports = ports
             .filter_map(|port| u16::try_from(port.host_port).ok())
-            .collect();
+            .collect_tree();
         if ports.is_empty() {
             return Ok(());
         }
@@ -117,7 +118,7 @@ impl ReservedPorts {
 }
 
 fn union(by_pod: &BTreeMap<String, Ports>) -> Ports {
-    by_pod.values().flatten().copied().collect()
+    by_pod.values().flatten().copied().collect_tree()
 }
 
 /// Reads a list such as `8080,9148-9150`.
@@ -127,7 +128,7 @@ fn parse(list: &str) -> Ports {
         Some(first.parse::<u16>().ok()?..=last.parse().ok()?)
     };
     let parts = list.trim().split(',');
-    parts.filter_map(range).flatten().collect()
+    parts.filter_map(range).flatten().collect_tree()
 }
 
 /// The list as the kernel writes it, which takes no more than a page of it.

@@ -16,6 +16,7 @@ use std::time::Duration;
 use pintle_ebpf_abi::link::WIREGUARD_PORT;
 use pintle_kube_types::wireguard::PublicKey;
 use pintle_util::error::chain;
+use pintle_util::sort::CollectTree as _;
 use rtnetlink::LinkWireguard;
 
 use super::pod::set_ipv6;
@@ -50,7 +51,7 @@ pub fn sessions(instance: &str) -> BTreeSet<PublicKey> {
 fn live(device: &Device) -> BTreeSet<PublicKey> {
     let handshakes = device.handshakes.iter();
     let recent = handshakes.filter(|(_, at)| at.elapsed().unwrap_or_default() < SESSION_TTL);
-    recent.map(|(key, _)| *key).collect()
+    recent.map(|(key, _)| *key).collect_tree()
 }
 
 /// What a node needs while WireGuard is on.

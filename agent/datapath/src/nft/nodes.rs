@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 
+use pintle_util::sort::CollectTree as _;
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 
 use super::{
@@ -45,7 +46,7 @@ pub(super) fn list(family: u8, table: &str) -> io::Result<BTreeSet<IpAddr>> {
     request.string(1, table);
     request.string(2, NAME);
     let payloads = raw::dump(NETLINK_NETFILTER, GET_ELEMENTS, &request.0)?;
-    Ok(payloads.iter().flat_map(|it| elements(it)).collect())
+    Ok(payloads.iter().flat_map(|it| elements(it)).collect_tree())
 }
 
 /// The addresses in a notification about this table's set, and whether they were added. `None` for any other one.

@@ -15,6 +15,7 @@ use pintle_ebpf_abi::{
     ANYWHERE_6, Address6, Entry, Flow, FlowKey, Peer, PeerKey, Prefix, Prefix6, Reason,
     ServiceCount, is_alias, map,
 };
+use pintle_util::sort::Order as _;
 
 use crate::cidr;
 use crate::service::pins;
@@ -267,7 +268,7 @@ impl LiveMaps {
                 evicts: false,
             });
         }
-        found.sort_by(|one, other| one.map.cmp(&other.map));
+        found.order_by(|one, other| one.map.cmp(&other.map));
         Ok(found)
     }
 }

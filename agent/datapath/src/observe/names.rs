@@ -12,6 +12,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use pintle_kube_types::external;
 use pintle_proto::admin::FlowEnd;
+use pintle_util::sort::Order as _;
 use pintle_view::{ClusterChange, ClusterState, PolicyChange};
 
 const TCP: u8 = 6;
@@ -111,7 +112,7 @@ impl Names {
             }
         }
         // What several name is the oldest one's, which is the last to say so.
-        services.sort_by_key(|service| {
+        services.order_by_key(|service| {
             let created = service.metadata.creation_timestamp.as_ref();
             created.map(|time| time.0)
         });

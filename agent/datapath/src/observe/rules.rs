@@ -9,6 +9,7 @@ use pintle_ebpf_abi::tiers::{OTHER_PROTOCOLS, listed_protocol};
 use pintle_ebpf_abi::{EVERY_PORT, NO_PORT, Pod, PortKey, Prefix, STRICT, map};
 use pintle_kube_types::cluster_dns;
 use pintle_kube_types::connection::Isolation;
+use pintle_util::sort::Order as _;
 use serde::Serialize;
 
 use super::maps::{LiveMaps, MapsError};
@@ -67,7 +68,7 @@ impl RuleSets {
     pub(super) fn rules(&self, set: u32) -> Vec<Rule> {
         let own = self.remotes.iter().filter(|(id, ..)| *id == set);
         let mut rules: Vec<(IpNet, u32)> = own.map(|(_, range, ports)| (*range, *ports)).collect();
-        rules.sort_unstable();
+        rules.order();
         let rule = |(range, ports): (IpNet, u32)| Rule {
             range: range.to_string(),
             ports: self.names_of(ports),
@@ -108,7 +109,7 @@ impl RuleSets {
             _ => {}
         }
         let mut ranges: Vec<PortRange> = self.ranges(ports).collect();
-        ranges.sort_unstable();
+        ranges.order();
         let mut joined: Vec<PortRange> = Vec::new();
         for range in ranges {
             match joined.last_mut() {

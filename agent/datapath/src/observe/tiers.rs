@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use k8s_openapi::api::core::v1::Pod as PodObject;
 use pintle_ebpf_abi::tiers::{RESOLVED, Resolved, SLOTS, VARIANTS};
 use pintle_ebpf_abi::{Address6, Entry as _, Pod, Prefix6};
+use pintle_util::sort::CollectTree as _;
 use pintle_view::ClusterState;
 use serde::Serialize;
 
@@ -88,7 +89,7 @@ pub(super) fn variants(maps: &LiveMaps) -> Result<Variants, MapsError> {
     Ok(entries
         .into_iter()
         .map(|(key, set)| (split_key(key), set))
-        .collect())
+        .collect_tree())
 }
 
 /// Whether a ClusterNetworkPolicy has rules for the pod in that direction.

@@ -15,6 +15,7 @@ use pintle_ebpf_abi::{
 };
 use pintle_kube_types::connection::ClusterDenial;
 use pintle_kube_types::wireguard::PublicKey;
+use pintle_util::sort::Order as _;
 use serde::Serialize;
 
 use super::firewall::{Block, Connection, local_addresses};
@@ -245,7 +246,7 @@ impl View {
         if let Ok(address) = name.parse::<IpAddr>() {
             let mut known = self.ports_of(address);
             // A number that both protocols have means TCP, as it does without a Service.
-            known.sort_by_key(|(.., protocol)| *protocol != TCP);
+            known.order_by_key(|(.., protocol)| *protocol != TCP);
             let (port, protocol) = choose(name, port, protocol, &known)?;
             return Ok(Target {
                 address,
@@ -291,7 +292,7 @@ impl View {
     /// The ports that something at an address is known to have: name, number, protocol.
     fn ports_of(&self, address: IpAddr) -> Vec<(String, u16, u8)> {
         let mut found = self.names.ports_at(address, &self.state);
-        found.sort();
+        found.order();
         found.dedup();
         found
     }
@@ -417,7 +418,7 @@ impl View {
                 )
             })
             .collect();
-        backends.sort_unstable();
+        backends.order();
         backends.dedup();
         Ok(backends)
     }

@@ -12,6 +12,7 @@ use std::path::Path;
 use pintle_ebpf_abi::{
     Backend, BackendKey, Frontend, FrontendKey, OUTSIDE, Pod, RESTRICTED, ServiceCount, map,
 };
+use pintle_util::sort::{CollectTree as _, Order as _};
 use pintle_view::ClusterState;
 use pintle_view::checkpoint::{self, CheckpointError};
 use pintle_view::formats::{self, FormatError};
@@ -218,7 +219,7 @@ impl View {
                 frontends.iter().partition(|(key, _)| key.scope == OUTSIDE);
             let named = |keys: &[&(FrontendKey, Frontend)]| -> BTreeSet<String> {
                 let named = keys.iter().map(|(key, _)| self.at(key.address, key.port));
-                named.collect()
+                named.collect_tree()
             };
             let (inside, outside) = (named(&inside), named(&outside));
             let only = outside.difference(&inside);
@@ -237,7 +238,7 @@ impl View {
                 refused: count.refused,
             });
         }
-        rows.sort();
+        rows.order();
         Ok(rows)
     }
 
@@ -289,7 +290,7 @@ impl View {
                 egress: isolation(pod.egress, Direction::Egress)?,
             });
         }
-        rows.sort();
+        rows.order();
         Ok(rows)
     }
 

@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::Service;
 use pintle_kube_types::announce::Announcer;
 use pintle_supervisor::Supervisor;
 use pintle_util::error::chain;
+use pintle_util::sort::CollectTree as _;
 use pintle_view::ClusterChange;
 use pintle_view::health::{State, Subsystem};
 use tokio::time::Instant;
@@ -270,7 +271,7 @@ impl Task {
         let Some(node) = state.node() else {
             return Plan::default();
         };
-        let namespaces: BTreeSet<_> = self.local_namespaces().collect();
+        let namespaces: BTreeSet<_> = self.local_namespaces().collect_tree();
         let slices: Vec<_> = namespaces
             .into_iter()
             .flat_map(|it| state.endpoint_slices(it))

@@ -16,6 +16,7 @@ use pintle_bgp::Speaker;
 use pintle_proto::admin::Check;
 use pintle_supervisor::Supervisor;
 use pintle_util::error::chain;
+use pintle_util::sort::CollectTree as _;
 use pintle_view::desired::BgpState;
 use pintle_view::health::{State, Subsystem};
 use pintle_view::journal::Cursor;
@@ -139,7 +140,7 @@ impl Bgp {
                 net,
                 neighbors
                     .map(|(name, it)| (name.clone(), Session::of(name, it, &plan, &statuses)))
-                    .collect(),
+                    .collect_tree(),
             );
             tokio::select! {
                 () = shutdown.cancelled() => {}

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Node;
 use pintle_kube_types::nat::{external_ip, observed};
 use pintle_proto::admin::{Check, Health};
+use pintle_util::sort::CollectTree as _;
 use pintle_view::health;
 
 use super::{Networking, wireguard};
@@ -78,7 +79,7 @@ fn misdirected(nodes: &[Arc<Node>]) -> Option<Check> {
 fn unstated(net: &Networking) -> Option<Check> {
     let paths = net.paths.all();
     let failed = paths.iter().filter(|it| it.is_up == Some(false));
-    let failed: BTreeSet<&str> = failed.map(|it| it.path.node.as_str()).collect();
+    let failed: BTreeSet<&str> = failed.map(|it| it.path.node.as_str()).collect_tree();
     let (own, peers) = (net.view.state.node()?, net.view.state.peers());
     let own_source = observed(&own);
     // Two nodes with the same source have no NAT between them.

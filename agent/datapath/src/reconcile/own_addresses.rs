@@ -18,6 +18,7 @@ use pintle_kube_types::node_session::NodeReport;
 use pintle_supervisor::Supervisor;
 use pintle_util::atomic::{self, Durability};
 use pintle_util::formats::HOST_PORTS;
+use pintle_util::sort::CollectTree as _;
 use pintle_view::ClusterChange;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -54,7 +55,11 @@ fn decode(json: &[u8]) -> io::Result<BTreeSet<ExternalPort>> {
     let udp = udp
         .iter()
         .filter_map(|it| ExternalPort::new(it.ip(), it.port().into(), Some("UDP")));
-    Ok(tcp.into_iter().map(ExternalPort::tcp).chain(udp).collect())
+    Ok(tcp
+        .into_iter()
+        .map(ExternalPort::tcp)
+        .chain(udp)
+        .collect_tree())
 }
 
 fn store(path: &Path, ports: &BTreeSet<ExternalPort>) -> io::Result<()> {
@@ -146,7 +151,9 @@ impl HostGuard {
         let node = net.view.state.node();
         let statuses = node.iter().flat_map(|it| &it.status);
         let stated = statuses.flat_map(|it| it.addresses.iter().flatten());
-        let stated: BTreeSet<IpAddr> = stated.filter_map(|it| it.address.parse().ok()).collect();
+        let stated: BTreeSet<IpAddr> = stated
+            .filter_map(|it| it.address.parse().ok())
+            .collect_tree();
         let is_on = config.load_balancer_node_addresses == Some(true);
         let singles = config.load_balancer_single_addresses();
         let mut own = OwnAddresses {

@@ -17,6 +17,7 @@ use k8s_openapi::api::core::v1::Node;
 use pintle_kube_types::reachability::Report;
 use pintle_proto::admin::{Check, Health};
 use pintle_supervisor::Supervisor;
+use pintle_util::sort::CollectTree as _;
 use pintle_view::journal::{Changes, Cursor};
 use pintle_view::{Clock, health};
 use tokio::sync::watch;
@@ -91,7 +92,7 @@ impl Origin {
         Changes {
             entries: entries
                 .map(|(name, it)| (name, it.map(|it| self.peer(&it))))
-                .collect(),
+                .collect_tree(),
             is_complete: routes.is_complete,
         }
     }

@@ -12,6 +12,7 @@ use pintle_kube_types::nat::CONTESTED;
 use pintle_kube_types::wireguard::{KEY, PublicKey, ROTATE, is_disconnected};
 use pintle_proto::admin::{Check, Health};
 use pintle_util::error::chain;
+use pintle_util::sort::CollectTree as _;
 use pintle_view::health::{State, Subsystem, check};
 use pintle_view::journal::Cursor;
 use serde_json::json;
@@ -117,7 +118,7 @@ impl Encryption {
                 addresses: net.address.all(),
                 peers: (net.view.state.peers().iter())
                     .filter_map(|it| it.metadata.name.clone().zip(PublicKey::of(it)))
-                    .collect(),
+                    .collect_tree(),
                 late: (net.view.state.peers().iter())
                     .flat_map(|it| late_addresses(it))
                     .collect(),
@@ -142,7 +143,7 @@ impl Encryption {
             .as_ref()
             .filter(|it| !it.is_expired(SystemTime::now()))?;
         let key = |name: &str| PublicKey::of(&*net.view.state.peer(name)?);
-        let keys: BTreeMap<_, _> = nodes.map(|it| (it.clone(), key(it))).collect();
+        let keys: BTreeMap<_, _> = nodes.map(|it| (it.clone(), key(it))).collect_tree();
         let is_taken = keys.values().any(|it| *it == Some(own.to_publish()));
         (!is_taken).then_some(keys)
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use pintle_ebpf_abi::{Backend, FrontendKey, INSIDE, OUTSIDE};
+use pintle_util::sort::Tree as _;
 
 use super::aliases::AliasBook;
 use super::desired::{DesiredPort, Family, PortId, Sharing, TCP};
@@ -52,7 +53,7 @@ impl ApiFrontend {
                 .chain(self.is_local.then_some(INSIDE))
                 .map(frontend)
                 .collect(),
-            backends: BTreeSet::from([backend]),
+            backends: BTreeSet::from_items([backend]),
             is_elsewhere: false,
             serving: BTreeSet::new(),
             affinity: 0,

@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use std::num::NonZeroI64;
 
 use foldhash::{HashMap, HashSet};
+use pintle_util::sort::{CollectTree as _, Order as _};
 use pintle_view::Clock;
 use serde::Serialize;
 
@@ -132,7 +133,7 @@ impl Arrivals {
             let slices = cluster.slices(&key);
             let endpoints = slices.flat_map(|slice| slice.endpoints.iter().flatten());
             let mut ready: BTreeSet<IpAddr> =
-                endpoints.filter_map(desired::ready_address).collect();
+                endpoints.filter_map(desired::ready_address).collect_tree();
             let (hash, owner) = (hash(&key), Owner::Service(key));
             let mut backends = Vec::new();
             for wire in table.backend_addresses(&owner) {
@@ -143,7 +144,7 @@ impl Arrivals {
                     backends.push(ReadyBackend { address, since_us });
                 }
             }
-            backends.sort_unstable_by_key(|backend| backend.address);
+            backends.order_by_key(|backend| backend.address);
             let (programmed, error) = (table.has_frontend(&owner), error(&owner));
             if !programmed || error.is_some() {
                 ready.clear();

@@ -15,6 +15,7 @@ use pintle_kube_types::balancing::Forwarding;
 use pintle_kube_types::external::{Claim, Claims, ExternalPort, Field, Refusal, Reserved};
 use pintle_kube_types::load_balancer;
 use pintle_kube_types::node_session::NetworkSettings;
+use pintle_util::sort::Order as _;
 use pintle_view::ClusterChange;
 
 use super::host_ports;
@@ -313,7 +314,7 @@ impl ClusterServices {
         let services = self.services.keys().cloned().map(Owner::Service);
         let pods = self.pods.keys().cloned().map(Owner::Pod);
         let mut owners: Vec<Owner> = services.chain(pods).collect();
-        owners.sort_unstable();
+        owners.order();
         owners
     }
 }

@@ -17,6 +17,7 @@ use pintle_kube_types::external::{
     ExternalPort, Field, Usage, cluster_addresses, external_addresses, served_ports,
 };
 use pintle_progress::Unreachable;
+use pintle_util::sort::CollectTree as _;
 
 use super::aliases::AliasBook;
 use super::cluster::{ClusterServices, Owner};
@@ -352,7 +353,7 @@ pub(super) fn health_check(
         .flat_map(|slice| slice.endpoints.iter().flatten())
         .filter(here)
         .filter_map(address)
-        .collect();
+        .collect_tree();
     let check = HealthCheck {
         namespace: service.metadata.namespace.clone().unwrap_or_default(),
         name: service.metadata.name.clone().unwrap_or_default(),
@@ -444,7 +445,7 @@ fn serving(protocol: u8, endpoints: &[(&Endpoint, Backend)]) -> BTreeSet<Backend
         return BTreeSet::new();
     }
     let serving = endpoints.iter().filter(|(endpoint, _)| serves(endpoint));
-    serving.map(|(_, backend)| *backend).collect()
+    serving.map(|(_, backend)| *backend).collect_tree()
 }
 
 /// The ready endpoints that new clients at `place` go to: those on its node if the port stays `near`,
@@ -469,7 +470,7 @@ fn backends(endpoints: &[(&Endpoint, Backend)], place: Place<'_>, near: bool) ->
         return draining;
     }
     if near {
-        return ready.into_iter().map(|(_, backend)| backend).collect();
+        return ready.into_iter().map(|(_, backend)| backend).collect_tree();
     }
     place.choose(ready)
 }

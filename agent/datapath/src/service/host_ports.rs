@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{ContainerPort, Pod};
 use k8s_openapi::jiff::Timestamp;
 use pintle_ebpf_abi::{Backend, FrontendKey, INSIDE, OUTSIDE};
 use pintle_kube_types::external::{Claim, ExternalPort, Field};
+use pintle_util::sort::{CollectTree as _, Tree as _};
 
 use super::aliases::AliasBook;
 use super::desired::{DesiredPort, Family, PortId, Sharing, protocol_number};
@@ -30,7 +31,7 @@ pub(super) fn claim(pod: &Pod) -> Claim {
     let ports = host_ports(pod);
     let ports = ports.iter().map(|port| (port.at, Field::HostPort));
     Claim {
-        ports: ports.collect(),
+        ports: ports.collect_tree(),
         since: Timestamp::MAX,
         ..Claim::default()
     }
@@ -61,7 +62,7 @@ fn host_ports(pod: &Pod) -> Vec<HostPort<'_>> {
     let addresses: BTreeSet<IpAddr> = listed
         .chain(single)
         .filter_map(|ip| ip.parse().ok())
-        .collect();
+        .collect_tree();
     let containers = spec
         .init_containers
         .iter()
@@ -118,7 +119,7 @@ impl<'a> HostPort<'a> {
             scope,
         };
         let outside = (!address.is_loopback()).then(|| frontend(OUTSIDE));
-        let backends = BTreeSet::from([Backend {
+        let backends = BTreeSet::from_items([Backend {
             address: aliases.wire(self.pod),
             port: self.target.to_be(),
             flags: 0,

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Pod, Service};
 use pintle_kube_types::external::{ExternalPort, TCP};
 use pintle_kube_types::load_balancer::{self, Port};
+use pintle_util::sort::{CollectTree as _, Tree as _};
 
 use super::{host_ports, sock_diag};
 
@@ -52,7 +53,7 @@ impl OwnAddresses {
             if !(is_single || (is_on && stated.contains(address))) {
                 continue;
             }
-            let mut all = BTreeSet::from([*address]);
+            let mut all = BTreeSet::from_items([*address]);
             // Behind NAT, packets for the ExternalIP arrive at any other address.
             if !is_single || !local.contains(address) {
                 let others = local
@@ -90,17 +91,17 @@ impl OwnAddresses {
             .host_ports
             .iter()
             .filter(|it| self.served.contains_key(&it.address));
-        let lasting: BTreeSet<_> = used.iter().map(|it| (it.port, it.protocol)).collect();
+        let lasting: BTreeSet<_> = used.iter().map(|it| (it.port, it.protocol)).collect_tree();
         let ports = published.filter(|it| lasting.contains(&(it.port, it.protocol)));
         let name = |protocol: u8| if protocol == TCP { "TCP" } else { "UDP" };
         let ports = ports.map(|it| (i32::from(it.port), name(it.protocol).to_owned()));
-        (!self.served.is_empty()).then(|| ports.collect())
+        (!self.served.is_empty()).then(|| ports.collect_tree())
     }
 
     /// The Service as this node serves it; `None` if its status has no address of this node.
     pub(super) fn localize(&self, service: &Service) -> Option<Service> {
         let own = load_balancer::proxy_addresses(service).filter_map(|it| self.served.get(&it));
-        let own: BTreeSet<&IpAddr> = own.flatten().collect();
+        let own: BTreeSet<&IpAddr> = own.flatten().collect_tree();
         if own.is_empty() || !load_balancer::is_served(service, &self.classes) {
             return None;
         }
@@ -134,7 +135,7 @@ impl UsedPorts {
     pub(crate) fn new(remembered: BTreeSet<ExternalPort>, now: Instant) -> Self {
         let held = remembered.into_iter().map(|it| (it, now + BOOT_DELAY));
         Self {
-            held: held.collect(),
+            held: held.collect_tree(),
             ..Self::default()
         }
     }
@@ -192,12 +193,12 @@ impl UsedPorts {
             .keys()
             .chain(self.recent.keys())
             .copied()
-            .collect()
+            .collect_tree()
     }
 
     /// Those to report.
     pub(crate) fn lasting(&self) -> BTreeSet<ExternalPort> {
-        self.held.keys().copied().collect()
+        self.held.keys().copied().collect_tree()
     }
 
     /// Those that no Service may take.

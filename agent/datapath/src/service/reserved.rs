@@ -10,6 +10,7 @@ use std::time::Duration;
 use pintle_host::resolv;
 use pintle_kube_types::external::{ExternalPort, Reserved};
 use pintle_util::error;
+use pintle_util::sort::CollectTree as _;
 
 use super::datapath::remove_frontends;
 use crate::link_names::is_own_link;
@@ -67,7 +68,7 @@ impl Endpoints {
         if self.has_names() {
             let files = resolv::HOST_FILES.iter();
             let servers = files.flat_map(|path| resolv::read(path).servers);
-            reserved.nameservers = servers.filter_map(|text| text.parse().ok()).collect();
+            reserved.nameservers = servers.filter_map(|text| text.parse().ok()).collect_tree();
         }
         reserved.local = local_addresses();
         reserved
@@ -86,7 +87,7 @@ fn local_addresses() -> BTreeSet<IpAddr> {
         }
         Some(address.as_sockaddr_in()?.ip().into())
     });
-    addresses.collect()
+    addresses.collect_tree()
 }
 
 /// Removes the pinned frontends that capture these `HOST:PORT`s. For connections that precede the agent's start.

@@ -11,6 +11,7 @@ use foldhash::HashMap;
 use pintle_ebpf_abi::{ANYWHERE, ANYWHERE_6, MAX_ADDRESSES, OUTSIDE, map};
 use pintle_kube_types::balancing::Algorithm;
 use pintle_kube_types::external::{API_SERVICE, namespace_of};
+use pintle_util::sort::CollectTree as _;
 
 use super::cluster::Owner;
 use super::desired::{DesiredPort, Family};
@@ -120,7 +121,7 @@ impl Shares {
     pub(super) fn take_retries(&mut self) -> BTreeSet<Owner> {
         let freed = take(&mut self.freed);
         let limited = freed.iter().filter_map(|key| self.limited.get(key));
-        limited.flatten().cloned().collect()
+        limited.flatten().cloned().collect_tree()
     }
 
     /// A message about the first owner that lacks entries.
@@ -148,7 +149,10 @@ fn trim(ports: &mut Vec<DesiredPort>, allowed: &Counts) -> (Counts, BTreeSet<usi
         lacking.insert(BACKENDS);
         let each = allowed[BACKENDS] / ports.len();
         for port in ports.iter_mut() {
-            port.backends = take(&mut port.backends).into_iter().take(each).collect();
+            port.backends = take(&mut port.backends)
+                .into_iter()
+                .take(each)
+                .collect_tree();
         }
     }
     let mut tally = Tally::default();
@@ -187,12 +191,14 @@ impl Tally {
         let frontends = frontends.filter(|key| ![ANYWHERE, ANYWHERE_6].contains(&key.address));
         let external = frontends.clone().filter(|key| key.scope == OUTSIDE);
         let external = external.map(|key| key.address);
-        let external: BTreeSet<u32> = external.filter(|it| !self.external.contains(it)).collect();
+        let external: BTreeSet<u32> = external
+            .filter(|it| !self.external.contains(it))
+            .collect_tree();
         let backends = port.backends.iter().map(|backend| backend.address);
         let all = frontends.map(|key| key.address).chain(backends);
         let aliases: BTreeSet<u32> = all
             .filter(|it| is_v6 && !self.aliases.contains(it))
-            .collect();
+            .collect_tree();
         let sources = port.sources.as_ref().map_or(0, BTreeMap::len);
         let added: Counts = [
             port.backends.len(),

@@ -11,6 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use pintle_kube_types::external::ExternalPort;
+use pintle_util::sort::CollectTree as _;
 use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use rtnetlink::sys::Socket;
 use rtnetlink::sys::protocols::NETLINK_SOCK_DIAG;
@@ -214,7 +215,7 @@ impl Listeners {
         let sockets = self.0.of_both(TCP_LISTEN)?.into_iter();
         Ok(sockets
             .map(|it| u16::from_be_bytes(it.subject.bytes(0)))
-            .collect())
+            .collect_tree())
     }
 }
 
@@ -246,7 +247,7 @@ pub(super) fn connected_ports() -> io::Result<BTreeSet<u16>> {
     Ok(ends
         .filter(|it| !it.ip().is_loopback())
         .map(|it| it.port())
-        .collect())
+        .collect_tree())
 }
 
 /// Whether the kernel ends connections for those who may ask it to.

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::ServiceSpec;
+use pintle_util::sort::CollectTree as _;
 
 use super::desired::Family;
 use crate::cidr;
@@ -30,7 +31,7 @@ pub(super) fn of(spec: &ServiceSpec, family: Family, node: Option<IpAddr>) -> Op
         .into_iter()
         .filter_map(|text| cidr::around_text(text.trim()))
         .map(|range| (range, true))
-        .collect();
+        .collect_tree();
     let has_node = node.is_some_and(|node| sources.keys().any(|range| range.contains(&node)));
     sources.insert(IpNet::from(family.unspecified()), has_node);
     Some(sources)

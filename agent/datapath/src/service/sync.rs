@@ -18,6 +18,7 @@ use pintle_kube_types::balancing::ALGORITHM;
 use pintle_kube_types::external::{API_SERVICE, Reserved};
 use pintle_progress::Unreachable;
 use pintle_util::error;
+use pintle_util::sort::CollectTree as _;
 use pintle_view::{Clock, ClusterChange, EventSink};
 
 use super::api_address::ApiFrontend;
@@ -498,7 +499,9 @@ impl Synchroniser {
         if self.broken.is_some() || self.serving.is_none() {
             return Some(Served::default());
         }
-        let written = external.map(|it| self.site.aliases.address(it)).collect();
+        let written = external
+            .map(|it| self.site.aliases.address(it))
+            .collect_tree();
         Some(Served::of(
             &self.cluster,
             self.site.api.map(|it| it.address.ip()),
@@ -508,7 +511,7 @@ impl Synchroniser {
 
     /// What load balancers are told, by port.
     pub(super) fn health_checks(&self) -> HealthChecks {
-        self.health.values().cloned().collect()
+        self.health.values().cloned().collect_tree()
     }
 
     /// The first complete state is known: adopts the maps, writes what differs, removes what
@@ -533,7 +536,7 @@ impl Synchroniser {
     /// Repeats the writes that failed while the adopted maps were still full. A plan adds before it removes, so an
     /// owner that holds more than its limit first gives up everything.
     fn retry_after_adoption(&mut self) {
-        let failed: BTreeSet<Owner> = self.failed.keys().cloned().collect();
+        let failed: BTreeSet<Owner> = self.failed.keys().cloned().collect_tree();
         for owner in &failed {
             if self.warnings.is_limited(owner)
                 && let Some(table) = &mut self.table

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use aya::maps::{Array, ArrayOfMaps, HashMap, IterableMap, Map, MapData, MapError, PerCpuArray};
 use pintle_ebpf_abi::Entry;
 use pintle_ebpf_abi::table::{self, Batch, Counter, Room, Table, Tracked};
+use pintle_util::sort::CollectTree as _;
 
 use super::error::{is_not_found, os_error};
 use super::pins;
@@ -169,7 +170,7 @@ impl Tables {
         let map = bpf::obj_get(&pins::of(&self.bpffs_dir, name))?;
         let all = bpf::entries::entries::<u32, u32>(map.as_fd())?.into_iter();
         let own = all.filter_map(|(key, count)| Some((Counter::of(key, table)?, count)));
-        Ok(own.collect())
+        Ok(own.collect_tree())
     }
 
     /// The changes that CPUs have not yet added to [`table::COUNTERS`]. A data path of 0.4.0 has none.

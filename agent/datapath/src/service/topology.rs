@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointHints};
 use pintle_ebpf_abi::Backend;
+use pintle_util::sort::CollectTree as _;
 
 /// Where clients are.
 #[derive(Clone, Copy, Debug)]
@@ -42,10 +43,10 @@ impl Place<'_> {
                 return marked
                     .filter(|(_, is_meant)| *is_meant)
                     .map(|((_, backend), _)| backend)
-                    .collect();
+                    .collect_tree();
             }
         }
-        ready.into_iter().map(|(_, backend)| backend).collect()
+        ready.into_iter().map(|(_, backend)| backend).collect_tree()
     }
 }
 

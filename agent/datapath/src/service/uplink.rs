@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use nix::net::if_::if_nametoindex;
+use pintle_util::sort::CollectTree as _;
 
 use super::PeerAddresses;
 use crate::cidr::Address;
@@ -118,7 +119,7 @@ impl Uplink {
             ))
         };
         let links = host.iter().filter(|link| link.takes_programs());
-        let links: BTreeMap<_, _> = links.filter_map(serve).collect();
+        let links: BTreeMap<_, _> = links.filter_map(serve).collect_tree();
         let served = links.values().flat_map(|it| it.link.usable());
         let any_6 = served
             .filter(|it| it.ip.is_ipv6())
@@ -127,15 +128,15 @@ impl Uplink {
         let is_shared = |link: &HostLink| {
             let own = link.usable().filter(|it| it.ip.is_ipv4());
             let nodes = own.flat_map(|it| peers.within(it.subnet).take(2));
-            nodes.collect::<BTreeSet<_>>().len() >= 2
+            nodes.collect_tree::<BTreeSet<_>>().len() >= 2
         };
         let shared = links.iter().filter(|(_, it)| is_shared(&it.link));
-        let shared_links = shared.map(|(index, _)| *index).collect();
+        let shared_links = shared.map(|(index, _)| *index).collect_tree();
         (!links.is_empty()).then(|| Self {
             address,
             address_6,
             links,
-            addresses: host.usable().map(|(_, it)| it.ip).collect(),
+            addresses: host.usable().map(|(_, it)| it.ip).collect_tree(),
             overlay: None,
             shared_links,
             guard: None,

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use pintle_metrics::node::IMAGE_CACHE_BYTES;
 use pintle_proto::node::announce_images_request::{Image, Import};
+use pintle_util::sort::{CollectTree as _, Order as _};
 use serde::{Deserialize, Serialize};
 
 use super::{Disk, Temporary, entries, has_headroom, make_dir};
@@ -103,11 +104,11 @@ type Files = BTreeMap<u64, u64>;
 fn files(dir: &Path) -> Files {
     let files = entries(dir).unwrap_or_default().into_iter();
     let files = files.filter_map(|file| file.symlink_metadata().ok());
-    files.map(|it| (it.ino(), it.len())).collect()
+    files.map(|it| (it.ino(), it.len())).collect_tree()
 }
 
 fn total<'a>(images: impl Iterator<Item = &'a Files>) -> u64 {
-    let files: BTreeMap<_, _> = images.flatten().collect();
+    let files: BTreeMap<_, _> = images.flatten().collect_tree();
     files.into_values().sum()
 }
 
@@ -173,7 +174,7 @@ impl Disk {
         make_dir(&dir, 0o700)?;
         let documents = documents.iter().map(|it| (it, self.blob_path(it)));
         let layers = layers.iter().map(|it| (it, staging.dir.join(it.hex())));
-        for (blob, file) in documents.chain(layers).collect::<BTreeMap<_, _>>() {
+        for (blob, file) in documents.chain(layers).collect_tree::<BTreeMap<_, _>>() {
             fs::hard_link(&file, dir.join(blob.hex())).map_err(failed("link", &file))?;
         }
         if files(&dir).values().sum::<u64>() > staging.limit {
@@ -224,10 +225,11 @@ impl Disk {
             let names = stored.shared.keys();
             usages.extend(names.map(|name| (self.cached(name), stored.usage)));
         }
-        let mut images: BTreeMap<&PathBuf, Files> = dirs.iter().map(|it| (it, files(it))).collect();
+        let mut images: BTreeMap<&PathBuf, Files> =
+            dirs.iter().map(|it| (it, files(it))).collect_tree();
         let before = total(images.values());
         let mut victims: Vec<_> = dirs.iter().map(|dir| (dir, usages.get(dir))).collect();
-        victims.sort_by_key(|(_, usage)| usage.map(value));
+        victims.order_by_key(|(_, usage)| usage.map(value));
         let mut size = before;
         for (dir, usage) in victims {
             if usage.is_none_or(|it| size > limit && may_drop(it)) {
@@ -253,7 +255,7 @@ impl Disk {
     pub(crate) fn inventory(&self) -> Vec<Image> {
         let index = self.index.lock();
         let mut all: Vec<_> = index.images.values().collect();
-        all.sort_by_key(|stored| Reverse(value(&stored.usage)));
+        all.order_by_key(|stored| Reverse(value(&stored.usage)));
         let mut images = Vec::new();
         for stored in all {
             for (name, shared) in &stored.shared {

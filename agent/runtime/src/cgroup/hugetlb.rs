@@ -5,6 +5,8 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::{fs, io};
 
+use pintle_util::sort::CollectTree as _;
+
 use super::{CgroupError, CgroupTree, files};
 
 pub(super) const CONTROLLER: &str = "hugetlb";
@@ -40,7 +42,7 @@ pub fn pools() -> HugePages {
         Some((size, pages.trim().parse::<u64>().ok()? * size))
     };
     let sizes = page_sizes().unwrap_or_default();
-    sizes.iter().filter_map(pool).collect()
+    sizes.iter().filter_map(pool).collect_tree()
 }
 
 impl CgroupTree {

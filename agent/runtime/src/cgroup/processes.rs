@@ -5,6 +5,7 @@ use std::path::Path;
 
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
+use pintle_util::sort::Order as _;
 
 use super::files;
 
@@ -50,7 +51,7 @@ pub(crate) fn lower_oom_score(cgroup: &Path, first: i32, score: i32) {
     };
     let mut members = files::members(cgroup, "cgroup.procs");
     // The first process comes last, so that the next agent completes an interrupted pass.
-    members.sort_by_key(|pid| *pid == first);
+    members.order_by_key(|pid| *pid == first);
     for pid in members.into_iter().filter(|pid| read(*pid) == Some(old)) {
         // It may have exited, and the host may withhold CAP_SYS_RESOURCE.
         if let Err(error) = fs::write(file(pid), score.to_string()) {

@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use pintle_kube_types::device_claims::{self, ClaimName};
 use pintle_kube_types::placement;
+use pintle_util::sort::CollectTree as _;
 use pintle_view::ControlPlane;
 use pintle_view::resources::all_containers;
 
@@ -115,7 +116,7 @@ fn parts(
         return Err(ClaimError::Refused(name, "is not allocated"));
     };
     let consumers = status.iter().flat_map(|it| &it.reserved_for).flatten();
-    let consumers: BTreeSet<String> = consumers.map(|it| it.uid.clone()).collect();
+    let consumers: BTreeSet<String> = consumers.map(|it| it.uid.clone()).collect_tree();
     if !consumers.contains(uid) {
         return Err(ClaimError::Refused(name, "is not reserved for this pod"));
     }
@@ -125,7 +126,10 @@ fn parts(
         .iter()
         .flat_map(|it| &it.requests)
         .flatten();
-    let requests: BTreeSet<&str> = requests.map(|it| it.name.as_str()).chain([""]).collect();
+    let requests: BTreeSet<&str> = requests
+        .map(|it| it.name.as_str())
+        .chain([""])
+        .collect_tree();
     let mut named = reference.requests.iter().copied();
     if let Some(request) = named.find(|it| !requests.contains(it)) {
         return Err(ClaimError::NoRequest(name, request.to_owned()));

@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::{Container, Pod, ResourceHealth, ResourceStatus}
 use pintle_kube_types::device_claims;
 use pintle_proto::dra::health::dra_resource_health_client::DraResourceHealthClient;
 use pintle_proto::dra::health::{DeviceHealth, HealthStatus, NodeWatchResourcesRequest};
+use pintle_util::sort::Tree as _;
 use pintle_volumes::sockets::client::connect;
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -173,7 +174,7 @@ impl Devices {
         let mut all: BTreeMap<String, BTreeMap<String, ResourceHealth>> = BTreeMap::new();
         for (name, entry, request) in claims.chain(mappings) {
             for record in records.of(uid).filter(|it| it.pods[uid].contains(&entry)) {
-                for device in record.devices_for(&BTreeSet::from([request])) {
+                for device in record.devices_for(&BTreeSet::from_items([request])) {
                     let key = (device.pool.clone(), device.name.clone());
                     let instances = reports.0.iter().filter(|it| it.0.0 == record.driver);
                     let report = instances

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Container;
 use pintle_proto::podresources::{CdiDevice, ClaimResource, DynamicResource};
+use pintle_util::sort::{CollectTree as _, Tree as _};
 use serde::{Deserialize, Serialize};
 
 use super::{ClaimError, Wanted};
@@ -95,7 +96,7 @@ impl Record {
             .filter_map(|it| it.split_once('/'));
         let extended = extended.filter_map(|(user, it)| (user == container.name).then_some(it));
         let uses = uses.map(|it| it.request.as_deref().unwrap_or_default());
-        self.devices_for(&uses.chain(extended).collect())
+        self.devices_for(&uses.chain(extended).collect_tree())
     }
 
     /// The devices of these requests. The empty name stands for all.
@@ -136,7 +137,7 @@ impl Records {
     }
 
     pub(super) fn drivers_of(&self, pod: &str) -> BTreeSet<String> {
-        self.of(pod).map(|it| it.driver.clone()).collect()
+        self.of(pod).map(|it| it.driver.clone()).collect_tree()
     }
 
     pub(super) fn batch(&self, pod: &str, driver: &str, state: State) -> Vec<Record> {
@@ -206,7 +207,7 @@ impl Records {
 
     /// The number of claims by driver, and of all under the kubelet's `<any>`.
     pub(super) fn counts(&self) -> BTreeMap<&str, i64> {
-        let (mut counts, mut uids) = (BTreeMap::from([("<any>", 0)]), BTreeSet::new());
+        let (mut counts, mut uids) = (BTreeMap::from_items([("<any>", 0)]), BTreeSet::new());
         for record in &self.claims {
             *counts.entry(record.driver.as_str()).or_default() += 1;
             *counts.entry("<any>").or_default() += i64::from(uids.insert(&record.uid));

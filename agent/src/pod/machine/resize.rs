@@ -15,6 +15,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::jiff::Timestamp;
 use pintle_kube_codec::Codec;
 use pintle_kube_types::{resize, resource_list};
+use pintle_util::sort::CollectTree as _;
 use pintle_view::resources::allocation::{Allocation, RESIZABLE, differs};
 use pintle_view::resources::effective_limit;
 use serde::{Deserialize, Serialize};
@@ -365,7 +366,7 @@ fn total_requests(pod: &Pod) -> BTreeMap<String, Quantity> {
     let total = resource_list::pod_total(&spec.unwrap_or_default(), "requests").into_iter();
     total
         .map(|(name, amount)| (name, Quantity(amount.to_string())))
-        .collect()
+        .collect_tree()
 }
 
 /// The message of an Event, in the kubelet's format.

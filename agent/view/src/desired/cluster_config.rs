@@ -9,6 +9,7 @@ use pintle_kube_types::cluster_config::Spec;
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::service_cidr;
 use pintle_proto::node::Delta;
+use pintle_util::sort::Tree;
 use tokio::sync::watch;
 
 use super::{ClusterState, Inner};
@@ -70,7 +71,7 @@ impl Inner {
         }
         if !known.json.is_empty() {
             let object = ConfigMap {
-                data: Some([(FIELD.to_owned(), known.json.clone())].into()),
+                data: Some(Tree::from_items([(FIELD.to_owned(), known.json.clone())])),
                 ..ConfigMap::default()
             };
             self.config_maps.insert(KEY.to_owned(), Arc::new(object));

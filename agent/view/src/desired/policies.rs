@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use pintle_kube_types::cluster_policy::{Addresses, ClusterPolicy, GROUP_RESOURCE, Sent};
 use pintle_proto::node::{Change, Delta, Resource};
+use pintle_util::sort::{CollectTree as _, Order as _};
 use tokio::sync::mpsc;
 
 use super::{encode, in_namespace, missing, put};
@@ -75,7 +76,7 @@ impl Policies {
             })
             .map(|(name, it)| (name.clone(), it.policy.clone()))
             .collect();
-        found.sort_by_key(|(_, it)| (it.tier, it.priority));
+        found.order_by_key(|(_, it)| (it.tier, it.priority));
         found
     }
 
@@ -158,7 +159,7 @@ impl Policies {
             .changes
             .iter()
             .filter(|it| it.group_resource == GROUP_RESOURCE);
-        let named: BTreeSet<&String> = named.map(|it| &it.key).collect();
+        let named: BTreeSet<&String> = named.map(|it| &it.key).collect_tree();
         let gone = self.cluster.extract_if(.., |name, _| !named.contains(name));
         told.extend(gone.map(|(name, _)| PolicyChange::ClusterPolicy(name, None)));
         for key in missing(&mut self.namespaces, delta, Resource::Namespace) {

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
+use pintle_util::sort::CollectTree as _;
 use tokio::sync::watch;
 
 use super::{Inner, News};
@@ -45,7 +46,7 @@ impl ClusterState {
                 *pod = known.clone();
             }
         }
-        let keys: BTreeSet<String> = old.into_keys().chain(pods.keys().cloned()).collect();
+        let keys: BTreeSet<String> = old.into_keys().chain(pods.keys().cloned()).collect_tree();
         inner.static_pods.pods = pods;
         inner.merge_and_notify(keys);
     }
@@ -54,7 +55,7 @@ impl ClusterState {
     pub fn infer_static_pods(&self) {
         let stored = self.0.lock().api_pods.clone().into_iter();
         let pods = stored.filter_map(|(key, pod)| Some((key, Arc::new(mirrored(&pod)?))));
-        self.set_static_pods(pods.collect());
+        self.set_static_pods(pods.collect_tree());
     }
 
     /// Takes the status of a static pod from its worker, as the API would.

@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, VolumeAttachment};
 use pintle_kube_codec::Codec;
 use pintle_proto::node::{Change, Delta};
+use pintle_util::sort::CollectTree as _;
 use tokio::sync::mpsc;
 
 use super::{deliver, put};
@@ -130,7 +131,7 @@ impl Storage {
         let named: BTreeSet<(&str, &str)> = (delta.changes.iter())
             .filter(|change| !change.group_resource.is_empty() && !change.object.is_empty())
             .map(|change| (change.group_resource.as_str(), change.key.as_str()))
-            .collect();
+            .collect_tree();
         let held: [(&str, Vec<String>); 5] = [
             (CLAIMS, self.claims.keys().cloned().collect()),
             (VOLUMES, self.volumes.keys().cloned().collect()),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
 use pintle_kube_types::Quantity;
+use pintle_util::sort::CollectTree as _;
 use serde::{Deserialize, Serialize};
 
 use crate::resources::{all_containers, limit, request};
@@ -31,7 +32,7 @@ impl Allocation {
             all_containers(pod).filter_map(|it| Some((it.name.clone(), it.resources.clone()?)));
         Self {
             pod: pod.spec.as_ref().and_then(|spec| spec.resources.clone()),
-            containers: containers.collect(),
+            containers: containers.collect_tree(),
         }
     }
 

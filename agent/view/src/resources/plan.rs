@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use pintle_shim::spec::{QosClass, Resources};
+use pintle_util::sort::CollectTree as _;
 
 use super::{
     CRITICAL_PRIORITY, HugePages, NODE_CRITICAL_PRIORITY, PERIOD, all_containers, amount, limit,
@@ -107,7 +108,7 @@ impl Plan<'_> {
                 ..cgroup(cpu.unwrap_or_default(), limit(CPU), limit(MEMORY))
             },
             huge_pages: (huge_pages.filter_map(|(size, name)| Some((size, limit(name)?))))
-                .collect(),
+                .collect_tree(),
             oom_score_adj: self.oom_score_adj(container),
         }
     }
@@ -116,7 +117,7 @@ impl Plan<'_> {
     pub fn huge_pages(&self) -> HugePages {
         let levels = all_containers(self.pod).map(|it| it.resources.as_ref());
         let names = huge_page_names(levels.chain([self.pod_level])).into_iter();
-        (names.map(|(size, name)| (size, total_request(self.pod, name)))).collect()
+        (names.map(|(size, name)| (size, total_request(self.pod, name)))).collect_tree()
     }
 
     /// The size of a memory-backed `emptyDir` (`calculateEmptyDirMemorySize`).
@@ -262,7 +263,7 @@ fn huge_page_names<'a>(
     let size = |name: &str| page_size(name.strip_prefix("hugepages-")?);
     limits
         .filter_map(|(name, _)| Some((size(name)?, name.as_str())))
-        .collect()
+        .collect_tree()
 }
 
 #[cfg(test)]

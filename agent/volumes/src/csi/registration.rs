@@ -12,6 +12,7 @@ use pintle_macros::async_trait;
 use pintle_proto::csi::NodeGetInfoRequest;
 use pintle_proto::csi::node_client::NodeClient;
 use pintle_proto::registration::PluginInfo;
+use pintle_util::sort::CollectTree as _;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -210,7 +211,7 @@ async fn node_info(driver: &str, endpoint: &Path) -> Result<NodeInfo, CallError>
     Ok(NodeInfo {
         driver: driver.to_owned(),
         node_id: info.node_id,
-        topology: topology.segments.into_iter().collect(),
+        topology: topology.segments.into_iter().collect_tree(),
         max_volumes: limit.map(|limit| i32::try_from(limit).unwrap_or(i32::MAX)),
     })
 }

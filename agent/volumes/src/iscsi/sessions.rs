@@ -4,6 +4,8 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use pintle_util::sort::Order as _;
+
 use super::lun::Lun;
 use crate::bind::{failed, uncertain};
 use crate::plugin::{PluginError, blocking};
@@ -43,7 +45,7 @@ pub(super) async fn of(classes: &Path, lun: &Lun) -> Result<Vec<Session>, Plugin
                 && attribute(&path.join("ifacename")).is_some_and(|it| it == interface)
         });
         let mut sessions: Vec<_> = matching.filter_map(Session::read).collect();
-        sessions.sort_by_key(|it| it.id.parse::<u32>().ok());
+        sessions.order_by_key(|it| it.id.parse::<u32>().ok());
         Ok(sessions)
     })
     .await

@@ -26,6 +26,7 @@ use pintle_kube_types::quantity::{Format, Quantity};
 use pintle_kube_types::volume_move::Move;
 use pintle_util::atomic::{self, Durability};
 use pintle_util::formats::{LOCAL_VOLUME, Newer, VOLUME_MOVE};
+use pintle_util::sort::Order as _;
 use serde::{Deserialize, Serialize};
 
 use super::project;
@@ -208,7 +209,7 @@ impl Store {
                 .and_then(|all| all.map(|entry| Ok(entry?.file_name())).collect())
                 .map_err(failed("read", &self.root))?,
         };
-        names.sort();
+        names.order();
         let names = names.iter().filter_map(|name| name.to_str());
         Ok(names.filter_map(|name| self.entry(name)).collect())
     }

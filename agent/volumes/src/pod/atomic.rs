@@ -9,6 +9,8 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::Path;
 use std::{fs, io};
 
+use pintle_util::sort::CollectTree as _;
+
 use super::payload::Payload;
 use crate::VolumeError;
 use crate::directory::set_mode;
@@ -105,7 +107,7 @@ fn names(payload: &Payload) -> BTreeSet<&str> {
     payload
         .keys()
         .filter_map(|path| path.split('/').next())
-        .collect()
+        .collect_tree()
 }
 
 fn link_names(directory: &Path, payload: &Payload) -> Result<(), VolumeError> {

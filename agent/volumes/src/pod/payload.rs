@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{
 };
 use pintle_host::budget::Budget;
 use pintle_reason::{NO_CONFIG_ITEM, NO_CONFIG_MAP, NO_SECRET, NO_SECRET_ITEM, Reason};
+use pintle_util::sort::CollectTree as _;
 use pintle_view::ClusterState;
 
 use super::token::Tokens;
@@ -198,7 +199,7 @@ fn config_map_data(
         .iter()
         .flatten()
         .map(|(key, value)| (key.clone(), value.0.clone()));
-    Ok(text.chain(binary).collect())
+    Ok(text.chain(binary).collect_tree())
 }
 
 fn secret_data(secret: Option<&Secret>, name: &str, optional: bool) -> Result<Data, VolumeError> {
@@ -210,7 +211,7 @@ fn secret_data(secret: Option<&Secret>, name: &str, optional: bool) -> Result<Da
         .iter()
         .flatten()
         .map(|(key, value)| (key.clone(), value.0.clone()))
-        .collect())
+        .collect_tree())
 }
 
 fn missing(kind: Reason<1>, name: &str, optional: bool) -> Result<Data, VolumeError> {

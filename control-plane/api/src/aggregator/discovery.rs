@@ -9,6 +9,7 @@ use ::http::{HeaderValue, Method, Response, StatusCode};
 use axum::body::Body;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use pintle_util::sort::{CollectTree as _, Order as _};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -44,7 +45,7 @@ pub(super) fn parse(backend: &Backend, body: &[u8]) -> Result<Vec<ApiResource>, 
     let mut resources = list.resources.unwrap_or_default();
     resources.retain(|resource| !resource.name.is_empty());
     // Some servers list them in a new order each time.
-    resources.sort_by(|one, other| one.name.cmp(&other.name));
+    resources.order_by(|one, other| one.name.cmp(&other.name));
     Ok(resources)
 }
 
@@ -165,7 +166,7 @@ impl Aggregator {
             let name = text(group.pointer(name_at)).unwrap_or_default();
             let versions = group["versions"].as_array_mut().into_iter().flatten();
             let versions = versions.filter_map(|it| Some((text(it.get("version"))?, it.take())));
-            groups.insert(name, versions.collect());
+            groups.insert(name, versions.collect_tree());
         }
         for backend in self.backends() {
             let versions = groups.entry(backend.group.clone()).or_default();
@@ -177,12 +178,12 @@ impl Aggregator {
             declared.unwrap_or_else(|| Priority::local(group, version, self.is_builtin))
         };
         let mut groups: Vec<_> = groups.into_iter().collect();
-        groups.sort_by_cached_key(|(group, versions)| {
+        groups.order_by_cached_key(|(group, versions)| {
             Reverse(versions.keys().map(|it| priority(group, it).group).max())
         });
         let sorted = groups.into_iter().map(|(group, versions)| {
             let mut versions: Vec<_> = versions.into_iter().collect();
-            versions.sort_by_cached_key(|(it, _)| {
+            versions.order_by_cached_key(|(it, _)| {
                 (Reverse(priority(&group, it).version), version_order(it))
             });
             (group, versions.into_iter().map(|it| it.1).collect())

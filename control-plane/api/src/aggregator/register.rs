@@ -12,6 +12,7 @@ use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{
 };
 use pintle_client::{Client, DeleteParams, ListParams, ObjectEventKind};
 use pintle_kube_types::{GroupVersionResource, Status};
+use pintle_util::sort::{CollectTree as _, Tree};
 
 use super::Aggregator;
 use super::priority::{OWN_GROUP, Priority};
@@ -114,7 +115,9 @@ impl Aggregator {
     fn plan(&self) -> Vec<Write> {
         let registry = self.core.registry.snapshot();
         let served = registry.resources().map(|it| (&*it.group, &*it.version));
-        let mut missing: BTreeSet<_> = served.filter(|(group, _)| *group != OWN_GROUP).collect();
+        let mut missing: BTreeSet<_> = served
+            .filter(|(group, _)| *group != OWN_GROUP)
+            .collect_tree();
         // Its name stays free, or `helm install` and `kubectl create` of metrics-server would fail.
         missing.remove(&METRICS);
         let stored = self.lister.informer::<APIService>().list();
@@ -195,7 +198,10 @@ fn local(group: &str, version: &str, is_builtin: fn(&str) -> bool) -> APIService
     APIService {
         metadata: ObjectMeta {
             name: Some(format!("{version}.{group}")),
-            labels: Some([(AUTOMANAGED.to_owned(), label.to_owned())].into()),
+            labels: Some(Tree::from_items([(
+                AUTOMANAGED.to_owned(),
+                label.to_owned(),
+            )])),
             ..ObjectMeta::default()
         },
         spec: Some(APIServiceSpec {

@@ -19,6 +19,7 @@ use pintle_client::{
 };
 use pintle_kube_types::{GroupVersionResource, Object, Status};
 use pintle_macros::async_trait;
+use pintle_util::sort::Order as _;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -73,7 +74,7 @@ impl Aggregated {
     fn backends_of(&self, group: &str) -> Vec<Arc<Backend>> {
         let mut backends = self.aggregator.backends();
         backends.retain(|backend| backend.group == group);
-        backends.sort_by_cached_key(|it| (-it.spec.version_priority, version_order(&it.version)));
+        backends.order_by_cached_key(|it| (-it.spec.version_priority, version_order(&it.version)));
         backends
     }
 
@@ -242,7 +243,7 @@ impl Transport for Aggregated {
         if backends.is_empty() {
             return resources;
         }
-        backends.sort_by_key(|backend| -backend.spec.version_priority);
+        backends.order_by_key(|backend| -backend.spec.version_priority);
         // A backend hides the custom resources of its version, as it does over HTTP.
         let registry = self.aggregator.core.registry.snapshot();
         resources.retain(|it| {

@@ -15,6 +15,7 @@ use std::time::Duration;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
 use jiff::{SignedDuration, Timestamp};
+use pintle_util::sort::Order as _;
 
 const MODE: u32 = 0o600;
 
@@ -135,7 +136,7 @@ impl LogFile {
             let time = self.backup_time(&entry.file_name());
             backups.extend(time.map(|time| (time, entry.path())));
         }
-        backups.sort();
+        backups.order();
         Ok(backups)
     }
 

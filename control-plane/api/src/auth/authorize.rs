@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use pintle_kube_types::Status;
 use pintle_macros::async_trait;
+use pintle_util::sort::Order as _;
 
 use crate::access::{Access, Decision};
 use crate::auth::rbac::rule::Rule;
@@ -22,7 +23,7 @@ pub struct RuleSet {
 
 /// Several errors as one message, in Kubernetes' format.
 pub fn aggregate(mut errors: Vec<String>) -> Option<String> {
-    errors.sort();
+    errors.order();
     errors.dedup();
     if errors.len() > 1 {
         Some(format!("[{}]", errors.join(", ")))

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use ::http::{HeaderMap, HeaderName, HeaderValue};
 use aws_lc_rs::hmac;
 use pintle_kube_types::Status;
+use pintle_util::sort::Tree;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose,
@@ -82,20 +83,21 @@ impl FrontProxy {
     /// The data of the ConfigMap `extension-apiserver-authentication`.
     pub(crate) fn trust(&self) -> BTreeMap<String, String> {
         let list = |item: &str| format!("[\"{item}\"]");
-        [
-            ("client-ca-file", self.client_ca_pem.borrow().clone()),
-            ("requestheader-client-ca-file", self.ca_pem.clone()),
-            ("requestheader-allowed-names", list(CLIENT_NAME)),
-            ("requestheader-username-headers", list("X-Remote-User")),
-            ("requestheader-uid-headers", list("X-Remote-Uid")),
-            ("requestheader-group-headers", list("X-Remote-Group")),
-            (
-                "requestheader-extra-headers-prefix",
-                list("X-Remote-Extra-"),
-            ),
-        ]
-        .map(|(key, value)| (key.to_owned(), value))
-        .into()
+        Tree::from_items(
+            [
+                ("client-ca-file", self.client_ca_pem.borrow().clone()),
+                ("requestheader-client-ca-file", self.ca_pem.clone()),
+                ("requestheader-allowed-names", list(CLIENT_NAME)),
+                ("requestheader-username-headers", list("X-Remote-User")),
+                ("requestheader-uid-headers", list("X-Remote-Uid")),
+                ("requestheader-group-headers", list("X-Remote-Group")),
+                (
+                    "requestheader-extra-headers-prefix",
+                    list("X-Remote-Extra-"),
+                ),
+            ]
+            .map(|(key, value)| (key.to_owned(), value)),
+        )
     }
 }
 

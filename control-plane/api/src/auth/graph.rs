@@ -17,6 +17,7 @@ use pintle_client::pod::{ContainerView, SpecView, VolumeView};
 use pintle_client::{Informer, PodView};
 use pintle_kube_types::access::PodFields;
 use pintle_kube_types::{networks, storage};
+use pintle_util::sort::CollectTree as _;
 
 use crate::storage::lister::Lister;
 
@@ -137,7 +138,7 @@ impl Graph {
             .chain(storage::iscsi_secret(&volume))
             .map(|(namespace, name)| (Target::Secret, format!("{namespace}/{name}")));
         let name = volume.metadata.name.clone().unwrap_or_default();
-        secrets.chain([(Target::Volume, name)]).collect()
+        secrets.chain([(Target::Volume, name)]).collect_tree()
     }
 
     /// The pods that are bound to a node.
@@ -155,7 +156,7 @@ impl Graph {
         let (pods, wanted) = (self.pods_on(node), (Target::Network, key));
         let users = pods.iter().filter(|pod| pod_edges(pod).contains(&wanted));
         let namespaces = users.filter_map(|pod| pod.metadata.namespace.clone());
-        namespaces.collect()
+        namespaces.collect_tree()
     }
 
     /// Whether a path leads from a pod on the node to the object.

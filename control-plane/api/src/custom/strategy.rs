@@ -7,6 +7,7 @@ use pintle_kube_types::schema::SchemaReport;
 use pintle_kube_types::validation::meta;
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, json};
 use pintle_structural::{Malformed, Operation};
+use pintle_util::sort::{CollectTree as _, Tree as _};
 use serde_json::{Map, Value};
 
 use super::definition::{ScaleSpec, Version};
@@ -64,8 +65,8 @@ impl Strategy for Custom {
             .finalizers()
             .into_iter()
             .filter(|name| !meta::is_qualified_finalizer(name))
-            .collect();
-        let known = BTreeSet::from_iter(known);
+            .collect_tree();
+        let known = BTreeSet::from_items(known);
         warnings.extend(unqualified.difference(&known).map(|name| {
             let path = if name.contains('.') { " including a path (/)" } else { "" };
             format!(

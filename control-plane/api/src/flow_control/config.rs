@@ -5,6 +5,7 @@ use std::sync::Arc;
 use ::http::HeaderValue;
 use pintle_kube_types::Object;
 use pintle_kube_types::lookup::{at, items, text};
+use pintle_util::sort::Order as _;
 use serde_json::Value;
 
 use super::defaults::{self, CATCH_ALL};
@@ -96,7 +97,7 @@ impl Config {
             Some(Arc::new(Schema::new(schema, level.clone(), previous)))
         });
         let mut schemas: Vec<_> = schemas.collect();
-        schemas.sort_by(|a, b| (a.precedence, &a.name).cmp(&(b.precedence, &b.name)));
+        schemas.order_by(|a, b| (a.precedence, &a.name).cmp(&(b.precedence, &b.name)));
         Self { schemas, levels }
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use ::http::Response;
 use axum::body::Body;
+use pintle_util::sort::Tree as _;
 use serde_json::json;
 
 use super::respond;
@@ -26,7 +27,7 @@ const FIXED: [&str; 13] = [
 ];
 
 pub(super) fn serve(registry: &Registry) -> Response<Body> {
-    let mut paths = BTreeSet::from(FIXED.map(str::to_owned));
+    let mut paths = BTreeSet::from_items(FIXED.map(str::to_owned));
     for (group, version) in registry.group_versions() {
         if !group.is_empty() {
             paths.extend([format!("/apis/{group}"), format!("/apis/{group}/{version}")]);

@@ -10,6 +10,7 @@ use pintle_kube_types::patch::apply::{self, ApplyError};
 use pintle_kube_types::schema::KindSchema;
 use pintle_kube_types::status::Status;
 use pintle_kube_types::{ErrorList, FieldError, GroupKind, LabelSelector, Object, Path, schema};
+use pintle_util::sort::CollectTree as _;
 use serde_json::{Value, json};
 
 use super::manager::Manager;
@@ -50,7 +51,7 @@ pub(super) fn view(paths: &ScalePaths, workload: &Object) -> Object {
             )
         })
         .map(|(name, value)| (name.clone(), value.clone()))
-        .collect();
+        .collect_tree();
     let at = |path: &str| workload.get_path(&segments(path));
     let selector = at(&paths.selector)
         .and_then(selector_text)

@@ -4,6 +4,8 @@ use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use pintle_util::sort::Order as _;
+
 use crate::registry::Resource;
 
 #[derive(Debug, Clone, Default)]
@@ -60,7 +62,7 @@ impl Group {
     /// The preferred version first: built-in ones in their own order, then the others by priority.
     pub(super) fn versions(&self) -> Vec<&str> {
         let mut added: Vec<&str> = self.added.iter().map(|it| &*it.version).collect();
-        added.sort_by_cached_key(|version| version_order(version));
+        added.order_by_cached_key(|version| version_order(version));
         let mut seen = HashSet::new();
         let all = self.builtin.iter().map(|it| &*it.version).chain(added);
         all.filter(|version| seen.insert(*version)).collect()

@@ -11,6 +11,7 @@ use pintle_kube_types::{
     ErrorList, GroupKind, GroupResource, GroupVersionKind, GroupVersionResource, Object, foreign,
     lookup,
 };
+use pintle_util::sort::Order as _;
 use tokio_util::sync::CancellationToken;
 
 use crate::registry::strategy::{Change, Strategy};
@@ -244,7 +245,7 @@ impl Resource {
     pub fn with(mut self, subresource: Subresource) -> Self {
         self.subresources.push(subresource);
         self.subresources
-            .sort_by_key(|subresource| subresource.name);
+            .order_by_key(|subresource| subresource.name);
         self
     }
 

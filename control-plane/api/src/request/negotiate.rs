@@ -3,6 +3,7 @@
 use ::http::header::{ACCEPT, USER_AGENT};
 use ::http::{HeaderMap, HeaderValue, Uri};
 use pintle_kube_types::status::Status;
+use pintle_util::sort::Order as _;
 
 use super::path::Query;
 
@@ -115,8 +116,8 @@ fn formats(headers: &HeaderMap) -> impl Iterator<Item = Format> {
         .map(Clause::parse)
         .collect::<Vec<_>>();
     // Stable: equal preference keeps the client's order, with wildcards last.
-    wanted.sort_by_key(|clause| clause.media_type.ends_with('*'));
-    wanted.sort_by(|a, b| b.quality.total_cmp(&a.quality));
+    wanted.order_by_key(|clause| clause.media_type.ends_with('*'));
+    wanted.order_by(|a, b| b.quality.total_cmp(&a.quality));
     wanted.into_iter().filter_map(|clause| clause.format())
 }
 

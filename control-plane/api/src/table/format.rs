@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 
 use jiff::Timestamp;
 use pintle_kube_types::object::{self, Object};
+use pintle_util::sort::Order as _;
 use serde_json::{Map, Value};
 
 /// What stands for a value that does not exist.
@@ -116,7 +117,7 @@ pub fn labels(map: Option<&Map<String, Value>>) -> String {
         .flatten()
         .map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()))
         .collect();
-    pairs.sort_unstable();
+    pairs.order();
     or(&pairs.join(","), NONE).to_owned()
 }
 
@@ -142,7 +143,7 @@ pub fn label_selector(selector: Option<&Value>) -> String {
             .flatten()
             .filter_map(Value::as_str)
             .collect();
-        values.sort_unstable();
+        values.order();
         let values = values.join(",");
         let shown = match text(expression, "/operator") {
             "In" => format!("{key} in ({values})"),
@@ -152,7 +153,7 @@ pub fn label_selector(selector: Option<&Value>) -> String {
         };
         requirements.push((key.to_owned(), shown));
     }
-    requirements.sort();
+    requirements.order();
     let shown: Vec<String> = requirements.into_iter().map(|(_, shown)| shown).collect();
     or(&shown.join(","), NONE).to_owned()
 }

@@ -25,6 +25,7 @@ use pintle_kube_types::external::{
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::{Object, Status};
 use pintle_macros::async_trait;
+use pintle_util::sort::CollectTree as _;
 
 use self::index::{Index, Record};
 use super::service_addresses;
@@ -338,14 +339,14 @@ pub(super) fn internal_ips(node: &Object) -> BTreeSet<IpAddr> {
     let all = items(at(node, "/status/addresses")).iter();
     all.filter(|it| it["type"] == "InternalIP")
         .filter_map(|it| Some(text(&it["address"]).parse::<IpAddr>().ok()?.to_canonical()))
-        .collect()
+        .collect_tree()
 }
 
 fn external_ips(service: &Object) -> BTreeSet<&str> {
     items(at(service, "/spec/externalIPs"))
         .iter()
         .map(text)
-        .collect()
+        .collect_tree()
 }
 
 /// The ports that the Service would have at its `loadBalancerIP`.
@@ -358,7 +359,7 @@ fn asked_ports(service: &Service) -> BTreeSet<ExternalPort> {
             ExternalPort::new(address, port.port, port.protocol.as_deref())
         })
     });
-    ports.collect()
+    ports.collect_tree()
 }
 
 /// A `hostNetwork` pod has none: it binds its ports itself.

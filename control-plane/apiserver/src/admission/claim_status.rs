@@ -10,6 +10,7 @@ use pintle_client::user::{SERVICE_ACCOUNT_PREFIX, UserInfo};
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, Status};
 use pintle_macros::async_trait;
+use pintle_util::sort::CollectTree as _;
 use serde_json::json;
 
 const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
@@ -25,7 +26,7 @@ fn changed_drivers<'a>(new: &'a Object, old: &'a Object) -> BTreeSet<&'a str> {
     (new.iter().chain(old))
         .filter(|it| !new.contains(it) || !old.contains(it))
         .map(|it| text(&it["driver"]))
-        .collect()
+        .collect_tree()
 }
 
 /// Whether the user is a pod on the only node that can use the claim.

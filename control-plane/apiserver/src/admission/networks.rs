@@ -20,6 +20,7 @@ use pintle_kube_types::node_session::NetworkSettings;
 use pintle_kube_types::{Object, Status, names};
 use pintle_macros::async_trait;
 use pintle_reason as reason;
+use pintle_util::sort::CollectTree as _;
 
 use super::MIRROR;
 
@@ -152,7 +153,7 @@ impl SecondaryNetworks {
         let mut reserved = ReservedAddresses {
             cidrs: [self.cidrs.clone(), super::service_addresses::added(lister)?].concat(),
             ranges: spec.load_balancer_cidrs(),
-            hosts: spec.api_address.into_iter().collect(),
+            hosts: spec.api_address.into_iter().collect_tree(),
             ..ReservedAddresses::default()
         };
         for node in nodes.list() {

@@ -20,6 +20,7 @@ use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::status::Status;
 use pintle_kube_types::{GroupResource, Object};
 use pintle_macros::async_trait;
+use pintle_util::sort::CollectTree as _;
 use serde_json::{Value, json};
 
 /// Taint of a node that is not ready; the node life cycle takes it away.
@@ -261,7 +262,7 @@ const KUBELET_LABELS: &[&str] = &[
 /// must not run on a node that was broken into are kept away by them.
 fn forbidden_labels(object: &Object, old: Option<&Object>) -> Vec<String> {
     let (new, old) = (object.labels(), old.map(Object::labels).unwrap_or_default());
-    let names: BTreeSet<&str> = new.keys().chain(old.keys()).copied().collect();
+    let names: BTreeSet<&str> = new.keys().chain(old.keys()).copied().collect_tree();
     names
         .into_iter()
         .filter(|name| new.get(name) != old.get(name) && !is_agents(name))

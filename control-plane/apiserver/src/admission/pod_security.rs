@@ -11,6 +11,7 @@ use pintle_api::storage::lister::Lister;
 use pintle_kube_types::pod_security::{Exemptions, PodSecurity as Setting};
 use pintle_kube_types::{Object, Status};
 use pintle_macros::async_trait;
+use pintle_util::sort::Order as _;
 
 use self::pod::Pod;
 use self::policy::{Level, Policy, Standard};
@@ -204,7 +205,7 @@ impl PodSecurity {
                 others => format!("{first} (and {others} other pods): {reasons}"),
             })
             .collect();
-        warnings.sort();
+        warnings.order();
         if !warnings.is_empty() {
             let heading = format!(
                 "existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \"{standard}\""

@@ -21,6 +21,7 @@ use pintle_kube_types::{Object, Quantity, Status, quota};
 use pintle_macros::async_trait;
 use pintle_reason as reason;
 use pintle_store::{Compare, CompareOp, CompareTarget, Op};
+use pintle_util::sort::Order as _;
 use tokio::sync::Mutex;
 
 const QUOTAS: &str = "resourcequotas";
@@ -242,6 +243,6 @@ fn unspecified(name: &str, pod: &Object) -> Option<String> {
         .filter(|container| container["resources"][field][resource].is_null())
         .map(|container| text(&container["name"]))
         .collect();
-    containers.sort_unstable();
+    containers.order();
     (!containers.is_empty()).then(|| format!("{name} for: {}", containers.join(",")))
 }

@@ -18,6 +18,7 @@ use pintle_api::request::options::ListOptions;
 use pintle_api::storage::watch::Filter;
 use pintle_kube_types::{Object, Status};
 use pintle_macros::async_trait;
+use pintle_util::sort::CollectTree as _;
 
 use self::subject::Subject;
 use super::node_pages::NodePages;
@@ -77,7 +78,11 @@ impl Journeys {
     async fn journeys(&self, context: &dyn Context, subjects: &[Subject]) -> Vec<Object> {
         let own = nodes::Plan::new(subjects);
         let services = reachability::Plan::new(context.storage().hub(), subjects).await;
-        let requests = own.requests().chain(services.requests()).cloned().collect();
+        let requests = own
+            .requests()
+            .chain(services.requests())
+            .cloned()
+            .collect_tree();
         let config = context.config();
         let (proxy, clock) = (&*config.node_proxy, &*config.clock);
         let mut outcomes = self.0.get(proxy, clock, requests).await;

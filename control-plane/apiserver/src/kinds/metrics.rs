@@ -23,6 +23,7 @@ use pintle_kube_types::time::format_time;
 use pintle_kube_types::{Object, Quantity, Status};
 use pintle_macros::async_trait;
 use pintle_util::duration;
+use pintle_util::sort::CollectTree as _;
 use serde_json::{Value, json};
 
 use self::reports::{Figures, Report, Reports};
@@ -102,7 +103,7 @@ impl Metrics {
     ) -> Vec<Object> {
         let subjects = entries.into_iter();
         let subjects: Vec<_> = subjects.filter_map(|it| subject(source, it)).collect();
-        let nodes: BTreeSet<_> = subjects.iter().map(|it| it.node.clone()).collect();
+        let nodes: BTreeSet<_> = subjects.iter().map(|it| it.node.clone()).collect_tree();
         let reports = self.0.get(context.config(), nodes).await;
         let now = context.storage().now();
         let mut objects = Vec::new();

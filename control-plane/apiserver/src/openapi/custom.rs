@@ -5,6 +5,7 @@
 use pintle_api::registry::Resource;
 use pintle_kube_types::gvk::GroupVersion;
 use pintle_kube_types::object::object_entry;
+use pintle_util::sort::{CollectTree as _, Tree as _};
 use serde_json::{Map, Value, json};
 
 use super::operations;
@@ -25,7 +26,7 @@ pub(super) fn members(resource: &Resource, for_v2: bool) -> (Members, Members) {
 
     // The operations also refer to schemas that every document has.
     let scale = json!({GVK: [{"group": "autoscaling", "version": "v1", "kind": "Scale"}]});
-    let mut known = Members::from_iter([("io.k8s.api.autoscaling.v1.Scale".to_owned(), scale)]);
+    let mut known = Members::from_items([("io.k8s.api.autoscaling.v1.Scale".to_owned(), scale)]);
     known.extend(
         ["DeleteOptions", "Patch", "Status"].map(|it| (format!("{META}.{it}"), Value::Null)),
     );
@@ -55,7 +56,7 @@ pub(super) fn members(resource: &Resource, for_v2: bool) -> (Members, Members) {
         schemas: &known,
     };
     let paths = endpoints.iter().map(|it| writer.item(it));
-    (paths.collect(), schemas)
+    (paths.collect_tree(), schemas)
 }
 
 #[derive(Clone, Copy)]
@@ -71,7 +72,7 @@ impl Writer {
         }
         self.rewrite(&mut schema);
         let Value::Object(mut schema) = schema else {
-            return Members::from_iter([("type".to_owned(), "object".into())]);
+            return Members::from_items([("type".to_owned(), "object".into())]);
         };
         self.add_metadata(&mut schema, "ObjectMeta", "Standard object's metadata.");
         schema
@@ -96,7 +97,7 @@ impl Writer {
             ("required", json!(["items"])),
             ("properties", json!({"items": items})),
         ];
-        let mut schema = Members::from_iter(fields.map(|(name, value)| (name.to_owned(), value)));
+        let mut schema = Members::from_items(fields.map(|(name, value)| (name.to_owned(), value)));
         self.add_metadata(&mut schema, "ListMeta", "Standard list metadata.");
         schema
     }

@@ -5,6 +5,7 @@
 
 use pintle_api::registry::{Registry, Resource, Subresource};
 use pintle_kube_types::gvk::GroupVersion;
+use pintle_util::sort::Order as _;
 
 /// A query or path parameter.
 pub(super) struct Parameter {
@@ -232,7 +233,7 @@ pub(super) fn endpoints(registry: &Registry, gv: &GroupVersion) -> Vec<Endpoint>
     for resource in super::built_in(registry, gv) {
         of_resource(resource, &mut endpoints);
     }
-    endpoints.sort_by(|a, b| a.path.cmp(&b.path));
+    endpoints.order_by(|a, b| a.path.cmp(&b.path));
     endpoints
 }
 

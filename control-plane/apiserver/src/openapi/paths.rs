@@ -3,6 +3,7 @@
 //! Pure.
 
 use pintle_kube_types::gvk::GroupVersion;
+use pintle_util::sort::CollectTree as _;
 use serde_json::{Map, Value, json};
 
 use super::operations::{self, Endpoint, Operation, PRETTY, Parameter, Shape};
@@ -29,7 +30,7 @@ impl Paths<'_> {
             let in_query = it.name == PRETTY.name;
             self.parameter(it, if in_query { "query" } else { "path" })
         });
-        let item = with_parameters(Value::Object(item.collect()), parameters.collect());
+        let item = with_parameters(Value::Object(item.collect_tree()), parameters.collect());
         (endpoint.path.clone(), item)
     }
 

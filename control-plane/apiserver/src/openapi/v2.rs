@@ -5,6 +5,7 @@
 
 use pintle_api::registry::Registry;
 use pintle_kube_types::gvk::GroupVersion;
+use pintle_util::sort::CollectTree as _;
 use serde_json::{Map, Value, json};
 
 use super::paths::{GVK, Paths, V2_REFERENCE, V3_REFERENCE};
@@ -91,7 +92,7 @@ fn older(schema: Value) -> Value {
                 let properties: Map<String, Value> = properties
                     .into_iter()
                     .map(|(name, property)| (name, older(property)))
-                    .collect();
+                    .collect_tree();
                 older_map.insert(key, properties.into());
             }
             "items" | "additionalProperties" => {

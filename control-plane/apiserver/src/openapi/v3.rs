@@ -6,6 +6,7 @@ use k8s_openapi::api::autoscaling::v1::Scale;
 use pintle_api::registry::Registry;
 use pintle_kube_types::gvk::GroupVersion;
 use pintle_kube_types::schema::{self, KindSchema};
+use pintle_util::sort::CollectTree as _;
 use serde_json::{Map, Value, json};
 
 use super::operations;
@@ -18,7 +19,7 @@ pub(super) fn index(documents: impl Iterator<Item = (String, String)>) -> Value 
             let url = format!("/openapi/v3/{path}?hash={hash}");
             (path, json!({"serverRelativeURL": url}))
         })
-        .collect();
+        .collect_tree();
     json!({ "paths": paths })
 }
 
@@ -31,7 +32,7 @@ pub(super) fn document(registry: &Registry, gv: &GroupVersion) -> Value {
         schemas: &schemas,
     };
     let endpoints = operations::endpoints(registry, gv);
-    let paths: Map<String, Value> = endpoints.iter().map(|it| writer.item(it)).collect();
+    let paths: Map<String, Value> = endpoints.iter().map(|it| writer.item(it)).collect_tree();
     json!({
         "openapi": "3.0.0",
         "info": {"title": "Kubernetes", "version": "v1.36.0"},

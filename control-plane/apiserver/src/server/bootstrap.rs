@@ -22,6 +22,7 @@ use pintle_api::auth::UserInfo;
 use pintle_kube_types::balancing::{Forwarding, USUAL_FORWARDING};
 use pintle_kube_types::external::{API_ADDRESS, SERVER_ENDPOINTS};
 use pintle_kube_types::{Status, wireguard};
+use pintle_util::sort::{CollectTree as _, Tree};
 use serde_json::json;
 
 use super::ApiServer;
@@ -99,7 +100,8 @@ impl ApiServer {
         let labels = [("component", "apiserver"), ("provider", "kubernetes")];
         Service {
             metadata: ObjectMeta {
-                annotations: usual.map(|usual| [(USUAL_FORWARDING.to_owned(), usual)].into()),
+                annotations: usual
+                    .map(|usual| Tree::from_items([(USUAL_FORWARDING.to_owned(), usual)])),
                 ..own_metadata(&labels)
             },
             spec: Some(ServiceSpec {
@@ -147,7 +149,7 @@ impl ApiServer {
         api_address: Option<SocketAddr>,
         is_encrypted: bool,
     ) -> Result<(), Status> {
-        let all: BTreeSet<_> = listeners.iter().chain(&api_address).collect();
+        let all: BTreeSet<_> = listeners.iter().chain(&api_address).collect_tree();
         let listed: Vec<String> = all.iter().map(ToString::to_string).collect();
         let annotations = json!({
             SERVER_ENDPOINTS: listed.join(","),
@@ -248,7 +250,7 @@ fn own_metadata(labels: &[(&str, &str)]) -> ObjectMeta {
             labels
                 .iter()
                 .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
-                .collect(),
+                .collect_tree(),
         ),
         ..ObjectMeta::default()
     }

@@ -2,6 +2,8 @@
 
 use std::cmp::Ordering;
 
+use pintle_util::sort::Order as _;
+
 use super::operators::{arithmetic, contains, order};
 use super::{Declarations, strings};
 use crate::estimate::{LIST_COST, sort_cost, sum};
@@ -246,6 +248,6 @@ pub(crate) fn sort_by<'a>(list: &Val<'a>, keys: &[Val<'a>], meter: &mut Meter) -
             .ok_or_else(|| failed("list elements must be comparable"))?;
     }
     let mut pairs: Vec<_> = keys.iter().zip(list.items(meter)?).collect();
-    pairs.sort_by(|a, b| a.0.compare(b.0).unwrap_or(Ordering::Equal));
+    pairs.order_by(|a, b| a.0.compare(b.0).unwrap_or(Ordering::Equal));
     Val::list(pairs.into_iter().map(|(_, item)| item).collect())
 }

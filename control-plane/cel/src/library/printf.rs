@@ -2,6 +2,8 @@
 
 use std::fmt::Write;
 
+use pintle_util::sort::Order as _;
+
 use super::convert;
 use crate::formats::go_exponent;
 use crate::meter::Meter;
@@ -216,7 +218,7 @@ fn nested(value: &Val<'_>, meter: &mut Meter) -> Res<String> {
             for (key, value) in value.entries(meter)? {
                 entries.push([nested(&key, meter)?, nested(&value, meter)?]);
             }
-            entries.sort();
+            entries.order();
             format!(
                 "{{{}}}",
                 entries

@@ -14,6 +14,7 @@ use k8s_openapi::api::resource::v1::{
 };
 use pintle_client::{Client, EventRecorder, Informer, PodView, object_key};
 use pintle_kube_types::device_claims::tolerates;
+use pintle_util::sort::Order as _;
 
 use super::LazyQueue;
 use crate::runtime::clock::Clock;
@@ -70,7 +71,7 @@ fn pools_of(claim: &ResourceClaim) -> Vec<String> {
     let mut pools: Vec<_> = results(claim)
         .map(|it| pool_key(&it.driver, &it.pool))
         .collect();
-    pools.sort();
+    pools.order();
     pools.dedup();
     pools
 }

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use pintle_client::{Client, Informer, ListParams, ObjectEvent, ObjectEventKind, to_object};
 use pintle_kube_types::resource_list::{self, ResourceList};
 use pintle_kube_types::{GroupVersionResource, Object, Status, quota};
+use pintle_util::sort::CollectTree as _;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -53,7 +54,7 @@ fn limited(quota: &ResourceQuota) -> Vec<String> {
         let claims = quota::extended_resource(name).map(|_| quota::DEVICE_CLAIMS);
         quota::consumer(name).into_iter().chain(claims)
     });
-    let resources: BTreeSet<_> = consumers.collect();
+    let resources: BTreeSet<_> = consumers.collect_tree();
     resources.into_iter().map(str::to_owned).collect()
 }
 
@@ -206,7 +207,7 @@ impl ResourceQuotas {
         namespace: &str,
         quotas: &[ResourceQuota],
     ) -> Result<Vec<ResourceList>, Status> {
-        let resources: BTreeSet<_> = quotas.iter().flat_map(limited).collect();
+        let resources: BTreeSet<_> = quotas.iter().flat_map(limited).collect_tree();
         let mut usage = vec![ResourceList::new(); quotas.len()];
         let (mut pods, mut claims) = (Vec::new(), Vec::new());
         for (resource, gvr) in self.countable() {
@@ -273,7 +274,7 @@ impl Reconcile for ResourceQuotas {
                 used: (!used.is_empty()).then(|| {
                     used.into_iter()
                         .map(|(name, amount)| (name, amount.into()))
-                        .collect()
+                        .collect_tree()
                 }),
             });
             if quota.status == status {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Cached, Client, Informer};
+use pintle_util::sort::Tree;
 use tokio::sync::watch;
 
 use super::namespace::is_active;
@@ -64,7 +65,7 @@ impl RootCa {
     }
 
     fn data(&self) -> BTreeMap<String, String> {
-        [("ca.crt".to_owned(), self.pem.borrow().clone())].into()
+        Tree::from_items([("ca.crt".to_owned(), self.pem.borrow().clone())])
     }
 }
 
@@ -90,7 +91,10 @@ impl Reconcile for RootCa {
                     metadata: ObjectMeta {
                         name: Some(CONFIG_MAP.to_owned()),
                         namespace: Some(key.to_owned()),
-                        annotations: Some([(annotation.to_owned(), text.to_owned())].into()),
+                        annotations: Some(Tree::from_items([(
+                            annotation.to_owned(),
+                            text.to_owned(),
+                        )])),
                         ..ObjectMeta::default()
                     },
                     data: Some(self.data()),

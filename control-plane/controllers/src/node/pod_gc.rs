@@ -16,6 +16,7 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
 use pintle_client::{Client, DeleteParams, Informer, InformerEvent, PodView, object_key};
+use pintle_util::sort::Order as _;
 use serde_json::json;
 
 use crate::NodeLife;
@@ -241,7 +242,7 @@ fn is_out_of_service(node: &Node) -> bool {
 /// first those evicted by their node, then the oldest.
 fn excess(mut finished: Vec<Arc<PodView>>, threshold: usize) -> Vec<Arc<PodView>> {
     let excess = finished.len().saturating_sub(threshold);
-    finished.sort_by_cached_key(|pod| {
+    finished.order_by_cached_key(|pod| {
         let evicted = pod.status.as_ref().is_some_and(|status| {
             status.phase.as_deref() == Some("Failed") && status.reason.as_deref() == Some("Evicted")
         });
@@ -254,7 +255,7 @@ fn excess(mut finished: Vec<Arc<PodView>>, threshold: usize) -> Vec<Arc<PodView>
         *count += 1;
         ranked.push((Reverse(*count), index));
     }
-    ranked.sort_unstable();
+    ranked.order();
     let first = ranked.into_iter().take(excess);
     first.map(|(_, index)| finished[index].clone()).collect()
 }

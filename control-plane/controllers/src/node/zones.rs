@@ -17,6 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use pintle_util::sort::CollectTree as _;
 use tokio::time::Instant;
 
 use crate::NodeLife;
@@ -196,7 +197,7 @@ impl Zones {
                 let state = self.state_of(zone.ready, zone.failed);
                 (name.clone(), (state, zone.ready + zone.failed))
             })
-            .collect();
+            .collect_tree();
         let mut shift = Shift::default();
         let all_failed =
             !states.is_empty() && states.values().all(|(state, _)| *state == State::Failed);

@@ -7,6 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use pintle_client::{Client, Informer, InformerEvent, Kind, Patch, View, object_key};
 use pintle_kube_types::GroupVersionResource;
 use pintle_kube_types::access::Meta;
+use pintle_util::sort::Order as _;
 use serde_json::json;
 
 use super::harness::{Host, ReconcileError};
@@ -125,7 +126,7 @@ pub(crate) async fn claim<K: View>(
     if !found.is_empty() {
         // The sort is stable, so the later read of an object wins.
         candidates.extend(found);
-        candidates.sort_by(|a, b| a.metadata().name().cmp(&b.metadata().name()));
+        candidates.order_by(|a, b| a.metadata().name().cmp(&b.metadata().name()));
         candidates.dedup_by(|a, b| a.metadata().name() == b.metadata().name());
     }
     let mut claimed = Vec::with_capacity(candidates.len());

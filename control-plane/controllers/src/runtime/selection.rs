@@ -7,6 +7,7 @@ use std::sync::{Arc, LazyLock};
 use pintle_client::{Informer, Kind, PodView};
 use pintle_kube_types::access::Meta;
 use pintle_kube_types::selector::Labels;
+use pintle_util::sort::Order as _;
 
 use super::objects;
 
@@ -86,7 +87,7 @@ pub(crate) fn selecting<K: Selecting>(all: &Informer<K>, pod: &impl Meta) -> Vec
         .flat_map(|end| all.by_index(BY_SELECTOR, end))
         .filter(|object| object.metadata().namespace() == pod.namespace())
         .collect();
-    found.sort_by(|a, b| a.metadata().name.cmp(&b.metadata().name));
+    found.order_by(|a, b| a.metadata().name.cmp(&b.metadata().name));
     found.dedup_by(|a, b| a.metadata().name == b.metadata().name);
     found
 }

@@ -8,6 +8,7 @@ use pintle_client::{Client, DynamicObject, Informer, Patch};
 use pintle_kube_types::bgp::{Neighbor, RESOURCE, SessionState, is_affected, session_state};
 use pintle_kube_types::cluster_config::Spec;
 use pintle_kube_types::lookup::{at, entries};
+use pintle_util::sort::Order as _;
 use serde_json::{Value, json};
 
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
@@ -71,7 +72,7 @@ impl BgpNeighbors {
         let mut states: Vec<_> = selected
             .map(|it| (objects::name(&it.metadata), session_state(it, name)))
             .collect();
-        states.sort_unstable();
+        states.order();
         let established = states
             .iter()
             .filter(|(_, state)| state.is_established())

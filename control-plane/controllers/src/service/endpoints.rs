@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Client, EventRecorder, Informer, PodView};
 use pintle_kube_types::reachability::is_unreachable;
+use pintle_util::sort::Order as _;
 
 use super::membership::{self, Unreachable};
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating, synced};
@@ -232,7 +233,7 @@ fn subsets(
     for subset in &mut subsets {
         let lists = [&mut subset.addresses, &mut subset.not_ready_addresses];
         for list in lists.into_iter().flatten() {
-            list.sort_by(|a, b| a.ip.cmp(&b.ip));
+            list.order_by(|a, b| a.ip.cmp(&b.ip));
         }
     }
     subsets

@@ -25,6 +25,7 @@ use pintle_kube_types::cidr::IpNet;
 use pintle_kube_types::external::Claims;
 use pintle_kube_types::load_balancer::{self, Applicant, PROXY, Pool, Port};
 use pintle_kube_types::selector::Labels;
+use pintle_util::sort::{CollectTree as _, Order as _};
 use serde_json::json;
 
 use super::endpointslice::SERVICE_NAME;
@@ -169,7 +170,7 @@ impl LoadBalancers {
         };
         let (mut services, _) = self.client.list::<Service>(None, &params).await?;
         // Of two Services with one address, the older keeps it.
-        services.sort_by_key(|it| it.metadata.creation_timestamp.as_ref().map(|time| time.0));
+        services.order_by_key(|it| it.metadata.creation_timestamp.as_ref().map(|time| time.0));
         for service in &services {
             let key = object_key(&service.metadata);
             self.observe(&key, service);
@@ -373,7 +374,7 @@ impl LoadBalancers {
             let conditions = endpoint.conditions.as_ref();
             conditions.and_then(|conditions| conditions.ready) != Some(false)
         });
-        Some(ready.filter_map(|it| it.node_name.clone()).collect())
+        Some(ready.filter_map(|it| it.node_name.clone()).collect_tree())
     }
 
     /// Returns the new revision. Fails if the Service has changed since it was read.

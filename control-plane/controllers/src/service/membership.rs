@@ -11,6 +11,7 @@ use pintle_client::{Informer, PodView, object_key};
 use pintle_kube_types::reachability::is_unreachable;
 use pintle_kube_types::selector;
 use pintle_kube_types::validation::endpoint_ip;
+use pintle_util::sort::CollectTree as _;
 
 use crate::runtime::selection::{self, Selecting};
 use crate::runtime::{objects, pods};
@@ -114,7 +115,7 @@ pub(crate) fn on_node(
     let pods = pods::on_node(pods, node);
     pods.iter()
         .flat_map(|pod| concerned(services, None, Some(pod)))
-        .collect()
+        .collect_tree()
 }
 
 /// The keys of the Services that must be looked at again because a pod changed.

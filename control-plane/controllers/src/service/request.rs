@@ -12,6 +12,7 @@ use pintle_kube_types::announce::Announcer;
 use pintle_kube_types::load_balancer::{self, Applicant, HOLD, POOL_ANNOTATIONS, Port};
 use pintle_kube_types::selector::Labels;
 use pintle_kube_types::storage::{self, AVOIDED_ADDRESSES, RESTORED_ADDRESSES};
+use pintle_util::sort::{CollectTree as _, Tree as _};
 
 use super::endpointslice::families;
 use crate::runtime::objects;
@@ -198,7 +199,7 @@ pub(super) fn ports(service: &Service, number: fn(&ServicePort) -> Option<i32>) 
             it.protocol.as_deref().unwrap_or("TCP").to_owned(),
         ))
     };
-    all.filter_map(port).collect()
+    all.filter_map(port).collect_tree()
 }
 
 /// The entries of `status.loadBalancer`.
@@ -219,7 +220,9 @@ pub(super) fn addresses(service: &Service) -> Vec<IpAddr> {
 /// Those that this controller has published as a node's.
 pub(super) fn on_nodes(service: &Service) -> BTreeSet<IpAddr> {
     let proxies = load_balancer::proxy_addresses(service);
-    proxies.filter(|_| recorded(service).is_some()).collect()
+    proxies
+        .filter(|_| recorded(service).is_some())
+        .collect_tree()
 }
 
 /// The stored value of [`ALLOCATED_FOR`].
@@ -256,7 +259,7 @@ impl Request {
             .filter(|_| !around.is_foreign);
         let on_nodes = on_nodes(service);
         let is_announced = Announcer::of(service) != Announcer::default();
-        let mut announced = BTreeSet::from_iter(addresses(service));
+        let mut announced = BTreeSet::from_items(addresses(service));
         announced.retain(|it| is_announced && !on_nodes.contains(it));
         let is_local = spec.external_traffic_policy.as_deref() == Some("Local");
         let listed = |key: &str| {
@@ -271,8 +274,10 @@ impl Request {
             node_port: around.node_port,
             on_nodes,
             announced,
-            preferred: listed(RESTORED_ADDRESSES).take(MAX_ADDRESSES).collect(),
-            avoided: listed(AVOIDED_ADDRESSES).collect(),
+            preferred: listed(RESTORED_ADDRESSES)
+                .take(MAX_ADDRESSES)
+                .collect_tree(),
+            avoided: listed(AVOIDED_ADDRESSES).collect_tree(),
             families: families(service)
                 .iter()
                 .map(|name| Family::named(name))

@@ -18,6 +18,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use pintle_client::{Client, DeleteParams, ListParams, Patch};
 use pintle_kube_types::{Status, storage};
+use pintle_util::sort::Tree;
 use serde_json::json;
 
 use super::shared::{self, revision_of};
@@ -61,7 +62,7 @@ fn new_attachment(volume: &PersistentVolume, node: &str) -> Option<VolumeAttachm
     Some(VolumeAttachment {
         metadata: ObjectMeta {
             name: Some(storage::attachment_name(driver, handle, node)),
-            annotations: Some([unique_name].into()),
+            annotations: Some(Tree::from_items([unique_name])),
             ..ObjectMeta::default()
         },
         spec: VolumeAttachmentSpec {

@@ -14,6 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Informer, PodView, object_key};
 use pintle_kube_types::access::Meta;
 use pintle_kube_types::selector;
+use pintle_util::sort::Order as _;
 use tokio::time::Instant;
 
 use super::history::{self, History, REVISION_LABEL};
@@ -248,7 +249,7 @@ fn by_node(
             let mut found = targets
                 .remove(objects::name(&node.metadata))
                 .unwrap_or_default();
-            found.sort_by_key(|pod| {
+            found.order_by_key(|pod| {
                 let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
                 (
                     !pods::is_active(pod),

@@ -12,6 +12,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Client, EventRecorder, Informer, InformerEvent, PodView, object_key};
 use pintle_kube_types::access::Meta;
 use pintle_kube_types::{hash, selector};
+use pintle_util::sort::Order as _;
 
 use crate::runtime::adoption::{self, Owner};
 use crate::runtime::clock::Clock;
@@ -472,7 +473,7 @@ impl Deployments {
         let Some(excess) = candidates.len().checked_sub(limit) else {
             return Ok(());
         };
-        candidates.sort_by_key(|rs| revision::revision_of(&rs.metadata));
+        candidates.order_by_key(|rs| revision::revision_of(&rs.metadata));
         for rs in candidates.into_iter().take(excess) {
             let observed = rs
                 .status

@@ -12,6 +12,7 @@ use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
 use pintle_client::{Client, Informer, PodView, object_key};
 use pintle_kube_codec::Codec;
 use pintle_kube_types::{Status, hash, selector};
+use pintle_util::sort::Order as _;
 use serde_json::json;
 
 use super::deployment::template::equal;
@@ -82,7 +83,7 @@ impl History {
         };
         let mut older =
             adoption::claim(&self.client, &self.revisions, owner, &selects, None).await?;
-        older.sort_by_key(|revision| revision.revision);
+        older.order_by_key(|revision| revision.revision);
         let known = older.iter().rposition(|revision| holds(revision, template));
         let known = known.map(|index| older.remove(index));
         let next = older

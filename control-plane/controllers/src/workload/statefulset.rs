@@ -21,6 +21,7 @@ use pintle_client::{Informer, InformerEvent, Patch, PodView};
 use pintle_kube_types::access::Meta;
 use pintle_kube_types::storage::{RESTORED_REVISION, annotation};
 use pintle_kube_types::{Status, selector};
+use pintle_util::sort::CollectTree as _;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -149,12 +150,12 @@ impl StatefulSets {
         let pods: BTreeMap<usize, Arc<PodView>> = claimed
             .iter()
             .filter_map(|pod| Some((identity(&pod.metadata)?.1, Arc::clone(pod))))
-            .collect();
+            .collect_tree();
         let newest = status.update_revision.as_deref().unwrap_or_default();
         let members = pods
             .iter()
             .map(|(ordinal, pod)| (*ordinal, Replica::of(pod, newest, min_ready, now)))
-            .collect();
+            .collect_tree();
         let observed = Observed {
             owner,
             spec,

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pintle_util::sort::CollectTree as _;
+
 use super::origin::{Origin, first_write, origin};
 use super::phases::{phases, slowest, spread, uncertain_clocks, unknown_phases};
 use super::pod::{
@@ -299,7 +301,8 @@ impl Parts<'_> {
     fn describe(&self, name: StepName) -> (String, String) {
         let (owner, cause) = match name {
             StepName::Stored | StepName::ReplicaSet | StepName::Pods => {
-                let owners: BTreeSet<_> = self.rollouts.iter().map(|it| it.controller).collect();
+                let owners: BTreeSet<_> =
+                    self.rollouts.iter().map(|it| it.controller).collect_tree();
                 let created = self.pods.iter().filter(|it| !it.is_earlier).count();
                 let cause = match created {
                     0 => "the pods already existed".to_owned(),
@@ -308,7 +311,11 @@ impl Parts<'_> {
                 return (enumerate(owners, ", "), cause);
             }
             StepName::Bound => {
-                let nodes: BTreeSet<_> = self.pods.iter().filter_map(|it| it.pod.node()).collect();
+                let nodes: BTreeSet<_> = self
+                    .pods
+                    .iter()
+                    .filter_map(|it| it.pod.node())
+                    .collect_tree();
                 let cause = match nodes.first() {
                     Some(node) if nodes.len() == 1 => format!("assigned to {node}"),
                     _ => format!("assigned to {}", counted(nodes.len(), "node")),

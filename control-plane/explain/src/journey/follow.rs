@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream, SelectAll};
+use pintle_util::sort::CollectTree as _;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::snapshot::{Snapshot, Source};
@@ -89,7 +90,7 @@ impl Watching {
         sources.push((Source::Root, root.field("metadata.name", &target.name)));
         Self {
             snapshot,
-            unsynced: sources.iter().map(|(source, _)| *source).collect(),
+            unsynced: sources.iter().map(|(source, _)| *source).collect_tree(),
             changes: stream::select_all(sources.into_iter().map(|(source, path)| {
                 let changes = watch(Arc::clone(api), path);
                 changes.map(move |change| (source, change)).boxed()

@@ -1,6 +1,7 @@
 //! Events that came after a rollout, and whose times must not count as its duration.
 
 use jiff::{SignedDuration, Timestamp};
+use pintle_util::sort::Order as _;
 
 use super::pod::{Mark, Progress};
 use super::record::{Record, ServiceRecord};
@@ -27,7 +28,7 @@ pub(super) fn mark_pods(rollout: &Rollout<'_>, pods: &mut [Progress<'_>], start:
     let mut timed: Vec<_> = timed
         .filter_map(|it| Some((it.record.as_ref().ok()?.created.time?, it)))
         .collect();
-    timed.sort_by_key(|(created, _)| *created);
+    timed.order_by_key(|(created, _)| *created);
     let mut last_step = start;
     for (created, pod) in timed {
         pod.is_later = created.duration_since(last_step) > IDLE

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
+use pintle_util::sort::{CollectTree as _, Order as _};
 
 use super::pod::{Mark, Progress};
 use super::record::{NodePhase, NodeRecord, millis};
@@ -16,7 +17,7 @@ const NOTABLE_CLOCK_ERROR: u64 = 1000;
 
 /// The first, median and last of some values.
 pub(super) fn spread(mut values: Vec<f64>) -> [Option<f64>; 3] {
-    values.sort_by(f64::total_cmp);
+    values.order_by(f64::total_cmp);
     let median = values.get(values.len().saturating_sub(1) / 2);
     [values.first(), median, values.last()].map(Option::<&f64>::copied)
 }
@@ -34,7 +35,7 @@ pub(super) fn phases(pods: &[Progress<'_>], start: Option<Timestamp>) -> Vec<Pha
     }
     let first_start = |runs: &[&NodePhase]| runs.iter().map(|it| it.start).min();
     let mut by_start: Vec<_> = by_name.into_iter().collect();
-    by_start.sort_by_key(|(_, runs)| first_start(runs));
+    by_start.order_by_key(|(_, runs)| first_start(runs));
     let offset = |time: Option<Timestamp>| Some(millis(start?, time?));
     let summary = |(name, runs): (&str, Vec<&NodePhase>)| {
         let ended = runs.iter().filter_map(|it| Some(millis(it.start, it.end?)));
@@ -92,7 +93,7 @@ pub(super) fn slowest(pods: &[Progress<'_>], start: Option<Timestamp>) -> Vec<Po
     };
     let mut listed: Vec<_> = pods.iter().collect();
     listed.retain(|it| it.is_timed() || it.waiting().is_some());
-    listed.sort_by_cached_key(|pod| {
+    listed.order_by_cached_key(|pod| {
         let times = times(pod);
         let ends = times.first().zip(times.last());
         let took = ends.map(|(first, last)| last.1.duration_since(first.1));
@@ -107,7 +108,7 @@ pub(super) fn slowest(pods: &[Progress<'_>], start: Option<Timestamp>) -> Vec<Po
         waiting_for: pod.waiting().map(|next| next.step),
         times: (times(pod).into_iter())
             .filter_map(|(step, time)| Some((step, offset(time)?)))
-            .collect(),
+            .collect_tree(),
         phases: node_records(std::slice::from_ref(pod))
             .flat_map(|node| &node.phases)
             .filter_map(|phase| {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use pintle_kube_types::lookup::{items, text};
+use pintle_util::sort::CollectTree as _;
 use serde_json::{Value, json};
 
 use super::document::Document;
@@ -151,7 +152,7 @@ async fn refused_workloads(inquiry: &mut Inquiry<'_>, quota: &Document) -> Vec<D
         .filter_map(|it| inquiry.decode(&Resource::EVENT, it))
         .filter(|event| refusal::quota_name(text(&event["message"])) == Some(quota.name()))
         .map(|event| ["kind", "name"].map(|it| text(&event["involvedObject"][it]).to_owned()))
-        .collect();
+        .collect_tree();
     let mut workloads = Vec::new();
     for [kind, name] in named {
         let resource = super::generic::OWNED.into_iter().find(|it| it.kind == kind);

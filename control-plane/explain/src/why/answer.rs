@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use pintle_util::sort::Order as _;
 use serde::Serialize;
 
 use super::advice::Change;
@@ -323,7 +324,7 @@ impl Answer {
         mut found: Vec<Cause>,
         not_checked: Vec<NotChecked>,
     ) -> Self {
-        found.sort_by_key(|cause| cause.severity);
+        found.order_by_key(|cause| cause.severity);
         // Several chains can end at one fault.
         let mut causes: Vec<Cause> = Vec::new();
         for cause in found {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use pintle_kube_types::selector::Operator;
 use pintle_kube_types::{FieldSelector, LabelSelector};
+use pintle_util::sort::Order as _;
 use serde::Deserialize;
 
 use crate::{ApiError, ApiPath, Object, Resource};
@@ -112,7 +113,7 @@ impl Table {
             .into_iter()
             .min_by_key(|lists| lists.iter().map(|it| it.len()).sum::<usize>());
         let mut positions = smallest.unwrap_or_default().concat();
-        positions.sort_unstable();
+        positions.order();
         positions
     }
 }

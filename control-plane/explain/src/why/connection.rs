@@ -14,6 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 use jiff::Timestamp;
 use pintle_kube_types::connection::{Check, Outcome, Stage};
 use pintle_kube_types::lookup::text;
+use pintle_util::sort::Order as _;
 
 pub use self::destination::{Destination, InvalidDestination};
 pub(super) use self::name::service_of;
@@ -149,7 +150,7 @@ impl Walk<'_> {
             }
         }
         // Most clients fall back on the other IP family, so one that fails is only a note.
-        families.sort_by_key(hops::Trace::result);
+        families.order_by_key(hops::Trace::result);
         let mut summary = families.first().map(hops::Trace::summary);
         if let [better, worse] = &families[..]
             && better.result() == Outcome::Ok

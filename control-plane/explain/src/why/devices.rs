@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use pintle_kube_types::device_claims::MAX_CONSUMERS;
 use pintle_kube_types::lookup::{items, text};
 use pintle_reason as reason;
+use pintle_util::sort::CollectTree as _;
 use serde_json::Value;
 
 use super::document::{Document, find, has_ended};
@@ -233,7 +234,7 @@ pub(super) async fn refine(
 fn pools(slices: &[Document]) -> String {
     let pools: BTreeSet<_> = (slices.iter().map(|it| &it["spec"]))
         .map(|it| format!("{}/{}", text(&it["driver"]), text(&it["pool"]["name"])))
-        .collect();
+        .collect_tree();
     format!("published pools: {}", some(pools))
 }
 
@@ -248,11 +249,11 @@ async fn holders(inquiry: &mut Inquiry<'_>, pod: &Document) -> Option<String> {
                 .await?
         }
     };
-    let own: BTreeSet<_> = claim_names(pod).collect();
+    let own: BTreeSet<_> = claim_names(pod).collect_tree();
     let wanted: BTreeSet<_> = (claims.iter())
         .filter(|it| it.namespace() == pod.namespace() && own.contains(it.name()))
         .flat_map(classes)
-        .collect();
+        .collect_tree();
     let (alike, others): (Vec<_>, Vec<_>) = (claims.iter())
         .filter(|claim| results(claim).iter().any(|it| it["adminAccess"] != true))
         .partition(|claim| classes(claim).any(|it| wanted.contains(it)));

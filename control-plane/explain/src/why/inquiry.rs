@@ -9,6 +9,7 @@ use jiff::Timestamp;
 use pintle_kube_types::LabelSelector;
 use pintle_kube_types::lookup::text;
 use pintle_reason as reason;
+use pintle_util::sort::Order as _;
 use serde_json::Value;
 
 use super::advice::Change;
@@ -474,7 +475,7 @@ impl<'a> Inquiry<'a> {
             .iter()
             .filter_map(|it| self.decode(resource, it))
             .collect();
-        owned.sort_by_cached_key(|it| std::cmp::Reverse((it.created(), it.name().to_owned())));
+        owned.order_by_cached_key(|it| std::cmp::Reverse((it.created(), it.name().to_owned())));
         owned
     }
 
@@ -513,7 +514,7 @@ impl<'a> Inquiry<'a> {
             });
         }
         // Times are whole seconds; within one, a warning counts as the later Event.
-        events.sort_by_key(|event| (event.age, !event.is_warning));
+        events.order_by_key(|event| (event.age, !event.is_warning));
         events
     }
 }

@@ -8,6 +8,7 @@ use pintle_kube_codec::Codec as _;
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::reachability;
 use pintle_util::formats::Newer;
+use pintle_util::sort::Order as _;
 
 use super::document::{Document, describe, has_ended, time};
 use super::inquiry::{Inquiry, Need};
@@ -80,7 +81,7 @@ async fn timeline(inquiry: &mut Inquiry<'_>, node: &Document) -> Vec<String> {
             entries.push((at.ok(), format!("Event {reason}: {}", event.message)));
         }
     }
-    entries.sort_by_key(|it| it.0);
+    entries.order_by_key(|it| it.0);
     let line = |(at, what): (Option<Timestamp>, String)| {
         Some(format!(
             "{:.0} ({} ago): {what}",

@@ -3,6 +3,7 @@
 use pintle_kube_types::Quantity;
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::storage::BETA_CLASS;
+use pintle_util::sort::Order as _;
 use serde_json::Value;
 
 use super::advice::Change;
@@ -113,7 +114,7 @@ pub(super) async fn with_near_misses(
         );
     }
     let mut near: Vec<_> = compared.iter().filter(|it| it.1.len() == 1).collect();
-    near.sort_by_key(|it| class(it.0) != class(claim));
+    near.order_by_key(|it| class(it.0) != class(claim));
     let cause = cause.facts(
         near.iter()
             .take(MAX_NEAR_MISSES)

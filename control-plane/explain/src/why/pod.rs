@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pintle_kube_types::lookup::{items, text};
 use pintle_reason as reason;
+use pintle_util::sort::{CollectTree as _, Order as _, Tree as _};
 
 use super::document::{Document, describe, has_ended, time};
 use super::inquiry::{Inquiry, Lookup, Need};
@@ -60,7 +61,7 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, pod: &Document) -> Findin
     let mut found = symptoms(pod, inquiry.now());
     let node = text(&pod["spec"]["nodeName"]);
     if depends_on_node(pod, &found) {
-        let nodes = BTreeSet::from([node.to_owned()]);
+        let nodes = BTreeSet::from_items([node.to_owned()]);
         if !bad_nodes(inquiry, nodes).await.is_empty() {
             let node = node.to_owned();
             found = vec![Symptom::OnBadNode { node }];
@@ -134,8 +135,8 @@ pub(super) async fn causes(
         };
         sick.push((rank, index, is_history, node, template(&pod), found));
     }
-    sick.sort_by_key(|(rank, index, ..)| (*rank, *index));
-    let nodes = sick.iter().filter_map(|it| it.3.clone()).collect();
+    sick.order_by_key(|(rank, index, ..)| (*rank, *index));
+    let nodes = sick.iter().filter_map(|it| it.3.clone()).collect_tree();
     let bad = bad_nodes(inquiry, nodes).await;
     let mut groups: BTreeMap<Key, Group> = BTreeMap::new();
     for (_, sample, is_history, node, mut template, mut found) in sick {

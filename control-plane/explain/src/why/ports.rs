@@ -8,6 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use pintle_kube_types::connection::{Hop, Outcome, Stage};
 use pintle_kube_types::lookup::{items, text};
+use pintle_util::sort::Order as _;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -126,7 +127,7 @@ pub(super) fn samples(inquiry: &mut Inquiry<'_>, ready: &[&Object]) -> Vec<(Docu
         groups.entry(owner).or_insert((pod, 0)).1 += 1;
     }
     let mut groups: Vec<(&Object, usize)> = groups.into_values().collect();
-    groups.sort_by_key(|(_, size)| std::cmp::Reverse(*size));
+    groups.order_by_key(|(_, size)| std::cmp::Reverse(*size));
     groups.truncate(MAX_SAMPLES);
     let mut samples = Vec::new();
     for (object, size) in groups {

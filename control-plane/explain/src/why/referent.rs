@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use pintle_kube_types::lookup::{items, text};
+use pintle_util::sort::CollectTree as _;
 use serde_json::Value;
 
 use super::document::Document;
@@ -96,7 +97,10 @@ pub(super) async fn of_object(inquiry: &mut Inquiry<'_>, object: &Document) -> V
     let mut causes = Vec::new();
     for (kind, field, resource) in &FIELDS {
         if *kind == object.kind() {
-            let names: BTreeSet<&str> = values(&object.json, field).into_iter().map(text).collect();
+            let names: BTreeSet<&str> = values(&object.json, field)
+                .into_iter()
+                .map(text)
+                .collect_tree();
             for name in names {
                 causes.extend(check(inquiry, object, field, resource, name).await);
             }

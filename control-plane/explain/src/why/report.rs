@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt;
 
+use pintle_util::sort::Order as _;
 use serde::Serialize;
 
 use super::answer::{not_checked_section, section};
@@ -74,7 +75,7 @@ impl Grouping {
 
     /// Adds the causes of one object.
     pub(super) fn add(&mut self, object: &Link, mut causes: Vec<Cause>) {
-        causes.sort_by_key(|it| (EFFECTS.contains(&it.code), Reverse(it.chain.len())));
+        causes.order_by_key(|it| (EFFECTS.contains(&it.code), Reverse(it.chain.len())));
         // For each object on a chain, the group of a problem at or below it.
         let mut below: HashMap<Link, usize> = HashMap::new();
         for cause in causes {
@@ -159,7 +160,7 @@ impl Grouping {
                 .sum();
             causes.push(root);
         }
-        causes.sort_by_key(|it| (it.cause.severity, Reverse(it.affects.len())));
+        causes.order_by_key(|it| (it.cause.severity, Reverse(it.affects.len())));
         let verdict = Verdict::of(causes.first().map(|it| it.cause.severity), &not_checked);
         let found = match causes.partition_point(|it| it.cause.severity == Severity::Problem) {
             0 => "no problem".to_owned(),

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use pintle_kube_types::lookup::{entries, items, text};
+use pintle_util::sort::CollectTree as _;
 use serde_json::Value;
 
 use super::document::{Document, has_ended, pairs};
@@ -281,7 +282,7 @@ async fn without_pods(inquiry: &mut Inquiry<'_>, service: &Document, ended: usiz
         let namespaces: BTreeSet<&str> = elsewhere
             .iter()
             .map(|pod| pod.meta.namespace.as_str())
-            .collect();
+            .collect_tree();
         if !namespaces.is_empty() {
             let namespaces = some(namespaces);
             cause = cause.fact(format!(

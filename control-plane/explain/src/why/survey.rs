@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use futures_util::future::join_all;
 use jiff::Timestamp;
+use pintle_util::sort::Order as _;
 
 use super::catalog::Catalog;
 use super::inquiry::{Inquiry, Need};
@@ -32,7 +33,7 @@ pub async fn survey(api: &dyn Api, namespace: &str, now: Timestamp) -> Result<Re
         (it.namespaced || namespace.is_empty()) && !UNLISTED.contains(&(&*it.group, &*it.plural))
     });
     // A root cause is shown with the first chain that leads to it.
-    resources.sort_by_key(|it| !matches!(&*it.group, "apps" | "batch"));
+    resources.order_by_key(|it| !matches!(&*it.group, "apps" | "batch"));
     let mut own = None;
     if !namespace.is_empty() {
         match api.object(&Resource::NAMESPACE.object("", namespace)).await {

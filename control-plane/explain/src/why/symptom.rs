@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 use pintle_kube_types::lookup::{items, text};
+use pintle_util::sort::Order as _;
 use serde_json::Value;
 
 use super::document::{Document, containers, find, number, time};
@@ -220,7 +221,7 @@ pub(super) fn symptoms(pod: &Document, now: Timestamp) -> Vec<Symptom> {
     let mut found: Vec<Symptom> = each_container(pod)
         .filter_map(|container| container.symptom(pod, now))
         .collect();
-    found.sort();
+    found.order();
     found.dedup();
     // Containers that wait for another one add nothing.
     if found

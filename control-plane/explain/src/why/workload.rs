@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use pintle_kube_types::LabelSelector;
 use pintle_kube_types::lookup::{entries, text};
+use pintle_util::sort::Order as _;
 
 use super::document::{Document, describe, number, pairs};
 use super::inquiry::{Inquiry, Lookup, Need};
@@ -145,7 +146,7 @@ pub(super) async fn deployment(inquiry: &mut Inquiry<'_>, deployment: &Document)
     let is_complete = deployment.is_observed() && [total, updated, available] == [desired; 3];
     let pods = selected_pods(inquiry, deployment).await;
     let mut sets = inquiry.owned(&Resource::REPLICA_SET, deployment).await;
-    sets.sort_by_key(|set| {
+    sets.order_by_key(|set| {
         let revision = text(&set["metadata"]["annotations"]["deployment.kubernetes.io/revision"]);
         std::cmp::Reverse(revision.parse::<u64>().ok())
     });

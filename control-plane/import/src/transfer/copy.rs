@@ -9,6 +9,7 @@ use std::process::Stdio;
 
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::{Object, resource_list};
+use pintle_util::sort::CollectTree as _;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -162,7 +163,7 @@ fn libraries() -> BTreeSet<PathBuf> {
     paths
         .filter(|it| it.rsplit('/').next().is_some_and(|it| it.contains(".so.")))
         .map(PathBuf::from)
-        .collect()
+        .collect_tree()
 }
 
 /// The scheduling constraints of the pod that receives a group's claims.
@@ -406,7 +407,7 @@ impl<'a> Copier<'a> {
         for home in missing
             .iter()
             .map(|it| namespace(it.claim))
-            .collect::<BTreeSet<_>>()
+            .collect_tree::<BTreeSet<_>>()
         {
             let own = || missing.iter().filter(|it| namespace(it.claim) == home);
             let names: Vec<_> = own().map(|it| name(it.claim)).collect();

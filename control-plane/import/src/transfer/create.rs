@@ -10,6 +10,7 @@ use pintle_kube_types::storage::{
 };
 use pintle_kube_types::{Object, load_balancer};
 use pintle_transfer::partial_restore::portable;
+use pintle_util::sort::{CollectTree as _, Order as _};
 use serde_json::{Value, json};
 
 use super::{Run, settings};
@@ -76,7 +77,7 @@ pub(super) fn of_waves<'a>(
             .filter(|it| !assessment.sheet.choices.skips(&subject(it))),
     );
     objects.retain(|it| (first..=last).contains(&wave(it)));
-    objects.sort_by_key(|it| (wave(it), portable::order(it)));
+    objects.order_by_key(|it| (wave(it), portable::order(it)));
     objects
 }
 
@@ -232,7 +233,7 @@ pub(super) fn held<'a>(assessment: &Assessment<'a>) -> BTreeSet<&'a str> {
         .moving()
         .map(namespace)
         .filter(|it| !it.is_empty())
-        .collect()
+        .collect_tree()
 }
 
 impl Run<'_> {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use pintle_kube_types::Object;
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_transfer::partial_restore::portable;
+use pintle_util::sort::{CollectTree as _, Order as _};
 use serde_json::{Value, json};
 
 use super::Run;
@@ -131,7 +132,9 @@ impl Run<'_> {
             .filter(|it| it.step == Step::Release)
             .collect();
         let claims = object::all(objects, object::CLAIM).filter(|it| stop.has_claim(it));
-        let volumes: BTreeSet<_> = claims.map(|it| text(at(it, "/spec/volumeName"))).collect();
+        let volumes: BTreeSet<_> = claims
+            .map(|it| text(at(it, "/spec/volumeName")))
+            .collect_tree();
         let pending = async || {
             let mut held = Vec::new();
             for change in &services {
@@ -171,7 +174,7 @@ impl Run<'_> {
         let homes: BTreeSet<_> = object::all(objects, NAMESPACE)
             .filter(|it| self.is_own(it))
             .map(name)
-            .collect();
+            .collect_tree();
         let mut own = BTreeSet::<&str>::new();
         loop {
             let is_own = |it: &&Object| {
@@ -183,7 +186,7 @@ impl Run<'_> {
                 .iter()
                 .filter(is_own)
                 .filter_map(Object::uid)
-                .collect();
+                .collect_tree();
             if found.len() == own.len() {
                 break;
             }
@@ -244,7 +247,7 @@ impl Run<'_> {
     /// Reverses the recorded changes: quotas first, so that pods can start, and GitOps last.
     pub(super) async fn revert(&self, old: &Cluster) -> Result<()> {
         let mut changes = self.journal.borrow().changes.clone();
-        changes.sort_by_key(|it| {
+        changes.order_by_key(|it| {
             (
                 !matches!(it.step, Step::Fence | Step::Seal),
                 std::cmp::Reverse(it.step),

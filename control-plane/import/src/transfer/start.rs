@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::{Object, load_balancer};
+use pintle_util::sort::CollectTree as _;
 use serde_json::json;
 
 use super::Run;
@@ -50,7 +51,7 @@ impl Run<'_> {
                 .filter(|it| homes.contains(text(&it["namespace"])));
             services.extend(own.map(|it| (hook, text(&it["namespace"]), text(&it["name"]))));
         }
-        for home in services.iter().map(|it| it.1).collect::<BTreeSet<_>>() {
+        for home in services.iter().map(|it| it.1).collect_tree::<BTreeSet<_>>() {
             self.lift(new, home).await?;
         }
         for (hook, home, service) in services {

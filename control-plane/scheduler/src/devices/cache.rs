@@ -10,6 +10,7 @@ use k8s_openapi::api::resource::v1::{AllocationResult, DeviceClass, ResourceClai
 use pintle_client::{PodView, object_key};
 use pintle_kube_types::device_claims::{self, is_for_pod};
 use pintle_reason as reason;
+use pintle_util::sort::CollectTree as _;
 
 use super::budget::{Budgets, Meter, PER_NODE};
 use super::demand::{Compiler, Demand};
@@ -351,7 +352,7 @@ impl Cache {
             let allocation = |index| solution.allocation(index, name_of(node));
             Ok(claims
                 .map(|(index, claim)| (object_key(&claim.metadata), allocation(index)))
-                .collect())
+                .collect_tree())
         })
     }
 
@@ -359,7 +360,7 @@ impl Cache {
     fn competes(&self, plan: &Plan, needs: &Needs, node: &Node, with: &[AllocationResult]) -> bool {
         let pools = with.iter().flat_map(results);
         let pools = pools.filter(|it| it.admin_access != Some(true));
-        let pools: BTreeSet<_> = pools.map(|it| (&it.driver, &it.pool)).collect();
+        let pools: BTreeSet<_> = pools.map(|it| (&it.driver, &it.pool)).collect_tree();
         let slices = self.ledger.inventory.borrow();
         let mut slices = slices.reachable(node);
         slices.retain(|it| pools.contains(&(&it.object.spec.driver, &it.object.spec.pool.name)));

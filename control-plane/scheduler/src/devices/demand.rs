@@ -9,6 +9,7 @@ use k8s_openapi::api::resource::v1::{
 use pintle_cel::device::{Selector, SelectorError};
 use pintle_kube_types::Quantity;
 use pintle_reason::{CANNOT_ALLOCATE, CLASS_SELECTOR};
+use pintle_util::sort::CollectTree as _;
 
 use super::amounts::Amounts;
 use super::budget::{Exhausted, Meter};
@@ -171,7 +172,7 @@ fn capacity(request: &DeviceSubRequest) -> Result<Amounts, String> {
             excerpt(name)
         )),
     });
-    parsed.collect()
+    parsed.collect_tree()
 }
 
 impl Demand {

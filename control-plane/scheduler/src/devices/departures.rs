@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use foldhash::HashMap;
+use pintle_util::sort::CollectTree as _;
 
 #[derive(Default)]
 pub(super) struct Departures {
@@ -47,6 +48,6 @@ impl Departures {
     /// The keys of the claims of the pods that have left a node.
     pub(super) fn claims(&self, node: &str) -> BTreeSet<&String> {
         let pods = self.claims.get(node).into_iter().flatten();
-        pods.flat_map(|(_, keys)| keys).collect()
+        pods.flat_map(|(_, keys)| keys).collect_tree()
     }
 }

@@ -11,6 +11,7 @@ use k8s_openapi::api::resource::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use pintle_client::PodView;
 use pintle_kube_types::device_claims::{self, CLASS_PREFIX, EXTENDED_ANNOTATION};
+use pintle_util::sort::{Order as _, Tree};
 
 use super::amounts::amount;
 use crate::pod::PodInfo;
@@ -21,7 +22,7 @@ pub(super) type Resource = (String, String);
 /// The class of each extended resource. Of two with the same name the newer counts, and then the first by name.
 pub(super) fn classes(all: &HashMap<String, Arc<DeviceClass>>) -> HashMap<String, String> {
     let mut all: Vec<_> = all.iter().collect();
-    all.sort_by_key(|(name, class)| {
+    all.order_by_key(|(name, class)| {
         let created = class.metadata.creation_timestamp.as_ref();
         (created.map(|it| it.0), Reverse(*name))
     });
@@ -133,7 +134,7 @@ pub(super) fn claim(
             first_available: None,
         }));
     }
-    requests.sort_by(|a, b| a.name.cmp(&b.name));
+    requests.order_by(|a, b| a.name.cmp(&b.name));
     let owner = OwnerReference {
         api_version: "v1".to_owned(),
         kind: "Pod".to_owned(),
@@ -146,7 +147,10 @@ pub(super) fn claim(
         metadata: ObjectMeta {
             name: Some(name.to_owned()),
             namespace: pod.metadata.namespace.clone(),
-            annotations: Some([(EXTENDED_ANNOTATION.to_owned(), "true".to_owned())].into()),
+            annotations: Some(Tree::from_items([(
+                EXTENDED_ANNOTATION.to_owned(),
+                "true".to_owned(),
+            )])),
             owner_references: Some(vec![owner]),
             ..ObjectMeta::default()
         },

@@ -12,6 +12,7 @@ use k8s_openapi::api::resource::v1::{
     ResourceSlice,
 };
 use pintle_kube_types::{Quantity, placement};
+use pintle_util::sort::Order as _;
 
 use super::amounts::{Amounts, Cost, Counters, amount};
 use super::budget::{Exhausted, Meter};
@@ -350,7 +351,7 @@ impl Inventory {
             return;
         };
         let mut slices: Vec<_> = pool.slices.values().collect();
-        slices.sort_by(|a, b| node_of(a).cmp(node_of(b)));
+        slices.order_by(|a, b| node_of(a).cmp(node_of(b)));
         let (mut counters, mut published) = (Vec::new(), HashSet::default());
         let whole = judge(&slices, &mut counters);
         let is_local = slices.iter().all(|it| !node_of(it).is_empty());

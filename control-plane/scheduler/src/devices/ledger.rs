@@ -20,6 +20,7 @@ use k8s_openapi::api::resource::v1::{
 };
 use pintle_client::object_key;
 use pintle_kube_types::device_claims::{FINALIZER, MAX_CONSUMERS, is_for_pod};
+use pintle_util::sort::CollectTree as _;
 use tokio::sync::oneshot;
 
 use super::inventory::Inventory;
@@ -267,7 +268,7 @@ impl Ledger {
         let is_own =
             |key: &String| (self.get(key)).is_some_and(|it| is_for_pod(&it.object, &pod.pod));
         let named = pod.resource_claims().map(|(_, name)| key(name));
-        named.chain(extended.filter(is_own)).collect()
+        named.chain(extended.filter(is_own)).collect_tree()
     }
 
     /// Adds a claim that is created if [`Self::reserve`] gives it a consumer, whose trial is then committed.

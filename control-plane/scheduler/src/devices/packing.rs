@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::resource::v1::DeviceAttribute;
 use pintle_kube_types::Quantity;
+use pintle_util::sort::Order as _;
 
 use super::amounts;
 use super::budget::{Exhausted, Meter};
@@ -193,7 +194,7 @@ pub(super) fn pack(
     }
     // The requests with the least freedom go first, and equal ones follow each other.
     let mut order: Vec<usize> = (0..offers.len()).collect();
-    order.sort_by_key(|it| {
+    order.order_by_key(|it| {
         (
             candidates[*it].len(),
             offers[*it].devices.first(),

@@ -7,6 +7,7 @@ use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceAllocationConfiguration, DeviceAllocationResult,
     DeviceRequestAllocationResult,
 };
+use pintle_util::sort::CollectTree as _;
 
 use super::amounts;
 use super::demand::{Choice, Demand};
@@ -43,8 +44,8 @@ fn result(choice: &Choice, slice: &Slice, bit: usize) -> DeviceRequestAllocation
             .iter()
             .flatten()
             .map(|(name, _)| name.clone());
-        result.consumed_capacity =
-            (!share.is_empty()).then(|| names.zip(share.into_iter().map(Into::into)).collect());
+        result.consumed_capacity = (!share.is_empty())
+            .then(|| names.zip(share.into_iter().map(Into::into)).collect_tree());
     }
     result
 }

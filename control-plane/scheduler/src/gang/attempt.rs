@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use pintle_reason as reason;
+use pintle_util::sort::Order as _;
 
 use super::claim::{Claim, Purpose};
 use super::plan::{Trial, is_shared};
@@ -142,11 +143,11 @@ impl Batch {
             };
             // Large pods are the harder to pack; where there is a choice, small ones are the likelier to fit.
             if pods.len() > need {
-                pods.sort_by_key(size);
+                pods.order_by_key(size);
             } else {
-                pods.sort_by_key(|pod| Reverse(size(pod)));
+                pods.order_by_key(|pod| Reverse(size(pod)));
             }
-            pods.sort_by_cached_key(|pod| fw.cluster.nomination(pod.uid()).is_none());
+            pods.order_by_cached_key(|pod| fw.cluster.nomination(pod.uid()).is_none());
         }
         let needed = pods.get(..need)?;
         Some(Unit {

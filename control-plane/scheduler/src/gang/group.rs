@@ -6,6 +6,7 @@ use std::sync::Arc;
 use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
 use pintle_client::object_key;
 use pintle_kube_types::scheduling::queue_name;
+use pintle_util::sort::CollectTree as _;
 use tokio::time::Instant;
 
 use super::progress::Progress;
@@ -285,7 +286,7 @@ impl Batch {
         victims: &[Arc<PodInfo>],
     ) -> Vec<Arc<PodInfo>> {
         let evicted = victims.iter().filter(|pod| !cluster.is_leaving(pod.uid()));
-        let keys: BTreeSet<_> = evicted.filter_map(|pod| self.group_key(pod)).collect();
+        let keys: BTreeSet<_> = evicted.filter_map(|pod| self.group_key(pod)).collect_tree();
         let mut all = Vec::new();
         for group in keys.into_iter().filter_map(|key| self.groups.get(key)) {
             let Some(spec) = &group.spec else { continue };

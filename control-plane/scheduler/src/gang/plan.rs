@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
+use pintle_util::sort::{CollectTree as _, Order as _};
+
 use super::attempt::Unit;
 use super::claim::{Claim, Purpose};
 use super::{Batch, shape};
@@ -200,7 +202,7 @@ impl<'a> Trial<'a> {
             return false;
         }
         // Other claims on these nodes wait for further pods; but a pod may also need one of those.
-        let shared: BTreeSet<_> = claim.nodes.iter().copied().collect();
+        let shared: BTreeSet<_> = claim.nodes.iter().copied().collect_tree();
         [shared, BTreeSet::new()].into_iter().any(|nodes| {
             self.restart_with_foresight();
             let cluster = self.what_if.cluster();
@@ -275,7 +277,7 @@ impl<'a> Trial<'a> {
         self.colocate(tied, &[Search::Free, Search::Wait]);
         self.fill();
         let mut queues: Vec<_> = batch.queues.iter().collect();
-        queues.sort_by(|a, b| {
+        queues.order_by(|a, b| {
             let (first, second) = (self.share_of(a.0), self.share_of(b.0));
             second.total_cmp(&first).then(a.0.cmp(b.0))
         });
@@ -335,7 +337,7 @@ impl<'a> Trial<'a> {
         let queues = self.batch.queues.iter();
         let queues = queues.filter(|(name, queue)| self.can_give(name, &queue.smallest));
         let mut queues: Vec<_> = queues.map(|it| (self.share_of(it.0), it)).collect();
-        queues.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.0.cmp(b.1.0)));
+        queues.order_by(|a, b| b.0.total_cmp(&a.0).then(a.1.0.cmp(b.1.0)));
         queues.into_iter().map(|(_, (_, queue))| queue).collect()
     }
 
@@ -425,7 +427,7 @@ impl<'a> Trial<'a> {
                 (self.is_leaving(it), share, order, Arc::clone(it))
             })
             .collect();
-        candidates.sort_by(|a, b| (b.0.cmp(&a.0).then(b.1.total_cmp(&a.1))).then(b.2.cmp(&a.2)));
+        candidates.order_by(|a, b| (b.0.cmp(&a.0).then(b.1.total_cmp(&a.1))).then(b.2.cmp(&a.2)));
         self.steps += candidates.len();
         let start = (self.what_if.savepoint(), self.removed.len());
         let candidates: Pods = candidates.into_iter().map(|it| it.3).collect();

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
 use pintle_client::PodView;
 use pintle_util::formats::{GANG_PROGRESS, Newer};
+use pintle_util::sort::CollectTree as _;
 use serde_json::{Value, json};
 
 pub(super) const ANNOTATION: &str = "scheduling.pintle.io/progress";
@@ -73,7 +74,7 @@ impl Progress {
     /// `None` until this scheduler has seen a member: the group may be another's.
     pub(super) fn encode(&self) -> Option<String> {
         self.seen.as_ref()?;
-        let owners: BTreeMap<_, _> = self.owners.iter().take(MAX_STORED_OWNERS).collect();
+        let owners: BTreeMap<_, _> = self.owners.iter().take(MAX_STORED_OWNERS).collect_tree();
         let value = json!({"owners": owners, "started": self.started, "succeeded": self.succeeded});
         Some(value.to_string())
     }

@@ -8,6 +8,7 @@ use pintle_client::PodView;
 use pintle_kube_types::volume_move::holds_pods;
 use pintle_kube_types::{snapshot, storage};
 use pintle_reason as reason;
+use pintle_util::sort::{CollectTree as _, Order as _};
 
 use super::cache::{Cache, Choice, Labels, bound_volume, claim_key, iscsi_targets};
 use super::disks::NO_SPACE;
@@ -95,7 +96,7 @@ impl Cache {
             plan.unbound.push((key, Arc::clone(claim)));
         }
         plan.unbound
-            .sort_by_key(|(_, claim)| storage::requested(claim));
+            .order_by_key(|(_, claim)| storage::requested(claim));
         // A pod with a built-in volume has no other node, so later volumes must not lock it out.
         let mut bound = plan.bound.iter().flatten();
         if bound.all(|volume| storage::local_node(volume).is_none()) {
@@ -299,7 +300,7 @@ impl Cache {
 
     fn check_limits(&self, plan: &Plan, node: &str) -> Option<Rejection> {
         let installed = self.csi_nodes.get(node).map(|it| &it.spec.drivers[..]);
-        let drivers: BTreeSet<_> = plan.csi.iter().map(|(driver, _)| driver).collect();
+        let drivers: BTreeSet<_> = plan.csi.iter().map(|(driver, _)| driver).collect_tree();
         for driver in drivers {
             let mut installed = installed.into_iter().flatten();
             let installed = installed.find(|it| it.name == *driver);
@@ -311,7 +312,7 @@ impl Cache {
             let attached = attached.filter_map(|it| csi_source(self.volumes.get(it)?));
             let mut volumes: BTreeSet<_> = (used.chain(attached))
                 .filter(|(of, _)| of == driver)
-                .collect();
+                .collect_tree();
             let before = volumes.len();
             let wanted = plan.csi.iter().filter(|(of, _)| of == driver);
             volumes.extend(wanted.map(|(of, id)| (of.as_str(), id.as_str())));

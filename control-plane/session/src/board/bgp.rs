@@ -15,6 +15,7 @@ use pintle_kube_types::bgp::{
 use pintle_kube_types::cluster_config::{self, Spec};
 use pintle_kube_types::lookup::at;
 use pintle_supervisor::work;
+use pintle_util::sort::{CollectTree as _, Order as _};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 
@@ -89,7 +90,7 @@ impl Snapshot {
         let nodes = informers.nodes.list();
         let cordoned = nodes.iter().filter(|it| bgp::is_cordoned(it));
         let mut snapshot = Self {
-            cordoned: cordoned.map(|it| object_key(&it.metadata)).collect(),
+            cordoned: cordoned.map(|it| object_key(&it.metadata)).collect_tree(),
             ..Self::default()
         };
         for object in informers.bgp.neighbors.list() {
@@ -118,7 +119,7 @@ impl Snapshot {
                 });
                 snapshot.successors.push(Successors {
                     cidrs: neighbor.cidrs(RouteKind::LoadBalancer),
-                    nodes: able.map(|it| object_key(&it.metadata)).collect(),
+                    nodes: able.map(|it| object_key(&it.metadata)).collect_tree(),
                 });
             }
         }
@@ -139,7 +140,7 @@ impl Snapshot {
                 config.neighbors.insert(name.clone(), neighbor.clone());
             }
         }
-        config.routed.sort_unstable();
+        config.routed.order();
         config.routed.dedup();
         if !config.neighbors.is_empty() && self.cordoned.contains(&object_key(&node.metadata)) {
             config.successors.clone_from(&self.successors);
@@ -208,7 +209,11 @@ impl Board {
             }
             let snapshot = Arc::new(work(Snapshot::read(informers)).await);
             self.publish_bgp(&snapshot, std::mem::take(&mut changed));
-            let used: BTreeSet<_> = snapshot.neighbors.values().filter_map(secret_key).collect();
+            let used: BTreeSet<_> = snapshot
+                .neighbors
+                .values()
+                .filter_map(secret_key)
+                .collect_tree();
             // The board's other futures share this task.
             tokio::task::yield_now().await;
             let mut retry = Box::pin(pintle_progress::sleep(RETRY_INTERVAL));

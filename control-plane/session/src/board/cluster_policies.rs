@@ -8,6 +8,7 @@ use pintle_client::{InformerEvent, object_key};
 use pintle_kube_types::cluster_policy::{ClusterPolicy, Sent};
 use pintle_kube_types::lookup::at;
 use pintle_supervisor::contain_sync;
+use pintle_util::sort::CollectTree as _;
 
 use super::{Board, peer};
 use crate::view::Watched;
@@ -39,7 +40,7 @@ impl Board {
         });
         let labels: Option<BTreeSet<String>> = sent.as_ref().map(|it| {
             let (policy, _) = ClusterPolicy::read(&it.spec);
-            policy.node_labels().cloned().collect()
+            policy.node_labels().cloned().collect_tree()
         });
         let object = sent.and_then(|it| serde_json::to_vec(&it).ok());
         self.post(|state| {

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Secret;
 use parking_lot::Mutex;
 use pintle_client::Cached;
 use pintle_proto::node::announce_images_request::Image;
+use pintle_util::sort::{CollectTree as _, Order as _};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::Status;
@@ -76,9 +77,10 @@ impl Directory {
     ) -> Result<u32, Status> {
         self.limit.charge(node, limit::ANNOUNCEMENT)?;
         let images = images.into_iter().take(MAX_LIST);
-        let images: BTreeMap<String, Image> = images.filter_map(|it| self.validate(it)).collect();
+        let images: BTreeMap<String, Image> =
+            images.filter_map(|it| self.validate(it)).collect_tree();
         let stored = self.records.scan("").await?;
-        let known: BTreeSet<&str> = stored.iter().map(|it| it.image.as_str()).collect();
+        let known: BTreeSet<&str> = stored.iter().map(|it| it.image.as_str()).collect_tree();
         // A server's announcement also removes what deleted nodes have left.
         let others = stored.iter().filter(|it| !images.contains_key(&it.image));
         let others = others.filter(|it| is_server || it.mentions(node));
@@ -175,7 +177,7 @@ impl Directory {
                 let secrets = users.iter();
                 let secrets = secrets.flat_map(|it| pods::pull_secrets(it, &informers.secrets));
                 let mut secrets: Vec<_> = secrets.collect();
-                secrets.sort_by_key(|it| it.metadata.uid.clone());
+                secrets.order_by_key(|it| it.metadata.uid.clone());
                 secrets.dedup_by_key(|it| it.metadata.uid.clone());
                 secrets.truncate(MAX_SECRETS);
                 checks.push(Check {

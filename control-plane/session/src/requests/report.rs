@@ -5,6 +5,7 @@ use pintle_kube_types::announce::Report;
 use pintle_kube_types::bgp::SessionState;
 use pintle_kube_types::node_session::NodeReport;
 use pintle_proto::node::{ReportAnnouncements, ReportBgpSessions};
+use pintle_util::sort::CollectTree as _;
 
 pub(super) fn announcements(sent: &ReportAnnouncements) -> Result<NodeReport, Status> {
     let invalid = || Status::bad_request("invalid report: expected IP addresses and CIDRs");
@@ -26,5 +27,5 @@ pub(super) fn bgp_sessions(sent: ReportBgpSessions) -> NodeReport {
         };
         (name, state)
     });
-    NodeReport::Bgp(states.collect())
+    NodeReport::Bgp(states.collect_tree())
 }

@@ -22,6 +22,7 @@ use openraft::{ServerState, Vote};
 use parking_lot::Mutex;
 use pintle_progress::Progress;
 use pintle_proto::raft::{Kind, Reason};
+use pintle_util::sort::Tree as _;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::group::BEAT;
@@ -233,7 +234,7 @@ impl Engine {
             .filter_map(|id| peer(shape, id))
             .map(|voter| ask(voter, Duration::ZERO, *newest))
             .collect();
-        let mut granted = BTreeSet::from([self.node_id]);
+        let mut granted = BTreeSet::from_items([self.node_id]);
         let mut last_sent = Instant::now();
         while !is_majority(shape, |id| granted.contains(&id)) {
             let Some((voter, sent, response)) = responses.next().await else {

@@ -14,6 +14,7 @@ use openraft::{BasicNode, ChangeMembers, RaftMetrics};
 use pintle_progress::Stalled;
 use pintle_proto::raft::{Kind, Reason};
 use pintle_util::error::chain;
+use pintle_util::sort::{CollectTree as _, Tree as _};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::group::{BEAT, LEASE, PATIENCE};
@@ -88,7 +89,7 @@ impl Engine {
     pub(crate) fn members(&self) -> Vec<Member> {
         let leader = self.refresh().leader;
         let metrics = self.server_metrics();
-        let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
+        let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect_tree();
         metrics
             .membership_config
             .nodes()
@@ -292,7 +293,7 @@ impl Engine {
             return Err(refused(format!("member {id} requires a peer address")));
         }
         let members = self.members();
-        let node = BTreeMap::from([(id, BasicNode::new(address))]);
+        let node = BTreeMap::from_items([(id, BasicNode::new(address))]);
         if let Some(member) = members.iter().find(|member| member.id == id) {
             if member.address == address {
                 return Ok(());
@@ -321,7 +322,7 @@ impl Engine {
             Some(member) if member.voter => return Ok(()),
             Some(_) => {}
         }
-        self.submit_change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), true)
+        self.submit_change(ChangeMembers::AddVoterIds(BTreeSet::from_items([id])), true)
             .await
     }
 
@@ -405,7 +406,7 @@ impl Engine {
             return Err(refused(format!("member {id} is not in the group")));
         };
         if !member.voter {
-            let nodes = ChangeMembers::RemoveNodes(BTreeSet::from([id]));
+            let nodes = ChangeMembers::RemoveNodes(BTreeSet::from_items([id]));
             return self.submit_change(nodes, false).await;
         }
         if members.iter().filter(|member| member.voter).count() == 1 {
@@ -418,7 +419,7 @@ impl Engine {
             // Whoever leads now removes this member.
             return Err(StoreError::NotLeader { leader: None });
         }
-        let voters = ChangeMembers::RemoveVoters(BTreeSet::from([id]));
+        let voters = ChangeMembers::RemoveVoters(BTreeSet::from_items([id]));
         self.submit_change(voters, false).await
     }
 
@@ -494,7 +495,7 @@ impl Engine {
     async fn hand_over(&self, to: Option<u64>) -> Result<(), StoreError> {
         let metrics = self.raft.metrics().borrow().clone();
         let server = self.server_metrics();
-        let voters: BTreeSet<u64> = server.membership_config.voter_ids().collect();
+        let voters: BTreeSet<u64> = server.membership_config.voter_ids().collect_tree();
         let next = metrics
             .replication
             .iter()

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use pintle_progress::timeout;
 use pintle_proto::raft::{Kind, Reason};
+use pintle_util::sort::CollectTree as _;
 use serde::{Deserialize, Serialize};
 
 use super::Engine;
@@ -186,6 +187,6 @@ impl Engine {
         let members = replication.into_iter().flatten();
         members
             .filter_map(|(id, last)| Some((id, last?.index)))
-            .collect()
+            .collect_tree()
     }
 }

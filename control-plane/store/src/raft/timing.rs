@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pintle_progress::Latency;
+use pintle_util::sort::Order as _;
 use tokio::time::Instant;
 
 use super::group::{BEAT, PATIENCE};
@@ -72,7 +73,7 @@ impl Samples {
     /// The median, which decays while there are no samples.
     fn typical(&self) -> Duration {
         let mut sorted = self.recent;
-        sorted.sort_unstable();
+        sorted.order();
         sorted[WINDOW / 2].min(self.sustained.peak())
     }
 }

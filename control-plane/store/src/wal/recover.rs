@@ -14,6 +14,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use pintle_util::sort::Order as _;
 
 use super::frame::{
     self, FRAME_HEAD, FrameError, HEADER_BYTES, Header, Position, Record, Seal, Vote,
@@ -465,7 +466,7 @@ fn list(disk: &dyn Disk, dir: &Path) -> Result<Vec<(u64, PathBuf)>, StoreError> 
             paths.push((number, path));
         }
     }
-    paths.sort_unstable();
+    paths.order();
     Ok(paths)
 }
 
@@ -477,7 +478,7 @@ fn spares(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, StoreError> {
         path.extension()
             .is_some_and(|extension| extension == "spare")
     });
-    spares.sort_unstable();
+    spares.order();
     for path in spares.split_off(spares.len().min(SPARES)) {
         disk.remove(&path)
             .map_err(|source| StoreError::io("delete log segment", &path, source))?;

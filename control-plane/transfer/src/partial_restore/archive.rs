@@ -14,6 +14,7 @@ use pintle_kube_types::cluster_config::Spec;
 use pintle_kube_types::pod_security::PodSecurity;
 use pintle_kube_types::{Object, storage};
 use pintle_store::KeyValue;
+use pintle_util::sort::{CollectTree as _, Order as _};
 
 use super::rules::{self, CLAIM, NAMESPACE, is};
 use super::{RestoreError, Restorer, Scope};
@@ -163,7 +164,7 @@ impl Archive {
 
     /// The nodes that held the built-in volumes.
     pub(super) fn nodes(&self) -> BTreeSet<&str> {
-        (self.volumes.values().filter_map(storage::local_node)).collect()
+        (self.volumes.values().filter_map(storage::local_node)).collect_tree()
     }
 }
 
@@ -172,8 +173,8 @@ fn sort(objects: &mut [Object]) {
     let owner = |it: &Object| Some(it.owner_references().into_iter().next()?.uid);
     let owners: BTreeMap<String, String> = (objects.iter())
         .filter_map(|it| Some((it.uid()?.to_owned(), owner(it)?)))
-        .collect();
-    objects.sort_by_cached_key(|object| {
+        .collect_tree();
+    objects.order_by_cached_key(|object| {
         let chain = std::iter::successors(object.uid(), |it| owners.get(*it).map(String::as_str));
         (rules::stage(object), Reverse(chain.take(MAX_DEPTH).count()))
     });

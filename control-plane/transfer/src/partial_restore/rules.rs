@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use pintle_kube_types::Object;
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::storage::RESTORED_REVISION;
+use pintle_util::sort::Tree as _;
 use serde_json::Value;
 
 use super::{Scope, name_of};
@@ -266,7 +267,7 @@ fn outdated_pods(workload: &Object, all: &str, updated: &str) -> Option<String> 
 pub(super) fn differences(source: &Object, prepared: &Object, live: &Object) -> Vec<String> {
     // A repeated restore meets the fields that the API has generated since the first.
     let is_restored = live.annotation(RESTORED_FROM) == prepared.annotation(RESTORED_FROM);
-    let mut paths = BTreeSet::from(["metadata/labels".to_owned()]);
+    let mut paths = BTreeSet::from_items(["metadata/labels".to_owned()]);
     for (key, value) in prepared.0.iter().chain(&live.0) {
         match (key.as_str(), value) {
             ("metadata" | "status", _) => {}

@@ -9,6 +9,7 @@ use pintle_kube_types::announce::ELECTED;
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::storage::{AVOIDED_ADDRESSES, RESTORED_ADDRESSES};
 use pintle_kube_types::{ANNOUNCED_BY, Object, Status};
+use pintle_util::sort::CollectTree as _;
 use serde_json::Value;
 
 use super::rules::{SERVICE, is, remove_annotation};
@@ -46,7 +47,7 @@ fn addresses(service: &Object) -> impl Iterator<Item = &str> {
 /// The load balancer addresses.
 fn ingress(service: &Object) -> BTreeSet<&str> {
     let all = items(at(service, "/status/loadBalancer/ingress")).iter();
-    all.filter_map(|it| it["ip"].as_str()).collect()
+    all.filter_map(|it| it["ip"].as_str()).collect_tree()
 }
 
 fn join(addresses: BTreeSet<&str>) -> String {
@@ -152,7 +153,7 @@ impl Run<'_> {
             );
         }
         let saved = self.archive.objects.iter().filter(|it| is(it, SERVICE));
-        let others = &saved.flat_map(ingress).collect::<BTreeSet<_>>() - &own;
+        let others = &saved.flat_map(ingress).collect_tree::<BTreeSet<_>>() - &own;
         for (key, addresses) in [(RESTORED_ADDRESSES, own), (AVOIDED_ADDRESSES, others)] {
             if !addresses.is_empty() {
                 service.set_annotation(key, &join(addresses));

@@ -11,6 +11,7 @@ use pintle_client::from_object;
 use pintle_kube_types::snapshot::is_snapshot;
 use pintle_kube_types::storage::{self, BACKUP_EXCLUDED};
 use pintle_store::StoreError;
+use pintle_util::sort::Order as _;
 
 use super::Volume;
 
@@ -134,7 +135,7 @@ pub(super) fn derive(
             saved: None,
         });
     }
-    entries.sort_by(|a, b| (&a.claim, &a.volume).cmp(&(&b.claim, &b.volume)));
+    entries.order_by(|a, b| (&a.claim, &a.volume).cmp(&(&b.claim, &b.volume)));
     Ledger { claims: entries }
 }
 

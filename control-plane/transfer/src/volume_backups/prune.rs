@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use pintle_backup::{Backup, Repository, Scrub};
 use pintle_proto::node::volume_target::Action;
 use pintle_util::error::chain;
+use pintle_util::sort::CollectTree as _;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
@@ -52,7 +53,11 @@ impl VolumeBackups {
             }
             Err(error) => errors.push(failed(error)),
         }
-        let sampled = round.saved.into_values().map(|it| it.repository).collect();
+        let sampled = round
+            .saved
+            .into_values()
+            .map(|it| it.repository)
+            .collect_tree();
         match self.scrub_all(sampled, settings.timeout).await {
             Ok(failures) => errors.extend(failures),
             Err(error) => errors.push(format!(

@@ -14,6 +14,7 @@ use pintle_kube_types::names::dns1123_subdomain;
 use pintle_kube_types::storage::{LOCAL_CREATED, LOCAL_NODE, RESTORE_REQUESTED, SELECTED_NODE};
 use pintle_session::node_keys;
 use pintle_store::{Op, RangeRequest, Store, StoreConfig, StoreError, Txn};
+use pintle_util::sort::Order as _;
 use serde_json::{Value, json};
 
 use super::record::Volume;
@@ -109,7 +110,7 @@ impl Replacements {
             .filter_map(Object::name)
             .chain(holders)
             .collect();
-        known.sort_unstable();
+        known.order();
         known.dedup();
         let mut names = BTreeMap::new();
         for (old, new) in &self.names {

@@ -10,6 +10,7 @@ use pintle_kube_types::storage::{BACKUP_FAILURE, annotation};
 use pintle_proto::node::volume_target::Action;
 use pintle_util::error::chain;
 use pintle_util::restic::Cause;
+use pintle_util::sort::{CollectTree as _, Order as _};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -55,7 +56,7 @@ impl VolumeBackups {
             Instant::now() + CONNECT_GRACE,
         );
         let save = |volume| self.save(volume, patience);
-        let known: BTreeSet<_> = due.iter().map(|it| it.name.clone()).collect();
+        let known: BTreeSet<_> = due.iter().map(|it| it.name.clone()).collect_tree();
         let mut failures = for_each(due, deadline, &save).await;
 
         // Leftovers, or a larger volume on another node, may have taken the space. So each gets a turn alone.
@@ -95,7 +96,7 @@ impl VolumeBackups {
         let taken: BTreeSet<_> = {
             let round = self.round.lock();
             let saved = round.saved.values().map(|it| &it.snapshot);
-            saved.chain(&round.restoring).cloned().collect()
+            saved.chain(&round.restoring).cloned().collect_tree()
         };
         let recorded = self.at_destination(move |repository, cluster| {
             let basis = if is_on {
@@ -130,7 +131,7 @@ impl VolumeBackups {
         }
         volumes.retain(|it| self.is_included(it) && !it.is_restoring);
         // A huge volume must not use up the time of the others.
-        volumes.sort_by_key(|it| it.capacity);
+        volumes.order_by_key(|it| it.capacity);
         Ok(volumes)
     }
 

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Service;
+use pintle_util::sort::CollectTree as _;
 
 use super::{ExternalPort, Field, Refusal, Reserved, cluster_addresses, namespace_of};
 
@@ -144,7 +145,7 @@ impl<K: Clone + Ord + AsRef<str>> Claims<K> {
             })
         });
         let claimants = changed.flat_map(|(_, claimants)| claimants);
-        claimants.map(|(_, who, _)| who.clone()).collect()
+        claimants.map(|(_, who, _)| who.clone()).collect_tree()
     }
 
     /// Adds or removes one of [`Reserved::peers`], and returns the objects that may have gained or lost a port.
@@ -162,7 +163,7 @@ impl<K: Clone + Ord + AsRef<str>> Claims<K> {
         if !has_changed || !(self.is_balanced(address) || self.claimants.contains_key(&fencing)) {
             return BTreeSet::new();
         }
-        self.at_address(address).cloned().collect()
+        self.at_address(address).cloned().collect_tree()
     }
 
     /// The objects that claim any port of an address.

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
+use pintle_util::sort::CollectTree as _;
+
 use super::{API_SERVICE, ExternalPort, Field, UDP, namespace_of};
 use crate::Object;
 use crate::cidr::IpNet;
@@ -192,7 +194,7 @@ pub fn server_endpoints(annotation: &str) -> impl Iterator<Item = ExternalPort> 
 /// The endpoints that [`API_SERVICE`] lists, if it exists.
 pub fn published_endpoints(service: Option<&Object>) -> BTreeSet<ExternalPort> {
     let annotation = service.and_then(|service| service.annotation(SERVER_ENDPOINTS));
-    server_endpoints(annotation.unwrap_or_default()).collect()
+    server_endpoints(annotation.unwrap_or_default()).collect_tree()
 }
 
 #[cfg(test)]

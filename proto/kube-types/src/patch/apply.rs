@@ -6,6 +6,7 @@
 
 use std::sync::LazyLock;
 
+use pintle_util::sort::Order as _;
 use serde_json::{Value, json};
 
 use super::fieldset::{Element, FieldSet};
@@ -116,7 +117,7 @@ fn conflict_message(conflicts: &[Conflict]) -> String {
         );
     }
     let mut sorted: Vec<&Conflict> = conflicts.iter().collect();
-    sorted.sort_by_key(|it| &it.manager);
+    sorted.order_by_key(|it| &it.manager);
     let mut lines = Vec::new();
     for group in sorted.chunk_by(|a, b| a.manager == b.manager) {
         lines.push(format!("conflicts with {}:", group[0].manager));
@@ -467,7 +468,7 @@ fn cap_updaters(owners: &mut Vec<Owner>) {
     if updaters <= MAX_UPDATERS {
         return;
     }
-    owners.sort_by(|a, b| (a.operation, &a.time).cmp(&(b.operation, &b.time)));
+    owners.order_by(|a, b| (a.operation, &a.time).cmp(&(b.operation, &b.time)));
     let mut excess = updaters - MAX_UPDATERS + 1;
     let mut ancient: Option<Owner> = None;
     let mut kept = Vec::with_capacity(owners.len());

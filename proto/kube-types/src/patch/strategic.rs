@@ -6,6 +6,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use pintle_util::sort::{CollectTree as _, Order as _};
 use serde_json::{Map, Value};
 
 use super::PatchError;
@@ -161,7 +162,7 @@ fn strip_map(map: &Map<String, Value>) -> Map<String, Value> {
             !(is_directive(name) || value.is_null() || value[DIRECTIVE] == "delete")
         })
         .map(|(name, value)| (name.clone(), strip(value)))
-        .collect()
+        .collect_tree()
 }
 
 fn retain_keys(
@@ -388,8 +389,8 @@ fn reorder(
             None => unlisted.push((position, index)),
         }
     }
-    listed.sort_unstable();
-    unlisted.sort_unstable();
+    listed.order();
+    unlisted.order();
     let mut result = Vec::with_capacity(merged.len());
     let mut unlisted = unlisted.into_iter().peekable();
     for (_, position, index) in listed {

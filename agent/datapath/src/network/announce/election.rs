@@ -20,6 +20,7 @@ use std::mem::take;
 use pintle_ebpf_abi::announce::{
     Address, Lease, Message, NOTICE, QUERY, REPLY, REPLY_WINDOW, REVOKE,
 };
+use pintle_util::sort::{CollectTree as _, Order as _};
 
 pub(super) const BROADCAST: u64 = (1 << 48) - 1;
 
@@ -324,7 +325,7 @@ impl Election {
             )
         };
         Self {
-            contests: leases.into_iter().map(adopt).collect(),
+            contests: leases.into_iter().map(adopt).collect_tree(),
             // Far from both 0 and an overflow.
             round: seed >> 2 | 1 << 62,
             has_duplicate: false,
@@ -424,9 +425,9 @@ impl Election {
             .values()
             .filter(is_suspect)
             .map(Contest::group)
-            .collect();
+            .collect_tree();
         let mut contests: Vec<_> = self.contests.values_mut().collect();
-        contests.sort_by_key(|it| it.queried);
+        contests.order_by_key(|it| it.queried);
         let mut sampled = BTreeMap::new();
         contests.retain(|it| {
             let count: &mut usize = sampled.entry(it.group()).or_default();

@@ -15,6 +15,7 @@ use pintle_kube_types::announce::{Announcer, EXCLUDED};
 use pintle_kube_types::bgp::{NodeConfig, covers};
 use pintle_kube_types::external::Reserved;
 use pintle_kube_types::load_balancer;
+use pintle_util::sort::CollectTree as _;
 
 use super::election::{BEST, CURRENT, Candidacy, ELIGIBLE, SCHEDULABLE, SERVING};
 use super::responder::{encode, mac_word};
@@ -121,7 +122,7 @@ impl Situation<'_> {
         let own = own.filter(|it| it.state <= AddressState::Dynamic);
         let links = own.filter_map(|it| IpNet::new(it.ip, it.subnet.prefix_len()).ok());
         let mut plan = Plan {
-            links: links.collect(),
+            links: links.collect_tree(),
             ..Plan::default()
         };
         for (key, service) in self.services {

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 
 use ipnet::IpNet;
 use netlink_packet_route::route::RouteAttribute;
+use pintle_util::sort::CollectTree as _;
 use rtnetlink::sys::protocols::NETLINK_ROUTE;
 
 use super::routing::Routing;
@@ -247,7 +248,7 @@ impl Node {
         let [before, after] = peers.map(|it| {
             it.iter()
                 .flat_map(PeerRoute::addresses)
-                .collect::<BTreeSet<_>>()
+                .collect_tree::<BTreeSet<_>>()
         });
         let added: Vec<_> = after.difference(&before).copied().collect();
         let removed: Vec<_> = before.difference(&after).copied().collect();

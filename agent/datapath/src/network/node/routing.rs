@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use pintle_kube_types::wireguard::PublicKey;
+use pintle_util::sort::{CollectTree as _, Order as _};
 use pintle_view::journal::Changes;
 
 use super::Node;
@@ -50,7 +51,7 @@ impl Routing {
             .into_iter()
             .filter_map(|it| self.peers.get(it))
             .collect();
-        peers.sort_unstable_by_key(|it| it.0);
+        peers.order_by_key(|it| it.0);
         peers.iter().map(|it| it.1.clone()).collect()
     }
 
@@ -127,7 +128,7 @@ impl Node {
             return Ok(None);
         };
         let names = update.routes.keys().chain(settled.problems.keys());
-        let mut names: BTreeSet<String> = names.cloned().collect();
+        let mut names: BTreeSet<String> = names.cloned().collect_tree();
         for (name, pods, choice) in update.choices {
             names.insert(name);
             routing.choices.insert(pods, choice);
@@ -182,7 +183,8 @@ impl Node {
     }
 
     fn settle(&self, routing: &mut Routing, settled: Settled) {
-        let problems: BTreeSet<String> = settled.problems.values().flatten().cloned().collect();
+        let problems: BTreeSet<String> =
+            settled.problems.values().flatten().cloned().collect_tree();
         let mut known = self.peer_problems.lock();
         for problem in problems.difference(&known) {
             tracing::warn!("{problem}");

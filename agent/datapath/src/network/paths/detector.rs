@@ -21,6 +21,7 @@ use ipnet::IpNet;
 use k8s_openapi::jiff::Timestamp;
 use pintle_kube_types::reachability::{MAX_REPORTED, Report};
 use pintle_progress::{Hint, Latency, Unreachable};
+use pintle_util::sort::CollectTree as _;
 use pintle_view::journal::Changes;
 use tokio::time::Instant;
 
@@ -362,7 +363,7 @@ impl Detector {
     }
 
     fn watch(&mut self, now: Instant) {
-        self.watched = self.watched().into_iter().map(|it| it.1).collect();
+        self.watched = self.watched().into_iter().map(|it| it.1).collect_tree();
         for cidr in &self.watched {
             if let Some(target) = self.targets.get_mut(cidr).filter(|it| !it.is_in_flight) {
                 target.schedule(GAP, true, now);
@@ -481,7 +482,7 @@ impl Detector {
             State::Down { since, .. } => Some((name.to_owned(), since)),
             _ => None,
         };
-        Report(self.watched().into_iter().filter_map(down).collect())
+        Report(self.watched().into_iter().filter_map(down).collect_tree())
     }
 }
 

@@ -11,6 +11,7 @@ use futures_util::future::{AbortHandle, Abortable, BoxFuture, OptionFuture, abor
 use futures_util::stream::FuturesUnordered;
 use ipnet::IpNet;
 use pintle_progress::Hint;
+use pintle_util::sort::CollectTree as _;
 use pintle_view::journal::Changes;
 use pintle_view::{ClusterState, EventSink};
 use tokio::time::{Instant, sleep_until};
@@ -88,7 +89,7 @@ impl Prober {
         self.states
             .iter()
             .map(|(pods, state)| (*pods, state.choice))
-            .collect()
+            .collect_tree()
     }
 
     /// Those of the [choices](Self::choices) that have changed since the last call, each with its node.

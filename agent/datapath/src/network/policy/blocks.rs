@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
+use pintle_util::sort::CollectTree as _;
 
 use super::rules::{Peer, Rule};
 use crate::cidr;
@@ -36,7 +37,7 @@ impl Blocks {
                 }
             }
         }
-        let prefixes = cidrs.keys().map(IpNet::prefix_len).collect();
+        let prefixes = cidrs.keys().map(IpNet::prefix_len).collect_tree();
         Self { cidrs, prefixes }
     }
 
@@ -57,6 +58,6 @@ impl Blocks {
         allowed
             .filter(|id| !mentions.iter().any(|it| it.excepted.contains(id)))
             .map(|(rule, _)| *rule)
-            .collect()
+            .collect_tree()
     }
 }

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
+use pintle_util::sort::CollectTree as _;
 
 use super::compile::Ranges;
 
@@ -18,7 +19,7 @@ pub(super) fn entries(ranges: &Ranges) -> Entries {
         .keys()
         .filter(|it| matches!(it, IpNet::V4(_)))
         .count();
-    let ports: BTreeSet<_> = ranges.values().collect();
+    let ports: BTreeSet<_> = ranges.values().collect_tree();
     let ports = ports.iter().map(|ports| ports.prefixes().len()).sum();
     [ipv4, ranges.len() - ipv4, ports]
 }
@@ -42,7 +43,7 @@ pub(super) fn admit(
             sets.remove(&largest)
         });
         if evicted.is_none() {
-            return all.into_keys().collect();
+            return all.into_keys().collect_tree();
         }
     }
 }

@@ -12,6 +12,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 use pintle_kube_types::cluster_dns::{self, ClusterDns};
 use pintle_kube_types::cluster_policy::ClusterPolicy;
+use pintle_util::sort::{Order as _, Tree};
 use pintle_view::PolicyChange;
 use pintle_view::pod::is_host_network;
 
@@ -44,10 +45,8 @@ impl Member {
         };
         Self {
             namespace: cluster_dns::NAMESPACE.to_owned(),
-            labels: [("k8s-app".to_owned(), cluster_dns::SERVICE.to_owned())].into(),
-            ports: [(IPPROTO_UDP, "dns"), (IPPROTO_TCP, "dns-tcp")]
-                .map(port)
-                .into(),
+            labels: Tree::from_items([("k8s-app".to_owned(), cluster_dns::SERVICE.to_owned())]),
+            ports: Tree::from_items([(IPPROTO_UDP, "dns"), (IPPROTO_TCP, "dns-tcp")].map(port)),
             ..Self::default()
         }
     }
@@ -250,7 +249,7 @@ impl Cluster {
     /// The ClusterNetworkPolicies in the order of evaluation. Names order those of equal priority.
     pub(super) fn cluster_policies(&self) -> Vec<(&String, &ClusterPolicy)> {
         let mut all: Vec<_> = self.tiered.iter().map(|(name, it)| (name, &**it)).collect();
-        all.sort_by_key(|(_, it)| (it.tier, it.priority));
+        all.order_by_key(|(_, it)| (it.tier, it.priority));
         all
     }
 

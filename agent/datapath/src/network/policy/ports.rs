@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use pintle_ebpf_abi::tiers::{OTHER_PROTOCOLS, listed_protocol};
+use pintle_util::sort::CollectTree as _;
 
 use crate::service::PortPrefix;
 
@@ -92,7 +93,7 @@ impl Ports {
 
     pub(super) fn extend(&mut self, ranges: impl IntoIterator<Item = PortRange>) {
         let Self::These(own) = self else { return };
-        let ordered: BTreeSet<PortRange> = own.drain(..).chain(ranges).collect();
+        let ordered: BTreeSet<PortRange> = own.drain(..).chain(ranges).collect_tree();
         for range in ordered {
             match own.last_mut() {
                 Some(before)

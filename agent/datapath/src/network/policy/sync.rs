@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnet::IpNet;
 use pintle_ebpf_abi::{Address6, NO_PORT};
 use pintle_util::error;
+use pintle_util::sort::CollectTree as _;
 use pintle_view::PolicyChange;
 
 use super::capacity::{self, Entries};
@@ -188,7 +189,7 @@ impl Synchroniser {
             Op::PutRange { rules, .. } => Some(rules),
             _ => None,
         });
-        let sets: BTreeSet<u32> = sets.collect();
+        let sets: BTreeSet<u32> = sets.collect_tree();
         self.clear(sets);
     }
 
@@ -206,7 +207,7 @@ impl Synchroniser {
                 "pods of namespace {namespace} are denied allowed traffic, because {reason}"
             ))
         });
-        denials.collect()
+        denials.collect_tree()
     }
 
     /// Reads what an earlier agent has left. Returns its rule sets, of which those that are wanted
@@ -337,7 +338,7 @@ impl Synchroniser {
 
     /// Sets that no pod has any more, and those left behind that none has again.
     fn drop_unused(&mut self, adopted: &[(u32, Ranges)]) {
-        let used: BTreeSet<u32> = self.pods.values().flat_map(LocalPod::sets).collect();
+        let used: BTreeSet<u32> = self.pods.values().flat_map(LocalPod::sets).collect_tree();
         let mut gone: Vec<u32> = adopted.iter().map(|(id, _)| *id).collect();
         self.sets.retain(|id, _| {
             let is_used = used.contains(id);

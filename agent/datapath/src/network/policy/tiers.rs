@@ -15,6 +15,7 @@ use ipnet::IpNet;
 use pintle_kube_types::cluster_dns;
 use pintle_kube_types::cluster_policy::{self as api, Action, KIND, Tier};
 use pintle_kube_types::selector::LabelSelector;
+use pintle_util::sort::CollectTree as _;
 
 use super::blocks::Blocks;
 use super::cluster::{Cluster, Labels, Member};
@@ -336,7 +337,9 @@ impl Tiers {
             .filter(|it| it.addr().is_ipv4() == address.is_ipv4());
         let cidrs = pods.copied().chain([address.into()]);
         Target {
-            by_block: cidrs.flat_map(|it| self.blocks.rules_for(it)).collect(),
+            by_block: cidrs
+                .flat_map(|it| self.blocks.rules_for(it))
+                .collect_tree(),
             pod: Some(pod),
             ..Target::default()
         }

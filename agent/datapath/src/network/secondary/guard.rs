@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::AddressScope;
 use pintle_kube_types::networks::{ReservedAddresses, Selection};
+use pintle_util::sort::CollectTree as _;
 use serde_json::Value;
 
 use super::{Failure, outcome};
@@ -50,7 +51,7 @@ impl Guard {
         Ok(Self {
             assigned,
             requested,
-            macs: macs.map(outcome::mac_text).collect(),
+            macs: macs.map(outcome::mac_text).collect_tree(),
         })
     }
 

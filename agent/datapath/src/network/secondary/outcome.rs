@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::networks::address;
+use pintle_util::sort::Order as _;
 use serde_json::{Value, json};
 
 use super::{Failure, Wanted};
@@ -76,7 +77,7 @@ fn gateways(result: &Value) -> Vec<IpAddr> {
     let of_subnets = items(&result["ips"]).iter().map(|it| &it["gateway"]);
     let all = defaults.map(|it| &it["gw"]).chain(of_subnets);
     let mut all: Vec<IpAddr> = all.filter_map(|it| text(it).parse().ok()).collect();
-    all.sort_by_key(IpAddr::is_ipv6);
+    all.order_by_key(IpAddr::is_ipv6);
     all.dedup_by_key(|it| it.is_ipv6());
     all
 }

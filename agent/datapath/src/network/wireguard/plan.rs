@@ -9,6 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use ipnet::IpNet;
 use pintle_ebpf_abi::link::WIREGUARD_PORT;
 use pintle_kube_types::wireguard::PublicKey;
+use pintle_util::sort::CollectTree as _;
 
 use super::{Settings, Tunnel};
 use crate::netlink::wireguard::{Peer, Peers};
@@ -24,7 +25,7 @@ pub(super) fn peers(settings: &Settings, routes: &[PeerRoute], present: &Peers) 
     let holders: BTreeMap<&IpNet, &Peer> = present
         .values()
         .flat_map(|peer| peer.allowed.iter().map(move |cidr| (cidr, peer)))
-        .collect();
+        .collect_tree();
     let own = settings.key.as_ref().map(|it| it.public);
     let (mut peers, mut tunnel) = (Peers::new(), Tunnel::default());
     tunnel.addresses.clone_from(&settings.addresses);
@@ -66,7 +67,9 @@ fn uncontested(route: &PeerRoute) -> Peer {
     let pods = pods.chain([IpNet::V4(route.pods)]);
     Peer {
         endpoint: Some((route.endpoint(), WIREGUARD_PORT).into()),
-        allowed: pods.chain(route.addresses().map(IpNet::from)).collect(),
+        allowed: pods
+            .chain(route.addresses().map(IpNet::from))
+            .collect_tree(),
     }
 }
 
@@ -79,8 +82,8 @@ pub(super) fn update(
 ) -> Option<[Peers; 2]> {
     let (mut wanted, part) = peers(settings, after, &Peers::new());
     let known = |route: &PeerRoute| Some((*tunnel.peers.get(&route.name)?, uncontested(route)));
-    let mut present: Peers = before.iter().filter_map(known).collect();
-    let released: BTreeSet<IpAddr> = before.iter().flat_map(PeerRoute::addresses).collect();
+    let mut present: Peers = before.iter().filter_map(known).collect_tree();
+    let released: BTreeSet<IpAddr> = before.iter().flat_map(PeerRoute::addresses).collect_tree();
     let mut keys = wanted.keys().filter(|it| !present.contains_key(it));
     let mut addresses = part.claimed.difference(&released);
     if tunnel.is_contested

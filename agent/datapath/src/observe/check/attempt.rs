@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
+use pintle_util::sort::Order as _;
 use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
@@ -47,7 +48,7 @@ pub(super) async fn all(tests: Vec<Test>, deadline: Option<Instant>) -> Vec<Find
         },
     );
     let mut findings: Vec<_> = findings.buffer_unordered(IN_FLIGHT).collect().await;
-    findings.sort();
+    findings.order();
     findings
 }
 

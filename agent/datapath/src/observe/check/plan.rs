@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
+use pintle_util::sort::{CollectTree as _, Order as _};
 
 use super::{Checker, External, Kind, Scope};
 use crate::network::paths::{PathStatus, gateway};
@@ -80,7 +81,7 @@ impl<'a> Cluster<'a> {
             .chain(&peers)
             .flat_map(|it| named_addresses(it))
             .collect();
-        nodes.sort_by_key(|(name, _)| *name < checker.node);
+        nodes.order_by_key(|(name, _)| *name < checker.node);
         let mut isolated = BTreeSet::new();
         for (key, pod) in state.pods_of_all_nodes() {
             let policies = state.network_policies(key.split('/').next().unwrap_or_default());
@@ -159,7 +160,7 @@ pub(super) fn plan(cluster: &Cluster<'_>, scope: &Scope, has_plugins: bool) -> P
     let mut planner = Planner {
         cluster,
         plan: Plan::default(),
-        pods: scope.pods.iter().copied().collect(),
+        pods: scope.pods.iter().copied().collect_tree(),
         covered: BTreeSet::new(),
     };
     for (protocol, is_tcp) in [("UDP", false), ("TCP", true)] {
@@ -200,7 +201,7 @@ pub(super) fn plan(cluster: &Cluster<'_>, scope: &Scope, has_plugins: bool) -> P
         let reason = "CNI plugins route the pods; the other tests run from the host";
         planner.add(Kind::Mtu, "other nodes".to_owned(), Action::Skip(reason));
     }
-    for key in cluster.services.keys().collect::<BTreeSet<_>>() {
+    for key in cluster.services.keys().collect_tree::<BTreeSet<_>>() {
         if let Some(service) = cluster.services.service(key)
             && let Some(spec) = &service.spec
             && (scope.namespace.is_none() || scope.namespace == service.metadata.namespace)
@@ -219,7 +220,7 @@ pub(super) fn plan(cluster: &Cluster<'_>, scope: &Scope, has_plugins: bool) -> P
         }
     }
     planner.sample_pods();
-    planner.plan.tests.sort_by_key(|test| test.check);
+    planner.plan.tests.order_by_key(|test| test.check);
     planner.plan
 }
 
@@ -354,7 +355,7 @@ impl Planner<'_> {
             }
         }
         for ((node, _), mut addresses) in by_node {
-            addresses.sort_by_key(|it| cluster.isolated.contains(it));
+            addresses.order_by_key(|it| cluster.isolated.contains(it));
             for address in addresses.into_iter().take(PODS) {
                 let is_isolated = cluster.isolated.contains(&address);
                 let action = if is_isolated {

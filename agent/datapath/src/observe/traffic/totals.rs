@@ -8,6 +8,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
 use pintle_ebpf_abi::Reason;
+use pintle_util::sort::{CollectTree as _, Order as _};
 use pintle_view::ClusterState;
 use serde::Serialize;
 
@@ -123,8 +124,8 @@ impl Totals {
         }
         if self.counts.len() > MAX_ENTRIES {
             let mut all: Vec<_> = std::mem::take(&mut self.counts).into_iter().collect();
-            all.sort_by_key(|(_, count)| Reverse(count.last_us));
-            self.counts = all.into_iter().take(MAX_ENTRIES).collect();
+            all.order_by_key(|(_, count)| Reverse(count.last_us));
+            self.counts = all.into_iter().take(MAX_ENTRIES).collect_tree();
             self.truncated = true;
         }
     }

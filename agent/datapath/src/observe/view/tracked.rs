@@ -8,6 +8,7 @@ use pintle_ebpf_abi::{
     ANYWHERE, ANYWHERE_6, Address6, DIRECT, Entry, FlowKey, Frontend, FrontendKey, INSIDE, OF_POD,
     OUTSIDE, OWN, PEER, POD, Verdict, map,
 };
+use pintle_util::sort::Order as _;
 use serde::Serialize;
 
 use super::View;
@@ -165,7 +166,7 @@ impl View {
                 idle_seconds: Some(now.saturating_sub(verdict.seen)),
             });
         }
-        rows.sort_unstable();
+        rows.order();
         Ok(rows)
     }
 }

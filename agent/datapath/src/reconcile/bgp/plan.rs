@@ -12,6 +12,7 @@ use pintle_bgp::{Community, Config, Password, Peer, Routes, Status};
 use pintle_kube_types::bgp::{self, Neighbor, RouteKind, Rule, SECRET_NAMESPACE, covers};
 use pintle_kube_types::cidr::{self, IpNet};
 use pintle_kube_types::external::Reserved;
+use pintle_util::sort::CollectTree as _;
 use pintle_view::desired::BgpState;
 
 use crate::links::HostLink;
@@ -56,7 +57,7 @@ impl Plan {
         let all = self.peers.values().flat_map(|it| it.routes.keys());
         all.filter(|it| it.prefix_len() == it.max_prefix_len())
             .map(IpNet::addr)
-            .collect()
+            .collect_tree()
     }
 
     /// Names a route of an established session that lacks the route's family, unless another session carries it.

@@ -8,6 +8,7 @@ use pintle_kube_types::bgp::{self, Neighbor, SessionState};
 use pintle_kube_types::node_session::NodeReport;
 use pintle_metrics::node::{BGP_ESTABLISHED, BGP_ROUTES, BGP_SESSION_UP};
 use pintle_proto::admin::{Check, Health};
+use pintle_util::sort::CollectTree as _;
 use pintle_view::health::check;
 use pintle_view::{ClusterState, ControlPlane, View};
 use tokio::sync::watch;
@@ -149,7 +150,7 @@ pub(super) async fn publish(
 ) {
     let report = |sessions: &Sessions| {
         let states = sessions.iter().map(|(name, it)| (name.clone(), it.state()));
-        Some(NodeReport::Bgp(states.collect()))
+        Some(NodeReport::Bgp(states.collect_tree()))
     };
     pintle_view::report::publish(sessions, report, state, control_plane).await;
 }

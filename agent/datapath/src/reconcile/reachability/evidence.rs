@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use pintle_util::sort::Order as _;
 use tokio::time::{Instant, sleep};
 
 use super::Networking;
@@ -89,7 +90,7 @@ fn backends(net: &Networking, attempt: Attempt) -> Vec<IpAddr> {
         let addresses = addresses.filter(|it| attempt.target.contains(it));
         found.extend(addresses.map(|it| (&slice.metadata.namespace, it)));
     }
-    found.sort_unstable();
+    found.order();
     found.dedup();
     let nth_of_each = |nth: usize| {
         found

@@ -18,6 +18,7 @@ use pintle_ebpf_abi::{
     is_alias, map,
 };
 use pintle_kube_types::cluster_policy::patterns_of;
+use pintle_util::sort::{CollectTree as _, Order as _};
 use sha2::{Digest as _, Sha256};
 
 use super::{
@@ -192,7 +193,7 @@ impl Domains {
             .map(|(it, expires)| (open.contains(&(victim, *it)), *expires, *it))
             .collect();
         self.open = Some((now, open));
-        all.sort_unstable();
+        all.order();
         all.truncate(all.len().div_ceil(8));
         self.remove(all.into_iter().map(|(.., it)| (victim, it)).collect())
     }
@@ -276,7 +277,7 @@ impl DataPath {
         Ok(entries
             .into_iter()
             .map(|(key, set)| (split_key(key), set))
-            .collect())
+            .collect_tree())
     }
 
     /// Sets a variant, or with `None` removes it.

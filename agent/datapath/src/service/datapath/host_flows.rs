@@ -12,6 +12,7 @@ use aya::maps::{Array, HashMap, MapData};
 use pintle_ebpf_abi::conntrack::{CONNTRACK, HOST_TIMEOUTS};
 use pintle_ebpf_abi::host_flows::{HOST_FLOWS, HostFlow, WATCHED_PORTS};
 use pintle_ebpf_abi::{Entry, FrontendKey, ONLY_CLUSTER_IPS, OUTSIDE};
+use pintle_util::sort::CollectTree as _;
 
 use super::{DataPath, DataPathError, Maps, Op, is_not_found, take};
 use crate::links::HostLinks;
@@ -59,7 +60,7 @@ impl DataPath {
         frontends: impl Iterator<Item = FrontendKey>,
     ) {
         let frontends = frontends.filter(|key| is_external_udp(*key));
-        let ports: BTreeSet<u16> = frontends.map(|key| u16::from_be(key.port)).collect();
+        let ports: BTreeSet<u16> = frontends.map(|key| u16::from_be(key.port)).collect_tree();
         if !ports.is_empty()
             && let Err(error) = self.copy_host_flows(&ports)
         {

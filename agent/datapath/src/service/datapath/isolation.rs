@@ -17,6 +17,7 @@ use pintle_ebpf_abi::table::OWNER_SHIFT;
 use pintle_ebpf_abi::{
     Address6, Entry, LOCAL_IPV4, LOCAL_IPV6, Pod, PortKey, Range6, RemoteKey, STRICT, map, program,
 };
+use pintle_util::sort::CollectTree as _;
 
 use super::{
     DataPath, DataPathError, Loaded, PodLink, aliases, collect, is_not_found, map_error, put_range,
@@ -215,7 +216,7 @@ impl DataPath {
         let mut missing: BTreeSet<_> = addresses
             .iter()
             .map(|it| local_key(*it).to_bytes())
-            .collect();
+            .collect_tree();
         let mut loaded = self.inner.loaded.lock();
         let policy = &mut loaded.maps.policy;
         for key in collect(NAME, policy.local.keys())? {

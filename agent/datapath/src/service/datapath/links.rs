@@ -10,6 +10,7 @@ use pintle_ebpf_abi::link::{
     PLAIN, PLAIN_MAP, SLOTS, SOLE_ADDRESS, SOLE_ADDRESS_6, TUNNELLED_MAP, WIREGUARD,
 };
 use pintle_ebpf_abi::{Entry, FlowKey};
+use pintle_util::sort::CollectTree as _;
 
 use super::{DataPath, DataPathError, collect, map_error, remove_range, take};
 use crate::links::{HostLink, LinkKind, Masquerade};
@@ -40,7 +41,9 @@ impl LinkMaps {
     pub(super) fn with(&self, flags: u32) -> Result<Links, DataPathError> {
         let links = collect(MAP, self.links.iter())?.into_iter();
         let links = links.map(|(index, link)| (index, Link::from_bytes(link)));
-        Ok(links.filter(|(_, link)| link.flags & flags != 0).collect())
+        Ok(links
+            .filter(|(_, link)| link.flags & flags != 0)
+            .collect_tree())
     }
 
     pub(super) fn needs_guard(&self, index: u32) -> bool {
@@ -134,7 +137,7 @@ impl DataPath {
         };
         let overlay = uplink.overlay.map(|(index, ..)| (index, tunnel));
         let served = uplink.attached().map(|it| (it.link.index, entry(it)));
-        served.chain(overlay).collect()
+        served.chain(overlay).collect_tree()
     }
 }
 

@@ -17,6 +17,7 @@ use pintle_ebpf_abi::{
     OWN, PEER, map, program,
 };
 use pintle_util::error;
+use pintle_util::sort::{CollectTree as _, Tree as _};
 
 use super::super::hook::{Hook, clsact_mark, remove_clsact};
 use super::super::peers::PeerRole;
@@ -84,12 +85,16 @@ impl DataPath {
         let external = external.take(MAX_ADDRESSES as usize / 2);
         let external = external.map(|address| (address, EXTERNAL));
         // An address that is also a node's is that. A node cannot take a Service's as its ExternalIP.
-        let wanted: BTreeMap<u32, u32> = gateways.chain(external).chain(peers).chain(own).collect();
+        let wanted: BTreeMap<u32, u32> = gateways
+            .chain(external)
+            .chain(peers)
+            .chain(own)
+            .collect_tree();
         let mut loaded = self.inner.loaded.lock();
         let named = wanted.keys().copied();
         loaded.maps.aliases.write(aliases, named)?;
         let known = &mut loaded.maps.addresses;
-        let mut gone = BTreeMap::from_iter(read_addresses(known)?);
+        let mut gone = BTreeMap::from_items(read_addresses(known)?);
         for (address, whose) in &wanted {
             if gone.remove(address) == Some(*whose) {
                 continue;
@@ -255,7 +260,7 @@ impl DataPath {
         &self,
         addresses: &HashMap<MapData, u32, u32>,
     ) -> Result<bool, DataPathError> {
-        let addresses = BTreeMap::from_iter(read_addresses(addresses)?);
+        let addresses = BTreeMap::from_items(read_addresses(addresses)?);
         Ok(!self.in_use(&addresses)?.is_empty())
     }
 
@@ -377,7 +382,7 @@ fn interfaces(uplink: &Uplink) -> BTreeMap<u32, String> {
         let name = nix::net::if_::if_indextoname(index).ok()?;
         Some((index, name.into_string().ok()?))
     });
-    links.chain(overlay).collect()
+    links.chain(overlay).collect_tree()
 }
 
 /// Takes the programs off all other interfaces.

@@ -6,6 +6,7 @@ use aya::maps::lpm_trie::Key;
 use ipnet::IpNet;
 use pintle_ebpf_abi::map::SERVICE_CIDRS;
 use pintle_ebpf_abi::{Entry as _, Range6};
+use pintle_util::sort::CollectTree as _;
 
 use super::isolation::local_key;
 use super::{DataPath, DataPathError, collect, put_range, remove_range};
@@ -17,7 +18,7 @@ impl DataPath {
             let length = Range6::PREFIX + u32::from(cidr.prefix_len());
             (length, local_key(cidr.network()).to_bytes())
         };
-        let mut missing: BTreeSet<_> = cidrs.iter().map(prefix).collect();
+        let mut missing: BTreeSet<_> = cidrs.iter().map(prefix).collect_tree();
         let mut loaded = self.inner.loaded.lock();
         let trie = &mut loaded.maps.service_cidrs;
         let mut stale = collect(SERVICE_CIDRS, trie.keys())?;

@@ -6,6 +6,7 @@ use std::os::fd::AsFd;
 use aya::maps::MapError;
 use pintle_ebpf_abi::table::{OWNER_SHIFT, Table, Tracked, UNOWNED, pod_owner};
 use pintle_ebpf_abi::{FlowKey, Pod, map};
+use pintle_util::sort::CollectTree as _;
 
 use super::{Raw, Tables};
 use crate::service::pins;
@@ -15,7 +16,9 @@ impl Tables {
     /// Removes the flows of pods that are gone or no longer isolated. No packet would end them.
     pub(super) fn prune_policies(&self) -> Result<(), MapError> {
         let pods = bpf::obj_get(&pins::of(&self.bpffs_dir, map::PODS))?;
-        let pods: BTreeMap<u32, Pod> = bpf::entries::entries(pods.as_fd())?.into_iter().collect();
+        let pods: BTreeMap<u32, Pod> = bpf::entries::entries(pods.as_fd())?
+            .into_iter()
+            .collect_tree();
         // After an upgrade to another layout, the map is empty until the pods are attached again.
         if pods.is_empty() && pins::has_others(&self.bpffs_dir) {
             return Ok(());

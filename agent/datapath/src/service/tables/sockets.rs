@@ -7,6 +7,7 @@ use aya::maps::{HashMap, MapData, MapError};
 use pintle_ebpf_abi::kept::{PARKED, STALE, SocketEntry, kind};
 use pintle_ebpf_abi::table::{Table, Tracked};
 use pintle_ebpf_abi::{Backend, Connection, Entry, Peer, PeerKey, UdpFlowKey, map};
+use pintle_util::sort::CollectTree as _;
 
 use super::{ONLY_EXISTING, Raw, Tables, found};
 use crate::service::pins;
@@ -46,7 +47,7 @@ impl Tables {
                 Connection::from_slice(&[client?, server?].concat())?,
             ))
         };
-        let mut all: BTreeMap<_, _> = halves.into_iter().filter_map(join).collect();
+        let mut all: BTreeMap<_, _> = halves.into_iter().filter_map(join).collect_tree();
         let open = bpf::obj_get(&pins::of(&self.bpffs_dir, map::OPEN))?;
         all.extend(bpf::entries::entries::<u64, Connection>(open.as_fd())?);
         Ok(all)
@@ -56,7 +57,9 @@ impl Tables {
     pub(crate) fn peers(&self) -> Result<BTreeMap<PeerKey, Peer>, MapError> {
         let connections = self.connections()?.into_iter();
         let connections = connections.filter(|(_, it)| it.rest != PARKED);
-        let mut peers: BTreeMap<_, _> = connections.map(|(cookie, it)| it.sides(cookie)).collect();
+        let mut peers: BTreeMap<_, _> = connections
+            .map(|(cookie, it)| it.sides(cookie))
+            .collect_tree();
         self.each_socket(|key, value| {
             if key.flags == kind::PEER {
                 let SocketEntry { address, port, .. } = SocketEntry::from_bytes(value);

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use aya::maps::{HashMap, MapData, MapError};
 use pintle_ebpf_abi::table::{self, Counter, Room, Table};
 use pintle_ebpf_abi::{Entry, Flow, FlowKey};
+use pintle_util::sort::CollectTree as _;
 
 use super::connections::is_evictable;
 use super::{
@@ -195,7 +196,7 @@ impl Tables {
             .keys()
             .chain(after.keys())
             .chain(stale.keys())
-            .collect();
+            .collect_tree();
         let mut counters: HashMap<MapData, u32, u32> = self.pinned(table::COUNTERS)?;
         let mut corrections: HashMap<MapData, u32, u32> = self.pinned(table::CORRECTIONS)?;
         for counter in all.into_iter().filter(|it| **it != Counter::Refusals) {

@@ -9,6 +9,7 @@ use std::path::Path;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use pintle_proto::admin::{Check, Health};
 use pintle_runtime::{ContainerState, ContainerStatus, Runtime};
+use pintle_util::sort::CollectTree as _;
 use pintle_view::ClusterState;
 use pintle_view::resources::{all_containers, ephemeral_containers};
 
@@ -28,7 +29,7 @@ pub(crate) fn check(state: &ClusterState, runtime: &Runtime) -> Option<Check> {
         let has_any = sandbox.containers.iter().any(is_affected);
         has_any.then(|| format!("{}/{}", sandbox.spec.namespace, sandbox.spec.name))
     });
-    let names = Vec::from_iter(names.collect::<BTreeSet<_>>()).join(", ");
+    let names = Vec::from_iter(names.collect_tree::<BTreeSet<_>>()).join(", ");
     let detail = format!(
         "pods with containers that run unconfined, without their AppArmor profile: {names}"
     );

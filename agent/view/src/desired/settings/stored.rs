@@ -13,6 +13,7 @@ use pintle_kube_types::bgp::SESSION_KEY;
 use pintle_kube_types::cluster_dns::ClusterDns;
 use pintle_kube_types::external::API_SERVICE;
 use pintle_kube_types::node_session::NetworkSettings;
+use pintle_util::sort::CollectTree as _;
 
 use crate::settings::{Passwords, Settings};
 
@@ -39,7 +40,7 @@ pub(super) fn settings(
     Settings {
         network: services.get(API_SERVICE).map(|it| NetworkSettings::of(it)),
         strict_dns,
-        bgp_passwords: passwords.map(|(name, it)| (name, it.0)).collect(),
+        bgp_passwords: passwords.map(|(name, it)| (name, it.0)).collect_tree(),
     }
 }
 
@@ -49,7 +50,7 @@ pub(super) fn store_passwords(passwords: &Passwords, secrets: &mut Objects<Secre
     if !passwords.is_empty() {
         let data = passwords.clone().into_iter();
         let secret = Secret {
-            data: Some(data.map(|(name, it)| (name, ByteString(it))).collect()),
+            data: Some(data.map(|(name, it)| (name, ByteString(it))).collect_tree()),
             ..Secret::default()
         };
         secrets.insert(SESSION_KEY.to_owned(), Arc::new(secret));

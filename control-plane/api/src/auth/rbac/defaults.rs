@@ -3,6 +3,7 @@
 //! See <https://kubernetes.io/docs/reference/access-authn-authz/rbac/#auto-reconciliation>.
 
 use pintle_kube_types::{GroupVersionKind, Object};
+use pintle_util::sort::Order as _;
 use serde_json::{Value, json};
 
 use super::rule::Rule;
@@ -95,7 +96,7 @@ pub fn parse_rule(line: &str) -> Rule {
             .flat_map(|word| word.split(','))
             .map(str::to_owned)
             .collect();
-        words.sort();
+        words.order();
         words
     });
     let [verbs, second, resources, resource_names] =

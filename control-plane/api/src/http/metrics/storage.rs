@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use pintle_metrics::register_gauges;
+use pintle_util::sort::CollectTree as _;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
@@ -17,7 +18,7 @@ fn number(value: u64) -> i64 {
 pub(super) fn register(registry: &mut Registry, core: &Core) {
     let resources = core.custom.resources();
     let stored = resources.iter().filter(|it| it.action.is_none());
-    let prefixes: BTreeSet<&str> = stored.map(|it| it.prefix.as_str()).collect();
+    let prefixes: BTreeSet<&str> = stored.map(|it| it.prefix.as_str()).collect_tree();
     let sizes: Vec<_> = prefixes
         .into_iter()
         .filter_map(|prefix| {

@@ -4,6 +4,7 @@
 use pintle_kube_types::depth::MAX_DEPTH;
 use pintle_kube_types::json::whole_floats_to_integers;
 use pintle_kube_types::schema::Schema;
+use pintle_util::sort::Tree as _;
 use serde_json::{Map, Value};
 
 use super::encode::{nested, write_bytes, write_double, write_integer};
@@ -133,7 +134,7 @@ fn read(type_: Type, field: &str, wire: Wire<'_>, depth: usize) -> Result<Value,
                     _ => {}
                 }
             }
-            Map::from_iter([(key.to_owned(), value)]).into()
+            Map::from_items([(key.to_owned(), value)]).into()
         }
         Props => {
             let depth = depth.checked_sub(1).ok_or(ProtobufError::Depth)?;

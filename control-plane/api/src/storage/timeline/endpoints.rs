@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use pintle_util::sort::Order as _;
 use serde::Deserialize;
 use uuid::Uuid;
 
@@ -93,7 +94,7 @@ impl ReadyEndpoints {
             (uid, since)
         };
         let mut ready: Vec<_> = slice.ready().map(since).collect();
-        ready.sort_unstable();
+        ready.order();
         ready.shrink_to_fit();
         Some(Self(ready))
     }

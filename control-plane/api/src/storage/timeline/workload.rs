@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use pintle_kube_types::Object;
 use pintle_kube_types::lookup::{at, entries, items, text};
+use pintle_util::sort::CollectTree as _;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
@@ -114,7 +115,7 @@ impl WorkloadSteps {
 
 fn changed_fields(old: &Value, new: &Value) -> Vec<String> {
     let names = entries(old).chain(entries(new)).map(|(name, _)| name);
-    let changed: BTreeSet<_> = names.filter(|name| old[*name] != new[*name]).collect();
+    let changed: BTreeSet<_> = names.filter(|name| old[*name] != new[*name]).collect_tree();
     changed.into_iter().map(str::to_owned).collect()
 }
 
@@ -123,7 +124,7 @@ fn writer(old: Option<&Object>, new: &Object) -> Option<String> {
     fn stamp(entry: &Value) -> [&str; 4] {
         ["manager", "operation", "subresource", "time"].map(|key| text(&entry[key]))
     }
-    let before: BTreeSet<_> = old.into_iter().flat_map(managers).map(stamp).collect();
+    let before: BTreeSet<_> = old.into_iter().flat_map(managers).map(stamp).collect_tree();
     let is_stamped = |entry: &&Value| !before.contains(&stamp(entry));
     // A manager's second write within a second leaves its time unchanged, but it alone owns a value that it changed.
     let by_ownership = || {

@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 
 use pintle_cel::{CompileError, Env, Program, Type};
 use pintle_kube_types::{ErrorList, FieldError, Path};
+use pintle_util::sort::CollectTree as _;
 
 static REQUEST: LazyLock<Type> = LazyLock::new(|| {
     let strings = |name, fields: [&str; 3]| Type::object(name, fields.map(|it| (it, Type::STRING)));
@@ -172,7 +173,7 @@ impl Environment {
             let words = source.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
             let named: BTreeMap<&str, &Type> = words
                 .filter_map(|word| Some((word, self.variables.get(word)?)))
-                .collect();
+                .collect_tree();
             env = env.variables(named.into_iter().map(|(name, of)| (name, of.clone())));
         }
         if purpose != Purpose::Message {

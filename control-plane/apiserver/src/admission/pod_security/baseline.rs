@@ -3,6 +3,7 @@
 //! See <https://kubernetes.io/docs/concepts/security/pod-security-standards/#baseline>.
 
 use pintle_kube_types::lookup::{entries, items, text};
+use pintle_util::sort::Order as _;
 
 use super::pod::{Offenders, Pod, Violation, except, flag, plural, quoted};
 
@@ -85,7 +86,7 @@ pub(super) fn app_armor(pod: &Pod<'_>) -> Option<Violation> {
         .filter(|(key, _)| key.starts_with("container.apparmor.security.beta.kubernetes.io/"))
         .filter_map(|(key, _)| unconfined_annotation(pod, key, ""))
         .collect();
-    annotations.sort();
+    annotations.order();
     if !annotations.is_empty() {
         setters.push(plural("annotation", &annotations));
         values.extend(annotations);
@@ -163,7 +164,7 @@ pub(super) fn probe_hosts(pod: &Pod<'_>) -> Option<Violation> {
             .flat_map(|action| except(&action["host"], &[""]))
             .collect()
     })?;
-    found.names.sort();
+    found.names.order();
     let reason = "probe or lifecycle host";
     Some(found.violate(reason, &found.uses(reason, &quoted(&found.values))))
 }
@@ -222,7 +223,7 @@ pub(super) fn seccomp_annotations(pod: &Pod<'_>) -> Option<Violation> {
         .chain(["seccomp.security.alpha.kubernetes.io/pod".to_owned()])
         .filter_map(|key| unconfined_annotation(pod, &key, "docker/default"))
         .collect();
-    found.sort();
+    found.order();
     (!found.is_empty()).then(|| Violation {
         reason: "seccompProfile",
         detail: format!(

@@ -4,6 +4,7 @@ use std::fmt;
 
 use pintle_kube_types::Object;
 use pintle_kube_types::lookup::{at, entries, items, text};
+use pintle_util::sort::Order as _;
 use serde_json::Value;
 
 /// A failed check.
@@ -100,7 +101,7 @@ impl Offenders {
                 values.extend(found);
             }
         }
-        values.sort();
+        values.order();
         values.dedup();
         (!values.is_empty()).then_some(Self {
             pod,

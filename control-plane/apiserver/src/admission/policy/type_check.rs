@@ -11,6 +11,7 @@ use pintle_cel::Type;
 use pintle_kube_types::Object;
 use pintle_kube_types::lookup::{at, entries, items, text};
 use pintle_kube_types::schema::{self, Schema, Shape};
+use pintle_util::sort::{CollectTree as _, Order as _};
 use serde_json::{Value, json};
 
 use super::declare_variables;
@@ -51,7 +52,7 @@ impl Kinds {
             matched.extend(named.cloned());
         }
         matched
-            .sort_by(|a, b| (&a.group, &a.version, &a.kind).cmp(&(&b.group, &b.version, &b.kind)));
+            .order_by(|a, b| (&a.group, &a.version, &a.kind).cmp(&(&b.group, &b.version, &b.kind)));
         matched.dedup_by(|a, b| Arc::ptr_eq(a, b));
         matched.truncate(MAX_KINDS);
         let params = ParamKind::of(policy).and_then(|kind| kind.resolve(registry).ok());
@@ -112,7 +113,7 @@ fn custom_type(source: &Value, path: &str, is_root: bool) -> Type {
         "object" => {
             let properties = entries(&source["properties"]);
             let mut fields: BTreeMap<&str, Type> =
-                (properties.map(|(name, source)| (name, child(source, name)))).collect();
+                (properties.map(|(name, source)| (name, child(source, name)))).collect_tree();
             if is_root || source["x-kubernetes-embedded-resource"] == true {
                 let metadata = cel_type(&schema::of::<ObjectMeta>(), &format!("{path}.metadata"));
                 fields.insert("metadata", metadata);

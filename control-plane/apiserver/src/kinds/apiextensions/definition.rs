@@ -21,6 +21,7 @@ use pintle_kube_types::object::object_entry;
 use pintle_kube_types::schema::SchemaReport;
 use pintle_kube_types::{ErrorList, Object, Status};
 use pintle_structural::props;
+use pintle_util::sort::CollectTree as _;
 use serde_json::{Map, Value, json};
 
 use self::condition::{Condition, ESTABLISHED, TERMINATING};
@@ -192,7 +193,7 @@ fn unrecognized_formats(definition: &Object) -> BTreeSet<String> {
     let schemas = versions.filter_map(|version| version.pointer(SCHEMA));
     schemas
         .flat_map(pintle_structural::unrecognized_formats)
-        .collect()
+        .collect_tree()
 }
 
 /// Adds the storage version to `status.storedVersions`.

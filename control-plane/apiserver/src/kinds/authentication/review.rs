@@ -11,6 +11,7 @@ use pintle_api::request::options::WriteOptions;
 use pintle_api::table::DEFAULT;
 use pintle_kube_types::{Object, Status};
 use pintle_macros::async_trait;
+use pintle_util::sort::CollectTree as _;
 use serde_json::{Map, Value, json};
 
 pub(crate) fn self_resource() -> Resource {
@@ -109,5 +110,5 @@ pub(crate) fn user_fields(user: &UserInfo) -> Map<String, Value> {
     .into_iter()
     .filter(|(_, is_empty, _)| !is_empty)
     .map(|(field, _, value)| (field.to_owned(), value))
-    .collect()
+    .collect_tree()
 }

@@ -14,6 +14,7 @@ use pintle_api::table::format::{object_text, text};
 use pintle_kube_types::validation::invalid_each;
 use pintle_kube_types::{ErrorList, FieldError, FieldSelector, Object, Path, Status, names};
 use pintle_macros::async_trait;
+use pintle_util::sort::CollectTree as _;
 use serde_json::{Value, json};
 
 pub(crate) fn resource() -> Resource {
@@ -197,7 +198,7 @@ fn subject(review: &Object) -> UserInfo {
             .into_iter()
             .flatten()
             .map(|(key, values)| (key.clone(), strings(Some(values))))
-            .collect(),
+            .collect_tree(),
     }
 }
 

@@ -13,6 +13,7 @@ use pintle_kube_types::job::is_indexed;
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::validation::{IMMUTABLE, immutable, meta};
 use pintle_kube_types::{ErrorList, FieldError, LabelSelector, Object, Path, names};
+use pintle_util::sort::Tree as _;
 use serde_json::{Map, Value, json};
 
 use crate::kinds::warnings;
@@ -193,7 +194,7 @@ fn selector(spec: &JobSpec, generated: [(String, String); 4], errors: &mut Error
                     Some(_) => {}
                 }
             }
-            let generated = BTreeMap::from(generated);
+            let generated = BTreeMap::from_items(generated);
             if parsed
                 .as_ref()
                 .is_ok_and(|parsed| !parsed.matches_labels(Some(&generated)))

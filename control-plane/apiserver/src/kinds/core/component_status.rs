@@ -16,6 +16,7 @@ use pintle_datastore::{Datastore, Trouble};
 use pintle_kube_types::{Object, Status};
 use pintle_macros::async_trait;
 use pintle_store::RangeRequest;
+use pintle_util::sort::CollectTree as _;
 use pintle_util::{slow, store_quota};
 use serde_json::{Map, Value, json};
 
@@ -64,7 +65,7 @@ async fn registrations(store: &Datastore) -> Result<Vec<Value>, Status> {
 /// The value of [`slow::ANNOTATION`].
 fn slow_servers(servers: &[Value]) -> Option<String> {
     let entry = |it: &Value| Some((it["node"].as_str()?.to_owned(), it.get("slow")?.clone()));
-    let slow: Map<_, _> = servers.iter().filter_map(entry).collect();
+    let slow: Map<_, _> = servers.iter().filter_map(entry).collect_tree();
     (!slow.is_empty()).then(|| Value::Object(slow).to_string())
 }
 

@@ -18,6 +18,7 @@ use pintle_kube_types::{
     ErrorList, FieldError, Object, Path, Quantity, Status, names, resource_list,
 };
 use pintle_macros::async_trait;
+use pintle_util::sort::Order as _;
 use serde_json::{Map, Value};
 
 pub(crate) fn resource() -> Resource {
@@ -283,7 +284,7 @@ fn roles(object: &Object) -> String {
         })
         .filter(|role| !role.is_empty())
         .collect();
-    roles.sort_unstable();
+    roles.order();
     roles.dedup();
     or(&roles.join(","), NONE).to_owned()
 }

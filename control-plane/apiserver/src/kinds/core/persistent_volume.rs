@@ -16,6 +16,7 @@ use pintle_kube_types::validation::{
 };
 use pintle_kube_types::volume_move::MOVE;
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names, resource_list};
+use pintle_util::sort::Order as _;
 use serde_json::{Map, Value, json};
 
 use super::persistent_volume_claim::{class_annotation_warning, phase, short_modes};
@@ -237,7 +238,7 @@ fn terms(spec: &Value) -> &[Value] {
 fn validate_source(spec: &Value, root: &Path, errors: &mut ErrorList) {
     let mut given: Vec<_> = sources(spec).map(|(name, _)| name).collect();
     // The other sources come between iscsi and local.
-    given.sort_by_key(|name| {
+    given.order_by_key(|name| {
         let position = SOURCES.iter().position(|it| it == name);
         position.map_or(5, |position| 2 * position)
     });

@@ -15,6 +15,7 @@ use pintle_kube_types::object::object_entry;
 use pintle_kube_types::validation::IMMUTABLE;
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, Status, resource_list};
 use pintle_store::Op;
+use pintle_util::sort::CollectTree as _;
 use serde_json::{Map, Value, json};
 
 use crate::kinds::resource_names;
@@ -111,7 +112,7 @@ fn validate_list(quota: &Object, part: &str, list: &str, errors: &mut ErrorList)
 }
 
 fn scopes(spec: &Value) -> BTreeSet<&str> {
-    items(&spec["scopes"]).iter().map(text).collect()
+    items(&spec["scopes"]).iter().map(text).collect_tree()
 }
 
 fn is_known(scope: &str) -> bool {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pintle_api::storage::timeline::Step;
+use pintle_util::sort::CollectTree as _;
 use serde::{Deserialize, Deserializer};
 
 use super::subject::Subject;
@@ -189,7 +190,7 @@ impl<'a> Plan<'a> {
             let response = outcome.as_ref().ok()?;
             (response.sent.as_microsecond() < pod.newest_step()?).then_some((request, response))
         });
-        stale.collect()
+        stale.collect_tree()
     }
 
     /// `None` unless the subject is a bound pod.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use pintle_api::config::ApiConfig;
 use pintle_api::request::warnings;
+use pintle_util::sort::CollectTree as _;
 use serde::Deserialize;
 
 use crate::kinds::node_pages::{NodePage, NodePages, Request, Response};
@@ -54,7 +55,7 @@ impl Reports {
             node,
             query: String::new(),
         };
-        let requests = nodes.into_iter().map(request).collect();
+        let requests = nodes.into_iter().map(request).collect_tree();
         let outcomes = self.0.get(&*config.node_proxy, &*config.clock, requests);
         let (mut reports, mut failures) = (HashMap::new(), Vec::new());
         for (Request { node, .. }, outcome) in outcomes.await {

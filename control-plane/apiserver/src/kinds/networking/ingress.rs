@@ -11,6 +11,7 @@ use pintle_api::table::{AGE, NAME, PrinterColumn, column};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::validation::{invalid_each, ip_address};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
+use pintle_util::sort::CollectTree as _;
 use serde_json::{Map, Value, json};
 
 use super::reference;
@@ -250,7 +251,7 @@ fn address_cell(ingress: &Object) -> Value {
         .iter()
         .map(|address| or(text(address, "/ip"), text(address, "/hostname")))
         .filter(|address| !address.is_empty())
-        .collect();
+        .collect_tree();
     Vec::from_iter(addresses).join(",").into()
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointPort, EndpointSlice};
 use pintle_kube_types::selector::Labels;
+use pintle_util::sort::{CollectTree as _, Order as _};
 
 /// The most endpoints in a slice of a Service's pods.
 pub(crate) const MAX_ENDPOINTS: usize = 100;
@@ -56,7 +57,7 @@ impl Plan {
     pub(crate) fn untouched(&self, existing: &[Arc<EndpointSlice>]) -> Vec<Arc<EndpointSlice>> {
         let updated = self.update.iter().map(|slice| &slice.metadata.name);
         let deleted = self.delete.iter().map(|slice| &slice.metadata.name);
-        let touched: BTreeSet<_> = updated.chain(deleted).collect();
+        let touched: BTreeSet<_> = updated.chain(deleted).collect_tree();
         let existing = existing.iter();
         let untouched = existing.filter(|slice| !touched.contains(&slice.metadata.name));
         untouched.cloned().collect()
@@ -103,7 +104,7 @@ pub(crate) fn port_key(ports: &[EndpointPort]) -> PortKey {
             )
         })
         .collect();
-    key.sort();
+    key.order();
     key
 }
 
@@ -160,7 +161,7 @@ fn plan_group(frame: &Frame, existing: &[Arc<EndpointSlice>], group: Group) -> P
         .endpoints
         .into_iter()
         .map(|endpoint| (identity(&endpoint), endpoint))
-        .collect();
+        .collect_tree();
     let mut untouched: Vec<&Arc<EndpointSlice>> = Vec::new();
     let mut updates: Vec<EndpointSlice> = Vec::new();
     let mut result = Plan::default();
@@ -195,7 +196,7 @@ fn plan_group(frame: &Frame, existing: &[Arc<EndpointSlice>], group: Group) -> P
 
     // New ones go where a write happens anyway,
     let mut new: Vec<Endpoint> = wanted.into_values().collect();
-    updates.sort_by_key(|slice| std::cmp::Reverse(endpoints(slice).len()));
+    updates.order_by_key(|slice| std::cmp::Reverse(endpoints(slice).len()));
     for slice in &mut updates {
         let room = frame.capacity.saturating_sub(endpoints(slice).len());
         let taken = new.len().saturating_sub(room);

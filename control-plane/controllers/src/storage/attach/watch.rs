@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 use pintle_client::{Client, Informer, PodView, View};
 use pintle_kube_types::storage;
+use pintle_util::sort::CollectTree as _;
 
 use super::plan::{self, Sites, source};
 use crate::runtime::harness::Host;
@@ -172,7 +173,7 @@ impl Informers {
             let in_use = node.into_iter().flat_map(plan::in_use);
             let both = reported.map(|it| (it, true));
             let both = both.chain(in_use.map(|it| (it, false)));
-            both.collect::<BTreeSet<_>>()
+            both.collect_tree::<BTreeSet<_>>()
         });
         let changed = before.symmetric_difference(&after);
         let mut names: Vec<String> = changed.map(|it| it.0.clone()).collect();

@@ -26,6 +26,7 @@ use pintle_kube_types::storage::{
     self, LOCAL_DRIVER, LOCAL_FINALIZER, LOCAL_NODE, PROVISIONED_BY, SELECTED_NODE,
     STORAGE_PROVISIONER,
 };
+use pintle_util::sort::Tree;
 use serde_json::json;
 
 use super::snapshot_api::SnapshotApi;
@@ -236,8 +237,10 @@ impl Provisioner {
         let mut claim = claim.clone();
         let status = claim.status.get_or_insert_default();
         status.allocated_resources = volume.spec.and_then(|spec| spec.capacity);
-        status.allocated_resource_statuses =
-            Some([(STORAGE.to_owned(), "NodeResizePending".to_owned())].into());
+        status.allocated_resource_statuses = Some(Tree::from_items([(
+            STORAGE.to_owned(),
+            "NodeResizePending".to_owned(),
+        )]));
         let conditions = status.conditions.get_or_insert_default();
         conditions.retain(|condition| condition.type_ != RESIZE_PENDING);
         conditions.push(PersistentVolumeClaimCondition {
@@ -301,7 +304,10 @@ fn needs_expansion(claim: &PersistentVolumeClaim) -> bool {
 
 fn requests(claim: &PersistentVolumeClaim) -> Option<Resources> {
     let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
-    Some([(STORAGE.to_owned(), requests.get(STORAGE)?.clone())].into())
+    Some(Tree::from_items([(
+        STORAGE.to_owned(),
+        requests.get(STORAGE)?.clone(),
+    )]))
 }
 
 /// What a directory on one node cannot provide.

@@ -12,6 +12,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use pintle_client::{Client, Informer, InformerEvent};
 use pintle_kube_types::storage::{self, IS_DEFAULT_CLASS, LOCAL_CLASS, LOCAL_DRIVER};
+use pintle_util::sort::Tree;
 use tokio::time::Instant;
 
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
@@ -87,9 +88,9 @@ fn is_local(class: &StorageClass) -> bool {
 }
 
 fn marks(is_default: bool) -> BTreeMap<String, String> {
-    [IS_DEFAULT_CLASS, MANAGED]
-        .map(|key| (key.to_owned(), is_default.to_string()))
-        .into()
+    Tree::from_items(
+        [IS_DEFAULT_CLASS, MANAGED].map(|key| (key.to_owned(), is_default.to_string())),
+    )
 }
 
 fn built_in(is_default: bool) -> StorageClass {

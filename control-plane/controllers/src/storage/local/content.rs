@@ -12,6 +12,7 @@ use pintle_kube_types::lookup::{at, entries, text};
 use pintle_kube_types::snapshot::{self, COPY_BYTES, COPY_METHOD, COPY_TIME};
 use pintle_kube_types::storage::{self, LOCAL_DRIVER};
 use pintle_kube_types::time;
+use pintle_util::sort::Tree;
 use serde_json::{Value, json};
 
 use super::snapshot_api::{
@@ -135,7 +136,10 @@ impl Snapshotter {
         let node = storage::local_node(&original).ok_or_else(missing)?;
         let spec = PersistentVolumeSpec {
             access_modes: Some(vec!["ReadOnlyMany".to_owned()]),
-            capacity: Some([("storage".to_owned(), Quantity("1Mi".to_owned()))].into()),
+            capacity: Some(Tree::from_items([(
+                "storage".to_owned(),
+                Quantity("1Mi".to_owned()),
+            )])),
             // No claim lacks a namespace, so none can be bound to the volume.
             claim_ref: Some(ObjectReference {
                 api_version: Some(API_VERSION.to_owned()),

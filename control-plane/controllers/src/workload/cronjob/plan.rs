@@ -8,6 +8,7 @@ use jiff::tz::TimeZone;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use pintle_kube_types::cron::{Schedule, time_zone_from};
+use pintle_util::sort::Order as _;
 
 use crate::runtime::{objects, owner};
 use crate::workload::job::finished;
@@ -167,7 +168,7 @@ impl Plan {
             job.metadata.deletion_timestamp.is_none()
                 && finished(job).is_some_and(|end| end.type_ == type_)
         });
-        history.sort_by_key(|job| job.status.as_ref()?.start_time.clone());
+        history.order_by_key(|job| job.status.as_ref()?.start_time.clone());
         let limit = limit
             .and_then(|limit| usize::try_from(limit).ok())
             .unwrap_or(usize::MAX);

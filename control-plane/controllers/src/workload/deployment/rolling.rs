@@ -3,6 +3,7 @@
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use pintle_util::sort::Order as _;
 
 use super::revision;
 
@@ -127,7 +128,7 @@ fn created(rs: &ReplicaSet) -> (jiff::Timestamp, &str) {
 
 /// Sorts replica sets from oldest to newest.
 pub(crate) fn sort_by_creation<R: AsRef<ReplicaSet>>(sets: &mut [R]) {
-    sets.sort_by(|a, b| created(a.as_ref()).cmp(&created(b.as_ref())));
+    sets.order_by(|a, b| created(a.as_ref()).cmp(&created(b.as_ref())));
 }
 
 /// The size the new replica set (which has `current`, 0 if it is yet to be made) may grow to, when
@@ -166,7 +167,7 @@ pub(crate) fn shrink_old<R: AsRef<ReplicaSet>>(
     if max_scaled_down <= 0 {
         return Vec::new();
     }
-    old.sort_by(|a, b| created(a.0).cmp(&created(b.0)));
+    old.order_by(|a, b| created(a.0).cmp(&created(b.0)));
 
     let mut cleaned = 0;
     for (rs, replicas) in &mut old {
@@ -267,7 +268,7 @@ pub(crate) fn scale_all<R: AsRef<ReplicaSet>>(
     let allowed = if replicas > 0 { replicas + surge } else { 0 };
     let to_add = allowed - total;
     // The biggest first; of equal ones the newer when growing and the older when shrinking.
-    active.sort_by(|a, b| {
+    active.order_by(|a, b| {
         spec_replicas(b).cmp(&spec_replicas(a)).then_with(|| {
             if to_add > 0 {
                 created(b).cmp(&created(a))

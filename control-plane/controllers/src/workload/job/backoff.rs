@@ -3,6 +3,7 @@
 use pintle_client::PodView;
 use pintle_client::pod::{ContainerStatusView, TerminatedView};
 use pintle_util::backoff;
+use pintle_util::sort::Order as _;
 
 const DELAYS: backoff::Backoff = backoff::Backoff::from_millis(10_000, 600_000);
 
@@ -16,7 +17,7 @@ pub(super) struct Backoff {
 impl Backoff {
     /// Adds finished pods, each as its finish time and whether it succeeded.
     pub(super) fn observe(&mut self, mut finished: Vec<(i64, bool)>) {
-        finished.sort_unstable();
+        finished.order();
         for (time, succeeded) in finished {
             self.failures = if succeeded {
                 0

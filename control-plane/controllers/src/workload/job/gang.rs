@@ -13,6 +13,7 @@ use pintle_kube_types::Status;
 use pintle_kube_types::scheduling::{
     QUEUE_LABEL, gang_size, group_name, job_group_name, queue_name,
 };
+use pintle_util::sort::Tree;
 use serde_json::json;
 
 use crate::runtime::harness::{Host, is_namespace_terminating};
@@ -57,7 +58,8 @@ pub(super) async fn sync(
     let metadata = ObjectMeta {
         name: job_group_name(job),
         namespace: job.metadata.namespace.clone(),
-        labels: queue(job).map(|queue| [(QUEUE_LABEL.to_owned(), queue.to_owned())].into()),
+        labels: queue(job)
+            .map(|queue| Tree::from_items([(QUEUE_LABEL.to_owned(), queue.to_owned())])),
         owner_references: Some(vec![owner::controller_reference(job)]),
         ..ObjectMeta::default()
     };

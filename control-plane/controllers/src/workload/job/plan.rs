@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pintle_client::PodView;
 use pintle_kube_types::job::{IndexSet, condition, is_indexed};
+use pintle_util::sort::Order as _;
 
 use super::backoff::{Backoff, finish_time};
 use super::indexed::{self, Failures};
@@ -302,7 +303,7 @@ impl Planner<'_> {
             None => parallelism,
         };
         // The pods that have come furthest are kept.
-        self.active.sort_by_cached_key(|pod| {
+        self.active.order_by_cached_key(|pod| {
             let behind = [
                 !finalizer::is_set(pod),
                 pods::node_name(pod).is_none(),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use k8s_openapi::api::batch::v1::{JobSpec, JobStatus};
 use pintle_client::PodView;
 use pintle_kube_types::job::{IndexSet, is_indexed};
+use pintle_util::sort::Order as _;
 
 use super::finalizer;
 use super::indexed::{self, Failures};
@@ -146,7 +147,7 @@ impl<'a> Tally<'a> {
         });
         self.failed_indexes = self.failed_indexes.union(&exhausted);
         let mut attempts = self.tracked.clone();
-        attempts.sort_by_cached_key(|tracked| {
+        attempts.order_by_cached_key(|tracked| {
             (
                 tracked.outcome == Outcome::Running,
                 Failures::before(tracked.pod).total(),

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use pintle_client::PodView;
+use pintle_util::sort::Order as _;
 
 use crate::runtime::pods;
 
@@ -137,7 +138,7 @@ pub(crate) fn victims(
         .iter()
         .map(|pod| (Rank::of(pod, &neighbours), pod))
         .collect();
-    ranked.sort_by(|a, b| a.0.compare(&b.0, now));
+    ranked.order_by(|a, b| a.0.compare(&b.0, now));
     ranked
         .into_iter()
         .take(count)

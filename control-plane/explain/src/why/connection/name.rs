@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use pintle_kube_types::cluster_dns;
 use pintle_kube_types::connection::{Outcome, Resolution, Stage};
 use pintle_kube_types::lookup::{items, text};
+use pintle_util::sort::Order as _;
 
 use super::destination::effective;
 use super::{Walk, page};
@@ -98,7 +99,7 @@ impl Walk<'_> {
             return None;
         }
         found.addresses = found.addresses.into_iter().map(effective).collect();
-        found.addresses.sort_unstable();
+        found.addresses.order();
         found.addresses.dedup();
         let addresses = some(found.addresses.iter().map(ToString::to_string));
         self.step(

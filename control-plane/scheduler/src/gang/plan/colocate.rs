@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use pintle_kube_types::storage::pod_claims;
+use pintle_util::sort::Order as _;
 
 use super::{Pods, Search, Trial};
 use crate::cluster::NodeId;
@@ -28,7 +29,7 @@ pub(super) fn tied_sets(pods: &[Arc<PodInfo>]) -> Vec<Pods> {
         }
     }
     let mut sets: Vec<_> = sets.into_values().filter(|it| it.len() > 1).collect();
-    sets.sort_by_key(|set| Reverse(set.len()));
+    sets.order_by_key(|set| Reverse(set.len()));
     sets
 }
 

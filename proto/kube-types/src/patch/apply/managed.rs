@@ -2,6 +2,7 @@
 //!
 //! Recording an update visits only the paths that changed, and normally decodes no entry.
 
+use pintle_util::sort::Order as _;
 use serde_json::Value;
 
 use super::entry::{Entry, identity};
@@ -79,7 +80,7 @@ impl ManagedFields {
             .iter()
             .map(|entry| (entry.identity(), &entry.fields))
             .collect();
-        all.sort_by_key(|(identity, _)| *identity);
+        all.order_by_key(|(identity, _)| *identity);
         all
     }
 
@@ -142,7 +143,7 @@ impl ManagedFields {
     pub fn other_versions(&self, write: &Write<'_>) -> Vec<String> {
         let versions = self.0.iter().map(|entry| entry.api_version.as_str());
         let mut others: Vec<_> = versions.filter(|it| *it != write.api_version).collect();
-        others.sort_unstable();
+        others.order();
         others.dedup();
         others.into_iter().map(str::to_owned).collect()
     }
@@ -200,6 +201,6 @@ impl ManagedFields {
     /// Drops entries that own nothing and sorts the rest as Kubernetes does.
     fn tidy(&mut self) {
         self.0.retain(|entry| entry.fields.starts_with("{\""));
-        self.0.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
+        self.0.order_by(|a, b| sort_key(a).cmp(&sort_key(b)));
     }
 }

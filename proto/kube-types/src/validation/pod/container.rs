@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1::{
     Container, ContainerPort, EphemeralContainer, PodSpec, ResourceRequirements,
 };
+use pintle_util::sort::CollectTree as _;
 
 use super::probe::{self, Purpose};
 use super::{Volumes, env, mount, resources, security};
@@ -55,8 +56,8 @@ pub(super) fn containers(
     let claims = spec.resource_claims.iter().flatten();
     let declared = &Declared {
         valid_volumes: volumes,
-        volumes: all_volumes.map(|it| (&*it.name, it)).collect(),
-        claims: claims.map(|it| &*it.name).collect(),
+        volumes: all_volumes.map(|it| (&*it.name, it)).collect_tree(),
+        claims: claims.map(|it| &*it.name).collect_tree(),
     };
     let regular_path = path.child("containers");
     if spec.containers.is_empty() {

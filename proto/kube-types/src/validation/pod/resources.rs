@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{Container, PodSpec, ResourceClaim, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
+use pintle_util::sort::CollectTree as _;
 use serde_json::{Value, json};
 
 use crate::field::{ErrorList, FieldError, Path};
@@ -18,7 +19,7 @@ fn parse(list: Option<&BTreeMap<String, Text>>) -> Amounts<'_> {
     let entries = list.into_iter().flatten();
     entries
         .filter_map(|(name, text)| Some((name.as_str(), Quantity::try_from(text).ok()?)))
-        .collect()
+        .collect_tree()
 }
 
 /// Rules of a container's `resources` and `resizePolicy`.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1::{
     CSIVolumeSource, DownwardAPIVolumeFile, KeyToPath, ProjectedVolumeSource, Volume,
 };
+use pintle_util::sort::Order as _;
 
 use super::{Volumes, env};
 use crate::field::{ErrorList, FieldError, Path};
@@ -66,7 +67,7 @@ fn source(volume: &Volume, template: bool, path: &Path, errors: &mut ErrorList) 
             let names = entries(&fields).map(|(name, _)| name);
             let mut sources: Vec<_> = names.filter(|name| *name != "name").collect();
             // Kubernetes looks at these first.
-            sources.sort_by_key(|name| (*name != "emptyDir", *name != "hostPath"));
+            sources.order_by_key(|name| (*name != "emptyDir", *name != "hostPath"));
             for name in sources.iter().skip(1) {
                 errors.push(FieldError::forbidden(
                     &path.child(name),

@@ -9,6 +9,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::time::Instant;
 
+use pintle_util::sort::Order as _;
 use prost::Message;
 use rustix::fs::{self as sys, SeekFrom};
 use rustix::io::Errno;
@@ -102,7 +103,7 @@ impl Scanner {
         let mut attributes = Attributes::read(file, metadata)?;
         // Each node labels a volume for the pod that mounts it.
         attributes.xattrs.retain(|[name, _]| name != LABEL);
-        attributes.xattrs.sort();
+        attributes.xattrs.order();
         Ok(Inode {
             mode: attributes.mode,
             uid: attributes.uid,
@@ -182,7 +183,7 @@ pub(super) fn digest(inode: &Inode) -> Vec<u8> {
 pub(super) fn sorted_names(directory: &File) -> Result<Vec<OsString>, Errno> {
     let all = names(directory)?.take(MAX_FILES);
     let mut all = all.collect::<Result<Vec<_>, _>>()?;
-    all.sort_unstable();
+    all.order();
     all.dedup();
     Ok(all)
 }

@@ -10,6 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use pintle_util::sort::CollectTree as _;
 use prost::Message;
 use rustix::fs::{self as sys, FileType, SeekFrom};
 use tokio_util::sync::CancellationToken;
@@ -207,8 +208,11 @@ impl<'a> Sender<'a> {
         own: &[u8],
         copy: &[u8],
     ) -> Result<(), CopyError> {
-        let [own, copy] = [own, copy].map(|it| scan::each_block(it).collect::<BTreeSet<_>>());
-        let offsets: BTreeSet<u64> = own.symmetric_difference(&copy).map(|it| it.0).collect();
+        let [own, copy] = [own, copy].map(|it| scan::each_block(it).collect_tree::<BTreeSet<_>>());
+        let offsets: BTreeSet<u64> = own
+            .symmetric_difference(&copy)
+            .map(|it| it.0)
+            .collect_tree();
         // The search for a hole reads all extents up to it, so its result serves many blocks.
         let mut hole = 0;
         for offset in offsets {

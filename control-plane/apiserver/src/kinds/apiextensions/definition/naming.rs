@@ -14,6 +14,7 @@ use pintle_api::storage::persist::{Effects, Storage, store_failed};
 use pintle_api::table::format::object_text;
 use pintle_kube_types::{Object, Status};
 use pintle_store::{Compare, Op};
+use pintle_util::sort::CollectTree as _;
 use serde_json::Value;
 
 use super::condition::{self, Condition, ESTABLISHED, NAMES_ACCEPTED};
@@ -64,7 +65,7 @@ fn claims(definition: &Object) -> BTreeSet<Bytes> {
     let of_field = |(field, pool, _): (&'static str, &'static str, _)| {
         names_in(&accepted[field]).map(move |name| key::api_name(group, pool, name))
     };
-    FIELDS.into_iter().flat_map(of_field).collect()
+    FIELDS.into_iter().flat_map(of_field).collect_tree()
 }
 
 /// Accepts each field of `spec.names` that has no conflict, and sets `NamesAccepted` and `Established`.

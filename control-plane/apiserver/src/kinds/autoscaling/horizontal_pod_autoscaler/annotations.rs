@@ -2,6 +2,7 @@
 
 use pintle_kube_types::Object;
 use pintle_kube_types::defaults::object_at;
+use pintle_util::sort::Order as _;
 use serde_json::{Map, Value, json};
 
 /// An annotation and the field of `v2` that it holds.
@@ -246,7 +247,7 @@ fn in_order(value: &Value) -> String {
         }
         Value::Object(fields) => {
             let mut fields: Vec<(&String, &Value)> = fields.iter().collect();
-            fields.sort_by_cached_key(|(key, _)| {
+            fields.order_by_cached_key(|(key, _)| {
                 ORDER.split(' ').take_while(|it| *it != *key).count()
             });
             let fields: Vec<String> = fields

@@ -7,6 +7,7 @@ use pintle_kube_types::defaults::{each, object_at, str_of};
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::validation::pod::annotations::APP_ARMOR_PREFIX;
+use pintle_util::sort::Tree as _;
 use serde_json::{Map, Value, json};
 
 pub(super) fn create(pod: &mut Object) {
@@ -25,7 +26,7 @@ pub(super) fn update(new: &mut Object, old: &Object) {
         let Some(sent) = new.get_path(&["spec", field]).filter(|it| *it != stored) else {
             continue;
         };
-        let mut spec = Map::from_iter([(field.to_owned(), sent.clone())]);
+        let mut spec = Map::from_items([(field.to_owned(), sent.clone())]);
         label_keys(&mut spec, old);
         if spec.get(field) == Some(stored) {
             new.set_path(&["spec", field], stored.clone());

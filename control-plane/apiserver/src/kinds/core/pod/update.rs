@@ -9,6 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_kube_codec::Codec;
 use pintle_kube_types::validation::pod::annotations::APP_ARMOR_PREFIX;
 use pintle_kube_types::{ErrorList, FieldError, Path};
+use pintle_util::sort::CollectTree as _;
 use serde_json::Value;
 
 const UPDATABLE: &str = "`spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
@@ -165,7 +166,8 @@ pub(super) fn fixed_annotations(new: &ObjectMeta, old: &ObjectMeta, errors: &mut
 pub(super) fn describe(new: &Value, old: &Value, path: &str, out: &mut String) {
     match (new, old) {
         (Value::Object(a), Value::Object(b)) => {
-            let names: std::collections::BTreeSet<&String> = a.keys().chain(b.keys()).collect();
+            let names: std::collections::BTreeSet<&String> =
+                a.keys().chain(b.keys()).collect_tree();
             for name in names {
                 let (a, b) = (
                     a.get(name).unwrap_or(&Value::Null),

@@ -15,6 +15,7 @@ use pintle_kube_types::external::{API_SERVICE, Reserved, published_endpoints};
 use pintle_kube_types::status::Status;
 use pintle_kube_types::{ErrorList, FieldError, GroupKind, Object, Path};
 use pintle_store::{Compare, Op};
+use pintle_util::sort::CollectTree as _;
 use rand::Rng;
 use serde_json::{Value, json};
 
@@ -237,12 +238,12 @@ fn node_port_of(port: &Value) -> Option<u16> {
 }
 
 fn keep_node_ports<K: Ord>(new: &mut Object, old: &Object, key: fn(&Value) -> K) {
-    let taken: BTreeSet<u16> = ports(new).iter().filter_map(node_port_of).collect();
+    let taken: BTreeSet<u16> = ports(new).iter().filter_map(node_port_of).collect_tree();
     let before: BTreeMap<_, _> = ports(old)
         .iter()
         .rev()
         .map(|old| (key(old), node_port_of(old)))
-        .collect();
+        .collect_tree();
     let mut list = ports(new);
     for port in &mut list {
         if node_port_of(port).is_some() {
@@ -259,7 +260,7 @@ fn keep_node_ports<K: Ord>(new: &mut Object, old: &Object, key: fn(&Value) -> K)
 }
 
 fn drop_node_ports(new: &mut Object, old: &Object) {
-    let before: BTreeSet<u16> = ports(old).iter().filter_map(node_port_of).collect();
+    let before: BTreeSet<u16> = ports(old).iter().filter_map(node_port_of).collect_tree();
     let mut list = ports(new);
     for port in &mut list {
         if node_port_of(port).is_some_and(|number| before.contains(&number))
@@ -281,9 +282,12 @@ fn owned(service: &Object) -> (BTreeSet<IpAddr>, BTreeSet<u16>) {
         cluster_ips(service)
             .iter()
             .filter_map(|ip| ip.parse().ok())
-            .collect()
+            .collect_tree()
     };
-    let mut numbers: BTreeSet<u16> = ports(service).iter().filter_map(node_port_of).collect();
+    let mut numbers: BTreeSet<u16> = ports(service)
+        .iter()
+        .filter_map(node_port_of)
+        .collect_tree();
     numbers.extend(health_check_port(service));
     (ips, numbers)
 }
@@ -363,7 +367,7 @@ pub(crate) fn allocate(
         let given: BTreeSet<IpAddr> = cluster_ips(new)
             .iter()
             .filter_map(|ip| ip.parse().ok())
-            .collect();
+            .collect_tree();
         for ip in given.difference(&old_ips) {
             let range = pools.of_family(family(*ip));
             let Some(why) = allocator.take(range, *ip, &mut effects)? else {
@@ -392,7 +396,7 @@ pub(crate) fn allocate(
     }
     if wants_health_check(new) {
         let path = Path::new("spec").child("healthCheckNodePort");
-        let others = ports(new).iter().filter_map(node_port_of).collect();
+        let others = ports(new).iter().filter_map(node_port_of).collect_tree();
         match health_check_port(new) {
             Some(port) if old_ports.contains(&port) => {}
             Some(port) => match refusal(store, reserved, pools.ports, port)? {
@@ -448,7 +452,7 @@ fn node_ports(
     let mut claimed: BTreeSet<u16> = BTreeSet::new();
     let allocates = wants_node_ports(service_type(service), service);
     let mut list = ports(service);
-    let mut taken: BTreeSet<u16> = list.iter().filter_map(node_port_of).collect();
+    let mut taken: BTreeSet<u16> = list.iter().filter_map(node_port_of).collect_tree();
     let mut by_port = BTreeMap::<_, BTreeSet<u16>>::new();
     for port in &list {
         by_port
