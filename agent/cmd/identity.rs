@@ -62,7 +62,7 @@ pub(crate) fn judge(places: &Places, is_manual: bool) -> Result<Verdict> {
             "the disk of agent/ is not mounted".to_owned()
         }
         Ok(State::Of(found)) => {
-            // After a rollback, 0.4.0 resets, bootstraps and joins without regard to the record.
+            // 0.4.0 may have written this state: it resets, bootstraps and joins without regard to the record.
             let was_recorded =
                 last_start::read(data_dir).is_some_and(|it| it.cluster_id == found.cluster_id);
             if is_mounted && !was_recorded {

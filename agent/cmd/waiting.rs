@@ -1,6 +1,6 @@
 //! `RUN_DIR/waiting`: why a start waits, for `pintle status` until the admin socket is open.
 //!
-//! Its lines are the PID and the detail, name and hint of a failed check. 0.4.0 writes only the first two.
+//! Its lines are the PID and the detail, name and hint of a failed check.
 
 use std::path::{Path, PathBuf};
 
@@ -37,9 +37,8 @@ impl Drop for Waiting {
 /// The check of the process `pid`, if that waits.
 pub(crate) fn check(run_dir: &Path, pid: u32) -> Option<Check> {
     let text = std::fs::read_to_string(run_dir.join(FILE)).ok()?;
-    let mut lines = text.strip_prefix(&format!("{pid}\n"))?.lines();
-    let detail = lines.next()?.to_owned();
-    let (name, hint) = lines.next().zip(lines.next()).unwrap_or(("address", ""));
+    let mut lines = text.strip_prefix(&format!("{pid}\n"))?.split('\n');
+    let (detail, name, hint) = (lines.next()?.to_owned(), lines.next()?, lines.next()?);
     Some(pintle_view::health::check(
         "node",
         name,
@@ -47,4 +46,22 @@ pub(crate) fn check(run_dir: &Path, pid: u32) -> Option<Check> {
         detail,
         hint,
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reported_check_is_read_back_with_or_without_a_hint() {
+        let (dir, pid) = (tempfile::tempdir().unwrap(), std::process::id());
+        let waiting = Waiting::new(dir.path());
+        for hint in ["mount its disk", ""] {
+            let detail = "the directory is missing".to_owned();
+            let failed = pintle_view::health::check("node", "state", Health::Failed, detail, hint);
+            waiting.report(&failed);
+            assert_eq!(check(dir.path(), pid), Some(failed));
+            assert_eq!(check(dir.path(), pid + 1), None);
+        }
+    }
 }

@@ -659,7 +659,6 @@ impl Agent {
                 cluster_domain: inner.config.cluster_domain.clone(),
                 allowed_sysctls: inner.config.allowed_sysctls.clone(),
                 runtime_handlers: inner.config.runtime_handlers.clone(),
-                upgrade_record: inner.config.upgrade_record(),
             },
             dirs: Directories {
                 pods_dir: inner.config.pods_dir(),
@@ -762,15 +761,11 @@ impl Agent {
 }
 
 /// Node agents recognise a pod's process by `kubepods` in its cgroup. Releases before 0.5.0 know only the name without
-/// that, which therefore stays while it may have pods and while the node can roll back.
+/// that, which therefore stays while it may have pods.
 fn cgroup_root(config: &AgentConfig) -> PathBuf {
     let name = |suffix| format!("pintle-{}{suffix}", config.instance_id);
     let [earlier, current] = ["", PODS_SUFFIX].map(|it| config.cgroup_root.join(name(it)));
-    if earlier.exists() || (config.upgrade_record().exists() && !current.exists()) {
-        earlier
-    } else {
-        current
-    }
+    if earlier.exists() { earlier } else { current }
 }
 
 fn runtime_config(config: &AgentConfig, cgroups: CgroupTree) -> RuntimeConfig {

@@ -206,11 +206,6 @@ impl AgentConfig {
         self.data_dir.join("agent")
     }
 
-    /// The file that exists from the start of `pintle upgrade` until it is finalized or rolled back.
-    pub(crate) fn upgrade_record(&self) -> PathBuf {
-        self.data_dir.join("upgrade/record.json")
-    }
-
     /// Where the node's key and certificate lie.
     pub fn identity_dir(&self) -> PathBuf {
         self.agent_dir().join("identity")

@@ -170,7 +170,7 @@ impl Machines {
         })
     }
 
-    /// An older release could not start on a data directory whose role has changed.
+    /// An upgrade restarts the machines in the order of their roles, so those stay until it has ended.
     fn check_role_change(&self) -> Result<(), Status> {
         if self.store.own().is_none() {
             return Err(Status::failed_precondition(

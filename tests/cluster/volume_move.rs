@@ -159,7 +159,7 @@ fn a_move_survives_a_power_loss_of_each_machine_at_each_step() {
 
 #[test]
 #[ignore = "full: needs the last release"]
-fn the_last_release_takes_part_in_no_move_and_uses_only_the_new_copy() {
+fn the_last_release_takes_part_in_moves_and_uses_only_the_new_copy() {
     let Some(lan) = lan() else { return };
     let [mut server, mut worker] = cluster(&lan).servers(1).workers(1).busybox().up();
     let journal = Journal::start(&server, [&server, &worker]);
@@ -172,8 +172,16 @@ fn the_last_release_takes_part_in_no_move_and_uses_only_the_new_copy() {
         node.start_again();
     };
     roll_back(&mut worker);
-    says(&refused(server.pintle(&MOVE)), "predates volume moves");
+    let move_to = |server: &Node, node: &Node| {
+        let command = [&MOVE[..], &["--to", node.name()]].concat();
+        Wait::default()
+            .retry("the sessions' return", || server.lab().pintle(&command))
+            .unwrap();
+        journal.assert_on(server, node);
+    };
+    move_to(&server, &server);
     roll_back(&mut server);
+    move_to(&server, &worker);
     server.kubectl("delete pod db-0");
     journal.assert_on(&server, &worker);
     server.kubectl("delete statefulset/db pvc/data-db-0 --wait=false");

@@ -8,7 +8,6 @@ use pintle_agent::session::membership::Membership;
 use pintle_control_plane::ControlPlaneConfig;
 use pintle_control_plane::cidr::{self, IpNet};
 use pintle_datapath::links::Masquerade;
-use pintle_upgrade::staged::Slot;
 
 use super::{ConfigError, ConfigFile, Role, Settings};
 use crate::config::flags::Agent;
@@ -88,13 +87,6 @@ pub(super) fn all(settings: &Settings) -> Result<(), ConfigError> {
     if settings.interfaces.masquerade != Masquerade::Netfilter && settings.pod_plugins.is_some() {
         let reason = "`ebpf` is not supported with `podNetwork: cni`";
         return invalid("masquerade", reason.to_owned());
-    }
-    if let Some(field) = newer_than_0_4(settings)
-        && let Some(previous) = Slot::of(&settings.data_dir).rollback_version()
-        && previous.starts_with("0.4.")
-    {
-        let reason = "a rollback to 0.4 could not start with this setting; hint: run `pintle upgrade --finalize` first";
-        return invalid(field, reason.to_owned());
     }
     if let Some(path) = (settings.watchdog_device.as_ref()).filter(|it| it.is_relative()) {
         let path = path.display();
@@ -204,26 +196,4 @@ fn cluster(settings: &Settings) -> Result<(), ConfigError> {
         return invalid("raftPort (--raft-port)", reason);
     }
     Ok(())
-}
-
-/// A setting in use that release 0.4 refuses.
-pub(super) fn newer_than_0_4(settings: &Settings) -> Option<&'static str> {
-    let cluster = settings.cluster.clone().unwrap_or_default();
-    let all = [
-        (
-            "masquerade",
-            settings.interfaces.masquerade != Masquerade::Netfilter,
-        ),
-        ("nodeTaints", !settings.node_taints.0.is_empty()),
-        ("registries", settings.images.registries.contains_key("*")),
-        (
-            "kubeconfigMode or kubeconfigGroup",
-            settings.kubeconfig_access.is_some(),
-        ),
-        ("traefik", cluster.traefik.is_some()),
-        ("traefikImage", cluster.traefik_image.is_some()),
-        ("localPathClass", cluster.local_path_class.is_some()),
-        ("defaultKubeletPort", cluster.default_kubelet_port.is_some()),
-    ];
-    all.into_iter().find(|it| it.1).map(|it| it.0)
 }

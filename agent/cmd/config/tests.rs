@@ -1,6 +1,7 @@
 //! Tests of how flags and the config file become settings.
 
 use clap::Parser;
+use pintle_control_plane::config::Scoring;
 
 use super::*;
 use crate::cli::{Cli, Command};
@@ -282,7 +283,7 @@ fn pods_may_be_connected_by_others() {
     let plugins = plugins("podNetwork: cni\ncniConfDir: /x").expect("plugins");
     assert_eq!(plugins.networks, PathBuf::from("/x"));
     let defaults = resolve("podNetwork: pintle").expect("resolves");
-    assert_eq!(defaults.cni_bin_dirs, PLUGINS.map(PathBuf::from));
+    assert_eq!(defaults.cni_bin_dirs, file::PLUGINS.map(PathBuf::from));
     let error = resolve("cniConfDir: /x").expect_err("refused").to_string();
     assert!(error.starts_with("podNetwork: cniConfDir"), "{error}");
 }
@@ -313,13 +314,12 @@ fn a_flag_wins_over_the_file() {
 }
 
 #[test]
-fn settings_that_owners_bring_are_checked_and_known_to_be_new() {
+fn settings_that_owners_bring_are_checked() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let settings = |text: &str| {
         std::fs::write(&file, text).unwrap();
         resolve(&["--config", file.path().to_str().unwrap()])
     };
-    assert_eq!(check::newer_than_0_4(&settings("").unwrap()), None);
     for text in [
         "nodeTaints: ['a=b:NoSchedule']",
         "registries: {'*': {mirrors: [m.test]}}",
@@ -330,8 +330,7 @@ fn settings_that_owners_bring_are_checked_and_known_to_be_new() {
         "defaultKubeletPort: 10250",
     ] {
         let key = text.split(':').next().unwrap();
-        let newer = check::newer_than_0_4(&settings(text).unwrap());
-        assert!(newer.unwrap().starts_with(key), "{text}");
+        settings(text).unwrap();
         let is_for_nodes = matches!(key, "nodeTaints" | "registries");
         let of_agent = ConfigFile::of_agent(Some(file.path()));
         assert_eq!(of_agent.is_ok(), is_for_nodes, "{text}");

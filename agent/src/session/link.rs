@@ -364,10 +364,7 @@ impl Link {
             agent_id: self.agent_id.clone(),
             standby: self.is_standby,
             peers_digest: self.peers_digest.clone(),
-            // A server of 0.4.0 still reads both `accepts_` fields.
-            accepts_settings: true,
             known_objects: self.objects.offer(&self.state),
-            accepts_pushback: true,
             disk: Some(self.disk.offer()),
         };
         let (outgoing, messages) = Outgoing::new();

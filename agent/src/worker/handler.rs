@@ -36,24 +36,17 @@ pub(super) async fn resolve(handles: &Handles, pod: &Pod) -> Result<Option<Strin
     let class = tokio::time::timeout(API_TIMEOUT, class).await;
     let handler = match class.unwrap_or(Err(RequestError::Disconnected)) {
         Ok(class) => class.handler,
-        // A server of 0.4.0, beside which only the built-in handlers are admitted.
-        Err(RequestError::Refused { code: 403, .. }) => return Ok(None),
         Err(error) => {
             let message = format!("failed to get RuntimeClass {name:?}: {}", chain(&error));
             return Err(Event::SandboxFailed { message });
         }
     };
-    let Err(unknown) = handles.settings.runtime_handlers.get(&handler) else {
-        return Ok(Some(handler));
-    };
-    let message = unknown.to_string();
-    // After a rollback to 0.4.0, a pod that is still waiting would run without its sandbox.
-    Err(if handles.settings.upgrade_record.exists() {
-        let reason = "RuntimeHandlerUnavailable";
-        Event::Rejected { reason, message }
-    } else {
-        Event::SandboxFailed { message }
-    })
+    match handles.settings.runtime_handlers.get(&handler) {
+        Ok(_) => Ok(Some(handler)),
+        Err(unknown) => Err(Event::SandboxFailed {
+            message: unknown.to_string(),
+        }),
+    }
 }
 
 /// Applies the handler of a container's sandbox to its finished spec.

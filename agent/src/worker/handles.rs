@@ -75,8 +75,6 @@ pub struct Settings {
     pub allowed_sysctls: SysctlAllowlist,
     /// The handlers that pods' RuntimeClasses may name.
     pub runtime_handlers: RuntimeHandlers,
-    /// A file that exists while the node can roll back to an earlier release.
-    pub upgrade_record: PathBuf,
 }
 
 /// Where pods' records and logs are stored.

@@ -380,7 +380,6 @@ impl Bench {
                 cluster_domain: "cluster.local".into(),
                 allowed_sysctls: crate::config::SysctlAllowlist::default(),
                 runtime_handlers: crate::config::RuntimeHandlers::default(),
-                upgrade_record: directory.path().join("upgrade"),
             },
             dirs: Directories {
                 pods_dir: directory.path().join("pods"),

@@ -113,13 +113,6 @@ impl Slot {
         self.dir.join(STOPPING).exists()
     }
 
-    /// The version that a rollback would run, until the upgrade is finalized.
-    pub fn rollback_version(&self) -> Option<String> {
-        let record = self.load().ok()??;
-        let is_open = !matches!(record.phase, Phase::Installed | Phase::Failed(_));
-        is_open.then_some(record.from.version)
-    }
-
     /// The line of `pintle status`.
     pub fn check(&self) -> Option<Check> {
         let record = self.load().transpose()?;

@@ -51,7 +51,7 @@ async fn send(
     control_plane: &dyn ControlPlane,
 ) -> Result<(), RequestError> {
     let request = match report {
-        // A server of 0.4.0 has no request for these reports.
+        // The session has no request for these reports.
         NodeReport::Fencing(_) | NodeReport::HostPorts(_) => {
             let patch = report.patch();
             return control_plane

@@ -28,7 +28,7 @@ pub(crate) struct Record {
     pub(crate) settings: Settings,
     pub(crate) success: Option<Success>,
     pub(crate) failure: Option<Failure>,
-    /// `None` for a server that keeps no copies: it has a destination, or is of 0.4.0.
+    /// `None` for a server that keeps no copies: it has a destination, or 0.4.0 wrote the record.
     pub(crate) copy: Option<LocalCopy>,
 }
 

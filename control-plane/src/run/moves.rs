@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use pintle_api::auth::UserInfo;
 use pintle_client::Client;
-use pintle_proto::admin::move_volume_request::Action;
 use pintle_proto::admin::{MoveVolumeRequest, MoveVolumeResponse};
 use pintle_transfer::volume_move::VolumeMoves;
 use tonic::Status;
@@ -22,24 +21,8 @@ impl ControlPlane {
         &self,
         request: MoveVolumeRequest,
     ) -> Result<MoveVolumeResponse, Status> {
-        let mut servers = Vec::new();
-        if matches!(request.action(), Action::Start | Action::Adopt) {
-            let survey = self.upgrades().survey().await?;
-            if survey.state.is_some_and(|it| !it.summary.is_empty()) {
-                return Err(Status::failed_precondition(
-                    "the upgrade can still be rolled back to a release that may not finish a move: run `pintle upgrade --finalize` first",
-                ));
-            }
-            servers.extend(
-                survey
-                    .machines
-                    .into_iter()
-                    .filter(|it| it.server)
-                    .map(|it| it.name),
-            );
-        }
         let moves = self.volume_moves(self.client(UserInfo::apiserver()));
-        moves.request(&request, &servers).await.map_err(|error| {
+        moves.request(&request).await.map_err(|error| {
             if error.is_transient() {
                 Status::unavailable(error.to_string())
             } else {

@@ -313,7 +313,7 @@ async fn agents_and_servers_of_other_versions_are_refused() {
     let control_plane = &server.control_plane;
     let channel = join(control_plane, "node-a").await;
     let agent = Hello {
-        agent_version: "0.3.0".to_owned(),
+        agent_version: "0.4.0".to_owned(),
         ..hello(control_plane, 0)
     };
     let agent = Session::open(&channel, agent).await.err().unwrap();
@@ -324,7 +324,7 @@ async fn agents_and_servers_of_other_versions_are_refused() {
     let joiner = JoinServerRequest {
         token: token.credential(),
         node_name: "node-b".to_owned(),
-        version: "0.3.0".to_owned(),
+        version: "0.4.0".to_owned(),
         raft_address: "127.0.0.1:2380".to_owned(),
         api_port: control_plane.address().port().into(),
         ..JoinServerRequest::default()
@@ -335,7 +335,7 @@ async fn agents_and_servers_of_other_versions_are_refused() {
         (joiner.unwrap_err(), "join with the version of the cluster"),
     ] {
         assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
-        for part in ["0.3.0", env!("CARGO_PKG_VERSION"), way_out] {
+        for part in ["0.4.0", env!("CARGO_PKG_VERSION"), way_out] {
             assert!(refused.message().contains(part), "{refused}");
         }
     }
@@ -730,6 +730,9 @@ fn output(channel: StreamChannel, text: &'static str) -> Frame {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kubectl_reads_logs_and_executes_through_the_agent() {
+    if !pintle_lab::tools::has_kubectl() {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path(), [78, 3]).await;
     let control_plane = &server.control_plane;
@@ -841,6 +844,9 @@ async fn echo(channel: &Channel, stream_id: String) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kubectl_forwards_a_port_through_the_agent() {
+    if !pintle_lab::tools::has_kubectl() {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path(), [78, 4]).await;
     let control_plane = &server.control_plane;
@@ -892,6 +898,9 @@ async fn forward_port(dir: &Path, session: &mut Session, channel: &Channel) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_is_reached_through_a_server_it_is_not_connected_to() {
+    if !pintle_lab::tools::has_kubectl() {
+        return;
+    }
     let (dir, other_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let server = Server::start(dir.path(), [78, 6]).await;
     let other = server.join(other_dir.path(), [78, 7]).await;

@@ -6,7 +6,6 @@
 //!
 //! A volume that is not saved gets the reason in another annotation. Every report derives from the two: see `ledger`.
 
-mod cause;
 mod ledger;
 mod notes;
 mod pacing;
@@ -34,6 +33,7 @@ use pintle_proto::node::stream_frame::Frame;
 use pintle_proto::node::volume_target::Action;
 use pintle_util::error::chain;
 use pintle_util::restic::Cause;
+use serde::Deserialize as _;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
@@ -61,8 +61,6 @@ enum VolumeError {
     NotConnected(Status),
     #[error("{0}")]
     Node(String, Cause),
-    #[error("the node, or the server that it is connected to, predates volume backups: upgrade it")]
-    OldNode,
     #[error("the node disconnected")]
     Disconnected,
     #[error("invalid response of the node: expected a snapshot ID")]
@@ -182,11 +180,12 @@ impl VolumeBackups {
                     let message = message
                         .filter(|it| !it.is_control())
                         .take(MAX_MESSAGE_CHARS);
-                    return match (status["status"].as_str(), status["code"].as_u64()) {
-                        (Some("Success"), _) => Ok(snapshot),
-                        (_, Some(400)) => Err(VolumeError::OldNode),
-                        _ => Err(VolumeError::Node(message.collect(), cause::of(&status))),
-                    };
+                    if status["status"] == "Success" {
+                        return Ok(snapshot);
+                    }
+                    let cause = Cause::deserialize(&status["details"]["causes"][0]["reason"]);
+                    let cause = cause.unwrap_or(Cause::Other);
+                    return Err(VolumeError::Node(message.collect(), cause));
                 }
                 _ => {}
             }

@@ -31,9 +31,6 @@ pub enum MoveError {
     /// Another attempt may succeed.
     #[error("{0}")]
     Interrupted(String),
-    /// The node does not know the request.
-    #[error("node {0}, or the server that it is connected to, predates volume moves: upgrade it")]
-    OldNode(String),
     /// The volume's record cannot be read.
     #[error("invalid annotation {MOVE}: {0}")]
     Record(#[from] std::io::Error),
@@ -48,7 +45,7 @@ impl MoveError {
         match self {
             Self::Interrupted(_) => true,
             Self::Api(status) => !matches!(status.code, 400 | 403 | 404 | 422),
-            Self::Refused(_) | Self::OldNode(_) | Self::Record(_) => false,
+            Self::Refused(_) | Self::Record(_) => false,
         }
     }
 }

@@ -50,7 +50,7 @@ pub fn decode<T: DeserializeOwned>(
     Ok(serde_json::from_str(text).ok())
 }
 
-/// Adds the version as a field, which 0.4.0 ignores.
+/// Adds the version as a field.
 pub fn encode(mut fields: Value, format: Format) -> String {
     fields["format"] = format.version.into();
     fields.to_string()

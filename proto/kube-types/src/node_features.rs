@@ -2,16 +2,6 @@
 
 /// Enforces ClusterNetworkPolicies on Pintle's pod network.
 pub const CLUSTER_NETWORK_POLICY: &str = "ClusterNetworkPolicy";
-/// Applies the `dns` setting of the ClusterConfig.
-pub const DNS_RULES: &str = "DNSRules";
-/// Gives containers the devices of `status.extendedResourceClaimStatus`. A kubelet does so without declaring it.
-pub const EXTENDED_RESOURCE_CLAIMS: &str = "DRAExtendedResource";
-/// Prepares ResourceClaims. A kubelet does so without declaring it.
-pub const RESOURCE_CLAIMS: &str = "DynamicResourceAllocation";
-/// Runs ephemeral containers. A kubelet does so without declaring it.
-pub const EPHEMERAL_CONTAINERS: &str = "EphemeralContainers";
-/// Resizes containers and sidecars. A kubelet does so without declaring it.
-pub const RESIZE: &str = "InPlacePodVerticalScaling";
 /// Resizes init containers that are not sidecars.
 pub const RESIZE_INIT_CONTAINERS: &str = "InPlacePodVerticalScalingInitContainers";
 /// Resizes pod-level resources.
@@ -20,30 +10,19 @@ pub const RESIZE_POD_LEVEL: &str = "InPlacePodLevelResourcesVerticalScaling";
 pub const NODE_ADDRESSES: &str = "LoadBalancerNodeAddresses";
 /// Copies built-in volumes, for snapshots and clones.
 pub const VOLUME_COPIES: &str = "LocalVolumeCopies";
-/// Looks up the handler of a pod's RuntimeClass. A node of 0.4.0 would run any pod with the built-in runtime.
+/// Looks up the handler of a pod's RuntimeClass.
 pub const HANDLERS: &str = "RuntimeHandlers";
-/// Attaches the networks that a pod selects by annotation.
-pub const SECONDARY_NETWORKS: &str = "SecondaryNetworks";
-/// Serves the ClusterIPs of every ServiceCIDR.
-pub const SERVICE_CIDRS: &str = "ServiceCIDRs";
 /// Has `podNetwork: cni`. Only such nodes declare it.
 pub const NETWORK_PLUGINS: &str = "ThirdPartyPodNetwork";
 
-/// What this version's agent declares, sorted. A server of 0.4.0 withholds a feature from a node that does not declare it.
-pub const DECLARED: [&str; 13] = [
+/// What this version's agent declares, sorted. A server of 0.5.0 still requires each of them of a node.
+pub const DECLARED: [&str; 6] = [
     CLUSTER_NETWORK_POLICY,
-    DNS_RULES,
-    EXTENDED_RESOURCE_CLAIMS,
-    RESOURCE_CLAIMS,
-    EPHEMERAL_CONTAINERS,
     RESIZE_POD_LEVEL,
-    RESIZE,
     RESIZE_INIT_CONTAINERS,
     NODE_ADDRESSES,
     VOLUME_COPIES,
     HANDLERS,
-    SECONDARY_NETWORKS,
-    SERVICE_CIDRS,
 ];
 
 /// The `RuntimeClass` handlers that select the built-in runtime; none promises more isolation than it gives.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
 use pintle_util::formats::UNREACHABLE_PEERS;
+use pintle_util::sort::CollectTree as _;
 use serde_json::{Value, json};
 
 /// The Node condition that is true while a node has no session and its peers cannot reach it. Its pods' endpoints are
@@ -47,10 +48,10 @@ impl Report {
         Self(read().unwrap_or_default())
     }
 
-    /// The merge patch that stores it in a Node. Version 1 has no `format` field, since 0.4.0 takes every field for a peer.
+    /// The merge patch that stores it in a Node. Version 1 has no `format` field, since its readers take every field for a peer.
     pub fn patch(&self) -> Value {
         let peers = self.0.iter().map(|(name, it)| (name, it.to_string()));
-        let peers: BTreeMap<_, _> = peers.collect();
+        let peers: BTreeMap<_, _> = peers.collect_tree();
         let text = (!peers.is_empty()).then(|| json!(peers).to_string());
         json!({"metadata": {"annotations": {REPORT: text}}})
     }

@@ -376,15 +376,9 @@ pub struct Hello {
     /// Delta.peers_digest of the last Delta that this process applied, from any server.
     #[prost(bytes = "bytes", tag = "8")]
     pub peers_digest: ::prost::bytes::Bytes,
-    /// The agent understands Delta.settings. False before 0.4.0.
-    #[prost(bool, tag = "9")]
-    pub accepts_settings: bool,
     /// Digests of objects that the agent has, back to back: the first 16 bytes of the SHA-256 of each Change.object.
     #[prost(bytes = "bytes", tag = "10")]
     pub known_objects: ::prost::bytes::Bytes,
-    /// The agent honors `grpc-retry-pushback-ms`. False before 0.4.0.
-    #[prost(bool, tag = "11")]
-    pub accepts_pushback: bool,
     /// Absent before 0.5.0.
     #[prost(message, optional, tag = "12")]
     pub disk: ::core::option::Option<Disk>,
@@ -478,7 +472,7 @@ pub struct Delta {
     /// A snapshot without peer nodes: the agent keeps those that Hello.peers_digest identifies.
     #[prost(bool, tag = "5")]
     pub keeps_peers: bool,
-    /// With Hello.accepts_settings: in the first batch of a session, in each snapshot, and when they have changed.
+    /// In the first batch of a session, in each snapshot, and when they have changed.
     #[prost(message, optional, tag = "6")]
     pub settings: ::core::option::Option<NodeSettings>,
     /// Indexes of the changes that have one of Hello.known_objects in place of their object. Only in the first batch.

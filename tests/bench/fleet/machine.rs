@@ -147,7 +147,6 @@ impl Machine {
                 cluster_domain: membership.cluster_domain,
                 allowed_sysctls: pintle_agent::config::SysctlAllowlist::default(),
                 runtime_handlers: pintle_agent::config::RuntimeHandlers::default(),
-                upgrade_record: dir.join("upgrade"),
             },
             dirs: Directories {
                 pods_dir: dir.join("pods"),

@@ -8,6 +8,7 @@ use std::process::Command;
 
 use pintle_control_plane::upgrade::minor;
 use pintle_util::formats::{ALL, BPF_MAPS};
+use pintle_util::sort::CollectTree as _;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -39,7 +40,7 @@ impl Build {
         let stored = ALL.iter().filter(|it| **it != BPF_MAPS);
         let formats: BTreeMap<_, _> = stored
             .map(|it| (it.name.to_owned(), it.version.into()))
-            .collect();
+            .collect_tree();
         let metadata =
             std::fs::metadata(OWN_BINARY).map_err(|it| Error::System("stat the executable", it))?;
         Ok(Self {
@@ -119,7 +120,7 @@ mod tests {
     /// If this fails, keep writing the old version while an upgrade is not finalized. Edit it only after a release.
     #[test]
     fn no_format_is_new_before_finalizing() {
-        // Every other format of 0.4.0 has version 1.
+        // Every other format of 0.5.0 has version 1.
         let released = BTreeMap::from([
             ("encryptedObject", 2),
             ("snapshot", 2),

@@ -106,11 +106,10 @@ pub(crate) async fn output(command: Command) -> Result<Vec<u8>> {
     Ok(output.stdout)
 }
 
-/// The first line of a command's error. The dynamic loader, and the allocator of releases up to 0.4.0, may warn before it.
+/// The first line of a command's error. The dynamic loader may warn before it.
 fn reason(stderr: &str) -> &str {
-    const WARNINGS: [&str; 2] = ["<jemalloc>: Number of CPUs", "ERROR: ld.so: object"];
     let mut lines = stderr.lines().filter(|line| !line.is_empty());
-    let first = lines.find(|line| !WARNINGS.iter().any(|it| line.starts_with(it)));
+    let first = lines.find(|line| !line.starts_with("ERROR: ld.so: object"));
     first.unwrap_or_default()
 }
 
@@ -121,7 +120,6 @@ mod tests {
     #[tokio::test]
     async fn a_warning_does_not_hide_the_reason_of_a_refusal() {
         let printed = "ERROR: ld.so: object 'a.so' from /etc/ld.so.preload cannot be preloaded: ignored.\n\
-            <jemalloc>: Number of CPUs detected is not deterministic. Per-CPU arena disabled.\n\
             pintle: invalid setting\n 1 | token: secret";
         let mut command = Command::new("sh");
         command.args(["-c", "echo \"$0\" >&2; exit 1", printed]);

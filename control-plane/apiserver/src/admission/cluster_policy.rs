@@ -1,7 +1,6 @@
 //! Refuses a ClusterNetworkPolicy that is invalid or that a node would ignore, and a node that would ignore the stored ones.
 
 use pintle_api::admission::{Plugin, Review};
-use pintle_api::storage::key;
 use pintle_api::storage::lister::Lister;
 use pintle_kube_types::cluster_policy::{
     ClusterPolicy, Enforcer, GROUP, GROUP_RESOURCE, KIND, PLURAL,
@@ -20,10 +19,9 @@ impl Plugin for ClusterPolicies {
 
     async fn validate(&self, review: &mut Review<'_>, new: Option<&Object>) -> Result<(), Status> {
         let Some(new) = new else { return Ok(()) };
-        let has_policies = || !self.0.list(GROUP, PLURAL, None).is_empty();
         if review.creates("", "nodes") {
             self.0.catch_up_locally().await?;
-            if has_policies()
+            if !self.0.list(GROUP, PLURAL, None).is_empty()
                 && let Some(reason) = self.objection(new)?
             {
                 let why = format!("the cluster has ClusterNetworkPolicies, and {reason}");
@@ -47,11 +45,6 @@ impl Plugin for ClusterPolicies {
                 return Err(review.refuse(new, &reason));
             }
             has_plugins |= Enforcer::of(at(&node, "/status")) == Some(Enforcer::Plugins);
-        }
-        let upgrade = self.0.record(key::UPGRADE.as_bytes())?;
-        if upgrade.is_some_and(|it| !it.value.is_empty()) && !has_policies() {
-            let why = "a rollback of the unfinished upgrade could end its enforcement; run `pintle upgrade --finalize` first";
-            return Err(review.refuse(new, why));
         }
         if has_plugins {
             let warning = "on nodes with `podNetwork: cni`, this policy has an effect only if their CNI plugins enforce it";

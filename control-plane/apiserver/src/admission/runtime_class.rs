@@ -1,11 +1,10 @@
 //! `RuntimeClass`: gives a new pod the overhead and scheduling constraints of its class.
 //!
-//! The node decides whether it has the handler. Nodes of 0.4.0 do not, so other handlers than theirs are refused beside them.
+//! The node decides whether it has the handler.
 
 use pintle_api::admission::{Plugin, Review};
 use pintle_api::storage::lister::Lister;
 use pintle_kube_types::lookup::{at, entries, items, text};
-use pintle_kube_types::node_features::{HANDLERS, RUNTIME_HANDLERS};
 use pintle_kube_types::{Object, Status, resource_list};
 use pintle_macros::async_trait;
 use serde_json::Value;
@@ -52,16 +51,6 @@ impl Plugin for RuntimeClass {
     async fn validate(&self, review: &mut Review<'_>, pod: Option<&Object>) -> Result<(), Status> {
         let Some(pod) = pod else { return Ok(()) };
         let class = self.class_of(review, pod).await?.unwrap_or_default();
-        if let Some(handler) = at(&class, "/handler").as_str()
-            && !RUNTIME_HANDLERS.contains(&handler)
-            && let Some(node) = self.earlier_node()?
-        {
-            let why = format!(
-                "pod rejected: node {node} runs an earlier Pintle release, which would ignore the \
-                 handler {handler:?}; upgrade or delete that node"
-            );
-            return Err(review.refuse(pod, &why));
-        }
         if resource_list::parse(at(pod, "/spec/overhead"))
             == resource_list::parse(&overhead(&class))
         {
@@ -88,19 +77,6 @@ impl RuntimeClass {
             .await?;
         let why = || format!("pod rejected: RuntimeClass {name:?} not found");
         class.map(Some).ok_or_else(|| review.refuse(pod, &why()))
-    }
-
-    /// A node that would run every pod with the built-in runtime.
-    fn earlier_node(&self) -> Result<Option<String>, Status> {
-        for entry in self.0.list("", "nodes", None) {
-            let node = entry.object_with_version()?;
-            let runtime = text(at(&node, "/status/nodeInfo/containerRuntimeVersion"));
-            let declared = items(at(&node, "/status/declaredFeatures"));
-            if runtime.starts_with("pintle://") && declared.iter().all(|it| text(it) != HANDLERS) {
-                return Ok(node.name().map(str::to_owned));
-            }
-        }
-        Ok(None)
     }
 }
 

@@ -27,7 +27,7 @@ const RUNTIMES: &str = "/apis/node.k8s.io/v1/runtimeclasses";
 
 /// The fields of a YAML flow mapping.
 fn yaml(fields: &str) -> Value {
-    serde_saphyr::from_str(&format!("{{{fields}}}")).unwrap()
+    pintle_yaml::from_str(&format!("{{{fields}}}")).unwrap()
 }
 
 fn named(name: &str, fields: &str) -> Value {
@@ -315,30 +315,12 @@ async fn pods_get_the_priority_of_their_class_or_the_default() {
 }
 
 #[tokio::test]
-async fn any_handler_is_stored_unless_a_node_would_ignore_it() {
+async fn a_pod_is_admitted_with_any_handler() {
     let api = Api::start().await;
     api.create(RUNTIMES, named("kata", "handler: kata")).await;
-    api.create(RUNTIMES, named("plain", "handler: runc")).await;
-    let node = |name, features: &str| {
-        let info = "nodeInfo: {containerRuntimeVersion: 'pintle://0'}";
-        named(
-            name,
-            &format!("status: {{{info}, declaredFeatures: [{features}]}}"),
-        )
-    };
-    api.create("/api/v1/nodes", node("new", "RuntimeHandlers"))
-        .await;
-    api.create(PODS, pod_with("a", "runtimeClassName: kata"))
-        .await;
-    api.create("/api/v1/nodes", node("old", "")).await;
-    // The list of nodes is served from the cache that admission reads.
-    api.get("/api/v1/nodes").await;
-    let refusal = api
-        .post(PODS, pod_with("b", "runtimeClassName: kata"))
-        .await;
-    refused(&refusal, 403, "node old runs an earlier Pintle release");
-    api.create(PODS, pod_with("b", "runtimeClassName: plain"))
-        .await;
+    let pod = pod_with("a", "runtimeClassName: kata");
+    let created = api.create(PODS, pod).await;
+    assert_eq!(created["spec"]["runtimeClassName"], "kata");
 }
 
 #[tokio::test]

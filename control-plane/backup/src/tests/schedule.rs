@@ -93,7 +93,7 @@ fn a_wrong_clock_neither_stops_backups_nor_multiplies_them() {
 fn a_local_backup_is_ok_only_on_a_majority_and_a_lost_one_is_replaced() {
     let mut plan = plan([None; 3]);
     succeed(&mut plan, 1, 10, 100);
-    // Servers of 0.4.0 keep no copies.
+    // The records that 0.4.0 stored name no copies.
     says(&plan, 101, "Ok");
     for record in plan.records.values_mut() {
         record.copy = Some(LocalCopy::default());

@@ -49,7 +49,7 @@ pub(super) enum Refused {
     #[error("port {0}/{1} of the nodes' addresses belongs to {2}")]
     PortTaken(i32, String, String),
     #[error(
-        "no node serves the Service at its own address yet: it must be selected by the labels, have any address that the Service requests, and run 0.5.0 or later"
+        "no node serves the Service at its own address yet: it must be selected by the labels, and have any address that the Service requests"
     )]
     NoNode,
     #[error(transparent)]

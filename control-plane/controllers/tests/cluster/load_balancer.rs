@@ -230,7 +230,7 @@ async fn a_service_follows_the_classes_and_the_labels_of_its_namespace() {
 #[tokio::test]
 async fn a_nodes_address_is_published_but_never_announced() {
     let mut cluster = start(json!({"loadBalancerNodeAddresses": true})).await;
-    let status = json!({"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}], "declaredFeatures": ["LoadBalancerNodeAddresses"]});
+    let status = json!({"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]});
     merge::<Node>(&cluster, "node1", json!({"status": status})).await;
     let report = json!({"metadata": {"annotations": {"pintle.io/host-ports": "22/TCP"}}});
     merge::<Node>(&cluster, "node1", report).await;

@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume as Volume, PersistentVolumeCla
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding};
 use pintle_kube_types::snapshot::{self, COPY_BYTES, COPY_ERROR, COPY_METHOD, COPY_TIME, GROUP};
 use pintle_kube_types::storage::{self, LOCAL_DISK, LOCAL_DRIVER};
-use pintle_kube_types::{GroupVersionResource as Resource, Object, node_features, time};
+use pintle_kube_types::{GroupVersionResource as Resource, Object, time};
 
 use super::local::{bound, claim, delete};
 use super::storage::{merge, until_event};
@@ -19,8 +19,6 @@ const CRDS: Resource = Resource::of("apiextensions.k8s.io", "v1", "customresourc
 async fn start() -> (Cluster, String) {
     let cluster = local::start().await;
     cluster.add_node("node2").await;
-    let features = json!({"status": {"declaredFeatures": node_features::DECLARED}});
-    merge::<Node>(&cluster, "node2", features).await;
     until(&cluster, &CLASSES, "local", Value::is_object).await;
     let volume = bound(&cluster, "db", "node2").await;
     (cluster, volume)
@@ -187,7 +185,6 @@ async fn what_cannot_be_copied_says_why() {
     let (cluster, volume) = start().await;
     let disk = json!({"metadata": {"annotations": {LOCAL_DISK: "3000000000"}}});
     merge::<Node>(&cluster, "node2", disk).await;
-    bound(&cluster, "old", "node1").await;
     take(&cluster, "good", of("db")).await;
     let data = populate(&cluster, &volume).await;
     let good = until(&cluster, &SNAPSHOTS, "default/good", is_ready).await;
@@ -196,7 +193,6 @@ async fn what_cannot_be_copied_says_why() {
     for (name, spec, words) in [
         ("empty", of(""), "does not exist"),
         ("path", of("../db"), "does not exist"),
-        ("old", of("old"), "must be upgraded"),
         ("taken", json!({"source": taken}), "another VolumeSnapshot"),
         (
             "class",

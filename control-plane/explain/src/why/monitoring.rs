@@ -67,7 +67,5 @@ pub(super) async fn closed_kubelet_port(
     ));
     let spec = json!({DEFAULT_KUBELET_PORT: 10250});
     let cause = optional::offer(cause, "Open it on every node", &spec);
-    Some(cause.advise(
-        "Where it stays closed, run `pintle status`, and check for `kubeletPort: 0` or release 0.4",
-    ))
+    Some(cause.advise("Where it stays closed, run `pintle status`, and check for `kubeletPort: 0`"))
 }

@@ -5,13 +5,14 @@ use std::sync::atomic::Ordering;
 
 use pintle_kube_types::balancing::Forwarding;
 use pintle_kube_types::cluster_config::{
-    self, CLASSES, DEFAULT_KUBELET_PORT, DNS, NODE_ADDRESSES, POOLS, RANGES, Spec, TRAFFIC_FAILOVER,
+    self, CLASSES, DEFAULT_KUBELET_PORT, DNS, NODE_ADDRESSES, POOLS, RANGES, TRAFFIC_FAILOVER,
 };
 use pintle_kube_types::external::API_SERVICE;
 use pintle_kube_types::lookup::at;
 use pintle_kube_types::node_session::NetworkSettings;
 use pintle_kube_types::service_cidr;
 use pintle_proto::node::{NodeSettings, node_settings};
+use pintle_util::sort::CollectTree as _;
 use serde_json::json;
 
 use super::Board;
@@ -40,7 +41,7 @@ impl Board {
         let mut all = informer.has_synced().then(|| informer.list())?;
         all.retain(|it| it.metadata.name.as_deref() != Some(service_cidr::DEFAULT));
         let cidrs = all.iter().flat_map(|it| service_cidr::cidrs(it));
-        Some(cidrs.map(|it| it.to_string()).collect())
+        Some(cidrs.map(|it| it.to_string()).collect_tree())
     }
 
     /// The cluster setting `imageSharing`.
@@ -72,10 +73,6 @@ impl Board {
                 if !spec[key].is_null() {
                     sent[key] = spec[key].clone();
                 }
-            }
-            // An agent of 0.4.0 reserves only the ranges.
-            if !spec[POOLS].is_null() {
-                sent[RANGES] = json!(Spec::from_json(spec).load_balancer_cidrs());
             }
             sent.to_string()
         });

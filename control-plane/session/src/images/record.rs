@@ -157,17 +157,10 @@ impl Record {
         });
         for name in &image.imported_tags {
             if let Some(tag) = self.tag(name, is_server).filter(|_| is_server) {
-                let entry = tag.imported.entry(node.to_owned());
-                match &image.import {
-                    Some(it) if it.new_tags.contains(name) => *entry.or_default() = revision,
-                    // An import of unknown age, as on an old copy of a disk, supersedes none.
-                    Some(_) => {
-                        entry.or_insert(0);
-                    }
-                    // An agent of 0.4.0 does not say which imports are new.
-                    None => {
-                        entry.or_insert(revision);
-                    }
+                // An import of unknown age, as on an old copy of a disk, supersedes none.
+                let imported_at = tag.imported.entry(node.to_owned()).or_insert(0);
+                if (image.import.iter()).any(|import| import.new_tags.contains(name)) {
+                    *imported_at = revision;
                 }
             }
         }
@@ -272,9 +265,11 @@ mod tests {
     }
 
     fn announce(record: &mut Record, node: &str, imported: &[&str], revision: Revision) {
+        let new_tags: Vec<_> = imported.iter().map(ToString::to_string).collect();
         let image = Image {
             cached: true,
-            imported_tags: imported.iter().map(ToString::to_string).collect(),
+            imported_tags: new_tags.clone(),
+            import: (!new_tags.is_empty()).then_some(Import { new_tags }),
             ..Image::default()
         };
         let announced = Announced {

@@ -88,6 +88,19 @@ async fn an_agent_receives_the_settings_and_the_objects_that_store_them() {
         .settings(|it| it.cluster_config.contains("b.test"))
         .await;
 
+    // Joined to the pool's range, the single address could not be a node's own.
+    let (single, pool) = (json!(["198.51.100.7/32"]), json!(["198.51.100.8/29"]));
+    let pools = json!([{"name": "lan", "addresses": pool}]);
+    let spec = json!({"loadBalancerRanges": single, "loadBalancerPools": pools});
+    let patch = Patch::Merge(json!({"spec": spec}));
+    let patched = admin.dyn_patch(&resource, None, cluster_config::NAME, &patch, None);
+    patched.await.unwrap();
+    let has_pools = |settings: &NodeSettings| settings.cluster_config.contains("198.51.100.8");
+    let sent = session.settings(has_pools).await.cluster_config;
+    let sent: serde_json::Value = serde_json::from_str(&sent).unwrap();
+    assert_eq!(sent["loadBalancerRanges"], single);
+    assert_eq!(sent["loadBalancerPools"][0]["addresses"], pool);
+
     // Whether or not it resumes, a session begins with the settings.
     let revision = session.last_revision;
     drop(session);

@@ -57,7 +57,7 @@ impl NodeProxy for Nodes {
         };
         let mut id = hex::encode(rand::random::<[u8; 32]>());
         let is_upload = matches!(request.action(), Action::Backup | Action::Repair);
-        if is_upload && !["hung", "full", "old", "forgetful"].contains(&node) {
+        if is_upload && !["hung", "full", "forgetful"].contains(&node) {
             id = upload(&request);
         }
         self.0.lock().push(request);
@@ -66,13 +66,13 @@ impl NodeProxy for Nodes {
             "hung" => std::future::pending::<()>().await,
             "full" => status = json!({"code": 500, "message": "no\u{1b} space"}),
             "large" if is_upload => {
-                status = json!({"code": 500, "message": "the backup destination is full: 1 MiB"});
+                let details = json!({"causes": [{"reason": "Full"}]});
+                status = json!({"code": 500, "message": "the backup destination is full: 1 MiB", "details": details});
             }
             "panics" => {
                 let details = json!({"causes": [{"reason": "OpenFailed"}]});
                 status = json!({"code": 500, "message": "restic unlock failed: panic", "details": details});
             }
-            "old" => status = json!({"code": 400}),
             "wrong" => id = "-".repeat(ID_DIGITS),
             _ => {}
         }
@@ -233,7 +233,6 @@ async fn a_snapshot_is_kept_while_a_backup_names_it() {
     let first = it.saved("db").await.unwrap().snapshot;
     for (node, expected) in [
         ("full", ": no space"),
-        ("old", "upgrade it"),
         ("wrong", "a snapshot ID"),
         ("forgetful", "not in the destination"),
     ] {

@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use super::{MoveError, VolumeMoves};
 
 const MAX_MESSAGE_CHARS: usize = 700;
-/// No volume has this name, so its inspection only shows that the node serves moves.
+/// No volume has this name, so its inspection only shows that the node responds.
 pub(super) const NO_VOLUME: &str = "-";
 
 /// The latest report of a node.
@@ -108,7 +108,6 @@ async fn follow(
                 message.extend(text.filter(|it| !it.is_control()).take(MAX_MESSAGE_CHARS));
                 return match status["code"].as_u64() {
                     None if status["status"] == "Success" => Ok(()),
-                    Some(400) => Err(MoveError::OldNode(node.to_owned())),
                     Some(404) => Err(MoveError::Interrupted(message)),
                     _ => Err(MoveError::Refused(message)),
                 };

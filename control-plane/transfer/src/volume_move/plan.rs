@@ -10,10 +10,10 @@ use pintle_kube_types::{Reason, Status, snapshot};
 use pintle_proto::admin::move_volume_request::Action as Command;
 use pintle_proto::admin::{MoveVolumeRequest, MoveVolumeResponse};
 use pintle_proto::node::move_target::Action;
+use pintle_util::sort::Order as _;
 use pintle_util::text::bytes;
 
 use super::fit::{Group, is_ephemeral};
-use super::nodes::NO_VOLUME;
 use super::{MoveError, VolumeMoves, claim_of, name_of, recording};
 
 fn refuse<T>(message: String) -> Result<T, MoveError> {
@@ -21,14 +21,13 @@ fn refuse<T>(message: String) -> Result<T, MoveError> {
 }
 
 impl VolumeMoves {
-    /// Serves a request. `servers` are the nodes of the servers, any of which may have to lead the move.
+    /// Serves a request.
     pub async fn request(
         &self,
         request: &MoveVolumeRequest,
-        servers: &[String],
     ) -> Result<MoveVolumeResponse, MoveError> {
         loop {
-            match Box::pin(self.try_request(request, servers)).await {
+            match Box::pin(self.try_request(request)).await {
                 Err(MoveError::Api(status)) if status.is_conflict() => {}
                 result => return result,
             }
@@ -57,7 +56,6 @@ impl VolumeMoves {
     async fn try_request(
         &self,
         request: &MoveVolumeRequest,
-        servers: &[String],
     ) -> Result<MoveVolumeResponse, MoveError> {
         let name = self.resolve(request).await?;
         let volume = self.volume(&name).await?;
@@ -107,7 +105,6 @@ impl VolumeMoves {
                     .iter()
                     .map(|it| name_of(it).to_owned())
                     .collect();
-                self.check_versions(servers, &record).await?;
                 record.to = Box::pin(self.choose(&group, &record)).await?;
                 let running = group
                     .pods
@@ -169,7 +166,7 @@ impl VolumeMoves {
         };
         group.close(node, pods);
         // Two requests for volumes of one pod then compete for the same record.
-        group.volumes.sort_by(|a, b| name_of(a).cmp(name_of(b)));
+        group.volumes.order_by(|a, b| name_of(a).cmp(name_of(b)));
         for volume in &group.volumes {
             let state = if volume.metadata.deletion_timestamp.is_some() {
                 "is being deleted"
@@ -189,24 +186,13 @@ impl VolumeMoves {
         Ok(group)
     }
 
-    async fn check_versions(&self, servers: &[String], record: &Move) -> Result<(), MoveError> {
-        for server in servers {
-            if let Err(old @ MoveError::OldNode(_)) =
-                self.call(server, Action::Inspect, NO_VOLUME, record).await
-            {
-                return Err(old);
-            }
-        }
-        Ok(())
-    }
-
     /// The requested node, or else the fitting one with the most unreserved space.
     async fn choose(&self, group: &Group, record: &Move) -> Result<String, MoveError> {
         let (mut nodes, _) = self
             .client
             .list::<Node>(None, &ListParams::default())
             .await?;
-        nodes.sort_by_cached_key(|it| Reverse(group.unreserved(it)));
+        nodes.order_by_cached_key(|it| Reverse(group.unreserved(it)));
         let (mut used, mut reasons) = (0_u64, Vec::new());
         for volume in &record.volumes {
             used = used.saturating_add(

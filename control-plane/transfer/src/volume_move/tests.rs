@@ -59,7 +59,7 @@ impl Machines {
         let (channel, data) = (Channel::Stderr.into(), json!(report).to_string().into());
         let send = |frame| out.try_send(StreamFrame { frame: Some(frame) }).ok();
         send(Frame::Data(StreamData { channel, data }))?;
-        let mut code = (node == "old").then_some(400);
+        let mut code = (node == "broken").then_some(500);
         if matches!(action, Action::Send | Action::Receive) {
             while !holds_pods(&self.client.get(None, volume).await.unwrap()) && !out.is_closed() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
@@ -202,7 +202,7 @@ impl Fixture {
     }
 
     async fn ask(&self, action: Command, to: &str) -> Result<MoveVolumeResponse, MoveError> {
-        self.moves.request(&request(action, to), &[]).await
+        self.moves.request(&request(action, to)).await
     }
 
     async fn refuses(&self, action: Command, to: &str, expected: &str) {
@@ -325,10 +325,7 @@ async fn no_pod_stops_without_consent_its_budget_and_a_node_to_go_to() {
         force: true,
         ..request(Command::Start, "b")
     };
-    assert_eq!(
-        it.moves.request(&forced, &[]).await.unwrap().pods,
-        ["shop/db"]
-    );
+    assert_eq!(it.moves.request(&forced).await.unwrap().pods, ["shop/db"]);
     for (is_cordoned, reason) in [(true, "node b is cordoned"), (false, "disruption budget")] {
         it.node("b", json!({"spec": {"unschedulable": is_cordoned}}))
             .await;
@@ -345,7 +342,7 @@ async fn no_pod_stops_without_consent_its_budget_and_a_node_to_go_to() {
     };
     assert!(!is_stopping().await);
     forced.disable_eviction = true;
-    it.moves.request(&forced, &[]).await.unwrap();
+    it.moves.request(&forced).await.unwrap();
     it.drive().await;
     it.assert_on("b").await;
     assert!(is_stopping().await);
@@ -364,7 +361,7 @@ async fn no_pod_stops_while_a_budget_allows_only_some_of_them_to() {
         force: true,
         ..request(Command::Start, "b")
     };
-    it.moves.request(&forced, &[]).await.unwrap();
+    it.moves.request(&forced).await.unwrap();
     it.drive_until(OUTAGE_LIMIT, |it| {
         it.phase == Phase::Copying && it.status.contains("2 pods must stop together")
     })
@@ -402,7 +399,7 @@ async fn a_node_that_cannot_take_the_volumes_or_their_pods_is_refused() {
         json!({"spec": {"taints": [{"key": "gpu", "effect": "NoSchedule"}]}}),
     )
     .await;
-    it.node("old", json!({})).await;
+    it.node("broken", json!({})).await;
     it.node("replica", json!({})).await;
     let terms = json!({"requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": "host", "labelSelector": {}}]});
     it.pod(
@@ -414,7 +411,7 @@ async fn a_node_that_cannot_take_the_volumes_or_their_pods_is_refused() {
         ("absent", "does not exist"),
         ("small", "only 1024Mi"),
         ("tainted", "taint gpu"),
-        ("old", "predates"),
+        ("broken", "node broken: "),
         ("replica", "anti-affinity"),
     ] {
         it.refuses(Command::Start, node, reason).await;
@@ -423,9 +420,7 @@ async fn a_node_that_cannot_take_the_volumes_or_their_pods_is_refused() {
         dry_run: true,
         ..request(Command::Start, "")
     };
-    assert_eq!(it.moves.request(&dry_run, &[]).await.unwrap().to, "b");
-    let with_old_server = it.moves.request(&dry_run, &["old".into()]).await;
-    assert!(matches!(with_old_server, Err(MoveError::OldNode(_))));
+    assert_eq!(it.moves.request(&dry_run).await.unwrap().to, "b");
     it.pod("large", json!({"resources": {"requests": {"cpu": "2"}}}))
         .await;
     it.refuses(Command::Start, "b", "insufficient cpu").await;

@@ -146,7 +146,7 @@ fn a_password_that_the_server_cannot_read_stays() {
 }
 
 #[test]
-fn the_checkpoint_keeps_the_settings_as_0_4_0_reads_them() {
+fn the_checkpoint_keeps_the_settings_as_the_last_release_reads_them() {
     let dir = tempfile::tempdir().unwrap();
     let (log, key) = (dir.path().join("log"), dir.path().join("key"));
     let start = || {

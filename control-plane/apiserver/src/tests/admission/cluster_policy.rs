@@ -109,10 +109,3 @@ async fn policies_and_nodes_that_would_ignore_them_exclude_each_other() {
         "node new",
     );
 }
-
-#[tokio::test]
-async fn the_first_policy_waits_for_the_end_of_an_upgrade() {
-    let api = Api::start().await;
-    store_patched(&api, pintle_api::storage::key::UPGRADE, &json!({}), "").await;
-    check(&define(&api, "p", DENY).await, 403, "--finalize");
-}

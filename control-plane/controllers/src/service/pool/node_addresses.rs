@@ -11,7 +11,7 @@ use pintle_kube_types::announce::{EXCLUDED, Report, TRUSTED, is_ready};
 use pintle_kube_types::cidr;
 use pintle_kube_types::external::{describe_service, namespace_of};
 use pintle_kube_types::load_balancer::{self, PORT_IN_USE, PROXY, Port, format_ports};
-use pintle_kube_types::node_features::NODE_ADDRESSES;
+use pintle_util::sort::{CollectTree as _, Order as _};
 
 use super::{AddressPool, Family, Holder, Refused, Request};
 use crate::runtime::objects;
@@ -55,19 +55,13 @@ impl NodeHost {
                 .filter(|it| cidr::unroutable((*it).into()).is_none())
                 .collect()
         };
-        // An agent that was rolled back leaves its report behind.
-        let mut features = node
-            .status
-            .iter()
-            .flat_map(|it| it.declared_features.iter().flatten());
-        let is_able = features.any(|it| it == NODE_ADDRESSES);
         let label = |key: &str| objects::label(&node.metadata, key);
         let links = Report::of(node).into_iter().flat_map(|it| it.links);
         Self {
             internal: of_type("InternalIP"),
             external: of_type("ExternalIP"),
             others: links.map(|it| it.addr()).collect(),
-            used_ports: load_balancer::host_ports(node).filter(|_| is_able),
+            used_ports: load_balancer::host_ports(node),
             is_ready: is_ready(node),
             is_excluded: label(EXCLUDED).is_some(),
             is_trusted: label(TRUSTED).is_some(),
@@ -213,7 +207,7 @@ impl AddressPool {
             .iter()
             .filter(|it| self.uses_nodes(it.1))
             .collect();
-        all.sort_by_key(|it| it.1.request.created);
+        all.order_by_key(|it| it.1.request.created);
         let mut owners: BTreeMap<&Port, Vec<(&String, &Request)>> = BTreeMap::new();
         for (name, Holder { request, .. }) in all {
             let conflict = request.ports.iter().find_map(|port| {
@@ -280,7 +274,7 @@ impl AddressPool {
                 found.extend(first(&host.internal).map(|it| (false, it)));
             }
             prefer(&mut found, |it| it.0);
-            let found: BTreeSet<IpAddr> = found.into_iter().map(|it| it.1).collect();
+            let found: BTreeSet<IpAddr> = found.into_iter().map(|it| it.1).collect_tree();
             for address in found.into_iter().take(MAX_PUBLISHED) {
                 match self.check_other_owners(key, request, address) {
                     Ok(()) => given.push(address),

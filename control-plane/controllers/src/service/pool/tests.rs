@@ -39,7 +39,7 @@ fn configured(spec: &serde_json::Value) -> AddressPool {
 fn add_node(pool: &mut AddressPool, name: &str, fields: &str) {
     let mut node = json!({
         "metadata": {"annotations": {"pintle.io/host-ports": ""}},
-        "status": {"declaredFeatures": ["LoadBalancerNodeAddresses"], "conditions": [{"type": "Ready", "status": "True"}]},
+        "status": {"conditions": [{"type": "Ready", "status": "True"}]},
     });
     let mut addresses = Vec::new();
     for field in fields.split_whitespace() {
@@ -48,7 +48,7 @@ fn add_node(pool: &mut AddressPool, name: &str, fields: &str) {
                 node["metadata"]["annotations"]["pintle.io/host-ports"] = ports.into();
             }
             ("ready", value) => node["status"]["conditions"][0]["status"] = value.into(),
-            ("feature", value) => node["status"]["declaredFeatures"][0] = value.into(),
+            ("reported", "no") => node["metadata"]["annotations"] = json!({}),
             (label, value) if label.contains('/') => {
                 node["metadata"]["labels"][label] = value.into();
             }
@@ -347,7 +347,7 @@ fn a_held_address_goes_to_no_service_until_all_its_sharers_are_released() {
 fn services_share_the_nodes_addresses_by_port_and_leave_the_hosts_ports() {
     let mut spec = json!({"loadBalancerNodeAddresses": true});
     let mut pool = configured(&spec);
-    add_node(&mut pool, "old", "InternalIP=.9 feature=Other");
+    add_node(&mut pool, "silent", "InternalIP=.9 reported=no");
     run(&mut pool, "a ports=80,443 => ! no node serves");
     add_node(
         &mut pool,

@@ -3,7 +3,6 @@
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use pintle_client::Client;
 use pintle_kube_types::lookup::text;
-use pintle_kube_types::node_features::VOLUME_COPIES;
 use pintle_kube_types::snapshot::{self, COPY_ERROR, COPY_METHOD, DataSource};
 use pintle_kube_types::storage::{self, LOCAL_CREATED, LOCAL_DRIVER};
 
@@ -95,17 +94,12 @@ pub(super) fn obstacle(client: &Client, volume: &PersistentVolume) -> Option<Str
     let node = client.informer::<Node>().get(name);
     let status = node.as_ref().and_then(|node| node.status.as_ref());
     let mut conditions = status.iter().flat_map(|it| it.conditions.iter().flatten());
-    let mut features = status
-        .iter()
-        .flat_map(|it| it.declared_features.iter().flatten());
     let why = if node.is_none() {
         "does not exist"
     } else if !snapshot::is_unpopulated(volume) {
         return None;
     } else if !conditions.any(|it| it.type_ == "Ready" && it.status == "True") {
         "is not Ready"
-    } else if !features.any(|it| it == VOLUME_COPIES) {
-        "must be upgraded to copy volumes"
     } else {
         return None;
     };
