@@ -32,6 +32,7 @@ const MANIFESTS: [&str; 2] = [
 ];
 const LATER_KINDS: &str = include_str!("../manifests/upgrade-kinds.yaml");
 const THIRD_KINDS: &str = include_str!("../manifests/upgrade-kinds-0.3.yaml");
+const FIFTH_KINDS: &str = include_str!("../manifests/upgrade-kinds-0.5.yaml");
 const VOLUMES_POD: &str = include_str!("../manifests/upgrade-volumes.yaml");
 const NODES: [&str; 2] = ["server1", "node2"];
 /// A copy of the kubeconfig as the release wrote it.
@@ -49,6 +50,7 @@ pub(crate) enum Release {
     First,
     Second,
     Third,
+    Fourth,
     Last,
 }
 
@@ -58,6 +60,7 @@ impl Release {
             Self::First => "PINTLE_FIRST_RELEASE_BIN",
             Self::Second => "PINTLE_SECOND_RELEASE_BIN",
             Self::Third => "PINTLE_THIRD_RELEASE_BIN",
+            Self::Fourth => "PINTLE_FOURTH_RELEASE_BIN",
             Self::Last => "PINTLE_RELEASED_BIN",
         };
         std::env::var_os(variable).expect(variable).into()
@@ -86,6 +89,9 @@ impl Workloads {
         }
         if release >= Release::Third {
             cluster.server.apply(THIRD_KINDS);
+        }
+        if release > Release::Fourth {
+            cluster.server.apply(FIFTH_KINDS);
         }
         cluster.wait_for_workloads();
         cluster.assert_pods_work();
@@ -283,8 +289,19 @@ fn pods_and_objects_survive_an_upgrade() {
 
 #[test]
 #[ignore = "full: needs the released binary"]
+fn data_directories_of_the_fourth_release_open_and_its_agent_is_refused() {
+    skip_releases(Release::Fourth);
+}
+
+#[test]
+#[ignore = "full: needs the released binary"]
 fn data_directories_of_the_third_release_open_and_its_agent_is_refused() {
-    let Some(mut cluster) = Workloads::released(Release::Third) else {
+    skip_releases(Release::Third);
+}
+
+/// The server and then the agent go straight from `release` to this build, while their pods run.
+fn skip_releases(release: Release) {
+    let Some(mut cluster) = Workloads::released(release) else {
         return;
     };
     let before = Inventory::take(&cluster.server, &cluster.agent);
@@ -396,6 +413,18 @@ fn a_snapshot_of_the_release_restores() {
 #[ignore = "full: needs the released binary"]
 fn a_backup_of_the_release_restores() {
     restore(Release::Last, "backup");
+}
+
+#[test]
+#[ignore = "full: needs the released binary"]
+fn a_backup_of_the_fourth_release_restores() {
+    restore(Release::Fourth, "backup");
+}
+
+#[test]
+#[ignore = "full: needs the released binary"]
+fn a_snapshot_of_the_fourth_release_restores() {
+    restore(Release::Fourth, "snapshot");
 }
 
 #[test]

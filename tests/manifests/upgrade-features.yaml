@@ -83,3 +83,33 @@ spec:
     spec:
       nodeSelector: {kubernetes.io/hostname: worker}
       containers: [{name: main, image: "busybox:1.36", command: [sleep, infinity]}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: at-the-worker, annotations: {metallb.io/address-pool: own}}
+spec:
+  type: LoadBalancer
+  selector: {app: load}
+  ports: [{port: 8081, targetPort: 80}]
+---
+apiVersion: policy.networking.k8s.io/v1alpha2
+kind: ClusterNetworkPolicy
+metadata: {name: guarded}
+spec:
+  tier: Admin
+  priority: 0
+  subject: {pods: {namespaceSelector: {}, podSelector: {matchLabels: {app: guarded}}}}
+  ingress: [{action: Deny, from: [{namespaces: {}}]}]
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: guarded, labels: {app: guarded}}
+spec:
+  nodeName: worker
+  containers: [{name: main, image: "busybox:1.36", command: [httpd, -f, -p, "80"]}]
+---
+# Only the worker has this handler.
+apiVersion: node.k8s.io/v1
+kind: RuntimeClass
+metadata: {name: added}
+handler: youki

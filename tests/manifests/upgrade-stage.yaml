@@ -11,6 +11,7 @@ spec:
     metadata: {labels: {stage: STAGE}, annotations: {k8s.v1.cni.cncf.io/networks: lan}}
     spec:
       restartPolicy: Never
+      runtimeClassName: added
       nodeSelector: {kubernetes.io/hostname: worker}
       volumes:
         - {name: restored, persistentVolumeClaim: {claimName: STAGE}}
@@ -27,4 +28,5 @@ spec:
               grep -x STAGE /restored/index.html
               grep -x STAGE /secret/value
               ls /sys/class/net/net1
+              grep -x 777 /proc/sys/net/core/somaxconn
               echo "$DEVICES" | grep -x '[abc]' | grep -v HELD

@@ -23,7 +23,7 @@ pub(crate) struct Release {
 }
 
 /// Every release, oldest first. Their data directories, snapshots and backups must still open.
-pub(crate) const ALL: [Release; 4] = [
+pub(crate) const ALL: [Release; 5] = [
     FIRST,
     Release {
         commit: "725e0b6e28ab4d6a28d515bdd1d2cbd24ffefd44",
@@ -35,12 +35,17 @@ pub(crate) const ALL: [Release; 4] = [
         version: "0.3.0",
         variable: "PINTLE_THIRD_RELEASE_BIN",
     },
+    Release {
+        commit: "a97d77478550439a6f0c42908877664bf95aa4d0",
+        version: "0.4.0",
+        variable: "PINTLE_FOURTH_RELEASE_BIN",
+    },
     LAST,
 ];
 /// The previous release, the only one that can share a cluster with this build.
 pub(crate) const LAST: Release = Release {
-    commit: "a97d77478550439a6f0c42908877664bf95aa4d0",
-    version: "0.4.0",
+    commit: "bebcbba219539935a9ca6bafb9ff62647dfca06a",
+    version: "0.5.0",
     variable: "PINTLE_RELEASED_BIN",
 };
 const FIRST: Release = Release {

@@ -242,6 +242,12 @@ fn a_deleted_namespace_comes_back_from_a_backup_of_the_last_release() {
     postgresql_comes_back(Some(&Release::Last.binary()));
 }
 
+#[test]
+#[ignore = "full: needs restic, the PostgreSQL image and the fourth release"]
+fn a_deleted_namespace_comes_back_from_a_backup_of_the_fourth_release() {
+    postgresql_comes_back(Some(&Release::Fourth.binary()));
+}
+
 /// Its backups have no ledger.
 #[test]
 #[ignore = "full: needs restic, the PostgreSQL image and the third release"]

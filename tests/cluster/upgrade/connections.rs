@@ -11,7 +11,7 @@ use super::Release;
 use super::rolling::Builds;
 use crate::connections::{Connections, PORT, Pod, connects};
 use crate::harness::maps;
-use crate::harness::node::{Node, PATIENCE, Start as _, cluster, lan, pintle_binary, text};
+use crate::harness::node::{Node, PATIENCE, Start as _, cluster, lan};
 use crate::survival::start_pod;
 
 /// The release's maps have the same sizes on every machine.
@@ -50,14 +50,36 @@ spec:
 #[test]
 #[ignore = "full: needs the released binary"]
 fn an_upgrade_and_its_rollback_keep_4000_open_connections() {
-    connections_survive(Release::Last);
+    connections_survive(Release::Last, Step::Rolling);
+}
+
+/// The machines of the last release still have the pinned maps, connections and pods of the one before it.
+#[test]
+#[ignore = "full: needs the released binaries"]
+fn an_upgrade_and_its_rollback_keep_the_connections_of_the_fourth_release() {
+    connections_survive(Release::Fourth, Step::Rolling);
+}
+
+#[test]
+#[ignore = "full: needs the released binary"]
+fn open_connections_of_the_fourth_release_are_adopted() {
+    connections_survive(Release::Fourth, Step::Manual);
 }
 
 /// That release tracks them only in the LRU maps.
 #[test]
 #[ignore = "full: needs the released binary"]
 fn open_connections_of_the_third_release_are_adopted() {
-    connections_survive(Release::Third);
+    connections_survive(Release::Third, Step::Manual);
+}
+
+/// How the machines get to this build.
+#[derive(Clone, Copy, PartialEq)]
+enum Step {
+    /// Straight from the release, by a restart.
+    Manual,
+    /// From the last release, by `pintle upgrade`.
+    Rolling,
 }
 
 /// A pod's masqueraded UDP flow to the external machine.
@@ -107,26 +129,18 @@ impl EgressFlow {
     }
 }
 
-/// The last release could not read that setting after a rollback.
-fn assert_ebpf_masquerade_is_refused(server: &Node) {
-    let config = server.path("masquerade.yaml");
-    std::fs::write(&config, "masquerade: ebpf").unwrap();
-    let mut check = server.machine().command(pintle_binary());
-    check.arg("check").arg("--config").arg(config);
-    check.arg("--data-dir").arg(server.path("data"));
-    check.arg("--run-dir").arg(server.path("run"));
-    let output = check.output().unwrap();
-    let said = text(&[output.stdout, output.stderr].concat());
-    assert!(said.contains("`pintle upgrade --finalize` first"), "{said}");
-}
-
-fn connections_survive(release: Release) {
+/// `release` starts the pods and opens the first connections.
+fn connections_survive(release: Release, step: Step) {
     let Some(lan) = lan() else { return };
-    let builds = Builds::after(&release.binary());
+    let builds = Builds::after(&Release::Last.binary());
+    let first = match release {
+        Release::Last => builds.path("old"),
+        earlier => earlier.binary(),
+    };
     let external = Node::prepare_on(&lan, "client", 9, "");
     let external = external.machine().netns();
     let nodes = cluster(&lan).servers(1).workers(1).config(CONFIG).busybox();
-    let mut nodes = nodes.installed(&builds.path("old")).up();
+    let mut nodes = nodes.installed(&first).up();
     let [server, agent] = &nodes;
     server.apply(OBJECTS);
     let [open, guarded] = ["open", "guarded"].map(|name| Pod::start(server, server, name));
@@ -149,7 +163,7 @@ fn connections_survive(release: Release) {
         ("egress", &plain.netns, at("198.18.0.9", PORT), &outside),
     ];
     // Sockets use the Services of the node whose cgroup the test is in.
-    let assert_paths_work = || {
+    let assert_paths_work = |[server, agent]: &[Node; 2]| {
         agent.enter();
         for (name, client, target, _) in paths {
             agent.wait(name, |_| connects(client, target));
@@ -170,33 +184,40 @@ fn connections_survive(release: Release) {
         }
     };
 
-    assert_paths_work();
+    assert_paths_work(&nodes);
     let used = open_on_each_path(400);
     // The new build sees no packet of these.
     let quiet = open_on_each_path(400);
 
-    if release != Release::Last {
+    if step == Step::Manual {
         for node in &mut nodes {
             node.install();
             node.restart(Signal::SIGTERM);
         }
         return assert_alive(&[&used, &quiet], "after the manual upgrade");
     }
+    if release != Release::Last {
+        for node in &mut nodes {
+            node.install_from(&builds.path("old"));
+            node.restart(Signal::SIGTERM);
+        }
+        assert_paths_work(&nodes);
+    }
+    let [server, agent] = &nodes;
     let host = agent.machine().netns();
     host.sysctl("netfilter/nf_conntrack_udp_timeout", "600")
         .unwrap();
     let flow = EgressFlow::open(&plain.netns, external);
     builds.succeeds(server, "new --timeout 3m");
     builds.assert_all(&nodes, "new", "old");
-    assert_paths_work();
-    assert_ebpf_masquerade_is_refused(server);
+    assert_paths_work(&nodes);
     flow.assert_survives_a_host_port(server, agent, external);
     let (later_used, later_quiet) = (open_on_each_path(100), open_on_each_path(100));
     assert_alive(&[&used, &later_used], "after the upgrade");
 
     builds.succeeds(server, "--rollback --timeout 3m");
     builds.assert_all(&nodes, "old", "old");
-    assert_paths_work();
+    assert_paths_work(&nodes);
     let all = [&used, &quiet, &later_used, &later_quiet].map(|it| &it[..]);
     assert_alive(&all, "after the rollback");
 

@@ -1,12 +1,13 @@
 //! `pintle upgrade` from the last release to this build and back, under traffic and with every feature in use but
-//! WireGuard, which needs a VM.
+//! WireGuard, which needs a VM, and those that need a registry or the default backup destination.
 //!
 //! Each stage uses what the one before it wrote ([`Site::check`]), and writes for the next ([`Site::change`]).
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -29,16 +30,28 @@ use crate::load::Load;
 use crate::second_networks::{define, macvlan};
 use crate::servers::api;
 use crate::services::place_of;
-use crate::traffic::{Progress, in_vain, pages};
+use crate::traffic::{Progress, STREAMS, in_vain, pages, stream};
 
 const LASTING: &str = include_str!("../../manifests/upgrade-features.yaml");
 const GANG: &str = include_str!("../../manifests/upgrade-stage.yaml");
-const SETTINGS: &str = "strictNetworkPolicy: true\nfencing: true\nimageSharing: true\n";
+const SETTINGS: &str = "strictNetworkPolicy: true
+fencing: true
+imageSharing: true
+localPathClass: true
+defaultKubeletPort: 10250
+kubeconfigMode: '0640'
+";
+const WORKER_SETTINGS: &str = "masquerade: ebpf
+runtimeHandlers: {youki: default}
+nodeTaints: ['example.com/kept:PreferNoSchedule']
+";
+const CLASS: &str = "example.com/taken-over";
 const PASSWORD: &str = "sesame";
 /// Addresses of [`LASTING`]: the one that nodes announce by ARP, and the first of the second network.
 const ANNOUNCED: &str = "198.18.0.241";
 const HOLDER: &str = "198.18.0.100";
 const WORKER: &str = "198.18.0.4";
+const CLIENT: &str = "198.18.1.9";
 
 /// Three servers and a worker behind a BGP router. The test's thread stays on the first server.
 struct Site {
@@ -125,22 +138,27 @@ impl Site {
         let client = Machine::on(lan, "client", [Nic::new(1, 9)]).unwrap();
 
         let files = tempfile::tempdir().unwrap();
-        let [addons, pods, backups, key] =
-            ["addons", "pods", "backups", "key"].map(|it| files.path().join(it));
+        let [addons, pods, backups, key, chain] =
+            ["addons", "pods", "backups", "key", "chain.conflist"]
+                .map(|name| files.path().join(name));
         for dir in [&addons, &pods, &backups] {
             fs::create_dir(dir).unwrap();
         }
         let mut keygen = Command::new(builds.path("old"));
         run(keygen.args(["backup", "keygen"]).arg(&key));
         let backup = json!({"destination": backups, "keyFile": key});
+        let tuning = json!({"type": "tuning", "dataDir": files.path().join("tuning"), "sysctl": {"net.core.somaxconn": "777"}});
+        let list = json!({"cniVersion": "1.0.0", "name": "pintle", "plugins": [{"type": "pintle"}, tuning]});
+        put(&chain, &list.to_string());
         let addons = addons.display();
         let (nodes, load) = builds.cluster(
             lan,
             &format!("{SETTINGS}addonPath: {addons}\nbackup: {backup}"),
             &format!(
-                "staticPodPath: {}\ncniBinDirs: [{}]",
+                "{WORKER_SETTINGS}staticPodPath: {}\ncniBinDirs: [{}]\ncniChain: {}",
                 pods.display(),
-                cni_plugins().display()
+                cni_plugins().display(),
+                chain.display()
             ),
         );
         put(&pods.join("web.yaml"), &crate::static_pods::manifest("one"));
@@ -198,6 +216,18 @@ impl Site {
         let isolated = at(&server.field("pod/isolated", "{.status.podIP}"), 80);
         let from = place_of(server, "load-server1", server);
         traffic.add("denied ingress", &from, in_vain, isolated);
+        // No ClusterNetworkPolicy applies to a node as the client, which shows that the pod listens.
+        let guarded = at(&server.field("pod/guarded", "{.status.podIP}"), 80);
+        eventually("the guarded pod listens", || {
+            let host = server.machine().netns();
+            Ok(host.run(|| TcpStream::connect_timeout(&guarded, Duration::from_secs(1)))?)
+        });
+        traffic.add("denied by the cluster", &from, in_vain, guarded);
+        fetch("the node's own address", &self.client, at(WORKER, 8081));
+        traffic.add("own address", self.client.netns(), pages, at(WORKER, 8081));
+        traffic.serve(self.client.netns());
+        let from = place_of(server, "load-worker", worker);
+        traffic.add("masqueraded in eBPF", &from, stream, at(CLIENT, STREAMS));
         // Only the strict mode isolates a pod from its own node.
         let from = place_of(server, "isolated", worker);
         traffic.add("denied egress", &from, in_vain, at(WORKER, 90));
@@ -227,10 +257,16 @@ impl Site {
     }
 
     fn configure(&self, stage: usize) {
-        let addresses = (0..=stage).map(routed).chain([ANNOUNCED.to_owned()]);
-        let ranges: Vec<_> = addresses.map(|it| format!("{it}/32")).collect();
+        let addresses: Vec<_> = (0..=stage).map(|stage| routed(stage) + "/32").collect();
+        let pools = json!([
+            {"name": "routed", "addresses": addresses, "autoAssign": false},
+            {"name": "own", "addresses": [format!("{WORKER}/32")], "autoAssign": false},
+        ]);
         let host = json!({"ip": added(stage), "hostnames": [format!("{}.test", name(stage))]});
-        let patch = json!({"spec": {"loadBalancerRanges": ranges, "dns": {"hosts": [host]}}});
+        let patch = json!({"spec": {
+            "loadBalancerRanges": [format!("{ANNOUNCED}/32")], "loadBalancerPools": pools,
+            "loadBalancerClasses": [CLASS], "dns": {"hosts": [host]},
+        }});
         self.nodes[0].kubectl(&format!(
             "patch clusterconfig cluster --type=merge -p {patch}"
         ));
@@ -256,13 +292,18 @@ impl Site {
             {"apiVersion": "example.com/v1", "kind": "Widget", "metadata": metadata},
             {"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": {
                 "type": "LoadBalancer", "loadBalancerIP": routed(stage), "selector": {"app": "load"},
-                "clusterIP": added(stage), "ports": [{"port": 80}],
+                "loadBalancerClass": CLASS, "clusterIP": added(stage), "ports": [{"port": 80}],
             }},
             {"apiVersion": "snapshot.storage.k8s.io/v1", "kind": "VolumeSnapshot", "metadata": metadata, "spec": {
                 "source": {"persistentVolumeClaimName": "data"},
             }},
         ]});
         server.apply(&objects);
+        // The API refuses this unless every node declares that it enforces the kind.
+        let priority = json!({"spec": {"priority": stage + 1}});
+        server.kubectl(&format!(
+            "patch clusternetworkpolicy guarded --type=merge -p {priority}"
+        ));
         let saved = eventually("a backup", || {
             output(&mut server.pintle(&["backup", "now"]))
         });
@@ -353,6 +394,34 @@ impl Site {
         assert_eq!(groups.len(), 2, "the pods of {job} are no gang");
     }
 
+    /// Moves the volume that [`Self::check`] has restored, which the previous stage's move must not obstruct.
+    fn move_volume(&self, stage: usize) {
+        let (server, holder) = (&self.nodes[0], &self.nodes[1]);
+        let command = ["volume", "move", &name(stage), "--to", holder.name()];
+        run(&mut server.pintle(&command));
+        for name in (0..=stage).map(name) {
+            let volume = server.field(&format!("pvc/{name}"), "{.spec.volumeName}");
+            let page = holder.path(&format!("data/volumes/{volume}/data/index.html"));
+            assert_eq!(fs::read_to_string(page).unwrap().trim(), name);
+        }
+    }
+
+    /// The settings that [`Self::check`] does not use are in effect.
+    fn check_settings(&self) {
+        let port = "{.status.daemonEndpoints.kubeletEndpoint.Port}";
+        self.expect("node/worker", port, "10250");
+        self.expect("node/worker", "{.spec.taints[*].key}", "example.com/kept");
+        self.expect("storageclass/local-path", "{.metadata.name}", "local-path");
+        let kubeconfig = self.nodes[0].path("kubeconfig").metadata().unwrap();
+        assert_eq!(kubeconfig.mode() & 0o777, 0o640);
+    }
+
+    /// What tells each machine's disk from a copy of it.
+    fn disk_ids(&self) -> Vec<String> {
+        let path = r"{.items[*].metadata.annotations.pintle\.io/disk-id}";
+        self.nodes[0].fields("nodes", path)
+    }
+
     /// The worker, which runs a StatefulSet's pod, was never reset. It is armed unless an upgrade is open.
     fn check_fencing(&self, is_upgrading: bool) {
         let worker = &self.nodes[3];
@@ -405,6 +474,8 @@ fn the_last_release_upgrades_and_rolls_back_with_every_feature_in_use() {
     let builds = Builds::after(&Release::Last.binary());
     let mut site = Site::new(&lan, &builds);
     let (processes, containers) = (site.processes(), site.containers());
+    let disk_ids = site.disk_ids();
+    assert_eq!(disk_ids.len(), site.nodes.len());
     site.change(0);
     let (old, new) = (builds.version("old"), env!("CARGO_PKG_VERSION"));
     assert_ne!(old, new, "the released binary has this build's version");
@@ -428,6 +499,9 @@ fn the_last_release_upgrades_and_rolls_back_with_every_feature_in_use() {
         site.load.goes_on();
         builds.assert_all(&site.nodes, running, installed);
         site.check(stage);
+        site.move_volume(stage);
+        site.check_settings();
+        assert_eq!(site.disk_ids(), disk_ids, "stage {stage}");
         site.check_fencing(running != installed);
         site.change(stage + 1);
 

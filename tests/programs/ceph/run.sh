@@ -28,8 +28,7 @@ share_files start
 
 step "an upgrade restarts no container"
 set_fencing true
-# 0.4.0 refuses an IPMI watchdog.
-[ "$(vm vm1 run 'pintle --version')" = 'pintle 0.4.0' ] || eventually is_armed vm1
+eventually is_armed vm1
 containers | tee containers.before | grep "^db-0 .*://"
 upgrade
 containers | diff containers.before -
