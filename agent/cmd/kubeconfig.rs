@@ -54,7 +54,7 @@ pub(crate) async fn run(run_dir: &Path, user: Kubeconfig) -> Result<()> {
 fn deliver(text: &str, output: Option<&Path>, stdout: &mut dyn Write) -> Result<()> {
     match output {
         Some(format) if format.as_os_str() == "json" => {
-            let value = serde_saphyr::from_str::<serde_json::Value>(text).ok();
+            let value = pintle_yaml::from_str::<serde_json::Value>(text).ok();
             let value = value.context("invalid kubeconfig from the server: expected YAML")?;
             Ok(writeln!(stdout, "{value:#}")?)
         }

@@ -247,7 +247,7 @@ async fn serve_image() {
 /// Runs a file's scripts side by side, each in a namespace named after it.
 fn run_scripts(admin: &pintle_lab::Api, file: &str) {
     let source = std::fs::read_to_string(workspace().join("tests/conformance").join(file)).unwrap();
-    let scripts: BTreeMap<String, Value> = serde_saphyr::from_str(&source).unwrap();
+    let scripts: BTreeMap<String, Value> = pintle_yaml::from_str(&source).unwrap();
     let mut running = Vec::new();
     for (name, steps) in scripts {
         let setup = json!([

@@ -70,7 +70,7 @@ fn each_everyday_mistake_is_named() {
     node.import_busybox();
     let source =
         std::fs::read_to_string(workspace().join("tests/manifests/mistakes.yaml")).unwrap();
-    let mistakes: BTreeMap<String, Mistake> = serde_saphyr::from_str(&source).unwrap();
+    let mistakes: BTreeMap<String, Mistake> = pintle_yaml::from_str(&source).unwrap();
     let objects: Vec<_> = mistakes
         .iter()
         .flat_map(|(name, it)| it.objects(name))

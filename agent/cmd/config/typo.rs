@@ -1,32 +1,20 @@
 //! Words the errors of the config file, with the closest setting in place of a list of all settings.
 
-use std::borrow::Cow;
-
-use serde_saphyr::{Error, MessageFormatter, UserMessageFormatter};
-
 /// The most settings that a message lists.
 const MAX_LISTED: usize = 10;
 /// The most edits between a typo and its setting.
 const MAX_EDITS: usize = 2;
 
-pub(super) struct Formatter;
-
-impl MessageFormatter for Formatter {
-    fn format_message<'a>(&self, error: &'a Error) -> Cow<'a, str> {
-        match error {
-            Error::SerdeUnknownField {
-                field, expected, ..
-            } if expected.len() > MAX_LISTED => {
-                let closest = expected.iter().map(|it| (edits(field, it), it)).min();
-                let advice = match closest {
-                    Some((0..=MAX_EDITS, name)) => format!("did you mean `{name}`?"),
-                    _ => "see the settings in docs/configuration.md".to_owned(),
-                };
-                format!("unknown field `{field}`; {advice}").into()
-            }
-            _ => UserMessageFormatter.format_message(error),
-        }
+pub(super) fn unknown_field(field: &str, expected: &[&str]) -> Option<String> {
+    if expected.len() <= MAX_LISTED {
+        return None;
     }
+    let closest = expected.iter().map(|name| (edits(field, name), name)).min();
+    let advice = match closest {
+        Some((0..=MAX_EDITS, name)) => format!("did you mean `{name}`?"),
+        _ => "see the settings in docs/configuration.md".to_owned(),
+    };
+    Some(format!("unknown field `{field}`; {advice}"))
 }
 
 /// The Levenshtein distance, ignoring case.

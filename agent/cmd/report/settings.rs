@@ -72,8 +72,8 @@ pub(super) fn read(path: Option<&Path>) -> Result<Value> {
     {
         return Ok(Value::Null);
     }
-    // The parser's error quotes the file.
-    let parsed = serde_saphyr::from_str::<Value>(&text).ok();
+    // The parser's error can quote a value.
+    let parsed = pintle_yaml::from_str::<Value>(&text).ok();
     parsed.with_context(|| format!("invalid {shown}: expected YAML"))
 }
 

@@ -79,11 +79,8 @@ pub(super) fn parse(
 /// The document, and the fields that it has twice.
 fn decode(text: &str) -> Result<(Value, Vec<String>), ManifestError> {
     let (mut value, duplicates) = json::parse(text.as_bytes()).or_else(|_| {
-        let options = serde_saphyr::options! { with_snippet: false, legacy_octal_numbers: true, };
-        let documents = serde_saphyr::from_multiple_with_options::<Value>(text, options);
-        let documents = documents.map_err(|error| {
-            ManifestError::Syntax(error.render_with_formatter(&serde_saphyr::UserMessageFormatter))
-        })?;
+        let documents = pintle_yaml::documents::<Value>(text, pintle_yaml::Dialect::Manifest);
+        let documents = documents.map_err(|error| ManifestError::Syntax(error.to_string()))?;
         let mut documents = documents.into_iter().filter(|it| !it.is_null());
         match (documents.next(), documents.next()) {
             (Some(value), None) => Ok((value, Vec::new())),
@@ -198,4 +195,21 @@ fn reference(pod: &Pod, spec: &PodSpec) -> Option<&'static str> {
     }
     uses.into_iter()
         .find_map(|(is_used, resource)| is_used.then_some(resource))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn modes_are_octal_whole_floats_are_integers_and_a_repeated_key_is_refused() {
+        let comments = "  # a comment\n".repeat(40);
+        let (value, _) = decode(&format!("a:\n{comments}  - [0644, 2.0, no]\n---\n")).unwrap();
+        assert_eq!(value, json!({"a": [[420, 2, false]]}));
+        let error = decode("a: 1\na: 2").unwrap_err().to_string();
+        assert!(
+            error.ends_with("`a` is not allowed here at line 2, column 1"),
+            "{error}"
+        );
+    }
 }

@@ -17,6 +17,7 @@ use tokio::time::timeout;
 
 use crate::{Api, ApiError, ApiPath, ByteStream};
 
+mod kubeconfig;
 mod transport;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -75,12 +76,10 @@ impl Client {
     ) -> Result<Self, ConnectError> {
         let mut merged = Kubeconfig::default();
         for path in kubeconfigs {
-            merged = Kubeconfig::read_from(path)
-                .and_then(|next| merged.merge(next))
-                .map_err(|error| ConnectError::Load {
-                    path: path.clone(),
-                    reason: root_cause(&error),
-                })?;
+            merged = kubeconfig::merge(merged, path).map_err(|reason| ConnectError::Load {
+                path: path.clone(),
+                reason,
+            })?;
         }
         let current = merged.current_context.as_deref();
         let context = context.or(current).filter(|name| !name.is_empty());

@@ -81,7 +81,7 @@ impl Fake {
     pub fn apply(&self, yaml: &str) {
         let mut state = self.state();
         for document in yaml.split("\n---").filter(|it| !it.trim().is_empty()) {
-            let mut object: Value = serde_saphyr::from_str(document).expect("YAML");
+            let mut object: Value = pintle_yaml::from_str(document).expect("YAML");
             let text = |value: &Value| value.as_str().expect("a kind and a name").to_owned();
             let (kind, name) = (text(&object["kind"]), text(&object["metadata"]["name"]));
             let resource = state.register(&text(&object["apiVersion"]), &kind);

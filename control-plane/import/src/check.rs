@@ -147,7 +147,7 @@ fn write(out: &Path, sheet: &Sheet) -> Result<()> {
     for (name, purpose, documents) in files {
         let (path, mut text) = (out.join(name), format!("{HEADER}\n# {purpose}\n"));
         for document in documents {
-            let yaml = serde_saphyr::to_string(&document).map_err(std::io::Error::other);
+            let yaml = pintle_yaml::to_string(&document).map_err(std::io::Error::other);
             _ = writeln!(
                 text,
                 "---\n{}",

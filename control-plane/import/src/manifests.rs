@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use pintle_kube_types::Object;
 use pintle_kube_types::lookup::{entries, items, text};
+use pintle_util::sort::Order as _;
 use serde_json::Value;
 
 use crate::error::{ImportError, Result};
@@ -48,20 +49,17 @@ pub(crate) struct Manifests {
 
 /// An error has only the line, because the parser's messages quote the text, which can be a secret.
 pub(crate) fn yaml(text: &str) -> Result<Vec<Value>, String> {
-    let options = serde_saphyr::options! {
-        with_snippet: false,
-        legacy_octal_numbers: true,
-        budget: serde_saphyr::budget! {
-            max_documents: 100_000,
-            max_nodes: 4_000_000,
-            max_events: 8_000_000,
-        },
-    };
-    serde_saphyr::from_multiple_with_options(text, options).map_err(|error| {
-        match error.location() {
-            Some(at) => format!("invalid YAML in line {}", at.line()),
-            None => "invalid YAML".to_owned(),
-        }
+    let documents = pintle_yaml::documents(text, pintle_yaml::Dialect::Manifest);
+    documents.map_err(|error| match error.line() {
+        _ if error.limit().is_some() => error.to_string(),
+        Some(line) => format!("invalid YAML in line {line}"),
+        None => "invalid YAML".to_owned(),
+    })
+}
+
+fn read_text(path: &Path) -> std::io::Result<String> {
+    pintle_util::text::decode(&fs::read(path)?).ok_or_else(|| {
+        std::io::Error::other("invalid encoding: expected UTF-8, or UTF-16 with a byte order mark")
     })
 }
 
@@ -69,12 +67,12 @@ fn sorted(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
     let mut paths = fs::read_dir(directory)?
         .map(|it| Ok(it?.path()))
         .collect::<std::io::Result<Vec<_>>>()?;
-    paths.sort();
+    paths.order();
     Ok(paths)
 }
 
 fn mapping(path: &Path) -> Result<Value> {
-    let text = match fs::read_to_string(path) {
+    let text = match read_text(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Value::Null),
         read => read.map_err(ImportError::file(path))?,
     };
@@ -202,7 +200,7 @@ impl Manifests {
         if !fs::metadata(path).is_ok_and(|it| it.is_file() && it.len() <= MAX_FILE_BYTES) {
             return Some("not a regular file of at most 32 MiB".to_owned());
         }
-        let source = match fs::read_to_string(path) {
+        let source = match read_text(path) {
             Ok(source) => source,
             Err(error) => return Some(error.to_string()),
         };
@@ -272,5 +270,29 @@ impl Manifests {
         };
         self.objects.push(object);
         reason
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn modes_are_octal_and_an_error_quotes_nothing() {
+        let comments = "  # a comment\n".repeat(40);
+        let values = yaml(&format!("a:\n{comments}  - [0644, no]\n---\n")).unwrap();
+        assert_eq!(values, [serde_json::json!({"a": [[420, false]]})]);
+        assert_eq!(yaml("a: 1\na: 2").unwrap_err(), "invalid YAML in line 2");
+        let deep = yaml(&"- ".repeat(200)).unwrap_err();
+        assert_eq!(deep, "nesting exceeds the limit of 127 levels at line 1");
+    }
+
+    #[test]
+    fn a_file_that_powershell_wrote_is_read() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("config.yaml");
+        let units = "\u{feff}a: b\r\n".encode_utf16().flat_map(u16::to_le_bytes);
+        fs::write(&path, units.collect::<Vec<_>>()).unwrap();
+        assert_eq!(mapping(&path).unwrap()["a"], "b");
     }
 }

@@ -66,21 +66,8 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Documents, DocumentError> {
 }
 
 fn yaml(text: &str) -> Result<Vec<Value>, DocumentError> {
-    let options = serde_saphyr::options! {
-        with_snippet: false,
-        legacy_octal_numbers: true,
-        // The defaults are too small for an operator's CRDs.
-        budget: serde_saphyr::budget! {
-            max_documents: 100_000,
-            max_nodes: 4_000_000,
-            max_events: 8_000_000,
-        },
-    };
-    let documents = serde_saphyr::from_multiple_with_options(text, options);
-    let message = |error: serde_saphyr::Error| {
-        error.render_with_formatter(&serde_saphyr::UserMessageFormatter)
-    };
-    documents.map_err(message).map_err(DocumentError::Syntax)
+    let documents = pintle_yaml::documents(text, pintle_yaml::Dialect::Manifest);
+    documents.map_err(|error| DocumentError::Syntax(error.to_string()))
 }
 
 fn object(value: Value, number: usize) -> Result<(GroupVersionKind, Object), DocumentError> {
@@ -105,4 +92,21 @@ fn object(value: Value, number: usize) -> Result<(GroupVersionKind, Object), Doc
         .metadata_mut()
         .retain(|key, _| !SERVER_FIELDS.contains(&key.as_str()));
     Ok((gvk.ok_or(DocumentError::Identity(number))?, object))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn modes_are_octal_and_a_repeated_key_is_refused() {
+        let comments = "  # a comment\n".repeat(40);
+        let values = yaml(&format!("a:\n{comments}  - [0644, no]\n---\n")).unwrap();
+        assert_eq!(values, [serde_json::json!({"a": [[420, false]]})]);
+        let error = yaml("a: 1\na: 2").unwrap_err().to_string();
+        assert!(
+            error.ends_with("`a` is not allowed here at line 2, column 1"),
+            "{error}"
+        );
+    }
 }

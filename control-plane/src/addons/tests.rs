@@ -407,7 +407,7 @@ async fn a_kept_stateful_set_keeps_what_it_uses() {
 async fn a_tenants_stateful_set_keeps_no_binding_of_an_account_that_it_names() {
     let (api, mut machine) = applied().await;
     let (set, rest) = DATABASE.split_once("---").unwrap();
-    let set = Object::from_value(serde_saphyr::from_str(set).unwrap()).unwrap();
+    let set = Object::from_value(pintle_yaml::from_str(set).unwrap()).unwrap();
     let (client, sets) = (api.client(), Gvr::of("apps", "v1", "statefulsets"));
     let created = client.dyn_create(&sets, Some("default"), None, None, set);
     created.await.unwrap();

@@ -19,7 +19,7 @@ fn three_machines_are_replaced_under_a_writing_postgresql() {
         .replace("{path: /srv", &format!("{{path: {}", host.path().display()));
     // The writer gets a controller, because its machine goes too.
     let (database, writer) = manifest.rsplit_once("---").unwrap();
-    let writer: serde_json::Value = serde_saphyr::from_str(writer).unwrap();
+    let writer: serde_json::Value = pintle_yaml::from_str(writer).unwrap();
     servers[0].kubectl("cordon server2 server3");
     servers[0].apply(database);
     servers[0].apply(&serde_json::json!({

@@ -57,7 +57,7 @@ impl Api {
     /// A client with the CA and the credentials that a kubeconfig has now, whatever server it names.
     pub fn new(kubeconfig: &Path, server: impl Into<SocketAddr>) -> Result<Self> {
         let read = || {
-            let file: Value = serde_saphyr::from_str(&std::fs::read_to_string(kubeconfig)?)?;
+            let file: Value = pintle_yaml::from_str(&std::fs::read_to_string(kubeconfig)?)?;
             let user = &file["users"][0]["user"];
             anyhow::Ok(Self {
                 tls: Some(Tls::new(&file["clusters"][0]["cluster"], user)?),

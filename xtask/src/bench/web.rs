@@ -138,7 +138,7 @@ impl<'a> Web<'a> {
 
     pub(super) fn create(&self, path: &str, yaml: &str) -> Result<()> {
         self.api(0)?
-            .create(path, &serde_saphyr::from_str(yaml)?)
+            .create(path, &pintle_yaml::from_str(yaml)?)
             .map(drop)
     }
 

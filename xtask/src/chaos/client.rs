@@ -152,7 +152,7 @@ impl Client<'_> {
 
     /// Takes a YAML list of pairs: a collection's path, and an object.
     pub(crate) fn create_all(&mut self, yaml: &str) -> Result<()> {
-        for (path, object) in serde_saphyr::from_str::<Vec<(String, Value)>>(yaml)? {
+        for (path, object) in pintle_yaml::from_str::<Vec<(String, Value)>>(yaml)? {
             self.ensure_exists(&path, &object)?;
         }
         Ok(())

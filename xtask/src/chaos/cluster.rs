@@ -197,7 +197,7 @@ impl Cluster {
     /// The administrator's.
     pub(crate) fn kubeconfig(&self) -> Result<Value> {
         let file = fs::read_to_string(self.nodes[0].instance().kubeconfig())?;
-        Ok(serde_saphyr::from_str(&file)?)
+        Ok(pintle_yaml::from_str(&file)?)
     }
 
     /// Starts a daemon, which joins `via` another server if that is given. Does not wait, since it may need a quorum.

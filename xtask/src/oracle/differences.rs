@@ -52,7 +52,7 @@ impl Verdict {
 impl Accepted {
     pub(super) fn read(dir: &Path) -> Result<Self> {
         let text = std::fs::read_to_string(dir.join("differences.yaml"))?;
-        serde_saphyr::from_str(&text).context("invalid differences.yaml")
+        pintle_yaml::from_str(&text).context("invalid differences.yaml")
     }
 
     pub(super) fn judge(&self, pod: &str, own: &Facts, stock: &Facts) -> Verdict {
@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn an_entry_accepts_only_what_it_describes() {
         let entries = "[{reason: r, facts: ['l.a*'], pods: [p], stock: [(absent)]}, {reason: stale, facts: [l.same]}]";
-        let accepted: Accepted = serde_saphyr::from_str(entries).unwrap();
+        let accepted: Accepted = pintle_yaml::from_str(entries).unwrap();
         let [own, stock] = ["same: 1\na1: 1\na2: 1", "same: 1\na2: 2"].map(|text| {
             let mut facts = Facts::default();
             facts.add_lines("l", text);

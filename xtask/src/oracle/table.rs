@@ -86,8 +86,9 @@ impl Table {
         let mut cases = BTreeMap::new();
         for entry in fs::read_dir(dir.join("pods"))? {
             let path = entry?.path();
-            let more: BTreeMap<String, Case> = serde_saphyr::from_str(&fs::read_to_string(&path)?)
-                .with_context(|| format!("invalid {}", path.display()))?;
+            let more: BTreeMap<String, Case> =
+                pintle_yaml::from_str(&fs::read_to_string(&path)?)
+                    .with_context(|| format!("invalid {}", path.display()))?;
             for (name, case) in more {
                 ensure!(
                     cases.insert(name.clone(), case).is_none(),

@@ -80,7 +80,7 @@ pub(super) fn check(workspace: &Path, faults: &mut Vec<String>) -> Result<Counts
 }
 
 fn read(file: &Path) -> Result<Vec<Advisory>> {
-    let list: Vec<Advisory> = serde_saphyr::from_str(&fs::read_to_string(file)?)?;
+    let list: Vec<Advisory> = pintle_yaml::from_str(&fs::read_to_string(file)?)?;
     ensure!(!list.is_empty(), "the list is empty");
     Ok(list)
 }

@@ -30,7 +30,7 @@ struct Row {
 pub(super) fn check(workspace: &Path, faults: &mut Vec<String>) -> Result<String> {
     let failed = || format!("failed to read {LIST}");
     let text = fs::read_to_string(workspace.join(LIST)).with_context(failed)?;
-    let rows: Vec<Row> = serde_saphyr::from_str(&text).with_context(failed)?;
+    let rows: Vec<Row> = pintle_yaml::from_str(&text).with_context(failed)?;
     let mut inputs = BTreeSet::new();
     for row in &rows {
         let mut texts = [&row.input, &row.used_for, &row.guard]

@@ -98,13 +98,8 @@ fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
 impl Spec {
     /// JSON is read as YAML too, as by the reference implementation.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let options = serde_saphyr::options! {
-            with_snippet: false,
-            legacy_octal_numbers: true,
-        };
-        let parsed = serde_saphyr::from_str_with_options(text, options);
-        let spec: Self =
-            parsed.map_err(|it| it.render_with_formatter(&serde_saphyr::UserMessageFormatter))?;
+        let parsed = pintle_yaml::document(text, pintle_yaml::Dialect::Manifest);
+        let spec: Self = parsed.map_err(|error| error.to_string())?;
         let version = &spec.cdi_version;
         if !VERSIONS.contains(&version.strip_prefix('v').unwrap_or(version)) {
             let [first, .., last] = VERSIONS;
@@ -148,4 +143,29 @@ pub(super) fn split_name(name: &str) -> Option<(&str, &str)> {
         && is_valid(class, char::is_ascii_alphabetic, "_-.")
         && is_valid(device, char::is_ascii_alphanumeric, "_-.:");
     is_valid.then_some((kind, device))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn modes_are_octal_and_a_repeated_key_is_refused() {
+        let comments = "  # a comment\n".repeat(40);
+        let text = format!(
+            "cdiVersion: 0.6.0\nkind: example.com/a\ndevices:\n{comments}\
+            - {{name: 010, containerEdits: {{deviceNodes: [{{path: /dev/a, fileMode: 0640}}]}}}}\n"
+        );
+        let device = &Spec::parse(&text).unwrap().devices[0];
+        assert_eq!(device.name, "010");
+        assert_eq!(
+            device.container_edits.device_nodes[0].file_mode,
+            Some(0o640)
+        );
+        let error = Spec::parse(&format!("{text}kind: b")).unwrap_err();
+        assert_eq!(
+            error,
+            "duplicate mapping key `kind` is not allowed here at line 45, column 1"
+        );
+    }
 }

@@ -133,8 +133,8 @@ impl Policy {
 
     /// Parses and validates a Policy in YAML.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let document: Document = serde_saphyr::from_str(text.trim_start_matches('\u{feff}'))
-            .map_err(|error| error.render_with_formatter(&serde_saphyr::UserMessageFormatter))?;
+        let document: Document = pintle_yaml::from_str(text.trim_start_matches('\u{feff}'))
+            .map_err(|error| error.with_excerpt(None))?;
         if document.api_version != API_VERSION || document.kind != "Policy" {
             return Err(format!("expected apiVersion {API_VERSION} and kind Policy"));
         }
@@ -365,5 +365,18 @@ mod tests {
         let old = "{apiVersion: audit.k8s.io/v1beta1, kind: Policy, rules: [{level: None}]}";
         assert!(Policy::parse(old).unwrap_err().contains(API_VERSION));
         assert!(Policy::parse("").is_err());
+    }
+
+    #[test]
+    fn any_scalar_is_a_name_and_an_error_quotes_the_file() {
+        let comments = "  # a comment\n".repeat(40);
+        let policy = parse(&format!("{{level: None, users:\n{comments}  [010, no]}}")).unwrap();
+        assert!(
+            format!("{policy:?}").contains(r#"["010", "no"]"#),
+            "{policy:?}"
+        );
+        let error = parse("{level: None, level: None}").unwrap_err();
+        assert!(error.contains("line 3 column 23: duplicate"), "{error}");
+        assert!(error.contains("rules: [{level"), "{error}");
     }
 }

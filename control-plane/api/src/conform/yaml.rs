@@ -4,15 +4,15 @@ use std::collections::HashSet;
 use std::fmt;
 
 use pintle_kube_types::json::has_room;
+use pintle_yaml::Spanned;
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::Value;
-use serde_saphyr::Spanned;
 
-use crate::request::body::yaml_options;
+use crate::request::body::read_yaml;
 
 /// The messages of Kubernetes' YAML parser, if any. Lines are costly, so this is a second pass over a valid document.
 pub(super) fn repeated_keys(bytes: &[u8]) -> Option<Vec<String>> {
-    let Repeated(found) = serde_saphyr::from_slice_with_options(bytes, yaml_options()).ok()?;
+    let Repeated(found) = read_yaml(bytes).ok()?;
     (!found.is_empty()).then_some(found)
 }
 

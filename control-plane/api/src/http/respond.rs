@@ -193,7 +193,7 @@ pub(super) async fn restyle(response: Response<Body>, style: Style) -> Response<
     // A list that is too deep to parse stays as it is, which is YAML too.
     let value = serde_json::from_slice::<Value>(&json).ok();
     let text = if style == Style::Yaml {
-        value.and_then(|value| serde_saphyr::to_string(&value).ok())
+        value.and_then(|value| pintle_yaml::to_string(&value).ok())
     } else {
         value.map(|value| format!("{value:#}\n"))
     };

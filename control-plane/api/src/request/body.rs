@@ -7,6 +7,7 @@ use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
 use pintle_kube_types::json;
 use pintle_kube_types::status::Status;
+use serde::de::{Deserialize, DeserializeOwned, Deserializer};
 use serde_json::Value;
 
 use super::options::PatchKind;
@@ -146,27 +147,28 @@ pub fn decode(
             .map(|value| (value, Vec::new()))
             .map_err(|error| Status::bad_request(error.to_string())),
         Encoding::Yaml => {
-            serde_saphyr::with_deserializer_from_slice_with_options(bytes, yaml_options(), |yaml| {
-                json::read(yaml)
-            })
-            .map(|(mut value, duplicates)| {
-                json::whole_floats_to_integers(&mut value);
-                (value, duplicates)
-            })
-            .map_err(|error| {
+            let Document(mut value, duplicates) = read_yaml(bytes).map_err(|error| {
                 Status::bad_request(format!("error converting YAML to JSON: yaml: {error}"))
-            })
+            })?;
+            json::whole_floats_to_integers(&mut value);
+            Ok((value, duplicates))
         }
     }
 }
 
-/// As in JSON, the last of repeated keys counts, and `fieldValidation` says whether that is an error.
-pub(crate) fn yaml_options() -> serde_saphyr::Options {
-    serde_saphyr::options! {
-        duplicate_keys: serde_saphyr::DuplicateKeyPolicy::PassThrough,
-        with_snippet: false,
-        legacy_octal_numbers: true,
+/// A value and its repeated fields. As in JSON, the last one counts, and `fieldValidation` says whether that is an error.
+struct Document(Value, Vec<String>);
+
+impl<'de> Deserialize<'de> for Document {
+    fn deserialize<D: Deserializer<'de>>(yaml: D) -> Result<Self, D::Error> {
+        json::read(yaml).map(|(value, duplicates)| Self(value, duplicates))
     }
+}
+
+pub(crate) fn read_yaml<T: DeserializeOwned + Send>(bytes: &[u8]) -> Result<T, String> {
+    let text = pintle_util::text::decode(bytes);
+    let text = text.ok_or("invalid encoding: expected UTF-8, or UTF-16 with a byte order mark")?;
+    pintle_yaml::document(&text, pintle_yaml::Dialect::Request).map_err(|error| error.to_string())
 }
 
 /// Decodes the body of a server-side apply, which is YAML. Most clients send JSON, which parses faster.
@@ -228,5 +230,16 @@ mod tests {
         assert_eq!(duplicates, [r#"duplicate field "data.a""#]);
         let refused = decode(b"kind: [a\n b", Encoding::Yaml, &|_| None).expect_err("400");
         assert!(!refused.message.contains('\n'), "{}", refused.message);
+    }
+
+    #[test]
+    fn yaml_may_have_long_comments_and_be_utf_16() {
+        let comments = "  # a comment\n".repeat(40);
+        let text = format!("\u{feff}a:\n{comments}  - [0644, 2.0, no]\n");
+        let utf_16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [text.as_bytes(), &utf_16] {
+            let (value, _) = decode_configuration(bytes).expect("decodes");
+            assert_eq!(value, serde_json::json!({"a": [[420, 2, false]]}));
+        }
     }
 }

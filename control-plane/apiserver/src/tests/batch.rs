@@ -15,7 +15,7 @@ fn job(fields: &str) -> Value {
 }
 
 fn yaml(fields: &str) -> Value {
-    serde_saphyr::from_str(&format!("{{{fields}}}")).unwrap()
+    pintle_yaml::from_str(&format!("{{{fields}}}")).unwrap()
 }
 
 fn assert_invalid(answer: &Answer, expected: &str) {

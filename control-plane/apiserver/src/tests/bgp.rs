@@ -10,7 +10,7 @@ const NEIGHBORS: &str = "/apis/config.pintle.io/v1alpha1/bgpneighbors";
 fn neighbor(fields: &str) -> Value {
     let mut spec =
         json!({"address": "192.0.2.1", "peerASN": 64_512, "localASN": 4_200_000_000_u32});
-    let fields: serde_json::Map<String, Value> = serde_saphyr::from_str(fields).unwrap();
+    let fields: serde_json::Map<String, Value> = pintle_yaml::from_str(fields).unwrap();
     spec.as_object_mut().unwrap().extend(fields);
     json!({"metadata": {"generateName": "tor-"}, "spec": spec})
 }

@@ -13,7 +13,7 @@ async fn start() -> Api {
 }
 
 async fn set(api: &Api, spec: &str) -> Answer {
-    let spec: Value = serde_saphyr::from_str(spec).unwrap();
+    let spec: Value = pintle_yaml::from_str(spec).unwrap();
     api.patch(CONFIG, "merge-patch+json", json!({"spec": spec}))
         .await
 }

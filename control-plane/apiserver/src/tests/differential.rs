@@ -153,12 +153,12 @@ async fn discover(api: &Api) -> BTreeMap<TypeMeta, Served> {
     kinds
 }
 
-fn load<T: DeserializeOwned>(path: &Path) -> T {
+fn load<T: DeserializeOwned + Send>(path: &Path) -> T {
     let yaml = fs::read_to_string(path).unwrap();
     if path.extension().is_some_and(|it| it == "json") {
         return serde_json::from_str(&yaml).unwrap();
     }
-    serde_saphyr::from_str(&yaml).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+    pintle_yaml::from_str(&yaml).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
 fn number_from_env(name: &str) -> Option<u64> {
@@ -192,7 +192,7 @@ impl Run {
     /// Starts both servers; `None` if kube-apiserver is not installed.
     async fn start(flags: &[String]) -> Option<Self> {
         let Some(reference) = KubeApiserver::start(flags).await else {
-            println!("skipped: no kube-apiserver");
+            pintle_needs::skip("no kube-apiserver");
             return None;
         };
         Some(Self {
@@ -456,7 +456,7 @@ impl Run {
 }
 
 /// The entries of the lists in a directory, in the order of their files' names.
-fn load_all<T: DeserializeOwned>(directory: &Path) -> Vec<T> {
+fn load_all<T: DeserializeOwned + Send>(directory: &Path) -> Vec<T> {
     let entries = fs::read_dir(directory).unwrap();
     let files: BTreeSet<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
     files.iter().flat_map(|it| load::<Vec<T>>(it)).collect()

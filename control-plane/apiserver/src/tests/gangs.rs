@@ -9,7 +9,7 @@ const JOBS: &str = "/apis/batch/v1/namespaces/default/jobs";
 const GANG: &str = "schedulingPolicy: {gang: {minCount: 2}}";
 
 fn object(name: &str, spec: &str) -> Value {
-    serde_saphyr::from_str(&format!("{{metadata: {{name: {name}}}, spec: {{{spec}}}}}")).unwrap()
+    pintle_yaml::from_str(&format!("{{metadata: {{name: {name}}}, spec: {{{spec}}}}}")).unwrap()
 }
 
 #[track_caller]

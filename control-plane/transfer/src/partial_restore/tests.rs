@@ -160,7 +160,7 @@ impl Fixture {
             restorer,
             backup: String::new(),
         };
-        let shop: BTreeMap<String, Vec<Value>> = serde_saphyr::from_str(SHOP).unwrap();
+        let shop: BTreeMap<String, Vec<Value>> = pintle_yaml::from_str(SHOP).unwrap();
         for (resource, objects) in shop {
             for object in objects {
                 this.put(&resource, object).await;
@@ -287,7 +287,7 @@ impl Fixture {
     }
 
     async fn create(&self, gvr: &Gvr, namespace: &str, yaml: &str) {
-        let object = Object::from_value(serde_saphyr::from_str(yaml).unwrap()).unwrap();
+        let object = Object::from_value(pintle_yaml::from_str(yaml).unwrap()).unwrap();
         let created = (self.restorer.client).dyn_create(gvr, Some(namespace), None, None, object);
         created.await.unwrap();
     }

@@ -19,7 +19,7 @@ const NODE: NodeResources = NodeResources {
 };
 
 fn pod(spec: &str) -> Pod {
-    let value = serde_saphyr::from_str(&format!("{{spec: {{{spec}}}}}")).unwrap();
+    let value = pintle_yaml::from_str(&format!("{{spec: {{{spec}}}}}")).unwrap();
     Pod::from_json_value(&value).unwrap()
 }
 

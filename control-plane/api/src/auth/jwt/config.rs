@@ -117,10 +117,8 @@ fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<Vec<T
 }
 
 pub(super) fn parse(text: &str) -> Result<HashMap<String, Issuer>, ConfigError> {
-    let options = serde_saphyr::options! { with_snippet: false };
-    let file: File =
-        serde_saphyr::from_str_with_options(text.trim_start_matches('\u{feff}'), options)
-            .map_err(|error| ConfigError::Syntax(error.to_string()))?;
+    let file: File = pintle_yaml::from_str(text.trim_start_matches('\u{feff}'))
+        .map_err(|error| ConfigError::Syntax(error.to_string()))?;
     let mut check = Check::default();
     for (field, value, supported) in [
         ("apiVersion", &file.api_version, &API_VERSIONS[..]),
@@ -434,4 +432,26 @@ fn selects(source: &str, name: &str) -> bool {
             .split(|it: char| !it.is_alphanumeric() && it != '_');
         words.next() == Some(name)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_scalar_is_a_string_and_a_repeated_key_is_refused_in_one_line() {
+        let comments = "  # a comment\n".repeat(40);
+        let text = format!(
+            "apiVersion: {}\nkind: {KIND}\njwt:\n{comments}\
+            - issuer: {{url: 'https://a.example', audiences: [010]}}\n  \
+            claimMappings: {{username: {{claim: sub, prefix: ''}}}}\n",
+            API_VERSIONS[0]
+        );
+        assert!(parse(&text).unwrap().contains_key("https://a.example"));
+        let error = parse("kind: a\nkind: b").err().unwrap().to_string();
+        assert_eq!(
+            error,
+            "duplicate mapping key `kind` is not allowed here at line 2, column 1"
+        );
+    }
 }

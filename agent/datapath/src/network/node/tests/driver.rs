@@ -188,7 +188,7 @@ fn the_program_is_attached_once_and_only_off_detaches_it() {
     }
     let start = |setting: &str| {
         let config = ServiceConfig {
-            xdp: serde_saphyr::from_str(setting).unwrap(),
+            xdp: pintle_yaml::from_str(setting).unwrap(),
             ..test.config()
         };
         let mut services = test.synchroniser(DataPath::open(&config).unwrap());

@@ -18,7 +18,7 @@ fn egress(tier: &str, rules: &[&str]) -> Vec<PolicyChange> {
         "{{tier: {tier}, subject: {{namespaces: {{}}}}, egress: [{}]}}",
         rules.join(", ")
     );
-    let (policy, errors) = ClusterPolicy::read(&serde_saphyr::from_str(&spec).unwrap());
+    let (policy, errors) = ClusterPolicy::read(&pintle_yaml::from_str(&spec).unwrap());
     assert!(errors.is_empty(), "{errors:?}");
     let addresses = Addresses {
         dns: Some(DNS.into()),

@@ -10,7 +10,7 @@ use crate::network::pod_cidrs::tests::{cluster_cidrs, node};
 const DNS: &str = "10.96.0.10";
 
 fn yaml(text: &str) -> Value {
-    serde_saphyr::from_str(text).unwrap()
+    pintle_yaml::from_str(text).unwrap()
 }
 
 fn apply(cluster: &mut Cluster, change: PolicyChange) -> Touched {

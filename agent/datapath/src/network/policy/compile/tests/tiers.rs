@@ -348,7 +348,7 @@ fn cluster_with(subject: &str, rules: &str) -> Cluster {
     let spec = format!("{{tier: Admin, subject: {{namespaces: {subject}}}, egress: [{rules}]}}");
     let mut cluster = Cluster::default();
     for change in [
-        change("p", &serde_saphyr::from_str(&spec).unwrap()),
+        change("p", &pintle_yaml::from_str(&spec).unwrap()),
         PolicyChange::Pod(
             "a/own".to_owned(),
             typed(&json!({"metadata": {"namespace": "a"}})),
