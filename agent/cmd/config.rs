@@ -13,6 +13,7 @@ mod cidr_text;
 mod cri;
 mod datastore;
 mod dns;
+mod file;
 pub(crate) mod flags;
 mod images;
 mod kubeconfig;
@@ -29,22 +30,19 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use pintle_agent::config::{PodPlugins, ResourceConfig, RuntimeHandlers, SysctlAllowlist};
-use pintle_agent::image::{ImageConfig, Registry, VerificationPolicy};
+use pintle_agent::image::ImageConfig;
 use pintle_agent::node::taints::NodeTaints;
 use pintle_agent::session::membership::Membership;
 use pintle_control_plane::audit::AuditConfig;
 use pintle_control_plane::backup::BackupConfig;
 use pintle_control_plane::cidr::{CidrError, IpNet};
-use pintle_control_plane::config::{Access, ClusterSpec, Scoring, load_balancer};
+use pintle_control_plane::config::{Access, ClusterSpec};
 use pintle_control_plane::joined::Joined;
 use pintle_control_plane::{
-    ClusterCidr, ControlPlaneConfig, DatastoreConfig, EtcdAddress, EtcdListen, Forwarding,
-    JwtAuthenticators,
+    ClusterCidr, ControlPlaneConfig, DatastoreConfig, EtcdListen, Forwarding, JwtAuthenticators,
 };
 use pintle_datapath::dns::Nameserver;
-use pintle_datapath::links::{
-    HostFirewall, InterfacePattern, InterfaceSettings, Masquerade, XdpMode,
-};
+use pintle_datapath::links::InterfaceSettings;
 use pintle_util::atomic::{self, Durability};
 use pintle_util::formats;
 use serde::{Deserialize, Serialize};
@@ -53,254 +51,8 @@ use crate::config::flags::{Agent, Up};
 use crate::duration;
 use crate::flags::Instance;
 use datastore::datastore;
-
-/// The config file; every field may be left out. Unknown fields are refused.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct ConfigFile {
-    kubeconfig: Option<PathBuf>,
-    kubeconfig_mode: Option<String>,
-    kubeconfig_group: Option<String>,
-    bind: Option<IpAddr>,
-    api_address: Option<IpAddr>,
-    advertise: Option<IpAddr>,
-    tls_sans: Option<Vec<String>>,
-    node_certificate_life: Option<String>,
-    secrets_key_file: Option<PathBuf>,
-    #[serde(rename = "authenticationConfigFile")]
-    authentication: Option<PathBuf>,
-    port: Option<u16>,
-    node_name: Option<String>,
-    node_ip: Option<IpAddr>,
-    node_external_ip: Option<Ipv4Addr>,
-    kubelet_port: Option<u16>,
-    proxy_health_port: Option<u16>,
-    #[serde(default)]
-    exclude_interfaces: Vec<InterfacePattern>,
-    #[serde(default)]
-    close_interfaces: Vec<InterfacePattern>,
-    #[serde(default)]
-    host_firewall: HostFirewall,
-    #[serde(default)]
-    masquerade: Masquerade,
-    #[serde(default)]
-    xdp: XdpMode,
-    #[serde(default)]
-    node_labels: BTreeMap<String, String>,
-    #[serde(default)]
-    node_taints: NodeTaints,
-    #[serde(default, deserialize_with = "parsed")]
-    pod_cidr: Option<ClusterCidr>,
-    #[serde(default, deserialize_with = "parsed")]
-    service_cidr: Option<ClusterCidr>,
-    #[serde(default, deserialize_with = "cidr_text::list::deserialize")]
-    load_balancer_ranges: Vec<IpNet>,
-    #[serde(default)]
-    load_balancer_pools: Vec<load_balancer::Pool>,
-    #[serde(default)]
-    load_balancer_classes: Vec<String>,
-    load_balancer_node_addresses: Option<bool>,
-    #[serde(default, deserialize_with = "parsed")]
-    forwarding: Option<Forwarding>,
-    strict_network_policy: Option<bool>,
-    #[serde(rename = "denyServiceExternalIPs")]
-    deny_external_ips: Option<bool>,
-    #[serde(default, deserialize_with = "parsed")]
-    store_quota: Option<pintle_control_plane::QuotaSetting>,
-    cluster_domain: Option<String>,
-    etcd_listen: Option<EtcdListen>,
-    #[serde(default, deserialize_with = "parsed")]
-    datastore: Option<EtcdAddress>,
-    datastore_ca: Option<PathBuf>,
-    datastore_cert: Option<PathBuf>,
-    datastore_key: Option<PathBuf>,
-    raft_port: Option<u16>,
-    raft_advertise: Option<IpAddr>,
-    max_pods: Option<u32>,
-    pod_pids_limit: Option<u64>,
-    #[serde(default)]
-    allowed_unsafe_sysctls: SysctlAllowlist,
-    seccomp_default: Option<bool>,
-    #[serde(default)]
-    eviction_hard: BTreeMap<String, String>,
-    #[serde(default)]
-    eviction_soft: BTreeMap<String, String>,
-    #[serde(default)]
-    eviction_soft_grace_period: BTreeMap<String, String>,
-    #[serde(default)]
-    eviction_minimum_reclaim: BTreeMap<String, String>,
-    #[serde(default)]
-    eviction_max_pod_grace_period: u32,
-    #[serde(default, deserialize_with = "duration_text")]
-    eviction_pressure_transition_period: Option<Duration>,
-    #[serde(default)]
-    kube_reserved: BTreeMap<String, String>,
-    #[serde(default)]
-    system_reserved: BTreeMap<String, String>,
-    #[serde(default)]
-    memory_swap: resources::MemorySwap,
-    #[serde(default, deserialize_with = "duration_text")]
-    shutdown_grace_period: Option<Duration>,
-    #[serde(default, deserialize_with = "duration_text")]
-    shutdown_grace_period_critical_pods: Option<Duration>,
-    #[serde(default)]
-    shutdown_grace_period_by_pod_priority: Vec<resources::ShutdownGroup>,
-    cgroup_parent: Option<PathBuf>,
-    kubelet_dir: Option<PathBuf>,
-    cdi_spec_dirs: Option<Vec<PathBuf>>,
-    container_log_dir: Option<PathBuf>,
-    static_pod_path: Option<PathBuf>,
-    addon_path: Option<PathBuf>,
-    data_path_memory: Option<String>,
-    #[serde(default, deserialize_with = "duration_text")]
-    node_monitor_grace_period: Option<Duration>,
-    #[serde(default, deserialize_with = "duration_text")]
-    node_startup_grace_period: Option<Duration>,
-    node_eviction_rate: Option<f64>,
-    secondary_node_eviction_rate: Option<f64>,
-    unhealthy_zone_threshold: Option<f64>,
-    large_cluster_size_threshold: Option<usize>,
-    terminated_pod_gc_threshold: Option<usize>,
-    #[serde(default, deserialize_with = "parsed")]
-    scheduler_scoring_strategy: Option<Scoring>,
-    default_not_ready_toleration_seconds: Option<i64>,
-    default_unreachable_toleration_seconds: Option<i64>,
-    anonymous_auth: Option<bool>,
-    pod_security: Option<pintle_control_plane::config::pod_security::PodSecurity>,
-    traffic_failover: Option<bool>,
-    image_sharing: Option<bool>,
-    traefik: Option<bool>,
-    traefik_image: Option<String>,
-    local_path_class: Option<bool>,
-    default_kubelet_port: Option<i64>,
-    fencing: Option<bool>,
-    watchdog_device: Option<PathBuf>,
-    wire_guard: Option<bool>,
-    audit: Option<audit::Audit>,
-    backup: Option<backup::Backup>,
-    pod_network: Option<PodNetwork>,
-    cni_conf_dir: Option<PathBuf>,
-    cni_chain: Option<PathBuf>,
-    #[serde(default)]
-    runtime_handlers: RuntimeHandlers,
-    #[serde(default)]
-    cni_bin_dirs: Vec<PathBuf>,
-    #[serde(default)]
-    registries: BTreeMap<String, Registry>,
-    #[serde(default)]
-    image_pull_credentials_verification_policy: VerificationPolicy,
-    image_cache_size: Option<String>,
-    #[serde(rename = "imageGCHighThresholdPercent")]
-    image_gc_high_threshold: Option<i64>,
-    #[serde(rename = "imageGCLowThresholdPercent")]
-    image_gc_low_threshold: Option<i64>,
-    #[serde(default, rename = "imageMinimumGCAge")]
-    #[serde(deserialize_with = "duration_text")]
-    image_minimum_gc_age: Option<Duration>,
-    #[serde(default, rename = "imageMaximumGCAge")]
-    #[serde(deserialize_with = "duration_text")]
-    image_maximum_gc_age: Option<Duration>,
-    #[serde(default)]
-    dns: dns::Dns,
-}
-
-/// Who connects pods.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "camelCase")]
-enum PodNetwork {
-    /// Pintle.
-    Pintle,
-    /// The plugins of a CNI network.
-    Cni,
-}
-
-impl ConfigFile {
-    /// The settings that all servers share.
-    fn cluster(&self) -> ClusterSpec {
-        ClusterSpec {
-            api_address: self.api_address,
-            load_balancer_ranges: self.load_balancer_ranges.clone(),
-            load_balancer_pools: self.load_balancer_pools.clone(),
-            load_balancer_classes: self.load_balancer_classes.clone(),
-            load_balancer_node_addresses: self.load_balancer_node_addresses,
-            dns: self.dns.rules(),
-            scoring: self.scheduler_scoring_strategy,
-            grace: self.node_monitor_grace_period,
-            startup_grace: self.node_startup_grace_period,
-            eviction_rate: self.node_eviction_rate,
-            secondary_eviction_rate: self.secondary_node_eviction_rate,
-            unhealthy_zone_threshold: self.unhealthy_zone_threshold,
-            large_zone: self.large_cluster_size_threshold,
-            terminated_pods: self.terminated_pod_gc_threshold,
-            not_ready_seconds: self.default_not_ready_toleration_seconds,
-            unreachable_seconds: self.default_unreachable_toleration_seconds,
-            anonymous_auth: self.anonymous_auth,
-            pod_security: self.pod_security.clone(),
-            traffic_failover: self.traffic_failover,
-            image_sharing: self.image_sharing,
-            traefik: self.traefik,
-            traefik_image: self.traefik_image.clone(),
-            local_path_class: self.local_path_class,
-            default_kubelet_port: self.default_kubelet_port,
-            fencing: self.fencing,
-            wireguard: self.wire_guard,
-        }
-    }
-
-    /// The plugins that connect pods, if Pintle does not.
-    fn pod_plugins(&self) -> Result<Option<PodPlugins>, ConfigError> {
-        if self.pod_network != Some(PodNetwork::Cni) {
-            return if self.cni_conf_dir.is_some() {
-                Err(ConfigError::Field {
-                    field: "podNetwork",
-                    reason: "cniConfDir requires `podNetwork: cni`".to_owned(),
-                })
-            } else {
-                Ok(None)
-            };
-        }
-        if self.host_firewall == HostFirewall::Enforce {
-            return Err(ConfigError::Field {
-                field: "hostFirewall",
-                reason: "`enforce` is not supported with `podNetwork: cni`".to_owned(),
-            });
-        }
-        let networks = self.cni_conf_dir.as_deref().unwrap_or(Path::new(NETWORKS));
-        Ok(Some(PodPlugins {
-            networks: absolute("config", networks)?,
-        }))
-    }
-
-    fn cni_chain(&self) -> Result<Option<PathBuf>, ConfigError> {
-        let Some(path) = &self.cni_chain else {
-            return Ok(None);
-        };
-        let reason = if self.pod_network == Some(PodNetwork::Cni) {
-            "with `podNetwork: cni`, add the plugins to that network's own list"
-        } else if path.is_relative() || path.extension().is_none_or(|it| it != "conflist") {
-            "expected the absolute path of a .conflist file, such as /etc/cni/net.d/10-pintle.conflist"
-        } else {
-            return Ok(Some(path.clone()));
-        };
-        Err(ConfigError::Field {
-            field: "cniChain",
-            reason: reason.to_owned(),
-        })
-    }
-
-    fn cni_bin_dirs(&self) -> Result<Vec<PathBuf>, ConfigError> {
-        let folders = match self.cni_bin_dirs.as_slice() {
-            [] => &PLUGINS.map(PathBuf::from),
-            folders => folders,
-        };
-        folders.iter().map(|it| absolute("config", it)).collect()
-    }
-}
-
-/// Where CNI networks are, unless the config file says otherwise.
-const NETWORKS: &str = "/etc/cni/net.d";
-/// Where their plugins are: those of Debian's package in the second one.
-const PLUGINS: [&str; 2] = ["/opt/cni/bin", "/usr/lib/cni"];
+pub(crate) use file::ConfigFile;
+use file::{duration_text, read_file};
 
 /// What an instance is to its cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -910,150 +662,6 @@ pub(crate) fn instance_id(run_dir: &Path) -> String {
     )
 }
 
-impl ConfigFile {
-    /// Like [`Self::of_agent`], but a demoted server may keep the settings that a promotion would need again.
-    pub(crate) fn of_worker(instance: &Instance, path: Option<&Path>) -> Result<Self, ConfigError> {
-        match Self::of_agent(path) {
-            Err(ConfigError::ServerOnly { path, .. }) if has_changed_role(&instance.data_dir) => {
-                read_file(&path)
-            }
-            result => result,
-        }
-    }
-
-    /// The file `pintle agent` was given, if any.
-    pub(crate) fn of_agent(path: Option<&Path>) -> Result<Self, ConfigError> {
-        let Some(path) = path else {
-            return Ok(Self::default());
-        };
-        let file = read_file(path)?;
-        for (field, is_given) in [
-            ("kubeconfig", file.kubeconfig.is_some()),
-            ("kubeconfigMode", file.kubeconfig_mode.is_some()),
-            ("kubeconfigGroup", file.kubeconfig_group.is_some()),
-            ("bind", file.bind.is_some()),
-            ("apiAddress", file.api_address.is_some()),
-            ("advertise", file.advertise.is_some()),
-            ("tlsSans", file.tls_sans.iter().any(|it| !it.is_empty())),
-            ("nodeCertificateLife", file.node_certificate_life.is_some()),
-            ("addonPath", file.addon_path.is_some()),
-            ("secretsKeyFile", file.secrets_key_file.is_some()),
-            ("port", file.port.is_some()),
-            ("podCidr", file.pod_cidr.is_some()),
-            ("serviceCidr", file.service_cidr.is_some()),
-            ("loadBalancerRanges", !file.load_balancer_ranges.is_empty()),
-            ("loadBalancerPools", !file.load_balancer_pools.is_empty()),
-            (
-                "loadBalancerClasses",
-                !file.load_balancer_classes.is_empty(),
-            ),
-            (
-                "loadBalancerNodeAddresses",
-                file.load_balancer_node_addresses.is_some(),
-            ),
-            ("forwarding", file.forwarding.is_some()),
-            ("strictNetworkPolicy", file.strict_network_policy.is_some()),
-            ("podSecurity", file.pod_security.is_some()),
-            ("anonymousAuth", file.anonymous_auth.is_some()),
-            ("trafficFailover", file.traffic_failover.is_some()),
-            ("imageSharing", file.image_sharing.is_some()),
-            ("traefik", file.traefik.is_some()),
-            ("traefikImage", file.traefik_image.is_some()),
-            ("localPathClass", file.local_path_class.is_some()),
-            ("defaultKubeletPort", file.default_kubelet_port.is_some()),
-            ("fencing", file.fencing.is_some()),
-            ("wireGuard", file.wire_guard.is_some()),
-            ("a rule in dns", !file.dns.rules().is_empty()),
-            ("denyServiceExternalIPs", file.deny_external_ips.is_some()),
-            ("storeQuota", file.store_quota.is_some()),
-            ("authenticationConfigFile", file.authentication.is_some()),
-            ("audit", file.audit.is_some()),
-            ("backup", file.backup.is_some()),
-            ("clusterDomain", file.cluster_domain.is_some()),
-            ("etcdListen", file.etcd_listen.is_some()),
-            ("datastore", file.datastore.is_some()),
-            ("datastoreCa", file.datastore_ca.is_some()),
-            ("datastoreCert", file.datastore_cert.is_some()),
-            ("datastoreKey", file.datastore_key.is_some()),
-            ("raftPort", file.raft_port.is_some()),
-            ("raftAdvertise", file.raft_advertise.is_some()),
-            (
-                "nodeMonitorGracePeriod",
-                file.node_monitor_grace_period.is_some(),
-            ),
-            (
-                "nodeStartupGracePeriod",
-                file.node_startup_grace_period.is_some(),
-            ),
-            ("nodeEvictionRate", file.node_eviction_rate.is_some()),
-            (
-                "secondaryNodeEvictionRate",
-                file.secondary_node_eviction_rate.is_some(),
-            ),
-            (
-                "unhealthyZoneThreshold",
-                file.unhealthy_zone_threshold.is_some(),
-            ),
-            (
-                "largeClusterSizeThreshold",
-                file.large_cluster_size_threshold.is_some(),
-            ),
-            (
-                "terminatedPodGcThreshold",
-                file.terminated_pod_gc_threshold.is_some(),
-            ),
-            (
-                "schedulerScoringStrategy",
-                file.scheduler_scoring_strategy.is_some(),
-            ),
-            (
-                "defaultNotReadyTolerationSeconds",
-                file.default_not_ready_toleration_seconds.is_some(),
-            ),
-            (
-                "defaultUnreachableTolerationSeconds",
-                file.default_unreachable_toleration_seconds.is_some(),
-            ),
-        ] {
-            if is_given {
-                let path = path.to_owned();
-                return Err(ConfigError::ServerOnly { path, field });
-            }
-        }
-        Ok(file)
-    }
-
-    /// Name of the node: the flag's, the file's, or the machine's.
-    pub(crate) fn node_name(&self, flag: Option<&str>) -> Result<String, ConfigError> {
-        match flag.or(self.node_name.as_deref()) {
-            Some(name) => Ok(name.to_owned()),
-            None => host_name(),
-        }
-    }
-
-    /// The name somebody asked for.
-    pub(crate) fn given_node_name<'a>(&'a self, flag: Option<&'a str>) -> Option<&'a str> {
-        flag.or(self.node_name.as_deref())
-    }
-}
-
-fn read_file(path: &Path) -> Result<ConfigFile, ConfigError> {
-    let text = std::fs::read_to_string(path).map_err(|source| ConfigError::Read {
-        path: path.to_path_buf(),
-        source,
-    })?;
-    let is_blank = |line: &str| matches!(line, "" | "---") || line.starts_with('#');
-    // YAML also ends a line at a lone CR.
-    let lines = text.trim_start_matches('\u{feff}').split(['\n', '\r']);
-    if lines.map(str::trim).all(is_blank) {
-        return Ok(ConfigFile::default());
-    }
-    serde_saphyr::from_str(&text).map_err(|error| ConfigError::Parse {
-        path: path.to_path_buf(),
-        reason: error.render_with_formatter(&typo::Formatter),
-    })
-}
-
 fn absolute(option: &'static str, path: &Path) -> Result<PathBuf, ConfigError> {
     std::path::absolute(path).map_err(|error| ConfigError::Value {
         option,
@@ -1065,28 +673,6 @@ fn absolute(option: &'static str, path: &Path) -> Result<PathBuf, ConfigError> {
 fn host_name() -> Result<String, ConfigError> {
     let name = nix::sys::utsname::uname().map_err(ConfigError::HostName)?;
     Ok(name.nodename().to_string_lossy().to_lowercase())
-}
-
-/// What has a text form of its own.
-fn parsed<'de, T, D>(deserializer: D) -> Result<Option<T>, D::Error>
-where
-    T: std::str::FromStr<Err: std::fmt::Display>,
-    D: serde::Deserializer<'de>,
-{
-    String::deserialize(deserializer)?
-        .parse()
-        .map(Some)
-        .map_err(serde::de::Error::custom)
-}
-
-/// Durations as Kubernetes' settings have them: `40s`, `1m30s`, `500ms`.
-fn duration_text<'de, D: serde::Deserializer<'de>>(
-    deserializer: D,
-) -> Result<Option<Duration>, D::Error> {
-    let text = String::deserialize(deserializer)?;
-    duration::parse(&text)
-        .map(Some)
-        .map_err(serde::de::Error::custom)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 //! - **Keys**: every `pintle.io/` key is listed.
 //! - **Error text**: the product does not decide by the text of its own errors.
 //! - **Fixtures**: only the lab's cluster builder starts and joins nodes.
-//! - **Length**: no source file has more than 1,000 lines before its tests.
+//! - **Length**: no source file has more than 1,000 lines outside its `#[cfg(test)]` items.
 //! - **Module docs**: every source file starts with `//!`.
 //! - **Unsafe rooms**: only the crates and folders that may hold `unsafe` do.
 //! - **Clock**: the store never asks for the time of day, which jumps.
@@ -21,6 +21,7 @@ mod fixtures;
 mod inputs;
 mod keys;
 mod layers;
+mod length;
 mod tasks;
 
 use std::collections::BTreeMap;
@@ -35,13 +36,18 @@ const UTIL: &str = "pintle-util";
 const ASYNC_UTILS: [&str; 2] = ["pintle-supervisor", "pintle-progress"];
 /// Every crate may depend on this one too.
 const MACROS: &str = "pintle-macros";
+/// Every crate may depend on this one, and no other on its parser.
+const YAML: &str = "pintle-yaml";
+const YAML_PARSER: &str = "serde-saphyr";
 
 /// Crate → the workspace crates it may depend on, besides those above. No other edge may exist.
 const ARROWS: &[(&str, &[&str])] = &[
     (UTIL, &[]),
     (MACROS, &[]),
+    (YAML, &[]),
     (ASYNC_UTILS[0], &[]),
     (ASYNC_UTILS[1], &[]),
+    ("pintle-http", &[]),
     ("pintle-metrics", &[]),
     ("pintle-reason", &[]),
     ("pintle-tls", &[]),
@@ -56,14 +62,18 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("pintle-structural", &["pintle-cel", "pintle-kube-types"]),
     ("pintle-streaming", &["pintle-proto", "pintle-kube-types"]),
     ("pintle-shim", &[]),
-    ("pintle-store", &["pintle-proto", "pintle-kube-types"]),
+    (
+        "pintle-store",
+        &["pintle-http", "pintle-proto", "pintle-kube-types"],
+    ),
     (
         "pintle-datastore",
-        &["pintle-store", "pintle-proto", "pintle-tls"],
+        &["pintle-http", "pintle-store", "pintle-proto", "pintle-tls"],
     ),
     (
         "pintle-api",
         &[
+            "pintle-http",
             "pintle-tls",
             "pintle-metrics",
             "pintle-streaming",
@@ -124,10 +134,14 @@ const ARROWS: &[(&str, &[&str])] = &[
             "pintle-metrics",
         ],
     ),
-    ("pintle-etcd", &["pintle-store", "pintle-proto"]),
+    (
+        "pintle-etcd",
+        &["pintle-http", "pintle-store", "pintle-proto"],
+    ),
     (
         "pintle-session",
         &[
+            "pintle-http",
             "pintle-metrics",
             "pintle-pki",
             "pintle-api",
@@ -156,6 +170,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-control-plane",
         &[
+            "pintle-http",
             "pintle-transfer",
             "pintle-backup",
             "pintle-metrics",
@@ -191,7 +206,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         "pintle-import",
         &["pintle-explain", "pintle-transfer", "pintle-kube-types"],
     ),
-    ("pintle-ui", &["pintle-explain"]),
+    ("pintle-ui", &["pintle-http", "pintle-explain"]),
     ("pintle-host", &[]),
     (
         "pintle-image",
@@ -216,6 +231,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-cri",
         &[
+            "pintle-http",
             "pintle-proto",
             "pintle-streaming",
             "pintle-host",
@@ -237,6 +253,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-datapath",
         &[
+            "pintle-http",
             "pintle-reason",
             "pintle-bgp",
             "pintle-metrics",
@@ -252,6 +269,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-volumes",
         &[
+            "pintle-http",
             "pintle-reason",
             "pintle-inotify",
             "pintle-metrics",
@@ -267,6 +285,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-agent",
         &[
+            "pintle-http",
             "pintle-reason",
             "pintle-fencing",
             "pintle-inotify",
@@ -298,6 +317,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle",
         &[
+            "pintle-http",
             "pintle-upgrade",
             "pintle-control-plane",
             "pintle-agent",
@@ -312,10 +332,11 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("pintle-bgp", &[]),
-    ("pintle-lab", &[]),
+    ("pintle-lab", &["pintle-needs"]),
+    ("pintle-needs", &[]),
     ("pintle-samples", &[]),
     ("pintle-wait", &[]),
-    ("xtask", &["pintle-lab"]),
+    ("xtask", &["pintle-lab", "pintle-needs"]),
 ];
 
 /// Crates that no build of the named crate may contain.
@@ -416,9 +437,13 @@ fn arrows(metadata: &Metadata, faults: &mut Vec<String>) {
                 && dependency.name != UTIL
                 && (!ASYNC_UTILS.contains(&dependency.name.as_str()) || banned.contains(&"tokio"))
                 && dependency.name != MACROS
+                && dependency.name != YAML
                 && !may.contains(&dependency.name.as_str())
             {
                 faults.push(format!("{name} may not depend on {}", dependency.name));
+            }
+            if dependency.name == YAML_PARSER && name != YAML {
+                faults.push(format!("{name} must read and write YAML with {YAML}"));
             }
             if banned.contains(&dependency.name.as_str()) && !is_test {
                 faults.push(format!("{name} must not use {}", dependency.name));
@@ -438,13 +463,10 @@ fn source(file: &Path, text: &str, faults: &mut Vec<String>) {
     if !lines.next().is_some_and(|line| line.starts_with("//!")) {
         faults.push(format!("{name}: has no //! header"));
     }
-    let product = text
-        .lines()
-        .take_while(|line| line.trim() != "#[cfg(test)]")
-        .count();
+    let product = length::outside_tests(text);
     if product > MAX_LINES {
         faults.push(format!(
-            "{name}: {product} lines before its tests; split it (limit {MAX_LINES})"
+            "{name}: {product} lines outside its tests; split it (limit {MAX_LINES})"
         ));
     }
     let path = file.to_string_lossy();
@@ -461,7 +483,7 @@ fn source(file: &Path, text: &str, faults: &mut Vec<String>) {
 }
 
 /// Every Rust file that is not generated. A source archive has no Git history to ask.
-fn sources(workspace: &Path) -> Result<Vec<PathBuf>> {
+pub(crate) fn sources(workspace: &Path) -> Result<Vec<PathBuf>> {
     let (mut files, mut directories) = (Vec::new(), vec![workspace.to_owned()]);
     while let Some(directory) = directories.pop() {
         let entries = std::fs::read_dir(&directory)
@@ -497,6 +519,13 @@ mod tests {
     #[test]
     fn a_tidy_file_has_no_fault() {
         assert!(faults("agent/src/pod.rs", "//! Pods.\n\nfn a() {}\n").is_empty());
+    }
+
+    #[test]
+    fn lines_after_a_test_only_item_count() {
+        let file = |lines| format!("//! x\n#[cfg(test)]\nmod a;\n{}", "use b;\n".repeat(lines));
+        assert!(faults("a/b.rs", &file(MAX_LINES - 1)).is_empty());
+        assert_eq!(faults("a/b.rs", &file(MAX_LINES)).len(), 1);
     }
 
     #[test]
