@@ -70,7 +70,8 @@ pub(crate) fn run(workspace: &Path, pintle: Option<PathBuf>) -> Result<()> {
     Ok(())
 }
 
-fn build(workspace: &Path) -> Result<PathBuf> {
+/// Builds a release binary with its link map in `FILE.map`, and without folding identical functions.
+pub(crate) fn build(workspace: &Path) -> Result<PathBuf> {
     let binary = target_dir(workspace).join("release/pintle");
     run_command(
         Command::new("cargo")
