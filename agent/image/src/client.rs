@@ -230,8 +230,26 @@ pub(super) struct Client<'a> {
     endpoint: &'a Endpoint,
     login: Option<&'a RegistryLogin>,
     has_used_login: AtomicBool,
-    /// The `Authorization` header for each origin.
-    authorizations: Mutex<HashMap<String, HeaderValue>>,
+    /// By origin.
+    authorizations: Mutex<HashMap<String, Authorization>>,
+}
+
+#[derive(Debug, Clone)]
+struct Authorization {
+    header: HeaderValue,
+    /// The challenge that the header answers.
+    challenge: Challenge,
+    was_accepted: bool,
+}
+
+impl Authorization {
+    /// The challenge to answer again if this response may mean that the token has expired. The specification requires
+    /// 401 with a challenge, but ECR Public sends 400, and other registries send 403 or omit the challenge.
+    fn renewal(self, status: StatusCode) -> Option<Challenge> {
+        let is_token = matches!(self.challenge, Challenge::Bearer(_));
+        let is_refused = matches!(status.as_u16(), 400 | 401 | 403 | 404);
+        (is_token && self.was_accepted && is_refused).then_some(self.challenge)
+    }
 }
 
 impl<'a> Client<'a> {
@@ -276,25 +294,39 @@ impl<'a> Client<'a> {
         for _ in 0..MAX_HOPS {
             let origin = url.origin().ascii_serialization();
             let mut headers = headers.clone();
-            if let Some(value) = self.authorizations.lock().get(&origin) {
-                headers.insert(AUTHORIZATION, value.clone());
+            let sent = self.authorizations.lock().get(&origin).cloned();
+            if let Some(sent) = &sent {
+                headers.insert(AUTHORIZATION, sent.header.clone());
             }
             let response = self.send(method.clone(), &url, headers).await?;
-            if response.status().is_success() {
+            let status = response.status();
+            if (status.is_success() || status.is_redirection())
+                && let Some(current) = self.authorizations.lock().get_mut(&origin)
+            {
+                current.was_accepted = true;
+            }
+            if status.is_success() {
                 return Ok(response);
             }
             if let Some(next) = redirect(&url, &response) {
                 url = next;
                 continue;
             }
-            // The first 401 of an origin: there is no token yet, or it has expired.
-            if response.status() == StatusCode::UNAUTHORIZED && !challenged.contains(&origin) {
-                let challenge = Challenge::of(response.headers());
-                if let Some(value) = self.authorize(challenge, url.origin() == own).await? {
-                    self.authorizations.lock().insert(origin.clone(), value);
-                    challenged.push(origin);
-                    continue;
-                }
+            // The first refusal of an origin: there is no token yet, or it has expired.
+            let challenge = Challenge::of(response.headers())
+                .filter(|_| status == StatusCode::UNAUTHORIZED)
+                .or_else(|| sent?.renewal(status));
+            if let Some(challenge) = challenge.filter(|_| !challenged.contains(&origin))
+                && let Some(header) = self.authorize(&challenge, url.origin() == own).await?
+            {
+                let renewed = Authorization {
+                    header,
+                    challenge,
+                    was_accepted: false,
+                };
+                self.authorizations.lock().insert(origin.clone(), renewed);
+                challenged.push(origin);
+                continue;
             }
             return Err(Failure::of_response(response).await);
         }
@@ -315,12 +347,9 @@ impl<'a> Client<'a> {
     /// The `Authorization` header that answers a challenge.
     async fn authorize(
         &self,
-        challenge: Option<Challenge>,
+        challenge: &Challenge,
         is_own: bool,
     ) -> Result<Option<HeaderValue>, Failure> {
-        let Some(challenge) = challenge else {
-            return Ok(None);
-        };
         let login = self.login.filter(|_| is_own);
         self.has_used_login
             .fetch_or(login.is_some(), Ordering::Relaxed);
@@ -333,7 +362,7 @@ impl<'a> Client<'a> {
             let encoded = base64::engine::general_purpose::STANDARD.encode(pair);
             sensitive(&format!("Basic {encoded}"))
         });
-        let Challenge::Bearer(mut url) = challenge else {
+        let Challenge::Bearer(mut url) = challenge.clone() else {
             return Ok(basic);
         };
         let scope = self.endpoint.scope();
@@ -415,7 +444,7 @@ async fn read_token(response: Response) -> Result<HeaderValue, Failure> {
 }
 
 /// What a 401 asks for.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 enum Challenge {
     Basic,
     /// The token service, with the challenge's service and scopes in the query.

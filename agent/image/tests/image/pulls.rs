@@ -407,6 +407,57 @@ async fn tokens_are_renewed_and_credentials_follow_no_redirect() {
 }
 
 #[tokio::test]
+async fn a_token_that_expires_within_a_layer_is_renewed_after_any_refusal() {
+    if !is_root() {
+        return;
+    }
+    let image = image("expiring");
+    for (status, is_revoked) in [
+        (400, false),
+        (401, false),
+        (403, false),
+        (404, false),
+        (403, true),
+    ] {
+        let (layer, mut issued, mut expired) = (image.layers[0].clone(), 0, 0);
+        let registry = Registry::start(&image, None, move |request, mut reply| {
+            if request.path.starts_with("/token") {
+                issued += 1;
+                return Reply::new(200, format!(r#"{{"token":"{issued}"}}"#));
+            }
+            let Some(token) = request.header("authorization").strip_prefix("Bearer ") else {
+                return challenge(request);
+            };
+            if token.parse::<u32>().unwrap() <= expired {
+                return Reply::new(status, "expired");
+            }
+            if reply.body == layer && expired == 0 {
+                reply.cut = Some(10);
+                expired = if is_revoked { u32::MAX } else { issued };
+            }
+            reply
+        })
+        .await;
+        let pulled = pull_fresh(json!({}), registry.request()).await;
+        let requests = registry.take_requests();
+        let count = |prefix| {
+            let matching = |request: &&Request| request.path.starts_with(prefix);
+            requests.iter().filter(matching).count()
+        };
+        assert!(count("/token") <= 1 + image.blobs().count(), "{requests:?}");
+        if is_revoked {
+            assert!(pulled.unwrap_err().contains("403 Forbidden: expired"));
+            continue;
+        }
+        pulled.unwrap();
+        let digest = Digest::of(&image.layers[0]);
+        let mut newest_first = requests.iter().rev();
+        let last = newest_first.find(|request| request.path.ends_with(digest.hex()));
+        assert_eq!(last.unwrap().header("range"), "bytes=10-", "{status}");
+    }
+}
+
+#[tokio::test]
 async fn identity_and_registry_tokens_are_logins() {
     if !is_root() {
         return;
