@@ -105,7 +105,8 @@ pub(crate) async fn run(instance: Instance, args: Args, ready: notify::Ready) ->
         last_ip::forget(&agent_dir).context("failed to drop the stored node IP")?;
     }
     let agent = Agent::build(config).await?;
-    node::serve(settings, None, agent, started_at, ready).await
+    let warnings = crate::check::warnings;
+    node::serve(settings, None, agent, started_at, ready, warnings).await
 }
 
 /// Whether this machine has not been at work in its cluster yet. Neither the membership says so, which is there

@@ -20,12 +20,12 @@ use pintle_util::error::chain;
 use pintle_view::health::check;
 use tokio::runtime::Runtime;
 
-use crate::config::Role;
 use crate::config::flags::Up;
+use crate::config::{Role, Settings};
 use crate::disk::DiskProbe;
 use crate::flags::{Instance, Output};
 use crate::token::TokenRole;
-use crate::{addresses, clock, identity, net, node, ranges, status, table};
+use crate::{addresses, clock, identity, net, node, ranges, status, sudo, table};
 use plan::{Cluster, Plan};
 
 /// Check whether this machine can run a node; change nothing
@@ -55,7 +55,7 @@ pub(crate) fn run(instance: &Instance, args: CheckArgs, runtime: Runtime) -> Res
     let is_root = nix::unistd::geteuid().is_root();
     let plan = Plan::resolve(instance, args.role, args.up);
     let checks = match &plan {
-        Ok(plan) => all(instance, plan, is_root, &runtime),
+        Ok(plan) => all(plan, is_root, Some((instance, &runtime))),
         Err(error) => vec![unresolved(error, is_root)],
     };
     // A write to a stalled disk may still block one of its threads.
@@ -72,8 +72,30 @@ pub(crate) fn run(instance: &Instance, args: CheckArgs, runtime: Runtime) -> Res
         }))?,
     }
     status::verdict(&checks)?;
-    ensure!(is_root, "some checks need root; try `sudo pintle check`");
+    ensure!(
+        is_root,
+        "some checks need root; try `{}`",
+        sudo::hint("check")
+    );
     Ok(())
+}
+
+/// A line for each `degraded` or `failed` check of a node that is starting with these settings. Blocks.
+pub(crate) fn warnings(settings: Settings) -> Vec<String> {
+    let checks = all(&Plan::of_start(settings), true, None);
+    let is_harmful = |check: &&Check| matches!(check.health(), Health::Degraded | Health::Failed);
+    checks.iter().filter(is_harmful).map(status::line).collect()
+}
+
+/// Prints those of the instance that a unit has just started, whose own output goes to the journal.
+pub(crate) fn warn_of_unit(instance: &Instance) {
+    let warnings = match Plan::resolve(instance, None, Up::default()) {
+        Ok(plan) => warnings(plan.settings),
+        Err(error) => vec![status::line(&unresolved(&error, true))],
+    };
+    for warning in warnings {
+        eprintln!("warning: {warning}");
+    }
 }
 
 fn unresolved(error: &anyhow::Error, is_root: bool) -> Check {
@@ -101,7 +123,8 @@ fn needs_root(name: &str) -> Check {
     )
 }
 
-fn all(instance: &Instance, plan: &Plan, is_root: bool, runtime: &Runtime) -> Vec<Check> {
+/// Without `forecast`, omits what a start does anyway: it identifies the state, loads the BPF programs and syncs a write.
+fn all(plan: &Plan, is_root: bool, forecast: Option<(&Instance, &Runtime)>) -> Vec<Check> {
     let settings = &plan.settings;
     let (parent, connects_pods) = (
         settings.cgroup_parent.as_deref(),
@@ -110,10 +133,14 @@ fn all(instance: &Instance, plan: &Plan, is_root: bool, runtime: &Runtime) -> Ve
     let mut checks = vec![plan.check()];
     if is_root {
         // A join replaces missing state instead of waiting for it.
-        if plan.cluster != Cluster::Unjoined || plan.server.is_none() {
+        if let Some((instance, _)) = forecast
+            && (plan.cluster != Cluster::Unjoined || plan.server.is_none())
+        {
             checks.extend(identity::check(instance));
         }
         checks.extend(fitness::kernel(parent, connects_pods));
+        let is_dual_stack = settings.pod_cidr.v6.is_some();
+        checks.extend(forecast.map(|_| pintle_datapath::fitness::programs(is_dual_stack)));
         let without_wireguard = plan.if_missing(|it| it.wireguard);
         checks.extend(pintle_datapath::fitness::probe(
             settings.pod_cidr,
@@ -130,7 +157,9 @@ fn all(instance: &Instance, plan: &Plan, is_root: bool, runtime: &Runtime) -> Ve
     ));
     if !is_root {
         checks.push(needs_root("disk"));
-    } else if let Ok(dir) = file_system::nearest(&settings.data_dir) {
+    } else if let Some((_, runtime)) = forecast
+        && let Ok(dir) = file_system::nearest(&settings.data_dir)
+    {
         checks.push(runtime.block_on(DiskProbe::traceless(dir).check()));
     }
     for (name, path) in [

@@ -39,5 +39,6 @@ pub(crate) async fn run(instance: Instance, args: Cri, ready: notify::Ready) -> 
     pintle_view::formats::check(&config.agent_dir(), &settings.run_dir)?;
     settings.save()?;
     let agent = Agent::build(config).await?;
-    node::serve(settings, None, agent, started_at, ready).await
+    // `pintle check` is about nodes.
+    node::serve(settings, None, agent, started_at, ready, |_| Vec::new()).await
 }

@@ -14,6 +14,7 @@ mod flush;
 mod last_start;
 mod notify;
 mod start_flags;
+mod sudo;
 mod table;
 mod telemetry;
 mod version;
@@ -173,7 +174,9 @@ fn run(cli: Cli) -> Result<()> {
         Command::Up(up) => {
             need_root("up", "a node creates namespaces, cgroups and BPF programs")?;
             if up.systemd {
-                return systemd::server(&cli.instance, *up);
+                systemd::server(&cli.instance, *up)?;
+                check::warn_of_unit(&cli.instance);
+                return Ok(());
             }
             let joins = up.join.is_some() && up.token.is_some();
             start_node(&cli.instance, Start::Server(up), joins)
@@ -184,7 +187,9 @@ fn run(cli: Cli) -> Result<()> {
                 "a node creates namespaces, cgroups and BPF programs",
             )?;
             if agent.systemd {
-                return systemd::agent(&cli.instance, *agent);
+                systemd::agent(&cli.instance, *agent)?;
+                check::warn_of_unit(&cli.instance);
+                return Ok(());
             }
             let joins = agent.join.is_some() && agent.token.is_some();
             start_node(&cli.instance, Start::Agent(agent), joins)
@@ -343,7 +348,7 @@ fn need_root(command: &str, why: &str) -> Result<()> {
     if nix::unistd::geteuid().is_root() {
         return Ok(());
     }
-    bail!("must run as root: {why}; try `sudo pintle {command}`")
+    bail!("must run as root: {why}; try `{}`", sudo::hint(command))
 }
 
 /// For a node: few threads, since an idle one must cost nothing.

@@ -31,6 +31,9 @@ use crate::{admin, components, erase, notify, start_flags, waiting};
 /// How long the next part may take to end after a signal.
 const DRAIN: Duration = Duration::from_secs(10);
 
+/// How long a Ready node waits for the checks of its host, which run beside the start.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// How long an instance that is ending may take to let go of its run directory.
 const HANDOVER: Duration = Duration::from_secs(2);
 /// How long if it does not answer any more: before the kernel lets go of what a killed process had,
@@ -128,6 +131,9 @@ impl RunDir {
     }
 }
 
+/// Returns the problems of the host, which are printed before `ready`. It may block.
+type HostCheck = fn(Settings) -> Vec<String>;
+
 /// Runs the parts until a signal or `pintle down`.
 pub(crate) async fn serve(
     settings: Settings,
@@ -135,6 +141,7 @@ pub(crate) async fn serve(
     agent: Agent,
     started_at: SystemTime,
     ready: notify::Ready,
+    check: HostCheck,
 ) -> Result<()> {
     erase::finish(&settings.data_dir)?;
     // A stalled disk blocks the agent's threads. The control plane and the admin socket must then report it.
@@ -146,6 +153,7 @@ pub(crate) async fn serve(
         runtime.handle(),
         started_at,
         ready,
+        check,
     )
     .await;
     tokio::task::spawn_blocking(move || drop(runtime)).await?;
@@ -159,6 +167,7 @@ async fn supervise(
     agent_runtime: &tokio::runtime::Handle,
     started_at: SystemTime,
     ready: notify::Ready,
+    check: HostCheck,
 ) -> Result<()> {
     let shutdown = CancellationToken::new();
     let server = control_plane.as_ref().map(|it| it.server.clone());
@@ -179,6 +188,8 @@ async fn supervise(
     }
     let mut node_ready = agent.ready();
     let delays = report_delays(running.clone(), ready);
+    let checked = settings.clone();
+    let warnings = tokio::task::spawn_blocking(move || check(checked));
     // The node may be Ready through another server first.
     let all_ready = async {
         if let Some(server) = &server {
@@ -189,6 +200,10 @@ async fn supervise(
             && let Err(warning) = control_plane.wait_for_api_address().await
         {
             ready.warn(&warning);
+        }
+        match timeout(CHECK_TIMEOUT, warnings).await {
+            Ok(Ok(warnings)) => warnings.iter().for_each(|warning| ready.warn(warning)),
+            _ => ready.warn("the checks of this host did not finish; run `pintle check`"),
         }
         waited
     };

@@ -157,6 +157,22 @@ pub(crate) fn print_checks(checks: &[Check]) -> Result<()> {
     Ok(())
 }
 
+/// A check and its hint in one line.
+pub(crate) fn line(check: &Check) -> String {
+    let hint = if check.hint.is_empty() {
+        ""
+    } else {
+        "; hint: "
+    };
+    let line = format!(
+        "{}: {}{hint}{}",
+        label(&check.name),
+        check.detail,
+        check.hint
+    );
+    line.replace('\n', " ")
+}
+
 pub(crate) fn checks_json(checks: &[Check]) -> Vec<serde_json::Value> {
     checks
         .iter()

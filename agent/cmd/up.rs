@@ -20,7 +20,7 @@ use crate::config::{self, Settings};
 use crate::flags::Instance;
 use crate::node::{self, RunDir};
 use crate::server::{Launch, address, control_plane_config};
-use crate::{addresses, clock, identity, join_server, notify, ranges};
+use crate::{addresses, check, clock, identity, join_server, notify, ranges};
 
 /// Runs until a signal or `pintle down`.
 pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Result<()> {
@@ -123,7 +123,15 @@ pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Res
         last_ip::forget(&data_dir.join("agent")).context("failed to drop the stored node IP")?;
     }
     let agent = Agent::build(agent_config(&settings, &config, host.cgroup_root)?).await?;
-    node::serve(settings, Some(launch), agent, started_at, ready).await
+    node::serve(
+        settings,
+        Some(launch),
+        agent,
+        started_at,
+        ready,
+        check::warnings,
+    )
+    .await
 }
 
 /// Otherwise the node may not start before the cluster has accepted the settings.

@@ -100,10 +100,33 @@ fn it_changes_nothing_and_knows_a_running_node() {
 }
 
 #[test]
+fn a_start_prints_the_harmful_checks_with_their_hints() {
+    let Some(mut node) = Node::prepare("") else {
+        return;
+    };
+    let _vxlan = UdpSocket::bind("0.0.0.0:8472").unwrap();
+    shell(&node, "iptables-nft -A INPUT -p udp --dport 53 -j DROP");
+    let report = check(&node, "");
+    let hint = report.has("firewall", "degraded", "pod DNS is dropped");
+    node.up();
+    node.wait("the end of the start", |node| {
+        node.log().contains("node is Ready")
+    });
+    let log = node.log();
+    for words in ["pod DNS is dropped", hint, "UDP 8472 (VXLAN) is in use by"] {
+        assert!(log.contains(words), "{words}: {log}");
+    }
+    assert!(!log.contains("CIDRs: "), "{log}");
+}
+
+#[test]
 fn it_names_each_fault_and_its_hints_open_the_firewall() {
     let Some(node) = Node::prepare("") else {
         return;
     };
+    if !pintle_needs::programs(&["iptables"]) {
+        return;
+    }
     let _api = TcpListener::bind("0.0.0.0:6443").unwrap();
     let _vxlan = UdpSocket::bind("0.0.0.0:8472").unwrap();
     shell(

@@ -71,7 +71,8 @@ fn not_root() {
             .gid(NOBODY)
             .output()
             .expect("pintle runs");
-        nowhere.assert_refused(&output, &["root", &format!("sudo pintle {command}")]);
+        let hint = format!("`sudo {} {command}`", binary.display());
+        nowhere.assert_refused(&output, &["root", &hint]);
     }
     let data = nowhere.0.path().join("data");
     fs::create_dir(&data).expect("created");

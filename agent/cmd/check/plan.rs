@@ -39,6 +39,8 @@ pub(super) struct Plan {
     is_running: bool,
     /// The caller may not read the data directory.
     is_hidden: bool,
+    /// The node is starting, and wants to know only what is certain to harm it.
+    is_starting: bool,
 }
 
 impl Plan {
@@ -135,7 +137,22 @@ impl Plan {
             file,
             is_running: running.is_some(),
             is_hidden: unreadable == Some(ErrorKind::PermissionDenied),
+            is_starting: false,
         })
+    }
+
+    /// The start that this process is making.
+    pub(super) fn of_start(settings: Settings) -> Self {
+        let membership = Membership::load(&settings.data_dir.join("agent")).unwrap_or_default();
+        Self {
+            settings,
+            cluster: Cluster::Stored,
+            server: membership.and_then(|membership| membership.joined_at.parse().ok()),
+            file: None,
+            is_running: true,
+            is_hidden: false,
+            is_starting: true,
+        }
     }
 
     /// The line that says what was checked.
@@ -168,7 +185,7 @@ impl Plan {
         let is_new = self.cluster == Cluster::New && self.settings.datastore.is_none();
         match self.settings.cluster.as_ref().and_then(setting) {
             Some(true) => Health::Degraded,
-            _ if is_new && !self.is_hidden => Health::Ok,
+            _ if self.is_starting || is_new && !self.is_hidden => Health::Ok,
             _ => Health::Unspecified,
         }
     }

@@ -62,7 +62,7 @@ pub(crate) fn features(has_netkit: Option<bool>) -> Vec<Check> {
 
 /// Probes for a node that need not run. `without_wireguard` is the health of a kernel that lacks it.
 pub fn probe(pods: ClusterCidr, connects_pods: bool, without_wireguard: Health) -> Vec<Check> {
-    let mut checks = vec![programs(pods.v6.is_some())];
+    let mut checks = Vec::new();
     if pods.v6.is_some() && !crate::network::has_ipv6() {
         let detail = "the pod CIDR is dual-stack, but the kernel has no IPv6".to_owned();
         checks.push(check(
@@ -93,7 +93,8 @@ pub fn probe(pods: ClusterCidr, connects_pods: bool, without_wireguard: Health) 
     checks
 }
 
-fn programs(dual_stack: bool) -> Check {
+/// Whether the verifier accepts the BPF programs.
+pub fn programs(dual_stack: bool) -> Check {
     let Err(error) = probe_programs(dual_stack) else {
         return check(
             "programs",
