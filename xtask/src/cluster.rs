@@ -235,5 +235,5 @@ pub(crate) fn need_root() -> Result<()> {
     if is_root() {
         return Ok(());
     }
-    bail!("a cluster is made of network namespaces, which needs root: sudo cargo xtask cluster …")
+    bail!("a cluster is made of network namespaces, which needs root")
 }

@@ -28,6 +28,9 @@ const PROTOS: [&str; 12] = [
     "etcd/rpc.proto",
 ];
 
+/// The output of [`descriptors`].
+const DESCRIPTORS: &str = "tests/programs/ceph/protocols.pb";
+
 /// Sources that are compiled into one directory.
 struct Target {
     directory: &'static str,
@@ -56,7 +59,8 @@ pub(crate) fn run(workspace: &Path) -> Result<()> {
     for (file, text) in wire::generate(workspace)? {
         std::fs::write(&file, text).with_context(|| format!("writing {}", file.display()))?;
     }
-    Ok(())
+    std::fs::write(workspace.join(DESCRIPTORS), descriptors(workspace)?)
+        .with_context(|| format!("failed to write {DESCRIPTORS}"))
 }
 
 /// Fails when the committed code is not what its sources give.
@@ -75,7 +79,7 @@ pub(crate) fn check(workspace: &Path) -> Result<()> {
     for (committed, want) in wire::generate(workspace)? {
         is_fresh(&committed, want.as_bytes())?;
     }
-    Ok(())
+    is_fresh(&workspace.join(DESCRIPTORS), &descriptors(workspace)?)
 }
 
 #[cfg(test)]
@@ -88,6 +92,13 @@ fn is_fresh(committed: &Path, want: &[u8]) -> Result<()> {
         committed.display()
     );
     Ok(())
+}
+
+/// The descriptors of CSI and of plugin registration, which save the test's Ceph driver a code generator.
+fn descriptors(workspace: &Path) -> Result<Vec<u8>> {
+    let mut compiler = protox::Compiler::new([workspace.join("proto/proto")])?;
+    compiler.open_files(["csi.proto", "registration.proto"])?;
+    Ok(compiler.encode_file_descriptor_set())
 }
 
 fn generate(workspace: &Path, target: &Target, out: &Path) -> Result<()> {

@@ -11,10 +11,12 @@
 
 mod alerts;
 mod bench;
+mod budget;
 mod build;
 mod build_ebpf;
 mod chaos;
 mod cluster;
+#[cfg(any(test, feature = "codegen"))]
 mod codegen;
 mod conformance;
 mod demo;
@@ -30,6 +32,7 @@ mod objects;
 mod operators;
 mod oracle;
 mod peers;
+mod preflight;
 mod programs;
 mod released;
 mod setup;
@@ -172,6 +175,8 @@ enum Task {
         #[arg(long, value_name = "FILE")]
         pintle: Option<PathBuf>,
     },
+    /// Fail if a crate's code or a share of the test run has outgrown xtask/budget.yaml
+    Budget(budget::Options),
     /// Build a release for the upgrade tests and print its path
     #[command(hide = true)]
     Released {
@@ -179,10 +184,37 @@ enum Task {
         #[arg(default_value = released::LAST.version)]
         version: String,
     },
+    /// What sudo runs for a task that needs root
+    #[command(hide = true)]
+    AsRoot {
+        /// The file with the user's environment
+        environment: PathBuf,
+        #[arg(last = true)]
+        task: Vec<std::ffi::OsString>,
+    },
     /// Check the house rules: arrows between crates, file length, module docs
     Tidy,
     /// Regenerate the gRPC code from proto/proto/*.proto and the field numbers of protobuf bodies
     Codegen,
+}
+
+impl Task {
+    /// Whether it always does. The demo and the tests ask for root themselves.
+    fn needs_root(&self) -> bool {
+        match self {
+            Self::Bench { bench } => !matches!(bench, Bench::NetLoad(_) | Bench::Store { .. }),
+            Self::Vm { systemd, .. } => systemd.is_some(),
+            Self::Conformance(_)
+            | Self::Oracle(_)
+            | Self::Import { .. }
+            | Self::Judge(_)
+            | Self::Programs(_)
+            | Self::Cluster { .. }
+            | Self::Chaos(_)
+            | Self::Layout { .. } => true,
+            _ => false,
+        }
+    }
 }
 
 #[derive(Subcommand)]
@@ -347,8 +379,12 @@ fn main() -> ExitCode {
 
 fn run(task: Task) -> Result<()> {
     let workspace = workspace();
+    if task.needs_root() {
+        preflight::become_root("this task")?;
+    }
     match task {
         Task::Setup => setup::run_test_setup(&workspace),
+        Task::Budget(options) => budget::run(&workspace, &options),
         Task::BuildEbpf => build_ebpf::run(&workspace),
         Task::Build => build::run_build(&workspace).map(drop),
         Task::Demo { release } => demo::run_demo(&workspace, release),
@@ -538,8 +574,16 @@ fn run(task: Task) -> Result<()> {
             };
             released::binary(&workspace, &release).map(|path| println!("{}", path.display()))
         }
+        Task::AsRoot { environment, task } => preflight::root::run(&workspace, &environment, &task),
         Task::Tidy => tidy::run(&workspace),
+        #[cfg(any(test, feature = "codegen"))]
         Task::Codegen => codegen::run(&workspace),
+        #[cfg(not(any(test, feature = "codegen")))]
+        Task::Codegen => command::run(
+            preflight::cargo()
+                .args(["run", "--package=xtask", "--features=codegen", "codegen"])
+                .current_dir(workspace),
+        ),
     }
 }
 

@@ -84,7 +84,7 @@ create_volumes() {
 start_drivers() {
   local name
   kubectl label nodes vm1 vm2 example.com/vm=true
-  kubectl create configmap csi --from-file "$SOURCE/driver.py" --from-file "$SOURCE/attacher.py" --from-file protocols.pb
+  kubectl create configmap csi --from-file "$SOURCE/driver.py" --from-file "$SOURCE/attacher.py" --from-file "$SOURCE/protocols.pb"
   template csi.yaml | kubectl apply -f -
   for name in vm1 vm2; do eventually prints 2 drivers_on $name; done
 }

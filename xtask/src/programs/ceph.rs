@@ -96,15 +96,7 @@ pub(super) fn run(
     script.set("PINTLE_RUN_DIR", &server.run_dir);
     let run_dirs = cluster.nodes.iter().map(|it| &it.run_dir);
     script.set("RUN_DIRS", std::env::join_paths(run_dirs)?);
-    fs::write(script.home.join("protocols.pb"), protocols(workspace)?)?;
     script.run(SCRIPT_TIMEOUT, is_kept, || serve(&listener, &mut vms))
-}
-
-/// The descriptors of CSI and of plugin registration, which save the driver a code generator.
-fn protocols(workspace: &Path) -> Result<Vec<u8>> {
-    let mut compiler = protox::Compiler::new([workspace.join("proto/proto")])?;
-    compiler.open_files(["csi.proto", "registration.proto"])?;
-    Ok(compiler.encode_file_descriptor_set())
 }
 
 /// Responds to a request, if one is waiting.

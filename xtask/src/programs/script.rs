@@ -3,7 +3,7 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -22,8 +22,6 @@ pub(super) struct Script<'a> {
     cluster: &'a Cluster,
     /// Bash on the first node, with the script's environment.
     bash: Command,
-    /// The working directory, which starts empty.
-    pub(super) home: PathBuf,
     pub(super) why_interval: Duration,
 }
 
@@ -48,7 +46,6 @@ impl<'a> Script<'a> {
             program,
             cluster,
             bash,
-            home,
             why_interval: WHY_BUDGET,
         })
     }
