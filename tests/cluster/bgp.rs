@@ -49,7 +49,7 @@ struct Site {
 impl Site {
     /// A server that peers in the family of `like`, and a Service without backends.
     fn new(daemon: Daemon, like: &str, asn: u32, announce: &Value) -> Option<Self> {
-        let lan = lan()?;
+        let lan = lan().filter(|_| pintle_needs::installed("BIRD and FRR", "tools/routers"))?;
         let nics = [0, 1].map(|link| Nic {
             gateways: Vec::new(),
             ..Nic::dual_stack(link, 254)

@@ -112,6 +112,9 @@ fn assert_verified(first: &Node) {
 #[test]
 fn a_rotation_revokes_the_old_credentials_and_keeps_the_worker() {
     let Some(lan) = lan() else { return };
+    if !pintle_needs::programs(&["openssl"]) {
+        return;
+    }
     let (servers, _worker) = start(&lan, 1);
     let server = &servers[0];
     server.kubectl("create secret generic kept --from-literal=a=b");

@@ -9,7 +9,7 @@ use pintle_lab::{Machine, Netns, Nic};
 use serde_json::{Value, json};
 
 use crate::harness::maps;
-use crate::harness::node::{Node, cni_plugins, lan, run};
+use crate::harness::node::{Node, cni_plugins, has_cni_plugins, lan, run};
 use crate::network_policy::tcp;
 use crate::second_networks::{await_event, install, reaches, ready};
 
@@ -65,7 +65,9 @@ fn calls(node: &Node, pod: &str) -> Vec<String> {
 
 #[test]
 fn a_meshs_plugin_runs_after_the_pod_network_also_after_a_reboot() {
-    let Some(lan) = lan() else { return };
+    let Some(lan) = lan().filter(|_| has_cni_plugins()) else {
+        return;
+    };
     let machine = Machine::on(&lan, "server1", [Nic::new(0, 1)]).unwrap();
     let mut node = Node::on(machine, "");
     let (list, bins) = (

@@ -7,7 +7,7 @@ use std::process::Command;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::harness::node::{Node, cni_plugins, lan, run, text};
+use crate::harness::node::{Node, cni_plugins, has_cni_plugins, lan, run, text};
 use crate::joining::page;
 
 /// Address and hardware address that a pod asks for; the address is of the node's range.
@@ -79,7 +79,9 @@ fn files(folder: &Path) -> Vec<String> {
 
 #[test]
 fn pods_are_connected_by_the_plugins_of_a_cni_network() {
-    let Some(lan) = lan() else { return };
+    let Some(lan) = lan().filter(|_| has_cni_plugins()) else {
+        return;
+    };
     let mut server = Node::prepare_server(&lan, 1, "");
     let settings = format!(
         "podNetwork: cni\ncniConfDir: {}\ncniBinDirs: [{}]\n",

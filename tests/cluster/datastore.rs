@@ -57,7 +57,7 @@ fn a_server_restarts_without_its_etcd() {
 #[test]
 fn two_servers_share_an_etcd() {
     if Command::new(etcd()).arg("--version").output().is_err() {
-        println!("skipped: needs etcd (Debian: etcd-server)");
+        pintle_needs::skip("needs etcd (Debian: etcd-server)");
         return;
     }
     let Some(lan) = lan() else { return };

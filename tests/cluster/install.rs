@@ -203,6 +203,9 @@ fn the_rpm_restarts_the_units_at_an_upgrade_and_stops_them_at_removal() {
 #[test]
 fn the_script_refuses_bad_input_and_changes_nothing() {
     let Some(lan) = lan() else { return };
+    if !pintle_needs::programs(&["busybox"]) {
+        return;
+    }
     let root = Root::with_shell(&lan, 1);
     let mut foreign = fs::read(root.path("bin/busybox")).unwrap();
     // `e_machine`: RISC-V.
@@ -250,6 +253,9 @@ fn the_script_refuses_bad_input_and_changes_nothing() {
 #[test]
 fn the_next_run_removes_what_a_killed_one_left() {
     let Some(lan) = lan() else { return };
+    if !pintle_needs::programs(&["busybox"]) {
+        return;
+    }
     let root = Root::with_shell(&lan, 1);
     let listener = root
         .machine

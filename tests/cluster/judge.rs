@@ -2,18 +2,21 @@
 
 use std::process::Command;
 
-use pintle_lab::{command, root_or_skip, tools};
+use pintle_lab::{command, tools};
 
-use crate::harness::node::pintle_binary;
+use crate::harness::node::{can_run_nodes, has_cni_plugins, pintle_binary};
 
 fn judge(name: &str, options: &str) {
-    let Some(()) = root_or_skip() else { return };
+    let Some(()) = can_run_nodes() else { return };
     let target = tools::target_dir();
     if !target
         .join("tools/kubernetes-server/bin/kube-proxy")
         .exists()
     {
-        println!("skipped: no kube-proxy");
+        pintle_needs::skip("no kube-proxy; install micromamba and run `cargo xtask setup`");
+        return;
+    }
+    if !(has_cni_plugins() && pintle_needs::installed("xtask", "debug/xtask")) {
         return;
     }
     let mut xtask = Command::new(target.join("debug/xtask"));

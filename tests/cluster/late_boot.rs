@@ -149,6 +149,9 @@ fn a_single_server_reports_an_implausible_clock() {
     let Some(mut node) = Node::prepare("") else {
         return;
     };
+    if !pintle_needs::programs(&["faketime"]) {
+        return;
+    }
     node.machine_mut().set_clock(-30 * 365 * 86_400).unwrap();
     node.up();
     reports(&node, "implausible time");

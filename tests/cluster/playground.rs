@@ -5,7 +5,7 @@ use std::process::Command;
 
 use pintle_lab::{cgroup, tools};
 
-use crate::harness::node::{pintle_binary, run, target_dir, traces_of, workspace};
+use crate::harness::node::{can_run_nodes, pintle_binary, run, target_dir, traces_of, workspace};
 
 /// The machines that the test asks for.
 const MACHINES: [&str; 5] = ["agent-1", "agent-2", "server-1", "server-2", "server-3"];
@@ -56,12 +56,12 @@ fn traces(dir: &Path) -> Vec<String> {
 
 #[test]
 fn a_cluster_to_play_with_comes_and_goes() {
-    let Some(()) = pintle_lab::root_or_skip() else {
+    let Some(()) = can_run_nodes() else {
         return;
     };
     let dir = target_dir().join("cluster");
     if dir.exists() {
-        println!("skipped: there is such a cluster already, and somebody may need it");
+        pintle_needs::skip("there is such a cluster already, and somebody may need it");
         return;
     }
     let _end = End;

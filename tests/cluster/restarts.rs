@@ -198,6 +198,9 @@ fn a_cluster_outlives_a_wrong_clock_at_its_first_start() {
         let Some(mut node) = Node::prepare("") else {
             return;
         };
+        if !pintle_needs::programs(&["faketime"]) {
+            return;
+        }
         node.machine_mut().set_clock(offset).unwrap();
         node.up();
         says(&node.kubectl_fails("get nodes"), "x509");
@@ -216,6 +219,9 @@ fn a_cluster_outlives_a_wrong_clock_at_its_first_start() {
 #[ignore = "full: waits for several checks of the certificates"]
 fn a_server_reports_a_clock_that_disagrees_with_the_others() {
     let Some(lan) = lan() else { return };
+    if !pintle_needs::programs(&["faketime"]) {
+        return;
+    }
     let [first, _second, mut third] = cluster(&lan).servers(3).up();
     third.signal(Signal::SIGKILL);
     third.machine_mut().set_clock(-20 * YEAR).unwrap();

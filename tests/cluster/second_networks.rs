@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::harness::dns::CLUSTER_DNS;
 use crate::harness::http;
 use crate::harness::maps;
-use crate::harness::node::{Node, cni_plugins, lan, run, text};
+use crate::harness::node::{Node, cni_plugins, has_cni_plugins, lan, run, text};
 use crate::network_policy::tcp;
 use crate::services::place_of;
 
@@ -147,7 +147,9 @@ pub(crate) fn install(server: &Node, name: &str, script: &str) {
 
 #[test]
 fn a_macvlan_pod_is_reached_from_the_lan_also_after_a_reboot() {
-    let Some(lan) = lan() else { return };
+    let Some(lan) = lan().filter(|_| has_cni_plugins()) else {
+        return;
+    };
     let (mut server, client) = prepare(&lan);
     start(&mut server);
     // With one address, a leaked lease would keep the pod from starting again.
@@ -190,7 +192,9 @@ fn echoes(client: &UdpSocket, to: &str) -> bool {
 
 #[test]
 fn a_shared_network_serves_udp_and_takes_no_address_of_the_cluster() {
-    let Some(lan) = lan() else { return };
+    let Some(lan) = lan().filter(|_| has_cni_plugins()) else {
+        return;
+    };
     let (mut server, client) = prepare(&lan);
     start(&mut server);
     let host = server.machine().netns();
@@ -270,7 +274,9 @@ fn a_shared_network_serves_udp_and_takes_no_address_of_the_cluster() {
 #[test]
 #[ignore = "full: restarts a node"]
 fn the_primary_network_keeps_services_dns_and_policies() {
-    let Some(lan) = lan() else { return };
+    let Some(lan) = lan().filter(|_| has_cni_plugins()) else {
+        return;
+    };
     let (mut server, client) = prepare(&lan);
     start(&mut server);
     let (client, mac) = (client.netns(), "02:00:00:00:00:50");
@@ -365,7 +371,9 @@ fn the_primary_network_keeps_services_dns_and_policies() {
 #[test]
 #[ignore = "full: waits for retries"]
 fn a_pod_never_starts_without_its_interfaces() {
-    let Some(lan) = lan() else { return };
+    let Some(lan) = lan().filter(|_| has_cni_plugins()) else {
+        return;
+    };
     let (mut server, _client) = prepare(&lan);
     start(&mut server);
     let good = [macvlan(&server, 120)];
@@ -450,7 +458,9 @@ fn a_pod_never_starts_without_its_interfaces() {
 #[test]
 #[ignore = "full: waits for a hung plugin"]
 fn hung_plugins_and_crashes_leak_nothing() {
-    let Some(lan) = lan() else { return };
+    let Some(lan) = lan().filter(|_| has_cni_plugins()) else {
+        return;
+    };
     let (mut server, _client) = prepare(&lan);
     start(&mut server);
     // Stops before or after the real plugin while a file names that point.
@@ -519,7 +529,9 @@ fn hung_plugins_and_crashes_leak_nothing() {
 #[test]
 #[ignore = "full: waits for a DHCP lease"]
 fn dhcp_gives_an_address_and_a_gateway() {
-    let Some(lan) = lan() else { return };
+    let Some(lan) = lan().filter(|_| has_cni_plugins()) else {
+        return;
+    };
     let (mut server, router) = prepare(&lan);
     start(&mut server);
     let [config, leases, pid, socket] =
@@ -557,7 +569,9 @@ fn dhcp_gives_an_address_and_a_gateway() {
 #[test]
 #[ignore = "full: starts a node"]
 fn a_cni_primary_network_works_and_multus_is_left_alone() {
-    let Some(lan) = lan() else { return };
+    let Some(lan) = lan().filter(|_| has_cni_plugins()) else {
+        return;
+    };
     let (mut server, client) = prepare(&lan);
     let directory = server.path("net.d");
     let ipam = json!({"type": "host-local", "dataDir": server.path("leases"), "routes": [{"dst": "0.0.0.0/0"}]});

@@ -535,6 +535,9 @@ fn end(nodes: [Node; 2]) {
 #[test]
 fn node_ports_and_external_addresses_are_reached_from_outside() {
     let Some(lan) = lan() else { return };
+    if !pintle_needs::programs(&["ethtool"]) {
+        return;
+    }
     let nodes = start(&lan);
     let client = Node::prepare_on(&lan, "client", 9, "");
     let [server, other] = &nodes;

@@ -1,4 +1,4 @@
-//! etcd's own client, Debian's `etcdctl` 3.4, with the administrator's certificate.
+//! etcd's own client, `etcdctl` 3.4 or 3.5, with the administrator's certificate.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -7,11 +7,7 @@ use super::node::Node;
 
 /// Whether there is one; prints why a test is skipped.
 pub fn is_there() -> bool {
-    let is_there = Command::new("etcdctl").arg("version").output().is_ok();
-    if !is_there {
-        println!("skipped: needs etcdctl (Debian: etcd-client)");
-    }
-    is_there
+    pintle_needs::programs(&["etcdctl"])
 }
 
 /// `etcdctl` for a server at this URL, with the [`credentials`] of the node; the line's words are

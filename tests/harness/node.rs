@@ -2,7 +2,7 @@
 //!
 //! The calling thread itself moves into the namespace and the whole test process into the
 //! cgroup: what it starts and the sockets it opens are then "on the node". Each test therefore
-//! needs a process of its own, as nextest gives it (or `cargo test -- --test-threads=1`).
+//! needs a process of its own, which [`can_run_nodes`] gives it.
 //!
 //! In a VM, the node can instead be the machine's [`installed`] one.
 
@@ -30,9 +30,16 @@ pub const PATIENCE: Duration = Wait::TIMEOUT;
 /// The images of tests/manifests/web.yaml and its rollout, and a client.
 pub const DEMO_IMAGES: [&str; 3] = ["nginx-1.27", "nginx-1.28", "busybox-1.36"];
 
+/// Without root, kubectl or the images, reports that the test is skipped and returns `None`.
+pub fn can_run_nodes() -> Option<()> {
+    root_or_skip()?;
+    let has_image = |archive| pintle_needs::installed("the test images", archive);
+    (tools::has_kubectl() && archives(&DEMO_IMAGES).iter().all(has_image)).then_some(())
+}
+
 /// A LAN without machines; `None` (and a printed reason) where there can be none.
 pub fn lan() -> Option<Lan> {
-    root_or_skip().map(|()| Lan::new().unwrap())
+    can_run_nodes().map(|()| Lan::new().unwrap())
 }
 
 /// Describes a cluster of the binary under test.
@@ -139,7 +146,7 @@ impl Node {
             let site = Site::Installed(installed::prepare(), config.to_owned());
             return Some(Self::new(site));
         }
-        root_or_skip()?;
+        can_run_nodes()?;
         let machine = Machine::new("node1").unwrap();
         // A node needs an address of its own; the bridge has no port but those of peers.
         let network = "link add up0 up type bridge
@@ -755,6 +762,12 @@ pub fn kube_apiserver() -> PathBuf {
 /// Debian's CNI plugins, which `cargo xtask setup` unpacks.
 pub fn cni_plugins() -> PathBuf {
     target_dir().join("tools/containernetworking-plugins/usr/lib/cni")
+}
+
+/// Whether there are [`cni_plugins`], and the iptables that they run. If not, reports that the test is skipped.
+pub fn has_cni_plugins() -> bool {
+    pintle_needs::installed("the CNI plugins", cni_plugins())
+        && pintle_needs::programs(&["iptables"])
 }
 
 /// Runs a command that must succeed and gives its output.

@@ -82,7 +82,7 @@ fn pods(node: &Node) -> Vec<String> {
 fn a_cluster_lives_in_an_etcd() {
     for program in [etcd().as_os_str(), "etcdctl".as_ref()] {
         if Command::new(program).arg("--version").output().is_err() {
-            println!("skipped: needs {program:?} (Debian: etcd-server, etcd-client)");
+            pintle_needs::skip("needs etcd and etcdctl (Debian: etcd-server, etcd-client)");
             return;
         }
     }

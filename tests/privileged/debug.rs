@@ -12,6 +12,9 @@ const DEBUG: &str = "debug --quiet --image=busybox:1.36";
 
 /// A node with a running pod `app`, which has a claim that it does not mount.
 fn start() -> Option<Node> {
+    if !pintle_needs::programs(&["script"]) {
+        return None;
+    }
     let node = Node::start()?;
 
     node.import_busybox();

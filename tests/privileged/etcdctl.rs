@@ -224,7 +224,7 @@ fn snapshots(node: &Node) {
     assert!(keys > 12, "{status}");
 
     if Command::new(etcd()).arg("--version").output().is_err() {
-        println!("skipped: restoring needs etcd (Debian: etcd-server)");
+        pintle_needs::skip("restoring needs etcd (Debian: etcd-server)");
         return;
     }
     let peer = "http://127.0.0.1:2391";

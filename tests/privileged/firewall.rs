@@ -39,6 +39,9 @@ fn trace(node: &Node, to: &str) -> (bool, String) {
 
 #[test]
 fn a_blocking_chain_is_named_and_a_flushed_table_comes_back() {
+    if !pintle_needs::programs(&["iptables"]) {
+        return;
+    }
     let Some(node) = Node::start() else { return };
     node.enter();
     node.import_busybox();

@@ -44,6 +44,9 @@ fn web_yaml_becomes_reachable_and_lives() {
 /// The oldest client Pintle promises to serve.
 #[test]
 fn web_yaml_becomes_reachable_and_lives_with_kubectl_1_20() {
+    if !pintle_needs::installed("kubectl 1.20", debian_kubectl()) {
+        return;
+    }
     if let Some(mut node) = Node::start() {
         node.use_kubectl(debian_kubectl());
         let version = node.kubectl("version");

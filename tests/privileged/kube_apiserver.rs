@@ -55,7 +55,10 @@ type: Normal
 fn a_kube_apiserver_runs_on_the_store() {
     let program = node::kube_apiserver();
     if Command::new(&program).arg("--version").output().is_err() {
-        println!("skipped: no {}", program.display());
+        pintle_needs::skip("no kube-apiserver; install micromamba and run `cargo xtask setup`");
+        return;
+    }
+    if !pintle_needs::programs(&["etcdctl", "openssl"]) {
         return;
     }
     let Some(mut node) = Node::start_with(etcdctl::CONFIG) else {

@@ -203,7 +203,7 @@ fn the_series_of_kubernetes_components_follow_a_pod() {
 fn prometheus_discovers_and_scrapes_the_api_the_node_and_a_pod() {
     let binary = target_dir().join("tools/prometheus/bin/prometheus");
     if !binary.exists() {
-        println!("skipped: no {}", binary.display());
+        pintle_needs::skip(&format!("no {}", binary.display()));
         return;
     }
     let Some(node) = start("kubeletPort: 10250\n") else {

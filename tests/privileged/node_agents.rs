@@ -38,6 +38,9 @@ fn agent(node: &Node, name: &str, mut mount: Value, privileged: bool) {
 
 #[test]
 fn a_node_agent_sees_a_pod_as_under_the_kubelet_and_runc() {
+    if !pintle_needs::programs(&["bpftool"]) {
+        return;
+    }
     let Some(node) = start() else { return };
     agent(&node, "handler", json!({}), false);
     agent(&node, "reader", json!({"readOnly": true}), false);

@@ -40,7 +40,7 @@ fn start_with_kopf_image() -> Option<Node> {
 fn traefik_routes_by_its_custom_resources() {
     let binary = target_dir().join("tools/traefik/bin/traefik");
     if !binary.exists() {
-        println!("skipped: no {}", binary.display());
+        pintle_needs::skip(&format!("no {}", binary.display()));
         return;
     }
     let Some(node) = Node::start() else { return };
@@ -100,7 +100,7 @@ fn traefik_routes_by_its_custom_resources() {
 fn the_bundled_traefik_serves_http_and_https() {
     let binary = target_dir().join("tools/traefik/bin/traefik");
     if !binary.exists() {
-        println!("skipped: no {}", binary.display());
+        pintle_needs::skip(&format!("no {}", binary.display()));
         return;
     }
     let config =

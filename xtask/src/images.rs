@@ -1,4 +1,4 @@
-//! `cargo xtask images`: the demo's images as OCI archives, made from Debian packages.
+//! `cargo xtask images`: the demo's images as OCI archives, made from packages of Debian 12.
 //!
 //! They stand in for the images of the same names where no registry can be reached: the
 //! programs are Debian's real nginx and busybox. Two tags of nginx differ in the page they
@@ -78,10 +78,10 @@ pub(crate) fn run(workspace: &Path) -> Result<Vec<PathBuf>> {
     RECIPES.iter().map(build).collect()
 }
 
-/// The same for arm64, without the second nginx. `apt` has the options of [`setup::foreign`].
-pub(crate) fn for_arm64(workspace: &Path, apt: &[String]) -> Result<Vec<PathBuf>> {
+/// The same for arm64, without the second nginx.
+pub(crate) fn for_arm64(workspace: &Path) -> Result<Vec<PathBuf>> {
     let [nginx, _, busybox] = &RECIPES;
-    let build = |recipe| cached(workspace, recipe, Arch::Arm64, apt);
+    let build = |recipe| cached(workspace, recipe, Arch::Arm64);
     [nginx, busybox].into_iter().map(build).collect()
 }
 
@@ -98,13 +98,13 @@ pub(crate) fn busybox(workspace: &Path) -> Result<PathBuf> {
 
 /// The path of an image's archive, which is built on first use.
 pub(crate) fn build_if_missing(workspace: &Path, recipe: &Recipe) -> Result<PathBuf> {
-    cached(workspace, recipe, Arch::HOST, &[])
+    cached(workspace, recipe, Arch::HOST)
 }
 
 /// The same for an image that is too large for target/images, all of which the demo and the tests import.
 pub(crate) fn build_into(workspace: &Path, recipe: &Recipe, dir: &Path) -> Result<PathBuf> {
     let debs = crate::target_dir(workspace).join("debs");
-    cached_in(workspace, recipe, Arch::HOST, &[], dir, &debs)
+    cached_in(workspace, recipe, Arch::HOST, dir, &debs)
 }
 
 /// The path of the archive of `NAME:1`, an image of one static program in its root directory. It is built on first use.
@@ -137,21 +137,20 @@ pub(crate) fn of_program(
     Ok(path)
 }
 
-fn cached(workspace: &Path, recipe: &Recipe, arch: Arch, apt: &[String]) -> Result<PathBuf> {
+fn cached(workspace: &Path, recipe: &Recipe, arch: Arch) -> Result<PathBuf> {
     let target = crate::target_dir(workspace);
     let (mut out, mut debs) = (target.join("images"), target.join("debs"));
     if arch != Arch::HOST {
         out.set_file_name(format!("images-{}", arch.debian()));
         debs.push(arch.debian());
     }
-    cached_in(workspace, recipe, arch, apt, &out, &debs)
+    cached_in(workspace, recipe, arch, &out, &debs)
 }
 
 fn cached_in(
     workspace: &Path,
     recipe: &Recipe,
     arch: Arch,
-    apt: &[String],
     out: &Path,
     debs: &Path,
 ) -> Result<PathBuf> {
@@ -159,7 +158,7 @@ fn cached_in(
     let archive = out.join(format!("{}.tar", recipe.file));
     if !archive.exists() {
         println!("images: building {} from Debian packages", recipe.reference);
-        let download = |package: &&str| setup::download_by(apt, debs, package);
+        let download = |package: &&str| setup::download_for(arch, debs, package);
         let debs = recipe
             .packages
             .iter()

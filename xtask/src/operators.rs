@@ -56,7 +56,7 @@ pub(crate) fn prepare(workspace: &Path) -> Result<()> {
 
 /// Cargo in the example controller's own workspace, which keeps kube-rs out of Pintle's.
 pub(crate) fn example(workspace: &Path) -> Command {
-    let mut cargo = Command::new("cargo");
+    let mut cargo = crate::preflight::cargo();
     cargo.env("CARGO_TARGET_DIR", target_dir(workspace).join("controller"));
     cargo.current_dir(workspace.join("tests/controller"));
     cargo

@@ -1,5 +1,5 @@
 //! The programs that tests run and that benchmarks compare Pintle with. Each is unpacked under `target/tools` on first use.
-//! The PATH is not searched, so that a result does not depend on what the machine has installed.
+//! Except for kubectl, the PATH is not searched, so that a result does not depend on what the machine has installed.
 //!
 //! A Debian release keeps its versions, and each package of conda-forge has a pinned one.
 
@@ -26,13 +26,19 @@ pub(crate) fn containerd(workspace: &Path) -> Result<PathBuf> {
 
 /// The path of the kubectl of the tests and the demo.
 pub(crate) fn kubectl(workspace: &Path) -> Result<PathBuf> {
+    let hint = "hint: put kubectl 1.32 or later on the PATH, or name it in PINTLE_TEST_KUBECTL";
+    let mut unpacked = Ok(());
+    if std::env::var_os("PINTLE_TEST_KUBECTL").is_none() {
+        unpacked = from_debian_13(workspace, "kubectl").map(drop);
+    }
     let program = tools::kubectl();
-    if !program.exists() {
-        from_debian_13(workspace, "kubectl").context("failed to install kubectl; hint: on another distribution than Debian 12, set PINTLE_TEST_KUBECTL to the path of kubectl 1.32 or later")?;
+    // Where Debian's cannot be had, the machine's own serves.
+    if setup::is_supported() || !program.exists() {
+        unpacked.with_context(|| format!("failed to install kubectl ({hint})"))?;
     }
     anyhow::ensure!(
         program.exists(),
-        "failed to find kubectl at {}",
+        "failed to find kubectl at {}; {hint}",
         program.display()
     );
     Ok(program)
@@ -102,13 +108,14 @@ fn from_debian_13(workspace: &Path, package: &str) -> Result<PathBuf> {
     let target = target_dir(workspace);
     let dir = target.join(format!("tools/{package}-{DEBIAN_13}"));
     if !dir.exists() {
+        let apt = setup::debian_13(workspace)?;
         println!("setup: unpacking {package} from Debian 13");
-        setup::unpack_all(&setup::debian_13(workspace)?, &[package], &dir)?;
+        setup::unpack_all(&apt, &[package], &dir)?;
     }
     Ok(dir.join("usr/bin"))
 }
 
-/// The path of a program of a Debian package, which is unpacked on first use. Installing a server's package would
+/// The path of a program of a package of Debian 12, which is unpacked on first use. Installing a server's package would
 /// start it on the machine.
 pub(crate) fn unpacked(workspace: &Path, package: &str, program: &str) -> Result<PathBuf> {
     let target = target_dir(workspace);

@@ -1,35 +1,52 @@
-//! `cargo xtask setup`: installs what building, the demo and the tests need and a fresh
-//! Debian 12 machine lacks. Each need is checked first, so a second run does nothing.
+//! `cargo xtask setup`: installs what building, the demo and the tests need and a fresh Debian 12 or 13 lacks. Each need
+//! is checked first, so a second run does nothing.
 //!
-//! Without root, or on another distribution, it changes nothing and says what to install.
+//! Without root, or on another distribution, it installs what it can and names the rest.
 
 pub(crate) mod bootstrap;
+mod debian;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
 use crate::command::{find, is_root, output, quiet, run};
-use crate::peers;
 use crate::static_build::Arch;
+use crate::{images, peers, vm};
+pub(crate) use debian::Release;
 
 /// What compiling needs: a program, and the Debian package that provides it.
 pub(crate) const BUILD_NEEDS: [(&str, &str); 2] = [("cc", "gcc"), ("make", "make")];
 
-/// What tests and benchmarks need besides.
-const TEST_NEEDS: [(&str, &str); 11] = [
-    ("ip", "iproute2"),
-    ("bpftool", "bpftool"),
-    ("ethtool", "ethtool"),
-    ("busybox", "busybox-static"),
-    ("etcdctl", "etcd-client"),
-    ("iptables", "iptables"),
-    ("nft", "nftables"),
-    ("mkfs.ext4", "e2fsprogs"),
-    ("faketime", "faketime"),
-    ("losetup", "mount"),
-    ("openssl", "openssl"),
+/// Something that the tests need, and the function that installs it.
+type Installer = (&'static str, fn(&Path) -> Result<()>);
+
+/// All that the default tests need.
+pub(crate) const FOR_TESTS: [Installer; 11] = [
+    ("the system's programs", |_| system_programs()),
+    ("kubectl", |workspace| peers::kubectl(workspace).map(drop)),
+    ("kubectl 1.20", |workspace| {
+        debian_kubectl(workspace).map(drop)
+    }),
+    ("etcd", |workspace| etcd(workspace).map(drop)),
+    ("the CNI plugins", |workspace| {
+        cni_plugins(workspace).map(drop)
+    }),
+    ("BIRD and FRR", |workspace| routers(workspace).map(drop)),
+    ("restic", |workspace| peers::restic(workspace).map(drop)),
+    ("a static busybox", |workspace| {
+        images::host_busybox(workspace).map(drop)
+    }),
+    ("the test images", |workspace| {
+        images::run(workspace).map(drop)
+    }),
+    ("the VM", vm::install),
+    // Without micromamba, the two tests that need it are skipped.
+    ("kube-apiserver", |workspace| match find("micromamba") {
+        Some(_) => peers::kube_apiserver(workspace).map(drop),
+        None => Ok(()),
+    }),
 ];
 
 /// A Cargo subcommand, and its version.
@@ -52,7 +69,7 @@ pub(crate) const MDBOOK: CargoTool = CargoTool {
 };
 
 /// The suite of the programs that are too old in Debian 12.
-pub(crate) const DEBIAN_13: &str = "trixie";
+pub(crate) const DEBIAN_13: &str = Release::Trixie.suite();
 /// The Debian package that holds kubectl 1.20.
 const KUBECTL_PACKAGE: &str = "kubernetes-client";
 /// The Debian package that holds etcd 3.4.
@@ -62,9 +79,14 @@ const CNI_PACKAGE: &str = "containernetworking-plugins";
 /// The version of the Kubernetes that Pintle is compared with.
 pub(crate) const KUBERNETES_VERSION: &str = "1.34";
 
-/// Installs every missing program.
+/// Whether every installation is expected to succeed.
+pub(crate) fn is_supported() -> bool {
+    is_root() && Release::of_host().is_some()
+}
+
+/// Installs what the benchmarks need.
 pub(crate) fn run_setup(workspace: &Path) -> Result<()> {
-    require(&[&BUILD_NEEDS[..], &TEST_NEEDS].concat())?;
+    system_programs()?;
     peers::kubectl(workspace)?;
     debian_kubectl(workspace)?;
     etcd(workspace)?;
@@ -72,22 +94,34 @@ pub(crate) fn run_setup(workspace: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The same, and what only the tests need.
+/// Installs as much of [`FOR_TESTS`] as it can, and fails with the rest.
 pub(crate) fn run_test_setup(workspace: &Path) -> Result<()> {
-    run_setup(workspace)?;
-    routers(workspace)?;
-    peers::restic(workspace)?;
-    // Without it, the test that needs kube-apiserver is skipped.
-    if find("micromamba").is_some() {
-        peers::kube_apiserver(workspace)?;
-    }
+    let failures = FOR_TESTS.iter().filter_map(|(what, install)| {
+        let error = install(workspace).err()?;
+        Some(format!("{what}: {error:#}"))
+    });
+    let failures = failures.collect::<Vec<_>>().join("\n  ");
+    ensure!(failures.is_empty(), "failed to install:\n  {failures}");
     Ok(())
+}
+
+fn system_programs() -> Result<()> {
+    let needs = [&BUILD_NEEDS[..], &pintle_needs::PROGRAMS].concat();
+    if !is_supported() {
+        // Another distribution may lack one of Debian's packages, and apt would then install none.
+        for need in &needs {
+            drop(require(&[*need]));
+        }
+    }
+    require(&needs)
 }
 
 /// Installs the package of each program that is not on the PATH.
 pub(crate) fn require(needs: &[(&str, &str)]) -> Result<()> {
     let missing = needs.iter().filter(|(program, _)| find(program).is_none());
-    install(&missing.map(|(_, package)| *package).collect::<Vec<_>>())
+    let (programs, mut packages): (Vec<_>, Vec<_>) = missing.copied().unzip();
+    packages.dedup();
+    install(&packages).with_context(|| format!("failed to find {}", programs.join(", ")))
 }
 
 /// The tool under target/tools: conda-forge's build if it can be had, compiled if not.
@@ -134,29 +168,9 @@ pub(crate) fn conda(dir: &Path, packages: &str) -> Result<()> {
     )
 }
 
-/// The URL of the Debian mirror that the machine uses.
-pub(crate) fn mirror() -> Result<String> {
-    refresh_package_lists()?;
-    let mirrors = output(Command::new("apt-get").args([
-        "indextargets",
-        "--format",
-        "$(REPO_URI)",
-        "Created-By: Packages",
-        "Codename: bookworm",
-        "Origin: Debian",
-    ]))?;
-    let mirror = mirrors.lines().next();
-    Ok(mirror
-        .context("apt knows no mirror of Debian 12")?
-        .to_owned())
-}
-
 /// The options that make apt act as on an empty machine with Debian 13.
 pub(crate) fn debian_13(workspace: &Path) -> Result<Vec<String>> {
-    let mut options = suite_with(workspace, DEBIAN_13, &["deb"])?;
-    // apt would otherwise prefer a package that the machine has from another vendor.
-    options.push("-oDir::State::status=/dev/null".to_owned());
-    Ok(options)
+    suite_with(workspace, DEBIAN_13, &["deb"])
 }
 
 /// A package of Debian 13, unpacked under target/tools with all its libraries.
@@ -192,45 +206,14 @@ impl Debian13Package {
     }
 }
 
-/// Reads these archive types (`deb`, `deb-src`) of a Debian suite into package lists under target/, and returns the options
-/// that make apt use them. The machine's own sources stay as they are.
+/// The options that make apt act as on an empty machine with these archive types (`deb`, `deb-src`) of a Debian suite.
 pub(crate) fn suite_with(workspace: &Path, name: &str, types: &[&str]) -> Result<Vec<String>> {
-    let mirror = mirror()?;
-    let dir = crate::target_dir(workspace).join("apt").join(name);
-    for sub in ["lists/partial", "cache/archives/partial"] {
-        std::fs::create_dir_all(dir.join(sub))?;
-    }
-    let sources = dir.join("sources.list");
-    let lines = types
-        .iter()
-        .map(|kind| format!("{kind} {mirror} {name} main"));
-    std::fs::write(&sources, lines.collect::<Vec<_>>().join("\n") + "\n")?;
-    let settings = [
-        ("Dir::Etc::sourcelist", sources),
-        ("Dir::Etc::sourceparts", PathBuf::from("/dev/null")),
-        ("Dir::State::lists", dir.join("lists")),
-        ("Dir::Cache", dir.join("cache")),
-    ];
-    let options = settings.map(|(name, path)| format!("-o{name}={}", path.display()));
-    update(&options)?;
-    Ok(options.to_vec())
+    debian::lists(workspace, name, Arch::HOST.debian(), types)
 }
 
-/// Reads the machine's sources for an architecture into package lists under target/, and returns the options that make
-/// apt act as on an empty machine of that architecture.
+/// The options that make apt act as on an empty machine with Debian 12 for this architecture.
 pub(crate) fn foreign(workspace: &Path, architecture: &str) -> Result<Vec<String>> {
-    let dir = std::path::absolute(crate::target_dir(workspace).join("apt").join(architecture))?;
-    std::fs::create_dir_all(dir.join("lists/partial"))?;
-    std::fs::create_dir_all(dir.join("archives/partial"))?;
-    let options = vec![
-        format!("-oAPT::Architecture={architecture}"),
-        format!("-oAPT::Architectures={architecture}"),
-        format!("-oDir::State::lists={}/lists", dir.display()),
-        format!("-oDir::Cache={}", dir.display()),
-        "-oDir::State::status=/dev/null".to_owned(),
-    ];
-    update(&options)?;
-    Ok(options)
+    debian::lists(workspace, Release::Bookworm.suite(), architecture, &["deb"])
 }
 
 /// Installs Debian packages. Fails rather than remove one that conflicts.
@@ -240,7 +223,7 @@ pub(crate) fn install(packages: &[&str]) -> Result<()> {
     }
     let list = packages.join(" ");
     if !is_root() || find("apt-get").is_none() {
-        bail!("missing: {list}. As root on Debian: apt-get install --no-install-recommends {list}");
+        bail!("as root, install these packages of Debian or their equivalents: {list}");
     }
     println!("setup: installing {list}");
     refresh_package_lists()?;
@@ -265,7 +248,7 @@ pub(crate) fn install(packages: &[&str]) -> Result<()> {
 }
 
 /// `apt-get update`, once, and only where the lists are missing.
-pub(crate) fn refresh_package_lists() -> Result<()> {
+fn refresh_package_lists() -> Result<()> {
     if output(Command::new("apt-cache").args(["show", "--no-all-versions", "busybox-static"]))
         .is_ok_and(|text| !text.is_empty())
     {
@@ -300,8 +283,9 @@ pub(crate) fn cni_plugins(workspace: &Path) -> Result<PathBuf> {
 
 /// Unpacks BIRD and FRR for `pintle_lab::Router`, and returns target/tools. Installing them would start their services.
 pub(crate) fn routers(workspace: &Path) -> Result<PathBuf> {
-    // With the libraries that a minimal Debian 12 with iproute2 lacks.
-    const PACKAGES: &str = "bird2 libssh-gcrypt-4 frr libc-ares2 libjson-c5 libyang2";
+    // With the libraries that a minimal Debian 12 or 13 lacks.
+    const PACKAGES: &str = "bird2 libssh-gcrypt-4 libgcrypt20 libgpg-error0 libgssapi-krb5-2 libkrb5-3 \
+        libk5crypto3 libkrb5support0 libcom-err2 libkeyutils1 frr libc-ares2 libjson-c5 libyang2";
     let target = crate::target_dir(workspace);
     let tools = target.join("tools");
     let (dir, partial) = (tools.join("routers"), tools.join("routers.partial"));
@@ -369,18 +353,18 @@ pub(crate) fn unpack_all(
     Ok(std::fs::rename(files, root)?)
 }
 
-/// Downloads one Debian package into `dir` (kept there for the next time).
+/// Downloads one package of Debian 12 into `dir` (kept there for the next time).
 pub(crate) fn download(dir: &Path, package: &str) -> Result<PathBuf> {
-    download_by(&[], dir, package)
+    download_for(Arch::HOST, dir, package)
 }
 
-/// The same by the lists that these options of apt's say.
-pub(crate) fn download_by(options: &[String], dir: &Path, package: &str) -> Result<PathBuf> {
+/// The same for an architecture.
+pub(crate) fn download_for(arch: Arch, dir: &Path, package: &str) -> Result<PathBuf> {
     std::fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
     if let Some(deb) = downloaded(dir, package)? {
         return Ok(deb);
     }
-    refresh_package_lists()?;
+    let options = &foreign(&crate::workspace(), arch.debian())?;
     let attempt = || {
         quiet(
             Command::new("apt-get")

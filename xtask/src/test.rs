@@ -5,6 +5,7 @@
 //! `.config/nextest.toml` says which tests run side by side.
 
 mod fresh;
+mod gaps;
 mod lint;
 mod page;
 mod parts;
@@ -17,10 +18,15 @@ use std::process::Command;
 use anyhow::{Context, Result, anyhow, ensure};
 use cargo_metadata::Message;
 use clap::ValueEnum;
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
+use crate::command::{find, is_root};
+use crate::preflight::{self, Needs};
+use crate::setup::Release;
 use crate::static_build::{self, Arch};
 use crate::{
-    build, build_ebpf, chaos, dist, images, operators, released, setup, target_dir, tidy, vm,
+    budget, build, build_ebpf, chaos, dist, images, operators, released, setup, target_dir, tidy,
+    vm,
 };
 pub(crate) use lint::deny;
 use parts::Part;
@@ -44,6 +50,9 @@ pub(crate) struct Options {
     /// Only this part of --full
     #[arg(long, requires = "full", conflicts_with_all = ["package", "test", "filters"])]
     part: Option<Part>,
+    /// Only this release of Debian in the part fresh
+    #[arg(long, requires = "part", value_name = "RELEASE")]
+    debian: Option<Release>,
     /// Only the unit tests of this crate, such as pintle-controllers
     #[arg(long, short, value_name = "CRATE", conflicts_with = "test")]
     package: Option<String>,
@@ -83,36 +92,100 @@ impl Options {
 
 /// Runs the checks and tests that `options` select.
 pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
+    ensure!(
+        options.debian.is_none() || options.part == Some(Part::Fresh),
+        "--debian needs --part fresh"
+    );
+    check_machine(workspace, options)?;
     if options.part == Some(Part::Fresh) {
-        return step("fresh machine", || fresh::run(workspace));
+        return fresh_machines(workspace, options);
     }
     steps::record_age("compile xtask");
-    let mut report = Report::default();
+    let (mut report, was_cold) = (Report::default(), budget::shares::is_cold(workspace));
     let outcome = run_steps(workspace, options, &mut report);
     steps::record_age("total");
     println!("\n{}\n{}\n{report}", report.slowest(), steps::summary());
+    print!("{}", gaps::summary());
+    if !options.quick && !options.full && options.selection().is_none() {
+        steps::save(workspace, was_cold, outcome.is_ok(), &report.seconds)?;
+    }
     outcome?;
-    if std::env::var_os("CI").is_some() {
+    if gaps::is_ci() {
         report.check_skips()?;
     }
     Ok(())
 }
 
-/// Installs what the tests need.
+/// Gets root if the tests need it, and checks what would otherwise fail during or after the build.
+fn check_machine(workspace: &Path, options: &Options) -> Result<()> {
+    const HINT: &str = "failed to prepare the end-to-end tests, which --quick leaves out";
+    let runs_nodes = !options.quick && options.package.is_none();
+    if runs_nodes && (options.full || find("sudo").is_some()) {
+        preflight::become_root("starting nodes").context(HINT)?;
+    }
+    if runs_nodes && is_root() {
+        preflight::check_kernel().context(HINT)?;
+    } else if runs_nodes {
+        let error = anyhow!("failed to find sudo; hint: install it, or run this as root");
+        gaps::advisory::<()>("the tests that need root", Err(error))?;
+    }
+    if options.package.is_none() {
+        let needs = Needs {
+            runs_nodes: false,
+            ..Needs::TESTS
+        };
+        preflight::check(workspace, needs)?;
+    }
+    setup::require(&setup::BUILD_NEEDS)
+}
+
+/// Runs the part fresh on each selected release. A failure ends it, so that its machine stays.
+fn fresh_machines(workspace: &Path, options: &Options) -> Result<()> {
+    let only = options.debian.as_ref().map(std::slice::from_ref);
+    for &release in only.unwrap_or(Release::value_variants()) {
+        let name = match release {
+            Release::Bookworm => "fresh Debian 12",
+            Release::Trixie => "fresh Debian 13",
+        };
+        step(name, || fresh::run(workspace, release))?;
+    }
+    Ok(())
+}
+
+/// Installs what the tests need. Those that miss something skip.
 fn install(workspace: &Path, options: &Options) -> Result<()> {
     if options.quick {
-        return crate::peers::kubectl(workspace).map(drop);
+        return gaps::installed("kubectl", crate::peers::kubectl(workspace)).map(drop);
     }
-    setup::run_test_setup(workspace)?;
-    images::run(workspace)?;
-    vm::install(workspace)
+    for (what, install) in setup::FOR_TESTS {
+        gaps::installed(what, install(workspace))?;
+    }
+    Ok(())
+}
+
+/// Runs a step whose failure ends only a run in CI: a newer toolchain has other lints and another style.
+fn advisory_step(name: &'static str, work: impl FnOnce() -> Result<()>) -> Result<()> {
+    gaps::advisory(name, step(name, work)).map(drop)
+}
+
+/// The `TMPDIR` of the tests, if /tmp is in memory, as on Debian 13. The disks of their machines are stored there.
+fn temporary_directory() -> Option<(&'static str, &'static str)> {
+    let is_in_memory = |dir: &str| statfs(dir).map(|stat| stat.filesystem_type() == TMPFS_MAGIC);
+    let is_better = is_in_memory("/tmp") == Ok(true) && is_in_memory("/var/tmp") == Ok(false);
+    (is_better && std::env::var_os("TMPDIR").is_none()).then_some(("TMPDIR", "/var/tmp"))
 }
 
 /// Lints and builds everything. The steps that mostly wait for downloads run beside the compiler.
 fn lint_and_build(workspace: &Path, options: &Options) -> Result<()> {
     step("house rules", || tidy::run(workspace))?;
-    step("rustfmt", || lint::rustfmt(workspace))?;
-    setup::require(&setup::BUILD_NEEDS)?;
+    advisory_step("rustfmt", || lint::rustfmt(workspace))?;
+    let has_clippy = gaps::advisory("clippy", lint::find_clippy())?.is_some();
+    let clippy = |name, lint: fn(&Path) -> Result<()>| {
+        if has_clippy {
+            advisory_step(name, || lint(workspace))?;
+        }
+        anyhow::Ok(())
+    };
     // apt has one lock, so only this thread uses it.
     let downloads = || {
         step("shellcheck (beside the build)", || {
@@ -126,12 +199,13 @@ fn lint_and_build(workspace: &Path, options: &Options) -> Result<()> {
         })?;
         step("web page (beside the build)", || page::check(workspace))?;
         step("setup (beside the build)", || install(workspace, options))?;
-        step("clippy: example controller (beside the build)", || {
-            lint::clippy_example(workspace)
-        })
+        clippy(
+            "clippy: example controller (beside the build)",
+            lint::clippy_example,
+        )
     };
     let (built, downloaded) = beside(downloads, || {
-        step("clippy: BPF programs", || lint::clippy_bpf(workspace))?;
+        clippy("clippy: BPF programs", lint::clippy_bpf)?;
         step("clippy and build: xtask", || {
             lint::build_with_clippy(workspace, &XTASK)
         })?;
@@ -142,7 +216,7 @@ fn lint_and_build(workspace: &Path, options: &Options) -> Result<()> {
     built.and(downloaded)?;
     if options.full {
         step("workflows", || lint::actionlint(workspace))?;
-        step("clippy: libraries", || {
+        clippy("clippy: libraries", |workspace| {
             lint::clippy_libraries(workspace, &PRODUCT)
         })?;
     }
@@ -182,6 +256,9 @@ fn run_steps(workspace: &Path, options: &Options, report: &mut Report) -> Result
         })?;
         build::check_size(&packaged)?;
     }
+    if options.full && options.includes(Part::Package) && Arch::HOST == Arch::Amd64 {
+        step("budget", || budget::check_code(workspace))?;
+    }
     if options.full {
         pintle = step("release build", || build::run_build(workspace))?;
         build::check_size(&pintle)?;
@@ -204,10 +281,10 @@ fn run_steps(workspace: &Path, options: &Options, report: &mut Report) -> Result
         })?;
     }
     for release in released::ALL {
-        // The restore drill reads a backup of 0.3.0, and image sharing has a node of the last release.
+        // The restore drill reads backups of 0.3.0 and later, and image sharing has a node of the last release.
         let is_needed = options.includes(Part::Upgrade)
             || options.includes(Part::Programs)
-                && ["0.3.0", released::LAST.version].contains(&release.version)
+                && ["0.3.0", "0.4.0", released::LAST.version].contains(&release.version)
             || options.includes(Part::Long) && release.version == released::LAST.version;
         if options.full && is_needed {
             let binary = step("earlier release", || released::binary(workspace, &release))?;
@@ -237,7 +314,7 @@ fn run_steps(workspace: &Path, options: &Options, report: &mut Report) -> Result
         outcome = outcome.and(step("import", || crate::import::run(workspace, &pintle)));
     }
     if options.full && selection.is_none() && options.includes(Part::Fresh) {
-        outcome = outcome.and(step("fresh machine", || fresh::run(workspace)));
+        outcome = outcome.and(fresh_machines(workspace, options));
     }
     // As one failed test does not stop the others, it does not stop the VMs.
     let vms = || {
@@ -275,7 +352,7 @@ fn run_steps(workspace: &Path, options: &Options, report: &mut Report) -> Result
 /// Builds an integration test binary as [`run_tests`] does, and returns its path.
 pub(crate) fn executable(workspace: &Path, name: &str) -> Result<PathBuf> {
     let messages = crate::command::output(
-        Command::new("cargo")
+        preflight::cargo()
             .args([
                 "test",
                 "--no-run",
@@ -284,7 +361,7 @@ pub(crate) fn executable(workspace: &Path, name: &str) -> Result<PathBuf> {
                 name,
             ])
             .args(PRODUCT)
-            .envs([lint::CLIPPY])
+            .envs(lint::compiler())
             .current_dir(workspace),
     )?;
     let found = Message::parse_stream(messages.as_bytes()).find_map(|message| match message {
@@ -320,7 +397,8 @@ fn nextest(
         .args(targets)
         .args(&options.filters)
         .envs(env.iter().cloned())
-        .envs([lint::CLIPPY])
+        .envs(temporary_directory())
+        .envs(lint::compiler())
         .current_dir(workspace);
     let status = command.status().context("failed to start cargo-nextest")?;
     if status.success() || junit.exists() {

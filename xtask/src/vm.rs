@@ -78,11 +78,12 @@ pub(crate) enum Checks {
     WireGuard,
 }
 
-/// Downloads QEMU and the kernel of the default run ahead of [`run_vm`].
+/// Downloads QEMU, the kernel and the packages of the default run ahead of [`run_vm`].
 pub(crate) fn install(workspace: &Path) -> Result<()> {
     setup::require(&NEEDS)?;
     let dir = crate::target_dir(workspace).join("vm");
     fs::create_dir_all(&dir)?;
+    setup::download(&dir.with_file_name("debs"), "apparmor")?;
     let (image, _modules) = Kernel::Stable.unpacked(workspace, &dir)?;
     qemu::machine(workspace, &image, "").map(drop)
 }

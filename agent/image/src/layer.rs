@@ -521,13 +521,8 @@ mod tests {
         unpack(blob, &Digest::of(bytes), &Digest::of(plain), dir, &paths).map(drop)
     }
 
-    #[expect(clippy::print_stdout, reason = "says why a test did nothing")]
     fn is_root() -> bool {
-        let root = rustix::process::geteuid().is_root();
-        if !root {
-            println!("skipped: not root");
-        }
-        root
+        pintle_needs::root()
     }
 
     #[test]

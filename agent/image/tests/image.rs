@@ -39,13 +39,8 @@ fn quiet() -> ProgressFn {
     Arc::new(|_: Progress| {})
 }
 
-#[expect(clippy::print_stdout, reason = "says why a test did nothing")]
 fn is_root() -> bool {
-    let root = rustix::process::geteuid().is_root();
-    if !root {
-        println!("skipped: not root");
-    }
-    root
+    pintle_needs::root()
 }
 
 /// A two-layer image: the second hides `/old` and replaces `/greeting`.

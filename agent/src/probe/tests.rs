@@ -254,6 +254,9 @@ async fn only_the_beginning_of_a_body_is_awaited() {
 
 #[tokio::test]
 async fn silence_and_refusal_are_failures_in_the_words_of_the_kubelet() {
+    if !pintle_needs::own_process() {
+        return;
+    }
     // One socket listens and never accepts; the other only reserves its port.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let socket = tokio::net::TcpSocket::new_v4().unwrap();

@@ -70,8 +70,7 @@ mod tests {
 
     #[test]
     fn the_probe_tells_file_systems_apart() {
-        if !rustix::process::geteuid().is_root() {
-            pintle_view::testing::skip("not root");
+        if !pintle_needs::root() {
             return;
         }
         assert_eq!(

@@ -92,8 +92,8 @@ mod tests {
 
     #[test]
     fn a_priority_is_one_threads_and_can_be_reset() {
-        if !rustix::process::geteuid().is_root() {
-            return pintle_view::testing::skip("needs root");
+        if !pintle_needs::root() {
+            return;
         }
         let own = || (getpriority_process(None).unwrap(), io_priority(0).unwrap());
         let normal = own();

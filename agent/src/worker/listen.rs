@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::{Container, Pod, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pintle_datapath::service::Listeners;
 use pintle_kube_types::selector::contains_all;
+use pintle_util::sort::CollectTree as _;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -70,7 +71,7 @@ fn target_ports(pod: &Pod, services: &[Arc<Service>]) -> BTreeSet<u16> {
         .flat_map(|spec| spec.ports.iter().flatten())
         .filter(|port| port.protocol.as_deref().unwrap_or("TCP") == "TCP")
         .filter_map(|port| target_port(pod, port))
-        .collect()
+        .collect_tree()
 }
 
 fn target_port(pod: &Pod, port: &ServicePort) -> Option<u16> {
@@ -102,7 +103,12 @@ fn listening(pid: i32, socket: &mut Option<Listeners>) -> Option<BTreeSet<u16>> 
 
 fn listening_in_proc(pid: i32) -> Option<BTreeSet<u16>> {
     let sockets = crate::stats::sockets::listening(u32::try_from(pid).ok()?)?;
-    Some(sockets.iter().map(std::net::SocketAddr::port).collect())
+    Some(
+        sockets
+            .iter()
+            .map(std::net::SocketAddr::port)
+            .collect_tree(),
+    )
 }
 
 #[cfg(test)]
@@ -148,9 +154,10 @@ mod tests {
     fn sock_diag_and_proc_list_the_same_ports() {
         use std::net::{TcpListener, UdpSocket};
 
-        if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
-            return pintle_view::testing::skip("not root");
+        if !pintle_needs::root() {
+            return;
         }
+        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
         let (thread, mut socket) = (nix::unistd::gettid().as_raw(), None);
         assert_eq!(listening(thread, &mut socket), Some([].into()));
         let _tcp = ["0.0.0.0:80", "[::]:443"].map(|it| TcpListener::bind(it).unwrap());

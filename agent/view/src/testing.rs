@@ -61,9 +61,3 @@ impl ClusterState {
         });
     }
 }
-
-/// Reports that the machine cannot run the calling test.
-#[expect(clippy::print_stdout, reason = "the runner of the tests reads it")]
-pub fn skip(reason: &str) {
-    println!("skipped: {reason}");
-}

@@ -147,8 +147,7 @@ pub fn open_root(path: &Path) -> io::Result<rustix::fd::OwnedFd> {
 /// Runs a test in a mount namespace of its own, on an empty, private tmpfs.
 #[cfg(test)]
 pub(crate) fn in_mount_namespace(test: impl FnOnce(&Path) + Send) {
-    if !nix::unistd::geteuid().is_root() {
-        pintle_view::testing::skip("not root");
+    if !pintle_needs::root() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();

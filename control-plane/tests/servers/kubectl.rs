@@ -77,18 +77,19 @@ struct Running {
 }
 
 impl Running {
-    async fn start(third: u8) -> Self {
+    async fn start(third: u8) -> Option<Self> {
+        pintle_lab::tools::has_kubectl().then_some(())?;
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path(), third);
         let kubectl = Kubectl {
             home: dir.path().to_owned(),
             kubeconfig: config.kubeconfig.clone(),
         };
-        Self {
+        Some(Self {
             server: Server::run(&config).await,
             kubectl,
             _dir: dir,
-        }
+        })
     }
 
     async fn stop(self) {
@@ -101,7 +102,9 @@ const CONFIG_MAP: &str = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: sett
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kubectl_discovers_applies_gets_and_explains() {
-    let running = Running::start(1).await;
+    let Some(running) = Running::start(1).await else {
+        return;
+    };
     let kubectl = &running.kubectl;
     let version = kubectl.ok(&["version"], "").await;
     assert!(version.contains("v1.36"), "{version}");
@@ -150,7 +153,9 @@ async fn kubectl_discovers_applies_gets_and_explains() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deployment_is_applied_patched_and_shown() {
-    let running = Running::start(2).await;
+    let Some(running) = Running::start(2).await else {
+        return;
+    };
     let kubectl = &running.kubectl;
     let manifest = include_str!("../../../tests/manifests/web.yaml");
     kubectl.ok(&["apply", "-f", "-"], manifest).await;
@@ -182,7 +187,9 @@ async fn a_deployment_is_applied_patched_and_shown() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn anonymous_users_are_refused() {
-    let running = Running::start(3).await;
+    let Some(running) = Running::start(3).await else {
+        return;
+    };
     let server = format!("https://{}", running.server.control_plane.address());
     let anonymous = |path: &'static str| {
         let kubectl = Kubectl {

@@ -19,6 +19,9 @@ cp /client.tar.gz "$2"
 #[test]
 fn kubectl_is_installed_only_if_wanted_missing_and_intact() {
     let Some(lan) = lan() else { return };
+    if !pintle_needs::programs(&["busybox"]) {
+        return;
+    }
     let root = Root::with_shell(&lan, 1);
     // The programs of util-linux print the name that they were started by, which passes for Pintle's version.
     root.sh("rm -f bin/setsid");

@@ -2,10 +2,10 @@
 //! the command, its exit status and what it printed.
 
 use std::ffi::OsStr;
-use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail};
+pub use pintle_needs::find;
 
 /// Runs to the end with the output shown; fails when the command fails.
 pub fn run(command: &mut Command) -> Result<()> {
@@ -47,20 +47,6 @@ pub fn quiet(command: &mut Command) -> Result<()> {
         );
     }
     Ok(())
-}
-
-/// Where a program is on the PATH.
-pub fn find(program: &str) -> Option<std::path::PathBuf> {
-    let path = std::env::var_os("PATH")?;
-    std::env::split_paths(&path)
-        .map(|dir| dir.join(program))
-        .find(|file| is_executable(file))
-}
-
-fn is_executable(file: &Path) -> bool {
-    use std::os::unix::fs::PermissionsExt;
-    file.metadata()
-        .is_ok_and(|meta| meta.is_file() && meta.permissions().mode() & 0o111 != 0)
 }
 
 /// True when running as root.

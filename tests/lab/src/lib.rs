@@ -61,12 +61,8 @@ pub use tunnel::Tunnel;
 pub use wait::Wait;
 pub use watchdog::Watchdog;
 
-/// For the start of a test: without root, prints why the test is skipped and returns `None`.
-#[allow(clippy::print_stdout, reason = "the test report counts this line")]
+/// For the start of a test: without root or the lab's programs, reports that the test is skipped and returns `None`.
 pub fn root_or_skip() -> Option<()> {
-    if !command::is_root() {
-        println!("skipped: needs root");
-        return None;
-    }
-    Some(())
+    let programs = ["ip", "tc", "nft", "mkfs.ext4"];
+    (pintle_needs::root() && pintle_needs::programs(&programs)).then_some(())
 }

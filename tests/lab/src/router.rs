@@ -19,7 +19,9 @@ use crate::netns::Netns;
 use crate::wait::Wait;
 
 /// Runs in a private mount namespace. FRR needs the group that its package would create, and writes to fixed paths.
-const SANDBOX: &str = "mount --bind group /etc/group && mount -t tmpfs none /run && mount -t tmpfs none /var/tmp && exec \"$@\"";
+/// It also needs the path of its working directory, which may be below /var/tmp.
+const SANDBOX: &str = "mount --bind group /etc/group && mount -t tmpfs none /run && mount -t tmpfs none /var/tmp \
+    && mkdir -p \"$PWD\" && mount --no-canonicalize --bind . \"$PWD\" && exec \"$@\"";
 
 /// A routing daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,7 +103,8 @@ impl Router {
     }
 
     fn spawn(&mut self, machine: &Machine, root: &Path, program: &str, args: &str) -> Result<()> {
-        let libraries = root.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH));
+        let libraries = format!("lib/{}-linux-gnu", std::env::consts::ARCH);
+        let usr = root.join("usr").join(&libraries);
         let log = File::options()
             .create(true)
             .append(true)
@@ -117,7 +120,7 @@ impl Router {
             .args(args.split(' '))
             .env(
                 "LD_LIBRARY_PATH",
-                std::env::join_paths([libraries.join("frr"), libraries])?,
+                std::env::join_paths([usr.join("frr"), usr, root.join(libraries)])?,
             )
             .current_dir(&self.dir)
             .stdin(Stdio::null())

@@ -25,7 +25,8 @@ fn with_lan(test: impl FnOnce(&Lan) -> Result<()>) -> Result<()> {
 }
 
 fn with_machine(test: impl FnOnce(Machine) -> Result<()>) -> Result<()> {
-    root_or_skip().map_or(Ok(()), |()| test(Machine::new("a")?))
+    let can_run = root_or_skip().filter(|()| pintle_needs::programs(&["perl"]));
+    can_run.map_or(Ok(()), |()| test(Machine::new("a")?))
 }
 
 #[test]
@@ -345,6 +346,9 @@ fn a_relay_delays_and_limits_only_the_links_of_its_machines() -> Result<()> {
 
 #[test]
 fn a_machine_has_its_own_hostname_and_a_clock_that_jumps() -> Result<()> {
+    if !pintle_needs::programs(&["faketime"]) {
+        return Ok(());
+    }
     with_machine(|mut machine| {
         const YEAR: i64 = 365 * 86_400;
         let now = i64::try_from(SystemTime::UNIX_EPOCH.elapsed()?.as_secs())?;

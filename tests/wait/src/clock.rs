@@ -12,7 +12,7 @@ use std::time::Duration;
 const TICK: Duration = Duration::from_millis(7);
 
 /// From now on, tokio's clock advances only while this process and those in `others` are idle. The test needs a
-/// `current_thread` runtime, and a process of its own, as nextest provides.
+/// `current_thread` runtime, and `pintle_needs::own_process`.
 pub fn count_only_idle_time(others: &[u32]) {
     tokio::time::pause();
     let processes = [&[std::process::id()], others].concat();
@@ -47,6 +47,9 @@ fn is_idle(pid: u32, except: &Path) -> bool {
 
 #[tokio::test]
 async fn a_timeout_outlasts_the_work_of_another_thread_and_then_expires() {
+    if !pintle_needs::own_process() {
+        return;
+    }
     count_only_idle_time(&[]);
     let (done, result) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || {

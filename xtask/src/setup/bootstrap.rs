@@ -7,6 +7,7 @@ use std::process::Command;
 use anyhow::Result;
 use sha2::{Digest, Sha256};
 
+use super::debian::{Mirror, Release};
 use crate::command::{output, quiet};
 use crate::{setup, target_dir};
 
@@ -14,7 +15,7 @@ use crate::{setup, target_dir};
 #[derive(Clone, Copy)]
 pub(crate) enum Base {
     /// Only the essential packages.
-    Minimal12,
+    Minimal(Release),
     /// The base system that Debian's installer sets up.
     Stock13,
 }
@@ -37,7 +38,7 @@ pub(crate) fn unpack(workspace: &Path, base: Base, packages: &str, root: &Path) 
 /// A tar archive of the system, from the mirror that the host uses.
 fn base_system(dir: &Path, base: Base, packages: &str) -> Result<PathBuf> {
     let (suite, variant) = match base {
-        Base::Minimal12 => ("bookworm", "essential"),
+        Base::Minimal(release) => (release.suite(), "essential"),
         Base::Stock13 => (setup::DEBIAN_13, "important"),
     };
     let key = hex::encode(&Sha256::digest(packages)[..4]);
@@ -47,7 +48,7 @@ fn base_system(dir: &Path, base: Base, packages: &str) -> Result<PathBuf> {
     }
     println!("setup: bootstrapping Debian {suite}");
     setup::require(&[("mmdebstrap", "mmdebstrap")])?;
-    let mirror = &setup::mirror()?;
+    let mirror = &Mirror::find()?.url;
     // The host's settings for that mirror, such as a proxy.
     let settings = ["http", "https", "Check-Date", "Check-Valid-Until"];
     let settings = output(

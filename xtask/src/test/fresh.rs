@@ -1,8 +1,8 @@
-//! `cargo xtask test --full --part fresh`: the README's commands on a minimal Debian 12.
+//! `cargo xtask test --full --part fresh`: the README's commands on a minimal Debian 12 and 13.
 //!
 //! The machine has the README's prerequisites and a `git archive` of the work tree. It shares the host's kernel and devices,
 //! and has its own mounts, processes, cgroups and network, so the demo's node does not meet one on the host. It borrows what
-//! Cargo has downloaded and compiled, but no tool, package or image.
+//! Cargo has downloaded and, from a host of the same release, compiled, but no tool, package or image.
 
 mod proxy;
 
@@ -14,6 +14,7 @@ use anyhow::{Context, Result, ensure};
 use pintle_lab::Machine;
 
 use crate::command::{self, is_root, output, quiet};
+use crate::setup::Release;
 use crate::{build_ebpf, setup, target_dir};
 
 /// The README requires gcc and make. gcc recommends libc6-dev, rustup needs the CAs, and every Debian has apt and mount.
@@ -23,7 +24,7 @@ const PREREQUISITES: &str = "apt,ca-certificates,gcc,libc6-dev,make,mount";
 const BUILD_CACHES: [&str; 5] = ["debug", "demo", "bpf-clippy", "controller", "tools-build"];
 
 /// Runs the demo and the default tests there.
-pub(super) fn run(workspace: &Path) -> Result<()> {
+pub(super) fn run(workspace: &Path, release: Release) -> Result<()> {
     ensure!(is_root(), "must run as root to create the machine");
     setup::require(&[("ip", "iproute2"), ("git", "git")])?;
     let target = std::path::absolute(target_dir(workspace))?;
@@ -36,12 +37,16 @@ pub(super) fn run(workspace: &Path) -> Result<()> {
     root.remove()?;
     setup::bootstrap::unpack(
         workspace,
-        setup::bootstrap::Base::Minimal12,
+        setup::bootstrap::Base::Minimal(release),
         PREREQUISITES,
         &root.0,
     )?;
     export_sources(workspace, &root.directory(workspace)?)?;
-    let caches = BUILD_CACHES.iter().filter(|it| target.join(it).exists());
+    // Another release has another C compiler and library.
+    let is_hosts = Release::of_host() == Some(release);
+    let caches = BUILD_CACHES
+        .iter()
+        .filter(|name| is_hosts && target.join(name).exists());
 
     // A node needs an address and a default route. The bridge has no port.
     machine.netns().ip("link add eth0 up type bridge
@@ -74,7 +79,8 @@ pub(super) fn run(workspace: &Path) -> Result<()> {
     )
     .with_context(|| {
         format!(
-            "the fresh machine failed; its files stay in {}",
+            "the fresh machine with Debian {} failed; its files stay in {}",
+            release.suite(),
             root.0.display()
         )
     })?;

@@ -7,9 +7,9 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
-use crate::command::{quiet, run};
+use crate::command::{output, quiet, run};
 use crate::{setup, target_dir};
 
 const CRATE: &str = "control-plane/ui";
@@ -17,7 +17,9 @@ const LOCK_FILE: &str = "package-lock.json";
 
 /// Checks the types, lints and formatting of the page and its tests, and runs the tests that need no browser.
 pub(super) fn check(workspace: &Path) -> Result<()> {
-    install_packages(workspace)?;
+    if super::gaps::installed("the web page's checks", install_packages(workspace))?.is_none() {
+        return Ok(());
+    }
     let dir = workspace.join(CRATE);
     run(npm(&dir).args(["run", "--silent", "check"]))?;
     quiet(npm(&dir).arg("test"))
@@ -31,6 +33,16 @@ pub(super) fn install_browser(workspace: &Path) -> Result<()> {
 
 fn install_packages(workspace: &Path) -> Result<()> {
     setup::require(&[("node", "nodejs"), ("npm", "npm")])?;
+    let version =
+        output(Command::new("node").args(["--print", "parseInt(process.versions.node)"]))?;
+    let version: u32 = version
+        .trim()
+        .parse()
+        .context("invalid version of Node.js")?;
+    ensure!(
+        version >= 18,
+        "Node.js {version} is too old; hint: install 18 or later"
+    );
     let source = workspace.join(CRATE);
     let tools = target_dir(workspace).join("tools/page");
     let modules = tools.join("node_modules");

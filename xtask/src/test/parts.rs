@@ -34,7 +34,7 @@ pub(crate) enum Part {
     Systemd,
     /// The static binary and the install script; the tests of pods, memory figures and the package's life cycle under systemd
     Package,
-    /// The demo and the default run on a minimal Debian 12, without Git or any tool but the prerequisites
+    /// The demo and the default run on a minimal Debian 12 and 13, without Git or any tool but the prerequisites
     Fresh,
 }
 

@@ -1,8 +1,9 @@
 //! Counts passed, failed and skipped tests from nextest's JUnit reports.
 //!
 //! Rust's test harness cannot skip a test at run time. A test that the machine cannot run prints
-//! `skipped: REASON` and returns; here it is taken out of the passed ones.
+//! `skipped: REASON` through `pintle-needs` and returns; here it is taken out of the passed ones.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use anyhow::{Context, Result, ensure};
@@ -30,7 +31,7 @@ pub(super) struct Report {
     passed: usize,
     failed: usize,
     skips: Vec<Skip>,
-    seconds: Vec<(String, f64)>,
+    pub(super) seconds: Vec<(String, f64)>,
 }
 
 struct Skip {
@@ -107,6 +108,14 @@ impl fmt::Display for Report {
         for skip in &self.skips {
             writeln!(f, "SKIP {}: {}", skip.test, skip.reasons.join("; "))?;
         }
+        // After hundreds of such lines, the last ones say what to install.
+        let mut counts = BTreeMap::<&str, usize>::new();
+        for reason in self.skips.iter().filter_map(|skip| skip.reasons.first()) {
+            *counts.entry(reason).or_default() += 1;
+        }
+        for (reason, count) in counts {
+            writeln!(f, "{count:5} skipped: {reason}")?;
+        }
         let skipped = self.skips.len();
         write!(
             f,
@@ -144,7 +153,8 @@ mod tests {
         ]);
         assert_eq!(
             report.to_string(),
-            "SKIP bin b: not root\nSKIP bin c: no etcd\ntests: 1 passed, 1 failed, 2 skipped"
+            "SKIP bin b: not root\nSKIP bin c: no etcd\n    1 skipped: no etcd\n    1 skipped: not root\n\
+            tests: 1 passed, 1 failed, 2 skipped"
         );
     }
 

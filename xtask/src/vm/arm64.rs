@@ -57,8 +57,7 @@ pub(crate) fn run_arm64(workspace: &Path, pintle: Option<&Path>, boards: &[Board
     let dir = target_dir(workspace).join("vm/arm64");
     fs::create_dir_all(&dir)?;
     let debs = target_dir(workspace).join("debs/arm64");
-    let apt = setup::foreign(workspace, "arm64")?;
-    let images = images::for_arm64(workspace, &apt)?;
+    let images = images::for_arm64(workspace)?;
     let all = Board::value_variants().iter();
     for &board in all.filter(|it| boards.is_empty() || boards.contains(it)) {
         let (name, cpu, flavour, parameters) = match board {
@@ -76,8 +75,7 @@ pub(crate) fn run_arm64(workspace: &Path, pintle: Option<&Path>, boards: &[Board
                 "page=16 btf=no psi=0",
             ),
         };
-        let lists = || Ok(apt.clone());
-        let (mut image, modules) = kernel::unpack(&dir.join(name), &debs, flavour, lists)?;
+        let (mut image, modules) = kernel::unpack(&dir.join(name), Arch::Arm64, &debs, flavour)?;
         let work = tempfile::tempdir_in(&dir)?;
         if board != Board::Debian {
             let hidden = hide_btf(fs::read(&image)?)?;
@@ -86,7 +84,7 @@ pub(crate) fn run_arm64(workspace: &Path, pintle: Option<&Path>, boards: &[Board
         }
         let root = work.path().join("root");
         for package in PACKAGES {
-            setup::unpack(&setup::download_by(&apt, &debs, package)?, &root)?;
+            setup::unpack(&setup::download_for(Arch::Arm64, &debs, package)?, &root)?;
         }
         fs::rename(root.join("bin/ip"), root.join("usr/bin/ip"))?;
         fs::copy(&pintle, root.join("usr/bin/pintle"))?;

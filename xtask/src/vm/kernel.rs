@@ -9,6 +9,7 @@ use clap::ValueEnum;
 
 use crate::command::output;
 use crate::setup;
+use crate::static_build::Arch;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Kernel {
@@ -34,19 +35,20 @@ impl Kernel {
             Self::Stable => "cloud-amd64",
             Self::Backports => "6.12-cloud-amd64",
         };
-        unpack(&root, &debs, flavour, || setup::foreign(workspace, "amd64"))
+        unpack(&root, Arch::Amd64, &debs, flavour)
     }
 }
 
-/// Unpacks the newest kernel of a flavour into `root`, unless one is there. `lists` returns apt's options.
+/// Unpacks the newest kernel of a flavour into `root`, unless one is there.
 pub(super) fn unpack(
     root: &Path,
+    arch: Arch,
     debs: &Path,
     flavour: &str,
-    lists: impl FnOnce() -> Result<Vec<String>>,
 ) -> Result<(PathBuf, PathBuf)> {
     if !root.join("boot").exists() {
-        let (lists, newest) = (lists()?, format!("linux-image-{flavour}"));
+        let lists = setup::foreign(&crate::workspace(), arch.debian())?;
+        let newest = format!("linux-image-{flavour}");
         let depends = output(Command::new("apt-cache").args(&lists).args([
             "depends",
             "--no-recommends",
@@ -60,7 +62,7 @@ pub(super) fn unpack(
             .with_context(|| format!("{newest} names no kernel package"))?;
         println!("vm: unpacking {package}");
         let partial = tempfile::tempdir_in(root.with_file_name(""))?;
-        setup::unpack(&setup::download_by(&lists, debs, package)?, partial.path())?;
+        setup::unpack(&setup::download_for(arch, debs, package)?, partial.path())?;
         fs::rename(&partial, root)?;
     }
     let image = only_child(&root.join("boot"), "vmlinuz-")?;

@@ -14,8 +14,7 @@ const LOOPBACK: u32 = 1;
 
 /// Moves the test's thread to a new namespace.
 fn isolated() -> Option<Netlink> {
-    if !nix::unistd::geteuid().is_root() {
-        pintle_view::testing::skip("not root");
+    if !(pintle_needs::root() && pintle_needs::programs(&["ip"])) {
         return None;
     }
     unshare(CloneFlags::CLONE_NEWNET).unwrap();

@@ -22,6 +22,7 @@ use ipnet::Ipv4Net;
 use parking_lot::Mutex;
 use pintle_util::atomic::{self, Durability};
 use pintle_util::error;
+use pintle_util::sort::Order as _;
 use serde_json::{Map, Value, json};
 use tokio::sync::RwLock;
 
@@ -435,7 +436,7 @@ pub(super) fn addresses(result: &Value, interface: &str) -> Vec<IpAddr> {
     let mut addresses: Vec<IpAddr> = texts
         .filter_map(|text| text.split('/').next()?.parse().ok())
         .collect();
-    addresses.sort_by_key(IpAddr::is_ipv6);
+    addresses.order_by_key(IpAddr::is_ipv6);
     addresses
 }
 
@@ -583,8 +584,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_pod_that_was_not_connected_leaves_nothing() {
-        if !nix::unistd::geteuid().is_root() {
-            pintle_view::testing::skip("not root");
+        if !pintle_needs::root() {
             return;
         }
         let dir = tempfile::tempdir().unwrap();

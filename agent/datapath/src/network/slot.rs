@@ -189,8 +189,7 @@ mod tests {
     /// and before it is handed out.
     #[test]
     fn a_pod_that_ends_before_the_network_is_there_gives_its_address_back() {
-        if !nix::unistd::geteuid().is_root() {
-            pintle_view::testing::skip("not root");
+        if !pintle_needs::root() {
             return;
         }
         let state = tempfile::tempdir().unwrap();

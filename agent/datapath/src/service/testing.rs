@@ -2,7 +2,7 @@
 use std::path::{Path, PathBuf};
 
 use parking_lot::{Mutex, MutexGuard};
-use pintle_view::testing::skip;
+use pintle_needs::skip;
 
 use super::ServiceConfig;
 use super::datapath::{self, DataPath};
@@ -10,6 +10,11 @@ pub(crate) use super::sync::Synchroniser;
 
 /// What a test node is called.
 pub(crate) const NODE: &str = "node1";
+
+/// Whether the test runs as root, with the programs that build its networks. If not, reports that it is skipped.
+pub(crate) fn is_root() -> bool {
+    pintle_needs::root() && pintle_needs::programs(&["ip", "tc", "nft", "ethtool"])
+}
 
 /// This process in a cgroup of its own, and a directory for pins.
 pub(crate) struct TestNode {
@@ -25,8 +30,7 @@ static ALONE: Mutex<()> = Mutex::new(());
 impl TestNode {
     /// `None`, with the reason printed, where the kernel lacks something.
     pub(crate) fn new(name: &str) -> Option<Self> {
-        if !nix::unistd::geteuid().is_root() {
-            skip("not root");
+        if !is_root() {
             return None;
         }
         let Some(root) = cgroup_root() else {

@@ -137,6 +137,9 @@ mod tests {
     #[test]
     fn trees_deeper_than_the_descriptor_limit_are_walked_and_removed() {
         const DEPTH: usize = 400;
+        if !pintle_needs::own_process() {
+            return;
+        }
         let dir = tempfile::tempdir().unwrap();
         let mut path = dir.path().to_owned();
         for _ in 0..DEPTH {

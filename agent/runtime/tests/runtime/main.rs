@@ -1,6 +1,6 @@
 //! The runtime against real shims: start, exit, logs, exec, adoption, removal.
 //!
-//! Needs root and /bin/busybox (a static one). The binary is its own shim:
+//! Needs root and a static busybox. The binary is its own shim:
 //! `runtime shim`. `runtime NAME` runs the cases whose name contains NAME.
 #![expect(
     clippy::unwrap_used,
@@ -172,11 +172,11 @@ fn main() -> ExitCode {
 }
 
 fn run((_, case): &Case) {
-    if !rustix::process::geteuid().is_root() {
-        println!("skipped: not root");
-    } else if !std::path::Path::new("/bin/busybox").exists() {
-        println!("skipped: no /bin/busybox");
-    } else {
+    // Hooks run the machine's busybox, and containers a static one.
+    if pintle_needs::root()
+        && pintle_needs::installed("/bin/busybox", "/bin/busybox")
+        && pintle_needs::installed("a static busybox", support::static_busybox())
+    {
         support::leave_the_hosts_mounts();
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(2).enable_all().build().unwrap();

@@ -218,11 +218,22 @@ fn remove_cgroups(path: &Path) {
     fs::remove_dir(path).unwrap();
 }
 
+/// The one that xtask unpacks, or else the machine's. That of a stock Debian is linked dynamically.
+pub(crate) fn static_busybox() -> PathBuf {
+    let unpacked = pintle_needs::target_dir().join("tools/busybox-static/bin/busybox");
+    // A dynamic program names its loader just after its headers.
+    let is_static = |bytes: Vec<u8>| !bytes.windows(4).take(4096).any(|text| text == b"/ld-");
+    if !unpacked.exists() && fs::read("/bin/busybox").is_ok_and(is_static) {
+        return "/bin/busybox".into();
+    }
+    unpacked
+}
+
 fn busybox(root: &Path) {
     for dir in ["bin", "etc", "tmp", "proc", "dev", "sys"] {
         fs::create_dir_all(root.join(dir)).unwrap();
     }
-    fs::copy("/bin/busybox", root.join("bin/busybox")).unwrap();
+    fs::copy(static_busybox(), root.join("bin/busybox")).unwrap();
     for name in [
         "sh", "cat", "ls", "sleep", "id", "hostname", "mkdir", "touch", "grep", "tr", "wc",
         "mount", "unshare", "mknod", "head", "tty", "stty", "ps", "readlink", "df", "tail", "true",

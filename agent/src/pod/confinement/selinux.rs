@@ -232,8 +232,8 @@ mod tests {
     #[test]
     fn volumes_are_relabelled_or_refused_by_kind_and_policy() {
         const LABEL: &str = "system_u:object_r:container_file_t:s0:c1,c2";
-        if !nix::unistd::geteuid().is_root() {
-            return pintle_view::testing::skip("not root");
+        if !pintle_needs::root() {
+            return;
         }
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().to_owned();

@@ -254,8 +254,7 @@ async fn a_session_that_the_host_opened_after_a_refused_login_stays() {
 
 #[tokio::test]
 async fn a_lun_that_is_in_use_is_not_mounted_through_a_second_disk() {
-    if !nix::unistd::geteuid().is_root() {
-        pintle_view::testing::skip("not root");
+    if !pintle_needs::root() {
         return;
     }
     let (node, chap) = (Node::new(8), Chap::default());

@@ -108,8 +108,8 @@ fn an_incomplete_snapshot_is_a_failure_with_a_short_message() {
 
 #[test]
 fn no_version_of_restic_removes_an_selinux_label() {
-    if !nix::unistd::geteuid().is_root() {
-        return pintle_view::testing::skip("not root");
+    if !(pintle_needs::root() && pintle_needs::programs(&["perl"])) {
+        return;
     }
     let (name, label) = ("security.selinux", b"system_u:object_r:var_lib_t:s0");
     let number = libc::SYS_lremovexattr;

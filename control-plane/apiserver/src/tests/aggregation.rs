@@ -343,6 +343,9 @@ async fn flow_schemas_match_a_request_as_its_backend_reads_it() {
 
 #[tokio::test]
 async fn the_condition_names_what_is_missing() {
+    if !pintle_needs::own_process() {
+        return;
+    }
     let (api, mock, _leader) = wardle().await;
     let client = api.server.client(UserInfo::apiserver());
     drop(mock);
@@ -451,6 +454,9 @@ async fn controllers_reach_aggregated_resources() {
 
 #[tokio::test]
 async fn a_failed_upgrade_leaves_no_tunnel_to_the_backend() {
+    if !pintle_needs::own_process() {
+        return;
+    }
     let (api, _mock, _leader) = wardle().await;
     for (name, code) in [("bare", 404), ("moved", 502), ("a/marker", 200)] {
         let codes = streams::upgrade_then_anonymous(&api, &format!("{FLUNDERS}/{name}")).await;

@@ -164,6 +164,9 @@ async fn the_level_decides_which_bodies_are_logged() {
 
 #[tokio::test]
 async fn refusals_are_logged_with_their_reasons() {
+    if !pintle_needs::own_process() {
+        return;
+    }
     let audited = Audited::start("omitStages: [RequestReceived], rules: [{level: Metadata}]").await;
     let (nobody, jane) = (audited.api.as_user(""), audited.api.as_user("jane"));
     nobody.get(PODS).await;

@@ -249,6 +249,9 @@ async fn a_webhook_can_call_back_at_the_level_that_waits_for_it() {
 
 #[tokio::test]
 async fn a_watch_holds_its_seat_only_for_its_initial_events() {
+    if !pintle_needs::own_process() {
+        return;
+    }
     let api = Api::with_small_level("Reject").await;
     api.create(CONFIG_MAPS, config_map("a")).await;
     let (path, mut watches) = (format!("{CONFIG_MAPS}?watch=1"), Vec::new());

@@ -16,6 +16,9 @@ impl Api {
 
 #[tokio::test]
 async fn requests_have_the_verbs_scopes_and_buckets_of_the_objectives() {
+    if !pintle_needs::own_process() {
+        return;
+    }
     let api = Api::start().await;
     api.create(CONFIG_MAPS, config_map("a")).await;
     for suffix in ["", "?watch=false", "/a", "/missing"] {

@@ -226,6 +226,9 @@ async fn dial(
 
 #[tokio::test]
 async fn a_websocket_watch_has_one_message_per_event_and_closes() {
+    if !pintle_needs::own_process() {
+        return;
+    }
     pintle_wait::count_only_idle_time(&[]);
     let api = with_config_maps().await;
     let mut socket = dial(&api, "", &[ADMIN]).await.unwrap();

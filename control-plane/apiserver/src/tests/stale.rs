@@ -120,6 +120,9 @@ impl Authenticate for Bound {
 
 #[tokio::test]
 async fn a_lagging_server_responds_as_the_leader_would() {
+    if !pintle_needs::own_process() {
+        return;
+    }
     let (network, leader, follower) = cluster().await;
     *network.lag.lock() = Duration::from_millis(60);
 
@@ -159,6 +162,9 @@ async fn a_lagging_server_responds_as_the_leader_would() {
 
 #[tokio::test]
 async fn a_new_credential_is_never_refused_from_stale_state() {
+    if !pintle_needs::own_process() {
+        return;
+    }
     let (network, leader, mut follower) = cluster().await;
     let config = ApiConfig {
         authenticator: Arc::new(Bound(follower.store.clone())),
@@ -176,6 +182,9 @@ async fn a_new_credential_is_never_refused_from_stale_state() {
 
 #[tokio::test]
 async fn a_server_that_receives_nothing_serves_nothing_stale() {
+    if !pintle_needs::own_process() {
+        return;
+    }
     let (network, leader, follower) = cluster().await;
     follower.create(CONFIG_MAPS, config_map("gone")).await;
     network.cut(FOLLOWER);
@@ -218,6 +227,9 @@ async fn a_server_that_receives_nothing_serves_nothing_stale() {
 
 #[tokio::test]
 async fn a_server_that_hears_its_leader_but_cannot_reach_it_is_not_ready() {
+    if !pintle_needs::own_process() {
+        return;
+    }
     let (network, leader, follower) = cluster().await;
     network.cut(LEADER);
     until(&follower, |state| matches!(state, State::Unavailable(_))).await;
@@ -228,6 +240,9 @@ async fn a_server_that_hears_its_leader_but_cannot_reach_it_is_not_ready() {
 
 #[tokio::test]
 async fn an_outage_as_long_as_an_election_goes_unnoticed() {
+    if !pintle_needs::own_process() {
+        return;
+    }
     let (network, leader, follower) = cluster().await;
     let states = follower.server.serving().subscribe();
     let mut watch = follower.watch(&format!("{CONFIG_MAPS}?watch=1")).await;

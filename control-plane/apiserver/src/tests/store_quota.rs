@@ -66,6 +66,9 @@ impl Api {
 
 #[tokio::test]
 async fn a_store_far_past_its_quota_refuses_growth_keeps_running_and_recovers() {
+    if !pintle_needs::own_process() {
+        return;
+    }
     let api = Api::hoarding().await;
     let mut held = config_map("held");
     held["metadata"]["finalizers"] = json!(["example.com/hold"]);
@@ -224,6 +227,9 @@ async fn the_namespace_that_filled_the_store_replaces_its_pods_but_cannot_scale_
 
 #[tokio::test]
 async fn sizes_and_counts_follow_the_objects_and_match_a_restart() {
+    if !pintle_needs::own_process() {
+        return;
+    }
     let api = Api::hoarding().await;
     api.merged(&format!("{HOARD}/a"), padded("a", 0)).await;
     api.delete(&format!("{HOARD}/b")).await;
@@ -285,6 +291,9 @@ async fn sizes_and_counts_follow_the_objects_and_match_a_restart() {
 
 #[tokio::test]
 async fn deleted_definitions_and_webhooks_leave_no_series_and_no_cache() {
+    if !pintle_needs::own_process() {
+        return;
+    }
     let api = Api::start().await;
     let series = async || {
         let page = api.get("/metrics").await.body;

@@ -121,6 +121,9 @@ async fn compacted_revisions_are_gone() {
 
 #[tokio::test]
 async fn a_watch_ends_at_its_timeout_with_a_bookmark() {
+    if !pintle_needs::own_process() {
+        return;
+    }
     pintle_wait::count_only_idle_time(&[]);
     let api = Api::start().await;
     let mut watch = api

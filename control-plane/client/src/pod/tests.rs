@@ -117,6 +117,10 @@ fn replicas_share_all_but_their_own_fields() {
     fn address<T>(field: &Shared<T>) -> usize {
         std::ptr::from_ref(field.as_ref().unwrap()).addr()
     }
+    // Another test that decodes the same text at the same moment would register its own copy.
+    if !pintle_needs::own_process() {
+        return;
+    }
     let pods = [1, 2].map(|index| view(&replica(index)));
     let [first, second] = pods.each_ref().map(|pod| {
         let (spec, status) = (pod.spec.as_ref().unwrap(), pod.status.as_ref().unwrap());

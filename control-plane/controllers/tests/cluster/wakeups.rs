@@ -30,6 +30,9 @@ async fn before_the_retry(cluster: &Cluster, what: &str, test: impl Fn() -> bool
 async fn no_controller_of_an_idle_cluster_counts_as_stalled() {
     use pintle_supervisor::{Health, STALL_TIMEOUT};
 
+    if !pintle_needs::own_process() {
+        return;
+    }
     count_only_idle_time(&[]);
     let mut cluster = Cluster::start().await;
     cluster.controllers.cancel();
@@ -50,6 +53,9 @@ async fn no_controller_of_an_idle_cluster_counts_as_stalled() {
 
 #[tokio::test]
 async fn a_refused_workload_follows_its_service_account_class_and_quota() {
+    if !pintle_needs::own_process() {
+        return;
+    }
     count_only_idle_time(&[]);
     let cluster = Cluster::start().await;
     let metadata = json!({"name": "x", "namespace": "default"});
@@ -84,6 +90,9 @@ async fn a_refused_workload_follows_its_service_account_class_and_quota() {
 
 #[tokio::test]
 async fn a_namespace_waits_for_a_finalizer_but_not_for_the_retries_of_a_job() {
+    if !pintle_needs::own_process() {
+        return;
+    }
     count_only_idle_time(&[]);
     let cluster = Cluster::start().await;
     let client = &cluster.client;

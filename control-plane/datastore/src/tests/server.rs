@@ -1,7 +1,7 @@
 //! A real etcd for a test; there is none to test with where neither the PATH has one nor
 //! `cargo xtask setup` unpacked Debian's. Tests of the control plane start one with this file too.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use super::EtcdAddress;
@@ -22,19 +22,13 @@ pub(crate) struct Etcd {
 }
 
 fn binary() -> Option<PathBuf> {
-    let crates = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
-    let workspace = crates
-        .filter(|dir| dir.join("Cargo.lock").exists())
-        .last()?;
-    let target =
-        std::env::var_os("CARGO_TARGET_DIR").map_or(workspace.join("target"), PathBuf::from);
-    let unpacked = target.join("tools/etcd-server/usr/bin/etcd");
+    let unpacked = pintle_needs::target_dir().join("tools/etcd-server/usr/bin/etcd");
     let found = [unpacked, PathBuf::from("etcd")].into_iter().find(|path| {
         let version = Command::new(path).arg("--version").output();
         version.is_ok_and(|version| version.status.success())
     });
     if found.is_none() {
-        eprintln!("skipped: there is no etcd; `cargo xtask setup` unpacks Debian's");
+        pintle_needs::skip("needs etcd (Debian: etcd-server)");
     }
     found
 }

@@ -18,6 +18,7 @@ const LARGE: usize = 1_200_000;
 
 /// Starts an etcd. Neither its work nor the test's counts towards a timeout.
 fn start() -> Option<Etcd> {
+    pintle_needs::own_process().then_some(())?;
     Etcd::start().inspect(|etcd| pintle_wait::count_only_idle_time(&[etcd.pid()]))
 }
 

@@ -446,12 +446,12 @@ fn on_a_small_disk(test: &str) {
         .env(SMALL, dir.path())
         .output();
     let Ok(out) = out else {
-        eprintln!("skipped: there is no unshare(1)");
+        pintle_needs::skip("needs unshare (Debian: util-linux)");
         return;
     };
     let stderr = String::from_utf8_lossy(&out.stderr);
     if stderr.contains("unshare: unshare failed") {
-        eprintln!("skipped: no mount namespace may be made here");
+        pintle_needs::skip("needs root for a mount namespace");
         return;
     }
     let stdout = String::from_utf8_lossy(&out.stdout);

@@ -113,7 +113,9 @@ fn decoded(value: &Value) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn aggregated_roles_follow_their_parts() {
-    let running = Running::start(21).await;
+    let Some(running) = Running::start(21).await else {
+        return;
+    };
     running
         .ok("create rolebinding jane --clusterrole=admin --user=jane")
         .await;
@@ -155,7 +157,9 @@ async fn aggregated_roles_follow_their_parts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tokens_end_with_their_secret_or_account() {
-    let running = Running::start(22).await;
+    let Some(running) = Running::start(22).await else {
+        return;
+    };
     running.ok("create serviceaccount app").await;
     let token_secret = |name: &str| {
         json!({"type": "kubernetes.io/service-account-token", "metadata": {"name": name, "namespace": "default",
@@ -234,7 +238,9 @@ async fn tokens_end_with_their_secret_or_account() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_approved_request_gives_a_working_certificate() {
-    let running = Running::start(23).await;
+    let Some(running) = Running::start(23).await else {
+        return;
+    };
     let key = KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256).unwrap();
     for name in ["pending", "old", "jane"] {
         running.request(name, CLIENT, "jane developers", &key).await;
@@ -282,7 +288,9 @@ async fn an_approved_request_gives_a_working_certificate() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn signers_issue_no_identity_of_another_node_or_a_server() {
-    let running = Running::start(24).await;
+    let Some(running) = Running::start(24).await else {
+        return;
+    };
     let key = KeyPair::generate().unwrap();
     let hash = format!(
         "sha256:{}",

@@ -10,6 +10,8 @@ borrow() { # DIRECTORY ro|rw
     mount --bind -o "$2" "$1" "$root$1"
 }
 mount --bind "$root" "$root"
+# Debian 13 keeps /tmp in memory. That must not hide a workspace there.
+if grep -qx 'VERSION_ID="13"' "$root/etc/os-release" && [ -z "$(ls "$root/tmp")" ]; then mount -t tmpfs tmpfs "$root/tmp"; fi
 borrow "$toolchain" ro
 borrow "$CARGO_HOME/registry" rw
 # Cargo's output is borrowed copy-on-write: a copy has up to 20 GB, and could put the demo's node under disk pressure.

@@ -43,6 +43,7 @@ use crate::network::sysctl::set_sysctl;
 use crate::network::{Bandwidth, Choices, Ipv6Ranges, PeerRoute};
 use crate::service::cluster::fixtures::{endpoint, service, slice};
 use crate::service::testing::TestNode;
+use crate::service::testing::is_root;
 use crate::service::{DataPathError, ServiceConfig};
 
 const INSTANCE: &str = "7e571a9e";
@@ -131,14 +132,6 @@ impl DataPath {
     fn verdict(&self, probe: Probe, pod: Ipv4Addr) -> Verdict {
         probe.counted_by(|| self.drops(pod) + self.drops_6(ipv6::second(pod)))
     }
-}
-
-fn is_root() -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
-        pintle_view::testing::skip("not root");
-    }
-    root
 }
 
 fn config(state: &Path) -> NetworkConfig {

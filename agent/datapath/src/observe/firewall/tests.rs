@@ -13,8 +13,7 @@ fn shell(command: &str) {
 
 /// Runs `test` in a new network namespace with a gateway, an uplink and these rules.
 fn with_rules(rules: &str, test: impl FnOnce() + Send) {
-    if !nix::unistd::geteuid().is_root() {
-        pintle_view::testing::skip("not root");
+    if !(pintle_needs::root() && pintle_needs::programs(&["ip", "nft", "iptables"])) {
         return;
     }
     std::thread::scope(|scope| {

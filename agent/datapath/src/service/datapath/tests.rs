@@ -18,8 +18,8 @@ use k8s_openapi::api::core::v1::{ClientIPConfig, SessionAffinityConfig};
 use nix::sched::{CloneFlags, unshare};
 use pintle_ebpf_abi::Connection;
 use pintle_kube_types::balancing::ALGORITHM;
+use pintle_needs::skip;
 use pintle_view::ClusterChange;
-use pintle_view::testing::skip;
 use tokio::net::TcpSocket;
 
 use super::super::cluster::fixtures::{adjusted, annotated, endpoint, service, slice};

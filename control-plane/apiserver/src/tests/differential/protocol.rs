@@ -348,7 +348,7 @@ async fn the_protocol_matches_kube_apiserver() {
     let plan: Plan =
         load(&Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/differential/protocol.yaml"));
     let Some(reference) = KubeApiserver::start(&[]).await else {
-        println!("skipped: no kube-apiserver");
+        pintle_needs::skip("no kube-apiserver");
         return;
     };
     let pintle = with_token(&reference.token).await;

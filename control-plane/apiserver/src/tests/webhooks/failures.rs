@@ -24,6 +24,9 @@ fn misbehave(path: &str, _: &Value) -> Value {
 
 #[tokio::test]
 async fn only_a_failed_call_can_be_ignored() {
+    if !pintle_needs::own_process() {
+        return;
+    }
     let (api, hooks) = (Api::start().await, Hooks::start(misbehave).await);
     // The code with `Fail`, the code with `Ignore`, and a part of the message.
     for (path, codes, fault) in [
@@ -125,6 +128,9 @@ async fn a_patch_is_refused_where_nothing_can_change() {
 
 #[tokio::test]
 async fn a_hanging_webhook_times_out_and_holds_no_quota_lock() {
+    if !pintle_needs::own_process() {
+        return;
+    }
     let (api, hooks) = (Api::start().await, Hooks::start(|_, _| Value::Null).await);
     let quota =
         json!({"metadata": {"name": "q"}, "spec": {"hard": {"configmaps": "9", "secrets": "9"}}});

@@ -187,7 +187,7 @@ fn udp_sockets_outlast_a_change_of_translation_in_both_directions() {
 #[test]
 fn mptcp_connections_leave_no_state_that_waits_for_a_release() {
     if !Path::new("/proc/sys/net/mptcp").exists() {
-        return pintle_view::testing::skip("the kernel has no MPTCP");
+        return pintle_needs::skip("the kernel has no MPTCP");
     }
     let Some(mut site) = Site::new("mptcp") else {
         return;

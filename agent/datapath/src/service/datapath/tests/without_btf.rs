@@ -29,7 +29,7 @@ fn unrecognisable(mut object: Vec<u8>) -> Vec<u8> {
 #[test]
 fn only_the_tagged_programs_load() {
     if KernelVersion::current().unwrap() < KernelVersion::new(6, 8, 0) {
-        eprintln!("skipped: needs Linux 6.8");
+        pintle_needs::skip("needs Linux 6.8");
         return;
     }
     let Some(node) = TestNode::new("btf") else {
