@@ -12,7 +12,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use hyper_util::rt::TokioIo;
+use pintle_http::server::Handler;
 use pintle_proto::admin::admin_client::AdminClient;
 use pintle_proto::admin::admin_server::{Admin, AdminServer};
 use pintle_proto::admin::{
@@ -30,11 +30,12 @@ use pintle_proto::admin::{
 use pintle_proto::cni::container_network_server::ContainerNetworkServer;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
+use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
 use tokio_util::sync::CancellationToken;
-use tonic::transport::server::UdsConnectInfo;
-use tonic::transport::{Channel, Endpoint, Server};
+use tonic::service::Routes;
+use tonic::transport::server::{Connected as _, UdsConnectInfo};
+use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
 use crate::containers::Containers;
@@ -71,14 +72,9 @@ pub(crate) async fn channel(run_dir: &Path) -> Result<Option<Channel>> {
         }
     }
     let shown = path.display().to_string();
-    let connector = tower::service_fn(move |_: http::Uri| {
-        let path = path.clone();
-        async move { UnixStream::connect(path).await.map(TokioIo::new) }
-    });
-    // The URI is never resolved: the connector above ignores it.
-    let channel = Endpoint::from_static("http://pintle.sock")
-        .connect_timeout(Duration::from_secs(5))
-        .connect_with_connector(connector)
+    let endpoint =
+        Endpoint::from_static("http://pintle.sock").connect_timeout(Duration::from_secs(5));
+    let channel = pintle_http::client::channel(endpoint, move || UnixStream::connect(path.clone()))
         .await
         .with_context(|| format!("failed to connect to {shown}"))?;
     Ok(Some(channel))
@@ -125,17 +121,21 @@ pub(crate) async fn serve(
         Ok(control_plane) => Ok(control_plane.upgrades()),
         Err(error) => Err(format!("{error:#}")),
     };
-    Server::builder()
-        .add_service(ContainerNetworkServer::new(containers))
+    let routes = Routes::new(ContainerNetworkServer::new(containers))
         .add_service(pintle_upgrade::service::Service::server(upgrades))
         .add_service(machines::service(running.clone()))
         .add_service(AdminServer::new(AdminService { running }))
-        .serve_with_incoming_shutdown(
-            UnixListenerStream::new(listener),
-            shutdown.cancelled_owned(),
-        )
-        .await
-        .context("failed to serve the admin socket")
+        .prepare();
+    let handler = move |stream: &UnixStream| {
+        let (routes, peer) = (routes.clone(), stream.connect_info());
+        Handler::new(move |mut request| {
+            request.extensions_mut().insert(peer.clone());
+            tower::ServiceExt::oneshot(routes.clone(), request)
+        })
+    };
+    let settings = pintle_http::listener::grpc_settings();
+    pintle_http::listener::serve(listener, settings, handler, shutdown).await;
+    Ok(())
 }
 
 /// Opens the file for a snapshot that the caller has open, whatever the way to it is called here.

@@ -54,7 +54,8 @@ async fn serve(instance: &Instance, ui: Ui) -> Result<()> {
     })
     .await?;
     print(&greeting, server.link())?;
-    Ok(server.run().await?)
+    server.run().await;
+    Ok(())
 }
 
 fn print(message: &str, link: &str) -> std::io::Result<()> {

@@ -7,7 +7,6 @@ mod access;
 mod certificate;
 mod port;
 
-use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -19,8 +18,7 @@ use http::request::Parts;
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
-use hyper::server::conn::http1;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use pintle_http::server::Handler;
 use pintle_proto::admin::Check;
 use pintle_util::error::chain;
 use pintle_view::{ClusterState, ControlPlane};
@@ -159,7 +157,7 @@ impl Server {
         let client = chain.first().map(|it| it.to_vec());
         let requested = Arc::new(tokio::sync::Notify::new());
         let notify = requested.clone();
-        let service = hyper::service::service_fn(move |request: Request<Incoming>| {
+        let handler = Handler::new(move |request: Request<Incoming>| {
             notify.notify_one();
             // For each request, because the certificate may expire or be revoked while the connection is open.
             let client = client
@@ -167,15 +165,14 @@ impl Server {
                 .filter(|it| self.trust.accepts(it))
                 .and_then(User::of_certificate);
             let (this, (request, _)) = (self.clone(), request.into_parts());
-            Box::pin(
-                async move { Ok::<_, Infallible>(this.respond(&request, client.as_ref()).await) },
-            )
+            async move { Ok(this.respond(&request, client.as_ref()).await) }
         });
-        let connection = http1::Builder::new()
-            .timer(TokioTimer::new())
+        let mut settings = pintle_http::server::settings().http1_only();
+        settings
+            .http1()
             .header_read_timeout(IDLE_TIMEOUT)
-            .max_buf_size(MAX_HEADER_BYTES)
-            .serve_connection(TokioIo::new(stream), service);
+            .max_buf_size(MAX_HEADER_BYTES);
+        let connection = pintle_http::server::serve(&settings, stream, handler);
         tokio::select! {
             served = connection => served.map_err(io::Error::other),
             Err(elapsed) = tokio::time::timeout_at(deadline, requested.notified()) => Err(elapsed.into()),

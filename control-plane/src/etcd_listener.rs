@@ -9,12 +9,9 @@ use std::time::Duration;
 
 use axum::Router;
 use futures_util::{FutureExt as _, TryFutureExt as _};
-use http::Request;
-use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::server::conn::auto;
-use hyper_util::service::TowerToHyperService;
 use pintle_api::auth::authenticate::{PeerCertificate, certificate_user};
 use pintle_etcd::{Calls, Etcd};
+use pintle_http::server::Handler;
 use pintle_pki::ADMIN_GROUP;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
@@ -135,7 +132,7 @@ async fn answer<S>(
 {
     let refusal = refusal.or_else(|| client.authenticate().err().map(Status::from));
     let expired = client.clone();
-    let service = tower::service_fn(move |request: Request<hyper::body::Incoming>| {
+    let handler = Handler::new(move |request| {
         let answer = if !is_grpc(&request) {
             // Probes need no certificate: they learn nothing but that the store is well.
             let answer = services.http.clone().oneshot(request);
@@ -151,27 +148,20 @@ async fn answer<S>(
         answer.map_ok(|answer| in_flight.until_sent(answer))
     });
     let calls = Calls::default();
-    let mut builder = auto::Builder::new(calls.clone());
-    builder
-        .http1()
-        .timer(TokioTimer::new())
-        .header_read_timeout(Duration::from_secs(30));
+    let mut builder = calls.settings();
+    builder.http1().header_read_timeout(Duration::from_secs(30));
     builder
         .http2()
-        .timer(TokioTimer::new())
         .keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE)
         .max_concurrent_streams(STREAMS)
         .initial_stream_window_size(1 << 20)
         .initial_connection_window_size(4 << 20);
-    let connection =
-        builder.serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));
-    let connection = std::pin::pin!(connection);
-    let mut serving = calls.beside(connection);
+    let mut serving = calls.beside(pintle_http::server::serve(&builder, stream, handler));
     let served = tokio::select! {
         served = &mut serving => served,
         _ = shutdown.run_until_cancelled(expired.expired()) => {
-            serving.connection.as_mut().graceful_shutdown();
+            serving.connection.graceful_shutdown();
             serving.await
         }
     };

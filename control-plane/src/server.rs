@@ -14,12 +14,10 @@ use axum::body::Body;
 use futures_util::TryFutureExt as _;
 use http::Request;
 use http::header::CONTENT_TYPE;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::conn::auto;
-use hyper_util::service::TowerToHyperService;
 use pintle_api::audit::PeerAddress;
 use pintle_api::auth::impersonate;
 use pintle_api::http::Reconnect;
+use pintle_http::server::Handler;
 use pintle_progress::{Metered, Progress};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -168,7 +166,7 @@ async fn connection(
     let close = Arc::new(closing.clone());
     let is_http2 = CancellationToken::new();
     let uses_http2 = is_http2.clone();
-    let service = tower::service_fn(move |mut request: Request<hyper::body::Incoming>| {
+    let handler = Handler::new(move |mut request| {
         if request.version() == http::Version::HTTP_2 {
             uses_http2.cancel();
         }
@@ -203,14 +201,10 @@ async fn connection(
             in_flight.until_sent(response)
         })
     });
-    let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder
-        .http1()
-        .timer(TokioTimer::new())
-        .header_read_timeout(Duration::from_secs(30));
+    let mut builder = pintle_http::server::settings();
+    builder.http1().header_read_timeout(Duration::from_secs(30));
     builder
         .http2()
-        .timer(TokioTimer::new())
         .keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(PING_TIMEOUT)
         .max_send_buf_size(SEND_BUFFER)
@@ -219,18 +213,8 @@ async fn connection(
         // Room for all of them: a node's heartbeats come beside logs that go to a paused terminal,
         // and must not wait until somebody reads on.
         .initial_connection_window_size(STREAMS * WINDOW);
-    let connection = builder
-        .serve_connection_with_upgrades(TokioIo::new(stream), TowerToHyperService::new(service));
-    let mut connection = std::pin::pin!(connection);
-    let serve = async {
-        tokio::select! {
-            served = connection.as_mut() => served,
-            _ = closing.run_until_cancelled(expired.expired()) => {
-                connection.as_mut().graceful_shutdown();
-                connection.as_mut().await
-            }
-        }
-    };
+    let connection = pintle_http::server::serve_with_upgrades(&builder, stream, handler);
+    let serve = connection.until(closing.run_until_cancelled(expired.expired()));
     // HTTP/1.1 has no pings, so its clients may be silent.
     let silence = async {
         is_http2.cancelled().await;
@@ -268,6 +252,7 @@ mod tests {
     use axum::routing::post;
     use bytes::Bytes;
     use hyper::client::conn::http2;
+    use hyper_util::rt::{TokioExecutor, TokioIo};
     use pintle_pki::{Pki, ServingNames, clock};
     use rustls_pki_types::pem::PemObject as _;
     use rustls_pki_types::{CertificateDer, ServerName};

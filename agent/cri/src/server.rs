@@ -9,15 +9,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use pintle_http::server::Handler;
 use pintle_image::ImageStore;
 use pintle_runtime::cdi::Cdi;
 use pintle_runtime::{Runtime, SandboxSpec};
-use pintle_util::error::chain;
-use tokio::net::UnixListener;
+use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::broadcast;
-use tokio_stream::wrappers::UnixListenerStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tonic::service::Routes;
 
 use crate::error::{Error, Result};
 use crate::host::Host;
@@ -109,19 +109,20 @@ impl Server {
         let core = &self.0;
         let runtime = RuntimeServiceServer::new(self.clone());
         let images = ImageServiceServer::new(Images::new(core.images.clone()));
-        let serve = tonic::transport::Server::builder()
-            .add_service(runtime.max_decoding_message_size(MAX_MESSAGE))
+        let routes = Routes::new(runtime.max_decoding_message_size(MAX_MESSAGE))
             .add_service(images.max_decoding_message_size(MAX_MESSAGE))
-            .serve_with_incoming(UnixListenerStream::new(listener));
+            .prepare();
+        let handler = move |_: &UnixStream| Handler::of_service(routes.clone());
+        let settings = pintle_http::listener::grpc_settings();
+        let serve =
+            pintle_http::listener::serve(listener, settings, handler, core.shutdown.clone());
         let reattach = async {
             core.host.network_ready().await;
             core.reattach().await;
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            Err(error) = Box::pin(serve) => {
-                tracing::error!(error = chain(&error), "failed to serve CRI");
-            }
+            () = Box::pin(serve) => {}
             () = Box::pin(reattach) => {}
             () = core.shutdown.cancelled() => {}
         }

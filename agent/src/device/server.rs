@@ -14,9 +14,7 @@ use std::time::Duration;
 
 use http::{Request, Response};
 use hyper::body::Incoming;
-use hyper::server::conn::http2;
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use hyper_util::service::TowerToHyperService;
+use pintle_http::server::{self, Handler};
 use pintle_volumes::mounted;
 use pintle_volumes::sockets::client::dial;
 use pintle_volumes::sockets::watcher::Socket;
@@ -160,7 +158,7 @@ impl Server {
                     _ = changes.changed() => {}
                     Some(_) = connections.join_next() => {}
                     accepted = bound.listener.accept() => match accepted {
-                        Ok((stream, _)) => drop(connections.spawn(connection(stream, service.clone()))),
+                        Ok((stream, _)) => drop(connections.spawn(connection(stream, Handler::of_service(service.clone())))),
                         Err(error) => {
                             tracing::warn!(?directory, %error, "failed to accept a connection");
                             tokio::time::sleep(RETRY).await;
@@ -175,18 +173,12 @@ impl Server {
     }
 }
 
-async fn connection<S>(stream: UnixStream, service: S)
-where
-    S: tower::Service<Request<Incoming>, Response = Response<Body>, Error = Infallible>,
-    S: Clone + Send + 'static,
-    S::Future: Send + 'static,
-{
+async fn connection(stream: UnixStream, handler: Handler) {
     let (reader, writer) = stream.into_split();
     let reader = StreamReader::new(FramedRead::new(reader, Frames::default()));
-    let stream = TokioIo::new(tokio::io::join(reader, writer));
-    let served = http2::Builder::new(TokioExecutor::new())
-        .serve_connection(stream, TowerToHyperService::new(service));
-    if let Err(error) = Box::pin(served).await {
+    let stream = tokio::io::join(reader, writer);
+    let served = server::serve(&server::settings().http2_only(), stream, handler);
+    if let Err(error) = served.await {
         tracing::debug!(%error, "a connection to a socket of the kubelet directory failed");
     }
 }

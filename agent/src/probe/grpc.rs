@@ -6,6 +6,7 @@ use http::uri::PathAndQuery;
 use pintle_util::duration;
 use pintle_util::error::chain;
 use prost::Message;
+use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::Endpoint;
 use tonic::{Code, Status};
@@ -40,9 +41,18 @@ pub(super) async fn check(address: &str, service: String, timeout: Duration) -> 
         Ok(endpoint) => endpoint,
         Err(error) => return Attempt::Error(chain(&error)),
     };
+    let target = address.to_owned();
+    let dial = move || {
+        let target = target.clone();
+        async move {
+            let stream = TcpStream::connect(target).await?;
+            stream.set_nodelay(true).map(|()| stream)
+        }
+    };
     let connect = async {
         loop {
-            if let Ok(channel) = endpoint.connect().await {
+            if let Ok(channel) = pintle_http::client::channel(endpoint.clone(), dial.clone()).await
+            {
                 return channel;
             }
             tokio::time::sleep(RECONNECT).await;

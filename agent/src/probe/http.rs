@@ -5,15 +5,13 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
-use http_body_util::{BodyExt, Empty};
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use hyper::client::conn::{http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper::client::conn::http1;
 use k8s_openapi::api::core::v1::HTTPGetAction;
+use pintle_http::client;
 use pintle_util::error::chain;
-use tokio::io::{AsyncRead, AsyncWrite};
 use url::{Position, Url};
 
 use super::KUBELET_VERSION;
@@ -148,7 +146,7 @@ impl HttpRequest {
     }
 
     /// The action's headers replace the defaults; an empty `Accept` or `User-Agent` removes one.
-    fn message(&self, http2: bool) -> Result<http::Request<Empty<Bytes>>, Cause> {
+    fn message<B: Default>(&self, http2: bool) -> Result<http::Request<B>, Cause> {
         let authority = self.authority();
         let host = self.header("host").filter(|host| !host.is_empty());
         let host = host.unwrap_or(&authority);
@@ -181,7 +179,7 @@ impl HttpRequest {
         } else {
             self.path.clone()
         };
-        let mut message = http::Request::get(uri).body(Empty::new())?;
+        let mut message = http::Request::get(uri).body(B::default())?;
         *message.headers_mut() = headers;
         Ok(message)
     }
@@ -288,24 +286,23 @@ async fn exchange(request: &HttpRequest, status: &mut Option<u16>) -> Result<Hop
     if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
         return over_http1(request, stream, status).await;
     }
-    let (mut sender, connection) =
-        http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
+    let (mut sender, connection) = client::http2(&client::http2_settings(), stream).await?;
     let response = sender.send_request(request.message(true)?);
     drive(connection, receive(request, response, status)).await
 }
 
 async fn over_http1(
     request: &HttpRequest,
-    stream: impl AsyncRead + AsyncWrite + Unpin,
+    stream: impl pintle_http::Stream,
     status: &mut Option<u16>,
 ) -> Result<Hop, Cause> {
-    let (mut sender, connection) = http1::Builder::new()
+    let mut settings = http1::Builder::new();
+    settings
         .title_case_headers(true)
         .allow_spaces_after_header_name_in_responses(true)
         .allow_obsolete_multiline_headers_in_responses(true)
-        .max_headers(HEADER_LIMIT)
-        .handshake(TokioIo::new(stream))
-        .await?;
+        .max_headers(HEADER_LIMIT);
+    let (mut sender, connection) = client::http1(&settings, stream).await?;
     let response = sender.send_request(request.message(false)?);
     drive(connection, receive(request, response, status)).await
 }

@@ -7,9 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::Uri;
 use http::uri::Authority;
-use hyper_util::rt::TokioIo;
 use pintle_progress::{Metered, Progress, Stalled};
 use rustls::crypto::CryptoProvider;
 use rustls_pki_types::pem::PemObject;
@@ -163,7 +161,7 @@ async fn dial(
         // No limit but that of each stream: what the node is told comes beside the input of
         // commands, which may be long in reading it.
         .initial_connection_window_size(i32::MAX.unsigned_abs());
-    let connector = tower::service_fn(move |_: Uri| {
+    let dial = move || {
         let (config, host, name) = (config.clone(), host.clone(), name.clone());
         let (received, tls_timeout) = (liveness.received.clone(), liveness.tls_timeout);
         async move {
@@ -175,11 +173,10 @@ async fn dial(
             let tcp = Metered::new(tcp, received.clone());
             let handshake = TlsConnector::from(config).connect(name, tcp);
             let tls = received.timeout(tls_timeout, handshake).await??;
-            Ok::<_, Box<dyn Error + Send + Sync>>(TokioIo::new(tls))
+            Ok::<_, Box<dyn Error + Send + Sync>>(tls)
         }
-    });
-    endpoint
-        .connect_with_connector(connector)
+    };
+    pintle_http::client::channel(endpoint, dial)
         .await
         .map_err(|source| ChannelError::Connect {
             server: server.to_owned(),

@@ -12,8 +12,8 @@ use std::task::{Context, Poll};
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use hyper::rt::Executor;
 use parking_lot::Mutex;
+use pintle_http::server::{self, Settings};
 
 type Call = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -23,16 +23,13 @@ pub struct Calls {
     new: Arc<Mutex<Vec<Call>>>,
 }
 
-impl<F> Executor<F> for Calls
-where
-    F: Future<Output = ()> + Send + 'static,
-{
-    fn execute(&self, call: F) {
-        self.new.lock().push(Box::pin(call));
-    }
-}
-
 impl Calls {
+    /// The settings of a connection that hands over its calls.
+    pub fn settings(&self) -> Settings {
+        let new = self.new.clone();
+        server::settings_with(move |call| new.lock().push(call))
+    }
+
     /// Drives a connection, and the calls it hands over, until the connection ends.
     pub fn beside<C>(self, connection: C) -> Beside<C> {
         Beside {

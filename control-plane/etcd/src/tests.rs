@@ -10,9 +10,7 @@ mod watches;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hyper::server::conn::http2;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
+use pintle_http::server::{self, Handler};
 use pintle_proto::etcd::etcdserverpb as pb;
 use pintle_proto::etcd::mvccpb;
 use pintle_store::{Op, Store, StoreConfig, Txn};
@@ -120,11 +118,10 @@ async fn listen(listener: TcpListener, etcd: Etcd) {
     while let Ok((stream, _)) = listener.accept().await {
         stream.set_nodelay(true).unwrap();
         let (etcd, calls) = (etcd.clone(), Calls::default());
-        let service = service_fn(move |request| etcd.grpc(request.map(Body::new)));
-        let connection = http2::Builder::new(calls.clone())
-            .max_concurrent_streams(None)
-            .serve_connection(TokioIo::new(stream), service);
-        tokio::spawn(calls.beside(Box::pin(connection)));
+        let handler = Handler::new(move |request| etcd.grpc(request.map(Body::new)));
+        let mut settings = calls.settings().http2_only();
+        settings.http2().max_concurrent_streams(None);
+        tokio::spawn(calls.beside(server::serve(&settings, stream, handler)));
     }
 }
 

@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use hyper_util::rt::TokioIo;
 use pintle_api::stream::NodeStream;
 use pintle_progress::Latency;
 use pintle_proto::MAX_MESSAGE_BYTES;
@@ -180,21 +179,21 @@ impl Relay {
 
     pub(super) async fn connect(&self, server: &str) -> Result<Channel, tonic::transport::Error> {
         let (tls, server) = (self.tls.clone(), server.to_owned());
-        Endpoint::from_static("https://server")
+        let endpoint = Endpoint::from_static("https://server")
             .initial_stream_window_size(WINDOW)
             .initial_connection_window_size(WINDOW)
             .http2_keep_alive_interval(KEEP_ALIVE)
-            .keep_alive_timeout(PING_TIMEOUT)
-            .connect_with_connector(tower::service_fn(move |_| {
-                let (tls, server) = (tls.clone(), server.clone());
-                async move {
-                    let address: SocketAddr = server.parse().map_err(io::Error::other)?;
-                    let stream = TcpStream::connect(address).await?;
-                    stream.set_nodelay(true)?;
-                    let name = ServerName::from(address.ip());
-                    Ok::<_, io::Error>(TokioIo::new(tls.connect(name, stream).await?))
-                }
-            }))
-            .await
+            .keep_alive_timeout(PING_TIMEOUT);
+        pintle_http::client::channel(endpoint, move || {
+            let (tls, server) = (tls.clone(), server.clone());
+            async move {
+                let address: SocketAddr = server.parse().map_err(io::Error::other)?;
+                let stream = TcpStream::connect(address).await?;
+                stream.set_nodelay(true)?;
+                let name = ServerName::from(address.ip());
+                tls.connect(name, stream).await
+            }
+        })
+        .await
     }
 }

@@ -37,9 +37,6 @@ pub enum Error {
         /// The kernel's error.
         source: io::Error,
     },
-    /// The listener failed.
-    #[error("failed to serve the page")]
-    Serve(#[source] io::Error),
     /// The system's random number generator failed.
     #[error("failed to generate a token")]
     Random,

@@ -5,7 +5,10 @@ use std::sync::Arc;
 
 use axum::routing::get;
 use axum::{Router, middleware};
-use tokio::net::TcpListener;
+use pintle_http::listener;
+use pintle_http::server::{self, Handler};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Error};
 use crate::session::Sessions;
@@ -45,10 +48,10 @@ impl Server {
     }
 
     /// Serves until the future is dropped. The server has no state to save.
-    pub async fn run(self) -> Result<(), Error> {
-        axum::serve(self.listener, self.router)
-            .await
-            .map_err(Error::Serve)
+    pub async fn run(self) {
+        let handler = move |_: &TcpStream| Handler::of_service(self.router.clone());
+        let never = CancellationToken::new();
+        listener::serve(self.listener, server::settings(), handler, never).await;
     }
 }
 

@@ -4,7 +4,6 @@
 //! socket learns it. The limits are those of Kubernetes' streaming server.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -14,9 +13,8 @@ use futures_util::future::BoxFuture;
 use http::header::{CONNECTION, CONTENT_TYPE};
 use http::{HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
-use hyper::server::conn::http1;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
+use pintle_http::server;
 use pintle_streaming::Status;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -127,15 +125,11 @@ impl Server {
         if let Err(error) = socket.set_nodelay(true) {
             tracing::debug!(%error, "failed to set TCP_NODELAY");
         }
-        let service = hyper::service::service_fn(move |request| {
-            std::future::ready(Ok::<_, Infallible>(self.respond(request)))
-        });
-        let connection = http1::Builder::new()
-            .timer(TokioTimer::new())
-            .header_read_timeout(HEADER_TIMEOUT)
-            .serve_connection(TokioIo::new(socket), service)
-            .with_upgrades();
-        if let Err(error) = connection.await {
+        let handler =
+            server::Handler::new(move |request| std::future::ready(Ok(self.respond(request))));
+        let connection = server::serve_with_upgrades(&server::settings(), socket, handler);
+        let served = tokio::time::timeout(HEADER_TIMEOUT, connection).await;
+        if let Err(error) = served.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             tracing::debug!(%error, "streaming connection failed");
         }
     }

@@ -5,7 +5,7 @@
 //! 200 with endpoints, 503 without. Who reacts next: the load balancer, which sends to the nodes that say yes.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
+use std::future::ready;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -13,9 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Response, StatusCode};
 use http_body_util::Full;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use pintle_http::server::{self, Handler};
 use rustix::net::sockopt::set_ipv6_v6only;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::watch;
@@ -111,19 +109,19 @@ pub(crate) async fn serve(
         tokio::time::sleep(RETRY).await;
     };
     pintle_supervisor::repaired(&action);
+    let mut settings = server::settings().http1_only();
+    settings
+        .http1()
+        .header_read_timeout(PATIENCE)
+        .keep_alive(false);
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
                 Ok((stream, _)) => {
                     let respond = respond.clone();
-                    let service = service_fn(move |request: http::Request<_>| {
-                        let answer = respond(request.uri().path());
-                        async { Ok::<_, Infallible>(answer) }
-                    });
-                    let mut http = http1::Builder::new();
-                    http.timer(TokioTimer::new()).header_read_timeout(PATIENCE).keep_alive(false);
-                    connections.spawn(http.serve_connection(TokioIo::new(stream), service));
+                    let handler = Handler::new(move |request| ready(Ok(respond(request.uri().path()))));
+                    connections.spawn(server::serve(&settings, stream, handler));
                 }
                 Err(error) => {
                     tracing::debug!(port, %error, "failed to accept a connection");

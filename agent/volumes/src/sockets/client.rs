@@ -5,7 +5,6 @@ use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::time::Duration;
 
-use hyper_util::rt::TokioIo;
 use pintle_progress::RetryLimits;
 use pintle_util::error::chain;
 use tokio::net::UnixStream;
@@ -111,13 +110,16 @@ pub async fn connect(path: &Path) -> Result<Channel, CallError> {
     };
     let stream = dial(path).await;
     let mut stream = Some(stream.map_err(|error| failed(error.to_string()))?);
-    let connector = tower::service_fn(move |_| {
-        let stream = stream.take().map(TokioIo::new);
-        std::future::ready(stream.ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionReset)))
-    });
+    let take = move || {
+        std::future::ready(
+            stream
+                .take()
+                .ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionReset)),
+        )
+    };
     // grpc-go rejects a path as `:authority`; its own clients send `localhost`.
     let endpoint = Endpoint::from_static("http://localhost").connect_timeout(CONNECT_TIMEOUT);
-    let channel = Box::pin(endpoint.connect_with_connector(connector)).await;
+    let channel = pintle_http::client::channel(endpoint, take).await;
     channel.map_err(|error| failed(chain(&error)))
 }
 

@@ -9,7 +9,7 @@ use ::http::{Request, Response};
 use axum::body::Body;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::rt::Executor as _;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioExecutor;
 use parking_lot::Mutex;
 use pintle_progress::{Hint, Reachability, Unreachable};
 use rand::seq::IndexedRandom as _;
@@ -209,9 +209,9 @@ impl Pool {
         let name = self.resolver.server_name.clone();
         let stream = Box::pin(self.connector.connect(name, stream)).await;
         let stream = stream.map_err(|error| tls::failure(&error))?;
-        let handshake = Box::pin(http1::handshake(TokioIo::new(stream))).await;
+        let handshake = pintle_http::client::http1(&http1::Builder::new(), stream).await;
         let (sender, connection) = handshake.map_err(|error| Error::transport(&error))?;
-        TokioExecutor::new().execute(connection.with_upgrades());
+        TokioExecutor::new().execute(connection);
         Ok(sender)
     }
 }

@@ -91,10 +91,10 @@ async fn exchange(
 
     let tunnel = connect(nodes, backend).await?;
     let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(tunnel)).await?;
+        pintle_http::client::http1(&hyper::client::conn::http1::Builder::new(), tunnel).await?;
     // Queued before the connection runs, so that a refusal by the agent becomes its error.
     let response = sender.send_request(Request::from_parts(parts, body));
-    TokioExecutor::new().execute(connection.with_upgrades());
+    TokioExecutor::new().execute(connection);
     let mut response = response.await?;
 
     let switches = response.status() == StatusCode::SWITCHING_PROTOCOLS;

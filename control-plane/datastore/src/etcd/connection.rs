@@ -16,9 +16,8 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::Uri;
 use hyper::body::Incoming;
-use hyper::client::conn::http2 as client;
-use hyper::rt::{Read, Write};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::TokioTimer;
+use pintle_http::client;
 use pintle_progress::{Metered, Progress};
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
@@ -133,13 +132,13 @@ impl Member {
         progress.advance();
         let stream = Metered::new(stream, progress.clone());
         match &self.tls {
-            None => Connection::begin(TokioIo::new(stream)).await,
+            None => Connection::begin(stream).await,
             Some(tls) => {
                 // Read anew each time: certificates are renewed while Pintle runs.
                 let config = tls.files.config().map_err(io::Error::other)?;
                 let connector = TlsConnector::from(Arc::new(config));
                 let stream = connector.connect(tls.name.clone(), stream).await?;
-                Connection::begin(TokioIo::new(stream)).await
+                Connection::begin(stream).await
             }
         }
     }
@@ -148,19 +147,20 @@ impl Member {
 /// An HTTP/2 connection, as tonic wants it.
 #[derive(Clone, Debug)]
 pub(super) struct Connection {
-    sender: client::SendRequest<Body>,
+    sender: client::Http2Sender,
 }
 
 impl Connection {
-    async fn begin(stream: impl Read + Write + Unpin + Send + 'static) -> io::Result<Self> {
-        let (sender, connection) = client::Builder::new(TokioExecutor::new())
+    async fn begin(stream: impl pintle_http::Stream) -> io::Result<Self> {
+        let mut settings = client::http2_settings();
+        settings
             .timer(TokioTimer::new())
             .keep_alive_interval(PING)
             .keep_alive_timeout(PONG)
             .initial_stream_window_size(STREAM_WINDOW)
             // No limit but that of each stream: a watch that nobody reads holds up no other.
-            .initial_connection_window_size(i32::MAX.unsigned_abs())
-            .handshake(stream)
+            .initial_connection_window_size(i32::MAX.unsigned_abs());
+        let (sender, connection) = client::http2(&settings, stream)
             .await
             .map_err(io::Error::other)?;
         tokio::spawn(async move {

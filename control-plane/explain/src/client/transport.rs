@@ -5,9 +5,10 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::Uri;
+use hyper::rt::{Read, Write};
 use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
-use hyper_util::client::legacy::connect::{Connect, HttpConnector};
+use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use kube_client::client::{Body, ConfigExt as _};
@@ -15,7 +16,8 @@ use kube_client::config::{AuthInfo, Cluster, ExecAuthCluster, KubeconfigError};
 use kube_client::{Client, Config, Error};
 use pintle_tls::{Proxies, Roots, Verifier};
 use rustls::pki_types::ServerName;
-use tower::{BoxError, ServiceBuilder};
+use tower::util::BoxCloneSyncService;
+use tower::{BoxError, Service, ServiceBuilder, ServiceExt as _};
 
 /// Takes the CA out of a cluster's entry, because kube-client refuses a bundle with a malformed block.
 pub(super) fn take_roots(cluster: &mut Cluster) -> Result<Roots, BoxError> {
@@ -64,25 +66,25 @@ pub(super) fn build(mut config: Config, roots: Roots) -> Result<Client, Error> {
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
     tcp.set_connect_timeout(config.connect_timeout);
-    let Some(proxy) = config.proxy_url.clone() else {
-        return client(https.wrap_connector(tcp), &config);
-    };
-    match proxy.scheme_str() {
-        Some("socks5" | "socks5h") => {
-            client(https.wrap_connector(SocksV5::new(proxy, tcp)), &config)
-        }
-        Some("http" | "https") => {
-            let login = login(&proxy, &config.cluster_url);
-            let mut tunnel = Tunnel::new(proxy, HttpsConnector::from((tcp, tls)));
-            if let Some(login) = login {
-                tunnel = tunnel.with_auth(login);
+    let connector = match config.proxy_url.clone() {
+        None => erase(tcp),
+        Some(proxy) => match proxy.scheme_str() {
+            Some("socks5" | "socks5h") => erase(SocksV5::new(proxy, tcp)),
+            Some("http" | "https") => {
+                let login = login(&proxy, &config.cluster_url);
+                let mut tunnel = Tunnel::new(proxy, HttpsConnector::from((tcp, tls)));
+                if let Some(login) = login {
+                    tunnel = tunnel.with_auth(login);
+                }
+                erase(tunnel)
             }
-            client(https.wrap_connector(tunnel), &config)
-        }
-        _ => Err(Error::ProxyProtocolUnsupported {
-            proxy_url: Box::new(proxy),
-        }),
-    }
+            _ => {
+                let proxy_url = Box::new(proxy);
+                return Err(Error::ProxyProtocolUnsupported { proxy_url });
+            }
+        },
+    };
+    client(https.wrap_connector(connector), &config)
 }
 
 /// The `Proxy-Authorization` header for the user and password in a proxy's URL.
@@ -91,10 +93,30 @@ fn login(proxy: &Uri, server: &Uri) -> Option<http::HeaderValue> {
     matcher.intercept(server)?.basic_auth().cloned()
 }
 
-fn client<C>(connector: C, config: &Config) -> Result<Client, Error>
+/// A connection to the server or through a proxy.
+trait Route: Read + Write + Connection + Unpin + Send {}
+
+impl<S: Read + Write + Connection + Unpin + Send> Route for S {}
+
+impl Connection for Box<dyn Route> {
+    fn connected(&self) -> Connected {
+        (**self).connected()
+    }
+}
+
+/// One type for all routes, so that hyper's client is compiled once.
+type Connector = BoxCloneSyncService<Uri, Box<dyn Route>, BoxError>;
+
+fn erase<C>(connector: C) -> Connector
 where
-    C: Connect + Clone + Send + Sync + 'static,
+    C: Service<Uri, Response: Route + 'static, Error: Into<BoxError>, Future: Send + 'static>,
+    C: Clone + Send + Sync + 'static,
 {
+    let boxed = connector.map_response(|stream| Box::new(stream) as Box<dyn Route>);
+    Connector::new(boxed.map_err(Into::into))
+}
+
+fn client(connector: HttpsConnector<Connector>, config: &Config) -> Result<Client, Error> {
     let http = hyper_util::client::legacy::Client::builder(TokioExecutor::new())
         .pool_timer(TokioTimer::new())
         .build::<_, Body>(connector);

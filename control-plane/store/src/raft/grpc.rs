@@ -25,11 +25,10 @@ use futures_util::future::{BoxFuture, Shared};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use hyper::body::Incoming;
-use hyper::client::conn::http2 as client;
-use hyper::server::conn::http2 as server;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::service::TowerToHyperService;
+use hyper_util::rt::TokioTimer;
 use parking_lot::Mutex;
+use pintle_http::client;
+use pintle_http::server::{self, Handler};
 use pintle_progress::Progress;
 use pintle_proto::MAX_MESSAGE_BYTES;
 use pintle_proto::raft::raft_client::RaftClient;
@@ -154,14 +153,16 @@ impl GrpcTransport {
         tokio::spawn(async move {
             let open = Box::pin(async {
                 let stream = Socket::new(connect(&peer.address).await?, liveness, lane, bulk);
-                client::Builder::new(TokioExecutor::new())
+                let mut settings = client::http2_settings();
+                settings
                     .timer(TokioTimer::new())
                     .keep_alive_interval(PING)
                     .keep_alive_timeout(PING_TIMEOUT)
                     .keep_alive_while_idle(true)
                     .initial_stream_window_size(4 << 20)
-                    .initial_connection_window_size(8 << 20)
-                    .handshake::<_, Body>(TokioIo::new(tls.connect(member_name(), stream).await?))
+                    .initial_connection_window_size(8 << 20);
+                let stream = tls.connect(member_name(), stream).await?;
+                client::http2(&settings, stream)
                     .await
                     .map_err(io::Error::other)
             });
@@ -265,7 +266,7 @@ impl From<TransportError> for NoConnection {
 /// An HTTP/2 connection, as tonic wants it.
 #[derive(Debug, Clone)]
 struct Connection {
-    sender: client::SendRequest<Body>,
+    sender: client::Http2Sender,
     compression: Arc<Compression>,
 }
 
@@ -406,21 +407,16 @@ async fn serve_connection(
     let service = RaftServer::new(service)
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
-    let connection = server::Builder::new(TokioExecutor::new())
-        .timer(TokioTimer::new())
+    let mut settings = server::settings().http2_only();
+    settings
+        .http2()
         .keep_alive_interval(PING * 5)
         .keep_alive_timeout(PING_TIMEOUT)
         .initial_stream_window_size(4 << 20)
-        .initial_connection_window_size(8 << 20)
-        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));
-    let mut connection = std::pin::pin!(connection);
-    tokio::select! {
-        served = connection.as_mut() => served.map_err(io::Error::other),
-        () = shutdown.cancelled() => {
-            connection.as_mut().graceful_shutdown();
-            connection.await.map_err(io::Error::other)
-        }
-    }
+        .initial_connection_window_size(8 << 20);
+    let connection = server::serve(&settings, stream, Handler::of_service(service));
+    let served = connection.until(shutdown.cancelled()).await;
+    served.map_err(io::Error::other)
 }
 
 /// Refuses a client whose certificate is not a member's: the handshake verifies the chain, and not

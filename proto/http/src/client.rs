@@ -1,0 +1,78 @@
+//! The client's side of a connection.
+
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, TryFutureExt as _};
+use hyper::client::conn::{http1, http2};
+use hyper_util::rt::TokioExecutor;
+use tonic::transport::{Channel, Endpoint};
+use tower::BoxError;
+
+use crate::stream::{Io, Stream, erase};
+
+/// Moves a connection's bytes until it ends. No request completes unless it is polled.
+pub type Driver = BoxFuture<'static, hyper::Result<()>>;
+/// Sends requests over HTTP/1.1.
+pub type Http1Sender = http1::SendRequest<axum::body::Body>;
+/// Sends requests over HTTP/2.
+pub type Http2Sender = http2::SendRequest<tonic::body::Body>;
+/// Resolves to a sender and its connection's driver.
+pub type Handshake<Sender> = BoxFuture<'static, hyper::Result<(Sender, Driver)>>;
+
+/// Starts HTTP/1.1 on `stream`. A response can upgrade the connection.
+pub fn http1(settings: &http1::Builder, stream: impl Stream) -> Handshake<Http1Sender> {
+    start_http1(settings.clone(), erase(stream))
+}
+
+#[inline(never)]
+fn start_http1(settings: http1::Builder, io: Io) -> Handshake<Http1Sender> {
+    Box::pin(async move {
+        let (sender, connection) = settings.handshake(io).await?;
+        Ok((sender, connection.with_upgrades().boxed()))
+    })
+}
+
+/// hyper's default settings for [`http2()`].
+pub fn http2_settings() -> http2::Builder<TokioExecutor> {
+    http2::Builder::new(TokioExecutor::new())
+}
+
+/// Starts HTTP/2 on `stream`.
+pub fn http2(
+    settings: &http2::Builder<TokioExecutor>,
+    stream: impl Stream,
+) -> Handshake<Http2Sender> {
+    start_http2(settings.clone(), erase(stream))
+}
+
+#[inline(never)]
+fn start_http2(settings: http2::Builder<TokioExecutor>, io: Io) -> Handshake<Http2Sender> {
+    Box::pin(async move {
+        let (sender, connection) = settings.handshake(io).await?;
+        Ok((sender, connection.boxed()))
+    })
+}
+
+type Dial = Box<dyn FnMut() -> BoxFuture<'static, Result<Io, BoxError>> + Send>;
+
+/// Opens a gRPC channel. It calls `dial` now and to reconnect, and never resolves the endpoint's URI.
+pub fn channel<F, S, E>(
+    endpoint: Endpoint,
+    mut dial: impl FnMut() -> F + Send + 'static,
+) -> BoxFuture<'static, Result<Channel, tonic::transport::Error>>
+where
+    F: Future<Output = Result<S, E>> + Send + 'static,
+    S: Stream,
+    E: Into<BoxError> + 'static,
+{
+    let dial = move || dial().map_ok(erase).map_err(Into::into).boxed();
+    open_channel(endpoint, Box::new(dial))
+}
+
+#[inline(never)]
+fn open_channel(
+    endpoint: Endpoint,
+    mut dial: Dial,
+) -> BoxFuture<'static, Result<Channel, tonic::transport::Error>> {
+    let connector = tower::service_fn(move |_: http::Uri| dial());
+    Box::pin(async move { endpoint.connect_with_connector(connector).await })
+}
