@@ -1,4 +1,4 @@
-# Runs one `cargo xtask` command as root on Debian 12, which is where it can install what it needs.
+# Runs one `cargo xtask` command as root on Debian 12. The runner sets CI, so a warning or a missing tool fails it.
 name: xtask
 
 on:

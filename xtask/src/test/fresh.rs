@@ -21,7 +21,7 @@ use crate::{build_ebpf, setup, target_dir};
 const PREREQUISITES: &str = "apt,ca-certificates,gcc,libc6-dev,make,mount";
 
 /// The directories of target/ that hold only Cargo's output.
-const BUILD_CACHES: [&str; 5] = ["debug", "demo", "bpf-clippy", "controller", "tools-build"];
+const BUILD_CACHES: [&str; 4] = ["debug", "bpf-clippy", "controller", "tools-build"];
 
 /// Runs the demo and the default tests there.
 pub(super) fn run(workspace: &Path, release: Release) -> Result<()> {

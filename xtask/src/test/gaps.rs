@@ -42,6 +42,7 @@ pub(super) fn summary() -> String {
     let mut lines: Vec<(Vec<&str>, &str)> = Vec::new();
     for (what, reason) in gaps.iter() {
         match lines.iter_mut().find(|(_, known)| known == reason) {
+            Some((names, _)) if names.contains(what) => {}
             Some((names, _)) => names.push(what),
             None => lines.push((vec![what], reason)),
         }

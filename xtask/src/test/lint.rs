@@ -158,7 +158,7 @@ pub(super) fn build_with_clippy(workspace: &Path, packages: &[&str]) -> Result<(
     }
     ensure!(cargo.wait()?.success(), "failed to build the tests");
     if warnings > 0 {
-        let error = anyhow!("{warnings} warnings above, which CI denies");
+        let error = anyhow!("CI denies the warnings above ({warnings})");
         gaps::advisory::<()>("clippy", Err(error))?;
     }
     Ok(())
