@@ -241,16 +241,21 @@ impl DataPath {
     /// Loads the object, adopting what is pinned under [`ServiceConfig::bpffs_dir`], and
     /// attaches what is not attached yet.
     pub fn open(config: &ServiceConfig) -> Result<Self, DataPathError> {
-        Self::open_with(config, hook::has_tcx(), &probe::object()?)
+        Self::open_with(config, hook::has_tcx(), &probe::object()?, verify::AT_START)
     }
 
     /// As on a kernel before 6.6.
     #[cfg(test)]
     pub(crate) fn open_without_tcx(config: &ServiceConfig) -> Result<Self, DataPathError> {
-        Self::open_with(config, false, OBJECT)
+        Self::open_with(config, false, OBJECT, verify::AT_START)
     }
 
-    fn open_with(config: &ServiceConfig, tcx: bool, object: &[u8]) -> Result<Self, DataPathError> {
+    fn open_with(
+        config: &ServiceConfig,
+        tcx: bool,
+        object: &[u8],
+        classifiers: &[&'static str],
+    ) -> Result<Self, DataPathError> {
         bpffs::mount_for(&config.bpffs_dir)?;
         let links_dir = config.bpffs_dir.join("links");
         std::fs::create_dir_all(&links_dir).map_err(|source| DataPathError::CreateDirectory {
@@ -322,7 +327,7 @@ impl DataPath {
         let aliases = AliasBook::default();
         aliases.adopt(maps.aliases.read()?);
         maps.set_namespace(HOST, own_namespace()?)?;
-        verify::load(&mut ebpf)?;
+        verify::load(&mut ebpf, classifiers)?;
         let xdp = Attachment::new(config, take(&mut ebpf, map::XDP_PAUSED)?);
         let data_path = Self {
             inner: Arc::new(Inner {

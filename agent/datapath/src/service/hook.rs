@@ -164,11 +164,22 @@ pub(super) fn clsact_mark(links: &Path, ifindex: u32) -> PathBuf {
     links.join(format!("{CLSACT}{ifindex}"))
 }
 
+/// Loads the program at its first use.
 pub(super) fn classifier<'a>(
     ebpf: &'a mut Ebpf,
     name: &'static str,
 ) -> Result<&'a mut SchedClassifier, DataPathError> {
-    ebpf.program_mut(name)
-        .and_then(|program| program.try_into().ok())
-        .ok_or(DataPathError::Missing(name))
+    let program = ebpf
+        .program_mut(name)
+        .and_then(|program| program.try_into().ok());
+    let program: &mut SchedClassifier = program.ok_or(DataPathError::Missing(name))?;
+    if program.fd().is_err() {
+        program
+            .load()
+            .map_err(|source| DataPathError::LoadProgram {
+                name,
+                source: Box::new(source),
+            })?;
+    }
+    Ok(program)
 }

@@ -362,15 +362,7 @@ fn egress_program(loaded: &mut Loaded, index: u32) -> Result<&'static str, DataP
     if !loaded.maps.links.needs_guard(index) {
         return Ok(program::UPLINK_EGRESS);
     }
-    let program = classifier(&mut loaded.ebpf, GUARDED_EGRESS)?;
-    if program.fd().is_err() {
-        program
-            .load()
-            .map_err(|source| DataPathError::LoadProgram {
-                name: GUARDED_EGRESS,
-                source: Box::new(source),
-            })?;
-    }
+    classifier(&mut loaded.ebpf, GUARDED_EGRESS)?;
     Ok(GUARDED_EGRESS)
 }
 

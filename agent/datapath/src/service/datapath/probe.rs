@@ -21,7 +21,10 @@ pub(super) fn object() -> Result<Cow<'static, [u8]>, DataPathError> {
 
 /// Loads and unloads the programs that every node needs.
 pub fn probe_programs(dual_stack: bool) -> Result<(), DataPathError> {
-    verify::load(&mut with_own_maps(&object()?, dual_stack)?)
+    verify::load(
+        &mut with_own_maps(&object()?, dual_stack)?,
+        &verify::CLASSIFIERS,
+    )
 }
 
 /// Whether the kernel has neither BTF nor the tags that replace it.
@@ -32,7 +35,8 @@ pub fn lacks_context_types() -> bool {
 /// Loads one small program that passes its packet to a global function.
 pub(super) fn refuses_contexts(object: &[u8]) -> bool {
     with_own_maps(object, false).is_ok_and(|mut ebpf| {
-        classifier(&mut ebpf, program::UPLINK_EGRESS).is_ok_and(|it| it.load().is_err())
+        let loaded = classifier(&mut ebpf, program::UPLINK_EGRESS);
+        matches!(loaded, Err(DataPathError::LoadProgram { .. }))
     })
 }
 

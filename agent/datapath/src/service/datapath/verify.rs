@@ -14,7 +14,7 @@ use super::DataPathError;
 const MAX_THREADS: usize = 4;
 
 /// The largest come first, so that the threads finish at about the same time.
-const CLASSIFIERS: [&str; 5] = [
+pub(super) const CLASSIFIERS: [&str; 5] = [
     program::POD_EGRESS,
     program::UPLINK_INGRESS,
     program::POD_INGRESS,
@@ -22,10 +22,14 @@ const CLASSIFIERS: [&str; 5] = [
     program::UPLINK_EGRESS,
 ];
 
-pub(super) fn load(ebpf: &mut Ebpf) -> Result<(), DataPathError> {
+/// Most unit tests use few classifiers, and load those at their first use.
+pub(super) const AT_START: &[&str] = if cfg!(test) { &[] } else { &CLASSIFIERS };
+
+/// Loads these classifiers and the programs of the cgroup.
+pub(super) fn load(ebpf: &mut Ebpf, classifiers: &[&'static str]) -> Result<(), DataPathError> {
     let mut all: Vec<_> = ebpf.programs_mut().collect();
     let mut queue = Vec::new();
-    for name in CLASSIFIERS.into_iter().chain(program::CGROUP) {
+    for name in classifiers.iter().copied().chain(program::CGROUP) {
         let at = all.iter().position(|(other, _)| *other == name);
         let (_, program) = all.swap_remove(at.ok_or(DataPathError::Missing(name))?);
         queue.push((name, program));

@@ -40,8 +40,12 @@ fn ask(client: &Namespace, gone: &Gone, stop: &Arc<AtomicBool>, asked: &Arc<Atom
     client
         .run(move || {
             thread::spawn(move || {
-                let datagrams = UdpSocket::bind(("0.0.0.0", 0)).unwrap();
-                datagrams.set_read_timeout(Some(WAIT)).unwrap();
+                let open = || {
+                    let socket = UdpSocket::bind(("0.0.0.0", 0)).unwrap();
+                    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+                    socket
+                };
+                let mut datagrams = open();
                 let check = |begun: Instant, answer: &str| {
                     let endpoint: Ipv4Addr = answer.parse().unwrap();
                     let since = gone.lock().unwrap().get(&endpoint).copied();
@@ -68,6 +72,9 @@ fn ask(client: &Namespace, gone: &Gone, stop: &Arc<AtomicBool>, asked: &Arc<Atom
                         && let Ok((length, _)) = datagrams.recv_from(&mut answer)
                     {
                         check(begun, &String::from_utf8_lossy(&answer[..length]));
+                    } else {
+                        // The Service had no endpoint. A late response must not pass for the next one.
+                        datagrams = open();
                     }
                 }
             })

@@ -27,7 +27,13 @@ async fn a_line_from_a_program_arrives_in_the_agents_log() {
         .with_writer(Arc::new(writer));
     let _subscribed = tracing::subscriber::set_default(subscriber.finish());
 
-    let data_path = DataPath::open_with(&node.config(), hook::has_tcx(), &object).unwrap();
+    let data_path = DataPath::open_with(
+        &node.config(),
+        hook::has_tcx(),
+        &object,
+        &verify::CLASSIFIERS,
+    )
+    .unwrap();
     let mut proxy = ServiceProxy::of(data_path, &node.config());
     let handle = proxy.handle();
     let backend = tcp_backend("127.0.0.1");

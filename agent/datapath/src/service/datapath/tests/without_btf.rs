@@ -39,7 +39,8 @@ fn only_the_tagged_programs_load() {
     assert!(!refuses_contexts(&unrecognisable(
         btf::with_tags(OBJECT).unwrap()
     )));
-    let open = |object| DataPath::open_with(&node.config(), true, &unrecognisable(object));
+    let all = &verify::CLASSIFIERS;
+    let open = |object| DataPath::open_with(&node.config(), true, &unrecognisable(object), all);
     let error = open(OBJECT.to_vec()).unwrap_err();
     assert!(
         matches!(error, DataPathError::LoadProgram { .. }),
