@@ -4,7 +4,7 @@ echo 'profile no-tmp flags=(attach_disconnected) { file, capability, signal, den
 # With fragmented memory the kernel grants fewer pages than were requested.
 echo 1 >/proc/sys/vm/compact_memory
 echo 4 >/proc/sys/vm/nr_hugepages
-k apply -f - <<'END'
+k_create -f - <<'END'
 apiVersion: v1
 kind: Pod
 metadata:
@@ -40,6 +40,9 @@ confined() { # CONTAINER PROFILE SCRIPT: the first process and an exec have the 
     k exec armor -c "$1" -- sh -ec "grep '^$2' /proc/1/attr/current; grep '^$2' /proc/self/attr/current; $3"
 }
 check apparmor-default-denies-mounts confined default 'pintle-.* (enforce)' '! mount -t tmpfs none /tmp'
+check huge-pages-limited k exec huge -- sh -ec 'grep "/pages hugetlbfs" /proc/mounts
+    fallocate -l 4194304 /pages/within; ! fallocate -l 2097152 /pages/beyond'
+is_short && return
 check apparmor-localhost-by-annotation confined annotated 'no-tmp (enforce)' 'touch /file; ! touch /tmp/file'
 check apparmor-unconfined confined unconfined unconfined 'touch /tmp/file'
 unconfined_pods() { pintle status | grep 'without their AppArmor profile'; }
@@ -57,6 +60,4 @@ advertised() {
     [ "$pages" -ge 2 ] && [ "$amount" = "$((2 * pages))Mi" ]
 }
 check huge-pages-advertised advertised
-check huge-pages-limited k exec huge -- sh -ec 'grep "/pages hugetlbfs" /proc/mounts
-    fallocate -l 4194304 /pages/within; ! fallocate -l 2097152 /pages/beyond'
 k delete pods -l test=confinement --wait=false --grace-period=1

@@ -21,6 +21,7 @@ check resize-pod-runs holds_memory
 
 resize 'requests: {cpu: 500m}, limits: {cpu: 1, memory: 128Mi}'
 check resize-grows-the-cgroups limits_are '59 100000 128' '20 100000 128'
+is_short && return
 
 resize 'limits: {cpu: 500m, memory: 24Mi}'
 kept() { progress | grep 'memory limit (25165824) below current usage' && limits_are '59 100000 128' '20 100000 128'; }

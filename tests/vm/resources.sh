@@ -1,7 +1,7 @@
 # Part of guest.sh: what protects the node and its pods from other pods. web.yaml must be running.
 field() { k get "$1" -o "jsonpath=$2"; }
 run_pod() { # NAME SCRIPT [CONTAINER_FIELDS [POD_FIELDS]]
-    k create -f - <<END
+    k_create -f - <<END
 apiVersion: v1
 kind: Pod
 metadata: {name: $1, labels: {test: resources}}
@@ -10,6 +10,15 @@ spec: {restartPolicy: Never, terminationGracePeriodSeconds: 1, ${4:-}
 END
 }
 is_ready() { k wait --for=condition=Ready --timeout=2s pod "$@"; }
+
+# config.yaml reserves 256Mi and 100m, and evicts below 1Gi.
+reserved() {
+    kib=$(awk '/^MemTotal/ {print $2}' /proc/meminfo)
+    [ "$(cat /sys/fs/cgroup/pintle-*/burstable/../memory.max)" = $(((kib - 262144) * 1024)) ] &&
+        [ "$(field node/vm '{.status.allocatable.cpu}')" = 1900m ]
+}
+check reserved-resources-enforced reserved
+is_short && return
 
 spin='busybox taskset 1 sh -c "while :; do :; done"'
 run_pod deaf 'trap "" TERM; sleep 9999' '' 'shareProcessNamespace: true,'
@@ -43,14 +52,6 @@ cpu_share() {
 }
 check request-of-900m-gets-96-percent-against-best-effort cpu_share && cat /tmp/out
 k delete pod burstable best-effort --wait=false
-
-# config.yaml reserves 256Mi and 100m, and evicts below 1Gi.
-reserved() {
-    kib=$(awk '/^MemTotal/ {print $2}' /proc/meminfo)
-    [ "$(cat /sys/fs/cgroup/pintle-*/burstable/../memory.max)" = $(((kib - 262144) * 1024)) ] &&
-        [ "$(field node/vm '{.status.allocatable.cpu}')" = 1900m ]
-}
-check reserved-resources-enforced reserved
 
 web_pods() { k get pods -l app=web-api -o 'jsonpath={.items[*].status.containerStatuses[*].containerID}'; }
 web_before=$(web_pods) web=$(field service/web-api '{.spec.clusterIP}')

@@ -64,7 +64,7 @@ const MODULES: [&str; 18] = [
 /// Which checks the guest runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Checks {
-    /// Those that CI has time for.
+    /// The first checks of each feature, which CI has time for.
     Default,
     /// Those of requests and limits, in a boot of their own.
     Limits,
@@ -72,7 +72,7 @@ pub(crate) enum Checks {
     Saturation,
     /// Those of fencing with softdog, in a boot of their own.
     Fencing,
-    /// All four, and those of isolation.
+    /// Every check of guest.sh and of these three boots.
     All,
     /// Those of [`wireguard`], which has two guests.
     WireGuard,
@@ -107,7 +107,9 @@ pub(crate) fn run_vm(
         let initrd = initramfs(workspace, &dir, &debs, &stripped, &modules, checks)?;
         if matches!(checks, Checks::Default | Checks::All) {
             let log = dir.join(format!("console-{}.log", kernel.name()));
-            let mut machine = qemu::machine(workspace, &image, "")?;
+            let is_short = checks == Checks::Default;
+            let suite = if is_short { "suite=short" } else { "" };
+            let mut machine = qemu::machine(workspace, &image, suite)?;
             console::run(machine.arg("-initrd").arg(&initrd), &log)?;
         }
         if matches!(checks, Checks::Limits | Checks::All) {
