@@ -15,17 +15,20 @@ pub fn read(kubeconfig: &Path, objects: &str, template: &str) -> Option<String> 
     let path = api_path(objects)?;
     render(&Value::Null, template)?;
     std::thread::sleep(PAUSE);
-    let file = std::fs::read_to_string(kubeconfig).ok()?;
-    let (_, rest) = file.split_once("https://")?;
-    let server: SocketAddr = rest.split(['"', '\n']).next()?.parse().ok()?;
-    let mut api = Api::new(kubeconfig, server)
-        .ok()?
-        .timeout(Duration::from_secs(5));
+    let mut api = api(kubeconfig)?.timeout(Duration::from_secs(5));
     match api.exchange(&Request::get(path.as_str())).ok()? {
         (200, body) => render(&serde_json::from_slice(&body).ok()?, template),
         (404, _) => Some(String::new()),
         _ => None,
     }
+}
+
+/// A client of the kubeconfig's server.
+pub(super) fn api(kubeconfig: &Path) -> Option<Api> {
+    let file = std::fs::read_to_string(kubeconfig).ok()?;
+    let (_, rest) = file.split_once("https://")?;
+    let server: SocketAddr = rest.split(['"', '\n']).next()?.parse().ok()?;
+    Api::new(kubeconfig, server).ok()
 }
 
 /// The path of `KIND`, `KIND/NAME` or `KIND` with one selector.

@@ -10,6 +10,8 @@
 pub mod fields;
 #[path = "installed.rs"]
 mod installed;
+#[path = "objects.rs"]
+mod objects;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -526,12 +528,18 @@ impl Node {
 
     /// Applies YAML or JSON.
     pub fn apply(&self, manifest: &(impl ToString + ?Sized)) {
-        self.kubectl_with("apply -f -", manifest);
+        self.submit(&manifest.to_string(), objects::Verb::Apply, "apply -f -");
     }
 
     /// Creates the objects of YAML or JSON.
     pub fn create(&self, manifest: &(impl ToString + ?Sized)) {
-        self.kubectl_with("create -f -", manifest);
+        self.submit(&manifest.to_string(), objects::Verb::Create, "create -f -");
+    }
+
+    fn submit(&self, manifest: &str, verb: objects::Verb, line: &str) {
+        if let Some(rest) = objects::create_new(&self.path("kubeconfig"), manifest, verb) {
+            self.kubectl_with(line, &rest);
+        }
     }
 
     /// A kubectl command for this cluster, which runs where the calling thread is.
