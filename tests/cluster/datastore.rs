@@ -55,6 +55,7 @@ fn a_server_restarts_without_its_etcd() {
 }
 
 #[test]
+#[ignore = "full: two servers, with pods"]
 fn two_servers_share_an_etcd() {
     if Command::new(etcd()).arg("--version").output().is_err() {
         pintle_needs::skip("needs etcd (Debian: etcd-server)");

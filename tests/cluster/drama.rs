@@ -129,6 +129,7 @@ fn heartbeat(server: &Node, agent: &Node) -> String {
 }
 
 #[test]
+#[ignore = "full: five faults in turn, beside which no test may run"]
 fn a_cluster_outlives_what_it_loses() {
     let Some(lan) = lan() else { return };
     let nodes = cluster(&lan)

@@ -22,6 +22,7 @@ fn ask(servers: &[Node], number: u8, line: &str) -> String {
 }
 
 #[test]
+#[ignore = "full: three servers"]
 fn each_of_three_servers_tells_about_all() {
     if !is_there() {
         return;

@@ -76,6 +76,7 @@ fn serve<'a>(servers: impl IntoIterator<Item = &'a Node>, after: &str) {
 }
 
 #[test]
+#[ignore = "full: five servers, beside which no test may run"]
 fn five_servers_outlive_the_loss_of_two_and_of_their_leader() {
     let Some(lan) = lan() else { return };
     let mut servers: Vec<Node> = Vec::new();

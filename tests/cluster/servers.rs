@@ -205,12 +205,22 @@ fn one_server_becomes_three_and_one_again() {
 const MOMENTS: std::ops::Range<u64> = 60..360;
 
 #[test]
+fn joining_may_be_interrupted() {
+    interrupt_joins(MOMENTS.skip(90).step_by(150));
+}
+
+#[test]
+#[ignore = "full: a kill loop"]
 fn joining_may_be_interrupted_at_any_moment() {
+    interrupt_joins(MOMENTS.step_by(30));
+}
+
+fn interrupt_joins(moments: impl Iterator<Item = u64>) {
     let Some(lan) = lan() else { return };
     // Three, so that one which votes already may be missing.
     let servers = cluster(&lan).servers(2).up_all();
     let first = &servers[0];
-    for (number, moment) in (3..).zip(MOMENTS.step_by(30)) {
+    for (number, moment) in (3..).zip(moments) {
         let mut third = Node::prepare_server(&lan, number, "");
         let [mut interrupted, again] = [(); 2].map(|()| join_command(first, 1, &third));
         let mut interrupted = interrupted.spawn().unwrap();

@@ -49,6 +49,7 @@ fn start_cat(server: &Node, name: &str) {
 }
 
 #[test]
+#[ignore = "full: waits for slow readers"]
 fn streams_drain_or_fail() {
     let Some(lan) = lan() else { return };
     let mut servers = cluster(&lan).servers(2).up_all();

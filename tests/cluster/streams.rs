@@ -88,6 +88,7 @@ pub(crate) fn reach(by: &Node, of: &str) {
 }
 
 #[test]
+#[ignore = "full: every kind of stream through each of three servers"]
 fn every_server_reaches_every_pod() {
     let Some(lan) = lan() else { return };
     let mut servers = cluster(&lan).servers(3).up_all();

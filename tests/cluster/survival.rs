@@ -197,6 +197,7 @@ fn check_names(server: &Node) {
 }
 
 #[test]
+#[ignore = "full: replaces two agents four times, beside which no test may run"]
 fn what_is_under_way_outlives_the_agents() {
     let Some(lan) = lan() else { return };
     let nodes = cluster(&lan).servers(1).workers(1).busybox();

@@ -43,6 +43,7 @@ fn web_yaml_becomes_reachable_and_lives() {
 
 /// The oldest client Pintle promises to serve.
 #[test]
+#[ignore = "full: the same journey with an old kubectl"]
 fn web_yaml_becomes_reachable_and_lives_with_kubectl_1_20() {
     if !pintle_needs::installed("kubectl 1.20", debian_kubectl()) {
         return;

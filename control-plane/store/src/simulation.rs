@@ -44,8 +44,10 @@ use slowness::Slowness;
 use trace::Trace;
 use world::{Sizes, World};
 
-/// Seeds of an ordinary test run.
-const SEEDS: Range<u64> = 0..12;
+/// Seeds of an ordinary test run. In every fourth seed the members are only slow.
+const SEEDS: Range<u64> = 0..4;
+/// Those that `--full` adds.
+const MORE_SEEDS: Range<u64> = SEEDS.end..12;
 /// Longest virtual time of a run.
 const LONGEST: Duration = Duration::from_mins(30);
 /// How long a group whose every trouble is over may take to be well.
@@ -334,10 +336,19 @@ fn seeds() -> Range<u64> {
     }
 }
 
-/// Runs the seeds asked for. With many, all run, and what failed is said in the end.
 #[test]
 fn whatever_happens_the_invariants_hold() {
-    let seeds = seeds();
+    check_seeds(seeds());
+}
+
+#[test]
+#[ignore = "full: more seeds"]
+fn the_invariants_hold_for_more_seeds() {
+    check_seeds(MORE_SEEDS);
+}
+
+/// Runs all seeds, and names those that failed at the end.
+fn check_seeds(seeds: Range<u64>) {
     let mut failed = Vec::new();
     let count = seeds.end - seeds.start;
     for seed in seeds {
