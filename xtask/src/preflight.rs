@@ -23,7 +23,7 @@ const GIB: f64 = (1_u64 << 30) as f64;
 pub(crate) struct Needs {
     /// The directory in `target/` that Cargo fills.
     pub(crate) profile: &'static str,
-    /// Its size after a complete build.
+    /// What the task writes to `target/`, with its tools.
     pub(crate) disk_gib: f64,
     /// What incremental compilation adds to that.
     pub(crate) incremental_gib: f64,
@@ -49,8 +49,8 @@ impl Needs {
     /// `cargo xtask test`.
     pub(crate) const TESTS: Self = Self {
         profile: "debug",
-        disk_gib: 5.0,
-        incremental_gib: 8.0,
+        disk_gib: 7.0,
+        incremental_gib: 7.5,
         runs_nodes: true,
     };
 }
