@@ -2,7 +2,7 @@
 # First process of the test VM: a Debian kernel with every controller on cgroup v2.
 # Prints "vm: pass NAME" or "vm: fail NAME" per check; `cargo xtask vm` reads the console.
 export PATH=/usr/bin:/bin:/sbin HOME=/root
-# Garbage collection and idle threads are half of the CPU time of a run of kubectl.
+# A short run of kubectl needs neither garbage collection nor a second thread.
 export GOGC=off GOMAXPROCS=1
 mount -t proc proc /proc
 mount -t sysfs sys /sys
