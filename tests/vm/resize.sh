@@ -1,5 +1,5 @@
 # Part of guest.sh, after resources.sh: in-place resize, as the cgroups show it.
-run_pod resized 'head -c 40000000 /dev/zero >/dev/shm/held; exec sleep 9999' \
+run_pod resized 'dd if=/dev/zero of=/dev/shm/held bs=1000000 count=40; exec sleep 9999' \
     'resources: {requests: {cpu: 100m, memory: 16Mi}, limits: {cpu: 200m, memory: 64Mi}},'
 resize() { # CONTAINER_RESOURCES [POD_FIELDS]; this kubectl has no --subresource
     k get pod resized -o json |
