@@ -35,6 +35,7 @@ mod departures;
 mod drama;
 mod drill;
 mod dual_stack;
+mod etcd_faults;
 mod etcdctl;
 mod fencing;
 mod five;

@@ -13,10 +13,11 @@
 //! etcd's, and so is an object's resourceVersion. Every revision that anybody here hears of is one
 //! at which a key of this cluster changed, because etcd's own also grows by what others write, of
 //! which the watch says nothing: where such a one is waited for, the bookmark key is written.
+//! A full etcd refuses that write. A read then compares its keys with the mirror's.
 //!
 //! | module | watches | changes | who reacts |
 //! |---|---|---|---|
-//! | `connection`, `client` | - | which member is asked | - |
+//! | `client`, `members`, `member`, `connection` | - | which member is asked | - |
 //! | `stream` | etcd's watch | - | `mirror`, `watcher` |
 //! | `mirror` | - | keys and changes in memory | `watcher` |
 //! | `election` | the key of the leader | that key; etcd's history, by compaction | controllers |
@@ -26,13 +27,15 @@ mod connection;
 mod election;
 mod error;
 mod keyspace;
+mod member;
+mod members;
 mod mirror;
 mod stream;
 mod tls;
 mod watcher;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -49,11 +52,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::address::EtcdAddress;
 use client::{CallError, Client};
-use connection::Use;
+use connection::Endpoint;
 use error::About;
 use keyspace::{Keyspace, from_number, to_number};
+use member::{Expected, Use};
+use members::Members;
 use mirror::Mirror;
-use stream::{Compacted, Stream};
+use stream::{Compacted, Source, Stream};
 
 pub use tls::{EtcdTls, TlsError};
 pub(crate) use watcher::Watcher;
@@ -130,15 +135,19 @@ struct Inner {
     history: Duration,
     client: Arc<Client>,
     keyspace: Keyspace,
-    mirror: Mirror,
+    mirror: Arc<Mirror>,
+    /// The ID of the etcd cluster that the mirror was read from.
+    cluster: AtomicU64,
+    /// The newest revision that the mirror's watch is sure to deliver.
+    due: watch::Sender<Revision>,
+    /// A revision of etcd at which it had no change that the mirror lacks.
+    compared: AtomicU64,
     /// The oldest revision that can be read, as far as is known.
     compacted: AtomicU64,
     /// One bookmark serves all who wait for one.
     marking: tokio::sync::Mutex<()>,
-    /// Why this process cannot go on with etcd.
-    ended: OnceLock<String>,
-    /// Announces that.
-    lost: CancellationToken,
+    /// Why the last probe failed.
+    probe_failure: parking_lot::Mutex<Option<String>>,
     leads: watch::Sender<bool>,
     supervisor: Supervisor,
 }
@@ -159,18 +168,29 @@ impl EtcdStore {
             tls.config()?;
         }
         let tls = config.tls.map(Arc::new);
-        let client = Arc::new(Client::new(&config.address.members, tls.as_ref()));
+        let keyspace = Keyspace::new(&config.address.prefix);
+        let mirror = Arc::new(Mirror::new());
+        let endpoints = config.address.members.iter();
+        let members = Members::new(
+            endpoints.filter_map(|address| Endpoint::new(address, tls.as_ref())),
+            Expected {
+                keyspace: keyspace.clone(),
+                mirror: Arc::clone(&mirror),
+            },
+        );
         let store = Self {
             inner: Arc::new(Inner {
-                keyspace: Keyspace::new(&config.address.prefix),
+                keyspace,
                 address: config.address,
                 history: config.history,
-                client,
-                mirror: Mirror::new(),
+                client: Arc::new(Client::new(members)),
+                mirror,
+                cluster: AtomicU64::new(0),
+                due: watch::Sender::new(0),
+                compared: AtomicU64::new(0),
                 compacted: AtomicU64::new(0),
                 marking: tokio::sync::Mutex::default(),
-                ended: OnceLock::new(),
-                lost: CancellationToken::new(),
+                probe_failure: parking_lot::Mutex::default(),
                 leads: watch::Sender::new(false),
                 supervisor: Supervisor::new(config.components, CancellationToken::new()),
             }),
@@ -198,7 +218,12 @@ impl EtcdStore {
 
     /// Asks for its version and reads it; the outer error is one that does not pass.
     async fn begin(&self) -> Result<Result<(), StoreError>, OpenError> {
-        let status = match self.inner.client.status().await {
+        let client = &self.inner.client;
+        let status = async {
+            client.choose_cluster().await?;
+            client.status().await
+        };
+        let status = match Box::pin(status).await {
             Ok(status) => status,
             Err(error) => return Ok(Err(About::default().error(error))),
         };
@@ -215,7 +240,11 @@ impl EtcdStore {
     async fn load(&self) -> Result<(), StoreError> {
         let inner = &self.inner;
         // One that every server's watch will tell of, as of all that its clients will hear.
-        let revision = self.mark().await?;
+        let revision = match self.mark().await? {
+            Some(revision) => revision,
+            None => self.committed().await?,
+        };
+        let cluster = inner.client.members.cluster();
         let (start, end) = (Bytes::from_static(b"/"), Bytes::from_static(b"0"));
         let mut request = RangeRequest {
             start,
@@ -255,7 +284,14 @@ impl EtcdStore {
                 request.limit = (request.limit * 2).min(PAGE);
             }
         }
+        if ![0, cluster].contains(&inner.cluster.load(Ordering::Relaxed)) {
+            self.compacted_up_to(revision);
+        }
+        inner.compared.store(0, Ordering::Relaxed);
         inner.mirror.load(keys, revision);
+        if inner.cluster.swap(cluster, Ordering::Relaxed) != cluster {
+            inner.client.members.disconnect();
+        }
         Ok(())
     }
 
@@ -270,10 +306,7 @@ impl EtcdStore {
                 }
             };
             self.compacted_up_to(revision);
-            tracing::warn!(
-                revision,
-                "etcd was compacted while it was unreachable; relisting"
-            );
+            tracing::warn!(revision, "etcd was compacted or replaced; relisting");
             while let Err(error) = self.load().await {
                 tracing::warn!(%error, "failed to read from etcd");
                 tokio::time::sleep(RETRY).await;
@@ -283,13 +316,14 @@ impl EtcdStore {
 
     fn stream(&self, purpose: Use, seen: Revision, prev_kv: bool) -> Stream {
         let inner = &self.inner;
-        Stream::after(
-            Arc::clone(&inner.client),
-            inner.keyspace.clone(),
-            purpose,
-            prev_kv,
-            seen,
-        )
+        let due = match purpose {
+            Use::History => inner.mirror.changes(),
+            _ => inner.due.subscribe(),
+        };
+        let (client, keyspace) = (Arc::clone(&inner.client), inner.keyspace.clone());
+        let cluster = inner.cluster.load(Ordering::Relaxed);
+        let source = Source::new(client, keyspace, purpose, prev_kv, cluster);
+        Stream::after(source, seen, due)
     }
 
     /// Stops following; a server that leads lets the next one lead.
@@ -362,39 +396,35 @@ impl EtcdStore {
         Ok(now)
     }
 
-    /// Refuses to go on with an etcd that does not know what was `seen` here: no watcher would
-    /// ever hear of what it has instead.
+    /// Refuses to go on with an etcd that does not know what was `seen` here. Behind a gRPC proxy, no new connection
+    /// shows that.
     fn check(&self, seen: Revision, now: Revision) -> Result<(), StoreError> {
         if now < seen {
-            self.inner.ended.get_or_init(|| {
-                let cause = format!(
-                    "etcd is at revision {now} and was at {seen}: it was restored from a snapshot or replaced; restart pintle to continue with its current data"
-                );
-                tracing::error!(cause, "the datastore is no longer usable");
-                self.inner.lost.cancel();
-                cause
-            });
+            self.inner.client.end(&error::went_back(seen, now));
         }
-        match self.inner.ended.get() {
-            None => Ok(()),
-            Some(cause) => Err(StoreError::Unavailable {
-                cause: cause.clone(),
-            }),
-        }
+        self.ended()
+            .map_or(Ok(()), |cause| Err(StoreError::Unavailable { cause }))
     }
 
     /// Waits until the mirror has what etcd had at `revision`, of which the watch is to tell within
     /// `lag`.
     async fn reach(&self, revision: Revision, lag: Duration) -> Result<(), StoreError> {
-        let mirror = &self.inner.mirror;
-        if mirror.revision() >= revision || timeout(lag, mirror.reached(revision)).await.is_ok() {
+        let (inner, mirror) = (&self.inner, &self.inner.mirror);
+        let is_current =
+            || mirror.revision() >= revision || inner.compared.load(Ordering::Relaxed) >= revision;
+        if is_current() || timeout(lag, mirror.reached(revision)).await.is_ok() {
             return Ok(());
         }
         // Perhaps somebody else's key was changed at it, of which the watch says nothing.
         let marked = async {
-            let _one_at_a_time = self.inner.marking.lock().await;
-            if mirror.revision() < revision {
-                mirror.reached(self.mark().await?).await;
+            let _one_at_a_time = inner.marking.lock().await;
+            while !is_current() {
+                let due = match self.mark().await? {
+                    Some(marked) => marked,
+                    None => Box::pin(self.compare()).await?,
+                };
+                inner.due.send_replace(due);
+                mirror.reached(due).await;
             }
             Ok(())
         };
@@ -416,17 +446,43 @@ impl EtcdStore {
         self.inner.client.latency()
     }
 
-    /// Writes the bookmark and answers the revision of that.
-    async fn mark(&self) -> Result<Revision, StoreError> {
+    /// Finds out without a write whether the mirror lacks a change, and returns a revision that the watch is sure to
+    /// reach. For this, etcd reads all of the cluster's keys.
+    async fn compare(&self) -> Result<Revision, StoreError> {
+        let inner = &self.inner;
+        let (seen, count) = inner.mirror.census();
+        let mut request = inner.keyspace.range(&RangeRequest {
+            keys_only: true,
+            limit: 1,
+            ..RangeRequest::prefix("/")
+        });
+        request.min_mod_revision = to_number(seen + 1);
+        let changed = inner.client.page(request).await;
+        let changed = changed.map_err(|error| self.about(false).error(error))?;
+        // The count includes the keys that have not changed.
+        let changed = inner.keyspace.ranged(&changed);
+        if !changed.kvs.is_empty() || changed.count != count as u64 {
+            return Ok(seen + 1);
+        }
+        inner
+            .compared
+            .fetch_max(changed.revision, Ordering::Relaxed);
+        Ok(seen)
+    }
+
+    /// Writes the bookmark and answers the revision of that, or `None` if etcd is full.
+    async fn mark(&self) -> Result<Option<Revision>, StoreError> {
         let put = Txn {
             success: vec![Op::put(BOOKMARK, Bytes::new())],
             ..Txn::default()
         };
         let message = self.inner.keyspace.txn(&put);
         // Once more does no harm, so no outcome is unknown.
-        let marked = self.inner.client.txn(&message, false).await;
-        let marked = marked.map_err(|error| self.about(false).error(error))?;
-        Ok(keyspace::revision(marked.header.as_ref()))
+        match self.inner.client.txn(&message, false).await {
+            Ok(marked) => Ok(Some(keyspace::revision(marked.header.as_ref()))),
+            Err(CallError::Refused(status)) if error::is_full(&status) => Ok(None),
+            Err(error) => Err(self.about(false).error(error)),
+        }
     }
 
     /// See [`Datastore::txn`](crate::Datastore::txn).
@@ -460,7 +516,7 @@ impl EtcdStore {
 
     /// See [`Datastore::watch`](crate::Datastore::watch).
     pub(crate) fn watch(&self, request: WatchRequest) -> Result<Watcher, StoreError> {
-        let compacted = self.inner.compacted.load(Ordering::Relaxed);
+        let compacted = self.compacted();
         match request.from_revision {
             Some(requested) if compacted > 0 && requested <= compacted => {
                 Err(StoreError::Compacted {
@@ -484,6 +540,10 @@ impl EtcdStore {
         })?;
         self.compacted_up_to(revision);
         Ok(())
+    }
+
+    fn compacted(&self) -> Revision {
+        self.inner.compacted.load(Ordering::Relaxed)
     }
 
     fn compacted_up_to(&self, revision: Revision) {
@@ -524,7 +584,7 @@ impl EtcdStore {
     fn about(&self, writes: bool) -> About {
         About {
             writes,
-            compacted: self.inner.compacted.load(Ordering::Relaxed),
+            compacted: self.compacted(),
             current: self.revision(),
             ..About::default()
         }
@@ -546,7 +606,12 @@ impl EtcdStore {
 
     /// Why this process cannot go on until it is restarted.
     pub(crate) fn ended(&self) -> Option<String> {
-        self.inner.ended.get().cloned()
+        self.inner.client.ended().cloned()
+    }
+
+    /// Why the last probe failed, if it did.
+    pub(crate) fn probe_failure(&self) -> parking_lot::MutexGuard<'_, Option<String>> {
+        self.inner.probe_failure.lock()
     }
 
     /// Why etcd cannot be reached.
@@ -566,14 +631,14 @@ impl EtcdStore {
                 }
             }
         };
-        self.inner.lost.run_until_cancelled(unreached).await;
+        self.inner.client.lost.run_until_cancelled(unreached).await;
     }
 
     /// Waits until etcd is reached.
     pub(crate) async fn works(&self) {
         let mut trouble = self.inner.client.troubles();
         drop(trouble.wait_for(Option::is_none).await);
-        if self.inner.lost.is_cancelled() {
+        if self.inner.client.lost.is_cancelled() {
             std::future::pending::<()>().await;
         }
     }

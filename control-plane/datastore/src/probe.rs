@@ -59,7 +59,11 @@ impl Probe {
     pub async fn run(&mut self) -> Option<State> {
         let probed = match self.store.clone() {
             Datastore::Own(store) => own(&store).await,
-            Datastore::Etcd(store) => Box::pin(self.etcd(&store)).await.map(Some),
+            Datastore::Etcd(store) => {
+                let probed = Box::pin(self.etcd(&store)).await;
+                *store.probe_failure() = probed.as_ref().err().map(ToString::to_string);
+                probed.map(Some)
+            }
         };
         probed.unwrap_or_else(|error| {
             tracing::debug!(%error, "the datastore failed its probe");
@@ -112,8 +116,12 @@ impl Datastore {
         if let Some(Trouble::Passing(cause) | Trouble::Lasting(cause)) = self.trouble() {
             return State::Unavailable(cause);
         }
-        let Self::Own(store) = self else {
-            return State::Unavailable("etcd or its watch is not making progress".to_owned());
+        let store = match self {
+            Self::Own(store) => store,
+            Self::Etcd(store) => {
+                let silent = || "etcd or its watch is not making progress".to_owned();
+                return State::Unavailable(store.probe_failure().clone().unwrap_or_else(silent));
+            }
         };
         let full = store.condition().full;
         if store.is_alone() {

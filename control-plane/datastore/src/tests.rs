@@ -1,6 +1,7 @@
 //! What a datastore promises, asked of Pintle's own store and of a real etcd; and what only an
 //! etcd can do to one.
 
+mod members;
 mod outages;
 mod server;
 mod servers;

@@ -2,7 +2,8 @@
 
 use crate::vm;
 
-const PROGRAMS: &str = "test(/^(operators|ui|metrics|drill|local_volumes)::|::differential::/)";
+const PROGRAMS: &str =
+    "test(/^(operators|ui|metrics|drill|local_volumes|etcd_faults)::|::differential::/)";
 const UPGRADE: &str = "test(/^upgrade::/)";
 const PACKAGE: &str = "test(/^install::/)";
 const NETWORKS: &str = "test(/^(topologies|judge)::/)";
@@ -14,7 +15,7 @@ pub(crate) enum Part {
     Default,
     /// Soaks, kill loops and the other long tests
     Long,
-    /// Operators, Prometheus, PostgreSQL, the restore drill, Chromium and the comparison with kube-apiserver
+    /// Operators, Prometheus, PostgreSQL, the restore drill, Chromium and the comparisons with kube-apiserver
     Programs,
     /// Upgrades from each release, and `pintle upgrade`
     Upgrade,

@@ -1,16 +1,13 @@
 //! Calls to the etcd cluster, by way of whichever member answers.
 //!
-//! Watches how calls end; keeps to the member that answered last and goes on to the next one when
-//! it does not. What it knows of the cluster's reachability is what `/readyz` and `pintle status`
-//! show. Reads are tried at every member; a write goes to another one only while it was surely
-//! not sent.
+//! Its verdict on the cluster is what `/readyz` and `pintle status` show. A read is tried at every member. A write goes
+//! to another member only if it has surely not been proposed.
 //!
 //! The limits below are the least. They grow with the calls' durations, and after a call has timed out.
 
 use std::error::Error as _;
 use std::future::Future;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use http::Uri;
@@ -21,10 +18,13 @@ use pintle_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use pintle_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use tonic::{Code, Response, Status};
 
-use super::connection::{Connection, Member, Use};
-use super::tls::EtcdTls;
+use super::connection::Connection;
+use super::error::{describe, is_local_refusal, is_too_large};
+use super::member::{Link, Member, Use};
+use super::members::{Members, Search};
 
 /// How long a member may take to answer a read, before the next one is asked.
 const READ_LIMIT: Duration = Duration::from_secs(3);
@@ -51,9 +51,11 @@ pub(super) enum CallError {
 /// The cluster, as a caller sees it.
 #[derive(Debug)]
 pub(super) struct Client {
-    members: Vec<Member>,
-    /// Index of the member that is asked first.
-    current: AtomicUsize,
+    pub(super) members: Members,
+    /// Why this process cannot go on with etcd.
+    ended: OnceLock<String>,
+    /// Announces that.
+    pub(super) lost: CancellationToken,
     /// Why the last call failed, if it did.
     trouble: watch::Sender<Option<String>>,
     /// Of the calls that succeeded.
@@ -64,13 +66,11 @@ pub(super) struct Client {
 
 impl Client {
     /// Connects to nobody yet.
-    pub(super) fn new(addresses: &[String], tls: Option<&Arc<EtcdTls>>) -> Self {
+    pub(super) fn new(members: Members) -> Self {
         Self {
-            members: addresses
-                .iter()
-                .filter_map(|address| Member::new(address, tls))
-                .collect(),
-            current: AtomicUsize::new(0),
+            members,
+            ended: OnceLock::new(),
+            lost: CancellationToken::new(),
             trouble: watch::Sender::default(),
             completed: Latency::new(HALF_LIFE),
             attempted: Latency::new(HALF_LIFE),
@@ -92,23 +92,53 @@ impl Client {
         self.trouble.subscribe()
     }
 
-    /// A connection for a watch, to the first member that takes one, and what to address requests
-    /// to.
-    pub(super) async fn connection(&self, purpose: Use) -> Result<(Connection, Uri), String> {
-        let mut causes = Vec::new();
-        for index in self.in_order() {
-            let member = &self.members[index];
-            match member.connection(purpose).await {
-                Ok(connection) => {
-                    self.current.store(index, Ordering::Relaxed);
-                    return Ok((connection, member.origin.clone()));
-                }
-                Err(error) => causes.push(format!("{}: {error}", member.address)),
-            }
+    /// Why this process cannot go on until it is restarted.
+    pub(super) fn ended(&self) -> Option<&String> {
+        self.ended.get()
+    }
+
+    /// Refuses etcd from now on: no watcher would ever hear of what it has instead.
+    pub(super) fn end(&self, cause: &str) {
+        if self.ended.set(cause.to_owned()).is_ok() {
+            tracing::error!(cause, "the datastore is no longer usable");
+            self.lost.cancel();
         }
-        let cause = format!("etcd is unreachable: {}", causes.join("; "));
+    }
+
+    /// See [`Search::choose_cluster`].
+    pub(super) async fn choose_cluster(&self) -> Result<(), CallError> {
+        let mut search = self.search(Use::Calls);
+        if search.choose_cluster().await {
+            return Ok(());
+        }
+        Err(CallError::Unreached(self.gave_up(&search)))
+    }
+
+    /// A link for a watch, to the best member that takes one.
+    pub(super) async fn link(&self, purpose: Use) -> Result<(Arc<Member>, Link), String> {
+        let mut search = self.search(purpose);
+        search.next().await.ok_or_else(|| self.gave_up(&search))
+    }
+
+    fn search(&self, purpose: Use) -> Search<'_> {
+        self.members.search(purpose, self.limit(READ_LIMIT))
+    }
+
+    fn limit(&self, least: Duration) -> Duration {
+        self.attempted.timeout(least, crate::MAX_TIMEOUT)
+    }
+
+    /// Records that no member has served, and returns the cause.
+    fn gave_up(&self, search: &Search<'_>) -> String {
+        if search.has_timed_out {
+            self.attempted.record(self.limit(READ_LIMIT));
+        }
+        if let Some(cause) = search.lost() {
+            self.end(cause);
+        }
+        let cause = self.ended().cloned().unwrap_or_else(|| search.cause());
         self.failed(cause.clone());
-        Err(cause)
+        cause
     }
 
     /// Notes that the cluster answers.
@@ -122,11 +152,8 @@ impl Client {
         });
     }
 
-    /// Notes that it does not, and asks another member next.
+    /// Notes that it does not.
     pub(super) fn failed(&self, cause: String) {
-        let next = self.current.load(Ordering::Relaxed) + 1;
-        self.current
-            .store(next % self.members.len().max(1), Ordering::Relaxed);
         self.trouble.send_if_modified(|trouble| {
             let is_news = trouble.is_none();
             if is_news {
@@ -135,11 +162,6 @@ impl Client {
             *trouble = Some(cause);
             is_news
         });
-    }
-
-    fn in_order(&self) -> impl Iterator<Item = usize> + use<> {
-        let (first, count) = (self.current.load(Ordering::Relaxed), self.members.len());
-        (0..count).map(move |step| (first + step) % count)
     }
 
     pub(super) async fn range(
@@ -253,61 +275,62 @@ impl Client {
     where
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut causes = Vec::new();
-        let mut was_sent = false;
-        let mut refused = None;
-        let limit = self.attempted.timeout(limit, crate::MAX_TIMEOUT);
-        for index in self.in_order() {
-            let member = &self.members[index];
-            let connection = match member.connection(Use::Calls).await {
-                Ok(connection) => connection,
-                Err(error) => {
-                    causes.push(format!("{}: {error}", member.address));
-                    continue;
-                }
-            };
-            let sent = Instant::now();
-            let answer = Box::pin(send(connection, member.origin.clone()));
-            let answer = pintle_progress::timeout(limit, answer);
-            let cause = match answer.await {
+        if let Some(cause) = self.ended() {
+            return Err(CallError::Unreached(cause.clone()));
+        }
+        let (mut was_sent, mut has_timed_out, mut refused) = (false, false, None);
+        let (mut search, limit) = (self.search(Use::Calls), self.limit(limit));
+        while let Some((member, link)) = Box::pin(search.next()).await {
+            let (sent, _timer) = (Instant::now(), member.timer());
+            let answer = Box::pin(send(link.connection.clone(), link.origin.clone()));
+            let (cause, is_unproposed) = match pintle_progress::timeout(limit, answer).await {
                 Ok(Ok(response)) => {
                     // What exceeds the limit was a pause of this process.
                     let took = sent.elapsed().min(limit);
                     self.completed.record(took);
                     self.attempted.record(took);
-                    self.current.store(index, Ordering::Relaxed);
                     self.works();
                     return Ok(response.into_inner());
                 }
                 // Of the client itself, which lost the connection before it sent anything.
                 Ok(Err(status)) if status.message().starts_with("Service was not ready") => {
-                    causes.push(format!("{}: the connection was lost", member.address));
-                    continue;
+                    ("the connection was lost".to_owned(), true)
                 }
                 // Of the connection, not of etcd.
                 Ok(Err(status)) if status.source().is_some() => {
                     was_sent = true;
-                    status.message().to_owned()
+                    (describe(&status), false)
                 }
-                Ok(Err(status)) if status.code() == Code::Unavailable => {
-                    let cause = status.message().to_owned();
+                // The member is sound, so it keeps its rank.
+                Ok(Err(status)) if is_too_large(&status) => {
                     refused = Some(status);
-                    cause
+                    continue;
+                }
+                Ok(Err(status))
+                    if status.code() == Code::Unavailable || is_local_refusal(&status) =>
+                {
+                    let verdict = (describe(&status), is_local_refusal(&status));
+                    refused = Some(status);
+                    verdict
                 }
                 Ok(Err(status)) => return Err(CallError::Refused(status)),
                 Err(_stalled) => {
-                    self.attempted.record(limit);
-                    was_sent = true;
-                    format!("no response within {}s", limit.as_secs())
+                    (was_sent, has_timed_out) = (true, true);
+                    (format!("no response within {}s", limit.as_secs()), false)
                 }
             };
-            causes.push(format!("{}: {cause}", member.address));
-            if !may_repeat {
+            search.failed(&member, Some(&link), &cause);
+            if !may_repeat && !is_unproposed {
                 break;
             }
         }
-        let cause = format!("etcd is unreachable: {}", causes.join("; "));
-        self.failed(cause.clone());
+        if let Some(status) = refused.take_if(|status| !was_sent && is_too_large(status)) {
+            return Err(CallError::Refused(status));
+        }
+        let cause = self.gave_up(&search);
+        if has_timed_out {
+            self.attempted.record(limit);
+        }
         Err(match refused {
             _ if was_sent => CallError::Unanswered(cause),
             Some(status) => CallError::Refused(status),

@@ -1,13 +1,7 @@
-//! Connections to the members of the etcd cluster.
-//!
-//! Watches nothing; makes a connection when one is wanted and keeps it. A failure to connect is
-//! told apart from one that comes later, because after the first nothing was sent: that is what
-//! lets a write be tried at another member without ever being done twice.
-//!
-//! What a reader leaves unread fills the connection it came over, so those who read at their own
-//! pace have another one than those who must not wait for them ([`Use`]).
+//! An HTTP/2 connection to one address of the etcd cluster.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -20,8 +14,9 @@ use hyper_util::rt::TokioTimer;
 use pintle_http::client;
 use pintle_progress::{Metered, Progress};
 use rustls_pki_types::ServerName;
+use tokio::io::AsyncBufReadExt as _;
 use tokio::net::TcpStream;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 use tonic::body::Body;
 
@@ -29,6 +24,8 @@ use super::tls::EtcdTls;
 
 /// How long each round trip of a new connection may take.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
+/// The least time that a server gets to refuse the client certificate.
+const ALERT_LIMIT: Duration = Duration::from_millis(200);
 /// A silent connection with a request under way gets a ping. etcd ends connections that ping
 /// more often than every five seconds.
 const PING: Duration = Duration::from_secs(10);
@@ -38,34 +35,13 @@ const PONG: Duration = Duration::from_secs(5);
 /// Bytes of one answer, or of one watch, that may lie unread.
 const STREAM_WINDOW: u32 = 1 << 20;
 
-/// What a connection is for.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Use {
-    /// Calls with one answer, which is read at once.
-    Calls,
-    /// The mirror's watch, which is read at once.
-    Mirror,
-    /// Watches of etcd's history, each read as fast as some client of the API reads.
-    History,
-}
-
-/// One member, and the connections to it.
+/// One `HOST:PORT` of `--datastore`. A name may have the addresses of several members.
 #[derive(Debug)]
-pub(super) struct Member {
-    /// HOST:PORT.
+pub(super) struct Endpoint {
     pub(super) address: String,
     /// What requests are addressed to.
     pub(super) origin: Uri,
     tls: Option<Tls>,
-    /// One for each [`Use`].
-    slots: [tokio::sync::Mutex<Slot>; 3],
-}
-
-#[derive(Debug, Default)]
-struct Slot {
-    open: Option<Connection>,
-    /// When the last attempt to connect came to nothing, and why.
-    failure: Option<(Instant, io::ErrorKind, String)>,
 }
 
 #[derive(Debug)]
@@ -74,9 +50,8 @@ struct Tls {
     name: ServerName<'static>,
 }
 
-impl Member {
-    /// Connects to nobody yet. `None` when the address names no server, which
-    /// [`EtcdAddress`](crate::EtcdAddress) sees to.
+impl Endpoint {
+    /// `None` when the address names no server, which [`EtcdAddress`](crate::EtcdAddress) rules out.
     pub(super) fn new(address: &str, tls: Option<&Arc<EtcdTls>>) -> Option<Self> {
         let scheme = if tls.is_some() { "https" } else { "http" };
         let origin: Uri = format!("{scheme}://{address}").parse().ok()?;
@@ -92,55 +67,44 @@ impl Member {
             address: address.to_owned(),
             origin,
             tls,
-            slots: Default::default(),
         })
     }
 
-    /// The connection there is for this, or a new one.
-    pub(super) async fn connection(&self, purpose: Use) -> io::Result<Connection> {
-        let asked = Instant::now();
-        let mut slot = self.slots[purpose as usize].lock().await;
-        if let Some(connection) = &mut slot.open
-            && connection.sender.ready().await.is_ok()
-        {
-            return Ok(connection.clone());
-        }
-        slot.open = None;
-        // Who waited for another's attempt does not make everybody behind wait for one more.
-        if let Some((at, kind, cause)) = &slot.failure
-            && *at >= asked
-        {
-            return Err(io::Error::new(*kind, cause.clone()));
-        }
+    /// Connects to one of the endpoint's addresses.
+    pub(super) async fn connect(&self, address: SocketAddr) -> io::Result<Connection> {
         let progress = Progress::default();
-        let connect = Box::pin(self.connect(&progress));
-        let made = progress.timeout(CONNECT_LIMIT, connect).await;
-        let made = made
-            .unwrap_or_else(|_elapsed| Err(io::Error::new(io::ErrorKind::TimedOut, "no response")));
-        match &made {
-            Ok(connection) => slot.open = Some(connection.clone()),
-            Err(error) => {
-                slot.failure = Some((Instant::now(), error.kind(), error.to_string()));
-            }
-        }
-        made
+        let connect = Box::pin(self.handshake(address, &progress));
+        let connected = progress.timeout(CONNECT_LIMIT, connect).await;
+        connected.unwrap_or_else(|_stalled| {
+            // Without a step, not even the kernel of that machine has responded.
+            let kind = match progress.steps() {
+                0 => io::ErrorKind::HostUnreachable,
+                _ => io::ErrorKind::TimedOut,
+            };
+            Err(io::Error::new(kind, "no response"))
+        })
     }
 
-    async fn connect(&self, progress: &Progress) -> io::Result<Connection> {
-        let stream = TcpStream::connect(&self.address).await?;
+    async fn handshake(&self, address: SocketAddr, progress: &Progress) -> io::Result<Connection> {
+        let begun = Instant::now();
+        let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         progress.advance();
         let stream = Metered::new(stream, progress.clone());
-        match &self.tls {
-            None => Connection::begin(stream).await,
-            Some(tls) => {
-                // Read anew each time: certificates are renewed while Pintle runs.
-                let config = tls.files.config().map_err(io::Error::other)?;
-                let connector = TlsConnector::from(Arc::new(config));
-                let stream = connector.connect(tls.name.clone(), stream).await?;
-                Connection::begin(stream).await
-            }
+        let Some(tls) = &self.tls else {
+            return Connection::begin(stream).await;
+        };
+        // Certificates are renewed while Pintle runs, so the files are read each time.
+        let config = tls.files.config();
+        let config = config.map_err(|error| io::Error::other(pintle_util::error::chain(&error)))?;
+        let connector = TlsConnector::from(Arc::new(config));
+        let mut stream = connector.connect(tls.name.clone(), stream).await?;
+        // TLS 1.3 refuses a client certificate after the handshake. A write would fail first, and hide the alert.
+        let limit = begun.elapsed().clamp(ALERT_LIMIT, CONNECT_LIMIT / 2);
+        if let Ok(Err(error)) = timeout(limit, stream.fill_buf()).await {
+            return Err(error);
         }
+        Connection::begin(stream).await
     }
 }
 
@@ -169,6 +133,10 @@ impl Connection {
             }
         });
         Ok(Self { sender })
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        !self.sender.is_closed()
     }
 }
 

@@ -3,8 +3,12 @@
 //! Watches and changes nothing. etcd tells its refusals apart by their texts, which are part of
 //! its API (`api/v3rpc/rpctypes/error.go`).
 
-use super::client::CallError;
+use std::error::Error as _;
+
 use pintle_store::{LeaseId, Rejection, Revision, StoreError};
+use tonic::Status;
+
+use super::client::CallError;
 
 /// etcd's default for the largest request (`--max-request-bytes`).
 const LARGEST: usize = 3 << 19;
@@ -12,6 +16,36 @@ const LARGEST: usize = 3 << 19;
 pub(super) const FULL: &str = "etcd's database is full and rejects writes: run `etcdctl compact`, \
                                `etcdctl defrag` and `etcdctl alarm disarm`, or raise \
                                --quota-backend-bytes";
+
+/// What etcd said, or else why the connection failed.
+pub(super) fn describe(status: &Status) -> String {
+    match status.source() {
+        Some(source) => pintle_util::error::root_cause(source).to_string(),
+        None => status.message().to_owned(),
+    }
+}
+
+/// Whether the member has refused a request before proposing it, for a reason that another member may not have.
+pub(super) fn is_local_refusal(status: &Status) -> bool {
+    let reasons = ["no leader", "too many requests", "supported for learner"];
+    reasons.iter().any(|text| status.message().ends_with(text))
+}
+
+/// Each member has its own `--max-request-bytes`.
+pub(super) fn is_too_large(status: &Status) -> bool {
+    let reasons = ["request is too large", "message larger than max"];
+    reasons.iter().any(|text| status.message().contains(text))
+}
+
+pub(super) fn is_full(status: &Status) -> bool {
+    status.message().contains("database space exceeded")
+}
+
+pub(super) fn went_back(seen: Revision, now: Revision) -> String {
+    format!(
+        "etcd is at revision {now} and was at {seen}: it was restored from a snapshot or replaced; restart pintle to continue with its current data"
+    )
+}
 
 /// What the call was about, for the errors that name it.
 #[derive(Clone, Copy, Debug, Default)]
@@ -58,12 +92,12 @@ impl About {
             StoreError::Rejected(Rejection::LeaseNotFound { id: self.lease })
         } else if says("lease already exists") {
             StoreError::Rejected(Rejection::LeaseExists { id: self.lease })
-        } else if says("request is too large") || says("message larger than max") {
+        } else if is_too_large(&status) {
             StoreError::Rejected(Rejection::TooLarge {
                 bytes: self.bytes,
                 limit: LARGEST,
             })
-        } else if says("database space exceeded") {
+        } else if is_full(&status) {
             StoreError::Unavailable {
                 cause: FULL.to_owned(),
             }
@@ -82,7 +116,7 @@ impl About {
 
 #[cfg(test)]
 mod tests {
-    use tonic::{Code, Status};
+    use tonic::Code;
 
     use super::*;
 

@@ -127,6 +127,12 @@ impl Mirror {
         self.state.read().revision
     }
 
+    /// The revision, and the number of keys at it.
+    pub(super) fn census(&self) -> (Revision, usize) {
+        let state = self.state.read();
+        (state.revision, state.keys.len())
+    }
+
     /// Tells of every later revision.
     pub(super) fn changes(&self) -> watch::Receiver<Revision> {
         self.revision.subscribe()

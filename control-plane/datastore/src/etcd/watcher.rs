@@ -8,7 +8,7 @@ use pintle_store::{Revision, WatchBatch, WatchError, WatchRequest};
 use tokio::sync::watch;
 
 use super::EtcdStore;
-use super::connection::Use;
+use super::member::Use;
 use super::mirror::{Found, Range};
 use super::stream::{Compacted, Stream};
 
@@ -97,6 +97,11 @@ impl Watcher {
                     drop(self.changes.changed().await);
                 }
                 Found::Past => {
+                    // The history of an etcd that has replaced another is no continuation.
+                    let compacted = self.store.compacted();
+                    if self.past.is_none() && self.position < compacted {
+                        return Err(Compacted(compacted));
+                    }
                     let past = self.past.get_or_insert_with(|| {
                         self.store.stream(Use::History, self.position, self.prev_kv)
                     });

@@ -8,7 +8,7 @@ use rcgen::{
 };
 
 use super::server::Etcd;
-use super::{events, open_at, put, value, watch};
+use super::{delete, events, open_at, put, value, watch};
 use crate::{Datastore, EtcdAddress, EtcdTls, OpenError, Probe, State, Trouble};
 
 #[tokio::test]
@@ -72,8 +72,50 @@ async fn a_probe_writes_nothing_and_finds_a_full_or_dead_etcd() {
     assert!(matches!(store.diagnose(), State::Unavailable(_)));
 }
 
+#[tokio::test]
+async fn a_full_etcd_serves_current_reads_and_a_start() {
+    let quota = "--quota-backend-bytes=500000".to_owned();
+    let Some(mut etcd) = Etcd::prepare(vec![quota]) else {
+        return;
+    };
+    etcd.up();
+    let (store, peer) = (etcd.open().await, etcd.open().await);
+    let (store, peer) = (Datastore::from(store), Datastore::from(peer));
+    let mut other = etcd.address("etcd");
+    other.prefix = "/other".to_owned();
+    let other = Datastore::from(open_at(other, None, Duration::ZERO).await.unwrap());
+    for key in ["/a", "/b", "/c"] {
+        put(&peer, key, "ours").await;
+        put(&other, key, "theirs").await;
+    }
+    let large = Txn {
+        success: vec![Op::put("/a", "x".repeat(1 << 20))],
+        ..Txn::default()
+    };
+    other.txn(large).await.unwrap_err();
+
+    delete(&other, "/a").await;
+    store.linearizable().await.unwrap();
+    delete(&peer, "/b").await;
+    delete(&other, "/b").await;
+    store.linearizable().await.unwrap();
+    let started = Datastore::from(etcd.open().await);
+    started.linearizable().await.unwrap();
+    for store in [&store, &started] {
+        assert_eq!(value(store, "/a").unwrap(), "ours");
+        assert_eq!(value(store, "/b"), None);
+    }
+
+    // A server whose watch is behind must not call its data current.
+    store.shutdown().await;
+    delete(&peer, "/c").await;
+    store.linearizable().await.unwrap_err();
+    started.linearizable().await.unwrap();
+    assert_eq!(value(&started, "/c"), None);
+}
+
 /// Three members of one cluster.
-fn three_members() -> Option<[Etcd; 3]> {
+pub(super) fn three_members() -> Option<[Etcd; 3]> {
     let prepare = || Etcd::prepare(Vec::new());
     let mut members = [prepare()?, prepare()?, prepare()?];
     let peers = members.each_ref().map(|member| member.ports[1]);
@@ -182,13 +224,16 @@ impl Certificates {
         ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate().unwrap()).unwrap();
         std::fs::write(dir.path().join("ca"), ca.pem()).unwrap();
-        for name in ["server", "client"] {
+        for name in ["server", "client", "expired"] {
             let key = KeyPair::generate().unwrap();
             let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
             params.extended_key_usages = vec![
                 ExtendedKeyUsagePurpose::ServerAuth,
                 ExtendedKeyUsagePurpose::ClientAuth,
             ];
+            if name == "expired" {
+                params.not_after = rcgen::date_time_ymd(2020, 1, 1);
+            }
             let certificate = params.signed_by(&key, &ca).unwrap();
             std::fs::write(dir.path().join(name), certificate.pem()).unwrap();
             std::fs::write(dir.path().join(format!("{name}.key")), key.serialize_pem()).unwrap();
@@ -234,4 +279,39 @@ async fn etcd_is_reached_over_tls() {
     let refused = etcd.open_with("etcds", Some(tls), Duration::ZERO).await;
     let refused = refused.unwrap_err().to_string();
     assert!(refused.starts_with("--datastore-ca "), "{refused}");
+}
+
+#[tokio::test]
+async fn connections_outlive_an_expired_certificate_and_new_ones_name_it() {
+    let certificates = Certificates::new();
+    let Some(mut etcd) = Etcd::prepare(certificates.flags()) else {
+        return;
+    };
+    etcd.up();
+    let tls = EtcdTls {
+        ca: certificates.path("ca"),
+        identity: Some((certificates.path("client"), certificates.path("client.key"))),
+    };
+    let open = || etcd.open_with("etcds", Some(tls.clone()), Duration::from_mins(1));
+    let from = put(&Datastore::from(open().await.unwrap()), "/a", "1").await;
+    let store = Datastore::from(open().await.unwrap());
+    put(&store, "/a", "2").await;
+    for end in ["", ".key"] {
+        let path = |name: &str| certificates.path(&format!("{name}{end}"));
+        std::fs::copy(path("expired"), path("client")).unwrap();
+    }
+    // The history needs a connection that the server has not had yet.
+    let mut watcher = watch(&store, "/a", from).unwrap();
+    assert_eq!(events(&mut watcher, 2).await, ["+/a=1()", "+/a=2(1)"]);
+
+    etcd.kill();
+    etcd.up();
+    let mut probe = Probe::new(store.clone());
+    pintle_wait::retry(async || {
+        assert_eq!(probe.run().await, None);
+        let cause = store.diagnose().cause().unwrap().to_owned();
+        let is_named = cause.contains("fatal alert") && cause.contains("Certificate");
+        is_named.then_some(()).ok_or(cause)
+    })
+    .await;
 }
