@@ -46,7 +46,7 @@ pub(crate) struct MoveArgs {
     /// Check and show the move, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Also delete pods that no controller replaces
+    /// Also delete pods that no controller replaces, and accept idle workloads that cannot start there
     #[arg(long)]
     force: bool,
     /// Delete the pods even if a PodDisruptionBudget forbids their eviction
@@ -83,6 +83,7 @@ pub(crate) async fn run(instance: &Instance, command: VolumeCommand) -> Result<(
         dry_run: args.dry_run,
         force: args.force,
         disable_eviction: args.disable_eviction,
+        retired_volumes: Vec::new(),
     };
     execute(instance, request, Duration::MAX).await
 }
@@ -93,17 +94,47 @@ pub(crate) async fn move_volume(
     instance: &Instance,
     name: &str,
     to: Option<&str>,
-    dry_run: bool,
+    force: bool,
     timeout: Duration,
 ) -> Result<()> {
+    execute(instance, start(name, to, force), timeout).await
+}
+
+/// Checks and shows the moves of a retired node's volumes, in this order.
+pub(crate) async fn check_moves(
+    instance: &Instance,
+    volumes: Vec<String>,
+    to: Option<&str>,
+    force: bool,
+) -> Result<()> {
+    let Some(first) = volumes.first().map(|name| start(name, to, force)) else {
+        return Ok(());
+    };
     let request = MoveVolumeRequest {
+        dry_run: true,
+        retired_volumes: volumes,
+        ..first
+    };
+    let mut client = admin::connect_running(&instance.run_dir).await?;
+    let plan = client.move_volume(request).await;
+    show(&plan.map_err(admin::refused)?.into_inner().impact);
+    Ok(())
+}
+
+fn start(name: &str, to: Option<&str>, force: bool) -> MoveVolumeRequest {
+    MoveVolumeRequest {
         action: Action::Start.into(),
         name: name.to_owned(),
         to: to.unwrap_or_default().to_owned(),
-        dry_run,
+        force,
         ..MoveVolumeRequest::default()
-    };
-    execute(instance, request, timeout).await
+    }
+}
+
+fn show(impact: &[String]) {
+    for line in impact {
+        eprintln!("  {}", text::line(line));
+    }
 }
 
 async fn execute(instance: &Instance, request: MoveVolumeRequest, timeout: Duration) -> Result<()> {
@@ -135,6 +166,7 @@ async fn execute(instance: &Instance, request: MoveVolumeRequest, timeout: Durat
         for pod in &plan.pods {
             eprintln!("  stops pod {pod}");
         }
+        show(&plan.impact);
     }
     if is_dry_run {
         return Ok(());

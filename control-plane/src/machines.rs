@@ -3,6 +3,7 @@
 //! The commands drive these steps and keep no state, so they resume from whatever the cluster shows.
 
 mod departure;
+mod outlook;
 
 use std::net::SocketAddr;
 
@@ -10,21 +11,25 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Client, DeleteParams, ListParams, Patch};
 use pintle_datastore::Datastore;
-use pintle_kube_types::impact::{self, Action, Harm, Location, State, Subject, Volume, assess};
+use pintle_kube_types::impact::{self, Action, Harm, Location, State, Subject, assess};
+use pintle_kube_types::placement::RETIRING;
 use pintle_kube_types::volume_move::{Move, Phase};
-use pintle_kube_types::{GroupVersionResource, Object, placement, storage};
+use pintle_kube_types::{GroupVersionResource, Object};
 use pintle_proto::admin::MachinePlan;
 use pintle_proto::admin::plan_request::Change;
 use pintle_proto::admin::retire_request::Step;
 use pintle_session::caller::unavailable;
 use pintle_session::node_keys::{NodeKeys, ROLE_LABEL};
 use pintle_store::{MemberHealth, MemberStatus};
+use pintle_transfer::workloads::Scheduler;
 use serde_json::json;
 use tonic::Status;
 
 pub(crate) use self::departure::Departures;
 use crate::api_servers;
 use crate::upgrade::{self, unavailable as store_unavailable};
+
+pub(crate) const SCHEDULER: Scheduler = Scheduler(pintle_scheduler::simulate);
 
 /// Implements gRPC services, so its errors are gRPC's.
 #[derive(Clone)]
@@ -55,13 +60,6 @@ fn internal_ips(node: &Node) -> impl Iterator<Item = &str> {
     addresses
         .filter(|it| it.type_ == "InternalIP")
         .map(|it| it.address.as_str())
-}
-
-/// Whether the scheduler may put the pod there, resources apart.
-fn may_run(pod: &Pod, node: &Node) -> bool {
-    let mut taints = node.spec.iter().flat_map(|it| &it.taints).flatten();
-    placement::allows(pod, name(node), node.metadata.labels.as_ref())
-        && taints.all(|it| it.effect == "PreferNoSchedule" || placement::tolerates(pod, it))
 }
 
 /// The members, and their statuses. One that is down has no registration, so its node is the only server's with its address.
@@ -145,31 +143,6 @@ impl Machines {
         Ok(())
     }
 
-    /// The pods and volumes of one node.
-    async fn workloads(&self, node: &str, nodes: &[Node]) -> Result<State, Status> {
-        let volumes = self.volumes().await?;
-        let mut volumes: Vec<_> = volumes.iter().map(Volume::of).collect();
-        volumes.retain(|it| it.node() == Some(node) && (it.is_retained || !it.is_released));
-        let mut pods = Vec::new();
-        for pod in self.pods(node).await? {
-            // A generic ephemeral volume ends with its pod.
-            let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-            for (_, claim) in storage::pod_claims(&pod).filter(|it| it.0.ephemeral.is_some()) {
-                let claim = Some(format!("{namespace}/{claim}"));
-                volumes.retain(|it| it.claim != claim);
-            }
-            pods.extend(impact::Pod::of(&pod, node).map(|found| impact::Pod {
-                fits_nowhere_else: !nodes.iter().any(|it| name(it) != node && may_run(&pod, it)),
-                ..found
-            }));
-        }
-        Ok(State {
-            pods,
-            volumes,
-            ..State::default()
-        })
-    }
-
     /// An upgrade restarts the machines in the order of their roles, so those stay until it has ended.
     fn check_role_change(&self) -> Result<(), Status> {
         if self.store.own().is_none() {
@@ -227,7 +200,7 @@ impl Machines {
                 if plan.is_ready && member.is_some() {
                     self.check_role_change()?;
                 }
-                state = self.workloads(&node, &nodes).await?;
+                state = Box::pin(self.workloads(&node, &nodes, plan.is_ready)).await?;
                 plan.is_retired = self.keys.is_retired(&node).await.map_err(unavailable)?;
                 plan_moves(&mut plan, &mut state);
                 self.check_moves(&plan).await?;
@@ -254,7 +227,10 @@ impl Machines {
     pub async fn retire(&self, node: &str, step: Step) -> Result<Vec<String>, Status> {
         let done = match step {
             Step::Cordon => {
-                let patch = Patch::Merge(json!({"spec": {"unschedulable": true}}));
+                let labels = json!({RETIRING: self.client.now().as_second().to_string()});
+                let patch =
+                    json!({"metadata": {"labels": labels}, "spec": {"unschedulable": true}});
+                let patch = Patch::Merge(patch);
                 self.client
                     .patch_raw::<Node>(None, node, &patch, None)
                     .await
@@ -292,19 +268,32 @@ impl Machines {
         created.await.map(drop)
     }
 
+    /// Evicts each pod that was there when the retirement began. Those that bypass the cordon would never end.
     async fn evict(
         &self,
         node: &str,
         must_go: fn(&impact::Pod) -> bool,
     ) -> Result<Vec<String>, Status> {
-        let mut waiting = Vec::new();
+        let labels = match self.client.get::<Node>(None, node).await {
+            Err(status) if status.is_not_found() => return Ok(Vec::new()),
+            found => found.map_err(unavailable)?.metadata.labels,
+        };
+        let began = labels.and_then(|labels| labels.get(RETIRING)?.parse::<i64>().ok());
+        let began = began.ok_or_else(|| {
+            Status::failed_precondition(format!("node {node} was uncordoned, so it is not retired"))
+        })?;
+        let (mut waiting, mut returned) = (Vec::new(), Vec::new());
         for pod in self.pods(node).await? {
             let Some(found) = impact::Pod::of(&pod, node).filter(must_go) else {
                 continue;
             };
             let meta = &pod.metadata;
+            let created = meta.creation_timestamp.as_ref();
             let evicted = if meta.deletion_timestamp.is_some() {
                 Ok(())
+            } else if created.is_some_and(|time| time.0.as_second() > began) {
+                returned.push(found.key);
+                continue;
             } else {
                 self.request_eviction(meta).await
             };
@@ -314,6 +303,12 @@ impl Machines {
                 }
                 _ => format!("pod {} to stop", found.key),
             });
+        }
+        if waiting.is_empty() && !returned.is_empty() {
+            return Err(Status::aborted(format!(
+                "these pods came to the node after its cordon, through `nodeName`, an affinity for its name or another scheduler: {}",
+                returned.join(", ")
+            )));
         }
         Ok(waiting)
     }

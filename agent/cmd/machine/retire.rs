@@ -8,6 +8,7 @@ use pintle_proto::admin::machines_client::MachinesClient;
 use pintle_proto::admin::plan_request::Change;
 use pintle_proto::admin::retire_request::Step;
 use pintle_proto::admin::{MachinePlan, RemoveMemberRequest, RetireRequest};
+use tonic::Code;
 
 use super::roles::{self, NO_QUORUM};
 use super::{Target, channel, failed, plan, say, until_done};
@@ -15,7 +16,7 @@ use crate::config::{Role, Settings};
 use crate::consent;
 use crate::flags::Instance;
 use crate::role::Request;
-use crate::volume::move_volume;
+use crate::volume::{check_moves, move_volume};
 
 #[derive(Debug, Args)]
 pub(crate) struct Retire {
@@ -27,7 +28,7 @@ pub(crate) struct Retire {
     /// Skip the confirmation prompt
     #[arg(long, short = 'y')]
     yes: bool,
-    /// Accept the pods and volumes that this destroys or strands, but never a loss of quorum
+    /// Accept the pods, workloads and volumes that this destroys or strands, but never a loss of quorum
     #[arg(long)]
     force: bool,
 }
@@ -59,20 +60,15 @@ pub(super) async fn run(instance: &Instance, own: &Settings, args: &Retire) -> R
             "the node is not Ready, so its pods and volumes cannot move; start it"
         }
     );
-    for volume in first.volumes.iter().filter(|_| first.is_ready) {
-        let checked = Box::pin(move_volume(
+    if first.is_ready {
+        let volumes = first.volumes.iter().rev().cloned().collect();
+        Box::pin(check_moves(
             instance,
-            volume,
+            volumes,
             args.to.as_deref(),
-            true,
-            target.timeout,
+            args.force,
         ))
-        .await;
-        match checked.with_context(|| format!("volume {volume} cannot move")) {
-            // The cause may be a pod that --force gives up. If it is not, the move itself fails.
-            Err(error) if first.has_losses => eprintln!("warning: {error:#}"),
-            checked => checked?,
-        }
+        .await?;
     }
     if target.dry_run {
         return Ok(());
@@ -81,7 +77,7 @@ pub(super) async fn run(instance: &Instance, own: &Settings, args: &Retire) -> R
         &format!("`pintle node retire` takes node {name} out of the cluster"),
         args.yes,
     )?;
-    perform(instance, target, Step::Cordon).await?;
+    perform(instance, args, Step::Cordon).await?;
     let cancel = if first.volumes.is_empty() {
         ""
     } else {
@@ -92,10 +88,10 @@ pub(super) async fn run(instance: &Instance, own: &Settings, args: &Retire) -> R
     ));
     if first.is_ready {
         if args.force {
-            perform(instance, target, Step::EvictUnowned).await?;
+            perform(instance, args, Step::EvictUnowned).await?;
         }
         move_volumes(instance, args).await?;
-        perform(instance, target, Step::Evict).await?;
+        perform(instance, args, Step::Evict).await?;
         // A volume may have been provisioned meanwhile.
         move_volumes(instance, args).await?;
     }
@@ -120,7 +116,7 @@ pub(super) async fn run(instance: &Instance, own: &Settings, args: &Retire) -> R
         removed.map_err(failed)?;
         say(&format!("removed member {}", left.member_id));
     }
-    perform(instance, target, Step::Delete).await?;
+    perform(instance, args, Step::Delete).await?;
     say(&if left.volumes.is_empty() {
         format!("retired node {name}; run `pintle reset` on it")
     } else {
@@ -155,7 +151,7 @@ async fn move_volumes(instance: &Instance, args: &Retire) -> Result<()> {
             instance,
             &volume,
             args.to.as_deref(),
-            false,
+            args.force,
             args.target.timeout,
         ))
         .await;
@@ -165,7 +161,8 @@ async fn move_volumes(instance: &Instance, args: &Retire) -> Result<()> {
     Ok(())
 }
 
-async fn perform(instance: &Instance, target: &Target, step: Step) -> Result<()> {
+async fn perform(instance: &Instance, args: &Retire, step: Step) -> Result<()> {
+    let target = &args.target;
     until_done(target.timeout, async || {
         let request = RetireRequest {
             node: target.name.clone(),
@@ -174,7 +171,18 @@ async fn perform(instance: &Instance, target: &Target, step: Step) -> Result<()>
         let response = MachinesClient::new(channel(instance).await?)
             .retire(request)
             .await;
-        Ok(response.map_err(failed)?.into_inner().waiting)
+        match response {
+            Err(status) if status.code() == Code::Aborted => {
+                let pods = status.message();
+                ensure!(
+                    args.force,
+                    "{pods}; change their controllers, or pass --force to delete them with the Node"
+                );
+                eprintln!("warning: {}", pintle_explain::text::line(pods));
+                Ok(Vec::new())
+            }
+            response => Ok(response.map_err(failed)?.into_inner().waiting),
+        }
     })
     .await
 }

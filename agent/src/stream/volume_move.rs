@@ -92,7 +92,7 @@ pub(super) async fn serve(
 }
 
 async fn send_report(reports: &mut watch::Receiver<Report>, sender: &Sender) -> Result<(), Hangup> {
-    let report = *reports.borrow_and_update();
+    let report = reports.borrow_and_update().clone();
     sender
         .data(Channel::Stderr, serde_json::json!(report).to_string())
         .await

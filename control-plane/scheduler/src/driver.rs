@@ -24,6 +24,7 @@ use crate::gang::api::Live;
 mod attempt;
 mod inputs;
 mod requests;
+pub(crate) mod simulation;
 mod writer;
 
 use inputs::Inputs;

@@ -14,7 +14,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use foldhash::HashSet;
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use tokio::time::Instant;
 
 use crate::cluster::{Cluster, NodeId};
@@ -84,6 +84,9 @@ pub(crate) trait Plugin: Send {
     /// With foresight, what is still stored for [removed](Self::remove_pod) pods counts as released. No pod that is
     /// reserved meanwhile is bound.
     fn set_foresight(&mut self, _: bool) {}
+
+    /// In a simulation, replaces the volume of this name.
+    fn suppose_volume(&mut self, _: String, _: Arc<PersistentVolume>) {}
 
     /// The raw score of a node that passed the filter; `None` on all nodes or on none.
     fn score(&self, _: &PluginState, _: &Node) -> Option<i64> {

@@ -143,6 +143,10 @@ impl Plugin for Volumes {
         self.cache.filter(state.downcast_ref::<Plan>()?, node)
     }
 
+    fn suppose_volume(&mut self, name: String, volume: Arc<PersistentVolume>) {
+        self.cache.apply(Event::Volume(name, Some(volume)));
+    }
+
     fn reserve(&mut self, state: &PluginState, pod: &PodInfo, node: &Node) -> Result<(), String> {
         let plan = state.downcast_ref::<Plan>();
         plan.map_or(Ok(()), |plan| self.cache.reserve(plan, pod.uid(), node))

@@ -106,7 +106,8 @@ impl Departure for Departures {
         request: Request<DepartureRequest>,
     ) -> Result<Response<DepartureResponse>, Status> {
         let caller = self.caller(&request).await?;
-        let mut state = self.machines.workloads(&caller.node, &caller.nodes).await?;
+        let mut state =
+            Box::pin(self.machines.workloads(&caller.node, &caller.nodes, false)).await?;
         if caller.own.is_some() {
             state.members = caller.members;
         }

@@ -6,6 +6,9 @@
 #[cfg(test)]
 mod testing;
 
+// Layer: what must be able to run
+pub mod workloads;
+
 // Layer: volumes
 pub mod volume_backups;
 pub mod volume_move;

@@ -22,6 +22,8 @@ use pintle_kube_types::Status;
 use pintle_kube_types::volume_move::{MOVE, MOVE_FAILURE, Move};
 use serde_json::{Value, json};
 
+use crate::workloads::{Scheduler, claim_of};
+
 /// Why a request or a step failed.
 #[derive(Debug, thiserror::Error)]
 pub enum MoveError {
@@ -56,17 +58,12 @@ pub struct VolumeMoves {
     pub client: Client,
     /// Opens streams to the nodes.
     pub nodes: Arc<dyn NodeProxy>,
+    /// Says where pods can run.
+    pub scheduler: Scheduler,
 }
 
 fn name_of(volume: &PersistentVolume) -> &str {
     volume.metadata.name.as_deref().unwrap_or_default()
-}
-
-/// The namespace and name of a volume's claim.
-fn claim_of(volume: &PersistentVolume) -> Option<(&str, &str)> {
-    let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
-    let is_bound = volume.status.as_ref()?.phase.as_deref() == Some("Bound");
-    (claim.namespace.as_deref().zip(claim.name.as_deref())).filter(|_| is_bound)
 }
 
 fn found<T>(result: Result<T, Status>) -> Result<Option<T>, Status> {

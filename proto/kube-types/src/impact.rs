@@ -18,6 +18,8 @@ pub use self::state::{Location, Member, Pod, State, Volume};
 /// disk, or an older copy of this one, takes the name.
 pub const DISK_ID: &str = "pintle.io/disk-id";
 
+const NO_OTHER_NODE: &str = "no other node may run it";
+
 /// An operation. Nodes are given by name, and claims as `NAMESPACE/NAME`.
 #[derive(Clone, Copy, Debug)]
 pub enum Action<'a> {
@@ -73,6 +75,8 @@ pub enum Subject {
     Volume(String),
     /// A pod, as `NAMESPACE/NAME`.
     Pod(String),
+    /// A controller, as `KIND NAMESPACE/NAME`.
+    Workload(String),
 }
 
 /// One consequence of an action.
@@ -223,13 +227,17 @@ impl Findings<'_> {
             let (harm, why) = match (tied.iter().find(|it| uses(it)), &pod.controller) {
                 (Some(volume), _) => (Harm::Strands, format!("{volume} is tied to node {node}")),
                 (None, None) => (Harm::Destroys, "no controller replaces it".to_owned()),
-                (None, Some(_)) if pod.fits_nowhere_else => {
-                    (Harm::Strands, "no other node may run it".to_owned())
-                }
-                (None, Some(kind)) => (Harm::Stops, format!("its {kind} replaces it")),
+                (None, Some(kind)) => match &pod.obstacle {
+                    Some(reason) => (Harm::Strands, format!("{NO_OTHER_NODE}: {reason}")),
+                    None => (Harm::Stops, format!("its {kind} replaces it")),
+                },
             };
             let detail = format!("pod {}: {why}", pod.key);
             self.add(harm, Subject::Pod(pod.key.clone()), detail);
+        }
+        for (name, reason) in &self.state.tied_workloads {
+            let detail = format!("{name}: {NO_OTHER_NODE}: {reason}");
+            self.add(Harm::Strands, Subject::Workload(name.clone()), detail);
         }
     }
 

@@ -77,7 +77,7 @@ pub fn holds_pods(volume: &PersistentVolume) -> bool {
 }
 
 /// A node's report to the leader.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Report {
     /// The node has the directory that pods would see.
@@ -90,4 +90,7 @@ pub struct Report {
     pub sent: u64,
     /// The live passes are done, so the pods can be stopped.
     pub is_ready: bool,
+    /// Why the volume's files cannot be moved whole.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<String>,
 }

@@ -66,6 +66,9 @@ pub struct MoveVolumeRequest {
     pub force: bool,
     #[prost(bool, tag = "7")]
     pub disable_eviction: bool,
+    /// For a dry run: these PersistentVolumes move in this order, in place of `name`, and their node is then deleted.
+    #[prost(string, repeated, tag = "8")]
+    pub retired_volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Nested message and enum types in `MoveVolumeRequest`.
 pub mod move_volume_request {
@@ -132,6 +135,9 @@ pub struct MoveVolumeResponse {
     /// The progress, or why the last move was given up.
     #[prost(string, tag = "7")]
     pub status: ::prost::alloc::string::String,
+    /// The workloads that `force` strands. With `retired_volumes`, it has all effects.
+    #[prost(string, repeated, tag = "8")]
+    pub impact: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InjectPanicRequest {

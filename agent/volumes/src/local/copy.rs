@@ -7,6 +7,7 @@
 //! was clean, so a ctime is trusted only if it is older than the last [`Mirror::settle`], which cleans all pages.
 
 mod attributes;
+pub(super) mod flags;
 pub(super) mod remote;
 #[cfg(test)]
 mod tests;
@@ -71,6 +72,8 @@ pub(super) enum CopyError {
     TooDeep,
     #[error("the volume has more than {MAX_FILES} files")]
     TooManyFiles,
+    #[error("{0:?} {1}")]
+    Unmovable(PathBuf, &'static str),
     #[error("the deadline has passed")]
     Deadline,
     #[error("the copy was cancelled")]

@@ -10,7 +10,7 @@
 //!                       arriving/     holds `data` during a move to this node, and `move.json` once that is verified
 //!                       leaving/      `data` during the last pass of a move from this node
 //!                       moved/        the old copy after that move
-//!                       move.json     the move that took `data`
+//!                       move.json     the move that took `data`; on a full disk, a link to `volume.json` or an empty file
 //! DATA_DIR/agent/volumes-disk         exists if `volumes` has been a disk of its own
 //! ```
 
@@ -106,10 +106,19 @@ pub(super) fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error
     }
 }
 
-/// The record of a move in a directory.
+/// The record of a move in a directory. The mark of a move from a full disk does not name the new node.
 pub(super) fn read_move(directory: &Path) -> Result<Option<Move>, StoreError> {
     let path = directory.join(MOVE_RECORD);
-    match fs::read(&path).and_then(|json| VOLUME_MOVE.decode(&json)) {
+    let decode = |json: Vec<u8>| {
+        if json.is_empty() || serde_json::from_slice::<Record>(&json).is_ok() {
+            return Ok(Move {
+                to: "NODE".to_owned(),
+                ..Move::default()
+            });
+        }
+        VOLUME_MOVE.decode(&json)
+    };
+    match fs::read(&path).and_then(decode) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         read => read.map(Some).map_err(failed("read", &path)),
     }

@@ -22,9 +22,11 @@ pub(crate) fn filter(pod: &PodInfo, node: &NodeInfo) -> Option<Unfit> {
         effect: "NoSchedule".to_owned(),
         ..Taint::default()
     };
+    // A pod that tolerates the cordon would return after each eviction.
+    let is_barred = || node.label(placement::RETIRING).is_some() && only_node(pod).is_none();
     if node.node.is_none() {
         Some(Unfit::Absent)
-    } else if node.is_cordoned() && !tolerates(&pod.pod, &cordon()) {
+    } else if node.is_cordoned() && (!tolerates(&pod.pod, &cordon()) || is_barred()) {
         Some(Unfit::Cordoned)
     } else if !tolerates_taints(pod, node) {
         Some(Unfit::Taint)

@@ -1,5 +1,6 @@
 //! A move up to its switch: the nodes copy while the leader reports the progress and stops the pods.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
@@ -11,13 +12,24 @@ use pintle_proto::node::move_target::Action;
 use pintle_util::text::bytes;
 use tokio::time::{Instant, sleep};
 
-use super::fit::Group;
+use super::fit::{Group, strands};
 use super::nodes::Latest;
-use super::{MoveError, VolumeMoves};
+use super::{MoveError, VolumeMoves, claim_of};
+use crate::workloads;
 
 const POLL: Duration = Duration::from_millis(200);
 /// The progress is a write to the store.
 const STATUS_INTERVAL: Duration = Duration::from_secs(2);
+/// How many new pods may appear on the old node during the stop. The scheduler may have bound some just before it.
+const MAX_RETURNS: usize = 5;
+
+/// The pods that one attempt has evicted.
+#[derive(Default)]
+struct Evicted {
+    uids: BTreeSet<Option<String>>,
+    /// How many there were at first.
+    first: Option<usize>,
+}
 
 impl VolumeMoves {
     /// Returns when the record is `Switched`, or has changed otherwise.
@@ -49,10 +61,13 @@ impl VolumeMoves {
 
     /// Returns if the move is cancelled. A failed request to the API must not end a copy of hours.
     async fn supervise(&self, started: &Move, reports: &[Latest]) -> Result<(), MoveError> {
-        let mut reported = Instant::now();
+        let (mut reported, mut evicted) = (Instant::now(), Evicted::default());
         loop {
             sleep(POLL).await;
-            match self.observe(started, reports, &mut reported).await {
+            match self
+                .observe(started, reports, &mut reported, &mut evicted)
+                .await
+            {
                 Ok(true) => {}
                 Err(error) if error.is_transient() => {
                     tracing::debug!(%error, "failed to supervise the move of a volume");
@@ -67,6 +82,7 @@ impl VolumeMoves {
         started: &Move,
         reports: &[Latest],
         reported: &mut Instant,
+        evicted: &mut Evicted,
     ) -> Result<bool, MoveError> {
         let Some((_, record)) = self.current(started).await? else {
             return Ok(false);
@@ -77,7 +93,7 @@ impl VolumeMoves {
         let volumes = self.spread(&record).await?;
         let (mut sent, mut used, mut is_ready) = (0_u64, 0_u64, true);
         for report in reports {
-            let report = *report.lock();
+            let report = report.lock();
             (sent, used) = (
                 sent.saturating_add(report.sent),
                 used.saturating_add(report.used),
@@ -88,14 +104,22 @@ impl VolumeMoves {
             format!("copying: sent {} of {}", bytes(sent), bytes(used.max(sent)))
         } else if record.phase == Phase::Stopping {
             let pods = self.users(&record, &volumes).await?;
+            let limit = *evicted.first.get_or_insert(pods.len()) + MAX_RETURNS;
             for pod in &pods {
+                if evicted.uids.insert(pod.metadata.uid.clone()) && evicted.uids.len() > limit {
+                    return Err(MoveError::Refused(format!(
+                        "pods such as {} keep being created on node {} without the scheduler: stop their controller",
+                        object_key(&pod.metadata),
+                        record.from
+                    )));
+                }
                 self.evict(&record, pod, false).await?;
             }
             match pods.first() {
                 Some(pod) => format!("waiting for pod {} to stop", object_key(&pod.metadata)),
                 None => format!("copying the rest and verifying: sent {}", bytes(sent)),
             }
-        } else if let Err(reason) = self.check_stop(&record, &volumes).await {
+        } else if let Err(reason) = Box::pin(self.check_stop(&record, &volumes)).await {
             sleep(STATUS_INTERVAL).await;
             format!("waiting: {reason}")
         } else {
@@ -123,9 +147,10 @@ impl VolumeMoves {
         let (mut others, _) = self.client.list::<PersistentVolume>(None, &all).await?;
         let is_source = |name: &str| record.volumes.iter().any(|it| it == name);
         others.retain(|it| !is_source(super::name_of(it)));
-        let group = Group {
+        let mut group = Group {
             volumes: volumes.to_vec(),
             pods: self.users(record, volumes).await?,
+            workloads: Vec::new(),
             others,
             classes: self.client.list(None, &all).await?.0,
         };
@@ -139,10 +164,21 @@ impl VolumeMoves {
                 "volume {copy} has yet to be copied from it"
             )));
         }
-        if let Some(node) = self.node(&record.to).await?
-            && let Some(reason) = group.obstacle(&node, &self.pods_on(&record.to, None).await?)
+        if let Some((namespace, _)) = volumes.iter().find_map(claim_of) {
+            let all: Vec<_> = volumes.iter().chain(&group.others).collect();
+            let mut templates = workloads::list(&self.client, Some(namespace), &all).await?;
+            group.add_users(&mut Vec::new(), &mut templates);
+        }
+        if let Some(from) = self.node(&record.from).await?
+            && let Some(to) = self.node(&record.to).await?
         {
-            return Err(MoveError::Refused(format!("node {} {reason}", record.to)));
+            let mut simulation = self.scheduler.simulate(&self.client).await?;
+            group.leave(&mut *simulation, &from, false);
+            let lost = group.arrive(&mut *simulation, &to);
+            let lost = lost.map_err(MoveError::Refused)?;
+            if !lost.is_empty() && !record.force {
+                return Err(MoveError::Refused(strands(&record.to, &lost)));
+            }
         }
         for pod in &group.pods {
             self.evict(record, pod, true).await?;

@@ -1,20 +1,22 @@
 //! Decides whether a node can take volumes and their pods, so that no move strands a workload. No I/O.
 
-use k8s_openapi::api::core::v1::{ContainerPort, Node, PersistentVolume, Pod, PodAffinityTerm};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use pintle_client::object_key;
-use pintle_kube_types::resource_list::{self, ResourceList};
-use pintle_kube_types::storage::{self, LocalDisk};
-use pintle_kube_types::volume_move::Move;
-use pintle_kube_types::{LabelSelector, placement, snapshot};
-use serde_json::json;
+use pintle_kube_types::placement::{RETIRING, Simulation};
+use pintle_kube_types::snapshot;
+use pintle_kube_types::storage::{self, LOCAL_NODE, LocalDisk};
+use pintle_kube_types::volume_move::{MOVE, Move};
 
 use super::pods::uses;
+use crate::workloads::{self, Workload};
 
 /// What moves together.
 pub(super) struct Group {
     pub(super) volumes: Vec<PersistentVolume>,
     pub(super) pods: Vec<Pod>,
+    /// Those whose templates mount the volumes.
+    pub(super) workloads: Vec<Workload>,
     /// The cluster's other volumes.
     pub(super) others: Vec<PersistentVolume>,
     pub(super) classes: Vec<StorageClass>,
@@ -29,17 +31,25 @@ pub(super) fn is_ephemeral(pod: &Pod, volume: &PersistentVolume) -> bool {
 }
 
 impl Group {
-    /// Adds the pods that use the volumes, and their other built-in volumes on the node, until none is left.
-    pub(super) fn close(&mut self, node: &str, mut pods: Vec<Pod>) {
+    /// Takes the pods and workloads that use the volumes.
+    pub(super) fn add_users(&mut self, pods: &mut Vec<Pod>, workloads: &mut Vec<Workload>) {
+        let is_user = |pod: &Pod| self.volumes.iter().any(|volume| uses(pod, volume));
+        self.pods.extend(pods.extract_if(.., |pod| is_user(pod)));
+        let users = workloads.extract_if(.., |workload| is_user(&workload.pod));
+        self.workloads.extend(users);
+    }
+
+    /// Adds the users of the volumes, and their other built-in volumes on the node, until none is left.
+    pub(super) fn close(&mut self, node: &str, mut pods: Vec<Pod>, mut workloads: Vec<Workload>) {
         loop {
-            let users = pods.extract_if(.., |pod| self.volumes.iter().any(|it| uses(pod, it)));
-            self.pods.extend(users);
+            self.add_users(&mut pods, &mut workloads);
+            let templates = self.workloads.iter().map(|workload| &workload.pod);
+            let users = self.pods.iter().chain(templates);
             let count = self.volumes.len();
             self.volumes.extend(self.others.extract_if(.., |it| {
                 storage::local_node(it) == Some(node)
-                    && self
-                        .pods
-                        .iter()
+                    && users
+                        .clone()
                         .any(|pod| uses(pod, it) && !is_ephemeral(pod, it))
             }));
             if self.volumes.len() == count {
@@ -62,8 +72,8 @@ impl Group {
         )
     }
 
-    /// The reason why a node with the pods `residents` cannot take the group.
-    pub(super) fn obstacle(&self, node: &Node, residents: &[Pod]) -> Option<String> {
+    /// Why a node cannot take the volumes.
+    fn obstacle(&self, node: &Node) -> Option<String> {
         let mut conditions = node
             .status
             .iter()
@@ -98,32 +108,14 @@ impl Group {
         {
             return Some(format!("has only {}Mi that no volume reserves", free >> 20));
         }
-        let pods = self
-            .pods
-            .iter()
-            .filter(|it| it.metadata.deletion_timestamp.is_none());
-        for pod in pods.clone() {
-            if let Some(reason) = self.rejects(node, residents, pod) {
-                return Some(format!(
-                    "cannot run pod {}: {reason}",
-                    object_key(&pod.metadata)
-                ));
-            }
-        }
-        let (wanted, mut total) = (requests(pods), requests(residents.iter()));
-        resource_list::add(&mut total, &wanted);
-        let allocatable = resource_list::parse(&json!(node.status.as_ref()?.allocatable));
-        let mut wanted = wanted.iter().filter(|(_, amount)| amount.value() > 0);
-        let (short, _) = wanted.find(|(name, _)| total.get(*name) > allocatable.get(*name))?;
-        Some(format!("has insufficient {short} for the volume's pods"))
+        None
     }
 
-    /// Why a node is no default. Without a pod, as between the runs of a CronJob, the tolerations are unknown.
+    /// Why a node is no default. Without a pod or a template, the tolerations are unknown.
     pub(super) fn doubt(&self, node: &Node) -> Option<String> {
         let mut taints = node.spec.iter().flat_map(|it| it.taints.iter().flatten());
         let taint = taints.find(|it| it.effect != "PreferNoSchedule")?;
-        let is_idle = (self.pods.iter()).all(|it| it.metadata.deletion_timestamp.is_some());
-        is_idle.then(|| {
+        (self.replacements().is_empty() && self.workloads.is_empty()).then(|| {
             format!(
                 "has the taint {}; pass --to if the volume's pods tolerate it",
                 taint.key
@@ -131,89 +123,121 @@ impl Group {
         })
     }
 
-    fn rejects(&self, node: &Node, residents: &[Pod], pod: &Pod) -> Option<String> {
-        let (name, labels) = (
-            node.metadata.name.as_deref()?,
-            node.metadata.labels.as_ref(),
-        );
-        if !placement::allows(pod, name, labels) {
-            return Some("its node selector or affinity does not match".to_owned());
-        }
-        let mut taints = node.spec.iter().flat_map(|it| it.taints.iter().flatten());
-        if let Some(taint) =
-            taints.find(|it| it.effect != "PreferNoSchedule" && !placement::tolerates(pod, it))
-        {
-            return Some(format!("it does not tolerate the taint {}", taint.key));
-        }
-        let mut staying = self
-            .others
-            .iter()
-            .filter(|it| uses(pod, it) && !is_ephemeral(pod, it));
-        if let Some(volume) = staying.find(|it| !storage::is_reachable_from(it, name, labels)) {
-            return Some(format!(
-                "its volume {} is not reachable from there",
-                super::name_of(volume)
-            ));
-        }
-        let repels = |one: &Pod, other: &Pod| {
-            anti_affinity(one).into_iter().flatten().any(|term| {
-                labels.is_some_and(|it| it.contains_key(&term.topology_key))
-                    && selects(term, one, other)
-            })
+    /// The pods that need the volumes after the move. A running one without a controller ends with it.
+    fn replacements(&self) -> Vec<Pod> {
+        let returns = |pod: &&Pod| {
+            let mut owners = pod.metadata.owner_references.iter().flatten();
+            let is_pending = pod
+                .spec
+                .as_ref()
+                .is_some_and(|spec| spec.node_name.is_none());
+            pod.metadata.deletion_timestamp.is_none()
+                && (is_pending || owners.any(|owner| owner.controller == Some(true)))
         };
-        residents.iter().find_map(|other| {
-            if repels(pod, other) || repels(other, pod) {
-                return Some("a pod anti-affinity forbids it".to_owned());
+        let pods = self.pods.iter().filter(returns);
+        pods.map(workloads::replacement).collect()
+    }
+
+    fn set_volumes(&self, simulation: &mut dyn Simulation, node: &Node) {
+        let name = object_key(&node.metadata);
+        simulation.set_node(&name, Some(node));
+        for volume in &self.volumes {
+            simulation.set_volume(&relocated(volume, &name));
+        }
+    }
+
+    /// Simulates the stop of the pods. An idle workload that could not start on the old node either, even with room
+    /// there, loses nothing and is dropped.
+    pub(super) fn leave(&mut self, simulation: &mut dyn Simulation, from: &Node, is_retired: bool) {
+        let name = object_key(&from.metadata);
+        for pod in &self.pods {
+            simulation.remove(pod);
+        }
+        let mut roomy = workloads::in_service(from);
+        let status = roomy.status.get_or_insert_default();
+        for amount in status
+            .allocatable
+            .iter_mut()
+            .flat_map(|all| all.values_mut())
+        {
+            "1P".clone_into(&mut amount.0);
+        }
+        self.set_volumes(simulation, &roomy);
+        let mut refusals = self.start_on(simulation, &name).1.into_iter();
+        self.undo(simulation);
+        self.workloads
+            .retain(|workload| refusals.next().flatten().is_none() || !workload.is_idle);
+        // A node that stays counts for spread constraints.
+        let mut labels = from.metadata.labels.iter();
+        let stays = !is_retired && !labels.any(|labels| labels.contains_key(RETIRING));
+        simulation.set_node(&name, Some(from).filter(|_| stays));
+    }
+
+    /// Simulates the start of the pods on a node, after [`Self::leave`]. Returns the idle workloads that could not start
+    /// there, each with the reason. Another attempt needs [`Self::undo`] first.
+    pub(super) fn arrive(
+        &self,
+        simulation: &mut dyn Simulation,
+        to: &Node,
+    ) -> Result<Vec<String>, String> {
+        let name = object_key(&to.metadata);
+        if let Some(reason) = self.obstacle(to) {
+            return Err(format!("node {name} {reason}"));
+        }
+        self.set_volumes(simulation, to);
+        let (unplaced, refusals) = self.start_on(simulation, &name);
+        if let Some(pod) = unplaced {
+            return Err(format!("node {name} cannot run pod {pod}"));
+        }
+        let mut stranded = Vec::new();
+        for (workload, refusal) in self.workloads.iter().zip(refusals) {
+            match refusal.map(|reason| format!("{}: {reason}", workload.name)) {
+                Some(line) if workload.is_idle => stranded.push(line),
+                Some(line) => return Err(format!("node {name} cannot run {line}")),
+                None => {}
             }
-            let id = |it: &ContainerPort| (it.host_port, it.protocol.clone(), it.host_ip.clone());
-            let port = host_ports(pod).find(|own| host_ports(other).any(|it| id(it) == id(own)))?;
-            Some(format!("its hostPort {} is in use", port.host_port?))
-        })
+        }
+        Ok(stranded)
+    }
+
+    /// Places the pods on a node. Returns the first that does not fit, and why each workload could not start there.
+    fn start_on(
+        &self,
+        simulation: &mut dyn Simulation,
+        node: &str,
+    ) -> (Option<String>, Vec<Option<String>>) {
+        // A workload may exclude the pods, as by a hostPort, or need them, as by an affinity.
+        let alone = |workload: &Workload| workload.check(simulation, Some(node)).err();
+        let mut refusals: Vec<_> = self.workloads.iter().map(alone).collect();
+        let pods = self.replacements();
+        let unplaced = workloads::place_all(simulation, &pods, Some(node));
+        for (workload, refusal) in self.workloads.iter().zip(&mut refusals) {
+            refusal.take_if(|_| workload.check(simulation, Some(node)).is_ok());
+        }
+        let describe =
+            |(pod, reason): &(&Pod, String)| format!("{}: {reason}", object_key(&pod.metadata));
+        (unplaced.first().map(describe), refusals)
+    }
+
+    pub(super) fn undo(&self, simulation: &mut dyn Simulation) {
+        for pod in &self.pods {
+            simulation.remove(pod);
+        }
     }
 }
 
-fn requests<'a>(pods: impl Iterator<Item = &'a Pod>) -> ResourceList {
-    let mut total = ResourceList::new();
-    for pod in pods.filter_map(|it| pintle_client::to_object(it).ok()) {
-        let spec = pintle_kube_types::lookup::at(&pod, "/spec");
-        resource_list::add(&mut total, &resource_list::pod_requests(spec));
-        resource_list::add(&mut total, &resource_list::parse(&json!({"pods": "1"})));
-    }
-    total
+/// The volume as it is after a move to `node`.
+pub(super) fn relocated(volume: &PersistentVolume, node: &str) -> PersistentVolume {
+    let mut volume = volume.clone();
+    let annotations = volume.metadata.annotations.get_or_insert_default();
+    annotations.remove(MOVE);
+    annotations.insert(LOCAL_NODE.to_owned(), node.to_owned());
+    volume.spec.get_or_insert_default().node_affinity = None;
+    volume
 }
 
-fn host_ports(pod: &Pod) -> impl Iterator<Item = &ContainerPort> {
-    let containers = pod.spec.iter().flat_map(|it| &it.containers);
-    let ports = containers.flat_map(|it| it.ports.iter().flatten());
-    ports.filter(|it| it.host_port > Some(0))
-}
-
-fn anti_affinity(pod: &Pod) -> Option<&Vec<PodAffinityTerm>> {
-    let rules = pod
-        .spec
-        .as_ref()?
-        .affinity
-        .as_ref()?
-        .pod_anti_affinity
-        .as_ref()?;
-    rules
-        .required_during_scheduling_ignored_during_execution
-        .as_ref()
-}
-
-/// A `namespaceSelector` is taken to select every namespace.
-fn selects(term: &PodAffinityTerm, owner: &Pod, other: &Pod) -> bool {
-    let in_scope = match term.namespaces.as_deref().unwrap_or_default() {
-        _ if term.namespace_selector.is_some() => true,
-        [] => owner.metadata.namespace == other.metadata.namespace,
-        listed => other
-            .metadata
-            .namespace
-            .as_ref()
-            .is_some_and(|it| listed.contains(it)),
-    };
-    in_scope
-        && term.label_selector.is_some()
-        && LabelSelector::from_typed(term.label_selector.as_ref())
-            .is_ok_and(|it| it.matches_labels(other.metadata.labels.as_ref()))
+/// The refusal of a node on which these idle workloads could not start.
+pub(super) fn strands(node: &str, workloads: &[String]) -> String {
+    let all = workloads.join(", and ");
+    format!("node {node} strands {all}; --force accepts that")
 }

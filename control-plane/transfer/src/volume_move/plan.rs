@@ -1,9 +1,11 @@
 //! Serves `pintle volume move`: checks a request, chooses the node, and writes or reads the record.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use pintle_client::{ListParams, object_key};
+use pintle_kube_types::placement::Simulation;
 use pintle_kube_types::storage::{self, RESTORE_REQUESTED, annotation};
 use pintle_kube_types::volume_move::{self, MOVE_FAILURE, Move, Phase};
 use pintle_kube_types::{Reason, Status, snapshot};
@@ -13,11 +15,22 @@ use pintle_proto::node::move_target::Action;
 use pintle_util::sort::Order as _;
 use pintle_util::text::bytes;
 
-use super::fit::{Group, is_ephemeral};
+use super::fit::{Group, is_ephemeral, relocated, strands};
 use super::{MoveError, VolumeMoves, claim_of, name_of, recording};
+use crate::workloads;
 
 fn refuse<T>(message: String) -> Result<T, MoveError> {
     Err(MoveError::Refused(message))
+}
+
+/// The moves that one request has planned so far.
+#[derive(Default)]
+struct Rehearsal {
+    simulation: Option<Box<dyn Simulation>>,
+    /// The new node of each volume.
+    moved: BTreeMap<String, String>,
+    /// The size of the files that each node receives.
+    bytes: BTreeMap<String, u64>,
 }
 
 impl VolumeMoves {
@@ -26,12 +39,47 @@ impl VolumeMoves {
         &self,
         request: &MoveVolumeRequest,
     ) -> Result<MoveVolumeResponse, MoveError> {
+        if !request.retired_volumes.is_empty() {
+            return Box::pin(self.rehearse_retirement(request)).await;
+        }
         loop {
-            match Box::pin(self.try_request(request)).await {
+            match Box::pin(self.try_request(request, &mut Rehearsal::default())).await {
                 Err(MoveError::Api(status)) if status.is_conflict() => {}
                 result => return result,
             }
         }
+    }
+
+    /// Plans each move in the cluster that the earlier ones leave.
+    async fn rehearse_retirement(
+        &self,
+        request: &MoveVolumeRequest,
+    ) -> Result<MoveVolumeResponse, MoveError> {
+        if !request.dry_run {
+            return refuse("a request for several volumes must be a dry run".to_owned());
+        }
+        let (mut rehearsal, mut all) = (Rehearsal::default(), MoveVolumeResponse::default());
+        let mut next = request.clone();
+        for name in &request.retired_volumes {
+            if rehearsal.moved.contains_key(name) {
+                continue;
+            }
+            next.name.clone_from(name);
+            let plan = match Box::pin(self.try_request(&next, &mut rehearsal)).await {
+                Err(MoveError::Refused(reason)) => {
+                    return refuse(format!("volume {name} cannot move: {reason}"));
+                }
+                plan => plan?,
+            };
+            let (from, to) = (&plan.from, &plan.to);
+            for volume in plan.volumes {
+                let line = format!("moves volume {volume} from node {from} to node {to}");
+                all.impact.push(line);
+                rehearsal.moved.insert(volume, to.clone());
+            }
+            all.impact.extend(plan.impact);
+        }
+        Ok(all)
     }
 
     async fn resolve(&self, request: &MoveVolumeRequest) -> Result<String, MoveError> {
@@ -56,6 +104,7 @@ impl VolumeMoves {
     async fn try_request(
         &self,
         request: &MoveVolumeRequest,
+        rehearsal: &mut Rehearsal,
     ) -> Result<MoveVolumeResponse, MoveError> {
         let name = self.resolve(request).await?;
         let volume = self.volume(&name).await?;
@@ -99,13 +148,12 @@ impl VolumeMoves {
                 (record != stored).then_some(first)
             }
             (Command::Start, None) if request.to != node => {
-                let mut group = Box::pin(self.group(&name, node)).await?;
+                let mut group = Box::pin(self.group(&name, node, rehearsal)).await?;
                 record.volumes = group
                     .volumes
                     .iter()
                     .map(|it| name_of(it).to_owned())
                     .collect();
-                record.to = Box::pin(self.choose(&group, &record)).await?;
                 let running = group
                     .pods
                     .iter()
@@ -114,6 +162,9 @@ impl VolumeMoves {
                     self.check_replaced(&record, pod).await?;
                     response.pods.push(object_key(&pod.metadata));
                 }
+                let is_retired = !request.retired_volumes.is_empty();
+                let chosen = self.choose(&mut group, &record, is_retired, rehearsal);
+                (record.to, response.impact) = Box::pin(chosen).await?;
                 Some(Box::new(group.volumes.swap_remove(0)))
             }
             (_, None) => return Ok(response),
@@ -144,27 +195,40 @@ impl VolumeMoves {
         Ok(records.find(|it| it.volumes.iter().any(|name| name == name_of(volume))))
     }
 
-    async fn group(&self, name: &str, node: &str) -> Result<Group, MoveError> {
+    async fn group(
+        &self,
+        name: &str,
+        node: &str,
+        rehearsal: &mut Rehearsal,
+    ) -> Result<Group, MoveError> {
         let all = ListParams::default();
         let (mut others, _) = self.client.list::<PersistentVolume>(None, &all).await?;
+        for volume in &mut others {
+            if let Some(to) = rehearsal.moved.get(name_of(volume)) {
+                *volume = relocated(volume, to);
+            }
+        }
         let own = |it: &mut PersistentVolume| {
             name_of(it) == name && storage::local_node(it) == Some(node)
         };
         let volumes: Vec<_> = others.extract_if(.., own).collect();
         let changed = || MoveError::Interrupted(format!("volume {name} has just changed"));
-        let mut pods = Vec::new();
+        let (mut pods, mut templates) = (Vec::new(), Vec::new());
         if let Some((namespace, _)) = claim_of(volumes.first().ok_or_else(changed)?) {
             pods = self.pods_on(node, Some(namespace)).await?;
             pods.extend(self.pods_on("", Some(namespace)).await?);
+            let all: Vec<_> = volumes.iter().chain(&others).collect();
+            templates = Box::pin(workloads::list(&self.client, Some(namespace), &all)).await?;
         }
         let (classes, _) = self.client.list(None, &all).await?;
         let mut group = Group {
             volumes,
             pods: Vec::new(),
+            workloads: Vec::new(),
             others,
             classes,
         };
-        group.close(node, pods);
+        group.close(node, pods, templates);
         // Two requests for volumes of one pod then compete for the same record.
         group.volumes.order_by(|a, b| name_of(a).cmp(name_of(b)));
         for volume in &group.volumes {
@@ -186,8 +250,14 @@ impl VolumeMoves {
         Ok(group)
     }
 
-    /// The requested node, or else the fitting one with the most unreserved space.
-    async fn choose(&self, group: &Group, record: &Move) -> Result<String, MoveError> {
+    /// The requested node, or else the fitting one with the most unreserved space, and the workloads that it strands.
+    async fn choose(
+        &self,
+        group: &mut Group,
+        record: &Move,
+        is_retired: bool,
+        rehearsal: &mut Rehearsal,
+    ) -> Result<(String, Vec<String>), MoveError> {
         let (mut nodes, _) = self
             .client
             .list::<Node>(None, &ListParams::default())
@@ -195,26 +265,49 @@ impl VolumeMoves {
         nodes.order_by_cached_key(|it| Reverse(group.unreserved(it)));
         let (mut used, mut reasons) = (0_u64, Vec::new());
         for volume in &record.volumes {
-            used = used.saturating_add(
-                self.call(&record.from, Action::Inspect, volume, record)
-                    .await?
-                    .used,
-            );
-        }
-        for node in &nodes {
-            let name = node.metadata.name.as_deref().unwrap_or_default();
-            if name == record.from || !(record.to.is_empty() || name == record.to) {
-                continue;
+            let report = self
+                .call(&record.from, Action::Inspect, volume, record)
+                .await?;
+            if let Some(obstacle) = report.obstacle {
+                let from = &record.from;
+                return refuse(format!("in volume {volume} on node {from}, {obstacle}"));
             }
-            let obstacle = group.obstacle(node, &self.pods_on(name, None).await?);
-            let doubt = || group.doubt(node).filter(|_| record.to.is_empty());
-            let checked = match obstacle.or_else(doubt) {
-                Some(reason) => refuse(format!("node {name} {reason}")),
-                None => self.check_disk(name, record, used).await,
-            };
-            match checked {
-                Ok(()) => return Ok(name.to_owned()),
-                Err(reason) => reasons.push(reason.to_string()),
+            used = used.saturating_add(report.used);
+        }
+        let simulation = match rehearsal.simulation.take() {
+            Some(simulation) => simulation,
+            None => self.scheduler.simulate(&self.client).await?,
+        };
+        let simulation = &mut **rehearsal.simulation.insert(simulation);
+        let from = nodes.extract_if(.., |node| object_key(&node.metadata) == record.from);
+        let gone = || MoveError::Refused(format!("node {} does not exist", record.from));
+        group.leave(simulation, &from.last().ok_or_else(gone)?, is_retired);
+        nodes.retain(|node| record.to.is_empty() || object_key(&node.metadata) == record.to);
+        // `force` accepts a stranded workload only if every node strands one.
+        for may_strand in [false, true]
+            .into_iter()
+            .take(1 + usize::from(record.force))
+        {
+            reasons.clear();
+            for node in &nodes {
+                let name = object_key(&node.metadata);
+                let needed = used.saturating_add(rehearsal.bytes.get(&name).copied().unwrap_or(0));
+                let doubt = group.doubt(node).filter(|_| record.to.is_empty());
+                let reason = match (group.arrive(simulation, node), doubt) {
+                    (Err(reason), _) => reason,
+                    (_, Some(doubt)) => format!("node {name} {doubt}"),
+                    (Ok(lost), _) if !lost.is_empty() && !may_strand => strands(&name, &lost),
+                    (Ok(lost), _) => match self.check_disk(&name, record, needed).await {
+                        Ok(()) => {
+                            rehearsal.bytes.insert(name.clone(), needed);
+                            let lines = lost.iter().map(|line| format!("strands {line}"));
+                            return Ok((name, lines.collect()));
+                        }
+                        Err(error) => error.to_string(),
+                    },
+                };
+                group.undo(simulation);
+                reasons.push(reason);
             }
         }
         reasons.truncate(10);

@@ -1,5 +1,7 @@
 //! A real API, and nodes that only keep the names of their directories.
 
+mod workloads;
+
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -128,6 +130,7 @@ impl Fixture {
         let moves = VolumeMoves {
             client: api.client(),
             nodes: Arc::new(Nodes(machines.clone())),
+            scheduler: Scheduler(pintle_scheduler::simulate),
         };
         let this = Self {
             moves,
@@ -140,27 +143,38 @@ impl Fixture {
             this.node(name, json!({})).await;
         }
         for name in ["x", "y"] {
-            let term = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["a"]}]});
-            let volume = json!({"metadata": {"annotations": {LOCAL_NODE: "a"}}, "status": {"phase": "Bound"}, "spec": {
-                "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"},
-                "claimRef": {"namespace": "shop", "name": name}, "csi": {"driver": LOCAL_DRIVER, "volumeHandle": name},
-                "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
-            }});
-            this.put("persistentvolumes", name, volume).await;
+            this.volume(name).await;
         }
         this.pod("pending", json!({})).await;
         this
     }
 
+    /// Creates a bound volume on node `a`, and its claim.
+    async fn volume(&self, name: &str) {
+        let term =
+            json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["a"]}]});
+        let volume = json!({"metadata": {"annotations": {LOCAL_NODE: "a"}}, "status": {"phase": "Bound"}, "spec": {
+            "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"},
+            "claimRef": {"namespace": "shop", "name": name}, "csi": {"driver": LOCAL_DRIVER, "volumeHandle": name},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
+        }});
+        self.put("persistentvolumes", name, volume).await;
+        let claim = json!({"metadata": {"annotations": {storage::BIND_COMPLETED: "yes"}}, "spec": {
+            "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}, "volumeName": name,
+        }});
+        self.put("persistentvolumeclaims", name, claim).await;
+    }
+
     /// Creates an object with its status.
     async fn put(&self, resource: &'static str, name: &str, mut object: Value) {
-        let group = if resource == "poddisruptionbudgets" {
-            "policy"
-        } else {
-            ""
+        let group = match resource {
+            "poddisruptionbudgets" => "policy",
+            "cronjobs" | "jobs" => "batch",
+            "deployments" | "statefulsets" => "apps",
+            _ => "",
         };
-        let namespace =
-            (resource.starts_with("pod") || resource == "serviceaccounts").then_some("shop");
+        let is_global = matches!(resource, "namespaces" | "nodes" | "persistentvolumes");
+        let namespace = (!is_global).then_some("shop");
         let (client, gvr) = (
             &self.moves.client,
             GroupVersionResource::new(group, "v1", resource),
@@ -206,6 +220,16 @@ impl Fixture {
     }
 
     async fn refuses(&self, action: Command, to: &str, expected: &str) {
+        let dry_run = MoveVolumeRequest {
+            dry_run: true,
+            ..request(action, to)
+        };
+        // The scheduler's informers may lag.
+        pintle_wait::retry(async || match self.moves.request(&dry_run).await {
+            Err(error) if error.to_string().contains(expected) => Ok(()),
+            other => Err(format!("{other:?}")),
+        })
+        .await;
         let error = self.ask(action, to).await.unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
@@ -423,9 +447,13 @@ async fn a_node_that_cannot_take_the_volumes_or_their_pods_is_refused() {
     assert_eq!(it.moves.request(&dry_run).await.unwrap().to, "b");
     it.pod("large", json!({"resources": {"requests": {"cpu": "2"}}}))
         .await;
-    it.refuses(Command::Start, "b", "insufficient cpu").await;
+    it.refuses(Command::Start, "b", "Insufficient cpu").await;
+    let (client, params) = (&it.moves.client, DeleteParams::default());
+    let deleted = client.delete::<k8s_openapi::api::core::v1::Pod>(Some("shop"), "large", &params);
+    deleted.await.unwrap();
     it.pod("tied", json!({"nodeSelector": {"host": "a"}})).await;
-    it.refuses(Command::Start, "b", "node selector").await;
+    it.refuses(Command::Start, "b", "node affinity/selector")
+        .await;
     it.assert_on("a").await;
 }
 

@@ -10,6 +10,8 @@ use crate::storage::{self, LOCAL_CREATED};
 pub struct State {
     /// Pods that have not ended.
     pub pods: Vec<Pod>,
+    /// The workloads without a pod that only the action's node may run: each as `KIND NAMESPACE/NAME`, with the reason.
+    pub tied_workloads: Vec<(String, String)>,
     /// PersistentVolumes.
     pub volumes: Vec<Volume>,
     /// The members of the built-in store.
@@ -29,8 +31,8 @@ pub struct Pod {
     pub controller: Option<String>,
     /// Its claims as `NAMESPACE/NAME`. Generic ephemeral volumes are left out, because a replacement gets new ones.
     pub claims: Vec<String>,
-    /// Its node selector, affinity and tolerations allow no other node. [`Pod::of`] leaves this false.
-    pub fits_nowhere_else: bool,
+    /// Why its replacement could not run on another node. [`Pod::of`] leaves this empty.
+    pub obstacle: Option<String>,
 }
 
 impl Pod {
@@ -46,7 +48,7 @@ impl Pod {
             node: node.to_owned(),
             controller: controller.map(|it| it.kind.clone()),
             claims: claims.collect(),
-            fits_nowhere_else: false,
+            obstacle: None,
         })
     }
 

@@ -9,6 +9,7 @@ use pintle_host::remove;
 use pintle_kube_types::volume_move::{Move, Report};
 use pintle_util::atomic::{self, Durability};
 
+use crate::local::copy::flags;
 use crate::local::store::{ARRIVING, DATA, LEAVING, MOVE_RECORD, MOVED, RECORD, failed, read_move};
 use crate::local::{KeepFree, Store, StoreError, project};
 use crate::sys::quota;
@@ -25,6 +26,18 @@ fn write_move(directory: &Path, record: &Move) -> Result<(), StoreError> {
     let path = directory.join(MOVE_RECORD);
     let written = atomic::write(&path, record.encode().as_bytes(), 0o600, Durability::Full);
     written.map_err(failed("write", &path))
+}
+
+/// Stands in for the record on a full disk: a link needs neither a block nor an inode. A snapshot has no file to link to.
+fn mark_move(volume: &Path) -> Result<(), StoreError> {
+    let path = volume.join(MOVE_RECORD);
+    let marked = match fs::hard_link(volume.join(RECORD), &path) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+        Err(error) if error.kind() == ErrorKind::NotFound => File::create(&path).map(drop),
+        linked => linked,
+    };
+    let synced = marked.and_then(|()| File::open(volume)?.sync_all());
+    synced.map_err(failed("write", &path))
 }
 
 /// Syncs also if `from` is gone, because the process that renamed it may have crashed first.
@@ -55,8 +68,13 @@ impl Store {
         let size = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
         let [kept, _] = keep_free([size(disk.f_blocks), disk.f_files]);
         let (arrived, _) = project::count(&root.join(name).join(ARRIVING));
+        let has_data = exists(&self.data(name))?;
+        let obstacle = has_data.then(|| flags::survey(&self.data(name)).err());
         Ok(Report {
-            has_data: exists(&self.data(name))?,
+            has_data,
+            obstacle: obstacle
+                .flatten()
+                .map(|error| pintle_util::error::chain(&error)),
             used: project::count(&self.data(name)).0,
             free: size(disk.f_bavail)
                 .saturating_add(arrived)
@@ -81,7 +99,17 @@ impl Store {
 
     pub(super) fn seal(&self, name: &str, record: &Move) -> Result<(), StoreError> {
         let volume = self.root().join(name);
-        write_move(&volume, record)?;
+        match write_move(&volume, record) {
+            Err(StoreError::File { source, .. })
+                if matches!(
+                    source.kind(),
+                    ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+                ) =>
+            {
+                mark_move(&volume)?;
+            }
+            written => written?,
+        }
         rename(&volume, DATA, LEAVING)
     }
 

@@ -134,3 +134,31 @@ fn samples_of_a_move() {
         assert_eq!((&*record.to, record.phase), ("node2", Phase::Stopping));
     }
 }
+
+#[test]
+fn a_volume_leaves_a_full_disk_and_its_old_copy_stays_retired() {
+    crate::mounted::in_mount_namespace(|root| {
+        let small = rustix::mount::MountFlags::empty();
+        rustix::mount::mount("tmpfs", root, "tmpfs", small, c"size=64k").unwrap();
+        let (store, record) = (Store::new(root), Move::default());
+        store.prepare(NAME, "shop/db", 1, true).unwrap();
+        store.fill("snapshot-1", |_| Ok(())).unwrap();
+        let full = fs::write(store.data(NAME).join("file"), vec![1; 128 << 10]);
+        assert_eq!(full.unwrap_err().kind(), std::io::ErrorKind::StorageFull);
+        for name in [NAME, "snapshot-1"] {
+            store.seal(name, &record).unwrap();
+            store.unseal(name).unwrap();
+            assert!(store.has_data(name).unwrap());
+            for _repeated in 0..2 {
+                store.seal(name, &record).unwrap();
+            }
+            assert!(matches!(store.has_data(name), Err(StoreError::Moving)));
+            store.retire(name).unwrap();
+            assert!(matches!(
+                store.has_data(name),
+                Err(StoreError::Moved { .. })
+            ));
+            assert!(store.entry(name).unwrap().is_leftover());
+        }
+    });
+}

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use ::http::{Request, Response};
 use axum::body::Body;
 use k8s_openapi::api::core::v1::{Node, NodeSpec, Taint};
-use pintle_api::registry::strategy::{Change, Rules, Strategy};
+use pintle_api::registry::strategy::{Caller, Change, Rules, Strategy};
 use pintle_api::registry::{Attributes, Connect, Context, Resource, Subresource};
 use pintle_api::stream;
 use pintle_api::table::format::{NONE, UNKNOWN, object_list, or, text};
@@ -15,7 +15,7 @@ use pintle_kube_types::validation::{
     cidr, invalid_each, is_one_per_family, one_of, resource_names,
 };
 use pintle_kube_types::{
-    ErrorList, FieldError, Object, Path, Quantity, Status, names, resource_list,
+    ErrorList, FieldError, Object, Path, Quantity, Status, names, placement, resource_list,
 };
 use pintle_macros::async_trait;
 use pintle_util::sort::Order as _;
@@ -56,6 +56,12 @@ impl Strategy for NodeStrategy {
             if let Some(list) = status.get_mut(field) {
                 resource_list::round_up(list);
             }
+        }
+    }
+
+    fn prepare_update(&self, new: &mut Object, _: &Object, _: Caller<'_>) {
+        if new.pointer("/spec/unschedulable") != Some(&Value::Bool(true)) {
+            new.remove_path(&["metadata", "labels", placement::RETIRING]);
         }
     }
 

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::scan::{self, Scanner, Trust, ZEROS};
 use super::wire::{BLOCK, Inode, Link, Listed, Operation, Request};
 use crate::local::copy::attributes::{Attributes, by_descriptor};
-use crate::local::copy::{CopyError, KeepFree, check_space, delete, open};
+use crate::local::copy::{CopyError, KeepFree, check_space, delete, flags, open};
 
 struct Receiver {
     root: File,
@@ -146,16 +146,20 @@ impl Receiver {
         let (directory, name) = self.parent(path)?;
         delete(&directory, name)?;
         check_space(&self.root, &self.keep_free, 0)?;
-        Ok(match FileType::from_raw_mode(inode.mode) {
+        match FileType::from_raw_mode(inode.mode) {
             FileType::Unknown => {
                 let (from, first) = self.parent(&inode.target)?;
-                sys::linkat(from, first, directory, name, AtFlags::empty())
+                sys::linkat(from, first, &directory, name, AtFlags::empty())
             }
-            FileType::Directory => sys::mkdirat(directory, name, Mode::RWXU),
-            FileType::Symlink => sys::symlinkat(&*inode.target, directory, name),
+            FileType::Directory => sys::mkdirat(&directory, name, Mode::RWXU),
+            FileType::Symlink => sys::symlinkat(&*inode.target, &directory, name),
             FileType::RegularFile => crate::local::copy::create(&directory, name).map(drop),
-            special => sys::mknodat(directory, name, special, Mode::empty(), inode.size),
-        }?)
+            special => sys::mknodat(&directory, name, special, Mode::empty(), inode.size),
+        }?;
+        if inode.flags != 0 {
+            flags::apply(&open(&directory, name, OFlags::PATH)?, inode.flags)?;
+        }
+        Ok(())
     }
 
     fn write(&mut self, path: &[u8], offset: u64, data: &[u8]) -> Result<(), CopyError> {
@@ -190,6 +194,7 @@ impl Receiver {
             times: *(inode.times.first_chunk()).ok_or(CopyError::Protocol("two times"))?,
             xattrs: inode.xattrs.as_chunks().0.to_vec(),
         };
+        flags::apply(&file, inode.flags)?;
         Ok(attributes.apply(&file)?)
     }
 }

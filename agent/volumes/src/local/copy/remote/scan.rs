@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use super::wire::{BLOCK, Inode};
 use crate::local::copy::attributes::{Attributes, LABEL};
 use crate::local::copy::{
-    CopyError, MAX_DEPTH, MAX_FILES, Stamp, names, reopen, safely_before, stamp,
+    CopyError, MAX_DEPTH, MAX_FILES, Stamp, flags, names, reopen, safely_before, stamp,
 };
 
 pub(super) static ZEROS: [u8; BLOCK] = [0; BLOCK];
@@ -100,6 +100,9 @@ impl Scanner {
         if metadata.is_symlink() {
             inode.target = sys::readlinkat(file, "", Vec::new())?.into_bytes();
         }
+        let found = flags::read(file, metadata)?;
+        flags::check(path, found)?;
+        inode.flags = (found & (flags::KEPT | flags::HINTS)).bits();
         let mut attributes = Attributes::read(file, metadata)?;
         // Each node labels a volume for the pod that mounts it.
         attributes.xattrs.retain(|[name, _]| name != LABEL);
@@ -175,6 +178,7 @@ pub(super) fn digest(inode: &Inode) -> Vec<u8> {
     let seconds = inode.times.get(2).copied().unwrap_or_default();
     let comparable = Inode {
         times: vec![seconds.clamp(0, i32::MAX.into())],
+        flags: inode.flags & flags::KEPT.bits(),
         ..inode.clone()
     };
     Sha256::digest(comparable.encode_to_vec())[..HASH].to_vec()

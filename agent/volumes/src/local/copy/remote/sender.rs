@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::scan::{self, Scanner, Trust};
 use super::wire::{BLOCK, Link, Listed, Operation, Request};
-use crate::local::copy::{CopyError, MAX_DEPTH, find, has_reliable_ctimes, reopen};
+use crate::local::copy::{CopyError, MAX_DEPTH, flags, has_reliable_ctimes, reopen};
 
 /// One copies the rest, one repairs the hard links that this has changed, one verifies, and one is spare.
 const FINAL_PASSES: usize = 4;
@@ -182,7 +182,7 @@ impl<'a> Sender<'a> {
         let is_live = !matches!(self.scanner.trust, Trust::All);
         for name in names {
             let (path, copy) = (path.join(&name), copies.remove(&name));
-            let sent = match find(directory, &name)? {
+            let sent = match flags::entry(directory, &path)? {
                 Some((metadata, file)) => {
                     self.entry(&path, &file, &metadata, copy.unwrap_or_default())
                 }

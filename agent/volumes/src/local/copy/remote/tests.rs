@@ -10,12 +10,13 @@ use std::sync::Arc;
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use tokio_util::sync::CancellationToken;
 
 use super::wire::{BLOCK, Inode, Operation, Request};
 use super::*;
-use crate::local::copy::CopyError;
 use crate::local::copy::tests::{change_at_random, describe, with_every_kind_of_file};
+use crate::local::copy::{CopyError, flags};
 
 /// Runs a receiver for `root/to`, whose connection breaks after `limit` bytes.
 fn connect(
@@ -68,7 +69,55 @@ fn is_copied(root: &Path) -> bool {
 #[test]
 fn every_kind_of_file_arrives() {
     with_every_kind_of_file(|root, change| {
+        let refused = mirror_error(root);
+        assert!(
+            refused.starts_with(r#""./mount" is a mount point"#),
+            "{refused}"
+        );
+        let mount = root.join("from/mount");
+        rustix::mount::unmount(&mount, rustix::mount::UnmountFlags::empty()).unwrap();
+        fs::remove_dir(mount).unwrap();
         mirror(root, u64::MAX, change).unwrap();
+    });
+}
+
+/// Why a mirror of `root/from` fails, which the survey must foresee.
+fn mirror_error(root: &Path) -> String {
+    let (from, mut result) = (root.join("from"), Ok(()));
+    let _broken = connect(root, u64::MAX, 0, |link| {
+        let sender = Sender::new(&from, link, CancellationToken::new(), &|_| ());
+        result = sender.unwrap().finish();
+    });
+    let refused = result.unwrap_err().to_string();
+    assert_eq!(flags::survey(&from).unwrap_err().to_string(), refused);
+    refused
+}
+
+#[test]
+fn flags_arrive_or_are_refused() {
+    crate::mounted::in_mount_namespace(|root| {
+        fs::create_dir_all(root.join("from/logs")).unwrap();
+        fs::write(root.join("from/logs/audit"), "rows").unwrap();
+        let file = |path: &str| File::open(root.join(path)).unwrap();
+        let set = |path: &str, flags| ioctl_setflags(file(path), flags).unwrap();
+        set("from/logs", IFlags::NODUMP);
+        set("from/logs/audit", IFlags::NODUMP);
+        mirror(root, u64::MAX, || set("from/logs/audit", IFlags::NOATIME)).unwrap();
+        let arrived = ["to/logs", "to/logs/audit"].map(|path| ioctl_getflags(file(path)).unwrap());
+        assert_eq!(arrived, [IFlags::NODUMP, IFlags::NOATIME]);
+        for (path, flag, expected) in [
+            (
+                "from/logs/audit",
+                IFlags::APPEND,
+                r#""./logs/audit" is append-only"#,
+            ),
+            ("from", IFlags::IMMUTABLE, r#""./" is immutable"#),
+        ] {
+            set(path, flag);
+            let refused = mirror_error(root);
+            assert!(refused.starts_with(expected), "{refused}");
+            set(path, IFlags::empty());
+        }
     });
 }
 

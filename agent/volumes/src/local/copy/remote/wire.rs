@@ -32,6 +32,9 @@ pub(super) struct Inode {
     /// The target of a symlink. With mode 0, this is a hard link to that earlier path.
     #[prost(bytes = "vec", tag = "7")]
     pub(super) target: Vec<u8>,
+    /// The flags of chattr(1) that a copy gets.
+    #[prost(uint32, tag = "8")]
+    pub(super) flags: u32,
 }
 
 /// A file that the receiver has. The entries of a directory follow it.
