@@ -74,7 +74,7 @@ pub(crate) enum Command {
         /// Skip the confirmation prompt
         #[arg(long, short = 'y')]
         yes: bool,
-        /// Reset a server even if the others lose their quorum
+        /// Reset a server even if it fails to leave the store's membership
         #[arg(long)]
         force: bool,
     },

@@ -81,23 +81,41 @@ async fn look(data_dir: &Path, settings: &Settings) -> Outlook {
     outlook
 }
 
-/// If the other servers have left meanwhile, only `--yes` is consent to delete the cluster.
-async fn leave(data_dir: &Path, settings: &Settings, yes: bool) -> Result<()> {
+/// Returns whether the other servers have a quorum without this one; otherwise its member stays. If they have left or
+/// lost it since the prompt, only `--yes` is consent to go on.
+async fn leave(data_dir: &Path, settings: &Settings, yes: bool) -> Result<bool> {
     let mut attempt = 1;
     loop {
-        let (departure, found) = departure::inspect(data_dir, settings).await?;
+        let (departure, found) = match departure::inspect(data_dir, settings).await {
+            Err(error) if yes => {
+                eprintln!("warning: no server with a quorum responds: {error:#}");
+                return Ok(false);
+            }
+            inspected => inspected?,
+        };
         match &found.member {
+            Some(member) if member.is_last && !yes => bail!("this has become the only server"),
+            Some(member) if member.is_needed && !yes => {
+                bail!("the other servers would now lose their quorum")
+            }
+            Some(member) if member.is_needed => return Ok(false),
             Some(member) if !member.is_last => {}
-            Some(_) if !yes => bail!("this has become the only server"),
-            _ => return Ok(()),
+            _ => return Ok(true),
         }
         match departure.leave(&found).await {
-            Ok(_) => return say("left the store's membership"),
+            Ok(_) => return say("left the store's membership").map(|()| true),
             Err(status) if attempt == LEAVE_ATTEMPTS => bail!("{}", status.message()),
             Err(_) => attempt += 1,
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
+}
+
+fn warn_of_lost_quorum(data_dir: &Path) {
+    let id = Joined::stored_member(data_dir).map_or("ID".to_owned(), |id| id.to_string());
+    eprintln!(
+        "warning: the other servers have no quorum without this one, so it stays a member. The quorum returns when enough of those that are down are started; then run `pintle member remove {id}`. If they are lost, run `pintle member recover` on a remaining server"
+    );
 }
 
 /// [`down`], then the data directory and the kubeconfig go; of an instance that has never run, what a join or a
@@ -134,14 +152,10 @@ pub(crate) async fn run(instance: &Instance, yes: bool, force: bool) -> Result<(
     };
     impact.append(&mut outlook.impact);
     consent::show("Resetting this machine", &impact);
-    if outlook.loses_quorum && !force {
-        bail!(
-            "the other servers would lose their quorum; start those that are down or run `pintle member remove` for them, or pass --force"
-        );
-    }
     let what = match (&datastore, is_agent) {
         _ if is_cri => "all images and containers",
         _ if outlook.is_clone => "this copy of the cluster's state",
+        _ if outlook.loses_quorum => "a member without which the other servers have no quorum",
         (None, true) => "this node's cluster membership",
         (None, false) if !outlook.has_other_servers => "the cluster",
         _ => "this server's cluster membership",
@@ -150,15 +164,15 @@ pub(crate) async fn run(instance: &Instance, yes: bool, force: bool) -> Result<(
         &format!("`pintle reset` deletes {shown}, including {what}"),
         yes,
     )?;
-    if let Some(settings) = settings.as_ref().filter(|_| outlook.must_leave)
-        && let Err(error) = Box::pin(leave(&data_dir, settings, yes)).await
-    {
-        if !force {
-            bail!(
+    if let Some(settings) = settings.as_ref().filter(|_| outlook.must_leave) {
+        match Box::pin(leave(&data_dir, settings, yes || outlook.loses_quorum)).await {
+            Ok(true) => {}
+            Ok(false) => warn_of_lost_quorum(&data_dir),
+            Err(error) if force => eprintln!("warning: this server stays a member: {error:#}"),
+            Err(error) => bail!(
                 "failed to leave the store's membership, so nothing was deleted: {error:#}; try again, or pass --force"
-            );
+            ),
         }
-        eprintln!("warning: this server stays a member: {error:#}");
     }
     let stopping = report_if_slow("stopping the node", &data_dir);
     down(instance).await?;
@@ -196,8 +210,7 @@ pub(crate) async fn run(instance: &Instance, yes: bool, force: bool) -> Result<(
     }
     if let Some(address) = datastore {
         say(&format!(
-            "the cluster state remains in {address}; delete it with `etcdctl del --prefix {}/`",
-            address.prefix()
+            "the cluster state remains in {address}, where other servers may use it; see docs/clusters.md"
         ))?;
     }
     say("reset")

@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::process::Command;
 
 use nix::sys::signal::Signal;
+use serde_json::{Value, json};
 
 use crate::harness::node::{Node, Start as _, cluster, lan, run, text};
 use crate::joining::says;
@@ -141,9 +142,11 @@ fn a_reset_server_leaves_the_membership_but_its_clone_does_not() {
         &refused(pintle(&servers[2], "member recover --yes")),
         "the other servers are running",
     );
+    let prompt = refused(pintle(&servers[0], "reset"));
+    says(&prompt, "destroys the quorum");
     says(
-        &refused(pintle(&servers[0], "reset --yes")),
-        "destroys the quorum",
+        &prompt,
+        "the other servers have no quorum; confirm with --yes",
     );
     // One that is stopped, and then one that is running.
     for index in [2, 0] {
@@ -195,4 +198,126 @@ fn a_reset_reports_a_hung_disk() {
     });
     server.machine().disk().stall(false).unwrap();
     assert!(reset.wait().unwrap().success());
+}
+
+#[test]
+#[ignore = "full: three servers, and a reset that waits for a quorum"]
+fn a_script_resets_two_servers_while_the_third_is_down() {
+    let Some(lan) = lan() else { return };
+    let mut servers = three(&lan);
+    let first = id_of(&servers[0], 1);
+    servers[2].signal(Signal::SIGKILL);
+    servers[0].wait("an unreachable member", |server| {
+        members(server)
+            .iter()
+            .any(|member| member["health"] == "unreachable")
+    });
+    let said = ok(&servers[0], "reset --yes");
+    says(
+        &said,
+        &format!("are started; then run `pintle member remove {first}`"),
+    );
+
+    // The advice works.
+    servers[2].up();
+    ok(&servers[2], &format!("member remove {first}"));
+    servers[2].signal(Signal::SIGKILL);
+    ok(&servers[1], "reset --yes");
+    assert!(!servers[1].path("data/control-plane").exists());
+}
+
+/// A Deployment or a CronJob whose pod has these fields and mounts these claims.
+fn workload(kind: &str, name: &str, mut pod: Value, claims: &[&str]) -> Value {
+    let volume = |name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}});
+    let mount = |name| json!({"name": name, "mountPath": format!("/{name}")});
+    let seconds = if kind == "CronJob" { "0" } else { "9999" };
+    pod["terminationGracePeriodSeconds"] = 1.into();
+    pod["volumes"] = claims.iter().map(volume).collect();
+    pod["containers"] = json!([{"name": "c", "image": "busybox:1.36", "command": ["sleep", seconds],
+        "volumeMounts": claims.iter().map(mount).collect::<Value>()}]);
+    let labels = json!({"app": name});
+    let mut template = json!({"metadata": {"labels": labels}, "spec": pod});
+    let (version, spec) = if kind == "CronJob" {
+        template["spec"]["restartPolicy"] = "Never".into();
+        let job = json!({"spec": {"template": template}});
+        (
+            "batch/v1",
+            json!({"schedule": "0 3 29 2 *", "jobTemplate": job}),
+        )
+    } else {
+        (
+            "apps/v1",
+            json!({"selector": {"matchLabels": labels}, "template": template}),
+        )
+    };
+    json!({"apiVersion": version, "kind": kind, "metadata": {"name": name}, "spec": spec})
+}
+
+#[test]
+#[ignore = "full: three machines, and a retirement with two volumes"]
+fn a_retirement_strands_no_idle_workload_unasked_and_evicts_each_pod_once() {
+    let Some(lan) = lan() else { return };
+    let builder = cluster(&lan).servers(1).worker("old", 11).worker("new", 12);
+    let nodes = builder.up_all();
+    for node in &nodes {
+        node.import_busybox();
+    }
+    let server = &nodes[0];
+    server.enter();
+    let others = format!("{} new", server.name());
+    server.kubectl(&format!("cordon {others}"));
+    for name in ["db", "dumps"] {
+        let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "10Mi"}}});
+        server.create(&json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name}, "spec": spec}));
+    }
+    let here = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["old"]});
+    let preferred = json!([{"weight": 100, "preference": {"matchExpressions": [here]}}]);
+    let returning = json!({"tolerations": [{"operator": "Exists"}],
+        "affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}});
+    let selector = json!({"nodeSelector": {"kubernetes.io/hostname": "old"}});
+    for object in [
+        workload("Deployment", "db", json!({}), &["db"]),
+        workload("Deployment", "operator", returning, &[]),
+        workload("Deployment", "pinned", json!({"nodeName": "old"}), &[]),
+        workload("CronJob", "dump", json!({}), &["db", "dumps"]),
+        workload("CronJob", "local", selector, &[]),
+    ] {
+        server.create(&object);
+    }
+    let dump = |job: &str| {
+        server.kubectl(&format!("create job {job} --from cronjob/dump"));
+        server.kubectl(&format!(
+            "wait --for=condition=Complete --timeout=60s job/{job}"
+        ));
+    };
+    dump("before");
+    server.kubectl("wait --for=condition=Available --timeout=60s deployments --all");
+    server.kubectl(&format!("uncordon {others}"));
+
+    let said = refused(pintle(server, "node retire old --dry-run"));
+    says(
+        &said,
+        "strands CronJob default/local: no other node may run it",
+    );
+    says(&said, "its template has `nodeName: old`");
+    assert_eq!(said.matches("strands ").count(), 2, "{said}");
+    let said = ok(server, "node retire old --yes --force --timeout 60s");
+    says(&said, "came to the node after its cordon");
+    for (pod, most) in [("operator", 1), ("pinned", 3)] {
+        let evicted = said
+            .matches(&format!("waiting for pod default/{pod}-"))
+            .count();
+        assert!((1..=most).contains(&evicted), "{said}");
+    }
+    dump("after");
+    server.wait_ready("pods -l app=operator");
+
+    // An uncordon abandons a retirement.
+    server.kubectl("cordon new");
+    server.kubectl("label node new pintle.io/retiring=1");
+    server.kubectl("uncordon new");
+    assert_eq!(
+        server.kubectl("get nodes -l pintle.io/retiring -o name"),
+        ""
+    );
 }

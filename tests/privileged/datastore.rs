@@ -206,5 +206,9 @@ fn stays_where_it_is(node: &mut Node, etcd: Etcd) {
     assert!(said.contains("it contains no cluster"), "{said}");
     drop(etcd);
     let reset = run(&mut node.pintle(&["reset", "--yes"]));
-    assert!(reset.contains("`etcdctl del --prefix /pintle/`"), "{reset}");
+    let remains = "remains in etcd://127.0.0.1:2379/pintle, where other servers may use it";
+    assert!(
+        reset.contains(remains) && !reset.contains("etcdctl"),
+        "{reset}"
+    );
 }
