@@ -77,17 +77,17 @@ pub(crate) fn is_clone(
     member: &DepartingMember,
     settings: &Settings,
     is_running: bool,
-) -> bool {
-    if departure.is_older_copy(member) || member.is_running && !is_running {
-        return true;
+) -> Result<bool> {
+    if departure.is_older_copy(member)? || member.is_running && !is_running {
+        return Ok(true);
     }
     // A server that has always been alone has no Raft address.
     let Ok(address) = member.raft_address.parse::<SocketAddr>() else {
-        return false;
+        return Ok(false);
     };
     let last_ip = || Some(last_ip::load(departure.agent_dir())?.ip);
     let node_ip = settings.fixed_node_ip().or_else(last_ip);
     let is_behind_nat = settings.raft_advertise.or(settings.advertise) == Some(address.ip())
         && node_ip.is_some_and(has_address);
-    !has_address(address.ip()) && !is_behind_nat
+    Ok(!has_address(address.ip()) && !is_behind_nat)
 }

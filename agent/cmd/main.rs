@@ -41,6 +41,7 @@ mod role;
 mod server;
 mod shutdown;
 mod systemd;
+mod trial;
 mod units;
 
 // Layer: commands
@@ -331,7 +332,11 @@ fn start_node(instance: &flags::Instance, start: Start, joins: bool) -> Result<(
             Ok(config::Settings::resolve(instance, &up, joined, &stored()?).map(drop)?)
         }
         Start::Server(up) => upgrade::host::launch(instance, |ready| {
-            node_runtime()?.block_on(Box::pin(up::run(instance.clone(), *up, ready)))
+            let outcome = node_runtime()?.block_on(Box::pin(up::run(instance.clone(), *up, ready)));
+            if let Err(error) = &outcome {
+                command_runtime()?.block_on(Box::pin(trial::undo(instance, error)))?;
+            }
+            outcome
         }),
         Start::Agent(agent) if agent.detach => notify::detach(&log),
         Start::Agent(agent) if is_check => {

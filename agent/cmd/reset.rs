@@ -51,7 +51,14 @@ struct Outlook {
 async fn look(data_dir: &Path, settings: &Settings) -> Outlook {
     let mut outlook = Outlook::default();
     let id = Joined::stored_member(data_dir);
-    let (departure, found) = match departure::inspect(data_dir, settings).await {
+    let inspected = departure::inspect(data_dir, settings)
+        .await
+        .and_then(|(departure, found)| {
+            let is_running = node::holder(&settings.run_dir).is_some();
+            let is_clone = |member| departure::is_clone(&departure, member, settings, is_running);
+            Ok((found.member.as_ref().map_or(Ok(false), is_clone)?, found))
+        });
+    let (is_clone, found) = match inspected {
         Ok(inspected) => inspected,
         Err(error) => {
             outlook.impact.push(format!(
@@ -65,9 +72,8 @@ async fn look(data_dir: &Path, settings: &Settings) -> Outlook {
     };
     outlook.impact = found.impact;
     outlook.has_other_servers = found.member.as_ref().is_none_or(|it| !it.is_last);
-    let is_running = node::holder(&settings.run_dir).is_some();
     match found.member.zip(id) {
-        Some((member, id)) if departure::is_clone(&departure, &member, settings, is_running) => {
+        Some((_, id)) if is_clone => {
             outlook.is_clone = true;
             outlook.impact = vec![format!(
                 "note: member {id} has another address or a newer disk, or runs elsewhere, so this disk counts as a copy, and the member stays; see `pintle member list`"

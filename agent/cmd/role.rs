@@ -3,13 +3,15 @@
 //! Once `role.json` exists, the data directory decides the role: with `control-plane/` it is a server's. The running node
 //! changes the membership, records that and restarts. [`settle`] then removes the state of the old role, also after a crash.
 
+mod ports;
+
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use pintle_agent::session::departure::Departure;
 use pintle_agent::session::membership::Membership;
 use pintle_control_plane::Forwarding;
@@ -19,8 +21,10 @@ use pintle_upgrade::staged::restart::RESTART_REQUESTED;
 use pintle_util::atomic::{self, Durability};
 use pintle_util::formats::ROLE_CHANGE;
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::ports::Port;
 use crate::config::flags::{Agent, Up};
 use crate::config::stored::Stored;
 use crate::config::{ROLE_FILE, Role, Settings, has_changed_role};
@@ -38,6 +42,8 @@ struct Record {
     leaving: Option<u64>,
     /// The worker's membership, once the removal is confirmed.
     membership: Option<Membership>,
+    /// A worker keeps it after a failed promotion, for the command that waits.
+    trial: Option<Trial>,
 }
 
 impl Record {
@@ -62,11 +68,44 @@ impl Record {
     }
 }
 
-/// A server's request to a node. Each can be repeated, and returns the role in which the node is running.
+/// A promotion that has not succeeded; see [`crate::trial`].
+#[derive(Serialize, Deserialize)]
+struct Trial {
+    /// The ID of its join token.
+    id: String,
+    /// Why the server did not start.
+    failure: Option<String>,
+}
+
+/// Whether this machine was promoted, and has not started as a server since.
+pub(crate) fn is_on_trial(data_dir: &Path) -> Result<bool> {
+    let record = Record::load(data_dir)?;
+    Ok(record.is_some_and(|record| record.trial.is_some()) && Joined::is_server(data_dir))
+}
+
+/// Records the result of that start.
+pub(crate) fn end_trial(data_dir: &Path, failure: Option<String>) -> Result<()> {
+    let mut record = Record::default();
+    if failure.is_some() {
+        record = Record::load(data_dir)?.unwrap_or_default();
+        record.trial = record.trial.map(|trial| Trial { failure, ..trial });
+    }
+    record.save(data_dir)
+}
+
+/// A server's request to a node. Each can be repeated.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Request {
+    /// Returns the role in which the node is running.
     Promote(Promotion),
+    /// The same.
     Demote,
+    /// Listens on the ports that the node has or would have as a server, and returns each [`Port`].
+    Listen(Promotion),
+    /// Returns a line for each port that the node cannot reach.
+    Connect(Vec<Port>),
+    /// Ends [`Self::Listen`].
+    Release,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -80,6 +119,9 @@ pub(crate) struct Promotion {
     pub(crate) settings: Vec<String>,
 }
 
+/// A server without this setting of the others cannot decrypt Secrets, and does not start.
+pub(crate) const REQUIRED_SETTING: &str = "secretsKeyFile";
+
 /// The names of the settings that differ from their defaults, and whose absence on one server would weaken the cluster.
 pub(crate) fn server_settings(settings: &Settings) -> Vec<String> {
     let all = [
@@ -88,7 +130,7 @@ pub(crate) fn server_settings(settings: &Settings) -> Vec<String> {
         ("backup", settings.backup.is_some()),
         ("denyServiceExternalIPs", settings.deny_external_ips),
         ("forwarding", settings.forwarding != Forwarding::default()),
-        ("secretsKeyFile", settings.secrets_key_file.is_some()),
+        (REQUIRED_SETTING, settings.secrets_key_file.is_some()),
         ("strictNetworkPolicy", settings.strict_network_policy),
     ];
     all.iter()
@@ -102,8 +144,20 @@ pub(crate) async fn handle(
     request: Request,
     settings: &Settings,
     shutdown: &CancellationToken,
-) -> Result<Role> {
+) -> Result<Value> {
     let has_changed = match (request, settings.role) {
+        (Request::Listen(promotion), role) => {
+            let config = match role {
+                Role::Server => control_plane_config(settings),
+                _ => control_plane_config(&Candidate::new(settings, &promotion).resolve(None)?),
+            };
+            return Ok(json!(ports::listen(&config)));
+        }
+        (Request::Connect(all), _) => return Ok(json!(ports::connect(all).await)),
+        (Request::Release, _) => {
+            ports::release();
+            false
+        }
         _ if shutdown.is_cancelled() => false,
         (Request::Promote(promotion), Role::Agent) => {
             Box::pin(promote(settings, promotion)).await?
@@ -119,47 +173,91 @@ pub(crate) async fn handle(
         RESTART_REQUESTED.store(true, Ordering::SeqCst);
         shutdown.cancel();
     }
-    Ok(settings.role)
+    Ok(json!(settings.role))
+}
+
+/// What decides a worker's settings as a server.
+struct Candidate {
+    instance: Instance,
+    up: Up,
+    stored: Stored,
+}
+
+impl Candidate {
+    fn new(worker: &Settings, promotion: &Promotion) -> Self {
+        Self {
+            instance: Instance {
+                data_dir: worker.data_dir.clone(),
+                run_dir: worker.run_dir.clone(),
+            },
+            up: Up {
+                config: CONFIG.get().cloned().flatten(),
+                node_name: Some(worker.node_name.clone()),
+                ..Up::default()
+            },
+            // As stored settings, these yield to the config file, now and at later starts.
+            stored: Stored(Some(Settings {
+                role: Role::Server,
+                bind: promotion.node_ip,
+                port: promotion.port,
+                ..worker.clone()
+            })),
+        }
+    }
+
+    fn resolve(&self, joined: Option<Joined>) -> Result<Settings> {
+        Ok(Settings::resolve(
+            &self.instance,
+            &self.up,
+            joined,
+            &self.stored,
+        )?)
+    }
 }
 
 /// Returns whether the machine has joined as a server.
 async fn promote(worker: &Settings, promotion: Promotion) -> Result<bool> {
-    let instance = Instance {
-        data_dir: worker.data_dir.clone(),
-        run_dir: worker.run_dir.clone(),
-    };
-    let up = Up {
-        config: CONFIG.get().cloned().flatten(),
-        node_name: Some(worker.node_name.clone()),
-        ..Up::default()
-    };
-    // As stored settings, these yield to the config file, now and at later starts.
-    let stored = Stored(Some(Settings {
-        role: Role::Server,
-        bind: promotion.node_ip,
-        port: promotion.port,
-        ..worker.clone()
-    }));
-    let settings = Settings::resolve(&instance, &up, None, &stored)?;
+    let token = join_server::token(promotion.token.as_deref())?;
+    let last = Record::load(&worker.data_dir)?.and_then(|record| record.trial);
+    if let Some(Trial {
+        id,
+        failure: Some(cause),
+    }) = last
+        && token.as_ref().is_some_and(|token| token.id == id)
+    {
+        bail!("it failed to start as a server, and is a worker again: {cause}");
+    }
+    let candidate = Candidate::new(worker, &promotion);
+    let settings = candidate.resolve(None)?;
     let (own, mut missing) = (server_settings(&settings), promotion.settings);
     missing.retain(|it| !own.contains(it));
+    let is_required = missing.iter().any(|name| name == REQUIRED_SETTING);
     ensure!(
         missing.is_empty(),
-        "its config file lacks these settings of this server: {}; add them there without restarting it, or pass --force",
-        missing.join(", ")
+        "its config file lacks these settings of this server: {}; add them there without restarting it{}",
+        missing.join(", "),
+        if is_required { "" } else { ", or pass --force" }
     );
     let config = control_plane_config(&settings);
+    config.check()?;
+    config.check_secrets_key_file()?;
+    ports::release();
     for port in [config.port, config.raft_port] {
         std::net::TcpListener::bind((config.bind, port))
             .with_context(|| format!("failed to listen on port {port} of {}", config.bind))?;
     }
-    let Some(token) = join_server::token(promotion.token.as_deref())? else {
+    let Some(token) = token else {
         return Ok(false);
     };
-    Record::default().save(&instance.data_dir)?;
-    let accept = |joined| -> Result<()> {
-        Ok(Settings::resolve(&instance, &up, Some(joined), &stored)?.save()?)
+    let record = Record {
+        trial: Some(Trial {
+            id: token.id.clone(),
+            failure: None,
+        }),
+        ..Record::default()
     };
+    record.save(&worker.data_dir)?;
+    let accept = |joined| -> Result<()> { Ok(candidate.resolve(Some(joined))?.save()?) };
     join_server::join(
         &promotion.server,
         &token,
@@ -185,7 +283,7 @@ pub(crate) async fn check_demotion(
     let (departure, found) = inspected.context("failed to reach a server with a quorum")?;
     if let Some(member) = &found.member {
         ensure!(
-            !departure::is_clone(&departure, member, settings, is_running),
+            !departure::is_clone(&departure, member, settings, is_running)?,
             "this machine may be a copy of the server at {}; if it is that server, first run `pintle member remove` on another",
             member.raft_address
         );
@@ -203,6 +301,7 @@ pub(crate) async fn demote(data_dir: &Path, settings: &Settings, is_running: boo
     let mut record = Record {
         leaving: Joined::stored_member(data_dir),
         membership: None,
+        trial: Record::load(data_dir)?.and_then(|record| record.trial),
     };
     record.save(data_dir)?;
     record.membership = Some(departure.leave(&found).await.map_err(departure::refused)?);
@@ -245,13 +344,20 @@ pub(crate) async fn settle<L>(
     settings.role = Role::Agent;
     settings.save()?;
     // A worker must not keep the cluster's keys and Secrets.
-    if let Err(error) = erase::remove(&settings.kubeconfig) {
+    if !settings.kubeconfig.is_dir()
+        && let Err(error) = erase::remove(&settings.kubeconfig)
+    {
         eprintln!("warning: {error:#}");
     }
     if is_server {
         erase::parts(data_dir, vec![data_dir.join("control-plane")])?;
     }
-    Record::default().save(data_dir)
+    let trial = record.trial.filter(|trial| trial.failure.is_some());
+    Record {
+        trial,
+        ..Record::default()
+    }
+    .save(data_dir)
 }
 
 /// The command line of a node.
@@ -342,6 +448,7 @@ mod tests {
             let record = Record {
                 leaving,
                 membership,
+                trial: None,
             };
             // The second round is that after a crash before the last write.
             for start in [Start::Server(Box::default()), Start::Agent(Box::default())] {

@@ -50,18 +50,18 @@ pub(crate) struct Launch {
 impl Launch {
     /// Returns when the node may start: once the control plane is built or, if this `is_restart`, blocked.
     pub(crate) async fn start(
-        config: ControlPlaneConfig,
-        pins: PathBuf,
+        startup: Startup,
+        build: impl Future<Output = Result<ControlPlane>> + Send + 'static,
         is_restart: bool,
     ) -> Result<Self> {
         let server = Server {
-            startup: config.startup.clone(),
+            startup,
             built: Arc::default(),
             started: CancellationToken::new(),
         };
         let mut launch = Self {
             server,
-            build: Box::pin(build(config, pins)),
+            build: Box::pin(build),
         };
         let blocked = async {
             launch.server.startup.blocked().await;
@@ -93,7 +93,7 @@ impl Launch {
 }
 
 /// The pinned maps of the last run may capture the addresses of the external etcd or of Raft members.
-async fn build(config: ControlPlaneConfig, pins: PathBuf) -> Result<ControlPlane> {
+pub(crate) async fn build(config: ControlPlaneConfig, pins: PathBuf) -> Result<ControlPlane> {
     let mut members = config.raft_members.subscribe();
     release_endpoints(&pins, &config.endpoints()).await;
     let mut build = Box::pin(ControlPlane::build_with_retries(config.clone()));

@@ -4,6 +4,7 @@
 //! first because the agent joins it as any node would: with a token, over its port. At a restart
 //! the agent does not wait for a control plane that lacks its quorum.
 
+use std::net::SocketAddr;
 use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail};
@@ -19,8 +20,8 @@ use crate::config::stored::Stored;
 use crate::config::{self, Settings};
 use crate::flags::Instance;
 use crate::node::{self, RunDir};
-use crate::server::{Launch, address, control_plane_config};
-use crate::{addresses, check, clock, identity, join_server, notify, ranges};
+use crate::server::{self, Launch, address, control_plane_config};
+use crate::{addresses, check, clock, identity, join_server, notify, ranges, trial};
 
 /// Runs until a signal or `pintle down`.
 pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Result<()> {
@@ -105,17 +106,19 @@ pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Res
 
     let mut config = control_plane_config(&settings);
     config.startup.previous_port = stored.server().map(|last| last.port);
+    config.startup.previous_endpoint = stored.server().and_then(|last| moved_from(last, &config));
     config.startup.reconfigures = up.reconfigure;
     let is_restart = stored
         .server()
         .is_some_and(|last| is_same_node(last, &settings));
     let pins = node::bpffs_dir(&settings.run_dir);
-    let launch = Box::pin(Launch::start(config.clone(), pins, is_restart)).await?;
-    if let Some(steps) = stored
-        .server()
-        .and_then(|last| steps_after_move(last, &config))
-    {
-        ready.warn(&steps);
+    let build = trial::watch(
+        config.clone(),
+        Box::pin(server::build(config.clone(), pins)),
+    );
+    let launch = Box::pin(Launch::start(config.startup.clone(), build, is_restart)).await?;
+    if let Some(from) = config.startup.previous_endpoint {
+        ready.warn(&steps_after_move(from, &config));
     }
     settings.save()?;
     identity::record_start(&instance);
@@ -140,13 +143,16 @@ fn is_same_node(last: &Settings, now: &Settings) -> bool {
         && (&last.node_name, &last.cluster_domain) == (&now.node_name, &now.cluster_domain)
 }
 
-/// What is left to the operator if the API's address has changed.
-fn steps_after_move(last: &Settings, config: &ControlPlaneConfig) -> Option<String> {
+/// The API's previous address, if other machines could reach it and it has changed.
+fn moved_from(last: &Settings, config: &ControlPlaneConfig) -> Option<SocketAddr> {
     let from = control_plane_config(last).public_endpoint(last.port);
+    let is_local = from.ip().is_loopback() || last.pod_cidr.contains(from.ip());
+    (from != config.public_endpoint(config.port) && !is_local).then_some(from)
+}
+
+/// What is left to the operator then.
+fn steps_after_move(from: SocketAddr, config: &ControlPlaneConfig) -> String {
     let to = config.public_endpoint(config.port);
-    if from == to || from.ip().is_loopback() || last.pod_cidr.contains(from.ip()) {
-        return None;
-    }
     let steps = if config.is_loopback_only() {
         "no other machine can reach it".to_owned()
     } else {
@@ -154,7 +160,7 @@ fn steps_after_move(last: &Settings, config: &ControlPlaneConfig) -> Option<Stri
             "update copied kubeconfigs and, if this is the only server, restart each agent with `pintle agent --join {to}`"
         )
     };
-    Some(format!("the API has moved from {from} to {to}: {steps}"))
+    format!("the API has moved from {from} to {to}: {steps}")
 }
 
 /// Whether a cluster begins here, or this machine has just joined one. The ranges of one that was made of a snapshot

@@ -15,9 +15,10 @@ use pintle_proto::admin::Check;
 use pintle_store::{GrpcTransport, Store, StoreConfig, StoreHealth};
 
 use crate::config::{ControlPlaneConfig, Joins};
-use crate::error::BuildError;
+use crate::error::{BuildError, MoveError};
 use crate::health::check;
 use crate::peers::{PeerError, PeerListener};
+use crate::probe;
 
 /// Pause before taking part in the group is tried again.
 const PART_RETRY: Duration = Duration::from_secs(2);
@@ -65,6 +66,12 @@ impl Group {
         );
         if config.joins.is_some() || store.members().len() != 1 {
             Box::pin(start::rejoin(config, tls, &store, &peers)).await?;
+        } else if let Some(before) = config.startup.previous_endpoint
+            && probe::serves_api(tls, before).await
+        {
+            let (id, address) = (store.member_id(), before.to_string());
+            store.shutdown().await;
+            return Err(MoveError::Copy { id, address }.into());
         } else if store.former_members() > 1 && !config.is_loopback_only() {
             // After a restore, the former members may still be a quorum. They stop once this one rejects them.
             if let Err(error) = peers.open().await {

@@ -1,14 +1,20 @@
 //! Tests whether Raft members accept a new connection from this one. Needs no quorum and changes nothing.
 
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use pintle_pki::MemberTls;
 use pintle_proto::raft::{RaftRequest, Reason};
 use pintle_store::{GrpcTransport, Peer, Store, Transport as _};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
 
 /// A new connection takes three round trips. The transport fails sooner if the member is silent.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// After a real move, nothing responds at the old address, and the start waits this long.
+const API_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// `None` if the member `id` responds at `address`, else the cause.
 pub(crate) async fn member(
@@ -40,6 +46,18 @@ pub(crate) async fn member(
         Ok(Err(error)) => Some(error.to_string()),
         Err(_elapsed) => Some(format!("member {id} at {address} did not respond")),
     }
+}
+
+/// Whether a server with this cluster's CA serves the API at `address`.
+pub(crate) async fn serves_api(tls: &MemberTls, address: SocketAddr) -> bool {
+    let handshake = async {
+        let stream = TcpStream::connect(address).await.ok()?;
+        let connector = TlsConnector::from(Arc::new(tls.client.clone()));
+        let name = "kubernetes".try_into().ok()?;
+        connector.connect(name, stream).await.ok()
+    };
+    let connected = pintle_progress::timeout(API_TIMEOUT, Box::pin(handshake)).await;
+    matches!(connected, Ok(Some(_)))
 }
 
 /// The result of [`member`] for every other member.

@@ -19,6 +19,8 @@ use tokio::sync::watch;
 pub struct Startup {
     /// The API port of the previous start.
     pub previous_port: Option<u16>,
+    /// Where other machines reached the API at the previous start, if that changes now.
+    pub previous_endpoint: Option<SocketAddr>,
     /// `--reconfigure`.
     pub reconfigures: bool,
     /// Cluster settings from flags, which this start writes to the ClusterConfig.
@@ -36,6 +38,7 @@ impl Default for Startup {
     fn default() -> Self {
         Self {
             previous_port: None,
+            previous_endpoint: None,
             reconfigures: false,
             cluster_flags: Spec::default(),
             api_backend: watch::Sender::default(),

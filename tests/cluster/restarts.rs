@@ -146,6 +146,52 @@ fn a_server_keeps_its_address_or_moves_with_the_cluster() {
 }
 
 #[test]
+#[ignore = "full: a server and its copy, which start four times"]
+fn a_copy_of_the_only_server_is_refused_or_its_backups_are_noticed() {
+    let Some(lan) = lan() else { return };
+    let files = tempfile::tempdir().unwrap();
+    let (key, destination) = (files.path().join("key"), files.path().join("backups"));
+    std::fs::create_dir(&destination).unwrap();
+    run(Command::new(pintle_binary())
+        .args(["backup", "keygen"])
+        .arg(&key));
+    let config = format!(
+        "backup: {}\n",
+        json!({"destination": destination, "keyFile": key})
+    );
+    let mut copy = Node::prepare_server(&lan, 2, &config);
+    let mut original = Node::prepare_server(&lan, 1, &config);
+    original.up();
+    run(&mut original.pintle(&["backup", "now"]));
+    original.signal(Signal::SIGKILL);
+    run(Command::new("cp")
+        .arg("-aT")
+        .args([original.path("data"), copy.path("data")]));
+    original.up();
+    let start = |copy: &Node| {
+        let pintle = copy.machine().pintle(&pintle_binary());
+        pintle
+            .daemon(
+                &["up", "--bind", "198.18.0.2"],
+                &format!("{SHARED_DISK}\n{config}"),
+            )
+            .unwrap()
+    };
+    says(
+        &refused(start(&copy)),
+        "is a copy of member 1, which is running at 198.18.0.1:6443",
+    );
+
+    lan.partition(&["server1"], &["server2"]).unwrap();
+    copy.start_command(start(&copy));
+    run(&mut copy.pintle(&["backup", "now"]));
+    original.wait_status("this cluster has not saved the newest backup");
+    copy.signal(Signal::SIGTERM);
+    run(&mut original.pintle(&["backup", "now"]));
+    assert!(!original.status().contains("has not saved"));
+}
+
+#[test]
 fn a_server_keeps_its_name_and_role() {
     let Some(mut node) = Node::prepare("") else {
         return;

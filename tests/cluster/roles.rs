@@ -321,3 +321,54 @@ fn a_retirement_strands_no_idle_workload_unasked_and_evicts_each_pod_once() {
         ""
     );
 }
+
+#[test]
+#[ignore = "full: promotions that wait for timeouts"]
+fn a_promotion_that_cannot_work_leaves_a_worker() {
+    let Some(lan) = lan() else { return };
+    let [server, worker] = cluster(&lan).servers(1).worker("worker", 11).up();
+    start_with_claim(&server, "first");
+    let firewall = |node: &Node, rule: &str| {
+        let chain = format!("chain input {{ type filter hook input priority 0; {rule}; }}");
+        let rules = format!(
+            "table ip firewall; delete table ip firewall; table ip firewall {{ {chain}; }}"
+        );
+        run(node.machine().command("nft").arg(rules));
+    };
+    let fails = |expected: &str| {
+        says(
+            &refused(pintle(&server, "node promote worker --force")),
+            expected,
+        );
+        assert_eq!(members(&server).len(), 1);
+        assert!(!worker.path("data/control-plane").exists());
+        server.wait_ready("node/worker");
+    };
+    for (node, port, expected) in [
+        (
+            &worker,
+            2380,
+            "cannot reach the Raft port of node worker, 198.18.0.11:2380",
+        ),
+        (&worker, 6443, "cannot reach the API port of node worker"),
+        (
+            &server,
+            2380,
+            "node worker cannot reach the Raft port of node ",
+        ),
+    ] {
+        firewall(node, &format!("tcp dport {port} drop"));
+        fails(expected);
+        firewall(node, "accept");
+    }
+    // As with a wrong MTU, a connection opens and carries nothing.
+    firewall(&worker, "tcp dport 2380 meta length > 100 drop");
+    fails("is a worker again: the leader sent nothing to its Raft port 2380");
+    firewall(&worker, "accept");
+    fs::create_dir(worker.path("data/admin.kubeconfig")).unwrap();
+    fails("is a worker again: --kubeconfig");
+    fs::remove_dir(worker.path("data/admin.kubeconfig")).unwrap();
+
+    ok(&server, "node promote worker");
+    assert!(vote(&server, 2));
+}

@@ -1,26 +1,33 @@
 //! `pintle node promote` and `demote`. The node does the work, in [`crate::role`].
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use pintle_control_plane::joined::Joined;
 use pintle_proto::admin::admin_client::AdminClient;
 use pintle_proto::admin::plan_request::Change;
 use pintle_proto::admin::upgrades_client::UpgradesClient;
-use pintle_proto::admin::{CallNodeRequest, CreateTokenRequest, RevokeTokenRequest, StatusRequest};
+use pintle_proto::admin::{
+    CallNodeRequest, CreateTokenRequest, ListMembersRequest, RevokeTokenRequest, StatusRequest,
+};
 use pintle_proto::token::JoinToken;
 use pintle_upgrade::staged::Slot;
+use serde::de::DeserializeOwned;
 
-use super::{Target, channel, failed, plan, say, until_done};
+use super::{Target, Transient, channel, failed, plan, say, until_done};
 use crate::config::{Role, Settings};
 use crate::consent;
 use crate::flags::Instance;
 use crate::node::{self, RunDir};
-use crate::role::{self, Promotion, Request};
+use crate::role::{self, Port, Promotion, REQUIRED_SETTING, Request};
 
 const KEPT_BACKUPS: &str = "any backups in its DATA_DIR/backups remain, and contain the cluster's keys and Secrets; delete them once `pintle backup list` on a server shows a good one";
 pub(super) const NO_QUORUM: &str = "the other servers would have no quorum; promote another node, start those that are down, or run `pintle member remove` for them";
 
 /// Returns the role in which the node is running.
 async fn call(instance: &Instance, node: &str, request: &Request) -> Result<Role> {
+    ask(instance, node, request).await
+}
+
+async fn ask<T: DeserializeOwned>(instance: &Instance, node: &str, request: &Request) -> Result<T> {
     let call = CallNodeRequest {
         node: node.to_owned(),
         request: serde_json::to_vec(request)?.into(),
@@ -56,6 +63,43 @@ pub(super) async fn change(
     until_done(target.timeout, step).await
 }
 
+/// Fails unless the worker and each server that is up reach each other's API and Raft ports.
+async fn check_ports(instance: &Instance, worker: &str, promotion: &Promotion) -> Result<()> {
+    let mut client = AdminClient::new(channel(instance).await?);
+    let members = client.list_members(ListMembersRequest {}).await;
+    let mut servers = Vec::new();
+    for member in members.map_err(failed)?.into_inner().members {
+        let found = plan(instance, Change::RemoveMember(member.id)).await?;
+        if found.is_serving && found.is_ready {
+            servers.push(found.node);
+        }
+    }
+    let checked = async {
+        let (listen, mut theirs) = (Request::Listen(promotion.clone()), Vec::new());
+        for server in &servers {
+            theirs.extend(ask::<Vec<Port>>(instance, server, &listen).await?);
+        }
+        let own = Request::Connect(ask(instance, worker, &listen).await?);
+        let theirs = Request::Connect(theirs);
+        let inbound = servers.iter().map(|server| (server.as_str(), &own));
+        for (node, request) in inbound.chain([(worker, &theirs)]) {
+            let closed: Vec<String> = ask(instance, node, request).await?;
+            ensure!(
+                closed.is_empty(),
+                "node {node} cannot reach {}; allow that in the firewalls. Nothing was changed",
+                closed.join(", nor ")
+            );
+        }
+        Ok(())
+    };
+    let checked = Box::pin(checked).await;
+    let mut released = Ok(());
+    for node in servers.iter().map(String::as_str).chain([worker]) {
+        released = released.and(call(instance, node, &Request::Release).await.map(drop));
+    }
+    checked.and(released)
+}
+
 pub(super) async fn promote(
     instance: &Instance,
     own: &Settings,
@@ -79,12 +123,11 @@ pub(super) async fn promote(
             .parse()
             .context("failed to find the node's InternalIP")?,
         port: own.port,
-        settings: if force {
-            Vec::new()
-        } else {
-            found.server_settings
-        },
+        settings: found.server_settings,
     };
+    promotion
+        .settings
+        .retain(|name| !force || name == REQUIRED_SETTING);
     let check = Request::Promote(promotion.clone());
     until_done(target.timeout, async || {
         let role = call(instance, name, &check).await?;
@@ -92,6 +135,9 @@ pub(super) async fn promote(
             role == Role::Agent || found.member_id != 0 || !found.has_role_label,
             "node {name} runs as a server that is no longer a member; run `pintle node demote {name}` first"
         );
+        if role == Role::Agent {
+            Box::pin(check_ports(instance, name, &promotion)).await?;
+        }
         Ok(Vec::new())
     })
     .await?;
@@ -107,16 +153,29 @@ pub(super) async fn promote(
     let created = created.await.map_err(failed)?.into_inner();
     let id = created.token.parse::<JoinToken>()?.id;
     (promotion.server, promotion.token) = (created.server, Some(created.token));
-    let changed = change(instance, target, &Request::Promote(promotion), Role::Server).await;
-    let _expires = client.revoke_token(RevokeTokenRequest { id }).await;
-    changed?;
-    until_done(target.timeout, async || {
-        let now = plan(instance, Change::Promote(name.clone())).await?;
-        Ok(Vec::from_iter(
-            (!now.is_serving).then(|| format!("node {name} to catch up and vote")),
-        ))
+    let (request, mut is_refused) = (Request::Promote(promotion), false);
+    let changed = until_done(target.timeout, async || {
+        if plan(instance, Change::Promote(name.clone()))
+            .await?
+            .is_serving
+        {
+            return Ok(Vec::new());
+        }
+        let role = call(instance, name, &request).await;
+        is_refused = role.as_ref().is_err_and(|error| !error.is::<Transient>());
+        Ok(match role? {
+            Role::Server => vec![format!("node {name} to catch up and vote")],
+            _ => restart_unless(false, name),
+        })
     })
-    .await?;
+    .await;
+    let _expires = client.revoke_token(RevokeTokenRequest { id }).await;
+    match changed {
+        Err(error) if !is_refused => bail!(
+            "{error:#}. If `pintle member list` shows a learner that does not catch up, see that machine's log. To make it a worker again, run `pintle member remove` for it, stop Pintle there and run `pintle node demote {name}` there"
+        ),
+        changed => changed?,
+    }
     say(&format!("node {name} is a server"));
     Ok(())
 }

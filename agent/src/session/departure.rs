@@ -75,9 +75,9 @@ impl Departure {
     }
 
     /// Whether another disk has run the member's node since this one was copied from it.
-    pub fn is_older_copy(&self, member: &DepartingMember) -> bool {
+    pub fn is_older_copy(&self, member: &DepartingMember) -> Result<bool, disk::DiskRecordError> {
         let known = member.disk.as_ref();
-        known.is_some_and(|it| disk::is_behind(&self.agent_dir, it))
+        known.map_or(Ok(false), |known| disk::is_behind(&self.agent_dir, known))
     }
 
     async fn client(&self, server: &str) -> Result<DepartureClient<Channel>, Status> {

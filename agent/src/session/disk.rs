@@ -12,7 +12,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use pintle_proto::node::{self, request};
 use pintle_util::atomic::{self, Durability};
-use pintle_util::formats::{NODE_DISK, Newer};
+use pintle_util::formats::NODE_DISK;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, mpsc, oneshot};
 
@@ -28,21 +28,30 @@ struct Record {
     generation: u64,
 }
 
+/// The record exists and cannot be used. Taken for absent, it would make the original disk pass for a copy.
+#[derive(Debug, thiserror::Error)]
+#[error("failed to read {}; if it is lost, remove it, and this disk counts as the node's oldest copy", path.display())]
+pub struct DiskRecordError {
+    path: PathBuf,
+    source: io::Error,
+}
+
 impl Record {
-    /// A damaged record counts as the oldest generation.
-    fn decode(json: &[u8]) -> Result<Self, Newer> {
-        NODE_DISK.check_json(json)?;
-        Ok(serde_json::from_slice(json).unwrap_or_default())
+    /// A disk without a record has the oldest generation.
+    fn load(agent_dir: &Path) -> Result<Self, DiskRecordError> {
+        let path = agent_dir.join(FILE);
+        match std::fs::read(&path).and_then(|json| NODE_DISK.decode(&json)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
+            read => read.map_err(|source| DiskRecordError { path, source }),
+        }
     }
 }
 
 /// Whether this disk is an older copy of `known`. The servers must have sent that before this call, because a running
 /// agent keeps raising the generation.
-pub(super) fn is_behind(agent_dir: &Path, known: &node::Disk) -> bool {
-    let stored = std::fs::read(agent_dir.join(FILE)).unwrap_or_default();
-    Record::decode(&stored).is_ok_and(|own| {
-        (own.id.is_empty() || own.id == known.id) && own.generation < known.generation
-    })
+pub(super) fn is_behind(agent_dir: &Path, known: &node::Disk) -> Result<bool, DiskRecordError> {
+    let own = Record::load(agent_dir)?;
+    Ok((own.id.is_empty() || own.id == known.id) && own.generation < known.generation)
 }
 
 #[derive(Debug)]
@@ -64,10 +73,9 @@ impl Disk {
         agent_dir: &Path,
         has_run: bool,
         requests: mpsc::UnboundedSender<Pending>,
-    ) -> Result<Arc<Self>, Newer> {
+    ) -> Result<Arc<Self>, DiskRecordError> {
         let path = agent_dir.join(FILE);
-        let Record { mut id, generation } =
-            Record::decode(&std::fs::read(&path).unwrap_or_default())?;
+        let Record { mut id, generation } = Record::load(agent_dir)?;
         if id.is_empty() && !has_run {
             id = format!("{:032x}", rand::random::<u128>());
         }
@@ -178,9 +186,27 @@ mod tests {
 
     #[test]
     fn samples_of_the_node_disk() {
-        for record in pintle_samples::of(NODE_DISK, "json").open(Record::decode) {
+        for record in
+            pintle_samples::of(NODE_DISK, "json").open(|json| NODE_DISK.decode::<Record>(json))
+        {
             assert_eq!(record.generation, 7);
         }
+    }
+
+    #[test]
+    fn only_a_missing_record_counts_as_the_oldest_generation() {
+        let dir = tempfile::tempdir().unwrap();
+        let known = node::Disk {
+            id: "known".to_owned(),
+            generation: 1,
+        };
+        assert!(is_behind(dir.path(), &known).unwrap());
+        let path = dir.path().join(FILE);
+        std::fs::write(&path, "{").unwrap();
+        is_behind(dir.path(), &known).unwrap_err();
+        std::fs::remove_file(&path).unwrap();
+        std::fs::create_dir(&path).unwrap();
+        Disk::load(dir.path(), true, mpsc::unbounded_channel().0).unwrap_err();
     }
 
     #[tokio::test(start_paused = true)]

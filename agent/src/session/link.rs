@@ -117,15 +117,15 @@ impl LinkError {
 /// Why the link cannot be built.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkBuildError {
+    /// The disk's generation is unknown.
+    #[error(transparent)]
+    Disk(#[from] super::disk::DiskRecordError),
     /// The copy of the cluster state cannot be used.
     #[error("failed to load the cluster state checkpoint")]
     Checkpoint(#[from] CheckpointError),
     /// The membership cannot be read.
     #[error("failed to read this node's cluster membership")]
     Membership(#[from] MembershipError),
-    /// A newer release wrote the record of the disk.
-    #[error(transparent)]
-    Disk(#[from] pintle_util::formats::Newer),
 }
 
 /// What the link needs.

@@ -12,7 +12,7 @@ use pintle_store::Revision;
 use pintle_util::duration::show;
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::TIME_FORMAT;
+use crate::catalog::{Backup, TIME_FORMAT};
 
 /// A backup that is dated further ahead has an unknown age.
 const MAX_SKEW: SignedDuration = SignedDuration::from_mins(5);
@@ -30,6 +30,9 @@ pub(crate) struct Record {
     pub(crate) failure: Option<Failure>,
     /// `None` for a server that keeps no copies: it has a destination, or 0.4.0 wrote the record.
     pub(crate) copy: Option<LocalCopy>,
+    /// It may have written a backup that `success` does not name yet.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_saving: bool,
 }
 
 /// What a server last found when it looked for a backup in its data directory.
@@ -146,6 +149,18 @@ impl Plan {
             .filter_map(|it| Some((it.node.as_str(), it.failure.as_ref()?)));
         all.filter(|(_, it)| it.revision >= since)
             .max_by_key(|(_, it)| it.revision)
+    }
+
+    /// The newest of a destination's `backups`, if no server of this cluster has saved it. `known` is the ID of one that
+    /// a former member may have saved.
+    pub(crate) fn foreign<'a>(&self, backups: &'a [Backup], known: &str) -> Option<&'a Backup> {
+        let ((_, last), newest) = (self.success()?, backups.last()?);
+        let is_of = |backup: &Backup, success: &Success| backup.id().starts_with(&success.id());
+        let is_own = self.records.values().any(|record| {
+            record.is_saving || record.success.iter().any(|success| is_of(newest, success))
+        });
+        let is_later = newest.time > last.time || backups.iter().any(|backup| is_of(backup, last));
+        (last.target.is_some() && is_later && !is_own && newest.id() != known).then_some(newest)
     }
 
     /// The ID of the backup that every server should have in its data directory.

@@ -62,6 +62,7 @@ impl Backups {
     pub fn new(config: BackupConfig, store: Store, node: &str) -> Result<Self, StoreError> {
         let mut record = read(&store, store.member_id())?.unwrap_or_default();
         node.clone_into(&mut record.node);
+        record.is_saving = false;
         record.copy = config
             .key_file
             .is_none()
@@ -128,6 +129,7 @@ impl Backups {
             () = shutdown => {}
             () = Box::pin(self.follow(&cluster)) => {}
             () = Box::pin(self.watch_damage(cluster.as_ref())) => {}
+            () = Box::pin(self.watch_other_writers(cluster.as_ref())) => {}
         }
         *self.requests.lock() = None;
     }
@@ -154,6 +156,47 @@ impl Backups {
                 );
                 cluster.warn("BackupFailed", &message);
                 record.failure = Some(Failure { revision, message });
+                self.requested.notify_one();
+            }
+        }
+    }
+
+    /// Reports it as a failure if a copy of a server has written to the destination, since `latest` is then its state.
+    async fn watch_other_writers(&self, cluster: &dyn Cluster) {
+        if self.config.key_file.is_none() {
+            return std::future::pending().await;
+        }
+        let (worker, mut known) = (Worker::default(), String::new());
+        loop {
+            sleep(self.config.damage_interval()).await;
+            let Some(plan) = self.plan().ok().filter(|plan| plan.failure().is_none()) else {
+                continue;
+            };
+            let id = self.store.cluster_id().to_owned();
+            let listed = worker.run(&self.config, move |repository| repository.list(Some(&id)));
+            // A destination that is down is reported by the next backup.
+            let backups = listed.await.unwrap_or_default();
+            if plan.foreign(&backups, &known).is_none() {
+                let last = plan.success().map(|(_, success)| success.id());
+                let is_newest =
+                    |id: &String| backups.last().is_some_and(|newest| newest.id() == id);
+                known = last.filter(is_newest).unwrap_or(known);
+                continue;
+            }
+            // Another server may have begun that backup since the records were read.
+            if self.store.linearizable().await.is_ok()
+                && let Some(backup) = self
+                    .plan()
+                    .ok()
+                    .and_then(|plan| plan.foreign(&backups, &known))
+            {
+                let message = format!(
+                    "this cluster has not saved the newest backup, {}: stop the copy of a server, or the restored cluster, that writes to the destination",
+                    backup.name
+                );
+                cluster.warn("BackupFailed", &message);
+                let revision = self.store.revision();
+                self.record.lock().failure = Some(Failure { revision, message });
                 self.requested.notify_one();
             }
         }
@@ -251,8 +294,11 @@ impl Backups {
         if self.plan().is_ok_and(|plan| plan.success().is_none()) {
             config.keep = usize::MAX;
         }
+        self.record.lock().is_saving = config.key_file.is_some();
+        self.publish().await;
         let result = self.worker.back_up(&config, &self.store, cluster).await;
         let (revision, mut record) = (self.store.revision(), self.record.lock());
+        record.is_saving = false;
         let message = match &result {
             Ok(Outcome {
                 backup,

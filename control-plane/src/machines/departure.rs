@@ -1,6 +1,7 @@
 //! The Departure service, through which a machine learns what its reset would do, and leaves the store's group.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 
 use k8s_openapi::api::core::v1::Node;
 use pintle_client::Patch;
@@ -16,7 +17,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-use super::{Machines, has_role_label, is_ready, members, name, store_unavailable};
+use super::{Machines, has_role_label, internal_ips, is_ready, members, name, store_unavailable};
 use crate::api_servers;
 use crate::members::{Members, RemoveError};
 
@@ -49,9 +50,16 @@ impl Departures {
             _ => members(&self.machines.store, &nodes).await?,
         };
         if let Some(member) = members.iter_mut().find(|it| it.id == id) {
-            let is_server = nodes
+            // A promotion that has failed leaves a learner at the node's address, and no label.
+            let learner = statuses
                 .iter()
-                .any(|it| name(it) == node && has_role_label(it));
+                .find(|status| status.member.id == id && !member.is_voter);
+            let address =
+                learner.and_then(|status| status.member.address.parse::<SocketAddr>().ok());
+            let ip = address.map(|address| address.ip().to_string());
+            let is_server = nodes.iter().filter(|other| name(other) == node).any(|own| {
+                has_role_label(own) || internal_ips(own).any(|own| Some(own) == ip.as_deref())
+            });
             if !member.node.as_ref().map_or(is_server, |it| *it == node) {
                 return Err(Status::permission_denied(format!(
                     "member {id} is not known to belong to node {node}"

@@ -160,3 +160,28 @@ fn exactly_one_server_acts_and_it_has_a_destination_if_any_has() {
         );
     }
 }
+
+#[test]
+fn a_newest_backup_that_no_server_has_saved_is_foreign() {
+    let mut plan = plan([Some("/b"); 3]);
+    let series = |hours: &[i64]| -> Vec<_> {
+        let backup =
+            |(sequence, hour): (u64, &i64)| crate::Backup::new("c", sequence, at(*hour), 0);
+        (1..).zip(hours).map(backup).collect()
+    };
+    let is_foreign = |plan: &Plan, hours: &[i64]| plan.foreign(&series(hours), "").is_some();
+    assert!(!is_foreign(&plan, &[90]), "after a restore");
+    succeed(&mut plan, 1, 10, 100);
+    assert!(!is_foreign(&plan, &[90, 100]));
+    assert!(!is_foreign(&plan, &[90]), "ours was deleted");
+    assert!(is_foreign(&plan, &[101]), "ours was pruned");
+    assert!(is_foreign(&plan, &[100, 50]), "the copy's clock is behind");
+    let later = series(&[100, 101]);
+    assert_eq!(
+        plan.foreign(&later, later[1].id()),
+        None,
+        "of a former member"
+    );
+    plan.records.get_mut(&2).unwrap().is_saving = true;
+    assert_eq!(plan.foreign(&later, ""), None);
+}
