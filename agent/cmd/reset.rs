@@ -93,6 +93,12 @@ async fn leave(data_dir: &Path, settings: &Settings, yes: bool) -> Result<bool> 
     let mut attempt = 1;
     loop {
         let (departure, found) = match departure::inspect(data_dir, settings).await {
+            // Another server's reset may have caused an election.
+            Err(_) if attempt < LEAVE_ATTEMPTS => {
+                attempt += 1;
+                tokio::time::sleep(Duration::from_secs(2)).await;
+                continue;
+            }
             Err(error) if yes => {
                 eprintln!("warning: no server with a quorum responds: {error:#}");
                 return Ok(false);

@@ -79,8 +79,11 @@ struct Trial {
 
 /// Whether this machine was promoted, and has not started as a server since.
 pub(crate) fn is_on_trial(data_dir: &Path) -> Result<bool> {
-    let record = Record::load(data_dir)?;
-    Ok(record.is_some_and(|record| record.trial.is_some()) && Joined::is_server(data_dir))
+    if Record::load(data_dir)?.is_none_or(|record| record.trial.is_none()) {
+        return Ok(false);
+    }
+    // After a failed promotion, a snapshot may have been restored here.
+    Ok(Joined::load(data_dir)?.is_some_and(|joined| joined.joined_at.is_some()))
 }
 
 /// Records the result of that start.

@@ -100,6 +100,7 @@ impl VolumeMoves {
             );
             is_ready &= report.is_ready;
         }
+        let began = Instant::now();
         let status = if !is_ready {
             format!("copying: sent {} of {}", bytes(sent), bytes(used.max(sent)))
         } else if record.phase == Phase::Stopping {
@@ -120,7 +121,8 @@ impl VolumeMoves {
                 None => format!("copying the rest and verifying: sent {}", bytes(sent)),
             }
         } else if let Err(reason) = Box::pin(self.check_stop(&record, &volumes)).await {
-            sleep(STATUS_INTERVAL).await;
+            // The check copies the scheduler cache, which takes a while in a large cluster.
+            sleep(STATUS_INTERVAL.max(began.elapsed() * 10)).await;
             format!("waiting: {reason}")
         } else {
             let status = format!("sent {}; stopping the pods", bytes(sent));
