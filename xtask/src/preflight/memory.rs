@@ -10,7 +10,7 @@ use super::GIB;
 /// The peak of the largest crate's compiler in a release build.
 const FIRST_JOB_GIB: f64 = 2.4;
 /// What a second compiler added to that peak.
-const FURTHER_JOB_GIB: f64 = 1.1;
+const FURTHER_JOB_GIB: f64 = 1.6;
 
 pub(super) struct Memory {
     pub(super) available_gib: f64,
@@ -98,8 +98,8 @@ mod tests {
     #[test]
     fn little_memory_means_fewer_jobs_and_too_little_a_refusal() {
         for (available, swap, jobs, builds) in [
-            (7000, 0, 5, true),
-            (3600, 0, 2, true),
+            (7000, 0, 3, true),
+            (4200, 0, 2, true),
             (3300, 8000, 1, true),
             (1500, 2000, 1, true),
             (1500, 0, 1, false),
