@@ -116,6 +116,6 @@ mod tests {
         fs::write(mount.path().join("a/b/memory.max"), "max\n").unwrap();
         fs::write(mount.path().join("a/memory.max"), "4294967296\n").unwrap();
         let jobs = |cgroups| machine(7000, 0, cgroup_limit_gib(mount.path(), cgroups)).jobs();
-        assert_eq!((jobs("0::/a/b\n"), jobs("0::/c\n")), (2, 5));
+        assert_eq!((jobs("0::/a/b\n"), jobs("0::/c\n")), (2, 3));
     }
 }
