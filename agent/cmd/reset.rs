@@ -88,8 +88,14 @@ async fn look(data_dir: &Path, settings: &Settings) -> Outlook {
 }
 
 /// Returns whether the other servers have a quorum without this one; otherwise its member stays. If they have left or
-/// lost it since the prompt, only `--yes` is consent to go on.
-async fn leave(data_dir: &Path, settings: &Settings, yes: bool) -> Result<bool> {
+/// lost it since the prompt, only `--yes` is consent to go on. A prompt that `named_quorum` does not cover the cluster's end.
+async fn leave(
+    data_dir: &Path,
+    settings: &Settings,
+    yes: bool,
+    named_quorum: bool,
+) -> Result<bool> {
+    let accepts_loss = yes || named_quorum;
     let mut attempt = 1;
     loop {
         let (departure, found) = match departure::inspect(data_dir, settings).await {
@@ -99,7 +105,7 @@ async fn leave(data_dir: &Path, settings: &Settings, yes: bool) -> Result<bool> 
                 tokio::time::sleep(Duration::from_secs(2)).await;
                 continue;
             }
-            Err(error) if yes => {
+            Err(error) if accepts_loss => {
                 eprintln!("warning: no server with a quorum responds: {error:#}");
                 return Ok(false);
             }
@@ -107,7 +113,7 @@ async fn leave(data_dir: &Path, settings: &Settings, yes: bool) -> Result<bool> 
         };
         match &found.member {
             Some(member) if member.is_last && !yes => bail!("this has become the only server"),
-            Some(member) if member.is_needed && !yes => {
+            Some(member) if member.is_needed && !accepts_loss => {
                 bail!("the other servers would now lose their quorum")
             }
             Some(member) if member.is_needed => return Ok(false),
@@ -177,7 +183,7 @@ pub(crate) async fn run(instance: &Instance, yes: bool, force: bool) -> Result<(
         yes,
     )?;
     if let Some(settings) = settings.as_ref().filter(|_| outlook.must_leave) {
-        match Box::pin(leave(&data_dir, settings, yes || outlook.loses_quorum)).await {
+        match Box::pin(leave(&data_dir, settings, yes, outlook.loses_quorum)).await {
             Ok(true) => {}
             Ok(false) => warn_of_lost_quorum(&data_dir),
             Err(error) if force => eprintln!("warning: this server stays a member: {error:#}"),
