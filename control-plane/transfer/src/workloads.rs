@@ -230,7 +230,7 @@ fn admit(spec: &mut PodSpec, classes: &[RuntimeClass]) {
     }
 }
 
-/// Removes a pod's generic ephemeral volumes, which a new pod gets anew, and the claims that `keep` rejects.
+/// Removes a pod's generic ephemeral volumes, which are recreated for a new pod, and the claims that `keep` rejects.
 pub fn retain_claims(pod: &mut Pod, keep: &dyn Fn((&str, &str)) -> bool) {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     if let Some(volumes) = pod.spec.as_mut().and_then(|spec| spec.volumes.as_mut()) {
