@@ -249,9 +249,9 @@ mod tests {
     fn with_peer<T>(message: T, certificate_pem: &str) -> Request<T> {
         let der = CertificateDer::from_pem_slice(certificate_pem.as_bytes()).unwrap();
         let mut request = Request::new(message);
-        request.extensions_mut().insert(PeerCertificate {
-            der: der.to_vec().into(),
-        });
+        request
+            .extensions_mut()
+            .insert(PeerCertificate::new(der.to_vec().into()));
         request
     }
 
@@ -361,9 +361,7 @@ mod tests {
         let authenticator = verifier.authenticator();
         let user = |certificate_pem: &str| {
             let der = CertificateDer::from_pem_slice(certificate_pem.as_bytes()).unwrap();
-            let peer = PeerCertificate {
-                der: der.to_vec().into(),
-            };
+            let peer = PeerCertificate::new(der.to_vec().into());
             let (parts, ()) = http::Request::new(()).into_parts();
             authenticator.authenticate(&parts, Some(&peer))
         };

@@ -166,9 +166,7 @@ impl ListenerTls {
         let Some([leaf, ..]) = session.peer_certificates() else {
             return Ok((stream, Credential::None));
         };
-        let certificate = PeerCertificate {
-            der: Bytes::copy_from_slice(leaf),
-        };
+        let certificate = PeerCertificate::new(Bytes::copy_from_slice(leaf));
         let issuer = pki.map_or(IssuedBy::Known(0), |pki| pki.issued_by(leaf));
         let holder = Holder::of(&certificate, issuer);
         // Under one lock, so that an update either precedes the decision or finds the connection.

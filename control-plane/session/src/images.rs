@@ -321,7 +321,7 @@ impl ImageDirectory for Directory {
             request,
             mut grants,
         } = request.into_inner();
-        let peer = certificate_node(&PeerCertificate { der: certificate });
+        let peer = certificate_node(&PeerCertificate::new(certificate));
         let (peer, key) =
             peer.ok_or_else(|| Status::permission_denied("the peer is not a node"))?;
         self.member(&peer, &key).await?;
