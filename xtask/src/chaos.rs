@@ -8,6 +8,7 @@ mod client;
 mod cluster;
 mod destination;
 mod equipment;
+mod etcd;
 mod faults;
 mod invariants;
 mod operator;
@@ -43,7 +44,7 @@ pub(crate) struct Options {
     /// Only the faults of the backup destination, which --kinds leaves out
     #[arg(long, conflicts_with = "kinds")]
     backups: bool,
-    /// Only the operator, which --kinds leaves out too; its rounds are half of --faults, plus one
+    /// Only the operator, which --kinds leaves out too; its rounds are three quarters of --faults, plus one
     #[arg(long, conflicts_with_all = ["kinds", "backups"])]
     operator: bool,
     /// Seeds that run side by side
@@ -76,7 +77,7 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
     let seed = u64::from(options.seed.unwrap_or_else(|| fastrand::u32(..)));
     let seeds = options.seeds.unwrap_or(seed..seed + 1);
     let plan = |seed| schedule::generate(seed, options.faults.into(), &options.kinds);
-    let rounds = |seed| operator::plan::generate(seed, usize::from(options.faults) / 2 + 1);
+    let rounds = |seed| operator::plan::generate(seed, usize::from(options.faults) * 3 / 4 + 1);
     let has_trial = !options.backups && !options.operator;
     let has_operator = !options.backups && options.kinds.is_empty();
     if options.dry_run {
@@ -114,6 +115,7 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
         } else {
             PathBuf::new()
         },
+        etcd: crate::peers::etcd(workspace)?,
         routers: setup::routers(workspace)?,
         released: upgrades
             .then(|| released::binary(workspace, &released::LAST))

@@ -134,6 +134,11 @@ impl Lan {
         self.drop_matching(from, to, "tcp flags & (syn | ack) == syn")
     }
 
+    /// Drops the packets for one TCP port, also those of open connections.
+    pub fn close_port(&self, from: &str, to: &str, port: u16) -> Result<()> {
+        self.drop_matching(from, to, &format!("tcp dport {port}"))
+    }
+
     /// Drops the packets between two groups of machines, in both directions.
     pub fn partition(&self, some: &[&str], others: &[&str]) -> Result<()> {
         for one in some {

@@ -12,6 +12,7 @@ use pintle_lab::{Lan, Node, Wait, cgroup, load};
 use serde_json::Value;
 
 use super::client::{HOSTS, NAMES, SERVERS, Site, address};
+use super::etcd::Etcd;
 
 const DISK_MIB: u32 = 1024;
 /// Evictions follow a node's failure at once, and disk pressure ends with its cause.
@@ -26,6 +27,7 @@ pub(crate) struct Programs {
     pub(crate) released: Option<PathBuf>,
     pub(crate) image: PathBuf,
     pub(crate) dra_driver: PathBuf,
+    pub(crate) etcd: PathBuf,
     /// The directory that BIRD is unpacked in.
     pub(crate) routers: PathBuf,
 }
@@ -148,6 +150,8 @@ pub(crate) struct Cluster {
     pub(crate) lan: Lan,
     /// In the order of [`NAMES`].
     pub(crate) nodes: Vec<Node>,
+    /// Set if the servers do not use the built-in store.
+    pub(crate) etcd: Option<Etcd>,
     /// For each node, the resets by its watchdog after which it has been started again.
     resets: [usize; NAMES.len()],
 }
@@ -170,8 +174,18 @@ impl Cluster {
         Ok(Self {
             lan,
             nodes,
+            etcd: None,
             resets: [0; NAMES.len()],
         })
+    }
+
+    /// Call it before the first start.
+    pub(crate) fn use_etcd(&mut self, program: &Path) -> Result<()> {
+        self.etcd = Some(Etcd::start(&self.lan, program)?);
+        for server in &mut self.nodes[..SERVERS] {
+            server.add_config(&Etcd::config());
+        }
+        Ok(())
     }
 
     /// Whether a node's watchdog has ended its processes.
@@ -202,6 +216,7 @@ impl Cluster {
 
     /// Starts a daemon, which joins `via` another server if that is given. Does not wait, since it may need a quorum.
     pub(crate) fn start(&mut self, at: usize, via: Option<usize>) -> Result<()> {
+        let via = via.filter(|_| at >= SERVERS || self.etcd.is_none());
         let command = || self.nodes[at].command(via.map(|it| &self.nodes[it]));
         let command = Wait::default().retry("a join token", command)?;
         self.nodes[at].spawn(command)

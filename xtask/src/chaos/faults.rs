@@ -11,6 +11,7 @@ use serde_json::json;
 
 use super::client::{NAMES, SERVERS, Site, api_address};
 use super::cluster::{self, Cluster, member};
+use super::etcd;
 use super::schedule::{Fault, Kind, Target};
 
 /// A fault with the machines that it hits.
@@ -53,7 +54,8 @@ impl Active {
         }
         for &at in &self.victims {
             let (node, lan, name) = (&mut cluster.nodes[at], &cluster.lan, NAMES[at]);
-            let others: Vec<_> = NAMES.into_iter().filter(|it| *it != name).collect();
+            let mut others: Vec<_> = NAMES.into_iter().filter(|it| *it != name).collect();
+            others.extend(cluster.etcd.is_some().then_some(etcd::NAME));
             match self.fault.kind {
                 Kind::Kill | Kind::Replace | Kind::Restore => node.stop(Signal::SIGKILL)?,
                 Kind::Pause => node.machine.pause(true)?,
@@ -65,11 +67,16 @@ impl Active {
                     .iter()
                     .try_for_each(|it| lan.drop_packets(name, it))?,
                 Kind::PartialPartition => lan.partition(&[name], &[NAMES[self.peer]])?,
+                Kind::ClosedPort => others
+                    .iter()
+                    .try_for_each(|other| lan.close_port(other, name, self.fault.closed_port()))?,
                 Kind::PowerLoss => {
                     node.machine.power_off()?;
                     node.stop(Signal::SIGKILL)?;
                 }
-                Kind::FullDisk if at < SERVERS => self.exhaust(cluster, site)?,
+                Kind::FullDisk if at < SERVERS && cluster.etcd.is_none() => {
+                    self.exhaust(cluster, site)?
+                }
                 Kind::FullDisk => node.machine.disk().fill()?,
                 Kind::StalledDisk => node.machine.disk().stall(true)?,
                 Kind::ClockJump => node.machine.set_clock(self.fault.offset)?,
@@ -114,7 +121,9 @@ impl Active {
             match self.fault.kind {
                 Kind::Kill | Kind::Upgrade => cluster.start(at, None)?,
                 Kind::Pause => machine.pause(false)?,
-                Kind::Partition | Kind::OneWay | Kind::PartialPartition => cluster.lan.heal()?,
+                Kind::Partition | Kind::OneWay | Kind::PartialPartition | Kind::ClosedPort => {
+                    cluster.lan.heal()?
+                }
                 Kind::PowerLoss => {
                     machine.power_on()?;
                     cluster.start(at, None)?;
@@ -150,7 +159,7 @@ pub(super) fn remove_member(cluster: &Cluster, at: usize, via: usize) -> Result<
 }
 
 /// The steps of docs/backup.md, for stopped servers.
-fn restore(cluster: &mut Cluster, first: usize, snapshot: &Path) -> Result<()> {
+pub(super) fn restore(cluster: &mut Cluster, first: usize, snapshot: &Path) -> Result<()> {
     fs::remove_dir_all(
         cluster.nodes[first]
             .machine
@@ -161,6 +170,11 @@ fn restore(cluster: &mut Cluster, first: usize, snapshot: &Path) -> Result<()> {
         &cluster.nodes[first],
         &["snapshot", "restore", &snapshot.to_string_lossy()],
     )?;
+    regroup(cluster, first)
+}
+
+/// Starts the only member of a restored or recovered store, and rejoins the other servers.
+pub(super) fn regroup(cluster: &mut Cluster, first: usize) -> Result<()> {
     cluster.start(first, None)?;
     cluster::wait_ready(&mut cluster.nodes[first])?;
     (0..SERVERS)

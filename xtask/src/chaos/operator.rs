@@ -3,8 +3,11 @@
 //! It changes which machines are servers and hold volumes, so it has a cluster of its own. Each round ends with the
 //! machines in their first roles.
 
+mod copy;
 pub(super) mod plan;
+mod procedures;
 mod terminal;
+mod workloads;
 
 use std::fs;
 use std::path::Path;
@@ -14,17 +17,18 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use fastrand::Rng;
-use nix::sys::signal::Signal;
-use pintle_lab::Wait;
+use pintle_lab::{Node, Wait};
 use serde_json::Value;
 
-use super::client::{NAMES, SERVERS, Site, api_address, items, ready};
+use super::client::{Client, NAMES, SERVERS, Site, api_address, items, ready};
 use super::cluster::{self, Cluster, Programs};
-use super::faults::{self, Active};
+use super::faults::Active;
 use super::invariants::operations::{self, Observed, PODS, UNTOUCHED};
 use super::lock;
+use super::schedule::{self, Kind};
 use super::trial::{StopOnDrop, conclude, repeat};
 use plan::{Manner, Procedure, Round};
+use procedures::Task;
 use terminal::{DECLINED, Terminal};
 
 const CLIENT_PAUSE: Duration = Duration::from_millis(300);
@@ -32,14 +36,22 @@ const CLIENT_PAUSE: Duration = Duration::from_millis(300);
 const HEAD_START: Duration = Duration::from_secs(3);
 const ADVICE_TIMEOUT: Duration = Duration::from_secs(20);
 const PROCEDURE_TIMEOUT: Duration = Duration::from_mins(2);
+/// The index of the machine with a copied disk.
+const COPY: usize = NAMES.len();
+/// How long it runs before the operator erases it.
+const COPY_UPTIME: Duration = Duration::from_secs(20);
 
 /// Writes the timeline to `dir`, and after a failure also the logs.
 pub(super) fn run(seed: u64, rounds: &[Round], programs: &Programs, dir: &Path) -> Result<()> {
     fs::create_dir_all(dir)?;
-    let cluster = Cluster::new(&programs.current)?;
+    let mut cluster = Cluster::new(&programs.current)?;
+    if plan::has_etcd(seed) {
+        cluster.use_etcd(&programs.etcd)?;
+    }
     let (site, observed) = (Site::new(&cluster.lan, seed, dir, true)?, Mutex::default());
     let mut operator = Operator {
         cluster,
+        copy: None,
         site: &site,
         observed: &observed,
         image: &programs.image,
@@ -57,7 +69,7 @@ pub(super) fn run(seed: u64, rounds: &[Round], programs: &Programs, dir: &Path) 
         [("procedures", procedures)].into_iter().chain(verdicts),
     );
     if outcome.is_err() {
-        for node in &operator.cluster.nodes {
+        for node in operator.cluster.nodes.iter().chain(&operator.copy) {
             fs::write(
                 dir.join(format!("{}.log", node.name())),
                 node.instance().log(),
@@ -79,6 +91,7 @@ pub(super) fn run(seed: u64, rounds: &[Round], programs: &Programs, dir: &Path) 
 
 struct Operator<'a> {
     cluster: Cluster,
+    copy: Option<Node>,
     site: &'a Site,
     observed: &'a Mutex<Observed>,
     image: &'a Path,
@@ -94,7 +107,7 @@ fn patiently() -> Wait {
     Wait::up_to(PROCEDURE_TIMEOUT).longer_under_load()
 }
 
-impl Operator<'_> {
+impl<'a> Operator<'a> {
     fn work(&mut self, rounds: &[Round]) -> Result<()> {
         let (site, observed, running) = (self.site, self.observed, &RwLock::new(true));
         self.cluster
@@ -116,11 +129,14 @@ impl Operator<'_> {
                 });
             }
             self.settle()?;
+            workloads::create(&mut self.client())?;
+            self.expect_starts();
             for (number, round) in (1..).zip(rounds) {
                 site.timeline
                     .note(format!("operator {number}/{}: {round}", rounds.len()));
                 self.round(round)?;
                 self.settle()?;
+                self.expect_starts();
             }
             ensure!(self.reports > 0, "observed no report of `pintle why`");
             Ok(())
@@ -129,23 +145,17 @@ impl Operator<'_> {
 
     fn round(&mut self, round: &Round) -> Result<()> {
         let (site, timeline) = (self.site, &self.site.timeline);
-        let mut active = Active::new(round.fault, self.cluster.leader()?);
-        let is_lost = round.procedure == Procedure::GiveUp;
-        let holders = [self.holder(0)?, self.holder(1)?];
-        while is_lost && holders.contains(&active.victims[0]) {
-            active.victims[0] = self.rng.usize(..UNTOUCHED);
-        }
-        let victim = active.victims[0];
-        let (subject, line) = self.choose(round, victim)?;
-        self.desk = (0..SERVERS)
-            .find(|at| ![victim, subject].contains(at))
-            .context("no spare server")?;
-        let place = match (round.procedure, round.manner) {
-            (Procedure::Reset, _) => subject,
-            (_, Manner::OnTheWrongMachine) if subject == victim => UNTOUCHED,
-            (_, Manner::OnTheWrongMachine) => subject,
-            _ => self.desk,
+        let leader = match self.cluster.etcd {
+            Some(_) => self.rng.usize(..SERVERS),
+            None => self.cluster.leader()?,
         };
+        let mut active = Active::new(round.fault, leader);
+        let task = self.choose(round, &mut active.victims[0])?;
+        let (victim, is_lost) = (active.victims[0], round.procedure == Procedure::GiveUp);
+        self.desk = (0..SERVERS)
+            .find(|at| ![victim, task.subject].contains(at))
+            .context("no spare server")?;
+        self.prepare(&task)?;
         let inject = |cluster: &mut Cluster| {
             timeline.note(format!("  the fault hits {}", NAMES[victim]));
             active.inject(cluster, site)
@@ -155,19 +165,17 @@ impl Operator<'_> {
             pressure = Some(inject(&mut self.cluster)?);
             thread::sleep(HEAD_START);
         }
-        let mut terminals = vec![self.open(place, &line)?];
-        if round.manner == Manner::Twice {
-            terminals.push(self.open(place, &line)?);
-        }
-        thread::sleep(round.delay);
-        if round.manner == Manner::Interrupted {
-            terminals[0].interrupt()?;
-        }
+        let mut terminals = self.begin(round, &task, victim)?;
         let pressure = pressure.map_or_else(|| inject(&mut self.cluster), Ok)?;
         if round.procedure == Procedure::CancelMove {
-            terminals.push(self.open(self.desk, &cancellation(&line))?);
+            terminals.push(self.open(self.desk, &task.cancellation())?);
         }
         thread::sleep(round.fault.duration);
+        // Nobody opens a port or frees a disk before a command has complained.
+        if matches!(round.fault.kind, Kind::ClosedPort | Kind::FullDisk) {
+            let have_ended = || terminals.iter_mut().all(Terminal::has_ended);
+            let _may_wait_for_the_repair = Wait::up_to(schedule::LONG).until("an exit", have_ended);
+        }
         self.follow_advice(is_lost.then_some(NAMES[victim]))?;
         // Two servers that a command has rightly left do not survive a later fault.
         if round.is_fault_first {
@@ -181,10 +189,39 @@ impl Operator<'_> {
         }
         timeline.note("  healed");
         operations::expect_quorum(self.observed, site);
+        let (count, mut failed) = (terminals.len(), 0);
         for terminal in terminals {
-            self.close(terminal, patiently())?;
+            failed += usize::from(matches!(self.close(terminal, patiently())?.0, Some(1..)));
         }
-        self.complete(round.procedure, subject, &line)
+        let may_be_gone = is_lost || failed < count && round.procedure.removes_its_subject();
+        self.expect_roles(may_be_gone.then_some(task.subject), failed);
+        self.complete(&task)
+    }
+
+    /// Starts a procedure's first command in the round's manner.
+    fn begin(&mut self, round: &Round, task: &Task, victim: usize) -> Result<Vec<Terminal>> {
+        if let Some(copy) = &mut self.copy {
+            copy::boot(copy, NAMES[task.subject])?;
+            thread::sleep(COPY_UPTIME);
+            let last = cluster::last_log_line(copy);
+            self.site.timeline.note(format!("  the copy logs: {last}"));
+        }
+        let place = match (round.procedure, round.manner) {
+            (Procedure::Clone, _) => COPY,
+            (Procedure::Reset | Procedure::Recover, _) => task.subject,
+            (_, Manner::OnTheWrongMachine) if task.subject == victim => UNTOUCHED,
+            (_, Manner::OnTheWrongMachine) => task.subject,
+            _ => self.desk,
+        };
+        let mut terminals = vec![self.open(place, &task.line)?];
+        if round.manner == Manner::Twice {
+            terminals.push(self.open(place, &task.line)?);
+        }
+        thread::sleep(round.delay);
+        if round.manner == Manner::Interrupted {
+            terminals[0].interrupt()?;
+        }
+        Ok(terminals)
     }
 
     /// The machine of a pod of the StatefulSet.
@@ -197,83 +234,50 @@ impl Operator<'_> {
         })
     }
 
-    /// The machine that a round concerns, and its first command.
-    fn choose(&mut self, round: &Round, victim: usize) -> Result<(usize, String)> {
-        let pod = self.rng.usize(..PODS.len());
-        let holder = self.holder(pod)?;
-        let mut any = |count: usize, except: usize| (except + self.rng.usize(1..count)) % count;
-        let subject = match round.procedure {
-            Procedure::MoveVolume | Procedure::CancelMove => any(UNTOUCHED, holder),
-            Procedure::Retire | Procedure::Drain => holder,
-            Procedure::Reset if round.manner == Manner::OnTheWrongMachine && holder != victim => {
-                holder
-            }
-            Procedure::Reset => any(UNTOUCHED, victim),
-            Procedure::Demote | Procedure::RemoveMember => self.rng.usize(..SERVERS),
-            Procedure::Promote => SERVERS,
-            Procedure::GiveUp => victim,
-        };
-        let name = NAMES[subject];
-        let line = match round.procedure {
-            Procedure::MoveVolume | Procedure::CancelMove => {
-                format!("pintle volume move data-db-{pod} --to {name}")
-            }
-            Procedure::Retire => format!("confirm pintle node retire {name}"),
-            Procedure::GiveUp => format!("confirm pintle node retire {name} --timeout 20s"),
-            Procedure::Reset => "confirm pintle reset".to_owned(),
-            Procedure::Demote => format!("pintle node demote {name}"),
-            Procedure::Promote => format!("pintle node promote {name}"),
-            Procedure::Drain => format!("kubectl drain {name} --ignore-daemonsets"),
-            Procedure::RemoveMember => {
-                let members = cluster::members(&self.cluster.nodes[self.desk])?;
-                let member =
-                    cluster::member(&members, subject).context("the server is no member")?;
-                format!("confirm pintle member remove {}", member["id"])
-            }
-        };
-        Ok((subject, line))
+    fn client(&self) -> Client<'a> {
+        self.site.client(self.desk)
     }
 
-    /// Repeats the first command in the right place, and takes the procedure's further steps.
-    fn complete(&mut self, procedure: Procedure, subject: usize, line: &str) -> Result<()> {
-        let (desk, name) = (self.desk, NAMES[subject]);
-        let next = match procedure {
-            Procedure::CancelMove => return self.require(desk, &cancellation(line)),
-            Procedure::MoveVolume => return self.require(desk, line),
-            Procedure::RemoveMember => {
-                self.cluster.nodes[subject].stop(Signal::SIGKILL)?;
-                return faults::replace(&mut self.cluster, subject, desk);
+    /// Tries to start each workload whose loss the operator has not accepted.
+    fn expect_starts(&self) {
+        let (site, observed, desk) = (self.site, self.observed, self.desk);
+        thread::scope(|scope| {
+            for (collection, name) in workloads::ALL {
+                scope.spawn(move || {
+                    operations::expect_start(observed, site, name, || {
+                        workloads::start(&mut site.client(desk), collection, name)
+                    });
+                });
             }
-            Procedure::Reset if self.insist(subject, line)? => return self.join(subject),
-            Procedure::Reset => return Ok(()),
-            Procedure::GiveUp => {
-                self.require(subject, "confirm pintle reset")?;
-                return self.join(subject);
-            }
-            Procedure::Retire => {
-                self.require(desk, line)?;
-                self.require(subject, "confirm pintle reset")?;
-                return self.join(subject);
-            }
-            Procedure::Demote => format!("pintle node promote {name}"),
-            Procedure::Promote => format!("pintle node demote {name}"),
-            Procedure::Drain => format!("kubectl uncordon {name}"),
-        };
-        self.require(desk, line)?;
-        self.require(desk, &next)
+        });
     }
 
-    /// Joins a machine that was reset, under its old name.
-    fn join(&mut self, at: usize) -> Result<()> {
-        self.cluster.nodes[at].stop(Signal::SIGKILL)?;
-        faults::remove_member(&self.cluster, at, self.desk)?;
-        self.require(
-            self.desk,
-            &format!("kubectl delete node {} --ignore-not-found", NAMES[at]),
-        )?;
-        self.cluster.start(at, Some(self.desk))?;
-        cluster::wait_ready(&mut self.cluster.nodes[at])?;
-        self.cluster.nodes[at].import(&[self.image])
+    /// Checks every machine but one before the operator has repaired anything.
+    fn expect_roles(&self, except: Option<usize>, failed_commands: usize) {
+        let began = self.site.timeline.now();
+        let result = patiently().retry("each machine to work", || {
+            let mut machines = (0..NAMES.len()).filter(|at| Some(*at) != except);
+            machines.try_for_each(|at| self.works(at).context(NAMES[at]))
+        });
+        lock(self.observed).add_roles(began, failed_commands, result);
+    }
+
+    /// A machine works if it is a Ready node, and either a voter or without a server's state.
+    fn works(&self, at: usize) -> Result<()> {
+        let nodes = &self.cluster.nodes;
+        cluster::pintle(&nodes[at], &["status"])?;
+        let node = self.client().get(&format!("/api/v1/nodes/{}", NAMES[at]))?;
+        ensure!(ready(&node).is_some(), "its Node is not Ready");
+        if self.cluster.etcd.is_none() {
+            let members = cluster::members(&nodes[self.desk])?;
+            let votes = cluster::member(&members, at).map(|member| member["voter"] == true);
+            let has_state = nodes[at].machine.dir().join("data/control-plane").exists();
+            ensure!(
+                votes == has_state.then_some(true),
+                "it has a server's state: {has_state}; the members are {members:?}"
+            );
+        }
+        Ok(())
     }
 
     fn follow_advice(&mut self, off: Option<&str>) -> Result<()> {
@@ -320,11 +324,13 @@ impl Operator<'_> {
                 nodes.iter().filter_map(ready).count() == NAMES.len(),
                 "a node is not Ready"
             );
-            let members = cluster::members(&self.cluster.nodes[self.desk])?;
-            ensure!(
-                members.len() == SERVERS && members.iter().all(|it| it["voter"] == true),
-                "the members are {members:?}"
-            );
+            if self.cluster.etcd.is_none() {
+                let members = cluster::members(&self.cluster.nodes[self.desk])?;
+                ensure!(
+                    members.len() == SERVERS && members.iter().all(|it| it["voter"] == true),
+                    "the members are {members:?}"
+                );
+            }
             ensure!(
                 lock(self.observed).is_read_since(began),
                 "a pod of the StatefulSet does not respond"
@@ -343,7 +349,8 @@ impl Operator<'_> {
         let server = kubeconfig.pointer_mut("/clusters/0/cluster/server");
         *server.context("the cluster did not start")? =
             format!("https://{}", api_address(self.desk)).into();
-        Terminal::open(&self.cluster.nodes[at], &kubeconfig, line)
+        let node = self.cluster.nodes.get(at).or(self.copy.as_ref());
+        Terminal::open(node.context("there is no copy")?, &kubeconfig, line)
     }
 
     fn close(&self, mut terminal: Terminal, wait: Wait) -> Result<(Option<i32>, String)> {
@@ -353,6 +360,9 @@ impl Operator<'_> {
         self.site
             .timeline
             .note(format!("  {} ({end}) {last}", terminal.title));
+        if terminal.title.ends_with("--force") {
+            lock(self.observed).accept_losses(&output);
+        }
         Ok((code, output))
     }
 
@@ -375,11 +385,4 @@ impl Operator<'_> {
                 .context("it names a loss")
         })
     }
-}
-
-fn cancellation(move_line: &str) -> String {
-    format!(
-        "{} --cancel",
-        move_line.split(" --to").next().unwrap_or_default()
-    )
 }

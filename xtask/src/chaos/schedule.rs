@@ -46,6 +46,9 @@ pub(crate) enum Kind {
     Restore,
     /// A rolling upgrade from the last release
     Upgrade,
+    /// A firewall drops what other machines send to the API port or the Raft port. Only the operator meets it.
+    #[value(skip)]
+    ClosedPort,
 }
 
 impl Kind {
@@ -79,11 +82,17 @@ pub(crate) struct Fault {
     pub(crate) target: Target,
     /// Which of the two followers or workers.
     pub(crate) pick: usize,
-    /// The seconds of a clock jump. If negative, a one-way partition drops the inbound packets.
+    /// The seconds of a clock jump. If negative, a one-way partition drops the inbound packets, and a closed port is the API's.
     pub(crate) offset: i64,
     /// Set if the machines are merely slow.
     pub(crate) pressure: Option<Pressure>,
     pub(crate) duration: Duration,
+}
+
+impl Fault {
+    pub(crate) fn closed_port(&self) -> u16 {
+        if self.offset < 0 { 6443 } else { 2380 }
+    }
 }
 
 impl fmt::Display for Fault {
@@ -92,6 +101,7 @@ impl fmt::Display for Fault {
         match self.kind {
             Kind::Upgrade | Kind::Restore => return Ok(()),
             Kind::ClockJump => write!(f, " by {:+}s", self.offset)?,
+            Kind::ClosedPort => write!(f, " {}", self.closed_port())?,
             Kind::OneWay if self.offset < 0 => write!(f, " (inbound dropped)")?,
             Kind::OneWay => write!(f, " (outbound dropped)")?,
             _ => {}

@@ -1,11 +1,12 @@
 //! Whatever the operator does, no acknowledged byte of a volume is lost or replaced by an older one, the quorum survives,
-//! and the namespace `bystander` keeps serving.
+//! and the namespace `bystander` keeps serving. A command that failed has left each machine in a role in which it works,
+//! and every workload can still start unless a command named its loss.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use pintle_lab::{Request, Wait};
 use serde_json::json;
 
@@ -26,6 +27,12 @@ pub(crate) struct Observed {
     appends: [Vec<Append>; PODS.len()],
     quorum: Vec<Attempt>,
     requests: Vec<Attempt>,
+    roles: Vec<Attempt>,
+    /// The commands that failed before a check of the roles.
+    failed_commands: usize,
+    starts: Vec<Attempt>,
+    /// The lines in which commands with `--force` named a loss that is not yet repaired.
+    losses: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -64,8 +71,41 @@ impl Observed {
             .all(|all| all.last().is_some_and(|it| it.began > moment))
     }
 
-    pub(crate) fn verdicts(&self) -> [(&'static str, Result<String>); 3] {
+    pub(crate) fn add_roles(
+        &mut self,
+        began: Duration,
+        failed_commands: usize,
+        result: Result<()>,
+    ) {
+        self.roles.push(attempt(began, result));
+        self.failed_commands += failed_commands;
+    }
+
+    pub(crate) fn accept_losses(&mut self, output: &str) {
+        let is_loss = |line: &&str| line.starts_with("strands ") || line.starts_with("destroys ");
+        let losses = output.lines().map(str::trim).filter(is_loss);
+        self.losses.extend(losses.map(str::to_owned));
+    }
+
+    pub(crate) fn forget_losses(&mut self) {
+        self.losses.clear();
+    }
+
+    /// A pod's name begins with that of its workload.
+    fn is_lost(&self, workload: &str) -> bool {
+        let name = format!(" default/{workload}");
+        self.losses.iter().any(|line| line.contains(&name))
+    }
+
+    pub(crate) fn verdicts(&self) -> [(&'static str, Result<String>); 5] {
+        let roles = check_attempts(&self.roles, "check of the machines");
+        let failed = self.failed_commands;
         [
+            (
+                "roles",
+                roles.map(|counts| format!("{counts}, after {failed} failed commands")),
+            ),
+            ("workloads", check_attempts(&self.starts, "start")),
             ("volume data", self.check_data()),
             ("quorum", check_attempts(&self.quorum, "write to the API")),
             (
@@ -89,6 +129,10 @@ impl Observed {
             self.appends.iter().flatten().count()
         ))
     }
+}
+
+fn attempt<T>(began: Duration, result: Result<T>) -> Attempt {
+    (began, result.err().map(|error| format!("{error:#}")))
 }
 
 fn check_attempts(attempts: &[Attempt], what: &str) -> Result<String> {
@@ -130,9 +174,23 @@ pub(crate) fn expect_quorum(observed: &Mutex<Observed>, site: &Site) {
             &data,
         ))
     });
-    lock(observed)
-        .quorum
-        .push((began, result.err().map(|it| format!("{it:#}"))));
+    lock(observed).quorum.push(attempt(began, result));
+}
+
+/// Records whether a workload starts, unless a command has named its loss.
+pub(crate) fn expect_start(
+    observed: &Mutex<Observed>,
+    site: &Site,
+    workload: &'static str,
+    start: impl FnOnce() -> Result<()>,
+) {
+    if lock(observed).is_lost(workload) {
+        site.timeline
+            .note(format!("  the loss of {workload} was named"));
+        return;
+    }
+    let (began, result) = (site.timeline.now(), start().context(workload));
+    lock(observed).starts.push(attempt(began, result));
 }
 
 #[cfg(test)]
@@ -156,6 +214,15 @@ mod tests {
             with(["1;1;", "1 2;2;", "1 2 3;1 2 3;"]),
             "lacked the acknowledged writes [1]",
         );
+    }
+
+    #[test]
+    fn only_a_named_loss_excuses_a_workload() {
+        let mut observed = Observed::default();
+        observed.accept_losses("  stops pod default/a-1\n  strands CronJob default/b: no node\n");
+        assert_eq!(["a", "b"].map(|name| observed.is_lost(name)), [false, true]);
+        observed.forget_losses();
+        assert!(!observed.is_lost("b"));
     }
 
     #[test]

@@ -26,9 +26,31 @@ pub(crate) enum Procedure {
     Drain,
     /// Gives up a machine without volumes that has lost power, as `pintle why` advises, and joins a new one.
     GiveUp,
+    /// Saves a snapshot, moves a volume, restores the snapshot and adopts the volume.
+    Restore,
+    /// Deletes workloads, and restores their namespace from a backup.
+    RestoreNamespace,
+    /// Tries to recover from a loss of quorum that has not happened, and then from one that has.
+    Recover,
+    /// Starts a copy of the disk of a machine with volumes, and resets the copy.
+    Clone,
 }
 
-const PROCEDURES: [Procedure; 9] = [
+impl Procedure {
+    /// Whether its first command, unless that fails, leaves the machine that it concerns without a role.
+    pub(crate) fn removes_its_subject(self) -> bool {
+        matches!(self, Self::Retire | Self::Reset | Self::RemoveMember)
+    }
+
+    fn needs_the_built_in_store(self) -> bool {
+        matches!(
+            self,
+            Self::Demote | Self::RemoveMember | Self::RestoreNamespace | Self::Recover
+        )
+    }
+}
+
+const PROCEDURES: [Procedure; 13] = [
     Procedure::MoveVolume,
     Procedure::CancelMove,
     Procedure::Retire,
@@ -38,8 +60,12 @@ const PROCEDURES: [Procedure; 9] = [
     Procedure::RemoveMember,
     Procedure::Drain,
     Procedure::GiveUp,
+    Procedure::Restore,
+    Procedure::RestoreNamespace,
+    Procedure::Recover,
+    Procedure::Clone,
 ];
-const KINDS: [Kind; 8] = [
+const KINDS: [Kind; 10] = [
     Kind::Kill,
     Kind::Pause,
     Kind::Partition,
@@ -48,6 +74,8 @@ const KINDS: [Kind; 8] = [
     Kind::StalledDisk,
     Kind::CpuPauses,
     Kind::PowerLoss,
+    Kind::FullDisk,
+    Kind::ClosedPort,
 ];
 
 /// How the operator runs a procedure's first command.
@@ -71,6 +99,8 @@ pub(crate) struct Round {
     pub(crate) is_fault_first: bool,
     /// From the command's start to its interruption, or to the fault.
     pub(crate) delay: Duration,
+    /// Whether workloads are pinned to the machine that volumes leave.
+    pub(crate) is_pinned: bool,
 }
 
 impl fmt::Display for Round {
@@ -80,17 +110,24 @@ impl fmt::Display for Round {
         } else {
             "before"
         };
+        let pinned = if self.is_pinned { ", pinned" } else { "" };
         write!(
             f,
-            "{:?} ({:?}) {order} {}",
+            "{:?} ({:?}{pinned}) {order} {}",
             self.procedure, self.manner, self.fault
         )
     }
 }
 
+/// Whether the operator's cluster has an external etcd.
+pub(crate) fn has_etcd(seed: u64) -> bool {
+    seed.is_multiple_of(5)
+}
+
 /// No procedure repeats before all have occurred.
 pub(crate) fn generate(seed: u64, count: usize) -> Vec<Round> {
-    let (mut rng, mut procedures) = (Rng::with_seed(!seed), PROCEDURES);
+    let (mut rng, mut procedures) = (Rng::with_seed(!seed), PROCEDURES.to_vec());
+    procedures.retain(|procedure| !(has_etcd(seed) && procedure.needs_the_built_in_store()));
     let mut manners = [
         Manner::Correctly,
         Manner::Twice,
@@ -112,15 +149,27 @@ pub(crate) fn generate(seed: u64, count: usize) -> Vec<Round> {
             Target::Leader | Target::Follower => {}
         }
         let procedure = procedures[at % procedures.len()];
-        if procedure == Procedure::GiveUp {
-            (fault.kind, fault.pressure, fault.duration) = (Kind::PowerLoss, None, schedule::LONG);
+        let is_relocation = matches!(procedure, Procedure::MoveVolume | Procedure::Retire);
+        // Every other round of some procedures meets the obstacle that is usual for it.
+        let usual = match (procedure, rng.bool()) {
+            (Procedure::GiveUp, _) => {
+                fault.duration = schedule::LONG;
+                Some(Kind::PowerLoss)
+            }
+            (Procedure::Promote, true) => Some(Kind::ClosedPort),
+            (_, true) if is_relocation => Some(Kind::FullDisk),
+            _ => None,
+        };
+        if let Some(kind) = usual {
+            (fault.kind, fault.pressure) = (kind, None);
         }
         rounds.push(Round {
             procedure,
             manner: manners[at % manners.len()],
             fault,
-            is_fault_first: rng.bool() || procedure == Procedure::GiveUp,
+            is_fault_first: rng.bool() || usual.is_some(),
             delay: Duration::from_millis(rng.u64(100..4000) >> rng.u8(..4)),
+            is_pinned: rng.bool() && is_relocation,
         });
     }
     rounds
@@ -133,13 +182,14 @@ mod tests {
     #[test]
     fn a_seed_has_every_procedure_and_fewer_rounds_are_a_prefix() {
         for seed in 0..20 {
-            let rounds = generate(seed, 9);
+            let rounds = generate(seed, PROCEDURES.len());
             assert_eq!(rounds[..3], generate(seed, 3));
-            assert!(
-                PROCEDURES
-                    .iter()
-                    .all(|it| rounds.iter().any(|round| round.procedure == *it))
-            );
+            for procedure in PROCEDURES {
+                assert_eq!(
+                    rounds.iter().any(|round| round.procedure == procedure),
+                    !(has_etcd(seed) && procedure.needs_the_built_in_store())
+                );
+            }
         }
     }
 }

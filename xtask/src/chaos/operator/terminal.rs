@@ -13,16 +13,21 @@ use serde_json::Value;
 
 use crate::chaos::client::{items, text};
 
-/// Keeps every command to the lab machine's directories. `confirm` declines a prompt that names a loss.
+/// Keeps every command to the lab machine's directories. `confirm` declines a prompt that names a loss, unless the
+/// pattern `ACCEPTED` matches it.
 const PROFILE: &str = r#"
+cd "$MACHINE"
 pintle() { "$BINARY" "$@" --data-dir "$MACHINE/data" --run-dir "$MACHINE/run"; }
 confirm() {
     prompt=$("$@" 2>&1) && return
-    if echo "$prompt" | grep -E '^ +(destroys|strands) '; then echo declined; return 77; fi
+    losses=$(echo "$prompt" | grep -E '^ +(destroys|strands) ')
+    if echo "$losses" | grep -v -e '^$' -e "${ACCEPTED:-^$}"; then echo declined; return 77; fi
     case $prompt in *'confirm with --yes'*) "$@" --yes ;; *) echo "$prompt"; return 1 ;; esac
 }
 "#;
 pub(super) const DECLINED: i32 = 77;
+/// The causes of `pintle why` that the operator has brought about on purpose.
+const INTENDED: [&str; 3] = ["RolloutPaused", "Suspended", "ScaledToZero"];
 
 /// A command line that runs. Dropping it kills its processes.
 pub(super) struct Terminal {
@@ -69,9 +74,13 @@ impl Terminal {
         Ok(())
     }
 
+    pub(super) fn has_ended(&mut self) -> bool {
+        !matches!(self.child.try_wait(), Ok(None))
+    }
+
     /// The exit code, unless the command was killed or outlasts the wait, and its output.
     pub(super) fn finish(&mut self, wait: Wait) -> Result<(Option<i32>, String)> {
-        let _may_time_out = wait.until(&self.title, || !matches!(self.child.try_wait(), Ok(None)));
+        let _may_time_out = wait.until("an exit", || self.has_ended());
         self.interrupt()?;
         let code = self.child.wait()?.code();
         self.output.rewind()?;
@@ -93,6 +102,7 @@ pub(super) fn advice<'a>(report: &'a Value, off: Option<&str>) -> Vec<&'a str> {
     };
     let accepts = |step: &&Value| items(&step["loss"]).is_empty() && holds(text(&step["requires"]));
     let causes = items(&report["causes"]).iter();
+    let causes = causes.filter(|cause| !INTENDED.contains(&text(&cause["code"])));
     let steps = causes.flat_map(|cause| items(&cause["next"]).iter().take_while(&accepts));
     steps
         .map(|step| text(&step["command"]))

@@ -1,6 +1,7 @@
 # What runs in the operator's cluster: pairs of a collection's path and an object to create there.
 - [/api/v1/namespaces, {metadata: {name: bystander}}]
 - [/api/v1/namespaces/default/configmaps, {metadata: {name: quorum}}]
+- [/api/v1/namespaces/default/configmaps, {metadata: {name: bulk}}]
 - - /api/v1/namespaces/default/configmaps
   - &scripts
     metadata: {name: scripts}

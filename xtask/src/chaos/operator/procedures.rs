@@ -1,0 +1,257 @@
+//! The steps of each procedure: what precedes its first command, that command, and what completes it.
+
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
+
+use super::plan::{Manner, Procedure, Round};
+use super::{Operator, copy, patiently, workloads};
+use crate::chaos::client::{NAMES, SERVERS};
+use crate::chaos::invariants::operations::{PODS, UNTOUCHED};
+use crate::chaos::schedule::Kind;
+use crate::chaos::{cluster, faults, lock};
+
+/// A younger copy of a disk is not recognized as one; see docs/changing-machines.md.
+const COPY_AGE: Duration = Duration::from_secs(35);
+/// They move together.
+const CLAIMS_OF_DB_0: [&str; 3] = ["data-db-0", "wal-db-0", "dumps"];
+const RESTORE_NAMESPACE: &str = "pintle backup restore latest --namespace default";
+
+/// A procedure with the machines that it concerns.
+pub(super) struct Task {
+    pub(super) procedure: Procedure,
+    /// The machine that its commands name, or run on.
+    pub(super) subject: usize,
+    /// The machine of a pod of the StatefulSet.
+    holder: usize,
+    is_pinned: bool,
+    /// The first command.
+    pub(super) line: String,
+}
+
+impl Task {
+    pub(super) fn cancellation(&self) -> String {
+        let volume = self.line.split(" --to").next().unwrap_or_default();
+        format!("{volume} --cancel")
+    }
+}
+
+impl Operator<'_> {
+    /// Any of the first `count` machines but one.
+    fn any(&mut self, count: usize, except: usize) -> usize {
+        loop {
+            let at = self.rng.usize(..count);
+            if at != except {
+                return at;
+            }
+        }
+    }
+
+    /// Also aims the fault at another `victim`, where the procedure calls for that.
+    pub(super) fn choose(&mut self, round: &Round, victim: &mut usize) -> Result<Task> {
+        let (procedure, is_pinned) = (round.procedure, round.is_pinned);
+        let pod = if is_pinned {
+            1
+        } else {
+            self.rng.usize(..PODS.len())
+        };
+        let holders = [self.holder(0)?, self.holder(1)?];
+        let holder = holders[pod];
+        match procedure {
+            Procedure::GiveUp => {
+                while holders.contains(victim) {
+                    *victim = self.rng.usize(..UNTOUCHED);
+                }
+            }
+            Procedure::MoveVolume | Procedure::Retire if round.fault.kind == Kind::FullDisk => {
+                *victim = holder;
+            }
+            Procedure::Clone if *victim == holder => *victim = self.any(UNTOUCHED, holder),
+            _ => {}
+        }
+        let subject = match procedure {
+            Procedure::MoveVolume | Procedure::CancelMove => self.any(UNTOUCHED, holder),
+            Procedure::Retire | Procedure::Drain | Procedure::Clone => holder,
+            Procedure::Reset if round.manner == Manner::OnTheWrongMachine && holder != *victim => {
+                holder
+            }
+            Procedure::Reset => self.any(UNTOUCHED, *victim),
+            Procedure::Recover => self.any(SERVERS, *victim),
+            Procedure::Demote | Procedure::RemoveMember => self.rng.usize(..SERVERS),
+            Procedure::Promote | Procedure::Restore | Procedure::RestoreNamespace => SERVERS,
+            Procedure::GiveUp => *victim,
+        };
+        let name = NAMES[subject];
+        let line = match procedure {
+            Procedure::MoveVolume | Procedure::CancelMove => {
+                format!("pintle volume move data-db-{pod} --to {name}")
+            }
+            Procedure::Retire => format!("confirm pintle node retire {name}"),
+            Procedure::GiveUp => format!("confirm pintle node retire {name} --timeout 20s"),
+            Procedure::Reset => "confirm pintle reset".to_owned(),
+            Procedure::Clone => "pintle reset --yes".to_owned(),
+            Procedure::Demote => format!("pintle node demote {name}"),
+            Procedure::Promote => format!("pintle node promote {name}"),
+            Procedure::Drain => {
+                format!("kubectl drain {name} --ignore-daemonsets --delete-emptydir-data")
+            }
+            Procedure::Recover => "confirm pintle member recover".to_owned(),
+            Procedure::Restore => "pintle snapshot save snapshot".to_owned(),
+            Procedure::RestoreNamespace => RESTORE_NAMESPACE.to_owned(),
+            Procedure::RemoveMember => {
+                let members = cluster::members(&self.cluster.nodes[self.desk])?;
+                let member =
+                    cluster::member(&members, subject).context("the server is no member")?;
+                format!("confirm pintle member remove {}", member["id"])
+            }
+        };
+        Ok(Task {
+            procedure,
+            subject,
+            holder,
+            is_pinned,
+            line,
+        })
+    }
+
+    /// What happens before the fault and the first command.
+    pub(super) fn prepare(&mut self, task: &Task) -> Result<()> {
+        if task.is_pinned {
+            workloads::pin(&mut self.client(), Some(NAMES[task.holder]))?;
+            self.expect_starts();
+        }
+        match task.procedure {
+            Procedure::Clone => {
+                let original = &self.cluster.nodes[task.subject];
+                self.copy = Some(copy::take(&self.cluster.lan, original)?);
+                thread::sleep(COPY_AGE);
+            }
+            Procedure::RestoreNamespace => {
+                self.require(self.desk, "pintle backup now")?;
+                let check = format!("{RESTORE_NAMESPACE} --dry-run | grep CronJob");
+                self.require(self.desk, &check)?;
+                let accident =
+                    "kubectl delete --ignore-not-found cronjob/dump job/migrate deployment/paused";
+                self.require(self.desk, accident)?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Repeats the first command in the right place, and takes the procedure's further steps.
+    pub(super) fn complete(&mut self, task: &Task) -> Result<()> {
+        let (desk, subject, line) = (self.desk, task.subject, &task.line);
+        let name = NAMES[subject];
+        let next = match task.procedure {
+            Procedure::CancelMove => return self.require(desk, &task.cancellation()),
+            Procedure::MoveVolume => return self.relocate(task),
+            Procedure::RestoreNamespace => return self.require(desk, line),
+            Procedure::Restore => return self.restore(line),
+            Procedure::Recover => return self.recover(subject),
+            Procedure::Clone => {
+                self.require(super::COPY, line)?;
+                self.copy = None;
+                return Ok(());
+            }
+            Procedure::RemoveMember => {
+                self.cluster.nodes[subject].stop(Signal::SIGKILL)?;
+                return faults::replace(&mut self.cluster, subject, desk);
+            }
+            Procedure::Reset if self.insist(subject, line)? => return self.join(subject),
+            Procedure::Reset => return Ok(()),
+            Procedure::GiveUp | Procedure::Retire => {
+                if task.procedure == Procedure::Retire {
+                    self.relocate(task)?;
+                }
+                self.require(subject, "confirm pintle reset")?;
+                return self.join(subject);
+            }
+            Procedure::Promote if self.cluster.etcd.is_some() => {
+                let (code, _) = self.close(self.open(desk, line)?, patiently())?;
+                ensure!(code == Some(1), "a role changed with an external etcd");
+                return Ok(());
+            }
+            Procedure::Demote => format!("pintle node promote {name}"),
+            Procedure::Promote => format!("pintle node demote {name}"),
+            Procedure::Drain => format!("kubectl uncordon {name}"),
+        };
+        self.require(desk, line)?;
+        self.require(desk, &next)
+    }
+
+    /// Completes a move or a retirement. The operator accepts the loss of what it has pinned, and then frees that.
+    fn relocate(&mut self, task: &Task) -> Result<()> {
+        let line = &task.line;
+        if task.is_pinned {
+            self.require(self.desk, &format!("ACCEPTED=/pinned-; {line} --force"))?;
+        } else {
+            self.require(self.desk, line)?;
+        }
+        self.expect_starts();
+        lock(self.observed).forget_losses();
+        workloads::pin(&mut self.client(), None)
+    }
+
+    /// Joins a machine that was reset, under its old name.
+    fn join(&mut self, at: usize) -> Result<()> {
+        self.cluster.nodes[at].stop(Signal::SIGKILL)?;
+        if self.cluster.etcd.is_none() {
+            faults::remove_member(&self.cluster, at, self.desk)?;
+        }
+        self.require(
+            self.desk,
+            &format!("kubectl delete node {} --ignore-not-found", NAMES[at]),
+        )?;
+        self.cluster.start(at, Some(self.desk))?;
+        cluster::wait_ready(&mut self.cluster.nodes[at])?;
+        self.cluster.nodes[at].import(&[self.image])
+    }
+
+    /// Goes back to a state from before a move, in which the volumes name a node that has their older copies.
+    fn restore(&mut self, save: &str) -> Result<()> {
+        let desk = self.desk;
+        match &self.cluster.etcd {
+            Some(etcd) => etcd.save()?,
+            None => self.require(desk, &format!("rm -f snapshot; {save}"))?,
+        }
+        let holder = self.holder(0)?;
+        let to = NAMES[self.any(UNTOUCHED, holder)];
+        self.require(desk, &format!("pintle volume move data-db-0 --to {to}"))?;
+        self.settle()?;
+        self.site.timeline.note("  restoring the cluster's state");
+        if let Some(etcd) = &mut self.cluster.etcd {
+            etcd.restore()?;
+            for at in 0..SERVERS {
+                self.cluster.nodes[at].stop(Signal::SIGTERM)?;
+                self.cluster.start(at, None)?;
+                cluster::wait_ready(&mut self.cluster.nodes[at])?;
+            }
+        } else {
+            self.stop_servers()?;
+            let snapshot = self.cluster.nodes[desk].machine.dir().join("snapshot");
+            faults::restore(&mut self.cluster, desk, &snapshot)?;
+        }
+        self.require(desk, "kubectl get events | grep -e --adopt")?;
+        CLAIMS_OF_DB_0.iter().try_for_each(|claim| {
+            self.require(
+                desk,
+                &format!("pintle volume move {claim} --to {to} --adopt"),
+            )
+        })
+    }
+
+    /// The other servers' stores are lost for good.
+    fn recover(&mut self, survivor: usize) -> Result<()> {
+        self.stop_servers()?;
+        self.require(survivor, "pintle member recover --yes")?;
+        faults::regroup(&mut self.cluster, survivor)
+    }
+
+    fn stop_servers(&mut self) -> Result<()> {
+        let mut servers = self.cluster.nodes[..SERVERS].iter_mut();
+        servers.try_for_each(|server| server.stop(Signal::SIGKILL))
+    }
+}
