@@ -35,7 +35,7 @@ pub(crate) async fn inspect(
     }
     let volumes = Store::new(data_dir).list()?.into_iter();
     let request = DepartureRequest {
-        member_id: Joined::stored_member(data_dir).unwrap_or(0),
+        member_id: Joined::stored_member(data_dir)?.unwrap_or(0),
         moved_volumes: volumes
             .filter(Entry::is_leftover)
             .map(|it| it.name)

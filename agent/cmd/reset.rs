@@ -4,8 +4,9 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use pintle_control_plane::joined::Joined;
+use pintle_proto::node::DepartingMember;
 use pintle_volumes::local::Store;
 
 use crate::config::{Role, Settings};
@@ -48,9 +49,15 @@ struct Outlook {
     has_other_servers: bool,
 }
 
+/// For messages: a placeholder if the member is unreadable, and `None` if the machine has none.
+fn member_id(data_dir: &Path) -> Option<String> {
+    let stored = Joined::stored_member(data_dir);
+    stored.map_or_else(|_| Some("ID".to_owned()), |id| id.map(|id| id.to_string()))
+}
+
 async fn look(data_dir: &Path, settings: &Settings) -> Outlook {
     let mut outlook = Outlook::default();
-    let id = Joined::stored_member(data_dir);
+    let id = member_id(data_dir);
     let inspected = departure::inspect(data_dir, settings)
         .await
         .and_then(|(departure, found)| {
@@ -87,15 +94,24 @@ async fn look(data_dir: &Path, settings: &Settings) -> Outlook {
     outlook
 }
 
-/// Returns whether the other servers have a quorum without this one; otherwise its member stays. If they have left or
-/// lost it since the prompt, only `--yes` is consent to go on. A prompt that `named_quorum` does not cover the cluster's end.
+/// If the other servers have left or lost their quorum since the prompt, only `--yes` is consent to go on. A prompt that
+/// `named_quorum` does not cover the cluster's end.
+fn check_consent(member: &DepartingMember, yes: bool, named_quorum: bool) -> Result<()> {
+    ensure!(yes || !member.is_last, "this has become the only server");
+    ensure!(
+        yes || named_quorum || !member.is_needed,
+        "the other servers would now lose their quorum"
+    );
+    Ok(())
+}
+
+/// Returns whether the other servers have a quorum without this one; otherwise its member stays.
 async fn leave(
     data_dir: &Path,
     settings: &Settings,
     yes: bool,
     named_quorum: bool,
 ) -> Result<bool> {
-    let accepts_loss = yes || named_quorum;
     let mut attempt = 1;
     loop {
         let (departure, found) = match departure::inspect(data_dir, settings).await {
@@ -105,17 +121,16 @@ async fn leave(
                 tokio::time::sleep(Duration::from_secs(2)).await;
                 continue;
             }
-            Err(error) if accepts_loss => {
+            Err(error) if yes || named_quorum => {
                 eprintln!("warning: no server with a quorum responds: {error:#}");
                 return Ok(false);
             }
             inspected => inspected?,
         };
+        if let Some(member) = &found.member {
+            check_consent(member, yes, named_quorum)?;
+        }
         match &found.member {
-            Some(member) if member.is_last && !yes => bail!("this has become the only server"),
-            Some(member) if member.is_needed && !accepts_loss => {
-                bail!("the other servers would now lose their quorum")
-            }
             Some(member) if member.is_needed => return Ok(false),
             Some(member) if !member.is_last => {}
             _ => return Ok(true),
@@ -130,7 +145,7 @@ async fn leave(
 }
 
 fn warn_of_lost_quorum(data_dir: &Path) {
-    let id = Joined::stored_member(data_dir).map_or("ID".to_owned(), |id| id.to_string());
+    let id = member_id(data_dir).unwrap_or_else(|| "ID".to_owned());
     eprintln!(
         "warning: the other servers have no quorum without this one, so it stays a member. The quorum returns when enough of those that are down are started; then run `pintle member remove {id}`. If they are lost, run `pintle member recover` on a remaining server"
     );
@@ -254,6 +269,28 @@ fn unstarted(data_dir: &Path) -> std::io::Result<Vec<PathBuf>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_prompt_covers_only_the_loss_that_it_named() {
+        let member = |is_last, is_needed| DepartingMember {
+            is_last,
+            is_needed,
+            ..DepartingMember::default()
+        };
+        let members = [
+            member(false, false),
+            member(false, true),
+            member(true, false),
+        ];
+        for (yes, named_quorum, expected) in [
+            (false, false, [true, false, false]),
+            (false, true, [true, true, false]),
+            (true, false, [true; 3]),
+        ] {
+            let goes_on = |member| check_consent(member, yes, named_quorum).is_ok();
+            assert_eq!(members.each_ref().map(goes_on), expected);
+        }
+    }
 
     #[test]
     fn what_a_join_left_is_told_from_folders_of_others() {

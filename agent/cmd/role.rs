@@ -279,7 +279,7 @@ pub(crate) async fn check_demotion(
     is_running: bool,
 ) -> Result<(Departure, DepartureResponse)> {
     ensure!(
-        Joined::stored_member(data_dir).is_some(),
+        Joined::stored_member(data_dir)?.is_some(),
         "this machine has no member of the built-in store"
     );
     let inspected = departure::inspect(data_dir, settings).await;
@@ -302,7 +302,7 @@ pub(crate) async fn check_demotion(
 pub(crate) async fn demote(data_dir: &Path, settings: &Settings, is_running: bool) -> Result<()> {
     let (departure, found) = check_demotion(data_dir, settings, is_running).await?;
     let mut record = Record {
-        leaving: Joined::stored_member(data_dir),
+        leaving: Joined::stored_member(data_dir)?,
         membership: None,
         trial: Record::load(data_dir)?.and_then(|record| record.trial),
     };
@@ -321,7 +321,7 @@ pub(crate) async fn settle<L>(
         return Ok(());
     };
     let is_server = Joined::is_server(data_dir);
-    if record.leaving.is_none() || (is_server && record.leaving != Joined::stored_member(data_dir))
+    if record.leaving.is_none() || (is_server && record.leaving != Joined::stored_member(data_dir)?)
     {
         if is_server {
             erase::remove(&data_dir.join("agent/cluster.json"))?;
@@ -346,8 +346,13 @@ pub(crate) async fn settle<L>(
     settings.node_ip = settings.fixed_node_ip();
     settings.role = Role::Agent;
     settings.save()?;
-    // A worker must not keep the cluster's keys and Secrets.
-    if !settings.kubeconfig.is_dir()
+    // A worker must not keep the cluster's keys and Secrets. A server that never started may not have written the file.
+    let modified = |path: &Path| path.metadata().and_then(|file| file.modified()).ok();
+    let joined = modified(&data_dir.join("control-plane/joined.json"));
+    let is_users = record.trial.is_some()
+        && joined.is_none_or(|joined| modified(&settings.kubeconfig) < Some(joined));
+    if !is_users
+        && !settings.kubeconfig.is_dir()
         && let Err(error) = erase::remove(&settings.kubeconfig)
     {
         eprintln!("warning: {error:#}");

@@ -113,11 +113,23 @@ impl Joined {
     }
 
     /// The member whose state the data directory holds, read without opening the store.
-    pub fn stored_member(data_dir: &Path) -> Option<u64> {
-        let Ok(json) = std::fs::read(data_dir.join(STATE).join("identity.json")) else {
-            return Some(Self::load(data_dir).ok()??.member_id);
-        };
-        serde_json::from_slice::<serde_json::Value>(&json).ok()?["nodeId"].as_u64()
+    pub fn stored_member(data_dir: &Path) -> Result<Option<u64>, JoinedError> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        struct Identity {
+            node_id: u64,
+        }
+        let path = data_dir.join(STATE).join("identity.json");
+        match std::fs::read(&path) {
+            Ok(json) => match serde_json::from_slice::<Identity>(&json) {
+                Ok(identity) => Ok(Some(identity.node_id)),
+                Err(source) => Err(JoinedError::Damaged { path, source }),
+            },
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                Ok(Self::load(data_dir)?.map(|joined| joined.member_id))
+            }
+            Err(source) => Err(JoinedError::Access { path, source }),
+        }
     }
 
     /// The cluster that answered at `joined_at`.
@@ -270,6 +282,20 @@ mod tests {
         assert!(!dir.path().join(UNFINISHED).exists());
         let ca = std::fs::read(dir.path().join("control-plane/pki/ca.pem")).unwrap();
         assert_eq!(ca, b"ca");
+    }
+
+    #[test]
+    fn an_unreadable_member_is_not_an_absent_one() {
+        for name in [FILE, "identity.json"] {
+            let dir = tempfile::tempdir().unwrap();
+            assert_eq!(Joined::stored_member(dir.path()).unwrap(), None);
+            let joined = Joined::of("192.0.2.1:6443", &answer()).unwrap();
+            joined.keep(&answer(), dir.path()).unwrap();
+            assert_eq!(Joined::stored_member(dir.path()).unwrap(), Some(7));
+            std::fs::write(dir.path().join(STATE).join(name), "{}").unwrap();
+            let error = Joined::stored_member(dir.path()).unwrap_err();
+            assert!(matches!(error, JoinedError::Damaged { .. }), "{error}");
+        }
     }
 
     #[test]

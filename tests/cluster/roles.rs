@@ -363,11 +363,15 @@ fn a_promotion_that_cannot_work_leaves_a_worker() {
     }
     // As with a wrong MTU, a connection opens and carries nothing.
     firewall(&worker, "tcp dport 2380 meta length > 100 drop");
+    let kubeconfig = worker.path("data/admin.kubeconfig");
+    fs::write(&kubeconfig, "the operator's own").unwrap();
     fails("is a worker again: the leader sent nothing to its Raft port 2380");
     firewall(&worker, "accept");
-    fs::create_dir(worker.path("data/admin.kubeconfig")).unwrap();
+    assert_eq!(fs::read(&kubeconfig).unwrap(), b"the operator's own");
+    fs::remove_file(&kubeconfig).unwrap();
+    fs::create_dir(&kubeconfig).unwrap();
     fails("is a worker again: --kubeconfig");
-    fs::remove_dir(worker.path("data/admin.kubeconfig")).unwrap();
+    fs::remove_dir(&kubeconfig).unwrap();
 
     ok(&server, "node promote worker");
     assert!(vote(&server, 2));

@@ -101,7 +101,7 @@ pub(super) async fn run(instance: &Instance, own: &Settings, args: &Retire) -> R
         "node {name} has become Ready; run the command again to move its pods and volumes"
     );
     // A server that was removed earlier still has the label, and the cluster's keys.
-    let is_removed = left.has_role_label && Joined::stored_member(&instance.data_dir).is_some();
+    let is_removed = left.has_role_label && Joined::stored_member(&instance.data_dir)?.is_some();
     if left.is_ready && (left.member_id != 0 || is_removed) {
         roles::change(instance, target, &Request::Demote, Role::Agent).await?;
         say(&format!("node {name} is no longer a server"));

@@ -113,6 +113,17 @@ impl Backups {
 
     /// The line of `pintle status`.
     pub fn status(&self) -> Check {
+        let is_damaged = |id: &u64| {
+            let stored = self.store.get(key(*id).as_bytes()).ok().flatten();
+            stored.is_some_and(|stored| matches!(decode(&stored.value), Ok(None)))
+        };
+        // The schedule goes on without that record, which costs at most one backup too many.
+        let mut ids = self.store.members().into_iter().map(|member| member.id);
+        if let Some(id) = ids.find(is_damaged) {
+            let detail = format!("the backup status of member {id} is unreadable");
+            let hint = "start that server, which writes it again".to_owned();
+            return plan::check(Health::Degraded, detail, hint);
+        }
         match self.plan() {
             Ok(plan) => plan.check(Timestamp::now()),
             Err(error) => plan::check(
@@ -432,7 +443,12 @@ impl History {
     pub fn of(repository: &Repository, backup: &Backup) -> Result<Self, BackupError> {
         let mut records = Vec::new();
         for json in repository.scan(backup, RECORDS)? {
-            records.extend(decode(&json)?);
+            records.push(decode(&json)?.ok_or_else(|| {
+                BackupError::corrupt(
+                    &repository.location(backup),
+                    "its backup status is unreadable",
+                )
+            })?);
         }
         let successes = records.iter().filter_map(|it| it.success.as_ref());
         Ok(Self {

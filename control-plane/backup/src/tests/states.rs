@@ -4,6 +4,24 @@ use super::*;
 use crate::Ledger;
 
 #[test]
+fn an_unreadable_status_is_not_an_absent_one() {
+    let fixture = Fixture::new(1);
+    let key = format!("/pintle/backup/{}", fixture.store.member_id());
+    let damage = fixture.store.txn(pintle_store::Txn {
+        success: vec![pintle_store::Op::put(key, "[]1")],
+        ..Default::default()
+    });
+    fixture.runtime.block_on(damage).unwrap();
+    let backups = crate::Backups::new(fixture.config.clone(), fixture.store.clone(), "a").unwrap();
+    assert!(backups.status().detail.ends_with("is unreadable"));
+    let backup = fixture.save(1).unwrap();
+    super::fails(
+        crate::History::of(&fixture.open(), &backup),
+        "is unreadable",
+    );
+}
+
+#[test]
 fn a_kept_state_is_read_again_and_its_damage_is_reported_once() {
     let mut it = Fixture::new(10_000);
     it.config.keep = 9;
