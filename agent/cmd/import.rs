@@ -1,11 +1,13 @@
 //! `pintle import`: the flags of `pintle-import`, and its terminal.
 
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
+use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::builder::NonEmptyStringValueParser;
+use nix::sys::memfd::{MFdFlags, memfd_create};
 use pintle_explain::text;
 use pintle_import::{
     Access, Check, Choices, Console, ImportError, Mode, Source, Transfer, Verdict,
@@ -15,16 +17,19 @@ use pintle_util::sort::CollectTree as _;
 use crate::explain::{local_kubeconfig, user_kubeconfigs};
 use crate::flags::{Instance, Output};
 
+/// The limit of one file of manifests, as in docs/limits.md.
+const MAX_BYTES: u64 = 32 << 20;
+
 /// Move workloads and their data from another cluster, such as k3s
 ///
-/// With --check, only reads a cluster or a directory of manifests, and lists what moves, what is
+/// With --check, only reads a cluster or manifests, and lists what moves, what is
 /// translated, what Pintle replaces and what blocks. Otherwise lists what it will change in the old
 /// cluster, asks, copies the volumes, stops the workloads there and starts them here. Repeat the
 /// command to resume it. It deletes no data, and needs root only for an export.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     pintle import --check --from k3s.yaml --out pintle/\n  \
-    pintle import --check --from ./clusters/home --k3s /etc/rancher/k3s\n  \
+    kubectl kustomize clusters/home | pintle import --check --from - --k3s /etc/rancher/k3s\n  \
     pintle import --from k3s.yaml -n shop --state shop\n  \
     pintle import --from /etc/rancher/k3s/k3s.yaml -A --export\n  \
     pintle import --undo --state shop\n\n\
@@ -34,7 +39,7 @@ pub(crate) struct Import {
     /// Only read and judge; needs no Pintle cluster
     #[arg(long, requires = "from", conflicts_with_all = ["export", "undo", "dry_run", "state", "kubeconfig", "context", "node", "yes", "copy_image", "copy_program", "timeout"])]
     check: bool,
-    /// Kubeconfig of the old cluster or, with --check, a directory of manifests
+    /// Kubeconfig of the old cluster or, with --check, manifests: a file, a directory, or - for standard input
     #[arg(long, value_name = "PATH")]
     from: Option<PathBuf>,
     /// Context of that kubeconfig [default: its current context]
@@ -59,7 +64,7 @@ pub(crate) struct Import {
     #[arg(long, value_name = "OBJECT")]
     skip: Vec<String>,
     /// Directory of k3s's config.yaml and registries.yaml [default: that of a --from named k3s.yaml]
-    #[arg(long, value_name = "DIR", requires = "check")]
+    #[arg(long, value_name = "DIR", conflicts_with = "undo")]
     k3s: Option<PathBuf>,
     /// Write the settings and the translated objects to this directory
     #[arg(long, value_name = "DIR", requires = "check")]
@@ -126,21 +131,56 @@ impl Console for Terminal {
     }
 }
 
-async fn check(args: Import, from: Access, choices: Choices) -> Result<i32> {
-    let path = args.from.unwrap_or_default();
-    let beside = path.parent().filter(|it| {
-        path.ends_with("k3s.yaml")
-            && ["config.yaml", "config.yaml.d", "registries.yaml"]
-                .iter()
-                .any(|name| it.join(name).exists())
+fn k3s_directory(args: &Import) -> Option<PathBuf> {
+    let path = args.from.as_ref().filter(|path| path.ends_with("k3s.yaml"));
+    let beside = path.and_then(|path| path.parent()).filter(|directory| {
+        ["config.yaml", "config.yaml.d", "registries.yaml"]
+            .iter()
+            .any(|name| directory.join(name).exists())
     });
-    let k3s = args
-        .k3s
-        .or_else(|| beside.map(|it| Path::new(".").join(it)));
-    let source = if path.is_dir() {
-        Source::Directory(path)
+    args.k3s
+        .clone()
+        .or_else(|| beside.map(|directory| Path::new(".").join(directory)))
+}
+
+fn read_limited(path: &Path) -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let read = if path == Path::new("-") {
+        std::io::stdin().take(MAX_BYTES + 1).read_to_end(&mut bytes)
     } else {
-        Source::Cluster(from)
+        std::fs::File::open(path).and_then(|file| file.take(MAX_BYTES + 1).read_to_end(&mut bytes))
+    };
+    let count = read.with_context(|| format!("failed to read {}", path.display()))?;
+    ensure!(
+        count as u64 <= MAX_BYTES,
+        "invalid --from: expected at most 32 MiB; split it into the files of a directory"
+    );
+    Ok(bytes)
+}
+
+async fn check(
+    args: Import,
+    mut from: Access,
+    k3s: Option<PathBuf>,
+    choices: Choices,
+) -> Result<i32> {
+    let path = args.from.unwrap_or_default();
+    let bytes = (!path.is_dir()).then(|| read_limited(&path)).transpose()?;
+    // A pipe can be read only once, so the client gets a copy in memory.
+    let mut copy = std::fs::File::from(memfd_create("kubeconfig", MFdFlags::MFD_CLOEXEC)?);
+    let source = match bytes {
+        Some(bytes) if pintle_import::is_kubeconfig(&bytes) => {
+            if path == Path::new("-") || !path.is_file() {
+                copy.write_all(&bytes)?;
+                from.kubeconfigs = vec![format!("/proc/self/fd/{}", copy.as_raw_fd()).into()];
+            }
+            Source::Cluster(from)
+        }
+        _ if from.context.is_some() => {
+            anyhow::bail!("invalid --from: expected a kubeconfig, because of --from-context")
+        }
+        Some(bytes) => Source::Rendered(path, bytes),
+        None => Source::Directory(path),
     };
     let report = Box::pin(
         Check {
@@ -148,6 +188,7 @@ async fn check(args: Import, from: Access, choices: Choices) -> Result<i32> {
             k3s,
             out: args.out,
             choices,
+            check_settings: crate::config::check::portable,
         }
         .run(),
     )
@@ -179,9 +220,10 @@ pub(crate) async fn run(instance: &Instance, args: Import) -> Result<i32> {
         .map(std::path::absolute)
         .transpose()
         .context("invalid --from")?;
-    if let Some(path) = path.as_ref().filter(|it| !it.exists()) {
+    let is_stdin = args.from.as_deref() == Some(Path::new("-"));
+    if let Some(path) = path.as_ref().filter(|it| !is_stdin && !it.exists()) {
         anyhow::bail!(
-            "invalid --from: expected a kubeconfig or a directory of manifests, but {} does not exist",
+            "invalid --from: expected a kubeconfig or manifests, but {} does not exist",
             path.display()
         );
     }
@@ -189,12 +231,13 @@ pub(crate) async fn run(instance: &Instance, args: Import) -> Result<i32> {
         kubeconfigs: vec![it],
         context: args.from_context.clone(),
     });
+    let k3s = k3s_directory(&args);
     if args.check {
-        return Box::pin(check(args, from.unwrap_or_default(), choices)).await;
+        return Box::pin(check(args, from.unwrap_or_default(), k3s, choices)).await;
     }
     ensure!(
-        !args.from.as_ref().is_some_and(|it| it.is_dir()),
-        "invalid --from: expected a kubeconfig; only --check reads a directory"
+        !is_stdin && !args.from.as_ref().is_some_and(|it| it.is_dir()),
+        "invalid --from: expected a kubeconfig file; only --check reads manifests or standard input"
     );
     let mut kubeconfigs = Ok(user_kubeconfigs(
         args.kubeconfig,
@@ -223,6 +266,8 @@ pub(crate) async fn run(instance: &Instance, args: Import) -> Result<i32> {
         has_scope: args.all_namespaces || !args.namespace.is_empty(),
         choices,
         image: args.copy_image,
+        k3s,
+        check_settings: crate::config::check::portable,
         program: args.copy_program,
         timeout: args.timeout,
         console: &Terminal { yes: args.yes },

@@ -44,6 +44,7 @@ mod full_disk;
 mod gangs;
 mod host_dns;
 mod image_sharing;
+mod import;
 mod install;
 mod interfaces;
 mod joining;

@@ -204,7 +204,15 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     (
         "pintle-import",
-        &["pintle-explain", "pintle-transfer", "pintle-kube-types"],
+        &[
+            "pintle-explain",
+            "pintle-transfer",
+            "pintle-api",
+            "pintle-apiserver",
+            "pintle-scheduler",
+            "pintle-kube-types",
+            "pintle-kube-codec",
+        ],
     ),
     ("pintle-ui", &["pintle-http", "pintle-explain"]),
     ("pintle-host", &[]),

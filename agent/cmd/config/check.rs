@@ -45,6 +45,22 @@ pub(crate) fn before_join(
     Settings::of_member(instance, agent, file, &membership)
 }
 
+/// The checks of a config file that do not depend on its machine, for `pintle import`.
+pub(crate) fn portable(
+    settings: &serde_json::Map<String, serde_json::Value>,
+) -> Result<(), String> {
+    let text = serde_json::Value::from(settings.clone()).to_string();
+    let mut file: ConfigFile = pintle_yaml::from_str(&text).map_err(|error| error.to_string())?;
+    // Their files are on that machine.
+    file.registries.clear();
+    let parts = file.resources().and(file.images());
+    parts.map_err(|error| error.to_string())?;
+    let name = file.node_name.as_deref().and_then(name_error);
+    let mut labels = file.node_labels.iter();
+    name.or_else(|| labels.find_map(|(key, value)| label_error(key, value)))
+        .map_or(Ok(()), Err)
+}
+
 impl Settings {
     /// Refuses a kernel that cannot run a node with these settings.
     pub(crate) fn check_host(&self) -> Result<Host, PreflightError> {

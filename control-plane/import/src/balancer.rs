@@ -7,7 +7,8 @@ use pintle_kube_types::lookup::{at, entries, items, text};
 use pintle_kube_types::{Object, cidr};
 use serde_json::{Value, json};
 
-use crate::object::{self, all, find, kind, name, pruned, selects, subject, unknown_field};
+use crate::inventory::Inventory;
+use crate::object::{self, kind, name, pruned, selects, subject, unknown_field};
 use crate::report::{Outcome, Sheet, append};
 
 pub(crate) const POOLS: &str = "loadBalancerPools";
@@ -73,13 +74,86 @@ pub(crate) fn pool_networks(pools: &Value) -> Vec<IpNet> {
         .collect()
 }
 
-fn add_pool(source: &Object, sheet: &mut Sheet) {
-    let (subject, pool) = (subject(source), pool(source));
+/// The pools of kube-vip's cloud provider: `cidr-` or `range-`, and a namespace or `global`.
+fn kube_vip(map: &Object, sheet: &mut Sheet) {
+    let data = at(map, "/data");
+    for (key, value) in entries(data) {
+        let subject = format!("{}/{key}", subject(map));
+        match key.split_once('-') {
+            Some(("cidr" | "range", scope)) => {
+                let skips_ends = data["skip-end-ips-in-cidr"] == "true";
+                let entry = |word: &str| match word.trim() {
+                    cidr if cidr.contains('/') => cilium_block(&json!({"cidr": cidr}), !skips_ends),
+                    range => normalized(range),
+                };
+                let addresses: Vec<_> = text(value).split(',').map(entry).collect();
+                let namespaces = Vec::from_iter((scope != "global").then_some(scope));
+                // kube-vip allocates no address that ends in .0 or .255.
+                let pool = json!({"name": key, "addresses": addresses, "namespaces": namespaces, "avoidBuggyIPs": true});
+                add_pool(&subject, pruned(pool), sheet);
+            }
+            _ if key == "skip-end-ips-in-cidr" => {}
+            Some(("search" | "interface", _)) => {
+                sheet.add(
+                    Outcome::Note,
+                    &subject,
+                    "Pintle chooses the order of addresses and their interface itself",
+                );
+            }
+            _ => sheet.block(&subject, "it is not translated, and is left out"),
+        }
+    }
+}
+
+/// The ConfigMap of MetalLB before 0.13.
+pub(crate) fn metallb_map(map: &Object, sheet: &mut Sheet) {
+    let documents = pintle_yaml::documents(
+        text(at(map, "/data/config")),
+        pintle_yaml::Dialect::Manifest,
+    );
+    let Ok(documents) = documents else {
+        return sheet.block(
+            &subject(map),
+            "its `config` is invalid YAML, so its pools are left out",
+        );
+    };
+    for (key, pools) in documents.iter().flat_map(entries) {
+        let subject = format!("{}/{key}", subject(map));
+        if key != "address-pools" {
+            sheet.block(
+                &subject,
+                "it is not translated, and is left out; create a BGPNeighbor",
+            );
+            continue;
+        }
+        for old in items(pools) {
+            let subject = format!("{subject}/{}", text(&old["name"]));
+            let known = [
+                "name",
+                "protocol",
+                "addresses",
+                "auto-assign",
+                "avoid-buggy-ips",
+            ];
+            if let Some(field) = unknown_field(old, &known) {
+                sheet.block(&subject, format!("its `{field}` is left out"));
+            }
+            let addresses: Vec<_> = items(&old["addresses"])
+                .iter()
+                .map(|entry| normalized(text(entry)))
+                .collect();
+            let pool = json!({"name": old["name"], "addresses": addresses, "autoAssign": old["auto-assign"], "avoidBuggyIPs": old["avoid-buggy-ips"]});
+            add_pool(&subject, pruned(pool), sheet);
+        }
+    }
+}
+
+fn add_pool(subject: &str, pool: Value, sheet: &mut Sheet) {
     let addresses = items(&pool["addresses"]);
     if addresses.is_empty() || addresses.iter().any(|it| networks(text(it)).is_none()) {
         return sheet.add(
             Outcome::NotJudged,
-            &subject,
+            subject,
             "its addresses are missing, invalid or variables",
         );
     }
@@ -91,12 +165,12 @@ fn add_pool(source: &Object, sheet: &mut Sheet) {
             .any(|a| others.iter().any(|b| cidr::overlaps(*a, *b)));
     if clashes && !items(&known).contains(&pool) {
         return sheet.block(
-            &subject,
+            subject,
             "another pool has its name or addresses, so it is left out",
         );
     }
     append(&mut sheet.cluster, &[POOLS], pool);
-    sheet.translated(&subject, format!("into the setting `{POOLS}`"));
+    sheet.translated(subject, format!("into the setting `{POOLS}`"));
 }
 
 /// Adds a BGPNeighbor, or says why the peer has none.
@@ -130,19 +204,19 @@ fn neighbor(source: &Object, name: &str, spec: Value, has_password: bool, sheet:
     sheet.translated(&subject, format!("into BGPNeighbor {name}"));
 }
 
-fn metallb_rule(advertisement: &Object, objects: &[Object], sheet: &mut Sheet) -> Option<Value> {
+fn metallb_rule(advertisement: &Object, objects: &Inventory, sheet: &mut Sheet) -> Option<Value> {
     let spec = at(advertisement, "/spec");
     let (names, selectors) = (
         items(&spec["ipAddressPools"]),
         items(&spec["ipAddressPoolSelectors"]),
     );
-    let pools = all(objects, ("metallb.io", "IPAddressPool")).filter(|it| {
+    let pools = objects.all(("metallb.io", "IPAddressPool")).filter(|it| {
         names.iter().any(|named| named == name(it))
             || selectors
                 .iter()
                 .any(|selector| selects(selector, at(it, "/metadata/labels")))
     });
-    let cidrs: Vec<String> = pool_networks(&pools.map(pool).collect())
+    let cidrs: Vec<String> = pool_networks(&pools.map(|source| pool(source)).collect())
         .iter()
         .map(IpNet::to_string)
         .collect();
@@ -177,7 +251,7 @@ fn metallb_rule(advertisement: &Object, objects: &[Object], sheet: &mut Sheet) -
     })
 }
 
-fn metallb_peer(peer: &Object, objects: &[Object], sheet: &mut Sheet) {
+fn metallb_peer(peer: &Object, objects: &Inventory, sheet: &mut Sheet) {
     let spec = at(peer, "/spec");
     let known = [
         "myASN",
@@ -209,10 +283,12 @@ fn metallb_peer(peer: &Object, objects: &[Object], sheet: &mut Sheet) {
             "a BGPNeighbor has one node selector, so the peer is left out",
         );
     }
-    let advertisements = all(objects, ("metallb.io", "BGPAdvertisement")).filter(|it| {
-        let peers = items(at(it, "/spec/peers"));
-        peers.is_empty() || peers.iter().any(|it| it == name(peer))
-    });
+    let advertisements = objects
+        .all(("metallb.io", "BGPAdvertisement"))
+        .filter(|it| {
+            let peers = items(at(it, "/spec/peers"));
+            peers.is_empty() || peers.iter().any(|it| it == name(peer))
+        });
     let rules: Vec<_> = advertisements
         .filter_map(|it| metallb_rule(it, objects, sheet))
         .collect();
@@ -237,9 +313,9 @@ fn is_broad(selector: &Value) -> bool {
             .all(|it| it["operator"] == "NotIn")
 }
 
-fn cilium_rules(config: &Value, objects: &[Object], sheet: &mut Sheet) -> Vec<Value> {
+fn cilium_rules(config: &Value, objects: &Inventory, sheet: &mut Sheet) -> Vec<Value> {
     let mut rules = Vec::new();
-    for source in all(objects, ("cilium.io", "CiliumBGPAdvertisement")) {
+    for source in objects.all(("cilium.io", "CiliumBGPAdvertisement")) {
         let mut families = items(&config["families"]).iter();
         if !families.any(|it| selects(&it["advertisements"], at(source, "/metadata/labels"))) {
             continue;
@@ -270,7 +346,7 @@ fn cilium_rules(config: &Value, objects: &[Object], sheet: &mut Sheet) -> Vec<Va
     rules
 }
 
-fn cilium_peers(source: &Object, objects: &[Object], sheet: &mut Sheet) {
+fn cilium_peers(source: &Object, objects: &Inventory, sheet: &mut Sheet) {
     let spec = at(source, "/spec");
     for router in items(&spec["bgpInstances"])
         .iter()
@@ -280,8 +356,7 @@ fn cilium_peers(source: &Object, objects: &[Object], sheet: &mut Sheet) {
             .iter()
             .chain(items(&router["neighbors"]))
         {
-            let config = find(
-                objects,
+            let config = objects.find(
                 ("cilium.io", "CiliumBGPPeerConfig"),
                 "",
                 text(&peer["peerConfigRef"]["name"]),
@@ -317,9 +392,12 @@ fn cilium_peers(source: &Object, objects: &[Object], sheet: &mut Sheet) {
     }
 }
 
-pub(crate) fn translate(source: &Object, objects: &[Object], sheet: &mut Sheet) {
+pub(crate) fn translate(source: &Object, objects: &Inventory, sheet: &mut Sheet) {
     match kind(source).1 {
-        "IPAddressPool" | "CiliumLoadBalancerIPPool" => add_pool(source, sheet),
+        "IPAddressPool" | "CiliumLoadBalancerIPPool" => {
+            add_pool(&subject(source), pool(source), sheet);
+        }
+        "ConfigMap" => kube_vip(source, sheet),
         "BGPPeer" => metallb_peer(source, objects, sheet),
         "CiliumBGPClusterConfig" | "CiliumBGPPeeringPolicy" => cilium_peers(source, objects, sheet),
         "L2Advertisement" | "CiliumL2AnnouncementPolicy" => {

@@ -10,14 +10,15 @@ use pintle_kube_types::patch::merge::merge_patch;
 use pintle_util::atomic::{self, Durability};
 use serde_json::{Value, json};
 
-use crate::assess::Assessment;
+use crate::admission;
+use crate::assess::{Assessment, CheckSettings, Inputs};
 use crate::balancer::POOLS;
 use crate::choices::Choices;
 use crate::cluster::{Access, Cluster, OLD};
 use crate::error::{ImportError, Result};
-use crate::k3s::Files;
+use crate::inventory::Inventory;
 use crate::manifests::{self, Manifests};
-use crate::object::{self, NODE, all, name, namespace};
+use crate::object::{self, NAMESPACE};
 use crate::report::{Outcome, Report, Sheet};
 
 /// The first line of each file, by which a later run knows that it may replace it.
@@ -29,6 +30,8 @@ pub enum Source {
     Cluster(Access),
     /// A directory of manifests.
     Directory(PathBuf),
+    /// Rendered manifests, and the name of their file.
+    Rendered(PathBuf, Vec<u8>),
 }
 
 /// A check, which changes no cluster.
@@ -41,14 +44,18 @@ pub struct Check {
     pub out: Option<PathBuf>,
     /// The owner's decisions.
     pub choices: Choices,
+    /// Judges the translated settings.
+    pub check_settings: CheckSettings,
 }
 
 /// Fails on a chosen namespace that has no objects.
-pub(crate) fn require_namespaces(objects: &[Object], choices: &Choices, place: &str) -> Result<()> {
+pub(crate) fn require_namespaces(
+    objects: &Inventory,
+    choices: &Choices,
+    place: &str,
+) -> Result<()> {
     let has = |wanted: &str| {
-        objects
-            .iter()
-            .any(|it| namespace(it) == wanted || (it.kind() == "Namespace" && name(it) == wanted))
+        objects.within(wanted).next().is_some() || objects.find(NAMESPACE, "", wanted).is_some()
     };
     match choices.namespaces.iter().find(|it| !has(it)) {
         Some(missing) => Err(ImportError::NoNamespace {
@@ -62,45 +69,53 @@ pub(crate) fn require_namespaces(objects: &[Object], choices: &Choices, place: &
 impl Check {
     /// Judges the source and writes the files.
     pub async fn run(&self) -> Result<Report> {
-        let Manifests { objects, open } = match &self.source {
-            Source::Directory(root) => Manifests::read(root)?,
+        let from_files = |manifests: Manifests| (manifests.objects, manifests.open, None);
+        let (objects, open, cluster) = match &self.source {
+            Source::Directory(root) => from_files(Manifests::read(root)?),
+            Source::Rendered(path, bytes) => {
+                // `helm template` leaves the namespace out.
+                let namespaces = &self.choices.namespaces;
+                let only = namespaces.first().filter(|_| namespaces.len() == 1);
+                from_files(Manifests::rendered(
+                    path,
+                    bytes,
+                    only.map_or("", String::as_str),
+                )?)
+            }
             Source::Cluster(access) => {
                 let cluster = Cluster::connect(access, OLD).await?;
                 let (objects, failures) = cluster.read(&self.choices).await?;
                 let open = failures
                     .into_iter()
                     .map(|(what, error)| (what, error.to_string()));
-                Manifests {
-                    objects,
-                    open: open.collect(),
-                }
+                (objects, open.collect(), Some(cluster))
             }
         };
+        let objects = Inventory::new(objects);
         require_namespaces(&objects, &self.choices, "--from")?;
-        let mut files = all(&objects, NODE).find_map(Files::of_node);
-        let mut has_config = true;
-        if let Some(directory) = &self.k3s {
-            let (read, files) = (manifests::k3s(directory)?, files.get_or_insert_default());
-            has_config = !read.config.is_empty();
-            files.merge(&Value::Object(read.config));
-            files.registries = read.registries;
+        let files = self.k3s.as_deref().map(manifests::k3s).transpose()?;
+        let inputs = Inputs {
+            choices: &self.choices,
+            k3s: files.as_ref(),
+            nodes: None,
+            id: "",
+            has_begun: false,
+            is_unrendered: matches!(self.source, Source::Directory(_)) && !open.is_empty(),
+            check_settings: self.check_settings,
+        };
+        let mut assessment = Assessment::new(&objects, &inputs);
+        if let Some(old) = &cluster {
+            Box::pin(admission::check(old, &mut assessment)).await?;
+            assessment.note_events();
         }
-        let mut assessment = Assessment::new(&objects, &self.choices, files.as_ref(), None);
         for (what, reason) in open {
             assessment.sheet.add(Outcome::NotJudged, &what, reason);
         }
-        if !has_config {
+        if files.is_some_and(|files| files.config.is_empty()) {
             let detail = "the directory of --k3s has no settings, so k3s's defaults are assumed";
             assessment.sheet.add(Outcome::Note, "config.yaml", detail);
         }
         assessment.note_unused_choices();
-        if files.is_some() && self.k3s.is_none() {
-            assessment.sheet.add(
-                Outcome::Note,
-                "registries.yaml",
-                "it was not read; name its directory with --k3s",
-            );
-        }
         if let Some(out) = &self.out {
             write(out, &assessment.sheet)?;
         }

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use crate::choices::Choices;
 use crate::error::{ImportError, Result};
+use crate::inventory::Inventory;
 use crate::object::{self, group_of, name, namespace, subject};
 
 pub(crate) const OLD: &str = "the old cluster";
@@ -173,6 +174,11 @@ impl Cluster {
         listed.map_err(|it| self.failed(&format!("list {}", resource.plural), it))
     }
 
+    /// The same in all namespaces, with their types.
+    pub(crate) async fn inventory(&self, api_version: &str, kind: &str) -> Result<Inventory> {
+        Ok(Inventory::new(self.list(api_version, kind, "").await?))
+    }
+
     /// Every stored object but Events and the Secrets of other namespaces, and what could not be read.
     pub(crate) async fn read(
         &self,
@@ -187,6 +193,8 @@ impl Cluster {
         let (first, rest): (Vec<_>, Vec<_>) = resources
             .into_iter()
             .partition(|it| matches!(&*it.kind, "CustomResourceDefinition" | "APIService"));
+        // The number of objects up to the last CRD.
+        let mut defining = 0;
         for mut resource in first.into_iter().chain(rest) {
             // An extension server has its own store, or computes its objects.
             if (resource.kind == "Event" && !object::is_custom(&resource.group))
@@ -195,12 +203,10 @@ impl Cluster {
                 continue;
             }
             // The stored version needs no conversion webhook, in either cluster.
-            let definition = object::find(
-                &objects,
-                object::DEFINITION,
-                "",
-                &format!("{}.{}", resource.plural, resource.group),
-            );
+            let defined = format!("{}.{}", resource.plural, resource.group);
+            let definition = objects[..defining]
+                .iter()
+                .find(|object| object::key(object) == (object::DEFINITION, "", &defined));
             let mut versions = definition
                 .iter()
                 .flat_map(|it| items(at(it, "/spec/versions")));
@@ -220,6 +226,9 @@ impl Cluster {
                         error,
                     )),
                 }
+            }
+            if resource.kind == "CustomResourceDefinition" {
+                defining = objects.len();
             }
             if resource.kind == "APIService" {
                 let remote = objects
@@ -266,12 +275,13 @@ impl Cluster {
         }
     }
 
+    /// Returns the response and its warnings.
     async fn send(
         &self,
         method: &Method,
         path: &ApiPath,
         body: &Value,
-    ) -> Result<Object, ApiError> {
+    ) -> Result<(Object, String), ApiError> {
         let type_ = if method == Method::PATCH {
             "application/merge-patch+json"
         } else {
@@ -289,19 +299,22 @@ impl Cluster {
             .map_err(|it| self.unreachable(&it))?;
         let exchange = async {
             let response = self.client.transport().send(request).await?;
+            let warnings = response.headers().get_all("warning").iter();
+            let warnings: String = warnings.filter_map(|header| header.to_str().ok()).collect();
             Ok::<_, kube_client::Error>((
                 response.status(),
+                warnings,
                 response.into_body().collect_bytes().await?,
             ))
         };
         let exchanged = tokio::time::timeout(REQUEST_TIMEOUT, Box::pin(exchange))
             .await
             .map_err(|it| self.unreachable(&it))?;
-        let (status, body) = exchanged.map_err(|it| self.unreachable(&it))?;
+        let (status, warnings, body) = exchanged.map_err(|it| self.unreachable(&it))?;
         if !status.is_success() {
             return Err(ApiError::from_response(status.as_u16(), &body));
         }
-        Ok(Object::from_slice(&body).unwrap_or_default())
+        Ok((Object::from_slice(&body).unwrap_or_default(), warnings))
     }
 
     /// Every write may be repeated.
@@ -321,6 +334,7 @@ impl Cluster {
                 }
                 other => {
                     return other
+                        .map(|(object, _)| object)
                         .map_err(|it| self.failed(&format!("{verb} {}", subject(object)), it));
                 }
             }
@@ -346,6 +360,18 @@ impl Cluster {
             }
             other => other.map(Some),
         }
+    }
+
+    /// Asks once whether an object would be created, and returns the warnings.
+    pub(crate) async fn try_create(&self, object: &Object) -> Result<String> {
+        let resource = self.resource(object.api_version(), object.kind()).await?;
+        let path = resource
+            .collection(namespace(object))
+            .query("dryRun", "All");
+        let sent = self.send(&Method::POST, &path, &object.to_value()).await;
+        Ok(sent
+            .map_err(|error| self.failed(&format!("try {}", subject(object)), error))?
+            .1)
     }
 
     /// A merge patch. `None` if the object or the subresource does not exist.

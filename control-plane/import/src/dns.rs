@@ -6,24 +6,9 @@ use pintle_kube_types::Object;
 use pintle_kube_types::lookup::{at, entries, text};
 use serde_json::{Value, json};
 
+use crate::keys::COREDNS;
 use crate::object::subject;
 use crate::report::{Sheet, append};
-
-/// Plugins that change no answer, or whose work is built in.
-const NEUTRAL: [&str; 12] = [
-    "errors",
-    "log",
-    "cache",
-    "health",
-    "ready",
-    "loop",
-    "reload",
-    "loadbalance",
-    "prometheus",
-    "kubernetes",
-    "import",
-    "debug",
-];
 
 /// A line and, if it opens a block, the lines in that.
 #[derive(Default)]
@@ -84,11 +69,10 @@ fn nameservers(words: &[&str]) -> Option<Vec<String>> {
 }
 
 /// Translates one directive of a zone, which is empty for the root. `None` if Pintle has no such rule.
-fn plugin(zone: &str, directive: &Directive<'_>, sheet: &mut Sheet) -> Option<()> {
+fn plugin(zone: &str, directive: &Directive<'_>, map: &Object, sheet: &mut Sheet) -> Option<()> {
     let mut rule = |list: &str, rule: Value| append(&mut sheet.cluster, &["dns", list], rule);
     match directive.words[..] {
-        [first, ..] if NEUTRAL.contains(&first) => {}
-        ["forward", ".", "/etc/resolv.conf"] if zone.is_empty() => {}
+        ["forward", ".", "/etc/resolv.conf"] if zone.is_empty() => return Some(()),
         ["forward", ".", ref servers @ ..] if zone.is_empty() => {
             for server in nameservers(servers)? {
                 append(&mut sheet.server, &["dns", "upstreams"], server.into());
@@ -101,13 +85,26 @@ fn plugin(zone: &str, directive: &Directive<'_>, sheet: &mut Sheet) -> Option<()
                 json!({"domain": domain, "nameservers": nameservers(servers)?}),
             );
         }
-        ["hosts"] | ["hosts", "/etc/coredns/NodeHosts"] => {
-            for entry in &directive.block {
-                let (first, names) = entry.words.split_first()?;
-                if first.parse::<IpAddr>().is_ok() {
+        ["hosts", ref file @ ..] if matches!(file, [] | ["/etc/coredns/NodeHosts"]) => {
+            // k3s's own Corefile names this file, but `coredns-custom` does not have it.
+            let nodes = file
+                .first()
+                .map_or("", |_| text(at(map, "/data/NodeHosts")));
+            let nodes = nodes.lines().map(|line| line.split_whitespace().collect());
+            let inline = directive.block.iter().map(|entry| entry.words.clone());
+            for words in nodes.chain(inline) {
+                if let [first, names @ ..] = &words[..]
+                    && first.parse::<IpAddr>().is_ok()
+                {
                     rule("hosts", json!({"ip": first, "hostnames": names}));
                 }
             }
+        }
+        ["kubernetes", own, ..]
+            if !matches!(domain(own), "cluster.local" | "in-addr.arpa" | "ip6.arpa") =>
+        {
+            sheet.set_server(&subject(map), "clusterDomain", domain(own).into());
+            return Some(());
         }
         ["rewrite", "name", from, to]
         | ["rewrite", "name", "exact", from, to]
@@ -117,11 +114,43 @@ fn plugin(zone: &str, directive: &Directive<'_>, sheet: &mut Sheet) -> Option<()
         }
         _ => return None,
     }
+    sheet.translated(&subject(map), "into the setting `dns`");
     Some(())
 }
 
+/// Reports a plugin that is not translated, and the options of any.
+fn judge(zone: &str, directive: &Directive<'_>, map: &Object, sheet: &mut Sheet) {
+    let report = |key: &str, rest: &[&str], sheet: &mut Sheet| {
+        // A waiver of the ConfigMap covers each of its keys.
+        let own = subject(map);
+        let subject = if sheet.choices.waives(&own) {
+            own
+        } else {
+            format!("{own}/{key}")
+        };
+        COREDNS.judge(&subject, key, &rest.join(" "), sheet);
+    };
+    let Some((name, rest)) = directive.words.split_first() else {
+        return;
+    };
+    if zone.contains(':') {
+        return report(zone, &[], sheet);
+    }
+    if plugin(zone, directive, map, sheet).is_none() {
+        report(name, rest, sheet);
+    }
+    for (option, rest) in directive
+        .block
+        .iter()
+        .filter_map(|line| line.words.split_first())
+    {
+        if option.parse::<IpAddr>().is_err() {
+            report(&format!("{name}/{option}"), rest, sheet);
+        }
+    }
+}
+
 pub(crate) fn translate(map: &Object, sheet: &mut Sheet) {
-    let (subject, before) = (subject(map), (sheet.cluster.clone(), sheet.server.clone()));
     for (file, content) in entries(at(map, "/data")) {
         let has_zones = file == "Corefile" || file.strip_suffix(".server").is_some();
         if !has_zones && file.strip_suffix(".override").is_none() {
@@ -129,7 +158,7 @@ pub(crate) fn translate(map: &Object, sheet: &mut Sheet) {
         }
         let Some(mut zones) = parse(text(content)) else {
             sheet.block(
-                &subject,
+                &subject(map),
                 format!("the braces of {file} do not match, so its DNS rules are left out"),
             );
             continue;
@@ -141,21 +170,18 @@ pub(crate) fn translate(map: &Object, sheet: &mut Sheet) {
             }];
         }
         for server in &zones {
-            let names = server
+            if server.block.is_empty() {
+                judge("", server, map, sheet);
+            }
+            for zone in server
                 .words
                 .iter()
-                .map(|it| domain(it.trim_end_matches(',')));
-            for (zone, directive) in
-                names.flat_map(|zone| server.block.iter().map(move |it| (zone, it)))
+                .map(|word| domain(word.trim_end_matches(',')))
             {
-                if zone.contains(':') || plugin(zone, directive, sheet).is_none() {
-                    let name = directive.words.first().unwrap_or(&"");
-                    sheet.block(&subject, format!("the setting `dns` cannot express the `{name}` of {file}, which is left out"));
+                for directive in &server.block {
+                    judge(zone, directive, map, sheet);
                 }
             }
         }
-    }
-    if (&before.0, &before.1) != (&sheet.cluster, &sheet.server) {
-        sheet.translated(&subject, "into the setting `dns`");
     }
 }

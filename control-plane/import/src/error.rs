@@ -56,6 +56,10 @@ pub enum ImportError {
     )]
     Restarted(String),
     #[error(
+        "{0} is a LoadBalancer again in the old cluster; stop what applies it, make it a ClusterIP Service, and repeat the command"
+    )]
+    Reclaimed(String),
+    #[error(
         "the new cluster is not Pintle, or is the old one; choose it with --kubeconfig or --context"
     )]
     NotPintle,

@@ -16,6 +16,8 @@ use serde::{Deserialize, Serialize};
 use crate::choices::Choices;
 use crate::cluster::Access;
 use crate::error::{ImportError, Result};
+use crate::k3s::Files;
+use crate::report::Report;
 use crate::stop::Change;
 
 const JOURNAL: &str = "journal.json";
@@ -79,6 +81,12 @@ pub(crate) struct Journal {
     pub(crate) occupied: BTreeSet<String>,
     /// When pods were allowed to start in the new cluster.
     pub(crate) switched: Option<String>,
+    /// The files of `--k3s`, so that a later run has the same plan.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) k3s: Option<Files>,
+    /// Whether the move began with the checks that 0.5.0 lacks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_vetted: bool,
 }
 
 /// The directory, locked for this process.
@@ -173,8 +181,13 @@ impl State {
         self.read(OBJECTS, |it| Ok(serde_json::from_slice(it)?))
     }
 
-    pub(crate) fn save_objects(&self, objects: &[Object]) -> Result<()> {
+    pub(crate) fn save_objects(&self, objects: &[&Object]) -> Result<()> {
         self.write(OBJECTS, serde_json::to_vec(objects))
+    }
+
+    /// For the owner; no run reads it.
+    pub(crate) fn save_report(&self, report: &Report) -> Result<()> {
+        self.write("report.json", serde_json::to_vec_pretty(report))
     }
 }
 

@@ -2,88 +2,124 @@
 
 use pintle_kube_types::Object;
 use pintle_kube_types::lookup::{at, entries, items, text};
-use pintle_util::sort::CollectTree as _;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use crate::object::pruned;
+use crate::inventory::{Inventory, Item};
+use crate::keys::K3S;
+use crate::object::{NODE, name, pruned, subject};
 use crate::report::{Outcome, Sheet, append};
 
-/// Keys that keep their value under another name.
-const RENAMED: [(&str, &str); 11] = [
-    ("node-name", "nodeName"),
-    ("node-external-ip", "nodeExternalIp"),
-    ("bind-address", "bind"),
-    ("advertise-address", "advertise"),
-    ("cluster-cidr", "podCidr"),
-    ("service-cidr", "serviceCidr"),
-    ("cluster-domain", "clusterDomain"),
-    ("write-kubeconfig", "kubeconfig"),
-    ("write-kubeconfig-group", "kubeconfigGroup"),
-    ("write-kubeconfig-mode", "kubeconfigMode"),
-    ("node-ip", "nodeIp"),
+const DEFAULT_POD_CIDR: &str = "10.42.0.0/16";
+
+/// How the value of a key becomes that of a setting.
+#[derive(Clone, Copy)]
+enum Form {
+    /// The last value that is given.
+    Text,
+    /// Of two address families, the first. The second one's address is found on the same link.
+    First,
+    Number,
+    Flag,
+    List,
+    /// Pairs with this separator.
+    Pairs(char),
+    Mode,
+}
+
+/// Keys and `COMPONENT-arg/FLAG`, each with a machine's setting.
+#[rustfmt::skip]
+const SERVER: [(&str, &str, Form); 38] = {
+    use Form::{First, Flag, List, Mode, Number, Pairs, Text};
+    [
+        ("node-name", "nodeName", Text),
+        ("node-ip", "nodeIp", First),
+        ("node-external-ip", "nodeExternalIp", First),
+        ("node-label", "nodeLabels", Pairs('=')),
+        ("node-taint", "nodeTaints", List),
+        ("bind-address", "bind", Text),
+        ("https-listen-port", "port", Number),
+        ("advertise-address", "advertise", First),
+        ("tls-san", "tlsSans", List),
+        ("cluster-cidr", "podCidr", Text),
+        ("service-cidr", "serviceCidr", Text),
+        ("cluster-domain", "clusterDomain", Text),
+        ("write-kubeconfig", "kubeconfig", Text),
+        ("write-kubeconfig-group", "kubeconfigGroup", Text),
+        ("write-kubeconfig-mode", "kubeconfigMode", Mode),
+        ("kube-apiserver-arg/bind-address", "bind", Text),
+        ("kubelet-arg/hostname-override", "nodeName", Text),
+        ("kubelet-arg/node-labels", "nodeLabels", Pairs('=')),
+        ("kubelet-arg/register-with-taints", "nodeTaints", List),
+        ("kubelet-arg/max-pods", "maxPods", Number),
+        ("kubelet-arg/pod-max-pids", "podPidsLimit", Number),
+        ("kubelet-arg/image-gc-high-threshold", "imageGCHighThresholdPercent", Number),
+        ("kubelet-arg/image-gc-low-threshold", "imageGCLowThresholdPercent", Number),
+        ("kubelet-arg/minimum-image-ttl-duration", "imageMinimumGCAge", Text),
+        ("kubelet-arg/eviction-hard", "evictionHard", Pairs('<')),
+        ("kubelet-arg/eviction-soft", "evictionSoft", Pairs('<')),
+        ("kubelet-arg/eviction-soft-grace-period", "evictionSoftGracePeriod", Pairs('=')),
+        ("kubelet-arg/eviction-minimum-reclaim", "evictionMinimumReclaim", Pairs('=')),
+        ("kubelet-arg/eviction-max-pod-grace-period", "evictionMaxPodGracePeriod", Number),
+        ("kubelet-arg/eviction-pressure-transition-period", "evictionPressureTransitionPeriod", Text),
+        ("kubelet-arg/system-reserved", "systemReserved", Pairs('=')),
+        ("kubelet-arg/kube-reserved", "kubeReserved", Pairs('=')),
+        ("kubelet-arg/allowed-unsafe-sysctls", "allowedUnsafeSysctls", List),
+        ("kubelet-arg/seccomp-default", "seccompDefault", Flag),
+        ("kubelet-arg/root-dir", "kubeletDir", Text),
+        ("kubelet-arg/pod-manifest-path", "staticPodPath", Text),
+        ("kubelet-arg/cluster-domain", "clusterDomain", Text),
+        ("kubelet-arg/port", "kubeletPort", Number),
+    ]
+};
+
+/// The same with cluster settings.
+#[rustfmt::skip]
+const CLUSTER: [(&str, &str, Form); 4] = [
+    ("kube-apiserver-arg/default-not-ready-toleration-seconds", "defaultNotReadyTolerationSeconds", Form::Number),
+    ("kube-apiserver-arg/default-unreachable-toleration-seconds", "defaultUnreachableTolerationSeconds", Form::Number),
+    ("kube-controller-manager-arg/node-monitor-grace-period", "nodeMonitorGracePeriod", Form::Text),
+    ("kube-controller-manager-arg/terminated-pod-gc-threshold", "terminatedPodGcThreshold", Form::Number),
 ];
 
-/// Prefixes of the keys that are not needed, and why.
-const REPLACED: [(&[&str], &str); 5] = [
-    (
-        &[
-            "token",
-            "agent-token",
-            "server",
-            "cluster-init",
-            "with-node-id",
-        ],
-        "`pintle token create` prints the command that joins a machine",
-    ),
-    (
-        &["etcd-", "datastore-", "disable-etcd"],
-        "the store is built in, and `pintle backup` saves it",
-    ),
-    (&["secrets-encryption"], "Secrets are always encrypted"),
-    (
-        &[
-            "flannel-",
-            "embedded-registry",
-            "cluster-dns",
-            "disable-",
-            "egress-selector-mode",
-            "kube-proxy-arg",
-            "kube-cloud-controller-manager-arg",
-            "tls-san-security",
-            "servicelb-namespace",
-        ],
-        "the component is built in",
-    ),
-    (
-        &[
-            "data-dir",
-            "default-local-storage-path",
-            "debug",
-            "log",
-            "selinux",
-            "prefer-bundled-bin",
-            "protect-kernel-defaults",
-            "snapshotter",
-            "supervisor-metrics",
-            "config",
-        ],
-        "it concerns only k3s",
-    ),
+/// The variables that k3s records on a Node and reads in place of keys.
+const VARIABLES: [(&str, &str); 5] = [
+    ("K3S_NODE_NAME", "node-name"),
+    ("K3S_KUBECONFIG_MODE", "write-kubeconfig-mode"),
+    ("K3S_KUBECONFIG_OUTPUT", "write-kubeconfig"),
+    ("K3S_RESOLV_CONF", "resolv-conf"),
+    ("K3S_DATASTORE_ENDPOINT", "datastore-endpoint"),
 ];
 
-/// The kubelet's flags whose value is a number.
-const KUBELET: [(&str, &str); 4] = [
-    ("max-pods", "maxPods"),
-    ("pod-max-pids", "podPidsLimit"),
-    ("image-gc-high-threshold", "imageGCHighThresholdPercent"),
-    ("image-gc-low-threshold", "imageGCLowThresholdPercent"),
-];
-
-/// k3s's settings of one server.
-#[derive(Default)]
+/// k3s's settings of one machine.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Files {
     pub(crate) config: Map<String, Value>,
     pub(crate) registries: Value,
+}
+
+impl Form {
+    /// `None` if the value has another form.
+    fn read(self, value: &Value) -> Option<Value> {
+        let last = words(value).pop()?;
+        Some(match self {
+            Self::Text => last.into(),
+            Self::First => parts(value).first()?.as_str().into(),
+            Self::Number => last.parse::<u64>().ok()?.into(),
+            Self::Flag => last.parse::<bool>().ok()?.into(),
+            Self::List => parts(value).into(),
+            Self::Pairs(separator) => (parts(value).iter())
+                .map(|pair| pair.split_once(separator).unwrap_or((pair, "")))
+                .collect(),
+            // YAML reads 0644 as an octal number, and 644 as a decimal one.
+            Self::Mode => match value.as_u64() {
+                Some(mode @ 0o400..=0o777) if ![400, 440, 444].contains(&mode) => {
+                    format!("0{mode:o}").into()
+                }
+                _ => last.into(),
+            },
+        })
+    }
 }
 
 /// A scalar or a list, as text.
@@ -120,26 +156,35 @@ impl Files {
         }
     }
 
-    /// The flags of a server, which k3s records on its Node, together with those of its config file.
-    pub(crate) fn of_node(node: &Object) -> Option<Self> {
+    /// The flags of a machine, which k3s records on its Node together with those of its config file, and whether it is a server.
+    fn of_node(node: &Object) -> Option<(Self, bool)> {
         let args: Vec<String> = serde_json::from_str(node.annotation("k3s.io/node-args")?).ok()?;
         let mut args = args.iter().peekable();
-        args.next().filter(|it| *it == "server")?;
-        let mut files = Self::default();
+        let (mut files, is_server) = (Self::default(), args.next()? == "server");
+        let variables = node.annotation("k3s.io/node-env").unwrap_or_default();
+        let variables: Value = serde_json::from_str(variables).unwrap_or_default();
+        for (variable, key) in VARIABLES.iter().filter(|row| variables[row.0].is_string()) {
+            files.merge(&json!({*key: variables[variable]}));
+        }
         while let Some(arg) = args.next() {
-            let Some(flag) = arg.strip_prefix("--") else {
+            let Some(flag) = arg
+                .strip_prefix('-')
+                .map(|flag| flag.trim_start_matches('-'))
+            else {
                 continue;
             };
             let (key, value) = flag.split_once('=').unwrap_or_else(|| {
-                (
-                    flag,
-                    args.next_if(|it| !it.starts_with("--"))
-                        .map_or("true", String::as_str),
-                )
+                // The value of `--kubelet-arg` can be a flag itself.
+                let value = args.next_if(|next| flag.ends_with("-arg") || !next.starts_with('-'));
+                (flag, value.map_or("true", String::as_str))
             });
             files.merge(&json!({format!("{key}+"): value}));
         }
-        Some(files)
+        Some((files, is_server))
+    }
+
+    fn word(&self, key: &str) -> Option<String> {
+        words(self.config.get(key)?).pop()
     }
 
     pub(crate) fn disables(&self, component: &str) -> bool {
@@ -148,95 +193,180 @@ impl Files {
             .is_some_and(|it| parts(it).iter().any(|it| it == component))
     }
 
-    pub(crate) fn translate(&self, sheet: &mut Sheet) {
-        for (key, default) in [("podCidr", "10.42.0.0/16"), ("serviceCidr", "10.43.0.0/16")] {
-            sheet.server.insert(key.to_owned(), default.into());
-        }
+    /// The keys, and the flags of the components as `COMPONENT-arg/FLAG`.
+    fn keys(&self) -> Vec<(String, Value)> {
+        let mut all = Vec::new();
         for (key, value) in &self.config {
-            let subject = format!("config.yaml/{key}");
-            let is_listed = |prefixes: &[&str]| prefixes.iter().any(|it| key.starts_with(it));
-            if let Some(setting) = setting(key, value, sheet) {
-                sheet.translated(&subject, format!("into the setting `{setting}`"));
-            } else if let Some((_, reason)) = REPLACED.iter().find(|it| is_listed(it.0)) {
-                sheet.add(Outcome::Replaced, &subject, *reason);
-            } else if key.ends_with("-arg") {
-                flags(key, value, sheet);
-            } else if key != "disable" {
-                sheet.block(&subject, "it is not translated, and is left out");
+            if !key.ends_with("-arg") {
+                all.push((key.clone(), value.clone()));
+                continue;
+            }
+            for word in words(value) {
+                let word = word.trim_start_matches('-');
+                let (flag, value) = word.split_once('=').unwrap_or((word, "true"));
+                all.push((format!("{key}/{flag}"), value.into()));
             }
         }
-        registries(&self.registries, sheet);
+        all
     }
-}
 
-/// Writes the setting for a key, and returns its name.
-fn setting(key: &str, value: &Value, sheet: &mut Sheet) -> Option<&'static str> {
-    let joined = words(value).join(",");
-    let (name, translated): (_, Value) = match key {
-        "embedded-registry" | "flannel-backend" => {
-            let name = match joined.as_str() {
-                "true" => "imageSharing",
-                "wireguard-native" => "wireGuard",
-                _ => return None,
-            };
-            sheet.cluster.insert(name.to_owned(), true.into());
-            return Some(name);
-        }
-        "tls-san" => ("tlsSans", parts(value).into()),
-        "node-taint" => ("nodeTaints", parts(value).into()),
-        "https-listen-port" => ("port", joined.parse::<u16>().ok()?.into()),
-        "node-label" => {
-            let all = parts(value);
-            let pairs = all.iter().map(|it| it.split_once('=').unwrap_or((it, "")));
-            (
-                "nodeLabels",
-                pairs
-                    .map(|(key, it)| (key.to_owned(), Value::from(it)))
-                    .collect_tree::<Map<_, _>>()
-                    .into(),
-            )
-        }
-        // YAML reads 0644 as an octal number, and 644 as a decimal one.
-        "write-kubeconfig-mode"
-            if value.as_u64().is_some_and(|it| {
-                (0o400..=0o777).contains(&it) && it != 400 && it != 440 && it != 444
-            }) =>
-        {
-            ("kubeconfigMode", format!("0{:o}", value.as_u64()?).into())
-        }
-        // The second family's address is found on the same link.
-        "node-ip" => ("nodeIp", parts(value).first()?.as_str().into()),
-        _ => (RENAMED.iter().find(|it| it.0 == key)?.1, joined.into()),
-    };
-    sheet.server.insert(name.to_owned(), translated);
-    Some(name)
-}
-
-/// The flags that k3s passes to a component. Their values are not shown: they can be secrets.
-fn flags(key: &str, value: &Value, sheet: &mut Sheet) {
-    for word in words(value) {
-        let word = word.trim_start_matches('-');
-        let (flag, value) = word.split_once('=').unwrap_or((word, ""));
-        let subject = format!("config.yaml/{key}/{flag}");
-        let known = KUBELET
-            .iter()
-            .find(|it| key == "kubelet-arg" && it.0 == flag);
-        if let Some(((_, name), number)) = known.zip(value.parse::<u64>().ok()) {
-            sheet.server.insert((*name).to_owned(), number.into());
-            sheet.translated(&subject, format!("into the setting `{name}`"));
-        } else if flag.ends_with("bind-address") {
-            sheet.add(
-                Outcome::Replaced,
-                &subject,
-                "the API serves the metrics of all components",
-            );
+    /// The setting `backup`, below a prefix of its own: k3s prunes its folder.
+    fn backup(&self) -> Option<Value> {
+        let word = |key: &str| self.word(&format!("etcd-s3-{key}"));
+        let folder = word("folder").unwrap_or_default();
+        let path = [
+            word("bucket")?,
+            folder.trim_matches('/').to_owned(),
+            "pintle".to_owned(),
+        ];
+        let host = word("endpoint").unwrap_or_else(|| "s3.amazonaws.com".to_owned());
+        let scheme = if word("insecure").as_deref() == Some("true") {
+            "http"
         } else {
-            sheet.block(&subject, "it is not translated, and is left out; the manual's Configuration lists Pintle's settings");
+            "https"
+        };
+        let url = if host.contains("://") {
+            host
+        } else {
+            format!("{scheme}://{host}")
+        };
+        let s3 = pruned(json!({
+            // The origin has no user and password.
+            "endpoint": url::Url::parse(&url).ok()?.origin().ascii_serialization(),
+            "region": word("region"), "caFile": word("endpoint-ca"), "credentialsFile": "/etc/pintle/s3.env",
+        }));
+        let destination = format!("s3://{}", path.join("/").replace("//", "/"));
+        Some(json!({"destination": destination, "keyFile": "/etc/pintle/backup.key", "s3": s3}))
+    }
+
+    fn translate(&self, node: Option<&Item>, sheet: &mut Sheet) {
+        for (key, value) in self.keys() {
+            let (subject, word) = (
+                format!("config.yaml/{key}"),
+                words(&value).pop().unwrap_or_default(),
+            );
+            let find = |rows: &[(&str, &'static str, Form)]| {
+                let (_, name, form) = rows.iter().find(|row| row.0 == key)?;
+                Some((*name, form.read(&value)?))
+            };
+            let special = match (&*key, &*word) {
+                ("flannel-iface", _) => (self
+                    .config
+                    .get("node-ip")
+                    .and_then(|ip| Form::First.read(ip)))
+                .or_else(|| internal_ip(node?))
+                .map(|address| ("nodeIp", address)),
+                ("etcd-s3", "true") => self.backup().map(|backup| ("backup", backup)),
+                _ => None,
+            };
+            let switch = match (&*key, &*word) {
+                ("embedded-registry", "true") => Some(("imageSharing", true.into())),
+                ("flannel-backend", "wireguard-native" | "wireguard") => {
+                    Some(("wireGuard", true.into()))
+                }
+                _ => None,
+            };
+            if let Some((name, value)) = special.or_else(|| find(&SERVER)) {
+                let both = match (sheet.server.remove(name), value) {
+                    (Some(Value::Array(first)), Value::Array(more)) => {
+                        [first, more].concat().into()
+                    }
+                    (Some(Value::Object(mut first)), Value::Object(more)) => {
+                        first.extend(more);
+                        first.into()
+                    }
+                    (_, value) => value,
+                };
+                sheet.set_server(&subject, name, both);
+            } else if let Some((name, value)) = switch.or_else(|| find(&CLUSTER)) {
+                sheet.set_cluster(&subject, name, value);
+            } else {
+                K3S.judge(&subject, &key, &word, sheet);
+            }
         }
     }
+}
+
+fn internal_ip(node: &Item) -> Option<Value> {
+    let mut addresses = node.node()?.status.as_ref()?.addresses.iter().flatten();
+    let found = addresses.find(|address| address.type_ == "InternalIP")?;
+    Some(found.address.as_str().into())
+}
+
+/// Translates what the nodes record and the files say. Returns the settings of the first server, unless the source is no k3s.
+pub(crate) fn translate(
+    objects: &Inventory,
+    given: Option<&Files>,
+    sheet: &mut Sheet,
+) -> Option<Files> {
+    let recorded = objects
+        .all(NODE)
+        .filter_map(|node| Some((node, Files::of_node(node)?)));
+    let mut machines: Vec<_> = recorded.collect();
+    let first = machines.iter().position(|(_, (_, is_server))| *is_server);
+    let first = first.map(|position| machines.remove(position));
+    if first.is_none() && given.is_none() && !objects.all(NODE).any(|node| is_k3s(node)) {
+        return None;
+    }
+    // What the server runs with counts more than a file, which may have changed since.
+    let mut files = given.cloned().unwrap_or_default();
+    if let Some((_, (running, _))) = &first {
+        files.config.extend(running.config.clone());
+    }
+    files.translate(first.map(|(node, _)| node), sheet);
+    registries(&files.registries, sheet);
+    if given.is_none() {
+        sheet.add(
+            Outcome::Note,
+            "registries.yaml",
+            "it was not read; name its directory with --k3s",
+        );
+    }
+    if sheet.server.contains_key("backup") {
+        let steps = "no credential is copied, and a server with `backup` starts only once you have written s3.env and run `pintle backup keygen`";
+        sheet.add(Outcome::Note, "config.yaml/etcd-s3", steps);
+    }
+    for (name, default) in [
+        ("podCidr", DEFAULT_POD_CIDR),
+        ("serviceCidr", "10.43.0.0/16"),
+        ("bind", "0.0.0.0"),
+    ] {
+        sheet.assume(name, default);
+    }
+    for (node, (own, _)) in machines {
+        let mut other = Sheet {
+            choices: sheet.choices.clone(),
+            has_policies: sheet.has_policies,
+            ..Sheet::default()
+        };
+        own.translate(Some(node), &mut other);
+        other
+            .server
+            .retain(|key, value| sheet.server.get(key) != Some(value) && *value != name(node));
+        if !other.server.is_empty() {
+            let detail = format!(
+                "config.yaml is the first server's; this machine had {}",
+                json!(other.server)
+            );
+            sheet.add(Outcome::Note, &subject(node), detail);
+        }
+        other.cluster.append(&mut sheet.cluster);
+        sheet.cluster = other.cluster;
+        other
+            .findings
+            .retain(|finding| finding.outcome != Outcome::Translated);
+        sheet.findings.append(&mut other.findings);
+    }
+    Some(files)
 }
 
 fn registries(file: &Value, sheet: &mut Sheet) {
+    for (key, _) in entries(file).filter(|(key, _)| !matches!(*key, "mirrors" | "configs")) {
+        sheet.block(
+            &format!("registries.yaml/{key}"),
+            "it is not translated, and is left out",
+        );
+    }
     for (host, mirror) in entries(&file["mirrors"]) {
         let subject = format!("registries.yaml/mirrors/{host}");
         if !mirror["rewrite"].is_null() {
@@ -301,6 +431,6 @@ fn registries(file: &Value, sheet: &mut Sheet) {
 }
 
 /// Whether a node runs k3s.
-pub(crate) fn is_k3s(node: &Object) -> bool {
+fn is_k3s(node: &Object) -> bool {
     text(at(node, "/status/nodeInfo/kubeletVersion")).contains("+k3s")
 }

@@ -12,6 +12,7 @@
 // Layer: types
 mod choices;
 mod error;
+mod inventory;
 mod object;
 mod report;
 
@@ -19,14 +20,19 @@ mod report;
 mod balancer;
 mod dns;
 mod k3s;
+mod keys;
+mod networks;
 mod policy;
 mod scope;
 
 // Layer: decisions
+mod adapt;
 mod assess;
 mod placement;
+mod source;
 mod stop;
 mod storage;
+mod validate;
 mod workloads;
 
 // Layer: files and clusters
@@ -35,6 +41,7 @@ mod journal;
 mod manifests;
 
 // Layer: commands
+mod admission;
 mod check;
 mod transfer;
 
@@ -42,10 +49,12 @@ mod transfer;
 #[cfg(test)]
 mod tests;
 
+pub use assess::CheckSettings;
 pub use check::{Check, Source};
 pub use choices::Choices;
 pub use cluster::Access;
 pub use error::ImportError;
+pub use manifests::is_kubeconfig;
 pub use report::{Report, Verdict};
 pub use transfer::{Console, Mode, Transfer};
 

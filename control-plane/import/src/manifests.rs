@@ -1,4 +1,4 @@
-//! Reads a directory of manifests, and k3s's files. It renders nothing, and names what it therefore cannot judge.
+//! Reads manifests from a directory or a stream, and k3s's files. It renders nothing, and names what it therefore cannot judge.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,6 +9,7 @@ use pintle_util::sort::Order as _;
 use serde_json::Value;
 
 use crate::error::{ImportError, Result};
+use crate::inventory::Item;
 use crate::k3s::Files;
 use crate::object::{kind, name};
 use crate::scope::{charts, runs};
@@ -45,6 +46,8 @@ pub(crate) struct Manifests {
     pub(crate) objects: Vec<Object>,
     /// Each file that was not judged, or not fully, and why.
     pub(crate) open: Vec<(String, String)>,
+    /// Whether they come from one stream, in which `${` is part of a script.
+    is_rendered: bool,
 }
 
 /// An error has only the line, because the parser's messages quote the text, which can be a secret.
@@ -58,8 +61,29 @@ pub(crate) fn yaml(text: &str) -> Result<Vec<Value>, String> {
 }
 
 fn read_text(path: &Path) -> std::io::Result<String> {
-    pintle_util::text::decode(&fs::read(path)?).ok_or_else(|| {
+    decode(&fs::read(path)?)
+}
+
+fn decode(bytes: &[u8]) -> std::io::Result<String> {
+    pintle_util::text::decode(bytes).ok_or_else(|| {
         std::io::Error::other("invalid encoding: expected UTF-8, or UTF-16 with a byte order mark")
+    })
+}
+
+/// Whether a file is a kubeconfig and not manifests. kubectl requires no `kind` of one.
+pub fn is_kubeconfig(bytes: &[u8]) -> bool {
+    let has_marker = |source: &String| source.contains("contexts") || source.contains("clusters");
+    let documents = decode(bytes)
+        .ok()
+        .filter(has_marker)
+        .and_then(|source| yaml(&source).ok());
+    let first = documents
+        .into_iter()
+        .flatten()
+        .find(|document| !document.is_null());
+    first.is_some_and(|first| {
+        first["kind"] == "Config" && !first["metadata"].is_object()
+            || first["kind"].is_null() && first["clusters"].is_array()
     })
 }
 
@@ -208,12 +232,46 @@ impl Manifests {
             .ancestors()
             .any(|it| it.ends_with("templates") && it.with_file_name("Chart.yaml").exists());
         let is_template = source.contains("{{") || source.contains("{%");
-        let mut documents = match yaml(&source) {
-            Ok(documents) if !(in_chart && is_template) => documents,
-            Err(reason) if !is_template => return Some(reason),
-            _ => return Some("a template".to_owned()),
+        match yaml(&source) {
+            Ok(documents) if !(in_chart && is_template) => {
+                self.documents(documents, path, namespace)
+            }
+            Err(reason) if !is_template => Some(reason),
+            _ => Some("a template".to_owned()),
+        }
+    }
+
+    /// The output of Helm, Kustomize or `kubectl get`. `namespace` is that of an object without one.
+    pub(crate) fn rendered(path: &Path, bytes: &[u8], namespace: &str) -> Result<Self> {
+        let invalid = |reason| ImportError::Yaml {
+            path: path.to_owned(),
+            reason,
         };
-        let lists = documents.extract_if(.., |it| it["kind"] == "List");
+        let source = decode(bytes).map_err(|error| invalid(error.to_string()))?;
+        let mut this = Self {
+            is_rendered: true,
+            ..Self::default()
+        };
+        for (number, document) in (1..).zip(yaml(&source).map_err(invalid)?) {
+            if let Some(reason) = this.documents(vec![document], path, namespace) {
+                this.open.push((format!("document {number}"), reason));
+            }
+        }
+        if this.objects.is_empty() {
+            return Err(ImportError::NoManifests(path.to_owned()));
+        }
+        Ok(this)
+    }
+
+    fn documents(
+        &mut self,
+        mut documents: Vec<Value>,
+        path: &Path,
+        namespace: &str,
+    ) -> Option<String> {
+        let lists = documents.extract_if(.., |it| {
+            text(&it["kind"]).ends_with("List") && it["items"].is_array()
+        });
         let listed: Vec<_> = lists.flat_map(|it| items(&it["items"]).to_vec()).collect();
         let mut reasons = Vec::new();
         for document in documents
@@ -247,7 +305,9 @@ impl Manifests {
                 .map(|it| format!("Kustomize is not run, so its `{it}` are not applied"));
         }
         // A shell script or a dashboard has its own variables.
-        let has_variables = document["kind"] != "ConfigMap" && document.to_string().contains("${");
+        let has_variables = !self.is_rendered
+            && document["kind"] != "ConfigMap"
+            && document.to_string().contains("${");
         let object = Object::from_value(document).filter(|it| {
             !it.api_version().is_empty() && !it.kind().is_empty() && !name(it).is_empty()
         });
@@ -260,7 +320,7 @@ impl Manifests {
             object.set_namespace(Some(namespace));
         }
         let reason = match charts(&object).first() {
-            Some(chart) if runs(&object).is_none() => {
+            Some(chart) if runs(&Item::from(object.clone())).is_none() => {
                 Some(format!("the chart {chart} is not rendered"))
             }
             _ if kind(&object) == ("argoproj.io", "ApplicationSet") => {

@@ -7,7 +7,7 @@ use pintle_kube_types::lookup::{at, entries, items, text};
 use pintle_kube_types::{LabelSelector, Object};
 use pintle_util::sort::CollectTree as _;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 /// An API group and a kind.
 pub(crate) type Kind<'a> = (&'a str, &'a str);
@@ -22,6 +22,12 @@ pub(crate) const CLASS: Kind<'_> = ("storage.k8s.io", "StorageClass");
 pub(crate) const DEFINITION: Kind<'_> = ("apiextensions.k8s.io", "CustomResourceDefinition");
 pub(crate) const STATEFUL_SET: Kind<'_> = ("apps", "StatefulSet");
 pub(crate) const DAEMON_SET: Kind<'_> = ("apps", "DaemonSet");
+pub(crate) const JOB: Kind<'_> = ("batch", "Job");
+pub(crate) const CONFIG_MAP: Kind<'_> = ("", "ConfigMap");
+pub(crate) const SECRET: Kind<'_> = ("", "Secret");
+pub(crate) const ACCOUNT: Kind<'_> = ("", "ServiceAccount");
+pub(crate) const QUOTA: Kind<'_> = ("", "ResourceQuota");
+pub(crate) const NETWORK_POLICY: Kind<'_> = ("networking.k8s.io", "NetworkPolicy");
 pub(crate) const RBAC: &str = "rbac.authorization.k8s.io";
 pub(crate) const NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
@@ -55,21 +61,6 @@ pub(crate) fn subject(object: &Object) -> String {
 /// What tells an object from all others of its cluster.
 pub(crate) fn key(object: &Object) -> (Kind<'_>, &str, &str) {
     (kind(object), namespace(object), name(object))
-}
-
-pub(crate) fn find<'a>(
-    objects: &'a [Object],
-    wanted: Kind<'_>,
-    namespace: &str,
-    name: &str,
-) -> Option<&'a Object> {
-    objects
-        .iter()
-        .find(|it| key(it) == (wanted, namespace, name))
-}
-
-pub(crate) fn all<'a>(objects: &'a [Object], wanted: Kind<'a>) -> impl Iterator<Item = &'a Object> {
-    objects.iter().filter(move |it| kind(it) == wanted)
 }
 
 pub(crate) fn new(api_version: &str, kind: &str, namespace: &str, name: &str) -> Object {
@@ -119,43 +110,57 @@ pub(crate) fn defines_pods(object: &Object) -> bool {
         || (kind(object) == POD && (controller(object).is_null() || custom_owner(object).is_some()))
 }
 
-pub(crate) fn has_finished(object: &Object) -> bool {
-    let is_end =
-        |it: &Value| matches!(text(&it["type"]), "Complete" | "Failed") && it["status"] == "True";
-    match kind(object) {
-        POD => matches!(text(at(object, "/status/phase")), "Succeeded" | "Failed"),
-        ("batch", "Job") => items(at(object, "/status/conditions")).iter().any(is_end),
-        _ => false,
-    }
+/// The field managers of a control plane, by their first letters.
+const SYSTEM_MANAGERS: [&str; 10] = [
+    "kube-apiserver",
+    "kube-controller-manager",
+    "kubeadm",
+    "kubelet",
+    "clusterrole-aggregation-controller",
+    "api-priority-and-fairness",
+    "k3s",
+    "deploy@",
+    "helm-controller@",
+    "pintle",
+];
+const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+
+pub(crate) fn managers(object: &Object) -> impl Iterator<Item = &str> {
+    let entries = items(at(object, "/metadata/managedFields")).iter();
+    entries.map(|entry| text(&entry["manager"]))
 }
 
-fn of_pod<'a>(object: &'a Object, field: &str) -> &'a Value {
-    let prefix = match object.kind() {
-        "Pod" => "",
-        "CronJob" => "/spec/jobTemplate/spec/template",
-        _ => "/spec/template",
+/// Whether it is a manifest, or another client than the control plane has written it.
+pub(crate) fn is_authored(object: &Object) -> bool {
+    let is_system = |manager: &str| {
+        manager != "pintle-import" && SYSTEM_MANAGERS.iter().any(|own| manager.starts_with(own))
     };
-    at(object, &format!("{prefix}/{field}"))
+    object.uid().is_none()
+        || object.annotation(LAST_APPLIED).is_some()
+        || !managers(object).all(is_system)
 }
 
-/// The specification of a pod, or of a workload's pods.
-pub(crate) fn pod_spec(object: &Object) -> &Value {
-    of_pod(object, "spec")
+/// Whether a client has set this field of the spec. The scheduler's choice of a node has no manager.
+pub(crate) fn has_field(object: &Object, field: &str) -> bool {
+    let mut entries = items(at(object, "/metadata/managedFields")).iter();
+    entries.any(|entry| !entry["fieldsV1"]["f:spec"][format!("f:{field}")].is_null())
 }
 
-pub(crate) fn pod_labels(object: &Object) -> &Value {
-    of_pod(object, "metadata/labels")
-}
-
-pub(crate) fn images(object: &Object) -> impl Iterator<Item = &str> {
-    let containers = items(&pod_spec(object)["containers"]).iter();
-    containers.map(|it| text(&it["image"]))
-}
-
-/// The claims that a pod or a workload's template names.
-pub(crate) fn claims(object: &Object) -> impl Iterator<Item = &str> {
-    let volumes = items(&pod_spec(object)["volumes"]).iter();
-    volumes.filter_map(|it| it["persistentVolumeClaim"]["claimName"].as_str())
+/// Whether a manifest that will be applied again sets this field of the spec.
+pub(crate) fn is_applied(object: &Object, field: &str) -> bool {
+    let is_hook = object.annotation("helm.sh/hook").is_some();
+    let is_applier = |entry: &&Value| {
+        let manager = text(&entry["manager"]);
+        entry["operation"] == "Apply"
+            || manager.ends_with("-apply")
+            || ["helm", "argocd", "deploy@"]
+                .iter()
+                .any(|tool| manager.starts_with(tool))
+    };
+    let mut entries = items(at(object, "/metadata/managedFields"))
+        .iter()
+        .filter(is_applier);
+    !is_hook && entries.any(|entry| !entry["fieldsV1"]["f:spec"][format!("f:{field}")].is_null())
 }
 
 pub(crate) fn labels(value: &Value) -> BTreeMap<String, String> {
@@ -173,15 +178,6 @@ pub(crate) fn selects(selector: &Value, of: &Value) -> bool {
         .ok()
         .and_then(|it| LabelSelector::from_typed(it.as_ref()).ok());
     parsed.is_some_and(|it| it.matches_labels(Some(&labels(of))))
-}
-
-/// The selector of a workload's pods.
-pub(crate) fn pod_selector(workload: &Object) -> Value {
-    let selector = at(workload, "/spec/selector");
-    match workload.kind() {
-        "ReplicationController" => json!({"matchLabels": selector}),
-        _ => selector.clone(),
-    }
 }
 
 /// The Services, as references with `namespace` and `name`, that the API server calls because of this object.

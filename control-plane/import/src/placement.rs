@@ -2,17 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::{NodeSelectorTerm, Taint, Toleration};
-use pintle_kube_types::lookup::{at, entries, items, text};
-use pintle_kube_types::{Object, placement};
+use k8s_openapi::api::core::v1::{Pod, Taint};
+use pintle_kube_types::lookup::text;
+use pintle_kube_types::placement;
 use pintle_util::sort::{CollectTree as _, Tree};
-use serde::Deserialize;
 use serde_json::Value;
 
-use crate::object::{
-    self, POD, claims, controller, defines_pods, has_finished, kind, labels, name, namespace,
-    pod_spec,
-};
+use crate::inventory::{Inventory, Item, Typed};
+use crate::object::{self, controller, defines_pods, name};
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
@@ -45,69 +42,59 @@ pub(crate) fn rename_nodes(value: &mut Value, nodes: &BTreeMap<String, String>) 
     }
 }
 
-/// Whether a node matches a required node selector, which may be null.
-pub(crate) fn matches(required: &Value, node: &Object) -> bool {
-    let own = labels(at(node, "/metadata/labels"));
-    let mut terms = items(&required["nodeSelectorTerms"])
-        .iter()
-        .filter_map(|it| NodeSelectorTerm::deserialize(it).ok());
-    required.is_null() || terms.any(|it| placement::term(&it, name(node), Some(&own)))
+/// An object with the new nodes' names.
+pub(crate) fn renamed(source: &Item, nodes: &BTreeMap<String, String>) -> Item {
+    let mut object = (**source).clone();
+    if let Some(spec) = object.pointer_mut("/spec") {
+        rename_nodes(spec, nodes);
+    }
+    object.into()
 }
 
-/// Whether the selectors and tolerations of a pod allow a node, and the node is Ready.
-pub(crate) fn allows(spec: &Value, node: &Object) -> bool {
-    let tolerations: Vec<_> = items(&spec["tolerations"])
+/// Whether a node is Ready, and the selectors and tolerations of a pod allow it.
+pub(crate) fn allows(pod: &Pod, node: &Item) -> bool {
+    let Some(typed) = node.node() else {
+        return false;
+    };
+    let mut taints = typed
+        .spec
         .iter()
-        .filter_map(|it| Toleration::deserialize(it).ok())
-        .collect();
-    let mut taints = items(at(node, "/spec/taints"))
-        .iter()
-        .filter_map(|it| Taint::deserialize(it).ok());
-    items(at(node, "/status/conditions"))
-        .iter()
-        .any(|it| it["type"] == "Ready" && it["status"] == "True")
-        && spec["nodeName"].as_str().is_none_or(|it| it == name(node))
-        && entries(&spec["nodeSelector"]).all(|(key, it)| node.label(key) == it.as_str())
-        && matches(
-            &spec["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"],
-            node,
-        )
-        && taints.all(|taint| {
-            taint.effect == "PreferNoSchedule"
-                || tolerations
-                    .iter()
-                    .any(|it| placement::tolerated_by(it, &taint))
-        })
+        .flat_map(|spec| spec.taints.iter().flatten());
+    let is_tolerated =
+        |taint: &Taint| taint.effect == "PreferNoSchedule" || placement::tolerates(pod, taint);
+    let named = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref());
+    node.is_ready_node()
+        && named.is_none_or(|named| named == name(node))
+        && placement::allows(pod, name(node), typed.metadata.labels.as_ref())
+        && taints.all(is_tolerated)
 }
 
-/// A pod that will mount claims.
+/// A pod that will run in the new cluster.
 pub(crate) struct Consumer<'a> {
     /// The pod, or its workload.
-    pub(crate) source: &'a Object,
-    /// Its specification, with the new nodes' names.
-    pub(crate) spec: Value,
+    pub(crate) source: &'a Item,
+    /// It has the new nodes' names.
+    pub(crate) pod: Pod,
     /// What it shares with its replicas; empty if it is scaled away.
     pub(crate) workload: String,
     claims: BTreeSet<&'a str>,
 }
 
 impl<'a> Consumer<'a> {
-    pub(crate) fn new(source: &'a Object, nodes: &BTreeMap<String, String>) -> Self {
-        let mut spec = pod_spec(source).clone();
-        let mut workload = object::subject(source);
-        if kind(source) == POD {
-            // The old scheduler chose it.
-            spec["nodeName"] = Value::Null;
+    pub(crate) fn new(source: &'a Item, nodes: &BTreeMap<String, String>) -> Self {
+        let (mut pod, mut workload) = (renamed(source, nodes).new_pod(), object::subject(source));
+        if let Some(spec) = pod.spec.as_mut().filter(|_| source.pod().is_some()) {
+            spec.node_name
+                .take_if(|_| !object::has_field(source, "nodeName"));
             workload = controller(source)["uid"]
                 .as_str()
                 .map_or(workload, str::to_owned);
         }
-        rename_nodes(&mut spec, nodes);
         Self {
             source,
-            spec,
+            pod,
             workload,
-            claims: claims(source).collect_tree(),
+            claims: source.claims().collect_tree(),
         }
     }
 }
@@ -123,17 +110,21 @@ pub(crate) fn groups<'a>(
     home: &str,
     names: &[&'a str],
     shared: &[&str],
-    objects: &'a [Object],
+    objects: &'a Inventory,
     nodes: &BTreeMap<String, String>,
 ) -> Vec<Group<'a>> {
     let mut consumers = Vec::new();
     for source in objects
-        .iter()
-        .filter(|it| namespace(it) == home && defines_pods(it) && !has_finished(it))
+        .within(home)
+        .filter(|it| defines_pods(it) && !it.has_finished())
     {
-        let mut ordinals = BTreeMap::<u64, Vec<&str>>::new();
-        for template in items(at(source, "/spec/volumeClaimTemplates")) {
-            let prefix = format!("{}-{}-", text(&template["metadata"]["name"]), name(source));
+        let mut ordinals = BTreeMap::<i32, Vec<&str>>::new();
+        for template in source.claim_templates() {
+            let prefix = format!(
+                "{}-{}-",
+                template.metadata.name.as_deref().unwrap_or_default(),
+                name(source)
+            );
             for &claim in names {
                 if let Some(ordinal) = claim.strip_prefix(&prefix).and_then(|it| it.parse().ok()) {
                     ordinals.entry(ordinal).or_default().push(claim);
@@ -143,8 +134,16 @@ pub(crate) fn groups<'a>(
         if ordinals.is_empty() && source.label(object::IMPORT_ID).is_none() {
             consumers.push(Consumer::new(source, nodes));
         }
-        let end = at(source, "/spec/ordinals/start").as_u64().unwrap_or(0)
-            + at(source, "/spec/replicas").as_u64().unwrap_or(1);
+        let start = match &source.typed {
+            Typed::StatefulSet(set) => set
+                .spec
+                .as_ref()
+                .and_then(|spec| spec.ordinals.as_ref()?.start),
+            _ => None,
+        };
+        let end = start
+            .unwrap_or(0)
+            .saturating_add(source.replicas().unwrap_or(1));
         for (ordinal, own) in ordinals {
             let mut consumer = Consumer::new(source, nodes);
             consumer.claims.extend(own);

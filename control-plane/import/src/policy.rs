@@ -3,6 +3,7 @@
 //! All three add up their rules that allow, so leaving one out only narrows. Leaving out a rule that denies would widen,
 //! so its whole policy then allows nothing until the owner waives it.
 
+mod addresses;
 mod calico;
 mod cilium;
 
@@ -15,7 +16,12 @@ use pintle_kube_types::lookup::{at, items, text};
 use pintle_util::sort::Order as _;
 use serde_json::{Value, json};
 
-use crate::object::{self, NAME_LABEL, name, namespace, node_addresses, pruned, selects, subject};
+use self::addresses::Addresses;
+pub(crate) use self::addresses::pod_cidrs;
+use crate::inventory::{Inventory, Item};
+use crate::object::{
+    self, CONFIG_MAP, NAME_LABEL, NETWORK_POLICY, kind, name, namespace, pruned, selects, subject,
+};
 use crate::report::{Outcome, Sheet};
 use crate::scope::Place;
 
@@ -85,25 +91,35 @@ struct Policy {
     rules: Vec<Rule>,
     /// What is left out, and whether that widens access.
     gaps: Vec<(String, bool)>,
+    /// Whether it admits Cilium's entity `kube-apiserver`, which is every program of a server.
+    admits_servers: bool,
 }
 
 /// What the meaning of a policy depends on.
 pub(crate) struct Context<'a> {
-    objects: &'a [Object],
+    /// The policies of Kubernetes and Calico, by namespace.
+    policies: BTreeMap<&'a str, Vec<&'a Object>>,
+    /// Calico's objects that a selector of pods can match too.
+    sets: Vec<&'a Object>,
+    has_cilium: bool,
+    /// Whether Cilium tells a client that another node forwards from that node, as it does over its tunnel.
+    knows_clients: bool,
+    old: Addresses,
+    new: Addresses,
     /// The labels of each namespace that moves.
     namespaces: BTreeMap<String, Value>,
     pods: Vec<IpNet>,
-    nodes: Vec<IpNet>,
     /// The first address of each node's pod CIDR, which is its source address in the tunnel.
     gateways: Vec<IpNet>,
 }
 
 impl<'a> Context<'a> {
-    /// `nodes` are those that will enforce the policies, as far as they are known.
+    /// `nodes` are those that will enforce the policies, or else the old ones.
     pub(crate) fn new(
-        objects: &'a [Object],
+        objects: &'a Inventory,
         places: &[Place],
-        nodes: &[&Object],
+        nodes: &[&Item],
+        are_new: bool,
         sheet: &Sheet,
     ) -> Self {
         let mut namespaces = BTreeMap::new();
@@ -129,8 +145,7 @@ impl<'a> Context<'a> {
                 namespaces.insert(name.to_owned(), labels);
             }
         }
-        let cidrs = nodes.iter().flat_map(|it| items(at(it, "/spec/podCIDRs")));
-        let cidrs: Vec<IpNet> = cidrs.filter_map(|it| text(it).parse().ok()).collect();
+        let cidrs: Vec<IpNet> = nodes.iter().flat_map(|node| pod_cidrs(node)).collect();
         // The API does not have the cluster's CIDR, from which further nodes get theirs.
         let around =
             |it: &IpNet| IpNet::new(it.addr(), if it.addr().is_ipv4() { 16 } else { 48 }).ok();
@@ -140,20 +155,44 @@ impl<'a> Context<'a> {
             .map(|it| it.trunc())
             .collect();
         let configured = sheet.server.get("podCidr").map_or("10.244.0.0/16", text);
-        pods.extend(
-            configured
-                .split(',')
-                .filter_map(|it| it.parse::<IpNet>().ok()),
-        );
-        let addresses = nodes.iter().flat_map(|it| node_addresses(it));
+        let configured: Vec<IpNet> = configured.split(',').flat_map(str::parse).collect();
+        pods.extend(&configured);
+        let mut new = Addresses::of_nodes(nodes, &configured);
+        if !are_new {
+            new.pods.clone_from(&configured);
+        }
+        let (mut policies, mut sets) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
+        for object in objects.objects() {
+            match object.kind() {
+                "NetworkPolicy" | "GlobalNetworkPolicy" => {
+                    policies.entry(namespace(object)).or_default().push(object);
+                }
+                "NetworkSet" | "GlobalNetworkSet" | "HostEndpoint"
+                    if kind(object).0.ends_with("projectcalico.org") =>
+                {
+                    sets.push(object);
+                }
+                _ => {}
+            }
+        }
+        let config = objects
+            .all(CONFIG_MAP)
+            .find(|map| name(map) == "cilium-config");
+        let is_native = |map: &Item| {
+            at(map, "/data/routing-mode") == "native" || at(map, "/data/tunnel") == "disabled"
+        };
         Self {
-            objects,
+            policies,
+            sets,
+            has_cilium: config.is_some()
+                || objects.all(object::DAEMON_SET).any(|set| {
+                    crate::scope::runs(set) == Some(&pintle_kube_types::foreign::CILIUM)
+                }),
+            knows_clients: !config.is_some_and(is_native),
+            old: Addresses::of_source(objects, &configured),
+            new,
             namespaces,
             pods: IpNet::aggregate(&pods),
-            nodes: addresses
-                .filter_map(|it| it.parse::<IpAddr>().ok())
-                .map(IpNet::from)
-                .collect(),
             gateways: cidrs
                 .iter()
                 .filter_map(|it| pintle_kube_types::cidr::nth(*it, 1))
@@ -479,6 +518,34 @@ fn write(
     objects
 }
 
+fn need_strict_egress(sheet: &mut Sheet) {
+    sheet
+        .server
+        .insert("strictNetworkPolicy".to_owned(), true.into());
+    sheet.translated(
+        "isolation of egress",
+        "into the setting `strictNetworkPolicy`, which applies to every NetworkPolicy",
+    );
+}
+
+/// Reports how a policy of Kubernetes that moves as it is would change its meaning.
+pub(crate) fn judge(policy: &Object, context: &Context<'_>, sheet: &mut Sheet) {
+    if kind(policy) == NETWORK_POLICY {
+        let types = items(at(policy, "/spec/policyTypes"));
+        if types.iter().any(|type_| type_ == "Egress")
+            || types.is_empty() && !items(at(policy, "/spec/egress")).is_empty()
+        {
+            need_strict_egress(sheet);
+        }
+    } else if kind(policy) != ("policy.networking.k8s.io", "ClusterNetworkPolicy") {
+        return;
+    }
+    for difference in addresses::differences(policy, &context.old, &context.new, context.has_cilium)
+    {
+        sheet.block(&subject(policy), difference);
+    }
+}
+
 pub(crate) fn translate(source: &Object, context: &Context<'_>, sheet: &mut Sheet) {
     let (prefix, policies) = match source.kind() {
         "CiliumNetworkPolicy" => ("cilium", cilium::read(source, context)),
@@ -509,13 +576,10 @@ pub(crate) fn translate(source: &Object, context: &Context<'_>, sheet: &mut Shee
             sheet.block(&subject, format!("cannot translate {gap}; {effect}"));
         }
         if !objects.is_empty() && policy.isolates.contains(&Direction::Egress) {
-            sheet
-                .server
-                .insert("strictNetworkPolicy".to_owned(), true.into());
-            sheet.translated(
-                "isolation of egress",
-                "into the setting `strictNetworkPolicy`, which applies to every NetworkPolicy",
-            );
+            need_strict_egress(sheet);
+        }
+        if policy.admits_servers {
+            sheet.add(Outcome::Note, &subject, "the API server reaches a pod from the pod's node, so no rule admits the servers, which leaves their other programs denied");
         }
         let is_open = policy.isolates.contains(&Direction::Ingress)
             && objects.iter().any(|it| at(it, "/spec/tier") == "Baseline");
@@ -528,10 +592,23 @@ pub(crate) fn translate(source: &Object, context: &Context<'_>, sheet: &mut Shee
             .filter(|it| !it.denies)
             .flat_map(|it| &it.peers);
         if prefix.starts_with("cilium") && peers.any(|it| matches!(it, Peer::Network(cidr, _) if cidr.prefix_len() < cidr.max_prefix_len())) {
-            let known = if context.nodes.is_empty() { "no node's address is known here" } else { "the present ones are excepted" };
+            let known = if context.new.nodes.is_empty() { "no node's address is known here" } else { "the present ones are excepted" };
             sheet.add(Outcome::Note, "ipBlock", format!("unlike Cilium's CIDRs it matches nodes, and {known}; except each node that joins"));
         }
+        let admits_clients = policy.rules.iter().any(|rule| {
+            let is_network = |peer: &Peer| matches!(peer, Peer::Network(cidr, _) if !context.new.nodes.contains(cidr) && !context.gateways.contains(cidr));
+            rule.direction == Direction::Ingress && !rule.denies && rule.peers.iter().any(is_network)
+        });
+        if prefix.starts_with("cilium") && admits_clients && context.knows_clients {
+            sheet.add(Outcome::Note, &subject, "an external client that another node forwards has that node's address, which leaves that traffic denied; use `externalTrafficPolicy: Local`");
+        }
         for object in objects {
+            if prefix.starts_with("calico") {
+                for difference in addresses::differences(&object, &context.old, &context.new, false)
+                {
+                    sheet.block(&subject, difference);
+                }
+            }
             *counts.entry(object.kind().to_owned()).or_default() += 1;
             sheet.objects.push(object);
         }

@@ -1,19 +1,34 @@
 //! Decides which objects of the old cluster move, and which belong to it or to a program that Pintle replaces.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use pintle_kube_types::Object;
 use pintle_kube_types::foreign::{self, Convention, PROGRAMS, Program};
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_transfer::partial_restore::portable;
-use pintle_util::sort::CollectTree as _;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::choices::Choices;
+use crate::inventory::{Inventory, Item};
+use crate::networks;
 use crate::object::{
-    self, CLASS, DEFINITION, IMPORT_ID, NAMESPACE, RBAC, SERVICE, STOPPED, VOLUME, all, backends,
-    defines_pods, images, kind, name, namespace, owners, pod_spec, subject,
+    self, ACCOUNT, CLASS, CONFIG_MAP, DEFINITION, IMPORT_ID, JOB, NAMESPACE, POD, RBAC, SECRET,
+    SERVICE, STOPPED, VOLUME, backends, controller, defines_pods, is_authored, kind, managers,
+    name, namespace, owners, selects, subject,
 };
+
+// Reasons for which an object is left behind.
+pub(crate) const CONTROL_PLANE: &str = "it is part of the old control plane";
+pub(crate) const FINISHED: &str = "it has finished";
+pub(crate) const STATIC: &str = "it is a static pod, whose manifest is a file on its node";
+pub(crate) const SNAPSHOT: &str = "snapshots stay in the old cluster";
+pub(crate) const OLD_VOLUME: &str = "it keeps its data in the old cluster";
+const MACHINES: &str = "it describes the old machines";
+const GENERATED: &str = "its controller creates it";
+
+const SYSTEM: &str = "kube-system";
+const BOOTSTRAPPING: &str = "kubernetes.io/bootstrapping";
+const BINDINGS: [object::Kind<'_>; 2] = [(RBAC, "RoleBinding"), (RBAC, "ClusterRoleBinding")];
 
 /// What becomes of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,8 +36,8 @@ pub(crate) enum Place {
     Moves,
     /// The owner leaves it behind. It is stopped like the rest of its namespace.
     Skipped,
-    /// A controller creates it, or it is part of the old cluster itself.
-    Generated,
+    /// It does not move, for this reason.
+    Left(&'static str),
     /// It belongs to a program that Pintle replaces, and keeps running in the old cluster.
     Stays(&'static Program),
     /// It is not in the chosen namespaces.
@@ -75,7 +90,7 @@ pub(crate) fn charts(object: &Object) -> Vec<&str> {
 }
 
 /// The program that an object runs or installs.
-pub(crate) fn runs(object: &Object) -> Option<&'static Program> {
+pub(crate) fn runs(object: &Item) -> Option<&'static Program> {
     let (home, charts) = (namespace(object), charts(object));
     if object.kind() == "HelmChart"
         && text(at(object, "/spec/chart")).contains("%{KUBERNETES_API}%/static/charts/traefik")
@@ -83,7 +98,7 @@ pub(crate) fn runs(object: &Object) -> Option<&'static Program> {
         return Some(&foreign::K3S_TRAEFIK);
     }
     PROGRAMS.iter().copied().find(|program| {
-        (defines_pods(object) && images(object).any(|it| program.has_image(home, it)))
+        (defines_pods(object) && object.images().any(|it| program.has_image(home, it)))
             || (charts.iter().any(|it| program.has_name(it))
                 && (!program.is_system_only || matches!(home, "" | "kube-system")))
     })
@@ -120,46 +135,56 @@ fn release(object: &Object) -> Option<(&str, &str)> {
         .zip(object.annotation("meta.helm.sh/release-name"))
 }
 
-/// Whether an object describes the old cluster's machines, or is a default or credential of its control plane.
-fn is_infrastructure(object: &Object) -> bool {
+/// Why an object belongs to the old cluster itself. A name counts only for an object that no other client has written.
+fn infrastructure(object: &Object) -> Option<&'static str> {
     let (home, name) = (namespace(object), name(object));
-    let is_system = ["system:", "kubeadm:", "kube-proxy"]
-        .iter()
-        .any(|it| name.starts_with(it));
-    let is_marked =
-        object.label(IMPORT_ID).is_some() || owners(object).iter().any(|it| it["kind"] == "Node");
-    match kind(object) {
-        _ if is_marked || matches!(home, "kube-public" | "kube-node-lease") => true,
-        NAMESPACE => matches!(name, "kube-public" | "kube-node-lease"),
+    let is_named = |prefixes: &[&str]| {
+        !is_authored(object) && prefixes.iter().any(|start| name.starts_with(start))
+    };
+    let is_own = match kind(object) {
+        _ if object.label(IMPORT_ID).is_some() => return Some("an import has made it"),
+        POD if controller(object)["kind"] == "Node" => return Some(STATIC),
+        _ if owners(object).iter().any(|owner| owner["kind"] == "Node") => return Some(MACHINES),
         ("", "Node")
         | ("storage.k8s.io", "CSINode" | "VolumeAttachment")
-        | ("networking.k8s.io", "IPAddress" | "ServiceCIDR")
-        | ("resource.k8s.io", "ResourceSlice")
-        | ("snapshot.storage.k8s.io", "VolumeSnapshotContent")
+        | ("resource.k8s.io", "ResourceSlice") => {
+            return Some(MACHINES);
+        }
+        ("snapshot.storage.k8s.io", "VolumeSnapshot" | "VolumeSnapshotContent") => {
+            return Some(SNAPSHOT);
+        }
+        ("networking.k8s.io", "IPAddress" | "ServiceCIDR")
         | ("config.pintle.io", "ClusterConfig")
-        | ("certificates.k8s.io" | "coordination.k8s.io", _) => true,
+        | ("certificates.k8s.io", "CertificateSigningRequest" | "PodCertificateRequest")
+        | ("coordination.k8s.io", _) => return Some("it has a meaning only in the old cluster"),
+        ("apps", "ControllerRevision") if at(object, "/data").to_string().contains(STOPPED) => {
+            return Some("an import has made it");
+        }
+        _ if matches!(home, "kube-public" | "kube-node-lease") => !is_authored(object),
+        NAMESPACE => matches!(name, "kube-public" | "kube-node-lease"),
         ("flowcontrol.apiserver.k8s.io", _) => object
             .annotation("apf.kubernetes.io/autoupdate-spec")
             .is_some(),
+        // The API keeps the prefix for its own.
         ("scheduling.k8s.io", "PriorityClass") => name.starts_with("system-"),
         ("apiregistration.k8s.io", _) => {
             backends(object).is_empty() || at(object, "/spec/group") == "metrics.k8s.io"
         }
-        ("apps", "ControllerRevision") => at(object, "/data").to_string().contains(STOPPED),
         (RBAC, _) => {
-            (is_system && release(object).is_none())
-                || object.label("kubernetes.io/bootstrapping").is_some()
+            object.label(BOOTSTRAPPING).is_some()
+                || is_named(&["system:", "kubeadm:", "kube-proxy"])
         }
         // Every cluster has its own.
-        SERVICE | ("", "Endpoints") => (home, name) == ("kube-system", "kube-dns"),
+        SERVICE | ("", "Endpoints") => (home, name) == (SYSTEM, "kube-dns"),
         ("discovery.k8s.io", _) => {
-            home == "kube-system" && object.label("kubernetes.io/service-name") == Some("kube-dns")
+            home == SYSTEM && object.label("kubernetes.io/service-name") == Some("kube-dns")
         }
-        ("", "Secret") if home == "kube-system" => {
-            at(object, "/type") == "bootstrap.kubernetes.io/token"
-                || name.ends_with(".node-password.k3s")
-        }
-        ("", "ConfigMap") if home == "kube-system" => [
+        SECRET if home == SYSTEM => match text(at(object, "/type")) {
+            "bootstrap.kubernetes.io/token" => true,
+            "kubernetes.io/service-account-token" => !is_authored(object),
+            _ => name.ends_with(".node-password.k3s"),
+        },
+        CONFIG_MAP if home == SYSTEM => is_named(&[
             "extension-apiserver-authentication",
             "kube-apiserver-",
             "kubeadm-config",
@@ -167,12 +192,64 @@ fn is_infrastructure(object: &Object) -> bool {
             "kube-proxy",
             "cluster-dns",
             "chart-",
-            "node-keys",
-        ]
-        .iter()
-        .any(|it| name.starts_with(it)),
+        ]),
         _ => false,
+    };
+    is_own.then_some(CONTROL_PLANE)
+}
+
+/// The namespace and name of each ServiceAccount of a binding.
+fn accounts(binding: &Object) -> impl Iterator<Item = (&str, &str)> {
+    let subjects = items(at(binding, "/subjects")).iter();
+    subjects
+        .filter(|subject| subject["kind"] == "ServiceAccount")
+        .map(|subject| {
+            (
+                subject["namespace"].as_str().unwrap_or(namespace(binding)),
+                text(&subject["name"]),
+            )
+        })
+}
+
+fn bindings(objects: &Inventory) -> impl Iterator<Item = &Item> {
+    BINDINGS.into_iter().flat_map(|kind| objects.all(kind))
+}
+
+/// The position of a binding's role.
+fn role(binding: &Object, objects: &Inventory) -> Option<usize> {
+    let role = at(binding, "/roleRef");
+    let home = if role["kind"] == "Role" {
+        namespace(binding)
+    } else {
+        ""
+    };
+    objects.position((RBAC, text(&role["kind"])), home, text(&role["name"]))
+}
+
+/// The accounts of the old control plane's controllers: only its own bindings name them, and nothing else uses them.
+fn controller_accounts(objects: &Inventory) -> HashSet<(&str, &str)> {
+    let (own, others): (Vec<_>, Vec<_>) =
+        bindings(objects).partition(|binding| infrastructure(binding).is_some());
+    let mut found: HashSet<_> = own
+        .into_iter()
+        .flat_map(|binding| accounts(binding))
+        .collect();
+    let users = objects
+        .within(SYSTEM)
+        .filter_map(|object| match kind(object) {
+            SECRET if is_authored(object) => {
+                object.annotation("kubernetes.io/service-account.name")
+            }
+            _ => defines_pods(object).then(|| object.account()),
+        });
+    for account in others
+        .into_iter()
+        .flat_map(|binding| accounts(binding))
+        .chain(users.map(|name| (SYSTEM, name)))
+    {
+        found.remove(&account);
     }
+    found
 }
 
 /// The replaced programs of a cluster, and what they own.
@@ -184,14 +261,16 @@ struct Installed<'a> {
 }
 
 impl<'a> Installed<'a> {
-    fn of(objects: &'a [Object], choices: &Choices) -> Self {
+    fn of(objects: &'a Inventory, choices: &Choices) -> Self {
         let mut this = Self::default();
-        for object in objects {
+        for object in objects.iter() {
             let Some(program) = runs(object).filter(|_| !choices.waived.contains(&subject(object)))
             else {
                 continue;
             };
-            this.programs.push(program);
+            if !this.programs.contains(&program) {
+                this.programs.push(program);
+            }
             if program.namespaces.contains(&namespace(object)) {
                 this.homes.insert(namespace(object), program);
             }
@@ -209,7 +288,7 @@ impl<'a> Installed<'a> {
         this
     }
 
-    fn owner(&self, object: &Object) -> Option<&'static Program> {
+    fn owner(&self, object: &Item) -> Option<&'static Program> {
         let (home, name) = (namespace(object), name(object));
         match kind(object) {
             NAMESPACE => return self.homes.get(name).copied(),
@@ -240,13 +319,35 @@ impl<'a> Installed<'a> {
         let is_bundled = manager.starts_with("k3s.cattle.io/")
             && BUNDLED.contains(&manifest)
             && object.kind() != "RuntimeClass";
-        let is_shared = matches!(home, "" | "kube-system");
-        let by_name = || {
-            self.programs
-                .iter()
-                .copied()
-                .chain([&foreign::K3S])
-                .find(|it| is_shared && it.has_name(name))
+        // Among other people's objects, a name alone proves nothing. A workload is known by its image.
+        let is_shared = matches!(home, "" | SYSTEM) && !defines_pods(object);
+        let by_marks = || {
+            let labels = [
+                "app.kubernetes.io/part-of",
+                "app.kubernetes.io/name",
+                "k8s-app",
+                "app",
+            ];
+            let marks = || {
+                labels
+                    .iter()
+                    .filter_map(|key| object.label(key))
+                    .chain(managers(object))
+            };
+            let mut installed = self.programs.iter().copied().filter(|_| is_shared);
+            let is_generated = |program: &&Program| {
+                is_shared
+                    && !is_authored(object)
+                    && managers(object).next().is_some()
+                    && program.has_name(name)
+            };
+            (installed.find(|program| marks().any(|mark| program.has_name(mark)))).or_else(|| {
+                self.programs
+                    .iter()
+                    .copied()
+                    .chain([&foreign::K3S])
+                    .find(is_generated)
+            })
         };
         let by_backend = || {
             backends(object)
@@ -254,149 +355,240 @@ impl<'a> Installed<'a> {
                 .find_map(|it| self.homes.get(text(&it["namespace"])).copied())
         };
         (self.homes.get(home).copied())
-            .or_else(|| {
-                self.releases
-                    .iter()
-                    .find(|it| Some(*it.0) == release(object))
-                    .map(|it| *it.1)
-            })
-            .or_else(by_name)
+            .or_else(|| self.releases.get(&release(object)?).copied())
+            .or_else(|| networks::reader(object))
+            .or_else(by_marks)
             .or_else(by_backend)
             .or((is_bundled || manager.starts_with("helm.cattle.io/")).then_some(&foreign::K3S))
     }
 }
 
-/// Whether a subject of a binding is this ServiceAccount.
-pub(crate) fn is_account(subject: &Value, home: &str, name: &str) -> bool {
-    subject["kind"] == "ServiceAccount" && subject["namespace"] == home && subject["name"] == name
-}
+/// By ServiceAccount, the custom API groups to which it may write by name. That makes its workload their operator.
+pub(crate) struct Operators<'a>(HashMap<(&'a str, &'a str), BTreeSet<&'a str>>);
 
-pub(crate) fn account(workload: &Object) -> &str {
-    pod_spec(workload)["serviceAccountName"]
-        .as_str()
-        .unwrap_or("default")
-}
-
-/// The custom API groups to which a workload may write, by name. That makes it their operator.
-pub(crate) fn operated<'a>(workload: &Object, objects: &'a [Object]) -> BTreeSet<&'a str> {
-    let mut groups = BTreeSet::new();
-    for binding in objects.iter().filter(|it| kind(it).0 == RBAC) {
-        let mut subjects = items(at(binding, "/subjects")).iter();
-        if !subjects.any(|it| is_account(it, namespace(workload), account(workload))) {
-            continue;
-        }
-        let role = at(binding, "/roleRef");
-        let home = if role["kind"] == "Role" {
-            namespace(binding)
-        } else {
-            ""
-        };
-        let role = object::find(
-            objects,
-            (RBAC, text(&role["kind"])),
-            home,
-            text(&role["name"]),
-        );
-        for rule in role.iter().flat_map(|it| items(at(it, "/rules"))) {
-            if items(&rule["verbs"])
+impl<'a> Operators<'a> {
+    pub(crate) fn new(objects: &'a Inventory) -> Self {
+        let mut groups = HashMap::<_, BTreeSet<_>>::new();
+        for binding in bindings(objects) {
+            let rules =
+                role(binding, objects).map_or(&[][..], |role| items(at(&objects[role], "/rules")));
+            let writes = |rule: &&Value| {
+                items(&rule["verbs"])
+                    .iter()
+                    .any(|verb| matches!(text(verb), "update" | "patch" | "*"))
+            };
+            let written = rules
                 .iter()
-                .any(|it| matches!(text(it), "update" | "patch" | "*"))
-            {
-                groups.extend(
-                    items(&rule["apiGroups"])
+                .filter(writes)
+                .flat_map(|rule| items(&rule["apiGroups"]));
+            for group in written.map(text).filter(|group| object::is_custom(group)) {
+                for account in accounts(binding) {
+                    groups.entry(account).or_default().insert(group);
+                }
+            }
+        }
+        Self(groups)
+    }
+
+    pub(crate) fn groups(&self, workload: &'a Item) -> BTreeSet<&'a str> {
+        self.0
+            .get(&(namespace(workload), workload.account()))
+            .cloned()
+            .unwrap_or_default()
+    }
+}
+
+/// Moves the cluster-scoped objects that the chosen namespaces need.
+fn add_needed(objects: &Inventory, choices: &Choices, places: &mut [Place]) {
+    const DEFINED: &str = "defined";
+    let operators = Operators::new(objects);
+    // A binding needs its role, so this takes two rounds.
+    for _ in 0..2 {
+        let mut needed = HashSet::new();
+        for (object, _) in objects
+            .iter()
+            .zip(&*places)
+            .filter(|(_, place)| **place == Place::Moves)
+        {
+            let (spec, role) = (object.pod_spec(), at(object, "/roleRef"));
+            needed.insert([DEFINED, kind(object).0, object.kind()]);
+            needed.extend(
+                [
+                    (
+                        "StorageClass",
+                        object.claim_spec().storage_class_name.as_deref(),
+                    ),
+                    ("PriorityClass", spec.priority_class_name.as_deref()),
+                    ("RuntimeClass", spec.runtime_class_name.as_deref()),
+                    (text(&role["kind"]), role["name"].as_str()),
+                ]
+                .into_iter()
+                .filter_map(|(kind, name)| Some([kind, "", name?])),
+            );
+            let templates = object.claim_templates().iter();
+            let classes =
+                templates.filter_map(|claim| claim.spec.as_ref()?.storage_class_name.as_deref());
+            needed.extend(classes.map(|name| ["StorageClass", "", name]));
+            if object::is_workload(object) {
+                needed.extend(
+                    operators
+                        .groups(object)
+                        .into_iter()
+                        .map(|group| [DEFINED, group, "*"]),
+                );
+            }
+        }
+        let is_inside = |reference: &Value| choices.includes(text(&reference["namespace"]));
+        let is_needed = |object: &Item| {
+            release(object).is_some_and(|(home, _)| choices.includes(home))
+                || backends(object).into_iter().any(is_inside)
+                || match kind(object) {
+                    NAMESPACE => choices.includes(name(object)),
+                    DEFINITION => [text(at(object, "/spec/names/kind")), "*"]
                         .iter()
-                        .map(text)
-                        .filter(|it| object::is_custom(it)),
+                        .any(|kind| {
+                            needed.contains(&[DEFINED, text(at(object, "/spec/group")), kind])
+                        }),
+                    (RBAC, "ClusterRoleBinding") => {
+                        items(at(object, "/subjects")).iter().any(is_inside)
+                    }
+                    (group, kind) => {
+                        !object::is_custom(group) && needed.contains(&[kind, "", name(object)])
+                    }
+                }
+        };
+        for (object, place) in objects.iter().zip(&mut *places) {
+            if *place == Place::Outside
+                && namespace(object).is_empty()
+                && kind(object) != VOLUME
+                && infrastructure(object).is_none()
+                && is_needed(object)
+            {
+                *place = if choices.skips(&subject(object)) {
+                    Place::Skipped
+                } else {
+                    Place::Moves
+                };
+            }
+        }
+    }
+}
+
+/// Leaves an object with a replaced program if all its users stay with that.
+fn follow_users(uses: impl Iterator<Item = (usize, usize)>, places: &mut [Place]) {
+    let mut found = BTreeMap::<usize, Option<Place>>::new();
+    for (user, used) in uses {
+        let stays = Some(places[user]).filter(|place| matches!(place, Place::Stays(_)));
+        let all = found.entry(used).or_insert(stays);
+        *all = all.and(stays);
+    }
+    for (used, place) in found {
+        if let (Some(place), Place::Moves | Place::Outside) = (place, places[used]) {
+            places[used] = place;
+        }
+    }
+}
+
+/// What a replaced program in `kube-system` uses: its accounts, settings and Services, and their bindings and roles.
+fn add_used(objects: &Inventory, places: &mut [Place]) {
+    let numbered = || objects.iter().enumerate();
+    let mut uses = Vec::new();
+    for (user, workload) in
+        numbered().filter(|(_, object)| namespace(object) == SYSTEM && defines_pods(object))
+    {
+        let named = workload.references().into_iter();
+        let named = named.filter(|used| {
+            used.kind != object::CLAIM && (used.kind, used.name) != (ACCOUNT, "default")
+        });
+        uses.extend(
+            named.filter_map(|used| Some((user, objects.position(used.kind, SYSTEM, used.name)?))),
+        );
+        for service in objects
+            .within(SYSTEM)
+            .filter(|object| kind(object) == SERVICE)
+        {
+            let selector = at(service, "/spec/selector");
+            if selector.is_object()
+                && selects(
+                    &json!({"matchLabels": selector}),
+                    &json!(workload.pod_labels()),
+                )
+            {
+                uses.extend(
+                    objects
+                        .position(SERVICE, SYSTEM, name(service))
+                        .map(|used| (user, used)),
                 );
             }
         }
     }
-    groups
+    follow_users(uses.into_iter(), places);
+    // A binding would grant its role to whoever later creates an account of that name.
+    let bindings = || numbered().filter(|(_, object)| BINDINGS.contains(&kind(object)));
+    let subjects = bindings().filter_map(|(used, binding)| {
+        let positions =
+            accounts(binding).filter_map(|(home, name)| objects.position(ACCOUNT, home, name));
+        let uses: Vec<_> = positions.map(|user| (user, used)).collect();
+        (uses.len() == items(at(binding, "/subjects")).len()).then_some(uses)
+    });
+    follow_users(subjects.flatten(), places);
+    follow_users(
+        bindings().filter_map(|(user, binding)| Some((user, role(binding, objects)?))),
+        places,
+    );
 }
 
-/// Whether the objects that move need a cluster-scoped one.
-fn is_needed(object: &Object, moving: &[&Object], choices: &Choices) -> bool {
-    let name = name(object);
-    let is_named = |field: &str| {
-        moving
-            .iter()
-            .any(|it| defines_pods(it) && pod_spec(it)[field] == name)
-    };
-    let is_inside = |it: &Value| choices.includes(text(&it["namespace"]));
-    release(object).is_some_and(|it| choices.includes(it.0))
-        || backends(object).into_iter().any(is_inside)
-        || match kind(object) {
-            NAMESPACE => choices.includes(name),
-            CLASS => moving
-                .iter()
-                .any(|it| at(it, "/spec/storageClassName") == name),
-            DEFINITION => moving.iter().any(|it| {
-                at(object, "/spec/group") == kind(it).0
-                    && at(object, "/spec/names/kind") == it.kind()
-            }),
-            ("scheduling.k8s.io", "PriorityClass") => is_named("priorityClassName"),
-            ("node.k8s.io", "RuntimeClass") => is_named("runtimeClassName"),
-            (RBAC, "ClusterRoleBinding") => items(at(object, "/subjects")).iter().any(is_inside),
-            (RBAC, "ClusterRole") => moving.iter().any(|it| {
-                at(it, "/roleRef/kind") == "ClusterRole" && at(it, "/roleRef/name") == name
-            }),
-            _ => false,
+/// Why an object of the chosen namespaces and of no replaced program is left behind.
+fn left(
+    object: &Item,
+    objects: &Inventory,
+    controllers: &HashSet<(&str, &str)>,
+) -> Option<&'static str> {
+    let own = (namespace(object), name(object));
+    let service = objects
+        .find(SERVICE, own.0, own.1)
+        .map(|service| std::slice::from_ref(&**service));
+    infrastructure(object).or_else(|| match kind(object) {
+        VOLUME => Some(OLD_VOLUME),
+        ACCOUNT if controllers.contains(&own) && !is_authored(object) => Some(CONTROL_PLANE),
+        _ if !object.has_finished() || object.deletion_timestamp().is_some() => {
+            portable::skip(object, service.unwrap_or_default())
         }
+        // It moves as finished, or the next apply of its manifest would run it.
+        JOB if controller(object)["kind"] != "CronJob" => None,
+        _ if controller(object).is_null() => Some(FINISHED),
+        _ => Some(GENERATED),
+    })
 }
 
 /// The place of each object. `storage` then decides on the PersistentVolumes.
-pub(crate) fn places(objects: &[Object], choices: &Choices) -> Vec<Place> {
-    let installed = Installed::of(objects, choices);
-    let mut services = BTreeMap::<&str, Vec<Object>>::new();
-    for service in all(objects, SERVICE) {
-        services
-            .entry(namespace(service))
-            .or_default()
-            .push(service.clone());
-    }
-    let first = |object: &Object| {
+pub(crate) fn places(objects: &Inventory, choices: &Choices) -> Vec<Place> {
+    let (installed, controllers) = (
+        Installed::of(objects, choices),
+        controller_accounts(objects),
+    );
+    let first = |object: &Item| {
         let own = runs(object).filter(|_| !choices.waived.contains(&subject(object)));
         let program = own
             .or(convention(object).map(|it| it.program))
             .or_else(|| installed.owner(object));
-        let services = services
-            .get(namespace(object))
-            .map_or(&[][..], Vec::as_slice);
-        // The controllers of the old control plane have accounts in kube-system.
-        let is_unused = || {
-            object::key(object) == (("", "ServiceAccount"), "kube-system", name(object))
-                && release(object).is_none()
-                && !objects.iter().any(|it| {
-                    namespace(it) == "kube-system"
-                        && defines_pods(it)
-                        && account(it) == name(object)
-                })
-                && (name(object).contains("controller")
-                    || name(object) == "default"
-                    || at(object, "/metadata/managedFields").is_null())
-                && object.uid().is_some()
-        };
         match program {
             Some(program) => Place::Stays(program),
             None if !choices.includes(namespace(object)) => Place::Outside,
-            None if is_infrastructure(object)
-                || kind(object) == VOLUME
-                || portable::skip(object, services).is_some()
-                || is_unused() =>
-            {
-                Place::Generated
-            }
-            None if choices.skips(&subject(object)) => Place::Skipped,
-            None => Place::Moves,
+            None => match left(object, objects, &controllers) {
+                Some(reason) => Place::Left(reason),
+                None if choices.skips(&subject(object)) => Place::Skipped,
+                None => Place::Moves,
+            },
         }
     };
     let mut places: Vec<Place> = objects.iter().map(first).collect();
     // What an object owns shares its fate: a Deployment's ReplicaSets, and their pods.
-    let by_uid: BTreeMap<_, _> = objects
+    let by_uid: HashMap<_, _> = objects
         .iter()
         .enumerate()
         .filter_map(|(index, it)| Some((it.uid()?, index)))
-        .collect_tree();
+        .collect();
     for _ in 0..4 {
         for (index, object) in objects.iter().enumerate() {
             for owner in owners(object)
@@ -411,57 +603,9 @@ pub(crate) fn places(objects: &[Object], choices: &Choices) -> Vec<Place> {
             }
         }
     }
-    // A binding needs its role, so this takes two rounds.
-    for _ in 0..if choices.is_whole() { 0 } else { 2 } {
-        let moving: Vec<_> = objects
-            .iter()
-            .zip(&places)
-            .filter(|it| *it.1 == Place::Moves)
-            .map(|it| it.0)
-            .collect();
-        let operators = moving.iter().filter(|it| object::is_workload(it));
-        let groups: BTreeSet<_> = operators
-            .flat_map(|it| operated(it, objects))
-            .collect_tree();
-        for (object, place) in objects.iter().zip(&mut places) {
-            let is_operated =
-                kind(object) == DEFINITION && groups.contains(text(at(object, "/spec/group")));
-            if *place == Place::Outside
-                && namespace(object).is_empty()
-                && kind(object) != VOLUME
-                && !is_infrastructure(object)
-                && (is_operated || is_needed(object, &moving, choices))
-            {
-                *place = if choices.skips(&subject(object)) {
-                    Place::Skipped
-                } else {
-                    Place::Moves
-                };
-            }
-        }
-    }
-    // A binding would grant its role to whoever later creates an account of that name.
-    for (index, binding) in objects.iter().enumerate() {
-        let subjects = items(at(binding, "/subjects"));
-        let stays = |subject: &Value| {
-            let mut accounts = objects
-                .iter()
-                .zip(&places)
-                .filter(|it| it.0.kind() == "ServiceAccount");
-            accounts.find_map(|(it, place)| {
-                matches!(place, Place::Stays(_))
-                    .then_some(*place)
-                    .filter(|_| is_account(subject, namespace(it), name(it)))
-            })
-        };
-        if let Some(found) = subjects
-            .iter()
-            .map(stays)
-            .collect::<Option<Vec<_>>>()
-            .and_then(|it| it.first().copied())
-        {
-            places[index] = found;
-        }
+    add_used(objects, &mut places);
+    if !choices.is_whole() {
+        add_needed(objects, choices, &mut places);
     }
     places
 }

@@ -3,7 +3,7 @@
 //! No list of controllers is complete, so the guarantee is a quota of no pods: whatever scales a workload up again
 //! creates nothing. An undo stops the new cluster with the same plan.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use pintle_kube_types::Object;
 use pintle_kube_types::lookup::{at, entries, items, text};
@@ -13,16 +13,17 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::choices::Choices;
+use crate::inventory::{Inventory, Item, Owners, Typed};
 use crate::object::{
-    self, IMPORT_ID, NAMESPACE, POD, REPLICAS, SERVICE, STOPPED, VOLUME, addresses, backends,
-    claims, controller, custom_owner, find, has_finished, images, is_workload, key, kind, name,
-    namespace, owners, pod_labels, pod_selector, selects, subject,
+    self, IMPORT_ID, NAMESPACE, NODE, POD, REPLICAS, SERVICE, STOPPED, VOLUME, addresses, backends,
+    controller, custom_owner, is_workload, kind, name, namespace, owners, selects, subject,
 };
-use crate::scope::{Place, operated};
+use crate::scope::{Operators, Place};
 
 pub(crate) const SKIP_RECONCILE: &str = "argocd.argoproj.io/skip-reconcile";
 pub(crate) const KUSTOMIZATION: object::Kind<'_> = ("kustomize.toolkit.fluxcd.io", "Kustomization");
 pub(crate) const APPLICATION: object::Kind<'_> = ("argoproj.io", "Application");
+pub(crate) const APPLICATION_SET: object::Kind<'_> = ("argoproj.io", "ApplicationSet");
 const RELEASE: object::Kind<'_> = ("helm.toolkit.fluxcd.io", "HelmRelease");
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 const EXTERNAL_DNS: &str = "external-dns";
@@ -61,7 +62,7 @@ pub(crate) struct Change {
 }
 
 /// The patch that restores what `patch` changes in `old`.
-fn inverse(old: &Value, patch: &Value) -> Value {
+pub(crate) fn inverse(old: &Value, patch: &Value) -> Value {
     if patch.is_object() {
         entries(patch)
             .map(|(key, it)| (key, inverse(&old[key], it)))
@@ -69,6 +70,10 @@ fn inverse(old: &Value, patch: &Value) -> Value {
     } else {
         old.clone()
     }
+}
+
+fn identity(object: &Object) -> String {
+    format!("{}/{}", kind(object).0, subject(object))
 }
 
 impl Change {
@@ -105,8 +110,9 @@ impl Change {
         )
     }
 
-    pub(crate) fn is_same(&self, other: &Self) -> bool {
-        self.step == other.step && key(&self.object) == key(&other.object)
+    /// What tells it from the other changes of a move.
+    pub(crate) fn identity(&self) -> (u8, String) {
+        (self.step as u8, identity(&self.object))
     }
 
     pub(crate) fn line(&self) -> String {
@@ -141,8 +147,12 @@ pub(crate) fn quota(home: &str, name: &str, scope: Option<&str>, id: &str) -> Ob
 
 /// Makes the objects of a cluster what they were before these changes, and before another import scaled them down.
 pub(crate) fn restore(objects: &mut Vec<Object>, changes: &[Change]) {
+    let positions: HashMap<_, _> = objects.iter().map(identity).zip(0_usize..).collect();
     for change in changes {
-        match objects.iter_mut().find(|it| key(it) == key(&change.object)) {
+        match positions
+            .get(&identity(&change.object))
+            .map(|position| &mut objects[*position])
+        {
             Some(pod) if change.step == Step::Pods => pod.clone_from(&change.object),
             None if change.step == Step::Pods => objects.push(change.object.clone()),
             Some(object) if change.revert.is_object() => {
@@ -176,9 +186,9 @@ pub(crate) fn restore(objects: &mut Vec<Object>, changes: &[Change]) {
 }
 
 /// The name of the program, if a workload writes to a DNS zone or a bucket on behalf of the whole cluster.
-pub(crate) fn outside_writer(workload: &Object) -> Option<&'static str> {
+pub(crate) fn outside_writer(workload: &Item) -> Option<&'static str> {
     let is_run = |program: &&str| {
-        images(workload).any(|it| {
+        workload.images().any(|it| {
             it.rsplit('/')
                 .next()
                 .is_some_and(|it| it.split([':', '@']).next() == Some(*program))
@@ -200,20 +210,24 @@ pub(crate) fn is_published(object: &Object) -> bool {
         .is_some()
 }
 
-fn halt(step: Step, workload: &Object) -> Option<Change> {
-    let spec = at(workload, "/spec");
-    let (what, patch) = match workload.kind() {
-        "Job" | "CronJob" if spec["suspend"] == true => return None,
-        "Job" | "CronJob" => ("suspend it".to_owned(), json!({"spec": {"suspend": true}})),
-        "DaemonSet" => (
+fn halt(step: Step, workload: &Item) -> Option<Change> {
+    let (what, patch) = match &workload.typed {
+        _ if workload.is_suspended() => return None,
+        Typed::Job(_) | Typed::CronJob(_) => {
+            ("suspend it".to_owned(), json!({"spec": {"suspend": true}}))
+        }
+        Typed::DaemonSet(_) => (
             "stop its pods".to_owned(),
             json!({"spec": {"template": {"spec": {"nodeSelector": {STOPPED: "true"}}}}}),
         ),
-        _ => {
-            let replicas = Some(spec["replicas"].as_u64().unwrap_or(1)).filter(|it| *it > 0)?;
+        typed => {
+            let replicas = workload.replicas().filter(|it| *it > 0)?;
             let mut patch = json!({"metadata": {"annotations": {REPLICAS: replicas.to_string()}}, "spec": {"replicas": 0}});
             let mut what = format!("scale it from {replicas} to 0");
-            if spec["persistentVolumeClaimRetentionPolicy"]["whenScaled"] == "Delete" {
+            if let Typed::StatefulSet(set) = typed
+                && let Some(policy) = &set.spec.as_ref()?.persistent_volume_claim_retention_policy
+                && policy.when_scaled.as_deref() == Some("Delete")
+            {
                 patch["spec"]["persistentVolumeClaimRetentionPolicy"] =
                     json!({"whenScaled": "Retain"});
                 what.push_str(", and keep its claims");
@@ -222,6 +236,31 @@ fn halt(step: Step, workload: &Object) -> Option<Change> {
         }
     };
     Some(Change::patch(step, what, workload, patch))
+}
+
+/// A Deployment that is scaled up from 0 starts only its newest ReplicaSet. So where an earlier one serves, each is
+/// recorded with its replicas, and gets them back.
+fn halt_revisions(step: Step, deployment: &Item, objects: &Inventory) -> Vec<Change> {
+    let is_paused = matches!(&deployment.typed, Typed::Deployment(own) if own.spec.as_ref().is_some_and(|spec| spec.paused == Some(true)));
+    if !(is_paused || deployment.kind() == "Deployment" && deployment.is_rolling_out()) {
+        return Vec::new();
+    }
+    let own = objects
+        .within(namespace(deployment))
+        .filter(|set| controller(set)["uid"].as_str() == deployment.uid());
+    own.filter_map(|set| {
+        let what = format!(
+            "scale it from {} to 0",
+            set.replicas().filter(|count| *count > 0)?
+        );
+        Some(Change::patch(
+            step,
+            what,
+            set,
+            json!({"spec": {"replicas": 0}}),
+        ))
+    })
+    .collect()
 }
 
 fn release(service: &Object) -> Option<Change> {
@@ -254,37 +293,65 @@ fn release(service: &Object) -> Option<Change> {
     Some(change)
 }
 
-/// Whether an object of Flux or Argo CD applies another one.
-fn manages(manager: &Object, object: &Object) -> bool {
-    if kind(manager) == APPLICATION {
-        let mut resources = items(at(manager, "/status/resources")).iter();
-        return resources.any(|it| {
-            it["name"] == name(object)
-                && it["kind"] == object.kind()
-                && text(&it["namespace"]) == namespace(object)
-        });
-    }
-    let labels = entries(at(object, "/metadata/labels"));
-    let own = labels.filter_map(|(key, it)| Some((key.strip_prefix(kind(manager).0)?, text(it))));
-    let wanted = [("/name", name(manager)), ("/namespace", namespace(manager))];
-    own.filter(|it| wanted.contains(it)).count() == 2
+fn suspend(manager: &Object) -> Option<Change> {
+    let skip = json!({"metadata": {"annotations": {SKIP_RECONCILE: "true"}}});
+    let (what, patch) = match kind(manager) {
+        APPLICATION => ("suspend it, for all that it applies", skip),
+        // Its controller replaces the annotations of its Applications by these.
+        APPLICATION_SET => (
+            "suspend all its Applications",
+            json!({"spec": {"template": skip}}),
+        ),
+        _ => (
+            "suspend it, for all that it applies",
+            json!({"spec": {"suspend": true}}),
+        ),
+    };
+    let change = Change::patch(Step::Prepare, what, manager, patch);
+    (change.patch != change.revert).then_some(change)
 }
 
-fn suspend(manager: &Object) -> Option<Change> {
-    let is_suspended =
-        at(manager, "/spec/suspend") == true || manager.annotation(SKIP_RECONCILE) == Some("true");
-    let patch = match kind(manager) {
-        APPLICATION => json!({"metadata": {"annotations": {SKIP_RECONCILE: "true"}}}),
-        _ => json!({"spec": {"suspend": true}}),
-    };
-    (!is_suspended).then(|| {
-        Change::patch(
-            Step::Prepare,
-            "suspend it, for all that it applies",
-            manager,
-            patch,
-        )
-    })
+/// Suspends the objects of Flux and Argo CD that apply any of `applied`, and before them those that apply these.
+fn suspend_managers<'a>(mut applied: Vec<&'a Item>, objects: &'a Inventory) -> Vec<Change> {
+    let kinds = [KUSTOMIZATION, RELEASE, APPLICATION, APPLICATION_SET];
+    let mut managers: Vec<_> = kinds
+        .into_iter()
+        .flat_map(|kind| objects.all(kind))
+        .collect();
+    let mut changes = Vec::new();
+    while !applied.is_empty() {
+        // As kind, namespace and name.
+        let (mut own, mut named) = (HashSet::new(), HashSet::new());
+        for object in applied {
+            own.insert([object.kind(), namespace(object), name(object)]);
+            for (group, kind) in [KUSTOMIZATION, RELEASE] {
+                let label = |key: &str| object.label(&format!("{group}/{key}"));
+                named.extend(
+                    label("namespace")
+                        .zip(label("name"))
+                        .map(|(home, name)| [kind, home, name]),
+                );
+            }
+            let sets = owners(object)
+                .iter()
+                .filter(|owner| owner["kind"] == APPLICATION_SET.1);
+            named
+                .extend(sets.map(|set| [APPLICATION_SET.1, namespace(object), text(&set["name"])]));
+        }
+        let is_involved = |manager: &mut &'a Item| {
+            let key = [manager.kind(), namespace(manager), name(manager)];
+            let resources = items(at(manager, "/status/resources")).iter();
+            let mut resources = resources
+                .map(|resource| ["kind", "namespace", "name"].map(|field| text(&resource[field])));
+            own.contains(&key)
+                || named.contains(&key)
+                || resources.any(|resource| own.contains(&resource))
+        };
+        applied = managers.extract_if(.., is_involved).collect();
+        changes.extend(applied.iter().filter_map(|manager| suspend(manager)));
+    }
+    changes.reverse();
+    changes
 }
 
 /// How to stop the objects that move.
@@ -298,53 +365,42 @@ pub(crate) struct Stop<'a> {
     namespaces: BTreeSet<&'a str>,
     claims: BTreeSet<(&'a str, &'a str)>,
     /// The workloads and pods of those namespaces that keep running.
-    spared: Vec<&'a Object>,
+    spared: Owners<'a, ()>,
     /// The workloads that are stopped, and at which step.
-    stopped: Vec<(Step, &'a Object)>,
+    stopped: Owners<'a, Step>,
+    /// The nodes that are not Ready, and whose machines the owner knows to be off.
+    off: BTreeSet<&'a str>,
 }
 
-fn has_pod(workload: &Object, pod: &Object) -> bool {
-    namespace(workload) == namespace(pod)
-        && match workload.kind() {
-            "Pod" => workload.uid() == pod.uid(),
-            "CronJob" => text(&controller(pod)["name"])
-                .rsplit_once('-')
-                .is_some_and(|it| it.0 == name(workload)),
-            _ => selects(&pod_selector(workload), at(pod, "/metadata/labels")),
-        }
-}
-
-/// Why the old cluster cannot do without a workload.
-fn duty(workload: &Object, objects: &[Object], services: &[&Value]) -> Option<&'static str> {
-    let is_behind = |reference: &&Value| {
-        let service = find(
-            objects,
-            SERVICE,
-            namespace(workload),
-            text(&reference["name"]),
+/// Whether a Service selects the pods of a workload.
+pub(crate) fn is_behind(workload: &Item, service: &Object) -> bool {
+    let selector = at(service, "/spec/selector");
+    namespace(workload) == namespace(service)
+        && selector.is_object()
+        && selects(
+            &json!({"matchLabels": selector}),
+            &json!(workload.pod_labels()),
         )
-        .filter(|_| reference["namespace"] == namespace(workload));
-        let selector = service.map_or(&Value::Null, |it| at(it, "/spec/selector"));
-        selector.is_object() && selects(&json!({"matchLabels": selector}), pod_labels(workload))
-    };
-    if images(workload).any(|it| {
+}
+
+/// Why the old cluster cannot do without a workload. The API server calls `services`.
+fn duty(workload: &Item, services: &[&Item]) -> Option<&'static str> {
+    if workload.images().any(|it| {
         ["csi-node-driver-registrar", "csi-attacher"]
             .iter()
             .any(|name| it.contains(name))
     }) {
         Some("it unmounts and detaches volumes")
     } else {
-        services
-            .iter()
-            .any(is_behind)
-            .then_some("the API server calls it")
+        let is_called = services.iter().any(|service| is_behind(workload, service));
+        is_called.then_some("the API server calls it")
     }
 }
 
 impl<'a> Stop<'a> {
     /// `doubled` are the outside writers that the other cluster runs.
     pub(crate) fn plan(
-        objects: &'a [Object],
+        objects: &'a Inventory,
         places: &[Place],
         choices: &Choices,
         doubled: &[&str],
@@ -357,6 +413,10 @@ impl<'a> Stop<'a> {
             .collect();
         let mut this = Self {
             id: id.to_owned(),
+            off: (objects.all(NODE))
+                .filter(|node| !node.is_ready_node() && choices.waives(&subject(node)))
+                .map(|node| name(node))
+                .collect_tree(),
             ..Self::default()
         };
         for &object in &moving {
@@ -368,10 +428,20 @@ impl<'a> Stop<'a> {
             match kind(object) {
                 object::CLAIM => {
                     this.claims.insert((namespace(object), name(object)));
-                    let volume = find(objects, VOLUME, "", text(at(object, "/spec/volumeName")));
+                    let volume = objects.find(
+                        VOLUME,
+                        "",
+                        object
+                            .claim_spec()
+                            .volume_name
+                            .as_deref()
+                            .unwrap_or_default(),
+                    );
                     let patch = json!({"spec": {"persistentVolumeReclaimPolicy": "Retain"}});
-                    let exposed = volume
-                        .filter(|it| at(it, "/spec/persistentVolumeReclaimPolicy") != "Retain");
+                    let exposed = volume.filter(|it| {
+                        it.volume_spec().persistent_volume_reclaim_policy.as_deref()
+                            != Some("Retain")
+                    });
                     this.changes.extend(exposed.map(|it| {
                         Change::patch(Step::Prepare, "set its reclaim policy to Retain", it, patch)
                     }));
@@ -386,7 +456,15 @@ impl<'a> Stop<'a> {
         });
         this.changes.extend(staying.filter_map(|it| release(it.0)));
         this.namespaces.remove("");
-        let services: Vec<_> = objects.iter().flat_map(backends).collect();
+        let called = objects.iter().flat_map(|object| backends(object));
+        let services: Vec<_> = called
+            .filter_map(|service| {
+                objects.find(SERVICE, text(&service["namespace"]), text(&service["name"]))
+            })
+            .collect();
+        let outside = pairs().filter(|(_, place)| *place == Place::Outside);
+        let used_outside: BTreeSet<_> = outside.map(|(object, _)| kind(object).0).collect_tree();
+        let (operators, mut applied) = (Operators::new(objects), moving.clone());
         let owning: BTreeSet<_> = pairs()
             .filter(|it| this.namespaces.contains(namespace(it.0)))
             .filter_map(|it| custom_owner(it.0))
@@ -396,18 +474,18 @@ impl<'a> Stop<'a> {
             BTreeSet::from_items(["kube-system"]),
         );
         for (object, place) in
-            pairs().filter(|it| !has_finished(it.0) && it.0.label(IMPORT_ID) != Some(id))
+            pairs().filter(|it| !it.0.has_finished() && it.0.label(IMPORT_ID) != Some(id))
         {
             let (home, is_pod) = (namespace(object), kind(object) == POD);
             if !is_pod && !is_workload(object) {
                 continue;
             }
             let is_inside = this.namespaces.contains(home);
-            let mounts = claims(object).any(|it| this.claims.contains(&(home, it)));
+            let mounts = object.claims().any(|it| this.claims.contains(&(home, it)));
             let is_moving =
                 mounts || (is_inside && !matches!(place, Place::Stays(_) | Place::Outside));
             if is_inside && !is_moving {
-                this.spared.push(object);
+                this.spared.add((), object);
                 open.insert(home);
             }
             if is_pod {
@@ -416,18 +494,17 @@ impl<'a> Stop<'a> {
                 );
                 continue;
             }
-            let has_data = claims(object).next().is_some()
-                || !items(at(object, "/spec/volumeClaimTemplates")).is_empty();
+            let has_data = object.claims().next().is_some() || !object.claim_templates().is_empty();
             let (duty, writer, groups) = (
-                duty(object, objects, &services).filter(|_| !has_data),
+                duty(object, &services).filter(|_| !has_data),
                 outside_writer(object),
-                operated(object, objects),
+                operators.groups(object),
             );
             let step = if is_moving {
                 if let Some(duty) = duty {
                     this.notes
                         .push(format!("{} keeps running: {duty}", subject(object)));
-                    this.spared.push(object);
+                    this.spared.add((), object);
                     continue;
                 }
                 if writer.is_some() || !groups.is_empty() {
@@ -436,17 +513,13 @@ impl<'a> Stop<'a> {
                     Step::Workloads
                 }
             } else {
-                let serves_others = || {
-                    pairs()
-                        .any(|(it, place)| place == Place::Outside && groups.contains(kind(it).0))
-                };
                 let is_operator = !groups.is_disjoint(&owning) && place == Place::Outside;
                 let is_writer = writer
                     .is_some_and(|it| doubled.contains(&it) || (it == EXTERNAL_DNS && publishes));
                 if choices.waives(&subject(object)) || !(is_writer || is_operator) {
                     continue;
                 }
-                if !is_writer && (duty.is_some() || serves_others()) {
+                if !is_writer && (duty.is_some() || !groups.is_disjoint(&used_outside)) {
                     this.notes.push(format!(
                         "{} keeps running for the rest of the cluster; its pods here are deleted",
                         subject(object)
@@ -459,8 +532,10 @@ impl<'a> Stop<'a> {
                 ));
                 Step::Controllers
             };
-            this.stopped.push((step, object));
+            this.stopped.add(step, object);
+            applied.push(object);
             this.changes.extend(halt(step, object));
+            this.changes.extend(halt_revisions(step, object, objects));
         }
         for home in this.namespaces.difference(&open) {
             let fence = quota(home, "pintle-import", Some("NotTerminating"), id);
@@ -476,22 +551,7 @@ impl<'a> Stop<'a> {
                 seal,
             ));
         }
-        let mut applied = moving;
-        applied.extend(this.stopped.iter().map(|it| it.1));
-        let mut managers: Vec<_> = objects
-            .iter()
-            .filter(|it| matches!(kind(it), KUSTOMIZATION | RELEASE | APPLICATION))
-            .collect();
-        while !applied.is_empty() {
-            let is_involved = |manager: &mut &Object| {
-                applied
-                    .iter()
-                    .any(|it| key(it) == key(manager) || manages(manager, it))
-            };
-            applied = managers.extract_if(.., is_involved).collect();
-            this.changes
-                .extend(applied.iter().filter_map(|it| suspend(it)));
-        }
+        this.changes.extend(suspend_managers(applied, objects));
         this.changes.order_by_key(|it| it.step);
         this
     }
@@ -501,28 +561,28 @@ impl<'a> Stop<'a> {
     }
 
     /// Whether a pod must be gone after a step.
-    pub(crate) fn is_writer(&self, pod: &Object, step: Step) -> bool {
-        let home = namespace(pod);
-        if has_finished(pod) || pod.label(IMPORT_ID) == Some(self.id.as_str()) {
+    pub(crate) fn is_writer(&self, pod: &Item, step: Step) -> bool {
+        let (home, node) = (namespace(pod), pod.pod_spec().node_name.as_deref());
+        if pod.has_finished()
+            || pod.label(IMPORT_ID) == Some(self.id.as_str())
+            || node.is_some_and(|node| self.off.contains(node))
+        {
             return false;
         }
         let is_static = owners(pod).iter().any(|it| it["kind"] == "Node");
-        self.stopped
-            .iter()
-            .any(|it| it.0 <= step && has_pod(it.1, pod))
+        self.stopped.any(pod, |own, _| own <= step)
             || (step > Step::Controllers
-                && (claims(pod).any(|it| self.claims.contains(&(home, it)))
+                && (pod.claims().any(|it| self.claims.contains(&(home, it)))
                     || (self.namespaces.contains(home)
                         && !is_static
-                        && !self.spared.iter().any(|it| has_pod(it, pod)))))
+                        && !self.spared.any(pod, |(), _| true))))
     }
 
     /// Whether a pod's workload ends it in its own order. An operator may scale its workloads up again.
-    pub(crate) fn ends_itself(&self, pod: &Object) -> bool {
+    pub(crate) fn ends_itself(&self, pod: &Item) -> bool {
         !controller(pod).is_null()
             && self
                 .stopped
-                .iter()
-                .any(|(_, it)| custom_owner(it).is_none() && has_pod(it, pod))
+                .any(pod, |_, workload| custom_owner(workload).is_none())
     }
 }

@@ -1,19 +1,21 @@
 //! Decides how each claim gets its data.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
-use pintle_kube_types::lookup::{at, items, text};
+use pintle_kube_types::lookup::{at, text};
 use pintle_kube_types::storage::{BETA_CLASS, LOCAL_DRIVER, LOCAL_OVERCOMMIT, PROVISIONED_BY};
 use pintle_kube_types::{Object, foreign};
-use pintle_util::sort::CollectTree as _;
-use serde_json::Value;
 
+use crate::inventory::{Inventory, Item};
 use crate::object::{
-    self, CLAIM, CLASS, NODE, POD, VOLUME, all, claims, find, has_finished, kind, name, namespace,
-    subject,
+    self, CLAIM, CLASS, NODE, POD, VOLUME, is_applied, kind, name, namespace, subject,
 };
 use crate::report::{Outcome, Sheet};
 use crate::scope::{Place, provisioner};
+
+/// The fields of a claim that cannot change, and that keep it from getting a new, empty volume.
+pub(crate) const BINDING_FIELDS: [&str; 4] =
+    ["volumeName", "selector", "dataSource", "dataSourceRef"];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Data {
@@ -30,14 +32,16 @@ pub(crate) enum Data {
 /// A claim that moves.
 #[derive(Clone, Debug)]
 pub(crate) struct Volume<'a> {
-    pub(crate) claim: &'a Object,
+    pub(crate) claim: &'a Item,
     /// Its PersistentVolume.
-    pub(crate) bound: Option<&'a Object>,
+    pub(crate) bound: Option<&'a Item>,
     pub(crate) data: Data,
     /// The class of the claim in the new cluster.
     pub(crate) class: String,
     /// The nodes on which pods of the old cluster have it mounted.
     pub(crate) nodes: BTreeSet<&'a str>,
+    /// Whether its new built-in volume gets the old one's name, so that the claim can keep its [`BINDING_FIELDS`].
+    pub(crate) keeps_name: bool,
 }
 
 impl Volume<'_> {
@@ -46,9 +50,17 @@ impl Volume<'_> {
     }
 
     pub(crate) fn has_mode(&self, mode: &str) -> bool {
-        items(at(self.claim, "/spec/accessModes"))
-            .iter()
-            .any(|it| it == mode)
+        let mut modes = self.claim.claim_spec().access_modes.iter().flatten();
+        modes.any(|own| own == mode)
+    }
+
+    /// Whether its files leave a volume to which no kubelet applies `fsGroup`.
+    pub(crate) fn ignores_fs_group(&self) -> bool {
+        let spec = self
+            .bound
+            .map(Item::volume_spec)
+            .filter(|_| self.data == Data::Files);
+        spec.is_some_and(|spec| spec.host_path.is_some() || spec.nfs.is_some())
     }
 
     pub(crate) fn is_shared(&self) -> bool {
@@ -57,25 +69,30 @@ impl Volume<'_> {
 }
 
 /// Whether a volume's data is on the network, behind a source that Pintle mounts.
-fn is_remote(volume: &Object) -> bool {
-    let spec = at(volume, "/spec");
-    let driver = text(&spec["csi"]["driver"]);
-    spec["nfs"].is_object()
-        || spec["iscsi"].is_object()
-        || (!matches!(driver, "" | LOCAL_DRIVER)
-            && provisioner(driver).is_none()
-            && spec["nodeAffinity"].is_null())
+fn is_remote(volume: &Item) -> bool {
+    let (spec, driver) = (volume.volume_spec(), driver(volume).unwrap_or(LOCAL_DRIVER));
+    spec.nfs.is_some()
+        || spec.iscsi.is_some()
+        || (driver != LOCAL_DRIVER && provisioner(driver).is_none() && spec.node_affinity.is_none())
 }
 
-fn is_static_path(volume: &Object) -> bool {
-    let spec = at(volume, "/spec");
-    (spec["hostPath"].is_object() || spec["local"].is_object())
+pub(crate) fn driver(volume: &Item) -> Option<&str> {
+    Some(&volume.volume_spec().csi.as_ref()?.driver)
+}
+
+fn is_static_path(volume: &Item) -> bool {
+    let spec = volume.volume_spec();
+    (spec.host_path.is_some() || spec.local.is_some())
         && volume.annotation(PROVISIONED_BY).is_none()
 }
 
 /// A class of the built-in provisioner under an old name. Like local-path, it reserves no space.
 fn add_local_class(name: &str, old: Option<&Object>, sheet: &mut Sheet) {
-    if find(&sheet.objects, CLASS, "", name).is_some() {
+    if sheet
+        .objects
+        .iter()
+        .any(|class| object::key(class) == (CLASS, "", name))
+    {
         return;
     }
     let mut class = object::new("storage.k8s.io/v1", "StorageClass", "", name);
@@ -105,12 +122,11 @@ enum Need {
     NamedClass,
 }
 
-fn need(class: &str, volume: Option<&Object>, objects: &[Object]) -> Need {
-    let of_class = find(objects, CLASS, "", class).map(|it| text(at(it, "/provisioner")));
-    let of_volume = volume.and_then(|it| {
-        it.str_at(&["spec", "csi", "driver"])
-            .or(it.annotation(PROVISIONED_BY))
-    });
+fn need(class: &str, volume: Option<&Item>, objects: &Inventory) -> Need {
+    let of_class = objects
+        .find(CLASS, "", class)
+        .map(|it| text(at(it, "/provisioner")));
+    let of_volume = volume.and_then(|volume| driver(volume).or(volume.annotation(PROVISIONED_BY)));
     // Manifests rarely contain the class that a chart creates.
     let by_name = match class {
         _ if class.contains("longhorn") => "driver.longhorn.io",
@@ -130,8 +146,8 @@ fn need(class: &str, volume: Option<&Object>, objects: &[Object]) -> Need {
 fn new_class(
     subject: &str,
     class: &str,
-    volume: Option<&Object>,
-    objects: &[Object],
+    volume: Option<&Item>,
+    objects: &Inventory,
     sheet: &mut Sheet,
 ) -> (String, bool) {
     if let Some(named) = sheet.choices.classes.get(class).cloned() {
@@ -144,27 +160,82 @@ fn new_class(
         return (named, true);
     }
     match need(class, volume, objects) {
-        Need::Nothing => return (class.to_owned(), volume.is_some_and(|it| at(it, "/spec/csi/driver") == LOCAL_DRIVER)),
-        Need::LocalClass => add_local_class(class, find(objects, CLASS, "", class), sheet),
+        Need::Nothing => return (class.to_owned(), volume.is_some_and(|it| driver(it) == Some(LOCAL_DRIVER))),
+        Need::LocalClass => add_local_class(class, objects.find(CLASS, "", class).map(|old| &**old), sheet),
         Need::NamedClass => sheet.refuse(subject, format!("its storage does not move; name a class for its files with --storage-class {class}=CLASS")),
     }
     (class.to_owned(), true)
 }
 
-fn plan_claim<'a>(claim: &'a Object, objects: &'a [Object], sheet: &mut Sheet) -> Volume<'a> {
-    let (subject, spec) = (subject(claim), at(claim, "/spec"));
-    let volume = find(objects, VOLUME, "", text(&spec["volumeName"]));
+/// What the pods of the old cluster do with a claim.
+#[derive(Default)]
+struct Use<'a> {
+    nodes: BTreeSet<&'a str>,
+    has_fs_group: bool,
+}
+
+fn uses(objects: &Inventory) -> HashMap<(&str, &str), Use<'_>> {
+    let mut all = HashMap::<_, Use<'_>>::new();
+    for user in objects
+        .iter()
+        .filter(|object| object.label(object::IMPORT_ID).is_none())
+    {
+        let spec = user.pod_spec();
+        for claim in user.claims() {
+            let found = all.entry((namespace(user), claim)).or_default();
+            found.has_fs_group |= spec
+                .security_context
+                .as_ref()
+                .is_some_and(|security| security.fs_group.is_some());
+            found.nodes.extend(
+                spec.node_name
+                    .as_deref()
+                    .filter(|_| kind(user) == POD && !user.has_finished()),
+            );
+        }
+    }
+    all
+}
+
+/// Reports what a copy into a new volume changes.
+fn check_files(planned: &mut Volume<'_>, is_built_in: bool, has_fs_group: bool, sheet: &mut Sheet) {
+    let subject = subject(planned.claim);
+    let applied: Vec<_> = BINDING_FIELDS
+        .into_iter()
+        .filter(|field| is_applied(planned.claim, field))
+        .collect();
+    planned.keeps_name = is_built_in && !applied.is_empty();
+    if !is_built_in && !applied.is_empty() {
+        let detail = format!(
+            "it loses its `{}`, so remove that from its manifest before the next apply",
+            applied.join("` and `")
+        );
+        sheet.add(Outcome::Note, &subject, detail);
+    }
+    if is_built_in && planned.is_shared() {
+        sheet.refuse(&subject, format!("the built-in provisioner serves one node at a time; name a class that several nodes can mount with --storage-class {}=CLASS", planned.class));
+    }
+    match (has_fs_group && planned.ignores_fs_group(), is_built_in) {
+        (true, true) => sheet.translated(&subject, "into a built-in volume that ignores `fsGroup` as the old one did, so that the files keep their modes"),
+        (true, false) => sheet.block(&subject, "the old volume ignored `fsGroup`; unless the named class is a built-in one, its driver may change the files' modes"),
+        (false, _) => {}
+    }
+}
+
+fn plan_claim<'a>(
+    claim: &'a Item,
+    used: Use<'a>,
+    objects: &'a Inventory,
+    sheet: &mut Sheet,
+) -> Volume<'a> {
+    let (subject, spec, nodes) = (subject(claim), claim.claim_spec(), used.nodes);
+    let volume = objects.find(VOLUME, "", spec.volume_name.as_deref().unwrap_or_default());
     let class = claim
         .annotation(BETA_CLASS)
-        .unwrap_or(text(&spec["storageClassName"]));
-    let users =
-        all(objects, POD).filter(|it| namespace(it) == namespace(claim) && !has_finished(it));
-    let users = users.filter(|it| {
-        it.label(object::IMPORT_ID).is_none() && claims(it).any(|it| it == name(claim))
-    });
-    let nodes: BTreeSet<_> = users
-        .filter_map(|it| it.str_at(&["spec", "nodeName"]))
-        .collect_tree();
+        .or(spec.storage_class_name.as_deref())
+        .unwrap_or_default();
+    let is_built_in = !sheet.choices.classes.contains_key(class)
+        && !matches!(need(class, volume, objects), Need::NamedClass);
     let (class, as_files) = new_class(&subject, class, volume, objects, sheet);
     let data = match volume {
         None => Data::Unbound,
@@ -172,9 +243,9 @@ fn plan_claim<'a>(claim: &'a Object, objects: &'a [Object], sheet: &mut Sheet) -
         Some(it) if is_remote(it) => Data::Kept,
         Some(it) => {
             let own = object::subject(it);
-            let is_anywhere = at(it, "/spec/nodeAffinity").is_null()
+            let is_anywhere = it.volume_spec().node_affinity.is_none()
                 && nodes.len() != 1
-                && all(objects, NODE).count() > 1;
+                && objects.all(NODE).nth(1).is_some();
             if is_anywhere || sheet.choices.waives(&own) {
                 sheet.block(&own, "no single node is known to hold this path; a waiver moves the volume without copying its files");
                 Data::Kept
@@ -184,20 +255,30 @@ fn plan_claim<'a>(claim: &'a Object, objects: &'a [Object], sheet: &mut Sheet) -
             }
         }
     };
-    let planned = Volume {
+    let mut planned = Volume {
         claim,
         bound: volume,
         data,
         class,
         nodes,
+        keeps_name: false,
     };
-    if planned.is_copied() && spec["volumeMode"] == "Block" {
+    if planned.data == Data::Files {
+        check_files(&mut planned, is_built_in, used.has_fs_group, sheet);
+    }
+    if planned.is_copied() && spec.volume_mode.as_deref() == Some("Block") {
         sheet.refuse(
             &subject,
             "a block volume cannot move as files; leave it behind with --skip",
         );
     }
-    if planned.data == Data::Unbound && spec["volumeName"].is_string() && claim.uid().is_some() {
+    if planned.data == Data::Unbound
+        && spec
+            .volume_name
+            .as_ref()
+            .is_some_and(|name| !name.is_empty())
+        && claim.uid().is_some()
+    {
         sheet.block(
             &subject,
             "its PersistentVolume does not exist, so it moves without data",
@@ -208,27 +289,33 @@ fn plan_claim<'a>(claim: &'a Object, objects: &'a [Object], sheet: &mut Sheet) -
 
 /// Plans the claims that move, and sets the places of the volumes.
 pub(crate) fn plan<'a>(
-    objects: &'a [Object],
+    objects: &'a Inventory,
     places: &mut [Place],
     sheet: &mut Sheet,
 ) -> Vec<Volume<'a>> {
-    let mut volumes = Vec::new();
+    let (mut volumes, mut uses) = (Vec::new(), uses(objects));
     for (object, _) in objects
         .iter()
         .zip(&*places)
         .filter(|it| *it.1 == Place::Moves)
     {
         if kind(object) == CLAIM {
-            volumes.push(plan_claim(object, objects, sheet));
+            let used = uses
+                .remove(&(namespace(object), name(object)))
+                .unwrap_or_default();
+            volumes.push(plan_claim(object, used, objects, sheet));
         }
-        let templates = items(at(object, "/spec/volumeClaimTemplates")).iter();
-        for class in templates
-            .map(|it| &it["spec"]["storageClassName"])
-            .filter_map(Value::as_str)
+        let templates = object.claim_templates().iter();
+        for class in
+            templates.filter_map(|claim| claim.spec.as_ref()?.storage_class_name.as_deref())
         {
             new_class(&subject(object), class, None, objects, sheet);
         }
     }
+    let users = volumes
+        .iter()
+        .filter_map(|planned| Some((name(planned.bound?), planned)));
+    let users: HashMap<_, _> = users.collect();
     for (object, place) in objects.iter().zip(places) {
         if kind(object) == CLASS
             && *place == Place::Stays(&foreign::LOCAL_PATH)
@@ -239,10 +326,7 @@ pub(crate) fn plan<'a>(
         if kind(object) != VOLUME {
             continue;
         }
-        let user = volumes
-            .iter()
-            .find(|it| it.bound.is_some_and(|it| name(it) == name(object)));
-        let phase = text(at(object, "/status/phase"));
+        let (user, phase) = (users.get(name(object)), object.phase());
         let is_spare = sheet.choices.is_whole()
             && matches!(phase, "" | "Available")
             && !sheet.choices.skips(&subject(object));

@@ -1,5 +1,9 @@
 //! The decisions, on clusters written in YAML. `tests/import` runs the move itself.
 
+mod accounts;
+mod readiness;
+mod settings;
+
 use std::fs;
 
 use pintle_kube_types::Object;
@@ -7,11 +11,11 @@ use pintle_kube_types::lookup::at;
 use pintle_kube_types::patch::merge::merge_patch;
 use serde_json::{Value, json};
 
-use crate::assess::Assessment;
+use crate::assess::{Assessment, Inputs};
+use crate::inventory::{Inventory, Item};
 use crate::manifests::yaml;
 use crate::object::{name, subject};
 use crate::stop::{self, Step, Stop};
-use crate::transfer::create::adapt;
 use crate::{Check, Choices, Source, Verdict, placement};
 
 fn value(text: &str) -> Value {
@@ -35,7 +39,7 @@ fn object(head: &str, fields: &str) -> Object {
 fn workload(head: &str, metadata: &str, spec: &str, image: &str, pod: &str) -> Object {
     let app = head.rsplit('/').next().unwrap();
     let template = format!(
-        "{{metadata: {{labels: {{app: {app}}}}}, spec: {{{pod} containers: [{{image: '{image}'}}]}}}}"
+        "{{metadata: {{labels: {{app: {app}}}}}, spec: {{{pod} containers: [{{name: c, image: '{image}'}}]}}}}"
     );
     object(
         head,
@@ -52,8 +56,24 @@ fn only(namespace: &str) -> Choices {
     }
 }
 
-fn assess<'a>(objects: &'a [Object], choices: &Choices) -> Assessment<'a> {
-    Assessment::new(objects, choices, None, None)
+fn inventory(objects: &[Object]) -> &'static Inventory {
+    Box::leak(Box::new(Inventory::new(objects.to_vec())))
+}
+
+fn inputs(choices: &Choices) -> Inputs<'_> {
+    Inputs {
+        choices,
+        k3s: None,
+        nodes: None,
+        id: "id",
+        has_begun: false,
+        is_unrendered: false,
+        check_settings: |_| Ok(()),
+    }
+}
+
+fn assess(objects: &[Object], choices: &Choices) -> Assessment<'static> {
+    Assessment::new(inventory(objects), &inputs(choices))
 }
 
 #[track_caller]
@@ -281,6 +301,7 @@ async fn a_check_of_files_names_what_it_cannot_judge_and_writes_no_secret() {
         k3s: Some(k3s.clone()),
         out: Some(out.clone()),
         choices: Choices::default(),
+        check_settings: |_| Ok(()),
     };
     check.choices.skipped.insert("Typo/*".to_owned());
     let report = Box::pin(check.run()).await.unwrap().to_string();
@@ -301,7 +322,7 @@ async fn a_check_of_files_names_what_it_cannot_judge_and_writes_no_secret() {
             .iter()
             .any(|it| it.contains("hunter2"))
     );
-    let expected = "{podCidr: 10.42.0.0/16, serviceCidr: 10.43.0.0/16, kubeconfigMode: '0644', nodeTaints: ['a=b:NoSchedule'], loadBalancerNodeAddresses: true,
+    let expected = "{podCidr: 10.42.0.0/16, serviceCidr: 10.43.0.0/16, bind: 0.0.0.0, kubeconfigMode: '0644', nodeTaints: ['a=b:NoSchedule'], loadBalancerNodeAddresses: true,
         registries: {'*': {mirrors: ['https://mirror.example']}}, dns: {stubDomains: [{domain: lan, nameservers: ['192.0.2.1:53']}]}}";
     let pools = value("[{name: lan, addresses: [192.0.2.8/29], autoAssign: false}]");
     assert_eq!(value(&settings)["spec"]["loadBalancerPools"], pools);
@@ -350,7 +371,7 @@ fn a_namespace_brings_its_labels_endpoints_and_own_volumes() {
     let assessment = assess(&objects, &only("shop"));
     let created: Vec<_> = assessment
         .moving()
-        .map(|it| adapt(it, &assessment, "id").0)
+        .map(|it| assessment.adapt(it, "id").0)
         .collect();
     assert_eq!(
         created.iter().map(name).collect::<Vec<_>>(),
@@ -372,6 +393,7 @@ fn a_namespace_brings_its_labels_endpoints_and_own_volumes() {
 
 #[test]
 fn longhorn_stays_and_its_claims_need_a_named_class() {
+    let size = "accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}";
     let objects = [
         workload(
             "apps/v1 DaemonSet longhorn-system/manager",
@@ -388,7 +410,7 @@ fn longhorn_stays_and_its_claims_need_a_named_class() {
         ),
         object(
             "v1 PersistentVolumeClaim shop/data",
-            "spec: {storageClassName: fast, volumeName: a}",
+            &format!("spec: {{storageClassName: fast, volumeName: a, {size}}}"),
         ),
     ];
     let mut choices = Choices {
@@ -407,9 +429,12 @@ fn longhorn_stays_and_its_claims_need_a_named_class() {
     says(&assessment, Verdict::Ready, "left in the old cluster: 3");
     let created: Vec<_> = assessment
         .moving()
-        .map(|it| at(&adapt(it, &assessment, "id").0, "/spec").clone())
+        .map(|it| at(&assessment.adapt(it, "id").0, "/spec").clone())
         .collect();
-    assert_eq!(created, [value("storageClassName: local")]);
+    assert_eq!(
+        created,
+        [value(&format!("{{storageClassName: local, {size}}}"))]
+    );
 }
 
 #[test]
@@ -430,7 +455,7 @@ fn claims_go_where_all_their_pods_may_run() {
         "shop",
         &["data-db-0", "data-db-1", "wal-db-0", "data-db-x"],
         &[],
-        &objects,
+        inventory(&objects),
         &nodes,
     );
     let claims: Vec<_> = groups
@@ -448,7 +473,10 @@ fn claims_go_where_all_their_pods_may_run() {
              status: {{conditions: [{{type: Ready, status: 'True'}}]}}"
         );
         assert_eq!(
-            placement::allows(&groups[1].consumers[0].spec, &object("v1 Node n", &fields)),
+            placement::allows(
+                &groups[1].consumers[0].pod,
+                &object("v1 Node n", &fields).into()
+            ),
             is_allowed
         );
     }
@@ -521,30 +549,31 @@ fn a_stop_reaches_every_writer_in_order_and_is_reversible() {
     ];
     let choices = only("shop");
     let stop = Stop::plan(
-        &objects,
+        inventory(&objects),
         &assess(&objects, &choices).places,
         &choices,
         &[],
         "id",
     );
     let changed: Vec<_> = stop.changes.iter().map(|it| subject(&it.object)).collect();
-    let expected = "Kustomization/flux/shop Kustomization/flux/root ResourceQuota/shop/pintle-import Deployment/dns/dns Deployment/ops/operator \
+    let expected = "Kustomization/flux/root Kustomization/flux/shop ResourceQuota/shop/pintle-import Deployment/dns/dns Deployment/ops/operator \
         StatefulSet/shop/db CronJob/shop/report ResourceQuota/shop/pintle-import-jobs Service/shop/web";
     assert_eq!(changed.join(" "), expected);
     assert_eq!(
         stop.changes[5].undo_line(),
         "StatefulSet/shop/db: scale it back to 2"
     );
-    assert!(stop.is_writer(&objects[9], Step::Pods) && !stop.ends_itself(&objects[9]));
+    let operated = Item::from(objects[9].clone());
+    assert!(stop.is_writer(&operated, Step::Pods) && !stop.ends_itself(&operated));
     assert!(!stop.is_writer(
-        &object("v1 Pod blog/a", "metadata: {labels: {app: blog}}"),
+        &object("v1 Pod blog/a", "metadata: {labels: {app: blog}}").into(),
         Step::Pods
     ));
     let disguised = object(
         "v1 Pod shop/a",
         "metadata: {labels: {import.pintle.io/id: other}}",
     );
-    assert!(stop.is_writer(&disguised, Step::Pods));
+    assert!(stop.is_writer(&disguised.into(), Step::Pods));
 
     let mut stopped = objects.to_vec();
     for change in stop.changes.iter().filter(|it| it.patch.is_object()) {

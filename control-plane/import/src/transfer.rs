@@ -1,32 +1,37 @@
 //! The order of an import, an export and an undo. Each step reads the clusters first, so a repeated command continues.
 
 mod copy;
-pub(crate) mod create;
+mod create;
 mod halt;
 mod preflight;
+mod pull;
+pub(crate) mod settings;
 mod start;
 
 use std::cell::RefCell;
+use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use pintle_kube_types::Object;
-use pintle_kube_types::cluster_config as config;
 use pintle_kube_types::lookup::at;
 use pintle_transfer::partial_restore::portable::ORIGIN;
 use pintle_util::formats::IMPORT;
 use tokio::time::Instant;
 
-use crate::assess::Assessment;
+use self::settings::cluster_config;
+use crate::assess::{Assessment, CheckSettings, Inputs};
 use crate::check::require_namespaces;
 use crate::choices::Choices;
 use crate::cluster::{Access, Cluster, NEW, OLD};
 use crate::error::{ImportError, Result};
+use crate::inventory::{Inventory, Item};
 use crate::journal::{Journal, Phase, State};
 use crate::object::{self, POD, SERVICE, controller, is_workload, kind, subject};
-use crate::report::Verdict;
+use crate::report::{Outcome, Verdict};
 use crate::stop::{self, Step, Stop};
+use crate::{admission, manifests};
 
 const POLL: Duration = Duration::from_millis(500);
 /// A wait is mentioned once it has lasted this long.
@@ -67,6 +72,10 @@ pub struct Transfer<'a> {
     pub has_scope: bool,
     /// The owner's decisions.
     pub choices: Choices,
+    /// The directory of k3s's `config.yaml` and `registries.yaml`; by default the journal has their content.
+    pub k3s: Option<PathBuf>,
+    /// Judges the translated settings.
+    pub check_settings: CheckSettings,
     /// The image of the copy pods.
     pub image: String,
     /// A static Pintle for nodes of another architecture.
@@ -86,15 +95,6 @@ struct Run<'a> {
     choices: Choices,
 }
 
-fn settings() -> Object {
-    object::new(
-        &format!("{}/{}", config::GROUP, config::VERSION),
-        config::KIND,
-        "",
-        config::NAME,
-    )
-}
-
 impl Transfer<'_> {
     /// Runs until the command's work is complete.
     pub async fn run(&self) -> Result<()> {
@@ -111,6 +111,7 @@ impl Transfer<'_> {
                 id: format!("import-{}", &uuid::Uuid::new_v4().simple().to_string()[..8]),
                 choices: self.choices.clone(),
                 is_export: self.mode == Mode::Export,
+                is_vetted: true,
                 ..Journal::default()
             },
         };
@@ -142,6 +143,13 @@ impl Transfer<'_> {
         own.skipped.extend(new.skipped);
         if let Some(from) = &self.from {
             journal.from.clone_from(from);
+        }
+        if let Some(directory) = self
+            .k3s
+            .as_ref()
+            .filter(|_| journal.changes.is_empty() && self.mode != Mode::Undo)
+        {
+            journal.k3s = Some(manifests::k3s(directory)?);
         }
         let (id, choices) = (journal.id.clone(), journal.choices.clone());
         let run = Run {
@@ -232,7 +240,7 @@ impl Run<'_> {
         let cluster = Cluster::connect(access, NEW).await?;
         let (identity, is_pintle) = (
             cluster.identity().await?,
-            cluster.serves(&settings()).await?,
+            cluster.serves(&cluster_config()).await?,
         );
         let journal = self.journal.borrow();
         if !is_pintle || identity == journal.old {
@@ -245,7 +253,7 @@ impl Run<'_> {
     }
 
     /// The old cluster's objects as they would be had this import not touched them.
-    async fn read_old(&self, old: &Cluster) -> Result<Vec<Object>> {
+    async fn read_old(&self, old: &Cluster) -> Result<Inventory> {
         let mut objects = old.read_all(&self.choices).await?;
         let has_changes = !self.journal.borrow().changes.is_empty();
         if let Some(earlier) = has_changes
@@ -255,16 +263,20 @@ impl Run<'_> {
         {
             // Where the pods ran, and what was ready, is known only from before the stop.
             objects.retain(|it| kind(it) != POD || controller(it).is_null());
+            let by_uid: HashMap<_, _> = earlier
+                .iter()
+                .map(|before| (before.uid(), before))
+                .collect();
             for object in objects
                 .iter_mut()
                 .filter(|it| is_workload(it) || kind(it) == SERVICE)
             {
-                if let Some(before) = earlier
-                    .iter()
-                    .find(|it| it.uid() == object.uid())
-                    .filter(|_| !object::has_finished(object))
+                if let Some(before) = by_uid.get(&object.uid()).copied()
+                    && !Item::from(object.clone()).has_finished()
                 {
                     object.set_path(&["status"], at(before, "/status").clone());
+                    // The stop has raised it.
+                    object.set_generation(before.generation());
                 }
             }
             objects.extend(
@@ -274,32 +286,61 @@ impl Run<'_> {
             );
         }
         stop::restore(&mut objects, &self.journal.borrow().changes);
-        Ok(objects)
+        Ok(Inventory::new(objects))
     }
 
-    fn saved(&self) -> Result<Vec<Object>> {
-        self.with_state(State::objects)?
+    fn saved(&self) -> Result<Inventory> {
+        let objects = self.with_state(State::objects)?;
+        objects
+            .map(Inventory::new)
             .ok_or_else(|| ImportError::NoJournal(self.options.state.clone()))
     }
 
-    /// Judges the objects against the new cluster, if there is one. Prints the report if it blocks, or is wanted.
+    /// Judges the objects against the clusters that there are. Prints the report if it blocks, or is wanted.
     async fn assess<'o>(
         &self,
-        objects: &'o [Object],
+        objects: &'o Inventory,
+        old: Option<&Cluster>,
         new: Option<&Cluster>,
         is_shown: bool,
     ) -> Result<Assessment<'o>> {
         let nodes = match new {
-            Some(new) => Some(new.list("v1", "Node", "").await?),
+            Some(new) => Some(new.inventory("v1", "Node").await?),
             None => None,
         };
-        let mut assessment = Assessment::new(objects, &self.choices, None, nodes.as_deref());
-        if self.phase() < Phase::Created {
-            self.check_old(&mut assessment);
-            if let Some((new, nodes)) = new.zip(nodes) {
-                Box::pin(self.check_new(new, &nodes, &mut assessment)).await?;
+        let (k3s, has_begun, is_settled) = {
+            let journal = self.journal.borrow();
+            let has_begun = !journal.changes.is_empty() || journal.phase > Phase::Planned;
+            // Workloads that are down must not wait for a decision that 0.5.0 has not asked for.
+            let is_settled = has_begun && !journal.is_vetted && journal.new.is_some();
+            (
+                journal.k3s.clone(),
+                has_begun,
+                is_settled || journal.phase >= Phase::Created,
+            )
+        };
+        let inputs = Inputs {
+            choices: &self.choices,
+            k3s: k3s.as_ref(),
+            nodes: nodes.as_ref(),
+            id: &self.id,
+            has_begun,
+            is_unrendered: false,
+            check_settings: self.options.check_settings,
+        };
+        let mut assessment = Assessment::new(objects, &inputs);
+        if let Some(old) = old.filter(|_| !has_begun) {
+            Box::pin(admission::check(old, &mut assessment)).await?;
+        }
+        if let Some((new, nodes)) = new.zip(nodes).filter(|_| self.phase() < Phase::Created) {
+            Box::pin(self.check_new(new, &nodes, &mut assessment)).await?;
+        }
+        for finding in &mut assessment.sheet.findings {
+            if is_settled && finding.is_waivable && finding.outcome == Outcome::Blocks {
+                finding.outcome = Outcome::Note;
             }
         }
+        assessment.note_events();
         assessment.note_unused_choices();
         let report = assessment.report();
         let is_blocked = report.verdict == Verdict::Blocked;
@@ -321,7 +362,7 @@ impl Run<'_> {
         let mut doubled = Vec::new();
         if let Some(new) = new {
             doubled.extend(
-                new.list("apps/v1", "Deployment", "")
+                new.inventory("apps/v1", "Deployment")
                     .await?
                     .iter()
                     .filter(|it| !self.is_own(it))
@@ -382,6 +423,9 @@ impl Run<'_> {
             self.say(
                 "  the objects above are created, and no pod starts in their namespaces meanwhile",
             );
+            if self.phase() == Phase::Planned {
+                self.say("  before the stop, pods that run nothing pull the images");
+            }
             self.say("  the old Service CIDR is added if ClusterIPs need it");
             for (key, value) in self.new_settings(new, assessment).await? {
                 self.say(format!("  the setting `{key}` becomes {value}"));
@@ -427,9 +471,8 @@ impl Run<'_> {
             &self.choices,
             old.map_or("the export", Cluster::server),
         )?;
-        let assessment = self
-            .assess(&objects, new, self.phase() < Phase::Created)
-            .await?;
+        let assessment =
+            Box::pin(self.assess(&objects, old, new, self.phase() < Phase::Created)).await?;
         if self.phase() < Phase::Created {
             Box::pin(self.announce(&assessment, old, new)).await?;
         }
@@ -453,19 +496,23 @@ impl Run<'_> {
         if let Some(old) = old.filter(|_| self.phase() == Phase::Planned) {
             if let Some(new) = new {
                 Box::pin(self.prepare(new, &assessment)).await?;
+                if self.journal.borrow().changes.is_empty() {
+                    Box::pin(self.pull_images(new, &assessment)).await?;
+                }
             }
             Box::pin(copier.copy(&assessment, false)).await?;
             // The first copy can take hours.
             objects = Box::pin(self.read_old(old)).await?;
-            let assessment = self.assess(&objects, new, false).await?;
-            self.with_state(|it| it.save_objects(&objects))?;
+            let assessment = Box::pin(self.assess(&objects, Some(old), new, false)).await?;
+            self.with_state(|it| it.save_objects(&objects.objects()))?;
             let stop = self.stop_plan(&assessment, new).await?;
             Box::pin(self.halt(old, &stop)).await?;
             objects = Box::pin(self.read_old(old)).await?;
-            self.with_state(|it| it.save_objects(&objects))?;
+            self.with_state(|it| it.save_objects(&objects.objects()))?;
             self.record(|it| it.phase = Phase::Stopped)?;
         }
-        let assessment = self.assess(&objects, new, false).await?;
+        let assessment = Box::pin(self.assess(&objects, old, new, false)).await?;
+        self.with_state(|state| state.save_report(&assessment.report()))?;
         Box::pin(self.complete(&assessment, old, new, copier)).await
     }
 
@@ -514,6 +561,7 @@ impl Run<'_> {
             Box::pin(self.create_all(new, assessment)).await?;
             if let Some(old) = old {
                 self.require_stopped(old, &stop).await?;
+                self.require_released(old, &stop).await?;
             }
             self.record(|it| {
                 (it.phase, it.switched) = (
@@ -557,8 +605,8 @@ impl Run<'_> {
             },
         };
         let objects = match &new {
-            Some(new) => new.read_all(&self.choices).await?,
-            None => Vec::new(),
+            Some(new) => Inventory::new(new.read_all(&self.choices).await?),
+            None => Inventory::default(),
         };
         let stop = Stop::plan(
             &objects,
@@ -582,7 +630,7 @@ impl Run<'_> {
         }
         if let Some(time) = switched {
             self.say(format!("warning: pods have been able to write in the new cluster since {time}. Those writes are not copied back, and stay in:"));
-            for claim in object::all(&objects, object::CLAIM).filter(|it| self.is_own(it)) {
+            for claim in objects.all(object::CLAIM).filter(|it| self.is_own(it)) {
                 self.say(format!("  {}", subject(claim)));
             }
             self.say(match new {
@@ -606,6 +654,7 @@ impl Run<'_> {
         let old = old.inspect_err(|_| self.say("The new cluster's workloads are stopped. Start the old cluster, and repeat the command."))?;
         self.clean(&old).await?;
         Box::pin(self.revert(&old)).await?;
+        Box::pin(self.await_return(&old)).await?;
         self.record(|it| it.phase = Phase::Undone)?;
         self.say("The import is undone. Before another one, delete its namespaces in the new cluster, which retains their volumes.");
         Ok(())

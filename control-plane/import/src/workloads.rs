@@ -1,28 +1,15 @@
 //! Finds what the objects that move expect of their cluster and its machines.
 
+use k8s_openapi::api::core::v1::Volume;
 use pintle_kube_types::lookup::{at, entries, items, text};
 use pintle_kube_types::{Object, foreign};
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::object::{SERVICE, defines_pods, find, images, kind, name, pod_spec, subject};
+use crate::inventory::{Inventory, Item};
+use crate::object::{SERVICE, defines_pods, kind, name, subject};
 use crate::report::{Outcome, Sheet, append};
 use crate::scope::charts;
 
-const VOLUME_TYPES: [&str; 13] = [
-    "name",
-    "configMap",
-    "secret",
-    "downwardAPI",
-    "projected",
-    "emptyDir",
-    "hostPath",
-    "nfs",
-    "iscsi",
-    "csi",
-    "image",
-    "ephemeral",
-    "persistentVolumeClaim",
-];
 /// Paths that every machine has, and that hold no application's data.
 const SYSTEM_PATHS: [&str; 15] = [
     "/dev",
@@ -56,14 +43,54 @@ const REMOVED: [&str; 11] = [
     "admissionregistration.k8s.io/v1beta1",
 ];
 
-fn host_path(workload: &Object, volume: &Value, sheet: &mut Sheet) {
-    let (path, spec) = (text(&volume["hostPath"]["path"]), pod_spec(workload));
-    let containers = items(&spec["containers"])
-        .iter()
-        .chain(items(&spec["initContainers"]));
-    let is_mounted = containers
-        .flat_map(|it| items(&it["volumeMounts"]))
-        .any(|it| it["name"] == volume["name"]);
+/// Whether Kubernetes no longer serves the object's version.
+pub(crate) fn is_removed(object: &Object) -> bool {
+    REMOVED.contains(&object.api_version())
+}
+
+/// What Pintle cannot mount of a volume, as the name of its field.
+fn unmountable(volume: &Volume) -> Option<String> {
+    let mut rest = volume.clone();
+    (
+        rest.config_map,
+        rest.secret,
+        rest.downward_api,
+        rest.empty_dir,
+        rest.host_path,
+        rest.nfs,
+    ) = Default::default();
+    (
+        rest.iscsi,
+        rest.csi,
+        rest.image,
+        rest.ephemeral,
+        rest.persistent_volume_claim,
+    ) = Default::default();
+    let parts = rest
+        .projected
+        .take()
+        .and_then(|projected| projected.sources)
+        .unwrap_or_default();
+    let parts = parts.into_iter().map(|mut part| {
+        (
+            part.config_map,
+            part.secret,
+            part.downward_api,
+            part.service_account_token,
+        ) = Default::default();
+        json!(part)
+    });
+    parts.chain([json!(rest)]).find_map(|rest| {
+        let mut fields = entries(&rest).map(|(field, _)| field.to_owned());
+        fields.find(|field| field != "name")
+    })
+}
+
+fn host_path(workload: &Item, volume: &str, path: &str, sheet: &mut Sheet) {
+    let mut mounts = workload
+        .containers()
+        .flat_map(|container| container.volume_mounts.iter().flatten());
+    let is_mounted = mounts.any(|mount| mount.name == volume);
     let is_system = path == "/"
         || SYSTEM_PATHS
             .iter()
@@ -81,20 +108,26 @@ fn host_path(workload: &Object, volume: &Value, sheet: &mut Sheet) {
     }
 }
 
-fn pods(workload: &Object, objects: &[Object], sheet: &mut Sheet) {
-    let (subject, spec) = (subject(workload), pod_spec(workload));
-    for volume in items(&spec["volumes"]) {
-        if let Some((type_, _)) = entries(volume).find(|it| !VOLUME_TYPES.contains(&it.0)) {
+/// The plugins of Istio and Linkerd, in whichever registry.
+fn is_mesh_plugin(image: &str) -> bool {
+    image.contains("istio") && image.contains("/install-cni")
+        || image.contains("linkerd") && image.contains("/cni-plugin")
+}
+
+fn pods(workload: &Item, objects: &Inventory, sheet: &mut Sheet) {
+    let subject = subject(workload);
+    for volume in workload.volumes() {
+        if let Some(type_) = unmountable(volume) {
             sheet.block(
                 &subject,
                 format!("Pintle cannot mount a `{type_}` volume, so its pods will not start"),
             );
-        } else if volume["hostPath"].is_object() {
-            host_path(workload, volume, sheet);
+        } else if let Some(source) = &volume.host_path {
+            host_path(workload, &volume.name, &source.path, sheet);
         }
     }
-    if let Some(class) = spec["runtimeClassName"].as_str() {
-        let found = find(objects, ("node.k8s.io", "RuntimeClass"), "", class);
+    if let Some(class) = workload.pod_spec().runtime_class_name.as_deref() {
+        let found = objects.find(("node.k8s.io", "RuntimeClass"), "", class);
         let handler = found.map_or(class, |it| text(at(it, "/handler")));
         let runtime = match handler {
             "runc" | "crun" => Some("default"),
@@ -118,9 +151,11 @@ fn pods(workload: &Object, objects: &[Object], sheet: &mut Sheet) {
             );
         }
     }
-    if images(workload)
-        .any(|it| it.contains("istio/install-cni") || it.contains("linkerd/cni-plugin"))
-    {
+    let is_named = workload
+        .containers()
+        .any(|container| container.name == "install-cni")
+        && name(workload).starts_with("istio");
+    if is_named || workload.images().any(is_mesh_plugin) {
         sheet.block(&subject, "a mesh's CNI plugin runs only with the node setting `cniChain`; set that, or pods bypass the mesh");
     }
 }
@@ -174,13 +209,13 @@ fn scrapes_kubelets(object: &Object) -> bool {
 
 /// `has_bundled_traefik` says whether k3s's Traefik serves the old cluster.
 pub(crate) fn judge(
-    object: &Object,
-    objects: &[Object],
+    object: &Item,
+    objects: &Inventory,
     has_bundled_traefik: bool,
     sheet: &mut Sheet,
 ) {
     let (subject, spec) = (subject(object), at(object, "/spec"));
-    if REMOVED.contains(&object.api_version()) {
+    if is_removed(object) {
         sheet.block(
             &subject,
             format!("Kubernetes no longer serves {}", object.api_version()),

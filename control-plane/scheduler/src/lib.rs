@@ -44,7 +44,7 @@ mod test_objects;
 #[cfg(test)]
 mod test_random;
 
-pub use driver::simulation::simulate;
+pub use driver::simulation::{simulate, simulate_empty};
 pub use quarantine::Quarantine;
 
 const DEFAULT_NAME: &str = "default-scheduler";

@@ -38,7 +38,7 @@ macro_rules! programs {
 }
 
 programs! {
-    CILIUM = "Cilium", ["cilium/cilium", "cilium/operator", "cilium/hubble"], ["cilium", "hubble"], ["cilium", "cilium-system", "cilium-secrets"], false,
+    CILIUM = "Cilium", ["cilium/cilium", "cilium/operator", "cilium/hubble-relay", "cilium/hubble-ui"], ["cilium", "hubble"], ["cilium", "cilium-system", "cilium-secrets"], false,
         "the pod network, policies and load balancers are built in";
     CALICO = "Calico", ["calico/", "calico-", "tigera/operator"], ["calico", "tigera-operator", "canal"], ["calico-system", "calico-apiserver", "tigera-operator"], false,
         "the pod network and policies are built in";
@@ -175,7 +175,7 @@ static CONVENTIONS: &[Convention] = {
         row(ConfigMap("coredns-custom"), &COREDNS, Translated, "use the cluster setting `dns`"),
         row(ConfigMap("coredns"), &COREDNS, Translated, "use the cluster setting `dns`"),
         row(ConfigMap("local-path-config"), &LOCAL_PATH, Replaced, "mount the disk on DATA_DIR/volumes"),
-        row(ConfigMap("kubevip"), &KUBE_VIP, Unsupported, POOLS),
+        row(ConfigMap("kubevip"), &KUBE_VIP, Translated, POOLS),
         row(AnnotationWithout("metallb.io/address-pool", "loadBalancerPools"), &METALLB, Translated, POOLS),
         row(AnnotationWithout("metallb.universe.tf/address-pool", "loadBalancerPools"), &METALLB, Translated, POOLS),
         row(Annotation("kube-vip.io/loadbalancerIPs"), &KUBE_VIP, Replaced, "use the annotation metallb.io/loadBalancerIPs"),

@@ -53,6 +53,8 @@ pub const LOCAL_DISK: &str = "local.pintle.io/disk";
 pub const SHARED_DISK: &str = "shared";
 /// Annotation of a class whose built-in volumes may exceed the disk.
 pub const LOCAL_OVERCOMMIT: &str = "local.pintle.io/overcommit";
+/// Annotation of a claim whose built-in volume ignores `fsGroup`, as a `hostPath` volume does.
+pub const IGNORE_FS_GROUP: &str = "local.pintle.io/ignore-fs-group";
 /// Annotation of a built-in volume whose data is to be restored from its backup if it is missing.
 pub const RESTORE_REQUESTED: &str = "backup.pintle.io/restore";
 /// Annotation of a StatefulSet while it is restored: its `status.currentRevision`, which a new object cannot have.

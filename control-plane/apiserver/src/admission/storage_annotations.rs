@@ -4,7 +4,9 @@
 
 use pintle_api::admission::{Plugin, Review};
 use pintle_kube_types::snapshot::FREEZE_TIMEOUT;
-use pintle_kube_types::storage::{BACKUP_EXCLUDED, LOCAL_OVERCOMMIT, RESTORE_REQUESTED};
+use pintle_kube_types::storage::{
+    BACKUP_EXCLUDED, IGNORE_FS_GROUP, LOCAL_OVERCOMMIT, RESTORE_REQUESTED,
+};
 use pintle_kube_types::{Object, Status};
 use pintle_macros::async_trait;
 
@@ -13,9 +15,10 @@ const CLAIM: &str = "PersistentVolumeClaim";
 const CLASS: &str = "StorageClass";
 
 /// The key, its kind, and whether it is a boolean. The node checks the timeout.
-const ANNOTATIONS: [(&str, &str, bool); 4] = [
+const ANNOTATIONS: [(&str, &str, bool); 5] = [
     (RESTORE_REQUESTED, VOLUME, true),
     (BACKUP_EXCLUDED, CLAIM, true),
+    (IGNORE_FS_GROUP, CLAIM, true),
     (FREEZE_TIMEOUT, CLAIM, false),
     (LOCAL_OVERCOMMIT, CLASS, true),
 ];

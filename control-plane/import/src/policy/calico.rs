@@ -108,15 +108,9 @@ fn peers(holder: &Value, is_global: bool, context: &Context<'_>) -> Result<Vec<P
         (false, 0) => Ok(vec![Peer::Any]),
         (true, 0) => {
             let pods = pods(holder, is_global)?;
-            let is_selected = |it: &&Object| {
-                kind(it).0.ends_with("projectcalico.org")
-                    && matches!(
-                        it.kind(),
-                        "NetworkSet" | "GlobalNetworkSet" | "HostEndpoint"
-                    )
-                    && selects(&selector(&pods.labels), at(it, "/metadata/labels"))
-            };
-            match context.objects.iter().find(is_selected) {
+            let is_selected =
+                |set: &&&Object| selects(&selector(&pods.labels), at(set, "/metadata/labels"));
+            match context.sets.iter().find(is_selected) {
                 Some(set) => Err(format!("a selector that matches a {}", set.kind())),
                 None => Ok(vec![Peer::Pods(pods)]),
             }
@@ -194,11 +188,12 @@ fn rule(
 
 /// The orders of the other policies that may allow traffic of the same pods.
 fn allowing_orders(source: &Object, direction: Direction, context: &Context<'_>) -> Vec<f64> {
-    let may_overlap = |it: &&Object| {
-        let homes = [namespace(it), namespace(source)];
-        matches!(it.kind(), "NetworkPolicy" | "GlobalNetworkPolicy")
-            && key(it) != key(source)
-            && (homes[0] == homes[1] || homes.contains(&""))
+    let lists: Vec<_> = match namespace(source) {
+        "" => context.policies.values().collect(),
+        home => [home, ""]
+            .iter()
+            .filter_map(|home| context.policies.get(home))
+            .collect(),
     };
     let order_of = |it: &Object| {
         let rules = items(&at(it, "/spec")[direction.words()[0]]);
@@ -210,12 +205,11 @@ fn allowing_orders(source: &Object, direction: Direction, context: &Context<'_>)
                 .then(|| order(it)),
         }
     };
-    context
-        .objects
-        .iter()
-        .filter(may_overlap)
-        .filter_map(order_of)
-        .collect()
+    let others = lists
+        .into_iter()
+        .flatten()
+        .filter(|other| key(other) != key(source));
+    others.copied().filter_map(order_of).collect()
 }
 
 fn order(policy: &Object) -> f64 {

@@ -117,16 +117,18 @@ impl Reader<'_> {
     /// Cilium's CIDRs match neither pods nor nodes.
     fn outside(&self, cidr: ipnet::IpNet, except: &[Value]) -> Result<Vec<Peer>, String> {
         let mut holes = except.iter().map(network).collect::<Result<Vec<_>, _>>()?;
-        holes.extend(self.context.pods.iter().chain(&self.context.nodes));
+        holes.extend(self.context.pods.iter().chain(&self.context.new.nodes));
         Ok(Vec::from_iter(without(cidr, &holes)))
     }
 
     fn nodes(&self, entity: &str) -> Result<Vec<Peer>, String> {
-        let Context {
-            nodes, gateways, ..
-        } = self.context;
+        let (nodes, gateways) = (&self.context.new.nodes, &self.context.gateways);
         match self.direction {
             Direction::Egress => Ok(vec![Peer::Nodes(Vec::new())]),
+            // Their addresses would admit each external client that they forward.
+            Direction::Ingress if self.context.knows_clients && !self.denies => Err(format!(
+                "the other nodes of the entity {entity}, which look like the external clients that they forward"
+            )),
             Direction::Ingress if nodes.is_empty() => {
                 Err(format!("the entity {entity} without the nodes' addresses"))
             }
@@ -138,7 +140,12 @@ impl Reader<'_> {
         }
     }
 
-    fn entity(&self, entity: &str, all: &[Value]) -> Result<Vec<Peer>, String> {
+    fn entity(
+        &self,
+        entity: &str,
+        all: &[Value],
+        gaps: &mut Vec<String>,
+    ) -> Result<Vec<Peer>, String> {
         let has = |wanted: &str| all.iter().any(|it| it == wanted);
         let admits = self.direction == Direction::Ingress && !self.denies;
         let mut world = everywhere();
@@ -157,7 +164,8 @@ impl Reader<'_> {
                     namespaces: Some(Vec::new()),
                     labels: Vec::new(),
                 });
-                Ok([vec![pods], self.nodes(entity)?].concat())
+                let nodes = self.nodes(entity).map_err(|gap| gaps.push(gap));
+                Ok([vec![pods], nodes.unwrap_or_default()].concat())
             }
             // A node always reaches its pods, and the API server reaches a pod from that pod's node.
             "host" | "kube-apiserver" if admits => Ok(Vec::new()),
@@ -171,10 +179,16 @@ impl Reader<'_> {
         }
     }
 
-    fn peer(&self, field: &str, value: &Value, all: &[Value]) -> Result<Vec<Peer>, String> {
+    fn peer(
+        &self,
+        field: &str,
+        value: &Value,
+        all: &[Value],
+        gaps: &mut Vec<String>,
+    ) -> Result<Vec<Peer>, String> {
         match field {
             "Endpoints" => Ok(vec![Peer::Pods(pods(value, self.is_clusterwide)?)]),
-            "Entities" => self.entity(text(value), all),
+            "Entities" => self.entity(text(value), all, gaps),
             "CIDR" => self.outside(network(value)?, &[]),
             "CIDRSet" => {
                 only(value, &["cidr", "except"])?;
@@ -218,7 +232,7 @@ impl Reader<'_> {
             [(_, [])] if self.denies => return Err("an empty list of peers".to_owned()),
             [(field, list)] => {
                 for value in list {
-                    match self.peer(field, value, list) {
+                    match self.peer(field, value, list, gaps) {
                         Ok(found) => peers.extend(found),
                         Err(gap) => gaps.push(gap),
                     }
@@ -286,6 +300,8 @@ pub(super) fn read(source: &Object, context: &Context<'_>) -> Vec<Policy> {
                             .map(|it| (format!("{field}[{index}]: {it}"), denies)),
                     );
                     has_rules = true;
+                    policy.admits_servers |=
+                        !denies && items(&rule["fromEntities"]).contains(&"kube-apiserver".into());
                 }
             }
             if spec["enableDefaultDeny"][word]

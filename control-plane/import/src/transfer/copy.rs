@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use pintle_kube_types::lookup::{at, items, text};
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use pintle_kube_types::storage::LOCAL_NODE;
 use pintle_kube_types::{Object, resource_list};
 use pintle_util::sort::CollectTree as _;
 use serde_json::{Value, json};
@@ -16,11 +18,13 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Run;
 use crate::COPY_COMMAND;
+use crate::adapt::built_in_volume;
 use crate::assess::Assessment;
 use crate::cluster::{Cluster, OLD};
 use crate::error::{ImportError, Result};
+use crate::inventory::{Inventory, Item};
 use crate::journal::{Lifted, Phase};
-use crate::object::{self, IMPORT_ID, name, namespace, pod_labels, selects, subject};
+use crate::object::{self, IMPORT_ID, name, namespace, selects, subject};
 use crate::placement::{self, Group};
 use crate::storage::{Data, Volume};
 
@@ -32,7 +36,7 @@ const PIPE_BYTES: usize = 1 << 20;
 /// A copy pod that was left behind ends by itself. The deadline also lets it pass the quota.
 const DEADLINE_SECONDS: u32 = 30 * 24 * 3600;
 
-fn hash(text: &str) -> String {
+pub(super) fn hash(text: &str) -> String {
     hex::encode(&Sha256::digest(text)[..5])
 }
 
@@ -154,30 +158,65 @@ async fn mirror(from: &End<'_>, sender: &str, to: &End<'_>, receiver: &str) -> R
     .map(drop)
 }
 
-/// The shared libraries of this process, which a release has none of.
-fn libraries() -> BTreeSet<PathBuf> {
+/// The name by which a loader finds a library. The file can have another, to which a link beside it leads.
+fn soname(library: &Path) -> String {
+    let siblings = library
+        .parent()
+        .and_then(|directory| std::fs::read_dir(directory).ok());
+    let links = siblings.into_iter().flatten().flatten().filter(|entry| {
+        entry.file_type().is_ok_and(|type_| type_.is_symlink())
+            && entry
+                .path()
+                .canonicalize()
+                .is_ok_and(|target| target == library)
+    });
+    let own = library
+        .file_name()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .into_owned();
+    let names = links
+        .filter_map(|link| link.file_name().into_string().ok())
+        .chain([own.clone()]);
+    names
+        .filter(|name| name.contains(".so."))
+        .min_by_key(String::len)
+        .unwrap_or(own)
+}
+
+/// The shared libraries of this process, which a release has none of, by their sonames.
+fn libraries() -> BTreeMap<String, PathBuf> {
     let maps = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
     let paths = maps
         .lines()
         .filter_map(|it| it.find('/').map(|start| &it[start..]));
+    let paths = paths.filter(|path| {
+        path.rsplit('/')
+            .next()
+            .is_some_and(|name| name.contains(".so"))
+    });
+    let paths: BTreeSet<_> = paths.map(PathBuf::from).collect_tree();
     paths
-        .filter(|it| it.rsplit('/').next().is_some_and(|it| it.contains(".so.")))
-        .map(PathBuf::from)
+        .into_iter()
+        .map(|path| (soname(&path), path))
         .collect_tree()
 }
 
 /// The scheduling constraints of the pod that receives a group's claims.
-fn constraints(group: &Group<'_>, nodes: &[Object], pod: &mut Object) -> Option<()> {
-    let fits = |node: &&Object| {
-        at(node, "/spec/unschedulable") != true
-            && placement::allows(&json!({"tolerations": [{"operator": "Exists"}]}), node)
+fn constraints(group: &Group<'_>, nodes: &Inventory, pod: &mut Object) -> Option<()> {
+    let fits = |node: &&Item| {
+        let is_cordoned = node
+            .node()
+            .and_then(|node| node.spec.as_ref()?.unschedulable)
+            == Some(true);
+        !is_cordoned
             && group
                 .consumers
                 .iter()
-                .all(|it| placement::allows(&it.spec, node))
-            && (!group.consumers.is_empty() || placement::allows(&Value::Null, node))
+                .all(|consumer| placement::allows(&consumer.pod, node))
+            && (!group.consumers.is_empty() || placement::allows(&Pod::default(), node))
     };
-    let term = |node: &Object| json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [name(node)]}]});
+    let term = |node: &Item| json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [name(node)]}]});
     let terms: Vec<_> = nodes.iter().filter(fits).map(term).collect();
     terms.first()?;
     let mut affinity = json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}});
@@ -187,32 +226,73 @@ fn constraints(group: &Group<'_>, nodes: &[Object], pod: &mut Object) -> Option<
         .iter()
         .filter(|it| !it.workload.is_empty() && !matches!(it.source.kind(), "Job" | "CronJob"));
     if let Some(consumer) = running.next() {
-        let workload = hash(&consumer.workload);
+        let (workload, spec) = (hash(&consumer.workload), consumer.source.pod_spec());
         pod.set_label(WORKLOAD, &workload);
-        let apart = |key: &Value| json!({"labelSelector": {"matchLabels": {WORKLOAD: workload}}, "topologyKey": key});
-        let is_own = |it: &&Value| selects(&it["labelSelector"], pod_labels(consumer.source));
-        let required = items(&consumer.spec["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]).iter();
-        affinity["podAntiAffinity"] = json!({
-            "requiredDuringSchedulingIgnoredDuringExecution": required.filter(is_own).map(|it| apart(&it["topologyKey"])).collect::<Vec<_>>(),
-            "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": apart(&"kubernetes.io/hostname".into())}],
+        let apart = |key: &str| json!({"labelSelector": {"matchLabels": {WORKLOAD: workload}}, "topologyKey": key});
+        let is_own = |selector: Option<&LabelSelector>| {
+            selects(&json!(selector), &json!(consumer.source.pod_labels()))
+        };
+        let anti = spec
+            .affinity
+            .as_ref()
+            .and_then(|affinity| affinity.pod_anti_affinity.as_ref());
+        let required = anti.into_iter().flat_map(|anti| {
+            anti.required_during_scheduling_ignored_during_execution
+                .iter()
+                .flatten()
         });
-        let spread = items(&consumer.spec["topologySpreadConstraints"])
-            .iter()
-            .filter(is_own)
-            .map(|it| {
-                let mut own = apart(&it["topologyKey"]);
-                own["maxSkew"] = it["maxSkew"].clone();
-                own["whenUnsatisfiable"] = it["whenUnsatisfiable"].clone();
+        let required = required.filter(|term| is_own(term.label_selector.as_ref()));
+        affinity["podAntiAffinity"] = json!({
+            "requiredDuringSchedulingIgnoredDuringExecution": required.map(|term| apart(&term.topology_key)).collect::<Value>(),
+            "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": apart("kubernetes.io/hostname")}],
+        });
+        let spread = spec.topology_spread_constraints.iter().flatten();
+        let spread = spread
+            .filter(|spread| is_own(spread.label_selector.as_ref()))
+            .map(|spread| {
+                let mut own = apart(&spread.topology_key);
+                own["maxSkew"] = spread.max_skew.into();
+                own["whenUnsatisfiable"] = spread.when_unsatisfiable.as_str().into();
                 own
             });
         pod.set_path(&["spec", "topologySpreadConstraints"], spread.collect());
-        let mut requests = resource_list::pod_requests(&consumer.spec);
+        let mut requests = resource_list::pod_requests(&json!(spec));
         requests.retain(|it, _| matches!(it.as_str(), "cpu" | "memory"));
         *pod.pointer_mut("/spec/containers/0/resources")? =
             json!({"requests": resource_list::to_value(&requests)});
     }
     pod.set_path(&["spec", "affinity"], affinity);
     Some(())
+}
+
+/// Why a pod does not run yet.
+fn obstacle(pod: &Item) -> String {
+    let status = pod
+        .pod()
+        .and_then(|pod| pod.status.clone())
+        .unwrap_or_default();
+    let container = status.container_statuses.into_iter().flatten().next();
+    let waiting = container
+        .and_then(|container| container.state?.waiting?.reason)
+        .unwrap_or_default();
+    let scheduled = status
+        .conditions
+        .into_iter()
+        .flatten()
+        .find(|condition| condition.type_ == "PodScheduled");
+    // The two reasons of a failing pull alternate.
+    let reason = if waiting.contains("Image") {
+        "its image cannot be pulled; see --copy-image"
+    } else {
+        &waiting
+    };
+    format!(
+        "it is {} {reason}{}",
+        pod.phase(),
+        scheduled
+            .and_then(|condition| condition.message)
+            .unwrap_or_default()
+    )
 }
 
 impl Run<'_> {
@@ -287,10 +367,15 @@ impl Run<'_> {
         pod
     }
 
-    /// Starts a copy pod, uploads the program, and returns the command that runs it.
-    async fn launch(&self, cluster: &Cluster, pod: &Object) -> Result<Vec<String>> {
+    /// Creates a copy pod, and waits until `is_done` holds for it.
+    async fn place(
+        &self,
+        cluster: &Cluster,
+        pod: &Object,
+        is_done: fn(&Item) -> bool,
+    ) -> Result<Item> {
         match cluster.create(pod, false).await {
-            Err(error) if error.code() == Some(403) => {
+            Err(error) if pintle_util::error::chain(&error).contains("violates PodSecurity") => {
                 let home = cluster
                     .get(&object::new("v1", "Namespace", "", namespace(pod)))
                     .await?
@@ -307,40 +392,76 @@ impl Run<'_> {
                 self.lower(cluster).await?;
                 created?;
             }
+            Err(error) if error.code() == Some(403) => self.create_pod(cluster, pod).await?,
             other => drop(other?),
         }
+        let mut live = Item::from(Object::default());
         let is_pending = async || {
-            let live = cluster.get(pod).await?.unwrap_or_default();
-            let waiting = text(at(
-                &live,
-                "/status/containerStatuses/0/state/waiting/reason",
-            ));
-            let mut conditions = items(at(&live, "/status/conditions")).iter();
-            let unscheduled = conditions
-                .find(|it| it["type"] == "PodScheduled")
-                .map_or("", |it| text(&it["message"]));
-            // The two reasons of a failing pull alternate.
-            let reason = if waiting.contains("Image") {
-                "its image cannot be pulled; see --copy-image"
-            } else {
-                waiting
-            };
-            Ok((at(&live, "/status/phase") != "Running").then(|| {
-                format!(
-                    "it is {} {reason}{unscheduled}",
-                    text(at(&live, "/status/phase"))
-                )
-            }))
+            live = cluster.get(pod).await?.unwrap_or_default().into();
+            Ok((!is_done(&live)).then(|| obstacle(&live)))
         };
         self.wait(&format!("{} in {}", subject(pod), cluster.role), is_pending)
             .await?;
+        Ok(live)
+    }
+
+    /// Creates the volumes that keep their names, on the node that the scheduler gives the same pod without them.
+    async fn create_volumes(
+        &self,
+        new: &Cluster,
+        pod: &Object,
+        volumes: &[&Volume<'_>],
+        nodes: &Inventory,
+    ) -> Result<()> {
+        let (mut missing, mut node) = (Vec::new(), None);
+        for planned in volumes {
+            let claim = Item::from(new.get(planned.claim).await?.unwrap_or_default());
+            let Some(name) = &claim.claim_spec().volume_name else {
+                continue;
+            };
+            match new
+                .get(&object::new("v1", "PersistentVolume", "", name))
+                .await?
+            {
+                Some(volume) => node = node.or(volume.annotation(LOCAL_NODE).map(str::to_owned)),
+                None if planned.keeps_name => missing.push(planned),
+                None => {}
+            }
+        }
+        if node.is_none() && !missing.is_empty() {
+            let mut scout = pod.clone();
+            scout.set_name(&format!("{}-scout", name(pod)));
+            scout.remove_path(&["spec", "volumes"]);
+            if let Some(container) = scout.pointer_mut("/spec/containers/0") {
+                container["volumeMounts"] = json!([]);
+            }
+            let placed =
+                Box::pin(self.place(new, &scout, |pod| pod.pod_spec().node_name.is_some())).await?;
+            node.clone_from(&placed.pod_spec().node_name);
+            new.delete(&scout).await?;
+        }
+        for planned in missing {
+            let node = nodes.find(object::NODE, "", node.as_deref().unwrap_or_default());
+            let volume = node.and_then(|node| built_in_volume(planned, node, &self.id));
+            new.create(
+                &volume.ok_or_else(|| ImportError::NoNode(subject(planned.claim)))?,
+                false,
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Starts a copy pod, uploads the program, and returns the command that runs it.
+    async fn launch(&self, cluster: &Cluster, pod: &Object) -> Result<Vec<String>> {
+        Box::pin(self.place(cluster, pod, |pod| pod.phase() == "Running")).await?;
         let architecture = shell(cluster, pod, &["uname", "-m"])
             .await?
             .trim()
             .to_owned();
         let (program, libraries) = match &self.options.program {
             _ if architecture == std::env::consts::ARCH => (Path::new(PROGRAM), libraries()),
-            Some(program) => (program.as_path(), BTreeSet::new()),
+            Some(program) => (program.as_path(), BTreeMap::new()),
             None => {
                 return Err(ImportError::Architecture {
                     pod: subject(pod),
@@ -349,13 +470,10 @@ impl Run<'_> {
             }
         };
         let mut command = words(&["/work/pintle"]);
-        let named = libraries.iter().map(|it| {
-            (
-                it.as_path(),
-                it.file_name().unwrap_or_default().to_string_lossy(),
-            )
-        });
-        for (path, name) in named.chain([(program, "pintle".into())]) {
+        let named = libraries
+            .iter()
+            .map(|(name, path)| (path.as_path(), name.as_str()));
+        for (path, name) in named.chain([(program, "pintle")]) {
             let target = format!("/work/{name}");
             // A failure here would otherwise prolong the downtime by a whole run.
             if Box::pin(upload(cluster, pod, path, &target)).await.is_err() {
@@ -398,7 +516,7 @@ impl<'a> Copier<'a> {
         new: &'a Cluster,
         assessment: &Assessment<'_>,
     ) -> Result<()> {
-        let (run, nodes) = (self.run, new.list("v1", "Node", "").await?);
+        let (run, nodes) = (self.run, new.inventory("v1", "Node").await?);
         let missing: Vec<_> = assessment
             .volumes
             .iter()
@@ -426,15 +544,24 @@ impl<'a> Copier<'a> {
                 let mut pod = run.copy_pod(home, &claims, false);
                 constraints(&group, &nodes, &mut pod)
                     .ok_or_else(|| ImportError::NoNode(format!("{home}/{}", claims.join(", "))))?;
+                let volumes: Vec<_> = own()
+                    .copied()
+                    .filter(|volume| group.claims.contains(name(volume.claim)))
+                    .collect();
+                Box::pin(run.create_volumes(new, &pod, &volumes, &nodes)).await?;
                 let program = Box::pin(run.launch(new, &pod)).await?;
                 for (index, claim) in claims.iter().enumerate() {
                     let claim = object::new("v1", "PersistentVolumeClaim", home, claim);
-                    let bound = new.get(&claim).await?.unwrap_or_default();
+                    let bound = Item::from(new.get(&claim).await?.unwrap_or_default());
                     let volume = object::new(
                         "v1",
                         "PersistentVolume",
                         "",
-                        text(at(&bound, "/spec/volumeName")),
+                        bound
+                            .claim_spec()
+                            .volume_name
+                            .as_deref()
+                            .unwrap_or_default(),
                     );
                     new.patch(
                         &volume,
@@ -481,7 +608,7 @@ impl<'a> Copier<'a> {
         if let Some(node) = first.nodes.first() {
             pod.set_path(&["spec", "nodeName"], (*node).into());
         }
-        let mut quotas = object::all(assessment.objects, ("", "ResourceQuota"));
+        let mut quotas = assessment.objects.all(object::QUOTA);
         if quotas.any(|it| namespace(it) == home && it.label(IMPORT_ID).is_none())
             && let Some(resources) = pod.pointer_mut("/spec/containers/0/resources")
         {
@@ -525,10 +652,10 @@ impl<'a> Copier<'a> {
                 // Only this node will have the files.
                 if let Some(source) = volume
                     .bound
-                    .filter(|it| at(it, "/spec/nodeAffinity").is_null())
+                    .filter(|it| it.volume_spec().node_affinity.is_none())
                 {
-                    let live = cluster.get(pod).await?.unwrap_or_default();
-                    let term = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [at(&live, "/spec/nodeName")]}]});
+                    let live = Item::from(cluster.get(pod).await?.unwrap_or_default());
+                    let term = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [live.pod_spec().node_name]}]});
                     cluster.patch(source, None, &json!({"spec": {"nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}}})).await?;
                 }
                 mirror(from, "send", to, "receive").await
@@ -581,7 +708,7 @@ impl<'a> Copier<'a> {
             Box::pin(self.start_receivers(new, assessment)).await?;
         }
         let old = self.old.filter(|_| self.run.phase() < Phase::Released);
-        let has_one_node = object::all(assessment.objects, object::NODE).count() == 1;
+        let has_one_node = assessment.objects.all(object::NODE).count() == 1;
         let mut batches = BTreeMap::<_, Vec<&Volume<'_>>>::new();
         for volume in assessment
             .volumes
@@ -609,5 +736,37 @@ impl<'a> Copier<'a> {
             copied.and(cleaned)?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn a_library_has_the_name_that_programs_ask_for() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().canonicalize().unwrap();
+        for (file, links, expected) in [
+            (
+                "libgcc_s-14-20250617.so.1",
+                &["libgcc_s.so.1", "libgcc_s.so"][..],
+                "libgcc_s.so.1",
+            ),
+            (
+                "ld-2.28.so",
+                &["ld-linux-x86-64.so.2"],
+                "ld-linux-x86-64.so.2",
+            ),
+            ("libm.so.6", &[], "libm.so.6"),
+        ] {
+            std::fs::write(root.join(file), "").unwrap();
+            for link in links {
+                symlink(file, root.join(link)).unwrap();
+            }
+            assert_eq!(soname(&root.join(file)), expected);
+        }
     }
 }

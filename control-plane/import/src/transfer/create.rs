@@ -4,27 +4,26 @@
 
 use std::collections::BTreeSet;
 
+use pintle_kube_types::Object;
 use pintle_kube_types::lookup::{at, entries, items, text};
-use pintle_kube_types::storage::{
-    BETA_CLASS, BETA_IS_DEFAULT_CLASS, IS_DEFAULT_CLASS, RESTORED_ADDRESSES, RESTORED_REVISION,
-};
-use pintle_kube_types::{Object, load_balancer};
+use pintle_kube_types::storage::RESTORED_REVISION;
 use pintle_transfer::partial_restore::portable;
 use pintle_util::sort::{CollectTree as _, Order as _};
 use serde_json::{Value, json};
 
-use super::{Run, settings};
+use super::Run;
+use super::settings::cluster_config as settings;
+use crate::adapt::finished_status;
 use crate::assess::Assessment;
 use crate::cluster::Cluster;
 use crate::error::{ImportError, Result};
+use crate::inventory::{Inventory, Item};
 use crate::object::{
-    self, CLAIM, CLASS, DEFINITION, NAMESPACE, POD, RBAC, SERVICE, STATEFUL_SET, VOLUME, addresses,
-    all, kind, name, namespace, owners, subject,
+    self, CLAIM, CLASS, DEFINITION, NAMESPACE, POD, SERVICE, VOLUME, kind, name, namespace, owners,
+    subject,
 };
-use crate::placement::rename_nodes;
 use crate::report::Sheet;
-use crate::stop::{self, APPLICATION, KUSTOMIZATION, SKIP_RECONCILE, outside_writer};
-use crate::storage::Data;
+use crate::stop::{self, outside_writer};
 
 /// The quota in the new cluster.
 pub(super) const HOLD: &str = "pintle-import-hold";
@@ -49,7 +48,7 @@ pub(super) enum Wave {
     Writers,
 }
 
-fn wave(object: &Object) -> Wave {
+fn wave(object: &Object, objects: &Inventory) -> Wave {
     match kind(object) {
         NAMESPACE => Wave::Namespaces,
         DEFINITION | CLASS => Wave::Definitions,
@@ -57,7 +56,13 @@ fn wave(object: &Object) -> Wave {
         CLAIM => Wave::Claims,
         ("admissionregistration.k8s.io" | "apiregistration.k8s.io", _) => Wave::Hooks,
         POD => Wave::Pods,
-        _ if outside_writer(object).is_some() => Wave::Writers,
+        own if objects
+            .find(own, namespace(object), name(object))
+            .and_then(outside_writer)
+            .is_some() =>
+        {
+            Wave::Writers
+        }
         _ => Wave::Held,
     }
 }
@@ -68,170 +73,21 @@ pub(super) fn of_waves<'a>(
     first: Wave,
     last: Wave,
 ) -> Vec<&'a Object> {
-    let mut objects: Vec<&Object> = assessment.moving().collect();
-    objects.extend(
-        assessment
-            .sheet
-            .objects
-            .iter()
-            .filter(|it| !assessment.sheet.choices.skips(&subject(it))),
-    );
-    objects.retain(|it| (first..=last).contains(&wave(it)));
-    objects.order_by_key(|it| (wave(it), portable::order(it)));
-    objects
-}
-
-fn drop_annotations(object: &mut Object, prefixes: &[&str]) {
-    if let Some(all) = object
-        .pointer_mut("/metadata/annotations")
-        .and_then(Value::as_object_mut)
-    {
-        all.retain(|key, _| !prefixes.iter().any(|it| key.starts_with(it)));
-    }
-}
-
-/// The object to create, and what the user should know about it.
-pub(crate) fn adapt(
-    source: &Object,
-    assessment: &Assessment<'_>,
-    id: &str,
-) -> (Object, Vec<String>) {
-    let (mut object, mut notes) = portable::prepare(source, id);
-    let choices = &assessment.sheet.choices;
-    // No controller of the new cluster would remove these.
-    let mut finalizers = source.finalizers();
-    finalizers.retain(|it| {
-        !it.starts_with("wrangler.cattle.io/") && !matches!(kind(source), SERVICE | CLAIM | VOLUME)
-    });
-    object.set_finalizers(&finalizers);
-    for field in ["/spec", "/data/spec"] {
-        if let Some(value) = object
-            .pointer_mut(field)
-            .filter(|_| kind(source) != DEFINITION)
-        {
-            rename_nodes(value, &choices.nodes);
-        }
-    }
-    match kind(source) {
-        ("batch", "Job") => {
-            object.set_path(
-                &["spec", "suspend"],
-                (at(source, "/spec/suspend") == true).into(),
-            );
-            notes = vec!["it had not finished, and begins again".to_owned()];
-        }
-        CLAIM => {
-            drop_annotations(
-                &mut object,
-                &[
-                    "pv.kubernetes.io/",
-                    "volume.kubernetes.io/",
-                    "volume.beta.kubernetes.io/storage-provisioner",
-                ],
-            );
-            let planned = assessment
-                .volumes
-                .iter()
-                .find(|it| std::ptr::eq(it.claim, source));
-            if let Some(planned) = planned
-                .filter(|it| matches!(it.data, Data::Files | Data::Unbound) && !it.class.is_empty())
-            {
-                drop_annotations(&mut object, &[BETA_CLASS]);
-                object.set_path(&["spec", "storageClassName"], planned.class.as_str().into());
-            }
-            if planned.is_some_and(|it| it.data == Data::Files) {
-                for field in [
-                    "volumeName",
-                    "selector",
-                    "dataSource",
-                    "dataSourceRef",
-                    "volumeAttributesClassName",
-                ] {
-                    object.remove_path(&["spec", field]);
-                }
-            } else if at(source, "/spec/storageClassName").is_null()
-                && source.annotation(BETA_CLASS).is_none()
-                && at(source, "/spec/volumeName").is_string()
-            {
-                // The default class would keep it from its volume.
-                object.set_path(&["spec", "storageClassName"], "".into());
-            }
-        }
-        VOLUME => {
-            drop_annotations(&mut object, &["pv.kubernetes.io/bound-by-controller"]);
-            object.set_path(&["spec", "persistentVolumeReclaimPolicy"], "Retain".into());
-            for field in ["uid", "resourceVersion"] {
-                object.remove_path(&["spec", "claimRef", field]);
-            }
-        }
-        CLASS if !choices.is_whole() => {
-            drop_annotations(&mut object, &[IS_DEFAULT_CLASS, BETA_IS_DEFAULT_CLASS]);
-        }
-        STATEFUL_SET => {
-            let templates = object
-                .pointer_mut("/spec/volumeClaimTemplates")
-                .and_then(Value::as_array_mut);
-            for class in templates
-                .into_iter()
-                .flatten()
-                .filter_map(|it| it.pointer_mut("/spec/storageClassName"))
-            {
-                if let Some(named) = choices.classes.get(text(class)) {
-                    *class = named.as_str().into();
-                }
-            }
-        }
-        SERVICE => {
-            drop_annotations(
-                &mut object,
-                &[
-                    pintle_kube_types::ANNOUNCED_BY,
-                    pintle_kube_types::announce::ELECTED,
-                    "pintle.io/allocated-for",
-                ],
-            );
-            if !addresses(source).is_empty() {
-                object.set_annotation(RESTORED_ADDRESSES, &addresses(source).join(","));
-                object.set_annotation(load_balancer::HOLD, "true");
-            }
-        }
-        // Its other subjects have not moved, and their names may belong to other accounts in the new cluster.
-        (RBAC, "ClusterRoleBinding") if !choices.is_whole() => {
-            if let Some(subjects) = object
-                .pointer_mut("/subjects")
-                .and_then(Value::as_array_mut)
-            {
-                subjects.retain(|it| choices.includes(text(&it["namespace"])));
-            }
-        }
-        // Git still has the programs that Pintle replaces, and would install them.
-        KUSTOMIZATION | APPLICATION | ("argoproj.io", "ApplicationSet") => {
-            match source.kind() {
-                "Kustomization" => object.set_path(&["spec", "suspend"], true.into()),
-                "Application" => object.set_annotation(SKIP_RECONCILE, "true"),
-                _ => object.set_path(
-                    &[
-                        "spec",
-                        "template",
-                        "metadata",
-                        "annotations",
-                        SKIP_RECONCILE,
-                    ],
-                    "true".into(),
-                ),
-            }
-            notes.push("it is suspended; resume it once Git has the files of --check, and no replaced program".to_owned());
-        }
-        _ => {}
-    }
-    (object, notes)
+    let all = assessment
+        .created()
+        .map(|object| (wave(object, assessment.objects), object));
+    let mut objects: Vec<_> = all
+        .filter(|(wave, _)| (first..=last).contains(wave))
+        .collect();
+    objects.order_by_key(|(wave, object)| (*wave, portable::order(object)));
+    objects.into_iter().map(|(_, object)| object).collect()
 }
 
 /// The namespaces in which pods are held back.
 pub(super) fn held<'a>(assessment: &Assessment<'a>) -> BTreeSet<&'a str> {
     assessment
         .moving()
-        .map(namespace)
+        .map(|object| namespace(object))
         .filter(|it| !it.is_empty())
         .collect_tree()
 }
@@ -322,7 +178,7 @@ impl Run<'_> {
         source: &Object,
         assessment: &Assessment<'_>,
     ) -> Result<()> {
-        let (object, mut notes) = adapt(source, assessment, &self.id);
+        let (object, mut notes) = assessment.adapt(source, &self.id);
         let live = match new.get(&object).await? {
             Some(live) => Some(live),
             None if kind(source) == POD => return self.create_pod(new, &object).await,
@@ -364,6 +220,19 @@ impl Run<'_> {
                     "{}: its status was refused, and is left out",
                     subject(source)
                 ));
+            }
+        }
+        if kind(source) == object::JOB {
+            let job = Item::from(source.clone());
+            if let Some(status) = finished_status(&job) {
+                new.patch(&live, Some("status"), &json!({"status": status}))
+                    .await?;
+                new.patch(
+                    &live,
+                    None,
+                    &json!({"spec": {"suspend": job.is_suspended()}}),
+                )
+                .await?;
             }
         }
         if let Some(revision) = live.annotation(RESTORED_REVISION) {
@@ -441,7 +310,7 @@ impl Run<'_> {
             .into_iter()
             .filter(|it| kind(it) != POD)
         {
-            let mut object = adapt(source, assessment, &self.id).0;
+            let mut object = assessment.adapt(source, &self.id).0;
             if kind(source) == SERVICE {
                 // It can do without the addresses and ports that are taken.
                 object.remove_path(&["spec", "clusterIPs"]);
@@ -482,7 +351,7 @@ impl Run<'_> {
         if sheet.findings.is_empty() {
             return Ok(());
         }
-        self.say(sheet.report(std::iter::empty()).to_string());
+        self.say(sheet.report().to_string());
         Err(ImportError::Blocked)
     }
 
@@ -500,7 +369,20 @@ impl Run<'_> {
             .iter()
             .flat_map(cidrs)
             .collect();
-        for old in all(assessment.objects, ("networking.k8s.io", "ServiceCIDR")) {
+        let listed = assessment.objects.all(("networking.k8s.io", "ServiceCIDR"));
+        let mut all: Vec<_> = listed.map(|old| (**old).clone()).collect();
+        // Kubernetes has this kind only since 1.33.
+        if let (true, Some(setting)) = (all.is_empty(), assessment.sheet.server.get("serviceCidr"))
+        {
+            all.push(object::new(
+                "networking.k8s.io/v1",
+                "ServiceCIDR",
+                "",
+                "kubernetes",
+            ));
+            all[0].set_path(&["spec", "cidrs"], text(setting).split(',').collect());
+        }
+        for old in &all {
             let is_needed = |cidr: &ipnet::IpNet| {
                 let mut used = assessment.moving().filter_map(|it| {
                     text(at(it, "/spec/clusterIP"))
@@ -569,8 +451,12 @@ impl Run<'_> {
         let made = self.journal.borrow().settings.clone();
         for (key, [before, after]) in made {
             if at(&live, "/spec")[&key] == after {
-                new.patch(&live, None, &json!({"spec": {key: before}}))
-                    .await?;
+                new.patch(
+                    &live,
+                    None,
+                    &json!({"spec": {key: stop::inverse(&before, &after)}}),
+                )
+                .await?;
             }
         }
         let namespaces = new.list("v1", "Namespace", "").await?;

@@ -1,6 +1,6 @@
 //! Makes the planned changes in a cluster, sees its writers gone, and reverses the changes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
 use pintle_kube_types::Object;
@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use super::Run;
 use crate::cluster::{Cluster, OLD};
 use crate::error::{ImportError, Result};
+use crate::inventory::{Inventory, Item};
 use crate::object::{
     self, IMPORT_ID, NAMESPACE, VOLUME, addresses, controller, kind, name, namespace, owners,
     subject,
@@ -33,28 +34,35 @@ fn some(subjects: &[String]) -> Option<String> {
 }
 
 impl Run<'_> {
-    /// Records a change of the old cluster, and then makes it.
-    async fn change(&self, cluster: &Cluster, change: &Change) -> Result<()> {
-        let is_known = self
+    /// Records changes of the old cluster, and then makes them.
+    async fn change(&self, cluster: &Cluster, changes: &[&Change]) -> Result<()> {
+        let known: HashSet<_> = self
             .journal
             .borrow()
             .changes
             .iter()
-            .any(|it| it.is_same(change));
-        if !is_known {
-            if cluster.role == OLD {
-                self.record(|it| it.changes.push(change.clone()))?;
+            .map(Change::identity)
+            .collect();
+        let is_new = |change: &Change| !known.contains(&change.identity());
+        let mut new = changes
+            .iter()
+            .copied()
+            .filter(|change| is_new(change))
+            .peekable();
+        if cluster.role == OLD && new.peek().is_some() {
+            self.record(|journal| journal.changes.extend(new.cloned()))?;
+        }
+        for change in changes {
+            if is_new(change) {
+                self.say(change.line());
             }
-            self.say(change.line());
+            match change.step {
+                Step::Pods => cluster.delete(&change.object).await?,
+                Step::Fence | Step::Seal => self.fence(cluster, &change.object).await?,
+                _ => drop(cluster.patch(&change.object, None, &change.patch).await?),
+            }
         }
-        match change.step {
-            Step::Pods => cluster.delete(&change.object).await,
-            Step::Fence | Step::Seal => self.fence(cluster, &change.object).await,
-            _ => cluster
-                .patch(&change.object, None, &change.patch)
-                .await
-                .map(drop),
-        }
+        Ok(())
     }
 
     /// Creates a quota, and waits until it applies.
@@ -68,29 +76,35 @@ impl Run<'_> {
     }
 
     pub(super) async fn apply(&self, cluster: &Cluster, stop: &Stop<'_>, step: Step) -> Result<()> {
-        for change in stop.changes.iter().filter(|it| it.step == step) {
-            Box::pin(self.change(cluster, change)).await?;
-        }
-        Ok(())
+        let changes: Vec<_> = stop
+            .changes
+            .iter()
+            .filter(|change| change.step == step)
+            .collect();
+        Box::pin(self.change(cluster, &changes)).await
     }
 
     /// Waits until a step's pods are gone, and deletes those that no workload ends. It never forces a deletion: only a
     /// pod's node knows that it has stopped.
     async fn drain(&self, cluster: &Cluster, stop: &Stop<'_>, step: Step) -> Result<()> {
         let pending = async || {
-            let mut pods = cluster.list("v1", "Pod", "").await?;
-            pods.retain(|it| stop.is_writer(it, step));
+            let all = cluster.inventory("v1", "Pod").await?;
+            let pods: Vec<_> = all.iter().filter(|pod| stop.is_writer(pod, step)).collect();
             for pod in pods
                 .iter()
                 .filter(|it| it.deletion_timestamp().is_none() && !stop.ends_itself(it))
             {
                 if controller(pod).is_null() {
-                    Box::pin(self.change(cluster, &Change::deletion(pod))).await?;
+                    Box::pin(self.change(cluster, &[&Change::deletion(pod)])).await?;
                 } else {
                     cluster.delete(pod).await?;
                 }
             }
-            Ok(some(&pods.iter().map(subject).collect::<Vec<_>>()))
+            let placed = pods.iter().map(|pod| match &pod.pod_spec().node_name {
+                Some(node) => format!("{} on Node/{node}", subject(pod)),
+                None => subject(pod),
+            });
+            Ok(some(&placed.collect::<Vec<_>>()))
         };
         self.wait(&format!("the pods of {} to end", cluster.role), pending)
             .await
@@ -113,9 +127,27 @@ impl Run<'_> {
     }
 
     pub(super) async fn require_stopped(&self, old: &Cluster, stop: &Stop<'_>) -> Result<()> {
-        let pods = old.list("v1", "Pod", "").await?;
+        let pods = old.inventory("v1", "Pod").await?;
         let running = pods.iter().find(|it| stop.is_writer(it, Step::Pods));
         running.map_or(Ok(()), |it| Err(ImportError::Restarted(subject(it))))
+    }
+
+    /// A controller that the plan does not know may have undone the release.
+    pub(super) async fn require_released(&self, old: &Cluster, stop: &Stop<'_>) -> Result<()> {
+        for change in stop
+            .changes
+            .iter()
+            .filter(|change| change.step == Step::Release)
+        {
+            let (live, subject) = (
+                old.get(&change.object).await?.unwrap_or_default(),
+                subject(&change.object),
+            );
+            if at(&live, "/spec/type") == "LoadBalancer" && !self.choices.waives(&subject) {
+                return Err(ImportError::Reclaimed(subject));
+            }
+        }
+        Ok(())
     }
 
     /// Makes a cluster give up the external addresses and the attached volumes that the other one is about to use.
@@ -123,7 +155,7 @@ impl Run<'_> {
         &self,
         cluster: &Cluster,
         stop: &Stop<'_>,
-        objects: &[Object],
+        objects: &Inventory,
     ) -> Result<()> {
         self.apply(cluster, stop, Step::Release).await?;
         let services: Vec<_> = stop
@@ -131,9 +163,9 @@ impl Run<'_> {
             .iter()
             .filter(|it| it.step == Step::Release)
             .collect();
-        let claims = object::all(objects, object::CLAIM).filter(|it| stop.has_claim(it));
+        let claims = objects.all(object::CLAIM).filter(|it| stop.has_claim(it));
         let volumes: BTreeSet<_> = claims
-            .map(|it| text(at(it, "/spec/volumeName")))
+            .filter_map(|claim| claim.claim_spec().volume_name.as_deref())
             .collect_tree();
         let pending = async || {
             let mut held = Vec::new();
@@ -170,14 +202,15 @@ impl Run<'_> {
     }
 
     /// The objects of the new cluster that this import has brought, or that came from those.
-    pub(super) fn own_places(&self, objects: &[Object]) -> Vec<Place> {
-        let homes: BTreeSet<_> = object::all(objects, NAMESPACE)
+    pub(super) fn own_places(&self, objects: &Inventory) -> Vec<Place> {
+        let homes: BTreeSet<_> = objects
+            .all(NAMESPACE)
             .filter(|it| self.is_own(it))
-            .map(name)
+            .map(|home| name(home))
             .collect_tree();
         let mut own = BTreeSet::<&str>::new();
         loop {
-            let is_own = |it: &&Object| {
+            let is_own = |it: &&Item| {
                 self.is_own(it)
                     || homes.contains(namespace(it))
                     || owners(it).iter().any(|it| own.contains(text(&it["uid"])))
@@ -185,7 +218,7 @@ impl Run<'_> {
             let found: BTreeSet<_> = objects
                 .iter()
                 .filter(is_own)
-                .filter_map(Object::uid)
+                .filter_map(|object| object.uid())
                 .collect_tree();
             if found.len() == own.len() {
                 break;
@@ -276,7 +309,7 @@ impl Run<'_> {
                 (Step::Fence | Step::Seal, _) | (_, None) => {}
                 // The policy Delete would now delete the data of a volume that has lost its claim.
                 (_, Some(volume))
-                    if kind(&volume) == VOLUME && at(&volume, "/status/phase") != "Bound" =>
+                    if kind(&volume) == VOLUME && Item::from(volume.clone()).phase() != "Bound" =>
                 {
                     self.say(format!(
                         "{} has lost its claim, and keeps the policy Retain",

@@ -1,28 +1,25 @@
 //! Finds what would fail only after the old workloads have stopped, while nothing is changed yet.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::collections::{BTreeSet, HashMap, HashSet};
 
+use k8s_openapi::api::core::v1::Pod;
 use pintle_kube_types::Object;
-use pintle_kube_types::lookup::{at, entries, items, text};
-use pintle_kube_types::storage::LOCAL_DRIVER;
-use serde_json::{Map, Value, json};
+use pintle_kube_types::lookup::{at, items, text};
+use pintle_kube_types::storage::{LOCAL_DRIVER, is_reachable_from};
 
-use super::{Run, settings};
+use super::Run;
 use crate::assess::Assessment;
-use crate::balancer::{POOLS, networks, pool_networks};
 use crate::cluster::Cluster;
 use crate::error::Result;
+use crate::inventory::{Inventory, Item, Typed};
 use crate::object::{
-    self, CLAIM, CLASS, DAEMON_SET, DEFINITION, IMPORT_ID, NAMESPACE, SERVICE, VOLUME, addresses,
-    all, custom_owner, defines_pods, find, is_workload, kind, name, namespace, node_addresses,
-    subject,
+    self, CLAIM, CLASS, DAEMON_SET, IMPORT_ID, NAMESPACE, SERVICE, VOLUME, addresses, custom_owner,
+    defines_pods, is_workload, kind, name, namespace, node_addresses, subject,
 };
 use crate::placement::{self, Consumer};
-use crate::report::Outcome;
-use crate::scope::{Place, operated};
-use crate::stop::outside_writer;
-use crate::storage::Data;
+use crate::report::{Outcome, Sheet};
+use crate::scope::{Operators, Place};
+use crate::storage::{self, Data};
 
 const SECURITY: &str = "pod-security.kubernetes.io/enforce";
 
@@ -33,88 +30,155 @@ fn is_alike(old: &Object, live: &Object) -> bool {
     })
 }
 
-impl Run<'_> {
-    /// What the old cluster alone shows.
-    pub(super) fn check_old(&self, assessment: &mut Assessment<'_>) {
-        let moving: Vec<_> = assessment.moving().collect();
-        let (objects, sheet) = (assessment.objects, &mut assessment.sheet);
-        for quota in
-            all(objects, ("", "ResourceQuota")).filter(|it| self.choices.includes(namespace(it)))
-        {
-            if let Some(other) = quota.label(IMPORT_ID).filter(|it| *it != self.id) {
-                sheet.refuse(
-                    &subject(quota),
-                    format!(
-                        "{other} has stopped this namespace; resume or undo it with its --state"
-                    ),
+/// A pod as the scheduler takes it, and the node that it names. Volumes are placed by the copy.
+fn unbound(mut pod: Pod, uid: String) -> (Pod, Option<String>) {
+    (pod.metadata.name, pod.metadata.uid, pod.status) = (Some(uid.clone()), Some(uid), None);
+    let spec = pod.spec.get_or_insert_default();
+    (spec.volumes, spec.resource_claims) = (None, None);
+    let node = spec.node_name.take();
+    (pod, node)
+}
+
+/// Asks the scheduler whether the pods that are ready fit beside those of the new cluster.
+fn check_capacity(
+    consumers: &[Consumer<'_>],
+    nodes: &Inventory,
+    present: &Inventory,
+    sheet: &mut Sheet,
+) {
+    let mut cluster = pintle_scheduler::simulate_empty();
+    for node in nodes.iter().filter(|node| node.is_ready_node()) {
+        cluster.set_node(name(node), node.node());
+    }
+    for pod in present
+        .iter()
+        .filter(|pod| !pod.has_finished() && pod.label(IMPORT_ID).is_none())
+    {
+        if let (pod, Some(node)) = unbound(pod.new_pod(), subject(pod)) {
+            // A node that refuses its own pod, such as a cordoned one, takes no others either.
+            drop(cluster.place(&pod, Some(&node)));
+        }
+    }
+    let mut waiting = Vec::new();
+    for Consumer { source, pod, .. } in consumers
+        .iter()
+        .filter(|consumer| consumer.source.ready() > 0)
+    {
+        let numbered =
+            |number: usize| unbound(pod.clone(), format!("new/{}/{number}", subject(source)));
+        if kind(source) == DAEMON_SET {
+            for (number, node) in nodes.iter().enumerate() {
+                drop(cluster.place(&numbered(number).0, Some(name(node))));
+            }
+        } else {
+            waiting.extend(
+                (0..source.ready().unsigned_abs() as usize)
+                    .map(|number| (*source, numbered(number))),
+            );
+        }
+    }
+    // The first round can fail for an affinity to a later pod.
+    for is_last in [false, true] {
+        waiting.retain(|(source, (pod, node))| {
+            let reason = cluster.place(pod, node.as_deref()).err();
+            if let Some(reason) = reason.as_ref().filter(|_| is_last) {
+                sheet.block(
+                    &subject(source),
+                    format!("the new cluster cannot place all its pods: {reason}"),
                 );
             }
-        }
-        let outside = || {
-            objects
-                .iter()
-                .zip(&assessment.places)
-                .filter(|it| *it.1 == Place::Outside)
-                .map(|it| it.0)
+            reason.is_some()
+        });
+    }
+}
+
+impl Run<'_> {
+    async fn check_pods(
+        &self,
+        new: &Cluster,
+        nodes: &Inventory,
+        assessment: &mut Assessment<'_>,
+    ) -> Result<()> {
+        let is_wanted = |object: &&Item| {
+            let is_idle = object.replicas() == Some(0) || object.has_finished();
+            // What did not run in the old cluster need not run in the new one.
+            defines_pods(object)
+                && !is_idle
+                && (object.ready() > 0 || matches!(object.kind(), "Job" | "CronJob"))
         };
-        for object in &moving {
-            if let Some(program) = outside_writer(object).filter(|_| outside().any(is_workload)) {
-                sheet.block(&subject(object), format!("{program} would act for the new cluster alone, and drop what stays in the old one; move it last"));
+        let workloads = assessment.moving().filter(is_wanted);
+        let mut consumers: Vec<_> = workloads
+            .map(|object| Consumer::new(object, &self.choices.nodes))
+            .collect();
+        consumers.retain(|consumer| {
+            let is_allowed = nodes.iter().any(|node| placement::allows(&consumer.pod, node));
+            if !is_allowed {
+                let detail = "its selectors and tolerations allow no Ready node of the new cluster; label one, or pass --node OLD=NEW";
+                assessment.sheet.block(&subject(consumer.source), detail);
             }
-            // ServiceLB gives all Services the nodes' addresses.
-            let is_shared = |address: &&str| {
-                !all(objects, object::NODE)
-                    .flat_map(node_addresses)
-                    .any(|it| it == *address)
-                    && outside().any(|it| {
-                        kind(it) == SERVICE
-                            && it.namespace() != object.namespace()
-                            && addresses(it).contains(address)
-                    })
-            };
-            if let Some(address) = addresses(object)
-                .into_iter()
-                .filter(|_| kind(object) == SERVICE)
-                .find(is_shared)
-            {
-                sheet.refuse(&subject(object), format!("it shares {address} with a Service that stays; move their namespaces together"));
-            }
-        }
+            is_allowed
+        });
+        check_capacity(
+            &consumers,
+            nodes,
+            &new.inventory("v1", "Pod").await?,
+            &mut assessment.sheet,
+        );
+        Ok(())
     }
 
     async fn check_volumes(
         &self,
         new: &Cluster,
-        nodes: &[Object],
+        nodes: &Inventory,
         assessment: &mut Assessment<'_>,
     ) -> Result<()> {
-        let (classes, drivers) = (
-            new.list("storage.k8s.io/v1", "StorageClass", "").await?,
+        let (classes, drivers, volumes) = (
+            new.inventory("storage.k8s.io/v1", "StorageClass").await?,
             new.list("storage.k8s.io/v1", "CSINode", "").await?,
+            new.inventory("v1", "PersistentVolume").await?,
         );
-        let moving: Vec<_> = assessment.moving().collect();
+        let installed = drivers
+            .iter()
+            .flat_map(|node| items(at(node, "/spec/drivers")));
+        let mut drivers: HashSet<_> = installed.map(|driver| text(&driver["name"])).collect();
+        drivers.extend(
+            assessment
+                .moving()
+                .filter(|object| object.kind() == "CSIDriver")
+                .map(|driver| name(driver)),
+        );
         let sheet = &mut assessment.sheet;
+        let translated: Inventory = sheet
+            .objects
+            .iter()
+            .filter(|object| kind(object) == CLASS)
+            .cloned()
+            .collect();
         for planned in &assessment.volumes {
-            let (subject, volume) = (
-                subject(planned.claim),
-                planned.bound.cloned().unwrap_or_default(),
-            );
-            let class = find(&classes, CLASS, "", &planned.class)
-                .or_else(|| find(&sheet.objects, CLASS, "", &planned.class));
-            let provisioner = class.map(|it| text(at(it, "/provisioner")).to_owned());
-            let mut required = at(&volume, "/spec/nodeAffinity/required").clone();
-            placement::rename_nodes(&mut required, &self.choices.nodes);
-            let driver = text(at(&volume, "/spec/csi/driver"));
-            let has_driver = || {
-                drivers
-                    .iter()
-                    .flat_map(|it| items(at(it, "/spec/drivers")))
-                    .any(|it| it["name"] == driver)
-                    || moving
-                        .iter()
-                        .any(|it| it.kind() == "CSIDriver" && name(it) == driver)
+            let (subject, Some(bound)) = (subject(planned.claim), planned.bound) else {
+                continue;
             };
-            match (&planned.data, provisioner.as_deref()) {
+            let class = [&classes, &translated]
+                .iter()
+                .find_map(|all| all.find(CLASS, "", &planned.class));
+            let provisioner = class.map(|it| text(at(it, "/provisioner")));
+            let renamed = placement::renamed(bound, &self.choices.nodes);
+            let is_reachable = |node: &Item| match (&renamed.typed, node.node()) {
+                (Typed::Volume(volume), Some(typed)) => {
+                    is_reachable_from(volume, name(node), typed.metadata.labels.as_ref())
+                }
+                _ => false,
+            };
+            let driver = storage::driver(bound).unwrap_or_default();
+            if planned.keeps_name
+                && volumes
+                    .find(VOLUME, "", name(bound))
+                    .is_some_and(|live| !self.is_own(live))
+            {
+                sheet.refuse(&subject, format!("the new cluster has a PersistentVolume {}, which may hold data; delete it there, or pass --skip", name(bound)));
+            }
+            match (&planned.data, provisioner) {
                 (Data::Files, None) => sheet.refuse(
                     &subject,
                     format!("the new cluster has no StorageClass {0}; create it, or name another with --storage-class {0}=CLASS", planned.class),
@@ -123,11 +187,11 @@ impl Run<'_> {
                     sheet.refuse(&subject, "the built-in provisioner serves one node at a time; name a class that several nodes can mount");
                 }
                 (Data::Kept | Data::InPlace, _)
-                    if !nodes.iter().any(|it| placement::matches(&required, it)) =>
+                    if !nodes.iter().any(is_reachable) =>
                 {
                     sheet.refuse(&subject, "its volume is on a node that the new cluster lacks; name another with --node OLD=NEW");
                 }
-                (Data::Kept, _) if !driver.is_empty() && !has_driver() => {
+                (Data::Kept, _) if !driver.is_empty() && !drivers.contains(driver) => {
                     sheet.block(&subject, format!("the new cluster lacks the CSI driver {driver}, so its pods will not start"));
                 }
                 _ => {}
@@ -140,78 +204,40 @@ impl Run<'_> {
     pub(super) async fn check_new(
         &self,
         new: &Cluster,
-        nodes: &[Object],
+        nodes: &Inventory,
         assessment: &mut Assessment<'_>,
     ) -> Result<()> {
         Box::pin(self.check_volumes(new, nodes, assessment)).await?;
-        let objects = assessment.objects;
-        let moving: Vec<_> = assessment.moving().collect();
-        let operators: Vec<_> = objects
-            .iter()
-            .filter(|it| is_workload(it))
-            .map(|it| (it, operated(it, objects)))
+        Box::pin(self.check_pods(new, nodes, assessment)).await?;
+        Box::pin(self.check_settings(new, nodes, assessment)).await?;
+        Box::pin(self.check_operators(new, assessment)).await?;
+        let (defined, services) = (assessment.defined(), new.list("v1", "Service", "").await?);
+        let others = services.iter().filter(|service| !self.is_own(service));
+        let mut holders: HashMap<_, _> = others
+            .flat_map(|service| {
+                addresses(service)
+                    .into_iter()
+                    .map(move |address| (address, service))
+            })
             .collect();
-        let running = new.list("apps/v1", "Deployment", "").await?;
-        let (services, translated) = (
-            new.list("v1", "Service", "").await?,
-            assessment.sheet.objects.clone(),
-        );
-        let (sheet, mut absent) = (&mut assessment.sheet, BTreeSet::new());
-        if sheet.server.contains_key("strictNetworkPolicy") {
-            sheet.block("strictNetworkPolicy", "without this setting, pods that the translated policies isolate still reach DNS and their node; set it on every server, then waive this");
+        for address in nodes.iter().flat_map(|node| node_addresses(node)) {
+            holders.remove(address);
         }
-        for object in moving.iter().copied().chain(
-            translated
-                .iter()
-                .filter(|it| !self.choices.skips(&subject(it))),
-        ) {
-            let (subject, (group, kind_name)) = (subject(object), kind(object));
-            let is_defined = moving.iter().any(|it| {
-                kind(it) == DEFINITION
-                    && at(it, "/spec/group") == group
-                    && at(it, "/spec/names/kind") == kind_name
-            });
-            if !is_defined && !new.serves(object).await? {
+        let mut sheet = Sheet {
+            choices: self.choices.clone(),
+            ..Sheet::default()
+        };
+        for object in assessment.created() {
+            let (subject, kind_name) = (subject(object), object.kind());
+            if !defined.contains(&kind(object)) && !new.serves(object).await? {
                 sheet.refuse(&subject, format!("the new cluster does not serve this kind in {}; leave it behind with --skip", object.api_version()));
             }
-            // Most operators are a Deployment of the same name in either cluster.
-            let mut own = operators
-                .iter()
-                .filter(|it| it.1.contains(group))
-                .map(|it| it.0);
-            let is_there = |it: &Object| {
-                moving.iter().any(|moves| std::ptr::eq(*moves, it))
-                    || running.iter().any(|live| name(live) == name(it))
-            };
-            if let Some(operator) = own
-                .clone()
-                .next()
-                .filter(|_| !own.any(is_there) && absent.insert(group.to_owned()))
-            {
-                sheet.block(group, format!("{} serves these objects, and the new cluster lacks it; import its namespace too, or install it", object::subject(operator)));
-            }
-            let is_node = |address: &str| {
-                nodes
-                    .iter()
-                    .flat_map(node_addresses)
-                    .any(|it| it == address)
-            };
             for address in addresses(object)
                 .into_iter()
-                .filter(|it| kind(object) == SERVICE && !is_node(it))
+                .filter(|_| kind(object) == SERVICE)
             {
-                if let Some(holder) = services
-                    .iter()
-                    .find(|it| !self.is_own(it) && addresses(it).contains(&address))
-                {
+                if let Some(holder) = holders.get(address) {
                     sheet.block(&subject, format!("{} of the new cluster also has its address {address}; a waiver gives it another", object::subject(holder)));
-                }
-            }
-            let is_idle = at(object, "/spec/replicas") == 0 || kind(object) == DAEMON_SET;
-            if defines_pods(object) && !is_idle {
-                let consumer = Consumer::new(object, &self.choices.nodes);
-                if !nodes.iter().any(|it| placement::allows(&consumer.spec, it)) {
-                    sheet.block(&subject, "its selectors and tolerations allow no Ready node of the new cluster; label one, or pass --node OLD=NEW");
                 }
             }
             let Some(live) = new.get(object).await?.filter(|it| !self.is_own(it)) else {
@@ -232,85 +258,32 @@ impl Run<'_> {
                 _ => sheet.block(&subject, "the new cluster has a different object of this name; a waiver keeps that one"),
             }
         }
+        assessment.sheet.findings.append(&mut sheet.findings);
         Ok(())
     }
 
-    /// The cluster settings that the import changes. It only adds to those that the owner has made.
-    pub(super) async fn new_settings(
-        &self,
-        new: &Cluster,
-        assessment: &Assessment<'_>,
-    ) -> Result<Map<String, Value>> {
-        let live = new.get(&settings()).await?.unwrap_or_default();
-        let (live, mut changed) = (at(&live, "/spec"), Map::new());
-        let ranges = items(&live["loadBalancerRanges"])
+    /// Most operators are a Deployment of the same name in either cluster.
+    async fn check_operators(&self, new: &Cluster, assessment: &mut Assessment<'_>) -> Result<()> {
+        let running = new.list("apps/v1", "Deployment", "").await?;
+        let running: HashSet<_> = running.iter().map(name).collect();
+        let (objects, operators) = (assessment.objects, Operators::new(assessment.objects));
+        let mut by_group = HashMap::<&str, (&Item, bool)>::new();
+        for (workload, place) in objects
             .iter()
-            .filter_map(|it| networks(text(it)))
-            .flatten();
-        let mut taken: Vec<_> = ranges.chain(pool_networks(&live[POOLS])).collect();
-        let mut pools = items(&live[POOLS]).to_vec();
-        for (key, value) in &assessment.sheet.cluster {
-            if key == POOLS {
-                for pool in items(value) {
-                    let own = pool_networks(&json!([pool]));
-                    let overlaps = own.iter().any(|a| {
-                        taken
-                            .iter()
-                            .any(|b| pintle_kube_types::cidr::overlaps(*a, *b))
-                    });
-                    if !overlaps && pools.iter().all(|it| it["name"] != pool["name"]) {
-                        taken.extend(own);
-                        pools.push(pool.clone());
-                    }
-                }
-            } else if value.is_array() {
-                let added = items(value)
-                    .iter()
-                    .filter(|it| !items(&live[key]).contains(it));
-                changed.insert(
-                    key.clone(),
-                    items(&live[key]).iter().chain(added).cloned().collect(),
-                );
-            } else if live[key].is_null() || live[key] == 0 || live[key] == false {
-                changed.insert(key.clone(), value.clone());
+            .zip(&assessment.places)
+            .filter(|(object, _)| is_workload(object))
+        {
+            for group in operators.groups(workload) {
+                let is_there = *place == Place::Moves || running.contains(name(workload));
+                by_group.entry(group).or_insert((workload, false)).1 |= is_there;
             }
         }
-        // The old cluster still allocates from its pools, so a namespace brings only its own addresses.
-        for service in assessment.moving().filter(|it| kind(it) == SERVICE) {
-            let mut annotations = entries(at(service, "/metadata/annotations"));
-            let named = annotations
-                .find(|it| it.0.starts_with("metallb.") && it.0.ends_with("/address-pool"));
-            let wanted = named.map_or("imported", |it| text(it.1));
-            let is_old_node = |address: &str| {
-                all(assessment.objects, object::NODE)
-                    .flat_map(node_addresses)
-                    .any(|it| it == address)
-            };
-            for address in addresses(service)
-                .into_iter()
-                .filter(|it| !is_old_node(it))
-                .filter_map(|it| it.parse::<IpAddr>().ok())
-            {
-                if taken.iter().any(|it| it.contains(&address)) {
-                    continue;
-                }
-                let single = ipnet::IpNet::from(address);
-                taken.push(single);
-                match pools
-                    .iter_mut()
-                    .find(|it| it["name"] == wanted)
-                    .and_then(|it| it["addresses"].as_array_mut())
-                {
-                    Some(list) => list.push(json!(single)),
-                    None => pools
-                        .push(json!({"name": wanted, "addresses": [single], "autoAssign": false})),
-                }
+        let used: BTreeSet<_> = assessment.moving().map(|object| kind(object).0).collect();
+        for group in used {
+            if let Some((operator, false)) = by_group.get(group) {
+                assessment.sheet.block(group, format!("{} serves these objects, and the new cluster lacks it; import its namespace too, or install it", subject(operator)));
             }
         }
-        changed.insert(POOLS.to_owned(), pools.into());
-        changed.retain(|key, value| {
-            live[key] != *value && value.as_array().is_none_or(|it| !it.is_empty())
-        });
-        Ok(changed)
+        Ok(())
     }
 }

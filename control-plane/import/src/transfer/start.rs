@@ -1,23 +1,24 @@
 //! Lets the pods start: those behind webhooks first, and the programs that write outside the cluster last.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
+use pintle_kube_types::load_balancer;
 use pintle_kube_types::lookup::{at, items, text};
-use pintle_kube_types::{Object, load_balancer};
 use pintle_util::sort::CollectTree as _;
 use serde_json::json;
 
 use super::Run;
 use super::create::{HOLD, Wave, held, of_waves};
 use crate::assess::Assessment;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, OLD};
 use crate::error::Result;
-use crate::object::{self, SERVICE, addresses, all, backends, kind, node_addresses, subject};
-
-/// How many pods of a Deployment or StatefulSet are ready.
-fn ready(workload: &Object) -> u64 {
-    at(workload, "/status/readyReplicas").as_u64().unwrap_or(0)
-}
+use crate::inventory::Item;
+use crate::journal::State;
+use crate::object::{
+    self, NODE, SERVICE, addresses, backends, defines_pods, kind, name, namespace, node_addresses,
+    subject,
+};
+use crate::stop::is_behind;
 
 impl Run<'_> {
     async fn lift(&self, new: &Cluster, home: &str) -> Result<()> {
@@ -41,6 +42,16 @@ impl Run<'_> {
     /// Starts the pods that serve admission, so that no other pod passes without it.
     async fn start_hooks(&self, new: &Cluster, assessment: &Assessment<'_>) -> Result<()> {
         let homes = held(assessment);
+        let objects = assessment.objects;
+        let was_served = |backend: &serde_json::Value| {
+            let home = text(&backend["namespace"]);
+            let service = objects.find(SERVICE, home, text(&backend["name"]));
+            service.is_some_and(|service| {
+                objects
+                    .within(home)
+                    .any(|pods| pods.ready() > 0 && is_behind(pods, service))
+            })
+        };
         let mut services = Vec::new();
         for hook in assessment
             .moving()
@@ -48,7 +59,7 @@ impl Run<'_> {
         {
             let own = backends(hook)
                 .into_iter()
-                .filter(|it| homes.contains(text(&it["namespace"])));
+                .filter(|it| homes.contains(text(&it["namespace"])) && was_served(it));
             services.extend(own.map(|it| (hook, text(&it["namespace"]), text(&it["name"]))));
         }
         for home in services.iter().map(|it| it.1).collect_tree::<BTreeSet<_>>() {
@@ -78,53 +89,95 @@ impl Run<'_> {
         self.create_wave(new, assessment, Wave::Hooks).await
     }
 
+    /// Waits until a workload has as many ready pods as it had, or asks for now.
+    async fn await_pods(&self, cluster: &Cluster, source: &Item) -> Result<()> {
+        if !defines_pods(source) || source.ready() == 0 || self.choices.waives(&subject(source)) {
+            return Ok(());
+        }
+        let is_pending = async || {
+            let Some(live) = cluster.get(source).await?.map(Item::from) else {
+                return Ok(None);
+            };
+            // An autoscaler may want fewer pods now, and the cluster may have fewer nodes.
+            let wanted = live.wanted().unwrap_or(1).min(source.ready());
+            let tool = if cluster.role == OLD {
+                "kubectl describe"
+            } else {
+                "pintle why"
+            };
+            let why = format!(
+                "{tool} {}/{} -n {}",
+                source.kind().to_lowercase(),
+                name(source),
+                namespace(source)
+            );
+            let ready = live.ready();
+            Ok((ready < wanted && !live.has_finished()).then(|| {
+                format!(
+                    "{ready} of {wanted} pods are ready; run `{why}`, or pass --waive {}",
+                    subject(source)
+                )
+            }))
+        };
+        self.wait(&subject(source), is_pending).await
+    }
+
+    /// After an undo, waits for what was ready before the stop.
+    pub(super) async fn await_return(&self, old: &Cluster) -> Result<()> {
+        let changed: HashSet<_> = self
+            .journal
+            .borrow()
+            .changes
+            .iter()
+            .map(|change| subject(&change.object))
+            .collect();
+        let before = self.with_state(State::objects)?.unwrap_or_default();
+        for source in before
+            .into_iter()
+            .filter(|object| changed.contains(&subject(object)))
+        {
+            Box::pin(self.await_pods(old, &source.into())).await?;
+        }
+        Ok(())
+    }
+
     /// Waits for what was ready or had an address in the old cluster.
     async fn await_ready(
         &self,
         new: &Cluster,
-        objects: &[&Object],
+        first: Wave,
+        last: Wave,
         assessment: &Assessment<'_>,
     ) -> Result<()> {
-        for &source in objects
-            .iter()
-            .filter(|it| !self.choices.waives(&subject(it)))
-        {
-            let was_ready =
-                matches!(kind(source), ("apps", "Deployment" | "StatefulSet")) && ready(source) > 0;
-            let former = if kind(source) == SERVICE {
-                addresses(source)
-            } else {
-                Vec::new()
+        let objects = assessment.objects;
+        for source in of_waves(assessment, first, last) {
+            let Some(source) = objects.find(kind(source), namespace(source), name(source)) else {
+                continue;
             };
-            if !was_ready && former.is_empty() {
+            Box::pin(self.await_pods(new, source)).await?;
+            let former = addresses(source);
+            if kind(source) != SERVICE || former.is_empty() || self.choices.waives(&subject(source))
+            {
                 continue;
             }
-            let (home, name) = (object::namespace(source), object::name(source));
             let is_pending = async || {
-                let Some(live) = new.get(source).await? else {
-                    return Ok(None);
-                };
-                // An autoscaler may want fewer pods now.
-                let wanted = at(&live, "/spec/replicas")
-                    .as_u64()
-                    .unwrap_or(0)
-                    .min(ready(source));
-                let is_done = if was_ready {
-                    ready(&live) >= wanted
-                } else {
-                    !addresses(&live).is_empty()
-                };
+                let is_done = new
+                    .get(source)
+                    .await?
+                    .is_none_or(|live| !addresses(&live).is_empty());
                 let why = format!(
-                    "pintle why {}/{name} -n {home}",
-                    source.kind().to_lowercase()
+                    "pintle why service/{} -n {}",
+                    name(source),
+                    namespace(source)
                 );
                 Ok((!is_done).then(|| format!("run `{why}`, or pass --waive {}", subject(source))))
             };
             self.wait(&subject(source), is_pending).await?;
             let live = new.get(source).await?.unwrap_or_default();
-            let on_nodes = all(assessment.objects, object::NODE)
-                .flat_map(node_addresses)
-                .any(|it| former.contains(&it));
+            let on_nodes = objects
+                .all(NODE)
+                .flat_map(|node| node_addresses(node))
+                .any(|address| former.contains(&address));
             if addresses(&live) != former {
                 self.say(format!(
                     "{}: {} replaces {}",
@@ -161,18 +214,8 @@ impl Run<'_> {
             self.lift(new, home).await?;
         }
         self.create_wave(new, assessment, Wave::Pods).await?;
-        Box::pin(self.await_ready(
-            new,
-            &of_waves(assessment, Wave::Held, Wave::Held),
-            assessment,
-        ))
-        .await?;
+        Box::pin(self.await_ready(new, Wave::Held, Wave::Pods, assessment)).await?;
         self.create_wave(new, assessment, Wave::Writers).await?;
-        Box::pin(self.await_ready(
-            new,
-            &of_waves(assessment, Wave::Writers, Wave::Writers),
-            assessment,
-        ))
-        .await
+        Box::pin(self.await_ready(new, Wave::Writers, Wave::Writers, assessment)).await
     }
 }

@@ -36,6 +36,11 @@ pub fn simulate(client: Client) -> BoxFuture<'static, Box<dyn Simulation>> {
     })
 }
 
+/// A cluster without nodes, for a caller that has no informers. It knows no volumes and no labels of namespaces.
+pub fn simulate_empty() -> Box<dyn Simulation> {
+    Box::new(Snapshot(Cluster::default()))
+}
+
 impl Snapshot {
     /// Only a device claim can serve a resource that no node has.
     fn ignore_claimed(&mut self, pod: &PodInfo) {

@@ -1,0 +1,243 @@
+//! What would make a move wait, or start something else than what runs.
+
+use super::*;
+use crate::adapt::{built_in_volume, finished_status};
+
+fn with_status(mut object: Object, status: &str) -> Object {
+    object.set_path(&["status"], value(&format!("{{{status}}}")));
+    object
+}
+
+fn applied(field: &str) -> String {
+    format!(
+        "managedFields: [{{manager: a, operation: Apply, fieldsV1: {{'f:spec': {{'f:{field}': {{}}}}}}}}]"
+    )
+}
+
+fn waiving(subject: &str) -> Choices {
+    Choices {
+        waived: [subject.to_owned()].into(),
+        ..Choices::default()
+    }
+}
+
+fn plan(objects: &[Object], choices: &Choices) -> Stop<'static> {
+    let assessment = assess(objects, choices);
+    Stop::plan(assessment.objects, &assessment.places, choices, &[], "id")
+}
+
+const SERVING: &str = "replicas: 1, updatedReplicas: 1, readyReplicas: 1";
+
+#[test]
+fn what_would_not_start_as_it_runs_blocks() {
+    let web = |pod: &str, status: &str| {
+        with_status(
+            workload("apps/v1 Deployment shop/web", "", "", "a:1", pod),
+            status,
+        )
+    };
+    let job = object(
+        "batch/v1 Job shop/a",
+        "spec: {template: {spec: {restartPolicy: Never, containers: [{name: c, image: a}]}}}",
+    );
+    let pod = object(
+        "v1 Pod shop/a",
+        &format!("metadata: {{{}}}", applied("containers")),
+    );
+    for (object, part) in [
+        (
+            web("", "replicas: 2, updatedReplicas: 1, readyReplicas: 1"),
+            "an earlier revision",
+        ),
+        (
+            with_status(
+                workload("apps/v1 StatefulSet shop/a", "", "", "a:1", ""),
+                "replicas: 1",
+            ),
+            "an earlier revision",
+        ),
+        (
+            web("volumes: [{name: a, secret: {secretName: gone}}],", SERVING),
+            "Secret gone, which no longer exists",
+        ),
+        (
+            web(
+                "volumes: [{name: a, configMap: {name: a, items: [{key: b, path: b}]}}],",
+                SERVING,
+            ),
+            "has no key b",
+        ),
+        (with_status(job, "active: 1"), "it is running"),
+        (with_status(pod, "phase: Succeeded"), "would run it again"),
+        (
+            object(
+                "v1 ResourceQuota shop/a",
+                "status: {hard: {pods: '1'}, used: {pods: '2'}}",
+            ),
+            "exceeds its limit of pods",
+        ),
+    ] {
+        let others = [
+            super::object("v1 ServiceAccount shop/default", ""),
+            super::object("v1 ConfigMap shop/a", ""),
+        ];
+        let (choices, objects) = (
+            waiving(&subject(&object)),
+            [&others[..], &[object]].concat(),
+        );
+        says(
+            &assess(&objects, &Choices::default()),
+            Verdict::Blocked,
+            part,
+        );
+        says(&assess(&objects, &choices), Verdict::Ready, part);
+    }
+    let broken = [web(
+        "volumes: [{name: a, secret: {secretName: gone}}],",
+        "replicas: 1, updatedReplicas: 1",
+    )];
+    says(
+        &assess(&broken, &Choices::default()),
+        Verdict::Ready,
+        "1 Deployment",
+    );
+}
+
+#[test]
+fn an_undo_gives_the_serving_revision_its_pods_back() {
+    let web = workload("apps/v1 Deployment shop/web", "", "replicas: 1,", "a:2", "");
+    let owner =
+        "ownerReferences: [{kind: Deployment, controller: true, uid: apps/v1 Deployment shop/web}]";
+    let objects = [
+        with_status(web, "replicas: 2, updatedReplicas: 1, readyReplicas: 1"),
+        workload(
+            "apps/v1 ReplicaSet shop/web-1",
+            owner,
+            "replicas: 1,",
+            "a:1",
+            "",
+        ),
+    ];
+    let lines: Vec<_> = plan(&objects, &waiving("*"))
+        .changes
+        .iter()
+        .map(stop::Change::undo_line)
+        .collect();
+    assert_eq!(
+        lines[1..3],
+        [
+            "Deployment/shop/web: scale it back to 1",
+            "ReplicaSet/shop/web-1: scale it back to 1"
+        ]
+    );
+}
+
+#[test]
+fn a_node_that_is_down_is_named_and_only_a_waiver_ends_the_wait_for_its_pods() {
+    let owner = "ownerReferences: [{kind: DaemonSet, controller: true}]";
+    let objects = [
+        object("v1 Namespace shop", ""),
+        object(
+            "v1 Node n1",
+            "status: {conditions: [{type: Ready, status: Unknown}]}",
+        ),
+        object(
+            "v1 Pod shop/a",
+            &format!("metadata: {{{owner}}}, spec: {{nodeName: n1}}"),
+        ),
+    ];
+    says(
+        &assess(&objects, &only("shop")),
+        Verdict::Blocked,
+        "Node/n1: it is not Ready",
+    );
+    let pod = objects[2].clone().into();
+    assert!(plan(&objects, &Choices::default()).is_writer(&pod, Step::Pods));
+    assert!(!plan(&objects, &waiving("Node/n1")).is_writer(&pod, Step::Pods));
+}
+
+#[test]
+fn an_application_set_is_suspended_before_its_application() {
+    let fields = "metadata: {ownerReferences: [{kind: ApplicationSet, name: all}]}, status: {resources: [{kind: Secret, namespace: shop, name: a}]}";
+    let objects = [
+        object("v1 Secret shop/a", ""),
+        object("argoproj.io/v1alpha1 Application argocd/shop", fields),
+        object("argoproj.io/v1alpha1 ApplicationSet argocd/all", ""),
+        object("argoproj.io/v1alpha1 ApplicationSet argocd/other", ""),
+    ];
+    let changes = plan(&objects, &only("shop")).changes;
+    let changed: Vec<_> = changes
+        .iter()
+        .filter(|change| change.step == Step::Prepare)
+        .map(|change| name(&change.object))
+        .collect();
+    assert_eq!(changed, ["all", "shop"]);
+    assert_eq!(changes[0].patch["spec"]["template"], changes[1].patch);
+}
+
+#[test]
+fn a_finished_job_moves_as_finished() {
+    let job = object(
+        "batch/v1 Job shop/a",
+        "spec: {template: {spec: {restartPolicy: Never, containers: [{name: c, image: a}]}}}",
+    );
+    let objects = [with_status(
+        job,
+        "failed: 7, conditions: [{type: Failed, status: 'True'}]",
+    )];
+    let assessment = assess(&objects, &only("shop"));
+    says(&assessment, Verdict::Ready, "shop: 1 Job");
+    assert_eq!(
+        at(&assessment.adapt(&objects[0], "id").0, "/spec/suspend"),
+        true
+    );
+    let expected = "{failed: 7, conditions: [{type: FailureTarget, status: 'True'}, {type: Failed, status: 'True'}]}";
+    assert_eq!(
+        finished_status(&assessment.objects[0]),
+        Some(value(expected))
+    );
+}
+
+#[test]
+fn a_copied_claim_keeps_what_its_manifest_sets_and_its_files_their_modes() {
+    let spec = "{storageClassName: local-path, volumeName: pv, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}, dataSourceRef: {apiGroup: a.b, kind: A, name: a}}";
+    let objects = [
+        object(
+            "v1 PersistentVolumeClaim shop/data",
+            &format!("metadata: {{{}}}, spec: {spec}", applied("dataSourceRef")),
+        ),
+        object(
+            "v1 PersistentVolume pv",
+            "metadata: {annotations: {pv.kubernetes.io/provisioned-by: rancher.io/local-path}}, spec: {capacity: {storage: 1Gi}, hostPath: {path: /a}}",
+        ),
+        workload(
+            "apps/v1 Deployment shop/db",
+            "",
+            "",
+            "a:1",
+            "securityContext: {fsGroup: 1}, volumes: [{name: d, persistentVolumeClaim: {claimName: data}}],",
+        ),
+    ];
+    let assessment = assess(&objects, &only("shop"));
+    says(&assessment, Verdict::Ready, "ignores `fsGroup`");
+    let claim = assessment.adapt(&objects[0], "id").0;
+    assert_eq!(*at(&claim, "/spec"), value(spec));
+    assert_eq!(
+        claim.annotation("local.pintle.io/ignore-fs-group"),
+        Some("true")
+    );
+    let volume = built_in_volume(&assessment.volumes[0], &object("v1 Node n", ""), "id").unwrap();
+    assert_eq!(
+        (name(&volume), crate::validate::create(&volume)),
+        ("pv", Some(Ok(())))
+    );
+    let elsewhere = Choices {
+        classes: [("local-path".to_owned(), "ceph".to_owned())].into(),
+        ..only("shop")
+    };
+    says(
+        &assess(&objects, &elsewhere),
+        Verdict::Blocked,
+        "it loses its `dataSourceRef`",
+    );
+}
