@@ -94,6 +94,9 @@ enum Task {
         /// A binary built before, instead of a fresh release build
         #[arg(long, value_name = "FILE")]
         pintle: Option<PathBuf>,
+        /// Only move the untidy namespaces of these seeds
+        #[arg(long, value_name = "A..B", value_parser = sim::seeds)]
+        seeds: Option<std::ops::Range<u64>>,
     },
     /// Play seeded network histories against Pintle and kube-proxy, and compare what the sockets see
     Judge(judge::Options),
@@ -396,7 +399,9 @@ fn run(task: Task) -> Result<()> {
         Task::Bench {
             bench: Bench::Journey(options),
         } => bench::journey::run(&workspace, options),
-        Task::Import { pintle } => import::run(&workspace, &binary(&workspace, pintle)?),
+        Task::Import { pintle, seeds } => {
+            import::run(&workspace, &binary(&workspace, pintle)?, seeds)
+        }
         Task::Judge(options) => judge::run(&workspace, &options),
         Task::Programs(options) => programs::run(&workspace, options),
         Task::Dist(options) => dist::run(&workspace, options),

@@ -311,7 +311,9 @@ fn run_steps(workspace: &Path, options: &Options, report: &mut Report) -> Result
         outcome = outcome.and(step("oracle", || {
             crate::oracle::run(workspace, &pintle, &[])
         }));
-        outcome = outcome.and(step("import", || crate::import::run(workspace, &pintle)));
+        outcome = outcome.and(step("import", || {
+            crate::import::run(workspace, &pintle, None)
+        }));
     }
     if options.full && selection.is_none() && options.includes(Part::Fresh) {
         outcome = outcome.and(fresh_machines(workspace, options));
