@@ -6,6 +6,7 @@ use ipnet::IpNet;
 use pintle_kube_types::Object;
 use pintle_kube_types::foreign::{self, Fate, Program};
 use pintle_kube_types::lookup::{at, entries, text};
+use pintle_kube_types::storage::BETA_CLASS;
 use serde_json::{Map, Value};
 
 use crate::adapt::adapt;
@@ -13,9 +14,9 @@ use crate::choices::{Choices, matches};
 use crate::inventory::{Inventory, Item};
 use crate::k3s::{self, Files};
 use crate::object::{
-    self, CLAIM, CONFIG_MAP, DEFINITION, NETWORK_POLICY, NODE, POD, SECRET, SERVICE, addresses,
-    custom_owner, defines_pods, is_applied, is_authored, kind, name, namespace, node_addresses,
-    subject,
+    self, CLAIM, CLASS, CONFIG_MAP, DEFINITION, NETWORK_POLICY, NODE, POD, SECRET, SERVICE,
+    addresses, custom_owner, defines_pods, is_applied, is_authored, kind, name, namespace,
+    node_addresses, subject,
 };
 use crate::policy::{self, Context};
 use crate::report::{self, Account, Outcome, Report, Sheet};
@@ -98,7 +99,16 @@ impl<'a> Assessment<'a> {
             objects.all(NODE).next().is_none() && k3s.is_some_and(|files| !files.disables(name))
         };
         let has = |program: &'static Program| self.places.contains(&Place::Stays(program));
-        let has_traefik = bundles("traefik") || has(&foreign::K3S_TRAEFIK);
+        let configures_traefik = k3s.is_none()
+            && objects.all(NODE).next().is_none()
+            && objects
+                .find(
+                    ("helm.cattle.io", "HelmChartConfig"),
+                    "kube-system",
+                    "traefik",
+                )
+                .is_some();
+        let has_traefik = bundles("traefik") || has(&foreign::K3S_TRAEFIK) || configures_traefik;
         let has_service_lb = bundles("servicelb") || has(&foreign::SERVICE_LB);
         let needs_sharing = has(&foreign::SPEGEL);
         for (object, place) in objects.iter().zip(&self.places) {
@@ -184,7 +194,12 @@ impl<'a> Assessment<'a> {
             .created()
             .filter(|object| !workloads::is_removed(object))
         {
-            let reason = match validate::create(&self.adapt(source, "check").0) {
+            let checked = validate::create(&self.adapt(source, "check").0);
+            let is_waivable = matches!(checked, Some(Ok(_)));
+            let reason = match checked {
+                Some(Ok(unknown)) if !unknown.is_empty() => {
+                    format!("Pintle would drop a part of it: {}", unknown.join(", "))
+                }
                 Some(Err(reason)) => format!(
                     "Pintle refuses it: {reason}; correct it, or leave it behind with --skip"
                 ),
@@ -199,15 +214,17 @@ impl<'a> Assessment<'a> {
                 _ => continue,
             };
             let is_open = is_unrendered || source.uid().is_none() && reason.contains("${");
-            faults.push((is_open, subject(source), reason));
+            faults.push((is_open, is_waivable, subject(source), reason));
         }
-        for (is_open, subject, reason) in faults {
+        for (is_open, is_waivable, subject, reason) in faults {
             if is_open {
                 self.sheet.add(
                     Outcome::NotJudged,
                     &subject,
                     format!("as it is written, {reason}"),
                 );
+            } else if is_waivable {
+                self.sheet.block(&subject, reason);
             } else {
                 self.sheet.refuse(&subject, reason);
             }
@@ -299,7 +316,7 @@ impl<'a> Assessment<'a> {
         self.sheet.add(Outcome::Note, "Events", detail);
     }
 
-    /// Names each `--waive` and `--skip` that matches nothing.
+    /// Names each `--waive`, `--skip` and `--storage-class` that matches nothing.
     pub(crate) fn note_unused_choices(&mut self) {
         let Sheet {
             choices,
@@ -323,8 +340,29 @@ impl<'a> Assessment<'a> {
             self.sheet.add(
                 Outcome::Note,
                 &pattern,
-                "this --waive or --skip matches nothing",
+                "this --waive or --skip matches nothing; spell it as the report does",
             );
+        }
+        let volumes = self.objects.all(CLAIM).filter_map(|claim| {
+            claim
+                .claim_spec()
+                .storage_class_name
+                .as_deref()
+                .or(claim.annotation(BETA_CLASS))
+        });
+        let templates = self.objects.iter().flat_map(Item::claim_templates);
+        let templates =
+            templates.filter_map(|claim| claim.spec.as_ref()?.storage_class_name.as_deref());
+        let classes = self.objects.all(CLASS).map(|class| name(class));
+        let classes: HashSet<_> = volumes.chain(templates).chain(classes).collect();
+        for class in self.sheet.choices.classes.clone().into_keys() {
+            if !classes.contains(&*class) {
+                self.sheet.add(
+                    Outcome::Note,
+                    &class,
+                    "this --storage-class matches nothing",
+                );
+            }
         }
     }
 
@@ -335,14 +373,19 @@ impl<'a> Assessment<'a> {
 
     pub(crate) fn report(&self) -> Report {
         let mut report = self.sheet.report();
-        let translated = report
-            .findings
-            .iter()
-            .filter(|finding| finding.outcome == Outcome::Translated);
-        let translated: HashSet<_> = translated.map(|finding| &finding.subject).collect();
+        let [translated, blocked] = [Outcome::Translated, Outcome::Blocks].map(|outcome| {
+            let findings = report
+                .findings
+                .iter()
+                .filter(|finding| finding.outcome == outcome);
+            findings
+                .map(|finding| &finding.subject)
+                .collect::<HashSet<_>>()
+        });
         for (object, place) in self.objects.iter().zip(&self.places) {
             let subject = subject(object);
             let (fate, reason) = match *place {
+                Place::Moves if blocked.contains(&subject) => (report::Fate::Blocked, ""),
                 Place::Moves => {
                     let kinds = report
                         .moves

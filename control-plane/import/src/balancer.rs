@@ -8,12 +8,26 @@ use pintle_kube_types::{Object, cidr};
 use serde_json::{Value, json};
 
 use crate::inventory::Inventory;
+use crate::keys::UNKNOWN;
 use crate::object::{self, kind, name, pruned, selects, subject, unknown_field};
 use crate::report::{Outcome, Sheet, append};
 
 pub(crate) const POOLS: &str = "loadBalancerPools";
 /// The Secret that a translated neighbor with a password names.
 const PASSWORD: &str = "bgp";
+
+/// The fields that [`pool`] reads.
+const POOL_FIELDS: [&str; 9] = [
+    "addresses",
+    "autoAssign",
+    "avoidBuggyIPs",
+    "serviceAllocation",
+    "allowFirstLastIPs",
+    "blocks",
+    "cidrs",
+    "serviceSelector",
+    "disabled",
+];
 
 /// The CIDRs of an entry of a pool.
 pub(crate) fn networks(entry: &str) -> Option<Vec<IpNet>> {
@@ -100,7 +114,7 @@ fn kube_vip(map: &Object, sheet: &mut Sheet) {
                     "Pintle chooses the order of addresses and their interface itself",
                 );
             }
-            _ => sheet.block(&subject, "it is not translated, and is left out"),
+            _ => sheet.block(&subject, UNKNOWN),
         }
     }
 }
@@ -395,6 +409,9 @@ fn cilium_peers(source: &Object, objects: &Inventory, sheet: &mut Sheet) {
 pub(crate) fn translate(source: &Object, objects: &Inventory, sheet: &mut Sheet) {
     match kind(source).1 {
         "IPAddressPool" | "CiliumLoadBalancerIPPool" => {
+            if let Some(field) = unknown_field(at(source, "/spec"), &POOL_FIELDS) {
+                sheet.block(&format!("{}/{field}", subject(source)), UNKNOWN);
+            }
             add_pool(&subject(source), pool(source), sheet);
         }
         "ConfigMap" => kube_vip(source, sheet),

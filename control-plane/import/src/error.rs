@@ -21,7 +21,7 @@ pub enum ImportError {
     File { path: PathBuf, source: io::Error },
     #[error("failed to read {}: {reason}", path.display())]
     Yaml { path: PathBuf, reason: String },
-    #[error("invalid --k3s: expected the directory of config.yaml, not the file {}", .0.display())]
+    #[error("invalid --k3s: expected the directory of config.yaml, and {} is no directory", .0.display())]
     NotDirectory(PathBuf),
     #[error("{} was not written by this command; choose another --out", .0.display())]
     NotOwn(PathBuf),
@@ -71,7 +71,7 @@ pub enum ImportError {
     NoJournal(PathBuf),
     #[error("{} records an import with another {what}; choose another --state", path.display())]
     OtherImport { path: PathBuf, what: &'static str },
-    #[error("{} records an undo; finish it with --undo, or begin again with another --state", .0.display())]
+    #[error("{} records an undo, which --undo resumes if it was interrupted; begin a new import with another --state", .0.display())]
     Undone(PathBuf),
     #[error("another process is using {}", .0.display())]
     Locked(PathBuf),

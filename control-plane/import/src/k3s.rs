@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::inventory::{Inventory, Item};
-use crate::keys::K3S;
+use crate::keys::{K3S, UNKNOWN};
 use crate::object::{NODE, name, pruned, subject};
 use crate::report::{Outcome, Sheet, append};
 
@@ -361,11 +361,23 @@ pub(crate) fn translate(
 }
 
 fn registries(file: &Value, sheet: &mut Sheet) {
-    for (key, _) in entries(file).filter(|(key, _)| !matches!(*key, "mirrors" | "configs")) {
-        sheet.block(
-            &format!("registries.yaml/{key}"),
-            "it is not translated, and is left out",
+    let mut only = |path: &str, value: &Value, known: &[&str]| {
+        for (key, _) in entries(value).filter(|(key, _)| !known.contains(key)) {
+            sheet.block(&format!("registries.yaml/{path}{key}"), UNKNOWN);
+        }
+    };
+    only("", file, &["mirrors", "configs"]);
+    for (host, mirror) in entries(&file["mirrors"]) {
+        only(
+            &format!("mirrors/{host}/"),
+            mirror,
+            &["endpoint", "rewrite"],
         );
+    }
+    for (host, config) in entries(&file["configs"]) {
+        only(&format!("configs/{host}/"), config, &["auth", "tls"]);
+        let known = ["ca_file", "cert_file", "key_file", "insecure_skip_verify"];
+        only(&format!("configs/{host}/tls/"), &config["tls"], &known);
     }
     for (host, mirror) in entries(&file["mirrors"]) {
         let subject = format!("registries.yaml/mirrors/{host}");

@@ -1,6 +1,6 @@
 //! The tables in `keys/`, which say what becomes of each configuration key that is not translated.
 //!
-//! A line `VERDICT: REASON` is followed by indented patterns, `KEY` or `KEY=VALUE`, in which one `*` matches any text and
+//! A line `VERDICT: REASON` is followed by indented patterns, `KEY` or `KEY=VALUE`, in which `*` matches any text and
 //! case is ignored. The first match counts, and a key without one blocks.
 
 use crate::report::{Outcome, Sheet};
@@ -13,14 +13,19 @@ pub(crate) const CILIUM: Table = Table(include_str!("keys/cilium.txt"));
 pub(crate) const CALICO: Table = Table(include_str!("keys/calico.txt"));
 pub(crate) const COREDNS: Table = Table(include_str!("keys/coredns.txt"));
 
+pub(crate) const UNKNOWN: &str = "the import does not know this key, so it is left out";
+
 fn matches(pattern: &str, text: &str) -> bool {
     let (pattern, text) = (pattern.to_lowercase(), text.to_lowercase());
-    match pattern.split_once('*') {
-        Some((start, end)) => text
-            .strip_prefix(start)
-            .is_some_and(|rest| rest.ends_with(end)),
-        None => pattern == text,
-    }
+    let mut parts = pattern.split('*');
+    let Some(rest) = text.strip_prefix(parts.next().unwrap_or_default()) else {
+        return false;
+    };
+    let Some(end) = parts.next_back() else {
+        return rest.is_empty();
+    };
+    let rest = parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1));
+    rest.is_some_and(|rest| rest.ends_with(end))
 }
 
 impl Table {
@@ -50,7 +55,7 @@ impl Table {
                 sheet.add(Outcome::Note, subject, reason);
             }
             Some((_, reason)) => sheet.block(subject, reason),
-            None => sheet.block(subject, "it is not translated, and is left out"),
+            None => sheet.block(subject, UNKNOWN),
         }
     }
 }
@@ -77,5 +82,7 @@ mod tests {
         );
         assert_eq!(verdict("enable-new-guard", "false"), Some("harmless"));
         assert_eq!(verdict("enable-new-guard", "true"), None);
+        assert_eq!(verdict("enable-ipv4-masquerade", "true"), Some("harmless"));
+        assert_eq!(verdict("enable-ipv4-masquerade", "false"), Some("blocks"));
     }
 }

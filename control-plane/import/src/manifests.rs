@@ -114,7 +114,7 @@ fn mapping(path: &Path) -> Result<Value> {
 
 /// Reads `config.yaml`, `config.yaml.d` and `registries.yaml`, any of which may be missing.
 pub(crate) fn k3s(directory: &Path) -> Result<Files> {
-    if directory.is_file() {
+    if directory.is_file() || matches!(directory.try_exists(), Ok(false)) {
         return Err(ImportError::NotDirectory(directory.to_owned()));
     }
     sorted(directory).map_err(ImportError::file(directory))?;
@@ -258,7 +258,12 @@ impl Manifests {
             }
         }
         if this.objects.is_empty() {
-            return Err(ImportError::NoManifests(path.to_owned()));
+            let name = if path == "-" {
+                Path::new("standard input")
+            } else {
+                path
+            };
+            return Err(ImportError::NoManifests(name.to_owned()));
         }
         Ok(this)
     }

@@ -1,4 +1,4 @@
-//! Reads the configuration of the old pod network: Cilium's, Calico's and Flannel's.
+//! Reads the configuration of the old network: Cilium's, Calico's, Flannel's and kube-vip's.
 
 use pintle_kube_types::lookup::{at, entries, text};
 use pintle_kube_types::{Object, foreign};
@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::inventory::Item;
 use crate::keys::{CALICO, CILIUM};
-use crate::object::{CONFIG_MAP, kind, name, subject};
+use crate::object::{CONFIG_MAP, controller, kind, name, subject};
 use crate::report::Sheet;
 
 /// The program that reads a ConfigMap, if it is one of these.
@@ -58,6 +58,26 @@ fn flannel(map: &Object, sheet: &mut Sheet) {
     }
 }
 
+/// Both clusters would announce it, so the move cannot set it.
+fn api_address(workload: &Item, sheet: &mut Sheet) {
+    let variable = |wanted: &str| {
+        let mut all = workload
+            .containers()
+            .flat_map(|container| container.env.iter().flatten());
+        all.find(|variable| variable.name == wanted)?
+            .value
+            .as_deref()
+    };
+    if variable("cp_enable") == Some("true") && sheet.choices.is_whole() {
+        let address = variable("address").or(variable("vip_address"));
+        let detail = format!(
+            "it announces {} for the API; make that the setting `apiAddress` once the old servers are off",
+            address.unwrap_or("an address")
+        );
+        sheet.block(&subject(workload), detail);
+    }
+}
+
 /// Translates or judges each key, if the object has any.
 pub(crate) fn translate(object: &Item, program: &foreign::Program, sheet: &mut Sheet) {
     let (group, kind) = kind(object);
@@ -75,6 +95,8 @@ pub(crate) fn translate(object: &Item, program: &foreign::Program, sheet: &mut S
         for (field, value) in entries(at(object, pointer)) {
             calico(&subject(object), kind, field, &word(value), sheet);
         }
+    } else if *program == foreign::KUBE_VIP && controller(object)["kind"] != "DaemonSet" {
+        api_address(object, sheet);
     } else if *program == foreign::CALICO && kind == "DaemonSet" {
         for variable in object
             .containers()

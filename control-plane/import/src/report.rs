@@ -53,6 +53,8 @@ pub(crate) enum Fate {
     Translated,
     Replaced,
     Left,
+    /// It would move, once its finding is resolved.
+    Blocked,
 }
 
 /// What becomes of one object of the source.

@@ -24,7 +24,7 @@ pub(crate) const STATIC: &str = "it is a static pod, whose manifest is a file on
 pub(crate) const SNAPSHOT: &str = "snapshots stay in the old cluster";
 pub(crate) const OLD_VOLUME: &str = "it keeps its data in the old cluster";
 const MACHINES: &str = "it describes the old machines";
-const GENERATED: &str = "its controller creates it";
+const PAST_RUN: &str = "it is a finished run of its controller";
 
 const SYSTEM: &str = "kube-system";
 const BOOTSTRAPPING: &str = "kubernetes.io/bootstrapping";
@@ -557,7 +557,7 @@ fn left(
         // It moves as finished, or the next apply of its manifest would run it.
         JOB if controller(object)["kind"] != "CronJob" => None,
         _ if controller(object).is_null() => Some(FINISHED),
-        _ => Some(GENERATED),
+        _ => Some(PAST_RUN),
     })
 }
 

@@ -424,7 +424,7 @@ impl Run<'_> {
                 "  the objects above are created, and no pod starts in their namespaces meanwhile",
             );
             if self.phase() == Phase::Planned {
-                self.say("  before the stop, pods that run nothing pull the images");
+                self.say("  the images are pulled before the stop, by pods that run no command");
             }
             self.say("  the old Service CIDR is added if ClusterIPs need it");
             for (key, value) in self.new_settings(new, assessment).await? {

@@ -16,15 +16,20 @@ pub(crate) fn is_built_in(group: &str) -> bool {
     !BUILT_IN.versions(group).is_empty()
 }
 
-/// `None` for a kind that is not built in.
-pub(crate) fn create(object: &Object) -> Option<Result<(), String>> {
+/// The fields that the API would drop, or why it would refuse the object. `None` for a kind that is not built in.
+pub(crate) fn create(object: &Object) -> Option<Result<Vec<String>, String>> {
     let (group, version) = object
         .api_version()
         .rsplit_once('/')
         .unwrap_or(("", object.api_version()));
     let resource = BUILT_IN.lookup_kind(group, version, object.kind())?;
     let mut value = object.to_value();
-    let mut faults = schema::check(resource.schema.get(), &value).type_errors;
+    let report = schema::check(resource.schema.get(), &value);
+    // The messages can quote values.
+    let (mut faults, is_secret) = (report.type_errors, kind(object) == SECRET);
+    if is_secret && !faults.is_empty() {
+        faults = vec!["a value is not base64, or has the wrong type".to_owned()];
+    }
     if faults.is_empty() {
         schema::normalise(resource.schema.get(), &mut value);
         let mut new = Object::from_value(value)?;
@@ -42,12 +47,16 @@ pub(crate) fn create(object: &Object) -> Option<Result<(), String>> {
         };
         resource.strategy.prepare_create(&mut new, caller);
         let errors = resource.validate(&new, Change::Create);
-        faults.extend(errors.iter().map(ToString::to_string));
+        faults.extend(errors.iter().map(|error| {
+            if is_secret {
+                format!("invalid {}", error.field)
+            } else {
+                error.to_string()
+            }
+        }));
     }
     Some(match &faults[..] {
-        [] => Ok(()),
-        // The messages can quote values.
-        _ if kind(object) == SECRET => Err("it is invalid".to_owned()),
+        [] => Ok(report.unknown),
         _ => Err(faults.join("; ")),
     })
 }

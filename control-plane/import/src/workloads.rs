@@ -28,6 +28,13 @@ const SYSTEM_PATHS: [&str; 15] = [
     "/var/lib/iscsi",
     "/var/lib/docker",
 ];
+/// Annotations that refer to Traefik's custom resources or static configuration.
+const TRAEFIK_REFERENCES: [&str; 4] = [
+    "router.middlewares",
+    "router.tls.certresolver",
+    "router.tls.options",
+    "service.serverstransport",
+];
 /// Versions that Kubernetes no longer serves.
 const REMOVED: [&str; 11] = [
     "extensions/v1beta1",
@@ -220,6 +227,14 @@ pub(crate) fn judge(
             &subject,
             format!("Kubernetes no longer serves {}", object.api_version()),
         );
+    }
+    for key in TRAEFIK_REFERENCES.iter().filter(|_| has_bundled_traefik) {
+        if object
+            .annotation(&format!("traefik.ingress.kubernetes.io/{key}"))
+            .is_some()
+        {
+            sheet.block(&subject, format!("its annotation `{key}` names something that the Traefik of the setting `traefik` lacks; install Traefik's chart"));
+        }
     }
     if scrapes_kubelets(object) {
         sheet

@@ -167,13 +167,77 @@ fn what_pintle_would_refuse_is_refused_without_a_cluster() {
             part,
         );
     }
-    let secret = [object("v1 Secret shop/a", "data: {a: hunter2!}")];
-    assert!(
-        !assess(&secret, &Choices::default())
-            .report()
-            .to_string()
-            .contains("hunter2")
+    for (fields, part) in [
+        ("data: {a: hunter2!}", "not base64"),
+        (
+            "type: kubernetes.io/dockerconfigjson, stringData: {.dockerconfigjson: hunter2}",
+            "invalid data[.dockerconfigjson]",
+        ),
+    ] {
+        let assessment = assess(&[object("v1 Secret shop/a", fields)], &Choices::default());
+        says(&assessment, Verdict::Blocked, part);
+        let report = assessment.report();
+        assert!(report.moves.is_empty() && !report.to_string().contains("hunter2"));
+    }
+}
+
+#[test]
+fn what_is_not_read_is_named() {
+    let vip = "{name: c, image: ghcr.io/kube-vip/kube-vip, env: [{name: cp_enable, value: 'true'}, {name: address, value: 192.0.2.50}]}";
+    let ingress =
+        "metadata: {annotations: {traefik.ingress.kubernetes.io/router.middlewares: auth@file}}";
+    for (head, fields, part) in [
+        (
+            "networking.k8s.io/v1 NetworkPolicy shop/a",
+            "spec: {podSelector: {}, ingress: [{form: [{}]}]}",
+            r#"unknown field "spec.ingress[0].form""#,
+        ),
+        (
+            "metallb.io/v1beta1 IPAddressPool metallb-system/a",
+            "spec: {addresses: [192.0.2.0/29], autoAsign: false}",
+            "a/autoAsign",
+        ),
+        (
+            "apps/v1 DaemonSet kube-system/vip",
+            &format!("spec: {{template: {{spec: {{containers: [{vip}]}}}}}}"),
+            "announces 192.0.2.50",
+        ),
+        (
+            "networking.k8s.io/v1 Ingress shop/a",
+            ingress,
+            "`router.middlewares`",
+        ),
+    ] {
+        let traefik = object("helm.cattle.io/v1 HelmChartConfig kube-system/traefik", "");
+        says(
+            &assess(&[object(head, fields), traefik], &Choices::default()),
+            Verdict::Blocked,
+            part,
+        );
+    }
+    let files = crate::k3s::Files {
+        registries: value("{mirrors: {a: {endpoints: [b]}}, configs: {a: {tls: {ca-file: b}}}}"),
+        ..Default::default()
+    };
+    let choices = Choices {
+        classes: [("longhron".to_owned(), "local".to_owned())].into(),
+        ..Choices::default()
+    };
+    let mut assessment = Assessment::new(
+        inventory(&[]),
+        &Inputs {
+            k3s: Some(&files),
+            ..inputs(&choices)
+        },
     );
+    assessment.note_unused_choices();
+    for part in [
+        "mirrors/a/endpoints",
+        "configs/a/tls/ca-file",
+        "longhron: this --storage-class",
+    ] {
+        says(&assessment, Verdict::Blocked, part);
+    }
 }
 
 #[test]

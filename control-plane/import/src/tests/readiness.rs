@@ -229,7 +229,7 @@ fn a_copied_claim_keeps_what_its_manifest_sets_and_its_files_their_modes() {
     let volume = built_in_volume(&assessment.volumes[0], &object("v1 Node n", ""), "id").unwrap();
     assert_eq!(
         (name(&volume), crate::validate::create(&volume)),
-        ("pv", Some(Ok(())))
+        ("pv", Some(Ok(Vec::new())))
     );
     let elsewhere = Choices {
         classes: [("local-path".to_owned(), "ceph".to_owned())].into(),
