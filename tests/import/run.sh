@@ -93,6 +93,10 @@ eventually old -n blog rollout status deployment/cache
 exits 3 import --from "$OLD" -n blog --state again --waive example.com
 said 'PersistentVolumeClaim/blog/posts: the new cluster has one'
 new delete namespace blog
+# The claim's manifest names its volume.
+exits 3 import --from "$OLD" -n blog --state again --waive example.com
+said 'the new cluster has a PersistentVolume of-posts'
+new delete persistentvolume of-posts
 
 step "import the cluster, and kill the command on its way"
 set -- --from "$OLD" -A --state all --waive Deployment/ops/operator
