@@ -20,6 +20,7 @@ use pintle_proto::node::DepartureResponse;
 use pintle_upgrade::staged::restart::RESTART_REQUESTED;
 use pintle_util::atomic::{self, Durability};
 use pintle_util::formats::ROLE_CHANGE;
+use pintle_util::text::bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -31,6 +32,9 @@ use crate::config::{ROLE_FILE, Role, Settings, has_changed_role};
 use crate::flags::Instance;
 use crate::server::{address, control_plane_config};
 use crate::{departure, erase, join_server};
+
+/// The store's reserve and as much again, its log, and a small state. A larger state shows in the [trial](crate::trial).
+const MIN_FREE: u64 = 64 << 20;
 
 /// The config file of this process, which a promotion reads again.
 static CONFIG: OnceLock<Option<PathBuf>> = OnceLock::new();
@@ -244,6 +248,16 @@ async fn promote(worker: &Settings, promotion: Promotion) -> Result<bool> {
     let config = control_plane_config(&settings);
     config.check()?;
     config.check_secrets_key_file()?;
+    let disk =
+        nix::sys::statvfs::statvfs(&worker.data_dir).context("failed to measure its disk")?;
+    let free = disk.blocks_available().saturating_mul(disk.fragment_size());
+    ensure!(
+        free >= MIN_FREE,
+        "the disk of {} has {} free, and a server needs at least {}",
+        worker.data_dir.display(),
+        bytes(free),
+        bytes(MIN_FREE)
+    );
     ports::release();
     for port in [config.port, config.raft_port] {
         std::net::TcpListener::bind((config.bind, port))

@@ -18,8 +18,9 @@ use crate::role;
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The pause before another start, if the member could not leave either.
 const RETRY: Duration = Duration::from_secs(5);
+const POLL: Duration = Duration::from_millis(200);
 
-/// Gives up a `build` on trial that makes no progress. Its success ends the trial.
+/// Gives up a `build` on trial that makes no progress or cannot store the state. Its success ends the trial.
 pub(crate) async fn watch(
     config: ControlPlaneConfig,
     build: impl Future<Output = Result<ControlPlane>>,
@@ -29,20 +30,30 @@ pub(crate) async fn watch(
     }
     let startup = &config.startup;
     let progress = || startup.store().map(|store| store.progress());
-    let built = tokio::select! {
-        built = build => Some(built?),
-        _ = Stalled::when_constant(STALL_TIMEOUT, progress) => None,
+    // Heartbeats count as progress even when the member can store nothing.
+    let storage_fault = async {
+        loop {
+            match startup.store().and_then(|store| store.storage_fault()) {
+                Some(fault) => return fault,
+                None => tokio::time::sleep(POLL).await,
+            }
+        }
     };
-    let Some(built) = built else {
-        let checks = startup.status().into_iter().skip(1);
-        let causes: String = checks
-            .flat_map(|check| [": ".to_owned(), check.detail])
-            .collect();
-        startup.close().await;
-        bail!(
-            "the leader sent nothing to its Raft port {} for {STALL_TIMEOUT:?}{causes}",
-            config.raft_port
-        );
+    let built = tokio::select! {
+        built = build => Ok(built?),
+        fault = storage_fault => Err(fault),
+        _ = Stalled::when_constant(STALL_TIMEOUT, progress) => {
+            let details = startup.status().into_iter().skip(1).map(|check| check.detail);
+            let own: String = details.flat_map(|detail| ["; it saw: ".to_owned(), detail]).collect();
+            Err(format!("the leader sent nothing to its Raft port {} for {STALL_TIMEOUT:?}{own}", config.raft_port))
+        }
+    };
+    let built = match built {
+        Ok(built) => built,
+        Err(cause) => {
+            startup.close().await;
+            bail!(cause);
+        }
     };
     role::end_trial(&config.data_dir, None)?;
     Ok(built)

@@ -376,3 +376,35 @@ fn a_promotion_that_cannot_work_leaves_a_worker() {
     ok(&server, "node promote worker");
     assert!(vote(&server, 2));
 }
+
+#[test]
+#[ignore = "full: fills a disk"]
+fn a_worker_whose_disk_cannot_hold_the_state_stays_a_worker() {
+    let Some(lan) = lan() else { return };
+    let mut server = Node::prepare_server(&lan, 1, "");
+    server.up();
+    let mut worker = Node::prepare_on(&lan, "worker", 11, "");
+    worker.machine().disk().use_tmpfs(90).unwrap();
+    worker.join(&server);
+    let fails = |expected: &str| {
+        says(
+            &refused(pintle(&server, "node promote worker --timeout 2m")),
+            expected,
+        );
+        assert_eq!(members(&server).len(), 1);
+        assert!(!worker.path("data/control-plane").exists());
+        server.wait_ready("node/worker");
+    };
+    worker.machine().disk().fill().unwrap();
+    fails("a server needs at least");
+    worker.machine().disk().free().unwrap();
+
+    server.enter();
+    for index in 0..90 {
+        let noise: String = std::iter::repeat_with(fastrand::alphanumeric)
+            .take(1_000_000)
+            .collect();
+        server.create(&json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": format!("c{index}")}, "data": {"a": noise}}));
+    }
+    fails("is a worker again: failed to store the snapshot");
+}

@@ -142,6 +142,9 @@ pub(super) async fn promote(
     })
     .await?;
     if target.dry_run {
+        say(&format!(
+            "node {name} has the settings, ports and disk space of a server; it would get the cluster's keys and restart"
+        ));
         return Ok(());
     }
     let mut client = AdminClient::new(channel(instance).await?);

@@ -112,6 +112,8 @@ pub(crate) struct Engine {
     commits: Commits,
     /// A snapshot being received; one at a time.
     receiving: Arc<tokio::sync::Mutex<Option<Receiving>>>,
+    /// Why the last snapshot that failed could not be stored.
+    pub(crate) snapshot_failure: Arc<parking_lot::Mutex<Option<String>>>,
     /// Changes of members are made one at a time.
     changing: Arc<tokio::sync::Mutex<()>>,
     log_keep_bytes: u64,
@@ -208,6 +210,7 @@ impl Engine {
             resumed_at,
             commits: Commits::default(),
             receiving: Arc::default(),
+            snapshot_failure: Arc::default(),
             changing: Arc::default(),
             log_keep_bytes: config.log_keep_bytes,
         };

@@ -288,10 +288,9 @@ impl Engine {
         let step = message::decode_snapshot(body)?;
         let mut receiving = self.receiving.lock().await;
         let broken = |error: &StoreError| {
-            refusal(
-                Reason::Failed,
-                format!("failed to store the snapshot: {}", chain(error)),
-            )
+            let text = format!("failed to store the snapshot: {}", chain(error));
+            *self.snapshot_failure.lock() = Some(text.clone());
+            refusal(Reason::Failed, text)
         };
         match step {
             SnapshotStep::Begin { transfer, .. } => {

@@ -57,6 +57,13 @@ impl Store {
         (worst.sync + worst.round_trip) * 3 + worst.pause
     }
 
+    /// Why this member cannot take the group's state: its disk is full, or a snapshot has failed since its start. Never blocks.
+    pub fn storage_fault(&self) -> Option<String> {
+        let full = self.inner.machine.space().refusal();
+        full.map(|error| error.to_string())
+            .or_else(|| self.inner.engine.snapshot_failure.lock().clone())
+    }
+
     /// Waits until the disk is full.
     pub async fn filled(&self) {
         self.inner.machine.space().filled().await;
