@@ -88,6 +88,10 @@ async fn look(data_dir: &Path, settings: &Settings) -> Outlook {
         }
         Some((member, _)) => {
             (outlook.must_leave, outlook.loses_quorum) = (!member.is_last, member.is_needed);
+            if member.is_needed {
+                let advice = "note: the API stops without the quorum; to keep it, first start the servers that are down";
+                outlook.impact.push(advice.to_owned());
+            }
         }
         None => {}
     }

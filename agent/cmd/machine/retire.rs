@@ -51,6 +51,17 @@ pub(super) async fn run(instance: &Instance, own: &Settings, args: &Retire) -> R
         own.node_name != *name,
         "a server cannot retire itself; run the command on another server"
     );
+    // First, so that --force is advised only where it helps.
+    if first.is_ready {
+        let volumes = first.volumes.iter().rev().cloned().collect();
+        Box::pin(check_moves(
+            instance,
+            volumes,
+            args.to.as_deref(),
+            args.force || first.has_losses,
+        ))
+        .await?;
+    }
     ensure!(
         !first.has_losses || args.force,
         "nothing was changed: {}, or accept that with --force",
@@ -60,16 +71,6 @@ pub(super) async fn run(instance: &Instance, own: &Settings, args: &Retire) -> R
             "the node is not Ready, so its pods and volumes cannot move; start it"
         }
     );
-    if first.is_ready {
-        let volumes = first.volumes.iter().rev().cloned().collect();
-        Box::pin(check_moves(
-            instance,
-            volumes,
-            args.to.as_deref(),
-            args.force,
-        ))
-        .await?;
-    }
     if target.dry_run {
         return Ok(());
     }

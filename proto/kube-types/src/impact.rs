@@ -149,7 +149,7 @@ pub fn assess(state: &State, action: Action<'_>) -> Impact {
         }
         Action::Retire(node) => {
             found.leave(node);
-            found.built_in(node, Harm::Note, "it moves to another node");
+            found.built_in(node, Harm::Note, "it must move to another node");
             found.pinned(node);
             found.pods(node, |it| matches!(it.location, Location::Pinned(_)));
         }
@@ -284,7 +284,20 @@ impl Findings<'_> {
 
     fn quorum(&mut self, voters: usize, up: usize) {
         let needed = voters / 2 + 1;
-        let count = format!("{up} of {voters} voters would be up, and {needed} must be");
+        let mut count = format!("{up} of {voters} voters would be up, and {needed} must be");
+        let members = self.state.members.iter();
+        let down: Vec<_> = members
+            .filter(|member| member.is_voter && !member.is_up)
+            .map(|member| {
+                member
+                    .node
+                    .clone()
+                    .unwrap_or_else(|| format!("member {}", member.id))
+            })
+            .collect();
+        if !down.is_empty() {
+            count = format!("{count}; down now: {}", down.join(", "));
+        }
         if up < needed {
             let detail = format!("the quorum: {count}");
             self.add(Harm::Destroys, Subject::Quorum, detail);

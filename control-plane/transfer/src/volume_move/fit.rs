@@ -106,7 +106,11 @@ impl Group {
         if let Some(free) = self.unreserved(node).map(|it| it.max(0))
             && needed > free
         {
-            return Some(format!("has only {}Mi that no volume reserves", free >> 20));
+            return Some(format!(
+                "has only {}Mi that no volume or planned move reserves, and {}Mi are needed",
+                free >> 20,
+                needed >> 20
+            ));
         }
         None
     }
@@ -239,5 +243,5 @@ pub(super) fn relocated(volume: &PersistentVolume, node: &str) -> PersistentVolu
 /// The refusal of a node on which these idle workloads could not start.
 pub(super) fn strands(node: &str, workloads: &[String]) -> String {
     let all = workloads.join(", and ");
-    format!("node {node} strands {all}; --force accepts that")
+    format!("a move to node {node} strands {all}; --force accepts that")
 }

@@ -67,7 +67,9 @@ impl VolumeMoves {
             next.name.clone_from(name);
             let plan = match Box::pin(self.try_request(&next, &mut rehearsal)).await {
                 Err(MoveError::Refused(reason)) => {
-                    return refuse(format!("volume {name} cannot move: {reason}"));
+                    return refuse(format!(
+                        "volume {name} cannot move: {reason}. Make room for it and its pods, stop those pods, or delete its claim"
+                    ));
                 }
                 plan => plan?,
             };
@@ -125,7 +127,7 @@ impl VolumeMoves {
             to: request.to.clone(),
             volumes: vec![name.clone()],
             phase: Phase::Copying,
-            status: "waiting for the leader".to_owned(),
+            status: "starting".to_owned(),
             force: request.force,
             disable_eviction: request.disable_eviction,
         };
