@@ -75,7 +75,7 @@ impl Active {
                     node.stop(Signal::SIGKILL)?;
                 }
                 Kind::FullDisk if at < SERVERS && cluster.etcd.is_none() => {
-                    self.exhaust(cluster, site)?
+                    self.exhaust(cluster, site)?;
                 }
                 Kind::FullDisk => node.machine.disk().fill()?,
                 Kind::StalledDisk => node.machine.disk().stall(true)?,
@@ -122,7 +122,7 @@ impl Active {
                 Kind::Kill | Kind::Upgrade => cluster.start(at, None)?,
                 Kind::Pause => machine.pause(false)?,
                 Kind::Partition | Kind::OneWay | Kind::PartialPartition | Kind::ClosedPort => {
-                    cluster.lan.heal()?
+                    cluster.lan.heal()?;
                 }
                 Kind::PowerLoss => {
                     machine.power_on()?;

@@ -28,7 +28,7 @@ fn app(pod: &Value) -> &str {
     text(&pod["metadata"]["labels"]["app"])
 }
 
-fn is_ready(pod: &&Value) -> bool {
+fn is_ready(pod: &Value) -> bool {
     crate::objects::ready(pod).is_some()
 }
 
@@ -78,7 +78,7 @@ impl View<'_> {
             let is_ending = |pod: &Value| pod["metadata"]["deletionTimestamp"].is_string();
             ensure!(!pods.iter().any(is_ending), "a pod is being deleted");
             let mut found = BTreeMap::new();
-            for pod in pods.iter().filter(is_ready) {
+            for pod in pods.iter().filter(|pod| is_ready(pod)) {
                 *found.entry(app(pod).to_owned()).or_default() += 1;
             }
             // The new cluster has two nodes for the DaemonSet.
@@ -86,7 +86,7 @@ impl View<'_> {
                 *count = 1;
             }
             ensure!(found == *serving, "{found:?} are ready, not {serving:?}");
-            Ok(pods.iter().filter(is_ready).cloned().collect())
+            Ok(pods.into_iter().filter(is_ready).collect())
         })
     }
 
