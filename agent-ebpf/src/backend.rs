@@ -5,7 +5,9 @@
 
 use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_UNSPEC};
 use pintle_ebpf_abi::table::{OWNER_SHIFT, Table};
-use pintle_ebpf_abi::{Backend, ELSEWHERE, FINISHED, Flow, FlowKey, Frontend, FrontendKey, Reason};
+use pintle_ebpf_abi::{
+    Backend, ELSEWHERE, FINISHED, Flow, FlowKey, Frontend, FrontendKey, INSIDE, Reason,
+};
 
 use crate::argument::checked;
 use crate::conntrack::{REPEATED, Translation, record};
@@ -31,15 +33,28 @@ const BARRED: u32 = 1;
 const UNSERVED: u32 = 2;
 const FULL: u32 = 3;
 
-/// What a packet asks for.
 #[inline(always)]
-pub(crate) fn frontend(key: &FlowKey, scope: u8) -> Option<Frontend> {
-    maps::frontend(&FrontendKey {
+fn frontend_key(key: &FlowKey, scope: u8) -> FrontendKey {
+    FrontendKey {
         address: key.destination,
         port: key.destination_port,
         protocol: key.protocol as u8,
         scope,
-    })
+    }
+}
+
+/// What a packet asks for.
+#[inline(always)]
+pub(crate) fn frontend(key: &FlowKey, scope: u8) -> Option<Frontend> {
+    maps::frontend(&frontend_key(key, scope))
+}
+
+/// What a pod's packet asks for. Its own node also translates the other nodes' NodePorts and load balancers: behind
+/// their SNAT, the policies of both pods would see a node.
+#[inline(always)]
+pub(crate) fn frontend_for_pod(key: &FlowKey) -> Option<Frontend> {
+    let key = &frontend_key(key, INSIDE);
+    maps::frontend(key).or_else(|| maps::frontend_of_other_node(key))
 }
 
 /// Why nobody is to answer, if that is so: the frontend is not for the client, or its connections stay on this node,
@@ -99,7 +114,12 @@ extern "C" fn keep_backend(found: &Translation, scope: u32) -> u32 {
         port: found.flow.destination_port,
         flags: 0,
     };
-    if frontend(key, scope as u8).is_some_and(|it| choice::find(&it, &backend).is_some()) {
+    let frontend = if scope == u32::from(INSIDE) {
+        frontend_for_pod(key)
+    } else {
+        frontend(key, scope as u8)
+    };
+    if frontend.is_some_and(|it| choice::find(&it, &backend).is_some()) {
         return 1;
     }
     if let Some(entry) = record::get(key) {

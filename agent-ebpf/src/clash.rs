@@ -72,7 +72,7 @@ pub(crate) fn of_client(ctx: &TcContext, packet: &mut Packet, scratch: &mut Tran
     true
 }
 
-/// Lets a local pod's replies reach a socket of the host that has a frontend's port.
+/// Lets a local pod's replies reach a socket of a node that has a frontend's port.
 #[inline(always)]
 pub(crate) fn to_pod(ctx: &TcContext, packet: &Packet) {
     if packet.protocol() == IPPROTO_UDP && !packet.is(FROM_POD) {
@@ -136,7 +136,11 @@ extern "C" fn note_outbound(skb: *mut __sk_buff, packet: &Packet, whose: u32) ->
         }
         host_flows::is_watched(reply.destination_port)
     };
-    if !is_shared || !maps::is_own(reply.destination) {
+    // A pod's replies to another node's socket would find that node's frontends too.
+    let is_node = || {
+        maps::is_own(reply.destination) || whose == OF_POD && maps::is_other_node(reply.destination)
+    };
+    if !is_shared || !is_node() {
         return OF_OTHERS;
     }
     if let Some(key) = &conntrack::key(ctx, packet)

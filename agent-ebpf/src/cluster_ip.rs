@@ -1,6 +1,6 @@
 //! Services for UDP, and for packets that no socket of this node has made: a virtual machine in a pod, or a network
 //! namespace behind one, has sockets that [`socket`](crate::socket) never sees. They are reached at their ClusterIPs
-//! and, as long as there are any, at node ports of this node and external addresses.
+//! and, as long as there are any, at node ports and external addresses.
 //!
 //! ```text
 //!   pod:40000 → ClusterIP:80        becomes   pod:61234 → backend:8080    and goes on as if sent like that
@@ -21,20 +21,33 @@ use pintle_ebpf_abi::table::OWNER_SHIFT;
 use pintle_ebpf_abi::{Flow, INSIDE, OF_POD, Pod, Reason};
 
 use crate::argument::{checked, checked_mut};
-use crate::backend::{self, NOT_OURS, PLANNED, choose, frontend, silence};
+use crate::backend::{self, NOT_OURS, PLANNED, choose, frontend_for_pod, silence};
 use crate::conntrack::{self, KNOWN, Translation, UNTRACKED, host_flows};
 use crate::drops::{note, shot, shot_unseen};
 use crate::ip::opens;
 use crate::maps::{Asker, sender};
 use crate::nat::icmp::Quoted;
-use crate::packet::{Packet, TO_CLUSTER_IP, TO_POD};
+use crate::packet::{FRAGMENT, ICMP_ERROR, Packet, TO_CLUSTER_IP, TO_POD};
 use crate::tuple::CLOSED_PORT;
 use crate::{deliver, link, maps, nat, ports, snat};
 
 /// Whether a pod's packet is for any address of a Service. Pod-to-pod packets cost no lookup.
 #[inline(always)]
 pub(crate) fn is_request(packet: &Packet) -> bool {
-    packet.is(TO_CLUSTER_IP) || !packet.is(TO_POD) && maps::is_served(packet.key.destination)
+    packet.is(TO_CLUSTER_IP) || !packet.is(TO_POD) && is_for_frontend(packet) != 0
+}
+
+/// The replies to connections that other nodes forward have no watched port, and so cost no further lookup. A global
+/// function, which the verifier checks once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn is_for_frontend(packet: &Packet) -> u32 {
+    let Some(packet) = checked(packet) else {
+        return 0;
+    };
+    let (address, port) = (packet.key.destination, packet.key.destination_port);
+    let may_have_port = || packet.is(FRAGMENT | ICMP_ERROR) || host_flows::is_watched(port);
+    u32::from(maps::is_served(address) || may_have_port() && maps::is_other_node(address))
 }
 
 /// What a pod sends to a Service: it goes on to a backend if the answer is `TC_ACT_OK`, and has gone
@@ -75,14 +88,14 @@ extern "C" fn plan_for_pod(skb: *mut __sk_buff, packet: &Packet, new: &mut Trans
         return NOT_OURS;
     };
     let (key, interface) = (&new.key, link::index(&TcContext::new(skb)));
-    let Some(mut frontend) = frontend(key, INSIDE) else {
+    let Some(mut frontend) = frontend_for_pod(key) else {
         return NOT_OURS;
     };
     if host_flows::is_reply(&TcContext::new(skb), packet) {
         return NOT_OURS;
     }
     let is_stray = packet.is_tcp() && !opens(packet.control);
-    if is_stray && (maps::is_external(key.destination) || maps::is_own(key.destination)) {
+    if is_stray && !packet.is(TO_CLUSTER_IP) {
         // From before the Service had the address, and so with somebody else.
         return NOT_OURS;
     }
@@ -101,10 +114,13 @@ extern "C" fn plan_for_pod(skb: *mut __sk_buff, packet: &Packet, new: &mut Trans
     };
     // A pod would drop a packet from its own address.
     let is_hairpin = backend.address == key.source;
-    let source = if is_hairpin {
-        key.destination
-    } else {
+    let source = if !is_hairpin {
         key.source
+    } else if maps::is_other_node(key.destination) {
+        // A reply to a high port of another node would not count as a request.
+        maps::node(key.destination).unwrap_or(key.destination)
+    } else {
+        key.destination
     };
     let keeps_port = !packet.is_tcp() && !is_hairpin && backend.port != CLOSED_PORT;
     let flags = maps::owner_of_pod(key.source) << OWNER_SHIFT | OF_POD;

@@ -13,10 +13,12 @@ use aya_ebpf::helpers::generated::{
     bpf_jiffies64, bpf_redirect, bpf_redirect_neigh, bpf_skb_vlan_pop,
 };
 use aya_ebpf::programs::{TcContext, XdpContext};
+use pintle_ebpf_abi::FlowKey;
 use pintle_ebpf_abi::link::{ETHERNET, WIREGUARD};
 
 use crate::alias::NOBODY;
 use crate::arena::{self, Slots};
+use crate::argument::checked;
 use crate::ip::{IP_CHECKSUM, IP_TTL};
 use crate::packet::Packet;
 use crate::tag::Tag;
@@ -82,6 +84,38 @@ extern "C" fn find_exit(skb: *mut __sk_buff, source: u32, destination: u32, leng
         #[inline(always)]
         |route| route::find(ctx, route, source, destination),
     )
+}
+
+/// 1 if a flow with its ports has the next hop that is in the slot of its addresses. `ip rule` can route by port. A global
+/// function too.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(crate) extern "C" fn is_exit_of_ports(skb: *mut __sk_buff, key: &FlowKey) -> u32 {
+    let ctx = &TcContext::new(skb);
+    let Some(key) = checked(key) else { return 0 };
+    let Some(exit) = Exit::slot(key.source, key.destination) else {
+        return 0;
+    };
+    let Some(route) = LOOKUP.get_ptr_mut(0) else {
+        return 0;
+    };
+    // SAFETY: this CPU's value is not used elsewhere while the program runs.
+    let route = unsafe { &mut *route };
+    *route = route::request(link::index(ctx), 1);
+    route.l4_protocol = key.protocol as u8;
+    route.sport = key.source_port;
+    route.dport = key.destination_port;
+    let found = route::find(ctx, route, key.source, key.destination).unwrap_or(-1);
+    // SAFETY: as in `refresh`.
+    let ([a, b, c, d], [e, f, g, h]) = unsafe {
+        (
+            route.__bindgen_anon_4.ipv6_dst,
+            exit.neighbour.__bindgen_anon_1.ipv6_nh,
+        )
+    };
+    let is_routed = found == i64::from(BPF_FIB_LKUP_RET_SUCCESS)
+        || found == i64::from(BPF_FIB_LKUP_RET_NO_NEIGH);
+    u32::from(is_routed && route.ifindex == exit.interface && a ^ e | b ^ f | c ^ g | d ^ h == 0)
 }
 
 impl Exit {

@@ -22,13 +22,13 @@ use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::table::{OWNER_SHIFT, UNOWNED, pod_owner};
 use pintle_ebpf_abi::{
     ANYWHERE, ANYWHERE_6, ASKED_FROM_OUTSIDE, Address6, Affinity, AffinityKey, Backend, BackendKey,
-    COUNTED, Connection, DIRECT, DROPPED_BYTES, Dropped, EXTERNAL, FlowKey, FragmentKey, Frontend,
-    FrontendKey, MAX_ADDRESSES, MAX_AFFINITIES, MAX_BACKENDS, MAX_CONNECTED, MAX_COUNTED,
+    COUNTED, Connection, DIRECT, DROPPED_BYTES, Dropped, EXTERNAL, FROM_PODS, FlowKey, FragmentKey,
+    Frontend, FrontendKey, MAX_ADDRESSES, MAX_AFFINITIES, MAX_BACKENDS, MAX_CONNECTED, MAX_COUNTED,
     MAX_FRAGMENTS, MAX_FRONTENDS, MAX_LOADS, MAX_NAMESPACES, MAX_OPEN, MAX_PEERS, MAX_PLACES,
     MAX_PODS, MAX_PORTS, MAX_REASONS, MAX_REMOTES, MAX_SOURCES, MAX_TURNS, MAX_UDP_FLOWS,
-    MAX_VERDICTS, NO_PORT, NODE_ADDRESS, ONLY_CLUSTER_IPS, OUTSIDE, OVERLAY_ADDRESS,
+    MAX_VERDICTS, NO_PORT, NODE_ADDRESS, NODE_EXTERNAL, ONLY_CLUSTER_IPS, OUTSIDE, OVERLAY_ADDRESS,
     OVERLAY_INTERFACE, OWN, PEER, Peer, PeerKey, PlaceKey, Pod, PortKey, RESTRICTED, Range6,
-    Reason, RemoteKey, ServiceCount, Source, UdpFlowKey, Verdict,
+    Reason, RemoteKey, ServiceCount, Source, UdpFlowKey, Verdict, identity,
 };
 
 use crate::alias;
@@ -190,6 +190,37 @@ pub(crate) fn frontend(key: &FrontendKey) -> Option<Frontend> {
     (whose == OWN || is_handed_on).then_some(frontend)
 }
 
+/// The frontend that a pod finds at another node's address.
+#[inline(always)]
+pub(crate) fn frontend_of_other_node(key: &FrontendKey) -> Option<Frontend> {
+    if !is_other_node(key.address) {
+        return None;
+    }
+    let mut key = FrontendKey {
+        scope: FROM_PODS,
+        ..*key
+    };
+    // SAFETY: as for `frontend`.
+    if let Some(frontend) = unsafe { FRONTENDS.get(&key) } {
+        return Some(*frontend);
+    }
+    key.address = if alias::is_of_ipv6(key.address) {
+        ANYWHERE_6
+    } else {
+        ANYWHERE
+    };
+    // SAFETY: as above.
+    unsafe { FRONTENDS.get(&key) }.copied()
+}
+
+/// Whether packets for an address leave this machine and reach a node.
+#[inline(always)]
+pub(crate) fn is_other_node(address: u32) -> bool {
+    // SAFETY: as for `frontend`.
+    let whose = unsafe { ADDRESSES.get(address) };
+    whose == Some(&PEER) || whose == Some(&NODE_EXTERNAL)
+}
+
 /// Whether Services may be reached at an address, other than a ClusterIP, from this node.
 #[inline(always)]
 pub(crate) fn is_served(address: u32) -> bool {
@@ -215,14 +246,6 @@ pub(crate) fn is_peer(address: u32) -> bool {
     // SAFETY: as for `frontend`.
     let whose = unsafe { ADDRESSES.get(address) };
     whose == Some(&PEER)
-}
-
-/// Whether an address is one of Services, and no ClusterIP nor the node's own.
-#[inline(always)]
-pub(crate) fn is_external(address: u32) -> bool {
-    // SAFETY: as for `frontend`.
-    let whose = unsafe { ADDRESSES.get(address) };
-    whose == Some(&EXTERNAL)
 }
 
 /// One slot of a service.
@@ -519,9 +542,25 @@ pub(crate) fn overlay(interface: u32, other: u32) -> Option<u32> {
     known.copied()
 }
 
-/// The set of ports that a rule set allows with an address.
+/// The set of ports that a rule set allows with an address. A global function, which the verifier checks once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(crate) extern "C" fn allowed_ports(rules: u32, address: u32) -> u32 {
+    let found = remote(rules, address);
+    if !identity::is_indirect(found) {
+        return found;
+    }
+    let key = RemoteKey {
+        rules: found,
+        address: remote(identity::directory_of(found), address).to_be(),
+    };
+    let ports = REMOTES.get(Key::new(RemoteKey::PREFIX + 32, key));
+    ports.copied().unwrap_or(NO_PORT)
+}
+
+/// The value of the longest prefix of an address in a rule set or a directory.
 #[inline(always)]
-pub(crate) fn ports(rules: u32, address: u32) -> u32 {
+fn remote(rules: u32, address: u32) -> u32 {
     if alias::is_of_ipv6(address) {
         let Some(address) = alias::address(address) else {
             return NO_PORT;

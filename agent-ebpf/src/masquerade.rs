@@ -11,7 +11,7 @@ use pintle_ebpf_abi::{LOWEST_PORT, MOVED, OF_POD};
 
 use crate::argument::{checked, checked_mut};
 use crate::conntrack::Translation;
-use crate::exit::Exit;
+use crate::exit::{Exit, is_exit_of_ports};
 use crate::ip::opens;
 use crate::packet::{FRAGMENT, LINK_LOCAL, Packet, TO_CLUSTER_IP, TO_POD, VALID_LENGTH};
 use crate::table::{self, Share};
@@ -66,6 +66,9 @@ fn plan(ctx: &TcContext, packet: &Packet, new: &mut Translation) -> Option<()> {
     }
     let (pod, server) = (new.key.source, backend::same_destination(&new.key));
     let interface = Exit::of(ctx, pod, server.address)?.interface;
+    if is_exit_of_ports(ctx.skb.skb, &new.key) == 0 {
+        return None;
+    }
     let source = link::sole_address(interface, server.address)?;
     let owner = maps::owner_of_pod(pod);
     // The later packets are routed by their new source, for which the host may have other rules.

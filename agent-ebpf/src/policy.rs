@@ -6,6 +6,7 @@
 //! ```text
 //!   rule set, address  ──longest prefix──▶  set of ports, protocol, port  ──longest prefix──▶  allowed
 //! ```
+//! A rule set that selects pods or nodes finds its set of ports by their [identity](pintle_ebpf_abi::identity).
 //! Only who opens a connection needs to be allowed to; VERDICTS remembers who that was, so that the
 //! answers pass and a packet of a known flow costs one lookup. Answers to nothing are dropped, and so
 //! is what a pod sends as if it had a connection: they would open flows that the rules do not allow.
@@ -231,7 +232,7 @@ fn known(flow: &FlowKey, now: u32) -> Option<*mut Verdict> {
 
 #[inline(always)]
 fn allows(rules: u32, flow: &FlowKey, port: u16) -> bool {
-    match maps::ports(rules, flow.destination) {
+    match maps::allowed_ports(rules, flow.destination) {
         NO_PORT => false,
         EVERY_PORT => true,
         ports => maps::has_port(ports, listed_protocol(flow.protocol as u8).into(), port),

@@ -7,6 +7,9 @@
 //! 3. any port whose connection has closed, although the backend may hold it in `TIME_WAIT`;
 //! 4. also those of unanswered connections.
 //!
+//! A client with a privileged port looks for another such port in place of the first step (RFC 4787, REQ-3a), because an
+//! NFS server refuses all others.
+//!
 //! The `extern` functions are global, so that the verifier checks each of them once.
 
 mod cursor;
@@ -14,7 +17,9 @@ mod cursor;
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::conntrack::{EVICTABLE, RESET, TRANSITORY_TIMEOUT, UDP_TIMEOUT};
-use pintle_ebpf_abi::{ESTABLISHED, FINISHED, MOVED, OF_POD, OPENING, Reason, UNTOUCHED};
+use pintle_ebpf_abi::{
+    ESTABLISHED, FINISHED, LOWEST_PORT, MOVED, OF_POD, OPENING, Reason, UNTOUCHED,
+};
 
 use crate::argument::{checked, checked_mut};
 use crate::backend::{ANY_PORT, PREVIOUS};
@@ -110,6 +115,12 @@ extern "C" fn propose_port(new: &mut Translation, mut attempt: u32) -> u32 {
     if is_wanted && new.flow.flags & PREVIOUS == 0 {
         return 0;
     }
+    let own_port = u16::from_be(new.key.source_port);
+    let is_privileged = (1..LOWEST_PORT).contains(&own_port);
+    if is_privileged && attempt < LOW {
+        new.flow.source_port = cursor::privileged(own_port).to_be();
+        return attempt.max(HIGH);
+    }
     let Some(cursor) = Cursor::of(new) else {
         return ATTEMPTS;
     };
@@ -120,7 +131,7 @@ extern "C" fn propose_port(new: &mut Translation, mut attempt: u32) -> u32 {
     }
     match attempt {
         0 => attempt = HIGH,
-        LOW => cursor.high_resumes = cursor.high_resumes.max(now + 1),
+        LOW if !is_privileged => cursor.high_resumes = cursor.high_resumes.max(now + 1),
         _ if attempt == ATTEMPTS - LAST_ATTEMPTS => cursor.note_exhaustion(),
         _ => {}
     }

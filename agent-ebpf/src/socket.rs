@@ -12,6 +12,7 @@
 //! A UDP program can tell this translation from kube-proxy's, so pods' datagrams are left to the TC programs; see
 //! [`has_packet_path`].
 
+mod local;
 mod origin;
 mod state;
 
@@ -26,6 +27,7 @@ use pintle_ebpf_abi::{
 
 use crate::alias::{self, NOBODY};
 use crate::choice::choose;
+use crate::conntrack::host_flows::is_watched;
 use crate::maps::{self, Asker};
 use crate::{drops, events, ip6};
 use state::{pack, unpack};
@@ -229,9 +231,17 @@ impl<const KIND: u8> Sock<'_, KIND> {
         if KIND != V6 && alias::is_of_ipv6(key.address) {
             return None;
         }
-        let frontend = maps::frontend(&key)?;
+        let frontend = maps::frontend(&key);
+        if frontend.is_none() && !is_watched(key.port) {
+            return None;
+        }
         let namespace = self.namespace();
         let owner = maps::owner(namespace)?;
+        let frontend = match frontend {
+            Some(_) if owner == HOST && protocol == IPPROTO_UDP && local::is_reply(self) => None,
+            None if owner != HOST => maps::frontend_of_other_node(&key),
+            found => found,
+        }?;
         if owner != HOST && maps::pod(owner).is_some_and(|pod| pod.flags & PER_PACKET != 0) {
             return None;
         }
@@ -390,6 +400,7 @@ pub(crate) fn send<const K: u8>(sock: &Sock<'_, K>) -> i32 {
     let (cookie, asked) = (sock.cookie(), pack(sock.address(), sock.port()));
     let Some((key, frontend, client, owner)) = sock.frontend(IPPROTO_UDP) else {
         state::show_backend(cookie, asked);
+        local::track(sock, sock.address(), sock.port());
         return ALLOW;
     };
     // A socket keeps the backend that an earlier release gave it.
@@ -415,6 +426,7 @@ pub(crate) fn send<const K: u8>(sock: &Sock<'_, K>) -> i32 {
     }
     state::set_frontend(cookie, backend, asked);
     let Backend { address, port, .. } = unpack(backend);
+    local::track(sock, address, port);
     sock.set(address, port);
     ALLOW
 }

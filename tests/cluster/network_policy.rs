@@ -3,6 +3,7 @@
 mod imported;
 mod strict;
 mod tiers;
+mod verdicts;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};

@@ -5,6 +5,7 @@ mod accepted;
 mod addresses;
 mod burst;
 mod case;
+mod choice;
 mod clusters;
 mod cpus;
 mod event;

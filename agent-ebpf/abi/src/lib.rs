@@ -199,6 +199,8 @@ pub const ENDED: u16 = 2;
 pub const INSIDE: u8 = 0;
 /// Scope of frontends for packets that come in over the uplink.
 pub const OUTSIDE: u8 = 1;
+/// Scope of frontends at other nodes' addresses, for the pods of this node.
+pub const FROM_PODS: u8 = 2;
 
 /// Flag of a [`Frontend`]: it is only for clients that [`map::SOURCES`] lets in.
 pub const RESTRICTED: u32 = 1;
@@ -262,6 +264,8 @@ pub const OWN: u32 = 1;
 pub const PEER: u32 = 2;
 /// Value in [`map::ADDRESSES`]: Services are reached there, from outside as well.
 pub const EXTERNAL: u32 = 3;
+/// Value in [`map::ADDRESSES`]: it is a node's ExternalIP, and none of the above.
+pub const NODE_EXTERNAL: u32 = 4;
 
 /// Flag of a [`Pod`]: what comes to it waits at the host side of its interface for its turn.
 pub const LIMITED: u32 = 1;
@@ -400,6 +404,7 @@ pub mod announce;
 pub mod conntrack;
 pub mod firewall;
 pub mod host_flows;
+pub mod identity;
 pub mod kept;
 pub mod link;
 pub mod map;
@@ -492,7 +497,7 @@ entry! {
         port: u16,
         /// `IPPROTO_TCP` or `IPPROTO_UDP`.
         protocol: u8,
-        /// Who asks: [`INSIDE`] or [`OUTSIDE`].
+        /// Who asks: [`INSIDE`], [`OUTSIDE`] or [`FROM_PODS`].
         scope: u8,
     }
 }

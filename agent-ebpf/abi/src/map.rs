@@ -54,7 +54,7 @@ pub const SOURCES_6: &str = "SOURCES_6";
 pub const REMOTES_6: &str = "REMOTES_6";
 /// `ONLY_CLUSTER_IPS` or `ASKED_FROM_OUTSIDE` → 1 if that is so.
 pub const QUIET: &str = "QUIET";
-/// Address of a node → `OWN` or `PEER`; external address of Services → `EXTERNAL`.
+/// Address of a node → `OWN`, `PEER` or `NODE_EXTERNAL`; external address of Services → `EXTERNAL`.
 pub const ADDRESSES: &str = "ADDRESSES";
 /// `Range6` of an address on one of the node's interfaces → 1.
 pub const LOCAL_ADDRESSES: &str = "LOCAL_ADDRESSES";
@@ -64,7 +64,7 @@ pub const SERVICE_CIDRS: &str = "SERVICE_CIDRS";
 pub const PODS: &str = "PODS";
 /// Cookie of a network namespace → address of the pod it belongs to, 0 for the host's.
 pub const NAMESPACES: &str = "NAMESPACES";
-/// `RemoteKey` by longest prefix → first half of `PortKey`s, `NO_PORT` or `EVERY_PORT`.
+/// `RemoteKey` by longest prefix → first half of `PortKey`s, `NO_PORT` or `EVERY_PORT`; see also [`crate::identity`].
 pub const REMOTES: &str = "REMOTES";
 /// `PortKey` by longest prefix → 1: allowed.
 pub const PORTS: &str = "PORTS";

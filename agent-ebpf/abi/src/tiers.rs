@@ -11,6 +11,10 @@ use crate::{Address6, Entry};
 pub const VARIANTS: &str = "VARIANTS";
 /// `Range6` of a pod's interface index and an address, with IPv4 mapped to IPv6 → [`SLOTS`] times [`Resolved`].
 pub const RESOLVED: &str = "RESOLVED";
+/// A key of [`RESOLVED`] → [`NAMES_BYTES`] with the names behind its selectors. Only the agent reads it, after an edit.
+pub const RESOLVED_NAMES: &str = "RESOLVED_NAMES";
+/// Room for the longest name and its expiry.
+pub const NAMES_BYTES: usize = 264;
 
 /// Capacity of [`VARIANTS`].
 pub const MAX_VARIANTS: u32 = 1 << 18;

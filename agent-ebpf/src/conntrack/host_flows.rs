@@ -26,7 +26,7 @@ static HOST_FLOWS: LruHashMap<HostFlowKey, HostFlow> = LruHashMap::pinned(4_096,
 #[map]
 static WATCHED_PORTS: Array<u64> = Array::pinned(WORDS, 0);
 
-/// Whether a UDP frontend has this port, or is about to get it.
+/// Whether a UDP frontend, or one at other nodes' addresses, has this port or is about to get it.
 #[inline(always)]
 pub(crate) fn is_watched(port: u16) -> bool {
     let port = u32::from(u16::from_be(port));
@@ -78,6 +78,20 @@ extern "C" fn note_host_flow(skb: *mut __sk_buff, packet: &Packet, is_reply: u32
             key.swap(word, word + 4);
         }
     }
+    extend(&key, is_reply)
+}
+
+/// The same for a flow between two sockets of the host, which is known by the port of a frontend and the other port.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(crate) extern "C" fn note_local_flow(port: u32, other_port: u32, is_reply: u32) -> u32 {
+    let mut key: HostFlowKey = [0; 9];
+    key[8] = port | other_port << 16;
+    extend(&key, is_reply)
+}
+
+#[inline(always)]
+fn extend(key: &HostFlowKey, is_reply: u32) -> u32 {
     let now = seconds();
     // SAFETY: an LRU element may be reused meanwhile, which at worst extends another flow.
     let flow = HOST_FLOWS.get_ptr_mut(key).map(|it| unsafe { &mut *it });

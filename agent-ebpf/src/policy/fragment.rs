@@ -35,7 +35,7 @@ pub(super) extern "C" fn allows_fragment(
     direction: u32,
     rules: u32,
 ) -> u32 {
-    if rules == 0 || maps::ports(rules, peer) != NO_PORT {
+    if rules == 0 || maps::allowed_ports(rules, peer) != NO_PORT {
         return 1;
     }
     // SAFETY: an LRU element may be reused during the read, which at worst extends this datagram's timeout.

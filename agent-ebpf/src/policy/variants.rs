@@ -2,19 +2,22 @@
 
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::lpm_trie::LpmTrie;
-use pintle_ebpf_abi::tiers::{MAX_RESOLVED, MAX_VARIANTS, OWN_NODE, Resolved, SLOTS};
+use pintle_ebpf_abi::tiers::{MAX_RESOLVED, MAX_VARIANTS, NAMES_BYTES, OWN_NODE, Resolved, SLOTS};
 use pintle_ebpf_abi::{Address6, FlowKey, Range6};
 
 use super::{allows, node, seconds};
 use crate::argument::checked;
 use crate::{alias, maps};
 
-/// Both are tries, which cost no memory for their capacity.
+/// These are tries, which cost no memory for their capacity.
 #[map]
 static VARIANTS: LpmTrie<Range6, u32> = LpmTrie::pinned(MAX_VARIANTS, 0);
 
 #[map]
 static RESOLVED: LpmTrie<Range6, [Resolved; SLOTS]> = LpmTrie::pinned(MAX_RESOLVED, 0);
+
+#[map]
+static RESOLVED_NAMES: LpmTrie<Range6, [u8; NAMES_BYTES]> = LpmTrie::pinned(MAX_RESOLVED, 0);
 
 #[inline(always)]
 fn variant_allows(rules: u32, selector: Address6, flow: &FlowKey) -> bool {

@@ -59,6 +59,17 @@ pub(super) fn random(is_high: bool) -> u16 {
     first + ((u64::from(draw()) * u64::from(u16::MAX - first)) >> 32) as u16
 }
 
+/// Any port of the range that netfilter gives a client with this privileged port.
+#[inline(always)]
+pub(super) fn privileged(port: u16) -> u16 {
+    let (first, end) = if port < 512 {
+        (1, 512)
+    } else {
+        (600, LOWEST_PORT)
+    };
+    first + ((u64::from(draw()) * u64::from(end - first)) >> 32) as u16
+}
+
 impl Walk {
     /// Steps grow with the misses, to get past a run of long-lived connections. True: a lap has ended within `TIME_WAIT`.
     #[inline(always)]

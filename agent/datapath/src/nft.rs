@@ -27,6 +27,7 @@
 pub(crate) mod external;
 pub(crate) mod nodes;
 pub(crate) mod replies;
+mod uapi;
 
 use std::collections::BTreeSet;
 use std::io;

@@ -36,7 +36,7 @@ pub mod denials;
 pub use drops::{Drops, Seen};
 pub use firewall::Firewall;
 pub use flows::{FlowStream, Flows};
-pub use maps::{LiveMaps, MapsError};
+pub use maps::{LiveMaps, MapUsage, MapsError};
 pub use names::Names;
 pub use trace::{Outcome, Trace};
 pub use traffic::Traffic;

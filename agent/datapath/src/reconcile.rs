@@ -113,7 +113,11 @@ impl Reconcilers {
         let paths = net.paths.check().into_iter().chain(wireguard::status(net));
         let paths = paths.chain(reachability::check(net));
         add(Subsystem::Network, paths.chain(nat::check(net)).collect());
-        add(Subsystem::Maps, self.observer.checks(network.as_deref()));
+        add(
+            Subsystem::Maps,
+            self.observer
+                .checks(network.as_deref(), net.config.may_roll_back()),
+        );
         if let Some(network) = network {
             let count = network.containers();
             let containers =

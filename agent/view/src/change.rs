@@ -1,5 +1,6 @@
 //! The changes that subscribers of the node's copy of the cluster receive.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
@@ -26,12 +27,24 @@ pub enum ClusterChange {
     Pod(String, Option<Arc<Pod>>),
     /// This node is in another zone than before, or in none; nothing is said of none at first.
     Zone(Option<String>),
+    /// The addresses of a node at which this node translates Services for its pods; none if it is gone. The Service data
+    /// path adds these to its subscription itself.
+    NodeAddresses(String, NodeAddresses),
     /// The settings changed; they start as the default.
     Settings(NetworkSettings),
     /// Everything known so far has been sent.
     Synced,
     /// A subscriber drops this when the changes before it are in effect.
     Barrier(tokio::sync::mpsc::Sender<std::convert::Infallible>),
+}
+
+/// See [`ClusterChange::NodeAddresses`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeAddresses {
+    /// Its InternalIPs, unless it is this node.
+    pub internal: Vec<IpAddr>,
+    /// Its ExternalIPs.
+    pub external: Vec<IpAddr>,
 }
 
 /// A change of what NetworkPolicies are compiled from; a subscription works as that of

@@ -29,7 +29,9 @@ mod handles;
 // Layer: test support
 pub mod testing;
 
-pub use change::{ClusterChange, PodChange, PolicyChange, StorageChange, StorageSupport};
+pub use change::{
+    ClusterChange, NodeAddresses, PodChange, PolicyChange, StorageChange, StorageSupport,
+};
 pub use clock::Clock;
 pub use desired::{ClusterState, Unreadable};
 pub use events::{Announcement, EventSink, Events};

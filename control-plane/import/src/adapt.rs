@@ -128,6 +128,8 @@ pub(crate) fn adapt(
                     pintle_kube_types::ANNOUNCED_BY,
                     pintle_kube_types::announce::ELECTED,
                     "pintle.io/allocated-for",
+                    pintle_kube_types::external::QUEUE_PLACES,
+                    load_balancer::UNLISTED,
                 ],
             );
             if !addresses(source).is_empty() {

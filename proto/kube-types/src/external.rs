@@ -1,10 +1,12 @@
 //! Addresses and ports at which Services are reached, and whose each one is.
 //!
 //! Pure. [`Claims::check`] says who may use an address: admission refuses a write by it, and nodes apply it again to
-//! what is stored. Among the Services that may use a port, the one with that ClusterIP owns it, or else the oldest.
+//! what is stored. Among the Services that may use a port, the one with that ClusterIP owns it, or else the one that
+//! [asked first](Queues).
 //! [`Usage`] limits how many addresses and ports a Service or namespace has.
 
 mod claims;
+mod queue;
 mod reserved;
 mod usage;
 
@@ -16,6 +18,7 @@ use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service, ServicePort, Serv
 use pintle_util::sort::CollectTree as _;
 
 pub use claims::{Claim, Claims};
+pub use queue::{Places, QUEUE_PLACES, Queues, Standing};
 pub use reserved::{
     API_ADDRESS, FENCING_PORT, Refusal, Reserved, SERVER_ENDPOINTS, published_endpoints,
     server_endpoints,

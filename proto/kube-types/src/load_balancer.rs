@@ -2,14 +2,14 @@
 //!
 //! A [`Pool`] has the meaning of MetalLB's `IPAddressPool` and of Cilium's `CiliumLoadBalancerIPPool`.
 //!
-//! A node's own address is published with `ipMode: Proxy`. No node announces or translates such an address, except the
-//! one that has it, and only that node knows which ports its host uses.
+//! A node's own address is published with `ipMode: Proxy`. No node announces such an address. The one that has it
+//! serves it, and the others translate it only for their own pods.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
-use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use pintle_util::sort::{CollectTree as _, Order as _};
 use serde::{Deserialize, Deserializer, Serialize, de};
@@ -30,6 +30,11 @@ pub const POOL_ANNOTATIONS: [&str; 2] = [
 pub const HOST_PORTS: &str = "pintle.io/host-ports";
 /// The `error` of a port in `status.loadBalancer` that the node's host uses.
 pub const PORT_IN_USE: &str = "pintle.io/HostPortInUse";
+/// The `error` of a port in `status.loadBalancer` that another Service has at the nodes' addresses.
+pub const PORT_TAKEN: &str = "pintle.io/PortTaken";
+/// Annotation of a Service: the InternalIPs of nodes that serve it although its status lists only ExternalIPs,
+/// comma-separated. Ports that are not served there follow an address, as in `192.0.2.7=22/TCP+53/UDP`.
+pub const UNLISTED: &str = "pintle.io/unlisted-addresses";
 /// The `ipMode` of a node's address.
 pub const PROXY: &str = "Proxy";
 /// Nodes are not trusted to keep their reports short.
@@ -283,10 +288,67 @@ pub fn is_held(annotation: Option<&str>) -> bool {
 
 /// The addresses in a Service's status that have the `ipMode` [`PROXY`].
 pub fn proxy_addresses(service: &Service) -> impl Iterator<Item = IpAddr> {
-    let balancer = service.status.iter().flat_map(|it| &it.load_balancer);
-    let ingress = balancer.flat_map(|it| it.ingress.iter().flatten());
-    let proxies = ingress.filter(|it| it.ip_mode.as_deref() == Some(PROXY));
-    proxies.filter_map(|it| it.ip.as_ref()?.parse().ok())
+    proxies(service).filter_map(|entry| entry.ip.as_ref()?.parse().ok())
+}
+
+fn proxies(service: &Service) -> impl Iterator<Item = &LoadBalancerIngress> {
+    let balancer = service
+        .status
+        .iter()
+        .flat_map(|status| &status.load_balancer);
+    let ingress = balancer.flat_map(|balancer| balancer.ingress.iter().flatten());
+    ingress.filter(|entry| entry.ip_mode.as_deref() == Some(PROXY))
+}
+
+/// Addresses of nodes, each with the ports of a Service that are not served there.
+pub type NodeAddresses = BTreeMap<IpAddr, BTreeSet<Port>>;
+
+fn node_address(entry: &LoadBalancerIngress) -> Option<(IpAddr, BTreeSet<Port>)> {
+    let refused = entry
+        .ports
+        .iter()
+        .flatten()
+        .filter(|port| port.error.is_some());
+    let refused = refused.map(|port| (port.port, port.protocol.clone()));
+    Some((entry.ip.as_ref()?.parse().ok()?, refused.collect_tree()))
+}
+
+/// Those of a Service's status, and of its annotation [`UNLISTED`].
+pub fn node_addresses(service: &Service) -> NodeAddresses {
+    let mut all: NodeAddresses = proxies(service).filter_map(node_address).collect_tree();
+    let annotations = service.metadata.annotations.as_ref();
+    let unlisted = annotations.and_then(|annotations| annotations.get(UNLISTED));
+    let unlisted = unlisted.filter(|_| !all.is_empty());
+    for entry in unlisted.into_iter().flat_map(|list| list.split(',')) {
+        let (address, refused) = entry.split_once('=').unwrap_or((entry, ""));
+        if let Ok(address) = address.parse() {
+            all.insert(
+                address,
+                refused.split('+').filter_map(parse_port).collect_tree(),
+            );
+        }
+    }
+    all
+}
+
+/// The value of [`UNLISTED`] for these entries, if there are any.
+pub fn format_unlisted(entries: &[LoadBalancerIngress]) -> Option<String> {
+    let texts = entries
+        .iter()
+        .filter_map(node_address)
+        .map(|(address, refused)| {
+            if refused.is_empty() {
+                address.to_string()
+            } else {
+                format!("{address}={}", format_ports(&refused).replace(',', "+"))
+            }
+        });
+    (!entries.is_empty()).then(|| texts.collect::<Vec<_>>().join(","))
+}
+
+fn parse_port(text: &str) -> Option<Port> {
+    let (number, protocol) = text.split_once('/')?;
+    Some((number.parse().ok()?, protocol.to_owned()))
 }
 
 /// A port's number, and its protocol as the API spells it.
@@ -295,10 +357,7 @@ pub type Port = (i32, String);
 /// The ports in [`HOST_PORTS`]; `None` if the node does not serve its own addresses.
 pub fn host_ports(node: &Node) -> Option<BTreeSet<Port>> {
     let list = node.metadata.annotations.as_ref()?.get(HOST_PORTS)?;
-    let ports = list.split(',').take(MAX_HOST_PORTS).filter_map(|item| {
-        let (number, protocol) = item.split_once('/')?;
-        Some((number.parse().ok()?, protocol.to_owned()))
-    });
+    let ports = list.split(',').take(MAX_HOST_PORTS).filter_map(parse_port);
     Some(ports.collect_tree())
 }
 
@@ -319,6 +378,23 @@ mod tests {
 
     fn pool(addresses: &[&str]) -> Pool {
         serde_json::from_value(json!({"name": "a", "addresses": addresses})).unwrap()
+    }
+
+    #[test]
+    fn unlisted_addresses_are_read_as_they_were_written() {
+        let refused = |port| json!({"port": port, "protocol": "TCP", "error": PORT_IN_USE});
+        let unlisted =
+            json!([{"ip": "192.0.2.7", "ports": [refused(22), refused(80)]}, {"ip": "fd00::7"}]);
+        let unlisted: Vec<LoadBalancerIngress> = serde_json::from_value(unlisted).unwrap();
+        let service = json!({
+            "metadata": {"annotations": {UNLISTED: format_unlisted(&unlisted)}},
+            "status": {"loadBalancer": {"ingress": [{"ip": "203.0.113.1", "ipMode": PROXY}]}},
+        });
+        let all = node_addresses(&serde_json::from_value(service).unwrap());
+        let texts = all
+            .iter()
+            .map(|(address, ports)| format!("{address} {}", format_ports(ports)));
+        assert!(texts.eq(["192.0.2.7 22/TCP,80/TCP", "203.0.113.1 ", "fd00::7 "]));
     }
 
     #[test]

@@ -83,7 +83,7 @@ pub enum SelectorError {
 }
 
 /// How a requirement compares.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Operator<V = BTreeSet<String>> {
     /// One of these values.
     In(V),
@@ -131,7 +131,7 @@ impl Operator<&[String]> {
 }
 
 /// One requirement on one label.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Requirement {
     /// The label.
     pub key: String,
@@ -147,7 +147,7 @@ impl Requirement {
 }
 
 /// A label selector: all requirements must be met; none means everything.
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct LabelSelector {
     requirements: Vec<Requirement>,
     nothing: bool,

@@ -13,6 +13,7 @@ use crate::connections::{Connections, PORT, Pod, connects};
 use crate::harness::maps;
 use crate::harness::node::{Node, PATIENCE, Start as _, cluster, lan};
 use crate::survival::start_pod;
+use crate::traffic::{Traffic, in_vain};
 
 /// The release's maps have the same sizes on every machine.
 const CONFIG: &str = "dataPathMemory: 64Mi";
@@ -208,6 +209,10 @@ fn connections_survive(release: Release, step: Step) {
     host.sysctl("netfilter/nf_conntrack_udp_timeout", "600")
         .unwrap();
     let flow = EgressFlow::open(&plain.netns, external);
+    let mut denied = Traffic::default();
+    agent.enter();
+    denied.add("pod", &plain.netns, in_vain, guarded_ip);
+    denied.add("isolated pod", &confined.netns, in_vain, open_ip);
     builds.succeeds(server, "new --timeout 3m");
     builds.assert_all(&nodes, "new", "old");
     assert_paths_work(&nodes);
@@ -227,4 +232,11 @@ fn connections_survive(release: Release, step: Step) {
     builds.assert_all(&nodes, "new", "old");
     assert_alive(&all, "after the second upgrade");
     assert_alive(&[&last], "after the second upgrade");
+
+    // The policies change to identities now.
+    builds.succeeds(server, "--finalize --timeout 3m");
+    assert_paths_work(&nodes);
+    denied.goes_on();
+    assert_alive(&all, "after the upgrade was finalized");
+    denied.end();
 }

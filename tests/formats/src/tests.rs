@@ -173,6 +173,80 @@ fn samples_of_the_connection_tables() {
     samples::of(CONNECTION_TABLES, "txt").assert_written(layouts.concat().as_bytes());
 }
 
+/// What each combination of a record's flags means, in bits and bytes, so that no name or constant can change unnoticed.
+#[test]
+fn samples_of_the_connection_flags() {
+    use pintle_ebpf_abi::conntrack::{self, Pair, Segment};
+    use pintle_ebpf_abi::{ESTABLISHED, FINISHED, MOVED, OF_POD, OPENING, THROUGH, UNTOUCHED};
+
+    let names = [
+        ("THROUGH", THROUGH),
+        ("UNTOUCHED", UNTOUCHED),
+        ("OF_POD", OF_POD),
+        ("OPENING", OPENING),
+        ("ESTABLISHED", ESTABLISHED),
+        ("FINISHED", FINISHED),
+        ("AWAITING", conntrack::AWAITING),
+        ("MOVED", MOVED),
+        ("MARK", conntrack::MARK),
+        ("EVICTABLE", conntrack::EVICTABLE),
+        ("RESET", conntrack::RESET),
+        ("REPLY", conntrack::REPLY),
+        ("CURRENT", conntrack::CURRENT),
+    ];
+    let mut written = String::new();
+    for (name, bits) in names {
+        writeln!(written, "{name} {bits:08x}").unwrap();
+    }
+    let describe = |pair: Pair| {
+        let is_steady = conntrack::is_steady(pair.own, true, conntrack::ACK, u32::MAX);
+        let timeouts = [pair.tcp_timeout(), pair.udp_timeout(0), pair.udp_timeout(9)];
+        format!(
+            "{:08x} {:08x} {:?} {timeouts:?} {is_steady}",
+            pair.own,
+            pair.other,
+            pair.phase()
+        )
+    };
+    // One bit of an established connection's first entry is flipped, and the entry is read as the programs do.
+    for bit in 0..u32::BITS {
+        let pair = Pair {
+            own: conntrack::current(0x8000_0010 ^ 1 << bit),
+            other: 0xc000_0010,
+        };
+        writeln!(written, "bit {bit}: {}", describe(pair)).unwrap();
+    }
+    writeln!(written, "of 0.4.0: {:08x}", conntrack::current(0x7fff_ffff)).unwrap();
+    let (client, server) = (0x1234_5678_u32, 0x9abc_def0_u32);
+    let segments = [
+        ("SYN", true, 0x02, 1),
+        ("SYN-ACK", false, 0x12, 1),
+        ("ACK", true, 0x10, 1),
+        ("data", true, 0x18, 1),
+        ("FIN", false, 0x11, 2),
+        ("FIN", true, 0x11, 2),
+        ("RST", true, 0x04, 2),
+    ];
+    let mut flags = [0xc000_0018, 0x8000_0018];
+    for (name, is_client, control, sent) in segments {
+        let (own, other) = (usize::from(is_client), usize::from(!is_client));
+        let starts = [server, client];
+        let segment = Segment {
+            control,
+            end: starts[own] + sent,
+            ack: starts[other] + 1,
+        };
+        let pair = Pair {
+            own: flags[own],
+            other: flags[other],
+        }
+        .after(segment);
+        (flags[own], flags[other]) = (pair.own, pair.other);
+        writeln!(written, "{name}: {}", describe(pair)).unwrap();
+    }
+    samples::of(CONNECTION_TABLES, "flags.txt").assert_written(written.as_bytes());
+}
+
 #[test]
 fn samples_of_the_cluster_config() {
     let spec = Spec {

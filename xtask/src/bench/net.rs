@@ -22,6 +22,7 @@ mod programs;
 mod site;
 mod summary;
 mod table;
+mod tenants;
 mod trial;
 
 use std::path::{Path, PathBuf};
@@ -81,6 +82,8 @@ enum Part {
     Loopback,
     /// Pod to pod under NetworkPolicies
     Policies,
+    /// 10 and 100 namespaces with a ClusterNetworkPolicy each
+    Tenants,
     /// Queries for Service names
     Dns,
     /// Up to a million connections, with churn and a flood; fails if a requirement is not met
@@ -119,6 +122,10 @@ impl Options {
         sizes.sort_unstable();
         sizes.dedup();
         sizes
+    }
+
+    fn tenants(&self) -> u8 {
+        if self.quick { 20 } else { 100 }
     }
 
     fn policies(&self) -> u16 {

@@ -2,11 +2,12 @@
 //!
 //! A rule names the situation and both outcomes. Where the reference misdelivers, it also requires that Pintle does not.
 
-use nix::libc::{EADDRNOTAVAIL, ECONNREFUSED, ECONNRESET, EHOSTUNREACH, ENETUNREACH, EPERM};
+use nix::libc::{EADDRNOTAVAIL, ECONNREFUSED, ECONNRESET, EHOSTUNREACH, ENETUNREACH, EPERM, EPIPE};
 
 use super::case::{Case, PINTLE, REFERENCE};
+use super::choice;
 use super::event::{Errno, Event, Peer};
-use super::history::{Action, Change, End, Host, Port, Protocol, Setting, Shape, Step, Target};
+use super::history::{Action, Change, End, Host, Port, Protocol, Shape, Step, Target};
 use super::packets::SYN;
 use super::trace::{Record, Trace};
 
@@ -96,18 +97,16 @@ const SOURCE_RULES: &[SourceRule] = &[
 
 const RULES: &[Rule] = &[
     Rule {
-        name: "choice",
+        name: choice::FIRST,
         reason: "A new flow may get any eligible endpoint.",
-        sequel: Sequel::Stop,
-        applies: |it| {
-            it.is_served(REFERENCE)
-                && it.is_served(PINTLE)
-                && it.eligible().len() > 1
-                && bound_to(it).is_none_or(|host| {
-                    it.record.server(PINTLE) == Some(host)
-                        || it.record.server(REFERENCE) != Some(host)
-                })
-        },
+        sequel: Sequel::Continue,
+        applies: choice::is_other_choice,
+    },
+    Rule {
+        name: choice::LATER,
+        reason: "The clusters have chosen different endpoints for this client, so Pintle is held to what follows from its own choice.",
+        sequel: Sequel::Continue,
+        applies: choice::follows_own_choice,
     },
     Rule {
         name: "tuple-in-use",
@@ -231,7 +230,7 @@ const RULES: &[Rule] = &[
             let (Host::Pod(own) | Host::MeshPod(own)) = it.client.host else {
                 return false;
             };
-            matches!(it.client.target, Target::NodePort(_, node) | Target::HostPort(node) if node != own)
+            matches!(it.client.target, Target::HostPort(node) if node != own)
                 && matches!(it.record.step, Step::On(_, Action::Stray(_, SYN)))
                 && it
                     .on_socket()
@@ -263,6 +262,7 @@ const RULES: &[Rule] = &[
                     .and_then(|it| it.server(PINTLE))
                     .is_some_and(|host| !it.eligible().contains(&host))
                 && it.is_silent(REFERENCE)
+                && it.fails_with(PINTLE, &[ECONNRESET, ECONNREFUSED, EPIPE])
         },
     },
     Rule {
@@ -307,37 +307,6 @@ const RULES: &[Rule] = &[
                 && it.is_excluded()
                 && it.reuses_tuple()
                 && it.fails_with(PINTLE, &[EPERM])
-        },
-    },
-    Rule {
-        name: "node-early-connect",
-        reason: "A node's UDP socket is translated when it connects, so it misses a Service or host port that is created later.",
-        sequel: Sequel::CloseSocket,
-        applies: |it| {
-            let connects = |earlier: &Record| {
-                earlier.step.socket() == it.record.step.socket()
-                    && matches!(
-                        earlier.step,
-                        Step::Open(..) | Step::On(_, Action::Retarget(_))
-                    )
-            };
-            let mut trace = it.trace.clone();
-            trace.records.truncate(
-                it.trace
-                    .records
-                    .iter()
-                    .rposition(connects)
-                    .unwrap_or(usize::MAX),
-            );
-            let exists = |it: &Case<'_>| it.settings().is_some() || !it.serving().is_empty();
-            it.is_at_socket()
-                && it.is_udp()
-                && it.client.connects
-                && exists(it)
-                && !exists(&Case {
-                    trace: &trace,
-                    ..*it
-                })
         },
     },
     Rule {
@@ -423,26 +392,6 @@ const RULES: &[Rule] = &[
         },
     },
     Rule {
-        name: "node-sends-to-node-port",
-        reason: "The socket hook has no flows, so a node's datagram to its own NodePort or host port is translated even if it replies to a socket on that port.",
-        sequel: Sequel::Stop,
-        applies: |it| {
-            let server = if it.is_push() {
-                it.last_request().and_then(|it| it.0.server(PINTLE))
-            } else {
-                None
-            };
-            let is_local = server == Some(it.client.host)
-                || it.events(PINTLE).iter().any(
-                    |event| matches!(event, Event::Request { at, .. } if *at == it.client.host),
-                );
-            it.is_at_socket()
-                && it.is_udp()
-                && is_local
-                && matches!(it.client.port, Port::Node(_) | Port::Host)
-        },
-    },
-    Rule {
         name: "former-snat-port",
         reason: "netfilter gives a UDP flow a second SNAT port after a race or an expiry, and drops what the server sends to the other.",
         sequel: Sequel::Continue,
@@ -460,7 +409,7 @@ const RULES: &[Rule] = &[
                 && (request
                     .server(PINTLE)
                     .is_some_and(|it| Host::MACHINES.contains(&it))
-                    || matches!(target, Target::NodePort(_, node) | Target::HostPort(node) if it.client.host.node() != Some(node)));
+                    || matches!(target, Target::HostPort(node) if it.client.host.node() != Some(node)));
             it.is_push()
                 && ((was_raced || is_renewed) && is_push_delivered(it)
                     || was_raced && is_masqueraded && it.is_silent(PINTLE))
@@ -478,7 +427,9 @@ const RULES: &[Rule] = &[
                 it.events(side).iter().any(|it| matches!(it, Event::Datagram { from, .. } if *from == Peer::Target(target)))
             };
             let has_expired = it.age(request).as_secs() >= 29 && !is_translated(REFERENCE);
-            (has_expired || it.has_lost_endpoint(request, target)) && !is_translated(PINTLE)
+            (has_expired || it.has_lost_endpoint(request, target))
+                && !is_translated(PINTLE)
+                && it.reaches_no_backend(PINTLE)
         },
     },
     Rule {
@@ -537,7 +488,7 @@ const RULES: &[Rule] = &[
 ];
 
 /// Whether Pintle treats the request as Kubernetes specifies for a new flow.
-fn is_new_flow(it: &Case<'_>) -> bool {
+pub(super) fn is_new_flow(it: &Case<'_>) -> bool {
     it.is_request() && it.is_served(PINTLE) || it.is_rightly_unserved(PINTLE)
 }
 
@@ -563,34 +514,6 @@ fn is_push_delivered(it: &Case<'_>) -> bool {
     !it.is_silent(PINTLE)
         && it.events(PINTLE).iter().all(is_right)
         && !it.events(REFERENCE).iter().any(is_right)
-}
-
-/// The endpoint that session affinity or a live UDP flow ties the request to.
-fn bound_to(it: &Case<'_>) -> Option<Host> {
-    let has_affinity = it.has(Setting::Affinity);
-    let is_burst = |it: &Record| matches!(it.step, Step::Burst(_));
-    let binds = |earlier: &Record| {
-        let is_same = earlier.client.is_some_and(|client| {
-            (client.host, client.target) == (it.client.host, it.client.target)
-        });
-        let is_live = it.is_udp()
-            && it.age(earlier).as_secs() < 28
-            && it.on_socket().any(|it| it.at == earlier.at);
-        is_same && (has_affinity || is_live) && !is_burst(earlier) && !is_burst(it.record)
-    };
-    // Only the last change may lie in between, if it is one of the endpoints.
-    let mut changes = 0;
-    let recent = it.trace.records.iter().rev().take_while(|it| {
-        changes += match it.step {
-            Step::Change(Change::Endpoints(..)) => 1,
-            Step::Change(_) => 2,
-            _ => 0,
-        };
-        changes < 2
-    });
-    recent
-        .filter(|it| binds(it))
-        .find_map(|it| it.server(PINTLE))
 }
 
 /// Whether the event is an error on a socket that the player still holds in a deleted pod, where no process would see it.
@@ -701,90 +624,16 @@ pub(super) fn explain(trace: &Trace, record: &mut Record) -> Option<Sequel> {
         record.accepted.dedup();
         return Some(Sequel::Continue);
     }
+    // No situation excuses these.
+    if pintle.iter().any(|event| {
+        matches!(event, Event::Foreign(_) | Event::Unprivileged(_)) && !reference.contains(event)
+    }) {
+        return None;
+    }
     let rule = RULES.iter().find(|it| (it.applies)(&case))?;
     record.accepted.push(rule.name);
     Some(rule.sequel)
 }
 
 #[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::super::event::Outcomes;
-    use super::super::history::{Client, Condition, Family, History, Node};
-    use super::*;
-
-    const TARGET: Target = Target::NodePort(0, Node::A);
-    const BACKEND: Host = Host::Pod(Node::A);
-    const NODE: Peer = Peer::Host(Host::Node(Node::A));
-
-    fn served(at: Host, from: Peer) -> Vec<Event> {
-        vec![
-            Event::Connected(0, Peer::Target(TARGET)),
-            Event::Request {
-                at,
-                port: Port::Backend,
-                from,
-                bytes: 0,
-            },
-        ]
-    }
-
-    /// The rules for an outside client that connects again after its Service got an endpoint.
-    fn rules(outcomes: Outcomes) -> Option<Vec<&'static str>> {
-        let client = Client {
-            host: Host::Outside(0),
-            port: Port::Fixed,
-            target: TARGET,
-            connects: true,
-        };
-        let steps = vec![
-            Step::Open(0, client),
-            Step::Change(Change::Service(0, Vec::new())),
-            Step::Change(Change::Endpoints(0, vec![(BACKEND, Condition::Ready)])),
-        ];
-        let record = |(step, at): (&Step, u64)| Record {
-            step: step.clone(),
-            at: Duration::from_secs(at),
-            client: step.socket().map(|_| client),
-            outcomes: Outcomes::default(),
-            accepted: Vec::new(),
-        };
-        let mut last = Record {
-            outcomes,
-            ..record((&steps[0], 9))
-        };
-        let trace = Trace {
-            records: steps.iter().zip(0..).map(record).collect(),
-            history: History {
-                seed: 0,
-                protocol: Protocol::Tcp,
-                family: Family::V4,
-                steps,
-            },
-            differs: false,
-        };
-        explain(&trace, &mut last).map(|_| last.accepted)
-    }
-
-    #[test]
-    fn a_rule_excuses_the_reference_but_not_the_same_outcome_in_pintle() {
-        let right = served(BACKEND, Peer::Client);
-        for (worse, name) in [
-            (served(BACKEND, NODE), "no-snat"),
-            (vec![Event::NoAnswer], "stale-conntrack"),
-            (served(Host::Pod(Node::B), NODE), "stale-conntrack"),
-        ] {
-            assert_eq!(rules([worse.clone(), right.clone()]), Some(vec![name]));
-            assert_eq!(rules([right.clone(), worse]), None);
-        }
-    }
-
-    #[test]
-    fn a_fault_of_the_reference_does_not_excuse_one_of_pintle() {
-        assert_eq!(
-            rules([vec![Event::NoAnswer], served(Host::Pod(Node::B), NODE)]),
-            None
-        );
-    }
-}
+mod tests;

@@ -50,6 +50,9 @@ impl Slot {
             Port::Node(service) => 30_000 + self.number(service),
             Port::Fixed => 40_000 + self.0,
             Port::High => 62_000 + self.0,
+            // Pintle's nodes have the port of DNS.
+            Port::Low if 1_023 - self.0 == 53 => 1,
+            Port::Low => 1_023 - self.0,
         }
     }
 

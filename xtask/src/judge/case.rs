@@ -105,8 +105,18 @@ impl Case<'_> {
 
     /// Whether the server of an earlier request has been removed from the target since.
     pub(super) fn has_lost_endpoint(&self, request: &Record, target: Target) -> bool {
+        self.has_lost_endpoint_in(REFERENCE, request, target)
+    }
+
+    /// The same for the server that this side has chosen.
+    pub(super) fn has_lost_endpoint_in(
+        &self,
+        side: usize,
+        request: &Record,
+        target: Target,
+    ) -> bool {
         let serves = |it: &(Host, Condition)| {
-            Some(it.0) == request.server(REFERENCE) && it.1 != Condition::NotReady
+            Some(it.0) == request.server(side) && it.1 != Condition::NotReady
         };
         let mut later = self.trace.records.iter().filter(|it| it.at > request.at);
         later.any(|it| match &it.step {
@@ -244,20 +254,24 @@ impl Case<'_> {
 
     /// Whether no endpoint may receive the request, and none has on this side.
     pub(super) fn is_rightly_unserved(&self, side: usize) -> bool {
-        let is_at_backend = |it: &Event| {
+        // A node's own listener gets the port only while no Service has it.
+        self.is_request()
+            && (self.settings().is_none() || self.record.server(side).is_none())
+            && self.eligible().is_empty()
+            && self.reaches_no_backend(side)
+    }
+
+    pub(super) fn reaches_no_backend(&self, side: usize) -> bool {
+        let mut events = self.events(side).iter();
+        !events.any(|event| {
             matches!(
-                it,
+                event,
                 Event::Served(_)
                     | Event::Request {
                         port: Port::Backend,
                         ..
                     }
             )
-        };
-        // A node's own listener gets the port only while no Service has it.
-        self.is_request()
-            && (self.settings().is_none() || self.record.server(side).is_none())
-            && self.eligible().is_empty()
-            && !self.events(side).iter().any(is_at_backend)
+        })
     }
 }

@@ -65,6 +65,8 @@ pub(super) enum Event {
     Failed(u8, End, Call, Errno),
     /// This host has received data that was damaged or sent by another history.
     Foreign(Host),
+    /// This host has seen a client with a privileged port come from an unprivileged one.
+    Unprivileged(Host),
     /// This host has accepted a connection that no client of the history has open.
     Unsolicited(Host),
     /// This host has served clients of a burst.

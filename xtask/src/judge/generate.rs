@@ -96,7 +96,14 @@ impl Generator {
         let usual = pick(rng, &[Port::Fixed, Port::Fixed, Port::High]);
         let other = pick(
             rng,
-            &[Port::Any, Port::Any, Port::High, Port::Node(0), Port::Host],
+            &[
+                Port::Any,
+                Port::Any,
+                Port::High,
+                Port::Low,
+                Port::Node(0),
+                Port::Host,
+            ],
         );
         Self {
             history: History {
@@ -146,15 +153,15 @@ impl Generator {
         ));
     }
 
-    /// Most lists leave one choice for a new connection, since the clusters choose at random.
+    /// Most lists leave one choice for a new connection, so that the reference says exactly what must happen.
     fn endpoints(&mut self, service: u8) {
         use Condition::{NotReady, Ready, Terminating};
         self.rng.shuffle(&mut self.backends);
         let conditions: &[_] = match self.rng.u8(..12) {
-            0..5 => &[Ready],
-            5..7 => &[Ready, Terminating],
-            7 => &[Ready, NotReady],
-            8 => &[Ready, Ready],
+            0..4 => &[Ready],
+            4..6 => &[Ready, Terminating],
+            6 => &[Ready, NotReady],
+            7..9 => &[Ready, Ready],
             9 => &[Terminating],
             _ => &[],
         };
@@ -347,7 +354,7 @@ mod tests {
     fn a_hundred_seeds_have_every_kind_of_step() {
         let text = format!("{:?}", (0..100).map(history).collect::<Vec<_>>());
         let kinds = "Mptcp Udp V6 Mapped Raced Reordered HalfClose Reset Vanish Stray Retarget Listen Burst Idle \
-                     KillAgent DeleteService SourceRange Terminating HostPort(Some";
+                     Low KillAgent DeleteService SourceRange Terminating HostPort(Some";
         for kind in kinds.split(' ') {
             assert!(text.contains(kind), "{kind}");
         }

@@ -119,6 +119,8 @@ pub(super) enum Port {
     Fixed,
     /// A fixed port above that range, where Pintle prefers to take SNAT ports.
     High,
+    /// A privileged port, as NFS clients have.
+    Low,
     Backend,
     /// The NodePort of this Service.
     Node(u8),

@@ -395,6 +395,9 @@ impl Player {
                     .owner(address.ip())
                     .map_or(Peer::Unknown(address), Peer::Host);
                 if let Some(flow) = flow {
+                    if flow.client.port == Port::Low && address.port() >= 1_024 {
+                        self.events.push(Event::Unprivileged(at));
+                    }
                     if from == Peer::Host(flow.client.host) && address.port() == flow.local_port {
                         from = Peer::Client;
                     } else if from == Peer::Unknown(address)

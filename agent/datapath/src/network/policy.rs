@@ -9,6 +9,7 @@
 //! - [`cluster`]: who they speak of.
 //! - [`tiers`]: the ordered rules of ClusterNetworkPolicies, and the [`nodes`] that they select (pure).
 //! - [`compile`]: all of these become rule sets (pure).
+//! - [`identities`]: which pods and nodes the rules tell apart, and the [`directory`] of them (pure).
 //! - [`capacity`]: which of them fit into the maps (pure).
 //! - [`table`]: what the maps hold, and the writes to what they should hold (pure).
 //! - [`sync`]: does them.
@@ -18,7 +19,9 @@ mod blocks;
 mod capacity;
 mod cluster;
 mod compile;
+mod directory;
 mod explain;
+mod identities;
 mod nodes;
 mod ports;
 mod rules;
@@ -39,11 +42,14 @@ use sync::Synchroniser;
 pub(crate) use explain::isolating;
 pub use explain::{Explainer, Opinion};
 pub use rules::Direction;
+pub use sync::Readers;
 pub(crate) use tiers::Ruling;
 
 /// When writes that failed are tried again, if nothing changes before. Nobody tells when a map has
 /// room.
 const RETRY: Duration = Duration::from_secs(10);
+/// How often the [`Readers`] are looked at while they rule out identities.
+const READERS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The task that enforces policies; [`run`](Self::run) it.
 #[derive(Debug)]
@@ -78,12 +84,23 @@ impl Policies {
     }
 
     /// Adopts the maps, and applies changes until it is dropped; what is enforced stays so.
-    pub async fn run(&mut self, view: &View) {
+    pub async fn run(&mut self, view: &View, readers: &(dyn Fn() -> Readers + Sync)) {
         let mut synchroniser = Synchroniser::new(self.data_path.clone(), self.pod_cidrs.clone());
         let mut changes = view.state.subscribe_policies();
         loop {
             let has_failed = self.problem.borrow().is_some();
+            let may_switch = synchroniser.is_synced() && !synchroniser.is_by_identity();
+            let has_own_readers = async {
+                while readers() != Readers::Own {
+                    tokio::time::sleep(READERS_INTERVAL).await;
+                }
+            };
+            let mut is_switching = false;
             let mut batch = tokio::select! {
+                () = has_own_readers, if may_switch => {
+                    is_switching = true;
+                    Vec::new()
+                }
                 () = tokio::time::sleep(RETRY), if has_failed => Vec::new(),
                 Some(asker) = self.asked.recv() => {
                     self.waiting.push(asker);
@@ -95,7 +112,10 @@ impl Policies {
             while let Ok(more) = changes.try_recv() {
                 batch.extend(more);
             }
-            if has_failed || !batch.is_empty() {
+            if has_failed || is_switching || !batch.is_empty() {
+                if !synchroniser.is_by_identity() {
+                    synchroniser.set_readers(readers());
+                }
                 self.report(synchroniser.apply(batch), view);
             }
             if synchroniser.is_synced() {

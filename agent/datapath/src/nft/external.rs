@@ -25,10 +25,26 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use nix::libc::ARPHRD_LOOPBACK;
 use pintle_ebpf_abi::firewall::FIRST_PRIORITY;
 
+use super::uapi::{
+    BYTEORDER_HOST_ENDIAN, NF_INET_PRE_ROUTING, NFT_BYTEORDER_HTON, NFT_CT_ZONE, NFT_META_IIFTYPE,
+    NFT_META_L4PROTO, NFT_META_PRIORITY, NFT_NAT_DNAT, NFT_NG_RANDOM, NFT_REG_2, NFT_REG32_01,
+    NFT_SET_CONSTANT, NFT_SET_MAP, NFTA_BYTEORDER_DREG, NFTA_BYTEORDER_LEN, NFTA_BYTEORDER_OP,
+    NFTA_BYTEORDER_SIZE, NFTA_BYTEORDER_SREG, NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME, NFTA_CHAIN_TABLE,
+    NFTA_CHAIN_TYPE, NFTA_CT_KEY, NFTA_CT_SREG, NFTA_HOOK_HOOKNUM, NFTA_HOOK_PRIORITY,
+    NFTA_LIST_ELEM, NFTA_LOOKUP_DREG, NFTA_LOOKUP_SET, NFTA_LOOKUP_SET_ID, NFTA_LOOKUP_SREG,
+    NFTA_META_DREG, NFTA_META_KEY, NFTA_NAT_FAMILY, NFTA_NAT_REG_ADDR_MIN, NFTA_NAT_REG_PROTO_MIN,
+    NFTA_NAT_TYPE, NFTA_NG_DREG, NFTA_NG_MODULUS, NFTA_NG_OFFSET, NFTA_NG_TYPE, NFTA_RULE_CHAIN,
+    NFTA_RULE_EXPRESSIONS, NFTA_RULE_TABLE, NFTA_SET_DATA_LEN, NFTA_SET_DATA_TYPE,
+    NFTA_SET_ELEM_DATA, NFTA_SET_ELEM_KEY, NFTA_SET_ELEM_LIST_ELEMENTS, NFTA_SET_ELEM_LIST_SET,
+    NFTA_SET_ELEM_LIST_SET_ID, NFTA_SET_ELEM_LIST_TABLE, NFTA_SET_FLAGS, NFTA_SET_ID,
+    NFTA_SET_KEY_LEN, NFTA_SET_KEY_TYPE, NFTA_SET_NAME, NFTA_SET_TABLE, NFTA_SET_USERDATA,
+    NFTNL_UDATA_SET_KEYBYTEORDER, TYPE_BITS, TYPE_CLASSID, TYPE_INET_SERVICE, TYPE_IP6ADDR,
+    TYPE_IPADDR,
+};
 use super::{
     AT_LEAST, Attributes, Batch, DELETE_TABLE, DROP, EQUAL, IPV4, IPV6, NEW_CHAIN, NEW_ELEMENTS,
-    NEW_RULE, NEW_SET, NEW_TABLE, NLM_F_APPEND, NLM_F_CREATE, NOT_EQUAL, REGISTER, list_table,
-    octets,
+    NEW_RULE, NEW_SET, NEW_TABLE, NLM_F_APPEND, NLM_F_CREATE, NOT_EQUAL, REGISTER, TCP, UDP,
+    list_table, octets,
 };
 
 const MAP: &str = "backends";
@@ -36,9 +52,6 @@ const MAP_ID: u32 = 1;
 /// Name, type and priority: just before conntrack, and just before the host's own DNAT.
 const ZONES: (&str, &str, i32) = ("zones", "filter", -201);
 const DNAT: (&str, &str, i32) = ("prerouting", "nat", -101);
-const META_PRIORITY: u32 = 2;
-const META_IIFTYPE: u32 = 8;
-const META_L4PROTO: u32 = 16;
 
 /// By [`pintle_ebpf_abi::firewall::priority`].
 pub(crate) type Backends = BTreeMap<u32, SocketAddr>;
@@ -53,8 +66,6 @@ fn families(is_dual_stack: bool) -> impl Iterator<Item = u8> {
 
 /// Replaces the tables in one transaction.
 pub(crate) fn install(name: &str, is_dual_stack: bool, backends: &Backends) -> io::Result<()> {
-    const HOOK_PREROUTING: u32 = 0;
-    const TCP_AND_UDP: [u8; 2] = [6, 17];
     let mut batch = Batch::default();
     for family in families(is_dual_stack) {
         batch.family = family;
@@ -63,20 +74,20 @@ pub(crate) fn install(name: &str, is_dual_stack: bool, backends: &Backends) -> i
         }
         add_map(&mut batch, name, backends);
         for (chain, kind, priority) in [ZONES, DNAT] {
-            batch.message(NEW_CHAIN, NLM_F_CREATE, |it| {
-                it.string(1, name);
-                it.string(3, chain);
-                it.nested(4, |hook| {
-                    hook.word(1, HOOK_PREROUTING);
-                    hook.word(2, priority.cast_unsigned());
+            batch.message(NEW_CHAIN, NLM_F_CREATE, |new| {
+                new.string(NFTA_CHAIN_TABLE, name);
+                new.string(NFTA_CHAIN_NAME, chain);
+                new.nested(NFTA_CHAIN_HOOK, |hook| {
+                    hook.word(NFTA_HOOK_HOOKNUM, NF_INET_PRE_ROUTING);
+                    hook.word(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
                 });
-                it.string(7, kind);
+                new.string(NFTA_CHAIN_TYPE, kind);
             });
         }
         add_rule(&mut batch, name, ZONES.0, set_random_zone);
-        for protocol in TCP_AND_UDP {
+        for protocol in [TCP, UDP] {
             add_rule(&mut batch, name, DNAT.0, |list| {
-                load_meta(list, META_L4PROTO);
+                load_meta(list, NFT_META_L4PROTO);
                 list.require(EQUAL, &[protocol]);
                 translate(list, family);
             });
@@ -99,41 +110,47 @@ pub(crate) fn remove(name: &str) -> io::Result<()> {
 }
 
 fn add_map(batch: &mut Batch, table: &str, backends: &Backends) {
-    const CONSTANT_MAP: u32 = 0x2 | 0x8;
-    /// The `nft` program's numbers of the types `classid` and `inet_service`; those of the addresses are below.
-    const KEY_TYPE: u32 = 23;
-    const PORT_TYPE: u32 = 13;
     /// An attribute has at most 64 KiB.
     const ELEMENTS_PER_MESSAGE: usize = 1_000;
     let is_ipv4 = batch.family == IPV4;
-    let (address_type, length) = if is_ipv4 { (7, 4) } else { (8, 16) };
+    let (address_type, length) = if is_ipv4 {
+        (TYPE_IPADDR, 4)
+    } else {
+        (TYPE_IP6ADDR, 16)
+    };
     batch.message(NEW_SET, NLM_F_CREATE, |set| {
-        set.string(1, table);
-        set.string(2, MAP);
-        set.word(3, CONSTANT_MAP);
-        set.word(4, KEY_TYPE);
-        set.word(5, 4);
-        set.word(6, (address_type << 6) | PORT_TYPE);
-        set.word(7, length + 4);
-        set.word(10, MAP_ID);
+        set.string(NFTA_SET_TABLE, table);
+        set.string(NFTA_SET_NAME, MAP);
+        set.word(NFTA_SET_FLAGS, NFT_SET_CONSTANT | NFT_SET_MAP);
+        set.word(NFTA_SET_KEY_TYPE, TYPE_CLASSID);
+        set.word(NFTA_SET_KEY_LEN, 4);
+        set.word(
+            NFTA_SET_DATA_TYPE,
+            (address_type << TYPE_BITS) | TYPE_INET_SERVICE,
+        );
+        set.word(NFTA_SET_DATA_LEN, length + 4);
+        set.word(NFTA_SET_ID, MAP_ID);
         // Tells the `nft` program that the keys are in host byte order.
-        set.attribute(13, |user_data| {
-            user_data.0.extend([0, 4]);
-            user_data.0.extend(1_u32.to_ne_bytes());
+        set.attribute(NFTA_SET_USERDATA, |user_data| {
+            user_data.0.extend([NFTNL_UDATA_SET_KEYBYTEORDER, 4]);
+            user_data.0.extend(BYTEORDER_HOST_ENDIAN.to_ne_bytes());
         });
     });
     let own = backends.iter().filter(|(_, it)| it.is_ipv4() == is_ipv4);
     for chunk in own.collect::<Vec<_>>().chunks(ELEMENTS_PER_MESSAGE) {
         batch.message(NEW_ELEMENTS, NLM_F_CREATE, |elements| {
-            elements.string(1, table);
-            elements.string(2, MAP);
-            elements.word(4, MAP_ID);
-            elements.nested(3, |list| {
+            elements.string(NFTA_SET_ELEM_LIST_TABLE, table);
+            elements.string(NFTA_SET_ELEM_LIST_SET, MAP);
+            elements.word(NFTA_SET_ELEM_LIST_SET_ID, MAP_ID);
+            elements.nested(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
                 for (priority, backend) in chunk {
                     let [high, low] = backend.port().to_be_bytes();
-                    list.nested(1, |element| {
-                        element.data(1, &priority.to_ne_bytes());
-                        element.data(2, &[octets(backend.ip()), vec![high, low, 0, 0]].concat());
+                    list.nested(NFTA_LIST_ELEM, |element| {
+                        element.data(NFTA_SET_ELEM_KEY, &priority.to_ne_bytes());
+                        element.data(
+                            NFTA_SET_ELEM_DATA,
+                            &[octets(backend.ip()), vec![high, low, 0, 0]].concat(),
+                        );
                     });
                 }
             });
@@ -143,20 +160,19 @@ fn add_map(batch: &mut Batch, table: &str, backends: &Backends) {
 
 /// A rule for the programs' packets. Those of the host's own sockets keep their priority on loopback.
 fn add_rule(batch: &mut Batch, table: &str, chain: &str, fill: impl FnOnce(&mut Attributes)) {
-    const TO_NETWORK_ORDER: u32 = 1;
     batch.message(NEW_RULE, NLM_F_CREATE | NLM_F_APPEND, |rule| {
-        rule.string(1, table);
-        rule.string(2, chain);
-        rule.nested(4, |list| {
-            load_meta(list, META_IIFTYPE);
+        rule.string(NFTA_RULE_TABLE, table);
+        rule.string(NFTA_RULE_CHAIN, chain);
+        rule.nested(NFTA_RULE_EXPRESSIONS, |list| {
+            load_meta(list, NFT_META_IIFTYPE);
             list.require(NOT_EQUAL, &ARPHRD_LOOPBACK.to_ne_bytes());
-            load_meta(list, META_PRIORITY);
+            load_meta(list, NFT_META_PRIORITY);
             list.expression("byteorder", |swap| {
-                swap.word(1, REGISTER);
-                swap.word(2, REGISTER);
-                swap.word(3, TO_NETWORK_ORDER);
-                swap.word(4, 4);
-                swap.word(5, 4);
+                swap.word(NFTA_BYTEORDER_SREG, REGISTER);
+                swap.word(NFTA_BYTEORDER_DREG, REGISTER);
+                swap.word(NFTA_BYTEORDER_OP, NFT_BYTEORDER_HTON);
+                swap.word(NFTA_BYTEORDER_LEN, 4);
+                swap.word(NFTA_BYTEORDER_SIZE, 4);
             });
             list.require(AT_LEAST, &FIRST_PRIORITY.to_be_bytes());
             fill(list);
@@ -166,42 +182,43 @@ fn add_rule(batch: &mut Batch, table: &str, chain: &str, fill: impl FnOnce(&mut 
 
 fn load_meta(list: &mut Attributes, key: u32) {
     list.expression("meta", |meta| {
-        meta.word(1, REGISTER);
-        meta.word(2, key);
+        meta.word(NFTA_META_DREG, REGISTER);
+        meta.word(NFTA_META_KEY, key);
     });
 }
 
 fn set_random_zone(list: &mut Attributes) {
-    const RANDOM: u32 = 1;
-    const CT_ZONE: u32 = 17;
     const FIRST_ZONE: u32 = 0xf000;
     list.expression("numgen", |number| {
-        number.word(1, REGISTER);
-        number.word(2, (1 << u16::BITS) - FIRST_ZONE);
-        number.word(3, RANDOM);
-        number.word(4, FIRST_ZONE);
+        number.word(NFTA_NG_DREG, REGISTER);
+        number.word(NFTA_NG_MODULUS, (1 << u16::BITS) - FIRST_ZONE);
+        number.word(NFTA_NG_TYPE, NFT_NG_RANDOM);
+        number.word(NFTA_NG_OFFSET, FIRST_ZONE);
     });
     list.expression("ct", |conntrack| {
-        conntrack.word(2, CT_ZONE);
-        conntrack.word(4, REGISTER);
+        conntrack.word(NFTA_CT_KEY, NFT_CT_ZONE);
+        conntrack.word(NFTA_CT_SREG, REGISTER);
     });
 }
 
 fn translate(list: &mut Attributes, family: u8) {
-    const DESTINATION_NAT: u32 = 1;
     // The register that follows an address of that length.
-    let port_register = if family == IPV4 { 9 } else { 2 };
-    load_meta(list, META_PRIORITY);
+    let port_register = if family == IPV4 {
+        NFT_REG32_01
+    } else {
+        NFT_REG_2
+    };
+    load_meta(list, NFT_META_PRIORITY);
     list.expression("lookup", |lookup| {
-        lookup.string(1, MAP);
-        lookup.word(2, REGISTER);
-        lookup.word(3, REGISTER);
-        lookup.word(4, MAP_ID);
+        lookup.string(NFTA_LOOKUP_SET, MAP);
+        lookup.word(NFTA_LOOKUP_SREG, REGISTER);
+        lookup.word(NFTA_LOOKUP_DREG, REGISTER);
+        lookup.word(NFTA_LOOKUP_SET_ID, MAP_ID);
     });
     list.expression("nat", |nat| {
-        nat.word(1, DESTINATION_NAT);
-        nat.word(2, family.into());
-        nat.word(3, REGISTER);
-        nat.word(5, port_register);
+        nat.word(NFTA_NAT_TYPE, NFT_NAT_DNAT);
+        nat.word(NFTA_NAT_FAMILY, family.into());
+        nat.word(NFTA_NAT_REG_ADDR_MIN, REGISTER);
+        nat.word(NFTA_NAT_REG_PROTO_MIN, port_register);
     });
 }

@@ -7,6 +7,11 @@ use std::net::IpAddr;
 use pintle_util::sort::CollectTree as _;
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 
+use super::uapi::{
+    NFT_MSG_DELSETELEM, NFT_MSG_GETSETELEM, NFTA_DATA_VALUE, NFTA_LIST_ELEM, NFTA_SET_ELEM_KEY,
+    NFTA_SET_ELEM_LIST_ELEMENTS, NFTA_SET_ELEM_LIST_SET, NFTA_SET_ELEM_LIST_SET_ID,
+    NFTA_SET_ELEM_LIST_TABLE,
+};
 use super::{
     Attributes, Batch, GENERIC_HEADER, Layout, NEW_ELEMENTS, NLM_F_CREATE, SUBSYSTEM, octets,
     of_family,
@@ -17,8 +22,8 @@ use crate::netlink::raw;
 pub(super) const NAME: &str = "nodes";
 /// Refers to the set within the transaction that creates it.
 pub(super) const ID: u32 = 1;
-const GET_ELEMENTS: u16 = (SUBSYSTEM << 8) | 0xd;
-const DELETE_ELEMENTS: u16 = (SUBSYSTEM << 8) | 0xe;
+const GET_ELEMENTS: u16 = (SUBSYSTEM << 8) | NFT_MSG_GETSETELEM;
+const DELETE_ELEMENTS: u16 = (SUBSYSTEM << 8) | NFT_MSG_DELSETELEM;
 /// An attribute has at most 64 KiB.
 const ELEMENTS_PER_MESSAGE: usize = 1_000;
 
@@ -43,15 +48,16 @@ pub(crate) fn update<A: Address>(
 /// The addresses in the kernel.
 pub(super) fn list(family: u8, table: &str) -> io::Result<BTreeSet<IpAddr>> {
     let mut request = Attributes(vec![family, 0, 0, 0]);
-    request.string(1, table);
-    request.string(2, NAME);
+    request.string(NFTA_SET_ELEM_LIST_TABLE, table);
+    request.string(NFTA_SET_ELEM_LIST_SET, NAME);
     let payloads = raw::dump(NETLINK_NETFILTER, GET_ELEMENTS, &request.0)?;
     Ok(payloads.iter().flat_map(|it| elements(it)).collect_tree())
 }
 
 /// The addresses in a notification about this table's set, and whether they were added. `None` for any other one.
 pub(crate) fn changed(message: raw::Message<'_>, table: &str) -> Option<(Vec<IpAddr>, bool)> {
-    let names = [1, 2].map(|kind| raw::string(message.payload, GENERIC_HEADER, kind));
+    let names = [NFTA_SET_ELEM_LIST_TABLE, NFTA_SET_ELEM_LIST_SET]
+        .map(|kind| raw::string(message.payload, GENERIC_HEADER, kind));
     let is_own =
         matches!(message.kind, NEW_ELEMENTS | DELETE_ELEMENTS) && names == [table, NAME].map(Some);
     is_own.then(|| {
@@ -63,9 +69,14 @@ pub(crate) fn changed(message: raw::Message<'_>, table: &str) -> Option<(Vec<IpA
 }
 
 fn elements(payload: &[u8]) -> impl Iterator<Item = IpAddr> {
-    let list = raw::attribute(payload, GENERIC_HEADER, 3).unwrap_or_default();
+    let list =
+        raw::attribute(payload, GENERIC_HEADER, NFTA_SET_ELEM_LIST_ELEMENTS).unwrap_or_default();
     raw::attributes(list, 0).filter_map(|(_, element)| {
-        let key = raw::attribute(raw::attribute(element, 0, 1)?, 0, 1)?;
+        let key = raw::attribute(
+            raw::attribute(element, 0, NFTA_SET_ELEM_KEY)?,
+            0,
+            NFTA_DATA_VALUE,
+        )?;
         let v4 = <[u8; 4]>::try_from(key).map(IpAddr::from);
         v4.or(<[u8; 16]>::try_from(key).map(IpAddr::from)).ok()
     })
@@ -76,12 +87,14 @@ impl Batch {
     pub(super) fn nodes(&mut self, kind: u16, table: &str, addresses: &[IpAddr]) {
         for chunk in addresses.chunks(ELEMENTS_PER_MESSAGE) {
             self.message(kind, NLM_F_CREATE, |elements| {
-                elements.string(1, table);
-                elements.string(2, NAME);
-                elements.word(4, ID);
-                elements.nested(3, |list| {
+                elements.string(NFTA_SET_ELEM_LIST_TABLE, table);
+                elements.string(NFTA_SET_ELEM_LIST_SET, NAME);
+                elements.word(NFTA_SET_ELEM_LIST_SET_ID, ID);
+                elements.nested(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
                     for address in chunk {
-                        list.nested(1, |element| element.data(1, &octets(*address)));
+                        list.nested(NFTA_LIST_ELEM, |element| {
+                            element.data(NFTA_SET_ELEM_KEY, &octets(*address));
+                        });
                     }
                 });
             });

@@ -24,7 +24,21 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
+use nix::libc::NF_IP_PRI_RAW;
 
+use super::uapi::{
+    NF_INET_LOCAL_IN, NF_INET_LOCAL_OUT, NFT_DYNSET_OP_DELETE, NFT_DYNSET_OP_UPDATE,
+    NFT_PAYLOAD_CSUM_INET, NFT_PAYLOAD_L4CSUM_PSEUDOHDR, NFT_REG32_00, NFT_SET_EVAL,
+    NFT_SET_TIMEOUT, NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME, NFTA_CHAIN_TABLE, NFTA_CHAIN_TYPE,
+    NFTA_DYNSET_OP, NFTA_DYNSET_SET_ID, NFTA_DYNSET_SET_NAME, NFTA_DYNSET_SREG_KEY,
+    NFTA_HOOK_HOOKNUM, NFTA_HOOK_PRIORITY, NFTA_IMMEDIATE_DATA, NFTA_IMMEDIATE_DREG,
+    NFTA_LOOKUP_SET, NFTA_LOOKUP_SET_ID, NFTA_LOOKUP_SREG, NFTA_PAYLOAD_BASE,
+    NFTA_PAYLOAD_CSUM_FLAGS, NFTA_PAYLOAD_CSUM_OFFSET, NFTA_PAYLOAD_CSUM_TYPE, NFTA_PAYLOAD_DREG,
+    NFTA_PAYLOAD_LEN, NFTA_PAYLOAD_OFFSET, NFTA_PAYLOAD_SREG, NFTA_RULE_CHAIN,
+    NFTA_RULE_EXPRESSIONS, NFTA_RULE_TABLE, NFTA_SET_DESC, NFTA_SET_DESC_SIZE, NFTA_SET_FLAGS,
+    NFTA_SET_ID, NFTA_SET_KEY_LEN, NFTA_SET_KEY_TYPE, NFTA_SET_NAME, NFTA_SET_TABLE,
+    NFTA_SET_TIMEOUT, TYPE_BITS, TYPE_INET_SERVICE, TYPE_IP6ADDR, TYPE_IPADDR,
+};
 use super::{
     Attributes, Batch, DELETE_TABLE, EQUAL, Layout, NETWORK_HEADER, NEW_CHAIN, NEW_RULE, NEW_SET,
     NEW_TABLE, NLM_F_APPEND, NLM_F_CREATE, NOT_EQUAL, REGISTER, TRANSPORT_HEADER, octets,
@@ -37,24 +51,18 @@ const SET_ID: u32 = 1;
 const MAX_CLIENTS: u32 = 12_000;
 /// `nf_conntrack_udp_timeout_stream` before Linux 5.0; it has been shorter since.
 const TIMEOUT_MILLISECONDS: u64 = 180_000;
-const PRIORITY_RAW: i32 = -300;
 /// The first of the 32-bit registers, which hold a concatenation.
-const KEY_REGISTER: u32 = 8;
-const UPDATE: u32 = 1;
-const DELETE: u32 = 2;
+const KEY_REGISTER: u32 = NFT_REG32_00;
 const SOURCE_PORT: u32 = 0;
 const DESTINATION_PORT: u32 = 2;
 
 /// Installs the table of the address's family in the calling thread's namespace. Replies to `cidrs` need none.
 pub(crate) fn install(pod_ip: IpAddr, cidrs: &[IpNet]) -> io::Result<()> {
-    const INPUT: (&str, &str, u32) = ("input", "filter", 1);
-    const OUTPUT: (&str, &str, u32) = ("output", "route", 3);
-    const TIMEOUT_AND_DYNAMIC: u32 = 0x10 | 0x20;
-    /// The `nft` program's number of the type `inet_service`; those of the addresses are below.
-    const PORT_TYPE: u32 = 13;
+    const INPUT: (&str, &str, u32) = ("input", "filter", NF_INET_LOCAL_IN);
+    const OUTPUT: (&str, &str, u32) = ("output", "route", NF_INET_LOCAL_OUT);
     let (layout, address_type, length) = match pod_ip {
-        IpAddr::V4(_) => (Layout::of::<Ipv4Addr>(), 7, 4),
-        IpAddr::V6(_) => (Layout::of::<Ipv6Addr>(), 8, 16),
+        IpAddr::V4(_) => (Layout::of::<Ipv4Addr>(), TYPE_IPADDR, 4),
+        IpAddr::V6(_) => (Layout::of::<Ipv6Addr>(), TYPE_IP6ADDR, 16),
     };
     let mut batch = Batch {
         family: layout.family,
@@ -64,24 +72,33 @@ pub(crate) fn install(pod_ip: IpAddr, cidrs: &[IpNet]) -> io::Result<()> {
         batch.table(kind, TABLE);
     }
     batch.message(NEW_SET, NLM_F_CREATE, |set| {
-        set.string(1, TABLE);
-        set.string(2, SET);
-        set.word(3, TIMEOUT_AND_DYNAMIC);
-        set.word(4, (address_type << 12) | (PORT_TYPE << 6) | PORT_TYPE);
-        set.word(5, length + 8);
-        set.nested(9, |description| description.word(1, MAX_CLIENTS));
-        set.word(10, SET_ID);
-        set.attribute(11, |it| it.0.extend(TIMEOUT_MILLISECONDS.to_be_bytes()));
+        set.string(NFTA_SET_TABLE, TABLE);
+        set.string(NFTA_SET_NAME, SET);
+        set.word(NFTA_SET_FLAGS, NFT_SET_TIMEOUT | NFT_SET_EVAL);
+        set.word(
+            NFTA_SET_KEY_TYPE,
+            (address_type << (2 * TYPE_BITS))
+                | (TYPE_INET_SERVICE << TYPE_BITS)
+                | TYPE_INET_SERVICE,
+        );
+        set.word(NFTA_SET_KEY_LEN, length + 8);
+        set.nested(NFTA_SET_DESC, |description| {
+            description.word(NFTA_SET_DESC_SIZE, MAX_CLIENTS);
+        });
+        set.word(NFTA_SET_ID, SET_ID);
+        set.attribute(NFTA_SET_TIMEOUT, |timeout| {
+            timeout.0.extend(TIMEOUT_MILLISECONDS.to_be_bytes());
+        });
     });
-    for (name, kind, hook) in [INPUT, OUTPUT] {
+    for (name, kind, number) in [INPUT, OUTPUT] {
         batch.message(NEW_CHAIN, NLM_F_CREATE, |chain| {
-            chain.string(1, TABLE);
-            chain.string(3, name);
-            chain.nested(4, |it| {
-                it.word(1, hook);
-                it.word(2, PRIORITY_RAW.cast_unsigned());
+            chain.string(NFTA_CHAIN_TABLE, TABLE);
+            chain.string(NFTA_CHAIN_NAME, name);
+            chain.nested(NFTA_CHAIN_HOOK, |hook| {
+                hook.word(NFTA_HOOK_HOOKNUM, number);
+                hook.word(NFTA_HOOK_PRIORITY, NF_IP_PRI_RAW.cast_unsigned());
             });
-            chain.string(7, kind);
+            chain.string(NFTA_CHAIN_TYPE, kind);
         });
     }
     let own = IpNet::from(pod_ip);
@@ -93,23 +110,23 @@ pub(crate) fn install(pod_ip: IpAddr, cidrs: &[IpNet]) -> io::Result<()> {
             list.compare(layout.source, NOT_EQUAL, *cidr);
         }
         load_key(list, length, request);
-        change_set(list, UPDATE);
+        change_set(list, NFT_DYNSET_OP_UPDATE);
     });
     udp_rule(&mut batch, INPUT.0, |list| {
         list.compare(layout.destination, NOT_EQUAL, own);
         load_key(list, length, request);
-        change_set(list, DELETE);
+        change_set(list, NFT_DYNSET_OP_DELETE);
     });
     let reply = [layout.destination, DESTINATION_PORT, SOURCE_PORT];
     udp_rule(&mut batch, OUTPUT.0, |list| {
         list.compare(layout.source, NOT_EQUAL, own);
         load_key(list, length, reply);
         list.expression("lookup", |lookup| {
-            lookup.string(1, SET);
-            lookup.word(2, KEY_REGISTER);
-            lookup.word(4, SET_ID);
+            lookup.string(NFTA_LOOKUP_SET, SET);
+            lookup.word(NFTA_LOOKUP_SREG, KEY_REGISTER);
+            lookup.word(NFTA_LOOKUP_SET_ID, SET_ID);
         });
-        change_set(list, UPDATE);
+        change_set(list, NFT_DYNSET_OP_UPDATE);
         set_source(list, layout.source, length, pod_ip);
     });
     batch.commit()
@@ -117,9 +134,9 @@ pub(crate) fn install(pod_ip: IpAddr, cidrs: &[IpNet]) -> io::Result<()> {
 
 fn udp_rule(batch: &mut Batch, chain: &str, fill: impl FnOnce(&mut Attributes)) {
     batch.message(NEW_RULE, NLM_F_CREATE | NLM_F_APPEND, |rule| {
-        rule.string(1, TABLE);
-        rule.string(2, chain);
-        rule.nested(4, |list| {
+        rule.string(NFTA_RULE_TABLE, TABLE);
+        rule.string(NFTA_RULE_CHAIN, chain);
+        rule.nested(NFTA_RULE_EXPRESSIONS, |list| {
             list.require_protocol(super::UDP);
             fill(list);
         });
@@ -135,10 +152,10 @@ fn load_key(list: &mut Attributes, length: u32, [address, client_port, pod_port]
         (TRANSPORT_HEADER, pod_port, 2),
     ] {
         list.expression("payload", |payload| {
-            payload.word(1, register);
-            payload.word(2, header);
-            payload.word(3, offset);
-            payload.word(4, length);
+            payload.word(NFTA_PAYLOAD_DREG, register);
+            payload.word(NFTA_PAYLOAD_BASE, header);
+            payload.word(NFTA_PAYLOAD_OFFSET, offset);
+            payload.word(NFTA_PAYLOAD_LEN, length);
         });
         register += length.div_ceil(4);
     }
@@ -146,30 +163,29 @@ fn load_key(list: &mut Attributes, length: u32, [address, client_port, pod_port]
 
 fn change_set(list: &mut Attributes, operation: u32) {
     list.expression("dynset", |dynset| {
-        dynset.string(1, SET);
-        dynset.word(2, SET_ID);
-        dynset.word(3, operation);
-        dynset.word(4, KEY_REGISTER);
+        dynset.string(NFTA_DYNSET_SET_NAME, SET);
+        dynset.word(NFTA_DYNSET_SET_ID, SET_ID);
+        dynset.word(NFTA_DYNSET_OP, operation);
+        dynset.word(NFTA_DYNSET_SREG_KEY, KEY_REGISTER);
     });
 }
 
 /// Also updates the checksums.
 fn set_source(list: &mut Attributes, offset: u32, length: u32, address: IpAddr) {
     const IPV4_CHECKSUM_OFFSET: u32 = 10;
-    const PSEUDO_HEADER: u32 = 1;
     list.expression("immediate", |immediate| {
-        immediate.word(1, REGISTER);
-        immediate.data(2, &octets(address));
+        immediate.word(NFTA_IMMEDIATE_DREG, REGISTER);
+        immediate.data(NFTA_IMMEDIATE_DATA, &octets(address));
     });
     list.expression("payload", |payload| {
-        payload.word(2, NETWORK_HEADER);
-        payload.word(3, offset);
-        payload.word(4, length);
-        payload.word(5, REGISTER);
+        payload.word(NFTA_PAYLOAD_BASE, NETWORK_HEADER);
+        payload.word(NFTA_PAYLOAD_OFFSET, offset);
+        payload.word(NFTA_PAYLOAD_LEN, length);
+        payload.word(NFTA_PAYLOAD_SREG, REGISTER);
         if address.is_ipv4() {
-            payload.word(6, 1);
-            payload.word(7, IPV4_CHECKSUM_OFFSET);
+            payload.word(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET);
+            payload.word(NFTA_PAYLOAD_CSUM_OFFSET, IPV4_CHECKSUM_OFFSET);
         }
-        payload.word(8, PSEUDO_HEADER);
+        payload.word(NFTA_PAYLOAD_CSUM_FLAGS, NFT_PAYLOAD_L4CSUM_PSEUDOHDR);
     });
 }

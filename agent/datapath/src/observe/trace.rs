@@ -10,8 +10,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnet::IpNet;
 use pintle_ebpf_abi::{
-    ANYWHERE, ANYWHERE_6, Backend, BackendKey, ELSEWHERE, Frontend, FrontendKey, INSIDE, OUTSIDE,
-    RESTRICTED, STRICT, map,
+    ANYWHERE, ANYWHERE_6, Backend, BackendKey, ELSEWHERE, FROM_PODS, Frontend, FrontendKey, INSIDE,
+    OUTSIDE, RESTRICTED, STRICT, map,
 };
 use pintle_kube_types::connection::ClusterDenial;
 use pintle_kube_types::wireguard::PublicKey;
@@ -332,7 +332,12 @@ impl View {
             scope: INSIDE,
             ..asked_for
         };
+        let from_pods = FrontendKey {
+            scope: FROM_PODS,
+            ..asked_for
+        };
         let found = at(asked_for).or_else(|| at(cluster_ip));
+        let found = found.or_else(|| at(from_pods).filter(|_| source.pod.is_some()));
         let found = found.or_else(|| {
             let mut all = frontends.iter();
             all.find(|(key, _)| is_node && *key == anywhere)

@@ -54,12 +54,22 @@ pub struct Config {
     pub bpffs_dir: PathBuf,
     /// Whether an earlier agent had pinned the data path when this one started.
     pub was_forwarding: bool,
+    /// Where the binary of an unfinalized upgrade is.
+    pub upgrade_dir: PathBuf,
 }
 
 impl Config {
     /// Whether CNI plugins connect new pods.
     pub fn has_plugins(&self) -> bool {
         self.plugins.networks.is_some()
+    }
+
+    /// Whether this process runs the binary of an unfinalized upgrade, so that the previous release may take over again.
+    pub(super) fn may_roll_back(&self) -> bool {
+        let Ok(directory) = self.upgrade_dir.canonicalize() else {
+            return false;
+        };
+        std::env::current_exe().is_ok_and(|binary| binary.starts_with(directory))
     }
 
     pub(super) fn is_dual_stack(&self) -> bool {

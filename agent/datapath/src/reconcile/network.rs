@@ -18,7 +18,7 @@ use super::interfaces::uplink;
 use super::{Networking, Pods, peers, pod_cidr, repair, service_cidrs, wireguard};
 use crate::cidr::ClusterCidr;
 use crate::network::{
-    Ipv6Ranges, LinkMonitor, Network, NetworkConfig, NetworkError, Policies, PolicyHandle,
+    Ipv6Ranges, LinkMonitor, Network, NetworkConfig, NetworkError, Policies, PolicyHandle, Readers,
     upgrade_masquerade,
 };
 use crate::service::DataPath;
@@ -42,12 +42,13 @@ pub(super) fn start(
     }
     let (policies, handle) = Policies::new(data_path.clone(), net.config.cluster_cidr.ranges());
     let may_enforce = CancellationToken::new();
-    let state = (policies, net.view.clone(), may_enforce.clone());
+    let state = (policies, net.clone(), may_enforce.clone());
     let component = supervisor.component("node/network-policy");
     component.restart_with(state, |mut state| async move {
-        let (policies, view, may_enforce) = &mut *state;
+        let (policies, net, may_enforce) = &mut *state;
         may_enforce.cancelled().await;
-        policies.run(view).await;
+        let net = &*net;
+        policies.run(&net.view, &|| readers(net)).await;
     });
     let state = PodNetwork {
         net: net.clone(),
@@ -59,6 +60,16 @@ pub(super) fn start(
     };
     let component = supervisor.component("node/pod-network");
     component.restart_with(state, |mut it| async move { Box::pin(it.run()).await });
+}
+
+fn readers(net: &Networking) -> Readers {
+    if net.config.may_roll_back() {
+        Readers::Any
+    } else if net.services.status().borrow().synced {
+        Readers::Own
+    } else {
+        Readers::Inherited
+    }
 }
 
 fn network_config(net: &Networking, own: ClusterCidr) -> NetworkConfig {

@@ -6,6 +6,8 @@
 use std::error::Error;
 use std::path::PathBuf;
 
+use pintle_ebpf_abi::map;
+use pintle_ebpf_abi::tiers::VARIANTS;
 use pintle_proto::admin::{Check, Drop, Health as CheckHealth};
 use pintle_supervisor::Supervisor;
 use pintle_view::health::{self, Subsystem};
@@ -18,7 +20,7 @@ use crate::network::Network;
 use crate::observe::denials::Denials;
 use crate::observe::flows::FlowReader;
 use crate::observe::names::FreshNames;
-use crate::observe::{Drops, Flows, LiveMaps, Names};
+use crate::observe::{Drops, Flows, LiveMaps, MapUsage, Names};
 use crate::service::tables::CONNECTIONS;
 use crate::service::{ServiceHandle, ServiceStatus};
 
@@ -119,7 +121,7 @@ impl Observer {
     }
 
     /// What this kernel gives the data path, and how full the maps are.
-    pub(super) fn checks(&self, network: Option<&Network>) -> Vec<Check> {
+    pub(super) fn checks(&self, network: Option<&Network>, may_roll_back: bool) -> Vec<Check> {
         let check = |name: &str, level: CheckHealth, detail: String, hint: &str| {
             health::check("data path", name, level, detail, hint)
         };
@@ -143,6 +145,11 @@ impl Observer {
             let detail = format!("{used} of at most {limit} connections");
             checks.push(check("connection table", CheckHealth::Ok, detail, ""));
         }
+        // Until the upgrade is finalized, the rule sets have the size that the previous release gave them.
+        if let Some(detail) = crowded_policy_map(&usage).filter(|_| !may_roll_back) {
+            let hint = "raise `dataPathMemory` and restart Pintle, which keeps open connections";
+            checks.push(check("policy maps", CheckHealth::Degraded, detail, hint));
+        }
         if let Some(shortage) = report.problem(Subsystem::Maps) {
             checks.push(check("maps", CheckHealth::Degraded, shortage, ""));
             return checks;
@@ -158,5 +165,47 @@ impl Observer {
             checks.push(check("maps", CheckHealth::Ok, detail, ""));
         }
         checks
+    }
+}
+
+/// An edit writes the new rules before it removes the old ones, so half of a map is all that is safe to use.
+fn crowded_policy_map(usage: &[MapUsage]) -> Option<String> {
+    let names = [map::REMOTES, map::REMOTES_6, map::PORTS, VARIANTS];
+    let mut own = usage
+        .iter()
+        .filter(|usage| names.contains(&usage.map.as_str()));
+    let MapUsage {
+        map,
+        entries,
+        capacity,
+        ..
+    } = own.find(|usage| usage.entries > usage.capacity / 2)?;
+    Some(format!(
+        "network policies use {entries} of the {capacity} entries of {map}; above half, an edit can briefly deny allowed traffic"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_policy_map_is_reported_once_it_is_half_full() {
+        let crowded = |map: &str, entries| {
+            let map = map.to_owned();
+            crowded_policy_map(&[MapUsage {
+                map,
+                entries,
+                capacity: 100,
+                evicts: false,
+            }])
+        };
+        assert_eq!(crowded(map::REMOTES, 50), None);
+        assert_eq!(crowded(map::OPEN, 100), None);
+        assert!(
+            crowded(map::REMOTES, 51)
+                .unwrap()
+                .contains("51 of the 100 entries of REMOTES")
+        );
     }
 }

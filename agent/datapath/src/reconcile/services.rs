@@ -1,7 +1,12 @@
 //! Feeds Services and EndpointSlices to the Service data path, and reports its state.
 
+mod nodes;
+
+use std::time::Duration;
+
 use pintle_proto::admin::{Check, Health};
 use pintle_supervisor::Supervisor;
+use pintle_view::ClusterChange;
 use pintle_view::health::{self, Subsystem};
 use tokio_util::sync::CancellationToken;
 
@@ -9,6 +14,9 @@ use super::Networking;
 use super::own_addresses::HostGuard;
 use crate::links::XdpMode;
 use crate::service::ServiceProxy;
+
+/// How often an unfinalized upgrade is looked at.
+const UPGRADE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn start(
     net: &Networking,
@@ -36,13 +44,7 @@ async fn run(
     let _running = health.running(Subsystem::DataPath);
     proxy.reset();
     guard.reset();
-    let (mut changes, services) = (net.view.state.subscribe_cluster(), net.services.clone());
-    pintle_supervisor::spawn(async move {
-        while let Some(change) = changes.recv().await {
-            guard.observe(&change);
-            services.apply(change);
-        }
-    });
+    pintle_supervisor::spawn(feed(net.clone(), guard));
     let mut status = net.services.status();
     let report = async {
         loop {
@@ -55,6 +57,39 @@ async fn run(
     tokio::select! {
         () = proxy.run(shutdown.clone()) => {}
         () = report => {}
+    }
+}
+
+/// The other nodes' addresses wait for the upgrade to be finalized: release 0.5.0 would not go on with the connections
+/// that were translated there.
+async fn feed(net: Networking, guard: HostGuard) {
+    let state = &net.view.state;
+    let mut changes = state.subscribe_cluster();
+    let (mut peers, mut own) = (state.watch_peers(), state.watch_node());
+    let (mut told, mut may_roll_back) = (nodes::Told::default(), net.config.may_roll_back());
+    loop {
+        let change = tokio::select! {
+            change = changes.recv() => match change {
+                Some(change) => Some(change),
+                None => return,
+            },
+            Ok(()) = peers.changed() => None,
+            Ok(()) = own.changed() => None,
+            () = tokio::time::sleep(UPGRADE_INTERVAL), if may_roll_back => None,
+        };
+        // The first sync would otherwise remove the frontends that the previous agent has left at those addresses.
+        if matches!(change, None | Some(ClusterChange::Synced)) {
+            may_roll_back = may_roll_back && net.config.may_roll_back();
+            if !may_roll_back {
+                for change in told.changes(state, &net.config.node_name) {
+                    net.services.apply(change);
+                }
+            }
+        }
+        if let Some(change) = change {
+            guard.observe(&change);
+            net.services.apply(change);
+        }
     }
 }
 

@@ -13,10 +13,10 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_kube_types::balancing::Forwarding;
 use pintle_kube_types::external::{Claim, Claims, ExternalPort, Field, Refusal, Reserved};
-use pintle_kube_types::load_balancer;
+use pintle_kube_types::load_balancer::{self, Port};
 use pintle_kube_types::node_session::NetworkSettings;
 use pintle_util::sort::Order as _;
-use pintle_view::ClusterChange;
+use pintle_view::{ClusterChange, NodeAddresses};
 
 use super::host_ports;
 use super::own_addresses::OwnAddresses;
@@ -34,7 +34,13 @@ pub(crate) struct ClusterServices {
     services: HashMap<String, Arc<Service>>,
     /// The Services with an address in `ipMode: Proxy`, before [`OwnAddresses::localize`].
     originals: HashMap<String, Arc<Service>>,
+    /// Their addresses that are other nodes'.
+    elsewhere: HashMap<String, load_balancer::NodeAddresses>,
     own_addresses: OwnAddresses,
+    /// The nodes' addresses at which this node translates for its pods, by the node's name.
+    nodes: HashMap<String, NodeAddresses>,
+    /// The Services with `externalTrafficPolicy: Local`, whose frontends depend on those.
+    local: BTreeSet<String>,
     slices: HashMap<String, Arc<EndpointSlice>>,
     slices_of: HashMap<String, BTreeSet<String>>,
     /// Those that have host ports.
@@ -80,6 +86,13 @@ impl ClusterServices {
         match change {
             ClusterChange::Service(key, service) => {
                 let service = self.localize(&key, service);
+                let spec = service.as_ref().and_then(|service| service.spec.as_ref());
+                if spec.is_some_and(|spec| spec.external_traffic_policy.as_deref() == Some("Local"))
+                {
+                    self.local.insert(key.clone());
+                } else {
+                    self.local.remove(&key);
+                }
                 let after = service.as_deref().map(Claim::of);
                 let before = match service {
                     Some(service) => self.services.insert(key.clone(), service),
@@ -89,6 +102,7 @@ impl ClusterServices {
                 self.reclaim(Owner::Service(key), before.as_ref(), after.as_ref())
             }
             ClusterChange::Settings(settings) => self.set_settings(&settings),
+            ClusterChange::NodeAddresses(name, addresses) => self.set_node(name, addresses),
             ClusterChange::EndpointSlice(key, slice) => {
                 let services = self.set_slice(key, slice);
                 services.into_iter().map(Owner::Service).collect()
@@ -125,13 +139,57 @@ impl ClusterServices {
 
     fn localize(&mut self, key: &str, service: Option<Arc<Service>>) -> Option<Arc<Service>> {
         self.originals.remove(key);
+        self.elsewhere.remove(key);
         let service = service?;
         if load_balancer::proxy_addresses(&service).next().is_none() {
             return Some(service);
         }
-        let local = self.own_addresses.localize(&service);
         self.originals.insert(key.to_owned(), Arc::clone(&service));
-        Some(local.map_or(service, Arc::new))
+        let Some((local, elsewhere)) = self.own_addresses.localize(&service) else {
+            return Some(service);
+        };
+        self.elsewhere.insert(key.to_owned(), elsewhere);
+        Some(Arc::new(local))
+    }
+
+    fn set_node(&mut self, name: String, addresses: NodeAddresses) -> Vec<Owner> {
+        let had_nodes = self.has_nodes();
+        if addresses == NodeAddresses::default() {
+            self.nodes.remove(&name);
+        } else {
+            self.nodes.insert(name, addresses);
+        }
+        if had_nodes != self.has_nodes() {
+            return self.owners();
+        }
+        self.local.iter().cloned().map(Owner::Service).collect()
+    }
+
+    /// Whether pods can dial a node's address that this machine does not have.
+    pub(super) fn has_nodes(&self) -> bool {
+        !self.nodes.is_empty()
+    }
+
+    /// Those addresses of one node.
+    pub(super) fn addresses_of(&self, node: &str) -> impl Iterator<Item = IpAddr> {
+        let node = self.nodes.get(node).into_iter();
+        node.flat_map(|node| node.internal.iter().chain(&node.external))
+            .copied()
+    }
+
+    /// The ExternalIPs of one node.
+    pub(super) fn external_ips_of(&self, node: &str) -> &[IpAddr] {
+        self.nodes.get(node).map_or(&[], |node| &node.external)
+    }
+
+    /// Those of all nodes.
+    pub(super) fn external_ips(&self) -> impl Iterator<Item = IpAddr> {
+        self.nodes.values().flat_map(|node| &node.external).copied()
+    }
+
+    /// The ports of a Service that are not served at an address, if that is another node's.
+    pub(super) fn unserved_elsewhere(&self, key: &str, address: IpAddr) -> Option<&BTreeSet<Port>> {
+        self.elsewhere.get(key)?.get(&address)
     }
 
     /// Replaces the load balancer settings, and returns the owners that may have gained or lost a port.

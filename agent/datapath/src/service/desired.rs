@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
-use pintle_ebpf_abi::{Backend, FrontendKey, INSIDE, OUTSIDE};
+use pintle_ebpf_abi::{Backend, FROM_PODS, FrontendKey, INSIDE, OUTSIDE};
 use pintle_kube_types::balancing::{Algorithm, Balancing, Forwarding};
 pub(super) use pintle_kube_types::external::protocol_number;
 use pintle_kube_types::external::{
@@ -230,7 +230,10 @@ fn ports_of(
         };
         let from_outside = on_node.into_iter().map(|it| (it, false)).chain(at_external);
         let from_outside = from_outside.filter(|(it, _)| cluster.has(&owner, &at(*it)));
-        let from_outside: Vec<_> = from_outside.collect();
+        let unserved = |address| cluster.unserved_elsewhere(key, address);
+        let (from_outside, elsewhere): (Vec<_>, Vec<_>) =
+            from_outside.partition(|((address, _), _)| unserved(*address).is_none());
+        let on_node = on_node.filter(|own| cluster.has_nodes() && cluster.has(&owner, &at(*own)));
         let frontend = |(address, port): (IpAddr, u16), scope| FrontendKey {
             address: site.aliases.wire(address),
             port: port.to_be(),
@@ -270,6 +273,19 @@ fn ports_of(
         for (at, restricted) in from_outside {
             add(false, restricted, false, frontend(at, INSIDE));
         }
+        // A pod's own node translates the other nodes' addresses too, so that policies see both pods.
+        let named = (
+            port.port,
+            port.protocol.as_deref().unwrap_or("TCP").to_owned(),
+        );
+        for (at, restricted) in elsewhere.into_iter().filter(|_| cluster.has_nodes()) {
+            if unserved(at.0).is_some_and(|ports| !ports.contains(&named)) {
+                add(false, restricted, false, frontend(at, FROM_PODS));
+            }
+        }
+        if let Some(at) = on_node.filter(|_| !stays_outside) {
+            add(false, false, false, frontend(at, FROM_PODS));
+        }
         let serving = serving(protocol, &endpoints);
         let place = Place {
             node: &site.node,
@@ -305,8 +321,62 @@ fn ports_of(
                 sharing,
             });
         }
+        let Some((_, node_port)) = on_node.filter(|_| stays_outside) else {
+            continue;
+        };
+        for (node, addresses, mut backends) in by_node(cluster, family, &endpoints) {
+            let at = |address| frontend((address, node_port), FROM_PODS);
+            ports.push(DesiredPort {
+                id: PortId {
+                    family,
+                    name: format!("{}@{node}", port.name.as_deref().unwrap_or_default()),
+                    protocol,
+                    near: true,
+                    restricted: false,
+                    direct: false,
+                },
+                frontends: addresses.into_iter().map(at).collect(),
+                sharing: Sharing::among(&mut backends.chosen, &balancing, &backends.all),
+                backends: backends.chosen,
+                is_elsewhere: false,
+                serving: self::serving(protocol, &backends.all),
+                affinity,
+                sources: None,
+            });
+        }
     }
     ports
+}
+
+/// The endpoints on one node, and those of them that get its new connections.
+struct NodeBackends<'a> {
+    all: Vec<(&'a Endpoint, Backend)>,
+    chosen: BTreeSet<Backend>,
+}
+
+/// The nodes that serve a NodePort with `externalTrafficPolicy: Local`, with the addresses at which pods reach them. An
+/// ExternalIP that several share leads to the first.
+fn by_node<'a>(
+    cluster: &ClusterServices,
+    family: Family,
+    endpoints: &[(&'a Endpoint, Backend)],
+) -> Vec<(&'a str, Vec<IpAddr>, NodeBackends<'a>)> {
+    let mut nodes: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+    for &(endpoint, backend) in endpoints {
+        if let Some(node) = endpoint.node_name.as_deref() {
+            nodes.entry(node).or_default().push((endpoint, backend));
+        }
+    }
+    let mut seen = BTreeSet::new();
+    let serving = nodes.into_iter().filter_map(|(node, all)| {
+        let chosen = backends(&all, Place { node, zone: None }, true);
+        let addresses = cluster.addresses_of(node);
+        let addresses = addresses
+            .filter(|address| !chosen.is_empty() && family.has(*address) && seen.insert(*address));
+        let addresses: Vec<IpAddr> = addresses.collect();
+        (!addresses.is_empty()).then_some((node, addresses, NodeBackends { all, chosen }))
+    });
+    serving.collect()
 }
 
 /// Whether clients outside who ask this node for one of `ports`, which are those of the Service at `key`,

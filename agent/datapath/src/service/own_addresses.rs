@@ -1,7 +1,7 @@
 //! LoadBalancer Services at this node's own addresses, and the ports there that stay the host's.
 //!
-//! The status lists such an address with `ipMode: Proxy`, which every node ignores. The node that has it turns it into
-//! virtual IPs in its own copy of the Service. So whether a port is taken from a host depends on that host alone.
+//! The status lists such an address with `ipMode: Proxy`. Each node turns those into virtual IPs in its own copy of the
+//! Service, but only the node that has one serves it. So whether a port is taken from a host depends on that host alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -9,8 +9,8 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Pod, Service};
-use pintle_kube_types::external::{ExternalPort, TCP};
-use pintle_kube_types::load_balancer::{self, Port};
+use pintle_kube_types::external::{ExternalPort, TCP, Usage};
+use pintle_kube_types::load_balancer::{self, NodeAddresses, Port};
 use pintle_util::sort::{CollectTree as _, Tree as _};
 
 use super::{host_ports, sock_diag};
@@ -98,22 +98,33 @@ impl OwnAddresses {
         (!self.served.is_empty()).then(|| ports.collect_tree())
     }
 
-    /// The Service as this node serves it; `None` if its status has no address of this node.
-    pub(super) fn localize(&self, service: &Service) -> Option<Service> {
-        let own = load_balancer::proxy_addresses(service).filter_map(|it| self.served.get(&it));
-        let own: BTreeSet<&IpAddr> = own.flatten().collect_tree();
-        if own.is_empty() || !load_balancer::is_served(service, &self.classes) {
+    /// The Service as this node serves it, and those of its addresses that are other nodes'. `None`: it is another load
+    /// balancer's.
+    pub(super) fn localize(&self, service: &Service) -> Option<(Service, NodeAddresses)> {
+        if !load_balancer::is_served(service, &self.classes) {
             return None;
         }
-        let mut service = service.clone();
-        let balancer = service.status.as_mut()?.load_balancer.as_mut()?;
-        let ingress = balancer.ingress.as_mut()?;
-        ingress.retain(|it| it.ip_mode.as_deref() != Some(load_balancer::PROXY));
-        ingress.extend(own.into_iter().map(|it| LoadBalancerIngress {
-            ip: Some(it.to_string()),
-            ..LoadBalancerIngress::default()
-        }));
-        Some(service)
+        let mut others = load_balancer::node_addresses(service);
+        let own = others.keys().filter_map(|address| self.served.get(address));
+        let own: BTreeSet<IpAddr> = own.flatten().copied().collect_tree();
+        others.retain(|address, _| !own.contains(address));
+        let at = |addresses: &mut dyn Iterator<Item = &IpAddr>| {
+            let mut service = service.clone();
+            let balancer = service.status.as_mut()?.load_balancer.as_mut()?;
+            let ingress = balancer.ingress.as_mut()?;
+            ingress.retain(|entry| entry.ip_mode.as_deref() != Some(load_balancer::PROXY));
+            ingress.extend(addresses.map(|address| LoadBalancerIngress {
+                ip: Some(address.to_string()),
+                ..LoadBalancerIngress::default()
+            }));
+            Some(service)
+        };
+        let at_all = at(&mut own.iter().chain(others.keys()))?;
+        // Beyond that limit no address would be served.
+        if Usage::of(&at_all).within(Usage::SERVICE).is_ok() {
+            return Some((at_all, others));
+        }
+        Some((at(&mut own.iter())?, NodeAddresses::new()))
     }
 }
 
@@ -254,7 +265,8 @@ mod tests {
         cluster.reserve(Reserved::default());
         let all = &(&local | &stated) | &addresses("198.51.100.3");
         let all = all.into_iter().map(|it| ExternalPort::tcp((it, 22).into()));
-        all.filter(|it| cluster.has(&Owner::Service("a/git".to_owned()), it))
+        all.filter(|at| cluster.has(&Owner::Service("a/git".to_owned()), at))
+            .filter(|at| cluster.unserved_elsewhere("a/git", at.address).is_none())
             .collect()
     }
 

@@ -5,9 +5,10 @@
 //! Here the socket is connected to the Service's address again, by way of a duplicate of its process's
 //! descriptor (`pidfd_getfd`, Linux 5.6); the process notices nothing. While there is no endpoint the
 //! socket is connected to where nobody listens, so what it sends is refused, until there is one again.
+//! A socket that connected before its peer had a frontend was never translated, and is connected again likewise.
 //! Who reacts next: the programs, which choose a backend at that connect.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -15,12 +16,14 @@ use std::{fs, io};
 use pintle_ebpf_abi::kept::DISCARD_PORT;
 use pintle_ebpf_abi::{Backend, UdpFlowKey, is_alias};
 use pintle_util::error;
+use rustix::net::connect_unspec;
 use rustix::net::sockopt::socket_cookie;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
 use super::aliases::AliasBook;
 use super::datapath::DataPath;
 use super::error::DataPathError;
+use crate::sys;
 
 /// Where a socket is connected to while its Service, which is at that address, has no endpoint.
 pub(super) fn nowhere(service: u32, aliases: &AliasBook) -> Backend {
@@ -52,9 +55,71 @@ pub(super) struct Stranded {
     pub(super) has_endpoints: bool,
 }
 
-/// Connects them anew and forgets those that are closed, or connected to something else by now. It looks
-/// through the processes of the machine.
-pub(super) fn reconnect(data_path: &DataPath, stranded: &[Stranded]) {
+/// The sockets to look for.
+#[derive(Debug, Default)]
+pub(super) struct Reconnects {
+    pub(super) sockets: Vec<Stranded>,
+    /// Also those that are connected to one of these without translation.
+    pub(super) frontends: Vec<SocketAddr>,
+}
+
+impl Reconnects {
+    pub(super) fn is_empty(&self) -> bool {
+        self.sockets.is_empty() && self.frontends.is_empty()
+    }
+}
+
+/// Connects them anew. It looks through the processes of the machine.
+pub(super) fn reconnect(data_path: &DataPath, reconnects: &Reconnects) {
+    if !reconnects.sockets.is_empty() {
+        reconnect_stranded(data_path, &reconnects.sockets);
+    }
+    if !reconnects.frontends.is_empty()
+        && let Err(error) = reconnect_early(data_path, &reconnects.frontends)
+    {
+        let error = error::chain(&error);
+        tracing::warn!(
+            error,
+            "failed to look for UDP sockets that are older than their Service"
+        );
+    }
+}
+
+fn reconnect_early(data_path: &DataPath, frontends: &[SocketAddr]) -> Result<(), DataPathError> {
+    let sockets = find(&frontends.iter().map(|at| (*at, *at)).collect());
+    if sockets.is_empty() {
+        return Ok(());
+    }
+    let namespaces = data_path.namespaces()?;
+    // A backend on the host can have the address and port of a frontend.
+    let translated = data_path.connections()?.into_iter();
+    let translated: HashSet<u64> = translated.map(|(cookie, _)| cookie).collect();
+    for (socket, frontend) in sockets {
+        let is_ours = sys::netns::cookie(&socket).is_ok_and(|own| namespaces.contains(&own));
+        let is_early = socket_cookie(&socket).is_ok_and(|own| !translated.contains(&own));
+        if is_ours
+            && is_early
+            && let Err(error) = connect_again(&socket, frontend)
+        {
+            tracing::debug!(%frontend, %error, "failed to reconnect a UDP socket to a new frontend");
+        }
+    }
+    Ok(())
+}
+
+fn connect_again(socket: &UdpSocket, frontend: SocketAddr) -> io::Result<()> {
+    match socket.connect(frontend) {
+        // No route leads from a loopback address to a pod, and only a disconnect frees the source address.
+        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
+            connect_unspec(socket)?;
+            socket.connect(frontend)
+        }
+        connected => connected,
+    }
+}
+
+/// Also forgets those that are closed, or connected to something else by now.
+fn reconnect_stranded(data_path: &DataPath, stranded: &[Stranded]) {
     let aliases = data_path.aliases();
     let peers = stranded.iter().map(|one| {
         let at = address(&aliases, one.backend.address, one.backend.port);
@@ -161,11 +226,11 @@ pub(super) fn processes() -> impl Iterator<Item = Process> {
 }
 
 /// What sockets are connected to, by the address that the kernel shows.
-type Peers = HashMap<SocketAddr, Backend>;
+type Peers<T> = HashMap<SocketAddr, T>;
 
 /// The machine's UDP sockets that are connected to one of `peers`, with which one.
-fn find(peers: &Peers) -> Vec<(UdpSocket, Backend)> {
-    let mut namespaces: HashMap<PathBuf, HashMap<u64, Backend>> = HashMap::new();
+fn find<T: Copy>(peers: &Peers<T>) -> Vec<(UdpSocket, T)> {
+    let mut namespaces: HashMap<PathBuf, HashMap<u64, T>> = HashMap::new();
     let mut found = Vec::new();
     for process in processes() {
         let Process {
@@ -218,7 +283,7 @@ fn socket_inode(target: &Path) -> Option<u64> {
 }
 
 /// By inode, the sockets in the network namespace of a process that are connected to one of `peers`.
-fn connected_to(process: &Path, peers: &Peers) -> HashMap<u64, Backend> {
+fn connected_to<T: Copy>(process: &Path, peers: &Peers<T>) -> HashMap<u64, T> {
     let tables = ["net/udp", "net/udp6"].map(|table| fs::read_to_string(process.join(table)));
     let lines = tables.iter().flatten().flat_map(|table| table.lines());
     let sockets = lines.filter_map(connected);

@@ -9,16 +9,16 @@ mod peers;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::iter;
 use std::mem::take;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, mpsc};
 use std::thread::{self, JoinHandle};
 
-use pintle_ebpf_abi::map;
+use pintle_ebpf_abi::{ANYWHERE, ANYWHERE_6, map};
 use pintle_kube_types::balancing::ALGORITHM;
 use pintle_kube_types::external::{API_SERVICE, Reserved};
 use pintle_progress::Unreachable;
 use pintle_util::error;
-use pintle_util::sort::CollectTree as _;
+use pintle_util::sort::{CollectTree as _, Order as _};
 use pintle_view::{Clock, ClusterChange, EventSink};
 
 use super::api_address::ApiFrontend;
@@ -31,7 +31,7 @@ use super::health_check::{HealthCheck, HealthChecks};
 use super::orphans::{Departures, Orphan};
 use super::served::Served;
 use super::shares::Shares;
-use super::stranded::{Stranded, is_nowhere};
+use super::stranded::{Reconnects, Stranded, is_nowhere};
 use super::table::{Op, TABLES, Table};
 use super::uplink::Uplink;
 use super::warnings::{Refused, Warnings};
@@ -69,7 +69,7 @@ pub(crate) struct Synchroniser {
     /// What the last writes mean for UDP sockets.
     udp: UdpNews,
     /// Sockets that must be connected anew.
-    stranded: Vec<Stranded>,
+    stranded: Reconnects,
     /// Whether those that were taken are being connected. Two at it would take each other's for
     /// closed ones, so others wait.
     reconnecting: bool,
@@ -104,6 +104,8 @@ struct UdpNews {
     lost: bool,
     /// There is one where there was none, or connected sockets had to wait.
     revived: bool,
+    /// There is a frontend where there was none.
+    opened: bool,
 }
 
 /// What an owner asks for.
@@ -224,7 +226,7 @@ impl Synchroniser {
             arrivals: None,
             health: BTreeMap::new(),
             udp: UdpNews::default(),
-            stranded: Vec::new(),
+            stranded: Reconnects::default(),
             reconnecting: false,
             departures: Departures::default(),
             failed: HashMap::new(),
@@ -293,8 +295,11 @@ impl Synchroniser {
         changes: impl IntoIterator<Item = ClusterChange>,
     ) -> ServiceStatus {
         let mut touched = BTreeSet::new();
-        let mut synced = false;
+        let (mut synced, mut has_other_external_ips) = (false, false);
         for change in changes {
+            if let ClusterChange::NodeAddresses(name, addresses) = &change {
+                has_other_external_ips |= self.cluster.external_ips_of(name) != addresses.external;
+            }
             synced |= matches!(change, ClusterChange::Synced);
             self.departures.note(&self.cluster, &change);
             let concerned = self.cluster.apply(change);
@@ -315,7 +320,7 @@ impl Synchroniser {
             self.serve_outside(false);
         }
         self.sync_firewall();
-        self.tell_addresses(false);
+        self.tell_addresses(has_other_external_ips);
         self.settle_datagrams();
         self.status()
     }
@@ -369,9 +374,14 @@ impl Synchroniser {
     fn tell_addresses(&mut self, anew: bool) {
         let Some(table) = &mut self.table else { return };
         if table.has_moved() || anew || self.nowhere.is_some() {
-            let told =
-                self.data_path
-                    .set_addresses(self.uplink.as_ref(), &self.peers, table.external());
+            let mut of_nodes: Vec<IpAddr> = self.cluster.external_ips().collect();
+            of_nodes.order();
+            let told = self.data_path.set_addresses(
+                self.uplink.as_ref(),
+                &self.peers,
+                table.external(),
+                &of_nodes,
+            );
             self.nowhere = told.err().map(|error| error::chain(&error));
         }
     }
@@ -379,10 +389,37 @@ impl Synchroniser {
     /// UDP sockets that are connected to a backend that is gone, for
     /// [`reconnect`](super::stranded::reconnect). If there are any, there are no others before
     /// [`reconnected`](Self::reconnected).
-    pub(super) fn take_stranded(&mut self) -> Vec<Stranded> {
+    pub(super) fn take_stranded(&mut self) -> Reconnects {
+        if !self.reconnecting && take(&mut self.udp.opened) {
+            self.stranded.frontends = self.udp_frontends();
+        }
         let stranded = take(&mut self.stranded);
         self.reconnecting |= !stranded.is_empty();
         stranded
+    }
+
+    /// The addresses that were a UDP socket's own peer, if it connected before they had a frontend.
+    fn udp_frontends(&self) -> Vec<SocketAddr> {
+        let mut all = Vec::new();
+        for key in self.table.iter().flat_map(Table::udp_frontends) {
+            let at = |address| SocketAddr::new(address, u16::from_be(key.port));
+            if matches!(key.address, ANYWHERE | ANYWHERE_6) {
+                let own = self.own_addresses();
+                all.extend(
+                    own.filter(|own| own.is_ipv4() == (key.address == ANYWHERE))
+                        .map(at),
+                );
+            } else {
+                all.push(at(self.site.aliases.address(key.address)));
+            }
+        }
+        all
+    }
+
+    /// Those at which this node has NodePorts and host ports.
+    fn own_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let own = self.uplink.iter().flat_map(|uplink| &uplink.addresses);
+        own.copied().chain([Ipv4Addr::LOCALHOST.into()])
     }
 
     /// The sockets that were taken are connected anew; looks for those that had to wait, and returns
@@ -431,15 +468,19 @@ impl Synchroniser {
         match settle() {
             Ok(connected) => {
                 self.unsettled = None;
-                self.udp = UdpNews {
-                    lost: false,
-                    revived: self.reconnecting,
-                };
+                self.udp.lost = false;
+                self.udp.revived = self.reconnecting;
                 if self.reconnecting {
                     return;
                 }
+                // Without a frontend, a port of this node is the host's again.
+                let is_own = |wire| {
+                    self.own_addresses()
+                        .any(|own| own == self.site.aliases.address(wire))
+                };
                 let stranded = connected.into_iter().map(|(flow, backend)| Stranded {
-                    has_endpoints: table.has_endpoints(&flow),
+                    has_endpoints: table.has_endpoints(&flow)
+                        || !table.has_frontend_of(&flow) && is_own(flow.address),
                     flow,
                     backend,
                 });
@@ -448,7 +489,7 @@ impl Synchroniser {
                     one.has_endpoints || !is_nowhere(one.backend, &self.site.aliases)
                 });
                 // All there are, so none is in here twice.
-                self.stranded = stranded.collect();
+                self.stranded.sockets = stranded.collect();
             }
             Err(error) => self.unsettled = Some(error::chain(&error)),
         }
@@ -530,6 +571,7 @@ impl Synchroniser {
         self.free_aliases();
         // Whatever went while no agent ran.
         self.udp.lost = true;
+        self.udp.opened = true;
         self.data_path.activate()
     }
 
@@ -691,6 +733,7 @@ impl Synchroniser {
         }
         self.udp.lost |= table.touches_udp(&ops);
         self.udp.revived |= table.revives_udp(&ops);
+        self.udp.opened |= table.opens_udp(&ops);
         ops
     }
 

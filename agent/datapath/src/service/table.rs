@@ -18,9 +18,9 @@ use foldhash::HashMap;
 use ipnet::IpNet;
 use pintle_ebpf_abi::table::OWNER_SHIFT;
 use pintle_ebpf_abi::{
-    ANYWHERE, ANYWHERE_6, Backend, BackendKey, DIRECT, ELSEWHERE, Frontend, FrontendKey, HASHED,
-    IN_TURNS, INSIDE, LEAST_USED, MAX_PLACES, OUTSIDE, PLACES, PlaceKey, RESTRICTED, UdpFlowKey,
-    is_alias,
+    ANYWHERE, ANYWHERE_6, Backend, BackendKey, DIRECT, ELSEWHERE, FROM_PODS, Frontend, FrontendKey,
+    HASHED, IN_TURNS, INSIDE, LEAST_USED, MAX_PLACES, OUTSIDE, PLACES, PlaceKey, RESTRICTED,
+    UdpFlowKey, is_alias,
 };
 use pintle_kube_types::balancing::Algorithm;
 use sha2::{Digest, Sha256};
@@ -74,7 +74,7 @@ pub(super) struct Table {
     frontends: HashMap<FrontendKey, Frontend>,
     /// Frontends by service number.
     frontends_of: HashMap<u32, BTreeSet<FrontendKey>>,
-    /// Number of frontends for clients outside.
+    /// Number of frontends for clients outside, and at other nodes' addresses.
     outside: usize,
     /// Those at addresses of their own, by these.
     external: BTreeMap<u32, usize>,
@@ -248,8 +248,8 @@ impl Table {
             }
             Op::PutFrontend(key, frontend) => {
                 let old = self.frontends.insert(key, frontend);
+                self.outside += usize::from(old.is_none() && key.scope != INSIDE);
                 if old.is_none() && key.scope == OUTSIDE {
-                    self.outside += 1;
                     self.reach_at(key.address);
                 }
                 if let Some(old) = old.filter(|old| old.service != frontend.service) {
@@ -262,8 +262,8 @@ impl Table {
             }
             Op::RemoveFrontend(key) => {
                 if let Some(old) = self.frontends.remove(&key) {
+                    self.outside -= usize::from(key.scope != INSIDE);
                     if key.scope == OUTSIDE {
-                        self.outside -= 1;
                         self.leave(key.address);
                     }
                     self.forget_frontend(old.service, key);
@@ -342,7 +342,7 @@ impl Table {
             self.plan_sources(service, port.sources.as_ref(), &mut puts, &mut removals);
             for frontend in &port.frontends {
                 // Sockets draw among all slots where these are worth the same.
-                let is_plain = frontend.scope == INSIDE && port.sharing.weights.is_empty();
+                let is_plain = frontend.scope != OUTSIDE && port.sharing.weights.is_empty();
                 let places = if is_plain { 0 } else { places };
                 let value = Frontend {
                     service,
@@ -543,8 +543,30 @@ impl Table {
             address: anywhere,
             ..key
         };
-        let own = self.frontends.get(&key);
-        own.or_else(|| self.frontends.get(&anywhere))
+        let from_pods = FrontendKey {
+            scope: FROM_PODS,
+            ..key
+        };
+        [key, from_pods, anywhere]
+            .iter()
+            .find_map(|key| self.frontends.get(key))
+    }
+
+    /// Whether anything is served at the address and port of `flow`.
+    pub(super) fn has_frontend_of(&self, flow: &UdpFlowKey) -> bool {
+        self.frontend(frontend_of(flow)).is_some()
+    }
+
+    /// Whether `ops` add a frontend that UDP sockets may be connected to already.
+    pub(super) fn opens_udp(&self, ops: &[Op]) -> bool {
+        ops.iter().any(|op| {
+            matches!(op, Op::PutFrontend(key, _) if is_for_udp_sockets(*key) && !self.frontends.contains_key(key))
+        })
+    }
+
+    /// All such frontends.
+    pub(super) fn udp_frontends(&self) -> impl Iterator<Item = FrontendKey> {
+        self.frontend_keys().filter(|key| is_for_udp_sockets(*key))
     }
 
     /// Whether `ops` give the first backend to a frontend that UDP sockets may have waited for.
@@ -553,7 +575,7 @@ impl Table {
             Op::PutFrontend(key, frontend) => {
                 let before = self.frontends.get(key);
                 key.protocol == UDP
-                    && key.scope == INSIDE
+                    && key.scope != OUTSIDE
                     && frontend.count > 0
                     && before.is_none_or(|before| before.count == 0)
             }
@@ -753,10 +775,14 @@ fn order(port: &DesiredPort, scope: u8, places: u32) -> u32 {
         | match port.sharing.algorithm {
             Some(Algorithm::RoundRobin) => IN_TURNS,
             // Only of sockets it is known when their connections end.
-            Some(Algorithm::LeastConnections) if scope == INSIDE => LEAST_USED,
+            Some(Algorithm::LeastConnections) if scope != OUTSIDE => LEAST_USED,
             None | Some(Algorithm::Maglev) if scope == OUTSIDE && places > 0 => HASHED,
             _ => 0,
         }
+}
+
+fn is_for_udp_sockets(key: FrontendKey) -> bool {
+    key.protocol == UDP && key.scope == INSIDE
 }
 
 fn frontend_of(flow: &UdpFlowKey) -> FrontendKey {

@@ -1,6 +1,6 @@
 //! Refuses Services and `hostPort`s that would capture an address of the cluster or of another namespace, and
 //! Services and endpoints that exceed the limits of the nodes' BPF maps. Keeps a node from taking an announced
-//! address as its own.
+//! address as its own. Gives a Service that asks for another's port a place behind it.
 //!
 //! The rules are in [`pintle_kube_types::external`]. An update is refused only for what it adds. Nodes apply the rules
 //! again, which covers stored objects and writes that race on several servers.
@@ -20,7 +20,8 @@ use pintle_api::storage::lister::Lister;
 use pintle_kube_codec::Codec;
 use pintle_kube_types::cluster_config::{self, Spec};
 use pintle_kube_types::external::{
-    self, API_ADDRESS, API_SERVICE, ExternalPort, Field, Refusal, Reserved, SERVER_ENDPOINTS, Usage,
+    self, API_ADDRESS, API_SERVICE, ExternalPort, Field, QUEUE_PLACES, Refusal, Reserved,
+    SERVER_ENDPOINTS, Standing, Usage,
 };
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::{Object, Status};
@@ -81,7 +82,11 @@ impl Plugin for Addresses {
         };
         let before = review.old.map(least).unwrap_or_default();
         let fits = least(new).ratcheted(before, Usage::SERVICE);
-        fits.map_err(|excess| review.refuse(new, &format!("the Service needs at least {excess}")))
+        fits.map_err(|excess| review.refuse(new, &format!("the Service needs at least {excess}")))?;
+        if review.attributes.target().1 == "services" {
+            self.enqueue(review, new).await?;
+        }
+        Ok(())
     }
 
     async fn validate(&self, review: &mut Review<'_>, new: Option<&Object>) -> Result<(), Status> {
@@ -114,6 +119,59 @@ impl Addresses {
             slices: Mutex::new(Index::of_slices(lister)),
             large: Arc::default(),
         }
+    }
+
+    /// Sets [`QUEUE_PLACES`]. Of writes that race, none may see the other; the older Service then wins.
+    async fn enqueue(&self, review: &mut Review<'_>, new: &mut Object) -> Result<(), Status> {
+        let is_plain = |service: &Object| {
+            !matches!(text(at(service, "/spec/type")), "NodePort" | "LoadBalancer")
+                && external_ips(service).is_empty()
+                && service.annotation(QUEUE_PLACES).is_none()
+        };
+        if is_plain(new) && review.old.is_none_or(is_plain) {
+            return Ok(());
+        }
+        // Validation reports an object that cannot be decoded.
+        let Ok(mut service) = Service::from_json(&new.to_vec()) else {
+            return Ok(());
+        };
+        let old = review.old.map(|old| Service::from_json(&old.to_vec()));
+        let old = old
+            .transpose()
+            .map_err(Status::internal_error)?
+            .unwrap_or_default();
+        let before = Standing::of(&old);
+        // The write changes only one of the two.
+        if review.attributes.subresource.is_some() {
+            service.spec = old.spec;
+        } else {
+            service.status = old.status;
+        }
+        let after = Standing::of(&service);
+        if after.exceeds(&before) {
+            self.lister.catch_up_locally().await?;
+        }
+        let places = self
+            .services
+            .lock()
+            .refresh()
+            .queues()
+            .places(&new.key(), &before, &after);
+        let stored = review.old.and_then(|old| old.annotation(QUEUE_PLACES));
+        if new
+            .annotation(QUEUE_PLACES)
+            .is_some_and(|given| Some(given) != stored)
+        {
+            let warning =
+                format!("annotation {QUEUE_PLACES} is ignored: only the servers write it");
+            review.warnings.push(warning);
+        }
+        if !places.is_empty() {
+            new.set_annotation(QUEUE_PLACES, &places.to_string());
+        } else if new.annotation(QUEUE_PLACES).is_some() {
+            new.remove_path(&["metadata", "annotations", QUEUE_PLACES]);
+        }
+        Ok(())
     }
 
     async fn check_service(&self, review: &mut Review<'_>, new: &Object) -> Result<(), Status> {

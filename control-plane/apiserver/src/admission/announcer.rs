@@ -1,4 +1,4 @@
-//! Keeps the annotations that tell nodes to announce a Service's addresses to those who may write its status.
+//! Keeps the annotations that tell nodes to announce or serve a Service's addresses to those who may write its status.
 //!
 //! Exported manifests carry them and replacements omit them, so another user's change is undone instead of refused.
 
@@ -6,6 +6,7 @@ use pintle_api::access::Access;
 use pintle_api::admission::{Operation, Plugin, Review};
 use pintle_api::auth::authorize::Authorizers;
 use pintle_kube_types::announce::ELECTED;
+use pintle_kube_types::load_balancer::UNLISTED;
 use pintle_kube_types::{ANNOUNCED_BY, Object, Status};
 use pintle_macros::async_trait;
 use serde_json::Value;
@@ -25,7 +26,7 @@ impl Plugin for AnnouncerAnnotations {
             subresource: Some("status"),
             ..review.attributes.access()
         };
-        for key in [ANNOUNCED_BY, ELECTED] {
+        for key in [ANNOUNCED_BY, ELECTED, UNLISTED] {
             let stored = review.old.and_then(|old| old.annotation(key));
             if new.annotation(key) == stored || self.0.allows(&access).await {
                 continue;

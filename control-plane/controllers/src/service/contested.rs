@@ -21,7 +21,7 @@ impl Loss {
     fn message(&self) -> String {
         let owner = describe_service(&self.owner, namespace_of(&self.service));
         format!(
-            "{} is already used by {owner}, which is older or has it as its ClusterIP; choose another address or port",
+            "{} is already used by {owner}, which asked for it first or has it as its ClusterIP; choose another address or port",
             self.port
         )
     }

@@ -22,9 +22,10 @@ use pintle_client::{Client, EventRecorder, Informer, ListParams, Patch, object_k
 use pintle_kube_types::ANNOUNCED_BY;
 use pintle_kube_types::announce::{Announcer, EXCLUDED, Report, TRUSTED, is_ready};
 use pintle_kube_types::cidr::IpNet;
-use pintle_kube_types::external::Claims;
-use pintle_kube_types::load_balancer::{self, Applicant, PROXY, Pool, Port};
+use pintle_kube_types::external::{Claims, Places};
+use pintle_kube_types::load_balancer::{self, Applicant, PROXY, Pool, Port, UNLISTED};
 use pintle_kube_types::selector::Labels;
+use pintle_kube_types::storage;
 use pintle_util::sort::{CollectTree as _, Order as _};
 use serde_json::json;
 
@@ -45,6 +46,16 @@ const NAME: &str = "service-controller";
 /// Index of Services by the fixed addresses that they request.
 const REQUESTED: &str = "requested-address";
 const LIST_RETRY: Duration = Duration::from_secs(1);
+
+/// What a Service is given.
+#[derive(Default)]
+struct Allocation {
+    given: Vec<IpAddr>,
+    /// Their entries in the status.
+    ingress: Vec<LoadBalancerIngress>,
+    /// The value of [`UNLISTED`].
+    unlisted: Option<String>,
+}
 
 /// The controller; see the module documentation.
 pub(crate) struct LoadBalancers {
@@ -194,16 +205,18 @@ impl LoadBalancers {
             .unwrap_or_default()
     }
 
-    /// One of its ports that, at a node's address, would hide the NodePort of an older Service.
+    /// One of its ports that, at a node's address, would hide a NodePort that another Service had first.
     fn hidden_node_port(&self, service: &Service) -> Option<Port> {
-        let created = |it: &Service| it.metadata.creation_timestamp.as_ref().map(|time| time.0);
-        let mut ports = request::ports(service, |it| Some(it.port)).into_iter();
+        let is_serving = !request::on_nodes(service).is_empty();
+        let places = Places::of(service);
+        let mut ports = request::ports(service, |port| Some(port.port)).into_iter();
         ports.find(|port| {
             let owners = self
                 .services
                 .by_index(NODE_PORTS, &load_balancer::format_ports([port]));
-            (owners.iter()).any(|it| {
-                it.metadata.uid != service.metadata.uid && created(it) <= created(service)
+            owners.iter().any(|owner| {
+                owner.metadata.uid != service.metadata.uid
+                    && (!is_serving || Places::of(owner).on_nodes(port) < places.on_nodes(port))
             })
         })
     }
@@ -281,13 +294,8 @@ impl LoadBalancers {
         Ok(())
     }
 
-    /// The addresses for the status, and their entries; `None` leaves it to another controller.
-    fn allocate(
-        &self,
-        key: &str,
-        service: &Service,
-        is_announced: bool,
-    ) -> Option<(Vec<IpAddr>, Vec<LoadBalancerIngress>)> {
+    /// `None` leaves the Service to another controller.
+    fn allocate(&self, key: &str, service: &Service, is_announced: bool) -> Option<Allocation> {
         let current = addresses(service);
         let is_requested = |address: IpAddr, pool: &Pool| {
             let requesters = self.services.by_index(REQUESTED, &address.to_string());
@@ -316,7 +324,12 @@ impl LoadBalancers {
             self.recorder
                 .record(reference, "Warning", refusal.reason(), refusal.to_string());
         }
-        is_allocated.then_some((given, ingress))
+        let unlisted = pool.unlisted(key, &given, endpoints.as_ref());
+        is_allocated.then(|| Allocation {
+            unlisted: load_balancer::format_unlisted(&pool.ingress(key, &unlisted)),
+            given,
+            ingress,
+        })
     }
 
     /// The node for addresses that the nodes do not elect: the present one, as long as it is eligible.
@@ -381,13 +394,13 @@ impl LoadBalancers {
     async fn write(
         &self,
         service: &Service,
-        addresses: &[IpAddr],
-        ingress: &[LoadBalancerIngress],
+        allocation: &Allocation,
         announcer: &Announcer,
     ) -> Result<u64, ReconcileError> {
-        let ingress = Some(ingress).filter(|ingress| !ingress.is_empty());
+        let ingress = Some(&allocation.ingress).filter(|ingress| !ingress.is_empty());
         let mut annotations = announcer.annotations();
-        annotations[request::ALLOCATED_FOR] = request::record(service, addresses).into();
+        annotations[request::ALLOCATED_FOR] = request::record(service, &allocation.given).into();
+        annotations[UNLISTED] = allocation.unlisted.clone().into();
         let patch = json!({
             "metadata": {"resourceVersion": service.metadata.resource_version, "annotations": annotations},
             "status": {"loadBalancer": {"ingress": ingress}},
@@ -487,7 +500,7 @@ impl Reconcile for LoadBalancers {
         let (current, announcer) = (addresses(&service), Announcer::of(&service));
         if !self.is_ours(&service) {
             if has_leftovers(&service) {
-                self.write(&service, &[], &[], &Announcer::default())
+                self.write(&service, &Allocation::default(), &Announcer::default())
                     .await?;
             } else if current.is_empty() {
                 self.remove(key);
@@ -498,35 +511,40 @@ impl Reconcile for LoadBalancers {
             return Ok(());
         }
         self.observe(key, &service);
-        let Some((given, ingress)) =
-            self.allocate(key, &service, announcer != Announcer::default())
+        let Some(allocation) = self.allocate(key, &service, announcer != Announcer::default())
         else {
             self.commit(key, revision, &current);
             return Ok(());
         };
-        let announced = given.iter().zip(&ingress).filter(|it| !is_on_node(it.1));
+        let Allocation {
+            given,
+            ingress,
+            unlisted,
+        } = &allocation;
+        let announced = given.iter().zip(ingress).filter(|it| !is_on_node(it.1));
         let announced: Vec<IpAddr> = announced.map(|it| *it.0).collect();
         let node = announced
             .first()
             .and_then(|it| self.announcer(&service, *it));
         let chosen = choose(&announced, node, &self.nodes.list());
         let is_recorded =
-            request::recorded(&service) == request::record(&service, &given).as_deref();
+            request::recorded(&service) == request::record(&service, given).as_deref();
         let stored = request::ingress(&service)
             .iter()
             .filter(|it| is_on_node(it));
-        let is_published = stored.eq(ingress.iter().filter(|it| is_on_node(it)));
-        if current != given || announcer != chosen || !is_recorded || !is_published {
-            revision = self.write(&service, &given, &ingress, &chosen).await?;
+        let is_published = stored.eq(ingress.iter().filter(|it| is_on_node(it)))
+            && storage::annotation(&service.metadata, UNLISTED) == unlisted.as_deref();
+        if current != *given || announcer != chosen || !is_recorded || !is_published {
+            revision = self.write(&service, &allocation, &chosen).await?;
         }
-        self.commit(key, revision, &given);
+        self.commit(key, revision, given);
         // A pending Service may be able to share the new address.
         let is_shared = || {
             Request::of(&service, Surroundings::default())
                 .sharing_key
                 .is_some()
         };
-        if current != given && is_shared() {
+        if current != *given && is_shared() {
             self.retry_unsatisfied();
         }
         for address in given.iter().filter(|address| !current.contains(address)) {

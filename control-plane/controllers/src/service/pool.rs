@@ -228,7 +228,7 @@ impl AddressPool {
             match named.map(|_| self.choose_from_pools(key, holder, current, demand)) {
                 Some(moved) if !moved.0.is_empty() => moved,
                 failed => {
-                    let (given, refused) = self.choose_nodes(key, request, demand.endpoints);
+                    let (given, refused) = self.choose_nodes(key, holder, demand.endpoints);
                     (given, [failed.unwrap_or_default().1, refused].concat())
                 }
             }

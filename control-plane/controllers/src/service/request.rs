@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service, ServicePort};
 use pintle_kube_types::announce::Announcer;
+use pintle_kube_types::external::Places;
 use pintle_kube_types::load_balancer::{self, Applicant, HOLD, POOL_ANNOTATIONS, Port};
 use pintle_kube_types::selector::Labels;
 use pintle_kube_types::storage::{self, AVOIDED_ADDRESSES, RESTORED_ADDRESSES};
@@ -104,7 +105,7 @@ pub(super) struct Surroundings {
     /// Whether it has a `loadBalancerClass` that another controller serves.
     pub(super) is_foreign: bool,
     pub(super) namespace_labels: Labels,
-    /// One of its ports that is an older Service's NodePort.
+    /// One of its ports that another Service had first as its NodePort.
     pub(super) node_port: Option<Port>,
 }
 
@@ -113,6 +114,7 @@ pub(super) struct Surroundings {
 #[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub(super) struct Request {
     pub(super) created: Option<Timestamp>,
+    pub(super) places: Places,
     pub(super) is_foreign: bool,
     pub(super) is_held: bool,
     pub(super) applicant: Applicant,
@@ -268,6 +270,7 @@ impl Request {
         };
         Self {
             created: service.metadata.creation_timestamp.as_ref().map(|it| it.0),
+            places: Places::of(service),
             is_foreign: around.is_foreign,
             is_held: load_balancer::is_held(storage::annotation(&service.metadata, HOLD)),
             applicant: Applicant::of(service, around.namespace_labels),

@@ -260,3 +260,101 @@ async fn a_nodes_address_is_published_but_never_announced() {
     until_pending(&cluster, "git").await;
     cluster.stop().await;
 }
+
+async fn serve_at(cluster: &Cluster, node: &str, addresses: Value) {
+    merge::<Node>(cluster, node, json!({"status": {"addresses": addresses}})).await;
+    let report = json!({"metadata": {"annotations": {"pintle.io/host-ports": ""}}});
+    merge::<Node>(cluster, node, report).await;
+}
+
+#[tokio::test]
+async fn a_service_keeps_its_ports_when_older_ones_ask_for_them() {
+    let mut cluster = start(json!({"loadBalancerNodeAddresses": true})).await;
+    serve_at(
+        &cluster,
+        "node1",
+        json!([{"type": "InternalIP", "address": "192.0.2.1"}]),
+    )
+    .await;
+    let mut inner = service("a-inner", 80, &json!({}));
+    inner["spec"]["type"] = "ClusterIP".into();
+    let mut ingress = service("ingress", 80, &json!({}));
+    ingress["spec"]["ports"] = json!([{"name": "a", "port": 80}, {"name": "b", "port": 443}]);
+    for service in [inner, service("b-outer", 81, &json!({})), ingress] {
+        cluster.create::<Service>(service).await;
+    }
+    until_address(&cluster, "ingress", "192.0.2.1").await;
+    until_address(&cluster, "b-outer", "192.0.2.1").await;
+    merge::<Service>(
+        &cluster,
+        "a-inner",
+        json!({"spec": {"type": "LoadBalancer"}}),
+    )
+    .await;
+    let ports = json!([{"name": "a", "port": 81}, {"name": "b", "port": 443}]);
+    merge::<Service>(&cluster, "b-outer", json!({"spec": {"ports": ports}})).await;
+    until_event(&cluster, "AllocationFailed", "ingress").await;
+    let errors = |cluster: &Cluster, name: &str| {
+        let service = cluster.get::<Service>(&format!("default/{name}")).unwrap();
+        let ingress = service.status.clone()?.load_balancer?.ingress?.pop()?;
+        let refused = ingress
+            .ports
+            .into_iter()
+            .flatten()
+            .filter(|port| port.error.is_some());
+        Some(refused.map(|port| port.port).collect::<Vec<_>>())
+    };
+    cluster
+        .until("a refused port", || {
+            errors(&cluster, "b-outer") == Some(vec![443])
+        })
+        .await;
+
+    // The new leader has looked at every Service once it has served a later one.
+    cluster.restart_controllers();
+    cluster
+        .create::<Service>(service("z-later", 82, &json!({})))
+        .await;
+    until_address(&cluster, "z-later", "192.0.2.1").await;
+    let all = ["a-inner", "b-outer", "ingress"].map(|name| errors(&cluster, name));
+    assert_eq!(all, [None, Some(vec![443]), Some(Vec::new())]);
+
+    let params = DeleteParams::default();
+    cluster
+        .client
+        .delete::<Service>(Some("default"), "ingress", &params)
+        .await
+        .unwrap();
+    until_address(&cluster, "a-inner", "192.0.2.1").await;
+    cluster
+        .until("both ports", || {
+            errors(&cluster, "b-outer") == Some(Vec::new())
+        })
+        .await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn an_external_ip_of_one_node_closes_nothing_on_another() {
+    let cluster = start(json!({"loadBalancerNodeAddresses": true})).await;
+    cluster.add_node("node2").await;
+    let internal = |address| json!({"type": "InternalIP", "address": address});
+    serve_at(&cluster, "node1", json!([internal("192.0.2.1")])).await;
+    cluster
+        .create::<Service>(service("web", 80, &json!({})))
+        .await;
+    until_address(&cluster, "web", "192.0.2.1").await;
+    let external = json!({"type": "ExternalIP", "address": "203.0.113.2"});
+    serve_at(&cluster, "node2", json!([internal("192.0.2.2"), external])).await;
+    until_address(&cluster, "web", "203.0.113.2").await;
+    let web = cluster.get::<Service>("default/web").unwrap();
+    let served = pintle_kube_types::load_balancer::node_addresses(&web);
+    assert!(
+        served
+            .keys()
+            .map(ToString::to_string)
+            .eq(["192.0.2.1", "192.0.2.2", "203.0.113.2"]),
+        "{served:?}"
+    );
+    cluster.stop().await;
+}

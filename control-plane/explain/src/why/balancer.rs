@@ -1,11 +1,17 @@
-//! LoadBalancer Services without an address, and their ports that a node's host uses.
+//! Services that lack an external address or port that they ask for.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
+use k8s_openapi::api::core::v1::Service;
+use pintle_kube_codec::Codec as _;
 use pintle_kube_types::cluster_config::{
     self as config, CLASSES, NODE_ADDRESSES, POOLS, RANGES, Spec,
 };
-use pintle_kube_types::load_balancer::{HOLD, POOL_ANNOTATIONS, PORT_IN_USE, is_held};
+use pintle_kube_types::external::{Claim, Claims, Field, QUEUE_PLACES};
+use pintle_kube_types::load_balancer::{
+    HOLD, POOL_ANNOTATIONS, PORT_IN_USE, PORT_TAKEN, PROXY, is_held,
+};
 use pintle_kube_types::lookup::{items, text};
 use serde_json::{Value, json};
 
@@ -14,6 +20,7 @@ use super::document::{Document, number};
 use super::inquiry::{Event, Inquiry, Need};
 use super::words::{Command, kubectl, some};
 use super::{Cause, Code, Severity};
+use crate::{Object, Resource};
 
 /// Seconds that a load balancer may take to assign an address.
 const ADDRESS_TIMEOUT: i64 = 120;
@@ -21,22 +28,151 @@ const SUMMARY: &str = "the LoadBalancer has no external address";
 const NAME_A_POOL: &str = "Name a pool that admits the Service and has a free address";
 const FREE_THE_PORT: &str = "Give the Service another port, or move the host's program or the pod's hostPort to another one";
 
+const OTHER_PORT: &str = "Choose another address or port, or remove it from the other Service";
+const REQUESTS: [&str; 4] = [
+    "metallb.io/loadBalancerIPs",
+    "metallb.universe.tf/loadBalancerIPs",
+    "lbipam.cilium.io/ips",
+    "io.cilium/lb-ipam-ips",
+];
+
 pub(super) async fn causes(inquiry: &mut Inquiry<'_>, service: &Document) -> Vec<Cause> {
     let ingress = items(&service["status"]["loadBalancer"]["ingress"]);
+    let mut causes = Vec::from_iter(contested(inquiry, service).await);
     if service["spec"]["type"] != "LoadBalancer" {
-        Vec::new()
-    } else if ingress.is_empty() {
-        vec![no_address(inquiry, service).await]
-    } else {
-        let mut causes = refused_ports(ingress);
-        if named_pool(service).is_some()
-            && let Some(settings) = settings(inquiry).await
-        {
-            causes.extend(unknown_pool(service, &settings, Severity::Note));
-            causes.extend(outside_pool(inquiry, service, &settings).await);
-        }
-        causes
+        return causes;
     }
+    if ingress.is_empty() {
+        causes.push(no_address(inquiry, service).await);
+        return causes;
+    }
+    causes.extend(refused_ports(ingress));
+    for summary in shortfalls(service, ingress) {
+        let events = inquiry.events(service, Need::Detail).await;
+        let refusal = events
+            .iter()
+            .find(|event| event.reason == "AllocationFailed");
+        let cause = Cause::problem(Code::NoAddress, summary).facts(refusal.map(Event::describe));
+        causes.push(cause.step("Request only what is free", service.kubectl("edit", &[])));
+    }
+    if named_pool(service).is_some()
+        && let Some(settings) = settings(inquiry).await
+    {
+        causes.extend(unknown_pool(service, &settings));
+        causes.extend(outside_pool(inquiry, service, &settings).await);
+    }
+    causes
+}
+
+/// The lists of addresses that a Service requests.
+fn requests(service: &Document) -> impl Iterator<Item = &str> {
+    let annotations = REQUESTS
+        .iter()
+        .map(|name| &service["metadata"]["annotations"][*name]);
+    annotations
+        .chain([&service["spec"]["loadBalancerIP"]])
+        .filter_map(Value::as_str)
+}
+
+/// What a Service with some addresses still lacks.
+fn shortfalls(service: &Document, ingress: &[Value]) -> Vec<String> {
+    let given: Vec<IpAddr> = ingress
+        .iter()
+        .filter_map(|entry| text(&entry["ip"]).parse().ok())
+        .collect();
+    // Behind a host name, a load balancer may have any address.
+    if given.len() < ingress.len() {
+        return Vec::new();
+    }
+    let mut found = Vec::new();
+    let requested = requests(service).flat_map(|list| list.split(','));
+    let mut requested = requested.filter_map(|address| address.trim().parse::<IpAddr>().ok());
+    if let Some(address) = requested.find(|address| !given.contains(address)) {
+        let has = some(given.iter().map(ToString::to_string));
+        found.push(format!("the Service requests {address}, but has {has}"));
+    }
+    if service["spec"]["ipFamilyPolicy"] == "RequireDualStack" {
+        for (family, is_ipv4) in [("IPv4", true), ("IPv6", false)] {
+            if !given.iter().any(|address| address.is_ipv4() == is_ipv4) {
+                found.push(format!(
+                    "the Service requires both IP families, but has no {family} address"
+                ));
+            }
+        }
+    }
+    let mut ports = ingress.iter().flat_map(|entry| items(&entry["ports"]));
+    if let Some(port) = ports.find(|port| port["error"] == PORT_TAKEN) {
+        let (number, protocol) = (number(&port["port"]), text(&port["protocol"]));
+        found.push(format!(
+            "port {number}/{protocol} of the nodes' addresses belongs to another Service"
+        ));
+    }
+    found
+}
+
+/// A port of the Service at which the nodes serve another one.
+async fn contested(inquiry: &mut Inquiry<'_>, service: &Document) -> Option<Cause> {
+    let is_queued = service["metadata"]["annotations"][QUEUE_PLACES].is_string();
+    if !is_queued && items(&service["spec"]["externalIPs"]).is_empty() {
+        return None;
+    }
+    let need = if is_queued {
+        Need::Verdict
+    } else {
+        Need::Detail
+    };
+    let all = inquiry
+        .select(&Resource::SERVICE, "", need, &|_: &Object| true)
+        .await?;
+    let key = |service: &Document| format!("{}/{}", service.namespace(), service.name());
+    let claim = |service: &Document| {
+        let parts =
+            ["metadata", "spec", "status"].map(|part| (part.to_owned(), service[part].clone()));
+        Service::from_json_value(&Value::from_iter(parts))
+            .ok()
+            .map(|service| Claim::of(&service))
+    };
+    let (own_key, own) = (key(service), claim(service)?);
+    let mut claims = Claims::default();
+    let mut hidden = None;
+    for other in all.iter().filter(|other| {
+        other["spec"]["type"] == "LoadBalancer" || other["spec"]["externalIPs"].is_array()
+    }) {
+        claims.change(&key(other), None, claim(other).as_ref());
+        let ingress = items(&other["status"]["loadBalancer"]["ingress"]);
+        if key(other) != own_key && ingress.iter().any(|entry| entry["ipMode"] == PROXY) {
+            hidden =
+                hidden.or_else(|| hidden_node_port(service, other).map(|port| (port, key(other))));
+        }
+    }
+    let external = own.ports.iter();
+    let mut external =
+        external.filter(|(_, field)| matches!(field, Field::ExternalIp | Field::LoadBalancer));
+    let lost = external.find_map(|(at, _)| {
+        let owner = claims
+            .claimants(at)
+            .next()
+            .filter(|owner| **owner != own_key)?;
+        Some(format!(
+            "{at} belongs to Service {owner}, which asked for it first"
+        ))
+    });
+    let hidden = hidden.map(|(port, owner)| {
+        format!("the NodePort {port} is hidden by Service {owner}, which has that port at the nodes' addresses")
+    });
+    Some(
+        Cause::problem(Code::NotServed, lost.or(hidden)?)
+            .step(OTHER_PORT, service.kubectl("edit", &[])),
+    )
+}
+
+/// A NodePort of the Service that is a port of the load balancer.
+fn hidden_node_port(service: &Document, balancer: &Document) -> Option<i64> {
+    let hidden = items(&service["spec"]["ports"]).iter().find(|own| {
+        let mut others = items(&balancer["spec"]["ports"]).iter();
+        others.any(|other| other["port"] == own["nodePort"] && other["protocol"] == own["protocol"])
+    });
+    hidden.map(|port| number(&port["nodePort"]))
 }
 
 async fn settings(inquiry: &mut Inquiry<'_>) -> Option<Spec> {
@@ -56,13 +192,13 @@ fn named_pool(service: &Document) -> Option<&str> {
 }
 
 /// A cluster without named pools ignores the annotation.
-fn unknown_pool(service: &Document, settings: &Spec, severity: Severity) -> Option<Cause> {
+fn unknown_pool(service: &Document, settings: &Spec) -> Option<Cause> {
     let (name, pools) = (named_pool(service)?, &settings.load_balancer_pools);
     if pools.is_empty() || pools.iter().any(|it| it.name == name) {
         return None;
     }
     let summary = format!("the Service requests the address pool {name}, which does not exist");
-    let cause = Cause::new(Code::NoAddress, severity, summary)
+    let cause = Cause::problem(Code::NoAddress, summary)
         .fact(format!(
             "{POOLS}: {}",
             some(pools.iter().map(|it| &it.name))
@@ -89,13 +225,13 @@ async fn outside_pool(
     let events = inquiry.events(service, Need::Detail).await;
     let refusal = events.iter().find(|it| it.reason == "AllocationFailed");
     let summary = format!("the Service requests the address pool {name}, but has {address}");
-    let cause = Cause::new(Code::NoAddress, Severity::Note, summary)
+    let cause = Cause::problem(Code::NoAddress, summary)
         .facts(refusal.map(Event::describe))
         .step(NAME_A_POOL, service.kubectl("edit", &[]));
     Some(cause)
 }
 
-/// A port that no address serves is a problem.
+/// The ports that a node's host uses.
 fn refused_ports(ingress: &[Value]) -> Vec<Cause> {
     let mut refused: BTreeMap<(i64, &str), Vec<&str>> = BTreeMap::new();
     for entry in ingress {
@@ -108,16 +244,11 @@ fn refused_ports(ingress: &[Value]) -> Vec<Cause> {
         }
     }
     let causes = refused.into_iter().map(|((port, protocol), addresses)| {
-        let severity = if addresses.len() == ingress.len() {
-            Severity::Problem
-        } else {
-            Severity::Note
-        };
         let summary = format!(
             "port {port}/{protocol} is not served at {}, where the node's host uses it",
             some(addresses)
         );
-        Cause::new(Code::NotServed, severity, summary).advise(FREE_THE_PORT)
+        Cause::problem(Code::NotServed, summary).advise(FREE_THE_PORT)
     });
     causes.collect()
 }
@@ -175,10 +306,7 @@ async fn no_address(inquiry: &mut Inquiry<'_>, service: &Document) -> Cause {
             .advise("Otherwise check that controller");
         }
     }
-    if let Some(cause) = settings
-        .as_ref()
-        .and_then(|it| unknown_pool(service, it, Severity::Problem))
-    {
+    if let Some(cause) = settings.as_ref().and_then(|it| unknown_pool(service, it)) {
         return cause;
     }
     let is_off = settings
@@ -196,14 +324,7 @@ async fn no_address(inquiry: &mut Inquiry<'_>, service: &Document) -> Cause {
                 edit_settings(),
             );
     }
-    let requests = [
-        "metallb.io/loadBalancerIPs",
-        "metallb.universe.tf/loadBalancerIPs",
-        "lbipam.cilium.io/ips",
-        "io.cilium/lb-ipam-ips",
-    ];
-    let has_request = service["spec"]["loadBalancerIP"].is_string()
-        || requests.iter().any(|it| annotations[*it].is_string());
+    let has_request = requests(service).next().is_some();
     let pool = named_pool(service)
         .filter(|_| settings.iter().any(|it| !it.load_balancer_pools.is_empty()));
     let has_nodes = settings.is_some_and(|it| it.load_balancer_node_addresses == Some(true));

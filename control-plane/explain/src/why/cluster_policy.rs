@@ -1,7 +1,8 @@
 //! ClusterNetworkPolicies: one that is invalid or not enforced, and pods whose resolver defeats its `domainNames`.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
+use pintle_kube_types::cluster_dns;
 use pintle_kube_types::cluster_policy::{
     Action, ClusterPolicy, DENIED, Enforcer, GROUP, KIND, PLURAL, Tier, VERSION, patterns_of,
 };
@@ -88,6 +89,48 @@ pub(super) fn other_resolver(
     Some(fix(cause.clone().fact(fact), client, change))
 }
 
+/// The Service that has taken the address of cluster DNS from the nodes' own servers, which alone allow addresses.
+pub(super) async fn own_dns_server(
+    inquiry: &mut Inquiry<'_>,
+    dns: Option<IpAddr>,
+) -> Option<Cause> {
+    let services = inquiry
+        .all(&Resource::SERVICE, cluster_dns::NAMESPACE, Need::Detail)
+        .await?;
+    let is_default = |service: &Document| {
+        service["metadata"]["labels"][cluster_dns::PROXY_LABEL] == cluster_dns::PROXY
+    };
+    let address = match dns {
+        Some(address) => address,
+        None => dns_address(inquiry).await?,
+    };
+    let service = services.iter().find(|service| {
+        text(&service["spec"]["clusterIP"]).parse() == Ok(address)
+            && (!is_default(service) || !service.selector().is_empty())
+    })?;
+    let summary = format!(
+        "domainNames allow nothing: they need Pintle's DNS server, and the Service {}/{} gets the queries",
+        service.namespace(),
+        service.name()
+    );
+    let advice = "Use `networks` in place of domainNames, or delete that Service and give its zones to cluster DNS as stub domains";
+    Some(
+        Cause::problem(Code::Isolated, summary)
+            .at(service.link())
+            .advise(advice),
+    )
+}
+
+/// It is the tenth address of the Service CIDR, whose first is that of the API.
+async fn dns_address(inquiry: &mut Inquiry<'_>) -> Option<IpAddr> {
+    let api = inquiry
+        .get(&Resource::SERVICE, "default", "kubernetes", Need::Detail)
+        .await
+        .found()?;
+    let first: Ipv4Addr = text(&api["spec"]["clusterIP"]).parse().ok()?;
+    Some(Ipv4Addr::from_bits(first.to_bits().checked_add(9)?).into())
+}
+
 /// A ClusterNetworkPolicy.
 pub(super) async fn explain(inquiry: &mut Inquiry<'_>, object: &Document) -> Finding {
     let (policy, errors) = ClusterPolicy::read(&object["spec"]);
@@ -119,6 +162,13 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, object: &Document) -> Fin
         let reason = format!("it is left to the CNI plugins of {}", some(plugins));
         inquiry.skip("its enforcement", &reason, Need::Verdict);
     }
+    let has_domains = policy
+        .egress
+        .iter()
+        .any(|rule| rule.domains().next().is_some());
+    if has_domains {
+        causes.extend(own_dns_server(inquiry, None).await);
+    }
     let namespaces = inquiry.all(&Resource::NAMESPACE, "", Need::Verdict).await;
     let Some(namespaces) = namespaces else {
         return Finding::new("its pods are unknown", causes);
@@ -143,7 +193,7 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, object: &Document) -> Fin
     }
     pods.retain(|it| matches!(text(&it["spec"]["dnsPolicy"]), "Default" | "None"));
     if let Some(pod) = pods.first()
-        && policy.egress.iter().any(|it| it.domains().next().is_some())
+        && has_domains
     {
         let summary = format!(
             "domainNames allow only addresses from cluster DNS, and the pod has dnsPolicy {}",

@@ -86,6 +86,20 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, service: &Document) -> Fi
         causes.extend(super::announcement::of_service(inquiry, service).await);
     }
     causes.extend(not_served(inquiry, service).await);
+    let events = inquiry.events(service, Need::Detail).await;
+    let mut reasons = events.iter().map(|event| event.reason.as_str());
+    if reasons.any(|reason| matches!(reason, "AddressReserved" | "ServiceLimitExceeded")) {
+        let what = format!(
+            "whether the nodes serve all of {}/{}",
+            service.namespace(),
+            service.name()
+        );
+        inquiry.skip(
+            &what,
+            "a node has left part of it out, and no Event reports the end of that",
+            Need::Verdict,
+        );
+    }
     causes.extend(super::monitoring::closed_kubelet_port(inquiry, service).await);
     causes.extend(super::node::full_table(inquiry, service).await);
     let summary = ready.map_or_else(

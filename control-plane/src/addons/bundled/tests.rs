@@ -102,6 +102,8 @@ async fn traefik_is_installed_repaired_and_removed_and_keeps_edits() {
     assert_eq!(cluster.traefik(true).await, "");
     assert_eq!(cluster.present().await.len(), 6);
     assert_eq!(cluster.is_default().await, "true");
+    let service = cluster.get(SERVICE, "traefik").await;
+    assert_eq!(service["spec"]["ipFamilyPolicy"], "PreferDualStack");
     let spec = async || cluster.get(DEPLOYMENT, "traefik").await["spec"].clone();
     let container = async || spec().await["template"]["spec"]["containers"][0].clone();
     let pinned = container().await["image"].clone();

@@ -37,6 +37,10 @@ spec:
     spec:
       serviceAccountName: traefik
       priorityClassName: system-cluster-critical
+      tolerations:
+        - {key: CriticalAddonsOnly, operator: Exists}
+        - {key: node-role.kubernetes.io/control-plane, operator: Exists, effect: NoSchedule}
+        - {key: node-role.kubernetes.io/master, operator: Exists, effect: NoSchedule}
       # Traefik would take the variables of its own Service for options.
       enableServiceLinks: false
       securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
@@ -64,5 +68,6 @@ kind: Service
 metadata: {name: traefik, namespace: kube-system}
 spec:
   type: LoadBalancer
+  ipFamilyPolicy: PreferDualStack
   selector: {app.kubernetes.io/name: traefik, app.kubernetes.io/instance: pintle-traefik}
   ports: [{name: web, port: 80, targetPort: web}, {name: websecure, port: 443, targetPort: websecure}]

@@ -129,6 +129,8 @@ impl Run<'_> {
             ANNOUNCED_BY,
             ELECTED,
             "pintle.io/allocated-for",
+            pintle_kube_types::external::QUEUE_PLACES,
+            pintle_kube_types::load_balancer::UNLISTED,
             RESTORED_ADDRESSES,
             AVOIDED_ADDRESSES,
         ] {

@@ -7,14 +7,16 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Service;
 use pintle_util::sort::CollectTree as _;
 
-use super::{ExternalPort, Field, Refusal, Reserved, cluster_addresses, namespace_of};
+use super::{ExternalPort, Field, Places, Refusal, Reserved, cluster_addresses, namespace_of};
 
 /// The addresses of one Service or pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Claim {
     /// Each port, with the field that names it.
     pub ports: BTreeMap<ExternalPort, Field>,
-    /// The older claim wins, except against a ClusterIP.
+    /// The lower place wins, except against a ClusterIP.
+    pub places: Places,
+    /// Of two with the same place, the older claim wins.
     pub since: Timestamp,
     /// All addresses of its load balancer, including those that nodes do not serve.
     pub balancers: BTreeSet<IpAddr>,
@@ -30,6 +32,7 @@ impl Claim {
         ports.retain(|at, _| inside.iter().any(|it| it.is_ipv4() == at.address.is_ipv4()));
         Self {
             ports,
+            places: Places::of(service),
             since: created.map_or(Timestamp::MIN, |time| time.0),
             balancers: super::parse(super::ingress(service).filter_map(|it| it.ip.as_ref())),
         }
@@ -50,12 +53,15 @@ enum Balanced {
     Port(ExternalPort),
 }
 
+/// The place and the time of a claim. A ClusterIP has none, and so comes first.
+type Precedence = Option<(u32, Timestamp)>;
+
 /// All claims. `K` identifies an object, reads as its `namespace/name`, and breaks ties in age.
 #[derive(Clone, Debug)]
 pub struct Claims<K> {
     reserved: Reserved,
-    /// Sorted by precedence; a ClusterIP has no time.
-    claimants: BTreeMap<ExternalPort, Vec<(Option<Timestamp>, K, Field)>>,
+    /// Sorted by precedence.
+    claimants: BTreeMap<ExternalPort, Vec<(Precedence, K, Field)>>,
     /// The number of Services of each namespace.
     balanced: BTreeMap<Balanced, BTreeMap<String, usize>>,
 }
@@ -209,8 +215,9 @@ impl<K: Clone + Ord + AsRef<str>> Claims<K> {
         for (at, field) in &after.ports {
             let claimants = self.claimants.entry(*at);
             let claimants = claimants.or_insert_with(|| Vec::with_capacity(1));
-            let since = (*field != Field::ClusterIp).then_some(after.since);
-            let claimant = (since, who.clone(), *field);
+            let place = after.places.of_claim(at, *field);
+            let precedence = (*field != Field::ClusterIp).then_some((place, after.since));
+            let claimant = (precedence, who.clone(), *field);
             let index = claimants.partition_point(|other| *other < claimant);
             claimants.insert(index, claimant);
         }
@@ -263,6 +270,7 @@ mod tests {
         let balancer = (field == Field::LoadBalancer).then_some(at(port).address);
         Claim {
             ports: [(at(port), field)].into(),
+            places: Places::default(),
             since: Timestamp::from_second(second).unwrap(),
             balancers: balancer.into_iter().collect(),
         }

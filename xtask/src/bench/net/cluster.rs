@@ -32,7 +32,7 @@ pub(super) struct Cluster<'a> {
     pub(super) underlay: Underlay,
     /// The token of a ServiceAccount with all permissions.
     pub(super) token: String,
-    api: Api,
+    pub(super) api: Api,
     /// How many numbered Services it has.
     pub(super) services: u16,
     lab: &'a Lab,
@@ -211,12 +211,17 @@ impl<'a> Cluster<'a> {
     /// Isolates the pods by `count` policies, of which the last allows the measured traffic.
     pub(super) fn isolate(&self, count: u16) -> Result<()> {
         let unrelated: Vec<_> = (1..count).map(objects::unrelated_policy).collect();
-        self.isolate_by(&unrelated, objects::allowing_policy())
+        self.isolate_by(&unrelated, &objects::allowing_policy())
     }
 
     /// Isolates the pods by some policies, and then allows the measured traffic by another.
-    pub(super) fn isolate_by(&self, denying: &[Request], allowing: Request) -> Result<()> {
+    pub(super) fn isolate_by(&self, denying: &[Request], allowing: &Request) -> Result<()> {
         self.write(denying)?;
+        self.time_policy(allowing).map(drop)
+    }
+
+    /// Waits until the measured traffic is denied, and returns the time that a policy then takes to allow it.
+    pub(super) fn time_policy(&self, allowing: &Request) -> Result<Duration> {
         let client = self.site.client();
         let address = [SocketAddrV4::new(
             self.site.pod(Role::Server).ip,
@@ -229,8 +234,11 @@ impl<'a> Cluster<'a> {
             ensure!(took.is_none(), "the server answers");
             Ok(())
         })?;
-        self.write(&[allowing])?;
-        Probe::reach(self.lab, client, &address)
+        let mut connection = self.api.connected()?;
+        let probe = Probe::prepare(self.lab, client, &address, None, super::lab::TIMEOUT)?;
+        self.lab.settle()?;
+        let (_, took) = probe.time(|| connection.call(allowing))?;
+        took.context("a policy did not take effect")
     }
 
     pub(super) fn write(&self, requests: &[Request]) -> Result<()> {

@@ -40,6 +40,8 @@ pub(super) const BATCH_IP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 100);
 pub(super) const PODS: &str = "/api/v1/namespaces/default/pods";
 const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
 const POLICIES: &str = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
+pub(super) const CLUSTER_POLICIES: &str =
+    "/apis/policy.networking.k8s.io/v1alpha2/clusternetworkpolicies";
 
 /// A pod behind a Service.
 pub(super) type Backend = (Role, Ipv4Addr);
@@ -217,15 +219,14 @@ fn policy(name: &str, peer: &Value, ports: &[u16]) -> Request {
 
 /// A Baseline policy that denies traffic between pods, and an Admin policy that accepts the measured traffic.
 pub(super) fn cluster_policies() -> [Request; 2] {
-    const VERSION: &str = "policy.networking.k8s.io/v1alpha2";
     let ports = [ANSWER_PORT, ECHO_PORT, IPERF_PORT]
         .map(|port| json!({"tcp": {"destinationPort": {"number": port}}}));
     [("Baseline", "Deny", Value::Null), ("Admin", "Accept", json!(ports))].map(|(tier, action, protocols)| {
         let rules = |peers: &str| json!([{"action": action, peers: [{"namespaces": {}}], "protocols": protocols}]);
         let policy = json!({
-            "apiVersion": VERSION, "kind": "ClusterNetworkPolicy", "metadata": {"name": tier.to_lowercase()},
+            "apiVersion": "policy.networking.k8s.io/v1alpha2", "kind": "ClusterNetworkPolicy", "metadata": {"name": tier.to_lowercase()},
             "spec": {"tier": tier, "priority": 1, "subject": {"namespaces": {}}, "ingress": rules("from"), "egress": rules("to")},
         });
-        Request::post(&format!("/apis/{VERSION}/clusternetworkpolicies"), &policy)
+        Request::post(CLUSTER_POLICIES, &policy)
     })
 }

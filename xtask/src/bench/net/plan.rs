@@ -131,6 +131,9 @@ pub(super) fn build(lab: &Lab, options: &Options) -> Result<Vec<Table>> {
         others.push(policies(lab, &small, options.policies())?);
         others.push(cluster_policies(lab, &small)?);
     }
+    if options.wants(Part::Tenants) {
+        others.extend(super::tenants::tables(lab, &small, options.tenants())?);
+    }
     if options.wants(Part::Dns) {
         others.push(dns(lab, &small)?);
     }
@@ -529,7 +532,7 @@ fn policies(lab: &Lab, without: &Cluster<'_>, count: u16) -> Result<Table> {
 fn cluster_policies(lab: &Lab, without: &Cluster<'_>) -> Result<Table> {
     let isolated = Cluster::start(lab, "tiers", Underlay::default())?;
     let [denying, allowing] = objects::cluster_policies();
-    isolated.isolate_by(&[denying], allowing)?;
+    isolated.isolate_by(&[denying], &allowing)?;
     Ok(policy_table(
         "ClusterNetworkPolicy",
         ("two tiers", &isolated),
@@ -537,7 +540,7 @@ fn cluster_policies(lab: &Lab, without: &Cluster<'_>) -> Result<Table> {
     ))
 }
 
-fn policy_table(
+pub(super) fn policy_table(
     title: &'static str,
     (with, isolated): (&str, &Cluster<'_>),
     without: &Cluster<'_>,

@@ -9,19 +9,30 @@ use ipnet::IpNet;
 use pintle_util::sort::CollectTree as _;
 
 use super::compile::Ranges;
+use super::ports::Ports;
 
 /// Entries of the maps for IPv4 CIDRs, IPv6 CIDRs and ports.
 pub(super) type Entries = [usize; 3];
 
+/// The size of a rule set that fits into no map.
+pub(super) const TOO_MANY: Entries = [u32::MAX as usize; 3];
+
 /// What a rule set needs, if it shares no set of ports with another.
 pub(super) fn entries(ranges: &Ranges) -> Entries {
-    let ipv4 = ranges
-        .keys()
-        .filter(|it| matches!(it, IpNet::V4(_)))
-        .count();
-    let ports: BTreeSet<_> = ranges.values().collect_tree();
-    let ports = ports.iter().map(|ports| ports.prefixes().len()).sum();
-    [ipv4, ranges.len() - ipv4, ports]
+    count(&mut ranges.iter().map(|(cidr, ports)| (cidr, Some(ports))))
+}
+
+/// The same for entries of which some have no ports.
+pub(super) fn count(entries: &mut dyn Iterator<Item = (&IpNet, Option<&Ports>)>) -> Entries {
+    let mut counts = Entries::default();
+    let mut seen = BTreeSet::new();
+    for (cidr, ports) in entries {
+        counts[usize::from(matches!(cidr, IpNet::V6(_)))] += 1;
+        if let Some(ports) = ports.filter(|ports| seen.insert(*ports)) {
+            counts[2] += ports.prefixes().len();
+        }
+    }
+    counts
 }
 
 /// The rule sets that fit. `users` has those of each namespace; a shared one stays while any namespace keeps it.

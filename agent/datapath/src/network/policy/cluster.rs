@@ -258,13 +258,16 @@ impl Cluster {
         let Peer::Pods { namespaces, pods } = peer else {
             return false;
         };
-        let is_there = match namespaces {
-            Namespaces::Own(name) => pod.namespace == *name,
+        self.is_among(&pod.namespace, namespaces) && pods.matches_labels(Some(&pod.labels))
+    }
+
+    pub(super) fn is_among(&self, namespace: &str, namespaces: &Namespaces) -> bool {
+        match namespaces {
+            Namespaces::Own(name) => namespace == name,
             Namespaces::Labelled(labels) => self
-                .namespace(&pod.namespace)
+                .namespace(namespace)
                 .is_some_and(|own| labels.matches_labels(Some(own))),
-        };
-        is_there && pods.matches_labels(Some(&pod.labels))
+        }
     }
 
     /// Keys of the policies that select no pod of any node.

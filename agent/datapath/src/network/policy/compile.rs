@@ -19,9 +19,11 @@ use ipnet::IpNet;
 use pintle_ebpf_abi::Address6;
 use pintle_ebpf_abi::tiers::OWN_NODE;
 use pintle_kube_types::cluster_dns;
+use pintle_util::sort::CollectTree as _;
 
 use super::blocks::Blocks;
 use super::cluster::{Cluster, Member};
+use super::identities::Trait;
 use super::ports::{PortRange, Ports};
 use super::rules::{Direction, IPPROTO_TCP, IPPROTO_UDP, Peer, Policy, Rule};
 use super::tiers::Tiers;
@@ -182,14 +184,33 @@ impl Recipe {
         own.unwrap_or_else(|| self.in_blocks(cluster, IpNet::from(address)))
     }
 
-    /// The whole rule set.
+    /// What the rules ask about a pod or a node.
+    pub(super) fn traits(&self) -> impl Iterator<Item = Trait> {
+        let tiers = self.tiers.iter().flat_map(Tiers::traits);
+        self.rules.iter().flat_map(Trait::of).chain(tiers)
+    }
+
+    /// The CIDRs and single addresses that the rules name.
+    pub(super) fn cidrs(&self) -> impl Iterator<Item = IpNet> {
+        let tiers = self.tiers.iter().flat_map(Tiers::cidrs);
+        let dns = self.dns.as_ref().map(|(address, _)| IpNet::from(*address));
+        self.blocks.cidrs().chain(tiers).chain(dns)
+    }
+
+    /// Whether the rules name exactly this address.
+    pub(super) fn names(&self, address: IpAddr) -> bool {
+        let range = IpNet::from(address);
+        self.blocks.names(range)
+            || self.tiers.as_ref().is_some_and(|tiers| tiers.names(range))
+            || self.dns.as_ref().is_some_and(|(dns, _)| *dns == address)
+    }
+
+    /// The whole rule set, with an entry for each pod and node that differs from its CIDR.
     pub(super) fn ranges(&self, cluster: &Cluster) -> Ranges {
         let mut ranges: Ranges = self
-            .blocks
             .cidrs()
-            .chain(self.tiers.iter().flat_map(Tiers::cidrs))
             .map(|range| (range, self.in_blocks(cluster, range)))
-            .collect();
+            .collect_tree();
         let pods = self
             .depends_on_pods()
             .then(|| cluster.addresses().chain(cluster.nodes.addresses()));
@@ -208,27 +229,30 @@ impl Recipe {
             return Some(ports.clone());
         }
         let range = IpNet::from(address);
+        let ports = self.with(cluster, range, address);
+        (self.names(address) || ports != self.in_blocks(cluster, range)).then_some(ports)
+    }
+
+    /// The ports that are allowed in a CIDR with a pod or node like the one at `address`.
+    pub(super) fn with(&self, cluster: &Cluster, range: IpNet, address: IpAddr) -> Ports {
         let by_block = self.blocks.rules_for(range);
-        let mut without_pods = self.ports_of(&by_block);
-        let mut ports = without_pods.clone();
+        let mut ports = self.ports_of(&by_block);
         for pod in cluster.at(address) {
             let rules = self.rules.iter().enumerate().filter(|(at, rule)| {
-                by_block.contains(at) || rule.peers.iter().any(|it| cluster.selects(it, pod))
+                by_block.contains(at) || rule.peers.iter().any(|peer| cluster.selects(peer, pod))
             });
             let rules: Vec<&Rule> = rules.map(|(_, rule)| rule).collect();
             ports.join(rules.iter().map(|rule| &rule.ports));
             ports.extend(rules.iter().flat_map(|rule| pod.resolve(&rule.named)));
         }
-        let mut is_named = self.blocks.names(range);
-        if let Some(tiers) = &self.tiers {
-            ports = tiers.at(cluster, address, &ports);
-            without_pods = tiers.in_cidr(cluster, range, &without_pods);
-            is_named |= tiers.names(range);
+        match &self.tiers {
+            Some(tiers) => tiers.with(cluster, range, address, &ports),
+            None => ports,
         }
-        (ports != without_pods || is_named).then_some(ports)
     }
 
-    fn in_blocks(&self, cluster: &Cluster, range: IpNet) -> Ports {
+    /// The ports that are allowed in a CIDR, except with its pods and nodes.
+    pub(super) fn in_blocks(&self, cluster: &Cluster, range: IpNet) -> Ports {
         let ports = self.ports_of(&self.blocks.rules_for(range));
         match &self.tiers {
             Some(tiers) => tiers.in_cidr(cluster, range, &ports),

@@ -61,7 +61,7 @@ pub(super) struct Rule {
     pub(super) named: Vec<NamedPort>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Peer {
     Block(Block),
     Pods {
@@ -71,13 +71,13 @@ pub(super) enum Peer {
 }
 
 /// Addresses, but for some.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Block {
     pub(super) range: IpNet,
     pub(super) except: Vec<IpNet>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Namespaces {
     /// The policy's own.
     Own(String),
@@ -85,7 +85,7 @@ pub(super) enum Namespaces {
     Labelled(LabelSelector),
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) struct NamedPort {
     pub(super) protocol: u8,
     pub(super) name: String,

@@ -4,22 +4,42 @@
 //! changes there, and writes only that. A rule set that does not fit into the maps, or cannot be written, is
 //! suspended: its entries are removed, so it denies everything. That is reported, and retried a while later.
 
+mod writer;
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use ipnet::IpNet;
-use pintle_ebpf_abi::{Address6, NO_PORT};
+use pintle_ebpf_abi::Address6;
+use pintle_ebpf_abi::identity::{self, SPAN};
 use pintle_util::error;
 use pintle_util::sort::CollectTree as _;
 use pintle_view::PolicyChange;
 
-use super::capacity::{self, Entries};
+use super::capacity::{self, Entries, TOO_MANY};
 use super::cluster::{Cluster, Touched};
 use super::compile::{MAX_COMPLEXITY, Ranges, Recipe};
+use super::directory::{Directory, Recipes};
 use super::ports::{PortRange, Ports};
 use super::rules::Direction;
-use super::table::{Op, Table, Wanted};
+use super::table::{Op, Table, Value, Wanted};
 use crate::cidr;
-use crate::service::{DataPath, DataPathError, Isolation, RemoteRange, Variants};
+use crate::service::{DataPath, DataPathError, Isolation, Variants};
+use writer::Writer;
+
+/// Which BPF programs may look up the rule sets. Those of 0.5.0 know no identities, and need an entry for each address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Readers {
+    /// The upgrade to this build can still be rolled back.
+    Any,
+    /// The host's links may still have the programs of the previous agent.
+    Inherited,
+    /// Only this build's.
+    Own,
+}
+
+/// The rule sets that an earlier agent has left, with their ranges if another set can take them over.
+type Adopted = Vec<(u32, Option<Ranges>)>;
 
 /// State of the synchroniser's task.
 #[derive(Debug)]
@@ -31,6 +51,11 @@ pub(crate) struct Synchroniser {
     /// `None` before that.
     table: Option<Table>,
     sets: BTreeMap<u32, RuleSet>,
+    readers: Readers,
+    /// The rule sets that select pods or nodes match them by identity. That is never turned off again.
+    is_by_identity: bool,
+    /// Has those of them that are not suspended.
+    directory: Directory,
     /// As the map has them.
     variants: Variants,
     capacity: Entries,
@@ -78,6 +103,9 @@ impl Synchroniser {
             is_complete: false,
             table: None,
             sets: BTreeMap::new(),
+            readers: Readers::Own,
+            is_by_identity: false,
+            directory: Directory::default(),
             variants: Variants::new(),
             last_set: 0,
             pods: BTreeMap::new(),
@@ -90,6 +118,15 @@ impl Synchroniser {
     /// Whether what it was told so far is enforced.
     pub(crate) fn is_synced(&self) -> bool {
         self.table.is_some()
+    }
+
+    pub(super) fn is_by_identity(&self) -> bool {
+        self.is_by_identity
+    }
+
+    /// Takes effect with the next [`apply`](Self::apply).
+    pub(crate) fn set_readers(&mut self, readers: Readers) {
+        self.readers = readers;
     }
 
     /// Takes changes in their order, and returns what is wrong afterwards.
@@ -116,10 +153,13 @@ impl Synchroniser {
             touched.pods.extend(self.cluster.own_keys().cloned());
         }
         touched.addresses.append(&mut touched.nodes);
-        self.update_sets(&touched.addresses);
+        let has_grown = self.update_sets(&touched.addresses);
+        let is_switching = !self.is_by_identity && self.readers == Readers::Own;
+        self.is_by_identity |= is_switching;
         self.select(&touched, &mut adopted);
         self.drop_unused(&adopted);
-        if is_retry || !touched.pods.is_empty() || !touched.gone.is_empty() {
+        let has_other_sets = is_switching || !touched.pods.is_empty() || !touched.gone.is_empty();
+        if is_retry || has_grown || has_other_sets {
             self.share(false);
         }
         let mut result = self.write();
@@ -139,35 +179,108 @@ impl Synchroniser {
 
     /// Suspends and resumes rule sets, so that those in the maps fit.
     fn share(&mut self, is_full: bool) {
-        let mut admitted = self.admitted();
-        if is_full || admitted.len() < self.sets.len() {
+        let mut selecting = self.selecting_sets();
+        let is_outgrown = is_full || self.directory.is_outgrown(self.directory_room());
+        let is_current =
+            |directory: &Directory, sets: &BTreeSet<u32>| directory.sets().eq(sets.iter().copied());
+        let next = (is_outgrown || !is_current(&self.directory, &selecting))
+            .then(|| self.build_directory(&selecting));
+        let measured = next.as_ref().map_or(&self.directory, |(next, _)| next);
+        let reserved = measured.entries();
+        for (id, set) in self
+            .sets
+            .iter_mut()
+            .filter(|(id, _)| selecting.contains(id))
+        {
+            set.entries = measured.entries_of(*id).unwrap_or(TOO_MANY);
+        }
+        let mut admitted = self.admitted(reserved);
+        if !self.is_by_identity && (is_full || admitted.len() < self.sets.len()) {
             for set in self.sets.values_mut() {
                 if set.recipe.depends_on_pods() {
                     set.entries = capacity::entries(&set.recipe.ranges(&self.cluster));
                 }
             }
-            admitted = self.admitted();
+            admitted = self.admitted(reserved);
         }
         let mut evicted = Vec::new();
-        for (id, set) in &mut self.sets {
+        for (id, set) in self
+            .sets
+            .iter_mut()
+            .filter(|(id, _)| !selecting.contains(id))
+        {
             if set.is_suspended && admitted.contains(id) {
                 set.is_suspended = false;
                 for (range, ports) in set.recipe.ranges(&self.cluster) {
-                    self.wanted.insert((*id, range), Some(ports));
+                    self.wanted.insert((*id, range), Some(Value::Ports(ports)));
                 }
             } else if !set.is_suspended && !admitted.contains(id) {
                 evicted.push(*id);
             }
         }
         self.clear(evicted);
+        selecting.retain(|id| admitted.contains(id));
+        let has_strays = self.selecting_sets().iter().any(|id| {
+            !selecting.contains(id) && self.sets.get(id).is_some_and(|set| !set.is_suspended)
+        });
+        if is_outgrown || has_strays || !is_current(&self.directory, &selecting) {
+            let next = next.filter(|(next, _)| is_current(next, &selecting));
+            let next = next.unwrap_or_else(|| self.build_directory(&selecting));
+            self.replace_directory(next);
+        }
     }
 
-    fn admitted(&self) -> BTreeSet<u32> {
+    /// The rule sets that belong in the directory.
+    fn selecting_sets(&self) -> BTreeSet<u32> {
+        let sets = self.sets.iter();
+        let sets = sets.filter(|(_, set)| self.is_by_identity && set.recipe.depends_on_pods());
+        sets.map(|(id, _)| *id).collect_tree()
+    }
+
+    /// The IPv4 and IPv6 addresses that may have an identity. The rest of each map is kept for rules.
+    fn directory_room(&self) -> [usize; 2] {
+        let [ipv4, ipv6, _] = self.capacity;
+        [ipv4 / 8 * 7, ipv6 / 8 * 7]
+    }
+
+    fn build_directory(&self, sets: &BTreeSet<u32>) -> (Directory, Wanted) {
+        let recipes = sets
+            .iter()
+            .filter_map(|id| Some((*id, &self.sets.get(id)?.recipe)));
+        let recipes: Recipes<'_> = recipes.collect_tree();
+        // Numbers are used in turn, so that no lookup under way finds another table under the number that it has read.
+        let last = self.directory.number().max(identity::FIRST);
+        let later = (1..=identity::FIRST / SPAN).map(|step| last + step * SPAN);
+        let mut numbers = later.map(|number| identity::FIRST + number % identity::FIRST);
+        let is_free = |number: &u32| {
+            self.table
+                .iter()
+                .all(|table| !table.has_any(*number..number + SPAN))
+        };
+        let number = numbers.find(is_free).unwrap_or(last);
+        Directory::build(number, &self.cluster, recipes, self.directory_room())
+    }
+
+    /// The rule sets that select pods or nodes and are not in the new directory are suspended.
+    fn replace_directory(&mut self, (directory, entries): (Directory, Wanted)) {
+        let old = std::mem::replace(&mut self.directory, directory);
+        self.clear(old.numbers().chain(self.selecting_sets()));
+        self.wanted.extend(entries);
+        for id in self.directory.sets() {
+            if let Some(set) = self.sets.get_mut(&id) {
+                set.is_suspended = false;
+            }
+        }
+    }
+
+    /// The rule sets that fit beside the `reserved` entries.
+    fn admitted(&self, reserved: Entries) -> BTreeSet<u32> {
         let mut users: BTreeMap<&str, BTreeMap<u32, Entries>> = BTreeMap::new();
         for (namespace, id, set) in self.uses() {
             users.entry(namespace).or_default().insert(id, set.entries);
         }
-        capacity::admit(users, self.capacity)
+        let free = std::array::from_fn(|map| self.capacity[map].saturating_sub(reserved[map]));
+        capacity::admit(users, free)
     }
 
     /// The rule sets of each pod, with its namespace.
@@ -190,6 +303,12 @@ impl Synchroniser {
             _ => None,
         });
         let sets: BTreeSet<u32> = sets.collect_tree();
+        let mut in_directory = self.directory.numbers().chain(self.directory.sets());
+        let is_incomplete = in_directory.any(|id| sets.contains(&id));
+        drop(in_directory);
+        if is_incomplete {
+            self.replace_directory(self.build_directory(&BTreeSet::new()));
+        }
         self.clear(sets);
     }
 
@@ -212,7 +331,7 @@ impl Synchroniser {
 
     /// Reads what an earlier agent has left. Returns its rule sets, of which those that are wanted
     /// as they are go on.
-    fn adopt(&mut self) -> Result<Vec<(u32, Ranges)>, DataPathError> {
+    fn adopt(&mut self) -> Result<Adopted, DataPathError> {
         let mut ports: BTreeMap<u32, Vec<PortRange>> = BTreeMap::new();
         for (id, prefix) in self.data_path.ports()? {
             ports.entry(id).or_default().push(prefix.into());
@@ -228,7 +347,13 @@ impl Synchroniser {
                 .iter()
                 .flat_map(|((rules, _), set)| [*rules, *set]),
         );
+        let in_use = in_use.filter(|id| *id < identity::FIRST);
         self.last_set = in_use.max().unwrap_or_default();
+        // An earlier agent has found the programs fit for identities, or they have no rules that they could lose.
+        self.is_by_identity |= ranges
+            .iter()
+            .any(|range| identity::is_indirect(range.ports))
+            || ranges.is_empty() && self.readers == Readers::Inherited;
         let table = Table::adopt(
             ranges
                 .iter()
@@ -244,29 +369,28 @@ impl Synchroniser {
         Ok(sets)
     }
 
-    /// Looks at addresses whose pods changed, in the sets that there are.
-    fn update_sets(&mut self, addresses: &BTreeSet<std::net::IpAddr>) {
-        for (
-            id,
-            RuleSet {
-                recipe,
-                is_suspended,
-                ..
-            },
-        ) in &self.sets
-        {
-            if *is_suspended || !recipe.depends_on_pods() {
+    /// Looks at addresses whose pods changed, in the sets that there are. Returns whether the directory has grown.
+    fn update_sets(&mut self, addresses: &BTreeSet<IpAddr>) -> bool {
+        for (id, set) in &self.sets {
+            if set.is_suspended || !set.recipe.depends_on_pods() {
                 continue;
             }
             for address in addresses {
-                let ports = recipe.at(&self.cluster, *address);
-                self.wanted.insert((*id, IpNet::from(*address)), ports);
+                if !self.is_by_identity || set.recipe.names(*address) {
+                    let ports = set.recipe.at(&self.cluster, *address);
+                    self.wanted
+                        .insert((*id, IpNet::from(*address)), ports.map(Value::Ports));
+                }
             }
         }
+        let recipe_of = |id| Some(&self.sets.get(&id)?.recipe);
+        self.directory
+            .update(&self.cluster, addresses, &recipe_of, &mut self.wanted)
+            || self.directory.is_outgrown(self.directory_room())
     }
 
     /// Finds the rule sets of pods whose policies may have changed.
-    fn select(&mut self, touched: &Touched, adopted: &mut Vec<(u32, Ranges)>) {
+    fn select(&mut self, touched: &Touched, adopted: &mut Adopted) {
         for uid in &touched.gone {
             self.pods.remove(uid);
             self.unsettled.remove(uid);
@@ -310,7 +434,7 @@ impl Synchroniser {
     }
 
     /// The set that is made by the recipe. A new one is suspended until it is known to fit.
-    fn set(&mut self, recipe: Recipe, adopted: &mut Vec<(u32, Ranges)>) -> u32 {
+    fn set(&mut self, recipe: Recipe, adopted: &mut Adopted) -> u32 {
         if let Some((id, _)) = self.sets.iter().find(|(_, own)| own.recipe == recipe) {
             return *id;
         }
@@ -318,8 +442,12 @@ impl Synchroniser {
         let variants = variants
             .map(|(selectors, it)| (selectors, self.set(it, adopted)))
             .collect();
-        let ranges = recipe.ranges(&self.cluster);
-        let present = adopted.iter().position(|(_, own)| *own == ranges);
+        // The directory measures and writes its own.
+        let is_selecting = self.is_by_identity && recipe.depends_on_pods();
+        let ranges = (!is_selecting).then(|| recipe.ranges(&self.cluster));
+        let present = adopted
+            .iter()
+            .position(|(_, own)| own.is_some() && *own == ranges);
         let id = if let Some(at) = present {
             adopted.swap_remove(at).0
         } else {
@@ -329,7 +457,7 @@ impl Synchroniser {
         let set = RuleSet {
             recipe,
             variants,
-            entries: capacity::entries(&ranges),
+            entries: ranges.as_ref().map(capacity::entries).unwrap_or_default(),
             is_suspended: present.is_none(),
         };
         self.sets.insert(id, set);
@@ -337,7 +465,7 @@ impl Synchroniser {
     }
 
     /// Sets that no pod has any more, and those left behind that none has again.
-    fn drop_unused(&mut self, adopted: &[(u32, Ranges)]) {
+    fn drop_unused(&mut self, adopted: &Adopted) {
         let used: BTreeSet<u32> = self.pods.values().flat_map(LocalPod::sets).collect_tree();
         let mut gone: Vec<u32> = adopted.iter().map(|(id, _)| *id).collect();
         self.sets.retain(|id, _| {
@@ -426,122 +554,5 @@ impl Synchroniser {
             self.is_stale = false;
         }
         written.and(added).and(removed)
-    }
-}
-
-/// Performs what the table plans.
-struct Writer<'a> {
-    data_path: &'a DataPath,
-    table: &'a mut Table,
-    /// Something that flows were allowed by may have changed.
-    has_written: bool,
-}
-
-impl Writer<'_> {
-    fn write(
-        &mut self,
-        wanted: &Wanted,
-        pods: &BTreeMap<String, LocalPod>,
-        unsettled: &mut BTreeSet<String>,
-    ) -> Result<(), DataPathError> {
-        let additions = self.table.additions(wanted);
-        let mut added = self.perform(additions);
-        let isolated = self.isolate(pods, unsettled);
-        // No pod refers to any of these now, but for those that could not be given others.
-        let removals = self.table.removals(wanted);
-        let removed = self.perform(removals);
-        let unused = self.table.unused_ports();
-        let cleared = self.perform(unused);
-        if added.is_err() {
-            // There may be room now.
-            let additions = self.table.additions(wanted);
-            added = self.perform(additions);
-        }
-        added.and(isolated).and(removed).and(cleared)
-    }
-
-    /// Gives pods their rule sets. Those that cannot have them stay unsettled; returns why the first
-    /// one cannot.
-    fn isolate(
-        &mut self,
-        pods: &BTreeMap<String, LocalPod>,
-        unsettled: &mut BTreeSet<String>,
-    ) -> Result<(), DataPathError> {
-        let mut result = Ok(());
-        unsettled.retain(|uid| {
-            let isolation = pods.get(uid).map(|pod| pod.isolation).unwrap_or_default();
-            match self.data_path.isolate(uid, isolation) {
-                Ok(has_others) => {
-                    self.has_written |= has_others;
-                    false
-                }
-                Err(error) => {
-                    self.has_written = true;
-                    if result.is_ok() {
-                        result = Err(error);
-                    }
-                    true
-                }
-            }
-        });
-        result
-    }
-
-    /// Performs writes in their order, but for those that would allow more after one that failed.
-    /// Returns the first error.
-    fn perform(&mut self, ops: Vec<Op>) -> Result<(), DataPathError> {
-        let mut result = Ok(());
-        let mut missing_ports: BTreeSet<u32> = BTreeSet::new();
-        let mut broken_rules: BTreeSet<u32> = BTreeSet::new();
-        for mut op in ops {
-            // Exceptions come before the range that they are from, and go after it.
-            if let Op::PutRange { rules, .. } | Op::RemoveRange { rules, .. } = &op
-                && broken_rules.contains(rules)
-            {
-                continue;
-            }
-            if let Op::PutRange { ports, .. } = &mut op
-                && missing_ports.contains(ports)
-            {
-                *ports = NO_PORT;
-            }
-            self.has_written = true;
-            if let Err(error) = self.perform_one(&op) {
-                match op {
-                    Op::PutPorts(id, _) => missing_ports.insert(id),
-                    Op::PutRange { rules, .. } | Op::RemoveRange { rules, .. } => {
-                        broken_rules.insert(rules)
-                    }
-                    Op::RemovePorts(..) => false,
-                };
-                result = result.and(Err(error));
-            } else {
-                self.table.commit(&op);
-            }
-        }
-        result
-    }
-
-    fn perform_one(&self, op: &Op) -> Result<(), DataPathError> {
-        match op {
-            Op::PutPorts(id, ports) => self.data_path.put_ports(*id, &ports.prefixes()),
-            Op::RemovePorts(id, ports) => self.data_path.remove_ports(*id, &ports.prefixes()),
-            Op::PutRange {
-                rules,
-                range,
-                ports,
-            } => self.data_path.put_remote(&remote(*rules, *range, *ports)),
-            Op::RemoveRange { rules, range } => {
-                self.data_path.remove_remote(&remote(*rules, *range, 0))
-            }
-        }
-    }
-}
-
-fn remote(rules: u32, range: IpNet, ports: u32) -> RemoteRange {
-    RemoteRange {
-        rules,
-        range,
-        ports,
     }
 }

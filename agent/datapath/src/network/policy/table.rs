@@ -3,11 +3,16 @@
 //! Pure: plans [`Op`]s; whoever performed one says so by [`Table::commit`]. Additions come before
 //! pods refer to them and removals after, in an order in which no address is allowed more for a
 //! moment than before and after: exceptions before the range they are from, and they go last.
+//! Tables by identity come before their directory, and both before the rule sets that refer to them.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 
 use ipnet::IpNet;
+use pintle_ebpf_abi::identity::{directory_of, is_indirect};
 use pintle_ebpf_abi::{EVERY_PORT, NO_PORT};
+use pintle_util::sort::Order as _;
 
 use super::compile::Ranges;
 use super::ports::Ports;
@@ -29,8 +34,45 @@ pub(super) enum Op {
     },
 }
 
+/// What a range leads to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Value {
+    Ports(Ports),
+    /// A table or, in a directory, an identity.
+    Number(u32),
+}
+
+impl Value {
+    pub(super) fn ports(&self) -> Option<&Ports> {
+        match self {
+            Self::Ports(ports) => Some(ports),
+            Self::Number(_) => None,
+        }
+    }
+}
+
 /// What ranges of rule sets should allow; `None`: they should not be there.
-pub(super) type Wanted = BTreeMap<(u32, IpNet), Option<Ports>>;
+pub(super) type Wanted = BTreeMap<(u32, IpNet), Option<Value>>;
+
+/// Whose entries have this number, in the order in which they are written.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Layer {
+    Table,
+    Directory,
+    RuleSet,
+}
+
+impl Layer {
+    fn of(number: u32) -> Self {
+        if !is_indirect(number) {
+            Self::RuleSet
+        } else if number == directory_of(number) {
+            Self::Directory
+        } else {
+            Self::Table
+        }
+    }
+}
 
 /// See the module's description.
 #[derive(Debug, Default)]
@@ -64,16 +106,22 @@ impl Table {
         table
     }
 
-    /// The rule sets that are there.
-    pub(super) fn sets(&self) -> BTreeMap<u32, Ranges> {
-        let mut sets: BTreeMap<u32, Ranges> = BTreeMap::new();
+    /// The rule sets, tables and directories that are there, with their ranges if all of these lead to ports.
+    pub(super) fn sets(&self) -> BTreeMap<u32, Option<Ranges>> {
+        let mut sets = BTreeMap::new();
         for ((rules, range), id) in &self.ranges {
+            let set = sets.entry(*rules).or_insert_with(|| Some(Ranges::new()));
+            if is_indirect(*rules) || is_indirect(*id) {
+                *set = None;
+            }
             let ports = match *id {
                 NO_PORT => Ports::NONE,
                 EVERY_PORT => Ports::Every,
                 id => self.ports.get(&id).cloned().unwrap_or(Ports::NONE),
             };
-            sets.entry(*rules).or_default().insert(*range, ports);
+            if let Some(ranges) = set {
+                ranges.insert(*range, ports);
+            }
         }
         sets
     }
@@ -86,16 +134,23 @@ impl Table {
             .map(|((_, range), _)| *range)
     }
 
+    /// Whether a rule set, table or directory with one of these numbers is there.
+    pub(super) fn has_any(&self, numbers: Range<u32>) -> bool {
+        let keys = (numbers.start, cidr::ALL_V4)..(numbers.end, cidr::ALL_V4);
+        self.ranges.range(keys).next().is_some()
+    }
+
     /// What has to be written before pods refer to it.
     pub(super) fn additions(&mut self, wanted: &Wanted) -> Vec<Op> {
         let mut new_ports = BTreeMap::new();
         let mut puts = Vec::new();
-        for ((rules, range), ports) in wanted {
-            let Some(ports) = ports else { continue };
-            let id = match ports {
-                Ports::Every => EVERY_PORT,
-                Ports::These(ranges) if ranges.is_empty() => NO_PORT,
-                Ports::These(_) => {
+        for ((rules, range), value) in wanted {
+            let Some(value) = value else { continue };
+            let id = match value {
+                Value::Number(number) => *number,
+                Value::Ports(Ports::Every) => EVERY_PORT,
+                Value::Ports(Ports::These(ranges)) if ranges.is_empty() => NO_PORT,
+                Value::Ports(ports) => {
                     let known = self.ids.get(ports).or_else(|| new_ports.get(ports));
                     known.copied().unwrap_or_else(|| {
                         self.last_id += 1;
@@ -112,9 +167,9 @@ impl Table {
                 });
             }
         }
-        puts.sort_by_key(|op| match op {
-            Op::PutRange { range, .. } => std::cmp::Reverse(range.prefix_len()),
-            _ => std::cmp::Reverse(0),
+        puts.order_by_key(|op| match op {
+            Op::PutRange { rules, range, .. } => (Layer::of(*rules), Reverse(range.prefix_len())),
+            _ => (Layer::Table, Reverse(0)),
         });
         let new_ports = new_ports.into_iter();
         let mut ops: Vec<Op> = new_ports
@@ -131,7 +186,11 @@ impl Table {
             .map(|(key, _)| *key)
             .filter(|key| self.ranges.contains_key(key))
             .collect();
-        gone.sort_by_key(|(_, range)| range.prefix_len());
+        // A lookup that is under way then finds no table, which denies, and never an address without its identity.
+        gone.order_by_key(|(rules, range)| {
+            let layer = Layer::of(*rules);
+            (layer != Layer::RuleSet, layer, range.prefix_len())
+        });
         gone.into_iter()
             .map(|(rules, range)| Op::RemoveRange { rules, range })
             .collect()
@@ -243,7 +302,8 @@ mod tests {
             let address = std::net::Ipv4Addr::from_bits(0x0a00_0000 | address);
             cidr::around(address.into(), prefix)
         });
-        prop::collection::btree_map((1_u32..3, range), ports(), 0..8)
+        let value = ports().prop_map(|ports| ports.map(Value::Ports));
+        prop::collection::btree_map((1_u32..3, range), value, 0..8)
     }
 
     proptest! {
@@ -253,7 +313,7 @@ mod tests {
             let mut expected: BTreeMap<(u32, IpNet), Ports> = BTreeMap::new();
             for wanted in steps {
                 for (key, ports) in &wanted {
-                    match ports {
+                    match ports.as_ref().and_then(Value::ports) {
                         Some(ports) => expected.insert(*key, ports.clone()),
                         None => expected.remove(key),
                     };
@@ -275,7 +335,7 @@ mod tests {
                 );
                 let mut held = BTreeMap::new();
                 for (rules, ranges) in adopted.sets() {
-                    held.extend(ranges.into_iter().map(|(range, ports)| ((rules, range), ports)));
+                    held.extend(ranges.unwrap().into_iter().map(|(range, ports)| ((rules, range), ports)));
                 }
                 prop_assert_eq!(&held, &expected);
             }

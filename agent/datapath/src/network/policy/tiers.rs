@@ -19,6 +19,7 @@ use pintle_util::sort::CollectTree as _;
 
 use super::blocks::Blocks;
 use super::cluster::{Cluster, Labels, Member};
+use super::identities::Trait;
 use super::ports::{PortRange, Ports};
 use super::rules::{
     Block, Direction, IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP, NamedPort, Namespaces, Peer, Rule,
@@ -272,6 +273,16 @@ impl Tiers {
             .any(|it| it.selects_pods() || !it.nodes.is_empty())
     }
 
+    /// What the rules ask about a pod or a node.
+    pub(super) fn traits(&self) -> impl Iterator<Item = Trait> {
+        self.steps.iter().flat_map(|step| {
+            let denies_unknown = step.action != Action::Accept && step.selects_pods();
+            let nodes = step.nodes.iter().cloned().map(Trait::Node);
+            let known = denies_unknown.then_some(Trait::Known);
+            Trait::of(&step.rule).chain(nodes).chain(known)
+        })
+    }
+
     /// The CIDRs at whose borders the result may change.
     pub(super) fn cidrs(&self) -> impl Iterator<Item = IpNet> {
         self.blocks.cidrs().chain(self.pod_cidrs.iter().copied())
@@ -286,9 +297,16 @@ impl Tiers {
         self.evaluate(cluster, &self.anonymous(cidr), by_policies)
     }
 
-    /// The allowed ports at an address. If two pods have it for a moment, those that are allowed for both.
-    pub(super) fn at(&self, cluster: &Cluster, address: IpAddr, by_policies: &Ports) -> Ports {
-        let targets = self.targets(cluster, address);
+    /// The allowed ports in a CIDR, with the pod or node at `address`. If two pods have it for a moment, those that are
+    /// allowed for both.
+    pub(super) fn with(
+        &self,
+        cluster: &Cluster,
+        cidr: IpNet,
+        address: IpAddr,
+        by_policies: &Ports,
+    ) -> Ports {
+        let targets = self.targets(cluster, cidr, address);
         let each = targets
             .iter()
             .map(|it| self.evaluate(cluster, it, by_policies));
@@ -312,8 +330,8 @@ impl Tiers {
         }
     }
 
-    fn targets<'a>(&self, cluster: &'a Cluster, address: IpAddr) -> Vec<Target<'a>> {
-        let mut target = self.anonymous(address.into());
+    fn targets<'a>(&self, cluster: &'a Cluster, cidr: IpNet, address: IpAddr) -> Vec<Target<'a>> {
+        let mut target = self.anonymous(cidr);
         target.nodes = cluster.nodes.at(address).collect();
         target.is_unknown_pod &= target.nodes.is_empty();
         let with_pod = |pod: &'a Member| Target {
@@ -381,7 +399,8 @@ impl Tiers {
         let target = if is_dns {
             self.dns_target(cluster, address, &dns)
         } else {
-            self.targets(cluster, address).swap_remove(0)
+            self.targets(cluster, address.into(), address)
+                .swap_remove(0)
         };
         let (mut ruling, mut passed) = (Ruling::default(), None);
         for (at, step) in self.steps.iter().enumerate() {

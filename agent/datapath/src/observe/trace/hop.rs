@@ -7,7 +7,8 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use pintle_ebpf_abi::{
-    ANYWHERE, ANYWHERE_6, ELSEWHERE, Frontend, FrontendKey, INSIDE, OUTSIDE, OWN, map,
+    ANYWHERE, ANYWHERE_6, ELSEWHERE, FROM_PODS, Frontend, FrontendKey, INSIDE, NODE_EXTERNAL,
+    OUTSIDE, OWN, PEER, map,
 };
 use pintle_kube_types::connection::{Branch, Check, Hop, Outcome, Refusal, Stage};
 
@@ -105,12 +106,12 @@ impl Tracer<'_> {
             return Ok(None);
         }
         let frontends = self.view.frontends()?;
-        let at = |address| {
+        let at = |address, scope| {
             let wanted = FrontendKey {
                 address,
                 port: to.port().to_be(),
                 protocol: self.passage.protocol,
-                scope: if self.source.is_here { INSIDE } else { OUTSIDE },
+                scope,
             };
             frontends
                 .iter()
@@ -118,9 +119,19 @@ impl Tracer<'_> {
                 .map(|it| it.1)
         };
         let addresses = maps.entries::<u32, u32>(map::ADDRESSES)?;
-        let is_own = addresses.contains(&(address, OWN));
+        let whose = addresses.iter().find(|(other, _)| *other == address);
         let anywhere = if to.is_ipv4() { ANYWHERE } else { ANYWHERE_6 };
-        Ok(at(address).or_else(|| at(anywhere).filter(|_| is_own)))
+        let scope = if self.source.is_here { INSIDE } else { OUTSIDE };
+        let is_local_pod = self.source.is_here && !self.source.is_node;
+        Ok(
+            at(address, scope).or_else(|| match whose.map(|(_, whose)| *whose)? {
+                OWN => at(anywhere, scope),
+                PEER | NODE_EXTERNAL if is_local_pod => {
+                    at(address, FROM_PODS).or_else(|| at(anywhere, FROM_PODS))
+                }
+                _ => None,
+            }),
+        )
     }
 
     /// The endpoints behind the destination.

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use foldhash::HashMap;
 use pintle_ebpf_abi::{
-    ANYWHERE, ANYWHERE_6, Address6, DIRECT, Entry, FlowKey, Frontend, FrontendKey, INSIDE, OF_POD,
-    OUTSIDE, OWN, PEER, POD, Verdict, map,
+    ANYWHERE, ANYWHERE_6, Address6, DIRECT, Entry, FROM_PODS, FlowKey, Frontend, FrontendKey,
+    INSIDE, NODE_EXTERNAL, OF_POD, OUTSIDE, OWN, PEER, POD, Verdict, map,
 };
 use pintle_util::sort::Order as _;
 use serde::Serialize;
@@ -59,7 +59,7 @@ impl Lookup<'_> {
             return false;
         };
         let is_ipv6 = self.aliases.contains_key(&address);
-        [INSIDE, OUTSIDE].into_iter().any(|scope| {
+        [INSIDE, OUTSIDE, FROM_PODS].into_iter().any(|scope| {
             let key = FrontendKey {
                 address: if is_ipv6 { ANYWHERE_6 } else { ANYWHERE },
                 port,
@@ -67,7 +67,9 @@ impl Lookup<'_> {
                 scope,
             };
             self.frontends.get(&key).is_some_and(|frontend| {
-                whose == OWN || whose == PEER && scope == OUTSIDE && frontend.flags & DIRECT != 0
+                whose == OWN
+                    || whose == PEER && scope == OUTSIDE && frontend.flags & DIRECT != 0
+                    || matches!(whose, PEER | NODE_EXTERNAL) && scope == FROM_PODS
             })
         })
     }
@@ -76,7 +78,7 @@ impl Lookup<'_> {
     fn is_request(&self, key: &FlowKey) -> bool {
         let (address, port) = (key.destination, key.destination_port);
         let protocol = u8::try_from(key.protocol).unwrap_or_default();
-        let is_exact = [INSIDE, OUTSIDE].into_iter().any(|scope| {
+        let is_exact = [INSIDE, OUTSIDE, FROM_PODS].into_iter().any(|scope| {
             self.frontends.contains_key(&FrontendKey {
                 address,
                 port,

@@ -4,6 +4,8 @@
 //! addresses from its first query after a restart. An expired address stays for its open connections until the pod or the
 //! node needs the capacity.
 
+mod names;
+
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsFd as _;
@@ -12,7 +14,9 @@ use std::path::{Path, PathBuf};
 use aya::maps::lpm_trie::{Key, LpmTrie};
 use aya::maps::{Map, MapData, MapError};
 use pintle_ebpf_abi::conntrack::UDP_STREAM_TIMEOUT;
-use pintle_ebpf_abi::tiers::{MAX_RESOLVED, RESOLVED, Resolved, SLOTS, VARIANTS};
+use pintle_ebpf_abi::tiers::{
+    MAX_RESOLVED, NAMES_BYTES, RESOLVED, RESOLVED_NAMES, Resolved, SLOTS, VARIANTS,
+};
 use pintle_ebpf_abi::{
     Address6, Entry, FlowKey, POD, Pod, Prefix6, Range6, SENT_FIN, SENT_PACKET, STRICT, Verdict,
     is_alias, map,
@@ -22,10 +26,11 @@ use pintle_util::sort::{CollectTree as _, Order as _};
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    DataPath, DataPathError, is_not_found, map_error, put_range, remove_range, take, wire,
+    DataPath, DataPathError, collect, is_not_found, map_error, put_range, remove_range, take, wire,
 };
 use crate::service::pins;
 use crate::sys::{self, bpf};
+use names::Names;
 
 /// Addresses of one pod.
 pub(crate) const MAX_PER_POD: usize = 2_048;
@@ -75,6 +80,7 @@ pub(super) struct Domains {
     /// Whether `variants` has had an entry since it was opened.
     had_variants: bool,
     resolved: Trie<<Slots as Entry>::Bytes>,
+    names: Trie<[u8; NAMES_BYTES]>,
     /// When each address in `resolved` expires, by the pod's interface.
     expiries: HashMap<u32, HashMap<Address6, u32>>,
     /// The interfaces and peers of open connections, and the second in which they were listed.
@@ -97,12 +103,19 @@ impl Domains {
             variants: take(ebpf, VARIANTS)?,
             had_variants: false,
             resolved: take(ebpf, RESOLVED)?,
+            names: take(ebpf, RESOLVED_NAMES)?,
             expiries: HashMap::new(),
             open: None,
         };
         domains.had_variants = domains.variants.keys().next().is_some();
         for (key, slots) in domains.read::<Prefix6, Slots>(RESOLVED)? {
             domains.note(split_key(key), &slots);
+        }
+        // Release 0.5.0 removes an address without its names.
+        for key in collect(RESOLVED_NAMES, domains.names.keys())? {
+            if found(RESOLVED, domains.resolved.get(&key, 0))?.is_none() {
+                found(RESOLVED_NAMES, domains.names.remove(&key))?;
+            }
         }
         Ok(domains)
     }
@@ -132,30 +145,79 @@ impl Domains {
         let Some(pod) = pod.filter(|it| it.flags & STRICT != 0 && it.ifindex != 0) else {
             return Ok(());
         };
-        let mut selectors = Vec::new();
-        for selector in patterns_of(name).iter().map(|it| domain_selector(it)) {
-            let variant = found(VARIANTS, self.variants.get(&key(pod.egress, selector), 0))?;
-            selectors.extend(variant.map(|_| selector));
-        }
+        let selectors = self.selectors(pod.egress, name)?;
         if selectors.is_empty() {
             return Ok(());
         }
         let now = sys::clock::monotonic_seconds().map_err(DataPathError::Clock)?;
+        let expires = now.saturating_add(ttl);
         for address in addresses.iter().take(MAX_PER_RESPONSE) {
-            let address = resolved_address(*address);
-            let key = key(pod.ifindex, address);
-            let old = found(RESOLVED, self.resolved.get(&key, 0))?.map(Slots::from_bytes);
-            let mut slots = old.unwrap_or_default();
-            for selector in &selectors {
-                renew(&mut slots, *selector, now.saturating_add(ttl));
-            }
-            if old.is_none() {
+            let at = (pod.ifindex, resolved_address(*address));
+            let own = self.expiries.get(&pod.ifindex);
+            if !own.is_some_and(|own| own.contains_key(&at.1)) {
                 self.make_room(pod.ifindex, now)?;
             }
-            if old != Some(slots) {
-                let inserted = self.resolved.insert(&key, slots.to_bytes(), 0);
-                inserted.map_err(|source| map_error(RESOLVED, source))?;
-                self.note((pod.ifindex, address), &slots);
+            self.admit(at, &selectors, expires)?;
+            let mut names = self.names_of(at)?;
+            if names.renew(name, expires) {
+                let inserted = self.names.insert(&key(at.0, at.1), names.to_bytes(), 0);
+                inserted.map_err(|source| map_error(RESOLVED_NAMES, source))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Those of an egress rule set that match a name.
+    fn selectors(&self, rules: u32, name: &str) -> Result<Vec<Address6>, DataPathError> {
+        let mut selectors = Vec::new();
+        for selector in patterns_of(name)
+            .iter()
+            .map(|pattern| domain_selector(pattern))
+        {
+            let variant = found(VARIANTS, self.variants.get(&key(rules, selector), 0))?;
+            selectors.extend(variant.map(|_| selector));
+        }
+        Ok(selectors)
+    }
+
+    fn admit(
+        &mut self,
+        (interface, address): (u32, Address6),
+        selectors: &[Address6],
+        expires: u32,
+    ) -> Result<(), DataPathError> {
+        let key = key(interface, address);
+        let old = found(RESOLVED, self.resolved.get(&key, 0))?.map(Slots::from_bytes);
+        let mut slots = old.unwrap_or_default();
+        for selector in selectors {
+            renew(&mut slots, *selector, expires);
+        }
+        if old != Some(slots) {
+            let inserted = self.resolved.insert(&key, slots.to_bytes(), 0);
+            inserted.map_err(|source| map_error(RESOLVED, source))?;
+            self.note((interface, address), &slots);
+        }
+        Ok(())
+    }
+
+    fn names_of(&self, (interface, address): (u32, Address6)) -> Result<Names, DataPathError> {
+        let bytes = found(RESOLVED_NAMES, self.names.get(&key(interface, address), 0))?;
+        Ok(bytes
+            .map(|bytes| Names::from_bytes(&bytes))
+            .unwrap_or_default())
+    }
+
+    /// Gives a pod's addresses the selectors by which this rule set accepts their names.
+    fn carry_over(&mut self, interface: u32, rules: u32) -> Result<(), DataPathError> {
+        let own = self
+            .expiries
+            .get(&interface)
+            .into_iter()
+            .flat_map(HashMap::keys);
+        for address in own.copied().collect::<Vec<_>>() {
+            for (name, expires) in self.names_of((interface, address))?.oldest_first() {
+                let selectors = self.selectors(rules, name)?;
+                self.admit((interface, address), &selectors, expires)?;
             }
         }
         Ok(())
@@ -200,6 +262,7 @@ impl Domains {
 
     fn remove(&mut self, entries: Vec<(u32, Address6)>) -> Result<(), DataPathError> {
         for (interface, address) in entries {
+            found(RESOLVED_NAMES, self.names.remove(&key(interface, address)))?;
             found(RESOLVED, self.resolved.remove(&key(interface, address)))?;
             if let Some(own) = self.expiries.get_mut(&interface) {
                 own.remove(&address);
@@ -233,13 +296,14 @@ impl Domains {
     }
 }
 
-/// Extends the selector's slot, or gives it the one that expires first.
+/// Extends the selector's slot, or gives it the one that expires first. Of equals, that is the one given longest ago.
 fn renew(slots: &mut Slots, selector: Address6, expires: u32) {
     let Address6 { a, b, c, d } = selector;
     if let Some(own) = slots.iter_mut().find(|it| it.selector() == selector) {
         own.expires = own.expires.max(expires);
-    } else if let Some(oldest) = slots.iter_mut().min_by_key(|it| it.expires) {
-        *oldest = Resolved {
+    } else if let Some(oldest) = (0..SLOTS).min_by_key(|slot| slots[*slot].expires) {
+        slots[oldest..].rotate_left(1);
+        slots[SLOTS - 1] = Resolved {
             a,
             b,
             c,
@@ -270,6 +334,15 @@ impl DataPath {
             .domains
             .lock()
             .allow(client, name, addresses, ttl)
+    }
+
+    /// Lets the pod at this interface keep the addresses whose names its new egress rule set accepts by other patterns.
+    pub(super) fn carry_over_resolved(
+        &self,
+        interface: u32,
+        rules: u32,
+    ) -> Result<(), DataPathError> {
+        self.inner.domains.lock().carry_over(interface, rules)
     }
 
     pub(crate) fn variants(&self) -> Result<Variants, DataPathError> {

@@ -136,6 +136,12 @@ impl DataPath {
         Ok(all)
     }
 
+    /// The cookies of the network namespaces in which Services exist.
+    pub(in crate::service) fn namespaces(&self) -> Result<HashSet<u64>, DataPathError> {
+        let entries = self.entries::<u64, u32>(map::NAMESPACES)?;
+        Ok(entries.into_iter().map(|(cookie, _)| cookie).collect())
+    }
+
     /// All addresses that are remembered of sockets and connections.
     pub(super) fn remembered(&self) -> Result<HashSet<u32>, DataPathError> {
         let mut addresses = HashSet::new();

@@ -11,8 +11,7 @@ use aya::Ebpf;
 use aya::maps::{Array, HashMap, MapData};
 use pintle_ebpf_abi::conntrack::{CONNTRACK, HOST_TIMEOUTS};
 use pintle_ebpf_abi::host_flows::{HOST_FLOWS, HostFlow, WATCHED_PORTS};
-use pintle_ebpf_abi::{Entry, FrontendKey, ONLY_CLUSTER_IPS, OUTSIDE};
-use pintle_util::sort::CollectTree as _;
+use pintle_ebpf_abi::{Entry, FROM_PODS, FrontendKey, INSIDE, ONLY_CLUSTER_IPS};
 
 use super::{DataPath, DataPathError, Maps, Op, is_not_found, take};
 use crate::links::HostLinks;
@@ -37,7 +36,7 @@ impl HostFlowMaps {
 }
 
 fn is_external_udp(key: FrontendKey) -> bool {
-    key.protocol == UDP && key.scope == OUTSIDE
+    key.protocol == UDP && key.scope != INSIDE
 }
 
 impl DataPath {
@@ -48,7 +47,11 @@ impl DataPath {
             loaded.maps.frontends.get(&key.to_bytes(), 0).is_err()
         };
         self.adopt_host_flows(ops.iter().filter_map(|op| match op {
-            Op::PutFrontend(key, _) if is_external_udp(*key) && is_new(key) => Some(*key),
+            Op::PutFrontend(key, _)
+                if (is_external_udp(*key) || key.scope == FROM_PODS) && is_new(key) =>
+            {
+                Some(*key)
+            }
             _ => None,
         }));
     }
@@ -59,8 +62,20 @@ impl DataPath {
         &self,
         frontends: impl Iterator<Item = FrontendKey>,
     ) {
-        let frontends = frontends.filter(|key| is_external_udp(*key));
-        let ports: BTreeSet<u16> = frontends.map(|key| u16::from_be(key.port)).collect_tree();
+        let (mut ports, mut of_other_nodes) = (BTreeSet::new(), BTreeSet::new());
+        for key in frontends {
+            if is_external_udp(key) {
+                ports.insert(u16::from_be(key.port));
+            } else if key.scope == FROM_PODS {
+                of_other_nodes.insert(u16::from_be(key.port));
+            }
+        }
+        // The programs look for a frontend at another node's address only if its port is watched.
+        if !of_other_nodes.is_empty()
+            && let Err(error) = watch(&mut self.inner.loaded.lock().maps, &of_other_nodes)
+        {
+            tracing::warn!(%error, "failed to watch the ports of other nodes");
+        }
         if !ports.is_empty()
             && let Err(error) = self.copy_host_flows(&ports)
         {
@@ -99,7 +114,12 @@ impl DataPath {
                 opened: 0,
                 is_answered: flow.is_answered.into(),
             };
-            map.insert(key(flow.client, flow.server), value.to_bytes(), 0)
+            let key = if links.with_address(flow.server.ip()).is_some() {
+                local_key(flow.client, flow.server)
+            } else {
+                key(flow.client, flow.server)
+            };
+            map.insert(key, value.to_bytes(), 0)
                 .map_err(io::Error::other)?;
         }
         Ok(())
@@ -120,6 +140,13 @@ fn watch(maps: &mut Maps, ports: &BTreeSet<u16>) -> Result<(), aya::maps::MapErr
     }
     // The egress programs of a node without external frontends look at no packet.
     maps.quiet.set(ONLY_CLUSTER_IPS, 0, 0)
+}
+
+/// The key of a flow between two sockets of the host.
+fn local_key(host: SocketAddr, peer: SocketAddr) -> [u8; 36] {
+    let mut key = key(host, peer);
+    key[..32].fill(0);
+    key
 }
 
 /// The bytes of a [`HostFlowKey`](pintle_ebpf_abi::host_flows::HostFlowKey).

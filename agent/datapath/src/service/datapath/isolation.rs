@@ -184,6 +184,25 @@ fn is_connected(pod: &PodLink) -> bool {
 impl DataPath {
     /// Gives a pod its rule sets, also before it is connected; true when it had others.
     pub(crate) fn isolate(&self, uid: &str, rules: Isolation) -> Result<bool, DataPathError> {
+        let interface = self
+            .inner
+            .loaded
+            .lock()
+            .isolated
+            .connected
+            .get(uid)
+            .map(|pod| pod.ifindex);
+        let carry_over = || match interface.filter(|_| rules.is_strict) {
+            Some(interface) => self.carry_over_resolved(interface, rules.egress),
+            None => Ok(()),
+        };
+        // A failure only denies, and the second call repeats the work. That one is for the queries in between.
+        drop(carry_over());
+        let has_changed = self.set_isolation(uid, rules)?;
+        carry_over().map(|()| has_changed)
+    }
+
+    fn set_isolation(&self, uid: &str, rules: Isolation) -> Result<bool, DataPathError> {
         let mut loaded = self.inner.loaded.lock();
         loaded.isolated.rules.insert(uid.to_owned(), rules);
         let Some(pod) = loaded.isolated.connected.get(uid).cloned() else {

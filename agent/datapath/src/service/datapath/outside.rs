@@ -13,8 +13,8 @@ use aya::programs::tc::TcAttachType;
 use parking_lot::MutexGuard;
 use pintle_ebpf_abi::link::{CLOSED, GUARDED, GUARDED_EGRESS, WIREGUARD};
 use pintle_ebpf_abi::{
-    EXTERNAL, MAX_ADDRESSES, NODE_ADDRESS, ONLY_CLUSTER_IPS, OVERLAY_ADDRESS, OVERLAY_INTERFACE,
-    OWN, PEER, map, program,
+    EXTERNAL, MAX_ADDRESSES, NODE_ADDRESS, NODE_EXTERNAL, ONLY_CLUSTER_IPS, OVERLAY_ADDRESS,
+    OVERLAY_INTERFACE, OWN, PEER, map, program,
 };
 use pintle_util::error;
 use pintle_util::sort::{CollectTree as _, Tree as _};
@@ -60,12 +60,13 @@ fn read_addresses(
 
 impl DataPath {
     /// Says at which addresses the node's ports are, and the others': at 127.0.0.1 they always are. `external` are
-    /// those of Services alone.
+    /// those of Services alone, and `of_nodes` the nodes' ExternalIPs.
     pub(in crate::service) fn set_addresses(
         &self,
         uplink: Option<&Uplink>,
         peers: &BTreeMap<IpAddr, PeerRole>,
         external: impl Iterator<Item = u32>,
+        of_nodes: &[IpAddr],
     ) -> Result<(), DataPathError> {
         let aliases = &self.inner.aliases;
         let is_served = |address: &&IpAddr| address.is_ipv4() || self.inner.dual_stack;
@@ -85,7 +86,13 @@ impl DataPath {
         let external = external.take(MAX_ADDRESSES as usize / 2);
         let external = external.map(|address| (address, EXTERNAL));
         // An address that is also a node's is that. A node cannot take a Service's as its ExternalIP.
-        let wanted: BTreeMap<u32, u32> = gateways
+        let of_nodes = of_nodes
+            .iter()
+            .filter(is_served)
+            .take(MAX_ADDRESSES as usize / 8);
+        let wanted: BTreeMap<u32, u32> = of_nodes
+            .map(|address| (aliases.wire(*address), NODE_EXTERNAL))
+            .chain(gateways)
             .chain(external)
             .chain(peers)
             .chain(own)
@@ -118,8 +125,8 @@ impl DataPath {
         Ok(())
     }
 
-    /// Adds or removes one address of another node. Does nothing and returns false if a Service has or had it:
-    /// [`set_addresses`](Self::set_addresses) decides between the two.
+    /// Adds or removes one address of another node. Does nothing and returns false if a Service has or had it, or it is
+    /// an ExternalIP too: [`set_addresses`](Self::set_addresses) decides between those.
     pub(in crate::service) fn set_peer(
         &self,
         address: IpAddr,

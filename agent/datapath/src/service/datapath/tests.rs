@@ -575,7 +575,7 @@ fn connected_udp_sockets_follow_their_service() {
         let stranded = synchroniser.take_stranded();
         reconnect(&data_path, &stranded);
         assert_eq!(synchroniser.reconnected().problem, None);
-        stranded.len()
+        stranded.sockets.len()
     };
     serve(&["127.0.0.1"]);
     let mapped = Ipv4Addr::new(10, 96, 77, 1).to_ipv6_mapped();
@@ -604,6 +604,46 @@ fn connected_udp_sockets_follow_their_service() {
 }
 
 #[test]
+fn a_connected_udp_socket_follows_a_node_port_that_comes_and_goes() {
+    let Some(node) = TestNode::new("udp-early") else {
+        return;
+    };
+    let (host, backend) = (udp_backend("127.0.0.1", 0), udp_backend("127.0.0.2", 0));
+    let data_path = DataPath::open(&node.config()).unwrap();
+    let mut synchroniser = node.synchroniser(data_path.clone());
+    let mut apply = |changes: Vec<ClusterChange>| {
+        assert_eq!(synchroniser.apply(changes).problem, None);
+        reconnect(&data_path, &synchroniser.take_stranded());
+        assert_eq!(synchroniser.reconnected().problem, None);
+    };
+    apply(vec![ClusterChange::Synced]);
+    let early = udp_client(host);
+    assert_eq!(exchange(&early).unwrap(), "127.0.0.1");
+    let agent = adjusted(service("agent", "10.96.77.1", &[("", 53, "UDP")]), |spec| {
+        spec.type_ = Some("NodePort".to_owned());
+        spec.ports.as_mut().unwrap()[0].node_port = Some(host.port().into());
+    });
+    let ClusterChange::Service(key, _) = agent.clone() else {
+        panic!("no Service")
+    };
+    let ready = vec![endpoint("127.0.0.2", true, true, false)];
+    apply(vec![
+        agent,
+        slice("agent", &[("", backend.port().into(), "UDP")], ready),
+    ]);
+    let clients = [early, udp_client(host)];
+    assert_eq!(
+        clients.each_ref().map(|client| exchange(client).unwrap()),
+        ["127.0.0.2"; 2]
+    );
+    apply(vec![ClusterChange::Service(key, None)]);
+    assert_eq!(
+        clients.each_ref().map(|client| exchange(client).unwrap()),
+        ["127.0.0.1"; 2]
+    );
+}
+
+#[test]
 fn connected_udp_sockets_follow_the_service_they_asked_for_last() {
     let Some(node) = TestNode::new("udp-last") else {
         return;
@@ -628,7 +668,7 @@ fn connected_udp_sockets_follow_the_service_they_asked_for_last() {
 
     synchroniser.apply([lead("first", "127.0.0.2")]);
     let stranded = synchroniser.take_stranded();
-    assert_eq!(stranded.len(), 1, "as far as the map knows");
+    assert_eq!(stranded.sockets.len(), 1, "as far as the map knows");
     reconnect(&data_path, &stranded);
     synchroniser.reconnected();
     assert_eq!(client.peer_addr().unwrap(), last);
@@ -636,7 +676,7 @@ fn connected_udp_sockets_follow_the_service_they_asked_for_last() {
 
     synchroniser.apply([lead("last", "127.0.0.2")]);
     let stranded = synchroniser.take_stranded();
-    assert_eq!(stranded.len(), 1);
+    assert_eq!(stranded.sockets.len(), 1);
     reconnect(&data_path, &stranded);
     assert_eq!(exchange(&client).unwrap(), "127.0.0.2");
     synchroniser.apply([lead("last", "127.0.0.1")]);
@@ -644,7 +684,7 @@ fn connected_udp_sockets_follow_the_service_they_asked_for_last() {
     assert!(early.is_empty(), "one run at a time connects sockets");
     synchroniser.reconnected();
     let stranded = synchroniser.take_stranded();
-    assert_eq!(stranded.len(), 1);
+    assert_eq!(stranded.sockets.len(), 1);
     reconnect(&data_path, &stranded);
     assert_eq!(exchange(&client).unwrap(), "127.0.0.1");
 }

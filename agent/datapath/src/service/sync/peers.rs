@@ -37,7 +37,10 @@ impl Synchroniser {
         if uplink.addresses.contains(&address) || address == Ipv4Addr::LOCALHOST {
             return true;
         }
-        let is_external = |wire| table.is_external(wire);
+        let is_external = |wire| {
+            table.is_external(wire)
+                || !is_peer && self.cluster.external_ips().any(|other| other == address)
+        };
         let written = self.data_path.set_peer(address, is_peer, is_external);
         self.nowhere.is_none() && matches!(written, Ok(true))
     }

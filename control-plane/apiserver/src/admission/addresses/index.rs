@@ -10,7 +10,7 @@ use pintle_api::storage::lister::Lister;
 use pintle_client::object_key;
 use pintle_kube_codec::Codec;
 use pintle_kube_types::Object;
-use pintle_kube_types::external::{Claim, Claims, Field, Usage, namespace_of};
+use pintle_kube_types::external::{Claim, Claims, Field, Queues, Standing, Usage, namespace_of};
 use pintle_kube_types::lookup::{at, items};
 
 /// What one object adds to the totals.
@@ -21,6 +21,8 @@ pub(super) struct Record {
     pub(super) usage: Usage,
     /// The addresses of a stored Service's load balancer.
     claim: Option<Box<Claim>>,
+    /// The ports of a stored Service that another one could ask for.
+    standing: Option<Box<Standing>>,
 }
 
 impl Record {
@@ -29,6 +31,7 @@ impl Record {
             service: object_key(&service.metadata),
             usage: Usage::of(service),
             claim: None,
+            standing: None,
         }
     }
 
@@ -53,6 +56,7 @@ impl Record {
                 ..Usage::default()
             },
             claim: None,
+            standing: None,
         }
     }
 }
@@ -66,6 +70,7 @@ pub(super) struct Index {
     /// By namespace, and by the key of a Service.
     totals: HashMap<String, Usage>,
     claims: Claims<String>,
+    queues: Queues,
 }
 
 impl Index {
@@ -74,7 +79,9 @@ impl Index {
             let service = Service::from_json(&entry.resident_json()).ok()?;
             let mut claim = Claim::of(&service);
             claim.ports.retain(|_, field| *field == Field::LoadBalancer);
+            let standing = Standing::of(&service);
             Some(Record {
+                standing: (!standing.is_empty()).then(|| Box::new(standing)),
                 claim: (!claim.balancers.is_empty()).then(|| Box::new(claim)),
                 ..Record::of(&service)
             })
@@ -97,12 +104,17 @@ impl Index {
             records: HashMap::new(),
             totals: HashMap::new(),
             claims: Claims::default(),
+            queues: Queues::default(),
         }
     }
 
     /// The addresses of the load balancers.
     pub(super) fn claims(&self) -> &Claims<String> {
         &self.claims
+    }
+
+    pub(super) fn queues(&self) -> &Queues {
+        &self.queues
     }
 
     /// Whether an object may change like this; the error is a message for the client.
@@ -156,6 +168,9 @@ impl Index {
         if let Some((_, old)) = self.records.remove(key) {
             self.charge(&old.service, old.usage, Usage::default());
             self.claims.change(&old.service, old.claim.as_deref(), None);
+            if let Some(standing) = &old.standing {
+                self.queues.remove(&old.service, standing);
+            }
         }
         // Nodes do not serve an object that cannot be decoded.
         if let Some(entry) = entry
@@ -163,6 +178,9 @@ impl Index {
         {
             self.charge(&new.service, Usage::default(), new.usage);
             self.claims.change(&new.service, None, new.claim.as_deref());
+            if let Some(standing) = &new.standing {
+                self.queues.add(&new.service, standing);
+            }
             self.records.insert(key.to_owned(), (entry.revision(), new));
         }
     }

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, PortStatus};
 use pintle_kube_types::announce::{EXCLUDED, Report, TRUSTED, is_ready};
 use pintle_kube_types::cidr;
 use pintle_kube_types::external::{describe_service, namespace_of};
-use pintle_kube_types::load_balancer::{self, PORT_IN_USE, PROXY, Port, format_ports};
+use pintle_kube_types::load_balancer::{self, PORT_IN_USE, PORT_TAKEN, PROXY, Port, format_ports};
 use pintle_util::sort::{CollectTree as _, Order as _};
 
 use super::{AddressPool, Family, Holder, Refused, Request};
@@ -111,11 +111,26 @@ fn may_meet(one: &Request, other: &Request) -> bool {
 }
 
 fn check_node_ports(request: &Request) -> Result<(), Refused> {
-    let owner = "an older Service as its NodePort";
+    let owner = "another Service as its NodePort";
     let taken = request.node_port.clone();
     taken.map_or(Ok(()), |(port, protocol)| {
         Err(Refused::PortTaken(port, protocol, owner.to_owned()))
     })
+}
+
+/// The Services that have each port of the nodes' addresses. Several can, on different nodes.
+#[derive(Default)]
+struct PortOwners<'a>(BTreeMap<&'a Port, Vec<(&'a String, &'a Request)>>);
+
+impl<'a> PortOwners<'a> {
+    fn rival(&self, request: &Request, port: &Port) -> Option<&'a String> {
+        let mut owners = self.0.get(port)?.iter();
+        owners.find_map(|(name, other)| may_meet(request, other).then_some(*name))
+    }
+
+    fn add(&mut self, name: &'a String, request: &'a Request, port: &'a Port) {
+        self.0.entry(port).or_default().push((name, request));
+    }
 }
 
 impl AddressPool {
@@ -200,47 +215,53 @@ impl AddressPool {
         !has_pool || !fixed.is_empty() || !request.on_nodes.is_subset(&self.singles)
     }
 
-    /// A port belongs to the oldest Service that can have all its ports, so that none moves while a node is down.
-    fn check_age(&self, key: &str) -> Result<(), Refused> {
-        let mut all: Vec<_> = self
+    /// The ports of a Service that others have, each with its owner. A Service that has addresses keeps each port that it
+    /// asked for first. The others get all their ports or none, the oldest first.
+    fn taken_ports(&self, key: &str) -> BTreeMap<&Port, &String> {
+        let all = self
             .holders
             .iter()
-            .filter(|it| self.uses_nodes(it.1))
-            .collect();
-        all.order_by_key(|it| it.1.request.created);
-        let mut owners: BTreeMap<&Port, Vec<(&String, &Request)>> = BTreeMap::new();
-        for (name, Holder { request, .. }) in all {
-            let conflict = request.ports.iter().find_map(|port| {
-                let (owner, _) = owners
-                    .get(port)?
-                    .iter()
-                    .find(|it| may_meet(request, it.1))?;
-                let owner = describe_service(owner, namespace_of(key));
-                Some(Refused::PortTaken(port.0, port.1.clone(), owner))
-            });
-            let verdict = conflict.map_or_else(|| check_node_ports(request), Err);
-            if name == key {
-                return verdict;
-            }
-            for port in request.ports.iter().filter(|_| verdict.is_ok()) {
-                owners.entry(port).or_default().push((name, request));
+            .filter(|(_, holder)| self.uses_nodes(holder));
+        let (serving, mut waiting): (Vec<_>, Vec<_>) =
+            all.partition(|(_, holder)| !holder.addresses.is_empty());
+        let mut claims = Vec::new();
+        for (name, Holder { request, .. }) in serving {
+            claims.extend(request.ports.iter().map(|port| (name, request, port)));
+        }
+        claims.order_by_key(|(_, request, port)| (request.places.on_nodes(port), request.created));
+        let mut owners = PortOwners::default();
+        let mut taken = BTreeMap::new();
+        for (name, request, port) in claims {
+            match owners.rival(request, port) {
+                Some(owner) if name == key => drop(taken.insert(port, owner)),
+                Some(_) => {}
+                None => owners.add(name, request, port),
             }
         }
-        Ok(())
+        waiting.order_by_key(|(_, holder)| holder.request.created);
+        for (name, Holder { request, .. }) in waiting {
+            let ports = request.ports.iter();
+            let rivals = ports.filter_map(|port| Some((port, owners.rival(request, port)?)));
+            let rivals: BTreeMap<_, _> = rivals.collect_tree();
+            if name == key {
+                return rivals;
+            }
+            if rivals.is_empty() && request.node_port.is_none() {
+                for port in &request.ports {
+                    owners.add(name, request, port);
+                }
+            }
+        }
+        taken
     }
 
-    /// The addresses of a Service that [uses the nodes](Self::uses_nodes).
-    pub(super) fn choose_nodes(
+    /// The nodes that serve a Service, and what keeps it from the others.
+    fn serving_hosts(
         &self,
-        key: &str,
         request: &Request,
+        fixed: &BTreeSet<IpAddr>,
         endpoints: Option<&BTreeSet<String>>,
-    ) -> (Vec<IpAddr>, Vec<Refused>) {
-        let fixed = request.fixed.clone().map_err(Refused::Invalid);
-        let fixed = match self.check_age(key).and(fixed) {
-            Ok(fixed) => fixed,
-            Err(reason) => return (Vec::new(), vec![reason]),
-        };
+    ) -> (Vec<&NodeHost>, Vec<Refused>) {
         let mut hosts = self.believed();
         let has_allow_list = hosts.iter().any(|it| it.1.is_enabled.is_some());
         let group = request.applicant.label(GROUP);
@@ -254,13 +275,88 @@ impl AddressPool {
         let warnings = hosts
             .iter()
             .filter_map(|(name, it)| it.warning(name, request));
-        let mut refused: Vec<_> = warnings.take(MAX_WARNINGS).collect();
+        let refused = warnings.take(MAX_WARNINGS).collect();
         hosts.retain(|it| it.1.conflicts(request).len() < request.ports.len());
         // An empty status would only make DNS controllers delete their records.
         prefer(&mut hosts, |it| it.1.is_ready);
         prefer(&mut hosts, |it| {
             endpoints.is_some_and(|all| all.contains(it.0))
         });
+        (hosts.into_iter().map(|(_, host)| host).collect(), refused)
+    }
+
+    /// The InternalIPs at which a Service is served beside the `given` addresses: those that its status would list if no
+    /// node had an ExternalIP, and those of the listed nodes.
+    pub(in crate::service) fn unlisted(
+        &self,
+        key: &str,
+        given: &[IpAddr],
+        endpoints: Option<&BTreeSet<String>>,
+    ) -> Vec<IpAddr> {
+        let holder = self.holders.get(key);
+        let Some(Holder { request, .. }) = holder.filter(|holder| self.uses_nodes(holder)) else {
+            return Vec::new();
+        };
+        let fixed = request.fixed.clone().unwrap_or_default();
+        let (hosts, _) = self.serving_hosts(request, &fixed, endpoints);
+        let is_listed = |host: &NodeHost| given.iter().any(|address| host.has(*address));
+        if !hosts.iter().any(|host| is_listed(host)) {
+            return Vec::new();
+        }
+        let mut unlisted = Vec::new();
+        for family in &request.families {
+            let internal = hosts.iter().filter_map(|host| {
+                let address = host
+                    .internal
+                    .iter()
+                    .find(|address| Family::of(**address) == *family)?;
+                Some((*address, is_listed(host)))
+            });
+            let internal: BTreeMap<IpAddr, bool> = internal.collect_tree();
+            let serving = internal.into_iter().enumerate();
+            let serving =
+                serving.filter(|(index, (_, is_listed))| *index < MAX_PUBLISHED || *is_listed);
+            unlisted.extend(
+                serving
+                    .map(|(_, (address, _))| address)
+                    .take(2 * MAX_PUBLISHED),
+            );
+        }
+        unlisted.retain(|address| {
+            !given.contains(address) && self.check_other_owners(key, request, *address).is_ok()
+        });
+        unlisted
+    }
+
+    /// The addresses of a Service that [uses the nodes](Self::uses_nodes).
+    pub(super) fn choose_nodes(
+        &self,
+        key: &str,
+        holder: &Holder,
+        endpoints: Option<&BTreeSet<String>>,
+    ) -> (Vec<IpAddr>, Vec<Refused>) {
+        let request = &holder.request;
+        let taken = self.taken_ports(key);
+        let has_a_port = !holder.addresses.is_empty() && taken.len() < request.ports.len();
+        let taken = taken
+            .into_iter()
+            .take(MAX_WARNINGS)
+            .map(|((number, protocol), owner)| {
+                let owner = describe_service(owner, namespace_of(key));
+                Refused::PortTaken(*number, protocol.clone(), owner)
+            });
+        let mut refused: Vec<Refused> = taken.collect();
+        if !refused.is_empty() && !has_a_port {
+            refused.truncate(1);
+            return (Vec::new(), refused);
+        }
+        let fixed = request.fixed.clone().map_err(Refused::Invalid);
+        let fixed = match check_node_ports(request).and(fixed) {
+            Ok(fixed) => fixed,
+            Err(reason) => return (Vec::new(), vec![reason]),
+        };
+        let (hosts, warnings) = self.serving_hosts(request, &fixed, endpoints);
+        refused.extend(warnings);
         let mut given = Vec::new();
         for family in &request.families {
             let is_wanted = |it: &IpAddr| {
@@ -268,7 +364,7 @@ impl AddressPool {
             };
             // As in k3s, private addresses are published only if there is no public one.
             let mut found: Vec<(bool, IpAddr)> = Vec::new();
-            for (_, host) in &hosts {
+            for host in &hosts {
                 let first = |all: &[IpAddr]| all.iter().copied().find(is_wanted);
                 found.extend(first(&host.external).map(|it| (true, it)));
                 found.extend(first(&host.internal).map(|it| (false, it)));
@@ -320,22 +416,31 @@ impl AddressPool {
             return Vec::new();
         };
         let uses_nodes = self.uses_nodes(holder);
+        let taken = if uses_nodes && !given.is_empty() {
+            self.taken_ports(key)
+        } else {
+            BTreeMap::new()
+        };
         let entry = |address: &IpAddr| {
             let is_on_node = uses_nodes || self.is_on_node(*address);
             let host = is_on_node.then(|| self.host_of(*address)).flatten();
             let used = host
                 .map(|it| it.1.conflicts(&holder.request))
                 .unwrap_or_default();
+            let error = |port: &Port| {
+                let in_use = used.contains(&port).then_some(PORT_IN_USE);
+                in_use.or(taken.contains_key(port).then_some(PORT_TAKEN))
+            };
             // Kubernetes asks for an entry for every port, or for none.
             let ports = holder.request.ports.iter().map(|port| PortStatus {
                 port: port.0,
                 protocol: port.1.clone(),
-                error: used.contains(&port).then(|| PORT_IN_USE.to_owned()),
+                error: error(port).map(str::to_owned),
             });
             LoadBalancerIngress {
                 ip: Some(address.to_string()),
                 ip_mode: Some(if is_on_node { PROXY } else { "VIP" }.to_owned()),
-                ports: (!used.is_empty()).then(|| ports.collect()),
+                ports: (!used.is_empty() || !taken.is_empty()).then(|| ports.collect()),
                 hostname: None,
             }
         };

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 
 use pintle_kube_types::cluster_dns;
+use pintle_kube_types::cluster_policy::patterns_of;
 use pintle_kube_types::connection::{Branch, Check, Hop, Outcome, Stage};
 
 use super::{Observation, Walk, addresses, page};
@@ -259,6 +260,17 @@ impl Walk<'_> {
             let name = (self.to.host.as_str(), &self.nameservers[..]);
             let resolver = cluster_policy::other_resolver(&cause, denial, &self.client, name);
             if let Some(cause) = resolver.filter(|_| leg.to.port() != cluster_dns::PORT) {
+                return vec![cause];
+            }
+            let patterns = patterns_of(&self.to.host);
+            if leg.to.port() != cluster_dns::PORT
+                && denial
+                    .domains
+                    .iter()
+                    .any(|domain| patterns.contains(domain))
+                && let Some(cause) =
+                    cluster_policy::own_dns_server(&mut self.inquiry, denial.dns).await
+            {
                 return vec![cause];
             }
             if let Some(policy) = &denial.policy {

@@ -40,7 +40,7 @@ fn an_address_without_a_bgp_route_is_traced_to_its_nodes() {
 }
 
 #[test]
-fn a_misspelt_or_refusing_pool_is_noted_while_the_service_keeps_its_address() {
+fn a_misspelt_or_refusing_pool_is_a_problem_although_the_service_keeps_its_address() {
     let objects = OBJECTS
         .replace(
             "announced-by: n1",
@@ -54,13 +54,13 @@ fn a_misspelt_or_refusing_pool_is_noted_while_the_service_keeps_its_address() {
         [Code::NoAddress, Code::NotAnnounced],
         ["pool lna, which does not exist"],
     );
-    noted(&cluster(&[&objects]), "svc/web", &codes, &parts);
+    problem(&cluster(&[&objects]), "svc/web", &codes, &parts);
     let objects = objects.replace(
         "Pools: [",
         "Pools: [{name: lna, addresses: [192.0.2.0/28]}, ",
     );
     let parts = ["pool lna, but has 203.0.113.1"];
-    noted(&cluster(&[&objects]), "svc/web", &codes, &parts);
+    problem(&cluster(&[&objects]), "svc/web", &codes, &parts);
 }
 
 #[test]
@@ -125,15 +125,67 @@ fn a_pending_load_balancer_has_its_cause_and_the_command() {
 }
 
 #[test]
-fn a_port_of_the_host_is_a_problem_only_if_no_address_serves_it() {
+fn a_port_of_the_host_is_a_problem_although_another_address_serves_it() {
     let refused = "{ip: 203.0.113.1, ipMode: Proxy, ports: [{port: 22, protocol: TCP, error: pintle.io/HostPortInUse}]}";
     let with = |ingress: &str| cluster(&[&OBJECTS.replace("{ip: 203.0.113.1}", ingress)]);
     problem(&with(refused), "svc/web", &[Code::NotServed], &["22/TCP"]);
     let both = format!("{refused}, {{ip: 203.0.113.2, ipMode: Proxy}}");
-    noted(
+    problem(
         &with(&both),
         "svc/web",
         &[Code::NotServed],
         &["at 203.0.113.1,"],
     );
+}
+
+#[test]
+fn a_service_that_lacks_what_it_asked_for_is_not_healthy() {
+    let on_node = OBJECTS.replace("{ip: 203.0.113.1}", "{ip: 203.0.113.1, ipMode: Proxy}");
+    healthy(&cluster(&[&on_node]), "svc/web", &[]);
+    for (before, after, part) in [
+        (
+            "type: LoadBalancer",
+            "type: LoadBalancer, loadBalancerIP: 203.0.113.2",
+            "requests 203.0.113.2, but has 203.0.113.1",
+        ),
+        (
+            "type: LoadBalancer",
+            "type: LoadBalancer, ipFamilyPolicy: RequireDualStack",
+            "has no IPv6 address",
+        ),
+        (
+            "ipMode: Proxy",
+            "ipMode: Proxy, ports: [{port: 443, protocol: TCP, error: pintle.io/PortTaken}]",
+            "443/TCP",
+        ),
+    ] {
+        problem(
+            &cluster(&[&on_node.replace(before, after)]),
+            "svc/web",
+            &[Code::NoAddress],
+            &[part],
+        );
+    }
+}
+
+#[test]
+fn a_service_that_waits_for_an_address_is_told_whose_it_is() {
+    let service = |name: &str, created: &str, places: &str| {
+        format!(
+            "{{apiVersion: v1, kind: Service, metadata: {{name: {name}, creationTimestamp: '{created}', annotations: {{{places}}}}},
+              spec: {{clusterIP: 10.96.0.9, externalIPs: [198.51.100.1], ports: [{{port: 80}}]}}}}"
+        )
+    };
+    let edited = service(
+        "web",
+        YESTERDAY,
+        "pintle.io/queue-places: '198.51.100.1:80/TCP=1'",
+    );
+    let fake = cluster(&[OBJECTS, &edited, &service("ingress", A_MINUTE_AGO, "")]);
+    let text = ask(&fake, "svc/web").to_string();
+    assert!(
+        text.contains("198.51.100.1:80 (TCP) belongs to Service default/ingress"),
+        "{text}"
+    );
+    assert!(!ask(&fake, "svc/ingress").to_string().contains("belongs to"));
 }

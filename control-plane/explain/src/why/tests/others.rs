@@ -235,3 +235,36 @@ fn the_number_of_requests_is_bounded() {
     );
     assert!(fake.requests().len() < 70, "{:?}", fake.requests());
 }
+
+#[test]
+fn domain_names_are_not_healthy_behind_another_dns_server() {
+    let objects = "
+{apiVersion: policy.networking.k8s.io/v1alpha2, kind: ClusterNetworkPolicy, metadata: {name: rules},
+ spec: {tier: Admin, priority: 1, subject: {namespaces: {}}, egress: [{action: Accept, to: [{domainNames: [db.test]}]}]}}
+---
+{apiVersion: v1, kind: Service, metadata: {name: kubernetes}, spec: {clusterIP: 10.96.0.1}}";
+    let dns = |labels: &str| {
+        format!(
+            "{{apiVersion: v1, kind: Service, metadata: {{name: kube-dns, namespace: kube-system, labels: {{{labels}}}}}, spec: {{clusterIP: 10.96.0.10}}}}"
+        )
+    };
+    for (labels, is_named) in [
+        (
+            "service.kubernetes.io/service-proxy-name: pintle-dns",
+            false,
+        ),
+        ("", true),
+    ] {
+        let answer = ask(
+            &cluster(&[objects, &dns(labels)]),
+            "clusternetworkpolicies/rules",
+        );
+        let text = answer.to_string();
+        assert_eq!(
+            text.contains("kube-system/kube-dns gets the queries"),
+            is_named,
+            "{text}"
+        );
+        assert!(!is_named || answer.verdict == Verdict::Problem, "{text}");
+    }
+}

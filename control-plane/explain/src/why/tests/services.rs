@@ -248,14 +248,17 @@ fn an_address_that_nodes_withhold_is_noted() {
         container: "ports: [{containerPort: 80, hostPort: 6443}],",
         ..POD
     };
-    for (object, uid) in [("svc/web", "service-web"), ("pod/p", "pod-p")] {
+    for (object, uid, verdict) in [
+        ("svc/web", "service-web", Verdict::Unknown),
+        ("pod/p", "pod-p", Verdict::Healthy),
+    ] {
         let fake = cluster(&[&service("ports: [{port: 6443}]"), SLICE, &pod.ready("p")]);
         healthy(&fake, object, &[]);
         fake.apply(&event(uid, "AddressReserved", "port 6443 is reserved"));
         expect(
             &fake,
             object,
-            Verdict::Healthy,
+            verdict,
             &[Code::NotServed],
             &["port 6443 is reserved"],
         );

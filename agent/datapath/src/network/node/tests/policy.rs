@@ -1,6 +1,7 @@
 //! NetworkPolicies on real packets: between pods, from the node and from a machine outside.
 
 mod capacity;
+mod identities;
 mod own_node;
 mod tiers;
 
@@ -16,6 +17,7 @@ use serde_json::{Value, json};
 
 use super::uplink::{FAR, NEAR, ip, link};
 use super::*;
+use crate::network::Readers;
 use crate::network::policy::sync::Synchroniser;
 
 /// A node with pods, each in a namespace of its own and labelled with its name.
@@ -131,11 +133,16 @@ impl Bench {
     }
 
     /// As a new agent process, which is told everything again.
-    fn restart(&mut self, mut changes: Vec<PolicyChange>) {
+    fn restart(&mut self, changes: Vec<PolicyChange>) {
+        self.restart_for(Readers::Own, changes);
+    }
+
+    fn restart_for(&mut self, readers: Readers, mut changes: Vec<PolicyChange>) {
         let (config, open) = (self.test.config(), self.open);
         self.data_path = self.host.run(move || open(&config).unwrap());
         self.node = build(&self.host, self.state.path(), Some(self.data_path.clone()));
         *self.policies.lock() = Synchroniser::new(self.data_path.clone(), Vec::new());
+        self.policies.lock().set_readers(readers);
         for (name, address) in &self.told {
             let key = format!("d/{name}");
             changes.push(PolicyChange::Peer(key.clone(), typed(pod(name, *address))));
@@ -274,9 +281,9 @@ fn check_ingress(name: &str, open: fn(&ServiceConfig) -> Result<DataPath, DataPa
     assert!(outside.udp((a_ip, 81)).passes());
 
     // It is enforced without an agent, and adopted by the next one.
-    let rules = bench.isolations();
+    let entries = bench.data_path.remotes().unwrap().len();
     bench.restart(vec![policy(allow)]);
-    assert_eq!(bench.isolations(), rules);
+    assert_eq!(bench.data_path.remotes().unwrap().len(), entries);
     assert!(to_a.answers() && from_a.answers());
     bench.check_dropped(&c, (a_ip, 80), a_ip);
 

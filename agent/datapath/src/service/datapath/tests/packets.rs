@@ -733,12 +733,12 @@ fn connections_are_told_of_once_while_somebody_follows() {
             };
             std::iter::from_fn(next).collect()
         };
-        programs.ask(&first_packet(OPEN, SERVICE, 1)).unwrap();
+        programs.ask(&first_packet(OPEN, SERVICE, 2_001)).unwrap();
         assert_eq!(told(), [], "nobody follows");
         let mut followed = Array::<_, u64>::try_from(pinned(map::FOLLOWED)).unwrap();
         followed.set(FOLLOWED_UNTIL, u64::MAX, 0).unwrap();
 
-        let asked = first_packet(OPEN, SERVICE, 2);
+        let asked = first_packet(OPEN, SERVICE, 2_002);
         for _ in 0..2 {
             programs.ask(&asked).unwrap();
         }
@@ -752,7 +752,7 @@ fn connections_are_told_of_once_while_somebody_follows() {
             event.destination_port,
             event.endpoint_port,
         ];
-        assert_eq!(ports.map(u16::from_be), [2, SERVICE_PORT, BACKEND_PORT]);
+        assert_eq!(ports.map(u16::from_be), [2_002, SERVICE_PORT, BACKEND_PORT]);
         assert_eq!((event.kind, event.protocol), (OPENED, TCP.into()));
 
         // From outside, to a Service that has an endpoint, and to one that has none.

@@ -86,7 +86,12 @@ fn a_rule_set_that_cannot_be_written_denies_until_it_can() {
         range,
         ports: 0,
     };
-    let fillers: Vec<_> = hosts(cidrs - 2).map(filler).collect();
+    let used = bench.data_path.remotes().unwrap();
+    let used = used
+        .iter()
+        .filter(|entry| entry.range.addr().is_ipv4())
+        .count();
+    let fillers: Vec<_> = hosts(cidrs - used).map(filler).collect();
     for entry in &fillers {
         bench.data_path.put_remote(entry).unwrap();
     }

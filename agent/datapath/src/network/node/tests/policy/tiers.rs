@@ -150,3 +150,33 @@ fn a_name_allows_its_addresses_for_one_pod_until_the_ttl_ends() {
     bench.check_blocked(open.probe(), a_ip);
     bench.check_dropped(&b, (FAR, 80), b_ip);
 }
+
+#[test]
+fn an_address_stays_allowed_while_any_pattern_accepts_its_name() {
+    let Some(mut bench) = Bench::new("policy-patterns", DataPath::open) else {
+        return;
+    };
+    let router = bench.router();
+    router.serve(80);
+    let accept = |name: &str| egress("Admin", &[&NAMES.replace("*.example.com", name), DENY]);
+    bench.apply(accept("db.eu.example.com"));
+    let (a, a_ip) = bench.start("a");
+    let resolved = bench
+        .data_path
+        .allow_resolved(a_ip, "db.eu.example.com.", &[FAR.into()], 600);
+    resolved.unwrap();
+    let open = Echo::open(&a, &router, FAR, 90);
+    for name in [
+        "*.eu.example.com",
+        "*.example.com",
+        "*.com",
+        "db.eu.example.com",
+    ] {
+        bench.apply(accept(name));
+        assert!(open.answers() && a.ask((FAR, 80)).is_ok(), "{name}");
+        bench.restart(accept(name));
+    }
+    bench.apply(accept("*.us.example.com"));
+    bench.check_blocked(open.probe(), a_ip);
+    bench.check_dropped(&a, (FAR, 80), a_ip);
+}

@@ -76,3 +76,24 @@ fn netfilter_keeps_the_other_connections_and_none_changes_hands() {
         assert_eq!(connection.port(), port);
     }
 }
+
+#[test]
+fn a_connection_follows_a_routing_rule_for_its_port() {
+    let Some(transit) = transit("masquerade-rule", VETH) else {
+        return;
+    };
+    let (pod, _) = transit.attach(NEAR, PodRequest::default());
+    serve_ports(&transit.client);
+    let (host, server) = (&transit.sites[NEAR].host, (CLIENT.0.into(), 80));
+    let [tcp, _] = PROTOCOLS;
+    for (port, is_reached) in [(25, true), (80, false)] {
+        host.ip(&format!("rule add ipproto tcp dport {port} prohibit"))
+            .unwrap();
+        let connection = pod.run(|| Connection::try_open(tcp, 0, server, WAIT));
+        assert_eq!(
+            connection.is_ok_and(|open| open.port() >= FIRST_PORT),
+            is_reached,
+            "{port}"
+        );
+    }
+}

@@ -382,3 +382,32 @@ fn a_moved_connection_avoids_the_ports_that_a_local_backend_has_in_time_wait() {
         assert!(ports[1] != 2_000 && ports[1] < FIRST_PORT, "{ports:?}");
     });
 }
+
+#[test]
+fn a_privileged_port_stays_privileged() {
+    let Some(mut transit) = Transit::new("ports-privileged", VETH, VETH) else {
+        return;
+    };
+    let (pod, backend) = transit.attach(FAR, PodRequest::default());
+    serve_ports(&pod);
+    transit.set_backend(backend, "snat");
+    let request = PodRequest {
+        per_packet: true,
+        ..PodRequest::default()
+    };
+    let (client, _) = transit.attach(NEAR, request);
+    for (from, (addresses, port)) in [
+        (&transit.client, (FRONT, NODE_PORT)),
+        (&client, (CLUSTER_IP, 80)),
+    ] {
+        for (address, own) in each(addresses).into_iter().zip([300, 800]) {
+            for protocol in PROTOCOLS {
+                let seen = Connection::open(from, protocol, own, (address, port)).port();
+                assert!(
+                    seen < 1_024 && (seen < 512) == (own < 512),
+                    "{address}: {own} became {seen}"
+                );
+            }
+        }
+    }
+}

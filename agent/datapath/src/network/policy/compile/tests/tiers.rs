@@ -1,5 +1,7 @@
 //! Rule sets and explanations against a direct interpreter of ClusterNetworkPolicy.
 
+mod identities;
+
 use pintle_kube_types::cluster_policy::{Action, Addresses, ClusterPolicy};
 use pintle_kube_types::lookup::{items, text};
 use pintle_view::journal::Changes;

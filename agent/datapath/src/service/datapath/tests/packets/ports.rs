@@ -33,7 +33,7 @@ fn snat_uses_all_ports_from_1024_but_those_of_the_node() {
             assert_eq!(verdict, REDIRECT, "client {port}");
             u16::from_be_bytes([out[34], out[35]])
         };
-        let ports: Vec<u16> = (1..=CLIENTS).map(open).collect();
+        let ports: Vec<u16> = (1_024..1_024 + CLIENTS).map(open).collect();
         assert!(ports[..500].iter().all(|port| *port >= FIRST_PORT));
         let ports = BTreeSet::from_iter(ports);
         assert_eq!(ports.len(), usize::from(CLIENTS));
