@@ -179,7 +179,11 @@ extern "C" fn read_key(
     }
     let Some(flow) = peek(&key, whose) else {
         found.flow.destination = NOBODY;
-        return if is_refused(&key) { NEW } else { UNTRACKED };
+        return if is_refused(&key, whose) {
+            NEW
+        } else {
+            UNTRACKED
+        };
     };
     found.flow = copy(flow);
     KNOWN
@@ -188,13 +192,15 @@ extern "C" fn read_key(
 /// Whether the packet is for a Service without endpoints. A refusal has no entry in this direction, so each fragment is
 /// planned again, to reach the host's stack at the address of the first.
 #[inline(always)]
-fn is_refused(key: &FlowKey) -> bool {
-    let frontend = maps::frontend(&FrontendKey {
+fn is_refused(key: &FlowKey, whose: u32) -> bool {
+    let asked = &FrontendKey {
         address: key.destination,
         port: key.destination_port,
         protocol: key.protocol as u8,
         scope: INSIDE,
-    });
+    };
+    let of_other_node = || maps::frontend_of_other_node(asked).filter(|_| whose & OF_POD != 0);
+    let frontend = maps::frontend(asked).or_else(of_other_node);
     frontend.is_some_and(|it| it.count == 0) && !maps::is_own(key.destination)
 }
 

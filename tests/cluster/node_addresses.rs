@@ -21,6 +21,9 @@ const OBJECTS: &str = "---
 ---
 {apiVersion: v1, kind: Service, metadata: {name: git}, spec: {type: LoadBalancer, ipFamilyPolicy: RequireDualStack, selector: {app: git},
   ports: [{name: ssh, port: 22, targetPort: 80}, {name: web, port: 80}, {name: dns, port: 53, targetPort: 80}]}}";
+const RIVAL: &str = "---
+{apiVersion: v1, kind: Pod, metadata: {name: rival}, spec: {terminationGracePeriodSeconds: 0, containers: [{name: main,
+  image: 'busybox:1.36', command: [sleep, '3600'], ports: [{containerPort: 80, hostPort: 80}]}]}}";
 const ADDRESSES: [&str; 2] = ["198.19.2.2", "2001:db8::1"];
 
 fn at(address: &str, port: u16) -> SocketAddr {
@@ -95,6 +98,13 @@ fn a_service_is_served_behind_nat_and_takes_no_port_of_the_host() {
         it.kubectl("get events --field-selector reason=HostPortInUse")
             .contains("22/TCP")
     });
+    server.apply(RIVAL);
+    server.wait("the pod is told", |server| {
+        let events = server.kubectl("get events --field-selector reason=AddressInUse");
+        events.contains("hostPort 80 is not served") && events.contains("git had it first")
+    });
+    wait_served(&server, &client, 80);
+    server.kubectl("delete pod rival");
     let late = listen("[::]:80");
     server.wait("a later listener has its port", |_| reaches(&client, &late));
     server.kubectl(r#"patch clusterconfig cluster --type=merge -p {"spec":{"loadBalancerNodeAddresses":false}}"#);

@@ -80,7 +80,7 @@ pub(crate) use datapath::{
 pub use error::DataPathError;
 pub use hook::has_tcx;
 pub(crate) use local_endpoints::local_endpoints;
-pub(crate) use own_addresses::{OwnAddresses, UsedPorts};
+pub(crate) use own_addresses::{OwnAddresses, Rivals, UsedPorts};
 pub use peers::{PeerAddresses, PeerRole};
 pub use reserved::release_endpoints;
 pub use served::{Served, ServedBy};

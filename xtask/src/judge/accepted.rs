@@ -400,7 +400,7 @@ const RULES: &[Rule] = &[
                 return false;
             };
             let was_raced = matches!(request.step, Step::On(_, Action::Send(_, Shape::Raced)))
-                && it.age(request).as_secs() < 32;
+                && it.silence().is_some_and(|silence| silence.as_secs() < 32);
             let is_renewed = it.on_port().any(|(later, to)| {
                 to == target && later.at > request.at && later.server(PINTLE).is_some()
             });

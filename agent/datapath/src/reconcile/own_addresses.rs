@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::Networking;
-use crate::service::{OwnAddresses, UsedPorts};
+use crate::service::{OwnAddresses, Rivals, UsedPorts};
 
 const FILE: &str = "host-ports.json";
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
@@ -72,6 +72,7 @@ fn store(path: &Path, ports: &BTreeSet<ExternalPort>) -> io::Result<()> {
 #[derive(Debug)]
 struct State {
     used: UsedPorts,
+    rivals: Rivals,
     /// Whether the settings are known.
     is_synced: bool,
     /// Whether a scan has succeeded. Until then no address is served.
@@ -100,6 +101,7 @@ pub(super) fn start(net: &Networking, supervisor: &Supervisor) -> HostGuard {
         remembered: watch::Sender::new(remembered.clone()),
         state: Arc::new(Mutex::new(State {
             used: UsedPorts::new(remembered, Instant::now()),
+            rivals: Rivals::default(),
             is_synced: false,
             has_scanned: false,
         })),
@@ -123,13 +125,14 @@ pub(super) fn start(net: &Networking, supervisor: &Supervisor) -> HostGuard {
 impl HostGuard {
     /// Precedes a new subscription to the cluster.
     pub(super) fn reset(&self) {
-        self.state.lock().used.clear_pods();
+        let mut state = self.state.lock();
+        (state.rivals, state.is_synced) = (Rivals::default(), false);
     }
 
     /// Sees each change before the data path does.
     pub(super) fn observe(&self, change: &ClusterChange) {
+        self.state.lock().rivals.observe(change);
         match change {
-            ClusterChange::Pod(key, pod) => self.state.lock().used.set_pod(key, pod.as_deref()),
             ClusterChange::Synced => {
                 self.state.lock().is_synced = true;
                 self.refresh();
@@ -166,7 +169,12 @@ impl HostGuard {
             return is_active;
         }
         if is_active {
-            match state.used.scan(Instant::now()) {
+            let State { used, rivals, .. } = &mut *state;
+            let decision = rivals.decide(&own, &|at| used.has(at));
+            for (pod, message) in decision.waiting {
+                net.view.events.pod_warning(&pod, "AddressInUse", message);
+            }
+            match used.scan(decision.of_pods, Instant::now()) {
                 Ok(()) => state.has_scanned = true,
                 Err(error) => {
                     pintle_supervisor::retrying("list the host's sockets", &error, SCAN_INTERVAL);

@@ -3,17 +3,20 @@
 //! The status lists such an address with `ipMode: Proxy`. Each node turns those into virtual IPs in its own copy of the
 //! Service, but only the node that has one serves it. So whether a port is taken from a host depends on that host alone.
 
+mod rivals;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{LoadBalancerIngress, Pod, Service};
+use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 use pintle_kube_types::external::{ExternalPort, TCP, Usage};
 use pintle_kube_types::load_balancer::{self, NodeAddresses, Port};
 use pintle_util::sort::{CollectTree as _, Tree as _};
 
-use super::{host_ports, sock_diag};
+use super::sock_diag;
+pub(crate) use rivals::Rivals;
 
 /// How long a port stays the host's after its socket is closed, as in a restart of sshd.
 const RELEASE_DELAY: Duration = Duration::from_secs(30);
@@ -137,8 +140,6 @@ pub(crate) struct UsedPorts {
     recent: BTreeMap<ExternalPort, Instant>,
     /// Those of the last scan.
     seen: BTreeSet<ExternalPort>,
-    /// The `hostPort`s of each pod.
-    pods: BTreeMap<String, Vec<ExternalPort>>,
 }
 
 impl UsedPorts {
@@ -151,22 +152,16 @@ impl UsedPorts {
         }
     }
 
-    pub(crate) fn set_pod(&mut self, key: &str, pod: Option<&Pod>) {
-        match pod.map(host_ports::claim).filter(|it| !it.ports.is_empty()) {
-            Some(claim) => self
-                .pods
-                .insert(key.to_owned(), claim.ports.into_keys().collect()),
-            None => self.pods.remove(key),
-        };
+    /// Whether the host has this port, or has had it a moment ago.
+    pub(crate) fn has(&self, at: &ExternalPort) -> bool {
+        self.held.contains_key(at) || self.seen.contains(at)
     }
 
-    pub(crate) fn clear_pods(&mut self) {
-        self.pods.clear();
-    }
-
-    /// Reads the sockets of the caller's network namespace.
-    pub(crate) fn scan(&mut self, now: Instant) -> io::Result<()> {
-        self.update(sock_diag::bound_ports()?, sock_diag::connected_ports, now)
+    /// Reads the sockets of the caller's network namespace. `of_pods` are the `hostPort`s that count as such.
+    pub(crate) fn scan(&mut self, of_pods: Vec<ExternalPort>, now: Instant) -> io::Result<()> {
+        let mut bound = sock_diag::bound_ports()?;
+        bound.extend(of_pods);
+        self.update(bound, sock_diag::connected_ports, now)
     }
 
     fn update(
@@ -175,7 +170,6 @@ impl UsedPorts {
         connected: impl FnOnce() -> io::Result<BTreeSet<u16>>,
         now: Instant,
     ) -> io::Result<()> {
-        bound.extend(self.pods.values().flatten());
         bound.retain(|it| !it.address.is_loopback());
         for at in &bound {
             if at.protocol == TCP || at.port < EPHEMERAL_PORTS || self.seen.contains(at) {
