@@ -22,7 +22,7 @@ use pintle_ebpf_abi::{Flow, INSIDE, OF_POD, Pod, Reason};
 
 use crate::argument::{checked, checked_mut};
 use crate::backend::{self, NOT_OURS, PLANNED, choose, frontend_for_pod, silence};
-use crate::conntrack::{self, KNOWN, Translation, UNTRACKED, host_flows};
+use crate::conntrack::{self, KNOWN, OF_OTHERS, Translation, UNTRACKED, host_flows};
 use crate::drops::{note, shot, shot_unseen};
 use crate::ip::opens;
 use crate::maps::{Asker, sender};
@@ -91,7 +91,10 @@ extern "C" fn plan_for_pod(skb: *mut __sk_buff, packet: &Packet, new: &mut Trans
     let Some(mut frontend) = frontend_for_pod(key) else {
         return NOT_OURS;
     };
-    if host_flows::is_reply(&TcContext::new(skb), packet) {
+    // A client on another node may have the port of a frontend.
+    let is_to_client =
+        !packet.is_tcp() && !packet.is(TO_CLUSTER_IP) && conntrack::peek(key, OF_OTHERS).is_some();
+    if is_to_client || host_flows::is_reply(&TcContext::new(skb), packet, key) {
         return NOT_OURS;
     }
     let is_stray = packet.is_tcp() && !opens(packet.control);

@@ -276,7 +276,7 @@ pub(crate) fn connect<const K: u8>(sock: &Sock<'_, K>) -> i32 {
     let Some((key, frontend, client, owner)) = sock.frontend(protocol) else {
         // The agent parks a socket at that port, and needs its state later.
         if protocol == IPPROTO_UDP && sock.port() != DISCARD_PORT.to_be() {
-            state::disconnect(sock.cookie());
+            state::disconnect(sock.cookie(), pack(sock.address(), sock.port()));
         }
         pass(sock);
         return ALLOW;
@@ -285,7 +285,7 @@ pub(crate) fn connect<const K: u8>(sock: &Sock<'_, K>) -> i32 {
     let is_released = state::will_be_released(cookie) != 0;
     if (protocol == IPPROTO_UDP || !is_released) && has_packet_path(owner, &frontend) {
         // An earlier release may have connected it to a backend.
-        state::disconnect(cookie);
+        state::disconnect(cookie, pack(sock.address(), sock.port()));
         return ALLOW;
     }
     if !maps::admits(&frontend, key.address, owner) {

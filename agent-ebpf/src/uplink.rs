@@ -333,7 +333,8 @@ extern "C" fn plan_for_client(
     let Some(mut frontend) = frontend(key, scope) else {
         return NOT_OURS;
     };
-    if is_excluded(packet.link, scope.into(), key.source) != 0 || host_flows::is_reply(ctx, packet)
+    if is_excluded(packet.link, scope.into(), key.source) != 0
+        || host_flows::is_reply(ctx, packet, key)
     {
         return NOT_OURS;
     }

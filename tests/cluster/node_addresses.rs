@@ -156,3 +156,46 @@ fn a_node_that_a_range_names_forwards_to_another_node() {
         "Proxy"
     );
 }
+
+#[test]
+#[ignore = "full: waits until the host gives up a port"]
+fn a_service_keeps_a_former_port_of_the_host_through_a_restart() {
+    let Some(lan) = lan() else { return };
+    let (mut server, client, sshd) = site(&lan);
+    drop(sshd);
+    wait_served(&server, &client, 22);
+    server.restart(nix::sys::signal::Signal::SIGTERM);
+    // The new agent has decided once it has given the host another port.
+    let late = listen("[::]:80");
+    server.wait("a later listener has its port", |_| reaches(&client, &late));
+    let to = at(ADDRESSES[0], 22);
+    client.netns().run(|| http::get(to)).unwrap();
+}
+
+#[test]
+#[ignore = "full: starts two nodes"]
+fn a_taken_port_is_not_served_where_its_owner_has_no_endpoint() {
+    let Some(lan) = lan() else { return };
+    let client = Machine::on(&lan, "client", [Nic::new(0, 9)]).unwrap();
+    let [server, _worker] = cluster(&lan).servers(1).workers(1).busybox().up();
+    server.enter();
+    server.kubectl(r#"patch clusterconfig cluster --type=merge -p {"spec":{"loadBalancerNodeAddresses":true}}"#);
+    server.kubectl("cordon node2");
+    server.apply(&OBJECTS.replace(
+        "ipFamilyPolicy: RequireDualStack",
+        "externalTrafficPolicy: Local",
+    ));
+    server.kubectl("expose pod git --name late --type LoadBalancer --port 81 --target-port 80");
+    server.wait("only the server serves git", |server| {
+        server.fields("service/git", "{..ingress[*].ip}") == ["198.18.0.1"]
+            && server.fields("service/late", "{..ingress[*].ip}").len() == 2
+    });
+    let ports = r#"[{"name":"a","port":80},{"name":"b","port":82,"targetPort":80}]"#;
+    server.kubectl(&format!(
+        r#"patch service late --type=merge -p {{"spec":{{"ports":{ports}}}}}"#
+    ));
+    let get = |port| client.netns().run(|| http::get(at("198.18.0.2", port)));
+    server.wait("only its free port is served", |_| {
+        get(82).is_ok() && get(80).is_err()
+    });
+}

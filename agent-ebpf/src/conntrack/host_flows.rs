@@ -8,6 +8,7 @@ use aya_ebpf::helpers::generated::bpf_skb_load_bytes;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::{Array, LruHashMap};
 use aya_ebpf::programs::TcContext;
+use pintle_ebpf_abi::FlowKey;
 use pintle_ebpf_abi::conntrack::HOST_TIMEOUTS;
 use pintle_ebpf_abi::host_flows::{HostFlow, HostFlowKey, WORDS};
 
@@ -38,24 +39,33 @@ pub(crate) fn is_watched(port: u16) -> bool {
 /// Tracks a datagram that the host transmits from its own address and a watched port.
 #[inline(always)]
 pub(crate) fn track(ctx: &TcContext, packet: &Packet) {
-    note_host_flow(ctx.skb.skb, packet, 0);
+    note_host_flow(ctx.skb.skb, packet, ports(&packet.key), 0);
 }
 
-/// Whether a packet for a frontend is a reply of such a flow.
+/// Whether a packet for a frontend is a reply of such a flow. Only `key` has the ports of a later fragment.
 #[inline(always)]
-pub(crate) fn is_reply(ctx: &TcContext, packet: &Packet) -> bool {
-    !packet.is_tcp() && note_host_flow(ctx.skb.skb, packet, 1) != 0
+pub(crate) fn is_reply(ctx: &TcContext, packet: &Packet, key: &FlowKey) -> bool {
+    !packet.is_tcp() && note_host_flow(ctx.skb.skb, packet, ports(key), 1) != 0
+}
+
+#[inline(always)]
+fn ports(key: &FlowKey) -> u32 {
+    u32::from(key.source_port) | u32::from(key.destination_port) << 16
 }
 
 /// Returns 1 if the flow exists, and extends it. A global function, which the verifier checks once.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn note_host_flow(skb: *mut __sk_buff, packet: &Packet, is_reply: u32) -> u32 {
+extern "C" fn note_host_flow(
+    skb: *mut __sk_buff,
+    packet: &Packet,
+    ports: u32,
+    is_reply: u32,
+) -> u32 {
     const MAPPED: u32 = 0xffff_u32.to_be();
     let Some(packet) = checked(packet).filter(|it| !it.is(TO_CLUSTER_IP)) else {
         return 0;
     };
-    let ports = u32::from(packet.key.source_port) | u32::from(packet.key.destination_port) << 16;
     let mut key = [
         0,
         0,

@@ -306,11 +306,13 @@ pub(super) extern "C" fn frontend_of(cookie: u64, backend: u64, protocol: u32) -
     get::<SocketEntry>(cookie, backend, PEER).map_or(0, |it| pack(it.value.address, it.value.port))
 }
 
-/// Removes the connection of a socket that connects again without translation.
+/// Removes the connection of a socket that connects again without translation. Its peer may once have been its backend.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(super) extern "C" fn disconnect(cookie: u64) -> u32 {
+pub(super) extern "C" fn disconnect(cookie: u64, peer: u64) -> u32 {
     close(cookie, |_| {});
+    maps::forget_peer(&peer_key(cookie, peer));
+    show_backend(cookie, peer);
     0
 }
 

@@ -300,6 +300,16 @@ fn proxies(service: &Service) -> impl Iterator<Item = &LoadBalancerIngress> {
     ingress.filter(|entry| entry.ip_mode.as_deref() == Some(PROXY))
 }
 
+/// Whether a Service's status gives one of its ports at the nodes' addresses to another Service.
+pub fn is_taken(service: &Service, (number, protocol): &Port) -> bool {
+    let mut ports = proxies(service).flat_map(|entry| entry.ports.iter().flatten());
+    ports.any(|port| {
+        port.port == *number
+            && port.protocol == *protocol
+            && port.error.as_deref() == Some(PORT_TAKEN)
+    })
+}
+
 /// Addresses of nodes, each with the ports of a Service that are not served there.
 pub type NodeAddresses = BTreeMap<IpAddr, BTreeSet<Port>>;
 

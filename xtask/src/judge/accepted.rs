@@ -426,7 +426,15 @@ const RULES: &[Rule] = &[
             let is_translated = |side| {
                 it.events(side).iter().any(|it| matches!(it, Event::Datagram { from, .. } if *from == Peer::Target(target)))
             };
-            let has_expired = it.age(request).as_secs() >= 29 && !is_translated(REFERENCE);
+            // The reference's entry may be that of an earlier flow, with a stream's timeout.
+            let is_stale = it.on_port().any(|(earlier, to)| {
+                to == target
+                    && earlier.at < request.at
+                    && earlier.server(REFERENCE).is_some()
+                    && it.has_lost_endpoint(earlier, to)
+            });
+            let has_expired =
+                it.age(request).as_secs() >= 29 && (is_stale || !is_translated(REFERENCE));
             (has_expired || it.has_lost_endpoint(request, target))
                 && !is_translated(PINTLE)
                 && it.reaches_no_backend(PINTLE)

@@ -108,8 +108,15 @@ impl Player {
         let is_pod = |host| matches!(host, Host::OwnPod(_));
         self.listeners.retain(|key, _| !is_pod(key.0));
         for flow in self.flows.values_mut() {
-            if flow.server.take_if(|it| is_pod(it.0.0)).is_some() {
+            if flow
+                .server
+                .as_ref()
+                .is_some_and(|server| is_pod(server.0.0))
+            {
                 abort(flow.ends[1].take());
+                // A stream without a server would be given the next connection that is accepted.
+                flow.server
+                    .take_if(|_| self.scope.protocol == Protocol::Udp);
             }
         }
     }

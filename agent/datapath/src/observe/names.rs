@@ -320,6 +320,7 @@ impl Names {
         let mut addresses = external::cluster_addresses(spec);
         let mut cluster_ips = addresses.clone().into_iter();
         addresses.extend(external::external_addresses(service).into_keys());
+        let balanced = pintle_kube_types::load_balancer::node_addresses(service);
         for port in external::served_ports(spec) {
             let protocol = protocol_number(port.protocol.as_deref().unwrap_or("TCP"));
             let (Some(protocol), Ok(number)) = (protocol, u16::try_from(port.port)) else {
@@ -336,7 +337,15 @@ impl Names {
                 .extend(cluster_ips.by_ref().map(|it| (it, owner.clone())));
             let node_port = port.node_port.and_then(|port| u16::try_from(port).ok());
             let on_nodes = node_port.filter(|port| *port != 0).map(|at| (NODES, at));
-            let at = addresses.iter().map(|address| (*address, number));
+            let named = (
+                port.port,
+                port.protocol.as_deref().unwrap_or("TCP").to_owned(),
+            );
+            let serving = balanced
+                .iter()
+                .filter(|(_, refused)| !refused.contains(&named));
+            let all = addresses.iter().chain(serving.map(|(address, _)| address));
+            let at = all.map(|address| (*address, number));
             for (address, port) in at.chain(on_nodes) {
                 self.ports.insert((address, port, protocol), owner.clone());
             }

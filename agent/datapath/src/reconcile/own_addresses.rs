@@ -169,12 +169,17 @@ impl HostGuard {
             return is_active;
         }
         if is_active {
+            let is_restart = !state.has_scanned && net.config.was_forwarding;
             let State { used, rivals, .. } = &mut *state;
+            // Only after a boot may the host's programs be yet to start.
+            if is_restart {
+                used.release(&|at| rivals.owner(&own, at).is_some());
+            }
             let decision = rivals.decide(&own, &|at| used.has(at));
             for (pod, message) in decision.waiting {
                 net.view.events.pod_warning(&pod, "AddressInUse", message);
             }
-            match used.scan(decision.of_pods, Instant::now()) {
+            match used.scan(&decision.of_pods, Instant::now()) {
                 Ok(()) => state.has_scanned = true,
                 Err(error) => {
                     pintle_supervisor::retrying("list the host's sockets", &error, SCAN_INTERVAL);

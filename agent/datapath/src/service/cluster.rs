@@ -210,6 +210,13 @@ impl ClusterServices {
         self.originals.contains_key(key) && served.any(|it| it.contains(&address))
     }
 
+    /// Whether a Service's port at this address of the node is another's, even one that this node does not serve now.
+    pub(super) fn waits_for(&self, key: &str, address: IpAddr, port: &Port) -> bool {
+        let original = self.originals.get(key);
+        original.is_some_and(|service| load_balancer::is_taken(service, port))
+            && self.serves_alone(key, address)
+    }
+
     /// A Service of the built-in load balancer, with the status that the API has.
     pub(super) fn balanced_service(&self, key: &str) -> Option<&Arc<Service>> {
         let service = self.proxied_service(key)?;

@@ -229,7 +229,13 @@ fn ports_of(
             protocol,
         };
         let from_outside = on_node.into_iter().map(|it| (it, false)).chain(at_external);
-        let from_outside = from_outside.filter(|(it, _)| cluster.has(&owner, &at(*it)));
+        let named = (
+            port.port,
+            port.protocol.as_deref().unwrap_or("TCP").to_owned(),
+        );
+        let from_outside = from_outside.filter(|(own, _)| {
+            cluster.has(&owner, &at(*own)) && !cluster.waits_for(key, own.0, &named)
+        });
         let unserved = |address| cluster.unserved_elsewhere(key, address);
         let (from_outside, elsewhere): (Vec<_>, Vec<_>) =
             from_outside.partition(|((address, _), _)| unserved(*address).is_none());
@@ -274,10 +280,6 @@ fn ports_of(
             add(false, restricted, false, frontend(at, INSIDE));
         }
         // A pod's own node translates the other nodes' addresses too, so that policies see both pods.
-        let named = (
-            port.port,
-            port.protocol.as_deref().unwrap_or("TCP").to_owned(),
-        );
         for (at, restricted) in elsewhere.into_iter().filter(|_| cluster.has_nodes()) {
             if unserved(at.0).is_some_and(|ports| !ports.contains(&named)) {
                 add(false, restricted, false, frontend(at, FROM_PODS));

@@ -157,11 +157,21 @@ impl UsedPorts {
         self.held.contains_key(at) || self.seen.contains(at)
     }
 
+    /// Gives up the remembered ports that a Service has had since.
+    pub(crate) fn release(&mut self, is_served: &dyn Fn(&ExternalPort) -> bool) {
+        self.held.retain(|at, _| !is_served(at));
+    }
+
     /// Reads the sockets of the caller's network namespace. `of_pods` are the `hostPort`s that count as such.
-    pub(crate) fn scan(&mut self, of_pods: Vec<ExternalPort>, now: Instant) -> io::Result<()> {
+    pub(crate) fn scan(&mut self, of_pods: &[ExternalPort], now: Instant) -> io::Result<()> {
         let mut bound = sock_diag::bound_ports()?;
         bound.extend(of_pods);
-        self.update(bound, sock_diag::connected_ports, now)
+        self.update(bound, sock_diag::connected_ports, now)?;
+        // The next agent knows the pods before it serves any address.
+        for at in of_pods {
+            self.recent.remove(at);
+        }
+        Ok(())
     }
 
     fn update(

@@ -55,7 +55,7 @@ fn losses(claims: &mut Claims<String>, old: Option<&Service>, new: Option<&Servi
         return Vec::new();
     };
     let key = object_key(&service.metadata);
-    let (before, after) = (old.map(Claim::of), new.map(Claim::of));
+    let (before, after) = (old.map(Claim::with_nodes), new.map(Claim::with_nodes));
     claims.change(&key, before.as_ref(), after.as_ref());
     let is_new = |port: &&ExternalPort| {
         let before = before.as_ref();

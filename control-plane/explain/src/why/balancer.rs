@@ -8,7 +8,7 @@ use pintle_kube_codec::Codec as _;
 use pintle_kube_types::cluster_config::{
     self as config, CLASSES, NODE_ADDRESSES, POOLS, RANGES, Spec,
 };
-use pintle_kube_types::external::{Claim, Claims, Field, QUEUE_PLACES};
+use pintle_kube_types::external::{Claim, Claims, ExternalPort, Field, QUEUE_PLACES};
 use pintle_kube_types::load_balancer::{
     HOLD, POOL_ANNOTATIONS, PORT_IN_USE, PORT_TAKEN, PROXY, is_held,
 };
@@ -43,7 +43,8 @@ pub(super) async fn causes(inquiry: &mut Inquiry<'_>, service: &Document) -> Vec
         return causes;
     }
     if ingress.is_empty() {
-        causes.push(no_address(inquiry, service).await);
+        let cause = no_address(inquiry, service).await;
+        causes.push(cause.facts(port_owners(inquiry, service).await));
         return causes;
     }
     causes.extend(refused_ports(ingress));
@@ -53,6 +54,7 @@ pub(super) async fn causes(inquiry: &mut Inquiry<'_>, service: &Document) -> Vec
             .iter()
             .find(|event| event.reason == "AllocationFailed");
         let cause = Cause::problem(Code::NoAddress, summary).facts(refusal.map(Event::describe));
+        let cause = cause.facts(port_owners(inquiry, service).await);
         causes.push(cause.step("Request only what is free", service.kubectl("edit", &[])));
     }
     if named_pool(service).is_some()
@@ -110,6 +112,54 @@ fn shortfalls(service: &Document, ingress: &[Value]) -> Vec<String> {
     found
 }
 
+fn key(service: &Document) -> String {
+    format!("{}/{}", service.namespace(), service.name())
+}
+
+fn decode(service: &Document) -> Option<Service> {
+    let parts = ["metadata", "spec", "status"].map(|part| (part.to_owned(), service[part].clone()));
+    Service::from_json_value(&Value::from_iter(parts)).ok()
+}
+
+fn claim(service: &Document) -> Option<Claim> {
+    Some(Claim::with_nodes(&decode(service)?))
+}
+
+/// Whether the Service still asks for the address of which a node has said this. Its status tells of the nodes' own.
+pub(super) fn asks_for(service: &Document, message: &str) -> bool {
+    decode(service).is_none_or(|service| {
+        let mut ports = Claim::of(&service).ports.into_keys();
+        ports.any(|at| message.contains(&format!(" {at} ")))
+    })
+}
+
+/// The Services that serve one of this Service's ports at the nodes' addresses.
+async fn port_owners(inquiry: &mut Inquiry<'_>, service: &Document) -> Vec<String> {
+    let all = inquiry
+        .select(&Resource::SERVICE, "", Need::Detail, &|_: &Object| true)
+        .await;
+    let is_wanted = |at: &&ExternalPort| {
+        items(&service["spec"]["ports"]).iter().any(|port| {
+            let number = i32::try_from(number(&port["port"])).unwrap_or_default();
+            ExternalPort::new(at.address, number, port["protocol"].as_str()) == Some(**at)
+        })
+    };
+    let others = all.iter().flat_map(|all| all.iter()).filter(|other| {
+        let ingress = items(&other["status"]["loadBalancer"]["ingress"]);
+        key(other) != key(service) && ingress.iter().any(|entry| entry["ipMode"] == PROXY)
+    });
+    let owners = others.filter_map(|other| {
+        let mut ports = claim(other)?.ports;
+        ports.retain(|_, field| *field == Field::LoadBalancer);
+        Some(format!(
+            "Service {} serves {}",
+            key(other),
+            ports.keys().find(is_wanted)?
+        ))
+    });
+    owners.collect()
+}
+
 /// A port of the Service at which the nodes serve another one.
 async fn contested(inquiry: &mut Inquiry<'_>, service: &Document) -> Option<Cause> {
     let is_queued = service["metadata"]["annotations"][QUEUE_PLACES].is_string();
@@ -124,14 +174,6 @@ async fn contested(inquiry: &mut Inquiry<'_>, service: &Document) -> Option<Caus
     let all = inquiry
         .select(&Resource::SERVICE, "", need, &|_: &Object| true)
         .await?;
-    let key = |service: &Document| format!("{}/{}", service.namespace(), service.name());
-    let claim = |service: &Document| {
-        let parts =
-            ["metadata", "spec", "status"].map(|part| (part.to_owned(), service[part].clone()));
-        Service::from_json_value(&Value::from_iter(parts))
-            .ok()
-            .map(|service| Claim::of(&service))
-    };
     let (own_key, own) = (key(service), claim(service)?);
     let mut claims = Claims::default();
     let mut hidden = None;

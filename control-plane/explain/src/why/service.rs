@@ -7,7 +7,7 @@ use pintle_util::sort::CollectTree as _;
 use serde_json::Value;
 
 use super::document::{Document, has_ended, pairs};
-use super::inquiry::{Inquiry, Lookup, Need};
+use super::inquiry::{Event, Inquiry, Lookup, Need};
 use super::pod::{self, Leftovers};
 use super::symptom::{Symptom, symptoms};
 use super::words::{count, kubectl, some};
@@ -87,8 +87,11 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, service: &Document) -> Fi
     }
     causes.extend(not_served(inquiry, service).await);
     let events = inquiry.events(service, Need::Detail).await;
-    let mut reasons = events.iter().map(|event| event.reason.as_str());
-    if reasons.any(|reason| matches!(reason, "AddressReserved" | "ServiceLimitExceeded")) {
+    let may_stand = |event: &Event| match event.reason.as_str() {
+        "AddressReserved" => super::balancer::asks_for(service, &event.describe()),
+        reason => reason == "ServiceLimitExceeded",
+    };
+    if events.iter().any(may_stand) {
         let what = format!(
             "whether the nodes serve all of {}/{}",
             service.namespace(),

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::Service;
 use pintle_util::sort::CollectTree as _;
 
 use super::{ExternalPort, Field, Places, Refusal, Reserved, cluster_addresses, namespace_of};
+use crate::load_balancer;
 
 /// The addresses of one Service or pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -36,6 +37,23 @@ impl Claim {
             since: created.map_or(Timestamp::MIN, |time| time.0),
             balancers: super::parse(super::ingress(service).filter_map(|it| it.ip.as_ref())),
         }
+    }
+
+    /// The same with the ports at which its status says that nodes serve it at their own addresses.
+    pub fn with_nodes(service: &Service) -> Self {
+        let mut claim = Self::of(service);
+        for (address, refused) in load_balancer::node_addresses(service) {
+            for port in service.spec.iter().flat_map(super::served_ports) {
+                let protocol = port.protocol.as_deref().unwrap_or("TCP");
+                let at = ExternalPort::new(address, port.port, Some(protocol));
+                if let Some(at) =
+                    at.filter(|_| !refused.contains(&(port.port, protocol.to_owned())))
+                {
+                    claim.ports.insert(at, Field::LoadBalancer);
+                }
+            }
+        }
+        claim
     }
 
     fn balanced(&self) -> impl Iterator<Item = Balanced> {

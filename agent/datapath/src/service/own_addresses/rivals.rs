@@ -92,7 +92,7 @@ impl Rivals {
     }
 
     /// The Service that this node serves at a `hostPort`.
-    fn owner(&self, own: &OwnAddresses, at: &ExternalPort) -> Option<&String> {
+    pub(crate) fn owner(&self, own: &OwnAddresses, at: &ExternalPort) -> Option<&String> {
         let serves = |service: &Service| {
             let ports = service
                 .spec

@@ -189,3 +189,49 @@ fn a_service_that_waits_for_an_address_is_told_whose_it_is() {
     );
     assert!(!ask(&fake, "svc/ingress").to_string().contains("belongs to"));
 }
+
+#[test]
+fn the_owner_of_a_port_at_a_nodes_address_is_named() {
+    let owner = "{apiVersion: v1, kind: Service, metadata: {name: ingress}, spec: {type: LoadBalancer, clusterIP: 10.96.0.8, ports: [{port: 80}]},
+      status: {loadBalancer: {ingress: [{ip: 192.0.2.1, ipMode: Proxy}]}}}";
+    for (spec, part) in [
+        (
+            "externalIPs: [192.0.2.1]",
+            "192.0.2.1:80 (TCP) belongs to Service default/ingress",
+        ),
+        (
+            "type: LoadBalancer",
+            "Service default/ingress serves 192.0.2.1:80 (TCP)",
+        ),
+    ] {
+        let late = format!(
+            "{{apiVersion: v1, kind: Service, metadata: {{name: web, creationTimestamp: '{YESTERDAY}'}}, spec: {{{spec}, clusterIP: 10.96.0.9, ports: [{{port: 80}}]}}}}"
+        );
+        let answer = ask(&cluster(&[OBJECTS, owner, &late]), "svc/web");
+        assert!(
+            answer.verdict == Verdict::Problem && answer.to_string().contains(part),
+            "{answer}"
+        );
+    }
+}
+
+#[test]
+fn a_reserved_address_is_in_doubt_until_the_service_asks_for_another() {
+    let reserved = event(
+        "service-web",
+        "AddressReserved",
+        "externalIPs: 192.0.2.1:6443 (TCP) is reserved, and is not served",
+    );
+    for (port, verdict) in [(6443, Verdict::Unknown), (8443, Verdict::Healthy)] {
+        let service = format!(
+            "{{apiVersion: v1, kind: Service, metadata: {{name: web}}, spec: {{clusterIP: 10.96.0.9, externalIPs: [192.0.2.1], ports: [{{port: {port}}}]}}}}"
+        );
+        expect(
+            &cluster(&[OBJECTS, &service, &reserved]),
+            "svc/web",
+            verdict,
+            &[Code::NotServed],
+            &[],
+        );
+    }
+}

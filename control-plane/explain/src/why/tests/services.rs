@@ -248,17 +248,14 @@ fn an_address_that_nodes_withhold_is_noted() {
         container: "ports: [{containerPort: 80, hostPort: 6443}],",
         ..POD
     };
-    for (object, uid, verdict) in [
-        ("svc/web", "service-web", Verdict::Unknown),
-        ("pod/p", "pod-p", Verdict::Healthy),
-    ] {
+    for (object, uid) in [("svc/web", "service-web"), ("pod/p", "pod-p")] {
         let fake = cluster(&[&service("ports: [{port: 6443}]"), SLICE, &pod.ready("p")]);
         healthy(&fake, object, &[]);
         fake.apply(&event(uid, "AddressReserved", "port 6443 is reserved"));
         expect(
             &fake,
             object,
-            verdict,
+            Verdict::Healthy,
             &[Code::NotServed],
             &["port 6443 is reserved"],
         );
