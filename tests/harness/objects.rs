@@ -4,7 +4,7 @@ use std::path::Path;
 
 use pintle_lab::{Api, Request};
 use pintle_yaml::Dialect;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// What `kubectl create` or `kubectl apply` would do with a new object. Unknown fields are an error there too.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -44,7 +44,13 @@ fn create(api: &mut Api, object: &Value, verb: Verb) -> Option<()> {
     let mut manager = "kubectl-create";
     if verb == Verb::Apply {
         manager = "kubectl-client-side-apply";
-        let applied = object.to_string();
+        // To the byte as kubectl writes it, so that applying the manifest again changes nothing.
+        let metadata = object["metadata"].as_object_mut()?;
+        metadata.entry("annotations").or_insert(json!({}));
+        let mut applied = format!("{object}\n");
+        for (plain, escaped) in [("<", r"\u003c"), (">", r"\u003e"), ("&", r"\u0026")] {
+            applied = applied.replace(plain, escaped);
+        }
         object["metadata"]["annotations"]["kubectl.kubernetes.io/last-applied-configuration"] =
             applied.into();
     }
