@@ -13,8 +13,10 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, Hash as _, Hasher as _};
 use std::net::IpAddr;
 
+use foldhash::fast::FixedState;
 use ipnet::IpNet;
 use pintle_ebpf_abi::Address6;
 use pintle_ebpf_abi::tiers::OWN_NODE;
@@ -188,6 +190,14 @@ impl Recipe {
     pub(super) fn traits(&self) -> impl Iterator<Item = Trait> {
         let tiers = self.tiers.iter().flat_map(Tiers::traits);
         self.rules.iter().flat_map(Trait::of).chain(tiers)
+    }
+
+    /// Equal recipes have the same, and it is much cheaper to compare.
+    pub(super) fn fingerprint(&self) -> u64 {
+        let mut hasher = FixedState::default().build_hasher();
+        self.traits().for_each(|asked| asked.hash(&mut hasher));
+        self.cidrs().count().hash(&mut hasher);
+        hasher.finish()
     }
 
     /// The CIDRs and single addresses that the rules name.

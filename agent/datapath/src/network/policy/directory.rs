@@ -4,9 +4,10 @@
 //! them before an address has the new identity. Any other change takes a new directory with new tables, to which the rule
 //! sets move one CIDR at a time. So the programs never combine an identity with a table that does not know it.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
+use foldhash::HashMap;
 use ipnet::IpNet;
 use pintle_ebpf_abi::identity::{ANONYMOUS, SPAN};
 use pintle_util::sort::CollectTree as _;
@@ -86,7 +87,7 @@ impl Directory {
 
     fn classify(number: u32, cluster: &Cluster, recipes: &Recipes<'_>) -> Self {
         let mut traits = Vec::new();
-        let mut positions: HashMap<Trait, usize> = HashMap::new();
+        let mut positions: HashMap<Trait, usize> = HashMap::default();
         let mut sets: BTreeMap<u32, Compiled> = BTreeMap::new();
         for (set, recipe) in recipes {
             let own = &mut sets.entry(*set).or_default().traits;
@@ -286,11 +287,16 @@ struct Group {
 
 fn groups(identities: &[Identity], traits: &BTreeSet<usize>) -> Vec<Group> {
     let mut groups = Vec::new();
-    let mut positions: HashMap<Signature, usize> = HashMap::new();
+    let mut positions: HashMap<Signature, usize> = HashMap::default();
+    let mut seen = Signature::default();
     for identity in identities {
-        let mut signature = identity.signature.clone();
-        signature.marks.retain(|mark| traits.contains(&mark.index));
-        let position = *positions.entry(signature).or_insert_with(|| {
+        let marks = identity.signature.marks.iter();
+        seen.pods = identity.signature.pods;
+        seen.marks.clear();
+        seen.marks
+            .extend(marks.filter(|mark| traits.contains(&mark.index)));
+        let position = positions.get(&seen).copied().unwrap_or_else(|| {
+            positions.insert(seen.clone(), groups.len());
             groups.push(Group {
                 example: identity.example,
                 identities: Vec::new(),

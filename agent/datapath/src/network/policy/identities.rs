@@ -3,9 +3,10 @@
 //! An identity is a list of the [`Trait`]s that an address has, so a label that no rule selects makes no difference.
 //! An address without any trait is anonymous, and takes no room.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use foldhash::HashMap;
 use ipnet::IpNet;
 use pintle_ebpf_abi::identity::FIRST_IDENTITY;
 use pintle_kube_types::selector::LabelSelector;
@@ -63,7 +64,7 @@ pub(super) struct Mark {
 }
 
 /// All that the rules can learn about an address.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Signature {
     /// The number of pods at the address: one or none, and for a moment two.
     pub(super) pods: usize,
@@ -103,7 +104,7 @@ impl Identities {
         cluster: &Cluster,
         addresses: &mut dyn Iterator<Item = IpAddr>,
     ) -> Vec<(IpAddr, Option<u32>)> {
-        let mut by_namespace = HashMap::new();
+        let mut by_namespace = HashMap::default();
         let mut changed = Vec::new();
         for address in addresses {
             let signature = self.signature(cluster, address, &mut by_namespace);
@@ -130,10 +131,7 @@ impl Identities {
         address: IpAddr,
         by_namespace: &mut HashMap<&'a str, Vec<usize>>,
     ) -> Signature {
-        let mut signature = Signature {
-            pods: 0,
-            marks: Vec::new(),
-        };
+        let mut signature = Signature::default();
         for pod in cluster.at(address) {
             let concerning = by_namespace.entry(&pod.namespace).or_insert_with(|| {
                 let concerns =

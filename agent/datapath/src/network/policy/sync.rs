@@ -72,6 +72,7 @@ pub(crate) struct Synchroniser {
 #[derive(Debug)]
 struct RuleSet {
     recipe: Recipe,
+    fingerprint: u64,
     /// The selectors and the rule set of each variant.
     variants: Vec<(Vec<Address6>, u32)>,
     /// As last measured. Pods may have come or gone since.
@@ -435,7 +436,9 @@ impl Synchroniser {
 
     /// The set that is made by the recipe. A new one is suspended until it is known to fit.
     fn set(&mut self, recipe: Recipe, adopted: &mut Adopted) -> u32 {
-        if let Some((id, _)) = self.sets.iter().find(|(_, own)| own.recipe == recipe) {
+        let fingerprint = recipe.fingerprint();
+        let is_same = |own: &RuleSet| own.fingerprint == fingerprint && own.recipe == recipe;
+        if let Some((id, _)) = self.sets.iter().find(|(_, own)| is_same(own)) {
             return *id;
         }
         let variants = recipe.variants().into_iter();
@@ -456,6 +459,7 @@ impl Synchroniser {
         };
         let set = RuleSet {
             recipe,
+            fingerprint,
             variants,
             entries: ranges.as_ref().map(capacity::entries).unwrap_or_default(),
             is_suspended: present.is_none(),
