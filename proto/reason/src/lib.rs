@@ -52,6 +52,7 @@ pintle_util::reasons! {
     CHAIN_FAILED = "chained CNI plugins: {why}";
     NO_PLUGIN = "not found in {directories}";
     NO_INGRESS_RULE = "no ingress rule of {policies} allows it";
+    NOT_SERVED = "{field}: {address} ({protocol}) {why}, and is not served";
 
     // The agent: its session
     BEHIND = "behind on its state for {time}: {missing} still to receive at {rate}/s";

@@ -1,8 +1,10 @@
 //! Events about Services and pods that this node does not serve in full.
 
 use std::collections::HashMap;
+use std::net::SocketAddr;
 
 use pintle_kube_types::external::{self, Usage};
+use pintle_reason::NOT_SERVED;
 use pintle_view::EventSink;
 
 use super::cluster::{ClusterServices, Owner};
@@ -52,7 +54,17 @@ impl Refused {
         };
         let reserved = ports.into_iter().flatten().find_map(|(at, field)| {
             let why = cluster.check(owner, field, &at).err()?;
-            Some(format!("{field}: {at} {why}, and is not served"))
+            let protocol = if at.protocol == external::TCP {
+                "TCP"
+            } else {
+                "UDP"
+            };
+            Some(NOT_SERVED.with([
+                &field,
+                &SocketAddr::new(at.address, at.port),
+                &protocol,
+                &why,
+            ]))
         });
         Self([reserved, excess])
     }

@@ -1,7 +1,7 @@
 //! Services that lack an external address or port that they ask for.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use k8s_openapi::api::core::v1::Service;
 use pintle_kube_codec::Codec as _;
@@ -13,6 +13,7 @@ use pintle_kube_types::load_balancer::{
     HOLD, POOL_ANNOTATIONS, PORT_IN_USE, PORT_TAKEN, PROXY, is_held,
 };
 use pintle_kube_types::lookup::{items, text};
+use pintle_reason::NOT_SERVED;
 use serde_json::{Value, json};
 
 use super::announcement::CONFIG;
@@ -127,9 +128,14 @@ fn claim(service: &Document) -> Option<Claim> {
 
 /// Whether the Service still asks for the address of which a node has said this. Its status tells of the nodes' own.
 pub(super) fn asks_for(service: &Document, message: &str) -> bool {
-    decode(service).is_none_or(|service| {
-        let mut ports = Claim::of(&service).ports.into_keys();
-        ports.any(|at| message.contains(&format!(" {at} ")))
+    let named = NOT_SERVED
+        .find(message)
+        .and_then(|[_, address, protocol, _]| {
+            let address: SocketAddr = address.parse().ok()?;
+            ExternalPort::new(address.ip(), address.port().into(), Some(protocol))
+        });
+    named.is_some_and(|at| {
+        decode(service).is_none_or(|service| Claim::of(&service).ports.contains_key(&at))
     })
 }
 

@@ -88,7 +88,7 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, service: &Document) -> Fi
     causes.extend(not_served(inquiry, service).await);
     let events = inquiry.events(service, Need::Detail).await;
     let may_stand = |event: &Event| match event.reason.as_str() {
-        "AddressReserved" => super::balancer::asks_for(service, &event.describe()),
+        "AddressReserved" => super::balancer::asks_for(service, &event.message),
         reason => reason == "ServiceLimitExceeded",
     };
     if events.iter().any(may_stand) {
