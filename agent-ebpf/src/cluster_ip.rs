@@ -28,7 +28,7 @@ use crate::ip::opens;
 use crate::maps::{Asker, sender};
 use crate::nat::icmp::Quoted;
 use crate::packet::{FRAGMENT, ICMP_ERROR, Packet, TO_CLUSTER_IP, TO_POD};
-use crate::tuple::CLOSED_PORT;
+use crate::tuple::{CLOSED_PORT, copy};
 use crate::{deliver, link, maps, nat, ports, snat};
 
 /// Whether a pod's packet is for any address of a Service. Pod-to-pod packets cost no lookup.
@@ -92,8 +92,9 @@ extern "C" fn plan_for_pod(skb: *mut __sk_buff, packet: &Packet, new: &mut Trans
         return NOT_OURS;
     };
     // A client on another node may have the port of a frontend.
-    let is_to_client =
-        !packet.is_tcp() && !packet.is(TO_CLUSTER_IP) && conntrack::peek(key, OF_OTHERS).is_some();
+    let is_to_client = !packet.is_tcp()
+        && !packet.is(TO_CLUSTER_IP)
+        && conntrack::peek(&copy(key), OF_OTHERS).is_some();
     if is_to_client || host_flows::is_reply(&TcContext::new(skb), packet, key) {
         return NOT_OURS;
     }

@@ -201,7 +201,7 @@ pub(crate) fn frontend_of_other_node(key: &FrontendKey) -> Option<Frontend> {
         ..*key
     };
     // SAFETY: as for `frontend`.
-    if let Some(frontend) = unsafe { FRONTENDS.get(&key) } {
+    if let Some(frontend) = unsafe { FRONTENDS.get(key) } {
         return Some(*frontend);
     }
     key.address = if alias::is_of_ipv6(key.address) {
@@ -210,7 +210,7 @@ pub(crate) fn frontend_of_other_node(key: &FrontendKey) -> Option<Frontend> {
         ANYWHERE
     };
     // SAFETY: as above.
-    unsafe { FRONTENDS.get(&key) }.copied()
+    unsafe { FRONTENDS.get(key) }.copied()
 }
 
 /// Whether packets for an address leave this machine and reach a node.
