@@ -69,7 +69,7 @@ impl Reconnects {
     }
 }
 
-/// Connects them anew. It looks through the processes of the machine.
+/// Reconnects them. It looks through the processes of the machine.
 pub(super) fn reconnect(data_path: &DataPath, reconnects: &Reconnects) {
     if !reconnects.sockets.is_empty() {
         reconnect_stranded(data_path, &reconnects.sockets);

@@ -249,7 +249,7 @@ impl Synchroniser {
             .iter()
             .filter_map(|id| Some((*id, &self.sets.get(id)?.recipe)));
         let recipes: Recipes<'_> = recipes.collect_tree();
-        // Numbers are used in turn, so that no lookup under way finds another table under the number that it has read.
+        // Numbers are used round-robin, so that no lookup in flight finds another table under the number that it has read.
         let last = self.directory.number().max(identity::FIRST);
         let later = (1..=identity::FIRST / SPAN).map(|step| last + step * SPAN);
         let mut numbers = later.map(|number| identity::FIRST + number % identity::FIRST);

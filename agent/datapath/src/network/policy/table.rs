@@ -186,7 +186,7 @@ impl Table {
             .map(|(key, _)| *key)
             .filter(|key| self.ranges.contains_key(key))
             .collect();
-        // A lookup that is under way then finds no table, which denies, and never an address without its identity.
+        // A lookup in flight then finds no table, which denies, and never an address without its identity.
         gone.order_by_key(|(rules, range)| {
             let layer = Layer::of(*rules);
             (layer != Layer::RuleSet, layer, range.prefix_len())
