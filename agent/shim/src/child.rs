@@ -19,7 +19,6 @@ use crate::device_nodes;
 use crate::error::{SetupError, step};
 use crate::hooks::Hooks;
 use crate::lsm;
-use crate::mount_source;
 use crate::namespaces::{Choice, Namespaces};
 use crate::program;
 use crate::protocol::CallError;
@@ -130,21 +129,16 @@ fn prepare_container(context: &Create<'_>) -> Result<Identity, SetupError> {
     if let (Some(users), Some(shm)) = (&users, &shm) {
         users.own(shm.as_fd()).map_err(step("chown /dev/shm"))?;
     }
-    let sources = rootfs::collect(spec, shm)?;
+    let sources = rootfs::collect(spec, shm, users.as_ref())?;
     let mut own = CloneFlags::CLONE_NEWNS;
     // KEP-2254: a privileged container stays in the host's cgroup namespace.
     own.set(CloneFlags::CLONE_NEWCGROUP, !spec.privileged);
     let own_namespaces = || unshare(own).map_err(step("unshare namespaces"));
     own_namespaces()?;
     if let Some(users) = &users {
-        for (mount, tree) in sources.binds(spec) {
-            if mount_source::is_idmapped(mount) {
-                users.idmap(tree, &mount.source)?;
-            }
-        }
         users.prepare_rootfs(spec)?;
     }
-    let root = rootfs::build(spec, sources)?;
+    let root = rootfs::build(spec, sources, users.as_ref())?;
     if let Some(hooks) = &context.hooks {
         hooks.create()?;
     }

@@ -140,11 +140,22 @@ pub(crate) fn detach(mount: &Mount) -> Result<OwnedFd, SetupError> {
     Ok(tree)
 }
 
+/// Whether mounts of the host propagate into the mount.
+pub(crate) fn receives_mounts(mount: &Mount) -> bool {
+    let options = Options::of(mount);
+    options.fs_type.is_none() && options.propagation != libc::MS_PRIVATE
+}
+
+/// Whether the file is on a shared mount.
+pub(crate) fn is_shared(dir: BorrowedFd<'_>, path: &Path) -> io::Result<bool> {
+    let id = rustix::fs::statx(dir, path, AtFlags::EMPTY_PATH, StatxFlags::MNT_ID)?.stx_mnt_id;
+    let mounts = pintle_util::mountinfo::read()?;
+    Ok(mounts.iter().any(|it| it.id == id && it.is_shared))
+}
+
 /// The clone of a mount that is not shared would propagate nothing to the host.
 fn require_shared(source: &Path) -> io::Result<()> {
-    let id = rustix::fs::statx(CWD, source, AtFlags::empty(), StatxFlags::MNT_ID)?.stx_mnt_id;
-    let mounts = pintle_util::mountinfo::read()?;
-    if mounts.iter().any(|it| it.id == id && it.is_shared) {
+    if is_shared(CWD, source)? {
         return Ok(());
     }
     let message = format!("{} is not on a shared mount", source.display());

@@ -8,6 +8,7 @@
 
 mod masks;
 mod target;
+mod volume;
 mod volume_devices;
 
 use std::ffi::OsString;
@@ -24,8 +25,10 @@ use rustix::mount::{
 use crate::error::{SetupError, step};
 use crate::mount_source::{clone_tree, file_system};
 use crate::spec::{ContainerSpec, Device, Mount, RootfsSpec, SeLinuxLabels};
-use crate::{device_nodes, devices, mount_source, sys};
+use crate::userns::UserNamespace;
+use crate::{device_nodes, devices, sys};
 use masks::Masks;
+use volume::Volume;
 
 /// `f_type` of cgroup v2 (linux/magic.h).
 const CGROUP2_MAGIC: i64 = 0x6367_7270;
@@ -37,26 +40,24 @@ const NOSUID_NODEV_NOEXEC: MountAttrFlags = MountAttrFlags::MOUNT_ATTR_NOSUID
 /// What is taken from the host's mount namespace before leaving it.
 pub(crate) struct Sources {
     /// In the order of [`sorted`]; `None` for an image, which is mounted later.
-    binds: Vec<Option<OwnedFd>>,
+    binds: Vec<Option<Volume>>,
     shm: Option<OwnedFd>,
     host_devices: Vec<Device>,
 }
 
-impl Sources {
-    /// Each mount with its detached source.
-    pub(crate) fn binds<'a>(
-        &'a self,
-        spec: &'a ContainerSpec,
-    ) -> impl Iterator<Item = (&'a Mount, BorrowedFd<'a>)> {
-        let binds = sorted(&spec.mounts).zip(&self.binds);
-        binds.filter_map(|(mount, tree)| Some((mount, tree.as_ref()?.as_fd())))
-    }
-}
-
 /// Clones every bind mount's source, with its propagation and mode.
-pub(crate) fn collect(spec: &ContainerSpec, shm: Option<OwnedFd>) -> Result<Sources, SetupError> {
+pub(crate) fn collect(
+    spec: &ContainerSpec,
+    shm: Option<OwnedFd>,
+    users: Option<&UserNamespace>,
+) -> Result<Sources, SetupError> {
     let binds = sorted(&spec.mounts)
-        .map(|mount| mount.layers.is_empty().then(|| mount_source::detach(mount)))
+        .map(|mount| {
+            mount
+                .layers
+                .is_empty()
+                .then(|| Volume::detach(mount, users))
+        })
         .map(Option::transpose)
         .collect::<Result<_, _>>()?;
     // The nodes would belong to the root of a user namespace, and give it the host's disks.
@@ -80,7 +81,11 @@ fn sorted(mounts: &[Mount]) -> impl Iterator<Item = &Mount> {
 }
 
 /// Builds the tree, for [`Root::enter`]. The mount namespace must be new.
-pub(crate) fn build(spec: &ContainerSpec, sources: Sources) -> Result<Root, SetupError> {
+pub(crate) fn build(
+    spec: &ContainerSpec,
+    sources: Sources,
+    users: Option<&UserNamespace>,
+) -> Result<Root, SetupError> {
     // Nothing of this namespace may reach the host's, or the other way round;
     // the clones in `sources` keep the propagation they were given.
     let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
@@ -88,7 +93,10 @@ pub(crate) fn build(spec: &ContainerSpec, sources: Sources) -> Result<Root, Setu
     let merged = &spec.rootfs.merged;
     let binds = sorted(&spec.mounts)
         .zip(sources.binds)
-        .map(|(mount, tree)| Ok((mount, tree.map_or_else(|| detach_image(mount, spec), Ok)?)))
+        .map(|(mount, volume)| {
+            let image = || detach_image(mount, spec).map(Volume::from);
+            Ok((mount, volume.map_or_else(image, Ok)?))
+        })
         .collect::<Result<Vec<_>, SetupError>>()?;
     let labels = spec.selinux.as_ref();
     let masks = Masks::new(spec)?;
@@ -100,10 +108,8 @@ pub(crate) fn build(spec: &ContainerSpec, sources: Sources) -> Result<Root, Setu
         root.image_volume(target, &directory)?;
     }
     standard_mounts(&mut root, spec, sources.shm, &sources.host_devices)?;
-    for (mount, tree) in binds {
-        target::of_volume(root.directory.as_fd(), &mount.target, tree.as_fd())
-            .and_then(|place| Ok(attach(tree.as_fd(), place.as_fd())?))
-            .map_err(step(format_args!("mount {}", mount.target.display())))?;
+    for (mount, volume) in binds {
+        let tree = volume.attach(mount, root.directory.as_fd(), users)?;
         volume_devices::create(spec, mount, tree.as_fd())?;
     }
     Ok(root)

@@ -13,6 +13,7 @@ mod hooks;
 mod isolation;
 mod options;
 mod processes;
+mod propagation;
 mod spawner;
 mod steps;
 mod support;
@@ -52,6 +53,7 @@ use processes::{
     a_hooks_child_may_go_on_writing, a_process_starts_as_with_runc,
     a_seccomp_agent_gets_the_listener_of_each_process,
 };
+use propagation::no_mount_is_missed_during_the_start;
 use spawner::{
     shims_of_one_spawner_share_nothing_of_their_pods, the_pods_init_sees_only_its_shared_memory,
     the_spawner_is_replaced_and_exits_with_the_agent,
@@ -85,6 +87,7 @@ const CASES: &[Case] = cases![
     mounts_volumes
     fills_image_volumes
     propagates_mounts
+    no_mount_is_missed_during_the_start
     keeps_devices_away
     gives_privileged_containers_the_host
     sizes_shared_memory_and_sets_sysctls
