@@ -10,6 +10,8 @@ use super::*;
 
 const OTHER_NODE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
 const RST: u8 = 0x04;
+/// The offset in a frame without IP options.
+const TCP_FLAGS: usize = 47;
 
 /// A byte of padding makes the general parser read the frame.
 #[test]
@@ -38,10 +40,19 @@ fn both_parsers_lead_to_the_same_result() {
                 program::POD_EGRESS,
                 program::POD_INGRESS,
             ] {
+                // An RST or a repeated SYN may end a record, and both parsers must meet the same state.
+                if frame[TCP_FLAGS] & (SYN | RST) != 0 {
+                    programs.in_kernel(name, &frame);
+                    programs.in_kernel(name, &frame);
+                }
                 let (verdict, out) = programs.in_kernel(name, &frame);
-                let (wanted, general) = programs.in_kernel(name, &padded);
+                let (wanted, mut general) = programs.in_kernel(name, &padded);
+                // An ICMP error in the frame's place has no padding.
+                if general.len() == out.len() + 1 && out.len() == frame.len() {
+                    general.pop();
+                }
                 // The neighbour subsystem sets the MAC addresses of the first packet of each tick.
-                prop_assert_eq!((verdict, &out[12..]), (wanted, &general[12..frame.len()]));
+                prop_assert_eq!((verdict, &out[12..]), (wanted, &general[12..]));
             }
             Ok(())
         });
