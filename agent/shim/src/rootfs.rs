@@ -18,12 +18,10 @@ use std::path::{Component, Path, PathBuf};
 
 use pintle_util::sort::Order as _;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
-use rustix::mount::{
-    MountAttrFlags, MountFlags, MountPropagationFlags, MoveMountFlags, UnmountFlags,
-};
+use rustix::mount::{MountAttrFlags, MountFlags, MountPropagationFlags, UnmountFlags};
 
 use crate::error::{SetupError, step};
-use crate::mount_source::{clone_tree, file_system};
+use crate::mount_source::{attach, clone_tree, file_system};
 use crate::spec::{ContainerSpec, Device, Mount, RootfsSpec, SeLinuxLabels};
 use crate::userns::UserNamespace;
 use crate::{device_nodes, devices, sys};
@@ -486,11 +484,6 @@ impl Root {
             target::of_volume(self.directory.as_fd(), target, tree.as_fd()).map_err(step(&what))?;
         attach(tree.as_fd(), place.as_fd()).map_err(step(&what))
     }
-}
-
-pub(crate) fn attach(tree: BorrowedFd<'_>, place: BorrowedFd<'_>) -> rustix::io::Result<()> {
-    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
-    rustix::mount::move_mount(tree, "", place, "", flags)
 }
 
 /// Makes `root` this namespace's root and lets go of the old one.

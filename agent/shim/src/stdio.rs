@@ -14,7 +14,7 @@ use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, unlockpt};
 use crate::channel::{self, Note};
 use crate::error::{SetupError, step};
 use crate::user::Identity;
-use crate::{mount_source, resolve, rootfs, sys};
+use crate::{mount_source, resolve, sys};
 
 /// The pipes that a process starts with; on a terminal there are none.
 #[derive(Debug)]
@@ -88,7 +88,7 @@ pub(crate) fn bind_console() -> Result<(), SetupError> {
         return Ok(());
     }
     let terminal = mount_source::clone_tree(io::stdin().as_fd(), Path::new(""), false)?;
-    rootfs::attach(terminal.as_fd(), place.as_fd()).map_err(failed())
+    mount_source::attach(terminal.as_fd(), place.as_fd()).map_err(failed())
 }
 
 fn open_device(path: &str, (major, minor): (u32, u32)) -> io::Result<OwnedFd> {

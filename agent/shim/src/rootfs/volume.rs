@@ -60,7 +60,7 @@ impl Volume {
             host = None;
         }
         for _ in 0..ATTEMPTS {
-            super::attach(tree.as_fd(), place.as_fd()).map_err(|it| failed()(it.into()))?;
+            mount_source::attach(tree.as_fd(), place.as_fd()).map_err(|it| failed()(it.into()))?;
             match &host {
                 Some(host) if host.has_changed().map_err(failed())? => {
                     withdraw(tree.as_fd()).map_err(failed())?;
