@@ -69,9 +69,9 @@ fn the_manual_lists_every_format() {
         let (name, version, place, marker) = (it.name, it.version, it.place, it.marker);
         writeln!(table, "| `{name}` | {version} | {place} | {marker} |").unwrap();
     }
-    let page = fs::read_to_string(workspace().join("docs/upgrade.md")).unwrap();
+    let page = fs::read_to_string(workspace().join("docs/formats.md")).unwrap();
     let is_listed = page.contains(&format!("{table}\n"));
-    assert!(is_listed, "docs/upgrade.md needs this table:\n{table}");
+    assert!(is_listed, "docs/formats.md needs this table:\n{table}");
 }
 
 #[test]
