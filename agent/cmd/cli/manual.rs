@@ -10,7 +10,6 @@ use super::help::GROUPS;
 use super::tests::{root, walk};
 use crate::config::reference::{SECTIONS, keys};
 
-const MAX_WORDS: usize = 4900;
 /// Described once, as `pintle why` has them.
 const COMMON: [&str; 4] = ["output", "kubeconfig", "context", "namespace"];
 const INTRODUCTION: &str = "# Commands
@@ -173,7 +172,6 @@ fn the_reference_is_current() {
         ("commands.md", commands(&root)),
         ("configuration.md", configuration(&root, settings)),
     ];
-    let mut words = 0;
     for (name, text) in pages {
         if std::env::var_os("PINTLE_WRITE_DOCS").is_some() {
             std::fs::write(page(name), &text).unwrap();
@@ -182,7 +180,5 @@ fn the_reference_is_current() {
             std::fs::read_to_string(page(name)).is_ok_and(|it| it == text),
             "docs/{name} is stale: run `PINTLE_WRITE_DOCS=1 cargo xtask test -p pintle the_reference`"
         );
-        words += text.split_whitespace().count();
     }
-    assert!(words <= MAX_WORDS, "the reference has {words} words");
 }

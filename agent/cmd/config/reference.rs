@@ -120,7 +120,7 @@ pub(crate) const SECTIONS: &[(&str, &[Row])] = &[
         ("wireGuard", "`false`", "[encrypts](wireguard.md) pod and Service traffic between nodes"),
     ]),
     ("Load balancers", &[
-        ("loadBalancerRanges", "none", "CIDRs or ranges `FIRST-LAST` for [LoadBalancer Services](networking.md#loadbalancer)"),
+        ("loadBalancerRanges", "none", "CIDRs or ranges `FIRST-LAST` for [LoadBalancer Services](load-balancers.md#a-range-of-addresses)"),
         ("loadBalancerPools", "none", "[named pools](load-balancers.md#pools) of addresses, for all Services or for selected ones"),
         ("loadBalancerClasses", "none", "the [values of `loadBalancerClass`](load-balancers.md#classes) that Pintle serves"),
         ("loadBalancerNodeAddresses", "`false`", "serves a LoadBalancer without a pool at the [nodes' own addresses](load-balancers.md#the-nodes-own-addresses)"),
