@@ -285,7 +285,7 @@ pub(crate) fn cni_plugins(workspace: &Path) -> Result<PathBuf> {
 pub(crate) fn routers(workspace: &Path) -> Result<PathBuf> {
     // With the libraries that a minimal Debian 12 or 13 lacks.
     const PACKAGES: &str = "bird2 libssh-gcrypt-4 libgcrypt20 libgpg-error0 libgssapi-krb5-2 libkrb5-3 \
-        libk5crypto3 libkrb5support0 libcom-err2 libkeyutils1 frr libc-ares2 libjson-c5 libyang2";
+        libk5crypto3 libkrb5support0 libcom-err2 libkeyutils1 libreadline8 frr libc-ares2 libjson-c5 libyang2";
     let target = crate::target_dir(workspace);
     let tools = target.join("tools");
     let (dir, partial) = (tools.join("routers"), tools.join("routers.partial"));

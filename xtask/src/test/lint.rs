@@ -82,7 +82,14 @@ pub(super) fn shellcheck(workspace: &Path) -> Result<()> {
 }
 
 fn shellcheck_program(workspace: &Path) -> Result<PathBuf> {
-    peers::unpacked(workspace, "shellcheck", "usr/bin/shellcheck")
+    let unpacked = || {
+        let program = peers::unpacked(workspace, "shellcheck", "usr/bin/shellcheck")?;
+        let start = || quiet(Command::new(&program).arg("--version"));
+        // A minimal Debian 13 lacks its libraries.
+        start().or_else(|_| setup::install(&["libffi8", "libgmp10"]).and_then(|()| start()))?;
+        anyhow::Ok(program)
+    };
+    unpacked()
         .or_else(|error| find("shellcheck").ok_or(error))
         .context("failed to find shellcheck")
 }
