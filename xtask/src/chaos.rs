@@ -1,4 +1,4 @@
-//! `cargo xtask chaos`: three servers and two workers under a seeded schedule of faults. See docs/chaos.md.
+//! `cargo xtask chaos`: three servers and two workers under a seeded schedule of faults. See xtask/chaos.md.
 //!
 //! A `trial` injects the `faults` of a `schedule` into a `cluster`, while `client`s record what they observe. Each of
 //! the `invariants` then judges its part of that record. After that, backups go to a faulty `destination`,

@@ -1,7 +1,7 @@
 //! Watchdog fencing: when a node may feed its watchdog, and when the cluster may conclude that it was reset.
 //!
 //! No I/O and no clock: the agent's feeder process and the leader's controller drive these state machines.
-//! `docs/node-loss.md` has the argument, and `simulation.rs` checks it.
+//! The crate's README has the argument, and `simulation.rs` checks it.
 //!
 //! ```text
 //!   leader ──Record──▶ Node object ──▶ agent ──Plan──▶ Lease ──feeds──▶ watchdog
