@@ -27,6 +27,7 @@ mod renewal;
 pub mod requests;
 mod retry;
 mod servers;
+mod slice_patches;
 pub(crate) mod trust;
 mod watchdog;
 mod wire;

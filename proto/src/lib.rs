@@ -114,6 +114,7 @@ pub mod registration;
 #[path = "generated/pintle.raft.v1.rs"]
 pub mod raft;
 
+pub mod patch;
 pub mod pieces;
 pub mod token;
 

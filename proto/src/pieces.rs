@@ -27,23 +27,83 @@ pub const MAX_KNOWN_OBJECTS: usize = 4096;
 pub const PUSHBACK: &str = "grpc-retry-pushback-ms";
 
 /// What a message is sent as, in this order: itself, or its pieces.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Pieces {
     short: Option<ServerMessage>,
+    /// The bytes that are still to be sent.
+    left: usize,
+    /// The first of them.
     encoding: Bytes,
+    /// The parts of a delta that are not encoded yet.
+    parts: Option<Box<dyn Iterator<Item = Delta> + Send>>,
+}
+
+impl std::fmt::Debug for Pieces {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Pieces").finish_non_exhaustive()
+    }
+}
+
+impl Pieces {
+    /// The pieces of the delta that is `head` with the changes and patches of all `parts`.
+    ///
+    /// A part is encoded only when its turn comes, so a slow node holds no copy of the objects that it waits for.
+    pub fn of_delta(
+        mut head: Delta,
+        parts: impl Iterator<Item = Delta> + Clone + Send + 'static,
+    ) -> Self {
+        let rest: usize = parts.clone().map(|part| part.encoded_len()).sum();
+        let length = head.encoded_len() + rest;
+        if 1 + prost::length_delimiter_len(length) + length <= LONGEST {
+            for part in parts {
+                head.changes.extend(part.changes);
+                head.slice_patches.extend(part.slice_patches);
+            }
+            let message = Some(Message::Delta(head));
+            return ServerMessage { message }.into();
+        }
+        // Protobuf merges messages that follow each other.
+        let mut encoding = vec![DELTA_KEY];
+        prost::encoding::encode_varint(length as u64, &mut encoding);
+        encoding.extend(head.encode_to_vec());
+        Self {
+            short: None,
+            left: encoding.len() + rest,
+            encoding: encoding.into(),
+            parts: Some(Box::new(parts)),
+        }
+    }
+
+    /// The next `size` bytes of the encoding.
+    fn split(&mut self, size: usize) -> Option<Bytes> {
+        if self.encoding.len() >= size {
+            return Some(self.encoding.split_to(size));
+        }
+        let mut data = BytesMut::with_capacity(size);
+        while data.len() < size {
+            if self.encoding.is_empty() {
+                self.encoding = self.parts.as_mut()?.next()?.encode_to_vec().into();
+            }
+            let count = self.encoding.len().min(size - data.len());
+            data.extend_from_slice(&self.encoding.split_to(count));
+        }
+        Some(data.freeze())
+    }
 }
 
 impl From<ServerMessage> for Pieces {
     fn from(message: ServerMessage) -> Self {
-        if message.encoded_len() <= LONGEST {
+        let length = message.encoded_len();
+        if length <= LONGEST {
             Self {
                 short: Some(message),
-                encoding: Bytes::new(),
+                ..Self::default()
             }
         } else {
             Self {
-                short: None,
+                left: length,
                 encoding: message.encode_to_vec().into(),
+                ..Self::default()
             }
         }
     }
@@ -53,16 +113,18 @@ impl Iterator for Pieces {
     type Item = ServerMessage;
 
     fn next(&mut self) -> Option<ServerMessage> {
-        if self.encoding.is_empty() {
+        if self.left == 0 {
             return self.short.take();
         }
-        let data = self.encoding.split_to(LONGEST.min(self.encoding.len()));
-        let piece = Piece {
-            data,
-            last: self.encoding.is_empty(),
-        };
+        let data = self.split(LONGEST.min(self.left))?;
+        self.left -= data.len();
+        let last = self.left == 0;
+        if last {
+            // An idle session would keep the objects alive.
+            *self = Self::default();
+        }
         Some(ServerMessage {
-            message: Some(Message::Piece(piece)),
+            message: Some(Message::Piece(Piece { data, last })),
         })
     }
 }
@@ -157,6 +219,53 @@ mod tests {
         let last = joined.take(pieces.next().unwrap());
         assert_eq!(last, Ok(Some(Message::Delta(whole))));
         assert_eq!(joined.partial(), None);
+    }
+
+    #[test]
+    fn a_delta_is_encoded_only_as_far_as_it_is_sent() {
+        use std::sync::Arc;
+        use std::sync::atomic::{AtomicUsize, Ordering};
+
+        for (count, bytes) in [
+            (0, 0),
+            (1, 7980),
+            (1, 7990),
+            (3, 100),
+            (2000, 1),
+            (90, 5000),
+        ] {
+            let change = Change {
+                object: vec![b'a'; bytes].into(),
+                ..Change::default()
+            };
+            let head = Delta {
+                revision: 7,
+                ..Delta::default()
+            };
+            let whole = Delta {
+                changes: vec![change.clone(); count],
+                ..head.clone()
+            };
+            let made = Arc::new(AtomicUsize::new(0));
+            let counter = Arc::clone(&made);
+            let parts = (0..count).map(move |_| {
+                counter.fetch_add(1, Ordering::Relaxed);
+                Delta {
+                    changes: vec![change.clone()],
+                    ..Delta::default()
+                }
+            });
+            let mut pieces = Pieces::of_delta(head, parts);
+            made.store(0, Ordering::Relaxed);
+            let (mut joined, mut arrived) = (Joined::default(), Vec::new());
+            for (index, piece) in pieces.by_ref().enumerate() {
+                assert!(piece.encoded_len() + 5 <= 8 << 10);
+                assert!(made.load(Ordering::Relaxed) * bytes <= (index + 1) * LONGEST + bytes);
+                arrived.extend(joined.take(piece).unwrap());
+            }
+            assert_eq!(arrived, [Message::Delta(whole)], "{count} of {bytes}");
+            assert_eq!(Arc::strong_count(&made), 1);
+        }
     }
 
     #[test]

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use pintle_proto::node::{Change, Delta, Resource};
 use pintle_proto::pieces::{DIGEST_BYTES, MAX_KNOWN_OBJECTS, MIN_KNOWN_BYTES};
 use pintle_util::sort::Order as _;
-use pintle_view::ClusterState;
 use sha2::{Digest as _, Sha256};
 
 /// Holds the objects from the first attempt to connect until the next delta.
@@ -26,7 +25,8 @@ impl std::fmt::Debug for Known {
 }
 
 impl Known {
-    fn add(&mut self, changes: Vec<Change>) {
+    /// Keeps objects, such as those of an interrupted delta. They replace those that were loaded.
+    pub(super) fn add(&mut self, changes: Vec<Change>) {
         for change in changes {
             // The peers have a digest of their own.
             if change.object.len() >= MIN_KNOWN_BYTES && change.resource() != Resource::PeerNode {
@@ -38,21 +38,15 @@ impl Known {
         }
     }
 
-    fn load(&mut self, state: &ClusterState) {
+    /// Keeps the objects that the node has applied, unless that was done since the last delta.
+    pub(super) fn load(&mut self, applied: impl FnOnce() -> Vec<Change>) {
         if !std::mem::replace(&mut self.has_state, true) {
-            self.add(state.snapshot().changes);
+            self.add(applied());
         }
     }
 
-    /// Keeps the objects of an interrupted delta.
-    pub(super) fn salvage(&mut self, state: &ClusterState, changes: Vec<Change>) {
-        self.load(state);
-        self.add(changes);
-    }
-
     /// `Hello.known_objects`, for the largest objects.
-    pub(super) fn offer(&mut self, state: &ClusterState) -> Bytes {
-        self.load(state);
+    pub(super) fn offer(&self) -> Bytes {
         let mut objects: Vec<_> = self.objects.values().collect();
         objects.order_by_key(|(_, object)| Reverse(object.len()));
         objects.truncate(MAX_KNOWN_OBJECTS);
@@ -74,6 +68,7 @@ impl Known {
 mod tests {
     use k8s_openapi::api::core::v1::ConfigMap;
     use pintle_kube_codec::Codec as _;
+    use pintle_view::ClusterState;
 
     use super::*;
 
@@ -101,13 +96,15 @@ mod tests {
     fn applied_and_salvaged_objects_are_offered_and_filled_in() {
         let (state, mut known) = (ClusterState::new(), Known::default());
         state.apply(&delta(vec![config_map("a", "1"), config_map("b", "1")]));
-        known.salvage(&state, vec![config_map("b", "2")]);
+        known.load(|| state.snapshot().changes);
+        known.add(vec![config_map("b", "2")]);
+        known.load(|| state.snapshot().changes);
         let whole = delta(
             [("a", "1"), ("b", "2"), ("c", "1")]
                 .map(|it| config_map(it.0, it.1))
                 .into(),
         );
-        let (offer, mut short) = (known.offer(&state), whole.clone());
+        let (offer, mut short) = (known.offer(), whole.clone());
         assert_eq!(offer.len(), 2 * DIGEST_BYTES);
         for (index, change) in (0..2).zip(&mut short.changes) {
             let digest = Sha256::digest(&change.object)[..DIGEST_BYTES].to_vec();

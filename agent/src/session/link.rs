@@ -17,8 +17,8 @@ use pintle_proto::node::join_client::JoinClient;
 use pintle_proto::node::node_session_client::NodeSessionClient;
 use pintle_proto::node::open_stream::Target;
 use pintle_proto::node::{
-    Delta, Hello, JoinRequest, OpenStream, Request, Response, Welcome, agent_message, request,
-    response, server_message,
+    Change, Delta, Hello, JoinRequest, OpenStream, Request, Response, Welcome, agent_message,
+    request, response, server_message,
 };
 use pintle_proto::pieces::Joined;
 use pintle_util::atomic::{self, Durability};
@@ -43,6 +43,7 @@ use super::renewal;
 use super::requests::{Pending, SessionHandle, StreamRequests};
 use super::retry::{BACKOFF, Failure, Retry};
 use super::servers::Servers;
+use super::slice_patches::{self, SlicePatchError};
 use super::trust::NodeTrust;
 use super::watchdog::Watchdog;
 use super::wire::{Incoming, Outgoing};
@@ -98,6 +99,9 @@ pub enum LinkError {
     /// A delta names an object by a digest that the agent did not send.
     #[error("invalid delta: expected only the digests of objects that this node has")]
     UnknownObject,
+    /// The node encodes its version differently, as an older release may.
+    #[error("the control plane sent a patch that does not apply; requesting whole objects")]
+    Patch(#[source] SlicePatchError),
     /// The connection may use an address that is gone.
     #[error("the node IP has changed")]
     AddressChanged,
@@ -188,6 +192,8 @@ pub struct Link {
     address_changed: Arc<Notify>,
     /// From the last delta. It spares the agent a copy of all other nodes after a failover.
     peers_digest: Bytes,
+    /// False once a patch has failed, because the next one would fail too.
+    takes_patches: bool,
     filter: Option<Box<dyn DeltaFilter>>,
 }
 
@@ -215,8 +221,12 @@ impl Drop for Published {
 
 /// Edits each delta before it is applied. Thousands of hollow nodes in one process cannot each keep a whole view.
 pub trait DeltaFilter: std::fmt::Debug + Send + Sync {
-    /// Removes the changes that the node does not keep.
+    /// Takes the changes that the filter keeps in place of the view.
     fn filter(&mut self, delta: &mut Delta);
+    /// The objects that it keeps.
+    fn objects(&self) -> Vec<Change>;
+    /// The JSON of an EndpointSlice among them.
+    fn slice(&self, key: &str) -> Option<Bytes>;
 }
 
 impl Link {
@@ -293,6 +303,7 @@ impl Link {
             transfers,
             address_changed: handle.address_changed.clone(),
             peers_digest: Bytes::new(),
+            takes_patches: true,
             filter: None,
         };
         Ok((link, handle, opened))
@@ -348,6 +359,7 @@ impl Link {
         let liveness = Liveness::watched(received.clone(), self.retry.tls_timeout());
         let channel =
             channel::connect_with(&server, &self.config.ca_pem, Some(&identity), liveness).await?;
+        self.load_known();
         let hello = Hello {
             node_name: self.config.node_name.clone(),
             agent_version: self.config.version.clone(),
@@ -364,7 +376,8 @@ impl Link {
             agent_id: self.agent_id.clone(),
             standby: self.is_standby,
             peers_digest: self.peers_digest.clone(),
-            known_objects: self.objects.offer(&self.state),
+            known_objects: self.objects.offer(),
+            slice_patches: self.takes_patches,
             disk: Some(self.disk.offer()),
         };
         let (outgoing, messages) = Outgoing::new();
@@ -422,6 +435,14 @@ impl Link {
         });
     }
 
+    fn load_known(&mut self) {
+        self.objects.load(|| {
+            let mut objects = self.state.snapshot().changes;
+            objects.extend(self.filter.iter().flat_map(|filter| filter.objects()));
+            objects
+        });
+    }
+
     fn apply(&mut self, delta: &Delta) {
         // A clone would keep the message's buffer alive.
         self.peers_digest = Bytes::copy_from_slice(&delta.peers_digest);
@@ -451,7 +472,8 @@ impl Link {
             .exchange(channel, &outgoing, &mut incoming, validity, &received)
             .await;
         self.transfers.interrupted();
-        self.objects.salvage(&self.state, incoming.joined.salvage());
+        self.load_known();
+        self.objects.add(incoming.joined.salvage());
         Err(error)
     }
 
@@ -644,6 +666,14 @@ impl Link {
         match message {
             server_message::Message::Delta(delta) => {
                 let mut delta = self.objects.expand(delta).ok_or(LinkError::UnknownObject)?;
+                let held = |key: &str| match &self.filter {
+                    Some(filter) => filter.slice(key),
+                    None => self.state.encoded_slice(key),
+                };
+                if let Err(error) = slice_patches::expand(&mut delta, held) {
+                    self.takes_patches = false;
+                    return Err(LinkError::Patch(error));
+                }
                 if let Some(filter) = &mut self.filter {
                     filter.filter(&mut delta);
                 }

@@ -145,6 +145,12 @@ impl ClusterState {
         in_namespace(&self.0.lock().slices, namespace)
     }
 
+    /// The JSON of one EndpointSlice.
+    pub fn encoded_slice(&self, key: &str) -> Option<bytes::Bytes> {
+        let slice = self.0.lock().slices.get(key).cloned()?;
+        slice.to_json().ok().map(Into::into)
+    }
+
     /// The EndpointSlices of all namespaces.
     pub fn all_endpoint_slices(&self) -> Vec<Arc<EndpointSlice>> {
         self.0.lock().slices.values().cloned().collect()

@@ -16,10 +16,11 @@ mod cluster_policies;
 pub(crate) mod data;
 mod pacing;
 mod peers;
+mod posts;
 mod settings;
 mod storage;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -41,16 +42,11 @@ use pintle_kube_types::nat;
 use pintle_kube_types::wireguard;
 use pintle_supervisor::{Supervisor, contain_sync};
 use pintle_util::sort::CollectTree as _;
-use sha2::{Digest as _, Sha256};
 use tokio::sync::{Notify, watch};
 
-use super::view::{Entry, News, Watched};
-
-/// Deletions that are remembered; a session that missed more gets a snapshot.
-const DELETIONS: usize = 4096;
-
-/// Key of what is said of all objects of a kind.
-const ALL: &str = "";
+use super::view::News;
+use super::watched::{Entry, Watched};
+use posts::Posts;
 
 /// The board. Cheap to clone; clones are the same board.
 #[derive(Clone)]
@@ -135,109 +131,6 @@ impl Inbox {
     fn put(&self, entry: Entry) {
         self.keys.lock().insert(entry);
         self.wake.notify_one();
-    }
-}
-
-/// What every node is told of: the newest state of each object, in the order of change. Pure.
-#[derive(Debug, Default)]
-struct Posts {
-    newest: u64,
-    order: BTreeMap<u64, Post>,
-    /// The number of each object's post.
-    posted: HashMap<Entry, u64>,
-    /// The sum of the peer nodes' hashes: equal on servers that have the same ones.
-    peers_digest: u128,
-    peer_count: usize,
-    deletions: VecDeque<u64>,
-    /// Number of the newest deletion that is no longer remembered.
-    forgotten: u64,
-}
-
-#[derive(Debug)]
-struct Post {
-    entry: Entry,
-    /// JSON; `None`: deleted.
-    object: Option<Bytes>,
-}
-
-impl Posts {
-    /// Posts an object as it is now; false when that is known.
-    fn put(&mut self, kind: Watched, key: &str, object: Option<Bytes>) -> bool {
-        let entry = (kind, Arc::<str>::from(key));
-        let previous = self.posted.get(&entry);
-        let old = previous.and_then(|number| self.order.get(number)?.object.as_ref());
-        if old == object.as_ref() {
-            return false;
-        }
-        if kind == Watched::PeerNode {
-            self.peer_count += usize::from(object.is_some());
-            self.peer_count -= usize::from(old.is_some());
-            let others = self.peers_digest.wrapping_sub(hash(old));
-            self.peers_digest = others.wrapping_add(hash(object.as_ref()));
-        }
-        if let Some(number) = previous {
-            self.order.remove(number);
-        }
-        self.newest += 1;
-        let number = self.newest;
-        if object.is_none() {
-            self.deletions.push_back(number);
-        }
-        self.posted.insert(entry.clone(), number);
-        self.order.insert(number, Post { entry, object });
-        while self.deletions.len() > DELETIONS {
-            self.forget_deletion();
-        }
-        true
-    }
-
-    /// Posts that there are no objects of a kind any more: one change, however many there were.
-    fn withdraw(&mut self, kind: Watched) {
-        let gone: Vec<Entry> = self
-            .posted
-            .keys()
-            .filter(|(posted, _)| *posted == kind)
-            .cloned()
-            .collect();
-        for entry in gone {
-            if let Some(number) = self.posted.remove(&entry) {
-                self.order.remove(&number);
-            }
-        }
-        self.put(kind, ALL, Some(Bytes::new()));
-    }
-
-    fn forget_deletion(&mut self) {
-        let Some(number) = self.deletions.pop_front() else {
-            return;
-        };
-        // One that was posted anew since is a deletion no more, and has another number.
-        if let Some(post) = self.order.remove(&number) {
-            self.posted.remove(&post.entry);
-        }
-        self.forgotten = number;
-    }
-
-    /// What was posted after `told`, deletions as empty objects. `node` is no peer of its own, and needs no peers if it
-    /// has those of `known_peers`.
-    fn news(&self, told: u64, node: &str, known_peers: &[u8]) -> News {
-        let peers_digest = self.peers_digest.to_le_bytes();
-        let keeps_peers = known_peers == peers_digest;
-        let is_due =
-            |(kind, key): &Entry| *kind != Watched::PeerNode || (!keeps_peers && **key != *node);
-        let changes = self
-            .order
-            .range(told + 1..)
-            .filter(|(_, post)| is_due(&post.entry))
-            .map(|(_, post)| (post.entry.clone(), post.object.clone().unwrap_or_default()));
-        News {
-            changes: changes.collect(),
-            newest: self.newest,
-            has_gap: told < self.forgotten,
-            peers_digest,
-            keeps_peers,
-            settings: None,
-        }
     }
 }
 
@@ -566,9 +459,9 @@ impl Reader {
     }
 
     /// See [`Posts::news`].
-    pub(super) fn news(&self, told: u64, known_peers: &[u8]) -> News {
+    pub(super) fn news(&self, told: u64, known_peers: &[u8], as_patches: bool) -> News {
         let state = self.board.inner.state.lock();
-        state.posts.news(told, &self.node, known_peers)
+        state.posts.news(told, &self.node, known_peers, as_patches)
     }
 
     /// From now on changes of an object that pods use come to the inbox.
@@ -605,11 +498,6 @@ impl Drop for Reader {
             state.remove_user(self.id, entry);
         }
     }
-}
-
-fn hash(object: Option<&Bytes>) -> u128 {
-    let digest = object.and_then(|it| Sha256::digest(it).first_chunk().copied());
-    digest.map_or(0, u128::from_le_bytes)
 }
 
 /// The object after an event.
@@ -712,69 +600,9 @@ mod tests {
         assert!(put(&node("1", "True", "192.0.2.2")));
         assert!(!put(&node("2", "False", "192.0.2.2")));
         assert!(put(&node("3", "True", "192.0.2.3")));
-        let told: Node = serde_json::from_slice(&posts.news(0, "", &[]).changes[0].1).unwrap();
+        let news = posts.news(0, "", &[], false);
+        let told: Node = serde_json::from_slice(&news.changes[0].object).unwrap();
         assert_eq!(told.status.unwrap().addresses.unwrap().len(), 1);
-    }
-
-    fn shown(posts: &Posts, told: u64) -> Vec<String> {
-        let posts = posts.news(told, "", &[]).changes;
-        let mut shown: Vec<String> = posts
-            .iter()
-            .map(|((_, key), object)| format!("{key}={}", String::from_utf8_lossy(object)))
-            .collect();
-        shown.sort();
-        shown
-    }
-
-    #[test]
-    fn each_is_told_the_newest_state_of_what_it_missed_and_deletions_too() {
-        let mut posts = Posts::default();
-        let mut put = |key: &str, object: &str| {
-            let object = (!object.is_empty()).then(|| Bytes::copy_from_slice(object.as_bytes()));
-            posts.put(Watched::Service, key, object);
-        };
-        put("a", "1");
-        put("b", "1");
-        put("a", "2");
-        put("c", "1");
-        put("b", "");
-        put("never", "");
-        assert_eq!(shown(&posts, 0), ["a=2", "b=", "c=1"]);
-        assert_eq!(shown(&posts, 3), ["b=", "c=1"]);
-        assert_eq!(shown(&posts, posts.newest), Vec::<String>::new());
-        assert_eq!(posts.forgotten, 0);
-    }
-
-    #[test]
-    fn old_deletions_are_forgotten_but_not_that_they_were() {
-        let mut posts = Posts::default();
-        for number in 0..=DELETIONS {
-            let key = number.to_string();
-            posts.put(Watched::Service, &key, Some(Bytes::from_static(b"x")));
-            posts.put(Watched::Service, &key, None);
-        }
-        assert_eq!(posts.news(0, "", &[]).changes.len(), DELETIONS);
-        assert_eq!(posts.forgotten, 2, "the number of the first deletion");
-        assert_eq!(posts.posted.len(), DELETIONS);
-    }
-
-    #[test]
-    fn all_of_a_kind_go_by_one_change() {
-        let mut posts = Posts::default();
-        let mut put = |kind, key: &str| posts.put(kind, key, Some(Bytes::from_static(b"1")));
-        put(Watched::Service, "a");
-        for pod in 0..=DELETIONS {
-            put(Watched::PeerPod, &pod.to_string());
-        }
-        let told = posts.newest;
-        posts.withdraw(Watched::PeerPod);
-        assert_eq!(shown(&posts, told), ["="]);
-        assert_eq!(shown(&posts, 0), ["=", "a=1"]);
-        assert_eq!(posts.forgotten, 0);
-        posts.put(Watched::PeerPod, "b", Some(Bytes::from_static(b"2")));
-        assert_eq!(shown(&posts, told), ["=", "b=2"]);
-        posts.withdraw(Watched::PeerPod);
-        assert_eq!(shown(&posts, told), ["="]);
     }
 
     #[test]
@@ -798,32 +626,5 @@ mod tests {
         state.move_pod("d/p", Some("one"), None);
         assert_eq!((taken(&one), taken(&two)), (1, 0));
         assert!(state.pods.is_empty());
-    }
-
-    #[test]
-    fn peers_are_left_out_exactly_if_another_server_sent_the_same_ones() {
-        use rand::{Rng as _, SeedableRng as _};
-        let mut random = rand::rngs::StdRng::seed_from_u64(1);
-        let mut servers = [Posts::default(), Posts::default()];
-        servers[1].put(Watched::Service, "s", Some(Bytes::from_static(b"1")));
-        let (mut peers, mut kept) = ([[0; 3]; 2], 0);
-        for _ in 0..2000 {
-            let [server, node, version] = [2_usize, 3, 3].map(|end| random.random_range(0..end));
-            peers[server][node] = version;
-            let object = (version > 0).then(|| format!("{node}/{version}").into());
-            servers[server].put(Watched::PeerNode, &node.to_string(), object);
-            let news = servers[1].news(0, "", &servers[0].news(0, "", &[]).peers_digest);
-            assert_eq!(news.keeps_peers, peers[0] == peers[1]);
-            assert_eq!(
-                news.changes.len(),
-                if news.keeps_peers {
-                    1
-                } else {
-                    servers[1].order.len()
-                }
-            );
-            kept += usize::from(news.keeps_peers);
-        }
-        assert!(kept > 10);
     }
 }

@@ -12,13 +12,15 @@ use pintle_client::{Cached, Kind, PodView};
 use pintle_kube_types::access::Meta;
 use pintle_kube_types::external::API_SERVICE;
 use pintle_kube_types::storage::local_node;
-use pintle_proto::node::{Delta, Hello, NodeSettings};
+use pintle_proto::node::{Hello, NodeSettings};
 use pintle_util::sort::CollectTree as _;
 
+use super::batch::Batch;
 use super::board::data::Unreadable;
 use super::board::{Board, Informers, Reader, json};
 use super::unread::{Data, UNREAD, Unread};
-use super::view::{Current, Entry, News, Resources, Source, View, Watched};
+use super::view::{Current, News, Source, View};
+use super::watched::{Entry, Resources, Watched};
 
 /// The objects as the informers hold them, seen by one node.
 struct Objects<'a> {
@@ -138,6 +140,8 @@ pub(super) struct Feed {
     is_first: bool,
     /// `Hello.peers_digest`, which holds until the first delta.
     known_peers: Vec<u8>,
+    /// `Hello.slice_patches`.
+    takes_patches: bool,
     settings: SentSettings,
     unread: Unread,
 }
@@ -171,6 +175,7 @@ impl Feed {
             snapshot_due,
             is_first: true,
             known_peers: hello.peers_digest.to_vec(),
+            takes_patches: hello.slice_patches,
             settings: SentSettings::default(),
             unread: Unread::default(),
         }
@@ -203,23 +208,23 @@ impl Feed {
 
     /// The next delta, if the changes so far amount to one, or it is the first. Cancelling loses it, as a broken
     /// connection would.
-    pub(super) async fn next_delta(&mut self) -> Option<Delta> {
+    pub(super) async fn next_delta(&mut self) -> Option<Batch> {
         let mut delta = self.compose()?;
         (self.unread.fill(&mut delta, &mut self.view, &self.board)).await;
         Some(delta)
     }
 
-    fn compose(&mut self) -> Option<Delta> {
+    fn compose(&mut self) -> Option<Batch> {
         self.take();
         let known_peers = std::mem::take(&mut self.known_peers);
         let is_due = std::mem::take(&mut self.snapshot_due);
         let news = (!is_due)
-            .then(|| self.reader.news(self.view.told(), &[]))
+            .then(|| self.reader.news(self.view.told(), &[], self.takes_patches))
             .filter(|news| !news.has_gap);
         let snapshot = news.is_none();
         let mut news = news.unwrap_or_else(|| {
             self.view.begin_anew();
-            self.reader.news(0, &known_peers)
+            self.reader.news(0, &known_peers, false)
         });
         news.settings = self.due_settings(&news, snapshot);
         let objects = Objects {
@@ -252,7 +257,7 @@ impl Feed {
     fn due_settings(&mut self, news: &News, snapshot: bool) -> Option<NodeSettings> {
         let sent = &mut self.settings;
         sent.last.take_if(|_| snapshot);
-        let mut entries = news.changes.iter().map(|(entry, _)| entry);
+        let mut entries = news.changes.iter().map(|item| &item.entry);
         let is_stale = std::mem::take(&mut sent.is_stale)
             || sent.last.is_none()
             || entries.any(|(kind, key)| *kind == Watched::Service && **key == *API_SERVICE);

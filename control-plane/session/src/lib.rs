@@ -9,7 +9,7 @@
 //! - [`table`]: who is connected; the API's way to a node.
 //! - [`board`]: what changes, looked at once for all sessions.
 //! - [`view`]: pure; what a node should know and what it was told.
-//! - [`feed`]: from the board into the view.
+//! - [`feed`]: from the board into the view, and from there into a [`batch`].
 //! - [`requests`]: the agent's writes and generic requests.
 //! - [`images`]: which nodes have which images, and which may fetch them.
 //! - [`replaced`]: the end of sessions whose machine lost its name.
@@ -29,12 +29,14 @@ mod takeover;
 pub mod version_skew;
 
 // Layer: what a node is sent, and what it writes
+mod batch;
 mod board;
 mod feed;
 mod known;
 mod requests;
 mod unread;
 mod view;
+mod watched;
 
 // Layer: open sessions and their streams
 mod checks;

@@ -11,12 +11,14 @@ use tokio_stream::Stream;
 use tokio_util::sync::DropGuard;
 use tonic::Status;
 
+use super::batch::Batch;
+
 type Queue = mpsc::Receiver<Box<ServerMessage>>;
 
 /// When the connection drops it, the session ends.
 pub(super) struct Sending {
     control: Queue,
-    deltas: Queue,
+    deltas: mpsc::Receiver<Box<Batch>>,
     /// The rest of a long message of `control`.
     control_pieces: Pieces,
     delta_pieces: Pieces,
@@ -32,7 +34,7 @@ pub(super) struct Sending {
 impl Sending {
     pub(super) fn new(
         control: Queue,
-        deltas: Queue,
+        deltas: mpsc::Receiver<Box<Batch>>,
         outage: BoxFuture<'static, Status>,
         guard: DropGuard,
     ) -> Self {
@@ -99,13 +101,15 @@ impl Stream for Sending {
 #[cfg(test)]
 mod tests {
     use pintle_proto::node::server_message::Message;
-    use pintle_proto::node::{Change, Delta, Response, response};
+    use pintle_proto::node::{Change, Delta, Resource, Response, response};
     use pintle_proto::pieces::Joined;
     use tokio_stream::StreamExt as _;
     use tokio_util::sync::CancellationToken;
 
     use super::*;
+    use crate::batch::Item;
     use crate::table::message;
+    use crate::watched::Watched;
 
     #[tokio::test]
     async fn responses_of_any_length_overtake_a_delta_in_transit() {
@@ -116,14 +120,20 @@ mod tests {
             let result = Some(response::Result::Object(vec![0; length].into()));
             Message::Response(Response { id: 1, result })
         };
+        let object = bytes::Bytes::from(vec![0; 100_000]);
+        let batch = Batch {
+            items: vec![Item::new((Watched::Pod, "".into()), object.clone())],
+            ..Batch::default()
+        };
         let delta = Message::Delta(Delta {
             changes: vec![Change {
-                object: vec![0; 100_000].into(),
+                resource: Resource::Pod.into(),
+                object,
                 ..Change::default()
             }],
             ..Delta::default()
         });
-        deltas.send(message(delta.clone())).await.unwrap();
+        deltas.send(Box::new(batch)).await.unwrap();
         let mut joined = Joined::default();
         let piece = sending.next().await.unwrap().unwrap();
         assert_eq!(joined.take(piece), Ok(None));

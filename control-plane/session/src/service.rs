@@ -35,6 +35,7 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::admission::{Admission, FIRST_HEARTBEAT_TIMEOUT, Slot};
+use crate::batch::Batch;
 use crate::board::Board;
 use crate::caller::{admits, knows, peer_node, replaced};
 use crate::feed::Feed;
@@ -50,7 +51,8 @@ use crate::requests::{LANES, Requests};
 use crate::sending::Sending;
 use crate::table::{Outbox, Sessions, message};
 use crate::version_skew;
-use crate::view::{Resources, View};
+use crate::view::View;
+use crate::watched::Resources;
 
 /// An agent that does not greet in this time is cut off.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(30);
@@ -295,7 +297,7 @@ impl NodeSession for SessionServer {
             let first = Some((std::mem::take(&mut hello.known_objects), slot));
             let start = Feed::start(&board, &hello, resumed, resources);
             if let Some(feed) = stop.run_until_cancelled(start).await {
-                let queues = [&outbound, &deltas];
+                let queues = (&outbound, &deltas);
                 place.told = send_deltas(feed, first, servers, trust, queues, &stop).await;
                 place.told.agent_version = hello.agent_version;
             }
@@ -355,7 +357,7 @@ async fn send_deltas(
     mut first: Option<(Bytes, Option<Arc<Slot>>)>,
     mut servers: watch::Receiver<Vec<String>>,
     mut trust: watch::Receiver<Trust>,
-    [outbound, deltas]: [&Outbox; 2],
+    (outbound, deltas): (&Outbox, &mpsc::Sender<Box<Batch>>),
     stop: &CancellationToken,
 ) -> View {
     loop {
@@ -388,7 +390,7 @@ async fn send_deltas(
             if let Some((known_objects, _slot)) = first.take() {
                 known::abbreviate(&mut delta, &known_objects);
             }
-            permit.send(message(ToAgent::Delta(delta)));
+            permit.send(Box::new(delta));
         }
     }
 }

@@ -4,14 +4,14 @@
 //! of every release keep the version that they have. It is sent again once a read succeeds.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use bytes::Bytes;
-use pintle_proto::node::{Delta, Resource};
 use tokio::task::JoinSet;
 
+use super::batch::{Batch, Item};
 use super::board::data::{RETRY_INTERVAL, Unreadable};
-use super::view::{Entry, View, Watched};
+use super::view::View;
+use super::watched::Entry;
 
 /// Stands for an object whose data has not been read.
 pub(super) const UNREAD: &[u8] = b"unread";
@@ -32,15 +32,11 @@ pub(super) struct Unread {
 
 impl Unread {
     /// Reads the objects of a delta that `view` has composed.
-    pub(super) async fn fill(&mut self, delta: &mut Delta, view: &mut View, data: &impl Data) {
-        for change in delta.changes.iter_mut().filter(|it| it.object == UNREAD) {
-            let kind = match change.resource() {
-                Resource::Secret => Watched::Secret,
-                _ => Watched::ConfigMap,
-            };
-            let entry = (kind, Arc::from(change.key.as_str()));
+    pub(super) async fn fill(&mut self, batch: &mut Batch, view: &mut View, data: &impl Data) {
+        for item in batch.items.iter_mut().filter(|item| item.object == UNREAD) {
+            let entry = item.entry.clone();
             if let Ok(json) = data.load(&entry).await {
-                change.object = json.unwrap_or_default();
+                *item = Item::new(entry, json.unwrap_or_default());
                 continue;
             }
             view.forget_version(&entry);
@@ -48,8 +44,8 @@ impl Unread {
                 self.retries.spawn(until_readable(entry, data.clone()));
             }
         }
-        if delta.snapshot {
-            delta.changes.retain(|change| !change.object.is_empty());
+        if batch.head.snapshot {
+            batch.items.retain(|item| !item.object.is_empty());
         }
     }
 
@@ -76,12 +72,14 @@ async fn until_readable(entry: Entry, data: impl Data) -> Entry {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use pintle_client::PodView;
 
     use super::*;
     use crate::view::{Current, News, Source};
+    use crate::watched::Watched;
 
     /// A pod that uses the large ConfigMaps `a/bad` and `a/good`.
     #[derive(Clone, Default)]
@@ -127,9 +125,7 @@ mod tests {
         let delta = view.compose(world, News::default(), 1, is_snapshot);
         let mut delta = delta.unwrap_or_default();
         unread.fill(&mut delta, view, world).await;
-        let changes = delta.changes.iter();
-        let shown = changes.map(|it| format!("{}={}", it.key, it.object.escape_ascii()));
-        shown.collect()
+        delta.shown()
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,7 +1,7 @@
 //! What one node has been told, and the difference to what it should know.
 //!
 //! Pure: looks at the current objects through [`Source`] and at the keys that may have changed,
-//! and gives the [`Delta`] that brings the node up to date. [`super::feed`] feeds it from the
+//! and gives the [`Batch`] that brings the node up to date. [`super::feed`] feeds it from the
 //! [`super::board`], which also keeps what all nodes are told alike; of that a view remembers only
 //! how far its node has got. The agent applies what it says.
 //!
@@ -13,20 +13,22 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use pintle_client::PodView;
-use pintle_proto::node::{Change, Delta, NodeSettings, Resource};
+use pintle_proto::node::{Delta, NodeSettings, SlicePatch};
 use pintle_util::sort::{CollectTree as _, Order as _};
+
+use super::batch::{Batch, Item};
+use super::watched::{Entry, Resources, Watched};
 
 /// No delta of ours has a number beyond this: an agent that names one is taken at no word.
 const HIGHEST: u64 = u64::MAX / 2;
-
-/// A kind and a key.
-pub(super) type Entry = (Watched, Arc<str>);
 
 /// What a node has not been told yet of what all are told.
 #[derive(Default)]
 pub(super) struct News {
     /// Objects, empty where they are deleted.
-    pub(super) changes: Vec<(Entry, Bytes)>,
+    pub(super) changes: Vec<Arc<Item>>,
+    /// EndpointSlices of which the node has an earlier version. They are not among `changes`.
+    pub(super) patches: Vec<SlicePatch>,
     /// Up to here it knows everything then.
     pub(super) newest: u64,
     /// Deletions may be missing.
@@ -37,112 +39,6 @@ pub(super) struct News {
     pub(super) keeps_peers: bool,
     /// The node's settings, if they are due.
     pub(super) settings: Option<NodeSettings>,
-}
-
-/// A kind of object a node is sent, in the order of a delta: what pods need comes before them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) enum Watched {
-    /// The node's own object.
-    Node,
-    /// The other nodes, as far as routes to their pods need them.
-    PeerNode,
-    /// Every Service.
-    Service,
-    /// Every EndpointSlice.
-    EndpointSlice,
-    /// Every NetworkPolicy.
-    NetworkPolicy,
-    /// Every ClusterNetworkPolicy.
-    ClusterPolicy,
-    /// The labels of every namespace, while there is a policy of either kind.
-    Namespace,
-    /// Every pod as policies see it, while there is one.
-    PeerPod,
-    /// The node's share of the BGPNeighbors.
-    Bgp,
-    /// Every CSIDriver.
-    CsiDriver,
-    /// The node's CSINode.
-    CsiNode,
-    /// The node's VolumeAttachments.
-    Attachment,
-    /// ConfigMaps its pods use.
-    ConfigMap,
-    /// Secrets its pods and their volumes use.
-    Secret,
-    /// PersistentVolumes bound to those claims, and the built-in volumes that it holds.
-    Volume,
-    /// PersistentVolumeClaims its pods use.
-    Claim,
-    /// Pods bound to it.
-    Pod,
-}
-
-impl Watched {
-    fn resource(self) -> Resource {
-        match self {
-            Self::Node => Resource::Node,
-            Self::PeerNode => Resource::PeerNode,
-            Self::Service => Resource::Service,
-            Self::EndpointSlice => Resource::EndpointSlice,
-            Self::NetworkPolicy => Resource::NetworkPolicy,
-            Self::Namespace => Resource::Namespace,
-            Self::PeerPod => Resource::PeerPod,
-            Self::ConfigMap => Resource::ConfigMap,
-            Self::Secret => Resource::Secret,
-            Self::Pod => Resource::Pod,
-            Self::Bgp
-            | Self::ClusterPolicy
-            | Self::CsiDriver
-            | Self::CsiNode
-            | Self::Attachment
-            | Self::Volume
-            | Self::Claim => Resource::Unspecified,
-        }
-    }
-
-    /// `Change.group_resource`, of the kinds that are sent only on request.
-    fn group_resource(self) -> Option<&'static str> {
-        let mut named = ON_REQUEST.into_iter();
-        named.find_map(|(kind, name)| (kind == self).then_some(name))
-    }
-}
-
-/// The kinds that an agent receives only if its Hello names them.
-const ON_REQUEST: [(Watched, &str); 7] = [
-    (
-        Watched::ClusterPolicy,
-        pintle_kube_types::cluster_policy::GROUP_RESOURCE,
-    ),
-    (Watched::Bgp, pintle_kube_types::bgp::GROUP_RESOURCE),
-    (Watched::CsiDriver, "csidrivers.storage.k8s.io"),
-    (Watched::CsiNode, "csinodes.storage.k8s.io"),
-    (Watched::Attachment, "volumeattachments.storage.k8s.io"),
-    (Watched::Volume, "persistentvolumes"),
-    (Watched::Claim, "persistentvolumeclaims"),
-];
-
-/// Those of them that one agent asked for.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Resources(Vec<Watched>);
-
-impl Resources {
-    /// From `Hello.resources`; unknown names are left out.
-    pub(super) fn of(requested: &[String]) -> Self {
-        let known = ON_REQUEST.into_iter();
-        let known = known.filter(|(_, name)| requested.iter().any(|wanted| wanted == name));
-        Self(known.map(|(kind, _)| kind).collect())
-    }
-
-    /// For `Welcome.resources`.
-    pub(super) fn names(&self) -> Vec<String> {
-        let names = self.0.iter().filter_map(|kind| kind.group_resource());
-        names.map(str::to_owned).collect()
-    }
-
-    fn includes(&self, kind: Watched) -> bool {
-        kind.group_resource().is_none() || self.0.contains(&kind)
-    }
 }
 
 /// An object as it is now.
@@ -274,9 +170,9 @@ impl View {
         news: News,
         store_revision: u64,
         snapshot: bool,
-    ) -> Option<Delta> {
+    ) -> Option<Batch> {
         let mut changes = news.changes;
-        changes.retain(|((kind, _), _)| self.resources.includes(*kind));
+        changes.retain(|item| self.resources.includes(item.kind()));
         self.told = news.newest;
         self.peers_digest = news.peers_digest;
         for entry in std::mem::take(&mut self.dirty) {
@@ -291,47 +187,43 @@ impl View {
                 None => (None, Bytes::new()),
             };
             if self.tell(&entry, version) {
-                changes.push((entry, object));
+                changes.push(Item::new(entry, object));
             }
         }
         if snapshot {
             // It removes what it does not name.
-            changes.retain(|(_, object)| !object.is_empty());
+            changes.retain(|item| !item.object.is_empty());
         }
-        if changes.is_empty() && !snapshot && news.settings.is_none() {
+        if changes.is_empty() && news.patches.is_empty() && !snapshot && news.settings.is_none() {
             return None;
         }
-        changes.order_by(|(one, _), (other, _)| match (one.0, other.0) {
+        changes.order_by(|one, other| match (one.kind(), other.kind()) {
             // They can be thousands, and their order has no meaning.
             (Watched::PeerNode, Watched::PeerNode) => std::cmp::Ordering::Equal,
-            _ => one.cmp(other),
+            _ => one.entry.cmp(&other.entry),
         });
         self.revision = store_revision.max(self.revision + 1);
-        Some(Delta {
-            revision: self.revision,
-            snapshot,
-            peers_digest: self.peers_digest.to_vec().into(),
-            keeps_peers: news.keeps_peers,
-            settings: news.settings,
-            known: Vec::new(),
-            changes: changes
-                .into_iter()
-                .map(|((kind, key), object)| Change {
-                    group_resource: kind.group_resource().unwrap_or_default().to_owned(),
-                    resource: kind.resource().into(),
-                    key: (*key).to_owned(),
-                    object,
-                })
-                .collect(),
+        Some(Batch {
+            head: Delta {
+                snapshot,
+                keeps_peers: news.keeps_peers,
+                settings: news.settings,
+                slice_patches: news.patches,
+                ..self.nothing_new().head
+            },
+            items: changes,
         })
     }
 
     /// A delta that says that the node knows everything.
-    pub(super) fn nothing_new(&self) -> Delta {
-        Delta {
-            revision: self.revision,
-            peers_digest: self.peers_digest.to_vec().into(),
-            ..Delta::default()
+    pub(super) fn nothing_new(&self) -> Batch {
+        Batch {
+            head: Delta {
+                revision: self.revision,
+                peers_digest: self.peers_digest.to_vec().into(),
+                ..Delta::default()
+            },
+            items: Vec::new(),
         }
     }
 
@@ -404,6 +296,7 @@ mod tests {
     use serde_json::json;
 
     use super::super::feed::entries;
+    use super::super::watched::ON_REQUEST;
     use super::*;
 
     #[derive(Default)]
@@ -470,7 +363,7 @@ mod tests {
     }
 
     /// One step of a session.
-    fn compose(view: &mut View, world: &World, revision: u64, snapshot: bool) -> Option<Delta> {
+    fn compose(view: &mut View, world: &World, revision: u64, snapshot: bool) -> Option<Batch> {
         let news = News {
             changes: Vec::new(),
             newest: view.told(),
@@ -486,15 +379,12 @@ mod tests {
         let (mut world, mut view) = (World::default(), View::default());
         world.set_pod("a/p", "1", None);
         view.touch(Watched::Pod, "a/p", &world);
-        let entry = |kind, key: &str| (kind, Arc::<str>::from(key));
+        let item = |kind, key: &str, json: &'static str| Item::new((kind, key.into()), json.into());
         let news = News {
             changes: vec![
-                (entry(Watched::Service, "a/gone"), Bytes::new()),
-                (
-                    entry(Watched::EndpointSlice, "a/s"),
-                    Bytes::from_static(b"1"),
-                ),
-                (entry(Watched::PeerNode, "b"), Bytes::from_static(b"1")),
+                item(Watched::Service, "a/gone", ""),
+                item(Watched::EndpointSlice, "a/s", "1"),
+                item(Watched::PeerNode, "b", "1"),
             ],
             newest: 7,
             ..News::default()
@@ -504,18 +394,14 @@ mod tests {
             ["b=1", "a/gone=", "a/s=1", "a/p=1"]
         );
         assert_eq!(view.told(), 7);
-        assert_eq!(compose(&mut view, &world, 2, false), None);
+        assert!(compose(&mut view, &world, 2, false).is_none());
         view.begin_anew();
         assert_eq!(view.told(), 0);
         assert_eq!(shown(compose(&mut view, &world, 3, true)), ["a/p=1"]);
     }
 
-    fn shown(delta: Option<Delta>) -> Vec<String> {
-        delta
-            .into_iter()
-            .flat_map(|d| d.changes)
-            .map(|c| format!("{}={}", c.key, String::from_utf8_lossy(&c.object)))
-            .collect()
+    fn shown(batch: Option<Batch>) -> Vec<String> {
+        batch.unwrap_or_default().shown()
     }
 
     #[test]
@@ -530,7 +416,7 @@ mod tests {
         view.touch(Watched::Pod, "a/p1", &world);
         view.touch(Watched::Pod, "a/p2", &world);
         let delta = compose(&mut view, &world, 7, true);
-        assert_eq!(delta.as_ref().unwrap().revision, 7);
+        assert_eq!(delta.as_ref().unwrap().head.revision, 7);
         assert_eq!(shown(delta), ["a/s=5", "a/p1=1", "a/p2=2"]);
 
         world.pods.remove("a/p1");
@@ -597,7 +483,7 @@ mod tests {
         view.touch(Watched::Service, "a/web", &world);
         assert_eq!(shown(compose(&mut view, &world, 1, false)), ["a/web=2"]);
         view.touch(Watched::Service, "a/web", &world);
-        assert_eq!(compose(&mut view, &world, 1, false), None);
+        assert!(compose(&mut view, &world, 1, false).is_none());
         view.touch(Watched::Pod, "a/elsewhere", &world);
         assert!(!view.is_dirty());
     }
@@ -608,7 +494,7 @@ mod tests {
         for (known, number) in [(0, 10), (9, 10), (10, 11), (12, 13), (u64::MAX, 10)] {
             let mut view = View::after(known, Resources::default());
             let snapshot = compose(&mut view, &world, 10, true).unwrap();
-            assert_eq!(snapshot.revision, number, "after {known}");
+            assert_eq!(snapshot.head.revision, number, "after {known}");
         }
     }
 
@@ -619,13 +505,13 @@ mod tests {
         world.set(Watched::Service, "a/gone", "1");
         view.touch(Watched::Service, "a/web", &world);
         view.touch(Watched::Service, "a/gone", &world);
-        let first = compose(&mut view, &world, 10, true).unwrap().revision;
+        let first = compose(&mut view, &world, 10, true).unwrap().head.revision;
         world
             .others
             .remove(&(Watched::Service, "a/gone".to_owned()));
         view.touch_all_sent();
         let second = compose(&mut view, &world, 10, false).unwrap();
-        assert!(second.revision > first);
+        assert!(second.head.revision > first);
         assert_eq!(shown(Some(second)), ["a/gone="]);
     }
 }

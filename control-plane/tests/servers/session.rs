@@ -7,6 +7,7 @@ mod images;
 mod large;
 mod restriction;
 mod settings;
+mod slices;
 mod storage;
 
 use std::net::SocketAddr;

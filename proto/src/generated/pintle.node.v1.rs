@@ -382,6 +382,9 @@ pub struct Hello {
     /// Absent before 0.5.0.
     #[prost(message, optional, tag = "12")]
     pub disk: ::core::option::Option<Disk>,
+    /// The agent understands Delta.slice_patches. Since 0.6.0.
+    #[prost(bool, tag = "13")]
+    pub slice_patches: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ServerMessage {
@@ -478,6 +481,19 @@ pub struct Delta {
     /// Indexes of the changes that have one of Hello.known_objects in place of their object. Only in the first batch.
     #[prost(uint32, repeated, tag = "7")]
     pub known: ::prost::alloc::vec::Vec<u32>,
+    /// Changed EndpointSlices that are not among the changes. Only with Hello.slice_patches, and never in a snapshot.
+    #[prost(message, repeated, tag = "8")]
+    pub slice_patches: ::prost::alloc::vec::Vec<SlicePatch>,
+}
+/// The difference from the version of an EndpointSlice that the agent has.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SlicePatch {
+    /// As in Change.
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    /// Each is a zstd frame of one version's JSON, with a checksum and with the previous version's JSON as its prefix.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub steps: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// All the settings of one node that can change. Holds secrets: never log it.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -1,6 +1,6 @@
 //! One hollow machine: joined, with the agent's session, heartbeat, status and pod rooms.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -95,6 +95,7 @@ impl Machine {
                 state: state.clone(),
                 events: sink.clone(),
                 started: HashSet::new(),
+                held: HashMap::new(),
             }));
         } else {
             periods.status = STATUS_PERIOD;

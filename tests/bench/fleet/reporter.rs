@@ -1,16 +1,20 @@
-//! A substitute for the pod workers that keeps nothing, for more pods than their memory would allow.
+//! A substitute for the pod workers and the view, for more pods than their memory would allow.
 //!
-//! It receives everything that a real node does. For a new pod it sends three Events and one status, where an
+//! It receives everything that a real node does, and offers its pods and EndpointSlices to a server as a real node does.
+//! It keeps them as JSON, and all nodes share one copy of equal slices. For a new pod it sends three Events and one status, where an
 //! agent sends at least two statuses.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::LazyLock;
 use std::time::Duration;
 
+use bytes::Bytes;
 use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
 use pintle_agent::session::{DeltaFilter, SessionHandle};
 use pintle_proto::node::request::Request;
-use pintle_proto::node::{Delta, FinalizePod, Resource, UpdatePodStatus};
+use pintle_proto::node::{Change, Delta, FinalizePod, Resource, UpdatePodStatus};
 use pintle_view::{Announcement, ClusterState, ControlPlane as _, EventSink};
 use serde_json::{Value, json};
 
@@ -24,6 +28,9 @@ const EVENTS: [(&str, &str); 3] = [
     ("Started", "Container started"),
 ];
 
+/// The version of each EndpointSlice that a node received last.
+static SLICES: LazyLock<Mutex<HashMap<String, Bytes>>> = LazyLock::new(Mutex::default);
+
 #[derive(Debug)]
 pub(crate) struct Reporter {
     pub(crate) address: IpAddr,
@@ -32,15 +39,25 @@ pub(crate) struct Reporter {
     pub(crate) events: EventSink,
     /// The keys of the pods that were reported as running.
     pub(crate) started: HashSet<String>,
+    pub(crate) held: HashMap<(Resource, String), Bytes>,
 }
 
 impl DeltaFilter for Reporter {
     fn filter(&mut self, delta: &mut Delta) {
+        if delta.snapshot {
+            self.held.clear();
+        }
         delta.changes.retain(|change| {
             let text = || str::from_utf8(&change.object).unwrap_or_default();
             match change.resource() {
-                Resource::PeerNode | Resource::EndpointSlice => return false,
+                // The link keeps the digest that stands for them.
+                Resource::PeerNode => return false,
+                Resource::EndpointSlice => {
+                    self.hold(change, shared_slice(change));
+                    return false;
+                }
                 Resource::Pod => {
+                    self.hold(change, Bytes::copy_from_slice(&change.object));
                     self.pod(&change.key, text());
                     return false;
                 }
@@ -52,9 +69,44 @@ impl DeltaFilter for Reporter {
             true
         });
     }
+
+    fn objects(&self) -> Vec<Change> {
+        let held = self.held.iter();
+        held.map(|((resource, key), object)| Change {
+            resource: (*resource).into(),
+            key: key.clone(),
+            object: object.clone(),
+            ..Change::default()
+        })
+        .collect()
+    }
+
+    fn slice(&self, key: &str) -> Option<Bytes> {
+        let name = (Resource::EndpointSlice, key.to_owned());
+        self.held.get(&name).cloned()
+    }
+}
+
+fn shared_slice(change: &Change) -> Bytes {
+    let mut slices = SLICES.lock();
+    let slice = slices.entry(change.key.clone()).or_default();
+    if *slice != change.object {
+        // A clone would keep the whole message alive.
+        *slice = Bytes::copy_from_slice(&change.object);
+    }
+    slice.clone()
 }
 
 impl Reporter {
+    fn hold(&mut self, change: &Change, object: Bytes) {
+        let name = (change.resource(), change.key.clone());
+        if object.is_empty() {
+            self.held.remove(&name);
+        } else {
+            self.held.insert(name, object);
+        }
+    }
+
     fn pod(&mut self, key: &str, json: &str) {
         let is_deleted = json.contains("\"deletionTimestamp\"");
         if !is_deleted && !self.started.insert(key.to_owned()) {

@@ -21,7 +21,8 @@ use tokio::sync::watch;
 
 use super::data::{RETRY_INTERVAL, Unreadable};
 use super::{Board, Informers, key};
-use crate::view::{Current, Entry, Watched};
+use crate::view::Current;
+use crate::watched::{Entry, Watched};
 
 pub(crate) struct Bgp {
     neighbors: Informer<DynamicObject>,

@@ -11,7 +11,7 @@ use pintle_supervisor::contain_sync;
 use pintle_util::sort::CollectTree as _;
 
 use super::{Board, peer};
-use crate::view::Watched;
+use crate::watched::Watched;
 
 impl Board {
     /// Like [`Board::handle`], for a kind without a type.

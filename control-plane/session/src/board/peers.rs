@@ -12,7 +12,7 @@ use pintle_client::{InformerEvent, PodView};
 use pintle_kube_types::cluster_dns::ClusterDns;
 use serde_json::{Value, json};
 
-use super::super::view::Watched;
+use super::super::watched::Watched;
 use super::{Board, Informers, State, json as encode};
 
 /// Kinds that are posted for the policies' sake.

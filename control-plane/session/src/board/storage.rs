@@ -10,7 +10,7 @@ use pintle_client::{InformerEvent, object_key};
 use pintle_kube_types::storage::local_node;
 
 use super::{Board, Informers};
-use crate::view::{Entry, Watched};
+use crate::watched::{Entry, Watched};
 
 /// Index of built-in volumes and of VolumeAttachments.
 const BY_NODE: &str = "session-node";
