@@ -57,7 +57,10 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("pintle-proto", &[]),
     ("pintle-kube-codec", &[]),
     ("pintle-kube-types", &[]),
-    ("pintle-client", &["pintle-kube-codec", "pintle-kube-types"]),
+    (
+        "pintle-client",
+        &["pintle-kube-codec", "pintle-kube-types", "pintle-metrics"],
+    ),
     ("pintle-cel", &["pintle-kube-types"]),
     ("pintle-structural", &["pintle-cel", "pintle-kube-types"]),
     ("pintle-streaming", &["pintle-proto", "pintle-kube-types"]),

@@ -36,6 +36,7 @@ fn all_typed<K: Cacheable>(objects: &mut dyn Iterator<Item = &Shared>) -> Vec<Ar
     for object in objects {
         all.push(typed(object.clone()));
     }
+    pintle_metrics::server::count_listed(all.len());
     all
 }
 

@@ -101,6 +101,8 @@ mod volume_binding;
 mod volume_snapshots;
 #[path = "cluster/wakeups.rs"]
 mod wakeups;
+#[path = "cluster/work.rs"]
+mod work;
 
 struct Nobody;
 

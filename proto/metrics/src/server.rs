@@ -1,5 +1,6 @@
 //! The metrics of kube-apiserver, kube-controller-manager and kube-scheduler.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
@@ -170,6 +171,19 @@ pub static IMAGE_ANNOUNCEMENTS_REFUSED: Family<Counter, 0> = Family::new(
     Counter::default,
 );
 
+static LISTED_OBJECTS: Family<Counter, 0> = Family::new(
+    "pintle_informer_listed_objects",
+    "Objects that components listed from the server's caches",
+    [],
+    Counter::default,
+);
+
+/// Adds to the objects that were listed from informers, and returns their number before that.
+pub fn count_listed(objects: usize) -> u64 {
+    static COUNTER: LazyLock<Counter> = LazyLock::new(|| LISTED_OBJECTS.with([]));
+    COUNTER.inc_by(objects as u64)
+}
+
 /// Adds all of the above.
 pub fn register(registry: &mut Registry) {
     CLIENT_CERTIFICATE_TTL.register(registry);
@@ -185,6 +199,7 @@ pub fn register(registry: &mut Registry) {
     BACKUP_CLAIMS.register(registry);
     IMAGE_DIRECTORY_RECORDS.register(registry);
     IMAGE_ANNOUNCEMENTS_REFUSED.register(registry);
+    LISTED_OBJECTS.register(registry);
     STALE_TOKENS.register(registry);
     VALID_TOKENS.register(registry);
     JOBS_FINISHED.register(registry);

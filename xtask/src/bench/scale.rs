@@ -4,7 +4,9 @@
 
 mod client;
 mod cluster;
+mod work;
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, sleep};
@@ -21,6 +23,7 @@ use client::{Client, VERBS};
 use cluster::{Cluster, SERVERS, address};
 
 const APPS: &str = "/apis/apps/v1/namespaces/default";
+const SERVICES: &str = "/api/v1/namespaces/default/services";
 const FIRST_POD: &str = "/api/v1/pods?limit=1";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 /// One of them is a DaemonSet's.
@@ -106,7 +109,16 @@ impl Run<'_> {
             wait_daemons(api, nodes)
         })?;
         let services = self.services;
-        self.phase("pods", |fleet| start_pods(api, fleet, replicated, services))?;
+        let mut work = Vec::new();
+        self.phase("pods", |fleet| {
+            let count = replicated.div_ceil(REPLICAS);
+            for numbers in [0..count.div_ceil(10), count.div_ceil(10)..count] {
+                start_pods(api, fleet, numbers, replicated, services)?;
+                work.push(work::of_one_workload(cluster, api)?);
+            }
+            Ok(())
+        })?;
+        self.figures.extend(work::check(work[0], work[1])?);
         self.phase("idle", |_| {
             sleep(IDLE);
             Ok(())
@@ -246,10 +258,18 @@ fn join<T>(thread: thread::ScopedJoinHandle<'_, T>) -> T {
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-fn start_pods(api: &mut Client<'_>, fleet: &Fleet, pods: u32, services: bool) -> Result<()> {
+/// Starts these of the Deployments, all of which have so many `pods`.
+fn start_pods(
+    api: &mut Client<'_>,
+    fleet: &Fleet,
+    numbers: Range<u32>,
+    pods: u32,
+    services: bool,
+) -> Result<()> {
     let count = pods.div_ceil(REPLICAS);
-    for number in 0..count + CONCURRENCY {
-        if let Some(oldest) = number.checked_sub(CONCURRENCY) {
+    for number in numbers.start..numbers.end + CONCURRENCY {
+        let oldest = number.checked_sub(CONCURRENCY);
+        if let Some(oldest) = oldest.filter(|oldest| numbers.contains(oldest)) {
             wait_ready(api, &format!("load-{oldest}"))?;
             if (oldest + 1) % 20 == 0 {
                 println!(
@@ -259,21 +279,22 @@ fn start_pods(api: &mut Client<'_>, fleet: &Fleet, pods: u32, services: bool) ->
             }
         }
         fleet.check()?;
-        if number < count {
+        if numbers.contains(&number) {
             let replicas = REPLICAS.min(pods - number * REPLICAS);
             let name = format!("load-{number}");
             if services {
-                let spec = json!({"selector": {"app": name}, "ports": [{"port": 80}]});
-                let service = json!({"metadata": {"name": name}, "spec": spec});
-                api.call(&Request::post(
-                    "/api/v1/namespaces/default/services",
-                    &service,
-                ))?;
+                create_service(api, &name)?;
             }
             create(api, "Deployment", &name, Some(replicas), services)?;
         }
     }
     Ok(())
+}
+
+fn create_service(api: &mut Client<'_>, name: &str) -> Result<()> {
+    let spec = json!({"selector": {"app": name}, "ports": [{"port": 80}]});
+    let service = json!({"metadata": {"name": name}, "spec": spec});
+    api.call(&Request::post(SERVICES, &service)).map(drop)
 }
 
 /// Waits until a new Deployment runs and every node has renewed its Lease.

@@ -18,6 +18,8 @@ use pintle_macros::async_trait;
 use super::addresses::internal_ips;
 use super::service_addresses;
 
+const BY_INTERNAL_IP: &str = "canonical-internal-ip";
+
 pub(crate) struct ReportedAddresses {
     pub(crate) lister: Lister,
     pub(crate) service_cidrs: Vec<IpNet>,
@@ -60,11 +62,13 @@ fn is_listed(list: Option<&str>, address: IpAddr) -> bool {
     list.is_some_and(|list| list.split(',').any(|it| it.parse() == Ok(address)))
 }
 
-fn has_internal_ip(node: &Node, address: IpAddr) -> bool {
+/// The values of [`BY_INTERNAL_IP`].
+fn canonical_ips(node: &Node) -> Vec<String> {
     let all = node.status.iter().flat_map(|it| &it.addresses).flatten();
     all.filter(|it| it.type_ == "InternalIP")
         .filter_map(|it| it.address.parse::<IpAddr>().ok())
-        .any(|it| it.to_canonical() == address)
+        .map(|address| address.to_canonical().to_string())
+        .collect()
 }
 
 impl ReportedAddresses {
@@ -82,10 +86,11 @@ impl ReportedAddresses {
         if !contested.is_empty() {
             let nodes = self.lister.informer::<Node>();
             nodes.synced().await;
-            let mut others = nodes.list();
-            others.retain(|it| it.metadata.name.as_deref() != node.name());
+            nodes.add_index(BY_INTERNAL_IP, canonical_ips);
             contested.retain(|&address| {
-                let mut rivals = others.iter().filter(|it| has_internal_ip(it, address));
+                let holders = nodes.by_index(BY_INTERNAL_IP, &address.to_string());
+                let mut rivals = (holders.iter())
+                    .filter(|holder| holder.metadata.name.as_deref() != node.name());
                 rivals.any(|it| !before.contains(&address) || !reported_late(it, address))
             });
         }

@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use pintle_client::{Client, Informer, InformerEvent, Kind, Patch, View, object_key};
+use pintle_client::{Client, Informer, InformerEvent, Patch, View, object_key};
 use pintle_kube_types::GroupVersionResource;
 use pintle_kube_types::access::Meta;
+use pintle_kube_types::selector::Labels;
 use pintle_util::sort::Order as _;
 use serde_json::json;
 
@@ -14,8 +15,9 @@ use super::harness::{Host, ReconcileError};
 use super::objects;
 use super::owner::{self, Claim};
 use super::queue::WorkQueue;
+use super::selection::{self, Selecting};
 
-/// Objects without a controller, by namespace.
+/// Objects without a controller, by namespace and by each of their labels.
 const ORPHANS: &str = "orphans";
 
 /// A workload of any kind, in the forms that its dependents and events refer to it.
@@ -25,16 +27,18 @@ pub(crate) struct Owner<'a> {
     pub(crate) reference: OwnerReference,
     pub(crate) subject: ObjectReference,
     gvr: GroupVersionResource,
+    required_labels: Option<&'a Labels>,
 }
 
 impl<'a> Owner<'a> {
-    pub(crate) fn of<K: Kind>(object: &'a K) -> Self {
+    pub(crate) fn of<K: Selecting>(object: &'a K) -> Self {
         Self {
             meta: object.metadata(),
             key: object_key(object.metadata()),
             reference: owner::controller_reference(object),
             subject: objects::reference(object),
             gvr: GroupVersionResource::of(K::GROUP, K::VERSION, K::PLURAL),
+            required_labels: object.required_labels(),
         }
     }
 
@@ -64,7 +68,7 @@ impl<'a> Owner<'a> {
 
 /// Queues a workload of kind `O` when one of its dependents of kind `K` changes, or an orphan that it
 /// selects appears. Updates that `ignores` accepts queue nothing. Required before [`claim`].
-pub(crate) fn watch<O: Kind, K: View>(
+pub(crate) fn watch<O: Selecting, K: View>(
     host: &mut Host,
     owners: &Informer<O>,
     dependents: &Informer<K>,
@@ -73,10 +77,14 @@ pub(crate) fn watch<O: Kind, K: View>(
     ignores: fn(&K, &K) -> bool,
 ) {
     dependents.add_index(ORPHANS, |object| {
-        match owner::controller_of(object.metadata()) {
-            Some(_) => Vec::new(),
-            None => vec![objects::namespace(object.metadata()).to_owned()],
+        let meta = object.metadata();
+        if owner::controller_of(meta).is_some() {
+            return Vec::new();
         }
+        let namespace = objects::namespace(meta);
+        let labels = meta.labels().into_iter().flatten();
+        let keys = labels.map(|label| selection::label_key(namespace, label));
+        keys.chain([namespace.to_owned()]).collect()
     });
     let (owners, queue) = (owners.clone(), queue.clone());
     host.watch(dependents, move |event: InformerEvent<K>| {
@@ -91,7 +99,7 @@ pub(crate) fn watch<O: Kind, K: View>(
             }
         }
         if let Some(meta) = new.filter(|new| became_adoptable(old, *new)) {
-            for candidate in owners.list_namespace(objects::namespace(meta)) {
+            for candidate in selection::selecting(&owners, meta) {
                 if selects(&candidate, meta) {
                     queue.add(object_key(candidate.metadata()));
                 }
@@ -119,7 +127,11 @@ pub(crate) async fn claim<K: View>(
 ) -> Result<Vec<Arc<K>>, ReconcileError> {
     let uid = owner.reference.uid.as_str();
     // Orphans first: an adoption that reaches the cache between the two reads is then not missed.
-    let mut found = dependents.by_index(ORPHANS, objects::namespace(owner.meta));
+    let namespace = objects::namespace(owner.meta);
+    let labels = owner.required_labels.into_iter().flatten();
+    let keys = labels.map(|label| selection::label_key(namespace, label));
+    let rarest = keys.min_by_key(|key| dependents.count_by_index(ORPHANS, key));
+    let mut found = dependents.by_index(ORPHANS, rarest.as_deref().unwrap_or(namespace));
     found.retain(|orphan| selects(orphan) == Some(true));
     let mut candidates = dependents.by_owner(uid);
     candidates.retain(|object| object.metadata().namespace() == owner.meta.namespace());

@@ -7,7 +7,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{
-    Client, DeleteParams, EventRecorder, Informer, Kind, PodView, object_key, to_object,
+    Client, DeleteParams, EventRecorder, Informer, PodView, object_key, to_object,
 };
 use pintle_kube_types::access::Meta;
 use pintle_kube_types::{Object, Status};
@@ -18,6 +18,7 @@ use super::adoption::{self, Owner};
 use super::expectations::{Expectations, Seen};
 use super::harness::{Host, ReconcileError, is_namespace_terminating};
 use super::queue::WorkQueue;
+use super::selection::Selecting;
 use super::{objects, pods};
 
 /// The most pods that one sync creates or deletes, unless a large ReplicaSet grows.
@@ -66,7 +67,7 @@ impl PodControl {
     }
 
     /// Queues a workload when it or one of its pods changes, or an orphan that it selects appears.
-    pub(crate) fn watch<O: Kind>(
+    pub(crate) fn watch<O: Selecting>(
         &self,
         host: &mut Host,
         owners: &Informer<O>,

@@ -4,6 +4,9 @@
 use std::hash::{BuildHasher, Hash, RandomState};
 use std::sync::{Arc, LazyLock};
 
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::ReplicationController;
 use pintle_client::{Informer, Kind, PodView};
 use pintle_kube_types::access::Meta;
 use pintle_kube_types::selector::Labels;
@@ -14,7 +17,7 @@ use super::objects;
 const BY_LABEL: &str = "label";
 const BY_SELECTOR: &str = "selector";
 
-fn label_key(namespace: &str, (key, value): (&String, &String)) -> String {
+pub(super) fn label_key(namespace: &str, (key, value): (&String, &String)) -> String {
     [namespace, key, value].join("=")
 }
 
@@ -41,6 +44,42 @@ pub(crate) fn pods<'a>(
 pub(crate) trait Selecting: Kind {
     /// Labels that each selected pod has.
     fn required_labels(&self) -> Option<&Labels>;
+}
+
+impl Selecting for DaemonSet {
+    fn required_labels(&self) -> Option<&Labels> {
+        self.spec.as_ref()?.selector.match_labels.as_ref()
+    }
+}
+
+impl Selecting for Deployment {
+    fn required_labels(&self) -> Option<&Labels> {
+        self.spec.as_ref()?.selector.match_labels.as_ref()
+    }
+}
+
+impl Selecting for ReplicaSet {
+    fn required_labels(&self) -> Option<&Labels> {
+        self.spec.as_ref()?.selector.match_labels.as_ref()
+    }
+}
+
+impl Selecting for StatefulSet {
+    fn required_labels(&self) -> Option<&Labels> {
+        self.spec.as_ref()?.selector.match_labels.as_ref()
+    }
+}
+
+impl Selecting for Job {
+    fn required_labels(&self) -> Option<&Labels> {
+        self.spec.as_ref()?.selector.as_ref()?.match_labels.as_ref()
+    }
+}
+
+impl Selecting for ReplicationController {
+    fn required_labels(&self) -> Option<&Labels> {
+        self.spec.as_ref()?.selector.as_ref()
+    }
 }
 
 /// The selector index is a trie: a namespace, the required labels in order, and an end mark. A trie node is the hash
@@ -77,6 +116,12 @@ fn ends(pod: &impl Meta, exists: impl Fn(&str) -> bool) -> Vec<String> {
         }
     }
     ends
+}
+
+/// The number of objects in a namespace.
+pub(crate) fn count<K: Selecting>(all: &Informer<K>, namespace: &str) -> usize {
+    all.add_index(BY_SELECTOR, path);
+    all.count_by_index(BY_SELECTOR, namespace)
 }
 
 /// The objects in the pod's namespace whose required labels it has.

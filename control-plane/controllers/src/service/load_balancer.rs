@@ -42,6 +42,8 @@ use crate::runtime::queue::WorkQueue;
 const BALANCERS: &str = "load-balanced";
 /// Index of Services by their NodePorts.
 const NODE_PORTS: &str = "node-port";
+/// The EndpointSlices from which nodes take backends, by the key of their Service.
+const BACKENDS_OF: &str = "backends-of";
 const NAME: &str = "service-controller";
 /// Index of Services by the fixed addresses that they request.
 const REQUESTED: &str = "requested-address";
@@ -144,9 +146,22 @@ impl LoadBalancers {
                 this.look_at(objects::name(&new.metadata));
             }
         });
-        host.enqueue(&this.slices, &this.queue, |event| {
-            let meta = &objects::latest(event)?.metadata;
-            Some(objects::sibling(meta, objects::label(meta, SERVICE_NAME)?))
+        this.slices.add_index(BACKENDS_OF, |slice| {
+            let is_headless = objects::label(&slice.metadata, HEADLESS_LABEL).is_some();
+            Vec::from_iter(service_of(slice).filter(|_| !is_headless))
+        });
+        host.route(&this.slices, &this, |this, event| {
+            let (old, new) = objects::sides(event);
+            for key in old.into_iter().chain(new).filter_map(service_of) {
+                // A sync reads every node, and the endpoints matter only with this policy.
+                if this
+                    .services
+                    .get(&key)
+                    .is_some_and(|service| is_local(&service))
+                {
+                    this.queue.add(key);
+                }
+            }
         });
         {
             let controller = Arc::clone(&this);
@@ -369,20 +384,15 @@ impl LoadBalancers {
 
     /// With `externalTrafficPolicy: Local`, the names of the nodes with ready endpoints of the Service.
     fn with_endpoints(&self, service: &Service) -> Option<BTreeSet<String>> {
-        if service.spec.as_ref()?.external_traffic_policy.as_deref() != Some("Local") {
+        if !is_local(service) {
             return None;
         }
-        let name = service.metadata.name.as_ref();
         let slices = self
             .slices
-            .list_namespace(objects::namespace(&service.metadata));
-        let of_service = slices.iter().filter(|slice| {
-            let labels = slice.metadata.labels.as_ref();
-            // Nodes take no backends from a headless slice.
-            let labels = labels.filter(|labels| !labels.contains_key(HEADLESS_LABEL));
-            labels.and_then(|labels| labels.get(SERVICE_NAME)) == name
-        });
-        let endpoints = of_service.flat_map(|slice| slice.endpoints.iter().flatten());
+            .by_index(BACKENDS_OF, &object_key(&service.metadata));
+        let endpoints = slices
+            .iter()
+            .flat_map(|slice| slice.endpoints.iter().flatten());
         let ready = endpoints.filter(|endpoint| {
             let conditions = endpoint.conditions.as_ref();
             conditions.and_then(|conditions| conditions.ready) != Some(false)
@@ -479,6 +489,17 @@ fn subnets(node: &Node) -> Vec<IpNet> {
     let internal = internal.filter_map(|it| it.address.parse::<IpAddr>().ok());
     let links = Report::of(node).into_iter().flat_map(|it| it.links);
     internal.map(IpNet::from).chain(links).collect()
+}
+
+/// Whether the Service has `externalTrafficPolicy: Local`.
+fn is_local(service: &Service) -> bool {
+    let spec = service.spec.as_ref();
+    spec.is_some_and(|spec| spec.external_traffic_policy.as_deref() == Some("Local"))
+}
+
+fn service_of(slice: &EndpointSlice) -> Option<String> {
+    let name = objects::label(&slice.metadata, SERVICE_NAME)?;
+    Some(objects::sibling(&slice.metadata, name))
 }
 
 fn announced_by(service: &Service) -> Option<&str> {

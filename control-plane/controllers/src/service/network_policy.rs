@@ -16,7 +16,7 @@ use pintle_kube_types::selector;
 
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::queue::WorkQueue;
-use crate::runtime::{objects, pods};
+use crate::runtime::{objects, pods, selection};
 
 /// Whom it acts as.
 const ACCOUNT: &str = "service-controller";
@@ -70,8 +70,11 @@ impl Reconcile for NetworkPolicies {
             return Ok(());
         };
         let namespace = objects::namespace(&policy.metadata);
-        let pods = self.pods.list_namespace(namespace);
         let selector = pod_selector(&policy);
+        let Some(wanted) = selector.filter(|wanted| !selector::is_empty(wanted)) else {
+            return Ok(());
+        };
+        let pods = selection::pods(&self.pods, namespace, wanted.match_labels.iter().flatten());
         if is_in_vain(selector, &pods) {
             self.recorder.record(
                 objects::reference(policy.as_ref()),

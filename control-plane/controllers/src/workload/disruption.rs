@@ -19,6 +19,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
 use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Kind, PodView, object_key};
 use pintle_kube_types::Status;
+use pintle_kube_types::access::Meta;
 use serde_json::json;
 
 use crate::runtime::clock::Clock;
@@ -156,22 +157,41 @@ impl Disruption {
 
     /// A limit in percent is a share of the scale.
     fn watch_scale<K: Kind>(
-        &self,
+        self: &Arc<Self>,
         host: &mut Host,
         workloads: &Informer<K>,
         scale: fn(&K) -> Option<i32>,
     ) {
-        let (budgets, queue) = (self.budgets.clone(), self.queue.clone());
+        let this = Arc::clone(self);
         host.watch(workloads, move |event| {
             let (old, new) = objects::sides(&event);
             if let Some(workload) = new.or(old)
                 && old.map(scale) != new.map(scale)
             {
-                for budget in budgets.list_namespace(objects::namespace(workload.metadata())) {
-                    queue.add(object_key(&budget.metadata));
-                }
+                this.on_scale(workload.metadata());
             }
         });
+    }
+
+    /// Queues the budgets of a workload's pods, or those of its namespace if these are fewer than its pods.
+    fn on_scale(&self, workload: &impl Meta) {
+        let namespace = objects::namespace(workload);
+        let in_namespace = selection::count(&self.budgets, namespace);
+        if in_namespace == 0 {
+            return;
+        }
+        let mut pods = self.pods.by_owner(objects::uid(workload));
+        for set in self.sets.by_owner(objects::uid(workload)) {
+            pods.extend(self.pods.by_owner(objects::uid(&set.metadata)));
+        }
+        let budgets = if in_namespace <= pods.len() {
+            self.budgets.list_namespace(namespace)
+        } else {
+            pods.iter().flat_map(|pod| self.budgets_of(pod)).collect()
+        };
+        for budget in budgets {
+            self.queue.add(object_key(&budget.metadata));
+        }
     }
 
     fn budgets_of(&self, pod: &PodView) -> Vec<Arc<PodDisruptionBudget>> {

@@ -25,6 +25,8 @@ use super::plan::Plan;
 use crate::runtime::pod_control::BURST;
 use crate::runtime::{objects, pods};
 
+/// Pods by the key of their PodGroup.
+const BY_GROUP: &str = "gang-quota-group";
 /// A mutating webhook or policy may have lowered the cost.
 const SAMPLE_TTL: Duration = Duration::from_mins(5);
 
@@ -132,8 +134,11 @@ impl GangQuota {
         } else {
             let group = self.groups.get(&objects::sibling(&job.metadata, name))?;
             let cache = self.client.informer::<PodView>();
-            let mut members = cache.list_namespace(objects::namespace(&job.metadata));
-            members.retain(|pod| group_name(pod) == Some(name) && pods::is_active(pod));
+            cache.add_index(BY_GROUP, |pod| {
+                Vec::from_iter(group_name(pod).map(|name| objects::sibling(&pod.metadata, name)))
+            });
+            let mut members = cache.by_index(BY_GROUP, &objects::sibling(&job.metadata, name));
+            members.retain(|pod| pods::is_active(pod));
             (
                 group.spec.scheduling_policy.gang.as_ref()?.min_count,
                 members,

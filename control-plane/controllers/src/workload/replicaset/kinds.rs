@@ -10,12 +10,13 @@ use k8s_openapi::api::core::v1::{
     ReplicationController, ReplicationControllerCondition, ReplicationControllerStatus,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
-use pintle_client::Kind;
 use pintle_kube_types::access::Meta;
 use pintle_kube_types::selector;
 
+use crate::runtime::selection::Selecting;
+
 /// A kind that asks for a number of identical pods.
-pub(crate) trait Replicated: Kind {
+pub(crate) trait Replicated: Selecting {
     /// The controller's name in logs.
     const NAME: &'static str;
     /// Its service account and the source of its events.
