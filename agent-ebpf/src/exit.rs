@@ -252,11 +252,16 @@ impl Exit {
     #[inline(always)]
     pub(crate) fn take(&mut self, ctx: &TcContext) -> i32 {
         Tag::Translated.set(ctx);
-        if self.is_direct && ctx.store(0, &self.addresses, 0).is_ok() {
+        // `bpf_redirect_neigh` needs the addresses too. It adds the header that it finds to the packet's sum
+        // (`CHECKSUM_COMPLETE`), and a veth subtracts the header that is sent.
+        let is_addressed = self.is_resolved
+            && self.link & (ETHERNET | WIREGUARD) != 0
+            && ctx.store(0, &self.addresses, 0).is_ok();
+        if self.is_direct && is_addressed {
             // SAFETY: the helper has no preconditions; the kernel drops the packet if the interface is gone.
             return unsafe { bpf_redirect(self.interface, 0) as i32 };
         }
-        self.is_direct = self.is_resolved && self.link & (ETHERNET | WIREGUARD) != 0;
+        self.is_direct = is_addressed;
         let length = size_of::<Neighbour>() as i32;
         // SAFETY: the structure is as long as is said; the helper drops what it cannot send.
         unsafe { bpf_redirect_neigh(self.interface, &raw mut self.neighbour, length, 0) as i32 }
