@@ -379,6 +379,17 @@ impl Cluster {
             .patch::<Node>(None, name, &Patch::Merge(status), Some("status"))
             .await
             .unwrap();
+        // A Node is created with this taint, and the scheduler would put new pods on the others.
+        self.until("a node that takes pods", || {
+            self.get::<Node>(name).is_some_and(|node| {
+                let mut taints = node
+                    .spec
+                    .iter()
+                    .flat_map(|spec| spec.taints.iter().flatten());
+                !taints.any(|taint| taint.key == "node.kubernetes.io/not-ready")
+            })
+        })
+        .await;
     }
 
     async fn create_web(&self, replicas: i32) {

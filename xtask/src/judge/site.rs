@@ -48,6 +48,8 @@ impl Stack {
             ("ipv4/tcp_invalid_ratelimit", "0"),
             ("ipv4/tcp_no_metrics_save", "1"),
             ("ipv4/ip_local_port_range", EPHEMERAL_PORTS),
+            // Some kernels have it off in a new namespace.
+            ("mptcp/enabled", "1"),
         ] {
             netns.sysctl(name, value)?;
         }

@@ -194,6 +194,10 @@ fn mptcp_connections_leave_no_state_that_waits_for_a_release() {
     };
     site.serve(Some(site.backends[0].1));
     let service = SocketAddr::from((ONE, 80));
+    // Some kernels have it off in a new namespace.
+    for at in [&site.client, &site.host] {
+        at.run(|| set_sysctl("net/mptcp/enabled", "1").unwrap());
+    }
     let connect = |at: &Namespace, protocol| {
         let socket =
             at.run(move || Socket::new(Domain::IPV4, Type::STREAM, Some(protocol)).unwrap());
