@@ -1,7 +1,7 @@
 //! `/openapi/v2` and `/openapi/v3`: what kubectl validates, merges and explains by.
 //!
 //! Watches nothing and changes nothing but its own cache. A document is built from the
-//! [`Registry`] and the schemas of `kube-types` when it is first asked for, and kept only as the
+//! [`Registry`] and the schemas of `kube-types` when it is first asked for or [prepared](prepare), and kept only as the
 //! compressed bytes that are served; the parsed form, some megabytes, is dropped at once.
 //!
 //! - [`operations`]: what can be done at which path, from the registry.
@@ -158,21 +158,7 @@ fn respond(
         }
         Answer::V3(gv) if accepts_json => {
             let hash = source_hash(resources(registry, gv));
-            encoded(request, JSON, &hash, || {
-                let custom: Vec<_> = resources(registry, gv)
-                    .filter(|it| it.is_custom())
-                    .collect();
-                let base = Base {
-                    name: document_path(gv),
-                    source: format!(
-                        "{} {}",
-                        source_hash(built_in(registry, gv)),
-                        custom.is_empty()
-                    ),
-                    build: &|| v3::document(registry, gv),
-                };
-                parts::join(Format::V3, base, &custom)
-            })
+            encoded(request, JSON, &hash, || v3_pieces(registry, gv))
         }
         Answer::V2 => {
             let preferred = accepted.iter().find(|t| {
@@ -199,6 +185,30 @@ fn respond(
             })
         }
         _ => not_acceptable(),
+    }
+}
+
+fn v3_pieces(registry: &Registry, gv: &GroupVersion) -> Vec<Piece> {
+    let custom: Vec<_> = resources(registry, gv)
+        .filter(|resource| resource.is_custom())
+        .collect();
+    let base = Base {
+        name: document_path(gv),
+        source: format!(
+            "{} {}",
+            source_hash(built_in(registry, gv)),
+            custom.is_empty()
+        ),
+        build: &|| v3::document(registry, gv),
+    };
+    parts::join(Format::V3, base, &custom)
+}
+
+/// Builds the documents that contain the schema of a pod, so that the first `kubectl apply` does not wait for them.
+/// They are by far the largest.
+pub(crate) fn prepare(registry: &Registry) {
+    for group in ["", "apps", "batch"] {
+        v3_pieces(registry, &GroupVersion::new(group, "v1"));
     }
 }
 
@@ -304,6 +314,19 @@ mod tests {
         assert!(get("/openapi/v3/apis/none/v1", &[]).is_none());
         let refused = get(url, &[("accept", "text/html")]).unwrap();
         assert_eq!(refused.status(), StatusCode::NOT_ACCEPTABLE);
+    }
+
+    #[test]
+    fn a_prepared_document_is_not_built_again() {
+        let registry = crate::kinds::registry();
+        prepare(&registry);
+        let apps = GroupVersion::new("apps", "v1");
+        let base = Base {
+            name: "apis/apps/v1".to_owned(),
+            source: source_hash(built_in(&registry, &apps)) + " true",
+            build: &|| panic!("the document is not cached"),
+        };
+        assert!(!parts::join(Format::V3, base, &[]).is_empty());
     }
 
     #[tokio::test]

@@ -240,8 +240,23 @@ impl ApiServer {
     /// Runs until `shutdown` or a component's failure, then ends watches and background tasks.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<(), Failure> {
         let own = self.supervisor.shutdown();
-        own.run_until_cancelled(shutdown.cancelled()).await;
+        let serving = async { tokio::join!(self.prepare_openapi(), std::future::pending::<()>()) };
+        own.run_until_cancelled(shutdown.run_until_cancelled(serving))
+            .await;
         own.cancel();
         self.supervisor.drain().await
+    }
+
+    async fn prepare_openapi(&self) {
+        // Without optimisation this would add seconds of CPU time to each start.
+        if cfg!(debug_assertions) {
+            return;
+        }
+        // The node's own start comes first.
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        let registry = self.registry().snapshot();
+        drop(tokio::task::spawn_blocking(move || {
+            crate::openapi::prepare(&registry);
+        }));
     }
 }
