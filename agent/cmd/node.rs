@@ -244,6 +244,7 @@ async fn supervise(
                 waited.context("the agent exited before the node was ready")?;
                 announced = true;
                 announce(&settings, ready)?;
+                tokio::spawn(pintle_agent::node::process::release_start_up_code());
                 // This thread is no worker, and only waits from here on.
                 #[cfg(feature = "jemalloc")]
                 pintle_agent::sys::release_idle_memory();

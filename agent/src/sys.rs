@@ -9,6 +9,7 @@
 #[cfg(feature = "jemalloc")]
 mod allocator;
 mod clock;
+mod code;
 pub(crate) mod idmap;
 #[cfg(target_env = "gnu")]
 mod nss;
@@ -19,7 +20,8 @@ mod writeback;
 #[cfg(feature = "jemalloc")]
 pub use allocator::{keep_memory, release_idle_memory};
 pub use clock::is_clock_synchronized;
+pub use code::{lock_code, unmap_code};
 #[cfg(target_env = "gnu")]
 pub use nss::use_builtin_nss;
-pub use priority::{lock_code, prioritize_thread};
+pub use priority::prioritize_thread;
 pub use writeback::write_out;

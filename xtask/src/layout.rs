@@ -1,17 +1,18 @@
 //! `cargo xtask layout`: records which functions a node calls, and writes the linker script that moves the others away.
 //!
 //! A node runs a fifth of its code, but that is spread over the whole binary. The kernel reads and maps the pages around
-//! each fault, and the node locks them, so without the script nearly all code is resident.
+//! each fault, and the node locks them, so without the script nearly all code is resident. The script also moves the code
+//! that runs only at the start, which the node then releases (`agent/src/node/process.rs`).
 //!
 //! The script lists unused code, by crate and by the prefixes of symbol names without their hashes. So it outlasts new
-//! dependencies, but each listed function that an edit puts to use makes its neighbours resident again. An outdated script
-//! only saves less.
+//! dependencies, but each listed function that an edit puts to use makes its neighbours resident again. Only the unused
+//! instances of a generic function that is in use are listed by hash, and another compiler or `Cargo.lock` leaves those
+//! in place. An outdated script only saves less.
 
 mod map;
 mod script;
 mod trace;
 
-use std::collections::HashSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -20,6 +21,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use pintle_lab::{Cluster, Node, Wait};
 
+use self::script::Called;
 use crate::command::{quiet, run as run_command};
 use crate::static_build::Arch;
 use crate::{cluster, images, peers, target_dir};
@@ -27,14 +29,19 @@ use crate::{cluster, images, peers, target_dir};
 const SCRIPT: &str = "agent/cmd/layout.ld";
 const CONFIG: &str = "nodeIp: 198.18.0.10\nimageGCHighThresholdPercent: 100\n";
 const START_TIMEOUT: Duration = Duration::from_mins(3);
+/// The time after which a ready node releases the code of its start.
+const END_OF_START: Duration = Duration::from_secs(5);
 /// Long enough for the periodic work of an idle node.
 const IDLE: Duration = Duration::from_secs(65);
 
 const ROLLOUT: &str = "rollout status deployment/web-api --timeout=3m";
-const FIRST_START: [&str; 5] = [
+const FIRST_START: [&str; 8] = [
     "get --raw /readyz",
     "create serviceaccount layout",
     "create token layout",
+    "apply -f tests/manifests/web.yaml",
+    ROLLOUT,
+    "delete -f tests/manifests/web.yaml",
     "apply -f tests/manifests/web.yaml",
     ROLLOUT,
 ];
@@ -62,8 +69,8 @@ pub(crate) fn run(workspace: &Path, pintle: Option<PathBuf>) -> Result<()> {
     let (text, moved) = script::render(&functions, &called);
     fs::write(workspace.join(SCRIPT), text).with_context(|| format!("failed to write {SCRIPT}"))?;
     println!(
-        "layout: {} of {} functions were called; {SCRIPT} moves {:.1} MiB",
-        called.len(),
+        "layout: {} of {} functions were called after the start; {SCRIPT} moves {:.1} MiB",
+        called.later.len(),
         functions.len(),
         moved as f64 / 1_048_576.0
     );
@@ -90,7 +97,7 @@ pub(crate) fn build(workspace: &Path) -> Result<PathBuf> {
 }
 
 /// The functions that a node calls to start, run web.yaml, restart, roll out and idle.
-fn record(workspace: &Path, pintle: &Path, functions: &[u64]) -> Result<HashSet<u64>> {
+fn record(workspace: &Path, pintle: &Path, functions: &[u64]) -> Result<Called> {
     peers::kubectl(workspace)?;
     let image = images::nginx(workspace)?;
     let mut cluster = Cluster::builder(pintle)
@@ -100,32 +107,40 @@ fn record(workspace: &Path, pintle: &Path, functions: &[u64]) -> Result<HashSet<
     cluster.nodes[0].machine.set_hostname("n0");
     let node = &cluster.nodes[0];
     let kubectl = |line: &str| quiet(node.kubectl_command(line).current_dir(workspace));
-    let mut called = traced(node, functions, || {
+    let mut called = Called::default();
+    traced(node, functions, &mut called, || {
         node.import(&[&image])?;
         FIRST_START.into_iter().try_for_each(kubectl)
     })?;
-    called.extend(traced(node, functions, || {
+    traced(node, functions, &mut called, || {
         RESTART.into_iter().try_for_each(kubectl)?;
         std::thread::sleep(IDLE);
         Ok(())
-    })?);
+    })?;
     Ok(called)
 }
 
-/// Starts the node, runs `work` once it is ready, and stops it. Its pods keep running.
+/// Starts the node, runs `work` once its start is over, and stops it. Its pods keep running.
 fn traced(
     node: &Node,
     functions: &[u64],
+    called: &mut Called,
     work: impl FnOnce() -> Result<()>,
-) -> Result<HashSet<u64>> {
+) -> Result<()> {
     let daemon = node.daemon_command("up")?;
     let output = node.machine.dir().join("output");
     let log = fs::File::create(&output)?;
     let read = || fs::read_to_string(&output).unwrap_or_default();
-    trace::calls(&daemon, log, &node.binary, functions, || {
+    let at_end = trace::calls(&daemon, log, &node.binary, functions, |recorder| {
         let is_ready = || read().lines().any(|line| line == "ready");
         Wait::up_to(START_TIMEOUT).until("ready", is_ready)?;
-        work()
+        std::thread::sleep(END_OF_START);
+        called.at_start.extend(recorder.restart()?);
+        work()?;
+        called.later.extend(recorder.restart()?);
+        Ok(())
     })
-    .with_context(read)
+    .with_context(read)?;
+    called.at_start.extend(at_end);
+    Ok(())
 }

@@ -1,11 +1,18 @@
 //! The agent's own OOM score, resident code, page size and open-file limit. Shims and containers inherit the limit.
 
+use std::time::Duration;
+
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// As the kubelet and containerd: below shims (-998) and Guaranteed pods (-997).
 const OOM_SCORE_ADJ: &str = "-999";
 /// The kernel's default `fs.nr_open`.
 const OPEN_FILES: u64 = 1 << 20;
+/// The code that a running node rarely calls, which includes most of its start, and its constants.
+/// `cargo xtask layout` chooses them.
+const RARE_SECTIONS: [&str; 2] = [".text.rare", ".rodata.rare"];
+/// The time after a node is ready in which its controllers still start.
+const END_OF_START: Duration = Duration::from_secs(5);
 
 /// Makes these independent of who started the process, as far as the host allows: without
 /// `CAP_SYS_RESOURCE` the score stays, and the hard limit is the most that can be had.
@@ -32,4 +39,16 @@ pub fn protect() {
     if let Err(error) = set(Some(OPEN_FILES)).or_else(|_| set(hard)) {
         tracing::warn!(%error, "failed to raise the open-file limit");
     }
+}
+
+/// For a node that has become ready: once its start is over, gives back the memory of the code that ran only then.
+pub async fn release_start_up_code() {
+    tokio::time::sleep(END_OF_START).await;
+    drop(tokio::task::spawn_blocking(|| {
+        for section in RARE_SECTIONS {
+            if let Err(error) = crate::sys::unmap_code(section) {
+                tracing::warn!(section, %error, "failed to release the code of the start");
+            }
+        }
+    }));
 }

@@ -1,4 +1,4 @@
-//! Keeps the process responsive on a machine that its pods saturate: thread priorities and resident code.
+//! Keeps the process responsive on a machine that its pods saturate: thread priorities.
 
 use std::io;
 
@@ -41,31 +41,7 @@ fn set_io_priority(priority: libc::c_long) -> io::Result<()> {
         .map(drop)
 }
 
-/// Keeps each page of the program and its libraries in memory from its first use on.
-///
-/// Without swap, the kernel reclaims code before it kills a pod, so every function call can wait for a busy disk.
-/// Unlike `memory.min`, this needs no cgroup, and also covers pages that are charged to the installer's. Child
-/// processes do not inherit it.
-pub fn lock_code() -> io::Result<()> {
-    let maps = std::fs::read("/proc/self/maps")?;
-    let maps = String::from_utf8_lossy(&maps);
-    maps.lines().filter_map(code).try_for_each(|(start, end)| {
-        let flags = libc::c_ulong::from(libc::MLOCK_ONFAULT);
-        // SAFETY: locking changes neither the content nor the protection of memory, and the kernel checks the range.
-        checked(unsafe { libc::syscall(libc::SYS_mlock2, start, end - start, flags) }).map(drop)
-    })
-}
-
-/// The range of a line of `maps`, if it maps a file privately and read-only.
-fn code(line: &str) -> Option<(usize, usize)> {
-    let mut fields = line.split_whitespace();
-    let (start, end) = fields.next()?.split_once('-')?;
-    let is_code = matches!(fields.next()?, "r-xp" | "r--p") && fields.nth(3)?.starts_with('/');
-    let address = |text| usize::from_str_radix(text, 16).ok();
-    is_code.then_some((address(start)?, address(end)?))
-}
-
-fn checked(result: libc::c_long) -> io::Result<libc::c_long> {
+pub(super) fn checked(result: libc::c_long) -> io::Result<libc::c_long> {
     if result < 0 {
         return Err(io::Error::last_os_error());
     }
@@ -75,20 +51,6 @@ fn checked(result: libc::c_long) -> io::Result<libc::c_long> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_the_read_only_parts_of_files_are_locked() {
-        let lines = [
-            "1000-3000 r-xp 00001000 fe:00 7   /usr/local/bin/pintle (deleted)",
-            "3000-4000 r--p 00003000 fe:00 7   /usr/local/bin/pintle",
-            "4000-5000 rw-p 00004000 fe:00 7   /usr/local/bin/pintle",
-            "5000-6000 r--s 00000000 fe:00 8   /var/lib/data",
-            "6000-7000 r--p 00000000 00:00 0   [vvar]",
-            "7000-8000 r--p 00000000 00:00 0",
-        ];
-        let ranges: Vec<_> = lines.into_iter().filter_map(code).collect();
-        assert_eq!(ranges, [(0x1000, 0x3000), (0x3000, 0x4000)]);
-    }
 
     #[test]
     fn a_priority_is_one_threads_and_can_be_reset() {

@@ -10,6 +10,7 @@ mod summary;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -134,7 +135,6 @@ fn round(
     let failed = |at: usize| format!("failed to measure {}", names[at]);
     let boot = |at: usize| start(workspace, &contenders[at], image).with_context(|| failed(at));
     let (own, own_ready) = boot(0)?;
-    let settled = Instant::now() + SETTLE;
     let (peer, peer_ready) = boot(1)?;
     let mut nodes = [own, peer];
     let mut idle = |nodes: &mut [Single; 2], pods: u8, settled| {
@@ -146,25 +146,34 @@ fn round(
         }
         footprints
     };
-    let empty = idle(&mut nodes, 0, settled)?;
-    let deploy = |at: usize| {
-        let page = first_page(workspace, &nodes[at]).with_context(|| failed(at))?;
-        let rollout = roll_out(&nodes[at], pods).with_context(|| failed(at))?;
-        anyhow::Ok((page, rollout))
+    // Each contender's time for a step, and the instant at which Pintle has settled after it.
+    let in_turn = |step: &dyn Fn(usize) -> Result<Duration>| {
+        let step = |at| {
+            footprint::wait_quiet()
+                .and_then(|()| step(at))
+                .with_context(|| failed(at))
+        };
+        let own = step(0)?;
+        let settled = Instant::now() + SETTLE;
+        anyhow::Ok(([own, step(1)?], settled))
     };
-    let own_times = deploy(0)?;
-    let settled = Instant::now() + SETTLE;
-    let times = [(own_ready, own_times), (peer_ready, deploy(1)?)];
+    let (page, settled) = in_turn(&|at| {
+        let page = first_page(workspace, &nodes[at])?;
+        delete_web(workspace, &nodes[at]).map(|()| page)
+    })?;
+    let empty = idle(&mut nodes, 0, settled)?;
+    let (rollout, settled) = in_turn(&|at| {
+        quiet(&mut on_web(workspace, &nodes[at], "apply")?)?;
+        roll_out(&nodes[at], pods)
+    })?;
     let loaded = idle(&mut nodes, WEB_PODS + pods, settled)?;
-    Ok([0, 1].map(|at| {
-        let (ready, (page, rollout)) = times[at];
-        Sample {
-            ready: ready.as_secs_f64(),
-            page: page.as_secs_f64(),
-            rollout: rollout.as_secs_f64(),
-            empty: empty[at],
-            loaded: loaded[at],
-        }
+    let ready = [own_ready, peer_ready];
+    Ok([0, 1].map(|at| Sample {
+        ready: ready[at].as_secs_f64(),
+        page: page[at].as_secs_f64(),
+        rollout: rollout[at].as_secs_f64(),
+        empty: empty[at],
+        loaded: loaded[at],
     }))
 }
 
@@ -203,16 +212,30 @@ fn check(node: &mut Single, expected: u8) -> Result<()> {
     Ok(())
 }
 
+/// `kubectl VERB -f web.yaml`.
+fn on_web(workspace: &Path, node: &Single, verb: &str) -> Result<Command> {
+    let mut kubectl = node.kubectl()?;
+    kubectl
+        .args([verb, "-f"])
+        .arg(workspace.join("tests/manifests/web.yaml"));
+    Ok(kubectl)
+}
+
+/// Deletes web.yaml once all its pods run, and waits until they are gone.
+fn delete_web(workspace: &Path, node: &Single) -> Result<()> {
+    wait_available(&mut watch(node, "web-api")?, WEB_PODS)?;
+    quiet(&mut on_web(workspace, node, "delete")?)?;
+    let mut api = node.connect()?;
+    Wait::up_to(TIMEOUT).retry("the end of the pods", || {
+        let list = api.get("/api/v1/namespaces/default/pods")?;
+        ensure!(list["items"] == json!([]), "{list}");
+        Ok(())
+    })
+}
+
 /// From the start of `kubectl apply` of web.yaml until its ClusterIP serves a client on the node.
 fn first_page(workspace: &Path, node: &Single) -> Result<Duration> {
-    let apply = |more: &[&str]| {
-        quiet(
-            node.kubectl()?
-                .args(["apply", "-f"])
-                .arg(workspace.join("tests/manifests/web.yaml"))
-                .args(more),
-        )
-    };
+    let apply = |more: &[&str]| quiet(on_web(workspace, node, "apply")?.args(more));
     // Fills kubectl's caches.
     apply(&["--dry-run=client"])?;
     let mut api = node.connect()?;

@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::mpsc;
+use std::sync::{Mutex, PoisonError, mpsc};
 
 use anyhow::{Context, Result, anyhow};
 use nix::errno::Errno;
@@ -21,6 +21,22 @@ const BREAKPOINT: u8 = 0xcc;
 /// The offset of `rip` in `user_regs_struct`.
 const RIP: usize = 16 * 8;
 
+/// The breakpoints of a traced program.
+pub(super) struct Recorder<'a> {
+    main: Pid,
+    functions: &'a [u64],
+    called: &'a Mutex<HashSet<u64>>,
+}
+
+impl Recorder<'_> {
+    /// Returns the functions that were called so far, and records anew.
+    pub(super) fn restart(&self) -> Result<HashSet<u64>> {
+        let mut called = self.called.lock().unwrap_or_else(PoisonError::into_inner);
+        set_breakpoints(self.main, self.functions)?;
+        Ok(std::mem::take(&mut called))
+    }
+}
+
 /// Runs the program and arguments of `command`, which execute `program` in the same process, until `work` returns.
 /// Returns those of `functions` that were called.
 pub(super) fn calls(
@@ -28,7 +44,7 @@ pub(super) fn calls(
     output: File,
     program: &Path,
     functions: &[u64],
-    work: impl FnOnce() -> Result<()>,
+    work: impl FnOnce(&Recorder<'_>) -> Result<()>,
 ) -> Result<HashSet<u64>> {
     // The shell waits for the end of its input, by when it is traced.
     let mut shell = Command::new("sh");
@@ -39,6 +55,7 @@ pub(super) fn calls(
         .stderr(output.try_clone()?)
         .stdout(output);
     let (started, pid) = mpsc::channel();
+    let called = &Mutex::default();
     std::thread::scope(|scope| {
         let tracer = scope.spawn(move || {
             let mut child = shell.spawn().context("failed to start sh")?;
@@ -51,22 +68,35 @@ pub(super) fn calls(
             ptrace::seize(main, options).context("failed to trace sh")?;
             drop(child.stdin.take());
             started.send(main)?;
-            follow(main, program, functions)
+            follow(main, program, functions, called)
         });
-        let worked = pid.recv().map(|pid| (work(), kill(pid, Signal::SIGTERM)));
-        let called = tracer
+        let worked = pid.recv().map(|main| {
+            let recorder = Recorder {
+                main,
+                functions,
+                called,
+            };
+            (work(&recorder), kill(main, Signal::SIGTERM))
+        });
+        tracer
             .join()
             .map_err(|_panic| anyhow!("the tracer panicked"))??;
         let (worked, stopped) = worked?;
         worked?;
         stopped.context("the program exited early")?;
-        Ok(called)
+        let called = called.lock().unwrap_or_else(PoisonError::into_inner);
+        Ok(called.clone())
     })
 }
 
 /// Handles the stops of all traced threads until none is left.
-fn follow(main: Pid, program: &Path, functions: &[u64]) -> Result<HashSet<u64>> {
-    let (mut replaced, mut called) = (HashMap::new(), HashSet::new());
+fn follow(
+    main: Pid,
+    program: &Path,
+    functions: &[u64],
+    called: &Mutex<HashSet<u64>>,
+) -> Result<()> {
+    let mut replaced = HashMap::new();
     // Other threads wait for children of their own.
     let flags = WaitPidFlag::__WALL | WaitPidFlag::__WNOTHREAD;
     loop {
@@ -84,17 +114,20 @@ fn follow(main: Pid, program: &Path, functions: &[u64]) -> Result<HashSet<u64>> 
                 }
             }
             Ok(WaitStatus::PtraceEvent(pid, ..)) => ptrace::cont(pid, None),
-            Ok(WaitStatus::Stopped(pid, Signal::SIGTRAP)) => match rewind(pid, &replaced) {
-                Ok(address) => {
-                    called.insert(address);
-                    ptrace::cont(pid, None)
+            Ok(WaitStatus::Stopped(pid, Signal::SIGTRAP)) => {
+                let mut called = called.lock().unwrap_or_else(PoisonError::into_inner);
+                match rewind(pid, &replaced) {
+                    Ok(address) => {
+                        called.insert(address);
+                        ptrace::cont(pid, None)
+                    }
+                    Err(error) if error.downcast_ref() == Some(&Errno::ESRCH) => continue,
+                    Err(error) => return Err(error),
                 }
-                Err(error) if error.downcast_ref() == Some(&Errno::ESRCH) => continue,
-                Err(error) => return Err(error),
-            },
+            }
             Ok(WaitStatus::Stopped(pid, signal)) => ptrace::cont(pid, signal),
             Ok(_) => continue,
-            Err(Errno::ECHILD) => return Ok(called),
+            Err(Errno::ECHILD) => return Ok(()),
             Err(error) => Err(error),
         };
         // A thread can be killed while it is stopped.

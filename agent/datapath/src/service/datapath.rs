@@ -87,7 +87,14 @@ pub(super) use release::remove_frontends;
 const HOST: u32 = 0;
 
 /// The compiled programs, from `cargo xtask build-ebpf`.
-static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../../agent-ebpf/pintle.bpf.o");
+static OBJECT: &[u8] = &BPF_OBJECT.0;
+/// The linker script finds it by this name, and puts it with what a node releases after its start.
+static BPF_OBJECT: Aligned<[u8; BYTES.len()]> = Aligned(*BYTES.first_chunk().unwrap());
+const BYTES: &[u8] = include_bytes!("../../../../agent-ebpf/pintle.bpf.o");
+
+/// An ELF file's headers are read in place.
+#[repr(C, align(8))]
+struct Aligned<T>(T);
 
 /// One pod's way into the data path.
 #[derive(Clone, Debug)]
