@@ -8,6 +8,7 @@
 mod addresses;
 mod ca;
 mod connections;
+mod endpoints;
 mod features;
 mod inventory;
 mod networks;

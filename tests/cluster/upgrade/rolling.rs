@@ -76,7 +76,7 @@ impl Builds {
         self.publish(name);
     }
 
-    fn upgrade(&self, server: &Node, args: &str) -> Command {
+    pub(super) fn upgrade(&self, server: &Node, args: &str) -> Command {
         let mut command = server.pintle(&["upgrade"]);
         command.args(args.split(' ')).current_dir(&self.0);
         command
