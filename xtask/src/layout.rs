@@ -5,9 +5,8 @@
 //! that runs only at the start, which the node then releases (`agent/src/node/process.rs`).
 //!
 //! The script lists unused code, by crate and by the prefixes of symbol names without their hashes. So it outlasts new
-//! dependencies, but each listed function that an edit puts to use makes its neighbours resident again. Only the unused
-//! instances of a generic function that is in use are listed by hash, and another compiler or `Cargo.lock` leaves those
-//! in place. An outdated script only saves less.
+//! dependencies, but each listed function that an edit puts to use makes its neighbours resident again. An outdated script
+//! only saves less.
 
 mod map;
 mod script;

@@ -1,8 +1,5 @@
 //! The functions in LLD's link map.
 
-/// Enough that a hash of another build hardly ever matches.
-const HASH_DIGITS: usize = 8;
-
 /// An input section of Rust code. rustc gives each function its own.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Function<'a> {
@@ -12,8 +9,6 @@ pub(super) struct Function<'a> {
     pub(super) unit: &'a str,
     /// The section's name up to the symbol's hash, which changes with every dependency.
     pub(super) name: &'a str,
-    /// The first digits of that hash, which tell the instances of a generic function apart.
-    pub(super) hash: Option<&'a str>,
 }
 
 impl<'a> Function<'a> {
@@ -25,13 +20,11 @@ impl<'a> Function<'a> {
             .split_whitespace()
             .map(|it| u64::from_str_radix(it, 16).ok());
         let (address, size) = (numbers.next()??, numbers.nth(1)??);
-        let name = without_hash(section);
         (section.starts_with(".text.") && size > 0).then(|| Self {
             address,
             size,
             unit,
-            name,
-            hash: section[name.len()..].get(..HASH_DIGITS),
+            name: without_hash(section),
         })
     }
 }
@@ -67,7 +60,6 @@ mod tests {
             size: 0x28d,
             unit: "h2",
             name: ".text._ZN2h217handshake_timeout17h",
-            hash: Some("580df424"),
         };
         assert_eq!(functions, [expected]);
     }
