@@ -139,7 +139,7 @@ code:
     pintle_controllers: 2510.3
     pintle_cri: 963.6
     pintle_datapath: 3928.3
-    pintle_datastore: 383.5
+    pintle_datastore: 431.1
     pintle_ebpf_abi: 1.5
     pintle_etcd: 897.0
     pintle_explain: 1530.1
@@ -147,14 +147,14 @@ code:
     pintle_host: 17.4
     pintle_http: 543.1
     pintle_image: 703.3
-    pintle_import: 371.9
+    pintle_import: 596.9
     pintle_inotify: 10.1
     pintle_kube_codec: 1878.7
     pintle_kube_types: 1308.2
     pintle_metrics: 69.5
     pintle_pki: 301.6
     pintle_progress: 29.7
-    pintle_proto: 72.8
+    pintle_proto: 92.3
     pintle_runtime: 355.4
     pintle_scheduler: 1763.3
     pintle_session: 1745.4
@@ -164,7 +164,7 @@ code:
     pintle_structural: 247.8
     pintle_supervisor: 81.2
     pintle_tls: 60.9
-    pintle_transfer: 211.2
+    pintle_transfer: 304.3
     pintle_ui: 233.8
     pintle_upgrade: 155.0
     pintle_util: 74.6
@@ -256,6 +256,11 @@ code:
     zstd: 3.8
     zstd_safe: 1.9
     zstd_sys: 486.2
+  reasons:
+    pintle_datastore: "from 383.5 to 431.1 KiB: endpoint patches, shared session encodings, the controllers' indexes and the release of start-up code"
+    pintle_import: "from 371.9 to 596.9 KiB: endpoint patches, shared session encodings, the controllers' indexes and the release of start-up code"
+    pintle_proto: "from 72.8 to 92.3 KiB: endpoint patches, shared session encodings, the controllers' indexes and the release of start-up code"
+    pintle_transfer: "from 211.2 to 304.3 KiB: endpoint patches, shared session encodings, the controllers' indexes and the release of start-up code"
 steps:
   cpus: 2
   figures:

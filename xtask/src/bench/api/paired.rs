@@ -2,14 +2,14 @@
 
 use std::path::Path;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
 use super::loads::{self, ROWS, Size};
 use super::server::Server;
 use super::storage::{import_busybox, start};
-use super::{QUICK, pods, scheduler};
+use super::{FULL, QUICK, pods, scheduler};
 use crate::bench::memory::{anonymous_mib, pss_mib};
 use crate::bench::place::Place;
 use crate::bench::round::Better::{Higher, Lower};
@@ -21,6 +21,9 @@ use crate::setup;
 const NO_HEARTBEATS: &str = "nodeMonitorGracePeriod: 1h\n";
 /// The allocator returns the memory of the start within this time.
 const IDLE: Duration = Duration::from_secs(3);
+/// By then a ready node has built its OpenAPI documents and released the code of its start. Either would count for a
+/// whole row, which takes a fraction of a second.
+const END_OF_START: Duration = Duration::from_millis(5_500);
 
 struct Side<'a> {
     place: &'a Place,
@@ -87,16 +90,26 @@ pub(in crate::bench) fn pods(workspace: &Path, round: &mut Round) -> Result<()> 
 }
 
 pub(in crate::bench) fn requests(workspace: &Path, round: &mut Round) -> Result<()> {
-    let (pods, writes) = if round.quick { (50, 20) } else { (1_000, 400) };
+    // The rows are as long as those of `bench api`. In shorter ones, the page faults of a first use would show.
+    let (pods, writes, watchers) = if round.quick {
+        (50, 20, QUICK.watchers)
+    } else {
+        (2_000, FULL.writes, FULL.watchers)
+    };
     let size = Size {
         pods,
         writes,
-        lists: 5,
+        watchers,
+        lists: 10,
         ..QUICK
     };
     on_pair(workspace, round, NO_HEARTBEATS, |round, sides| {
+        let started = Instant::now();
         for side in sides {
             loads::fill(&side.server, &size)?;
+        }
+        if !round.quick {
+            sleep(END_OF_START.saturating_sub(started.elapsed()));
         }
         ROWS.iter()
             .filter(|row| row.is_compared)
