@@ -78,7 +78,7 @@ enum Part {
     Pods,
     /// Pod to pod over VXLAN
     Vxlan,
-    /// Traffic via a ClusterIP beside the same via loopback, which is the limit
+    /// Traffic via a ClusterIP beside the same via loopback and a bare veth pair, which are the limits
     Loopback,
     /// Pod to pod under NetworkPolicies
     Policies,

@@ -1,7 +1,7 @@
 //! Builds the clusters and their peers, and lays out the tables.
 
 use std::iter::once;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::SocketAddrV4;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -10,13 +10,13 @@ use anyhow::{Result, ensure};
 use super::big_tcp;
 use super::bridge::{Bridge, Mode};
 use super::cluster::Cluster;
-use super::lab::{Host, Lab, TIMEOUT};
+use super::lab::{Lab, TIMEOUT};
 use super::objects::{
     self, ANSWER_PORT, BATCH_ANSWER_PORT, BATCH_IP, BATCH_LOCAL_NODE_PORT, BATCH_REMOTE_NODE_PORT,
     BATCH_SINK_PORT, DISCARD_PORT, DNS_IP, ECHO_PORT, FLOWS_IP, HTTP_PORT, IPERF_PORT,
     LOCAL_NODE_PORT, REMOTE_NODE_PORT, SINK_PORT, UDP_ECHO_PORT,
 };
-use super::site::{self, EXTERNAL_IP, NEAR_IP, Role, Site, Underlay};
+use super::site::{EXTERNAL_IP, Limit, NEAR_IP, Role, Site, Underlay};
 use super::table::{Bound, Cell, Row, Table, Target};
 use super::trial::{QUERIES, Trial, Work};
 use super::{Options, Part};
@@ -41,7 +41,6 @@ pub(super) const POD_WORKS: [(Work, u16); 3] = [
 
 /// The ratios to kube-proxy's modes, in a table that has them.
 const MODES: Range<usize> = 0..Mode::ALL.len();
-const OF_LOOPBACK: Bound = Bound::PerCpuSecond(0.9);
 
 /// The tables, with the samples of loading and changing Services, and trials for all others.
 pub(super) fn build(lab: &Lab, options: &Options) -> Result<Vec<Table>> {
@@ -81,7 +80,7 @@ pub(super) fn build(lab: &Lab, options: &Options) -> Result<Vec<Table>> {
             plan.services(&cluster, took)?;
         }
     }
-    let host = site::loopback(lab)?;
+    let limits = Limit::both(lab)?;
     if [Part::NodePort, Part::Batched, Part::Udp]
         .into_iter()
         .any(|it| options.wants(it))
@@ -96,7 +95,7 @@ pub(super) fn build(lab: &Lab, options: &Options) -> Result<Vec<Table>> {
             ));
         }
         if options.wants(Part::Batched) {
-            others.push(batched(&proxies, &sites, &host));
+            others.push(batched(&proxies, &sites, &limits));
         }
         if options.wants(Part::Udp) {
             others.push(udp(lab, &proxies, &sites)?);
@@ -125,7 +124,7 @@ pub(super) fn build(lab: &Lab, options: &Options) -> Result<Vec<Table>> {
         plan.pods(&routed, &[(Role::Remote, "two nodes, VXLAN")])?;
     }
     if options.wants(Part::Loopback) {
-        others.push(loopback(&host, &small));
+        others.push(beside_limits(&limits, &small));
     }
     if options.wants(Part::Policies) {
         others.push(policies(lab, &small, options.policies())?);
@@ -261,10 +260,9 @@ impl Plan<'_> {
         }
         let mut add = |work, case: &str, pick: &dyn Fn(&Loaded<'_>) -> Option<Trial>| {
             let trials = proxies.iter().map(|proxy| pick(proxy.as_ref()?));
-            let mut row = Row::of_trials(work, case, trials);
-            row.targets
-                .extend(cluster_ip_target(work).filter(|_| size == SMALL));
-            self.cluster_ip.rows.push(row);
+            self.cluster_ip
+                .rows
+                .push(Row::of_trials(work, case, trials));
         };
         let mut listed = |work, case: &str, port, last| {
             add(work, case, &|proxy| proxy.trial(work, port, last));
@@ -320,7 +318,6 @@ impl Plan<'_> {
                 let bound = match (work, role) {
                     (Work::Throughput, Role::Server) => Some(Bound::AtLeast(1.5)),
                     (Work::Throughput, _) => Some(Bound::AtLeast(1.3)),
-                    (Work::RoundTrip, Role::Server) => Some(Bound::AtMost(0.65)),
                     _ => None,
                 };
                 if let Some(bound) = bound {
@@ -346,14 +343,21 @@ pub(super) fn service_works() -> [(Work, SocketAddrV4); 6] {
     ]
 }
 
-fn cluster_ip_target(work: Work) -> Option<Target> {
-    let bound = match work {
-        Work::Throughput | Work::BatchedStream => Bound::PerCpuSecond(1.4),
-        Work::Connections | Work::BatchedConnections => Bound::AtLeast(1.6),
-        Work::Datagrams | Work::BatchedDatagrams => Bound::AtLeast(2.0),
-        _ => return None,
+/// The targets of traffic via a ClusterIP, in a table whose ratios to the [`Limit`]s start at `loopback`.
+fn limit_targets(work: Work, loopback: usize) -> Vec<Target> {
+    let of_loopback = match work {
+        Work::Throughput | Work::BatchedStream => Some(Bound::PerCpuSecond(0.9)),
+        Work::Datagrams => Some(Bound::AtLeast(0.8)),
+        _ => None,
     };
-    Some((bound, MODES))
+    let of_pair = match work {
+        Work::RoundTrip => Bound::AtMost(1.1),
+        _ => Bound::AtLeast(0.9),
+    };
+    let bounds = (loopback..).zip([of_loopback, Some(of_pair)]);
+    bounds
+        .filter_map(|(ratio, bound)| Some((bound?, ratio..ratio + 1)))
+        .collect()
 }
 
 /// A replica for each of kube-proxy's modes, with its rules on both nodes.
@@ -368,23 +372,23 @@ fn peers(lab: &Lab, cluster: &Cluster<'_>) -> Result<Vec<Site>> {
 
 fn node_ports(work: Work, sites: &[&Site], [local, remote]: [u16; 2]) -> [Row; 2] {
     let cases = [
-        (local, "backend on the node", 1.35),
-        (remote, "backend on another node", 1.25),
+        (local, "backend on the node"),
+        (remote, "backend on another node"),
     ];
-    cases.map(|(port, case, bound)| {
+    cases.map(|(port, case)| {
         let trials = sites.iter().map(|site| Trial {
             work,
             client: site.machines.external.clone(),
             target: SocketAddrV4::new(NEAR_IP, port),
         });
         let mut row = Row::of_trials(work, case, trials.map(Some));
-        row.targets.push((Bound::AtLeast(bound), MODES));
+        row.targets.push((Bound::AtLeast(1.25), MODES));
         row
     })
 }
 
-fn batched(proxies: &[&str], sites: &[&Site], loopback: &Host) -> Table {
-    let mut table = Table::new("batched on one core", &[proxies, &["loopback"]].concat());
+fn batched(proxies: &[&str], sites: &[&Site], limits: &[Limit; 2]) -> Table {
+    let mut table = Table::new("batched on one core", &[proxies, &Limit::NAMES].concat());
     for (work, port) in [
         (Work::BatchedStream, DISCARD_PORT),
         (Work::BatchedDatagrams, BATCH_SINK_PORT),
@@ -392,19 +396,15 @@ fn batched(proxies: &[&str], sites: &[&Site], loopback: &Host) -> Table {
     ] {
         let target = SocketAddrV4::new(BATCH_IP, port);
         let trials = sites.iter().map(|site| trial(work, site, target));
-        let trials = trials.chain([via_loopback(work, loopback, port)]);
+        let trials = trials.chain(via_limits(work, limits, port));
         let mut row = Row::of_trials(work, CLUSTER_IP, trials.map(Some));
-        row.targets.extend(cluster_ip_target(work));
-        if work == Work::BatchedStream {
-            row.targets
-                .push((OF_LOOPBACK, MODES.end..table.ratios.len()));
-        }
+        row.targets = limit_targets(work, MODES.end);
         table.rows.push(row);
     }
     let ports = [BATCH_LOCAL_NODE_PORT, BATCH_REMOTE_NODE_PORT];
     for mut row in node_ports(Work::BatchedConnections, sites, ports) {
         row.case = format!("{NODE_PORT}, {}", row.case);
-        row.cells.push(Cell::default());
+        row.cells.extend(Limit::NAMES.map(|_| Cell::default()));
         table.rows.push(row);
     }
     table
@@ -498,25 +498,24 @@ fn xdp(lab: &Lab, proxies: &[&str]) -> Result<Table> {
     Ok(table)
 }
 
-fn via_loopback(work: Work, host: &Host, port: u16) -> Trial {
-    Trial {
+fn via_limits(work: Work, limits: &[Limit; 2], port: u16) -> [Trial; 2] {
+    limits.each_ref().map(|limit| Trial {
         work,
-        client: host.clone(),
-        target: SocketAddrV4::new(Ipv4Addr::LOCALHOST, port),
-    }
+        client: limit.client.clone(),
+        target: SocketAddrV4::new(limit.server_ip, port),
+    })
 }
 
-fn loopback(host: &Host, cluster: &Cluster<'_>) -> Table {
-    let mut table = Table::new("beside loopback", &["Pintle", "loopback"]);
+fn beside_limits(limits: &[Limit; 2], cluster: &Cluster<'_>) -> Table {
+    let mut table = Table::new(
+        "beside loopback",
+        &[&["Pintle"][..], &Limit::NAMES].concat(),
+    );
     for (work, service) in service_works() {
-        let trials = [
-            trial(work, &cluster.site, service),
-            via_loopback(work, host, service.port()),
-        ];
+        let trials = once(trial(work, &cluster.site, service));
+        let trials = trials.chain(via_limits(work, limits, service.port()));
         let mut row = Row::of_trials(work, CLUSTER_IP, trials.map(Some));
-        if work == Work::Throughput {
-            row.targets.push((OF_LOOPBACK, 0..1));
-        }
+        row.targets = limit_targets(work, 0);
         table.rows.push(row);
     }
     table

@@ -210,24 +210,39 @@ fn start_servers(lab: &Lab, host: &Host, role: Role, nginx: &Path) -> Result<()>
     Ok(())
 }
 
-/// A host with the servers and without any data path, whose clients reach them via loopback.
-pub(super) fn loopback(lab: &Lab) -> Result<Host> {
-    let host = lab.host("loopback")?;
-    host.ip(&format!(
-        "route replace local 127.0.0.1 dev lo table local congctl {CONGESTION_CONTROL}"
-    ))?;
-    start_servers(
-        lab,
-        &host,
-        Role::Server,
-        &lab.write("nginx.conf", &nginx_config())?,
-    )?;
-    Probe::reach(
-        lab,
-        &host,
-        &[SocketAddrV4::new(Ipv4Addr::LOCALHOST, ANSWER_PORT)],
-    )?;
-    Ok(host)
+/// Servers that a client reaches without any data path, which is the limit for one.
+pub(super) struct Limit {
+    pub(super) client: Host,
+    pub(super) server_ip: Ipv4Addr,
+}
+
+impl Limit {
+    pub(super) const NAMES: [&str; 2] = ["loopback", "veth pair"];
+
+    /// One host's loopback, and two hosts on a bare veth pair.
+    pub(super) fn both(lab: &Lab) -> Result<[Self; 2]> {
+        let host = lab.host("loopback")?;
+        host.ip(&format!(
+            "route replace local 127.0.0.1 dev lo table local congctl {CONGESTION_CONTROL}"
+        ))?;
+        let (client, server) = (lab.host("pair-client")?, lab.host("pair-server")?);
+        veth(&client, "eth0", &server, "eth0")?;
+        for (end, ip) in [(&client, NEAR_IP), (&server, FAR_IP)] {
+            end.ip(&format!("address add {ip}/24 dev eth0"))?;
+            end.set_congestion_control()?;
+        }
+        Ok([
+            Self::start(lab, host.clone(), &host, Ipv4Addr::LOCALHOST)?,
+            Self::start(lab, client, &server, FAR_IP)?,
+        ])
+    }
+
+    fn start(lab: &Lab, client: Host, server: &Host, server_ip: Ipv4Addr) -> Result<Self> {
+        let nginx = lab.write("nginx.conf", &nginx_config())?;
+        start_servers(lab, server, Role::Server, &nginx)?;
+        Probe::reach(lab, &client, &[SocketAddrV4::new(server_ip, ANSWER_PORT)])?;
+        Ok(Self { client, server_ip })
+    }
 }
 
 fn nginx_config() -> String {
