@@ -29,7 +29,7 @@ pub(super) struct Recorder<'a> {
 }
 
 impl Recorder<'_> {
-    /// Returns the functions that were called so far, and records anew.
+    /// Returns the functions that were called so far, and starts a new recording.
     pub(super) fn restart(&self) -> Result<HashSet<u64>> {
         let mut called = self.called.lock().unwrap_or_else(PoisonError::into_inner);
         set_breakpoints(self.main, self.functions)?;

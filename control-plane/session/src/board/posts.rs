@@ -135,7 +135,7 @@ impl Posts {
         let Some(number) = self.deletions.pop_front() else {
             return;
         };
-        // One that was posted anew since is a deletion no more, and has another number.
+        // An object that was recreated since then has a newer post, which stays.
         if let Some(post) = self.order.remove(&number) {
             self.posted.remove(&post.item.entry);
         }
