@@ -271,12 +271,14 @@ code:
 steps:
   cpus: 2
   figures:
-    clippy and build: 48.1
+    clippy and build: 38.9
     "clippy and build: xtask": 3.2
     "clippy: BPF programs": 1.0
     house rules: 0.3
     rustfmt: 0.4
-    tests: 47.0
+    tests: 56.2
+  reasons:
+    tests: "from 47.0 to 56.2 %: the earlier record is from a 2 GHz Xeon and this one from an AMD EPYC, which shortens compiling and computing more than the timers that cluster tests wait for; four more cluster tests"
 tests:
   cpus: 2
   figures:
@@ -318,7 +320,7 @@ tests:
     pintle-scheduler: 1.5
     pintle-session: 0.1
     pintle-shim: 0.1
-    pintle-store: 6.6
+    pintle-store: 3.0
     pintle-streaming: 0.0
     pintle-structural: 0.1
     pintle-supervisor: 0.0
@@ -332,6 +334,8 @@ tests:
     pintle-wait: 0.0
     pintle-yaml: 0.2
     "pintle::bin/pintle": 0.4
-    "pintle::cluster": 23.3
+    "pintle::cluster": 30.4
     "pintle::privileged": 29.6
     "xtask::bin/xtask": 0.8
+  reasons:
+    "pintle::cluster": "from 23.3 to 30.4 %: the earlier record is from a 2 GHz Xeon and this one from an AMD EPYC, which shortens compiling and computing more than the timers that cluster tests wait for; four more cluster tests"
