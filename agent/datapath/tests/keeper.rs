@@ -2,7 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails loudly")]
 
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
@@ -48,13 +48,11 @@ async fn keeps_what_is_asked_for_the_next_agent() {
     };
     let first = build("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let address = first.address();
-    while std::fs::read_to_string(&keeper.file)
-        .unwrap_or_default()
-        .is_empty()
-    {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
     drop(first);
+    // Each agent finds the keeper that the one before has only just started.
+    for _ in 0..50 {
+        drop(build(address).await.unwrap());
+    }
 
     let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     client.connect(address).await.unwrap();
@@ -76,7 +74,10 @@ async fn keeps_what_is_asked_for_the_next_agent() {
     shutdown.cancel();
     running.await.unwrap().unwrap();
     release(&keeper.file);
+    // A keeper that was missed would end by itself, after 30 s.
+    let deadline = Instant::now() + Duration::from_secs(20);
     while std::net::UdpSocket::bind(address).is_err() {
+        assert!(Instant::now() < deadline, "a keeper still has the port");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -10,13 +10,17 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::{fs, io};
+use std::time::{Duration, Instant};
+use std::{fs, io, thread};
 
 use pintle_shim::SMALL_HEAP;
 use rustix::process::{
     Pid, PidfdFlags, PidfdGetfdFlags, Signal, pidfd_getfd, pidfd_open, pidfd_send_signal,
 };
 use tokio::process::Command;
+
+/// How long a new process may take to write its PID file.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How the sockets outlive an agent.
 #[derive(Clone, Debug)]
@@ -34,8 +38,8 @@ pub(super) struct Keeper(OwnedFd);
 impl Keeper {
     /// The one that a file names, if it is there.
     pub(super) fn find(file: &Path) -> Option<Self> {
-        let number = fs::read_to_string(file).ok()?.trim().parse().ok()?;
-        let process = pidfd_open(Pid::from_raw(number)?, PidfdFlags::empty()).ok()?;
+        let number = read_pid(file)?;
+        let process = pidfd_open(Pid::from_raw(number.cast_signed())?, PidfdFlags::empty()).ok()?;
         // Read when it cannot become another's any more: a number is used again.
         let line = fs::read(format!("/proc/{number}/cmdline")).ok()?;
         let mut words = line.split(|byte| *byte == 0);
@@ -60,12 +64,13 @@ impl Keeper {
 }
 
 impl KeeperConfig {
-    /// Starts one, which lives a while longer than what this returns.
+    /// Starts one, which lives a while longer than what this returns. Blocks for the few milliseconds until it has
+    /// written its PID file: [`Keeper::find`] cannot see it before, and a shutdown must not cancel the wait.
     pub(super) fn start(&self, udp: impl AsFd, tcp: impl AsFd) -> io::Result<io::PipeWriter> {
         let (until, agent) = io::pipe()?;
         let mut words = self.command.iter();
         let program = words.next().ok_or(io::ErrorKind::InvalidInput)?;
-        let process = Command::new(program)
+        let mut process = Command::new(program)
             .args(words)
             .arg(&self.file)
             .env_clear()
@@ -77,14 +82,26 @@ impl KeeperConfig {
             // What ends the agent from a terminal is not for it.
             .process_group(0)
             .spawn()?;
-        // It names itself too, but a moment later, and this agent may be taken off the host before.
-        if let Some(number) = process.id() {
-            fs::write(&self.file, number.to_string())?;
+        let deadline = Instant::now() + START_TIMEOUT;
+        while read_pid(&self.file) != process.id() {
+            if let Some(status) = process.try_wait()? {
+                return Err(io::Error::other(format!("the keeper ended with {status}")));
+            }
+            if Instant::now() > deadline {
+                process.start_kill()?;
+                return Err(io::ErrorKind::TimedOut.into());
+            }
+            thread::sleep(Duration::from_millis(1));
         }
         // The runtime looks after its end.
         drop(process);
         Ok(agent)
     }
+}
+
+fn read_pid(file: &Path) -> Option<u32> {
+    let pid: i32 = fs::read_to_string(file).ok()?.trim().parse().ok()?;
+    pid.try_into().ok()
 }
 
 /// Lets go of the sockets that are kept for the next agent: there is to be none.
