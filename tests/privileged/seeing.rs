@@ -1,6 +1,7 @@
 //! What people see of the data path: Events of denied connections, metrics, `pintle net`.
 
 use std::io::{BufRead, BufReader};
+use std::net::TcpStream;
 use std::process::{Output, Stdio};
 
 use nix::sys::signal::Signal;
@@ -184,6 +185,11 @@ fn a_denied_connection_is_explained() {
     let used = metric(&node, r#"pintle_net_map_entries{map="BACKENDS"}"#);
     assert!(used > 0 && used < room, "{used} of {room}");
 
+    // A policy admits the node, and the data path tracks that connection.
+    let to = node.field("service/web", "{.spec.clusterIP}:80");
+    let open = node.machine().netns().run(|| TcpStream::connect(&to));
+    let open = open.expect("the node reaches the Service");
+    let port = format!(":{}", open.local_addr().expect("an address").port());
     let blocked = "isolated for ingress by NetworkPolicy deny, and no rule allows TCP port 8080";
     let check = |node: &Node| {
         let trace = net(node, "trace client web");
@@ -197,9 +203,13 @@ fn a_denied_connection_is_explained() {
         assert!(shown(node, "backends").contains("default/web"));
         assert!(shown(node, "policy default/web").contains("ingress"));
         assert!(shown(node, "drops").contains("policy-ingress"));
-        let flows: serde_json::Value =
+        let flows: Vec<serde_json::Value> =
             serde_json::from_str(&shown(node, "flows -o json")).expect("JSON");
-        assert!(flows.as_array().is_some_and(|flows| !flows.is_empty()));
+        let is_open = |flow: &serde_json::Value| {
+            let from = flow["from"].as_str().expect("a source");
+            flow["kind"] == "policy" && from.split(' ').any(|word| word.ends_with(&port))
+        };
+        assert!(flows.iter().any(is_open), "{port}: {flows:?}");
     };
     check(&node);
     let policies = shown(&node, "policy");
