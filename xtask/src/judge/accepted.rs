@@ -48,9 +48,16 @@ const SOURCE_RULES: &[SourceRule] = &[
             let via_own_node = host
                 .node()
                 .is_some_and(|node| pintle == Peer::Host(Host::Node(node)));
-            matches!(reference, Peer::Host(Host::Node(_)))
-                && !matches!(it.client.target, Target::Direct(_))
-                && (pintle == Peer::Client || pintle == Peer::Host(host) || via_own_node)
+            let is_senders = match it.client.target {
+                // Once the flow has expired, a datagram to a client at a NodePort's number is a request to the Service.
+                Target::Direct(server) => {
+                    it.is_push()
+                        && matches!(it.client.port, Port::Node(_))
+                        && pintle == Peer::Host(server)
+                }
+                _ => pintle == Peer::Client || pintle == Peer::Host(host) || via_own_node,
+            };
+            matches!(reference, Peer::Host(Host::Node(_))) && is_senders
         },
     },
     SourceRule {

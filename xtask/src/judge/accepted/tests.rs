@@ -196,3 +196,35 @@ fn a_history_goes_on_after_a_choice_and_holds_pintle_to_its_affinity() {
     }
     assert_eq!(play(Step::Open(2, client), Some([second, first])), None);
 }
+
+#[test]
+fn a_late_datagram_to_a_node_port_keeps_the_address_of_its_server() {
+    let server = Host::Outside(1);
+    let mut trace = as_if_played(0);
+    trace.records.clear();
+    trace.history.protocol = Protocol::Udp;
+    let rules = |port, seen| {
+        let request = |from| Event::Request {
+            at: BACKEND,
+            port: Port::Backend,
+            from,
+            bytes: 16,
+        };
+        let mut record = Record {
+            step: Step::On(0, Action::Send(End::Server, Shape::Small)),
+            at: Duration::from_secs(128),
+            client: Some(Client {
+                host: Host::Node(Node::A),
+                port,
+                target: Target::Direct(server),
+                connects: false,
+            }),
+            outcomes: [vec![request(NODE)], vec![request(Peer::Host(seen))]],
+            accepted: Vec::new(),
+        };
+        explain(&trace, &mut record).map(|_| record.accepted)
+    };
+    assert_eq!(rules(Port::Node(0), server), Some(vec!["no-snat"]));
+    assert_eq!(rules(Port::Node(0), Host::Outside(0)), None);
+    assert_eq!(rules(Port::High, server), None);
+}
