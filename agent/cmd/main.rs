@@ -15,6 +15,8 @@ mod last_start;
 mod notify;
 mod start_flags;
 mod sudo;
+#[cfg(all(target_arch = "x86_64", target_env = "gnu"))]
+mod sys;
 mod table;
 mod telemetry;
 mod version;

@@ -362,6 +362,7 @@ const MAX_LINES: usize = 1000;
 
 /// Where `unsafe` may stand.
 const UNSAFE_ROOMS: &[&str] = &[
+    "agent/cmd/sys.rs",
     "agent/shim/",
     "agent/src/sys",
     "agent/bgp/src/sys",

@@ -1,9 +1,25 @@
 //! A map from label values to series. Unlike `prometheus_client`'s `Family`, it is searched with borrowed values, so
 //! only a new series allocates.
 
+use std::cmp::Ordering;
+
 use parking_lot::RwLock;
 
 type Row<T, const N: usize> = ([String; N], T);
+
+/// The lexical order of label values. Empty ones are common, and do not go to `memcmp`, where their dangling pointers
+/// cost a CPU with AVX-512 about 250 ns.
+fn compare(stored: &[String], wanted: &[&str]) -> Ordering {
+    let mut orders = stored.iter().zip(wanted).map(|(stored, wanted)| {
+        if stored.is_empty() || wanted.is_empty() {
+            stored.len().cmp(&wanted.len())
+        } else {
+            stored.as_str().cmp(wanted)
+        }
+    });
+    let difference = orders.find(|order| order.is_ne());
+    difference.unwrap_or(Ordering::Equal)
+}
 
 /// Series in the order of their `N` label values. `T` is a handle: its clones share their state.
 #[derive(Debug, Default)]
@@ -17,7 +33,7 @@ impl<T: Clone, const N: usize> Table<T, N> {
     /// The series with these label values, which must come from a bounded set.
     pub fn get_or_insert_with(&self, values: [&str; N], new: impl FnOnce() -> T) -> T {
         let search = |rows: &[Row<T, N>]| {
-            let found = rows.binary_search_by(|row| row.0.iter().map(String::as_str).cmp(values));
+            let found = rows.binary_search_by(|row| compare(&row.0, &values));
             found.map(|index| rows[index].1.clone())
         };
         if let Ok(series) = search(&self.0.read()) {
