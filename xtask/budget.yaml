@@ -271,14 +271,14 @@ code:
 steps:
   cpus: 2
   figures:
-    clippy and build: 38.9
+    clippy and build: 42.1
     "clippy and build: xtask": 3.2
     "clippy: BPF programs": 1.0
     house rules: 0.3
     rustfmt: 0.4
-    tests: 56.2
+    tests: 52.2
   reasons:
-    tests: "from 47.0 to 56.2 %: the earlier record is from a 2 GHz Xeon and this one from an AMD EPYC, which shortens compiling and computing more than the timers that cluster tests wait for; four more cluster tests"
+    clippy and build: "from 38.9 to 42.1 %: the tests keep both cores busy, so their share is smaller"
 tests:
   cpus: 2
   figures:
