@@ -292,7 +292,7 @@ impl Cluster {
         ));
     }
 
-    /// Waits until the API shows what is wanted.
+    /// Waits until the API shows what is wanted. It also polls, since `test` may read a kind that is not followed.
     async fn until(&self, what: &str, test: impl Fn() -> bool) {
         let mut changes = self.changes.clone();
         let wait = async {
@@ -301,7 +301,10 @@ impl Cluster {
                 if test() {
                     return;
                 }
-                changes.changed().await.unwrap();
+                tokio::select! {
+                    changed = changes.changed() => changed.unwrap(),
+                    () = tokio::time::sleep(Duration::from_millis(100)) => {}
+                }
             }
         };
         if tokio::time::timeout(Duration::from_mins(1), wait)
