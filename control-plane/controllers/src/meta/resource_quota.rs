@@ -201,6 +201,11 @@ impl ResourceQuotas {
         self.queue.add_after(namespace.to_owned(), delay);
     }
 
+    async fn read(&self, namespace: &str) -> Result<Vec<ResourceQuota>, Status> {
+        let all = ListParams::default();
+        Ok(self.client.list(Some(namespace), &all).await?.0)
+    }
+
     /// The usage of each quota. Every resource is listed once.
     async fn count(
         &self,
@@ -256,10 +261,7 @@ impl Reconcile for ResourceQuotas {
     const NAME: &'static str = "resource-quota";
 
     async fn reconcile(&self, key: &str) -> Result<(), ReconcileError> {
-        let (quotas, _) = self
-            .client
-            .list::<ResourceQuota>(Some(key), &ListParams::default())
-            .await?;
+        let quotas = self.read(key).await?;
         if quotas.is_empty() {
             self.delays.lock().remove(key);
             return Ok(());
@@ -268,6 +270,7 @@ impl Reconcile for ResourceQuotas {
         let usage = self.count(key, &quotas).await?;
         let delay = (started.elapsed() * PACING).clamp(MIN_DELAY, MAX_DELAY);
         self.delays.lock().insert(key.to_owned(), delay);
+        let mut unwritten = HashMap::new();
         for (mut quota, used) in quotas.into_iter().zip(usage) {
             let status = Some(ResourceQuotaStatus {
                 hard: quota.spec.as_ref().and_then(|spec| spec.hard.clone()),
@@ -278,6 +281,7 @@ impl Reconcile for ResourceQuotas {
                 }),
             });
             if quota.status == status {
+                unwritten.insert(quota.metadata.name, quota.metadata.resource_version);
                 continue;
             }
             quota.status = status;
@@ -287,6 +291,14 @@ impl Reconcile for ResourceQuotas {
                 Err(error) if !error.is_not_found() => return Err(error.into()),
                 _ => {}
             }
+        }
+        // An object created during the count can make a stale status look right, and no write conflicts then.
+        let was_charged = |quota: &ResourceQuota| {
+            let counted = unwritten.get(&quota.metadata.name);
+            counted.is_some_and(|version| *version != quota.metadata.resource_version)
+        };
+        if !unwritten.is_empty() && self.read(key).await?.iter().any(was_charged) {
+            self.queue.add_after(key.to_owned(), delay);
         }
         Ok(())
     }

@@ -4,6 +4,7 @@
 use std::pin::Pin;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use pintle_client::transport::{Batch, Feed, Items, Make, Request, Source, Transport};
 use pintle_client::{Informers, ObjectEventKind, ObjectWatch, ResourceInfo};
 use pintle_kube_types::{GroupVersionResource, Object};
@@ -12,16 +13,27 @@ use super::*;
 
 /// Replaces the cluster's controllers by a succession of such leaders. Returns how many have died.
 pub(super) fn crash_at_every_write(cluster: &mut Cluster) -> Arc<AtomicUsize> {
+    replace_controllers(cluster, None)
+}
+
+/// Runs before each list of a leader, so that a test can write between two reads of a controller.
+pub(super) type BeforeList = Arc<dyn Fn(&Request<'_>) -> BoxFuture<'static, ()> + Send + Sync>;
+
+/// As [`crash_at_every_write`], with an optional [`BeforeList`].
+pub(super) fn replace_controllers(
+    cluster: &mut Cluster,
+    before_list: Option<BeforeList>,
+) -> Arc<AtomicUsize> {
     cluster.controllers.cancel();
     let (election, node_life) = (cluster.election.clone(), cluster.node_life);
-    succession(cluster, move |client, dead| {
+    succession(cluster, before_list, move |client, dead| {
         control(client, election.clone(), node_life, dead)
     })
 }
 
 /// The same for a scheduler named `mortal`.
 pub(super) fn crash_schedulers(cluster: &mut Cluster) -> Arc<AtomicUsize> {
-    succession(cluster, |client, dead| async {
+    succession(cluster, None, |client, dead| async {
         let scheduler_name = "mortal".to_owned();
         let config = SchedulerConfig {
             scheduler_name,
@@ -33,6 +45,7 @@ pub(super) fn crash_schedulers(cluster: &mut Cluster) -> Arc<AtomicUsize> {
 
 fn succession<F: Future<Output = ()> + Send>(
     cluster: &mut Cluster,
+    before_list: Option<BeforeList>,
     lead: impl Fn(Client, CancellationToken) -> F + Send + 'static,
 ) -> Arc<AtomicUsize> {
     let (client, stop) = (cluster.client.clone(), cluster.stop.clone());
@@ -46,6 +59,7 @@ fn succession<F: Future<Output = ()> + Send>(
                 client: client.clone(),
                 dead: dead.clone(),
                 writing: tokio::sync::Mutex::default(),
+                before_list: before_list.clone(),
             };
             let client = Client::new(Arc::new(leader), informers.clone(), client.user().clone());
             lead(client, dead).await;
@@ -59,6 +73,7 @@ struct Leader {
     client: Client,
     dead: CancellationToken,
     writing: tokio::sync::Mutex<()>,
+    before_list: Option<BeforeList>,
 }
 
 impl Leader {
@@ -133,6 +148,9 @@ impl Transport for Leader {
         it: Request<'_>,
         params: &ListParams,
     ) -> Result<(Items<Bytes>, u64), Status> {
+        if let Some(before_list) = &self.before_list {
+            before_list(&it).await;
+        }
         let client = self.client(&it);
         let (items, revision) = client.dyn_list(&it.gvr, it.namespace, params).await?;
         Ok((Box::new(items.into_iter().map(|it| json(&it))), revision))

@@ -1,6 +1,6 @@
 //! The quota controller together with quota admission.
 
-use k8s_openapi::api::core::v1::ResourceQuota;
+use k8s_openapi::api::core::v1::{ResourceQuota, Secret};
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::Plain;
 use pintle_kube_codec::Codec;
@@ -137,5 +137,47 @@ async fn counts_follow_the_registry_and_recounts_never_overshoot() {
         .unwrap();
     cluster.server.registry().unregister(&gvr);
     until_used(&cluster, json!({"pods": "0"})).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_creation_during_a_recount_does_not_hide_a_deletion() {
+    let mut cluster = Cluster::start().await;
+    let client = cluster.client.clone();
+    let secret = json!({"metadata": {"name": "s", "namespace": "default"}});
+    cluster.create::<Secret>(secret.clone()).await;
+    let secret: Secret = serde_json::from_value(secret).unwrap();
+    let (recreated, mut recreations) = tokio::sync::mpsc::unbounded_channel();
+    // The recount has read a usage of 1, and then lists one Secret, which was charged as the second.
+    let recreate: crashing::BeforeList = Arc::new(move |request| {
+        let is_recount = request.gvr.resource == "secrets" && request.user.name.contains("quota");
+        let (client, secret, recreated) = (client.clone(), secret.clone(), recreated.clone());
+        Box::pin(async move {
+            if is_recount && client.create(&secret).await.is_ok() {
+                recreated.send(()).unwrap();
+            }
+        })
+    });
+    crashing::replace_controllers(&mut cluster, Some(recreate));
+    limit(&cluster, json!({"secrets": "9"})).await;
+    until_used(&cluster, json!({"secrets": "1"})).await;
+
+    let (client, namespace) = (&cluster.client, Some("default"));
+    let used = async || {
+        let quota: ResourceQuota = client.get(namespace, "q").await.unwrap();
+        quota.to_json_value().unwrap()["status"]["used"].take()
+    };
+    // A recount of the controller's start can correct the first round.
+    for _ in 0..3 {
+        let delete = DeleteParams::default();
+        (client.delete::<Secret>(namespace, "s", &delete).await).unwrap();
+        recreations.recv().await.unwrap();
+        // The recount that verifies every charge would correct it after 30 s.
+        let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
+        while used().await != json!({"secrets": "1"}) && tokio::time::Instant::now() < deadline {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        assert_eq!(used().await, json!({"secrets": "1"}));
+    }
     cluster.stop().await;
 }
