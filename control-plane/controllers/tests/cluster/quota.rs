@@ -163,9 +163,9 @@ async fn a_creation_during_a_recount_does_not_hide_a_deletion() {
     until_used(&cluster, json!({"secrets": "1"})).await;
 
     let (client, namespace) = (&cluster.client, Some("default"));
-    let used = async || {
+    let is_released = async || {
         let quota: ResourceQuota = client.get(namespace, "q").await.unwrap();
-        quota.to_json_value().unwrap()["status"]["used"].take()
+        quota.to_json_value().unwrap()["status"]["used"] == json!({"secrets": "1"})
     };
     // A recount of the controller's start can correct the first round.
     for _ in 0..3 {
@@ -173,11 +173,8 @@ async fn a_creation_during_a_recount_does_not_hide_a_deletion() {
         (client.delete::<Secret>(namespace, "s", &delete).await).unwrap();
         recreations.recv().await.unwrap();
         // The recount that verifies every charge would correct it after 30 s.
-        let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
-        while used().await != json!({"secrets": "1"}) && tokio::time::Instant::now() < deadline {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        assert_eq!(used().await, json!({"secrets": "1"}));
+        let released = pintle_wait::eventually("a usage of 1", is_released);
+        (tokio::time::timeout(Duration::from_secs(20), released).await).expect("the release");
     }
     cluster.stop().await;
 }
