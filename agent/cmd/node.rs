@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result, bail};
 use nix::fcntl::{Flock, FlockArg};
 use nix::unistd::Pid;
+use pintle_agent::config::Rollback;
 use pintle_agent::{Agent, AgentConfig};
 use pintle_progress::{Stalled, timeout};
 use pintle_proto::admin::{Health, StatusRequest};
@@ -333,6 +334,7 @@ pub(crate) fn offline_agent_config(
         data_dir: settings.data_dir.clone(),
         run_dir: settings.run_dir.clone(),
         upgrade_dir: Slot::of(&settings.data_dir).dir_if_from_before((0, 6)),
+        rollback: Rollback(Slot::of(&settings.data_dir).dir_if_from_before((0, 7))),
         kubelet_dir: settings.kubelet_dir(),
         cdi_spec_dirs: settings.cdi_spec_dirs(),
         log_dir: settings.log_dir(),

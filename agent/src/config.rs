@@ -12,6 +12,7 @@ use crate::pod::confinement::Confinement;
 pub use crate::pod::handler::RuntimeHandlers;
 
 pub use pintle_kube_types::sysctl::Allowlist as SysctlAllowlist;
+pub use pintle_view::Rollback;
 use serde::{Deserialize, Serialize};
 
 use crate::eviction::EvictionConfig;
@@ -68,6 +69,8 @@ pub struct AgentConfig {
     pub run_dir: PathBuf,
     /// Where the binary of an unfinalized upgrade from 0.5.0 is.
     pub upgrade_dir: Option<PathBuf>,
+    /// Whether 0.6.0 may take over again.
+    pub rollback: Rollback,
     /// The directory that CSI drivers know as `/var/lib/kubelet`. It may not exist yet.
     pub kubelet_dir: KubeletDir,
     /// Directories of CDI specs; a later one takes precedence.

@@ -10,6 +10,7 @@ pub mod formats;
 pub mod journal;
 pub mod pod;
 pub mod resources;
+mod rollback;
 mod settings;
 pub mod static_pod;
 
@@ -38,3 +39,4 @@ pub use events::{Announcement, EventSink, Events};
 pub use handles::View;
 pub use health::{Health, HealthReport};
 pub use requests::{ApiObject, ApiRequest, ControlPlane, RequestError, Verb};
+pub use rollback::Rollback;
