@@ -45,6 +45,8 @@ pub const LOCAL_DRIVER: &str = "local.pintle.io";
 pub const LOCAL_NODE: &str = "local.pintle.io/node";
 /// Annotation of a built-in volume whose directory has been created.
 pub const LOCAL_CREATED: &str = "local.pintle.io/created";
+/// Annotation of a built-in volume that exceeds its size on a disk that is short: a message. Its node writes it.
+pub const LOCAL_OVERSIZE: &str = "local.pintle.io/oversize";
 /// Finalizer that keeps a built-in volume until its node has deleted the data.
 pub const LOCAL_FINALIZER: &str = "local.pintle.io/data";
 /// Annotation of a Node: the disk of its built-in volumes, as [`SHARED_DISK`] or as the bytes of a dedicated one.

@@ -39,6 +39,8 @@ pintle_util::reasons! {
     CONTAINER_DISK_LIMIT = r#"Container {name} exceeded its local ephemeral storage limit "{limit}". "#;
     VOLUME_FAILED = r#"{operation} failed for volume "{name}" "#;
     VOLUME_LOST = "the volume's data is missing from {path}: ";
+    VOLUME_HIDDEN = "the disk that is mounted on {mount} hides the volume's data";
+    VOLUME_OVERSIZE = "the volume of claim {claim} exceeds its size while the disk of node {node} is short";
     CERTIFICATE_PENDING = r#"waiting for signer "{signer}" to complete PodCertificateRequest {request}"#;
     CERTIFICATE_REFUSED = "PodCertificateRequest was permanently {why}";
     NO_TRUST_BUNDLE = r#"ClusterTrustBundle "{name}" not found"#;
