@@ -160,6 +160,7 @@ impl Running {
             checks,
             components: reports.into_iter().map(components::message).collect(),
             pods: agent.pods(),
+            backup_series: String::new(),
             ready: *agent.ready().borrow() && server.iter().all(|it| it.started.is_cancelled()),
         }
     }

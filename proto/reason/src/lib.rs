@@ -98,6 +98,7 @@ pintle_util::reasons! {
     // Controllers
     NO_BACKUP_YET = "it has no backup yet";
     VOLUMES_OFF = "backup.volumes is not set";
+    LEFT_OUT = "backups leave it out: {why}";
     CREATE_FAILED = "Error creating: {why}";
     CREATE_JOB_FAILED = "Error creating job: {why}";
     STATEFUL_SET_FAILED = "{action} in StatefulSet {name} failed error: {why}";

@@ -30,6 +30,9 @@ pub struct StatusResponse {
     /// Ordered by ID. The check `components` sums them up. Empty before 0.4.0.
     #[prost(message, repeated, tag = "10")]
     pub components: ::prost::alloc::vec::Vec<Component>,
+    /// The series to which this server's backups belong. Empty before 0.7.0, and on a machine that takes none.
+    #[prost(string, tag = "11")]
+    pub backup_series: ::prost::alloc::string::String,
 }
 /// A supervised task.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -552,6 +555,9 @@ pub struct BackupResponse {
     /// The backup's ledger as JSON; empty from 0.3.0, or if it could not be read.
     #[prost(bytes = "bytes", tag = "5")]
     pub ledger: ::prost::bytes::Bytes,
+    /// The names of the backups that it has displaced. Empty before 0.7.0.
+    #[prost(string, repeated, tag = "6")]
+    pub pruned: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RestoreRequest {

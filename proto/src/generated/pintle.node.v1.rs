@@ -929,6 +929,9 @@ pub struct VolumeTarget {
     /// For pruning: also delete unfinished uploads, and use no further space.
     #[prost(bool, tag = "12")]
     pub reclaim: bool,
+    /// With `create` in a directory: a file that the server has put there. A node that lacks it has another file system.
+    #[prost(string, tag = "13")]
+    pub witness: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `VolumeTarget`.
 pub mod volume_target {

@@ -55,6 +55,7 @@ formats! {
     IMAGE_DIRECTORY = "imageDirectory", 1, "keys `/pintle/images/`", FORMAT_FIELD;
     ADDONS = "addons", 1, "key `/pintle/addons`", FORMAT_FIELD;
     BACKUP_STATUS = "backupStatus", 1, "keys `/pintle/backup/`", FORMAT_FIELD;
+    BACKUP_SERIES = "backupSeries", 1, "key `/pintle/backup-series`", FORMAT_FIELD;
     BACKUP_LEDGER = "backupLedger", 1, "`CLUSTER_ID/ledgers/` in a backup destination", FORMAT_FIELD;
     BACKUP_CHECKS = "backupChecks", 1, "`CLUSTER_ID/checks/` in a backup destination", FORMAT_FIELD;
     UPGRADE_STATE = "upgradeState", 1, "key `/pintle/upgrade/state`", "none: protobuf, which only gains fields";
