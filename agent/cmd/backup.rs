@@ -78,7 +78,7 @@ pub(crate) enum BackupCommand {
 /// Where to look for backups.
 #[derive(Debug, Args)]
 pub(crate) struct Source {
-    /// Config file with the `backup` section [default: the settings of this machine's last start]
+    /// Config file with the `backup` section [default: the settings of this machine's last start, or /etc/pintle/config.yaml]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Cluster ID, if the destination has backups of several clusters

@@ -37,7 +37,7 @@ use plan::{Cluster, Plan};
 #[command(
     mut_arg("detach", |it| it.hide(true)),
     mut_arg("systemd", |it| it.hide(true)),
-    mut_arg("config", |it| it.help("Configuration file [default: that of the running instance, or of the systemd unit]"))
+    mut_arg("config", |it| it.help("Configuration file [default: that of the running instance, or /etc/pintle/config.yaml]"))
 )]
 pub(crate) struct CheckArgs {
     /// Role to check for [default: the stored one, or server]

@@ -21,6 +21,7 @@ mod paths;
 #[cfg(test)]
 pub(crate) mod reference;
 mod resources;
+pub(crate) mod source;
 pub(crate) mod stored;
 mod typo;
 
@@ -51,7 +52,7 @@ use crate::config::flags::{Agent, Up};
 use crate::duration;
 use crate::flags::Instance;
 use datastore::datastore;
-pub(crate) use file::{ConfigFile, unread_file};
+pub(crate) use file::ConfigFile;
 use file::{duration_text, read_file};
 
 /// What an instance is to its cluster.
@@ -193,6 +194,14 @@ pub(crate) struct Settings {
     /// Saved for `pintle backup`. It holds no secrets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) backup: Option<BackupConfig>,
+    /// The config file, as read at startup.
+    #[serde(skip)]
+    pub(crate) source: Option<source::Source>,
+    #[serde(skip)]
+    pub(crate) startup_files: Vec<source::StartupFile>,
+    /// Whether the last file that this server has read is another than its [default](source::DEFAULT_FILE).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_other_file: bool,
 }
 
 /// Why settings cannot be used. Each names the option to change.
@@ -242,6 +251,7 @@ impl Settings {
         let mut file = file.unwrap_or_default();
         bind::fill(&mut file, up, stored)?;
         stored.fill_server(&mut file, up, joined.is_some())?;
+        let startup_files = source::StartupFile::all(&file);
         let cluster = up.config.is_some().then(|| file.cluster());
         let (datastore, kubeconfig_access) = (datastore(up, &file)?, file.kubeconfig_access()?);
         let (pod_plugins, cni_bin_dirs) = (file.pod_plugins()?, file.cni_bin_dirs()?);
@@ -346,6 +356,9 @@ impl Settings {
             jwt: authentication::load(file.authentication.as_deref())?,
             audit: file.audit.map(|audit| audit.resolve()).transpose()?,
             backup: file.backup.map(|it| it.resolve(instance)).transpose()?,
+            source: file.source,
+            startup_files,
+            has_other_file: source::has_other_file(instance, up.config.as_deref(), stored),
         };
         settings.check()?;
         Ok(settings)
@@ -416,6 +429,9 @@ impl Settings {
             jwt: JwtAuthenticators::default(),
             audit: None,
             backup: None,
+            source: file.source,
+            startup_files: Vec::new(),
+            has_other_file: false,
             pod_plugins,
             cni_bin_dirs,
             cni_chain,

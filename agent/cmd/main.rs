@@ -79,6 +79,8 @@ mod why;
 mod cli;
 
 use std::io::Write;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
@@ -317,15 +319,18 @@ fn run(cli: Cli) -> Result<()> {
 /// `joins` says that the command has `--join` and a token.
 fn start_node(instance: &flags::Instance, start: Start, joins: bool) -> Result<()> {
     let is_check = Mode::current() == Some(Mode::Check);
-    let given = match &start {
-        Start::Server(up) => up.config.as_deref(),
-        Start::Agent(agent) => agent.config.as_deref(),
-    };
-    let usual = std::path::Path::new(systemd::CONFIG);
-    if let Some(warning) = config::unread_file(instance, given, usual).filter(|_| !is_check) {
-        eprintln!("warning: {warning}");
-    }
     command_runtime()?.block_on(resume::wait(instance, joins))?;
+    let has_file = match &start {
+        Start::Server(up) => up.config.is_some(),
+        Start::Agent(agent) => agent.config.is_some(),
+    };
+    // A restart by an upgrade or a change of role reads only the file that the first start has read.
+    if !has_file
+        && Mode::current().is_none()
+        && let Some(file) = config::source::default_file(instance)
+    {
+        return Err(exec_with_config(&file));
+    }
     if !is_check {
         let lock = node::RunDir::take(&instance.run_dir);
         command_runtime()?.block_on(Box::pin(role::settle(instance, lock)))?;
@@ -357,6 +362,21 @@ fn start_node(instance: &flags::Instance, start: Start, joins: bool) -> Result<(
             node_runtime()?.block_on(Box::pin(agent::run(instance.clone(), *agent, ready)))
         }),
     }
+}
+
+/// Executes this command again with `--config`. Restarts, also by other releases, and `pintle check` and `pintle report`
+/// take the file from the command line.
+fn exec_with_config(file: &Path) -> anyhow::Error {
+    let mut args = std::env::args_os();
+    // The process is named after the path.
+    let binary = std::env::current_exe().ok().filter(|path| path.exists());
+    let error = std::process::Command::new(binary.unwrap_or_else(|| "/proc/self/exe".into()))
+        .arg0(args.next().unwrap_or_default())
+        .args(args.filter(|arg| arg != "--"))
+        .arg("--config")
+        .arg(file)
+        .exec();
+    anyhow::Error::new(error).context(format!("failed to start with --config {}", file.display()))
 }
 
 /// Refuses, before anything is looked at, what only root can do.

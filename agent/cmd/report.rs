@@ -22,8 +22,8 @@ use self::archive::{Archive, Contents};
 use self::machine::Process;
 use self::redact::Redactor;
 use crate::config::{Role, Settings};
+use crate::duration;
 use crate::flags::{DATA_DIR, Instance, RUN_DIR};
-use crate::{duration, systemd};
 
 /// Write an archive for a bug report: versions, status, problems, logs and settings
 ///
@@ -117,7 +117,8 @@ async fn collect(mut instance: Instance, args: &Report) -> Archive {
     } = process.unwrap_or_default();
     let is_default = instance.run_dir == Path::new(RUN_DIR);
     let config = args.config.clone().or(config);
-    let config = config.or_else(|| (is_default && is_down).then(|| systemd::CONFIG.into()));
+    let config = config
+        .or_else(|| (is_default && is_down).then(|| crate::config::source::DEFAULT_FILE.into()));
     let has_journal = is_default && crate::units::is_booted();
     let log = args.log.clone().or(log);
     let is_log_optional = has_journal && log.is_none();

@@ -15,14 +15,14 @@ use nix::sys::signal::{Signal, kill};
 use pintle_util::atomic::{self, Durability};
 
 use crate::config::flags::{Agent, Up};
+use crate::config::source::DEFAULT_FILE as CONFIG;
 use crate::config::stored::Stored;
 use crate::config::{Role, Settings, check};
 use crate::flags::{DATA_DIR, Instance, RUN_DIR};
 use crate::units::{self, Systemctl, is_booted, systemctl};
 use crate::{identity, join_server, node, start_flags};
 
-/// The paths in the unit files.
-pub(crate) const CONFIG: &str = "/etc/pintle/config.yaml";
+/// The path in the unit files, which also name [`CONFIG`].
 const BINARY: &str = "/usr/local/bin/pintle";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Thirty seconds for a running instance to exit.

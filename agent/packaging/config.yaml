@@ -1,4 +1,4 @@
-# Settings of pintle.service and pintle-agent.service. Restart the unit to apply a change; pods keep
+# Settings of `pintle up`, `pintle agent` and their units. Restart Pintle to apply a change; pods keep
 # running. Every field is optional, and unknown fields are rejected. The full list is in
 # configuration.md, under /usr/share/doc/pintle/docs or /usr/local/share/doc/pintle/docs.
 # An omitted name, address, port or CIDR keeps the value of the last start; see machines.md.

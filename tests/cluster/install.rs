@@ -1,5 +1,6 @@
 //! The files of `cargo xtask dist`, on machines without a C library, a name server or a default route.
 
+mod default_file;
 mod kubectl;
 mod root;
 

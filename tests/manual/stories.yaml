@@ -12,16 +12,15 @@
         cd /srv/clone
     - {page: README.md, section: Try it}
     - {page: README.md, section: Install}
-    # A start names the settings that it does not read, and does not read them.
+    # A start without `--config` reads the default file.
     - run: |
         echo 'maxPods: 17' >/etc/pintle/config.yaml
         pintle up --detach
         kubectl get node server1 -o 'jsonpath={.status.capacity.pods}'
       prints: |
-        warning: /etc/pintle/config.yaml has settings that this start does not read; to apply them, start with `--config /etc/pintle/config.yaml`
         /etc/pintle/admin.kubeconfig
         ready
-        110
+        17
     # The hint beside a server on loopback works when it is pasted.
     - run: |
         hint=$(sudo /usr/local/bin/pintle token create 2>&1 | grep '^  ')

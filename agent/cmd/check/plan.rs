@@ -17,7 +17,7 @@ use crate::config::{self, Role, Settings};
 use crate::flags::{DATA_DIR, Instance, RUN_DIR};
 use crate::report::machine::Process;
 use crate::token::TokenRole;
-use crate::{join_server, node, systemd};
+use crate::{join_server, node};
 
 /// The cluster that the node would be in.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -58,9 +58,10 @@ impl Plan {
                 running.data_dir.display()
             );
         }
-        let file = up.config.take().or_else(|| match &running {
-            Some(running) if !up.systemd => running.config.clone(),
-            _ => file_of_unit(instance),
+        let file = up.config.take().or_else(|| {
+            let running = running.as_ref().filter(|_| !up.systemd);
+            let file = running.and_then(|running| running.config.clone());
+            file.or_else(|| config::source::default_file(instance))
         });
         up.config.clone_from(&file);
         ensure!(
@@ -203,12 +204,6 @@ fn has_unit(instance: &Instance) -> bool {
     crate::units::is_booted()
         && instance.data_dir == Path::new(DATA_DIR)
         && instance.run_dir == Path::new(RUN_DIR)
-}
-
-/// A file that the caller may not see counts as present, so that reading it reports the cause.
-fn file_of_unit(instance: &Instance) -> Option<PathBuf> {
-    let file = Path::new(systemd::CONFIG);
-    (has_unit(instance) && file.try_exists().unwrap_or(true)).then(|| file.to_owned())
 }
 
 fn agent_flags(mut up: Up) -> Result<Agent> {

@@ -14,10 +14,10 @@ const LEAST_MAX_SIZE: u64 = 1 << 20;
 const DEFAULT_MAX_BACKUPS: usize = 10;
 
 /// The `audit` section.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct Audit {
-    policy_file: PathBuf,
+    pub(super) policy_file: PathBuf,
     log_path: PathBuf,
     max_size: Option<String>,
     max_backups: Option<usize>,

@@ -14,7 +14,7 @@ use super::{ConfigError, Settings, absolute, duration_text, read_file};
 use crate::flags::Instance;
 
 /// The `backup` section.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct Backup {
     destination: Option<String>,
@@ -28,7 +28,7 @@ pub(super) struct Backup {
     volumes: Option<Volumes>,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Volumes {
     credentials_file: Option<PathBuf>,
@@ -73,7 +73,7 @@ impl Volumes {
     }
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct S3 {
     endpoint: String,
@@ -89,9 +89,10 @@ fn invalid<T>(field: &'static str, reason: &str) -> Result<T, ConfigError> {
     })
 }
 
-/// The settings in the config file at `path`, or else those of this machine's last start.
+/// The settings in the config file at `path`, or else those of this machine's last start, or else those in its default file.
 pub(crate) fn load(instance: &Instance, path: Option<&Path>) -> Result<BackupConfig, ConfigError> {
-    let config = match path {
+    let default = super::source::default_file(instance).filter(|_| !Settings::are_known(instance));
+    let config = match path.or(default.as_deref()) {
         Some(path) => read_file(path)?
             .backup
             .map(|it| it.resolve(instance))

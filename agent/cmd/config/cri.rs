@@ -33,9 +33,9 @@ const NO_SERVICES: &str = "192.0.0.240/28";
 )]
 fn read(path: &Path) -> Result<ConfigFile, ConfigError> {
     let file = read_file(path)?;
-    let text = std::fs::read_to_string(path).unwrap_or_default();
+    let text = file.source.as_ref().map_or("", |source| &source.text);
     // A blank file is no map.
-    let given: BTreeMap<String, IgnoredAny> = pintle_yaml::from_str(&text).unwrap_or_default();
+    let given: BTreeMap<String, IgnoredAny> = pintle_yaml::from_str(text).unwrap_or_default();
     match given.keys().find(|key| !KEYS.contains(&key.as_str())) {
         None => Ok(file),
         Some(key) => Err(ConfigError::Parse {

@@ -4,7 +4,7 @@ use pintle_control_plane::config::dns_rules::{DnsRules, Host, Rewrite, StubDomai
 use pintle_datapath::dns::Nameserver;
 use serde::Deserialize;
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct Dns {
     pub(super) upstreams: Vec<Nameserver>,

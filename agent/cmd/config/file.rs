@@ -14,15 +14,16 @@ use pintle_control_plane::{ClusterCidr, EtcdAddress, EtcdListen, Forwarding};
 use pintle_datapath::links::{HostFirewall, InterfacePattern, Masquerade, XdpMode};
 use serde::Deserialize;
 
+use super::source::Source;
 use super::{
     ConfigError, absolute, audit, backup, cidr_text, dns, has_changed_role, host_name, resources,
     typo,
 };
 use crate::duration;
-use crate::flags::{Instance, RUN_DIR};
+use crate::flags::Instance;
 
 /// The config file; every field may be left out. Unknown fields are refused.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(crate) struct ConfigFile {
     pub(super) kubeconfig: Option<PathBuf>,
@@ -169,6 +170,8 @@ pub(crate) struct ConfigFile {
     pub(super) image_maximum_gc_age: Option<Duration>,
     #[serde(default)]
     pub(super) dns: dns::Dns,
+    #[serde(skip)]
+    pub(super) source: Option<Source>,
 }
 
 /// Who connects pods.
@@ -396,41 +399,36 @@ impl ConfigFile {
     }
 }
 
-/// The warning for a start that does not read the settings in the `usual` file, because no file was `given`.
-/// That file belongs to the instance in the default run directory.
-pub(crate) fn unread_file(
-    instance: &Instance,
-    given: Option<&Path>,
-    usual: &Path,
-) -> Option<String> {
-    if given.is_some() || instance.run_dir != Path::new(RUN_DIR) {
-        return None;
-    }
-    let bytes = std::fs::read(usual).ok()?;
-    let usual = usual.display();
-    has_settings(&String::from_utf8_lossy(&bytes)).then(|| {
-        format!(
-            "{usual} has settings that this start does not read; to apply them, start with `--config {usual}`"
-        )
-    })
-}
-
-fn has_settings(text: &str) -> bool {
+pub(super) fn has_settings(text: &str) -> bool {
     let is_blank = |line: &str| matches!(line, "" | "---") || line.starts_with('#');
     // YAML also ends a line at a lone CR.
     let lines = text.trim_start_matches('\u{feff}').split(['\n', '\r']);
     !lines.map(str::trim).all(is_blank)
 }
 
-pub(super) fn read_file(path: &Path) -> Result<ConfigFile, ConfigError> {
-    let text = std::fs::read_to_string(path).map_err(|source| ConfigError::Read {
+pub(super) fn read_text(path: &Path) -> Result<String, ConfigError> {
+    let bytes = std::fs::read(path).map_err(|source| ConfigError::Read {
         path: path.to_path_buf(),
         source,
     })?;
-    if !has_settings(&text) {
+    pintle_util::text::decode(&bytes).ok_or_else(|| ConfigError::Parse {
+        path: path.to_path_buf(),
+        reason: "invalid encoding: expected UTF-8, or UTF-16 with a byte order mark".to_owned(),
+    })
+}
+
+pub(super) fn read_file(path: &Path) -> Result<ConfigFile, ConfigError> {
+    let text = read_text(path)?;
+    let mut file = parse(path, &text)?;
+    file.source = Some(Source::new(path, text));
+    Ok(file)
+}
+
+pub(super) fn parse(path: &Path, text: &str) -> Result<ConfigFile, ConfigError> {
+    if !has_settings(text) {
         return Ok(ConfigFile::default());
     }
-    pintle_yaml::from_str(&text).map_err(|error| ConfigError::Parse {
+    pintle_yaml::from_str(text).map_err(|error| ConfigError::Parse {
         path: path.to_path_buf(),
         reason: error.with_excerpt(Some(typo::unknown_field)),
     })
@@ -499,26 +497,5 @@ mod tests {
             assert!(error.contains(position), "{error}");
             assert!(error.contains("| port: 1"), "{error}");
         }
-    }
-
-    #[test]
-    fn a_start_without_a_file_names_the_settings_that_it_does_not_read() {
-        let dir = tempfile::tempdir().unwrap();
-        let usual = dir.path().join("config.yaml");
-        let warning = |run_dir: &str, given: Option<&Path>| {
-            let instance = Instance {
-                data_dir: dir.path().into(),
-                run_dir: run_dir.into(),
-            };
-            unread_file(&instance, given, &usual)
-        };
-        assert_eq!(warning(RUN_DIR, None), None);
-        std::fs::write(&usual, include_str!("../../packaging/config.yaml")).unwrap();
-        assert_eq!(warning(RUN_DIR, None), None);
-        std::fs::write(&usual, "# Comment\nmaxPods: 5\n").unwrap();
-        let flag = format!("`--config {}`", usual.display());
-        assert!(warning(RUN_DIR, None).unwrap().ends_with(&flag));
-        assert_eq!(warning(RUN_DIR, Some(&usual)), None);
-        assert_eq!(warning("/run/other", None), None);
     }
 }

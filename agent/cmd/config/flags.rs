@@ -17,7 +17,7 @@ const STORE: &str = "Datastore";
 /// `pintle up`. A flag wins over the config file, then come the stored identity and the default.
 #[derive(Debug, Default, PartialEq, Args)]
 pub(crate) struct Up {
-    /// Configuration file (YAML); see docs/configuration.md
+    /// Configuration file (YAML); see docs/configuration.md [default: /etc/pintle/config.yaml, with the default --run-dir]
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
     /// Run in the background; return when the node is Ready
@@ -141,7 +141,7 @@ pub(crate) struct Up {
 /// `pintle agent`.
 #[derive(Debug, Default, Args)]
 pub(crate) struct Agent {
-    /// Configuration file (YAML); see docs/configuration.md
+    /// Configuration file (YAML); see docs/configuration.md [default: /etc/pintle/config.yaml, with the default --run-dir]
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
     /// Run in the background; return when the node is Ready

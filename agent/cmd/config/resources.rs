@@ -13,7 +13,7 @@ use super::{ConfigError, ConfigFile};
 use crate::duration;
 
 /// An entry of `shutdownGracePeriodByPodPriority`.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct ShutdownGroup {
     priority: i32,
@@ -21,7 +21,7 @@ pub(super) struct ShutdownGroup {
 }
 
 /// `memorySwap`.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct MemorySwap {
     swap_behavior: String,

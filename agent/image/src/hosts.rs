@@ -20,7 +20,7 @@ const ANY: &str = "*";
 
 /// Settings of one host, whether it serves as a registry or as a mirror. Files are read at each
 /// pull, so they can be rotated.
-#[derive(Clone, Default, Deserialize)]
+#[derive(Clone, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub struct Registry {
     /// Tried in order before the registry; `None`: those of the host `*`.

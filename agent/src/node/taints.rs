@@ -7,7 +7,7 @@ use serde::Deserialize;
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
 /// The taints with which the Node is created. NodeRestriction forbids a node to change them later.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(try_from = "Vec<String>")]
 pub struct NodeTaints(pub Vec<Taint>);
 

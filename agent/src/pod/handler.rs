@@ -18,7 +18,7 @@ pub enum Handler {
 }
 
 /// The setting `runtimeHandlers`.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(try_from = "BTreeMap<String, Handler>")]
 pub struct RuntimeHandlers(BTreeMap<String, Handler>);
 

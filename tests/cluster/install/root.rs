@@ -51,7 +51,14 @@ impl Root {
     /// Adds a program of the host with its libraries.
     pub fn add_program(&self, name: &str) {
         let program = command::find(name).unwrap();
-        self.copy(&program, &format!("bin/{name}"));
+        self.add_linked(&program, name);
+    }
+
+    /// The same for the program at a path.
+    pub fn add_linked(&self, program: &Path, name: &str) {
+        let path = self.path(&format!("bin/{name}"));
+        fs::create_dir_all(self.path("bin")).unwrap();
+        fs::copy(program, path).unwrap();
         let libraries = run(Command::new("ldd").arg(program));
         for library in libraries
             .split_whitespace()
