@@ -229,6 +229,41 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn an_edit_of_kube_dns_is_refused_or_can_be_undone() {
+        let api = TestApi::start().await;
+        let client = api.client();
+        let get = async || json!(client.get::<Service>(Some(NAMESPACE), SERVICE).await.ok());
+        let edit = async |spec: Value| {
+            let patch = Patch::Merge(json!({"spec": spec}));
+            let patched = client.patch::<Service>(Some(NAMESPACE), SERVICE, &patch, None);
+            patched.await.map(drop).map_err(|status| status.code)
+        };
+        let test = async {
+            eventually("the default", async || !get().await.is_null()).await;
+            let before = get().await;
+            for spec in [
+                json!({"type": "NodePort"}),
+                json!({"type": "LoadBalancer"}),
+                json!({"externalIPs": ["192.0.2.53"]}),
+                json!({"type": "ExternalName", "externalName": "a.test"}),
+                json!({"type": "ExternalName", "externalName": "a.test", "selector": {"a": "b"}}),
+            ] {
+                assert_eq!(edit(spec.clone()).await, Err(422), "{spec}");
+            }
+            let own = json!({"type": "NodePort", "selector": {"a": "b"}});
+            assert_eq!(edit(own).await, Ok(()));
+            assert_eq!(get().await["metadata"]["labels"][PROXY_LABEL], Value::Null);
+            assert_eq!(edit(json!({"selector": null})).await, Err(422));
+            let undo = json!({"type": "ClusterIP", "selector": null});
+            assert_eq!(edit(undo).await, Ok(()));
+            let after = get().await;
+            assert_eq!(after["spec"], before["spec"]);
+            assert_eq!(after["metadata"]["labels"], before["metadata"]["labels"]);
+        };
+        while_running(&api, Box::pin(test)).await;
+    }
+
+    #[tokio::test]
     async fn only_servers_get_the_role_label_and_a_users_value_stays() {
         let api = TestApi::start().await;
         let (client, store) = (api.client(), api.store().clone().into());

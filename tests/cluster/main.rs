@@ -51,6 +51,7 @@ mod interfaces;
 mod interrupted;
 mod joining;
 mod judge;
+mod kube_dns;
 mod late_boot;
 mod linearizable;
 mod load;

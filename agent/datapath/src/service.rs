@@ -12,6 +12,7 @@ mod arrivals;
 mod bpffs;
 pub mod btf;
 pub(crate) mod cluster;
+mod cluster_dns;
 mod datapath;
 mod desired;
 mod driver;

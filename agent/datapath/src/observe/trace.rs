@@ -368,7 +368,9 @@ impl View {
                     format!("{}/{}", u16::from_be(key.port), protocol_name(key.protocol))
                 })
                 .collect();
-            if !others.is_empty() && self.names.node(target.address).is_none() {
+            let is_dns = self.cluster_dns == Some(target.address)
+                && target.port == pintle_kube_types::cluster_dns::PORT;
+            if !others.is_empty() && !is_dns && self.names.node(target.address).is_none() {
                 let words = format!(
                     "no Service has {}/{} at this address, only {}",
                     target.port,

@@ -18,8 +18,8 @@ use pintle_kube_types::node_session::NetworkSettings;
 use pintle_util::sort::Order as _;
 use pintle_view::{ClusterChange, NodeAddresses};
 
-use super::host_ports;
 use super::own_addresses::OwnAddresses;
+use super::{cluster_dns, host_ports};
 
 /// Label by which an EndpointSlice names its Service.
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
@@ -327,8 +327,17 @@ impl ClusterServices {
         &'a self,
         key: &str,
     ) -> impl Iterator<Item = &'a Arc<EndpointSlice>> + use<'a> {
-        self.slices(key)
-            .filter(|slice| !has_label(&slice.metadata, HEADLESS))
+        let kube_dns = cluster_dns::is_kube_dns(key).then(|| self.service(key));
+        let kube_dns = kube_dns.flatten();
+        self.slices(key).filter(move |slice| {
+            !has_label(&slice.metadata, HEADLESS)
+                && !kube_dns.is_some_and(|service| cluster_dns::is_leftover(service, slice))
+        })
+    }
+
+    /// The address at which the node's own DNS server gets whatever no frontend takes.
+    pub(super) fn dns_address(&self) -> Option<IpAddr> {
+        self.reserved.dns
     }
 
     /// The Services that have an endpoint at such an address.

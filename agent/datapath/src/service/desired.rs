@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use pintle_ebpf_abi::{Backend, FROM_PODS, FrontendKey, INSIDE, OUTSIDE};
 use pintle_kube_types::balancing::{Algorithm, Balancing, Forwarding};
+use pintle_kube_types::cluster_dns;
 pub(super) use pintle_kube_types::external::protocol_number;
 use pintle_kube_types::external::{
     ExternalPort, Field, Usage, cluster_addresses, external_addresses, served_ports,
@@ -298,9 +299,17 @@ fn ports_of(
             node: "",
             zone: None,
         };
-        for ((near, restricted, direct), frontends) in groups {
+        for ((near, restricted, direct), mut frontends) in groups {
             let place = if direct { nowhere } else { place };
             let mut backends = backends(&endpoints, place, near);
+            // The node's own DNS server gets the queries instead.
+            if backends.is_empty() && number == cluster_dns::PORT {
+                let dns = cluster.dns_address().map(|it| site.aliases.wire(it));
+                frontends.retain(|frontend| Some(frontend.address) != dns);
+                if frontends.is_empty() {
+                    continue;
+                }
+            }
             let is_elsewhere = near
                 && backends.is_empty()
                 && !self::backends(&endpoints, nowhere, false).is_empty();

@@ -473,9 +473,10 @@ impl Synchroniser {
                 if self.reconnecting {
                     return;
                 }
-                // Without a frontend, a port of this node is the host's again.
+                // Without a frontend, a port of this node is the host's again, and DNS its own server's.
                 let is_own = |wire| {
                     self.own_addresses()
+                        .chain(self.cluster.dns_address())
                         .any(|own| own == self.site.aliases.address(wire))
                 };
                 let stranded = connected.into_iter().map(|(flow, backend)| Stranded {

@@ -108,6 +108,9 @@ pub(super) async fn own_dns_server(
         text(&service["spec"]["clusterIP"]).parse() == Ok(address)
             && (!is_default(service) || !service.selector().is_empty())
     })?;
+    if super::service::ready_endpoints(inquiry, service).await == Some(0) {
+        return None;
+    }
     let summary = format!(
         "domainNames allow nothing: they need Pintle's DNS server, and the Service {}/{} gets the queries",
         service.namespace(),

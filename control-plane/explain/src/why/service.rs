@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use pintle_kube_types::cluster_dns;
 use pintle_kube_types::lookup::{entries, items, text};
 use pintle_util::sort::CollectTree as _;
 use serde_json::Value;
@@ -19,6 +20,7 @@ use crate::{Object, Resource};
 /// Sets of labels that are shown as near misses.
 const MAX_NEAR_MISSES: usize = 3;
 pub(super) const PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
+const OWN_DNS: &str = "each node serves it with its own DNS server";
 
 /// The causes in a Service that another object names.
 pub(super) async fn backend(
@@ -51,8 +53,8 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, service: &Document) -> Fi
             alias(inquiry, service).await,
         );
     }
-    if service["metadata"]["labels"][PROXY_NAME] == pintle_kube_types::cluster_dns::PROXY {
-        return Finding::new("each node serves it with its own DNS server", None);
+    if service["metadata"]["labels"][PROXY_NAME] == cluster_dns::PROXY {
+        return Finding::new(OWN_DNS, None);
     }
     if service.meta.labels.contains_key(PROXY_NAME) && spec["clusterIP"] != "None" {
         let reason =
@@ -65,6 +67,14 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, service: &Document) -> Fi
         inquiry.skip(&what, &reason, Need::Verdict);
     }
     let ready = ready_endpoints(inquiry, service).await;
+    let name = (service.namespace(), service.name());
+    if name == (cluster_dns::NAMESPACE, cluster_dns::SERVICE)
+        && spec["type"] == "ClusterIP"
+        && service.selector().is_empty()
+        && ready == Some(0)
+    {
+        return Finding::new(OWN_DNS, None);
+    }
     let mut causes = of_endpoints(inquiry, service, ready).await;
     causes.extend(super::balancer::causes(inquiry, service).await);
     if ready > Some(0) {

@@ -86,6 +86,7 @@ impl Strategy for ServiceStrategy {
 
     fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
         validation::SERVICE.validate(new, change, errors);
+        kube_dns::validate(new, change, errors);
     }
 
     fn validate_name(&self, name: &str, prefix: bool) -> Vec<String> {
@@ -98,13 +99,13 @@ impl Strategy for ServiceStrategy {
 
     fn prepare_create(&self, object: &mut Object, _: Caller<'_>) {
         object.set_path(&["status"], json!({"loadBalancer": {}}));
+        kube_dns::prepare(object, None, self.0.ips.dns_address());
         allocation::prepare_create(object);
-        kube_dns::hand_over(object);
     }
 
     fn prepare_update(&self, new: &mut Object, old: &Object, _: Caller<'_>) {
         allocation::prepare_update(new, old);
-        kube_dns::hand_over(new);
+        kube_dns::prepare(new, Some(old), self.0.ips.dns_address());
     }
 
     fn replaces_default(&self, storage: &Storage, new: &Object) -> Result<bool, Status> {

@@ -248,15 +248,24 @@ fn domain_names_are_not_healthy_behind_another_dns_server() {
             "{{apiVersion: v1, kind: Service, metadata: {{name: kube-dns, namespace: kube-system, labels: {{{labels}}}}}, spec: {{clusterIP: 10.96.0.10}}}}"
         )
     };
-    for (labels, is_named) in [
+    let slice = |ready: bool| {
+        format!(
+            "{{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4,
+            metadata: {{name: own, namespace: kube-system, labels: {{kubernetes.io/service-name: kube-dns}}}},
+            endpoints: [{{addresses: [192.0.2.53], conditions: {{ready: {ready}}}}}]}}"
+        )
+    };
+    for (labels, ready, is_named) in [
         (
             "service.kubernetes.io/service-proxy-name: pintle-dns",
+            true,
             false,
         ),
-        ("", true),
+        ("", false, false),
+        ("", true, true),
     ] {
         let answer = ask(
-            &cluster(&[objects, &dns(labels)]),
+            &cluster(&[objects, &dns(labels), &slice(ready)]),
             "clusternetworkpolicies/rules",
         );
         let text = answer.to_string();

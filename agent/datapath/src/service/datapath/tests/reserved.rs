@@ -69,6 +69,9 @@ async fn stored_services_lose_only_their_reserved_addresses() {
     };
     let dns = json!({"clusterIP": "10.96.0.10", "ports": [{"port": 53}]});
     assert_eq!(frontends(stored("a/s", &dns)), 0);
+    // The node's DNS server keeps port 53 while the Service has no backend.
+    let dns =
+        json!({"clusterIP": "10.96.0.10", "ports": [{"port": 53}, {"name": "m", "port": 9153}]});
     assert_eq!(frontends(stored("kube-system/dns", &dns)), 1);
     let spec = json!({
         "clusterIPs": ["10.96.0.9", "fd00:96::9"], "ports": [{"port": 2380}],

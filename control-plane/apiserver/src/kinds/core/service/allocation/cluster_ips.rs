@@ -45,6 +45,11 @@ impl ServiceRange {
         self.at(1)
     }
 
+    /// The address of cluster DNS, if the CIDR has that many.
+    pub(crate) fn dns_address(self) -> Option<IpAddr> {
+        (self.size() > 10).then(|| self.at(10))
+    }
+
     pub(super) fn family(self) -> &'static str {
         family(self.0.network())
     }
