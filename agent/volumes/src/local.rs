@@ -18,7 +18,7 @@ mod tests;
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use pintle_kube_types::storage::{self, LOCAL_CREATED, LOCAL_DRIVER, LOCAL_NODE};
 use pintle_macros::async_trait;
 use pintle_util::error::chain;
@@ -231,13 +231,8 @@ impl VolumePlugin for Local {
         _pod: &Pod,
     ) -> Result<Published, PluginError> {
         self.prepare(volume, publication).await?;
-        let name = publication.claim.as_deref().unwrap_or_default();
-        let claim = self.state.claim(&publication.namespace, name);
-        let ignores = |claim: Arc<PersistentVolumeClaim>| {
-            storage::annotation(&claim.metadata, storage::IGNORE_FS_GROUP) == Some("true")
-        };
         Ok(Published {
-            apply_fs_group: !claim.is_some_and(ignores),
+            apply_fs_group: true,
             republish_after: None,
         })
     }

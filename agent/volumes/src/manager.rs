@@ -418,7 +418,7 @@ impl VolumeManager {
             claim: resolved.claim,
             target: plan.target,
             read_only: resolved.read_only,
-            fs_group: crate::ownership::fs_group(pod),
+            fs_group: crate::ownership::fs_group(pod).filter(|_| !resolved.ignores_fs_group),
         };
         let (unique_name, is_block) = (plan.unique_name, source.is_block());
         let mut guard = self.0.state.lock();

@@ -205,7 +205,7 @@ pub struct Publication {
     /// `readOnly` of the pod's `persistentVolumeClaim`, `csi`, `iscsi` or `nfs` source, or of the
     /// PersistentVolume's.
     pub read_only: bool,
-    /// The pod's `fsGroup`.
+    /// The pod's `fsGroup`, unless the claim ignores it.
     pub fs_group: Option<u32>,
 }
 

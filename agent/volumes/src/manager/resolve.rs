@@ -58,6 +58,8 @@ pub(super) struct Resolved {
     pub(super) source: Source,
     pub(super) claim: Option<String>,
     pub(super) read_only: bool,
+    /// Neither the node nor a CSI driver may give its files to the pod's `fsGroup`.
+    pub(super) ignores_fs_group: bool,
 }
 
 pub(super) fn resolve(
@@ -70,6 +72,7 @@ pub(super) fn resolve(
             source: Source::Inline(Box::new(volume.clone())),
             claim: None,
             read_only: is_read_only(volume),
+            ignores_fs_group: false,
         },
         Some(claim) => {
             let source = bound_volume(state, pod, volume, &claim)?;
@@ -82,8 +85,13 @@ pub(super) fn resolve(
             let is_only_read = is_read_only(volume)
                 && storage::pod_claims(pod)
                     .all(|(other, name)| name != claim || is_read_only(other));
+            let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+            let ignores_fs_group = state.claim(namespace, &claim).is_some_and(|claim| {
+                storage::annotation(&claim.metadata, storage::IGNORE_FS_GROUP) == Some("true")
+            });
             Resolved {
                 source,
+                ignores_fs_group,
                 claim: Some(claim),
                 read_only: is_exported_read_only || is_only_read,
             }

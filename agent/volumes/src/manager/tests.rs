@@ -83,10 +83,13 @@ impl VolumePlugin for Fake {
     async fn publish(
         &self,
         it: &Volume,
-        _: &Publication,
+        publication: &Publication,
         _: &Pod,
     ) -> Result<Published, PluginError> {
         self.call("publish", it).await?;
+        if let Some(group) = publication.fs_group {
+            self.log(format!("fsGroup {group}"));
+        }
         Ok(Published::default())
     }
     async fn unpublish(&self, volume: &Volume, _: &Publication) -> Result<(), PluginError> {
@@ -212,6 +215,24 @@ fn pod(uid: &str, claim: &str) -> Arc<Pod> {
         },
     });
     serde_json::from_value(pod).map(Arc::new).unwrap()
+}
+
+#[tokio::test]
+async fn no_plugin_gets_the_fs_group_of_a_claim_that_ignores_it() {
+    let bench = Bench::new();
+    let (manager, _agent) = bench.start("");
+    for (value, has_group) in [("true", false), ("false", true)] {
+        bench.bind(value, |it| {
+            it["claim"]["metadata"]["annotations"] =
+                json!({"local.pintle.io/ignore-fs-group": value});
+        });
+        let mut pod = json!(*pod(value, value));
+        pod["spec"]["securityContext"] = json!({"fsGroup": 7});
+        let pod: Arc<Pod> = serde_json::from_value(pod).map(Arc::new).unwrap();
+        manager.acquire(&pod).await;
+        let log = bench.fake.take();
+        assert_eq!(log.iter().any(|it| it == "fsGroup 7"), has_group, "{log:?}");
+    }
 }
 
 #[tokio::test]

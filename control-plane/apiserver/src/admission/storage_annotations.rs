@@ -1,11 +1,11 @@
-//! Refuses an annotation of the built-in storage that would have no effect: on the wrong kind, or with a wrong value.
+//! Refuses an annotation of the built-in storage that would have no effect: on the wrong kind, on other storage, or with a wrong value.
 //!
 //! Other kinds may carry them, since charts and operators copy a claim's annotations to all of their objects.
 
 use pintle_api::admission::{Plugin, Review};
 use pintle_kube_types::snapshot::FREEZE_TIMEOUT;
 use pintle_kube_types::storage::{
-    BACKUP_EXCLUDED, IGNORE_FS_GROUP, LOCAL_OVERCOMMIT, RESTORE_REQUESTED,
+    BACKUP_EXCLUDED, IGNORE_FS_GROUP, LOCAL_DRIVER, LOCAL_OVERCOMMIT, RESTORE_REQUESTED,
 };
 use pintle_kube_types::{Object, Status};
 use pintle_macros::async_trait;
@@ -49,6 +49,16 @@ impl Plugin for StorageAnnotations {
             }
             if kind(review) != Some(owner) {
                 let why = format!("invalid annotation {key}: set it on the {owner}");
+                return Err(review.refuse(new, &why));
+            }
+            let driver = match owner {
+                VOLUME => new.str_at(&["spec", "csi", "driver"]),
+                CLASS => new.str_at(&["provisioner"]),
+                // Its volume may not exist yet.
+                _ => Some(LOCAL_DRIVER),
+            };
+            if value == Some("true") && driver != Some(LOCAL_DRIVER) {
+                let why = format!("invalid annotation {key}: expected a {owner} of {LOCAL_DRIVER}");
                 return Err(review.refuse(new, &why));
             }
             if is_boolean && !matches!(value, Some("true" | "false")) {

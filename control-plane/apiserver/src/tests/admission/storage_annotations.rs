@@ -11,7 +11,7 @@ async fn an_annotation_that_would_be_ignored_is_refused() {
     for (path, fields) in [
         (
             volumes,
-            "spec: {accessModes: [ReadWriteOnce], capacity: {storage: 1Gi}, hostPath: {path: /a}}",
+            "spec: {accessModes: [ReadWriteOnce], capacity: {storage: 1Gi}, csi: {driver: local.pintle.io, volumeHandle: a}}",
         ),
         (
             claims,
@@ -39,4 +39,16 @@ async fn an_annotation_that_would_be_ignored_is_refused() {
     }
     let patch = "metadata: {annotations: {backup.pintle.io/exclude: 'True'}}";
     refused(&merge(&api, claims, "a", patch).await, 403, "expected");
+
+    let of_host =
+        "spec: {accessModes: [ReadWriteOnce], capacity: {storage: 1Gi}, hostPath: {path: /a}}";
+    for (path, fields, key) in [
+        (volumes, of_host, "backup.pintle.io/restore"),
+        (classes, "provisioner: a.test", "local.pintle.io/overcommit"),
+    ] {
+        api.create(path, named("other", fields)).await;
+        let patch = format!("metadata: {{annotations: {{{key}: 'true'}}}}");
+        let answer = merge(&api, path, "other", &patch).await;
+        refused(&answer, 403, "of local.pintle.io");
+    }
 }
