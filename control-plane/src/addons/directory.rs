@@ -56,6 +56,8 @@ pub(super) struct Scan {
     /// The usable files by name, with their modification times.
     pub(super) files: BTreeMap<String, (FileTime, Documents)>,
     pub(super) ignored: BTreeSet<String>,
+    /// The manifests that are not applied because of their names.
+    pub(super) misnamed: BTreeSet<String>,
     pub(super) problems: Vec<String>,
     /// Whether a read failed that may succeed without a change of the file.
     pub(super) needs_retry: bool,
@@ -101,14 +103,12 @@ impl Directory {
                 entry.file_name().to_string_lossy().into_owned(),
                 entry.path(),
             );
-            if name.starts_with('.') || name == "lost+found" {
+            let is_hidden = name.strip_prefix('.').is_some_and(|it| !is_extension(it));
+            if is_hidden || name == "lost+found" {
                 continue;
             }
             let extension = path.extension().unwrap_or_default();
-            if EXTENSIONS
-                .iter()
-                .any(|it| extension.eq_ignore_ascii_case(it))
-                || path.is_dir()
+            if is_extension(&extension.to_string_lossy()) || path.is_dir() && !name.starts_with('.')
             {
                 // It may be a link to another directory.
                 self.watch.contents(&path);
@@ -153,12 +153,32 @@ impl Directory {
                 Err(error) => scan.problems.push(format!("{name}: {error}")),
             }
         }
+        scan.ignored.retain(|name| {
+            let has_objects = |documents: Documents| !documents.objects.is_empty();
+            let is_misnamed = may_be_misnamed(name)
+                && read(&self.path.join(name), &mut budget).is_ok_and(has_objects);
+            scan.misnamed.extend(is_misnamed.then(|| name.clone()));
+            !is_misnamed
+        });
         scan
     }
 
     /// Waits until another listing may differ. Cancel safe.
     pub(super) async fn changed(&self) {
         self.watch.changed().await;
+    }
+}
+
+fn is_extension(text: &str) -> bool {
+    EXTENSIONS.iter().any(|it| text.eq_ignore_ascii_case(it))
+}
+
+/// Whether the name of an ignored file may be a mistake. `web.yaml.bak` and `web.yaml.off` are set aside on purpose.
+fn may_be_misnamed(name: &str) -> bool {
+    let is_set_aside = name.ends_with(['~', '#']);
+    match name.trim().rsplit_once('.') {
+        None => !is_set_aside,
+        Some((_, last)) => is_extension(last) || last.eq_ignore_ascii_case("txt"),
     }
 }
 

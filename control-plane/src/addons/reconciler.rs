@@ -77,6 +77,7 @@ impl Reconciler {
             exists: scan.identity.is_some(),
             problems: scan.problems,
             ignored: scan.ignored,
+            misnamed: scan.misnamed,
             needs_retry: scan.needs_retry,
             ..Report::default()
         };

@@ -22,6 +22,7 @@ pub(super) struct Report {
     pub(super) to_prune: Vec<Id>,
     pub(super) kept: Vec<String>,
     pub(super) ignored: BTreeSet<String>,
+    pub(super) misnamed: BTreeSet<String>,
 }
 
 impl Report {
@@ -72,6 +73,7 @@ impl Report {
         }];
         for (title, items) in [
             ("missing", summary(&self.missing, ", ")),
+            ("refused for its name", summary(&self.misnamed, ", ")),
             (
                 "differs from the applied version",
                 summary(&differing, ", "),
@@ -88,6 +90,8 @@ impl Report {
             "nothing is pruned until every file is applied; the server logs each error and retries by itself"
         } else if !self.missing.is_empty() {
             "restore the missing file or mount; to prune its objects, create the file with only a comment in it"
+        } else if !self.misnamed.is_empty() {
+            "rename the file to NAME.yaml to apply it, or to NAME.yaml.off to set it aside"
         } else if !differing.is_empty() {
             "copy the right version to every server that has the file; `touch` applies a file again"
         } else {

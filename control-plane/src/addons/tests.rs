@@ -155,6 +155,27 @@ async fn a_save_is_applied_and_a_restart_is_not() {
 }
 
 #[tokio::test]
+async fn a_manifest_is_applied_in_any_case_of_its_extension_or_refused_for_its_name() {
+    let (api, mut machine) = applied().await;
+    machine.write("two.YAML", map("c", "1"));
+    machine.write("README", "These are the add-ons.");
+    machine.write("notes.txt", "kind: of notes");
+    machine.write("three.yaml.off", map("d", "1"));
+    machine.settle(Health::Ok, "objects applied: 3").await;
+    for name in [".YAML", "three", "three.yaml.txt", "three.yaml "] {
+        machine.write(name, map("d", "1"));
+        let detail = format!("refused for its name: {name}");
+        machine.settle(Health::Degraded, &detail).await;
+        machine.remove(name);
+    }
+    // A refused file keeps nothing else from being applied or pruned.
+    machine.write(".yaml", map("d", "1"));
+    machine.write("one.yaml", map("a", "2"));
+    machine.settle(Health::Degraded, "refused").await;
+    assert_eq!(maps(&api).await, "a=2 c=1");
+}
+
+#[tokio::test]
 async fn objects_survive_renames_moves_and_backup_files() {
     let (api, mut machine) = applied().await;
     let before = patch(&api, "b", json!({})).await;
