@@ -36,6 +36,7 @@ const MANIFESTS: [&str; 2] = [
 const LATER_KINDS: &str = include_str!("../manifests/upgrade-kinds.yaml");
 const THIRD_KINDS: &str = include_str!("../manifests/upgrade-kinds-0.3.yaml");
 const FIFTH_KINDS: &str = include_str!("../manifests/upgrade-kinds-0.5.yaml");
+const SIXTH_KINDS: &str = include_str!("../manifests/upgrade-kinds-0.6.yaml");
 const VOLUMES_POD: &str = include_str!("../manifests/upgrade-volumes.yaml");
 const NODES: [&str; 2] = ["server1", "node2"];
 /// A copy of the kubeconfig as the release wrote it.
@@ -54,6 +55,7 @@ pub(crate) enum Release {
     Second,
     Third,
     Fourth,
+    Fifth,
     Last,
 }
 
@@ -64,6 +66,7 @@ impl Release {
             Self::Second => "PINTLE_SECOND_RELEASE_BIN",
             Self::Third => "PINTLE_THIRD_RELEASE_BIN",
             Self::Fourth => "PINTLE_FOURTH_RELEASE_BIN",
+            Self::Fifth => "PINTLE_FIFTH_RELEASE_BIN",
             Self::Last => "PINTLE_RELEASED_BIN",
         };
         std::env::var_os(variable).expect(variable).into()
@@ -95,6 +98,9 @@ impl Workloads {
         }
         if release > Release::Fourth {
             cluster.server.apply(FIFTH_KINDS);
+        }
+        if release > Release::Fifth {
+            cluster.server.apply(SIXTH_KINDS);
         }
         cluster.wait_for_workloads();
         cluster.assert_pods_work();
@@ -292,6 +298,12 @@ fn pods_and_objects_survive_an_upgrade() {
 
 #[test]
 #[ignore = "full: needs the released binary"]
+fn data_directories_of_the_fifth_release_open_and_its_agent_is_refused() {
+    skip_releases(Release::Fifth);
+}
+
+#[test]
+#[ignore = "full: needs the released binary"]
 fn data_directories_of_the_fourth_release_open_and_its_agent_is_refused() {
     skip_releases(Release::Fourth);
 }
@@ -416,6 +428,18 @@ fn a_snapshot_of_the_release_restores() {
 #[ignore = "full: needs the released binary"]
 fn a_backup_of_the_release_restores() {
     restore(Release::Last, "backup");
+}
+
+#[test]
+#[ignore = "full: needs the released binary"]
+fn a_backup_of_the_fifth_release_restores() {
+    restore(Release::Fifth, "backup");
+}
+
+#[test]
+#[ignore = "full: needs the released binary"]
+fn a_snapshot_of_the_fifth_release_restores() {
+    restore(Release::Fifth, "snapshot");
 }
 
 #[test]

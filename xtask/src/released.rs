@@ -23,7 +23,7 @@ pub(crate) struct Release {
 }
 
 /// Every release, oldest first. Their data directories, snapshots and backups must still open.
-pub(crate) const ALL: [Release; 5] = [
+pub(crate) const ALL: [Release; 6] = [
     FIRST,
     Release {
         commit: "725e0b6e28ab4d6a28d515bdd1d2cbd24ffefd44",
@@ -40,12 +40,17 @@ pub(crate) const ALL: [Release; 5] = [
         version: "0.4.0",
         variable: "PINTLE_FOURTH_RELEASE_BIN",
     },
+    Release {
+        commit: "bebcbba219539935a9ca6bafb9ff62647dfca06a",
+        version: "0.5.0",
+        variable: "PINTLE_FIFTH_RELEASE_BIN",
+    },
     LAST,
 ];
 /// The previous release, the only one that can share a cluster with this build.
 pub(crate) const LAST: Release = Release {
-    commit: "bebcbba219539935a9ca6bafb9ff62647dfca06a",
-    version: "0.5.0",
+    commit: "ce86b576d41579a85c13e3e85b72e07c8a3b6bd2",
+    version: "0.6.0",
     variable: "PINTLE_RELEASED_BIN",
 };
 const FIRST: Release = Release {

@@ -243,6 +243,12 @@ fn a_deleted_namespace_comes_back_from_a_backup_of_the_last_release() {
 }
 
 #[test]
+#[ignore = "full: needs restic, the PostgreSQL image and the fifth release"]
+fn a_deleted_namespace_comes_back_from_a_backup_of_the_fifth_release() {
+    postgresql_comes_back(Some(&Release::Fifth.binary()));
+}
+
+#[test]
 #[ignore = "full: needs restic, the PostgreSQL image and the fourth release"]
 fn a_deleted_namespace_comes_back_from_a_backup_of_the_fourth_release() {
     postgresql_comes_back(Some(&Release::Fourth.binary()));

@@ -57,8 +57,14 @@ fn an_upgrade_and_its_rollback_keep_4000_open_connections() {
 /// The machines of the last release still have the pinned maps, connections and pods of the one before it.
 #[test]
 #[ignore = "full: needs the released binaries"]
-fn an_upgrade_and_its_rollback_keep_the_connections_of_the_fourth_release() {
-    connections_survive(Release::Fourth, Step::Rolling);
+fn an_upgrade_and_its_rollback_keep_the_connections_of_the_fifth_release() {
+    connections_survive(Release::Fifth, Step::Rolling);
+}
+
+#[test]
+#[ignore = "full: needs the released binary"]
+fn open_connections_of_the_fifth_release_are_adopted() {
+    connections_survive(Release::Fifth, Step::Manual);
 }
 
 #[test]
@@ -233,7 +239,6 @@ fn connections_survive(release: Release, step: Step) {
     assert_alive(&all, "after the second upgrade");
     assert_alive(&[&last], "after the second upgrade");
 
-    // The policies change to identities now.
     builds.succeeds(server, "--finalize --timeout 3m");
     assert_paths_work(&nodes);
     denied.goes_on();

@@ -416,21 +416,6 @@ impl Site {
         assert_eq!(kubeconfig.mode() & 0o777, 0o640);
     }
 
-    /// Every server refuses what the last release could not keep, but only while the upgrade is open.
-    fn check_additions(&self, is_upgrading: bool) {
-        let driver = "apiVersion: storage.k8s.io/v1\nkind: CSIDriver\nmetadata: {name: new}\nspec: {preventPodSchedulingIfMissing: true}";
-        for server in &self.nodes[..3] {
-            server.wait("the API follows the upgrade", |server| {
-                let output = server.kubectl_stdin("create --dry-run=server -f -", driver);
-                if is_upgrading {
-                    text(&output.stderr).contains("pintle upgrade --finalize")
-                } else {
-                    output.status.success()
-                }
-            });
-        }
-    }
-
     /// What tells each machine's disk from a copy of it.
     fn disk_ids(&self) -> Vec<String> {
         let path = r"{.items[*].metadata.annotations.pintle\.io/disk-id}";
@@ -518,9 +503,6 @@ fn the_last_release_upgrades_and_rolls_back_with_every_feature_in_use() {
         site.check_settings();
         assert_eq!(site.disk_ids(), disk_ids, "stage {stage}");
         site.check_fencing(running != installed);
-        if running == "new" {
-            site.check_additions(running != installed);
-        }
         site.change(stage + 1);
 
         // The last release knows checks only by these names, and so do scripts.

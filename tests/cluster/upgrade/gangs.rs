@@ -1,13 +1,11 @@
-//! Gangs across an upgrade from the last release, which has only `scheduling.k8s.io/v1alpha2`.
+//! Gangs across an upgrade from the last release, in both versions of their API.
 
-use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use super::Release;
 use super::inventory::processes;
 use super::rolling::Builds;
 use crate::harness::node::{Node, Start as _, cluster, lan};
-use crate::joining::says;
 
 const RELEASED: &str = include_str!("../../manifests/upgrade-gangs.yaml");
 /// It uses what only `v1beta1` accepts.
@@ -133,25 +131,10 @@ fn a_running_and_a_waiting_gang_survive_an_upgrade_a_rollback_and_an_upgrade() {
             add_later(server);
             expected = state();
         }
-        if running == "new" {
-            assert_eq!(groups(server, "v1beta1"), expected.0, "stage {stage}");
-            assert_eq!(templates("v1beta1"), released_templates);
-            server.kubectl_with("apply --server-side -f -", LATER);
-            let patch = json!({"spec": {"schedulingPolicy": {"gang": {"minCount": 3}}}});
-            let raise = format!("patch podgroup later --dry-run=server -p {patch}");
-            if installed == "old" {
-                says(&server.kubectl_fails(&raise), "raising minCount is new");
-            } else {
-                server.kubectl(&raise);
-            }
-        } else {
-            says(
-                &server.kubectl_fails("get --raw /apis/scheduling.k8s.io/v1beta1"),
-                "NotFound",
-            );
-            // The last release can write what this build has stored.
-            server.kubectl("label podgroups.v1alpha2.scheduling.k8s.io later written=by-old");
-        }
+        assert_eq!(groups(server, "v1beta1"), expected.0, "stage {stage}");
+        assert_eq!(templates("v1beta1"), released_templates);
+        // Each release can write what the other has stored.
+        server.kubectl_with("apply --server-side -f -", LATER);
     }
 
     let waiting = server.field("pods -l app=waiting", "{.items[*].spec.nodeName}");
@@ -163,26 +146,4 @@ fn a_running_and_a_waiting_gang_survive_an_upgrade_a_rollback_and_an_upgrade() {
     server.wait_ready("pod -l app=waiting");
     server
         .kubectl("wait --for=condition=PodGroupInitiallyScheduled podgroup/waiting --timeout=60s");
-}
-
-#[test]
-#[ignore = "full: needs the last release"]
-fn the_last_release_schedules_a_gang_that_an_upgraded_server_has_accepted() {
-    let Some(lan) = lan() else { return };
-    let nodes = cluster(&lan).servers(3).busybox();
-    let [old, _other, mut new] = nodes.installed(&Release::Last.binary()).up();
-    new.install();
-    new.restart(Signal::SIGTERM);
-    new.enter();
-    add_later(&new);
-    let group = get(&new, "v1beta1", "podgroups/later");
-    let managers = items(&group["metadata"]["managedFields"]).iter();
-    let mut schedulers = managers.filter(|entry| entry["subresource"] == "status");
-    assert!(
-        schedulers.any(|entry| entry["apiVersion"] == "scheduling.k8s.io/v1alpha2"),
-        "the upgraded server leads: {group}"
-    );
-    let shown = groups(&new, "v1beta1");
-    old.enter();
-    assert_eq!(groups(&old, "v1alpha2"), shown);
 }

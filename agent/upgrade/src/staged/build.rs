@@ -120,7 +120,7 @@ mod tests {
     /// If this fails, keep writing the old version while an upgrade is not finalized. Edit it only after a release.
     #[test]
     fn no_format_is_new_before_finalizing() {
-        // Every other format of 0.5.0 has version 1.
+        // Every other format of 0.6.0 has version 1.
         let released = BTreeMap::from([
             ("encryptedObject", 2),
             ("snapshot", 2),
