@@ -78,6 +78,8 @@ struct Handle {
     allocation: Allocation,
     /// It is being stopped for a critical pod.
     is_preempted: bool,
+    /// Its object is gone, and it still has its own grace period.
+    has_vanished: bool,
 }
 
 /// What a manager watches.
@@ -161,13 +163,16 @@ impl Manager {
         list: &dyn Fn() -> Vec<SandboxState>,
         shutdown: &CancellationToken,
     ) {
-        let Some(Handle { key, .. }) = self.workers.remove(uid) else {
+        let Some(Handle {
+            key, has_vanished, ..
+        }) = self.workers.remove(uid)
+        else {
             return;
         };
         let Some(delay) = delay else {
             tracing::debug!(uid, pod = key, "pod cleanup finished");
             self.delays.remove(uid);
-            return self.start_successor(&key, uid, shutdown);
+            return self.start_successor(&key, uid, has_vanished, shutdown);
         };
         self.delays.insert(uid.to_owned(), delay);
         // The next worker takes the pod up from its record.
@@ -175,6 +180,9 @@ impl Manager {
         match pod.filter(|it| it.metadata.uid.as_deref() == Some(uid)) {
             Some(pod) => self.pod(&pod, shutdown),
             None => self.orphan(uid, &list(), shutdown),
+        }
+        if let Some(handle) = self.workers.get_mut(uid) {
+            handle.has_vanished = has_vanished;
         }
         self.admit_resizes();
     }
@@ -193,6 +201,7 @@ impl Manager {
                     tell(handle, Message::Gone);
                 }
             }
+            PodChange::Vanished(uid) => self.vanished(&uid),
             PodChange::Secret(key) => self.source("Secret", &key),
             PodChange::ConfigMap(key) => self.source("ConfigMap", &key),
             PodChange::Certificates(uid) => {
@@ -203,6 +212,7 @@ impl Manager {
             PodChange::Synced => {
                 if !self.synced {
                     self.synced = true;
+                    self.stop_vanished(list, shutdown);
                     for pod in self.admission_order() {
                         self.pod(&pod, shutdown);
                     }
@@ -251,7 +261,10 @@ impl Manager {
         for handle in self.workers.values().filter(|handle| handle.key == key) {
             tell(handle, Message::Gone);
         }
-        if self.defers_static_pod(&key, pod) {
+        // The two would write to the same volumes for as long as the other one's grace period lasts.
+        let is_stopping = |handle: &Handle| handle.key == key && handle.has_vanished;
+        let must_wait = self.workers.values().any(is_stopping) && !self.adopted.contains(&uid);
+        if must_wait || self.defers_static_pod(&key, pod) {
             return;
         }
         journey.begin(Phase::Admission, self.handles.cluster.clock.now());
@@ -317,9 +330,44 @@ impl Manager {
             share,
             allocation,
             is_preempted: false,
+            has_vanished: false,
         };
         self.workers.insert(uid, handle);
         self.queue_resize(pod);
+    }
+
+    fn vanished(&mut self, uid: &str) {
+        if let Some(handle) = self.workers.get_mut(uid) {
+            handle.has_vanished = true;
+            tell(handle, Message::Vanished);
+        }
+    }
+
+    /// Stops the running pods that had vanished before this manager looked, as when a restored server starts.
+    fn stop_vanished(
+        &mut self,
+        list: &dyn Fn() -> Vec<SandboxState>,
+        shutdown: &CancellationToken,
+    ) {
+        let state = &self.handles.cluster.state;
+        // Another machine runs this node, so they are orphans, which stop at once.
+        if state.revision() == 0 {
+            return;
+        }
+        let mut uids = self.adopted.clone();
+        for uid in state
+            .pods()
+            .iter()
+            .filter_map(|it| it.metadata.uid.as_ref())
+        {
+            uids.remove(uid);
+        }
+        uids.retain(|uid| !self.workers.contains_key(uid) && is_file_name(uid));
+        let sandboxes = list();
+        for uid in uids {
+            self.start_from_record(&uid, &sandboxes, shutdown);
+            self.vanished(&uid);
+        }
     }
 
     /// Pods that are no more, but of which something is left: a record or a sandbox.
@@ -345,6 +393,18 @@ impl Manager {
     }
 
     fn orphan(&mut self, uid: &str, sandboxes: &[SandboxState], shutdown: &CancellationToken) {
+        self.start_from_record(uid, sandboxes, shutdown);
+        if let Some(handle) = self.workers.get(uid) {
+            tell(handle, Message::Gone);
+        }
+    }
+
+    fn start_from_record(
+        &mut self,
+        uid: &str,
+        sandboxes: &[SandboxState],
+        shutdown: &CancellationToken,
+    ) {
         let (pod, _) = record::read(&self.handles.dirs.pod(uid));
         let sandbox = sandboxes.iter().find(|state| state.spec.pod_uid == uid);
         let logs = &self.handles.dirs.logs_dir;
@@ -352,9 +412,6 @@ impl Manager {
         let key = key(&pod.metadata);
         tracing::info!(pod = key, uid, "cleaning up an orphaned pod");
         self.start(uid.to_owned(), key, &pod, None, shutdown);
-        if let Some(handle) = self.workers.get(uid) {
-            tell(handle, Message::Gone);
-        }
     }
 
     fn source(&self, kind: &'static str, key: &str) {

@@ -245,6 +245,7 @@ impl Worker {
                 }
             }
             Message::Gone => self.apply(Event::Gone),
+            Message::Vanished => self.apply(Event::Vanished),
             Message::Source { kind, name } => {
                 let used = pintle_volumes::pod::references(self.machine.pod())
                     .get(kind)

@@ -49,11 +49,18 @@ impl Manager {
         self.fit(pod, share)
     }
 
-    /// Starts the static pod that waited for a worker with this key to end, or the worker's own pod if a restore has
-    /// brought it back during the cleanup.
-    pub(super) fn start_successor(&mut self, key: &str, uid: &str, shutdown: &CancellationToken) {
+    /// Starts the pod that waited for a worker with this key to end: a static one, or any if the worker's pod
+    /// `has_vanished`. Also starts the worker's own pod if a restore has brought it back during the cleanup.
+    pub(super) fn start_successor(
+        &mut self,
+        key: &str,
+        uid: &str,
+        has_vanished: bool,
+        shutdown: &CancellationToken,
+    ) {
         let pod = self.handles.cluster.state.pod(key);
-        let has_waited = |pod: &Pod| is_static(pod) || pod.metadata.uid.as_deref() == Some(uid);
+        let has_waited =
+            |pod: &Pod| has_vanished || is_static(pod) || pod.metadata.uid.as_deref() == Some(uid);
         if let Some(pod) = pod.filter(|pod| has_waited(pod) && !shutdown.is_cancelled()) {
             self.pod(&pod, shutdown);
         }

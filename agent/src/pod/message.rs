@@ -22,6 +22,8 @@ pub enum Message {
     },
     /// The object is gone.
     Gone,
+    /// The object is gone, but the node has not seen it deleted.
+    Vanished,
     /// A ConfigMap or Secret of the pod's namespace changed.
     Source {
         /// `ConfigMap` or `Secret`.

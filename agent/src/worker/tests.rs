@@ -5,6 +5,7 @@ mod files;
 mod panics;
 mod statuses;
 mod timing;
+mod vanished;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -172,6 +173,7 @@ impl Sandboxes for Fake {
     ) -> Result<Exit, RuntimeError> {
         self.0
             .call(format!("stop {signal} within {}s", grace.as_secs()));
+        self.0.passes("stop").await;
         Ok(Exit {
             code: 0,
             signal: None,

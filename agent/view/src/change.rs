@@ -110,6 +110,9 @@ pub enum StorageSupport {
 pub enum PodChange {
     /// A pod of this node appeared or changed, or its object is gone.
     Pod(String, Option<Arc<Pod>>),
+    /// A server's snapshot lacks the pod with this UID, as after a restore, so nobody may have asked for its deletion.
+    /// Precedes the [`Pod`](Self::Pod) that removes or replaces it.
+    Vanished(String),
     /// A Secret that some pod here uses changed.
     Secret(String),
     /// A ConfigMap that some pod here uses changed.

@@ -319,6 +319,9 @@ impl ClusterState {
         let mut news = News::default();
         let peers_before = inner.peer_changes.end();
         let wireguard_before = inner.wireguard();
+        // A snapshot without a revision is the node's own: another machine runs its pods, so they stop at once.
+        let is_from_server = delta.snapshot && delta.revision > 0;
+        let earlier_pods = is_from_server.then(|| inner.pod_uids());
         if delta.snapshot {
             inner.drop_missing(delta, &mut news);
         }
@@ -326,6 +329,11 @@ impl ClusterState {
             // A panic would otherwise keep the changes before it from the subscribers for good.
             let apply = || inner.change(change, &mut news);
             drop(pintle_supervisor::contain_sync(&change.key, apply));
+        }
+        if let Some(earlier) = earlier_pods {
+            let present = inner.pod_uids();
+            let vanished = earlier.difference(&present).cloned();
+            news.pods.splice(..0, vanished.map(PodChange::Vanished));
         }
         inner.note_unreadable(delta, &mut news);
         let users = std::mem::take(&mut news.certificate_users).into_iter();
@@ -577,6 +585,11 @@ impl Inner {
             .filter(|it| it.target_ref.as_ref().and_then(|it| it.uid.as_deref()) == Some(pod_uid))
             .map(|it| it.conditions.as_ref().and_then(|it| it.ready) != Some(false))
             .max()
+    }
+
+    fn pod_uids(&self) -> BTreeSet<String> {
+        let uids = self.pods.values().filter_map(|it| it.metadata.uid.clone());
+        uids.collect_tree()
     }
 
     fn drop_missing(&mut self, delta: &Delta, news: &mut News) {

@@ -18,6 +18,8 @@ pub enum Event {
     Spec(Arc<Pod>),
     /// The object is gone from the API.
     Gone,
+    /// The object is gone, but the node has not seen it deleted.
+    Vanished,
     /// The node stops the pod.
     Disrupt {
         /// Caps the pod's grace period.

@@ -13,15 +13,19 @@ use crate::pod::backoff;
 const MIN_GRACE: Duration = Duration::from_secs(1);
 
 impl Machine {
-    /// Only a grace period of 0 removes a running pod from the API. A static pod keeps its own.
+    /// Only a deletion with a grace period of 0 removes a running pod from the API. A static pod keeps its own.
     pub(super) fn gone(&mut self, now: Timestamp) {
+        if is_static(&self.pod) {
+            self.vanished(now);
+        } else if !std::mem::replace(&mut self.facts.gone, true) {
+            self.stop_within(now, MIN_GRACE);
+        }
+    }
+
+    /// As in the kubelet, a pod whose deletion was not seen gets its own grace period.
+    pub(super) fn vanished(&mut self, now: Timestamp) {
         self.facts.gone = true;
-        let grace = if is_static(&self.pod) {
-            self.spec_grace()
-        } else {
-            MIN_GRACE
-        };
-        self.stop_within(now, grace);
+        self.stop_within(now, self.spec_grace());
     }
 
     pub(super) fn step_stop(&mut self, now: Timestamp, out: &mut Vec<Action>) {

@@ -19,6 +19,7 @@ impl Machine {
         match event {
             Event::Spec(pod) => self.set_pod(pod, now),
             Event::Gone => self.gone(now),
+            Event::Vanished => self.vanished(now),
             Event::Disrupt { grace, disruption } => self.disrupt(now, grace, disruption),
             Event::Resize { desired, refusal } => self.resize_decided(now, &desired, refusal, out),
             Event::Resized { failure } => self.resized(now, failure, out),

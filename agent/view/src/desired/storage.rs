@@ -162,7 +162,8 @@ impl Storage {
         changes.extend(pods.iter().filter_map(|change| match change {
             PodChange::Pod(key, pod) => Some(StorageChange::Pod(key.clone(), pod.clone())),
             PodChange::Secret(key) => Some(StorageChange::Secret(key.clone())),
-            PodChange::ConfigMap(_)
+            PodChange::Vanished(_)
+            | PodChange::ConfigMap(_)
             | PodChange::Certificates(_)
             | PodChange::Node(_)
             | PodChange::Synced => None,
