@@ -26,6 +26,19 @@ const PATIENCE: [Duration; 3] = [
 
 /// Stops the instance if it runs, and in any case removes what it left on the host.
 pub(crate) async fn down(instance: &Instance) -> Result<()> {
+    take_off(instance, Data::Kept).await
+}
+
+/// What becomes of the volumes afterwards.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Data {
+    /// The command fails unless they are on disk.
+    Kept,
+    Deleted,
+}
+
+/// [`down`], also for a reset.
+pub(crate) async fn take_off(instance: &Instance, data: Data) -> Result<()> {
     let run_dir = std::path::absolute(&instance.run_dir)?;
     if settings_of(instance)?.is_none() && !run_dir.exists() {
         return say("nothing to stop");
@@ -51,8 +64,13 @@ pub(crate) async fn down(instance: &Instance) -> Result<()> {
         cleaned = pintle_agent::cleanup_host(&config, &report).await;
     }
     cleaned.context("failed to clean up the instance's resources on this host")?;
-    Box::pin(flush::volumes(&settings.data_dir)).await;
+    let flushed = Box::pin(flush::volumes(&settings.data_dir)).await;
     held.remove()?;
+    if data == Data::Kept {
+        flushed.context(
+            "the pods are stopped, but their last writes may not be on disk; check `dmesg`",
+        )?;
+    }
     say("down")
 }
 

@@ -28,20 +28,19 @@ pub(crate) fn main(path: Option<OsString>) -> ExitCode {
     }
 }
 
-/// Warns of a flush that fails or hangs, and continues.
-pub(crate) async fn volumes(data_dir: &Path) {
+/// Fails if a disk reports lost writes, or hangs.
+pub(crate) async fn volumes(data_dir: &Path) -> Result<()> {
     // Each may have its own disk.
     let (volumes, agent) = (data_dir.join("volumes"), data_dir.join("agent"));
-    tokio::join!(flush(&volumes), flush(&agent));
+    let (volumes, agent) = tokio::join!(flush(&volumes), flush(&agent));
+    volumes.and(agent)
 }
 
-async fn flush(path: &Path) {
+async fn flush(path: &Path) -> Result<()> {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("pintle").arg(COMMAND).arg(path);
-    if let Err(error) = run(command.stdin(Stdio::null())).await {
-        let path = path.display();
-        eprintln!("warning: failed to flush {path}: {error:#}; run `sync` before you power off");
-    }
+    let flushed = run(command.stdin(Stdio::null())).await;
+    flushed.with_context(|| format!("failed to flush {}", path.display()))
 }
 
 /// Leaves the child running after [`TIMEOUT`], so that a slow disk is still flushed.

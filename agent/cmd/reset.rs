@@ -10,7 +10,7 @@ use pintle_proto::node::DepartingMember;
 use pintle_volumes::local::Store;
 
 use crate::config::{Role, Settings};
-use crate::down::{down, say, settings_of};
+use crate::down::{Data, say, settings_of, take_off};
 use crate::flags::Instance;
 use crate::node::{self, RunDir};
 use crate::{consent, departure, erase, identity};
@@ -182,7 +182,7 @@ fn warn_of_lost_quorum(data_dir: &Path) {
     );
 }
 
-/// [`down`], then the data directory and the kubeconfig go; of an instance that has never run, what a join or a
+/// `pintle down`, then the data directory and the kubeconfig go; of an instance that has never run, what a join or a
 /// snapshot left of it.
 pub(crate) async fn run(instance: &Instance, yes: bool, force: bool) -> Result<()> {
     let shown = instance.data_dir.display();
@@ -239,7 +239,7 @@ pub(crate) async fn run(instance: &Instance, yes: bool, force: bool) -> Result<(
         }
     }
     let stopping = report_if_slow("waiting for the node and its pods to stop", &data_dir);
-    down(instance).await?;
+    take_off(instance, Data::Deleted).await?;
     drop(stopping);
     let _deleting = report_if_slow("deleting", &data_dir);
     identity::forget(instance)?;

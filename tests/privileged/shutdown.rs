@@ -166,3 +166,55 @@ fn every_teardown_unmounts_the_volumes_of_a_level_before_the_next_stops() {
         fs::write(&journal, "").unwrap();
     }
 }
+
+#[test]
+fn down_runs_the_hooks_and_waits_for_a_pod_that_saves_its_data() {
+    let Some(mut node) = Node::prepare("") else {
+        return;
+    };
+    node.up();
+    node.import_busybox();
+    let journal = node.path("journal");
+    fs::write(&journal, "").unwrap();
+    let read = || fs::read_to_string(&journal).unwrap().replace('\n', " ");
+    let save = "trap 'sleep $(cat /j-delay); echo saved >>/j; exit' TERM; echo start >>/j";
+    let mut pod = pod("db", save);
+    let (spec, delay) = (&mut pod["spec"], node.path("delay"));
+    fs::write(&delay, "11").unwrap();
+    spec["terminationGracePeriodSeconds"] = 60.into();
+    spec["volumes"] = json!([
+        {"name": "j", "hostPath": {"path": journal}},
+        {"name": "delay", "hostPath": {"path": delay}},
+    ]);
+    let container = &mut spec["containers"][0];
+    container["volumeMounts"] = json!([
+        {"name": "j", "mountPath": "/j"},
+        {"name": "delay", "mountPath": "/j-delay"},
+    ]);
+    let hook = json!(["sh", "-c", "echo hook >>/j"]);
+    container["lifecycle"] = json!({"preStop": {"exec": {"command": hook}}});
+    node.apply(&pod);
+    node.wait("the pod to run", |_| read() == "start ");
+    node.take_down();
+    assert_eq!(read(), "start hook saved ");
+
+    fs::write(&journal, "").unwrap();
+    fs::write(&delay, "0").unwrap();
+    node.up();
+    node.wait("the pod to run again", |_| read() == "start ");
+    node.signal(Signal::SIGKILL);
+    node.take_down();
+    assert_eq!(read(), "start hook saved ", "without an agent");
+
+    // A link to itself stands for a disk that returns errors.
+    let volumes = node.path("data/volumes");
+    let _may_be_absent = fs::remove_dir_all(&volumes);
+    std::os::unix::fs::symlink("volumes", &volumes).unwrap();
+    let output = node.pintle(&["down"]).output().unwrap();
+    fs::remove_file(&volumes).unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        !output.status.success() && error.contains("may not be on disk"),
+        "{error}"
+    );
+}

@@ -10,8 +10,10 @@ use k8s_openapi::api::core::v1::Pod;
 use pintle_util::error::chain;
 use pintle_util::sort::CollectTree as _;
 use pintle_view::ClusterState;
-use pintle_view::resources::priority;
+use pintle_view::pod::{is_host_network, termination_grace};
+use pintle_view::resources::{all_containers, priority};
 use pintle_volumes::VolumeError;
+use pintle_volumes::freeze::Freezer;
 use pintle_volumes::iscsi::Iscsi;
 use pintle_volumes::kubelet_dir::{KubeletDir, REGISTRY};
 use pintle_volumes::manager::{self, Recorded, Uses};
@@ -27,10 +29,13 @@ use crate::node::shutdown::{Member, ShutdownPolicy};
 use crate::node::teardown::{self, Host};
 use crate::pod::machine::Disruption;
 use crate::pod::{Message, PodEntry, record};
+use crate::probe::{Target, hooks};
 use crate::runtime::{ContainerState, ContainerStatus, Runtime, signal_number};
 
 /// The least time from the stop signal to SIGKILL, as for a pod that is deleted.
 const LEAST_GRACE: Duration = Duration::from_secs(2);
+/// The grace period of a CRI client's sandbox, which states none.
+const SANDBOX_GRACE: Duration = Duration::from_secs(10);
 
 type Workers = mpsc::UnboundedSender<Message>;
 
@@ -159,11 +164,23 @@ impl Node<'_> {
         (ordinary, sidecars)
     }
 
-    /// Stops a pod that has no worker. When the grace period ends, the remaining sidecars stop together.
-    async fn stop_containers(&self, uid: &str, grace: Duration) {
+    /// Stops a pod that has no worker, within its own grace period or `limit`. When that ends, the remaining sidecars stop
+    /// together.
+    async fn stop_containers(&self, uid: &str, limit: Duration) {
         let (ordinary, sidecars) = self.containers(uid);
-        let until = Instant::now() + grace;
-        let stop = |container| self.stop_container(uid, container, until);
+        let pod = self.pod(uid);
+        let grace = pod.as_deref().map_or(SANDBOX_GRACE, termination_grace);
+        let until = Instant::now() + grace.min(limit);
+        // At a shutdown, the worker has run the hooks.
+        let runs_hooks = !grace.is_zero() && !matches!(self.mode, Mode::Shutdown(..));
+        let hooked = pod.as_deref().filter(|_| runs_hooks);
+        let stop = |container: ContainerState| async move {
+            if let Some(pod) = hooked {
+                let hook = Box::pin(self.pre_stop(pod, uid, &container));
+                let _ends_with_its_container = timeout_at(until, hook).await;
+            }
+            self.stop_container(uid, container, until).await;
+        };
         join_all(ordinary.into_iter().map(stop)).await;
         let mut late = Vec::new();
         for sidecar in sidecars {
@@ -173,6 +190,31 @@ impl Node<'_> {
             }
         }
         join_all(late).await;
+    }
+
+    /// Runs a container's preStop hook, if it has one. As in a deletion, a failure does not keep the container running.
+    async fn pre_stop(&self, pod: &Pod, uid: &str, container: &ContainerState) {
+        let Some(spec) = all_containers(pod).find(|it| it.name == container.name) else {
+            return;
+        };
+        let Some(hook) = spec.lifecycle.as_ref().and_then(|it| it.pre_stop.as_ref()) else {
+            return;
+        };
+        let (_, facts) = record::read(&self.config.pods_dir().join(uid));
+        let target = Target {
+            sandboxes: Arc::new(self.runtime.clone()),
+            pod_uid: uid.to_owned(),
+            container_id: container.id.clone(),
+            container: spec.clone(),
+            pod_ip: facts.and_then(|it| it.ips.first().copied()),
+            node: is_host_network(pod).then(|| self.config.node_address()),
+            freezer: Freezer::default(),
+        };
+        if hooks::run(hook, &target).await.is_err() {
+            // The error has the hook's output, which may hold secrets.
+            let (pod, name) = (pintle_view::pod::key(&pod.metadata), &container.name);
+            (self.progress)(format!("the preStop hook of {name} in pod {pod} failed"));
+        }
     }
 
     async fn stop_container(&self, uid: &str, container: ContainerState, until: Instant) {

@@ -17,8 +17,8 @@ use crate::pod::machine::Disruption;
 pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The end of a level's time, which is kept for killing its pods and unmounting their volumes.
 const MARGIN: Duration = Duration::from_secs(10);
-/// The grace period of `pintle down` and `pintle reset`.
-const DOWN_GRACE: Duration = Duration::from_secs(10);
+/// The least time that a level waits while no pod's volumes get unmounted.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How a teardown stops the pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +36,8 @@ pub(super) struct Group {
     pub(super) grace: Duration,
     /// All levels of the group share this time.
     total: Duration,
+    /// How long a level waits while no pod's volumes get unmounted.
+    pub(super) unmount_timeout: Duration,
 }
 
 /// A pod, as far as the order depends on it.
@@ -57,26 +59,23 @@ pub(crate) struct Member {
 /// Like a kubelet without graceful shutdown, this starts the pods again at boot.
 impl Default for ShutdownPolicy {
     fn default() -> Self {
-        Self::level_by_level(Duration::from_mins(1), Duration::from_secs(20))
+        let regular = Group::new(Duration::from_mins(1), Duration::from_mins(2));
+        let critical = Group::new(Duration::from_secs(20), Duration::from_mins(1));
+        Self {
+            groups: [(0, regular), (CRITICAL_PRIORITY, critical)].into(),
+            is_configured: false,
+        }
     }
 }
 
 impl ShutdownPolicy {
-    fn level_by_level(regular: Duration, critical: Duration) -> Self {
-        let groups = [
-            (0, regular, Duration::from_mins(2)),
-            (CRITICAL_PRIORITY, critical, Duration::from_mins(1)),
-        ];
-        let groups = groups.map(|(lowest, grace, total)| (lowest, Group { grace, total }));
-        Self {
-            groups: groups.into(),
-            is_configured: false,
-        }
-    }
-
-    /// For `pintle down` and `pintle reset`.
+    /// For `pintle down` and `pintle reset`: the grace periods of a shutdown, but a short wait for a driver that hangs.
     pub(crate) fn down() -> Self {
-        Self::level_by_level(DOWN_GRACE, DOWN_GRACE)
+        let mut policy = Self::default();
+        for group in policy.groups.values_mut() {
+            group.unmount_timeout = UNMOUNT_TIMEOUT;
+        }
+        policy
     }
 
     /// For `shutdownGracePeriod` and `shutdownGracePeriodCriticalPods`.
@@ -91,7 +90,7 @@ impl ShutdownPolicy {
     pub fn by_priority(groups: BTreeMap<i32, Duration>) -> Self {
         let groups = groups.into_iter().map(|(lowest, grace)| {
             let total = grace.saturating_add(KILL_TIMEOUT);
-            (lowest, Group { grace, total })
+            (lowest, Group::new(grace, total))
         });
         Self {
             groups: groups.collect_tree(),
@@ -159,6 +158,14 @@ impl ShutdownPolicy {
 }
 
 impl Group {
+    fn new(grace: Duration, total: Duration) -> Self {
+        Self {
+            grace,
+            total,
+            unmount_timeout: UNMOUNT_TIMEOUT.max(grace),
+        }
+    }
+
     /// When level `index` of `count` must have ended, from the group's start.
     ///
     /// The first level can use the whole grace period. Half of the remainder is kept for the last level, and up to half for

@@ -18,8 +18,6 @@ use tokio::time::{Instant, timeout};
 use super::shutdown::{Group, KILL_TIMEOUT, Member, ShutdownPolicy};
 use crate::words::count;
 
-/// How long a level waits while no pod's volumes get unmounted, unless its group's grace period is longer.
-const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The least and the most time for [`Host::detach`].
 const DETACH_RESERVE: Duration = Duration::from_secs(1);
 const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -112,8 +110,7 @@ impl Teardown<'_> {
     async fn wait(&mut self, level: &[usize], group: Group) {
         let (host, members) = (self.host, self.members);
         while self.has(level, |it| !matches!(it, Phase::Failed(_))) {
-            let limit = UNMOUNT_TIMEOUT.max(group.grace);
-            let next = pintle_progress::timeout(limit, self.work.next()).await;
+            let next = pintle_progress::timeout(group.unmount_timeout, self.work.next()).await;
             match next {
                 Ok(Some((index, Some(phase)))) => {
                     if matches!(phase, Phase::Releasing) {

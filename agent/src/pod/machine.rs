@@ -279,10 +279,7 @@ impl Machine {
 
     /// `terminationGracePeriodSeconds`, for a container that is stopped alone. With 0, it runs no pre-stop hook.
     fn container_grace(&self) -> Duration {
-        self.spec()
-            .and_then(|spec| spec.termination_grace_period_seconds)
-            .and_then(|seconds| u64::try_from(seconds).ok())
-            .map_or(Duration::from_secs(30), Duration::from_secs)
+        pintle_view::pod::termination_grace(&self.pod)
     }
 
     fn position(&self, name: &str) -> Option<usize> {

@@ -1,5 +1,7 @@
 //! A pod's names, and accessors of its spec. Pure.
 
+use std::time::Duration;
+
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
@@ -50,6 +52,15 @@ pub fn is_host_network(pod: &Pod) -> bool {
         .as_ref()
         .and_then(|spec| spec.host_network)
         .unwrap_or(false)
+}
+
+/// `terminationGracePeriodSeconds`.
+pub fn termination_grace(pod: &Pod) -> Duration {
+    pod.spec
+        .as_ref()
+        .and_then(|spec| spec.termination_grace_period_seconds)
+        .and_then(|seconds| u64::try_from(seconds).ok())
+        .map_or(Duration::from_secs(30), Duration::from_secs)
 }
 
 /// `spec.volumes`.

@@ -62,11 +62,11 @@ async fn log(policy: ShutdownPolicy, pods: &[(&str, i32)], is_clean: bool) -> Ve
 async fn a_level_waits_for_slow_unmounts_that_make_progress() {
     let pods = [("engine", 1), ("15", 0), ("30", 0)];
     let expected = [
-        "0: stop 15 within 10",
-        "0: stop 30 within 10",
+        "0: stop 15 within 60",
+        "0: stop 30 within 60",
         "15: released 15",
         "30: released 30",
-        "30: stop engine within 10",
+        "30: stop engine within 60",
         "30: released engine",
     ];
     assert_eq!(log(ShutdownPolicy::down(), &pods, true).await, expected);
@@ -80,7 +80,7 @@ async fn a_hung_or_failed_unmount_is_reported_and_passed() {
         "20: failed to unmount v of pod hung: timed out; continuing",
         "20: failed to unmount v of pod busy: it is busy; continuing",
         "20: detach hung busy",
-        "30: stop engine within 10",
+        "30: stop engine within 60",
         "30: released engine",
     ];
     let lines = log(ShutdownPolicy::down(), &pods, false).await;
