@@ -52,7 +52,7 @@ use inventory::Inventory;
 use ledger::Ledger;
 use pintle_util::error::chain;
 use pintle_view::ClusterState;
-use pintle_view::Health;
+use pintle_view::{Health, PodChange};
 use pintle_volumes::kubelet_dir::{DEVICE_PLUGINS, KubeletDir, POD_RESOURCES};
 use pintle_volumes::sockets::watcher::Watcher;
 use registration::Plugin;
@@ -143,7 +143,34 @@ impl Devices {
             () = Box::pin(plugins.serve(service, changes.subscribe())) => {}
             () = Box::pin(monitors.serve(lister, changes.subscribe())) => {}
             () = self.expire(workers) => {}
+            () = self.recall_when_synced() => {}
         }
+    }
+
+    /// Awaits the plugins whose devices the node's pods have had, according to their statuses. A machine that takes over a
+    /// Node, as after a restore, has no checkpoint, and would take those resources for ones that need no plugin.
+    fn recall(&self) {
+        for pod in self.active_pods() {
+            let containers = pod.status.iter().flat_map(|it| &it.container_statuses);
+            let held = containers
+                .flatten()
+                .flat_map(|it| &it.allocated_resources_status);
+            for name in held.flatten().map(|it| &it.name) {
+                let is_unknown = self.0.inventory.borrow().get(name).is_none();
+                if is_unknown && ledger::requests(&pod).contains_key(name) {
+                    self.change(|inventory| inventory.expect(name, Instant::now()));
+                }
+            }
+        }
+    }
+
+    /// Pods that were evicted meanwhile are gone by the time that their replacements need devices. Never returns.
+    async fn recall_when_synced(&self) {
+        let mut changes = self.0.cluster.subscribe_pods();
+        while !matches!(changes.recv().await, Some(PodChange::Synced) | None) {}
+        drop(changes);
+        self.recall();
+        std::future::pending::<()>().await;
     }
 
     /// Ends grace periods, and tells the workers of every change of the inventory, the DRA drivers or their reports.

@@ -67,6 +67,9 @@ impl Devices {
     pub async fn allocate(&self, pod: &Pod) -> Result<(), AllocateError> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         for (resource, requests) in ledger::requests(pod) {
+            if self.0.inventory.borrow().get(&resource).is_none() {
+                self.recall();
+            }
             let (mut inventory, mut ledger) =
                 (self.0.inventory.subscribe(), self.0.ledger.subscribe());
             let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;

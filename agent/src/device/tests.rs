@@ -176,6 +176,31 @@ async fn allocations_survive_a_restart_and_wait_for_their_release() {
 }
 
 #[tokio::test]
+async fn a_machine_that_takes_over_a_node_awaits_the_plugins_of_its_pods() {
+    let (mut bench, mut plugin) = (Bench::new(), TestPlugin::new(GPU, "ab"));
+    let mut restored = pod("restored", GPU, 0, 1).to_json_value().unwrap();
+    restored["status"] = json!({"containerStatuses": [{"name": "main", "allocatedResourcesStatus": [{"name": GPU}]}]});
+    let restored = Pod::from_json_value(&restored).unwrap();
+    bench.set_pod("restored", Some(&restored));
+    bench.start().await;
+    // The scheduler sends no further pod.
+    bench.counts(GPU, 0, 0).await;
+    let patched = pod("patched", "example.com/dongle", 0, 1);
+    bench.admit(&patched).await.unwrap();
+    let mut admitted = Box::pin(bench.admit(&restored));
+    assert!(futures_util::poll!(&mut admitted).is_pending());
+    plugin.start(bench.path(DEVICE_PLUGINS));
+    while let Err(error) = admitted.await {
+        assert!(
+            error.starts_with("waiting for the device plugin"),
+            "{error}"
+        );
+        admitted = Box::pin(bench.admit(&restored));
+    }
+    assert_eq!(bench.ids("restored"), "b");
+}
+
+#[tokio::test]
 async fn a_hung_or_failed_allocation_holds_nothing() {
     let (bench, mut plugin) = Bench::with_plugin("a").await;
     let mut other = TestPlugin::new("example.com/nic", "n");
