@@ -190,11 +190,12 @@ async fn dispatch(
     };
     if let Some(audit) = &core.audit {
         let info = RequestInfo::of(frontend, &parts, path.as_ref());
+        let nobody = UserInfo::default();
+        let access = info.access(requester.as_ref().unwrap_or(&nobody));
+        audit.admit(&access).await?;
         match &requester {
-            Ok(user) => *record = audit.begin(&info.access(user), &parts, annotations),
-            Err(status) => {
-                audit.unauthenticated(&info.access(&UserInfo::default()), &parts, status);
-            }
+            Ok(_) => *record = audit.begin(&access, &parts, annotations),
+            Err(status) => audit.unauthenticated(&access, &parts, status),
         }
     }
     let method = parts.method.clone();

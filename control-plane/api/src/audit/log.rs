@@ -1,6 +1,8 @@
 //! The buffer between requests and the thread that writes their events.
 //!
-//! A request never waits for the disk. Events that do not fit or cannot be written are counted and dropped.
+//! A client's request waits while the buffer is full, as in kube-apiserver's blocking mode, so that no flood hides it. The
+//! server's own components never wait, or a stalled disk would make every node look lost. Their events are counted and
+//! dropped once a larger limit is reached, as are events that cannot be written.
 
 use std::fmt::Display;
 use std::io;
@@ -11,10 +13,22 @@ use parking_lot::{Condvar, Mutex};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use serde::Serialize;
+use tokio::sync::Notify;
 
+/// From this size on, no client's request begins. Those in flight still add their events.
 const BUFFER_BYTES: usize = 16 << 20;
+/// From this size on, the events of the server's own components are dropped.
+const OVERFLOW_BYTES: usize = 64 << 20;
 /// Losses are logged at most this often.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Whose request an event describes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// It has waited for [`Log::capacity`].
+    Client,
+    InProcess,
+}
 
 /// Dropping it ends the thread, after the buffered events.
 pub(super) struct Log(Arc<Shared>);
@@ -23,6 +37,7 @@ pub(super) struct Log(Arc<Shared>);
 struct Shared {
     state: Mutex<State>,
     changed: Condvar,
+    emptied: Notify,
     events: Counter,
     lost: Counter,
     reported: Mutex<Option<Instant>>,
@@ -55,7 +70,22 @@ impl Log {
         Ok(log)
     }
 
-    pub(super) fn push(&self, event: &impl Serialize) {
+    pub(super) fn is_full(&self) -> bool {
+        self.0.state.lock().lines.len() >= BUFFER_BYTES
+    }
+
+    /// Waits while the buffer is full.
+    pub(super) async fn capacity(&self) {
+        loop {
+            let emptied = self.0.emptied.notified();
+            if !self.is_full() {
+                return;
+            }
+            emptied.await;
+        }
+    }
+
+    pub(super) fn push(&self, event: &impl Serialize, origin: Origin) {
         let shared = &self.0;
         shared.events.inc();
         let line = match serde_json::to_vec(event) {
@@ -63,7 +93,7 @@ impl Log {
             Err(error) => return shared.lose(1, &error),
         };
         let mut state = shared.state.lock();
-        if state.lines.len() + line.len() >= BUFFER_BYTES {
+        if origin == Origin::InProcess && state.lines.len() >= OVERFLOW_BYTES {
             drop(state);
             return shared.lose(1, &"the log is written too slowly");
         }
@@ -104,7 +134,9 @@ impl Shared {
         let is_idle = |state: &mut State| state.lines.is_empty() && !state.is_closed;
         self.changed.wait_while(&mut state, is_idle);
         state.is_writing = !state.lines.is_empty();
-        state.is_writing.then(|| std::mem::take(&mut state.lines))
+        let batch = state.is_writing.then(|| std::mem::take(&mut state.lines));
+        self.emptied.notify_waiters();
+        batch
     }
 
     fn lose(&self, events: u64, error: &dyn Display) {
@@ -122,15 +154,18 @@ impl Shared {
 mod tests {
     use std::sync::mpsc;
 
+    use futures_util::FutureExt as _;
+
     use super::*;
 
     const TIMEOUT: Duration = Duration::from_secs(30);
 
-    #[test]
-    fn a_stalled_disk_blocks_nobody_and_every_event_is_written_or_counted() {
+    #[tokio::test]
+    async fn a_stalled_disk_holds_clients_up_and_loses_none_of_their_events() {
         let (resume, stalled) = mpsc::channel::<()>();
-        let (written, received) = mpsc::channel();
+        let ((began, writing), (written, received)) = (mpsc::channel(), mpsc::channel());
         let log = Log::start(move |lines| {
+            began.send(()).unwrap();
             stalled.recv().unwrap_err();
             written.send(std::mem::take(lines).len()).unwrap();
             Ok(())
@@ -138,15 +173,24 @@ mod tests {
         .unwrap();
         // One MiB with its quotes and its newline.
         let event = "x".repeat((1 << 20) - 3);
-        for _ in 0..34 {
-            log.push(&event);
+        log.push(&event, Origin::Client);
+        writing.recv().unwrap();
+        let mut admitted = 0;
+        while log.capacity().now_or_never().is_some() {
+            log.push(&event, Origin::Client);
+            admitted += 1;
         }
+        assert_eq!(admitted, 16);
+        for _ in 0..50 {
+            log.push(&event, Origin::InProcess);
+        }
+        // The last stage of a request in flight.
+        log.push(&event, Origin::Client);
+        assert_eq!(log.0.lost.get(), 2);
         assert!(!log.flush(Duration::ZERO));
-        drop(resume);
+        tokio::join!(biased; log.capacity(), async { drop(resume) });
         assert!(log.flush(TIMEOUT));
-        let lost = log.0.lost.get();
-        assert!((2..=18).contains(&lost), "{lost}");
-        assert_eq!((received.try_iter().sum::<usize>() >> 20) as u64, 34 - lost);
+        assert_eq!(received.try_iter().sum::<usize>() >> 20, 1 + 64 + 1);
     }
 
     #[test]
@@ -162,7 +206,7 @@ mod tests {
         })
         .unwrap();
         for event in [1, 2] {
-            log.push(&event);
+            log.push(&event, Origin::Client);
             assert!(log.flush(TIMEOUT));
         }
         assert_eq!((log.0.events.get(), log.0.lost.get()), (2, 1));

@@ -6,6 +6,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ::http::request::Parts;
 use parking_lot::Mutex;
@@ -16,6 +17,7 @@ use serde_json::{Value, json};
 
 use super::Audit;
 use super::event::Event;
+use super::log::Origin;
 use super::policy::{Level, Stage, Treatment};
 use crate::access::{Access, Decision};
 use crate::clock::rfc3339_micro;
@@ -24,6 +26,8 @@ use crate::storage::stored::Stored;
 
 /// A larger list is left out of its event.
 const MAX_LIST_BYTES: usize = 8 << 20;
+/// How long a request waits for the log's disk.
+const CAPACITY_TIMEOUT: Duration = Duration::from_secs(15);
 const TRUNCATED: &str = "audit.k8s.io/truncated";
 /// The `userAgent` of the controllers, the scheduler and node sessions.
 const IN_PROCESS: &str = "pintle/in-process";
@@ -40,15 +44,28 @@ pub(crate) struct Record {
     audit: Arc<Audit>,
     key: u64,
     treatment: Treatment,
+    origin: Origin,
     is_long_running: bool,
     /// `None` after the last stage.
     event: Mutex<Option<Event>>,
 }
 
 impl Audit {
+    /// Waits until the log can take the events of an HTTP request. A request that it cannot take must not be served.
+    pub(crate) async fn admit(&self, access: &Access<'_>) -> Result<(), Status> {
+        if !self.log.is_full() || self.policy.evaluate(access).is_none() {
+            return Ok(());
+        }
+        let waited = tokio::time::timeout(CAPACITY_TIMEOUT, self.log.capacity()).await;
+        waited.map_err(|_elapsed| {
+            Status::service_unavailable("the audit log is written too slowly to take this request")
+        })
+    }
+
     fn record(
         self: &Arc<Self>,
         access: &Access<'_>,
+        origin: Origin,
         describe: impl FnOnce(&mut Event),
     ) -> Option<Arc<Record>> {
         let treatment = self.policy.evaluate(access)?;
@@ -58,6 +75,7 @@ impl Audit {
             audit: self.clone(),
             key: self.next_key(),
             treatment,
+            origin,
             is_long_running: access.is_long_running(),
             event: Mutex::new(Some(event)),
         });
@@ -72,7 +90,7 @@ impl Audit {
         parts: &Parts,
         annotations: Annotations,
     ) -> Option<Arc<Record>> {
-        let record = self.record(access, |event| {
+        let record = self.record(access, Origin::Client, |event| {
             event.describe(parts);
             event.annotations.extend(annotations);
         })?;
@@ -87,7 +105,7 @@ impl Audit {
         parts: &Parts,
         status: &Status,
     ) {
-        if let Some(record) = self.record(access, |event| event.describe(parts)) {
+        if let Some(record) = self.record(access, Origin::Client, |event| event.describe(parts)) {
             record.failed(status);
             record.end(Stage::ResponseStarted);
         }
@@ -99,7 +117,7 @@ impl Audit {
         access: &Access<'_>,
         uri: impl FnOnce() -> String,
     ) -> Option<Arc<Record>> {
-        let record = self.record(access, |event| {
+        let record = self.record(access, Origin::InProcess, |event| {
             event.request_uri = uri();
             event.audit_id = super::new_id();
             IN_PROCESS.clone_into(&mut event.user_agent);
@@ -124,7 +142,7 @@ impl Record {
         if self.treatment.logs(stage) {
             event.stage = stage;
             event.stage_timestamp = rfc3339_micro(self.audit.clock.now());
-            self.audit.log.push(&*event);
+            self.audit.log.push(&*event, self.origin);
         }
     }
 
