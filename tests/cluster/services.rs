@@ -221,17 +221,6 @@ spec:
     - {name: datagrams, port: 53, protocol: UDP}
 ";
 
-/// Of an annotation that means nothing.
-const UNBALANCED: &str = r"
-apiVersion: v1
-kind: Service
-metadata:
-  name: unbalanced
-  annotations: {pintle.io/load-balancing: fastest}
-spec:
-  ports: [{port: 80}]
-";
-
 /// Of a protocol that the data path does not carry.
 const UNSERVED: &str = r"
 apiVersion: v1
@@ -800,16 +789,6 @@ fn a_service_keeps_clients_and_stays_on_the_node_where_it_is_told_to() {
     server.wait("an Event says so too", |server| {
         let reasons = server.fields("events", "{.items[*].reason}");
         reasons.contains(&"UnsupportedProtocol".to_owned())
-    });
-    let applied = server.kubectl_stdin("apply -f -", UNBALANCED);
-    let warning = text(&applied.stderr);
-    assert!(
-        warning.contains("one of random, round-robin, least-connections, maglev"),
-        "{warning}"
-    );
-    server.wait("an Event says so too", |server| {
-        let reasons = server.fields("events", "{.items[*].reason}");
-        reasons.contains(&"InvalidAnnotation".to_owned())
     });
     end(nodes);
 }

@@ -3,7 +3,6 @@
 //!
 //! Watches and changes nothing. Remove an entry when its feature is served.
 
-use pintle_kube_types::balancing::Balancing;
 use pintle_kube_types::lookup::{entries, items, text};
 use pintle_kube_types::{Object, Quantity};
 use serde_json::Value;
@@ -107,13 +106,6 @@ pub(super) fn service(object: &Object) -> Vec<String> {
             "annotation {OLD_TOPOLOGY_MODE} is deprecated, please use service.kubernetes.io/topology-mode instead"
         ));
     }
-    let (_, meaningless) = Balancing::read(annotation);
-    for one in meaningless {
-        found.push(format!(
-            "metadata.annotations[{}]: {one}; it is ignored",
-            one.annotation
-        ));
-    }
     let ports = object
         .get_path(&["spec", "ports"])
         .and_then(Value::as_array);
@@ -199,13 +191,6 @@ mod tests {
         assert_eq!(
             annotated(serde_json::json!({OLD_TOPOLOGY_MODE: "auto"})).len(),
             1
-        );
-        assert_eq!(
-            annotated(serde_json::json!({"pintle.io/load-balancing": "best"})),
-            [
-                "metadata.annotations[pintle.io/load-balancing]: \"best\" is not one of random, \
-                 round-robin, least-connections, maglev; it is ignored"
-            ]
         );
     }
 }

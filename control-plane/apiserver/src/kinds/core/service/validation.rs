@@ -6,6 +6,7 @@ use std::collections::HashSet;
 
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use pintle_api::registry::strategy::Rules;
+use pintle_kube_types::balancing::Balancing;
 use pintle_kube_types::validation::{
     cidr, endpoint_ip, invalid_each, ip_address, is_one_per_family, meta, one_of, one_of_if_set,
     port_number_or_name,
@@ -50,6 +51,7 @@ fn is_headless(spec: &ServiceSpec) -> bool {
 
 fn service(service: &Service, errors: &mut ErrorList) {
     topology_modes(service, errors);
+    balancing(service, errors);
     let none = ServiceSpec::default();
     let spec = service.spec.as_ref().unwrap_or(&none);
     let path = Path::new("spec");
@@ -160,6 +162,17 @@ fn topology_modes(service: &Service, errors: &mut ErrorList) {
         let path = Path::new("metadata").child("annotations").key(name);
         let message = format!("must match annotations[{old_name}] when both are specified");
         errors.push(FieldError::invalid(&path, mode, message));
+    }
+}
+
+/// Nodes would ignore an invalid value, and so send a canary its default share.
+fn balancing(service: &Service, errors: &mut ErrorList) {
+    let annotations = service.metadata.annotations.as_ref();
+    let (_, invalid) = Balancing::read(|name| Some(annotations?.get(name)?.as_str()));
+    for value in invalid {
+        let path = Path::new("metadata").child("annotations");
+        let error = FieldError::invalid_omitted(&path.key(value.annotation), value.to_string());
+        errors.push(error);
     }
 }
 
