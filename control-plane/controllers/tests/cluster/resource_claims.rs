@@ -130,7 +130,8 @@ async fn each_pod_gets_one_claim_across_changes_of_leader() {
 
     // As if a leader had died between its two writes, and the template were deleted meanwhile.
     delete::<ResourceClaimTemplate>(&cluster, "gpu").await;
-    let forget = json!({"status": {"resourceClaimStatuses": null, "message": "lost"}});
+    let outdated = json!([{"name": "main", SHARED: "deleted"}]);
+    let forget = json!({"status": {"resourceClaimStatuses": outdated, "message": "lost"}});
     patch_status::<Pod>(&cluster, "p1", forget).await;
     let is_seen = || json!(cluster.get::<Pod>("default/p1").unwrap().status)["message"] == "lost";
     cluster.until("the patch", is_seen).await;

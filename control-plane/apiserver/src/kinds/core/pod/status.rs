@@ -34,6 +34,15 @@ pub(super) fn prepare_status(new: &mut Object, old: &Object) {
     if let Some(class) = old.get_path(&["status", "qosClass"]) {
         new.set_path(&["status", "qosClass"], class.clone());
     }
+    // Clients that are older than these fields, such as Multus, send the status back without them (kubernetes#139876).
+    for field in ["resourceClaimStatuses", "extendedResourceClaimStatus"] {
+        let given = &at(new, "/status")[field];
+        if (given.is_null() || given.as_array().is_some_and(Vec::is_empty))
+            && let Some(stored) = old.get_path(&["status", field])
+        {
+            new.set_path(&["status", field], stored.clone());
+        }
+    }
 }
 
 /// `Guaranteed`, `Burstable` or `BestEffort`.
