@@ -242,6 +242,43 @@ fn added_ipv6_cidrs_are_reported_until_the_node_registers_again() {
 }
 
 #[test]
+#[ignore = "full: starts two nodes twice"]
+fn a_worker_keeps_its_volumes_when_ipv6_is_added() {
+    const BIND: &str = "bind: 198.18.0.1";
+    const CLAIM: &str = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data}, spec: {\
+        accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}}";
+    const POD: &str = "{apiVersion: v1, kind: Pod, metadata: {name: db}, spec: {terminationGracePeriodSeconds: 0, \
+        nodeSelector: {kubernetes.io/hostname: client}, volumes: [{name: v, persistentVolumeClaim: {claimName: data}}], \
+        containers: [{name: main, image: 'busybox:1.36', command: [sleep, '900'], volumeMounts: [{name: v, mountPath: /v}]}]}}";
+    let Some(lan) = lan() else { return };
+    let (mut server, machine) = machines(&lan, BIND);
+    server.up();
+    let mut worker = Node::on(machine, "");
+    worker.join(&server);
+    worker.import_busybox();
+    server.enter();
+    server.apply(&format!("---\n{CLAIM}\n---\n{POD}"));
+    server.wait_ready("pod/db");
+    server.kubectl("exec db -- touch /v/kept");
+    server.kubectl("delete pod db");
+
+    server.kubectl("delete node server1");
+    restart(&mut server, &format!("{BIND}\n{DUAL_STACK}"));
+    worker.enter();
+    worker.take_down();
+    server.enter();
+    server.kubectl("delete node client");
+    std::fs::remove_file(worker.path("data/agent/cluster.json")).unwrap();
+    worker.join(&server);
+
+    server.enter();
+    server.apply(&format!("---\n{POD}"));
+    server.wait_ready("pod/db");
+    assert_eq!(server.fields("pod/db", "{.status.podIPs[*].ip}").len(), 2);
+    server.kubectl("exec db -- test -e /v/kept");
+}
+
+#[test]
 fn a_routing_rule_that_hides_the_pods_is_reported_with_its_remedy() {
     const REMEDY: &str = "rule add to 10.244.0.0/16 lookup main";
     let Some(lan) = lan() else { return };
