@@ -33,6 +33,7 @@ mod patch;
 mod prepare;
 mod read;
 pub(crate) mod scale;
+mod unreadable;
 mod versions;
 pub mod write;
 

@@ -310,10 +310,9 @@ fn delete_options(params: &DeleteParams) -> DeleteOptions {
     DeleteOptions {
         grace_period_seconds: params.grace_period_seconds,
         propagation_policy: params.propagation_policy,
-        orphan_dependents: None,
         precondition_uid: params.precondition_uid.clone(),
         precondition_resource_version: params.precondition_resource_version.clone(),
-        dry_run: false,
+        ..DeleteOptions::default()
     }
 }
 

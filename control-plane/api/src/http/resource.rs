@@ -108,10 +108,12 @@ async fn serve_route(
         }
         Verb::List => {
             let page = core.list(&attributes, &selection.list).await?;
+            core.require_readable(&attributes, &selection.list)?;
             list::respond(core, &attributes.resource, wanted, page).await
         }
         Verb::Watch => {
             let events = core.watch(&attributes, &selection).await?;
+            core.require_readable(&attributes, &selection.list)?;
             let resource = attributes.resource.clone();
             return watch::respond(frontend, &parts, resource, wanted, &selection, events);
         }
@@ -153,6 +155,10 @@ async fn serve_route(
         Verb::Delete => {
             core.authorize(&attributes).await?;
             let options = delete_options(&registry, &query, content_type, request_body).await?;
+            if options.ignores_read_error {
+                Box::pin(core.delete_unreadable(&attributes, &options)).await?;
+                return one(StatusCode::OK, &Stored::of(&success(), 0));
+            }
             let deletion = core.delete(&attributes, &options).await?;
             let response = match deletion {
                 Deletion::Removed(stored) if !attributes.resource.returns_deleted => {

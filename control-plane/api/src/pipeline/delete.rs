@@ -9,11 +9,12 @@ use pintle_store::Hold;
 
 use crate::admission::{Admission, Options, Review};
 use crate::clock::rfc3339;
+use crate::pipeline::unreadable::ONLY_CORRUPT;
 use crate::pipeline::write::ATTEMPTS;
 use crate::pipeline::{Core, Page};
 use crate::registry::strategy::{Strategy, Termination};
 use crate::registry::{Attributes, Resource};
-use crate::request::options::{DeleteOptions, ListOptions};
+use crate::request::options::{DeleteOptions, ListOptions, refuse_unsafe_deletion};
 use crate::storage::hub::Entry;
 use crate::storage::persist::{Current, Effects};
 use crate::storage::stored::Stored;
@@ -222,6 +223,9 @@ impl Core {
 
 /// Validates the options of a delete.
 pub fn check_options(options: &DeleteOptions) -> Result<(), Status> {
+    if options.ignores_read_error {
+        return Err(refuse_unsafe_deletion(ONLY_CORRUPT));
+    }
     if options.propagation_policy.is_some() && options.orphan_dependents.is_some() {
         let policy = match options.propagation_policy {
             Some(PropagationPolicy::Orphan) => "Orphan",

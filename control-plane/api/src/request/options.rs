@@ -112,6 +112,8 @@ pub struct DeleteOptions {
     pub precondition_resource_version: Option<String>,
     /// `dryRun=All`.
     pub dry_run: bool,
+    /// `ignoreStoreReadErrorWithClusterBreakingPotential`.
+    pub ignores_read_error: bool,
 }
 
 impl WriteOptions {
@@ -225,7 +227,6 @@ impl WatchOptions {
 impl DeleteOptions {
     /// Reads the options of a delete without a body.
     pub fn from_query(query: &Query) -> Result<Self, Status> {
-        refuse_unsafe_deletion(query.flag(UNSAFE_DELETION)?)?;
         Ok(Self {
             grace_period_seconds: query.number("gracePeriodSeconds")?,
             propagation_policy: query
@@ -240,6 +241,7 @@ impl DeleteOptions {
                 .filter(|it| !it.is_empty())
                 .map(str::to_owned),
             dry_run: dry_run(query, "DeleteOptions")?,
+            ignores_read_error: query.flag(UNSAFE_DELETION)?.unwrap_or(false),
         })
     }
 
@@ -265,13 +267,12 @@ impl DeleteOptions {
                 "decoded object cannot be converted to DeleteOptions: it is of kind {kind}"
             )));
         }
+        let mut options = Self::default();
         if let Some(value) = given(UNSAFE_DELETION) {
-            let is_set = value
+            options.ignores_read_error = value
                 .as_bool()
                 .ok_or_else(|| wrong(UNSAFE_DELETION, value, "bool"))?;
-            refuse_unsafe_deletion(Some(is_set))?;
         }
-        let mut options = Self::default();
         if let Some(value) = given("gracePeriodSeconds") {
             let seconds = value
                 .as_i64()
@@ -380,17 +381,13 @@ fn check_dry_run(values: &[&str], kind: &str) -> Result<bool, Status> {
     }
 }
 
-const UNSAFE_DELETION: &str = "ignoreStoreReadErrorWithClusterBreakingPotential";
+/// The option that deletes an object that cannot be read.
+pub(crate) const UNSAFE_DELETION: &str = "ignoreStoreReadErrorWithClusterBreakingPotential";
 
-fn refuse_unsafe_deletion(option: Option<bool>) -> Result<(), Status> {
-    if option != Some(true) {
-        return Ok(());
-    }
-    let why = "the deletion of unreadable objects is not supported";
-    Err(invalid(
-        "DeleteOptions",
-        FieldError::forbidden(&Path::new(UNSAFE_DELETION), why),
-    ))
+/// The refusal of that option, with a reason.
+pub(crate) fn refuse_unsafe_deletion(why: &str) -> Status {
+    let error = FieldError::invalid(&Path::new(UNSAFE_DELETION), true, why);
+    invalid("DeleteOptions", error)
 }
 
 fn invalid(kind: &str, error: FieldError) -> Status {

@@ -6,7 +6,7 @@
 //! reads the store's history or lists again. Informers, HTTP watches and node sessions react next.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -295,6 +295,8 @@ pub struct ResourceCache {
 #[derive(Debug)]
 struct Cached {
     objects: BTreeMap<Bytes, Arc<Entry>>,
+    /// The keys whose value in the store cannot be decrypted or decoded. `objects` lacks them, or has an earlier version.
+    unreadable: BTreeSet<Bytes>,
     ledger: Ledger,
     indexes: Vec<select::Index>,
     history: VecDeque<Arc<Event>>,
@@ -314,6 +316,7 @@ impl ResourceCache {
         Self {
             inner: RwLock::new(Cached {
                 objects: BTreeMap::new(),
+                unreadable: BTreeSet::new(),
                 ledger: Ledger::default(),
                 indexes: Vec::new(),
                 history: VecDeque::new(),
@@ -345,6 +348,11 @@ impl ResourceCache {
             .map(|(_, entry)| entry.clone())
             .collect();
         Snapshot { entries, revision }
+    }
+
+    /// The keys of the stored objects that cannot be read, in order.
+    pub(crate) fn unreadable(&self) -> Vec<Bytes> {
+        self.inner.read().unreadable.iter().cloned().collect()
     }
 
     /// The revision of the last change of these objects.
@@ -431,6 +439,7 @@ impl ResourceCache {
 impl Cached {
     /// Updates the objects by one change of the store, and says what it was.
     fn change(&mut self, change: WatchEvent, arrival: Arrival) -> Option<Event> {
+        self.unreadable.remove(&change.kv.key);
         match change.kind {
             EventKind::Put => {
                 let revision = change.kv.mod_revision;
@@ -442,7 +451,10 @@ impl Cached {
                     || Bytes::copy_from_slice(&change.kv.key),
                     |it| it.key.clone(),
                 );
-                let mut entry = decode_entry(key, change.kv.value, revision)?;
+                let Some(mut entry) = decode_entry(key, change.kv.value, revision) else {
+                    self.unreadable.insert(change.kv.key);
+                    return None;
+                };
                 entry.timeline = Timeline::after(before, &entry, arrival.of(revision));
                 if let Some(bodies) = &self.bodies {
                     bodies.admit(&mut entry);

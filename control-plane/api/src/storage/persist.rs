@@ -16,7 +16,7 @@ use pintle_kube_types::patch::apply::ManagedFields;
 use pintle_kube_types::status::{Reason, Status};
 use pintle_kube_types::{Object, depth};
 use pintle_progress::Stalled;
-use pintle_store::{Compare, Op, Priority, Rejection, StoreError, Txn};
+use pintle_store::{Compare, KeyValue, Op, Priority, Rejection, StoreError, Txn};
 
 use super::encryption::{ActiveKey, EncryptionError, KeyId, SECRETS};
 use super::fence::deposed;
@@ -204,17 +204,20 @@ impl Storage {
 
     /// Reads an object's newest revision.
     pub fn read(&self, key: &Bytes) -> Result<Option<Current>, Status> {
-        let Some(mut kv) = self.store().get(key).map_err(store_failed)? else {
-            return Ok(None);
-        };
+        let stored = self.store().get(key).map_err(store_failed)?;
+        stored.map(|kv| self.decode(kv)).transpose()
+    }
+
+    /// The object in a record of the store.
+    pub(crate) fn decode(&self, mut kv: KeyValue) -> Result<Current, Status> {
         let keyring = self.hub.keyring();
         keyring.decrypt(&mut kv).map_err(encryption_failed)?;
         let value = Encoded::from_stored(kv.value).map_err(Status::internal_error)?;
-        Ok(Some(Current {
+        Ok(Current {
             key: kv.key,
             value,
             revision: kv.mod_revision,
-        }))
+        })
     }
 
     /// Whether an object is a Secret that is stored under another key than the active one.
@@ -342,6 +345,13 @@ impl Storage {
         let removed = committed.map_err(store_failed)?.revision()?;
         self.publish(&current.key, removed).await;
         Ok(removed.map(|revision| Stored::new(current.value.clone(), revision)))
+    }
+
+    /// Removes a value unread. False if it is no longer at `revision`.
+    pub(crate) async fn remove_key(&self, key: &Bytes, revision: u64) -> Result<bool, Status> {
+        let compares = vec![Compare::mod_revision(key.clone(), revision)];
+        let committed = self.commit(compares, vec![Op::delete(key.clone())], Priority::Cleanup);
+        Ok(committed.await.map_err(store_failed)?.revision()?.is_some())
     }
 
     async fn commit(

@@ -80,6 +80,10 @@ impl Hub {
             hub.keyring.decrypt_or_log(&mut kv);
             let key = Bytes::copy_from_slice(&kv.key);
             let Some(entry) = decode_entry(key, kv.value, kv.mod_revision) else {
+                if let Some(prefix) = key::resource_of(&kv.key) {
+                    let cache = hub.resource(prefix);
+                    cache.inner.write().unreadable.insert(kv.key.clone());
+                }
                 continue;
             };
             let mut entry = hub.without_data(entry, revision);
@@ -116,6 +120,7 @@ impl Hub {
             let now = loaded.snapshot("").entries;
             let mut cached = cache.inner.write();
             cached.ledger = std::mem::take(&mut loaded.inner.write().ledger);
+            cached.unreadable = std::mem::take(&mut loaded.inner.write().unreadable);
             cached.objects = now
                 .into_iter()
                 .map(|entry| (entry.key.clone(), entry))

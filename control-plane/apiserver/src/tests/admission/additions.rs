@@ -195,7 +195,7 @@ async fn two_more_sysctls_are_baseline_from_v1_37() {
 }
 
 #[tokio::test]
-async fn static_names_and_unsafe_deletions_are_refused() {
+async fn static_names_and_unsafe_deletions_of_readable_objects_are_refused() {
     let api = Api::start().await;
     let hooks = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
     refused(
@@ -226,7 +226,7 @@ async fn static_names_and_unsafe_deletions_are_refused() {
         refused(
             &answer,
             422,
-            "the deletion of unreadable objects is not supported",
+            "is exclusively used to delete corrupt object(s)",
         );
     }
     assert_eq!(delete(false).await.code, 200);
@@ -265,4 +265,96 @@ async fn the_table_of_definitions_shows_scope_and_versions() {
             true
         ])
     );
+}
+
+#[tokio::test]
+async fn an_unreadable_object_fails_its_lists_until_it_is_deleted() {
+    const SECRETS: &str = "/api/v1/namespaces/default/secrets";
+    let mut api = Api::start().await;
+    for name in ["db", "db-2"] {
+        api.create(SECRETS, named(name, "type: Opaque")).await;
+    }
+    let damage = pintle_store::Op::put("/registry/secrets/default/db", "damaged");
+    let txn = pintle_store::Txn {
+        compares: Vec::new(),
+        success: vec![damage],
+        failure: Vec::new(),
+    };
+    api.store.txn(txn).await.unwrap();
+    // The watch cache has followed the damage, and then loads it.
+    for _ in 0..2 {
+        let watch = format!("{SECRETS}?watch=1");
+        for path in [SECRETS, "/api/v1/secrets?labelSelector=a", &watch] {
+            refused(&api.get(path).await, 500, "secrets default/db;");
+        }
+        let other = format!("{SECRETS}?fieldSelector=metadata.name%3Ddb-2");
+        for path in ["/api/v1/namespaces/kube-system/secrets", &other] {
+            assert_eq!(api.get(path).await.code, 200, "{path}");
+        }
+        api.server = Api::serve(&api.store).await;
+    }
+
+    let rules = "rules: [{apiGroups: [''], resources: [secrets], verbs: [delete]}]";
+    let binding = "roleRef: {kind: ClusterRole, name: x}, subjects: [{kind: User, name: jane}]";
+    for (plural, fields) in [("clusterroles", rules), ("clusterrolebindings", binding)] {
+        let path = format!("/apis/rbac.authorization.k8s.io/v1/{plural}");
+        api.create(&path, named("x", fields)).await;
+    }
+    let path = format!("{SECRETS}/db?ignoreStoreReadErrorWithClusterBreakingPotential=true");
+    let jane = api.as_user("jane");
+    refused(&jane.delete(&path).await, 403, "unsafe-delete-ignore");
+    let guarded = format!("{path}&uid=1");
+    refused(&api.delete(&guarded).await, 422, "together with");
+    assert_eq!(api.delete(&format!("{path}&dryRun=All")).await.code, 200);
+    assert_eq!(api.get(SECRETS).await.code, 500);
+    assert_eq!(api.delete(&path).await.code, 200);
+    assert_eq!(
+        api.get(SECRETS).await.body["items"][0]["metadata"]["name"],
+        "db-2"
+    );
+    api.create(SECRETS, named("db", "type: Opaque")).await;
+}
+
+#[tokio::test]
+async fn a_status_update_keeps_the_claims_that_it_omits() {
+    let api = Api::start().await;
+    let spec = "resourceClaims: [{name: gpu, resourceClaimTemplateName: t}],
+        containers: [{name: c, image: i, resources: {limits: {a.b/c: 1}}}]";
+    api.create(PODS, pod_with("p", spec)).await;
+    let claims = "status: {resourceClaimStatuses: [{name: gpu, resourceClaimName: c}],
+        extendedResourceClaimStatus: {resourceClaimName: e,
+            requestMappings: [{containerName: c, resourceName: a.b/c, requestName: r}]}}";
+    let mut pod = merge(&api, PODS, "p/status", claims).await.body;
+    let stored = pod["status"].clone();
+    assert_eq!(stored["resourceClaimStatuses"][0]["name"], "gpu", "{pod}");
+    // As a client sends it that is older than these fields.
+    let status = pod["status"].as_object_mut().unwrap();
+    status.retain(|field, _| !field.contains("Claim"));
+    let answer = api.put(&format!("{PODS}/p/status"), pod).await;
+    assert_eq!(answer.body["status"], stored);
+}
+
+#[tokio::test]
+async fn an_invalid_balancing_annotation_is_refused_unless_it_is_stored() {
+    const SERVICES: &str = "/api/v1/namespaces/default/services";
+    let api = Api::start().await;
+    let stored = api
+        .create(SERVICES, named("s", "spec: {ports: [{port: 80}]}"))
+        .await;
+    for (annotations, why) in [
+        ("pintle.io/weights: 'web=9,canary=0.5'", "NAME=WEIGHT"),
+        ("pintle.io/load-balancing: fastest", "one of random"),
+        ("pintle.io/forwarding: DSR", "one of snat"),
+        (
+            "pintle.io/forwarding: dsr, pintle.io/load-balancing: random",
+            "is maglev",
+        ),
+    ] {
+        let patch = format!("metadata: {{annotations: {{{annotations}}}}}");
+        refused(&merge(&api, SERVICES, "s", &patch).await, 422, why);
+    }
+    let invalid = "metadata: {annotations: {pintle.io/weights: a=x}}";
+    store_patched(&api, "/registry/services/default/s", &stored, invalid).await;
+    let edit = "metadata: {labels: {a: b}}";
+    assert_eq!(merge(&api, SERVICES, "s", edit).await.code, 200);
 }
