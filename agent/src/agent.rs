@@ -10,6 +10,7 @@ mod devices;
 mod fencing;
 mod images;
 mod logs;
+mod memory;
 mod network;
 mod removal;
 mod resources;
@@ -247,7 +248,7 @@ impl Agent {
         })?;
         let state = ClusterState::new();
         let (link, session, streams) =
-            Link::build(link_config(&config), state.clone(), clock.clone())?;
+            Link::build(link_config(&config)?, state.clone(), clock.clone())?;
         let (sink, events) = EventSink::new(&config.node_name, clock.clone());
         let view = View {
             state: state.clone(),
@@ -772,6 +773,9 @@ fn runtime_config(config: &AgentConfig, cgroups: CgroupTree) -> RuntimeConfig {
         shim_command: config.shim_command.clone(),
         cgroups,
         apparmor: crate::pod::confinement::apparmor::loader(&config.instance_id),
+        storage: Some(Arc::new(memory::PodMemory(
+            volume_config(config).memory_dir,
+        ))),
     }
 }
 
@@ -782,8 +786,9 @@ fn image_config(config: &AgentConfig) -> ImageConfig {
     }
 }
 
-fn link_config(config: &AgentConfig) -> LinkConfig {
-    LinkConfig {
+fn link_config(config: &AgentConfig) -> Result<LinkConfig, AgentError> {
+    let memory_dir = volume_config(config).memory_dir;
+    Ok(LinkConfig {
         servers: config.servers.clone(),
         membership_dir: config.is_member.then(|| config.agent_dir()),
         ca_pem: config.ca_pem.clone(),
@@ -792,8 +797,8 @@ fn link_config(config: &AgentConfig) -> LinkConfig {
         version: config.version.clone(),
         identity_dir: config.identity_dir(),
         checkpoint: config.agent_dir().join(checkpoint::FILE),
-        checkpoint_key: volume_config(config).memory_dir.join("checkpoint.key"),
-    }
+        checkpoint_key: pintle_volumes::memory::key_path(&memory_dir, "checkpoint.key")?,
+    })
 }
 
 fn volume_config(config: &AgentConfig) -> VolumeConfig {

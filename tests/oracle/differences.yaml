@@ -64,9 +64,9 @@
   pintle: [(absent)]
 
 # The design.
-- reason: Volumes from the API are directories of the agent's run directory, so that they are never on a disk.
+- reason: Volumes from the API are directories of one file system for each pod, or on disk if they have ConfigMaps and no credentials.
   facts: ["*.mount./var/run/secrets/*", "*.mount./v/*"]
-  pintle: ["tmpfs ro*"]
+  pintle: ["tmpfs ro*", "ramfs ro*", "* ro"]
   stock: ["tmpfs ro*", "* ro"]
 - reason: Those directories lack the sticky bit of a tmpfs's root. Containers cannot write to them.
   facts: ["*.volume./var/run/secrets/kubernetes.io/serviceaccount", "*.volume./v/secret", "*.volume./v/optional", "*.volume./v/labels"]

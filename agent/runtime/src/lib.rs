@@ -58,7 +58,7 @@ pub use pintle_shim::spec::{
 pub use signal::signal_number;
 pub use types::{
     AttachSession, ContainerInfo, ContainerState, ContainerStatus, ExecSession, ProfileLoader,
-    RuntimeConfig, RuntimeError, RuntimeEvent, Sandbox, SandboxState,
+    RuntimeConfig, RuntimeError, RuntimeEvent, Sandbox, SandboxState, SandboxStorage,
 };
 
 /// Handle to the node's shims; cheap to clone.
@@ -191,7 +191,8 @@ impl Runtime {
             return Ok(handle.sandbox());
         }
         let dir = self.sandbox_dir(&pod_uid);
-        if dir.exists() || self.inner.config.cgroups.find_pod(&pod_uid).is_some() {
+        if dir.symlink_metadata().is_ok() || self.inner.config.cgroups.find_pod(&pod_uid).is_some()
+        {
             self.remove_sandbox(&pod_uid).await?;
         }
         match self.start_sandbox(spec, dir).await {
@@ -215,6 +216,12 @@ impl Runtime {
         let cgroup = cgroups
             .place_pod(&pod_uid, &spec.cgroup)
             .map_err(cgroup_error(&pod_uid))?;
+        if let Some(storage) = &self.inner.config.storage {
+            // The link comes first and goes last, so that the next agent finds what a crash has left.
+            std::os::unix::fs::symlink(storage.path(&pod_uid), &dir)
+                .and_then(|()| storage.create(&spec))
+                .map_err(files::directory("create", &dir))?;
+        }
         // First, since only this file names a cgroup outside the instance's tree.
         id_ranges::write_orders(&dir, &cgroup, &cgroups.shim_path(&pod_uid), &mut spec)?;
         cgroups
@@ -359,6 +366,9 @@ impl Runtime {
         for cgroup in [cgroups.shim_path(pod_uid)].into_iter().chain(cgroup) {
             let removed = cgroups.remove(&cgroup).await;
             removed.map_err(cgroup_error(pod_uid))?;
+        }
+        if let Some(storage) = &self.inner.config.storage {
+            (storage.remove(pod_uid)).map_err(files::directory("remove", &dir))?;
         }
         files::remove_dir(&dir)?;
         self.inner.sandboxes.lock().remove(pod_uid);

@@ -28,6 +28,18 @@ pub struct RuntimeConfig {
     pub cgroups: CgroupTree,
     /// `None` on a host without AppArmor.
     pub apparmor: Option<Arc<dyn ProfileLoader>>,
+    /// Without it, the sandboxes' files are in the run directory itself.
+    pub storage: Option<Arc<dyn SandboxStorage>>,
+}
+
+/// Stores the sandboxes' files, whose size a pod controls and which can hold Secrets. `pods/ID` is a symlink to them.
+pub trait SandboxStorage: std::fmt::Debug + Send + Sync {
+    /// The directory of a sandbox.
+    fn path(&self, id: &str) -> PathBuf;
+    /// Creates that directory, empty.
+    fn create(&self, spec: &SandboxSpec) -> io::Result<()>;
+    /// Removes it. Idempotent.
+    fn remove(&self, id: &str) -> io::Result<()>;
 }
 
 /// The owner of the default AppArmor profile. That profile is in no file, so `aa-remove-unknown` unloads it.

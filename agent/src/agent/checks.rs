@@ -3,7 +3,7 @@
 use pintle_proto::admin::{Check, Health};
 use pintle_view::health::{Pressure, State, Subsystem, check};
 
-use super::{Agent, certificate, shims};
+use super::{Agent, certificate, memory, shims, volume_config};
 use crate::pod::confinement::apparmor;
 use crate::words::count;
 
@@ -47,6 +47,8 @@ impl Agent {
         checks.extend(pressure_check(report.pressure));
         let missing = inner.runtime.cgroups().missing_controllers();
         checks.push(crate::host::controllers::check(&missing));
+        let memory_dir = volume_config(&inner.config).memory_dir;
+        checks.extend(memory::swap_check(&memory_dir, &inner.runtime));
         checks.extend(inner.reconcilers.checks());
         checks.extend(shims::check(&inner.runtime.list_all()));
         checks.extend(apparmor::check(&inner.view.state, &inner.runtime));

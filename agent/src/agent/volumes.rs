@@ -104,7 +104,7 @@ impl Storage {
             events,
             health,
         )?;
-        let volumes = Volumes::build(volume_config(config), state, api, clock)?;
+        let volumes = Volumes::build(volume_config(config), state, api, clock)?.with_mounts();
         for cgroup in cgroups.pods().iter().filter_map(|it| cgroups.find_pod(it)) {
             freeze::thaw(&cgroup);
         }

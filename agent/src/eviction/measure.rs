@@ -80,7 +80,11 @@ impl Meter {
                 let pod = self.runtime.cgroups().find_pod(entry.uid())?;
                 let all = entry.containers.iter();
                 let running = all.filter_map(|it| Some((it.name.as_str(), it.running.as_deref()?)));
-                Some(cgroup::usage(resource, &pod, running))
+                let mut usage = cgroup::usage(resource, &pod, running);
+                if resource == Resource::Memory {
+                    usage.total += self.volumes.memory_usage(&entry.pod);
+                }
+                Some(usage)
             }
             Resource::Storage => self.files(entry, self.scope(signal), |it| size(it).bytes),
             Resource::Inodes => self.files(entry, self.scope(signal), |it| size(it).inodes),

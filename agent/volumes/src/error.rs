@@ -65,6 +65,14 @@ pub enum VolumeError {
     /// The spec expands to more than its limit.
     #[error(transparent)]
     TooLarge(#[from] Exceeded),
+    /// The files would use up what the node keeps free.
+    #[error("not enough space for {size} bytes in {pool}")]
+    NoSpace {
+        /// What the files need.
+        size: u64,
+        /// Where.
+        pool: &'static str,
+    },
     /// The type check of a host path.
     #[error("hostPath type check failed: {path} is not a {wanted}")]
     HostPath {

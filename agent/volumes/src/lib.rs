@@ -23,6 +23,7 @@ pub mod freeze;
 mod helper;
 mod hugetlbfs;
 pub mod labelling;
+pub mod memory;
 pub mod mounted;
 pub mod propagation;
 pub mod restic;

@@ -74,14 +74,18 @@ fn grow_tmpfs(directory: &Path, size: u64) -> Result<(), VolumeError> {
 
 /// Adds `noswap` as the kubelet does, unless the kernel refuses it, as for a tmpfs that was mounted without.
 fn without_swap(options: &str, mount: impl Fn(&CStr) -> rustix::io::Result<()>) -> io::Result<()> {
-    static HAS_NOSWAP: LazyLock<bool> = LazyLock::new(|| !tmpfs_refuses("noswap"));
-    if *HAS_NOSWAP {
+    if has_noswap() {
         match mount(&CString::new(format!("{options},noswap"))?) {
             Err(rustix::io::Errno::INVAL) => {}
             other => return Ok(other?),
         }
     }
     Ok(mount(&CString::new(options)?)?)
+}
+
+pub(crate) fn has_noswap() -> bool {
+    static HAS_NOSWAP: LazyLock<bool> = LazyLock::new(|| !tmpfs_refuses("noswap"));
+    *HAS_NOSWAP
 }
 
 /// A refused mount(2) prints an error on the console, while a file system context keeps it in a log of its own.
@@ -109,14 +113,23 @@ pub fn bind(source: &Path, target: &Path) -> Result<(), VolumeError> {
 
 /// Unmounts everything at and below a directory, the last mount first.
 pub fn unmount_below(directory: &Path) -> Result<(), VolumeError> {
+    unmount_some_below(directory, |_, _| true)
+}
+
+/// Like [`unmount_below`] for the mounts that `selects` chooses, which also gets their paths below the directory.
+pub(crate) fn unmount_some_below(
+    directory: &Path,
+    selects: impl Fn(&Path, &Mount) -> bool,
+) -> Result<(), VolumeError> {
     // The table has resolved paths. The directory itself may be a mount that hangs.
     let parent = directory.parent().and_then(|it| it.canonicalize().ok());
     let directory = match (parent, directory.file_name()) {
         (Some(parent), Some(name)) => parent.join(name),
         _ => directory.to_owned(),
     };
-    for Mount { point, .. } in mounts()?.iter().rev() {
-        if point.starts_with(&directory) {
+    for mount in mounts()?.iter().rev() {
+        let point = &mount.point;
+        if (point.strip_prefix(&directory)).is_ok_and(|below| selects(below, mount)) {
             // Detached, because a program that still uses it must not keep the pod alive.
             match unmount(point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW) {
                 Ok(()) | Err(rustix::io::Errno::INVAL | rustix::io::Errno::NOENT) => {}
@@ -130,6 +143,21 @@ pub fn unmount_below(directory: &Path) -> Result<(), VolumeError> {
 /// Whether something is mounted on `path`. Does not touch that mount, which may hang.
 pub fn is_mount_point(path: &Path) -> Result<bool, VolumeError> {
     pintle_host::remove::is_mount_point(path).map_err(VolumeError::file("inspect", path))
+}
+
+/// Whether a mount on a directory would cover nothing.
+pub(crate) fn is_vacant(directory: &Path) -> Result<bool, VolumeError> {
+    Ok(!is_mount_point(directory)? && is_empty(directory)?)
+}
+
+/// Whether a directory has no entries, or does not exist.
+pub(crate) fn is_empty(directory: &Path) -> Result<bool, VolumeError> {
+    match std::fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
+        entries => Ok((entries.map_err(VolumeError::file("list", directory))?)
+            .next()
+            .is_none()),
+    }
 }
 
 /// The mounts of this thread, in the order of mounting.

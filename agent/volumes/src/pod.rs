@@ -8,6 +8,7 @@ pub mod image;
 mod nested;
 mod payload;
 mod persistent;
+mod placement;
 mod propagation;
 mod resolv;
 mod token;
@@ -35,7 +36,7 @@ use crate::logs::LogDir;
 use crate::manager::{self, VolumeManager};
 use crate::ownership::fs_group;
 use crate::{VolumeError, hugetlbfs, mounted, plugin, subpath};
-use payload::{Issued, Payload};
+use payload::Issued;
 
 /// What the room is told once.
 #[derive(Clone, Debug)]
@@ -68,6 +69,7 @@ pub struct Volumes {
     control_plane: Arc<dyn ControlPlane>,
     clock: Clock,
     manager: Option<VolumeManager>,
+    may_mount: bool,
     certificates: certificate::Pods,
     /// Knows which pods are frozen for a copy of their volume.
     pub freezer: Freezer,
@@ -107,6 +109,7 @@ impl Volumes {
             control_plane,
             clock,
             manager: None,
+            may_mount: false,
             certificates: certificate::Pods::default(),
             freezer: Freezer::default(),
         })
@@ -168,9 +171,11 @@ impl Volumes {
     fn set_up(&self, pod: &Pod, downward: &Downward, issued: &Issued) -> Result<(), VolumeError> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         make_directory(&self.pod_dir(uid), 0o750)?;
-        let (mut budget, mut first) = (payload::budget(), Ok(()));
+        self.mount_memory(pod, uid)?;
+        let (mut budget, mut in_memory, mut first) = (payload::budget(), 0, Ok(()));
         for volume in volumes(pod) {
-            let result = self.set_up_one(pod, uid, volume, downward, issued, &mut budget);
+            let result =
+                self.set_up_one(pod, volume, downward, issued, &mut budget, &mut in_memory);
             let is_spent = matches!(result, Err(VolumeError::TooLarge(_)));
             first = first.and(result.map_err(|source| VolumeError::Volume {
                 volume: volume.name.clone(),
@@ -186,12 +191,13 @@ impl Volumes {
     fn set_up_one(
         &self,
         pod: &Pod,
-        uid: &str,
         volume: &Volume,
         downward: &Downward,
         issued: &Issued,
         budget: &mut Budget,
+        in_memory: &mut u64,
     ) -> Result<(), VolumeError> {
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         if let Some(source) = &volume.empty_dir {
             return self.empty_dir(pod, uid, &volume.name, source, downward);
         }
@@ -214,20 +220,7 @@ impl Volumes {
                 kind: payload::kind(volume),
             });
         };
-        self.write(pod, uid, &volume.name, &payload)
-    }
-
-    fn write(
-        &self,
-        pod: &Pod,
-        uid: &str,
-        name: &str,
-        payload: &Payload,
-    ) -> Result<(), VolumeError> {
-        let directory = self.memory_path(uid, name);
-        make_directory(&directory, 0o777)?;
-        let stamp = self.clock.now().as_nanosecond().to_string();
-        atomic::write(&directory, payload, fs_group(pod), &stamp).map(drop)
+        self.write(pod, volume, &payload, in_memory)
     }
 
     fn empty_dir(
@@ -302,7 +295,7 @@ impl Volumes {
                 writable_submounts: mount.read_only == Some(true)
                     && mount.recursive_read_only.as_deref() == Some("Disabled"),
                 propagation: self.propagation(pod, container, mount, &source)?,
-                options: self.mount_options(pod, &mount.name),
+                options: Self::mount_options(pod, &mount.name, &source),
                 source,
                 target,
                 readonly: mount.read_only.unwrap_or(false)
@@ -326,11 +319,10 @@ impl Volumes {
         Ok(mounts)
     }
 
-    /// A script in a ConfigMap or Secret can be executed, whatever the flags of the run directory.
-    fn mount_options(&self, pod: &Pod, name: &str) -> Vec<String> {
+    /// A script in a ConfigMap or Secret can be executed, whatever the flags of its file system.
+    fn mount_options(pod: &Pod, name: &str, source: &Path) -> Vec<String> {
         let is_image = volumes(pod).any(|it| it.name == name && it.image.is_some());
-        let needs_exec =
-            is_payload(pod, name) && !is_image && mounted::is_noexec(&self.config.memory_dir);
+        let needs_exec = is_payload(pod, name) && !is_image && mounted::is_noexec(source);
         Vec::from_iter(needs_exec.then(|| "exec".to_owned()))
     }
 
@@ -420,12 +412,11 @@ pub async fn file_work<T: Send + 'static>(
 
 /// Whether a volume's files are the agent's own: ConfigMaps, Secrets, the downward API.
 fn is_payload(pod: &Pod, name: &str) -> bool {
-    volumes(pod).any(|volume| {
-        volume.name == name
-            && volume.host_path.is_none()
-            && volume.empty_dir.is_none()
-            && !manager::is_managed(volume)
-    })
+    volumes(pod).any(|volume| volume.name == name && is_payload_volume(volume))
+}
+
+fn is_payload_volume(volume: &Volume) -> bool {
+    volume.host_path.is_none() && volume.empty_dir.is_none() && !manager::is_managed(volume)
 }
 
 /// A mount's path inside its volume, and how the pod's spec writes it.

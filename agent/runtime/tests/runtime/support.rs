@@ -39,6 +39,7 @@ impl Fixture {
             shim_command: vec!["/proc/self/exe".into(), "shim".into()],
             cgroups,
             apparmor: None,
+            storage: None,
         };
         busybox(&dir.path().join("lower"));
         Self {

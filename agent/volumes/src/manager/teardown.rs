@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use pintle_kube_types::storage::LOCAL_DRIVER;
 use pintle_util::error::chain;
+use pintle_util::mountinfo::Mount;
 
 use super::record::{Record, RecordedUse};
 use super::{ManagerConfig, VolumeManager, directories, remove_aliases};
@@ -36,12 +37,17 @@ pub fn has_server(volume: &Volume) -> bool {
         && spec.is_none_or(|it| it.local.is_none() && it.host_path.is_none())
 }
 
-/// Unmounts a pod's subPaths, which keep its volumes busy, and the aliases of its ephemeral volumes.
+/// Unmounts a pod's subPaths and ConfigMaps, which keep their disks busy, and the aliases of its ephemeral volumes.
 pub async fn unmount_binds(config: ManagerConfig, uid: &str) -> Result<(), VolumeError> {
     let uid = uid.to_owned();
     let unmounted = blocking(move || {
-        let sub_paths = config.memory_dir.join(&uid).join(crate::subpath::DIRECTORY);
-        Ok(mounted::unmount_below(&sub_paths).and_then(|()| remove_aliases(&config, &uid)))
+        let own = config.memory_dir.join(&uid);
+        let sub_paths = Path::new(crate::subpath::DIRECTORY);
+        // The others are file systems in memory, and images.
+        let is_bind = |below: &Path, mount: &Mount| {
+            below.starts_with(sub_paths) || mount.root != Path::new("/")
+        };
+        Ok(mounted::unmount_some_below(&own, is_bind).and_then(|()| remove_aliases(&config, &uid)))
     });
     unmounted.await?
 }

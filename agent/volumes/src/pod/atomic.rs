@@ -40,7 +40,11 @@ pub(super) fn write(
     }
     let version = format!("..{stamp}");
     let target = directory.join(&version);
-    write_version(&target, payload, group)?;
+    if let Err(error) = write_version(&target, payload, group) {
+        // Otherwise every retry would leave another part of a copy.
+        pintle_host::remove::tree(&target).map_err(VolumeError::file("remove", &target))?;
+        return Err(error);
+    }
     let new_link = directory.join(DATA_NEW);
     remove_if_there(&new_link)?;
     symlink(&version, &new_link).map_err(VolumeError::file("link", &new_link))?;
@@ -48,6 +52,28 @@ pub(super) fn write(
     link_names(directory, payload)?;
     clean(directory, payload, &version)?;
     Ok(true)
+}
+
+/// The memory that a file takes: whole pages, and one for each part of its path.
+fn footprint(path: &str, length: u64) -> u64 {
+    const PAGE: u64 = 4096;
+    (length.div_ceil(PAGE) + path.split('/').count() as u64) * PAGE
+}
+
+/// The memory that these files would take.
+pub(super) fn size_of(payload: &Payload) -> u64 {
+    let files = payload.iter();
+    files
+        .map(|(path, file)| footprint(path, file.content.len() as u64))
+        .sum()
+}
+
+/// The same for the files that are in `directory`. A ramfs does not count blocks.
+pub(super) fn size(directory: &Path) -> u64 {
+    let (data, mut paths) = (directory.join(DATA), BTreeSet::new());
+    let _no_version_yet = list(&data, Path::new(""), &mut paths);
+    let length = |path: &str| fs::metadata(data.join(path)).map_or(0, |it| it.len());
+    paths.iter().map(|path| footprint(path, length(path))).sum()
 }
 
 fn write_version(target: &Path, payload: &Payload, group: Option<u32>) -> Result<(), VolumeError> {
@@ -219,6 +245,14 @@ mod tests {
         assert!(write(root, &payload(&[("a", "2")]), None, "3").unwrap());
         assert_eq!(fs::read_to_string(root.join("a")).unwrap(), "2");
         assert!(!root.join("..2").exists());
+    }
+
+    #[test]
+    fn a_failed_write_leaves_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = payload(&[("a", "1"), ("a/b", "2")]);
+        assert!(write(dir.path(), &files, None, "1").is_err());
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
     #[test]
