@@ -144,6 +144,8 @@ pub struct ResourceConfig {
     pub reserved: Reserved,
     /// Whether Burstable pods may swap: `memorySwap.swapBehavior` is `LimitedSwap`.
     pub limited_swap: bool,
+    /// Whether the node kills containers over their memory limit if the kernel cannot; `None`: it does.
+    pub userspace_oom_kill: Option<bool>,
     /// How pods are stopped when the machine shuts down.
     pub shutdown: ShutdownPolicy,
 }

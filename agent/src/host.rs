@@ -1,5 +1,6 @@
 //! Facts of the machine, read from the kernel.
 
+pub(crate) mod anonymous;
 pub(crate) mod controllers;
 pub mod holders;
 

@@ -7,6 +7,7 @@
 //! - [`object`]: facts and health → Node (pure).
 //! - [`allocatable`]: what is reserved, and what is left for pods (pure).
 //! - [`last_ip`]: keeps the node's IP while a lease is late.
+//! - `memory_limits`: enforces them where the kernel does not.
 //! - [`oom`]: reports that the machine ran out of memory.
 //! - [`process`]: the agent's own OOM score and open-file limit.
 //! - [`shutdown`]: the order and the time in which pods stop (pure).
@@ -17,6 +18,7 @@
 pub mod allocatable;
 pub mod heartbeat;
 pub mod last_ip;
+pub(crate) mod memory_limits;
 pub mod object;
 pub mod oom;
 pub mod process;

@@ -14,6 +14,7 @@ pub(crate) mod idmap;
 #[cfg(target_env = "gnu")]
 mod nss;
 mod priority;
+pub(crate) mod process;
 pub(crate) mod watchdog;
 mod writeback;
 

@@ -358,7 +358,6 @@ stateful-set-keeps-its-broken-pod:
     step: delete the pod
 memory-in-millibytes:
   container: {resources: {limits: {memory: 200m}}}
-  note: true
   expect: [thousandths of a byte]
   repair:
     step: Write 200Mi

@@ -47,6 +47,7 @@ mod kubelet_port;
 mod life_cycle;
 mod local_volumes;
 mod log_files;
+mod memory;
 mod metrics;
 mod node_agents;
 mod node_conventions;

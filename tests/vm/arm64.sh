@@ -47,9 +47,8 @@ finish_arm64() {
     check usage-reported usage_reported
     if grep -q cgroup_disable=memory /proc/cmdline; then
         check disabled-memory-cgroup-explained memory_hint
-    else
-        sed '/^---/q' /vm/limits.yaml | k apply -f -
-        check memory-limit-enforced memory_limited
     fi
+    sed '/^---/q' /vm/limits.yaml | k apply -f -
+    check memory-limit-enforced memory_limited
     finish
 }

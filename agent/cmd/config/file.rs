@@ -107,6 +107,8 @@ pub(crate) struct ConfigFile {
     pub(super) system_reserved: BTreeMap<String, String>,
     #[serde(default)]
     pub(super) memory_swap: resources::MemorySwap,
+    #[serde(rename = "userspaceOOMKill")]
+    pub(super) userspace_oom_kill: Option<bool>,
     #[serde(default, deserialize_with = "duration_text")]
     pub(super) shutdown_grace_period: Option<Duration>,
     #[serde(default, deserialize_with = "duration_text")]

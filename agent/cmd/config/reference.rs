@@ -33,6 +33,7 @@ pub(crate) const SECTIONS: &[(&str, &[Row])] = &[
         ("evictionPressureTransitionPeriod", "`5m`", "how long a pressure condition outlasts its cause"),
         ("systemReserved kubeReserved", "none", "[resources that pods do not get](node-resources.md#reserved-resources)"),
         ("memorySwap.swapBehavior", "`NoSwap`", "`LimitedSwap` lets [Burstable pods swap](node-resources.md#swap)"),
+        ("userspaceOOMKill", "`true`", "`false` only reports containers over their memory limit on a host [without the memory controller](node-resources.md#without-the-memory-controller)"),
         ("shutdownGracePeriod shutdownGracePeriodCriticalPods shutdownGracePeriodByPodPriority", "60 s, then 20 s for critical pods", "how pods stop at [shutdown](node-resources.md#shutdown)"),
         ("cgroupParent", "root of cgroup v2", "an existing cgroup directory for pods; no cgroup on its path may have processes"),
         ("kubeletDir", "`/var/lib/kubelet` (`DATA_DIR/kubelet`)", "the directory of [pods' volumes](storage.md#the-kubelet-directory), shared with [CSI drivers](storage.md#csi-drivers) and [device plugins](devices.md)"),

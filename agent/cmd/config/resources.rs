@@ -70,6 +70,7 @@ impl ConfigFile {
                     ));
                 }
             },
+            userspace_oom_kill: self.userspace_oom_kill,
             shutdown: self.shutdown()?,
         })
     }

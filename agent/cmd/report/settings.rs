@@ -25,7 +25,7 @@ const ALLOWED: &str = "
     imageCacheSize imageGCHighThresholdPercent imageGCLowThresholdPercent imageMaximumGCAge
     imageMinimumGCAge imagePullCredentialsVerificationPolicy imageSharing
     kubeReserved.* kubeconfig kubeletDir kubeletPort largeClusterSizeThreshold loadBalancerRanges
-    kubeconfigGroup kubeconfigMode localPathClass nodeTaints traefik traefikImage
+    kubeconfigGroup kubeconfigMode localPathClass nodeTaints traefik traefikImage userspaceOOMKill
     loadBalancerClasses loadBalancerNodeAddresses loadBalancerPools.*
     masquerade maxPods memorySwap.swapBehavior nodeCertificateLife nodeEvictionRate nodeExternalIp nodeIp
     nodeLabels.* nodeMonitorGracePeriod nodeName nodeStartupGracePeriod podCidr podNetwork podPidsLimit

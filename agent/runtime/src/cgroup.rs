@@ -11,6 +11,7 @@ pub(crate) mod processes;
 mod qos;
 mod shims;
 pub(crate) mod stats;
+mod userspace;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -24,6 +25,7 @@ use pintle_util::sort::CollectTree as _;
 pub use hugetlb::{HugePages, pools};
 pub(crate) use limits::validate;
 pub use limits::{Level, Limits, Setting, settings};
+pub use userspace::RecordedLimit;
 
 /// Why a cgroup operation failed.
 #[derive(Debug, thiserror::Error)]
@@ -141,7 +143,7 @@ impl CgroupTree {
         &self.root
     }
     /// Which of the wanted controllers are missing (bound to cgroup v1 or
-    /// disabled); limits of these are not enforced.
+    /// disabled); the kernel enforces no limits of these.
     pub fn missing_controllers(&self) -> Vec<&'static str> {
         WANTED_CONTROLLERS
             .into_iter()
@@ -226,6 +228,7 @@ impl CgroupTree {
             }
         }
         files::create(path)?;
+        self.begin_recording(path)?;
         self.apply(path, &spec.resources, Level::Group)?;
         self.enable(path)
     }
@@ -242,6 +245,7 @@ impl CgroupTree {
             // As the kubelet does on cgroup v2: a container dies as a whole.
             files::write(path, "memory.oom.group", "1")?;
         }
+        self.begin_recording(path)?;
         self.apply(path, resources, Level::Container)
     }
 
@@ -253,6 +257,7 @@ impl CgroupTree {
         level: Level,
     ) -> Result<(), CgroupError> {
         validate(resources)?;
+        self.record_limit(path, resources.memory_max)?;
         settings(resources, level)
             .into_iter()
             .filter(|setting| self.has(setting.controller))

@@ -256,7 +256,7 @@ impl Runtime {
             Ok(link::Reply {
                 result: Ok(Answer::Stopped(exit)),
                 ..
-            }) => Ok(exit),
+            }) => Ok(handle.exit_of(id).unwrap_or(exit)),
             Ok(_) => Err(RuntimeError::Protocol {
                 pod_uid: pod_uid.to_owned(),
             }),

@@ -75,6 +75,7 @@ struct Inner {
     config: RuntimeConfig,
     spawner: spawner::Spawner,
     events: broadcast::Sender<RuntimeEvent>,
+    starts: broadcast::Sender<String>,
     sandboxes: Mutex<BTreeMap<String, Arc<Handle>>>,
     /// One reader per shim; they end with their shim, or with this.
     readers: Mutex<JoinSet<()>>,
@@ -105,6 +106,7 @@ impl Runtime {
                 config,
                 spawner: spawner::Spawner::default(),
                 events,
+                starts: broadcast::Sender::new(64),
                 sandboxes: Mutex::new(BTreeMap::new()),
                 readers: Mutex::new(JoinSet::new()),
                 next_exec: AtomicU64::new(1),
@@ -169,7 +171,9 @@ impl Runtime {
         tracing::info!(pod_uid, %error, "the sandbox is stopped");
         self.kill_cgroup(pod_uid, &orders.cgroup)?;
         let handle = handle(None);
-        handle.state.lock().shim = sandbox::read_state(&dir)?;
+        let mut state = sandbox::read_state(&dir)?;
+        handle.explain_exits(&mut state);
+        handle.state.lock().shim = state;
         handle.shim_gone(now_nanos());
         self.inner
             .sandboxes
@@ -251,6 +255,7 @@ impl Runtime {
             link,
             handle: Arc::clone(&handle),
             events: self.inner.events.clone(),
+            starts: self.inner.starts.clone(),
             cgroups: self.inner.config.cgroups.clone(),
         };
         {
@@ -423,6 +428,11 @@ impl Runtime {
         self.inner.events.subscribe()
     }
 
+    /// The IDs of the sandboxes in which a container's program has just been executed.
+    pub fn starts(&self) -> broadcast::Receiver<String> {
+        self.inner.starts.subscribe()
+    }
+
     /// Runs a process in a running container.
     pub async fn exec(
         &self,
@@ -586,6 +596,7 @@ struct Reader {
     link: Arc<Link>,
     handle: Arc<Handle>,
     events: broadcast::Sender<RuntimeEvent>,
+    starts: broadcast::Sender<String>,
     cgroups: CgroupTree,
 }
 
@@ -595,8 +606,12 @@ impl Reader {
         self.link
             .read(|message| {
                 drop(pintle_supervisor::contain_sync(pod_uid, || {
+                    self.handle.explain(message);
                     self.handle.note(message);
                 }));
+                if let Message::Event(Event::ContainerStarted(_)) = message {
+                    let _no_listener = self.starts.send(pod_uid.clone());
+                }
                 if let Message::Event(Event::ContainerExited { container, exit }) = message {
                     // Nobody may be listening yet.
                     let _no_listener = self.events.send(RuntimeEvent::ContainerExited {

@@ -102,12 +102,12 @@ impl Link {
     }
 
     /// Reads until the shim is gone. `observe` sees every message in order, before any caller does.
-    pub(super) async fn read(&self, mut observe: impl FnMut(&Message)) {
+    pub(super) async fn read(&self, mut observe: impl FnMut(&mut Message)) {
         let mut input = Input::default();
         while let Ok(true) = input.fill(&self.socket).await {
             loop {
-                let message = input.next_message();
-                if let Ok(Some(message)) = &message {
+                let mut message = input.next_message();
+                if let Ok(Some(message)) = &mut message {
                     observe(message);
                 }
                 match message {

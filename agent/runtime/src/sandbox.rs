@@ -13,6 +13,7 @@ use pintle_shim::protocol::{
 use pintle_shim::spec::{Owner, SandboxSpec};
 use tokio::sync::oneshot;
 
+use super::cgroup::CgroupTree;
 use super::files::{directory, read_json, write_json};
 use super::link::{Link, Reply};
 use super::record::Record;
@@ -143,6 +144,33 @@ impl Handle {
             Some(record) => Err(wrong_state(id, &record.status())),
             None => Ok(()),
         }
+    }
+
+    /// Adds to a shim's report which containers the agent has killed for their memory.
+    pub(super) fn explain(&self, message: &mut Message) {
+        match message {
+            Message::Event(Event::ContainerExited { container, exit }) => {
+                self.explain_exit(container, exit);
+            }
+            Message::Reply {
+                result: Ok(Answer::State(shim)),
+                ..
+            } => self.explain_exits(shim),
+            _ => {}
+        }
+    }
+
+    pub(super) fn explain_exits(&self, shim: &mut ShimState) {
+        for (id, container) in &mut shim.containers {
+            if let Some(exit) = &mut container.exit {
+                self.explain_exit(id, exit);
+            }
+        }
+    }
+
+    /// A container that succeeded has ended before the signal.
+    fn explain_exit(&self, id: &str, exit: &mut Exit) {
+        exit.oom_killed |= exit.code != 0 && CgroupTree::is_oom_killed(&self.cgroup.join(id));
     }
 
     /// Brings the state up to date with what a shim reported.

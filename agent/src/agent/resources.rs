@@ -13,6 +13,7 @@ use crate::cgroup::CgroupTree;
 use crate::eviction::Evictor;
 use crate::eviction::measure::Meter;
 use crate::host;
+use crate::node::memory_limits::MemoryLimits;
 use crate::node::oom;
 use crate::pod::{Message, PodTable};
 
@@ -53,6 +54,18 @@ impl Agent {
             workers: workers.clone(),
         };
         let (table, node) = (inner.table.clone(), self.node_resources());
+        if cgroups.missing_controllers().contains(&"memory") {
+            let limits = MemoryLimits {
+                runtime: inner.runtime.clone(),
+                table: table.clone(),
+                events: inner.view.events.clone(),
+                node,
+                may_kill: config.userspace_oom_kill.unwrap_or(true),
+                rollback: inner.config.rollback.clone(),
+            };
+            let component = supervisor.component("node/memory-limits");
+            component.restart(move || limits.clone().run());
+        }
         let component = supervisor.component("node/qos");
         component.restart(move || weigh_burstable(table.clone(), node, cgroups.clone()));
         let limits = evictor.clone();

@@ -15,7 +15,7 @@ pub(crate) fn check(missing: &[&str]) -> Check {
         let names = missing.join(", ");
         (
             Health::Degraded,
-            format!("{names} not on cgroup v2: limits are not enforced"),
+            format!("{names} not on cgroup v2: the kernel does not enforce their limits"),
         )
     };
     pintle_view::health::check("node", "resource limits", health, detail, &remedy(missing))

@@ -68,7 +68,9 @@ pub fn limits_message(missing: &[&str]) -> String {
         [first @ .., last] => format!("{} and {last} controllers are", first.join(", ")),
     };
     let remedy = crate::host::controllers::remedy(missing);
-    format!("the {names} not on cgroup v2, so these limits of pods are not enforced; {remedy}")
+    format!(
+        "the {names} not on cgroup v2, so the kernel does not enforce these limits of pods; {remedy}"
+    )
 }
 
 /// Labels of Kubernetes' own domains that a node may give itself.

@@ -14,6 +14,8 @@ pub use pintle_datapath::network::{AttachError, NetworkSlot};
 use pintle_macros::async_trait;
 use pintle_metrics::node::{CGROUP_OPERATIONS, runtime_operation};
 
+use crate::cgroup::CgroupTree;
+use crate::host::anonymous::Processes;
 use crate::image::{ImageError, ImageRecord, ImageStore, PullRequest, Pulled};
 pub use crate::runtime::CommandResult;
 use crate::runtime::{
@@ -127,6 +129,16 @@ impl Sandboxes for Runtime {
         let limits = self.limits(pod_uid, id)?;
         let cgroups = self.cgroups();
         let path = (cgroups.find_pod(pod_uid)).map(|pod| pod.join(id.unwrap_or_default()));
+        if let Some(path) = &path
+            && let Some(limit) = CgroupTree::recorded_limit(path)
+        {
+            return Ok(Cgroup {
+                cpu_quota: limits.cpu_quota,
+                memory_max: limit.bytes,
+                // An exact reading could block the worker.
+                memory_usage: Some(Processes::of(path).upper_bound()),
+            });
+        }
         Ok(Cgroup {
             cpu_quota: limits.cpu_quota,
             memory_max: limits.memory_max,

@@ -13,6 +13,8 @@ use crate::Resource;
 
 /// Seconds after which a running init container gets advice. Slow work cannot be told from a hang.
 const INIT_TIMEOUT: i64 = 300;
+/// Seconds for which a `MemoryLimitExceeded` Event holds. The node repeats it every five minutes.
+const OVER_LIMIT: i64 = 360;
 const LOG_LINES: usize = 10;
 const LOG_BYTES: &str = "262144";
 /// Calls that the default seccomp filter allows, and that often fail with EPERM for want of a capability.
@@ -221,7 +223,10 @@ pub(super) async fn exits(
             );
     }
     let cause = if exit["reason"] == "OOMKilled" {
+        let events = inquiry.events(pod, Need::Detail).await;
+        let by_node = (events.iter()).find(|it| it.reason == "OOMKilling" && it.container == name);
         out_of_memory(pod, container, Severity::Problem, "was killed")
+            .facts(by_node.map(super::inquiry::Event::describe))
     } else if let Some(cause) = probe::killed(inquiry, pod, container).await {
         cause
     } else if let Some(cause) = failed_hook(inquiry, pod, container).await {
@@ -305,6 +310,7 @@ fn out_of_memory(
         cause = cause.fact(format!("{owner} memory limit is {limit}{hint}"));
     }
     let change = match (own, shared) {
+        (Some(own), _) if own.ends_with('m') => format!("Write {}Mi", own.trim_end_matches('m')),
         (Some(_), _) => format!("Raise resources.limits.memory of container {name}"),
         (None, Some(_)) => "Raise spec.resources.limits.memory of the pod".to_owned(),
         (None, None) => {
@@ -316,6 +322,34 @@ fn out_of_memory(
         }
     };
     fix(cause, pod, &change)
+}
+
+/// The running containers that their node reports over their memory limit, without killing them.
+pub(super) async fn over_limit(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cause> {
+    let has_limit = |owner: &serde_json::Value| !owner["resources"]["limits"]["memory"].is_null();
+    if !has_limit(&pod["spec"]) && !super::document::containers(pod).any(has_limit) {
+        return Vec::new();
+    }
+    let events = inquiry.events(pod, Need::Detail).await;
+    let over = super::document::containers(pod).filter_map(|spec| {
+        let container = Container::of(pod, text(&spec["name"]));
+        let started = super::document::time(&container.status["state"]["running"]["startedAt"])?;
+        let since = inquiry.age(Some(started)).min(OVER_LIMIT);
+        let event = events.iter().find(|it| {
+            it.reason == "MemoryLimitExceeded" && it.container == container.name && it.age <= since
+        })?;
+        let summary = format!(
+            "container {} uses more memory than its limit allows",
+            container.name
+        );
+        let cause = Cause::note(Code::OutOfMemory, summary).fact(event.describe());
+        Some(fix(
+            cause,
+            pod,
+            "Raise the memory limit that the Event names",
+        ))
+    });
+    over.collect()
 }
 
 fn last_exit(inquiry: &Inquiry<'_>, container: Container<'_>) -> String {

@@ -58,6 +58,7 @@ pub(super) async fn check(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Caus
     let mut causes = restart::deleted_claims(inquiry, pod).await;
     causes.extend(restart::deleted_settings(inquiry, pod).await);
     causes.extend(lingering(inquiry, pod).await);
+    causes.extend(super::container::over_limit(inquiry, pod).await);
     causes.extend(settings::check(inquiry, pod).await);
     causes.extend(matching::passed_over(inquiry, pod).await);
     causes.extend(isolation::denied(inquiry, pod).await);

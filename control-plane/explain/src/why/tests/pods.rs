@@ -97,6 +97,35 @@ fn an_oom_kill_names_the_limit() {
 }
 
 #[test]
+fn a_limit_that_the_node_watches_is_explained_by_its_events() {
+    let limited = Pod {
+        container: "resources: {limits: {memory: 32Mi}},",
+        ..POD
+    };
+    let fake = cluster(&[
+        &limited.crashing("killed", 137, "OOMKilled"),
+        &event("pod-killed", "OOMKilling", "The node killed it"),
+        &limited.ready("reported"),
+        &event("pod-reported", "MemoryLimitExceeded", "It keeps running"),
+        &limited.bound("restarted", true, &running(NOW)),
+        &event("pod-restarted", "MemoryLimitExceeded", "It keeps running"),
+    ]);
+    problem(
+        &fake,
+        "pod/killed",
+        &[Code::OutOfMemory],
+        &["The node killed it"],
+    );
+    noted(
+        &fake,
+        "pod/reported",
+        &[Code::OutOfMemory],
+        &["It keeps running"],
+    );
+    healthy(&fake, "pod/restarted", &[]);
+}
+
+#[test]
 fn an_oom_kill_explains_odd_limits() {
     for (container, fact) in [
         (
