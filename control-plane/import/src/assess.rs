@@ -332,6 +332,7 @@ impl<'a> Assessment<'a> {
             .map(subject)
             .collect();
         subjects.extend(findings.iter().map(|it| it.subject.clone()));
+        subjects.push(crate::choices::K3S_FILES.to_owned());
         let unused: Vec<_> = (choices.waived.union(&choices.skipped))
             .filter(|pattern| !subjects.iter().any(|it| matches(pattern, it)))
             .cloned()

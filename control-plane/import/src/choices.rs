@@ -4,6 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+/// The subject of `--waive` that keeps the recorded copy of k3s's files.
+pub(crate) const K3S_FILES: &str = "k3s-files";
+
 /// The flags that shape the plan.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Choices {

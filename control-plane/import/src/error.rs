@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 
 use pintle_explain::{ApiError, ConnectError};
 
+use crate::choices::K3S_FILES;
+
 /// A failed check, import or undo.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages say what each is")]
@@ -23,6 +25,10 @@ pub enum ImportError {
     Yaml { path: PathBuf, reason: String },
     #[error("invalid --k3s: expected the directory of config.yaml, and {} is no directory", .0.display())]
     NotDirectory(PathBuf),
+    #[error(
+        "k3s's settings in {} differ from those with which the old cluster was stopped ({changed}); restore the files, begin again after --undo, or continue without the changes by passing --waive {K3S_FILES}", directory.display()
+    )]
+    K3sChanged { directory: PathBuf, changed: String },
     #[error("{} was not written by this command; choose another --out", .0.display())]
     NotOwn(PathBuf),
     #[error("{} has no Kubernetes manifests", .0.display())]

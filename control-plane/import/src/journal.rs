@@ -84,9 +84,19 @@ pub(crate) struct Journal {
     /// The files of `--k3s`, so that a later run has the same plan.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) k3s: Option<Files>,
+    /// Their directory, so that a later run without the flag notices a change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) k3s_directory: Option<String>,
     /// Whether the move began with the checks that 0.5.0 lacks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_vetted: bool,
+}
+
+impl Journal {
+    /// Whether the old cluster's workloads are stopping or stopped.
+    pub(crate) fn has_begun(&self) -> bool {
+        !self.changes.is_empty() || self.phase > Phase::Planned
+    }
 }
 
 /// The directory, locked for this process.

@@ -95,6 +95,13 @@ fn sorted(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
+/// In lower case, because k3s ignores the case, in `config.yaml.d` and in its directory of manifests.
+fn extension(path: &Path) -> String {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let parts = name.rsplit_once('.').unwrap_or_default();
+    parts.1.to_ascii_lowercase()
+}
+
 fn mapping(path: &Path) -> Result<Value> {
     let text = match read_text(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Value::Null),
@@ -126,10 +133,7 @@ pub(crate) fn k3s(directory: &Path) -> Result<Files> {
     let more = directory.join("config.yaml.d");
     if more.is_dir() {
         for path in sorted(&more).map_err(ImportError::file(&more))? {
-            if path
-                .extension()
-                .is_some_and(|it| it == "yaml" || it == "yml")
-            {
+            if matches!(&*extension(&path), "yaml" | "yml") && !path.is_dir() {
                 files.merge(&mapping(&path)?);
             }
         }
@@ -194,10 +198,7 @@ impl Manifests {
             .unwrap_or_default();
         let namespace = own["namespace"].as_str().unwrap_or(namespace);
         for path in paths {
-            let extension = path
-                .extension()
-                .and_then(|it| it.to_str())
-                .unwrap_or_default();
+            let extension = &*extension(&path);
             let is_manifest = matches!(extension, "yaml" | "yml" | "json");
             if path
                 .file_name()
@@ -350,6 +351,17 @@ mod tests {
         assert_eq!(yaml("a: 1\na: 2").unwrap_err(), "invalid YAML in line 2");
         let deep = yaml(&"- ".repeat(200)).unwrap_err();
         assert_eq!(deep, "nesting exceeds the limit of 127 levels at line 1");
+    }
+
+    #[test]
+    fn the_case_of_an_extension_does_not_matter() {
+        let directory = tempfile::tempdir().unwrap();
+        let more = directory.path().join("config.yaml.d");
+        fs::create_dir(&more).unwrap();
+        let map = "{apiVersion: v1, kind: ConfigMap, metadata: {name: a}}";
+        fs::write(more.join("a.YAML"), map).unwrap();
+        assert_eq!(k3s(directory.path()).unwrap().config["kind"], "ConfigMap");
+        assert_eq!(Manifests::read(&more).unwrap().objects.len(), 1);
     }
 
     #[test]

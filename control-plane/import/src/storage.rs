@@ -215,10 +215,8 @@ fn check_files(planned: &mut Volume<'_>, is_built_in: bool, has_fs_group: bool, 
     if is_built_in && planned.is_shared() {
         sheet.refuse(&subject, format!("the built-in provisioner serves one node at a time; name a class that several nodes can mount with --storage-class {}=CLASS", planned.class));
     }
-    match (has_fs_group && planned.ignores_fs_group(), is_built_in) {
-        (true, true) => sheet.translated(&subject, "into a built-in volume that ignores `fsGroup` as the old one did, so that the files keep their modes"),
-        (true, false) => sheet.block(&subject, "the old volume ignored `fsGroup`; unless the named class is a built-in one, its driver may change the files' modes"),
-        (false, _) => {}
+    if has_fs_group && planned.ignores_fs_group() {
+        sheet.translated(&subject, "into a volume that ignores `fsGroup` as the old one did, so that the files keep their modes");
     }
 }
 

@@ -5,6 +5,7 @@ mod create;
 mod halt;
 mod preflight;
 mod pull;
+mod resume;
 pub(crate) mod settings;
 mod start;
 
@@ -21,6 +22,7 @@ use pintle_util::formats::IMPORT;
 use tokio::time::Instant;
 
 use self::settings::cluster_config;
+use crate::admission;
 use crate::assess::{Assessment, CheckSettings, Inputs};
 use crate::check::require_namespaces;
 use crate::choices::Choices;
@@ -31,7 +33,6 @@ use crate::journal::{Journal, Phase, State};
 use crate::object::{self, POD, SERVICE, controller, is_workload, kind, subject};
 use crate::report::{Outcome, Verdict};
 use crate::stop::{self, Step, Stop};
-use crate::{admission, manifests};
 
 const POLL: Duration = Duration::from_millis(500);
 /// A wait is mentioned once it has lasted this long.
@@ -72,7 +73,7 @@ pub struct Transfer<'a> {
     pub has_scope: bool,
     /// The owner's decisions.
     pub choices: Choices,
-    /// The directory of k3s's `config.yaml` and `registries.yaml`; by default the journal has their content.
+    /// The directory of k3s's `config.yaml` and `registries.yaml`; by default that of the journal.
     pub k3s: Option<PathBuf>,
     /// Judges the translated settings.
     pub check_settings: CheckSettings,
@@ -127,29 +128,14 @@ impl Transfer<'_> {
         if self.mode == Mode::Export && !journal.is_export {
             return other("mode");
         }
-        let (own, new) = (&mut journal.choices, self.choices.clone());
-        // Claims and volumes cannot change once they exist.
-        if journal.new.is_some()
-            && new
-                .classes
-                .iter()
-                .any(|(old, it)| own.classes.get(old).is_some_and(|known| known != it))
-        {
-            return other("--storage-class");
+        if let Err(flag) = resume::add_choices(&mut journal, self.choices.clone()) {
+            return other(flag);
         }
-        own.classes.extend(new.classes);
-        own.nodes.extend(new.nodes);
-        own.waived.extend(new.waived);
-        own.skipped.extend(new.skipped);
         if let Some(from) = &self.from {
             journal.from.clone_from(from);
         }
-        if let Some(directory) = self
-            .k3s
-            .as_ref()
-            .filter(|_| journal.changes.is_empty() && self.mode != Mode::Undo)
-        {
-            journal.k3s = Some(manifests::k3s(directory)?);
+        if self.mode != Mode::Undo && journal.phase < Phase::Started {
+            resume::follow_k3s(&mut journal, self.k3s.as_deref())?;
         }
         let (id, choices) = (journal.id.clone(), journal.choices.clone());
         let run = Run {
@@ -310,7 +296,7 @@ impl Run<'_> {
         };
         let (k3s, has_begun, is_settled) = {
             let journal = self.journal.borrow();
-            let has_begun = !journal.changes.is_empty() || journal.phase > Phase::Planned;
+            let has_begun = journal.has_begun();
             // Workloads that are down must not wait for a decision that 0.5.0 has not asked for.
             let is_settled = has_begun && !journal.is_vetted && journal.new.is_some();
             (

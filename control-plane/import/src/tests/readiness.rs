@@ -237,7 +237,7 @@ fn a_copied_claim_keeps_what_its_manifest_sets_and_its_files_their_modes() {
     };
     says(
         &assess(&objects, &elsewhere),
-        Verdict::Blocked,
+        Verdict::Ready,
         "it loses its `dataSourceRef`",
     );
 }
