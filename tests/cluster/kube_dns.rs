@@ -41,11 +41,18 @@ fn pods_have_dns_whatever_the_state_of_kube_dns() {
     assert!(refusal.contains("run a DNS forwarder"), "{refusal}");
 
     let select = patch(r#"{"selector":{"run":"server"}}"#);
+    let target = |port: u16| {
+        patch(&format!(
+            r#"{{"ports":[{{"name":"dns","port":53,"protocol":"UDP","targetPort":{port}}}]}}"#
+        ))
+    };
     kubectl(&select);
     wait_for(FROM_POD);
     // Each edit changes the server, so a response shows that the node has seen it.
     for (edit, undo) in [
         ("label pod server run-", "label pod server run=server"),
+        (&patch(r#"{"selector":{"run":"client"}}"#), &select),
+        (&target(5353), &target(53)),
         (&patch(r#"{"selector":null}"#), &select),
     ] {
         kubectl(edit);

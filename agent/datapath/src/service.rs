@@ -15,6 +15,7 @@ pub(crate) mod cluster;
 mod cluster_dns;
 mod datapath;
 mod desired;
+mod dns_probe;
 mod driver;
 mod error;
 pub(crate) mod health_check;
@@ -275,6 +276,9 @@ impl ServiceProxy {
         tokio::pin!(program_log);
         let (checks, checked) = watch::channel(HealthChecks::new());
         let mut health_checks = pin!(health_check::run(checked, shutdown.clone()));
+        let (dns_targets, to_probe) = watch::channel(dns_probe::Targets::new());
+        let (probed, mut closed_dns) = watch::channel(dns_probe::Targets::new());
+        let mut dns_probe = Box::pin(dns_probe::run(to_probe, probed));
         let mut reconnecting = JoinSet::new();
         let mut ending = JoinSet::new();
         let mut batch = Vec::new();
@@ -299,6 +303,8 @@ impl ServiceProxy {
                 () = shutdown.cancelled() => return,
                 () = &mut program_log => continue,
                 () = &mut health_checks => return,
+                () = &mut dns_probe => return,
+                Ok(()) = closed_dns.changed() => synchroniser.set_closed_dns(latest(&mut closed_dns)),
                 Some(_done) = reconnecting.join_next(), if !reconnecting.is_empty() => {
                     synchroniser.reconnected()
                 }
@@ -354,12 +360,8 @@ impl ServiceProxy {
                 let data_path = self.data_path.clone();
                 reconnecting.spawn_blocking(move || stranded::reconnect(&data_path, &stranded));
             }
-            let now = synchroniser.health_checks();
-            checks.send_if_modified(|known| {
-                let changed = *known != now;
-                *known = now;
-                changed
-            });
+            publish(&checks, synchroniser.health_checks());
+            publish(&dns_targets, synchroniser.dns_targets());
             self.handle.status.send_if_modified(|current| {
                 if *current == status {
                     return false;
@@ -381,6 +383,10 @@ impl ServiceProxy {
             }
         }
     }
+}
+
+fn publish<T: PartialEq>(values: &watch::Sender<T>, now: T) {
+    values.send_if_modified(|known| std::mem::replace(known, now) != *known);
 }
 
 fn latest<T: Clone>(values: &mut watch::Receiver<T>) -> T {

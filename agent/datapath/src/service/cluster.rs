@@ -327,7 +327,7 @@ impl ClusterServices {
         &'a self,
         key: &str,
     ) -> impl Iterator<Item = &'a Arc<EndpointSlice>> + use<'a> {
-        let kube_dns = cluster_dns::is_kube_dns(key).then(|| self.service(key));
+        let kube_dns = (key == cluster_dns::KUBE_DNS).then(|| self.service(key));
         let kube_dns = kube_dns.flatten();
         self.slices(key).filter(move |slice| {
             !has_label(&slice.metadata, HEADLESS)

@@ -4,15 +4,12 @@
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use pintle_kube_types::cluster_dns::{NAMESPACE, SERVICE};
 
+/// The key of the built-in Service.
+pub(super) const KUBE_DNS: &str = "kube-system/kube-dns";
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const SLICE_CONTROLLER: &str = "endpointslice-controller.k8s.io";
 const MIRRORING_CONTROLLER: &str = "endpointslicemirroring-controller.k8s.io";
-
-pub(super) fn is_kube_dns(key: &str) -> bool {
-    key.split_once('/') == Some((NAMESPACE, SERVICE))
-}
 
 /// Whether a slice is left from a selector that the Service has lost. As in Kubernetes, no controller updates or deletes
 /// it, and the Endpoints of that selector are mirrored, so its pods would stay ready after they are gone.
@@ -29,15 +26,14 @@ pub(super) fn is_leftover(service: &Service, slice: &EndpointSlice) -> bool {
 mod tests {
     use std::sync::Arc;
 
+    use pintle_kube_types::cluster_dns::{NAMESPACE, SERVICE};
     use pintle_kube_types::external::Reserved;
     use pintle_view::ClusterChange;
     use serde_json::{Value, json};
 
     use super::*;
     use crate::service::cluster::ClusterServices;
-    use crate::service::desired::{self, Site};
-
-    const KEY: &str = "kube-system/kube-dns";
+    use crate::service::desired::{self, Site, UDP};
 
     /// The ports of the DNS address that node `here` translates, with these changes to a working Service and its slice.
     fn translated(edit: impl FnOnce(&mut Value, &mut Value)) -> Vec<u16> {
@@ -54,14 +50,18 @@ mod tests {
         let mut cluster = ClusterServices::default();
         cluster.reserve(Reserved::of_cidrs("10.244.0.0/16", "10.96.0.0/16"));
         let service = serde_json::from_value(json!({"spec": spec})).unwrap();
-        cluster.apply(ClusterChange::Service(KEY.into(), Some(Arc::new(service))));
+        cluster.apply(ClusterChange::Service(
+            KUBE_DNS.into(),
+            Some(Arc::new(service)),
+        ));
         let slice = Some(Arc::new(serde_json::from_value(slice).unwrap()));
-        cluster.apply(ClusterChange::EndpointSlice(format!("{KEY}-1"), slice));
+        cluster.apply(ClusterChange::EndpointSlice(format!("{KUBE_DNS}-1"), slice));
         let site = Site {
             node: "here".to_owned(),
+            closed_dns: [(UDP, "10.244.1.2:5353".parse().unwrap())].into(),
             ..Site::default()
         };
-        let ports = desired::ports(&cluster, &site, KEY);
+        let ports = desired::ports(&cluster, &site, KUBE_DNS);
         let frontends = ports.iter().flat_map(|port| &port.frontends);
         let at_dns = frontends.filter(|key| key.address.to_ne_bytes() == [10, 96, 0, 10]);
         at_dns.map(|key| u16::from_be(key.port)).collect()
@@ -70,11 +70,12 @@ mod tests {
     #[test]
     fn a_service_gets_the_queries_only_while_it_has_a_backend() {
         assert_eq!(translated(|_, _| {}), [53, 9153]);
-        let edits: [fn(&mut Value, &mut Value); 6] = [
+        let edits: [fn(&mut Value, &mut Value); 7] = [
             |_, slice| slice["endpoints"] = json!([]),
             |_, slice| slice["endpoints"][0]["conditions"] = json!({"ready": false}),
             // As after a targetPort that names no port of the pods.
             |_, slice| slice["ports"][0]["name"] = json!("other"),
+            |_, slice| slice["ports"][0]["port"] = json!(5353),
             |spec, _| spec["internalTrafficPolicy"] = json!("Local"),
             |spec, _| spec["selector"] = json!({}),
             |spec, slice| {

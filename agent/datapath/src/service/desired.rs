@@ -5,7 +5,7 @@
 //! the maps.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
@@ -22,6 +22,8 @@ use pintle_util::sort::CollectTree as _;
 
 use super::aliases::AliasBook;
 use super::cluster::{ClusterServices, Owner};
+use super::cluster_dns::KUBE_DNS;
+use super::dns_probe::Targets;
 use super::health_check::HealthCheck;
 use super::sources::{self, Sources};
 use super::topology::Place;
@@ -144,9 +146,16 @@ pub(super) struct Site {
     pub(super) api: Option<super::ApiFrontend>,
     /// The addresses on other nodes that do not respond.
     pub(super) unreachable: Arc<Unreachable>,
+    /// The endpoints of `kube-dns` that refuse queries.
+    pub(super) closed_dns: Targets,
 }
 
 impl Site {
+    fn socket_address(&self, backend: Backend) -> SocketAddr {
+        let address = self.aliases.address(backend.address);
+        SocketAddr::new(address, u16::from_be(backend.port))
+    }
+
     fn address(&self, family: Family) -> Option<IpAddr> {
         let mut own = self.addresses.iter().copied();
         own.find(|address| family.has(*address))
@@ -254,6 +263,10 @@ fn ports_of(
             group.or_default().push(frontend);
         };
         let mut endpoints = endpoints(cluster, &site.aliases, key, port, (family, protocol), limit);
+        if key == KUBE_DNS && number == cluster_dns::PORT {
+            let closed = &site.closed_dns;
+            endpoints.retain(|(_, it)| !closed.contains(&(protocol, site.socket_address(*it))));
+        }
         let forwarding = balancing.forwarding_or(cluster.usual_forwarding());
         let direct = forwarding == Forwarding::Dsr && !stays_outside && all_have_nodes(&endpoints);
         avoid(&site.unreachable, &mut endpoints);
@@ -357,6 +370,26 @@ fn ports_of(
         }
     }
     ports
+}
+
+/// The endpoints of `kube-dns` that may get queries.
+pub(super) fn dns_targets(cluster: &ClusterServices, site: &Site) -> Targets {
+    /// For each protocol; it bounds the probes.
+    const LIMIT: usize = 64;
+    let service = cluster.proxied_service(KUBE_DNS);
+    let specs = service.into_iter().flat_map(|service| &service.spec);
+    let mut targets = Targets::new();
+    for port in specs.flat_map(served_ports) {
+        if port.port == i32::from(cluster_dns::PORT)
+            && let Some(protocol) = protocol_number(port.protocol.as_deref())
+        {
+            let kind = (Family::V4, protocol);
+            let all = endpoints(cluster, &site.aliases, KUBE_DNS, port, kind, LIMIT).into_iter();
+            let usable = all.filter(|(endpoint, _)| serves(endpoint));
+            targets.extend(usable.map(|(_, backend)| (protocol, site.socket_address(backend))));
+        }
+    }
+    targets
 }
 
 /// The endpoints on one node, and those of them that get its new connections.

@@ -24,8 +24,10 @@ use pintle_view::{Clock, ClusterChange, EventSink};
 use super::api_address::ApiFrontend;
 use super::arrivals::{Arrivals, ServiceBackends};
 use super::cluster::{ClusterServices, Owner};
+use super::cluster_dns::KUBE_DNS;
 use super::datapath::{DataPath, Outside, Reach};
 use super::desired::{self, DesiredPort, Site};
+use super::dns_probe::Targets;
 use super::error::DataPathError;
 use super::health_check::{HealthCheck, HealthChecks};
 use super::orphans::{Departures, Orphan};
@@ -212,6 +214,7 @@ impl Synchroniser {
                 aliases: data_path.aliases(),
                 api: None,
                 unreachable: Arc::default(),
+                closed_dns: Targets::new(),
             },
             data_path,
             uplink: None,
@@ -280,6 +283,20 @@ impl Synchroniser {
         if self.table.is_some() && before != *now {
             let has_changed = |address| before.contains(address) != now.contains(address);
             self.write(self.cluster.with_endpoint(has_changed));
+        }
+        self.apply([])
+    }
+
+    /// The endpoints that would get the queries of pods.
+    pub(super) fn dns_targets(&self) -> Targets {
+        desired::dns_targets(&self.cluster, &self.site)
+    }
+
+    /// Replaces those of them that refuse queries, and returns the state afterwards.
+    pub(super) fn set_closed_dns(&mut self, closed: Targets) -> ServiceStatus {
+        self.site.closed_dns = closed;
+        if self.table.is_some() {
+            self.write([Owner::Service(KUBE_DNS.to_owned())]);
         }
         self.apply([])
     }
