@@ -5,11 +5,12 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read as _, Seek as _, Take};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use pintle_host::regular;
 
-use super::logs::{CHUNK, Printer, Selection, parse, parts};
+use super::logs::{CHUNK, PARTS, Printer, Selection, parse, part};
 
 /// Output after which a batch ends.
 const BATCH: usize = 8 * CHUNK;
@@ -34,17 +35,40 @@ pub(super) struct Backlog {
     skip: usize,
     /// The last file that was read to its end, where a follower continues.
     pub(super) finished: Option<BufReader<File>>,
+    /// The beginning of its last entry, if the shim had not finished writing that.
+    pub(super) unfinished: Vec<u8>,
+}
+
+/// Opens a log's files, the oldest first. A rotation meanwhile would repeat or skip one, so each name must still lead to
+/// the same file at the end.
+fn open_parts(log: &Path) -> io::Result<Vec<File>> {
+    const ATTEMPTS: usize = 100;
+    for _ in 0..ATTEMPTS {
+        let mut opened = Vec::new();
+        // A number is missing during a rotation.
+        for path in (0..=PARTS).rev().map(|number| part(log, number)) {
+            let file = match regular::open(&path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+                other => Some(other?),
+            };
+            opened.push((path, file));
+        }
+        let inode = |metadata: io::Result<std::fs::Metadata>| Some(metadata.ok()?.ino());
+        let is_current = opened.iter().all(|(path, file)| {
+            inode(path.metadata()) == file.as_ref().and_then(|it| inode(it.metadata()))
+        });
+        if is_current {
+            return Ok(opened.into_iter().filter_map(|(_, file)| file).collect());
+        }
+    }
+    Err(io::Error::other("it is rotated too fast"))
 }
 
 impl Backlog {
     /// Opens a log and its rotated parts.
     pub(super) fn open(log: &Path, selection: &Selection) -> io::Result<Self> {
         let mut files = VecDeque::new();
-        for path in parts(log) {
-            let file = match regular::open(&path) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                opened => opened?,
-            };
+        for file in open_parts(log)? {
             let length = file.metadata()?.len();
             files.push_back(BufReader::new(file).take(length));
         }
@@ -52,6 +76,7 @@ impl Backlog {
             files,
             skip: 0,
             finished: None,
+            unfinished: Vec::new(),
         };
         if let Some(tail) = selection.tail {
             backlog.seek_tail(tail, selection)?;
@@ -93,6 +118,11 @@ impl Backlog {
             line.clear();
             if !read_entry(file, &mut line)? {
                 self.finished = self.files.pop_front().map(Take::into_inner);
+            } else if printer.selection.follows
+                && self.files.len() == 1
+                && line.last() != Some(&b'\n')
+            {
+                self.unfinished = std::mem::take(&mut line);
             } else if self.skip > 0 {
                 let entry = parse(&line).filter(|entry| printer.selection.takes(entry));
                 self.skip -= usize::from(entry.is_some_and(|entry| !entry.partial));
@@ -112,7 +142,6 @@ pub(super) mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::stream::logs::part;
 
     pub(in crate::stream) fn batches(log: &Path, selection: Selection) -> Vec<Vec<u8>> {
         let mut backlog = Backlog::open(log, &selection).unwrap();
@@ -134,6 +163,41 @@ pub(super) mod tests {
             let error = Backlog::open(&path(name), &Selection::default()).err();
             assert_eq!(error.unwrap().to_string(), "not a regular file", "{name}");
         }
+    }
+
+    #[test]
+    fn no_file_is_skipped_or_repeated_during_rotations() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("0.log");
+        let write = |number: u32| fs::write(&log, format!("t stdout F {number}\n")).unwrap();
+        let rotate = |numbers: &[u32]| {
+            for number in numbers {
+                let _missing = fs::rename(part(&log, *number), part(&log, number + 1));
+            }
+        };
+        write(0);
+        rotate(&[0]);
+        write(1);
+        rotate(&[1]);
+        assert_eq!(batches(&log, Selection::default()).concat(), b"0\n1\n");
+        std::thread::scope(|scope| {
+            let shim = scope.spawn(|| {
+                for number in 2..2000 {
+                    rotate(&[3, 2, 1, 0]);
+                    write(number);
+                }
+            });
+            while !shim.is_finished() {
+                let selection = Selection::default();
+                let Ok(mut backlog) = Backlog::open(&log, &selection) else {
+                    continue;
+                };
+                let text = backlog.read(&mut Printer::new(selection)).unwrap();
+                let lines = str::from_utf8(&text).unwrap().lines();
+                let numbers: Vec<u32> = lines.map(|it| it.parse().unwrap()).collect();
+                assert!(numbers.is_sorted_by(|a, b| a + 1 == *b), "{numbers:?}");
+            }
+        });
     }
 
     #[test]

@@ -57,15 +57,15 @@ impl Follow {
         })
     }
 
-    /// Sends what comes, until the run has ended and all of it is sent.
+    /// Sends what comes, until the run has ended and all of it is sent. `partial` is what has been read of an entry.
     pub async fn run(
         self,
         mut reader: Option<BufReader<File>>,
+        mut partial: Vec<u8>,
         printer: &mut Printer,
         sender: &Sender,
     ) -> io::Result<()> {
         let mut changes = self.table.watch();
-        let mut partial = Vec::new();
         loop {
             changes.borrow_and_update();
             // Asked before reading: what is written before the end is read after it.
@@ -216,7 +216,11 @@ mod tests {
         let follow = Follow::new(&log, PodTable::default(), "uid", "app", 0).unwrap();
         let (sender, mut frames) = Sender::channel();
         let mut printer = Printer::new(Selection::default());
-        let send = async move { follow.run(Some(reader), &mut printer, &sender).await };
+        let send = async move {
+            follow
+                .run(Some(reader), Vec::new(), &mut printer, &sender)
+                .await
+        };
         let receive = async {
             let mut all = Vec::new();
             while let Some(Frame::Data(data)) = frames.recv().await.and_then(|it| it.frame) {

@@ -2,8 +2,7 @@
 //!
 //! `TIME STREAM TAG TEXT`, where the tag is `P` for a part of a line and `F` for its end.
 
-use std::fs::File;
-use std::io::{self, BufReader};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
@@ -61,6 +60,7 @@ pub struct Selection {
     limit: Option<u64>,
     only: Option<bool>,
     pub(super) tail: Option<usize>,
+    pub(super) follows: bool,
 }
 
 impl Selection {
@@ -83,6 +83,7 @@ impl Selection {
             tail: target
                 .tail_lines
                 .and_then(|lines| usize::try_from(lines).ok()),
+            follows: target.follow && !target.previous,
         }
     }
 
@@ -159,23 +160,12 @@ pub(super) fn part(log: &Path, number: u32) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// A log's files, the oldest first; the last one is being written.
-pub fn parts(log: &Path) -> Vec<PathBuf> {
-    let mut files: Vec<PathBuf> = (1..=PARTS)
-        .map(|number| part(log, number))
-        .take_while(|path| path.exists())
-        .collect();
-    files.reverse();
-    files.push(log.to_path_buf());
-    files
-}
-
 /// Sends what the log holds now. Returns what a follower needs, unless the client has gone.
 async fn send_backlog(
     log: PathBuf,
     selection: Selection,
     sender: &Sender,
-) -> io::Result<Option<(Printer, Option<BufReader<File>>)>> {
+) -> io::Result<Option<(Printer, Backlog)>> {
     let mut printer = Printer::new(selection.clone());
     let mut backlog = spawn_blocking(move || Backlog::open(&log, &selection)).await??;
     loop {
@@ -183,7 +173,7 @@ async fn send_backlog(
         let batch;
         (batch, backlog, printer) = spawn_blocking(read).await??;
         if batch.is_empty() {
-            return Ok(Some((printer, backlog.finished)));
+            return Ok(Some((printer, backlog)));
         }
         for chunk in batch.chunks(CHUNK) {
             if sender.data(Channel::Stdout, chunk.to_vec()).await.is_err() {
@@ -230,7 +220,8 @@ pub async fn serve(
         .log_dir
         .join(&container.name)
         .join(format!("{attempt}.log"));
-    let follow = if target.follow && !target.previous {
+    let selection = Selection::new(target, clock.now());
+    let follow = if selection.follows {
         match Follow::new(&log, table.clone(), uid, &container.name, attempt) {
             Ok(follow) => Some(follow),
             Err(error) => return Outcome::Internal(format!("failed to watch the log: {error}")),
@@ -238,8 +229,7 @@ pub async fn serve(
     } else {
         None
     };
-    let selection = Selection::new(target, clock.now());
-    let (mut printer, reader) = match send_backlog(log, selection, sender).await {
+    let (mut printer, backlog) = match send_backlog(log, selection, sender).await {
         Ok(Some(sent)) => sent,
         Ok(None) => return Outcome::Success,
         Err(error) => return Outcome::Internal(format!("failed to read the log: {error}")),
@@ -247,7 +237,9 @@ pub async fn serve(
     let limit_reached = printer.left == Some(0);
     if let Some(follow) = follow
         && !limit_reached
-        && let Err(error) = follow.run(reader, &mut printer, sender).await
+        && let Err(error) = follow
+            .run(backlog.finished, backlog.unfinished, &mut printer, sender)
+            .await
     {
         return Outcome::Internal(format!("failed to follow the log: {error}"));
     }
@@ -377,6 +369,31 @@ mod tests {
             let chunks = batches(&log, selection);
             assert_eq!(chunks.concat(), expected.as_bytes(), "{tail:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_follower_gets_the_entry_that_was_being_written() {
+        use pintle_proto::node::stream_frame::Frame;
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let append =
+            |text: &str| io::Write::write_all(&mut log.as_file(), text.as_bytes()).unwrap();
+        append("t stdout F one\nt stdout F tw");
+        let selection = Selection {
+            follows: true,
+            ..Selection::default()
+        };
+        let (sender, mut frames) = Sender::channel();
+        let sent = send_backlog(log.path().to_owned(), selection, &sender).await;
+        let (mut printer, backlog) = sent.unwrap().unwrap();
+        append("o\nt stdout F three\n");
+        let follow = Follow::new(log.path(), PodTable::default(), "uid", "app", 0).unwrap();
+        let followed = follow.run(backlog.finished, backlog.unfinished, &mut printer, &sender);
+        followed.await.unwrap();
+        let mut received = Vec::new();
+        while let Some(Frame::Data(data)) = frames.try_recv().ok().and_then(|it| it.frame) {
+            received.extend(data.data);
+        }
+        assert_eq!(received, b"one\ntwo\nthree\n");
     }
 
     #[test]
