@@ -11,6 +11,7 @@ use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use pintle_host::budget::Budget;
@@ -136,7 +137,7 @@ struct Target<'a> {
     /// The directory of the last entry, since neighbours follow each other.
     parent: Option<(PathBuf, OwnedFd)>,
     /// Times of directories are set last: filling them changes these.
-    directories: Vec<(PathBuf, u64)>,
+    directories: Vec<(PathBuf, Duration)>,
     paths: &'a Mutex<Budget>,
 }
 
@@ -415,10 +416,10 @@ fn set_owner_and_mode(dir: BorrowedFd<'_>, name: &Path, entry: &Member) -> io::R
     Ok(rustix::fs::chmodat(dir, name, mode, AtFlags::empty())?)
 }
 
-fn times(seconds: u64) -> Timestamps {
+fn times(since_epoch: Duration) -> Timestamps {
     let time = Timespec {
-        tv_sec: i64::try_from(seconds).unwrap_or_default(),
-        tv_nsec: 0,
+        tv_sec: i64::try_from(since_epoch.as_secs()).unwrap_or_default(),
+        tv_nsec: since_epoch.subsec_nanos().into(),
     };
     Timestamps {
         last_access: time,
@@ -652,6 +653,25 @@ mod tests {
                 .message();
             assert!(message.ends_with("larger than 4096 bytes"), "{message}");
         }
+    }
+
+    #[test]
+    fn names_and_times_are_exact() {
+        if !is_root() {
+            return;
+        }
+        let mut tar = tar::Builder::new(Vec::new());
+        let records = [("path", &b"caf\xe9"[..]), ("mtime", b"7.025")];
+        tar.append_pax_extensions(records).unwrap();
+        file(&mut tar, "placeholder", 0o644, "");
+        let (bytes, dir) = (tar.into_inner().unwrap(), tempfile::tempdir().unwrap());
+        unpack_bytes(&bytes, &bytes, dir.path()).unwrap();
+        let made = dir
+            .path()
+            .join(OsStr::from_bytes(b"caf\xe9"))
+            .metadata()
+            .unwrap();
+        assert_eq!((made.mtime(), made.mtime_nsec()), (7, 25_000_000));
     }
 
     #[test]

@@ -10,6 +10,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use pintle_host::budget::Budget;
 use tar::{Archive, EntryType, Header};
@@ -31,7 +32,8 @@ pub(super) struct Member {
     pub(super) uid: u64,
     pub(super) gid: u64,
     pub(super) mode: u32,
-    pub(super) mtime: u64,
+    /// Since the epoch.
+    pub(super) mtime: Duration,
     pub(super) device: (u32, u32),
     pub(super) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
     /// The size of a file whose content starts with a map of its extents.
@@ -114,7 +116,7 @@ impl Member {
             uid: header.uid().unwrap_or_default(),
             gid: header.gid().unwrap_or_default(),
             mode: header.mode().unwrap_or_default(),
-            mtime: header.mtime().unwrap_or_default(),
+            mtime: Duration::from_secs(header.mtime().unwrap_or_default()),
             device: (device(header.device_major()), device(header.device_minor())),
             xattrs: Vec::new(),
             sparse_size: None,
@@ -154,10 +156,7 @@ impl Member {
                 b"linkpath" => self.link = path(value),
                 b"uid" => self.uid = number(value)?,
                 b"gid" => self.gid = number(value)?,
-                b"mtime" => {
-                    let seconds = value.split(|byte| *byte == b'.').next();
-                    self.mtime = number(seconds.unwrap_or_default()).unwrap_or_default();
-                }
+                b"mtime" => self.mtime = time(value).unwrap_or_default(),
                 b"size" if number(value)? != size => return Err(invalid("unsupported PAX size")),
                 b"GNU.sparse.name" => sparse_name = Some(path(value)),
                 b"GNU.sparse.realsize" => self.sparse_size = Some(number(value)?),
@@ -236,6 +235,14 @@ fn next_record<'a>(records: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
 fn number(digits: &[u8]) -> io::Result<u64> {
     let parsed = str::from_utf8(digits).ok().and_then(|it| it.parse().ok());
     parsed.ok_or_else(|| invalid("invalid number in a PAX record"))
+}
+
+/// `SECONDS[.FRACTION]`; `None` before the epoch, which containerd takes for the epoch too.
+fn time(text: &[u8]) -> Option<Duration> {
+    let text = str::from_utf8(text).ok()?;
+    let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let nanos = format!("{fraction:0<9.9}").parse().ok()?;
+    Some(Duration::new(seconds.parse().ok()?, nanos))
 }
 
 fn path(bytes: &[u8]) -> PathBuf {
