@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io;
 use std::net::{SocketAddr, TcpStream as StdStream};
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::StreamExt as _;
 use nix::sched::{CloneFlags, setns};
@@ -51,38 +52,61 @@ pub async fn serve(
             ));
         }
     };
+    // The proxy must not take a cut response for a whole one. kubectl would close its client's connection normally all the
+    // same, and then end every other.
+    let reports_reset = address.is_some();
+    carry(connected, reports_reset, incoming, sender).await
+}
+
+async fn carry(
+    connected: TcpStream,
+    reports_reset: bool,
+    incoming: &mut Incoming,
+    sender: &Sender,
+) -> Outcome {
     let (mut reader, mut writer) = connected.into_split();
+    // The kernel reports a reset once, to the reader or to the writer.
+    let is_reset = AtomicBool::new(false);
     let up = async {
-        while let Some(Ok(frame)) = incoming.next().await {
-            match frame.frame {
-                Some(Frame::Data(data)) => writer.write_all(&data.data).await?,
-                Some(Frame::Close(_)) => break,
-                _ => {}
+        let written = async {
+            while let Some(Ok(frame)) = incoming.next().await {
+                match frame.frame {
+                    Some(Frame::Data(data)) => writer.write_all(&data.data).await?,
+                    Some(Frame::Close(_)) => break,
+                    _ => {}
+                }
             }
-        }
-        writer.shutdown().await
+            writer.shutdown().await
+        };
+        let reset = (written.await).is_err_and(|it| it.kind() == io::ErrorKind::ConnectionReset);
+        is_reset.store(reset, Ordering::Relaxed);
+        Ok(())
     };
     let down = async {
         let mut buffer = vec![0; CHUNK];
-        while let Ok(read @ 1..) = reader.read(&mut buffer).await {
-            sender
-                .data(Channel::Stdout, buffer[..read].to_vec())
-                .await?;
+        let is_complete = loop {
+            match reader.read(&mut buffer).await {
+                Ok(0) => break !is_reset.load(Ordering::Relaxed),
+                Ok(read) => {
+                    let bytes = buffer[..read].to_vec();
+                    sender.data(Channel::Stdout, bytes).await?;
+                }
+                Err(_) => break false,
+            }
+        };
+        if reports_reset && !is_complete {
+            return Err(Hangup);
         }
         sender.close(Channel::Stdout).await
     };
-    let both = async {
-        let (up, down): (io::Result<()>, Result<(), Hangup>) =
-            tokio::join!(Box::pin(up), Box::pin(down));
-        if up.is_err() || down.is_err() {
-            tracing::trace!("forwarded connection closed");
-        }
-    };
+    let both = async { tokio::try_join!(Box::pin(up), Box::pin(down)) };
     tokio::select! {
-        () = both => {}
-        () = sender.hung_up() => {}
+        ended = both => match ended {
+            Ok(_) => Outcome::Success,
+            Err(Hangup) => Outcome::Internal("the connection to the pod was reset".to_owned()),
+        },
+        () = sender.hung_up() => Outcome::Success,
     }
-    Outcome::Success
 }
 
 /// Connects to `address`, or else to a port of the pod's loopback.
@@ -113,4 +137,34 @@ async fn connect(netns: PathBuf, address: Option<SocketAddr>, port: u16) -> io::
     // A request that arrives in several frames must not wait for a delayed ACK.
     stream.set_nodelay(true)?;
     TcpStream::from_std(stream)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_reset_is_not_the_end_of_a_proxied_response() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        for resets in [false, true] {
+            let connected = TcpStream::connect(listener.local_addr().unwrap()).await;
+            let (mut pod, _) = listener.accept().await.unwrap();
+            pod.write_all(b"half").await.unwrap();
+            if resets {
+                rustix::net::sockopt::set_socket_linger(&pod, Some(std::time::Duration::ZERO))
+                    .unwrap();
+            }
+            drop(pod);
+            let (sender, mut frames) = Sender::channel();
+            let mut incoming = futures_util::stream::pending();
+            let carried = carry(connected.unwrap(), true, &mut incoming, &sender);
+            let closed = async {
+                while !matches!(frames.recv().await.unwrap().frame, Some(Frame::Close(_))) {}
+            };
+            tokio::select! {
+                outcome = carried => assert!(resets && outcome != Outcome::Success),
+                () = closed => assert!(!resets),
+            }
+        }
+    }
 }

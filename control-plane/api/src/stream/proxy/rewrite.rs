@@ -6,7 +6,7 @@ use ::http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
 use ::http::{HeaderValue, Response, StatusCode};
 use axum::BoxError;
 use axum::body::{Body, HttpBody as _};
-use flate2::read::GzDecoder;
+use flate2::read::MultiGzDecoder;
 
 /// The largest HTML page; it is rewritten in memory.
 const MAX_PAGE: usize = 16 << 20;
@@ -65,7 +65,7 @@ impl Links<'_> {
         let mut page = axum::body::to_bytes(body, MAX_PAGE).await?;
         if headers.remove(CONTENT_ENCODING).is_some() {
             let mut plain = Vec::new();
-            if GzDecoder::new(&page[..])
+            if MultiGzDecoder::new(&page[..])
                 .take(MAX_PAGE as u64 + 1)
                 .read_to_end(&mut plain)?
                 > MAX_PAGE
@@ -207,6 +207,30 @@ mod tests {
             assert_eq!(html(expected), expected);
         }
         assert_eq!(html("<a href=http://pod:80/x>"), "<a href=/P/x>");
+    }
+
+    #[tokio::test]
+    async fn every_member_of_a_gzip_page_is_kept() {
+        let member = |text: &str| {
+            let mut gzip = Vec::new();
+            let mut encoder =
+                flate2::read::GzEncoder::new(text.as_bytes(), flate2::Compression::fast());
+            encoder.read_to_end(&mut gzip).unwrap();
+            gzip
+        };
+        let response = Response::builder()
+            .header(CONTENT_TYPE, "text/html")
+            .header(CONTENT_ENCODING, "gzip")
+            .body(Body::from([member("head "), member("tail")].concat()));
+        let links = Links {
+            prefix: "/P",
+            hosts: ["api", "pod:80"],
+        };
+        let body = links.response(response.unwrap()).await.unwrap().into_body();
+        assert_eq!(
+            axum::body::to_bytes(body, MAX_PAGE).await.unwrap(),
+            "head tail"
+        );
     }
 
     proptest! {
