@@ -190,6 +190,11 @@ impl Unit {
     }
 
     fn run(&self, instance: &Instance, token: Option<String>) -> Result<()> {
+        let args = std::env::args_os()
+            .skip(1)
+            .map(std::ffi::OsString::into_string);
+        let args = (args.collect::<Result<_, _>>())
+            .map_err(|it| anyhow::anyhow!("invalid argument {}: expected UTF-8", it.display()))?;
         self.install()?;
         let (name, run_dir) = (self.name, &instance.run_dir);
         eprintln!("starting {name}; follow it with `journalctl -fu {name}`");
@@ -203,10 +208,7 @@ impl Unit {
                 .unwrap_or_default()
                 .as_secs()
         );
-        let args = std::env::args_os()
-            .skip(1)
-            .map(|it| it.to_string_lossy().into_owned());
-        let flags = forwarded(args.collect(), token);
+        let flags = forwarded(args, token);
         self.start(run_dir, &flags, &systemctl).inspect_err(|_| {
             let mut journal = Command::new("journalctl");
             journal.args([
