@@ -9,9 +9,11 @@
 //! - [`log`]: `GET pods/NAME/log`.
 //! - [`metrics`]: `GET nodes/NAME/proxy/PATH`, the node's own pages.
 //! - [`remote`]: exec and attach, over WebSocket or SPDY/3.1.
+//! - [`fallback`]: refuses the log with which kubectl would hide a broken attach.
 //! - [`port_forward`]: connections to a pod's ports, over WebSocket or SPDY/3.1.
 //! - [`proxy`]: HTTP requests to a pod.
 
+mod fallback;
 mod log;
 mod metrics;
 mod options;
@@ -59,6 +61,7 @@ pub async fn serve(
             log::serve_websocket(proxy.as_ref(), pod, request).await
         }
         "log" => {
+            fallback::Invocation::of(request.headers(), pod).map_or(Ok(()), |it| it.admit_log())?;
             // A reference to the request would not be Send: its body is not Sync.
             let query = request.uri().query().unwrap_or_default().to_owned();
             log::serve(proxy.as_ref(), pod, &query).await

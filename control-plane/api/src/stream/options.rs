@@ -91,6 +91,10 @@ fn log_errors(options: &LogsTarget) -> ErrorList {
 
 /// The options of `exec`.
 pub(super) fn exec(pod: &Object, query: &str) -> Result<Target, Status> {
+    // The command travels as text, as it does over CRI. With U+FFFD in it, it would name another file.
+    if String::from_utf8(decode_bytes(query)).is_err() {
+        return Err(Status::bad_request("invalid command: expected UTF-8"));
+    }
     let query = Query::parse(query);
     let command: Vec<String> = query.all("command").map(str::to_owned).collect();
     let streams = Streams::of(&query);
@@ -331,6 +335,10 @@ impl Query {
 
 /// `application/x-www-form-urlencoded`, lossy where it is no UTF-8.
 fn decode(text: &str) -> String {
+    String::from_utf8_lossy(&decode_bytes(text)).into_owned()
+}
+
+fn decode_bytes(text: &str) -> Vec<u8> {
     let bytes = text.as_bytes();
     let mut decoded = Vec::with_capacity(bytes.len());
     let mut at = 0;
@@ -351,7 +359,7 @@ fn decode(text: &str) -> String {
             }
         }
     }
-    String::from_utf8_lossy(&decoded).into_owned()
+    decoded
 }
 
 #[cfg(test)]
@@ -369,6 +377,15 @@ mod tests {
             "status": status,
         }))
         .unwrap()
+    }
+
+    #[test]
+    fn a_command_that_is_not_utf_8_is_refused() {
+        let pod = pod(&["a"], &[], &json!({}));
+        let run = |word: &str| exec(&pod, &format!("stdout=true&command=cat&command={word}"));
+        let valid = run("caf%C3%A9%EF%BF%BD").unwrap();
+        assert!(matches!(valid, Target::Exec(it) if it.command == ["cat", "café\u{fffd}"]));
+        assert_eq!(run("caf%E9").unwrap_err().code, 400);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use pintle_kube_types::status::Status;
 use pintle_proto::node::open_stream::Target;
 use pintle_streaming::remote;
 
+use super::fallback::Invocation;
 use super::{NodeProxy, running_on};
 
 pub(super) async fn serve(
@@ -19,7 +20,12 @@ pub(super) async fn serve(
 ) -> Result<Response<Body>, Status> {
     let (response, session) = remote::accept(&mut request, &target)?;
     let node = running_on(pod, "exec into a container in")?;
-    let stream = proxy.open(node, target).await?;
+    let is_attach = matches!(target, Target::Attach(_));
+    let invocation = Invocation::of(request.headers(), pod).filter(|_| is_attach);
+    let mut stream = proxy.open(node, target).await?;
+    if let Some(invocation) = invocation {
+        TokioExecutor::new().execute(invocation.attach(&mut stream));
+    }
     // The connection outlives this response; it ends with the node's stream.
     TokioExecutor::new().execute(crate::audit::inherit(session.run(stream)));
     Ok(response.map(|()| Body::empty()))
