@@ -658,6 +658,7 @@ impl Agent {
                 cluster_domain: inner.config.cluster_domain.clone(),
                 allowed_sysctls: inner.config.allowed_sysctls.clone(),
                 runtime_handlers: inner.config.runtime_handlers.clone(),
+                rollback: inner.config.rollback.clone(),
             },
             dirs: Directories {
                 pods_dir: inner.config.pods_dir(),

@@ -7,6 +7,7 @@
 //! - [`logs`]: reads CRI log files; [`follow`] waits for more.
 //! - Exec, attach and port-forward are shared with CRI: [`pintle_cri::streaming`].
 
+mod attach;
 mod backlog;
 pub mod follow;
 pub mod logs;
@@ -138,14 +139,16 @@ impl Streams {
                 logs::serve(&it, &uid, &pod, container, &self.table, &self.clock, sender).await
             }
             Target::Exec(it) => {
-                let (uid, run) =
-                    self.running(&it.pod_uid, &it.namespace, &it.pod, &it.container)?;
-                exec::exec(&self.runtime, &it, &uid, &run, incoming, sender).await
+                let (uid, pod) = self.find(&it.pod_uid, &it.namespace, &it.pod)?;
+                let run = running(container(&pod, &it.container)?)?;
+                exec::exec(&self.runtime, &it, &uid, run, incoming, sender).await
             }
             Target::Attach(it) => {
-                let (uid, run) =
-                    self.running(&it.pod_uid, &it.namespace, &it.pod, &it.container)?;
-                exec::attach(&self.runtime, &it, &uid, &run, incoming, sender).await
+                let (uid, pod) = self.find(&it.pod_uid, &it.namespace, &it.pod)?;
+                let container = container(&pod, &it.container)?;
+                let slow = attach::slow_client(&pod.pod, &container.name, it.stdin);
+                let run = running(container)?;
+                exec::attach(&self.runtime, &it, slow, &uid, run, incoming, sender).await
             }
             Target::PortForward(it) => {
                 let (uid, _) = self.find(&it.pod_uid, &it.namespace, &it.pod)?;
@@ -200,25 +203,12 @@ impl Streams {
         };
         found.ok_or_else(|| Outcome::NotFound(format!("pods \"{name}\" not found")))
     }
+}
 
-    /// The run of a container that is asked for by name.
-    fn running(
-        &self,
-        uid: &str,
-        namespace: &str,
-        pod: &str,
-        name: &str,
-    ) -> Result<(String, String), Outcome> {
-        let (uid, pod) = self.find(uid, namespace, pod)?;
-        let found = container(&pod, name)?;
-        match &found.running {
-            Some(run) => Ok((uid, run.clone())),
-            None => Err(Outcome::Internal(format!(
-                "container not found (\"{}\")",
-                found.name
-            ))),
-        }
-    }
+/// The id of a container's current run.
+fn running(container: &ContainerEntry) -> Result<&str, Outcome> {
+    let missing = || Outcome::Internal(format!("container not found (\"{}\")", container.name));
+    container.running.as_deref().ok_or_else(missing)
 }
 
 /// A container by name; without a name, the only one.

@@ -34,6 +34,7 @@ mod devices;
 mod drain;
 mod etcdctl;
 mod eviction;
+mod exact_bytes;
 mod firewall;
 mod first_hour;
 mod gangs;

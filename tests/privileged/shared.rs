@@ -5,7 +5,7 @@
 use std::thread;
 
 use crate::harness::node::{Node, fields};
-use crate::{bad_input, gangs, images, journey, life_cycle, node_conventions};
+use crate::{bad_input, exact_bytes, gangs, images, journey, life_cycle, node_conventions};
 
 macro_rules! named {
     ($($case:path,)*) => { [$((stringify!($case), $case as fn(&Node))),*] };
@@ -26,6 +26,7 @@ fn cases_without_faults_pass_on_one_node() {
         life_cycle::a_second_instance_on_the_same_folders_is_refused,
         node_conventions::attach_ends_with_its_input_unless_that_ends_the_containers,
         node_conventions::a_container_that_runc_could_not_start_fails_its_job,
+        exact_bytes::a_binary_secret_reaches_its_variables_or_the_container_is_refused,
         the_harness_reads_fields_as_kubectl_does,
     ];
     let mut failed = Vec::new();

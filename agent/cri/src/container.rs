@@ -106,6 +106,10 @@ impl Core {
         let directory = self.runtime.sandbox_dir(sandbox_id);
         let (mut spec, confinement) =
             spec::container(id, config, &image.config, &sandbox.spec, &directory)?;
+        if spec.has_binary_variable() && self.host.may_roll_back() {
+            let reason = "expected UTF-8 until the upgrade is finalized";
+            return Err(invalid("envs", reason));
+        }
         spec.metadata = record::encode(record);
         if let Some(pintle_runtime::NamespaceMode::Target(target)) = &mut spec.pid_namespace {
             let (owner, id) = self.find_running(target)?;

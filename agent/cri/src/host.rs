@@ -40,6 +40,9 @@ pub trait Host: Send + Sync + 'static {
     /// The node's pod CIDRs.
     fn pod_cidrs(&self) -> Vec<String>;
 
+    /// Whether an upgrade from 0.6.0 may still be rolled back.
+    fn may_roll_back(&self) -> bool;
+
     /// A pod of the pod worker.
     fn pod(&self, uid: &str) -> Option<PodInfo>;
 

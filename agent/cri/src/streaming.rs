@@ -3,9 +3,11 @@
 //! - `server`: the single-use URLs and their listener.
 //! - [`exec`], [`port_forward`]: join a stream's frames to a process or a connection. The agent uses them for
 //!   the API server's streams too.
+//! - `relay`: the output of exec and attach.
 
 pub mod exec;
 pub mod port_forward;
+mod relay;
 mod server;
 
 use std::sync::Arc;
@@ -117,7 +119,9 @@ impl Streaming {
                     exec::exec(runtime, it, &sandbox, &it.container, frames, &sender).await
                 }
                 Target::Attach(it) => {
-                    exec::attach(runtime, it, &sandbox, &it.container, frames, &sender).await
+                    // CRI does not say whether the container is a server.
+                    let slow = exec::SlowClient::Wait;
+                    exec::attach(runtime, it, slow, &sandbox, &it.container, frames, &sender).await
                 }
                 Target::PortForward(it) => {
                     port_forward::serve(runtime, it, &sandbox, frames, &sender).await

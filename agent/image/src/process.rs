@@ -1,6 +1,7 @@
 //! What a container inherits from its image's configuration: arguments, environment and volumes. Pure.
 
 use std::collections::HashMap;
+use std::ffi::{OsStr, OsString};
 use std::path::{Component, Path, PathBuf};
 
 use oci_spec::image::Config;
@@ -27,18 +28,19 @@ pub fn arguments(
 /// Environment variables in the order of their first definition.
 #[derive(Debug, Default)]
 pub struct Variables {
-    list: Vec<(String, String)>,
+    list: Vec<(String, OsString)>,
     positions: HashMap<String, usize>,
 }
 
 impl Variables {
     /// The value of a variable.
-    pub fn get(&self, name: &str) -> Option<&str> {
+    pub fn get(&self, name: &str) -> Option<&OsStr> {
         Some(&self.list.get(*self.positions.get(name)?)?.1)
     }
 
     /// Adds a variable, or replaces its value.
-    pub fn set(&mut self, name: String, value: String) {
+    pub fn set(&mut self, name: String, value: impl Into<OsString>) {
+        let value = value.into();
         let position = self
             .positions
             .entry(name.clone())
@@ -50,20 +52,20 @@ impl Variables {
     }
 
     /// Names and values.
-    pub fn into_list(self) -> Vec<(String, String)> {
+    pub fn into_list(self) -> Vec<(String, OsString)> {
         self.list
     }
 }
 
-/// The image's variables, overridden by the container's.
+/// The image's variables, overridden by the container's, as `NAME=value`.
 ///
 /// An entry without `=` defines nothing (containerd's `replaceOrAppendEnvValues`), and an empty
 /// `HOME` yields to the user's home directory (runc's `prepareEnv`).
 pub fn environment(
     image: Option<&Vec<String>>,
-    own: Vec<(String, String)>,
+    own: Vec<(String, OsString)>,
     hostname: &str,
-) -> Vec<(String, String)> {
+) -> Vec<OsString> {
     let mut merged = Variables::default();
     merged.set(
         "PATH".to_owned(),
@@ -79,7 +81,12 @@ pub fn environment(
     }
     let mut variables = merged.into_list();
     variables.retain(|(name, value)| name != "HOME" || !value.is_empty());
-    variables
+    let joined = variables.into_iter().map(|(name, value)| {
+        let mut variable = OsString::from(name + "=");
+        variable.push(value);
+        variable
+    });
+    joined.collect()
 }
 
 /// The image's `VOLUME` paths that no other mount covers. Unlike containerd's, one below a
@@ -120,21 +127,18 @@ mod tests {
     #[test]
     fn containers_of_one_image_share_no_variable() {
         let image = vec!["A=image".to_owned(), "NO_VALUE=".to_owned()];
-        let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
+        let pair = |name: &str, value: &str| (name.to_owned(), value.into());
         let first = environment(Some(&image), vec![pair("B", "1"), pair("A", "1")], "h");
-        assert_eq!(
-            first[2..],
-            [pair("A", "1"), pair("NO_VALUE", ""), pair("B", "1")]
-        );
+        assert_eq!(first[2..], ["A=1", "NO_VALUE=", "B=1"]);
         let second = environment(Some(&image), Vec::new(), "h");
-        assert_eq!(second[2..], [pair("A", "image"), pair("NO_VALUE", "")]);
+        assert_eq!(second[2..], ["A=image", "NO_VALUE="]);
     }
 
     #[test]
     fn a_bare_name_and_an_empty_home_define_nothing() {
         let image = ["BARE", "HOME=/image"].map(str::to_owned).to_vec();
-        let home = |value: &str| vec![("HOME".to_owned(), value.to_owned())];
-        assert_eq!(environment(Some(&image), vec![], "h")[2..], home("/image"));
+        let home = |value: &str| vec![("HOME".to_owned(), value.into())];
+        assert_eq!(environment(Some(&image), vec![], "h")[2..], ["HOME=/image"]);
         assert_eq!(environment(Some(&image), home(""), "h").len(), 2);
     }
 }

@@ -113,7 +113,9 @@ impl Cdi {
     /// Applies the devices that a finished spec names in `NVIDIA_VISIBLE_DEVICES`. Call it after [`Self::inject`]:
     /// NVIDIA's specs set the variable to `void`, so that an allocated GPU does not bring an image's `all` into force.
     pub async fn inject_visible_gpus(&self, spec: &mut ContainerSpec) -> Result<(), CdiError> {
-        let names = nvidia::visible_devices(&spec.env)?;
+        // A replaced byte matches no device, so the container is refused.
+        let variables = spec.env.iter().map(|it| it.to_string_lossy().into_owned());
+        let names = nvidia::visible_devices(&variables.collect::<Vec<_>>())?;
         self.inject(&names, &BTreeMap::new(), spec).await
     }
 

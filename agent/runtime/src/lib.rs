@@ -11,6 +11,7 @@ pub mod cdi;
 pub mod cgroup;
 mod link;
 mod signal;
+mod tail;
 mod usage;
 
 // Layer: types and stored state
@@ -48,7 +49,7 @@ use pintle_host::sys::Terminal;
 use sandbox::Handle;
 
 pub use cgroup::Limits;
-pub use output::{CommandResult, ExecOutput, Output, OutputSource};
+pub use output::{CommandResult, ExecOutput};
 pub use pintle_shim::protocol::{CallError, Exit, ISOLATING_REVISION, REVISION};
 pub use pintle_shim::spec::{
     CgroupSpec, ContainerSpec, Device, DeviceKind, DeviceNode, ExecSpec, Hook, HookStage, IdRange,
@@ -56,6 +57,7 @@ pub use pintle_shim::spec::{
     SandboxSpec, SeLinuxLabels, Seccomp, UserSpec, default_masked_paths, default_readonly_paths,
 };
 pub use signal::signal_number;
+pub use tail::Tail;
 pub use types::{
     AttachSession, ContainerInfo, ContainerState, ContainerStatus, ExecSession, ProfileLoader,
     RuntimeConfig, RuntimeError, RuntimeEvent, Sandbox, SandboxState, SandboxStorage,
@@ -499,6 +501,7 @@ impl Runtime {
         let call = Call::Attach {
             container: container_id.to_owned(),
             output_only: !with_stdin,
+            with_tails: true,
         };
         let handle = self.handle(pod_uid)?;
         handle.refuse_unstarted(container_id)?;
@@ -514,6 +517,8 @@ impl Runtime {
             stdin: streams.stdin,
             stdout: streams.stdout,
             stderr: streams.stderr,
+            stdout_tail: streams.stdout_tail,
+            stderr_tail: streams.stderr_tail,
             terminal: streams.terminal,
         })
     }
@@ -648,6 +653,8 @@ struct Streams {
     stdin: Option<pipe::Sender>,
     stdout: Option<pipe::Receiver>,
     stderr: Option<pipe::Receiver>,
+    stdout_tail: Option<Tail>,
+    stderr_tail: Option<Tail>,
     terminal: Option<Terminal>,
 }
 
@@ -659,6 +666,8 @@ impl Streams {
                 FdRole::Stdin => streams.stdin = Some(pipe::Sender::from_owned_fd(fd)?),
                 FdRole::Stdout => streams.stdout = Some(pipe::Receiver::from_owned_fd(fd)?),
                 FdRole::Stderr => streams.stderr = Some(pipe::Receiver::from_owned_fd(fd)?),
+                FdRole::StdoutTail => streams.stdout_tail = Some(Tail::from(fd)),
+                FdRole::StderrTail => streams.stderr_tail = Some(Tail::from(fd)),
                 FdRole::Terminal => streams.terminal = Some(Terminal::new(fd)?),
             }
         }

@@ -1,6 +1,6 @@
-//! The output of an exec process, which ends with the process.
+//! The collected output of a probe, a hook or `ExecSync`, which ends with the process.
 //!
-//! Background children inherit its pipes or terminal and may keep them open for ever. After a
+//! Background children inherit its pipes and may keep them open for ever. After a
 //! cutoff, a reader therefore takes only what is buffered.
 
 use std::os::fd::AsFd as _;
@@ -11,7 +11,6 @@ use tokio::net::unix::pipe;
 use tokio_util::sync::CancellationToken;
 
 use super::{ExecSession, ExecSpec, Runtime, RuntimeError};
-use pintle_host::sys::Terminal;
 
 /// Bytes read after the cutoff, at most: the largest pipe that an unprivileged process can make.
 const BUFFERED_LIMIT: usize = 1 << 20;
@@ -22,60 +21,6 @@ const KEPT_LIMIT: usize = 10 * 1024;
 const SYNC_LIMIT: usize = 16 * 1024 * 1024 - 1024;
 /// How long a killed command may take to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Where a process writes to.
-#[derive(Debug)]
-pub enum OutputSource<'a> {
-    /// Standard output or standard error.
-    Pipe(pipe::Receiver),
-    /// Its terminal.
-    Terminal(&'a Terminal),
-}
-
-/// A reader that stops waiting at a cutoff.
-#[derive(Debug)]
-pub struct Output<'a> {
-    source: OutputSource<'a>,
-    cutoff: &'a CancellationToken,
-    left: usize,
-}
-
-impl<'a> Output<'a> {
-    /// Reads `source` until its end, or until `cutoff` is cancelled and nothing is buffered.
-    pub fn new(source: OutputSource<'a>, cutoff: &'a CancellationToken) -> Self {
-        Self {
-            source,
-            cutoff,
-            left: BUFFERED_LIMIT,
-        }
-    }
-
-    /// The next bytes; `None` at the end.
-    pub async fn read<'b>(&mut self, buffer: &'b mut [u8]) -> Option<&'b [u8]> {
-        let source = &mut self.source;
-        let waiting = async {
-            match source {
-                OutputSource::Pipe(pipe) => pipe.read(buffer).await,
-                OutputSource::Terminal(terminal) => terminal.read(buffer).await,
-            }
-        };
-        let length = match self.cutoff.run_until_cancelled(waiting).await {
-            Some(read) => read.ok()?,
-            None if self.left == 0 => 0,
-            None => {
-                // Directly: the reactor may not have seen the last write yet.
-                let read = match &self.source {
-                    OutputSource::Pipe(pipe) => rustix::io::read(pipe, &mut *buffer),
-                    OutputSource::Terminal(terminal) => rustix::io::read(terminal, &mut *buffer),
-                };
-                let length = read.ok()?;
-                self.left = self.left.saturating_sub(length);
-                length
-            }
-        };
-        (length > 0).then(|| &buffer[..length])
-    }
-}
 
 /// How a command in a container went.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -226,11 +171,18 @@ async fn beginning(
     limit: usize,
 ) -> Vec<u8> {
     let mut kept = Vec::new();
-    let Some(pipe) = pipe else { return kept };
-    let mut output = Output::new(OutputSource::Pipe(pipe), cutoff);
-    let mut buffer = vec![0; 4096];
-    while let Some(bytes) = output.read(&mut buffer).await {
-        kept.extend_from_slice(bytes);
+    let Some(mut pipe) = pipe else { return kept };
+    let (mut buffer, mut left) = (vec![0; 4096], BUFFERED_LIMIT);
+    while left > 0 {
+        let waiting = cutoff.run_until_cancelled(pipe.read(&mut buffer)).await;
+        let read = waiting.unwrap_or_else(|| {
+            // Directly: the reactor may not have seen the last write yet.
+            let length = rustix::io::read(&pipe, &mut buffer[..])?;
+            left = left.saturating_sub(length);
+            Ok(length)
+        });
+        let Ok(length @ 1..) = read else { break };
+        kept.extend_from_slice(&buffer[..length]);
         kept.truncate(limit);
     }
     kept

@@ -14,6 +14,7 @@ use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 
 use crate::cgroup::{CgroupError, CgroupTree};
+use crate::tail::Tail;
 use pintle_host::sys::Terminal;
 
 /// What [`super::Runtime`] needs.
@@ -185,6 +186,10 @@ pub struct AttachSession {
     pub stdout: Option<pipe::Receiver>,
     /// Standard error from now on.
     pub stderr: Option<pipe::Receiver>,
+    /// What follows the end of `stdout`. A shim before revision 5 has none.
+    pub stdout_tail: Option<Tail>,
+    /// What follows the end of `stderr`.
+    pub stderr_tail: Option<Tail>,
     /// For input and resizing, when the container has a terminal. Output still
     /// comes on `stdout`.
     pub terminal: Option<Terminal>,

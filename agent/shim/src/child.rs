@@ -5,7 +5,7 @@
 //! without a message means the program runs.
 
 use std::collections::BTreeMap;
-use std::ffi::CString;
+use std::ffi::{CString, OsStr, OsString};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
@@ -26,7 +26,7 @@ use crate::resolve;
 use crate::rootfs;
 use crate::seccomp::{self, Filter};
 use crate::seccomp_agent::Agent;
-use crate::spec::{ContainerSpec, ExecSpec, SandboxSpec};
+use crate::spec::{ContainerSpec, ExecSpec, SandboxSpec, variable_name};
 use crate::stdio::{self, Stdio};
 use crate::sys;
 use crate::user::{self, Identity};
@@ -86,7 +86,7 @@ pub(crate) fn complete_spec(
 ) -> Result<(), SetupError> {
     spec.user_namespace = sandbox.user_namespace;
     spec.seccomp = seccomp::load(&spec.seccomp)?;
-    spec.devices = device_nodes::resolve(&spec.devices)?;
+    spec.devices = device_nodes::resolve(&spec.devices, spec.user_namespace)?;
     Ok(())
 }
 
@@ -264,31 +264,32 @@ fn environment(
     identity: &Identity,
     extra: &[String],
     tty: bool,
-) -> Vec<String> {
-    let mut env: Vec<String> = Vec::with_capacity(spec.env.len() + extra.len() + 4);
+) -> Vec<OsString> {
+    let mut env: Vec<OsString> = Vec::with_capacity(spec.env.len() + extra.len() + 4);
     let mut positions = BTreeMap::new();
-    let mut set = |variable: &str| {
-        let name = variable.split('=').next().unwrap_or(variable);
-        let position = *positions.entry(name.to_owned()).or_insert(env.len());
+    let mut set = |variable: &OsStr| {
+        let name = variable_name(variable).to_owned();
+        let position = *positions.entry(name).or_insert(env.len());
         match env.get_mut(position) {
             Some(present) => variable.clone_into(present),
             None => env.push(variable.to_owned()),
         }
     };
-    set(program::DEFAULT_PATH);
+    set(OsStr::new(program::DEFAULT_PATH));
     if tty {
-        set("TERM=xterm");
+        set(OsStr::new("TERM=xterm"));
     }
     if let Ok(name) = rustix::system::uname().nodename().to_str() {
-        set(&format!("HOSTNAME={name}"));
+        set(OsStr::new(&format!("HOSTNAME={name}")));
     }
-    spec.env
-        .iter()
-        .chain(extra)
-        .for_each(|variable| set(variable));
+    let own = spec.env.iter().map(OsString::as_os_str);
+    own.chain(extra.iter().map(OsStr::new)).for_each(set);
     // Last, as with runc.
-    if !positions.contains_key("HOME") {
-        env.push(format!("HOME={}", identity.home));
+    if !positions.contains_key(OsStr::new("HOME")) {
+        env.push(OsString::from_iter([
+            OsStr::new("HOME="),
+            identity.home.as_os_str(),
+        ]));
     }
     env
 }
@@ -344,7 +345,7 @@ fn drop_privileges(
     Ok(())
 }
 
-fn run(spec: &ContainerSpec, args: &[String], env: &[String]) -> SetupError {
+fn run(spec: &ContainerSpec, args: &[String], env: &[OsString]) -> SetupError {
     let Some(first) = args.first() else {
         return CallError::Exec {
             program: String::new(),
@@ -356,14 +357,11 @@ fn run(spec: &ContainerSpec, args: &[String], env: &[String]) -> SetupError {
         Ok(path) => path,
         Err(error) => return error.into(),
     };
-    let strings = |list: &[String]| -> Option<Vec<CString>> {
-        list.iter()
-            .map(|text| CString::new(text.as_str()).ok())
-            .collect()
-    };
-    let (Some(args), Some(env), Ok(path)) = (
-        strings(args),
-        strings(env),
+    let args = args.iter().map(|it| CString::new(it.as_bytes()));
+    let env = env.iter().map(|it| CString::new(it.as_encoded_bytes()));
+    let (Ok(args), Ok(env), Ok(path)) = (
+        args.collect::<Result<Vec<_>, _>>(),
+        env.collect::<Result<Vec<_>, _>>(),
         CString::new(path.into_os_string().into_encoded_bytes()),
     ) else {
         return SetupError::Text {

@@ -62,10 +62,12 @@ impl<'a> Hooks<'a> {
         }
         // A retry has the same id, and the runner of the failed start may still use its bundle.
         let bundle = sandbox_dir.join(format!("bundle-{}-{}", spec.id, clock::now_nanos()));
+        // JSON cannot hold other bytes, and a hook must not act on an altered value.
+        let env: Vec<&str> = spec.env.iter().filter_map(|it| it.to_str()).collect();
         let config = json!({
             "ociVersion": OCI_VERSION,
             "root": {"path": spec.rootfs.merged.to_string_lossy(), "readonly": spec.read_only_rootfs},
-            "process": {"args": spec.args, "env": spec.env, "cwd": spec.cwd.to_string_lossy()},
+            "process": {"args": spec.args, "env": env, "cwd": spec.cwd.to_string_lossy()},
             "annotations": spec.annotations,
         });
         let (container, runner) = UnixStream::pair().map_err(step("create channel"))?;

@@ -11,6 +11,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, FileType, Mode, SeekFrom, Timespec, Timestamps, XattrFlags, seek};
+use rustix::io::Errno;
 
 /// Longest list of attribute names, and longest value (linux/limits.h).
 const XATTR_MAX: usize = 64 * 1024;
@@ -59,7 +60,7 @@ fn copy_file(from: &Path, to: &Path, length: u64) -> io::Result<()> {
     let mut end = 0;
     while end < length {
         let start = match seek(&source, SeekFrom::Data(end)) {
-            Err(rustix::io::Errno::NXIO) => break,
+            Err(Errno::NXIO) => break,
             other => other?,
         };
         end = seek(&source, SeekFrom::Hole(start))?;
@@ -87,8 +88,10 @@ fn copy_attributes(
     let length = rustix::fs::llistxattr(from, &mut *names).unwrap_or(0);
     for name in names[..length].split(|byte| *byte == 0) {
         if let Ok(length) = rustix::fs::lgetxattr(from, name, &mut *value) {
-            let _unsupported =
-                rustix::fs::lsetxattr(to, name, &value[..length], XattrFlags::empty());
+            let set = rustix::fs::lsetxattr(to, name, &value[..length], XattrFlags::empty());
+            if let Err(error @ (Errno::NOSPC | Errno::DQUOT | Errno::IO | Errno::NOMEM)) = set {
+                return Err(error.into());
+            }
         }
     }
     let modified = Timespec {

@@ -1,6 +1,6 @@
 //! Finds the file behind a container's first argument, and says why not.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -13,7 +13,7 @@ pub(crate) const DEFAULT_PATH: &str =
     "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Looks a program up the way a shell would, as the current user.
-pub(crate) fn find(program: &str, env: &[String]) -> Result<PathBuf, CallError> {
+pub(crate) fn find(program: &str, env: &[OsString]) -> Result<PathBuf, CallError> {
     let refuse = |message: String| CallError::Exec {
         program: program.to_owned(),
         message,
@@ -30,12 +30,12 @@ pub(crate) fn find(program: &str, env: &[String]) -> Result<PathBuf, CallError> 
     let path = env
         .iter()
         .rev()
-        .find_map(|variable| variable.strip_prefix("PATH="))
+        .find_map(|variable| variable.as_bytes().strip_prefix(b"PATH="))
         .unwrap_or_default();
     let mut denied = None;
-    for dir in path.split(':') {
-        let dir = if dir.is_empty() { "." } else { dir };
-        let candidate = Path::new(dir).join(OsStr::from_bytes(program.as_bytes()));
+    for dir in path.split(|byte| *byte == b':') {
+        let dir = if dir.is_empty() { &b"."[..] } else { dir };
+        let candidate = Path::new(OsStr::from_bytes(dir)).join(program);
         match check(&candidate) {
             Ok(()) => return Ok(candidate),
             Err(errno @ rustix::io::Errno::ACCESS) => denied = Some(errno),

@@ -22,7 +22,7 @@ pub const FORMAT: u64 = pintle_util::formats::SHIM.version as u64;
 /// | 1 (Pintle 0.1.0) | no `format` in [`SANDBOX_FILE`] |
 /// | 2 | no `revision` in the [`SandboxState`] |
 /// | 3 and later | [`SandboxState::revision`] |
-pub const REVISION: u32 = 4;
+pub const REVISION: u32 = 5;
 /// The first revision that keeps a hostile image or pod from the host (Pintle 0.3.0).
 pub const ISOLATING_REVISION: u32 = 4;
 /// Longest frame either side accepts (environments can carry whole ConfigMaps).
@@ -104,6 +104,11 @@ pub fn unsupported(revision: u32, spec: &ContainerSpec) -> Option<&'static str> 
             }),
         ),
         (4, "checking the resolved user", spec.user.non_root),
+        (
+            5,
+            "variables that are not UTF-8",
+            spec.has_binary_variable(),
+        ),
     ];
     features
         .into_iter()
@@ -147,6 +152,9 @@ pub enum Call {
         /// The client sends no input, so it does not use up `stdin_once`. Older shims ignore this.
         #[serde(default)]
         output_only: bool,
+        /// Asks for [`FdRole::StdoutTail`] and [`FdRole::StderrTail`]. Shims before revision 5 ignore this.
+        #[serde(default)]
+        with_tails: bool,
     },
     /// Answered when the container has exited.
     Stop {
@@ -207,6 +215,11 @@ pub enum FdRole {
     Stderr,
     /// Master side of its terminal.
     Terminal,
+    /// A memory file with the output that follows the end of `Stdout`'s pipe. The shim seals it against writes when it
+    /// is complete, and then closes the pipe.
+    StdoutTail,
+    /// The same for `Stderr`.
+    StderrTail,
 }
 
 /// A successful answer.
@@ -378,5 +391,20 @@ mod tests {
         spec.pid_namespace = Some(NamespaceMode::Target("web".to_owned()));
         let joining = Some("joining another PID namespace");
         assert_eq!(by_revision(&spec), [joining, joining, None]);
+    }
+
+    #[test]
+    fn only_a_binary_variable_changes_the_encoding_and_needs_a_new_shim() {
+        use std::os::unix::ffi::OsStringExt as _;
+        let mut spec = ContainerSpec::default();
+        spec.env.push("A=ä".into());
+        assert_eq!(unsupported(4, &spec), None);
+        spec.env
+            .push(std::ffi::OsString::from_vec(b"B=\xe4".to_vec()));
+        assert_eq!(unsupported(4, &spec), Some("variables that are not UTF-8"));
+        assert_eq!(unsupported(REVISION, &spec), None);
+        let json = serde_json::to_string(&spec).unwrap();
+        assert!(json.contains(r#""env":["A=ä",[66,61,228]]"#), "{json}");
+        assert_eq!(serde_json::from_str::<ContainerSpec>(&json).unwrap(), spec);
     }
 }

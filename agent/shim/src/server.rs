@@ -392,7 +392,8 @@ impl Server {
             Call::Attach {
                 container,
                 output_only,
-            } => match self.attach(&container, output_only) {
+                with_tails,
+            } => match self.attach(&container, output_only, with_tails) {
                 Ok(fds) => return self.reply(caller, Ok(Answer::Done), fds),
                 Err(error) => Err(error),
             },

@@ -7,7 +7,11 @@
 //! An older shim ignores fields that it does not know. A new field that a shim acts on therefore
 //! needs an entry in [`crate::protocol::unsupported`].
 
+mod variables;
+
 use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
@@ -215,7 +219,7 @@ pub struct Mount {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Device {
-    /// Device on the host, or a directory of devices. Not read when `node` is set.
+    /// Device on the host, or a directory of devices. It may be missing when `node` is set.
     pub source: PathBuf,
     /// Absolute path in the container.
     pub target: PathBuf,
@@ -225,9 +229,9 @@ pub struct Device {
     pub node: Option<DeviceNode>,
     /// Permission bits; when absent those of `source`, or 0666 with `node`.
     pub mode: Option<u32>,
-    /// Owner; root when absent.
+    /// Owner; when absent that of `source`, or else root.
     pub uid: Option<u32>,
-    /// Group; root when absent.
+    /// Group; when absent that of `source`, or else root.
     pub gid: Option<u32>,
     /// Access that the cgroup allows, a subset of `rwm`; all when absent. Creating a node is never
     /// denied, since opening it is checked.
@@ -377,8 +381,9 @@ pub struct ContainerSpec {
     pub rootfs: RootfsSpec,
     /// Program and arguments.
     pub args: Vec<String>,
-    /// Environment as `NAME=value`.
-    pub env: Vec<String>,
+    /// Environment as `NAME=value`. A Secret's value may be any bytes but NUL.
+    #[serde(with = "variables")]
+    pub env: Vec<OsString>,
     /// Working directory; made when missing. `/` when empty.
     pub cwd: PathBuf,
     /// User and groups.
@@ -443,6 +448,19 @@ pub struct ContainerSpec {
     pub annotations: BTreeMap<String, String>,
     /// Opaque data of the caller. Only `Runtime::create_container` stores it.
     pub metadata: String,
+}
+
+impl ContainerSpec {
+    /// Whether a variable is not UTF-8. Pintle 0.6.0 and its shims cannot read such a spec.
+    pub fn has_binary_variable(&self) -> bool {
+        self.env.iter().any(|it| it.to_str().is_none())
+    }
+}
+
+/// The name of a `NAME=value`.
+pub fn variable_name(variable: &OsStr) -> &OsStr {
+    let mut parts = variable.as_bytes().split(|byte| *byte == b'=');
+    OsStr::from_bytes(parts.next().unwrap_or_default())
 }
 
 /// A further process in a running container.

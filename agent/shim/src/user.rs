@@ -1,10 +1,12 @@
 //! Who a container's process runs as, from the image's own passwd and group.
 //!
-//! Pure: takes the text of the two files.
+//! Pure: takes the content of the two files, which need not be UTF-8.
 
 pub(crate) mod files;
 
 use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt as _;
 
 use pintle_util::reason;
 use serde::{Deserialize, Serialize};
@@ -18,7 +20,7 @@ pub(crate) struct Identity {
     pub(crate) gid: u32,
     pub(crate) groups: Vec<u32>,
     /// For `$HOME`.
-    pub(crate) home: String,
+    pub(crate) home: OsString,
 }
 
 impl Identity {
@@ -61,39 +63,47 @@ pub(crate) enum UserError {
 }
 
 struct Account<'a> {
-    name: &'a str,
+    name: &'a [u8],
     uid: u32,
     gid: u32,
-    home: &'a str,
+    home: &'a [u8],
 }
 
-fn accounts(passwd: &str) -> impl Iterator<Item = Account<'_>> {
-    passwd.lines().filter_map(|line| {
-        let mut fields = line.split(':');
-        let name = fields.next()?;
-        let uid = fields.nth(1)?.parse().ok()?;
-        let gid = fields.next()?.parse().ok()?;
-        let home = fields.nth(1).unwrap_or("/");
+/// The fields of each line.
+fn records(file: &[u8]) -> impl Iterator<Item = impl Iterator<Item = &[u8]>> {
+    let lines = file.split(|byte| *byte == b'\n');
+    lines.map(|line| {
+        line.strip_suffix(b"\r")
+            .unwrap_or(line)
+            .split(|byte| *byte == b':')
+    })
+}
+
+fn number(field: &[u8]) -> Option<u32> {
+    str::from_utf8(field).ok()?.parse().ok()
+}
+
+fn accounts(passwd: &[u8]) -> impl Iterator<Item = Account<'_>> {
+    records(passwd).filter_map(|mut fields| {
         Some(Account {
-            name,
-            uid,
-            gid,
-            home,
+            name: fields.next()?,
+            uid: number(fields.nth(1)?)?,
+            gid: number(fields.next()?)?,
+            home: fields.nth(1).unwrap_or(b"/"),
         })
     })
 }
 
-fn groups(group: &str) -> impl Iterator<Item = (&str, u32, &str)> {
-    group.lines().filter_map(|line| {
-        let mut fields = line.split(':');
+fn groups(group: &[u8]) -> impl Iterator<Item = (&[u8], u32, &[u8])> {
+    records(group).filter_map(|mut fields| {
         let name = fields.next()?;
-        let gid = fields.nth(1)?.parse().ok()?;
+        let gid = number(fields.nth(1)?)?;
         Some((name, gid, fields.next().unwrap_or_default()))
     })
 }
 
 /// Resolves a spec against the contents of /etc/passwd and /etc/group.
-pub(crate) fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Identity, UserError> {
+pub(crate) fn resolve(spec: &UserSpec, passwd: &[u8], group: &[u8]) -> Result<Identity, UserError> {
     let text = spec.user.as_deref().unwrap_or_default();
     let (user, wanted_group) = match text.split_once(':') {
         Some((user, group)) => (user, Some(group)),
@@ -106,7 +116,7 @@ pub(crate) fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Iden
     } else if let Some(uid) = numeric_id(user)? {
         Err(uid)
     } else {
-        let account = accounts(passwd).find(|account| account.name == user);
+        let account = accounts(passwd).find(|account| account.name == user.as_bytes());
         Ok(account.ok_or_else(|| UserError::NoUser {
             name: user.to_owned(),
         })?)
@@ -119,13 +129,13 @@ pub(crate) fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Iden
     };
     let (uid, default_gid, name, home) = match &account {
         Ok(account) => (account.uid, account.gid, Some(account.name), account.home),
-        Err(uid) => (*uid, 0, None, "/"),
+        Err(uid) => (*uid, 0, None, &b"/"[..]),
     };
     let gid = match (spec.gid, wanted_group) {
         (Some(gid), _) => gid,
         // A user chosen by the pod does not inherit the image user's group.
         (None, Some(wanted)) if spec.uid.is_none() && !wanted.is_empty() => {
-            let named = || groups(group).find(|(name, _, _)| *name == wanted);
+            let named = || groups(group).find(|(name, _, _)| *name == wanted.as_bytes());
             let gid = numeric_id(wanted)?.or_else(|| named().map(|(_, gid, _)| gid));
             gid.ok_or_else(|| UserError::NoGroup {
                 name: wanted.to_owned(),
@@ -137,7 +147,11 @@ pub(crate) fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Iden
     if let (Some(name), false) = (name, spec.strict_groups) {
         all.extend(
             groups(group)
-                .filter(|(_, _, members)| members.split(',').any(|member| member == name))
+                .filter(|(_, _, members)| {
+                    members
+                        .split(|byte| *byte == b',')
+                        .any(|member| member == name)
+                })
                 .map(|(_, gid, _)| gid),
         );
     }
@@ -154,7 +168,7 @@ pub(crate) fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Iden
         uid,
         gid,
         groups: all,
-        home: home.to_owned(),
+        home: OsStr::from_bytes(home).to_owned(),
     })
 }
 
@@ -168,17 +182,30 @@ mod tests {
     fn with(change: impl FnOnce(&mut UserSpec)) -> Result<Identity, UserError> {
         let mut spec = UserSpec::default();
         change(&mut spec);
-        resolve(&spec, PASSWD, GROUP)
+        resolve(&spec, PASSWD.as_bytes(), GROUP.as_bytes())
     }
 
     #[test]
     fn nothing_means_root() {
         let identity = with(|_| {}).unwrap();
         assert_eq!(
-            (identity.uid, identity.gid, identity.home.as_str()),
+            (identity.uid, identity.gid, identity.home.to_str().unwrap()),
             (0, 0, "/root")
         );
         assert_eq!(identity.groups, [0]);
+    }
+
+    #[test]
+    fn names_and_homes_keep_their_bytes() {
+        let passwd = b"r\xe9:x:0:0::/home/r\xe9:/bin/sh\r\n";
+        let identity = resolve(
+            &UserSpec::default(),
+            passwd,
+            b"a:x:1:r\xe8\nb:x:2:r\xe9\r\n",
+        )
+        .unwrap();
+        assert_eq!(identity.home.as_bytes(), b"/home/r\xe9");
+        assert_eq!(identity.groups, [0, 2]);
     }
 
     #[test]
@@ -200,7 +227,7 @@ mod tests {
         let identity = with(|s| s.user = Some("4711:www".to_owned())).unwrap();
         assert_eq!((identity.uid, identity.gid), (4711, 102));
         let number = with(|s| s.user = Some("101".to_owned())).unwrap();
-        assert_eq!((number.gid, number.home.as_str()), (102, "/srv"));
+        assert_eq!((number.gid, number.home.to_str().unwrap()), (102, "/srv"));
     }
 
     #[test]
@@ -230,7 +257,8 @@ mod tests {
                     ..UserSpec::default()
                 };
                 let trap = format!("{text}:x:0:0::/:/bin/sh");
-                let ids = resolve(&spec, &trap, &trap).map(|it| [it.uid, it.gid].map(u128::from));
+                let ids = resolve(&spec, trap.as_bytes(), trap.as_bytes())
+                    .map(|it| [it.uid, it.gid].map(u128::from));
                 let is_valid = sign != "-" && (1..1 << 31).contains(&number);
                 assert_eq!(ids.ok(), is_valid.then_some([number; 2]), "{text}");
             }

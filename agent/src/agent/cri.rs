@@ -216,6 +216,10 @@ impl Host for Node {
         own.or_else(assigned).unwrap_or_default()
     }
 
+    fn may_roll_back(&self) -> bool {
+        self.config.rollback.is_possible()
+    }
+
     fn pod(&self, uid: &str) -> Option<PodInfo> {
         let pod = self.table.get(uid)?.pod;
         let ips = pod.status.iter().flat_map(|it| &it.pod_ips).flatten();

@@ -1,6 +1,7 @@
 //! What a container gets from its devices' `Allocate` responses, and `PreStartContainer`.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -80,12 +81,12 @@ impl Devices {
         &self,
         uid: &str,
         container: &str,
-        environment: &mut Vec<(String, String)>,
+        environment: &mut Vec<(String, OsString)>,
     ) {
         let grants = self.grants(uid, container).into_iter();
         for (name, value) in grants.flat_map(|grant| grant.edits.env) {
             if environment.iter().all(|(known, _)| *known != name) {
-                environment.push((name, value));
+                environment.push((name, value.into()));
             }
         }
     }

@@ -110,7 +110,7 @@ impl Bench {
         let mut environment = Vec::new();
         self.devices
             .extend_environment(uid, "main", &mut environment);
-        environment.pop().unwrap().1
+        environment.pop().unwrap().1.into_string().unwrap()
     }
 }
 

@@ -1,5 +1,6 @@
 //! From a Pod to what the runtime starts. Pure.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use k8s_openapi::api::core::v1::{
@@ -17,7 +18,7 @@ use pintle_util::sort::CollectTree as _;
 use pintle_view::pod::{HOST_NAME_MAX, is_host_network, kernel_host_name};
 use pintle_view::resources::{self, NodeResources};
 
-use super::environment::expand_command;
+use super::environment::{CommandError, expand_command};
 use super::support::{self, Unsupported};
 use crate::image::process;
 
@@ -30,9 +31,9 @@ pub enum BuildError {
     /// Nothing to run.
     #[error("no command specified")]
     NoCommand,
-    /// Its variables expand to more than a process can be given.
+    /// Its command's variables expand to what a process cannot be given.
     #[error(transparent)]
-    TooLarge(#[from] pintle_host::budget::Exceeded),
+    Command(#[from] CommandError),
     /// `runAsNonRoot`, and it would be root.
     #[error("{}", NON_ROOT.with([&"image will run as root"]))]
     WouldBeRoot,
@@ -116,7 +117,7 @@ pub struct Run<'a> {
     /// Root file system.
     pub rootfs: RootfsSpec,
     /// Environment from the spec.
-    pub environment: Vec<(String, String)>,
+    pub environment: Vec<(String, OsString)>,
     /// Volumes and files.
     pub mounts: Vec<Mount>,
     /// Log file.
@@ -170,10 +171,7 @@ pub fn container(
         image: run.image.to_owned(),
         rootfs: run.rootfs,
         args,
-        env: environment
-            .iter()
-            .map(|(name, value)| format!("{name}={value}"))
-            .collect(),
+        env: environment,
         cwd: cwd.into(),
         user,
         image_volumes: process::volumes(image, &run.mounts),
@@ -221,7 +219,7 @@ pub fn container(
 fn command(
     container: &Container,
     image: Option<&oci_spec::image::Config>,
-    environment: &[(String, String)],
+    environment: &[(String, OsString)],
 ) -> Result<Vec<String>, BuildError> {
     let given = |list: &Option<Vec<String>>| {
         let variables = environment.iter().map(|(name, value)| (&**name, &**value));
@@ -344,7 +342,7 @@ mod tests {
 
     #[test]
     fn an_exec_error_has_no_expanded_variable() {
-        let environment = [("URL".to_owned(), "db://u:hunter2@h".to_owned())];
+        let environment = [("URL".to_owned(), "db://u:hunter2@h".into())];
         for (field, config, written) in [
             ("command", json!({"Entrypoint": ["/init"]}), "psql $(URL)"),
             ("args", json!({}), "psql $(URL)"),

@@ -4,7 +4,6 @@
 
 /// Size of a file, at most.
 pub const SIZE_LIMIT: u64 = 1 << 20;
-const BLANKS: [char; 2] = [' ', '\t'];
 
 /// A line that is not an assignment. It is not quoted: the file may hold secrets.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
@@ -15,47 +14,64 @@ pub struct SyntaxError {
 }
 
 /// The first value of `key` (`ParseEnv`). Lines behind it are not looked at.
-pub fn lookup(text: &str, key: &str) -> Result<Option<String>, SyntaxError> {
-    let mut lines = (1..).zip(text.lines());
+pub fn lookup(file: &[u8], key: &str) -> Result<Option<Vec<u8>>, SyntaxError> {
+    let lines = file.split(|byte| *byte == b'\n');
+    let mut lines = (1..).zip(lines.map(|line| line.strip_suffix(b"\r").unwrap_or(line)));
     while let Some((line, content)) = lines.next() {
         let invalid = |reason| SyntaxError { line, reason };
-        let content = content.trim_start_matches(BLANKS);
-        if content.is_empty() || content.starts_with('#') {
+        if is_comment(content) {
             continue;
         }
-        let (name, mut rest) = content.split_once('=').ok_or(invalid("missing '='"))?;
+        let (name, mut rest) =
+            split_once(trim_start(content), b'=').ok_or(invalid("missing '='"))?;
         if name.is_empty() {
             return Err(invalid("empty variable name"));
         }
-        if name.ends_with(BLANKS) {
+        if matches!(name, [.., b' ' | b'\t']) {
             return Err(invalid("whitespace before '=' is not allowed"));
         }
-        let mut value = String::new();
-        if let Some(mut quoted) = rest.strip_prefix('\'') {
+        let mut value = Vec::new();
+        if let Some(mut quoted) = rest.strip_prefix(b"'") {
             rest = loop {
-                if let Some((last, after)) = quoted.split_once('\'') {
-                    value.push_str(last);
+                if let Some((last, after)) = split_once(quoted, b'\'') {
+                    value.extend_from_slice(last);
                     break after;
                 }
-                value.push_str(quoted);
-                value.push('\n');
+                value.extend_from_slice(quoted);
+                value.push(b'\n');
                 quoted = lines.next().ok_or(invalid("unclosed single quote"))?.1;
             };
-        } else if rest.starts_with(BLANKS) {
+        } else if matches!(rest, [b' ' | b'\t', ..]) {
             // As in a shell, the value is empty whatever follows.
-            rest = "";
+            rest = &[];
         } else {
             return Err(invalid("value must be enclosed in single quotes"));
         }
-        let trailing = rest.trim_start_matches(BLANKS);
-        if !trailing.is_empty() && !trailing.starts_with('#') {
+        if !is_comment(rest) {
             return Err(invalid("unexpected content after the value"));
         }
-        if name == key {
+        if name == key.as_bytes() {
             return Ok(Some(value));
         }
     }
     Ok(None)
+}
+
+/// Blanks alone count as a comment.
+fn is_comment(text: &[u8]) -> bool {
+    matches!(trim_start(text), [] | [b'#', ..])
+}
+
+fn trim_start(mut text: &[u8]) -> &[u8] {
+    while let [b' ' | b'\t', rest @ ..] = text {
+        text = rest;
+    }
+    text
+}
+
+fn split_once(text: &[u8], separator: u8) -> Option<(&[u8], &[u8])> {
+    let mut parts = text.splitn(2, |byte| *byte == separator);
+    parts.next().zip(parts.next())
 }
 
 #[cfg(test)]
@@ -81,8 +97,9 @@ mod tests {
             ("A='1'#c", Ok(Some("1"))),
             ("A='1\n2", Err(1)),
         ] {
-            let found = lookup(text, "A");
-            let found = found.as_ref().map(Option::as_deref);
+            let found = lookup(text.as_bytes(), "A");
+            let found =
+                (found.as_ref()).map(|it| it.as_deref().map(|it| str::from_utf8(it).unwrap()));
             assert_eq!(found.map_err(|error| error.line), expected, "{text:?}");
         }
     }
@@ -91,7 +108,7 @@ mod tests {
         #[test]
         fn a_quoted_value_is_literal(other in "[^'\r]*", value in "[^'\r]*") {
             let text = format!("B='{other}'\nA='{value}'\n");
-            prop_assert_eq!(lookup(&text, "A"), Ok(Some(value)));
+            prop_assert_eq!(lookup(text.as_bytes(), "A"), Ok(Some(value.into_bytes())));
         }
     }
 }

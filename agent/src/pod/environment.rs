@@ -4,7 +4,9 @@
 //! caller looks up.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ffi::{OsStr, OsString};
 use std::io;
+use std::os::unix::ffi::OsStringExt as _;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{
@@ -75,6 +77,17 @@ pub enum EnvironmentError {
     TooLarge(#[from] Exceeded),
 }
 
+/// Why a command cannot be expanded.
+#[derive(Debug, thiserror::Error, PartialEq, Eq)]
+pub enum CommandError {
+    /// No process could be started with it.
+    #[error(transparent)]
+    TooLarge(#[from] Exceeded),
+    /// A word expands to bytes that are not text. The kubelet fails too, as CRI's arguments are strings.
+    #[error("invalid word {0} of command or args: expected its variables to be UTF-8")]
+    Binary(usize),
+}
+
 /// Where ConfigMaps and Secrets are looked up.
 pub trait Sources {
     /// A ConfigMap of the pod's namespace.
@@ -83,6 +96,10 @@ pub trait Sources {
     fn secret(&self, name: &str) -> Result<Option<Arc<Secret>>, Unreadable>;
     /// A file in one of the pod's volumes.
     fn file(&self, volume: &str, path: &str) -> io::Result<Vec<u8>>;
+    /// The value that a variable gets for the bytes of a Secret or a file.
+    fn value(&self, _variable: &str, bytes: Vec<u8>) -> OsString {
+        OsString::from_vec(bytes)
+    }
 }
 
 /// Environment of a container in the order of its definition. Service variables come first and
@@ -93,7 +110,7 @@ pub fn environment(
     services: &[Arc<Service>],
     downward: &Downward,
     sources: &dyn Sources,
-) -> Result<Vec<(String, String)>, EnvironmentError> {
+) -> Result<Vec<(String, OsString)>, EnvironmentError> {
     let links = pod
         .spec
         .as_ref()
@@ -104,7 +121,7 @@ pub fn environment(
     let mut result = Variables::default();
     let new_budget = || Budget::new("the environment", SIZE_LIMIT);
     let mut budget = new_budget();
-    let mut define = |variables: &mut Variables, name: String, value: String| {
+    let mut define = |variables: &mut Variables, name: String, value: OsString| {
         // With `=`, a terminator and a pointer, as the kernel counts.
         let spent = budget.spend(name.len() + value.len() + 10);
         spent.map(|()| variables.set(name, value))
@@ -116,7 +133,7 @@ pub fn environment(
             match sources.config_map(&reference.name)? {
                 Some(map) => {
                     for (key, value) in map.data.iter().flatten() {
-                        define(&mut result, format!("{prefix}{key}"), value.clone())?;
+                        define(&mut result, format!("{prefix}{key}"), value.into())?;
                     }
                 }
                 None if optional => {}
@@ -128,8 +145,9 @@ pub fn environment(
             match sources.secret(&reference.name)? {
                 Some(secret) => {
                     for (key, value) in secret.data.iter().flatten() {
-                        let value = String::from_utf8_lossy(&value.0).into_owned();
-                        define(&mut result, format!("{prefix}{key}"), value)?;
+                        let name = format!("{prefix}{key}");
+                        let value = sources.value(&name, value.0.clone());
+                        define(&mut result, name, value)?;
                     }
                 }
                 None if optional => {}
@@ -141,7 +159,7 @@ pub fn environment(
         let value = match (&variable.value, &variable.value_from) {
             (_, Some(source)) => {
                 match value_from(pod, container, source, downward, sources)? {
-                    Some(value) => value,
+                    Some(bytes) => sources.value(&variable.name, bytes),
                     // An optional source that is missing sets nothing.
                     None => continue,
                 }
@@ -149,7 +167,7 @@ pub fn environment(
             (Some(value), None) => expand(value, &mut new_budget(), |name| {
                 result.get(name).or_else(|| service_variables.get(name))
             })?,
-            (None, None) => String::new(),
+            (None, None) => OsString::new(),
         };
         define(&mut result, variable.name.clone(), value)?;
     }
@@ -159,7 +177,10 @@ pub fn environment(
         }
     }
     let variables = result.into_list();
-    match variables.iter().find(|(_, value)| value.contains('\0')) {
+    match variables
+        .iter()
+        .find(|(_, value)| value.as_encoded_bytes().contains(&0))
+    {
         Some((name, _)) => Err(EnvironmentError::Nul(name.clone())),
         None => Ok(variables),
     }
@@ -178,13 +199,15 @@ fn value_from(
     source: &EnvVarSource,
     downward: &Downward,
     sources: &dyn Sources,
-) -> Result<Option<String>, EnvironmentError> {
+) -> Result<Option<Vec<u8>>, EnvironmentError> {
     let namespace = pod.metadata.namespace.clone().unwrap_or_default();
     if let Some(field) = &source.field_ref {
-        return Ok(Some(field_value(pod, field, downward)?));
+        return Ok(Some(field_value(pod, field, downward)?.into()));
     }
     if let Some(field) = &source.resource_field_ref {
-        return Ok(Some(resource_value(pod, container, field, downward)?));
+        return Ok(Some(
+            resource_value(pod, container, field, downward)?.into(),
+        ));
     }
     if let Some(reference) = &source.config_map_key_ref {
         let optional = reference.optional.unwrap_or(false);
@@ -196,7 +219,7 @@ fn value_from(
             };
         };
         return match map.data.as_ref().and_then(|data| data.get(&reference.key)) {
-            Some(value) => Ok(Some(value.clone())),
+            Some(value) => Ok(Some(value.clone().into())),
             None if optional => Ok(None),
             None => Err(EnvironmentError::NoKey {
                 kind: "ConfigMap",
@@ -220,7 +243,7 @@ fn value_from(
             .as_ref()
             .and_then(|data| data.get(&reference.key))
         {
-            Some(value) => Ok(Some(String::from_utf8_lossy(&value.0).into_owned())),
+            Some(value) => Ok(Some(value.0.clone())),
             None if optional => Ok(None),
             None => Err(EnvironmentError::NoKey {
                 kind: "Secret",
@@ -233,13 +256,13 @@ fn value_from(
     if let Some(reference) = &source.file_key_ref {
         return file_value(reference, sources);
     }
-    Ok(Some(String::new()))
+    Ok(Some(Vec::new()))
 }
 
 fn file_value(
     reference: &FileKeySelector,
     sources: &dyn Sources,
-) -> Result<Option<String>, EnvironmentError> {
+) -> Result<Option<Vec<u8>>, EnvironmentError> {
     let optional = reference.optional.unwrap_or(false);
     let unusable = |reason: String| EnvironmentError::File {
         path: reference.path.clone(),
@@ -249,8 +272,8 @@ fn file_value(
         Err(error) if optional && error.kind() == io::ErrorKind::NotFound => return Ok(None),
         result => result.map_err(|error| unusable(error.to_string()))?,
     };
-    let value = env_file::lookup(&String::from_utf8_lossy(&content), &reference.key)
-        .map_err(|error| unusable(error.to_string()))?;
+    let value =
+        env_file::lookup(&content, &reference.key).map_err(|error| unusable(error.to_string()))?;
     // The kubelet's `makeEnvironmentVariables` takes an empty value for a missing key.
     let value = value.filter(|value| !value.is_empty());
     if value.is_none() && !optional {
@@ -329,15 +352,16 @@ fn service_variables(namespace: &str, services: &[Arc<Service>], links: bool) ->
 /// Expands the words of a command. Of variables with one name, the last counts.
 pub fn expand_command<'a>(
     words: &[String],
-    variables: impl Iterator<Item = (&'a str, &'a str)>,
-) -> Result<Vec<String>, Exceeded> {
-    let variables: HashMap<&str, &str> = variables.collect();
+    variables: impl Iterator<Item = (&'a str, &'a OsStr)>,
+) -> Result<Vec<String>, CommandError> {
+    let variables: HashMap<&str, &OsStr> = variables.collect();
     let mut budget = Budget::new("the command", SIZE_LIMIT);
     let lookup = |name: &str| variables.get(name).copied();
-    words
-        .iter()
-        .map(|word| expand(word, &mut budget, lookup))
-        .collect()
+    let expanded = (1..).zip(words).map(|(number, word)| {
+        let text = expand(word, &mut budget, lookup)?.into_string();
+        text.map_err(|_secret| CommandError::Binary(number))
+    });
+    expanded.collect()
 }
 
 #[cfg(test)]
@@ -359,7 +383,8 @@ mod tests {
             Ok(self.secrets.get(name).cloned())
         }
         fn file(&self, volume: &str, path: &str) -> io::Result<Vec<u8>> {
-            let content = ((volume, path) == ("v", "env")).then(|| b"A='1'\nE=''".to_vec());
+            let content =
+                ((volume, path) == ("v", "env")).then(|| b"A='1'\nE=''\nX='\xff'".to_vec());
             content.ok_or(io::ErrorKind::NotFound.into())
         }
     }
@@ -376,7 +401,7 @@ mod tests {
         container: &serde_json::Value,
         services: &[Arc<Service>],
         maps: &Maps,
-    ) -> Result<BTreeMap<String, String>, EnvironmentError> {
+    ) -> Result<BTreeMap<String, OsString>, EnvironmentError> {
         let pod = pod(container);
         let downward = Downward {
             pod_ips: vec!["10.244.0.7".parse().unwrap()],
@@ -409,7 +434,7 @@ mod tests {
         }
         for (count, fits) in [(6, true), (7, false)] {
             let words = vec!["$(A)".to_owned(); count];
-            let expanded = expand_command(&words, [("A", large.as_str())].into_iter());
+            let expanded = expand_command(&words, [("A", OsStr::new(&large))].into_iter());
             assert_eq!(expanded.is_ok(), fits);
         }
     }
@@ -488,6 +513,34 @@ mod tests {
     }
 
     #[test]
+    fn bytes_that_are_not_utf_8_arrive_unchanged_or_are_refused() {
+        let mut maps = Maps::default();
+        let secret = serde_json::from_value(json!({"data": {"k": "a+TxeQ=="}})).unwrap();
+        maps.secrets.insert("s".into(), Arc::new(secret));
+        let file = json!({"volumeName": "v", "path": "env", "key": "X"});
+        let container = json!({"envFrom": [{"prefix": "P_", "secretRef": {"name": "s"}}], "env": [
+            {"name": "KEY", "valueFrom": {"secretKeyRef": {"name": "s", "key": "k"}}},
+            {"name": "URL", "value": "<$(KEY)>"},
+            {"name": "FILE", "valueFrom": {"fileKeyRef": file}},
+        ]});
+        let made = make(&container, &[], &maps).unwrap();
+        for (name, expected) in [
+            ("P_k", &b"k\xe4\xf1y"[..]),
+            ("KEY", b"k\xe4\xf1y"),
+            ("URL", b"<k\xe4\xf1y>"),
+            ("FILE", b"\xff"),
+        ] {
+            assert_eq!(made[name].as_encoded_bytes(), expected, "{name}");
+        }
+        let command = |word: &str| {
+            let variables = made.iter().map(|(name, value)| (&**name, &**value));
+            expand_command(&["app".to_owned(), word.to_owned()], variables)
+        };
+        assert_eq!(command("$$(KEY)").unwrap(), ["app", "$(KEY)"]);
+        assert_eq!(command("--key=$(KEY)"), Err(CommandError::Binary(2)));
+    }
+
+    #[test]
     fn values_from_files() {
         let no_key = "environment variable key \"B\" not found in file \"env\"";
         let no_file = "couldn't parse env file \"no\": entity not found";
@@ -507,7 +560,7 @@ mod tests {
                 made.map(|mut all| all.remove("X"))
                     .map_err(|error| error.to_string()),
                 expected
-                    .map(|value| value.map(str::to_owned))
+                    .map(|value| value.map(OsString::from))
                     .map_err(str::to_owned)
             );
         }
@@ -548,7 +601,10 @@ mod tests {
             let mut both = [service("ns", "kubernetes", address), services[0].clone()];
             for _ in 0..2 {
                 let made = service_variables("ns", &both, links);
-                assert_eq!(made.get("KUBERNETES_SERVICE_HOST"), Some(expected));
+                assert_eq!(
+                    made.get("KUBERNETES_SERVICE_HOST"),
+                    Some(OsStr::new(expected))
+                );
                 both.reverse();
             }
         }

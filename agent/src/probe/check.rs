@@ -190,6 +190,7 @@ async fn command(target: &Target, command: &[String], timeout: Duration) -> Atte
     // Only literal values are expanded; a variable with `valueFrom` is empty.
     let variables = target.container.env.iter().flatten();
     let literals = variables.map(|it| (it.name.as_str(), it.value.as_deref().unwrap_or_default()));
+    let literals = literals.map(|(name, value)| (name, value.as_ref()));
     let expanded = match expand_command(command, literals) {
         Ok(expanded) => expanded,
         Err(error) => return Attempt::Error(error.to_string()),

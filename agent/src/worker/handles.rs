@@ -75,6 +75,8 @@ pub struct Settings {
     pub allowed_sysctls: SysctlAllowlist,
     /// The handlers that pods' RuntimeClasses may name.
     pub runtime_handlers: RuntimeHandlers,
+    /// Whether 0.6.0 may take over again.
+    pub rollback: pintle_view::Rollback,
 }
 
 /// Where pods' records and logs are stored.

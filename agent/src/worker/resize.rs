@@ -8,7 +8,7 @@ use pintle_view::resources;
 use super::Worker;
 use crate::pod::machine::Event;
 use crate::pod::seams::{Cgroup, Sandboxes};
-use crate::runtime::{ContainerStatus, REVISION, Resources, RuntimeError};
+use crate::runtime::{ContainerStatus, ISOLATING_REVISION, Resources, RuntimeError};
 
 /// Why the cgroups are not up to date.
 #[derive(Debug, thiserror::Error)]
@@ -64,7 +64,7 @@ impl Worker {
         let (pod, containers) = self.targets();
         for target in [pod].into_iter().chain(containers) {
             if let (Some(id), Some(score)) = (&target.run, target.oom_score_adj)
-                && shim.revision < REVISION
+                && shim.revision < ISOLATING_REVISION
             {
                 sandboxes.lower_oom_score(uid, id, score);
             }

@@ -1,6 +1,8 @@
 //! Starting one run of a container.
 
+use std::ffi::OsString;
 use std::io;
+use std::os::unix::ffi::OsStringExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -8,7 +10,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, Secret};
 use pintle_shim::protocol::CallError;
 use pintle_shim::spec::{ContainerSpec, NamespaceMode};
 use pintle_util::error::chain;
-use pintle_view::{ClusterState, EventSink, Unreadable};
+use pintle_view::{ClusterState, EventSink, Rollback, Unreadable};
 use pintle_volumes::downward::Downward;
 use pintle_volumes::pod::{file_work, may_hang};
 use pintle_volumes::{Volumes, logs, subpath};
@@ -19,7 +21,7 @@ use crate::node::last_ip;
 use crate::pod::build::{self, BuildError, Run};
 use crate::pod::confinement::Confinement;
 use crate::pod::env_file;
-use crate::pod::environment::{self, EnvironmentError, Sources};
+use crate::pod::environment::{self, CommandError, EnvironmentError, Sources};
 use crate::pod::machine::{Event, StartFailure, full_name};
 use crate::runtime::{ContainerStatus, ISOLATING_REVISION, RuntimeError};
 
@@ -40,6 +42,8 @@ struct NamespaceSources<'a> {
     volumes: &'a Volumes,
     pod: &'a Pod,
     namespace: &'a str,
+    rollback: &'a Rollback,
+    events: &'a EventSink,
 }
 
 impl Sources for NamespaceSources<'_> {
@@ -57,6 +61,20 @@ impl Sources for NamespaceSources<'_> {
         let unknown = || io::Error::other(format!("cannot find the volume {volume:?}"));
         let directory = directory.ok_or_else(unknown)?;
         subpath::read(&directory, Path::new(path), env_file::SIZE_LIMIT)
+    }
+
+    /// The application may have encrypted data with the value that 0.6.0 gave it, and would get that again after a rollback.
+    fn value(&self, variable: &str, bytes: Vec<u8>) -> OsString {
+        if str::from_utf8(&bytes).is_ok() || !self.rollback.is_possible() {
+            return OsString::from_vec(bytes);
+        }
+        let message = format!(
+            "variable {variable} is not UTF-8: it has U+FFFD for each invalid sequence, as in Pintle 0.6.0, until the \
+             upgrade is finalized; hint: if the application needs that value, store it before you finalize"
+        );
+        self.events
+            .pod_warning(self.pod, "VariableAltered", message);
+        String::from_utf8_lossy(&bytes).into_owned().into()
     }
 }
 
@@ -105,6 +123,8 @@ async fn run(handles: &Handles, start: Start) -> Result<i64, (StartFailure, Stri
         volumes: &handles.backends.volumes,
         pod,
         namespace,
+        rollback: &handles.settings.rollback,
+        events: &handles.cluster.events,
     };
     let mut environment =
         environment::environment(pod, &start.container, &services, &start.downward, &sources)
@@ -261,8 +281,10 @@ fn classify_environment(error: &EnvironmentError) -> StartFailure {
 
 fn spec_failure(error: &BuildError, pod: &Pod, container: &str) -> (StartFailure, String) {
     let kind = match error {
-        BuildError::TooLarge(_) => StartFailure::Run,
-        BuildError::NoCommand => StartFailure::Create,
+        BuildError::Command(CommandError::TooLarge(_)) => StartFailure::Run,
+        BuildError::NoCommand | BuildError::Command(CommandError::Binary(_)) => {
+            StartFailure::Create
+        }
         BuildError::Unsupported(_) => StartFailure::Config,
         // The kubelet's messages about `runAsNonRoot` name the container.
         _ => {

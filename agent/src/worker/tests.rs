@@ -54,6 +54,8 @@ struct World {
     cgroups: Mutex<BTreeMap<String, Cgroup>>,
     /// The overlay has been mounted since its directories were made.
     overlay_used: Mutex<bool>,
+    /// Of the last container that was started.
+    environment: Mutex<Vec<std::ffi::OsString>>,
 }
 
 impl World {
@@ -129,6 +131,7 @@ impl Sandboxes for Fake {
         spec: ContainerSpec,
     ) -> Result<ContainerInfo, RuntimeError> {
         self.0.call(format!("start {} {}", spec.name, spec.attempt));
+        self.0.environment.lock().clone_from(&spec.env);
         self.0.passes("cgroup").await;
         self.0.refuses("cgroup")?;
         let used = spec.name == "web" && std::mem::replace(&mut *self.0.overlay_used.lock(), true);
@@ -382,6 +385,7 @@ impl Bench {
                 cluster_domain: "cluster.local".into(),
                 allowed_sysctls: crate::config::SysctlAllowlist::default(),
                 runtime_handlers: crate::config::RuntimeHandlers::default(),
+                rollback: crate::config::Rollback(Some(directory.path().join("upgrade"))),
             },
             dirs: Directories {
                 pods_dir: directory.path().join("pods"),
@@ -769,4 +773,36 @@ async fn a_running_pod_with_a_forbidden_sysctl_is_adopted_until_its_sandbox_dies
     inbox.send(Message::SandboxGone).unwrap();
     let status = bench.status(has_failed).await;
     assert_eq!(status.reason.unwrap(), "SysctlForbidden");
+}
+
+#[tokio::test]
+async fn a_binary_variable_is_altered_only_while_a_rollback_is_possible() {
+    for (is_finalized, expected) in [
+        (false, "A=k\u{fffd}\u{fffd}y".as_bytes()),
+        (true, b"A=k\xe4\xf1y"),
+    ] {
+        let bench = Bench::new();
+        let root = bench.directory.path();
+        std::fs::create_dir(root.join("host")).unwrap();
+        std::fs::write(root.join("host/env"), b"A='k\xe4\xf1y'").unwrap();
+        if !is_finalized {
+            std::fs::create_dir(root.join("upgrade")).unwrap();
+        }
+        let mut pod = Pod::clone(&pod("u6"));
+        let spec = pod.spec.as_mut().unwrap();
+        let volumes = json!([{"name": "v", "hostPath": {"path": root.join("host")}}]);
+        spec.volumes = serde_json::from_value(volumes).unwrap();
+        let source = json!({"fileKeyRef": {"volumeName": "v", "path": "env", "key": "A"}});
+        let env = json!([{"name": "A", "valueFrom": source}]);
+        spec.containers[0].env = serde_json::from_value(env).unwrap();
+        let _worker = bench.start(&Arc::new(pod), &bench.shutdown);
+        bench.status(is_ready).await;
+        let environment = bench.world.environment.lock();
+        assert!(
+            environment
+                .iter()
+                .any(|it| it.as_encoded_bytes() == expected),
+            "{environment:?}"
+        );
+    }
 }

@@ -1,6 +1,7 @@
 //! The downward API and `$(NAME)` references, for volumes and environment variables alike. Pure.
 
 use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::{Container, ObjectFieldSelector, Pod, ResourceFieldSelector};
@@ -137,28 +138,28 @@ pub fn resource_value(
 pub fn expand<'a>(
     text: &str,
     budget: &mut Budget,
-    lookup: impl Fn(&str) -> Option<&'a str>,
-) -> Result<String, Exceeded> {
-    let mut result = String::with_capacity(text.len());
-    let mut push = |part: &str| budget.spend(part.len()).map(|()| result.push_str(part));
+    lookup: impl Fn(&str) -> Option<&'a OsStr>,
+) -> Result<OsString, Exceeded> {
+    let mut result = OsString::with_capacity(text.len());
+    let mut push = |part: &OsStr| budget.spend(part.len()).map(|()| result.push(part));
     // Searching this end for `)` again at each `$(` would be quadratic.
     let unclosed = text.rsplit(')').next().unwrap_or_default().len();
     let mut rest = text;
     while let Some((literal, after)) = rest.split_once('$') {
-        push(literal)?;
+        push(literal.as_ref())?;
         let inner = after.strip_prefix('(').filter(|it| it.len() > unclosed);
         if let Some((name, after)) = inner.and_then(|inner| inner.split_once(')')) {
             match lookup(name) {
                 Some(value) => push(value)?,
-                None => push(&format!("$({name})"))?,
+                None => push(format!("$({name})").as_ref())?,
             }
             rest = after;
         } else {
-            push("$")?;
+            push("$".as_ref())?;
             rest = after.strip_prefix('$').unwrap_or(after);
         }
     }
-    push(rest)?;
+    push(rest.as_ref())?;
     Ok(result)
 }
 
@@ -169,7 +170,9 @@ mod tests {
     use super::*;
 
     fn expand<'a>(text: &str, lookup: impl Fn(&str) -> Option<&'a str>) -> String {
-        super::expand(text, &mut Budget::new("text", 1 << 20), lookup).unwrap()
+        let lookup = |name: &str| lookup(name).map(OsStr::new);
+        let expanded = super::expand(text, &mut Budget::new("text", 1 << 20), lookup);
+        expanded.unwrap().into_string().unwrap()
     }
 
     #[test]

@@ -59,6 +59,9 @@ pub enum VolumeError {
     /// Variables of a `subPathExpr` are unset or empty.
     #[error("missing value for {0}")]
     MissingValue(String),
+    /// A `subPathExpr` expands to bytes that are not text.
+    #[error("invalid subPathExpr {0:?}: expected its variables to be UTF-8")]
+    BinaryPath(String),
     /// The downward API does not know.
     #[error(transparent)]
     Downward(#[from] DownwardError),

@@ -14,6 +14,7 @@ mod resolv;
 mod token;
 
 use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -275,7 +276,7 @@ impl Volumes {
         container: &Container,
         attempt: u32,
         pod_ips: &[IpAddr],
-        environment: &[(String, String)],
+        environment: &[(String, OsString)],
     ) -> Result<Vec<Mount>, VolumeError> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let mut mounts = self.file_mounts(pod, uid, container, attempt, pod_ips)?;
@@ -422,11 +423,11 @@ fn is_payload_volume(volume: &Volume) -> bool {
 /// A mount's path inside its volume, and how the pod's spec writes it.
 fn sub_path<'a>(
     mount: &'a VolumeMount,
-    environment: &[(String, String)],
+    environment: &[(String, OsString)],
 ) -> Result<Option<(String, &'a str)>, VolumeError> {
     let look = |name: &str| {
         let found = environment.iter().find(|(known, _)| known == name);
-        found.map(|(_, value)| value.as_str())
+        found.map(|(_, value)| value.as_os_str())
     };
     Ok(
         match (mount.sub_path.as_deref(), mount.sub_path_expr.as_deref()) {
@@ -440,7 +441,7 @@ fn sub_path<'a>(
 /// Expands a `subPathExpr`. An empty variable would silently select another directory.
 fn expand_sub_path<'a>(
     text: &str,
-    look: impl Fn(&str) -> Option<&'a str>,
+    look: impl Fn(&str) -> Option<&'a OsStr>,
 ) -> Result<String, VolumeError> {
     let missing = std::cell::RefCell::new(std::collections::BTreeSet::new());
     let mut budget = Budget::new("the subPathExpr", libc::PATH_MAX as u64);
@@ -452,7 +453,8 @@ fn expand_sub_path<'a>(
     })?;
     let missing: Vec<String> = missing.into_inner().into_iter().collect();
     if missing.is_empty() {
-        Ok(path)
+        path.into_string()
+            .map_err(|_secret| VolumeError::BinaryPath(text.to_owned()))
     } else {
         Err(VolumeError::MissingValue(missing.join(", ")))
     }
@@ -498,8 +500,8 @@ mod tests {
     #[test]
     fn a_sub_path_expression_needs_all_its_variables() {
         let look = |name: &str| match name {
-            "POD" => Some("web"),
-            "EMPTY" => Some(""),
+            "POD" => Some(OsStr::new("web")),
+            "EMPTY" => Some(OsStr::new("")),
             _ => None,
         };
         assert_eq!(expand_sub_path("logs/$(POD)", look).unwrap(), "logs/web");

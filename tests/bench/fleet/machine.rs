@@ -148,6 +148,7 @@ impl Machine {
                 cluster_domain: membership.cluster_domain,
                 allowed_sysctls: pintle_agent::config::SysctlAllowlist::default(),
                 runtime_handlers: pintle_agent::config::RuntimeHandlers::default(),
+                rollback: pintle_agent::config::Rollback::default(),
             },
             dirs: Directories {
                 pods_dir: dir.join("pods"),

@@ -509,8 +509,8 @@ pub struct ImageSpec {
 pub struct KeyValue {
     #[prost(string, tag = "1")]
     pub key: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub value: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub value: ::prost::bytes::Bytes,
 }
 /// Zero means that a limit is not set.
 #[derive(Clone, PartialEq, ::prost::Message)]

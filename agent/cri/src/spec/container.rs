@@ -1,5 +1,7 @@
 //! A container's spec, except for what the image store and the host add.
 
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Component, Path, PathBuf};
 
 use oci_spec::image::ImageConfiguration;
@@ -146,17 +148,17 @@ fn environment(
     image: Option<&oci_spec::image::Config>,
     config: &v1::ContainerConfig,
     hostname: &str,
-) -> Result<Vec<String>> {
+) -> Result<Vec<OsString>> {
     let own = config.envs.iter().map(|v1::KeyValue { key, value }| {
-        if key.is_empty() || key.contains(['=', '\0']) || value.contains('\0') {
+        if key.is_empty() || key.contains(['=', '\0']) || value.contains(&0) {
             let reason = format!("{key:?} is empty, or contains `=` or NUL");
             return Err(invalid("envs", reason));
         }
-        Ok((key.clone(), value.clone()))
+        Ok((key.clone(), OsString::from_vec(value.to_vec())))
     });
     let own = own.collect::<Result<_>>()?;
-    let merged = process::environment(image.and_then(|it| it.env().as_ref()), own, hostname);
-    Ok((merged.iter().map(|(key, value)| format!("{key}={value}"))).collect())
+    let inherited = image.and_then(|it| it.env().as_ref());
+    Ok(process::environment(inherited, own, hostname))
 }
 
 fn user(security: &Security, image_user: Option<&str>) -> Result<UserSpec> {

@@ -151,7 +151,7 @@ fn a_container_overrides_its_image_and_the_sandbox_files() {
         it.args = vec!["$(A)".into()];
         it.envs = vec![v1::KeyValue {
             key: "A".into(),
-            value: "own".into(),
+            value: b"own\xff".to_vec().into(),
         }];
         it.log_path = "main/0.log".into();
         only_mount(it).readonly = true;
@@ -163,7 +163,11 @@ fn a_container_overrides_its_image_and_the_sandbox_files() {
     });
     let spec = spec.unwrap();
     assert_eq!(spec.args, ["/entry", "$(A)"]);
-    assert_eq!(spec.env[1..], ["HOSTNAME=node", "A=own"]);
+    let own: Vec<_> = spec.env[1..]
+        .iter()
+        .map(|it| it.as_encoded_bytes())
+        .collect();
+    assert_eq!(own, [&b"HOSTNAME=node"[..], b"A=own\xff"]);
     assert_eq!(spec.user.user.as_deref(), Some("www"));
     assert_eq!(spec.log_path, Path::new("/logs/main/0.log"));
     assert_eq!(spec.seccomp, Seccomp::Localhost("/p.json".into()));

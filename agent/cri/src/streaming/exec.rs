@@ -8,25 +8,33 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use pintle_host::sys::Terminal;
 use pintle_proto::node::{AttachTarget, Channel, ExecTarget, stream_frame::Frame};
-use pintle_runtime::{ExecSpec, Output, OutputSource, Runtime};
-use pintle_streaming::{Hangup, Outcome, Sender};
+use pintle_runtime::{ExecSpec, Runtime};
+use pintle_streaming::{Outcome, Sender};
 use pintle_util::error::chain;
 use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe;
 use tokio_util::sync::CancellationToken;
 
 use super::Incoming;
+use super::relay::{Linger, Relay, Source};
 
-/// Bytes read at once.
-const CHUNK: usize = 32 * 1024;
 /// SIGHUP, for a process whose terminal is gone.
 const HANGUP: i32 = 1;
-/// How long an exec process's background children may still write after it has exited.
+/// How long a session waits for output after its command has exited: a daemon may hold the pipes for ever.
 const LINGER: Duration = Duration::from_secs(2);
-/// How long an attached client may accept no output, and so block the container's.
+/// How long a client may block the container's output under [`SlowClient::Detach`].
 const ATTACH_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an attached client still gets output after its input has ended.
 const ATTACH_LINGER: Duration = Duration::from_millis(250);
+
+/// What becomes of an attached client that stops reading.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SlowClient {
+    /// The container's output waits for it, as with containerd.
+    Wait,
+    /// It is detached with an error, and the container goes on.
+    Detach,
+}
 
 /// Where input goes.
 enum Input<'a> {
@@ -65,24 +73,25 @@ pub async fn exec(
         (None, Some(stdin)) => Input::Pipe(stdin),
         (None, None) => Input::None,
     };
-    let cutoff = CancellationToken::new();
-    let output = async {
-        let stdout = terminal.as_ref().map(OutputSource::Terminal);
-        let stdout = stdout.or(session.stdout.map(OutputSource::Pipe));
-        let stderr = session.stderr.map(OutputSource::Pipe);
-        let (out, errors) = tokio::join!(
-            forward(stdout, Channel::Stdout, &cutoff, Duration::MAX, sender),
-            forward(stderr, Channel::Stderr, &cutoff, Duration::MAX, sender)
-        );
-        cutoff.cancel();
-        out.and(errors)
+    let exited = CancellationToken::new();
+    let relay = Relay {
+        sender,
+        stall_timeout: Duration::MAX,
+        ending: &exited,
+        // A user who leaves a shell expects the prompt, whatever its jobs print.
+        linger: if target.tty {
+            Linger::Total(LINGER)
+        } else {
+            Linger::Silence(LINGER)
+        },
     };
-    let output = Box::pin(output);
+    let [stdout, stderr] = [session.stdout, session.stderr].map(|it| Some(Source::Pipe(it?, None)));
+    let stdout = terminal.as_ref().map(Source::Terminal).or(stdout);
+    let output = Box::pin(relay.run(stdout, stderr));
     let input = Box::pin(to_process(incoming, input, terminal.as_ref(), None));
     let exit = async {
         let exit = session.exit.await;
-        cutoff.run_until_cancelled(tokio::time::sleep(LINGER)).await;
-        cutoff.cancel();
+        exited.cancel();
         exit
     };
     let ended = async { tokio::join!(output, exit) };
@@ -95,9 +104,10 @@ pub async fn exec(
         {
             tracing::debug!(error = chain(&error), "failed to hang up the terminal");
         }
-        return Outcome::Success;
+        return client_lost();
     }
     match ended {
+        Some((Err(error), _)) => Outcome::Internal(error.to_string()),
         Some((_, Ok(exit))) if exit.code == 0 => Outcome::Success,
         Some((_, Ok(exit))) => Outcome::ExitCode(exit.code),
         Some((_, Err(_))) | None => Outcome::Internal("the sandbox is gone".to_owned()),
@@ -108,6 +118,7 @@ pub async fn exec(
 pub async fn attach(
     runtime: &Runtime,
     target: &AttachTarget,
+    slow_client: SlowClient,
     uid: &str,
     run: &str,
     incoming: &mut Incoming,
@@ -129,36 +140,30 @@ pub async fn attach(
     // As with containerd, only a client whose end of input is also the container's waits for the exit.
     let ends_with_input =
         !matches!(input, Input::None) && (target.tty || session.stdin_once == Some(false));
-    let cutoff = CancellationToken::new();
-    let output = async {
-        let stdout = session.stdout.map(OutputSource::Pipe);
-        let stderr = session.stderr.map(OutputSource::Pipe);
-        tokio::try_join!(
-            forward(
-                stdout,
-                Channel::Stdout,
-                &cutoff,
-                ATTACH_STALL_TIMEOUT,
-                sender
-            ),
-            forward(
-                stderr,
-                Channel::Stderr,
-                &cutoff,
-                ATTACH_STALL_TIMEOUT,
-                sender
-            )
-        )
+    let input_ended = CancellationToken::new();
+    let relay = Relay {
+        sender,
+        stall_timeout: match slow_client {
+            SlowClient::Wait => Duration::MAX,
+            SlowClient::Detach => ATTACH_STALL_TIMEOUT,
+        },
+        ending: &input_ended,
+        linger: Linger::Total(ATTACH_LINGER),
     };
-    let detach = ends_with_input.then_some(&cutoff);
+    let stdout = (session.stdout).map(|pipe| Source::Pipe(pipe, session.stdout_tail));
+    let stderr = (session.stderr).map(|pipe| Source::Pipe(pipe, session.stderr_tail));
+    let detach = ends_with_input.then_some(&input_ended);
     let input = Box::pin(to_process(incoming, input, terminal.as_ref(), detach));
-    match race(Box::pin(output), input, sender).await {
-        (Some(Err(Hangup)), _) => Outcome::Internal(format!(
-            "detached from the container: the client read no output for {}s",
-            ATTACH_STALL_TIMEOUT.as_secs()
-        )),
-        _ => Outcome::Success,
+    match race(Box::pin(relay.run(stdout, stderr)), input, sender).await {
+        (Some(Ok(())), _) => Outcome::Success,
+        (Some(Err(error)), _) => Outcome::Internal(error.to_string()),
+        (None, _) => client_lost(),
     }
+}
+
+/// Only one direction of the connection may have failed, so the client can still receive this.
+fn client_lost() -> Outcome {
+    Outcome::Internal("lost the connection to the client".to_owned())
 }
 
 /// Runs both ways until the process's side ends, or the user's; true when it is the user who
@@ -223,67 +228,10 @@ async fn to_process(
             Some(Frame::Close(channel)) if channel == i32::from(Channel::Stdin) => {
                 input = Input::None;
                 if let Some(detach) = detach {
-                    tokio::time::sleep(ATTACH_LINGER).await;
                     detach.cancel();
                 }
             }
             _ => {}
         }
-    }
-}
-
-/// Sends one stream's output. A client that takes nothing for `stall` counts as gone.
-async fn forward(
-    source: Option<OutputSource<'_>>,
-    channel: Channel,
-    cutoff: &CancellationToken,
-    stall: Duration,
-    sender: &Sender,
-) -> Result<(), Hangup> {
-    let Some(source) = source else { return Ok(()) };
-    let mut output = Output::new(source, cutoff);
-    let mut buffer = vec![0; CHUNK];
-    while let Some(bytes) = output.read(&mut buffer).await {
-        let sent = tokio::time::timeout(stall, sender.data(channel, bytes.to_vec())).await;
-        sent.unwrap_or(Err(Hangup))?;
-    }
-    sender.close(channel).await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn buffered_output_is_sent_though_a_child_keeps_the_pipe_open() {
-        let (mut child, pipe) = pipe::pipe().unwrap();
-        child.write_all(b"last").await.unwrap();
-        let (sender, mut frames) = Sender::channel();
-        let (source, cutoff) = (Some(OutputSource::Pipe(pipe)), CancellationToken::new());
-        cutoff.cancel();
-        let sent = forward(source, Channel::Stdout, &cutoff, Duration::MAX, &sender).await;
-        assert!(sent.is_ok());
-        let frame = frames.recv().await.unwrap().frame;
-        assert!(matches!(frame, Some(Frame::Data(data)) if data.data == "last"));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_stalled_client_releases_the_output_of_the_container() {
-        let (mut container, pipe) = pipe::pipe().unwrap();
-        let (sender, _unread) = Sender::channel();
-        let (source, never) = (Some(OutputSource::Pipe(pipe)), CancellationToken::new());
-        let flood = vec![0; 4 << 20];
-        let (sent, written) = tokio::join!(
-            forward(
-                source,
-                Channel::Stdout,
-                &never,
-                ATTACH_STALL_TIMEOUT,
-                &sender
-            ),
-            container.write_all(&flood)
-        );
-        assert!(sent.is_err());
-        assert_eq!(written.unwrap_err().kind(), std::io::ErrorKind::BrokenPipe);
     }
 }

@@ -3,7 +3,9 @@
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use pintle_shim::spec::{ContainerSpec, Device, DeviceKind, DeviceNode, Hook, HookStage, Mount};
+use pintle_shim::spec::{
+    ContainerSpec, Device, DeviceKind, DeviceNode, Hook, HookStage, Mount, variable_name,
+};
 
 use super::spec::{self, ContainerEdits};
 
@@ -44,15 +46,16 @@ impl Edits {
     /// A variable, device or mount replaces the container's of the same name or path.
     pub(super) fn apply(self, spec: &mut ContainerSpec) {
         for variable in self.env {
-            let name = variable.split('=').next();
-            spec.env.retain(|it| it.split('=').next() != name);
-            spec.env.push(variable);
+            let name = variable_name(variable.as_ref());
+            spec.env.retain(|it| variable_name(it) != name);
+            spec.env.push(variable.into());
         }
-        // A device without an owner belongs to the container's user, if that is given by number.
+        // A device without an owner belongs to the container's user, if that is given by number and is not root. Otherwise
+        // the shim takes the host's.
         let mut ids = spec.user.user.as_deref().unwrap_or_default().split(':');
         let [uid, gid] = [spec.user.uid, spec.user.gid].map(|given| {
             let of_image = ids.next().and_then(|it| it.parse().ok());
-            given.or(of_image)
+            given.or(of_image).filter(|id| *id != 0)
         });
         for mut device in self.devices {
             (device.uid, device.gid) = (device.uid.or(uid), device.gid.or(gid));

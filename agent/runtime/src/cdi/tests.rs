@@ -19,7 +19,7 @@ async fn inject(
     }
     let cdi = Cdi::new(vec![root.path().join("etc"), root.path().join("run")]);
     let mut spec = ContainerSpec::default();
-    spec.env.extend(["AB=pod".to_owned(), "A=pod".to_owned()]);
+    spec.env.extend(["AB=pod".into(), "A=pod".into()]);
     spec.user.user = Some("1000".to_owned());
     spec.mounts.push(Mount {
         target: "/lib/gpu/".into(),

@@ -506,9 +506,10 @@ pub(crate) async fn detached_clients_leave_no_descriptor() {
     for _ in 0..20 {
         f.runtime.attach("a", "a-main", false).await.unwrap();
     }
-    eventually("only the last client's two pipes remain", async || {
-        descriptors() <= before + 2
-    })
+    eventually(
+        "only the last client's pipes and tails remain",
+        async || descriptors() <= before + 4,
+    )
     .await;
     finish(f).await;
 }

@@ -44,7 +44,8 @@ use isolation::{
 use libtest_mimic::{Arguments, Trial};
 use options::{
     applies_mount_options, chooses_namespaces_per_container, creates_devices_as_described,
-    honours_a_cgroup_parent, maps_the_given_ids, mounts_images, raises_ambient_capabilities,
+    devices_keep_the_hosts_owner_group_and_mode, honours_a_cgroup_parent, maps_the_given_ids,
+    mounts_images, raises_ambient_capabilities,
 };
 use pintle_runtime::{
     ContainerStatus, ExecSpec, Mount, Propagation, RuntimeError, RuntimeEvent, Seccomp,
@@ -97,6 +98,7 @@ const CASES: &[Case] = cases![
     commands_end_with_their_process_or_their_timeout
     runs_on_a_terminal
     attaches
+    an_attached_client_gets_what_was_in_flight_at_the_exit
     stops_gracefully_then_hard
     stops_with_a_realtime_signal
     shares_namespaces_between_containers
@@ -113,6 +115,7 @@ const CASES: &[Case] = cases![
     applies_mount_options
     mounts_images
     creates_devices_as_described
+    devices_keep_the_hosts_owner_group_and_mode
     raises_ambient_capabilities
     maps_the_given_ids
     honours_a_cgroup_parent
@@ -727,6 +730,29 @@ async fn attaches() {
     assert_eq!(out, "got one\ngot two\nend\n");
     assert_eq!(f.wait("a-main").await.code, 0);
     assert!(f.log("a").contains("stdout F got two"));
+    f.finish().await;
+}
+
+async fn an_attached_client_gets_what_was_in_flight_at_the_exit() {
+    /// Fits into the container's pipe, but not into a client's of the largest unprivileged size.
+    const BYTES: usize = (1 << 20) + 40_000;
+    let f = Fixture::new();
+    f.sandbox("a").await;
+    let mut spec = f.shell("a", &format!("read line; head -c {BYTES} /dev/zero"));
+    (spec.stdin, spec.stdin_once) = (true, true);
+    let pid = f.runtime.run_container("a", spec).await.unwrap().pid;
+    // As pv does.
+    let stdout = std::fs::File::options()
+        .write(true)
+        .open(format!("/proc/{pid}/fd/1"));
+    rustix::pipe::fcntl_setpipe_size(stdout.unwrap(), 1 << 20).unwrap();
+    let mut session = f.runtime.attach("a", "a-main", true).await.unwrap();
+    session.stdin = None;
+    assert_eq!(f.wait("a-main").await.code, 0);
+    f.runtime.stop_sandbox("a").await.unwrap();
+    let piped = support::read_all(session.stdout.unwrap()).await;
+    let tail = session.stdout_tail.unwrap().read().unwrap();
+    assert_eq!(piped.len() + tail.len(), BYTES);
     f.finish().await;
 }
 

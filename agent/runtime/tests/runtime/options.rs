@@ -204,6 +204,80 @@ pub(crate) async fn creates_devices_as_described() {
     f.finish().await;
 }
 
+pub(crate) async fn devices_keep_the_hosts_owner_group_and_mode() {
+    use rustix::fs::FileType::{BlockDevice, CharacterDevice};
+    use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+    let f = Fixture::new();
+    fs::create_dir_all(f.path("host/dri")).unwrap();
+    // Only the character devices are opened, and they are /dev/zero.
+    for (name, kind, mode, uid, gid) in [
+        ("disk", BlockDevice, 0o640, 0, 6),
+        ("no-udev", BlockDevice, 0o600, 0, 0),
+        ("serial", CharacterDevice, 0o660, 7, 20),
+        ("dri/render", CharacterDevice, 0o660, 0, 70_000),
+    ] {
+        let (path, number) = (f.path("host").join(name), rustix::fs::makedev(1, 5));
+        rustix::fs::mknodat(rustix::fs::CWD, &path, kind, 0o600.into(), number).unwrap();
+        std::os::unix::fs::chown(&path, Some(uid), Some(gid)).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
+    }
+    let device = |name: &str, target: &str| Device {
+        source: f.path("host").join(name),
+        target: Path::new("/dev").join(target),
+        ..Device::default()
+    };
+    let mut devices = ["disk", "no-udev", "serial", "dri"]
+        .map(|it| device(it, it))
+        .to_vec();
+    devices.push(Device {
+        node: Some(DeviceNode {
+            kind: DeviceKind::Char,
+            major: 1,
+            minor: 5,
+        }),
+        mode: Some(0o660),
+        ..device("serial", "cdi")
+    });
+    f.sandbox("a").await;
+    f.sandbox_with("b", |spec| spec.user_namespace = Some(IdRange::default()))
+        .await;
+    for (pod, render) in [("a", 70_000), ("b", 0)] {
+        for (name, gid, groups, opens) in [
+            ("member", 1000, vec![20], true),
+            ("stranger", 1000, vec![], false),
+            ("default", 0, vec![], true),
+        ] {
+            f.sleeper(pod, name, |spec| {
+                spec.devices.clone_from(&devices);
+                (spec.user.uid, spec.user.gid) = (Some(1000), Some(gid));
+                spec.user.supplementary_groups = groups;
+            })
+            .await;
+            let said = f.ask(pod, name, "true <>/dev/serial").await;
+            assert_eq!(said.is_empty(), opens, "{pod} {name}: {said}");
+        }
+        let script = "cd /dev; stat -c '%a %u:%g' disk no-udev serial dri/render cdi";
+        let expected = format!("640 0:6\n660 0:0\n660 7:20\n660 0:{render}\n660 7:20");
+        assert_eq!(f.ask(pod, "member", script).await, expected);
+    }
+
+    f.sleeper("a", "privileged", |spec| spec.privileged = true)
+        .await;
+    for entry in fs::read_dir("/dev").unwrap().flatten() {
+        let (host, path) = (entry.metadata().unwrap(), entry.path());
+        // The standard nodes and the terminals are the container's own.
+        if host.gid() != 0 && host.rdev() != 0 && rustix::fs::major(host.rdev()) > 5 {
+            let script = format!("stat -c %g {}", path.display());
+            assert_eq!(
+                f.ask("a", "privileged", &script).await,
+                host.gid().to_string()
+            );
+            break;
+        }
+    }
+    f.finish().await;
+}
+
 pub(crate) async fn raises_ambient_capabilities() {
     let f = Fixture::new();
     f.sandbox("a").await;

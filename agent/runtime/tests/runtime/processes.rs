@@ -12,15 +12,17 @@ use pintle_runtime::Seccomp;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 use serde_json::{Value, json};
 
-use crate::support::{Fixture, words};
+use crate::support::Fixture;
 
 pub(crate) async fn a_process_starts_as_with_runc() {
     let f = Fixture::new();
     f.sandbox("a").await;
     f.sleeper("a", "added", |it| it.env.push("A=1".into()))
         .await;
-    f.sleeper("a", "own", |it| it.env.extend(words("HOME=/own A=1")))
-        .await;
+    f.sleeper("a", "own", |it| {
+        it.env.extend(["HOME=/own".into(), "A=1".into()]);
+    })
+    .await;
     for (name, expected) in [("added", "A=1 HOME=/"), ("own", "HOME=/own A=1")] {
         for process in ["1", "$$"] {
             let script = format!("tr '\\0' ' ' </proc/{process}/environ; true");

@@ -78,7 +78,7 @@ impl Fixture {
         ContainerSpec {
             name: "main".to_owned(),
             args: args.iter().map(|arg| (*arg).to_owned()).collect(),
-            env: vec!["PATH=/bin".to_owned()],
+            env: vec!["PATH=/bin".into()],
             cwd: "/work".into(),
             rootfs: self.rootfs(),
             log_path: self.path("logs").join(uid).join("0.log"),

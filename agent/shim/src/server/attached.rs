@@ -3,10 +3,13 @@
 //! Output that does not fit is kept, and the shim stops reading that stream until it is written:
 //! a slow client slows the container down and loses nothing. The shim itself never blocks.
 
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::FileExt as _;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use rustix::io::Errno;
 use rustix::pipe::{PipeFlags, fcntl_getpipe_size, fcntl_setpipe_size, pipe_with};
 
@@ -16,6 +19,8 @@ use super::container::nonblocking;
 pub(super) struct Attached {
     pipe: OwnedFd,
     backlog: Vec<u8>,
+    /// Takes the last backlog.
+    tail: Option<File>,
 }
 
 impl Attached {
@@ -23,8 +28,19 @@ impl Attached {
     pub(super) fn new() -> io::Result<(Self, OwnedFd)> {
         let (read, pipe) = pipe_with(PipeFlags::CLOEXEC)?;
         nonblocking(&pipe)?;
-        let backlog = Vec::new();
-        Ok((Self { pipe, backlog }, read))
+        let attached = Self {
+            pipe,
+            backlog: Vec::new(),
+            tail: None,
+        };
+        Ok((attached, read))
+    }
+
+    /// Creates the file of [`FdRole::StdoutTail`](crate::protocol::FdRole::StdoutTail), and returns the client's descriptor.
+    pub(super) fn add_tail(&mut self) -> io::Result<OwnedFd> {
+        let tail = memfd_create("tail", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
+        self.tail = Some(tail.try_clone()?.into());
+        Ok(tail)
     }
 
     /// The pipe, while it is too full for the backlog.
@@ -50,9 +66,14 @@ impl Attached {
         }
     }
 
-    /// Grows the pipe to hold the backlog, which the client can then read after the shim is gone.
+    /// Leaves the backlog where the client can read it after the shim is gone.
     pub(super) fn finish(mut self) -> io::Result<()> {
-        if !self.backlog.is_empty() {
+        if let Some(tail) = &self.tail {
+            // The file's offset is the client's.
+            tail.write_all_at(&self.backlog, 0)?;
+            fcntl_add_seals(tail, SealFlags::WRITE)?;
+        } else if !self.backlog.is_empty() {
+            // Beyond `fs.pipe-max-size` this needs CAP_SYS_RESOURCE.
             let capacity = fcntl_getpipe_size(&self.pipe)? + self.backlog.len();
             fcntl_setpipe_size(&self.pipe, capacity)?;
             self.send(&[]);
@@ -79,5 +100,25 @@ mod tests {
             .read_to_end(&mut received)
             .unwrap();
         assert_eq!(received, output);
+    }
+
+    #[test]
+    fn a_backlog_that_no_pipe_can_hold_goes_to_the_tail() {
+        let (mut attached, read) = Attached::new().unwrap();
+        let tail = File::from(attached.add_tail().unwrap());
+        let is_sealed = || {
+            rustix::fs::fcntl_get_seals(&tail)
+                .unwrap()
+                .contains(SealFlags::WRITE)
+        };
+        let output: Vec<u8> = (0..251).cycle().take(3 << 20).collect();
+        assert!(output.chunks(16 << 10).all(|chunk| attached.send(chunk)));
+        assert!(!is_sealed());
+        attached.finish().unwrap();
+        assert!(is_sealed());
+        let mut received = Vec::new();
+        let mut both = File::from(read).chain(&tail);
+        both.read_to_end(&mut received).unwrap();
+        assert!(received == output);
     }
 }

@@ -267,6 +267,7 @@ impl Server {
         &mut self,
         id: &str,
         output_only: bool,
+        with_tails: bool,
     ) -> Result<Vec<(FdRole, OwnedFd)>, CallError> {
         let container = self.running(id)?;
         let once = container.spec.stdin_once && !output_only;
@@ -289,15 +290,19 @@ impl Server {
             .iter_mut()
             .filter(|output| output.fd.is_some())
         {
-            let (attached, read) = Attached::new().map_err(refused("attach output"))?;
+            let (role, tail_role) = match output.source {
+                Source::Stdout => (FdRole::Stdout, FdRole::StdoutTail),
+                Source::Stderr => (FdRole::Stderr, FdRole::StderrTail),
+            };
+            let (mut attached, read) = Attached::new().map_err(refused("attach output"))?;
+            fds.push((role, read));
+            if with_tails {
+                let tail = attached.add_tail().map_err(refused("attach output"))?;
+                fds.push((tail_role, tail));
+            }
             // Otherwise only output notices, and a container may have none.
             output.attached.retain(|client| !client.has_detached());
             output.attached.push(attached);
-            let role = match output.source {
-                Source::Stdout => FdRole::Stdout,
-                Source::Stderr => FdRole::Stderr,
-            };
-            fds.push((role, read));
         }
         Ok(fds)
     }

@@ -11,11 +11,11 @@ use crate::resolve;
 /// containerd's limit.
 const MAX_MIB: u64 = 10;
 
-/// The file's text; empty if it does not exist.
-pub(crate) fn read(path: &str) -> io::Result<String> {
+/// The file's content; empty if it does not exist.
+pub(crate) fn read(path: &str) -> io::Result<Vec<u8>> {
     let file = match resolve::open_checked(path, OFlags::RDONLY, is_regular) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
-            return Ok(String::new());
+            return Ok(Vec::new());
         }
         other => File::from(other?),
     };
@@ -25,7 +25,7 @@ pub(crate) fn read(path: &str) -> io::Result<String> {
     }
     let mut bytes = Vec::new();
     file.take(length).read_to_end(&mut bytes)?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    Ok(bytes)
 }
 
 /// The kernel's files look regular, but a read of /proc/kmsg blocks and consumes the host's log.
