@@ -51,7 +51,8 @@ pub(crate) fn socket_path(run_dir: &Path) -> PathBuf {
 
 /// Reaches the instance that owns `run_dir`; `None` when none runs.
 pub(crate) async fn connect(run_dir: &Path) -> Result<Option<AdminClient<Channel>>> {
-    Ok(channel(run_dir).await?.map(AdminClient::new))
+    let client = |channel| AdminClient::new(channel).max_decoding_message_size(usize::MAX);
+    Ok(channel(run_dir).await?.map(client))
 }
 
 /// The way to the instance that owns `run_dir`; `None` when none runs.
@@ -72,8 +73,9 @@ pub(crate) async fn channel(run_dir: &Path) -> Result<Option<Channel>> {
         }
     }
     let shown = path.display().to_string();
-    let endpoint =
-        Endpoint::from_static("http://pintle.sock").connect_timeout(Duration::from_secs(5));
+    let endpoint = Endpoint::from_static("http://pintle.sock")
+        .connect_timeout(Duration::from_secs(5))
+        .initial_connection_window_size(pintle_http::limits::MAX_WINDOW);
     let channel = pintle_http::client::channel(endpoint, move || UnixStream::connect(path.clone()))
         .await
         .with_context(|| format!("failed to connect to {shown}"))?;

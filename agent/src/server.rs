@@ -18,6 +18,7 @@ use http::request::Parts;
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
+use pintle_http::anonymous::{Account, Budget};
 use pintle_http::server::Handler;
 use pintle_proto::admin::Check;
 use pintle_util::error::chain;
@@ -28,6 +29,7 @@ use rustls_pki_types::pem::PemObject as _;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
 
 use crate::session::trust::NodeTrust;
 use crate::stats::{PageError, Pages};
@@ -37,7 +39,8 @@ pub(crate) use port::Port;
 
 /// Further connections wait in the listen queue.
 const MAX_CONNECTIONS: usize = 512;
-const MAX_HEADER_BYTES: usize = 64 << 10;
+/// Bytes that the requests of connections may occupy together until one of their requests is authorized.
+const ANONYMOUS_MEMORY: usize = 64 << 20;
 /// For the TLS handshake and the first request's headers.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longer than the usual scrape intervals.
@@ -66,6 +69,7 @@ pub(crate) struct Server {
     trust: Arc<NodeTrust>,
     certificate: Arc<ServingCertificate>,
     access: Access,
+    anonymous: Budget,
     pages: Pages,
 }
 
@@ -89,6 +93,7 @@ impl Server {
             trust,
             certificate,
             access: Access::new(node_name, control_plane),
+            anonymous: Budget::new(ANONYMOUS_MEMORY),
             pages,
         })
     }
@@ -155,6 +160,9 @@ impl Server {
         let stream = tokio::time::timeout_at(deadline, tls.accept(socket)).await??;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let client = chain.first().map(|it| it.to_vec());
+        let evicted = CancellationToken::new();
+        let account = self.anonymous.open(evicted.clone());
+        let stream = account.meter(stream);
         let requested = Arc::new(tokio::sync::Notify::new());
         let notify = requested.clone();
         let handler = Handler::new(move |request: Request<Incoming>| {
@@ -165,21 +173,25 @@ impl Server {
                 .filter(|it| self.trust.accepts(it))
                 .and_then(User::of_certificate);
             let (this, (request, _)) = (self.clone(), request.into_parts());
-            async move { Ok(this.respond(&request, client.as_ref()).await) }
+            let account = account.clone();
+            async move { Ok(this.respond(&request, client.as_ref(), &account).await) }
         });
         let mut settings = pintle_http::server::settings().http1_only();
-        settings
-            .http1()
-            .header_read_timeout(IDLE_TIMEOUT)
-            .max_buf_size(MAX_HEADER_BYTES);
+        settings.http1().header_read_timeout(IDLE_TIMEOUT);
         let connection = pintle_http::server::serve(&settings, stream, handler);
         tokio::select! {
             served = connection => served.map_err(io::Error::other),
+            () = evicted.cancelled() => Err(io::ErrorKind::OutOfMemory.into()),
             Err(elapsed) = tokio::time::timeout_at(deadline, requested.notified()) => Err(elapsed.into()),
         }
     }
 
-    async fn respond(&self, request: &Parts, client: Option<&User>) -> Response<Full<Bytes>> {
+    async fn respond(
+        &self,
+        request: &Parts,
+        client: Option<&User>,
+        account: &Account,
+    ) -> Response<Full<Bytes>> {
         if let Err(refusal) = self.access.check(request, client).await {
             let code = match refusal {
                 Refusal::Unauthorized => 401,
@@ -191,6 +203,7 @@ impl Server {
             response.headers_mut().insert(CONNECTION, close);
             return response;
         }
+        account.exempt();
         if request.method != Method::GET {
             let mut response = text(405, "only GET is served on this port");
             let get = HeaderValue::from_static("GET");

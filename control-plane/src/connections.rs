@@ -2,7 +2,7 @@
 //!
 //! A connection is anonymous until its client has shown a valid certificate or token. Anonymous
 //! connections have a short lifetime, and the oldest is closed when there are too many, so they
-//! cannot lock anybody out. Authenticated ones are closed only when idle, and refused when there
+//! cannot lock anybody out. Their input shares a budget of memory. Authenticated ones are closed only when idle, and refused when there
 //! are too many. Together they leave file descriptors for the store and the agent.
 
 pub(crate) mod body;
@@ -17,6 +17,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use pintle_http::anonymous::{Account, Budget};
 use rustix::process::{Resource, getrlimit};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -31,12 +32,18 @@ const TCP_KEEPALIVE: Duration = Duration::from_mins(3);
 /// Gives connections time to end when `accept` lacks file descriptors or memory.
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 const MAX_ANONYMOUS: usize = 4096;
+/// hyper counts the pause before an HTTP/1.1 request as well, so this is kube-apiserver's idle timeout plus its header timeout.
+pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(90 + 32);
+/// Charges are never refunded, so an anonymous client is asked to reconnect once it has been charged this much.
+const SPENT: usize = 1 << 20;
 
 /// The limits; docs/limits.md lists the defaults.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     /// Anonymous connections at a time.
     pub(crate) anonymous: usize,
+    /// Bytes that the requests of anonymous connections may occupy together.
+    pub(crate) anonymous_memory: usize,
     /// Authenticated connections at a time.
     pub(crate) authenticated: usize,
     /// An anonymous connection takes requests for this long, and has as long again to finish them.
@@ -55,6 +62,7 @@ impl Default for Limits {
         let files = files.unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
         Self {
             anonymous: (files / 4).min(MAX_ANONYMOUS),
+            anonymous_memory: 256 << 20,
             authenticated: files / 2,
             anonymous_timeout: Duration::from_secs(30),
             idle_timeout: Duration::from_secs(90),
@@ -86,6 +94,7 @@ struct Pool {
     next_id: AtomicU64,
     /// The tokens that close them, oldest first.
     anonymous: Mutex<BTreeMap<u64, CancellationToken>>,
+    memory: Budget,
     authenticated: Arc<Semaphore>,
 }
 
@@ -102,6 +111,7 @@ impl Connections {
             limits,
             next_id: AtomicU64::new(0),
             anonymous: Mutex::default(),
+            memory: Budget::new(limits.anonymous_memory),
             authenticated: Arc::new(Semaphore::new(limits.authenticated)),
         }))
     }
@@ -160,6 +170,7 @@ impl Connections {
             pool: Arc::clone(&self.0),
             id,
             opened,
+            account: self.0.memory.open(evicted.clone()),
             evicted,
             permit: OnceLock::new(),
             activity: Mutex::new(Activity {
@@ -190,6 +201,7 @@ struct State {
     id: u64,
     opened: Instant,
     evicted: CancellationToken,
+    account: Account,
     /// Set once the client is authenticated.
     permit: OnceLock<OwnedSemaphorePermit>,
     activity: Mutex<Activity>,
@@ -221,7 +233,21 @@ impl Connection {
         };
         permit.get_or_init(|| acquired);
         pool.anonymous.lock().remove(&self.0.id);
+        self.0.account.exempt();
         Ok(())
+    }
+
+    /// Charges the requests on `stream`, which is decrypted, to the memory of anonymous connections.
+    pub(crate) fn meter<S: pintle_http::Stream>(
+        &self,
+        stream: S,
+    ) -> impl pintle_http::Stream + use<S> {
+        self.0.account.meter(stream)
+    }
+
+    /// Whether the connection is anonymous and should end after this response, long before it would be evicted.
+    pub(crate) fn is_spent(&self) -> bool {
+        self.0.account.charged() > SPENT
     }
 
     fn is_authenticated(&self) -> bool {

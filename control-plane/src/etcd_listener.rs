@@ -21,7 +21,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::ServiceExt as _;
 
-use crate::connections::{Connection, Connections};
+use crate::connections::{Connection, Connections, HEADER_TIMEOUT};
 use crate::server::is_grpc;
 use crate::trust::ListenerTls;
 
@@ -131,6 +131,7 @@ async fn answer<S>(
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let refusal = refusal.or_else(|| client.authenticate().err().map(Status::from));
+    let stream = client.meter(stream);
     let expired = client.clone();
     let handler = Handler::new(move |request| {
         let answer = if !is_grpc(&request) {
@@ -149,12 +150,13 @@ async fn answer<S>(
     });
     let calls = Calls::default();
     let mut builder = calls.settings();
-    builder.http1().header_read_timeout(Duration::from_secs(30));
+    builder.http1().header_read_timeout(HEADER_TIMEOUT);
     builder
         .http2()
         .keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE)
         .max_concurrent_streams(STREAMS)
+        .max_pending_accept_reset_streams(STREAMS as usize)
         .initial_stream_window_size(1 << 20)
         .initial_connection_window_size(4 << 20);
     let mut serving = calls.beside(pintle_http::server::serve(&builder, stream, handler));

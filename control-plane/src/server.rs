@@ -12,8 +12,8 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use futures_util::TryFutureExt as _;
-use http::Request;
-use http::header::CONTENT_TYPE;
+use http::header::{CONNECTION, CONTENT_TYPE};
+use http::{HeaderValue, Request};
 use pintle_api::audit::PeerAddress;
 use pintle_api::auth::impersonate;
 use pintle_api::http::Reconnect;
@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt as _;
 
-use crate::connections::{Connection, Connections};
+use crate::connections::{Connection, Connections, HEADER_TIMEOUT};
 use crate::trust::{Credential, ListenerTls};
 
 /// A client that sends nothing for this long during its handshake is cut off.
@@ -161,6 +161,7 @@ async fn connection(
     {
         tracing::debug!(%error, "connection failed");
     }
+    let stream = client.meter(stream);
     let expired = client.clone();
     let closing = shutdown.child_token();
     let close = Arc::new(closing.clone());
@@ -192,17 +193,22 @@ async fn connection(
             (services.rest.clone(), request.map(Body::new))
         };
         let in_flight = client.request();
+        let is_http1 = request.version() < http::Version::HTTP_2;
         let response = router.oneshot(request);
-        let close = Arc::clone(&close);
-        response.map_ok(move |response| {
-            if response.extensions().get::<Reconnect>().is_some() {
+        let (close, client) = (Arc::clone(&close), client.clone());
+        response.map_ok(move |mut response| {
+            let is_spent = client.is_spent() && !response.status().is_informational();
+            if is_spent && is_http1 {
+                let headers = response.headers_mut();
+                headers.insert(CONNECTION, HeaderValue::from_static("close"));
+            } else if is_spent || response.extensions().get::<Reconnect>().is_some() {
                 close.cancel();
             }
             in_flight.until_sent(response)
         })
     });
     let mut builder = pintle_http::server::settings();
-    builder.http1().header_read_timeout(Duration::from_secs(30));
+    builder.http1().header_read_timeout(HEADER_TIMEOUT);
     builder
         .http2()
         .keep_alive_interval(KEEP_ALIVE)
@@ -255,7 +261,7 @@ mod tests {
     use hyper_util::rt::{TokioExecutor, TokioIo};
     use pintle_pki::{Pki, ServingNames, clock};
     use rustls_pki_types::pem::PemObject as _;
-    use rustls_pki_types::{CertificateDer, ServerName};
+    use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
     use tokio::net::TcpStream;
     use tokio_rustls::TlsConnector;
 
@@ -292,7 +298,10 @@ mod tests {
         let tls = ListenerTls::new(&pki).unwrap();
         tokio::spawn(serve(vec![listener], tls, services, stop.clone()));
 
-        let mut tls = trusting(&pki).with_no_client_auth();
+        let admin = pki.admin();
+        let chain = vec![CertificateDer::from_pem_slice(admin.certificate_pem.as_bytes()).unwrap()];
+        let key = PrivateKeyDer::from_pem_slice(admin.key_pem.as_bytes()).unwrap();
+        let mut tls = trusting(&pki).with_client_auth_cert(chain, key).unwrap();
         tls.alpn_protocols = vec![b"h2".to_vec()];
         let stream = TcpStream::connect(address).await.unwrap();
         let name = ServerName::try_from("localhost").unwrap();

@@ -115,9 +115,7 @@ async fn collect(instance: &Instance, args: &Check) -> Result<Vec<Report>> {
         }
         eprintln!("pintle: sending from this node only: {error}");
     }
-    let mut client = admin::connect_running(&instance.run_dir)
-        .await?
-        .max_decoding_message_size(usize::MAX);
+    let mut client = admin::connect_running(&instance.run_dir).await?;
     let response = client
         .check_network(CheckNetworkRequest {})
         .await

@@ -8,7 +8,6 @@ use std::time::Duration;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use hyper::client::conn::http1;
 use k8s_openapi::api::core::v1::HTTPGetAction;
 use pintle_http::client;
 use pintle_kube_types::version::RELEASE;
@@ -22,8 +21,6 @@ use super::dial::{self, DialError};
 const BODY_LIMIT: usize = 10 * 1024;
 /// Requests of one attempt, redirects included.
 const REQUEST_LIMIT: usize = 10;
-/// Header fields of a response.
-const HEADER_LIMIT: usize = 1000;
 
 /// A request that got no response.
 #[derive(Debug, thiserror::Error)]
@@ -296,12 +293,8 @@ async fn over_http1(
     stream: impl pintle_http::Stream,
     status: &mut Option<u16>,
 ) -> Result<Hop, Cause> {
-    let mut settings = http1::Builder::new();
-    settings
-        .title_case_headers(true)
-        .allow_spaces_after_header_name_in_responses(true)
-        .allow_obsolete_multiline_headers_in_responses(true)
-        .max_headers(HEADER_LIMIT);
+    let mut settings = client::http1_settings();
+    settings.title_case_headers(true);
     let (mut sender, connection) = client::http1(&settings, stream).await?;
     let response = sender.send_request(request.message(false)?);
     drive(connection, receive(request, response, status)).await

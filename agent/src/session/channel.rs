@@ -160,7 +160,7 @@ async fn dial(
         .initial_stream_window_size(WINDOW)
         // No limit but that of each stream: what the node is told comes beside the input of
         // commands, which may be long in reading it.
-        .initial_connection_window_size(i32::MAX.unsigned_abs());
+        .initial_connection_window_size(pintle_http::limits::MAX_WINDOW);
     let dial = move || {
         let (config, host, name) = (config.clone(), host.clone(), name.clone());
         let (received, tls_timeout) = (liveness.received.clone(), liveness.tls_timeout);

@@ -181,7 +181,7 @@ impl Relay {
         let (tls, server) = (self.tls.clone(), server.to_owned());
         let endpoint = Endpoint::from_static("https://server")
             .initial_stream_window_size(WINDOW)
-            .initial_connection_window_size(WINDOW)
+            .initial_connection_window_size(pintle_http::limits::MAX_WINDOW)
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(PING_TIMEOUT);
         pintle_http::client::channel(endpoint, move || {

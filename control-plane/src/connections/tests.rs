@@ -209,3 +209,37 @@ async fn a_flood_closes_only_the_oldest_anonymous_connections() {
     assert_watching(&mut newest[0], since).await;
     assert_watching(&mut watch, since).await;
 }
+
+#[tokio::test]
+async fn anonymous_clients_share_a_budget_of_memory() {
+    let listener = Listener::start(Limits {
+        anonymous_memory: 2 << 20,
+        anonymous_timeout: YEAR,
+        ..Limits::default()
+    });
+    let since = Instant::now();
+    let unfinished = |lines| format!("GET /watch HTTP/1.1\r\n{}", "a:\r\n".repeat(lines));
+    let mut ordinary = listener.send(false, &unfinished(5)).await;
+    let mut admin = listener.send(true, &unfinished(10_000)).await;
+    let mut largest = listener.send(false, &unfinished(6000)).await;
+    let mut large = listener.send(false, &unfinished(3000)).await;
+    assert_closed(&mut largest).await;
+    for stream in [&mut ordinary, &mut admin, &mut large] {
+        stream.write_all(b"\r\n").await.unwrap();
+        assert_watching(stream, since).await;
+    }
+}
+
+#[tokio::test]
+async fn a_busy_anonymous_client_is_asked_to_reconnect() {
+    let listener = Listener::start(Limits {
+        anonymous_timeout: YEAR,
+        ..Limits::default()
+    });
+    let request = format!("GET / HTTP/1.1\r\n{}\r\n", "a:\r\n".repeat(5000));
+    let mut response = String::new();
+    let mut stream = listener.send(false, &request).await;
+    stream.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 404"), "{response}");
+    assert!(response.contains("connection: close"), "{response}");
+}

@@ -93,10 +93,15 @@ fn preface() -> Vec<u8> {
 
 /// All that the server sends until it closes the connection.
 async fn exchange(stream: &mut TlsStream<DuplexStream>, sent: &[u8]) -> String {
-    stream.write_all(sent).await.unwrap();
-    stream.flush().await.unwrap();
+    let (mut reader, mut writer) = tokio::io::split(stream);
+    // Fails if the server closes the connection first.
+    let send = async {
+        writer.write_all(sent).await?;
+        writer.flush().await
+    };
     let mut received = Vec::new();
-    while let Ok(1..) = stream.read_buf(&mut received).await {}
+    let receive = async { while let Ok(1..) = reader.read_buf(&mut received).await {} };
+    let (_sent, ()) = tokio::join!(send, receive);
     String::from_utf8_lossy(&received).into_owned()
 }
 
@@ -117,12 +122,12 @@ async fn the_user_is_the_leaf_and_is_verified_at_each_handshake() {
 #[tokio::test]
 async fn a_flood_of_resets_ends_the_connection() {
     let peers = Peers::new();
-    for (is_cancelled, reason) in [
-        (true, "too_many_resets"),
-        (false, "too_many_internal_resets"),
+    for (is_cancelled, streams, reason) in [
+        (true, 2000, "too_many_resets"),
+        (false, 17_000, "too_many_internal_resets"),
     ] {
         let mut sent = preface();
-        for id in (1..4000).step_by(2) {
+        for id in (1..2 * streams).step_by(2) {
             if is_cancelled {
                 sent.extend(frame(HEADERS, END_STREAM_AND_HEADERS, id, GET));
                 sent.extend(frame(RST_STREAM, 0, id, &[0, 0, 0, 8]));
@@ -133,6 +138,23 @@ async fn a_flood_of_resets_ends_the_connection() {
         }
         let received = exchange(&mut peers.connect().await, &sent).await;
         assert!(received.contains(reason), "no GOAWAY with {reason}");
+    }
+}
+
+#[tokio::test]
+async fn a_client_may_cancel_many_requests_at_once() {
+    let mut sent = preface();
+    for id in (1..2000).step_by(2) {
+        sent.extend(frame(HEADERS, END_STREAM_AND_HEADERS, id, GET));
+        sent.extend(frame(RST_STREAM, 0, id, &[0, 0, 0, 8]));
+    }
+    sent.extend(frame(HEADERS, END_STREAM_AND_HEADERS, 2001, GET));
+    let mut stream = Peers::new().connect().await;
+    stream.write_all(&sent).await.unwrap();
+    stream.flush().await.unwrap();
+    let mut received = Vec::new();
+    while !received.windows(4).any(|bytes| bytes == b"jane") {
+        assert_ne!(stream.read_buf(&mut received).await.unwrap(), 0);
     }
 }
 

@@ -7,6 +7,7 @@ use hyper_util::rt::TokioExecutor;
 use tonic::transport::{Channel, Endpoint};
 use tower::BoxError;
 
+use crate::limits;
 use crate::stream::{Io, Stream, erase};
 
 /// Moves a connection's bytes until it ends. No request completes unless it is polled.
@@ -17,6 +18,17 @@ pub type Http1Sender = http1::SendRequest<axum::body::Body>;
 pub type Http2Sender = http2::SendRequest<tonic::body::Body>;
 /// Resolves to a sender and its connection's driver.
 pub type Handshake<Sender> = BoxFuture<'static, hyper::Result<(Sender, Driver)>>;
+
+/// Settings for [`http1()`] that accept the responses that Go's client accepts.
+pub fn http1_settings() -> http1::Builder {
+    let mut settings = http1::Builder::new();
+    settings
+        .allow_spaces_after_header_name_in_responses(true)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .max_headers(limits::HEADER_FIELDS)
+        .max_buf_size(limits::RESPONSE_HEADER_BYTES as usize);
+    settings
+}
 
 /// Starts HTTP/1.1 on `stream`. A response can upgrade the connection.
 pub fn http1(settings: &http1::Builder, stream: impl Stream) -> Handshake<Http1Sender> {
@@ -31,9 +43,13 @@ fn start_http1(settings: http1::Builder, io: Io) -> Handshake<Http1Sender> {
     })
 }
 
-/// hyper's default settings for [`http2()`].
+/// Settings for [`http2()`] that accept the responses that Go's client accepts.
 pub fn http2_settings() -> http2::Builder<TokioExecutor> {
-    http2::Builder::new(TokioExecutor::new())
+    let mut settings = http2::Builder::new(TokioExecutor::new());
+    settings
+        .max_header_list_size(limits::RESPONSE_HEADER_BYTES)
+        .max_local_error_reset_streams(limits::STREAM_ERRORS);
+    settings
 }
 
 /// Starts HTTP/2 on `stream`.
@@ -73,6 +89,9 @@ fn open_channel(
     endpoint: Endpoint,
     mut dial: Dial,
 ) -> BoxFuture<'static, Result<Channel, tonic::transport::Error>> {
+    let endpoint = endpoint
+        .http2_max_header_list_size(limits::GRPC_METADATA_BYTES)
+        .http2_max_local_error_reset_streams(limits::STREAM_ERRORS);
     let connector = tower::service_fn(move |_: http::Uri| dial());
     Box::pin(async move { endpoint.connect_with_connector(connector).await })
 }

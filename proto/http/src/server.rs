@@ -8,31 +8,44 @@ use std::task::{Context, Poll};
 use axum::body::{Body, Bytes, HttpBody};
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, TryFutureExt as _};
-use http::{Request, Response};
+use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use hyper_util::server::conn::auto;
 use tower::BoxError;
 
+use crate::limits;
 use crate::stream::{Io, Stream, erase};
 
 /// The versions, limits and timeouts of a connection.
 pub type Settings = auto::Builder<Executor>;
 
-/// hyper's defaults for both versions. Each HTTP/2 request runs in a task of its own.
+/// Both versions, with kube-apiserver's [`limits`]. Each HTTP/2 request runs in a task of its own.
+///
+/// A listener that strangers can reach needs an [`anonymous::Budget`](crate::anonymous::Budget), or lower limits.
 pub fn settings() -> Settings {
-    with_timers(Executor(None))
+    defaults(Executor(None))
 }
 
 /// The same, but `run` receives the HTTP/2 requests and must drive them.
 pub fn settings_with(run: impl Fn(BoxFuture<'static, ()>) + Send + Sync + 'static) -> Settings {
-    with_timers(Executor(Some(Arc::new(run))))
+    defaults(Executor(Some(Arc::new(run))))
 }
 
-fn with_timers(executor: Executor) -> Settings {
+fn defaults(executor: Executor) -> Settings {
     let mut settings = Settings::new(executor);
-    settings.http1().timer(TokioTimer::new());
-    settings.http2().timer(TokioTimer::new());
+    settings
+        .http1()
+        .timer(TokioTimer::new())
+        .max_headers(limits::HEADER_FIELDS)
+        .max_buf_size(limits::REQUEST_HEADER_BYTES as usize);
+    // Frames keep their size of 16 KiB. h2 derives the number of CONTINUATION frames from it, and some clients send no larger ones.
+    settings
+        .http2()
+        .timer(TokioTimer::new())
+        .max_header_list_size(limits::REQUEST_HEADER_BYTES)
+        .max_pending_accept_reset_streams(limits::EARLY_CANCELLATIONS)
+        .max_local_error_reset_streams(limits::STREAM_ERRORS);
     settings
 }
 
@@ -87,6 +100,12 @@ impl hyper::service::Service<Request<Incoming>> for Handler {
     type Future = Responding;
 
     fn call(&self, request: Request<Incoming>) -> Responding {
+        // h2 accepts as many as a header map holds, so a handler would panic when it adds one.
+        if request.headers().len() > limits::HEADER_FIELDS {
+            let mut response = Response::default();
+            *response.status_mut() = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
+            return std::future::ready(Ok(response)).boxed();
+        }
         (self.0)(request)
     }
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::{Sink, SinkExt as _, Stream, StreamExt as _};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::protocol::Role;
+use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 use tokio_util::codec::{BytesCodec, FramedWrite};
 use tokio_util::io::ReaderStream;
@@ -20,6 +20,13 @@ const CHUNK: usize = 32 * 1024;
 /// How long a client may take to read the end of a stream: the kubelet's default
 /// `streamingConnectionIdleTimeout`.
 const LINGER_TIMEOUT: Duration = Duration::from_hours(4);
+/// The longest frame of Go's `x/net/websocket`. Python's client sends all that it is given for stdin as one.
+const MAX_FRAME: usize = 32 << 20;
+
+/// The limits of a WebSocket that carries input.
+pub(crate) fn websocket_limits() -> WebSocketConfig {
+    WebSocketConfig::default().max_frame_size(Some(MAX_FRAME))
+}
 
 /// An upgraded connection.
 pub trait Connection: AsyncRead + AsyncWrite + Unpin {}
@@ -60,7 +67,8 @@ pub(crate) async fn in_websocket(
     impl Stream<Item = io::Result<Bytes>>,
     impl Sink<Bytes, Error = Error>,
 ) {
-    let socket = WebSocketStream::from_raw_socket(connection, Role::Server, None).await;
+    let socket =
+        WebSocketStream::from_raw_socket(connection, Role::Server, Some(websocket_limits())).await;
     let (sink, source) = socket.split();
     let source = source.filter_map(|message| async move {
         match message {

@@ -167,7 +167,12 @@ impl Session {
 }
 
 async fn over_websocket(mut connection: impl Connection, mut stream: NodeStream, wanted: Wanted) {
-    let socket = WebSocketStream::from_raw_socket(&mut connection, Role::Server, None).await;
+    let socket = WebSocketStream::from_raw_socket(
+        &mut connection,
+        Role::Server,
+        Some(crate::channels::websocket_limits()),
+    )
+    .await;
     let (sink, source) = socket.split();
     let output = async {
         tokio::time::sleep(CLIENT_STARTS).await;

@@ -20,6 +20,10 @@ use frame::{Decoder, Encoder, Frame};
 const QUEUE: usize = 16;
 /// Streams open at once on one connection.
 const MAX_STREAMS: usize = 1024;
+/// The headers that Kubernetes defines for a stream. No others are kept, because a block may inflate a thousandfold.
+const KNOWN_HEADERS: [&str; 3] = ["streamtype", "port", "requestid"];
+/// Their longest value.
+const MAX_VALUE: usize = 16 << 10;
 /// Longest data frame that is sent.
 const CHUNK: usize = 32 * 1024;
 const INVALID_STREAM: u32 = 2;
@@ -36,7 +40,7 @@ pub(crate) struct SpdyStream {
 }
 
 impl SpdyStream {
-    /// A header's value, by its lowercase name.
+    /// The value of one of the [`KNOWN_HEADERS`].
     pub(crate) fn header(&self, name: &str) -> &str {
         self.headers
             .iter()
@@ -174,7 +178,10 @@ async fn receive(
     match frame {
         Frame::SynStream { id, fin, headers } => {
             streams.retain(|_, sender| !sender.is_closed());
-            if streams.contains_key(&id) || streams.len() >= MAX_STREAMS {
+            let first = |name: &&str| headers.iter().find(|(it, _)| it == name).cloned();
+            let headers: frame::Headers = KNOWN_HEADERS.iter().filter_map(first).collect();
+            let is_too_long = headers.iter().any(|(_, value)| value.len() > MAX_VALUE);
+            if is_too_long || streams.contains_key(&id) || streams.len() >= MAX_STREAMS {
                 let status = REFUSED_STREAM;
                 return frames.send(Frame::RstStream { id, status }).await.is_ok();
             }

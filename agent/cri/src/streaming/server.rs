@@ -14,6 +14,7 @@ use http::header::{CONNECTION, CONTENT_TYPE};
 use http::{HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use parking_lot::Mutex;
+use pintle_http::anonymous::Budget;
 use pintle_http::server;
 use pintle_streaming::Status;
 use tokio::net::{TcpListener, TcpStream};
@@ -25,6 +26,8 @@ const URL_TTL: Duration = Duration::from_mins(1);
 const MAX_URLS: usize = 1000;
 /// Connections that have not presented a token yet. Others wait in the listen queue.
 const MAX_HANDSHAKES: usize = 256;
+/// Bytes that their requests may occupy together.
+const HANDSHAKE_MEMORY: usize = 64 << 20;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -104,12 +107,13 @@ impl Server {
 
     async fn accept(self, listener: TcpListener) {
         let mut handshakes = JoinSet::new();
+        let budget = Budget::new(HANDSHAKE_MEMORY);
         loop {
             tokio::select! {
                 Some(_) = handshakes.join_next() => {}
                 accepted = listener.accept(), if handshakes.len() < MAX_HANDSHAKES => match accepted {
                     Ok((socket, _)) => {
-                        handshakes.spawn(self.clone().handshake(socket));
+                        handshakes.spawn(self.clone().handshake(socket, budget.clone()));
                     }
                     Err(error) => {
                         tracing::debug!(%error, "failed to accept a streaming connection");
@@ -121,14 +125,25 @@ impl Server {
     }
 
     /// Ends when the connection is upgraded or closed.
-    async fn handshake(self, socket: TcpStream) {
+    async fn handshake(self, socket: TcpStream, budget: Budget) {
         if let Err(error) = socket.set_nodelay(true) {
             tracing::debug!(%error, "failed to set TCP_NODELAY");
         }
-        let handler =
-            server::Handler::new(move |request| std::future::ready(Ok(self.respond(request))));
+        let evicted = CancellationToken::new();
+        let account = budget.open(evicted.clone());
+        let socket = account.meter(socket);
+        let handler = server::Handler::new(move |request| {
+            let response = self.respond(request);
+            if response.status().is_informational() {
+                account.exempt();
+            }
+            std::future::ready(Ok(response))
+        });
         let connection = server::serve_with_upgrades(&server::settings(), socket, handler);
-        let served = tokio::time::timeout(HEADER_TIMEOUT, connection).await;
+        let served = tokio::time::timeout(HEADER_TIMEOUT, connection);
+        let Some(served) = evicted.run_until_cancelled(served).await else {
+            return;
+        };
         if let Err(error) = served.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             tracing::debug!(%error, "streaming connection failed");
         }

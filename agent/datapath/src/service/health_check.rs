@@ -28,6 +28,8 @@ const RETRY: Duration = Duration::from_secs(5);
 const WAITING: u32 = 128;
 /// Open connections of one port. Others wait in the backlog.
 const MAX_CONNECTIONS: usize = 256;
+/// Anybody can connect, and a load balancer's check carries no credentials.
+const MAX_HEADER_BYTES: usize = 64 << 10;
 
 /// What is answered, by port.
 pub(super) type HealthChecks = BTreeMap<u16, HealthCheck>;
@@ -113,6 +115,7 @@ pub(crate) async fn serve(
     settings
         .http1()
         .header_read_timeout(PATIENCE)
+        .max_buf_size(MAX_HEADER_BYTES)
         .keep_alive(false);
     let mut connections = JoinSet::new();
     loop {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ::http::{Request, Response};
 use axum::body::Body;
-use hyper::client::conn::http1::{self, SendRequest};
+use hyper::client::conn::http1::SendRequest;
 use hyper::rt::Executor as _;
 use hyper_util::rt::TokioExecutor;
 use parking_lot::Mutex;
@@ -209,7 +209,8 @@ impl Pool {
         let name = self.resolver.server_name.clone();
         let stream = Box::pin(self.connector.connect(name, stream)).await;
         let stream = stream.map_err(|error| tls::failure(&error))?;
-        let handshake = pintle_http::client::http1(&http1::Builder::new(), stream).await;
+        let settings = pintle_http::client::http1_settings();
+        let handshake = pintle_http::client::http1(&settings, stream).await;
         let (sender, connection) = handshake.map_err(|error| Error::transport(&error))?;
         TokioExecutor::new().execute(connection);
         Ok(sender)

@@ -90,8 +90,10 @@ async fn exchange(
     parts.headers.insert("x-forwarded-uri", uri.path().parse()?);
 
     let tunnel = connect(nodes, backend).await?;
-    let (mut sender, connection) =
-        pintle_http::client::http1(&hyper::client::conn::http1::Builder::new(), tunnel).await?;
+    let mut settings = pintle_http::client::http1_settings();
+    // hyper then queues a few chunks of an upload, and not as many bytes as the response's headers may have.
+    settings.writev(true);
+    let (mut sender, connection) = pintle_http::client::http1(&settings, tunnel).await?;
     // Queued before the connection runs, so that a refusal by the agent becomes its error.
     let response = sender.send_request(Request::from_parts(parts, body));
     TokioExecutor::new().execute(connection);

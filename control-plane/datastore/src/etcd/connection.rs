@@ -123,7 +123,7 @@ impl Connection {
             .keep_alive_timeout(PONG)
             .initial_stream_window_size(STREAM_WINDOW)
             // No limit but that of each stream: a watch that nobody reads holds up no other.
-            .initial_connection_window_size(i32::MAX.unsigned_abs());
+            .initial_connection_window_size(pintle_http::limits::MAX_WINDOW);
         let (sender, connection) = client::http2(&settings, stream)
             .await
             .map_err(io::Error::other)?;

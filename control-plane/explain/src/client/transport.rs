@@ -119,6 +119,8 @@ where
 fn client(connector: HttpsConnector<Connector>, config: &Config) -> Result<Client, Error> {
     let http = hyper_util::client::legacy::Client::builder(TokioExecutor::new())
         .pool_timer(TokioTimer::new())
+        // Each warning is a header, and hyper accepts only 100.
+        .http1_max_headers(16_384)
         .build::<_, Body>(connector);
     let service = ServiceBuilder::new()
         .layer(config.base_uri_layer())

@@ -6,12 +6,12 @@
 use bytes::{Buf as _, Bytes, BytesMut};
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
 
-/// Longest control frame: a header block of a few names.
-const MAX_CONTROL: usize = 64 * 1024;
-/// Longest data frame; spdystream's are at most 32 KiB.
+/// Longest control frame.
+const MAX_CONTROL: usize = 1 << 20;
+/// A longer data frame is decoded in pieces of this size. spdystream sends each write as one frame.
 const MAX_DATA: usize = 1 << 20;
 /// Longest header block after inflation.
-const MAX_HEADERS: usize = 64 * 1024;
+const MAX_HEADERS: usize = 1 << 20;
 
 const FIN: u8 = 0x01;
 
@@ -132,8 +132,11 @@ impl Decoder {
         let flags = head[4];
         let length = usize::try_from(second & 0x00ff_ffff).unwrap_or(usize::MAX);
         let control = first >> 31 == 1;
-        if length > if control { MAX_CONTROL } else { MAX_DATA } {
+        if control && length > MAX_CONTROL {
             return Err(FrameError::TooLong(length));
+        }
+        if !control && length > MAX_DATA {
+            return Ok(self.piece(first, second));
         }
         if self.buffer.len() < 8 + length {
             return Ok(None);
@@ -154,6 +157,17 @@ impl Decoder {
         }
         let kind = u16::from_be_bytes([head[2], head[3]]);
         self.control(kind, fin, payload).map(Some)
+    }
+
+    /// Takes the beginning of a long data frame, and leaves the rest as a frame with the same flags.
+    fn piece(&mut self, id: u32, flags_and_length: u32) -> Option<Frame> {
+        let data = Bytes::copy_from_slice(self.buffer.get(8..8 + MAX_DATA)?);
+        self.buffer.advance(MAX_DATA);
+        let rest = flags_and_length - length(MAX_DATA);
+        self.buffer[..4].copy_from_slice(&id.to_be_bytes());
+        self.buffer[4..8].copy_from_slice(&rest.to_be_bytes());
+        let fin = false;
+        Some(Frame::Data { id, fin, data })
     }
 
     fn control(&mut self, kind: u16, fin: bool, mut payload: Bytes) -> Result<Frame, FrameError> {
@@ -395,8 +409,24 @@ mod tests {
         decoder.push(&[0x80, 0x02, 0, 1, 0, 0, 0, 0]);
         assert_eq!(decoder.next(), Err(FrameError::Version(2)));
         let mut decoder = Decoder::new();
-        decoder.push(&[0, 0, 0, 1, 0, 0xff, 0xff, 0xff]);
+        decoder.push(&[0x80, 3, 0, 1, 0, 0xff, 0xff, 0xff]);
         assert_eq!(decoder.next(), Err(FrameError::TooLong(0x00ff_ffff)));
+    }
+
+    #[test]
+    fn the_longest_data_frame_arrives_in_pieces() {
+        let sent: Vec<u8> = b"abcde".repeat(0x00ff_ffff / 5);
+        let mut decoder = Decoder::new();
+        decoder.push(&[0, 0, 0, 1, FIN, 0xff, 0xff, 0xff]);
+        let mut received = Vec::new();
+        for chunk in sent.chunks(700_000) {
+            decoder.push(chunk);
+            while let Some(Frame::Data { id: 1, fin, data }) = decoder.next().unwrap() {
+                received.extend_from_slice(&data);
+                assert_eq!(fin, received.len() == sent.len());
+            }
+        }
+        assert!(received == sent, "{} bytes", received.len());
     }
 
     #[test]
