@@ -74,6 +74,8 @@ pub struct Review<'a> {
     pub old: Option<&'a Object>,
     /// Whether nothing will be written.
     pub dry_run: bool,
+    /// How often this write has already lost a race with another one.
+    pub attempt: usize,
     /// Warnings for the client.
     pub warnings: Vec<String>,
     /// Joins the transaction of a stored object; a failed condition repeats admission.
@@ -107,6 +109,7 @@ impl<'a> Review<'a> {
             options,
             old,
             dry_run,
+            attempt: 0,
             warnings: Vec::new(),
             effects: Effects::default(),
             reinvocation: Reinvocation::default(),

@@ -157,11 +157,12 @@ impl Core {
         let name = attributes.name()?;
         check_options(options)?;
 
-        for _ in 0..ATTEMPTS {
+        for attempt in 0..ATTEMPTS {
             let current = resource.served(attributes.read(&self.storage)?).await?;
             let object = current.object()?;
             check_preconditions(attributes, name, options, &object, &current)?;
             let mut review = Review::new(self, attributes, Options::Delete(options), Some(&object));
+            review.attempt = attempt;
             if let Some(admission) = admission {
                 admission.delete(&mut review).await?;
             }

@@ -142,9 +142,10 @@ impl Core {
         let (resource, options) = (&attributes.resource, manager.options);
         let mut names_left = GENERATED_NAMES;
         let mut tracked = true;
-        for _ in 0..ATTEMPTS {
+        for attempt in 0..ATTEMPTS {
             let (mut new, fields) = attempts()?;
             let mut review = Review::new(self, attributes, Options::Create(options), None);
+            review.attempt = attempt;
             review.ownership = Ownership::new(fields, None);
             self.admission.mutate(&mut review, &mut new).await?;
             check_namespace(attributes, &mut new)?;
@@ -367,7 +368,7 @@ impl Core {
             Some(Action::Scale(paths)) => Some(paths),
             _ => None,
         };
-        for _ in 0..UPDATE_ATTEMPTS {
+        for attempt in 0..UPDATE_ATTEMPTS {
             let Some(current) = self.storage.read(&key)? else {
                 if missing == Missing::NotFound {
                     return Err(Status::not_found(&resource.group_resource(), name));
@@ -406,6 +407,7 @@ impl Core {
             let old_scale = scale_paths.map(|paths| scale::view(paths, &old));
             let shown = old_scale.as_ref().unwrap_or(&old);
             let mut review = Review::new(self, attributes, Options::Update(options), Some(shown));
+            review.attempt = attempt;
             // As in a create, the manager does not own what admission and the strategy add.
             manager.record(&mut fields, Some(&old), &new);
             review.ownership = Ownership::new(fields, Some(&current));

@@ -69,7 +69,8 @@ pub fn api_name(group: &str, pool: &str, name: &str) -> Bytes {
     format!("/ranges/apinames/{group}/{pool}/{name}").into()
 }
 
-/// Key that is written with the spec of the ResourceQuota `NAMESPACE/NAME`, but not with its status.
+/// Key that is written with the spec of the ResourceQuota `NAMESPACE/NAME`, but not with its status, and by a write that asks
+/// for its turn at that quota.
 pub fn quota_spec(quota: &str) -> Bytes {
     format!("/quotaspecs/{quota}").into()
 }

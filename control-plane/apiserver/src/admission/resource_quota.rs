@@ -2,11 +2,17 @@
 //!
 //! The transaction raises `status.used` on condition that each charged quota is unchanged, and that no
 //! quota spec is newer than the watch cache. So no interleaving of writers or servers exceeds a quota, and
-//! a failed write is never charged. The quota controller releases usage.
+//! a failed write is never charged. The quota controller releases usage, but later: so a write that the status has no
+//! room for is refused only after a recount.
 
+mod turns;
+mod usage;
+
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::slice::from_ref;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use pintle_api::admission::{Operation, Plugin, Review};
 use pintle_api::clock::SharedClock;
@@ -20,9 +26,12 @@ use pintle_kube_types::resource_list::{self, ResourceList};
 use pintle_kube_types::{Object, Quantity, Status, quota};
 use pintle_macros::async_trait;
 use pintle_reason as reason;
-use pintle_store::{Compare, CompareOp, CompareTarget, Op};
+use pintle_store::{Compare, CompareOp, CompareTarget, Op, Revision};
 use pintle_util::sort::Order as _;
 use tokio::sync::Mutex;
+
+use turns::Turns;
+use usage::Usage;
 
 const QUOTAS: &str = "resourcequotas";
 const DEVICES: &str = "resource.k8s.io";
@@ -30,9 +39,18 @@ const DEVICES: &str = "resource.k8s.io";
 pub(crate) struct ResourceQuota {
     lister: Lister,
     clock: SharedClock,
-    /// Striped by namespace. Without them, all but one of a server's concurrent charges would be retried.
-    locks: [Arc<Mutex<()>>; 256],
+    usage: Usage,
+    /// By the hash of the namespace.
+    stripes: [Stripe; 256],
     hasher: RandomState,
+}
+
+#[derive(Default)]
+struct Stripe {
+    /// Without it, all but one of a server's concurrent charges would be retried.
+    lock: Arc<Mutex<()>>,
+    /// See [`Turns::wait`].
+    passed: AtomicU64,
 }
 
 #[async_trait]
@@ -40,6 +58,7 @@ impl Plugin for ResourceQuota {
     fn handles(&self, review: &Review<'_>) -> bool {
         let attributes = review.attributes;
         match (review.operation, attributes.target()) {
+            _ if changes_quota(review) => turns::is_starving(review),
             (_, ("" | "events.k8s.io", "events", _)) => false,
             // A server cannot start without the `kubernetes` Service.
             (_, ("", "services", _)) if attributes.user.name == "system:apiserver" => false,
@@ -56,32 +75,45 @@ impl Plugin for ResourceQuota {
     }
 
     async fn validate(&self, review: &mut Review<'_>, new: Option<&Object>) -> Result<(), Status> {
+        if let Some(quota) = review.old.filter(|_| changes_quota(review)) {
+            // This attempt has read the quota already. The next one meets no charge.
+            let turns = Turns::of(&self.lister, &quota.key());
+            return turns.take(review).await.map(drop);
+        }
         let Some(new) = new else { return Ok(()) };
         let namespace = new.namespace().unwrap_or_default();
         if review.dry_run {
             self.lister.catch_up().await?;
         }
-        let cached = self.lister.snapshot("", QUOTAS, Some(namespace));
+        let (mut charged, mut revision) = self.charged(review, new)?;
+        if !charged.is_empty() {
+            let stripe = usize::from(self.hasher.hash_one(namespace).to_le_bytes()[0]);
+            let stripe = &self.stripes[stripe];
+            if review.lock.is_none() && !converts_by_webhook(review) {
+                review.lock = Some(stripe.lock.clone().lock_owned().await);
+            }
+            for name in &charged {
+                let turns = Turns::of(&self.lister, &format!("{namespace}/{name}"));
+                turns.wait(review, &stripe.passed).await?;
+            }
+            let is_newer = |name: &String| {
+                let spec = key::quota_spec(&format!("{namespace}/{name}"));
+                let spec = self.lister.record(&spec);
+                spec.is_ok_and(|it| it.is_some_and(|it| it.mod_revision > revision))
+            };
+            // A turn that began during the wait would fail the condition below.
+            if charged.iter().any(is_newer) {
+                (charged, revision) = self.charged(review, new)?;
+            }
+        }
         let specs = key::quota_spec(&format!("{namespace}/"));
         review.effects.compares.push(Compare {
             end: pintle_store::prefix_end(&specs),
             key: specs,
-            target: CompareTarget::ModRevision(cached.revision + 1),
+            target: CompareTarget::ModRevision(revision + 1),
             op: CompareOp::Less,
         });
-        for entry in cached.entries {
-            let quota = entry.object_with_version()?;
-            if self
-                .demand(review, &quota, new)
-                .is_ok_and(|demand| demand.is_empty())
-            {
-                continue;
-            }
-            if review.lock.is_none() && !converts_by_webhook(review) {
-                let stripe = usize::from(self.hasher.hash_one(namespace).to_le_bytes()[0]);
-                review.lock = Some(self.locks[stripe].clone().lock_owned().await);
-            }
-            let name = quota.name().unwrap_or_default();
+        for name in &charged {
             if let Some(current) = self.lister.current("", QUOTAS, Some(namespace), name)? {
                 self.charge(review, current, new).await?;
             }
@@ -93,11 +125,31 @@ impl Plugin for ResourceQuota {
 impl ResourceQuota {
     pub(crate) fn new(lister: Lister, clock: SharedClock) -> Self {
         Self {
+            usage: Usage::new(lister.clone()),
             lister,
             clock,
-            locks: std::array::from_fn(|_| Arc::default()),
+            stripes: std::array::from_fn(|_| Stripe::default()),
             hasher: RandomState::new(),
         }
+    }
+
+    /// The names of the quotas that a write concerns, and the revision of the watch cache that has them.
+    fn charged(
+        &self,
+        review: &Review<'_>,
+        new: &Object,
+    ) -> Result<(Vec<String>, Revision), Status> {
+        let namespace = new.namespace().unwrap_or_default();
+        let cached = self.lister.snapshot("", QUOTAS, Some(namespace));
+        let mut names = Vec::new();
+        for entry in cached.entries {
+            let quota = entry.object_with_version()?;
+            let demand = self.demand(review, &quota, new);
+            if !demand.is_ok_and(|demand| demand.is_empty()) {
+                names.extend(quota.name().map(str::to_owned));
+            }
+        }
+        Ok((names, cached.revision))
     }
 
     /// The amounts by which a write increases the usage of a quota.
@@ -147,26 +199,44 @@ impl ResourceQuota {
         Ok(demand)
     }
 
-    /// The usage of a quota's limits that a write can raise, from the watch cache.
-    fn count(&self, review: &Review<'_>, quota: &Object) -> Result<ResourceList, Status> {
-        let (resource, now) = (&review.attributes.resource, self.clock.now());
-        let list =
-            |group: &str, plural: &str| self.lister.list_decoded(group, plural, quota.namespace());
-        let name = resource.group_resource().to_string();
-        if !(["pods", quota::DEVICE_CLAIMS].contains(&&*name) && quota::limits_extended(quota)) {
-            // Usage does not depend on the data of a ConfigMap or Secret.
-            let entries = (self.lister).list(&resource.group, &resource.plural, quota.namespace());
-            let objects: Result<Vec<_>, _> =
-                entries.iter().map(|it| it.resident().object()).collect();
-            let objects = objects.map_err(Status::internal_error)?;
-            return Ok(quota::used(quota, &name, &objects, now));
+    /// The usage that a write of `demand` adds to: that of the status, or a new count.
+    async fn used(
+        &self,
+        review: &Review<'_>,
+        (quota, revision): (&Object, Revision),
+        demand: &ResourceList,
+        hard: &ResourceList,
+    ) -> Result<ResourceList, Status> {
+        let mut used = resource_list::parse(at(quota, "/status/used"));
+        let resource = review.attributes.resource.group_resource().to_string();
+        let mut resources = BTreeSet::new();
+        let fits = |(name, amount): (&String, &Quantity)| {
+            used.get(name)
+                .is_some_and(|it| it.add(amount) <= hard[name])
+        };
+        // The status may lack a first count, or include objects that are gone.
+        if !demand.iter().all(fits) {
+            resources.insert(resource.as_str());
         }
-        let (pods, claims) = (list("", "pods")?, list(DEVICES, "resourceclaims")?);
-        let classes = self.lister.list_decoded(DEVICES, "deviceclasses", None)?;
-        let mut used = quota::used(quota, "pods", &pods, now);
-        used.extend(quota::used(quota, quota::DEVICE_CLAIMS, &claims, now));
-        let claimed = quota::all_claimed(quota, &claims, &classes, &pods, now);
-        resource_list::add(&mut used, &claimed);
+        // The controller's recount conflicts with every charge, so under steady churn it never completes.
+        if !review.dry_run && self.usage.is_due(quota) {
+            let registry = review.context.registry();
+            let is_stored_here = |name: &&str| {
+                let (plural, group) = name.split_once('.').unwrap_or((name, ""));
+                let mut served = registry.resources();
+                served.any(|it| it.group == group && it.plural == plural)
+            };
+            let counted = hard.keys().filter(|name| used.contains_key(*name));
+            let counted = counted.filter_map(|name| quota::consumer(name));
+            resources.extend(counted.filter(is_stored_here));
+        }
+        if !resources.is_empty() {
+            // The cache then has every object that the status has been charged for.
+            let storage = review.context.storage();
+            let latest = revision.max(storage.store().revision());
+            storage.wait_for(latest).await?;
+            used.extend(self.usage.count(quota, resources, self.clock.now()).await?);
+        }
         Ok(used)
     }
 
@@ -179,16 +249,8 @@ impl ResourceQuota {
         let mut quota = current.object()?;
         let demand = self.demand(review, &quota, new)?;
         let hard = resource_list::parse(at(&quota, "/spec/hard"));
-        let mut used = resource_list::parse(at(&quota, "/status/used"));
-        if !demand.keys().all(|name| used.contains_key(name)) {
-            // The controller has not counted yet.
-            self.lister.catch_up_locally().await?;
-            for (name, amount) in self.count(review, &quota)? {
-                // The cache can lack charges that the status has.
-                let known = used.entry(name).or_default();
-                *known = amount.max(*known);
-            }
-        }
+        let stored = (&quota, current.revision);
+        let used = self.used(review, stored, &demand, &hard).await?;
         let mut total = used.clone();
         resource_list::add(&mut total, &demand);
         let exceeded: Vec<_> = demand
@@ -218,6 +280,11 @@ impl ResourceQuota {
         });
         Ok(())
     }
+}
+
+/// Whether the write updates or deletes a quota, and so races with its charges.
+fn changes_quota(review: &Review<'_>) -> bool {
+    review.old.is_some() && matches!(review.attributes.target(), ("", QUOTAS, _))
 }
 
 /// Whether the write may call a conversion webhook, which must not hold up the namespace's other writes. Without

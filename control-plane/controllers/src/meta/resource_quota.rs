@@ -4,7 +4,7 @@
 //! Who reacts next: admission.
 //!
 //! A recount lists the objects after reading the quota and writes on condition of the quota's
-//! resourceVersion, so it never erases a concurrent charge. The work queue's keys are namespaces.
+//! resourceVersion, so it never erases a concurrent charge. While charges keep coming, admission recounts instead. The work queue's keys are namespaces.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

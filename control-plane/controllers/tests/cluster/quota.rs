@@ -1,5 +1,7 @@
 //! The quota controller together with quota admission.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use k8s_openapi::api::core::v1::{ResourceQuota, Secret};
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::Plain;
@@ -176,5 +178,40 @@ async fn a_creation_during_a_recount_does_not_hide_a_deletion() {
         let released = pintle_wait::eventually("a usage of 1", is_released);
         (tokio::time::timeout(Duration::from_secs(20), released).await).expect("the release");
     }
+    cluster.stop().await;
+}
+
+async fn create_and_delete(client: &pintle_client::Client, name: &str) {
+    let secret = json!({"metadata": {"name": name, "namespace": "default"}});
+    let secret: Secret = serde_json::from_value(secret).unwrap();
+    client.create(&secret).await.unwrap();
+    let delete = DeleteParams::default();
+    let deleted = client.delete::<Secret>(Some("default"), name, &delete);
+    deleted.await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn churn_that_voids_every_recount_is_never_refused() {
+    let mut cluster = Cluster::start().await;
+    let client = cluster.client.clone();
+    let voids = Arc::new(AtomicBool::new(true));
+    let is_voiding = Arc::clone(&voids);
+    let void: crashing::BeforeList = Arc::new(move |request| {
+        let is_recount = request.gvr.resource == "secrets" && request.user.name.contains("quota");
+        let is_voided = is_recount && is_voiding.load(Ordering::Relaxed);
+        let client = client.clone();
+        Box::pin(async move {
+            if is_voided {
+                create_and_delete(&client, "during").await;
+            }
+        })
+    });
+    crashing::replace_controllers(&mut cluster, Some(void));
+    limit(&cluster, json!({"secrets": "2"})).await;
+    for _ in 0..100 {
+        create_and_delete(&cluster.client, "s").await;
+    }
+    voids.store(false, Ordering::Relaxed);
+    until_used(&cluster, json!({"secrets": "0"})).await;
     cluster.stop().await;
 }

@@ -237,3 +237,125 @@ async fn a_full_quota_does_not_keep_a_server_from_starting() {
     assert_eq!(api.delete(&path).await.code, 200);
     assert_eq!(second_server(&api).await.get(&path).await.code, 200);
 }
+
+#[tokio::test]
+async fn the_room_of_a_deleted_object_or_finished_pod_is_free_at_once() {
+    let api = Api::start().await;
+    let servers = [&api, &second_server(&api).await];
+    limit(
+        &api,
+        "q",
+        "hard: {configmaps: 2, pods: 1, cpu: 1, services.nodeports: 1}",
+    )
+    .await;
+    api.create(CONFIG_MAPS, config_map("kept")).await;
+    for round in 0..6 {
+        let (api, name) = (servers[round % 2], format!("n{round}"));
+        api.create(CONFIG_MAPS, config_map(&name)).await;
+        let extra = api.post(CONFIG_MAPS, config_map("extra")).await;
+        refused(&extra, 403, "used: configmaps=2,");
+        api.delete(&format!("{CONFIG_MAPS}/{name}")).await;
+
+        api.create(PODS, sized(&name, "requests: {cpu: 1}")).await;
+        let extra = api.post(PODS, sized("extra", "requests: {cpu: 1m}")).await;
+        refused(&extra, 403, "used: cpu=1,pods=1,");
+        let status = format!("{name}/status");
+        let finished = merge(api, PODS, &status, "status: {phase: Succeeded}").await;
+        assert_eq!(finished.code, 200);
+
+        api.create(SERVICES, service(&name)).await;
+        for spec in ["spec: {type: NodePort}", "spec: {type: ClusterIP}"] {
+            assert_eq!(merge(api, SERVICES, &name, spec).await.code, 200);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_of_two_servers_with_one_unit_each_are_never_refused() {
+    let api = Api::start().await;
+    let servers = [&api, &second_server(&api).await];
+    limit(&api, "q", "hard: {configmaps: 8}").await;
+    let churn = async |client: usize| {
+        let (api, name) = (servers[client % 2], format!("c{client}"));
+        for _ in 0..25 {
+            api.create(CONFIG_MAPS, config_map(&name)).await;
+            api.delete(&format!("{CONFIG_MAPS}/{name}")).await;
+        }
+    };
+    join_all((0..8).map(churn)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recounts_under_churn_never_exceed_a_quota() {
+    let api = Api::start().await;
+    let servers = [&api, &second_server(&api).await];
+    limit(&api, "q", "hard: {configmaps: 3}").await;
+    let churn = async |client: usize| {
+        let (api, name) = (servers[client % 2], format!("c{client}"));
+        for _ in 0..25 {
+            let created = api.post(CONFIG_MAPS, config_map(&name)).await;
+            if created.code != 201 {
+                refused(&created, 403, "exceeded quota");
+                continue;
+            }
+            let stored = api.get(CONFIG_MAPS).await.body["items"].take();
+            assert!(stored.as_array().unwrap().len() <= 3);
+            api.delete(&format!("{CONFIG_MAPS}/{name}")).await;
+        }
+    };
+    join_all((0..8).map(churn)).await;
+}
+
+#[tokio::test]
+async fn steady_charges_release_the_usage_of_every_resource() {
+    let api = Api::start().await;
+    limit(&api, "q", "hard: {configmaps: 1M, pods: 1}").await;
+    api.create(PODS, pod("a")).await;
+    api.delete(&format!("{PODS}/a")).await;
+    let is_released = async || {
+        api.create(CONFIG_MAPS, config_map("c")).await;
+        api.delete(&format!("{CONFIG_MAPS}/c")).await;
+        used(&api, "q").await == yaml("configmaps: '1', pods: '0'")
+    };
+    pintle_wait::eventually("the release", is_released).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_busy_server_starves_neither_another_one_nor_an_edit_of_the_quota() {
+    let busy = Api::start().await;
+    let other = second_server(&busy).await;
+    limit(&busy, "q", "hard: {configmaps: 1M}").await;
+    let generated = || json!({"metadata": {"generateName": "c"}});
+    let flood = async || {
+        loop {
+            busy.create(CONFIG_MAPS, generated()).await;
+        }
+    };
+    // Both run in this task, and the busy server's next charge is always polled first.
+    let rest = async {
+        for round in 0..5 {
+            other.create(CONFIG_MAPS, generated()).await;
+            let spec = format!("spec: {{hard: {{pods: {round}}}}}");
+            assert_eq!(merge(&other, QUOTAS, "q", &spec).await.code, 200);
+        }
+        assert_eq!(other.delete(&format!("{QUOTAS}/q")).await.code, 200);
+    };
+    tokio::select! {
+        biased;
+        _ = join_all((0..8).map(|_| flood())) => {}
+        () = rest => {}
+    }
+}
+
+#[tokio::test]
+async fn a_turn_that_is_never_used_ends() {
+    let api = Api::start().await;
+    limit(&api, "q", "hard: {configmaps: 1}").await;
+    let spec = pintle_api::storage::key::quota_spec("default/q");
+    let turn = pintle_store::Txn {
+        success: vec![pintle_store::Op::put(spec, "")],
+        ..pintle_store::Txn::default()
+    };
+    api.store.txn(turn).await.unwrap();
+    api.create(CONFIG_MAPS, config_map("a")).await;
+}
