@@ -10,16 +10,17 @@
 //! ([`pintle_session::node_keys`]).
 //!
 //! Owns `control-plane/datastore.json`, which says which cluster the data directory belongs to and
-//! who this server is in it, and the lock beside it.
+//! who this server is in it, the lock beside it, and the file that marks it as a copy.
 
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use pintle_datastore::{EtcdAddress, EtcdConfig, EtcdStore, OpenError};
+use pintle_datastore::{Claimant, EtcdAddress, EtcdConfig, EtcdStore, OpenError};
 use pintle_pki::{Pki, PkiError, ServingNames, clock, files};
 use pintle_session::node_keys::ClaimError;
 use pintle_store::{Compare, Op, StoreError, Txn};
@@ -32,6 +33,10 @@ use crate::snapshot::{self, CA, CLUSTER, Cluster, SERVICE_ACCOUNT_KEY, SnapshotE
 use crate::{api_servers, joined};
 
 const FILE: &str = "datastore.json";
+/// Exists once the data directory was refused as a copy. A service manager would otherwise restart the copy until it
+/// meets a restart of the original.
+const COPY_MARKER: &str = "refused-copy";
+const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// Where the cluster's own record lies in etcd.
 const RECORD: &str = "/pintle/cluster/";
 /// The part of the record that says whose it is.
@@ -142,6 +147,18 @@ pub enum DatastoreError {
     /// Another process serves the data directory.
     #[error("--data-dir {}: in use by another server", .0.display())]
     InUse(PathBuf),
+    /// Another machine runs as this server, or did so at an earlier start.
+    #[error(
+        "--data-dir {}: refused as a copy, because the machine at {other} was running as this server; to add a server, run `pintle reset` here and start it with another node name; to replace that machine, stop it for good and delete {}", data_dir.display(), marker.display()
+    )]
+    Copy {
+        /// The data directory.
+        data_dir: PathBuf,
+        /// The other machine's address.
+        other: String,
+        /// The file that keeps it refused.
+        marker: PathBuf,
+    },
     /// A file cannot be read or written.
     #[error("failed to access {}", path.display())]
     Access {
@@ -221,7 +238,7 @@ pub(crate) struct Shared {
     /// Whether it was in no cluster before.
     pub(crate) is_new: bool,
     /// Locked: nobody else is this server.
-    _lock: File,
+    lock: File,
 }
 
 impl Shared {
@@ -237,6 +254,12 @@ impl Shared {
                 address: datastore.address.clone(),
                 state,
             });
+        }
+        let marker = state.join(COPY_MARKER);
+        match std::fs::read_to_string(&marker) {
+            Ok(other) => return Err(copy(config, other)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(source) => return Err(access(&marker, source)),
         }
         let place = Place::load(&state)?;
         let lock = lock(&config.data_dir, &state)?;
@@ -271,8 +294,36 @@ impl Shared {
             cluster_id: place.cluster_id,
             server: place.server,
             is_new,
-            _lock: lock,
+            lock,
         })
+    }
+
+    /// Becomes the one process that acts as this server, which is to be at `own`.
+    pub(crate) async fn claim(
+        &self,
+        config: &ControlPlaneConfig,
+        own: IpAddr,
+    ) -> Result<(), DatastoreError> {
+        let state = config.state_dir();
+        let file = self.lock.metadata().map_err(|it| access(&state, it))?;
+        let boot = std::fs::read_to_string(BOOT_ID).map_err(|it| access(Path::new(BOOT_ID), it))?;
+        let claimant = Claimant {
+            server: self.server.clone(),
+            lock: format!("{}:{}:{}", boot.trim(), file.dev(), file.ino()),
+            address: own.to_string(),
+        };
+        match Box::pin(self.store.claim(claimant)).await {
+            Ok(()) => Ok(()),
+            Err(pintle_datastore::ClaimError::Store(source)) => Err(DatastoreError::Store {
+                address: Box::new(self.store.address().clone()),
+                source,
+            }),
+            Err(pintle_datastore::ClaimError::Held(other)) => {
+                let marker = state.join(COPY_MARKER);
+                files::write_secret(&marker, other.as_bytes()).map_err(|it| access(&marker, it))?;
+                Err(copy(config, other))
+            }
+        }
     }
 
     /// What joining finds out elsewhere: whether this server, which is to be at `own`, can be one
@@ -313,6 +364,19 @@ impl Shared {
             }
         }
         Ok(())
+    }
+}
+
+fn access(path: &Path, source: io::Error) -> DatastoreError {
+    let path = path.to_owned();
+    DatastoreError::Access { path, source }
+}
+
+fn copy(config: &ControlPlaneConfig, other: String) -> DatastoreError {
+    DatastoreError::Copy {
+        data_dir: config.data_dir.clone(),
+        other,
+        marker: config.state_dir().join(COPY_MARKER),
     }
 }
 

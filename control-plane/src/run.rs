@@ -695,6 +695,7 @@ async fn open_state(
         };
         startup.set_store(Some(shared.store.clone().into()));
         shared.check_others(config, endpoint).await?;
+        shared.claim(config, endpoint.ip()).await?;
         (open_keys()?, State::Shared(shared))
     } else {
         datastore::check_own(config)?;

@@ -20,8 +20,10 @@
 //! | `client`, `members`, `member`, `connection` | - | which member is asked | - |
 //! | `stream` | etcd's watch | - | `mirror`, `watcher` |
 //! | `mirror` | - | keys and changes in memory | `watcher` |
+//! | `claim` | this server's claim, and challenges | those keys | a copy of this server |
 //! | `election` | the key of the leader | that key; etcd's history, by compaction | controllers |
 
+mod claim;
 mod client;
 mod connection;
 mod election;
@@ -34,8 +36,8 @@ mod stream;
 mod tls;
 mod watcher;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -51,6 +53,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::address::EtcdAddress;
+use claim::Claim;
 use client::{CallError, Client};
 use connection::Endpoint;
 use error::About;
@@ -60,6 +63,7 @@ use members::Members;
 use mirror::Mirror;
 use stream::{Compacted, Source, Stream};
 
+pub use claim::{ClaimError, Claimant};
 pub use tls::{EtcdTls, TlsError};
 pub(crate) use watcher::Watcher;
 
@@ -136,8 +140,7 @@ struct Inner {
     client: Arc<Client>,
     keyspace: Keyspace,
     mirror: Arc<Mirror>,
-    /// The ID of the etcd cluster that the mirror was read from.
-    cluster: AtomicU64,
+    claim: OnceLock<Arc<Claim>>,
     /// The newest revision that the mirror's watch is sure to deliver.
     due: watch::Sender<Revision>,
     /// A revision of etcd at which it had no change that the mirror lacks.
@@ -185,7 +188,7 @@ impl EtcdStore {
                 history: config.history,
                 client: Arc::new(Client::new(members)),
                 mirror,
-                cluster: AtomicU64::new(0),
+                claim: OnceLock::new(),
                 due: watch::Sender::new(0),
                 compared: AtomicU64::new(0),
                 compacted: AtomicU64::new(0),
@@ -284,12 +287,13 @@ impl EtcdStore {
                 request.limit = (request.limit * 2).min(PAGE);
             }
         }
-        if ![0, cluster].contains(&inner.cluster.load(Ordering::Relaxed)) {
+        let before = inner.mirror.cluster();
+        if ![0, cluster].contains(&before) {
             self.compacted_up_to(revision);
         }
         inner.compared.store(0, Ordering::Relaxed);
-        inner.mirror.load(keys, revision);
-        if inner.cluster.swap(cluster, Ordering::Relaxed) != cluster {
+        inner.mirror.load(keys, revision, cluster);
+        if before != cluster {
             inner.client.members.disconnect();
         }
         Ok(())
@@ -321,7 +325,7 @@ impl EtcdStore {
             _ => inner.due.subscribe(),
         };
         let (client, keyspace) = (Arc::clone(&inner.client), inner.keyspace.clone());
-        let cluster = inner.cluster.load(Ordering::Relaxed);
+        let cluster = inner.mirror.cluster();
         let source = Source::new(client, keyspace, purpose, prev_kv, cluster);
         Stream::after(source, seen, due)
     }
@@ -472,8 +476,10 @@ impl EtcdStore {
 
     /// Writes the bookmark and answers the revision of that, or `None` if etcd is full.
     async fn mark(&self) -> Result<Option<Revision>, StoreError> {
+        // A restored etcd may get its bookmark at the same revision, but not with the same value.
+        let value = rand::random::<u64>().to_be_bytes().to_vec();
         let put = Txn {
-            success: vec![Op::put(BOOKMARK, Bytes::new())],
+            success: vec![Op::put(BOOKMARK, value)],
             ..Txn::default()
         };
         let message = self.inner.keyspace.txn(&put);
@@ -552,6 +558,11 @@ impl EtcdStore {
 
     /// See [`Datastore::grant_lease`](crate::Datastore::grant_lease).
     pub async fn grant_lease(&self, id: LeaseId, ttl: Duration) -> Result<LeaseId, StoreError> {
+        let claim = self.inner.claim.get();
+        if claim.is_some_and(|claim| claim.revision(self).is_none()) {
+            let cause = "this process does not hold its server's claim in etcd".to_owned();
+            return Err(StoreError::Unavailable { cause });
+        }
         let seconds = ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0);
         let granted = self.inner.client.grant(to_number(id), to_number(seconds));
         let granted = granted.await.map_err(|error| self.failed(id, error))?;
@@ -593,6 +604,33 @@ impl EtcdStore {
     /// Whether this server leads those of the cluster.
     pub fn leadership(&self) -> watch::Receiver<bool> {
         self.inner.leads.subscribe()
+    }
+
+    /// Makes this process the only one that acts as the claimant's server, until the shutdown. On a full etcd, that is
+    /// decided once it takes writes again.
+    pub async fn claim(&self, claimant: Claimant) -> Result<(), ClaimError> {
+        let claim = self
+            .inner
+            .claim
+            .get_or_init(|| Arc::new(Claim::new(claimant)));
+        let held = match Box::pin(claim.take(self)).await {
+            Ok(revision) => Some(revision),
+            Err(ClaimError::Store(error)) => {
+                if self.full().await?.is_none() {
+                    return Err(error.into());
+                }
+                None
+            }
+            Err(held) => return Err(held),
+        };
+        let (store, claim) = (self.clone(), Arc::clone(claim));
+        let stop = self.inner.supervisor.shutdown();
+        let component = self.inner.supervisor.component("server/etcd-claim");
+        component.graceful().restart(move || {
+            let (store, claim, stop) = (store.clone(), Arc::clone(&claim), stop.clone());
+            async move { claim.keep(&store, held, stop).await }
+        });
+        Ok(())
     }
 
     /// Stands for election among the cluster's servers from now on, as `server`: a name that stays

@@ -30,7 +30,7 @@ use pintle_store::{
 use tokio::sync::watch;
 
 pub use address::{AddressError, EtcdAddress};
-pub use etcd::{EtcdConfig, EtcdStore, EtcdTls, OpenError, TlsError};
+pub use etcd::{ClaimError, Claimant, EtcdConfig, EtcdStore, EtcdTls, OpenError, TlsError};
 pub use probe::{Probe, State};
 
 /// No wait grows beyond this, however slow the datastore is.

@@ -1,8 +1,10 @@
 //! What a datastore promises, asked of Pintle's own store and of a real etcd; and what only an
 //! etcd can do to one.
 
+mod claims;
 mod members;
 mod outages;
+mod restores;
 mod server;
 mod servers;
 mod stalls;

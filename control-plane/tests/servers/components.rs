@@ -64,6 +64,7 @@ async fn the_components_of_an_external_etcd_and_an_api_service_restart() {
         .unwrap();
 
     for id in [
+        "server/etcd-claim",
         "server/etcd-election",
         "server/etcd-mirror",
         "server/aggregator/v1.example.com",

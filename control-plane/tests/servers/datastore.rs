@@ -82,3 +82,27 @@ async fn a_start_that_failed_leaves_no_keys_behind() {
     drop(build(&config(dir.path(), "two", &etcd, 3)).await.unwrap());
     drop(build(&first).await.expect("it takes the keys of the other"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_of_a_running_server_is_refused_and_stays_so() {
+    let Some(etcd) = Etcd::start() else { return };
+    let dir = tempfile::tempdir().unwrap();
+    let original = config(dir.path(), "one", &etcd, 4);
+    let running = Server::run(&original).await;
+    let mut copy = config(dir.path(), "copy", &etcd, 4);
+    copy.node_name.clone_from(&original.node_name);
+    std::fs::create_dir_all(&copy.data_dir).unwrap();
+    let mut cp = std::process::Command::new("cp");
+    let copied = cp.arg("-a").args([original.state_dir(), copy.state_dir()]);
+    assert!(copied.status().unwrap().success());
+
+    let said = refused(&copy).await;
+    assert!(said.contains("refused as a copy"), "{said}");
+    running.stop().await;
+    assert_eq!(refused(&copy).await, said);
+    Server::run(&original).await.stop().await;
+
+    let (_, marker) = said.rsplit_once(' ').unwrap();
+    std::fs::remove_file(marker).unwrap();
+    drop(build(&copy).await.expect("it replaces the original"));
+}

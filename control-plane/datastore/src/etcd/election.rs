@@ -76,7 +76,7 @@ async fn win(store: &EtcdStore, own: &Bytes) -> Result<Term, StoreError> {
     loop {
         let seen = store.linearizable().await?;
         let present = store.get(KEY);
-        // Its own is of before a restart.
+        // Its own is of an earlier term or process: only the holder of the server's claim gets a lease.
         if present.as_ref().is_some_and(|kv| kv.value != *own) {
             drop(changes(store, seen)?.next().await);
             continue;

@@ -41,6 +41,18 @@ pub(super) fn is_full(status: &Status) -> bool {
     status.message().contains("database space exceeded")
 }
 
+pub(super) fn is_compacted(status: &Status) -> bool {
+    status
+        .message()
+        .contains("required revision has been compacted")
+}
+
+pub(super) fn diverged(seen: Revision) -> String {
+    format!(
+        "etcd has other data at revision {seen} than it had: it was restored from a snapshot or replaced; restart pintle to continue with its current data"
+    )
+}
+
 pub(super) fn went_back(seen: Revision, now: Revision) -> String {
     format!(
         "etcd is at revision {now} and was at {seen}: it was restored from a snapshot or replaced; restart pintle to continue with its current data"
@@ -78,7 +90,7 @@ impl About {
         let text = status.message();
         let says = |part: &str| text.contains(part);
         let requested = self.revision.unwrap_or_default();
-        if says("required revision has been compacted") {
+        if is_compacted(&status) {
             StoreError::Compacted {
                 requested,
                 compacted: self.compacted.max(requested + 1),

@@ -2,7 +2,8 @@
 //!
 //! A connection is used only after a linearizable read over it has shown that the member is current and has this
 //! cluster's state. So a write never goes to a member that was restored alone or belongs to another etcd, and a write
-//! that found no connection was not sent and can go to the next member.
+//! that found no connection was not sent and can go to the next member. A restored etcd keeps its cluster ID and soon
+//! passes its old revision, so the keys that changed last are compared too.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -10,23 +11,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use http::Uri;
 use parking_lot::Mutex;
 use pintle_progress::Latency;
 use pintle_proto::etcd::etcdserverpb::kv_client::KvClient;
-use pintle_store::{RangeRequest, Revision};
+use pintle_store::{KeyValue, RangeRequest, Revision};
 use tokio::time::Instant;
 
 use super::BOOKMARK;
+use super::client::MAX_MESSAGE;
 use super::connection::{Connection, Endpoint};
-use super::error::{describe, went_back};
+use super::error::{describe, diverged, is_compacted, went_back};
 use super::keyspace::Keyspace;
-use super::mirror::Mirror;
+use super::mirror::{Mirror, Sample};
 
 /// A failure counts as a call of this duration.
 const PENALTY: Duration = Duration::from_mins(1);
 /// How fast a failure or a slow call loses its weight.
 const HALF_LIFE: Duration = Duration::from_secs(15);
+/// A longer value is not read to verify a connection.
+const MAX_COMPARED: usize = 16 << 10;
+
+/// etcd's IDs of a cluster and of its member.
+pub(super) type Identity = (u64, u64);
 
 /// What a connection is for. Unread responses delay the others of their connection, so each purpose has its own.
 #[derive(Clone, Copy, Debug)]
@@ -83,6 +91,8 @@ pub(super) struct Link {
 pub(super) struct Member {
     pub(super) endpoint: Arc<Endpoint>,
     pub(super) address: SocketAddr,
+    /// What has responded there last. Several addresses may lead to one member, and some to none.
+    identity: Mutex<Option<Identity>>,
     latency: Latency,
     /// Grows at a failure, which replaces the older links: behind a load balancer, a new one may reach another member.
     generation: AtomicU64,
@@ -123,11 +133,16 @@ impl Member {
         Self {
             endpoint,
             address,
+            identity: Mutex::default(),
             latency: Latency::new(HALF_LIFE),
             generation: AtomicU64::new(0),
             slots: Default::default(),
             spare: Mutex::default(),
         }
+    }
+
+    pub(super) fn identity(&self) -> Option<Identity> {
+        *self.identity.lock()
     }
 
     /// Lower is better. All members that respond within a second are equal, so calls stay with one of them.
@@ -206,7 +221,8 @@ impl Member {
             _ => Unfit::Refused(error.to_string()),
         })?;
         let origin = self.endpoint.origin.clone();
-        let seen = mirror.revision();
+        let sample = mirror.sample();
+        let seen = sample.revision;
         let created = mirror.get(BOOKMARK).map(|kv| kv.create_revision);
         let mut client = KvClient::with_origin(connection.clone(), origin.clone());
         let read = client.range(keyspace.range(&RangeRequest::key(BOOKMARK)));
@@ -216,6 +232,8 @@ impl Member {
             .map_err(|status| Unfit::Refused(describe(&status)))?
             .into_inner();
         let found = keyspace.ranged(&response);
+        let identity = response.header.map(|it| (it.cluster_id, it.member_id));
+        let (cluster, _) = *self.identity.lock().insert(identity.unwrap_or_default());
         if found.revision < seen {
             return Err(Unfit::Replaced(went_back(seen, found.revision)));
         }
@@ -224,13 +242,53 @@ impl Member {
                          restore it from a snapshot, then restart pintle";
             return Err(Unfit::Replaced(cause.to_owned()));
         }
+        // Another cluster is relisted before it is followed.
+        if cluster == sample.cluster && seen > 0 {
+            let compared = pintle_progress::timeout(limit, compare(&client, keyspace, &sample));
+            compared.await.map_err(|_stalled| Unfit::Stalled)??;
+        }
         Ok(Link {
             connection,
             origin,
-            cluster: response.header.map_or(0, |header| header.cluster_id),
+            cluster,
             revision: found.revision,
             has_state: !found.kvs.is_empty(),
             generation,
         })
     }
+}
+
+/// Verifies that etcd's history has the keys of `sample`.
+async fn compare(
+    client: &KvClient<Connection>,
+    keyspace: &Keyspace,
+    sample: &Sample,
+) -> Result<(), Unfit> {
+    let mut reads = Vec::new();
+    for (key, expected) in &sample.keys {
+        let expected = expected.as_ref();
+        let keys_only = expected.is_some_and(|kv| kv.value.len() > MAX_COMPARED);
+        let is_same = move |found: Option<KeyValue>| match (found, expected) {
+            (Some(found), Some(expected)) if keys_only => {
+                (found.mod_revision, found.version) == (expected.mod_revision, expected.version)
+            }
+            (found, expected) => found.as_ref() == expected,
+        };
+        let request = keyspace.range(&RangeRequest {
+            revision: Some(sample.revision),
+            keys_only,
+            ..RangeRequest::key(key.clone())
+        });
+        let mut client = client.clone().max_decoding_message_size(MAX_MESSAGE);
+        reads.push(async move {
+            match client.range(request).await {
+                Ok(found) if is_same(keyspace.ranged(found.get_ref()).kvs.pop()) => Ok(()),
+                Ok(_) => Err(Unfit::Replaced(diverged(sample.revision))),
+                // etcd refuses the mirror's watch as well, which causes a relist.
+                Err(status) if is_compacted(&status) => Ok(()),
+                Err(status) => Err(Unfit::Refused(describe(&status))),
+            }
+        });
+    }
+    try_join_all(reads).await.map(drop)
 }

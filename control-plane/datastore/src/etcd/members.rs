@@ -1,9 +1,10 @@
 //! The members that the endpoints resolve to, and which of them a call tries next.
 //!
 //! Only members of one etcd cluster are used. At the start, that is the cluster of most members. Another one, such as
-//! a restored cluster, replaces it only if that has most members, or if all others are down.
+//! a restored cluster, replaces it only if that has most members, or if all others are down. Members are counted by
+//! their IDs, so neither a second address of one nor an address that has never responded has a vote.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -93,6 +94,12 @@ impl Members {
     }
 }
 
+/// How many members have responded at these addresses.
+fn distinct<'m>(addresses: impl Iterator<Item = &'m Arc<Member>>) -> usize {
+    let identities = addresses.filter_map(|member| member.identity());
+    identities.collect::<HashSet<_>>().len()
+}
+
 /// One pass over the members.
 pub(super) struct Search<'a> {
     members: &'a Members,
@@ -102,10 +109,10 @@ pub(super) struct Search<'a> {
     has_resolved: bool,
     /// The members of other clusters that have this cluster's state.
     strangers: Vec<(Arc<Member>, Link)>,
-    /// How many members were [`Unfit::Down`].
+    /// How many addresses were [`Unfit::Down`].
     down: usize,
-    /// The causes of those that were [`Unfit::Replaced`].
-    replaced: Vec<String>,
+    /// Those that were [`Unfit::Replaced`], with the causes.
+    replaced: Vec<(Arc<Member>, String)>,
     pub(super) has_timed_out: bool,
     causes: Vec<String>,
 }
@@ -122,12 +129,14 @@ impl Search<'_> {
         };
         let mut pending: FuturesUnordered<_> = all.iter().cloned().map(link).collect();
         let mut votes: BTreeMap<u64, (usize, bool, Revision)> = BTreeMap::new();
+        let mut voters = HashSet::new();
         while let Some((member, linked)) = pending.next().await {
             match linked {
                 Err(unfit) => self.unfit(&member, unfit),
                 Ok(link) => {
                     let vote = votes.entry(link.cluster).or_default();
-                    *vote = (vote.0 + 1, link.has_state, link.revision);
+                    let is_new = voters.insert(member.identity());
+                    *vote = (vote.0 + usize::from(is_new), link.has_state, link.revision);
                     if vote.0 > all.len() / 2 {
                         break;
                     }
@@ -176,14 +185,17 @@ impl Search<'_> {
 
     fn change_cluster(&mut self) -> Option<(Arc<Member>, Link)> {
         let strangers = std::mem::take(&mut self.strangers);
-        let size = |cluster| {
-            let links = strangers.iter().map(|(_, link)| link);
-            links.filter(|link| link.cluster == cluster).count()
+        let of = |cluster| {
+            let theirs = strangers
+                .iter()
+                .filter(move |(_, it)| it.cluster == cluster);
+            theirs.map(|(member, _)| member)
         };
         let (member, link) = strangers
             .iter()
-            .max_by_key(|(_, link)| size(link.cluster))?;
-        if !self.prevails(size(link.cluster)) {
+            .max_by_key(|(_, link)| distinct(of(link.cluster)))?;
+        let are_others_down = of(link.cluster).count() + self.down == self.tried.len();
+        if !self.is_majority(of(link.cluster)) && !are_others_down {
             return None;
         }
         let before = self.members.cluster.swap(link.cluster, Ordering::Relaxed);
@@ -193,18 +205,17 @@ impl Search<'_> {
         Some((Arc::clone(member), link.clone()))
     }
 
-    /// Whether so many members are the majority, or all that are up.
-    fn prevails(&self, count: usize) -> bool {
-        count > self.tried.len() / 2 || count + self.down == self.tried.len()
+    fn is_majority<'m>(&self, some: impl Iterator<Item = &'m Arc<Member>>) -> bool {
+        distinct(some) > distinct(self.tried.iter()) / 2
     }
 
-    fn unfit(&mut self, member: &Member, unfit: Unfit) {
+    fn unfit(&mut self, member: &Arc<Member>, unfit: Unfit) {
         self.failed(member, None, &unfit.to_string());
         match unfit {
             Unfit::Down(_) => self.down += 1,
             Unfit::Stalled => self.has_timed_out = true,
             Unfit::Refused(_) => {}
-            Unfit::Replaced(cause) => self.replaced.push(cause),
+            Unfit::Replaced(cause) => self.replaced.push((Arc::clone(member), cause)),
         }
     }
 
@@ -216,8 +227,9 @@ impl Search<'_> {
 
     /// Why the state is lost, if most members lack it.
     pub(super) fn lost(&self) -> Option<&str> {
-        let is_most = self.replaced.len() > self.tried.len() / 2;
-        Some(self.replaced.first().filter(|_| is_most)?)
+        let is_most = self.is_majority(self.replaced.iter().map(|(member, _)| member));
+        let (_, cause) = self.replaced.first().filter(|_| is_most)?;
+        Some(cause)
     }
 
     /// Why no member has served.

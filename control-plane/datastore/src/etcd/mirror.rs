@@ -20,6 +20,8 @@ const EVENTS: usize = 4096;
 const BYTES: usize = 4 << 20;
 /// Events a watcher takes at a time, about: a revision is never split.
 const BATCH: usize = 256;
+/// How many of the latest changes a [`Sample`] covers.
+const SAMPLED: usize = 6;
 
 /// See the module.
 #[derive(Debug)]
@@ -31,6 +33,8 @@ pub(super) struct Mirror {
 
 #[derive(Debug, Default)]
 struct State {
+    /// The ID of the etcd cluster that the keys were read from.
+    cluster: u64,
     keys: BTreeMap<Bytes, KeyValue>,
     revision: Revision,
     /// Every change after `floor`.
@@ -49,6 +53,15 @@ pub(super) enum Found {
     Nothing,
     /// The changes after its position are kept no more.
     Past,
+}
+
+/// A few keys at one revision, which tell the history that the mirror has followed from one that a restore began.
+#[derive(Debug)]
+pub(super) struct Sample {
+    pub(super) cluster: u64,
+    pub(super) revision: Revision,
+    /// The bookmark and the keys that changed last. A deleted one has no version.
+    pub(super) keys: BTreeMap<Bytes, Option<KeyValue>>,
 }
 
 /// The keys a watcher wants.
@@ -95,8 +108,9 @@ impl Mirror {
 
     /// Replaces everything by what etcd had at a revision. Watchers have to ask etcd for what
     /// happened in between.
-    pub(super) fn load(&self, keys: Vec<KeyValue>, revision: Revision) {
+    pub(super) fn load(&self, keys: Vec<KeyValue>, revision: Revision, cluster: u64) {
         *self.state.write() = State {
+            cluster,
             keys: keys.into_iter().map(|kv| (kv.key.clone(), kv)).collect(),
             revision,
             floor: revision,
@@ -125,6 +139,27 @@ impl Mirror {
     /// The revision of the keys here.
     pub(super) fn revision(&self) -> Revision {
         self.state.read().revision
+    }
+
+    /// The ID of the etcd cluster that the keys were read from, or 0.
+    pub(super) fn cluster(&self) -> u64 {
+        self.state.read().cluster
+    }
+
+    pub(super) fn sample(&self) -> Sample {
+        let state = self.state.read();
+        let events = state.recent.iter().flat_map(|batch| &batch.events);
+        let latest = events.rev().take(SAMPLED).map(|event| event.kv.key.clone());
+        let mut keys = BTreeMap::new();
+        for key in latest.chain([Bytes::from_static(super::BOOKMARK)]) {
+            let version = state.keys.get(&key).cloned();
+            keys.insert(key, version);
+        }
+        Sample {
+            cluster: state.cluster,
+            revision: state.revision,
+            keys,
+        }
     }
 
     /// The revision, and the number of keys at it.
@@ -272,7 +307,7 @@ mod tests {
     #[test]
     fn a_watcher_goes_on_within_a_batch_and_is_sent_to_the_past_before_the_first() {
         let mirror = Mirror::new();
-        mirror.load(Vec::new(), 10);
+        mirror.load(Vec::new(), 10, 1);
         mirror.apply(WatchBatch {
             revision: 13,
             events: vec![put("/a", 11), put("/b", 12), put("/a", 13)],

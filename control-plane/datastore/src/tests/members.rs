@@ -31,7 +31,9 @@ fn write(key: &str, value: String) -> Txn {
 }
 
 /// A load balancer. Each token silences one of its connections, which stays open.
-async fn balancer(backend: SocketAddr) -> (SocketAddr, Arc<Mutex<Vec<CancellationToken>>>) {
+pub(super) async fn balancer(
+    backend: SocketAddr,
+) -> (SocketAddr, Arc<Mutex<Vec<CancellationToken>>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (address, tokens) = (listener.local_addr().unwrap(), Arc::default());
     let all: Arc<Mutex<Vec<_>>> = Arc::clone(&tokens);

@@ -80,6 +80,14 @@ impl Etcd {
         self.child = Some(child.unwrap());
     }
 
+    /// Copies the data directory of a member that is down. To its clients, a start in the copy is a restore.
+    #[allow(dead_code, reason = "other crates include this file")]
+    pub(crate) fn copy_data(&self, to: &str) {
+        let mut copy = Command::new("cp");
+        let copied = copy.args(["-a", "data", to]).current_dir(&self.dir);
+        assert!(copied.status().unwrap().success());
+    }
+
     #[allow(dead_code, reason = "other crates include this file")]
     pub(crate) fn pid(&self) -> u32 {
         self.child.as_ref().expect("etcd runs").id()
