@@ -4,6 +4,8 @@
 //! `PeerCertificate` its connection was verified with: the REST authenticator and the node
 //! session read it.
 
+mod long_urls;
+
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -12,11 +14,13 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use futures_util::TryFutureExt as _;
+use futures_util::future::Either;
 use http::header::{CONNECTION, CONTENT_TYPE};
 use http::{HeaderValue, Request};
+use hyper::body::Incoming;
 use pintle_api::audit::PeerAddress;
 use pintle_api::auth::impersonate;
-use pintle_api::http::Reconnect;
+use pintle_api::http::{Reconnect, failure};
 use pintle_http::server::Handler;
 use pintle_progress::{Metered, Progress};
 use socket2::{Domain, Protocol, Socket, Type};
@@ -161,13 +165,13 @@ async fn connection(
     {
         tracing::debug!(%error, "connection failed");
     }
-    let stream = client.meter(stream);
+    let stream = long_urls::Stream::new(client.meter(stream));
     let expired = client.clone();
     let closing = shutdown.child_token();
     let close = Arc::new(closing.clone());
     let is_http2 = CancellationToken::new();
     let uses_http2 = is_http2.clone();
-    let handler = Handler::new(move |mut request| {
+    let respond = move |mut request: Request<Incoming>| {
         if request.version() == http::Version::HTTP_2 {
             uses_http2.cancel();
         }
@@ -204,8 +208,12 @@ async fn connection(
             } else if is_spent || response.extensions().get::<Reconnect>().is_some() {
                 close.cancel();
             }
-            in_flight.until_sent(response)
+            in_flight.until_sent(response).map(Body::new)
         })
+    };
+    let handler = Handler::new(move |request| match long_urls::restore(request) {
+        Ok(request) => Either::Left(respond(request)),
+        Err(status) => Either::Right(std::future::ready(Ok(failure(&status)))),
     });
     let mut builder = pintle_http::server::settings();
     builder.http1().header_read_timeout(HEADER_TIMEOUT);

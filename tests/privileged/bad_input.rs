@@ -228,3 +228,28 @@ fn a_node_that_runs_short_of_disk_takes_no_new_pods_and_says_so() {
         node.field("pod/late", "{.status.phase}") == "Running"
     });
 }
+
+/// Not bad input, though an HTTP library takes it for that. exec uses HTTP/1.1, and get uses HTTP/2.
+pub fn large_headers_and_long_urls_are_served(node: &Node) {
+    node.import_busybox();
+    let uid = |number: usize| format!("{number:036}");
+    node.kubectl(&format!(
+        "run p --image busybox:1.36 -l uid={} -- sleep 900",
+        uid(2999)
+    ));
+    node.wait_ready("pod/p");
+    let kubectl = |arguments: &[&str]| {
+        let mut command = node.kubectl_command("--as someone --as-group system:masters");
+        let groups = (0..2000).map(|number| format!("--as-group=team-{number}"));
+        let out = command.args(groups).args(arguments).output().unwrap();
+        assert!(out.status.success(), "{:.1000}", text(&out.stderr));
+        text(&out.stdout)
+    };
+    let uids = (0..3000).map(uid).collect::<Vec<_>>().join(",");
+    for (operator, found) in [("in", "pod/p\n"), ("notin", "")] {
+        let selector = format!("uid,uid {operator} ({uids})");
+        assert_eq!(kubectl(&["get", "pods", "-o=name", "-l", &selector]), found);
+    }
+    let length = kubectl(&["exec", "p", "--", "sh", "-c", "echo ${#0}", &uids]);
+    assert_eq!(length.trim(), uids.len().to_string());
+}

@@ -19,6 +19,7 @@ fn cases_without_faults_pass_on_one_node() {
         bad_input::anonymous_requests_are_refused,
         // This one needs a node without busybox.
         images::images_come_from_standard_input_and_failures_exit_1,
+        bad_input::large_headers_and_long_urls_are_served,
         bad_input::a_pod_that_fits_nowhere_says_why_and_wakes_when_it_fits,
         gangs::a_gang_of_v1beta1_waits_shrinks_and_runs,
         journey::a_service_without_endpoints_refuses_at_once,

@@ -53,6 +53,7 @@ mod watch;
 mod websocket;
 
 pub use gate::Reconnect;
+pub use respond::failure;
 
 /// Serves a path below `/openapi`, or returns `None` if there is no such document.
 pub type OpenApi = fn(&Registry, &[Extension], &Parts) -> Option<Response<Body>>;

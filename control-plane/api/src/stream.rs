@@ -67,7 +67,8 @@ pub async fn serve(
             log::serve(proxy.as_ref(), pod, &query).await
         }
         "exec" => {
-            let target = options::exec(pod, request.uri().query().unwrap_or_default())?;
+            let query = crate::request::long_query::whole(request.uri(), request.extensions());
+            let target = options::exec(pod, query)?;
             remote::serve(proxy.as_ref(), pod, target, request).await
         }
         "attach" => {

@@ -157,6 +157,7 @@ impl Aggregator {
         user: &UserInfo,
         parts: &mut Parts,
     ) -> Result<Target, Status> {
+        crate::request::long_query::check_forwardable(&parts.extensions)?;
         let target = Target::parse(&parts.method, &parts.uri)?;
         let access = target.access(user, backend);
         self.core.authorizers.check(&access).await?;

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use super::PeerAddress;
 use super::policy::{API_VERSION, Level, Stage};
 use crate::access::Access;
+use crate::request::long_query;
 
 /// Longer headers are cut.
 const MAX_HEADER_BYTES: usize = 1024;
@@ -137,7 +138,12 @@ impl Event {
             }
         };
         let uri = parts.uri.path_and_query();
-        self.request_uri = uri.map(ToString::to_string).unwrap_or_default();
+        self.request_uri = if long_query::is_long(&parts.extensions) {
+            let query = long_query::whole(&parts.uri, &parts.extensions);
+            format!("{}?{query}", parts.uri.path())
+        } else {
+            uri.map(ToString::to_string).unwrap_or_default()
+        };
         self.audit_id = header(super::ID.as_str());
         self.user_agent = header("user-agent");
         // Only the last address is not the client's own claim.

@@ -63,7 +63,7 @@ async fn serve_route(
     frontend: &Frontend,
     route: Route,
     mut proxied: Option<String>,
-    parts: Parts,
+    mut parts: Parts,
     request_body: Body,
 ) -> Result<Response<Body>, Status> {
     let core = &*frontend.core;
@@ -75,9 +75,9 @@ async fn serve_route(
         selection,
     } = route;
     if let Ok(Some(Action::Connect(target))) = attributes.action() {
-        let mut request = Request::from_parts(parts, request_body);
-        core.admit_connect(&attributes, request.uri_mut(), &mut proxied)
+        core.admit_connect(&attributes, &mut parts, &mut proxied)
             .await?;
+        let request = Request::from_parts(parts, request_body);
         return target
             .connect(core, &attributes, proxied.as_deref(), request)
             .await;

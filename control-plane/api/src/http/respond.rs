@@ -103,7 +103,7 @@ pub(super) fn pretty(value: &Value) -> Response<Body> {
 }
 
 /// A failure as `metav1.Status`.
-pub(super) fn failure(status: &Status) -> Response<Body> {
+pub fn failure(status: &Status) -> Response<Body> {
     let code = StatusCode::from_u16(status.code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     if status.code >= 500 && matches!(status.reason, Reason::InternalError | Reason::Unknown) {
         tracing::error!(%status, "a request failed");

@@ -11,6 +11,7 @@ use super::respond::Wanted;
 use crate::auth::UserInfo;
 use crate::pipeline::Core;
 use crate::registry::{Action, Attributes, Resource, Verb};
+use crate::request::long_query;
 use crate::request::negotiate::{Form, Format, Style};
 use crate::request::options::WatchOptions;
 use crate::request::path::{Query, ResourcePath};
@@ -39,7 +40,7 @@ impl Route {
         if !has_path(&resource, path) {
             return Err(Status::no_such_resource());
         }
-        let query = Query::parse(parts.uri.query().unwrap_or_default());
+        let query = Query::parse(long_query::whole(&parts.uri, &parts.extensions));
         let verb = verb(&parts.method, path, &query)?;
         if resource.namespaced && path.namespace.is_none() && parts.method != Method::GET {
             return Err(Status::method_not_allowed());

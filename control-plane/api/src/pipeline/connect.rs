@@ -1,6 +1,7 @@
 //! Admission of streams and proxies, whose options are the object of a CONNECT.
 
 use ::http::Uri;
+use ::http::request::Parts;
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::{Object, Status};
 use serde_json::Value;
@@ -9,6 +10,7 @@ use crate::access::Access;
 use crate::admission::{Options, Review};
 use crate::pipeline::Core;
 use crate::registry::Attributes;
+use crate::request::long_query;
 use crate::request::path::{Query, percent_encode};
 
 const FLAGS: [&str; 4] = ["stdin", "stdout", "stderr", "tty"];
@@ -19,7 +21,7 @@ impl Core {
     pub(crate) async fn admit_connect(
         &self,
         attributes: &Attributes,
-        uri: &mut Uri,
+        parts: &mut Parts,
         proxied: &mut Option<String>,
     ) -> Result<(), Status> {
         self.authorize(attributes).await?;
@@ -47,10 +49,13 @@ impl Core {
         let mut review = Review::new(self, attributes, Options::Connect, None);
         let mut options = Object::of_kind(&review.kind());
         options.0.remove("metadata");
+        let uri = &parts.uri;
         if subresource == "proxy" {
+            long_query::check_forwardable(&parts.extensions)?;
             read_path(&mut options, uri, proxied.as_deref());
         } else {
-            read_query(&mut options, subresource, uri)?;
+            let query = long_query::whole(uri, &parts.extensions);
+            read_query(&mut options, subresource, query)?;
         }
         let sent = options.clone();
         self.admission.mutate(&mut review, &mut options).await?;
@@ -68,9 +73,10 @@ impl Core {
         } else {
             format!("{}?{}", uri.path(), query(&options))
         };
-        let mut parts = uri.clone().into_parts();
-        parts.path_and_query = Some(target.parse().map_err(Status::internal_error)?);
-        *uri = Uri::from_parts(parts).map_err(Status::internal_error)?;
+        long_query::set_target(parts, &target)?;
+        if subresource == "proxy" {
+            long_query::check_forwardable(&parts.extensions)?;
+        }
         Ok(())
     }
 }
@@ -88,8 +94,8 @@ fn read_path(options: &mut Object, uri: &Uri, proxied: Option<&str>) {
     }
 }
 
-fn read_query(options: &mut Object, subresource: &str, uri: &Uri) -> Result<(), Status> {
-    let query = Query::parse(uri.query().unwrap_or_default());
+fn read_query(options: &mut Object, subresource: &str, query: &str) -> Result<(), Status> {
+    let query = Query::parse(query);
     if subresource == "portforward" {
         let ports = query.all("ports").join(",");
         let ports: Vec<u16> = ports.split(',').filter_map(|it| it.parse().ok()).collect();
