@@ -199,9 +199,9 @@ pub(crate) struct Settings {
     pub(crate) source: Option<source::Source>,
     #[serde(skip)]
     pub(crate) startup_files: Vec<source::StartupFile>,
-    /// Whether the last file that this server has read is another than its [default](source::DEFAULT_FILE).
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) has_other_file: bool,
+    /// The last config file that the default instance has read, unless that is its [default](source::DEFAULT_FILE).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) other_file: Option<PathBuf>,
 }
 
 /// Why settings cannot be used. Each names the option to change.
@@ -258,6 +258,7 @@ impl Settings {
         let cni_chain = file.cni_chain()?;
         let resources = file.resources()?;
         let images = file.images()?;
+        let other_file = source::other_file(instance, &file);
         let node_name = match up.node_name.clone().or(file.node_name) {
             Some(name) => name,
             None => host_name()?,
@@ -358,7 +359,7 @@ impl Settings {
             backup: file.backup.map(|it| it.resolve(instance)).transpose()?,
             source: file.source,
             startup_files,
-            has_other_file: source::has_other_file(instance, up.config.as_deref(), stored),
+            other_file,
         };
         settings.check()?;
         Ok(settings)
@@ -384,6 +385,7 @@ impl Settings {
         let cni_chain = file.cni_chain()?;
         let resources = file.resources()?;
         let images = file.images()?;
+        let other_file = source::other_file(instance, &file);
         let settings = Self {
             role: Role::Agent,
             data_dir: absolute("data-dir", &instance.data_dir)?,
@@ -431,7 +433,7 @@ impl Settings {
             backup: None,
             source: file.source,
             startup_files: Vec::new(),
-            has_other_file: false,
+            other_file,
             pod_plugins,
             cni_bin_dirs,
             cni_chain,

@@ -174,6 +174,9 @@ pub(crate) struct ConfigFile {
     pub(super) dns: dns::Dns,
     #[serde(skip)]
     pub(super) source: Option<Source>,
+    /// The last start's [`other_file`](super::Settings::other_file).
+    #[serde(skip)]
+    pub(super) last_other_file: Option<PathBuf>,
 }
 
 /// Who connects pods.

@@ -41,7 +41,7 @@ fn is_present(path: &Path) -> bool {
 pub(crate) fn default_file(instance: &Instance) -> Option<PathBuf> {
     let has_other_file = || {
         let stored = Stored::load(instance).unwrap_or_default();
-        stored.server().is_some_and(|last| last.has_other_file)
+        stored.0.is_some_and(|last| last.other_file.is_some())
     };
     let path = default_path(&instance.run_dir)?;
     applies(path, has_other_file).then(|| path.to_owned())
@@ -54,11 +54,13 @@ fn applies(path: &Path, has_other_file: impl FnOnce() -> bool) -> bool {
     is_present(path) && !(is_blank() && has_other_file())
 }
 
-/// The value of [`Settings::has_other_file`] for a server's start with the file `given`.
-pub(super) fn has_other_file(instance: &Instance, given: Option<&Path>, stored: &Stored) -> bool {
-    match (given, default_path(&instance.run_dir)) {
-        (Some(given), Some(default)) => !is_same_file(given, default),
-        _ => stored.server().is_some_and(|last| last.has_other_file),
+/// The value of [`Settings::other_file`] for a start with this `file`.
+pub(super) fn other_file(instance: &Instance, file: &ConfigFile) -> Option<PathBuf> {
+    match (&file.source, default_path(&instance.run_dir)) {
+        // JSON has no other paths.
+        (Some(source), Some(default)) => Some(source.path.clone())
+            .filter(|path| path.to_str().is_some() && !is_same_file(path, default)),
+        _ => file.last_other_file.clone(),
     }
 }
 
@@ -210,12 +212,20 @@ fn check_with(settings: &Settings, default: Option<&Path>) -> Option<Check> {
     if !problems.is_empty() {
         hints.push("run `pintle check`, and restart Pintle, which keeps the pods".to_owned());
     }
-    let unread = default.map(|default| unread(default, source));
-    for path in unread.iter().flatten() {
+    let mut unread = default.map_or_else(Vec::new, |default| unread(default, source));
+    let is_left_out = |path: &PathBuf| {
+        source.is_none() && regular_text(path).is_some_and(|text| has_settings(&text))
+    };
+    let left_out = settings.other_file.clone().filter(is_left_out);
+    unread.extend(left_out.clone());
+    for path in &unread {
         problems.push(format!("{} is not read", path.display()));
     }
-    if let Some(default) = default.filter(|_| unread.is_some_and(|files| !files.is_empty())) {
-        let path = source.map_or(default, |source| &source.path).display();
+    let wanted = source.map(|source| &source.path).or(left_out.as_ref());
+    if let Some(path) = wanted.map(PathBuf::as_path).or(default)
+        && !unread.is_empty()
+    {
+        let path = path.display();
         hints.push(format!(
             "Pintle reads one file: put the settings in {path}, remove any other file, and restart with `--config {path}`"
         ));
@@ -287,14 +297,18 @@ mod tests {
         };
         let mut last = resolve(&[]).unwrap();
         for (given, expected) in [
-            (None, false),
-            (Some("/root/own.yaml"), true),
-            (None, true),
-            (Some(DEFAULT_FILE), false),
+            (None, None),
+            (Some("/root/own.yaml"), Some("/root/own.yaml")),
+            (None, Some("/root/own.yaml")),
+            (Some(DEFAULT_FILE), None),
         ] {
-            let stored = Stored(Some(last.clone()));
-            last.has_other_file = has_other_file(&instance, given.map(Path::new), &stored);
-            assert_eq!(last.has_other_file, expected, "{given:?}");
+            let mut file = ConfigFile {
+                source: given.map(|path| Source::new(Path::new(path), String::new())),
+                ..ConfigFile::default()
+            };
+            Stored(Some(last.clone())).fill_agent(&mut file, false);
+            last.other_file = other_file(&instance, &file);
+            assert_eq!(last.other_file.as_deref(), expected.map(Path::new));
         }
     }
 
@@ -370,6 +384,13 @@ mod tests {
         fs::write(&default, "maxPods: 6").unwrap();
         assert_eq!(both(), ["config.yaml is not read"; 2]);
         assert_eq!(check_with(&other, None).unwrap().health(), Health::Ok);
+
+        fs::remove_file(&default).unwrap();
+        let forgetful = Settings {
+            other_file: Some(dir.path().join("own.yaml")),
+            ..without
+        };
+        assert_eq!(problems(&forgetful, &default), "own.yaml is not read");
 
         let settings = start(&default, "maxPods: 5\n");
         fs::create_dir(dir.path().join(DROP_INS)).unwrap();

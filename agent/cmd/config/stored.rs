@@ -43,6 +43,7 @@ impl Stored {
     /// Adds to an agent's `file` what it leaves out.
     pub(crate) fn fill_agent(&self, file: &mut ConfigFile, reconfigure: bool) {
         let Some(last) = &self.0 else { return };
+        file.last_other_file.clone_from(&last.other_file);
         // An agent's name is in its membership; a former server has none yet.
         if last.role == Role::Server {
             file.node_name.get_or_insert_with(|| last.node_name.clone());
@@ -61,6 +62,7 @@ impl Stored {
         has_joined: bool,
     ) -> Result<(), ConfigError> {
         let Some(last) = &self.0 else { return Ok(()) };
+        file.last_other_file.clone_from(&last.other_file);
         let name = &last.node_name;
         if let Some(given) = file.given_node_name(up.node_name.as_deref())
             && given != name
