@@ -19,6 +19,7 @@ use pintle_proto::admin::{Health, StatusRequest};
 use pintle_supervisor::Supervisor;
 use pintle_upgrade::machine::Machine;
 use pintle_upgrade::staged::Slot;
+use pintle_upgrade::staged::restart::Mode;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -334,7 +335,7 @@ pub(crate) fn offline_agent_config(
         data_dir: settings.data_dir.clone(),
         run_dir: settings.run_dir.clone(),
         upgrade_dir: Slot::of(&settings.data_dir).dir_if_from_before((0, 6)),
-        rollback: Rollback(Slot::of(&settings.data_dir).dir_if_from_before((0, 7))),
+        rollback: Rollback(Slot::of(&settings.data_dir).rollback_marker((0, 7), Mode::current())),
         kubelet_dir: settings.kubelet_dir(),
         cdi_spec_dirs: settings.cdi_spec_dirs(),
         log_dir: settings.log_dir(),

@@ -122,6 +122,22 @@ impl Slot {
             .then(|| self.dir.clone())
     }
 
+    /// A directory that exists for as long as a release before `release` may follow a process that runs in `mode`.
+    ///
+    /// A rollback deletes the slot while the staged binary still runs. A finalization restarts that binary, so for it
+    /// the answer must never change.
+    pub fn rollback_marker(
+        &self,
+        release: (u32, u32),
+        mode: Option<restart::Mode>,
+    ) -> Option<PathBuf> {
+        let dir = self.dir_if_from_before(release)?;
+        Some(match mode {
+            Some(restart::Mode::Watched) => dir.with_file_name("."),
+            _ => dir,
+        })
+    }
+
     /// The line of `pintle status`.
     pub fn check(&self) -> Option<Check> {
         let record = self.load().transpose()?;
@@ -161,6 +177,18 @@ mod tests {
                 "went back to 0.3.0 (04eba27) because 0.3.1 failed: it crashed"
             );
         }
+    }
+
+    #[test]
+    fn the_staged_binary_does_not_take_a_rollback_for_a_finalization() {
+        let dir = tempfile::tempdir().unwrap();
+        let slot = Slot::of(dir.path());
+        fs::create_dir(&slot.dir).unwrap();
+        fs::write(slot.dir.join(RECORD), "{").unwrap();
+        let modes = [Some(restart::Mode::Watched), None];
+        let markers = modes.map(|mode| slot.rollback_marker((0, 7), mode).unwrap());
+        slot.clear().unwrap();
+        assert_eq!(markers.map(|it| it.exists()), [true, false]);
     }
 
     #[test]

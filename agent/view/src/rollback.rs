@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-/// The directory of the upgrade that started this build. The default is a node without an upgrade.
+/// A directory that exists while a rollback is possible. The default is a node without an upgrade.
 #[derive(Clone, Debug, Default)]
 pub struct Rollback(pub Option<PathBuf>);
 
