@@ -250,7 +250,7 @@ impl Admin for AdminService {
             location: outcome.location,
             bytes: outcome.backup.bytes,
             errors: outcome.errors,
-            pruned: Vec::new(),
+            pruned: outcome.pruned,
             ledger: (outcome.ledger)
                 .map(|it| serde_json::json!(it).to_string().into())
                 .unwrap_or_default(),

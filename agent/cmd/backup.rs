@@ -2,6 +2,7 @@
 
 mod ledger;
 mod partial;
+mod series;
 mod volumes;
 
 use std::fs::File;
@@ -11,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Args, Subcommand};
-use pintle_control_plane::backup::{Backup, Keys, Repository};
+use pintle_control_plane::backup::{Backup, BackupError, Keys, Repository, Series};
 use pintle_control_plane::snapshot::SnapshotError;
 
 use crate::flags::{Instance, Output};
@@ -27,7 +28,9 @@ pub(crate) enum BackupCommand {
         /// The file to create; it must not exist
         file: PathBuf,
     },
-    /// Take a backup with this server's settings, read it back, and prune old ones
+    /// Take a backup with this server's settings, read it back, and prune old manual ones
+    ///
+    /// Manual backups neither displace nor delay the scheduled ones.
     Now {
         /// Output format
         #[arg(long, short, value_enum, default_value_t = Output::Text)]
@@ -47,7 +50,7 @@ pub(crate) enum BackupCommand {
     /// Fails if the backup lacks a claim that is not excluded. Damage is recorded in the destination,
     /// and the next backup repairs it from the live volume.
     Verify {
-        /// The backup's name [default: the newest]
+        /// The backup's name [default: the newest; of several series, that of the server on this machine]
         name: Option<String>,
         #[command(flatten)]
         source: Source,
@@ -62,9 +65,9 @@ pub(crate) enum BackupCommand {
     ///
     /// Otherwise it verifies the backup, then works as `pintle snapshot restore` does. Stop all
     /// servers first. --data-dir must contain no cluster state. Once the cluster runs, each node
-    /// restores the volumes whose data it lacks.
+    /// restores the volumes whose data it lacks. Its backups form a new series.
     Restore {
-        /// The backup's name, or `latest` [default: the newest]
+        /// The backup's name, or `latest` [default: the newest, if there is only one series]
         name: Option<String>,
         #[command(flatten)]
         source: Source,
@@ -72,6 +75,18 @@ pub(crate) enum BackupCommand {
         lost: volumes::Lost,
         #[command(flatten)]
         part: partial::Part,
+    },
+    /// Delete a series of backups that no cluster continues, with the data of its volumes
+    ///
+    /// A restored cluster starts a series of its own, and prunes no other. Volume data stays while a
+    /// backup of another series needs it.
+    #[command(mut_arg("series", |it| it.required(true)))]
+    Delete {
+        #[command(flatten)]
+        source: Source,
+        /// Do not ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
     },
 }
 
@@ -84,13 +99,34 @@ pub(crate) struct Source {
     /// Cluster ID, if the destination has backups of several clusters
     #[arg(long, value_name = "ID")]
     cluster: Option<String>,
+    /// Series ID or `original`, if restored clusters have written to the destination
+    #[arg(long, value_name = "ID")]
+    series: Option<Series>,
 }
 
 impl Source {
-    fn find(&self, instance: &Instance, name: Option<&str>) -> Result<(Repository, Backup)> {
-        let repository =
-            Repository::open(&config::backup::load(instance, self.config.as_deref())?)?;
-        let backup = repository.find(self.cluster.as_deref(), name)?;
+    fn open(&self, instance: &Instance) -> Result<Repository> {
+        Ok(Repository::open(&config::backup::load(
+            instance,
+            self.config.as_deref(),
+        )?)?)
+    }
+
+    /// `default` selects among several series.
+    fn find(
+        &self,
+        instance: &Instance,
+        name: Option<&str>,
+        default: impl FnOnce() -> Option<Series>,
+    ) -> Result<(Repository, Backup)> {
+        let (repository, cluster) = (self.open(instance)?, self.cluster.as_deref());
+        let mut found = repository.find(cluster, self.series, name);
+        if matches!(found, Err(BackupError::SeveralSeries(_)))
+            && let Some(series) = default()
+        {
+            found = repository.find(cluster, Some(series), name);
+        }
+        let backup = found?;
         eprintln!(
             "reading {}, {}",
             repository.location(&backup),
@@ -110,19 +146,19 @@ pub(crate) fn run(
         BackupCommand::Keygen { file } => keygen(&file),
         BackupCommand::Now { output } => runtime.block_on(ledger::now(&instance.run_dir, output)),
         BackupCommand::List { source, output } => {
-            let config = config::backup::load(instance, source.config.as_deref())?;
-            ledger::list(
-                &Repository::open(&config)?,
-                source.cluster.as_deref(),
-                output,
-            )
+            ledger::list(&source.open(instance)?, &source, output)
+        }
+        BackupCommand::Delete { source, yes } => {
+            let own = runtime.block_on(series::own(&instance.run_dir))?;
+            series::delete(&source.open(instance)?, &source, own, yes)
         }
         BackupCommand::Verify {
             name,
             source,
             output,
         } => {
-            let (repository, backup) = source.find(instance, name.as_deref())?;
+            let own = || runtime.block_on(series::own(&instance.run_dir)).ok()?;
+            let (repository, backup) = source.find(instance, name.as_deref(), own)?;
             ledger::verify(&repository, &backup, output)
         }
         BackupCommand::Restore { name, part, .. } if part.namespace.is_some() => {
@@ -132,7 +168,7 @@ pub(crate) fn run(
         BackupCommand::Restore {
             name, source, lost, ..
         } => {
-            let (repository, backup) = source.find(instance, name.as_deref())?;
+            let (repository, backup) = source.find(instance, name.as_deref(), || None)?;
             let extracted = repository.extract(&backup, &instance.data_dir)?;
             let mut found = Vec::new();
             snapshot::restore(

@@ -161,7 +161,7 @@ impl Running {
             checks,
             components: reports.into_iter().map(components::message).collect(),
             pods: agent.pods(),
-            backup_series: String::new(),
+            backup_series: self.backup_series().unwrap_or_default(),
             ready: *agent.ready().borrow() && server.iter().all(|it| it.started.is_cancelled()),
         }
     }
@@ -327,6 +327,11 @@ impl Running {
         });
         started.context("failed to start a thread for the snapshot")?;
         Ok(ReceiverStream::new(receive))
+    }
+
+    fn backup_series(&self) -> Option<String> {
+        let series = self.control_plane().ok()?.backups()?.series().ok()?;
+        Some(series.to_string())
     }
 
     pub(crate) async fn back_up(&self) -> Result<pintle_control_plane::backup::Outcome> {

@@ -336,6 +336,7 @@ pub(crate) fn offline_agent_config(
         run_dir: settings.run_dir.clone(),
         upgrade_dir: Slot::of(&settings.data_dir).dir_if_from_before((0, 6)),
         rollback: Rollback(Slot::of(&settings.data_dir).rollback_marker((0, 7), Mode::current())),
+        backup_credentials: crate::config::backup::own_credentials(settings),
         kubelet_dir: settings.kubelet_dir(),
         cdi_spec_dirs: settings.cdi_spec_dirs(),
         log_dir: settings.log_dir(),

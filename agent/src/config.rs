@@ -71,6 +71,8 @@ pub struct AgentConfig {
     pub upgrade_dir: Option<PathBuf>,
     /// Whether 0.6.0 may take over again.
     pub rollback: Rollback,
+    /// The S3 credentials of the server in this process, for the backups of this node's volumes.
+    pub backup_credentials: pintle_volumes::restic::OwnCredentials,
     /// The directory that CSI drivers know as `/var/lib/kubelet`. It may not exist yet.
     pub kubelet_dir: KubeletDir,
     /// Directories of CDI specs; a later one takes precedence.

@@ -531,9 +531,10 @@ impl ControlPlane {
         checks.push(self.inner.certificates.status(clock::now()));
         checks.extend(self.inner.ca.status());
         checks.push(self.inner.encryption.status());
-        let backups = self.inner.backups.as_ref().map(Backups::status);
-        checks.extend(backups.map(|it| self.volume_backups().qualify(it)));
-        checks.extend(self.volume_backups().status(jiff::Timestamp::now()));
+        if let Some(backups) = self.backups() {
+            checks.push(self.volume_backups().qualify(backups.status()));
+            checks.extend(self.volume_backups().status(jiff::Timestamp::now()));
+        }
         let mut addresses = BTreeSet::from_items([self.inner.endpoint.to_string()]);
         addresses.extend(self.inner.servers.borrow().iter().cloned());
         let registration = |address: &String| api_servers::registration(&self.inner.store, address);

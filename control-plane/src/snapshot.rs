@@ -18,9 +18,13 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use pintle_backup::Series;
 use pintle_pki::{clock, files};
 pub use pintle_store::{Recovered, Restored, SnapshotInfo};
-use pintle_store::{SnapshotFile, StoreError, read_snapshot, recover_member, restore_snapshot};
+use pintle_store::{
+    Revision, SnapshotFile, Store, StoreConfig, StoreError, read_snapshot, recover_member,
+    restore_snapshot,
+};
 use pintle_util::formats;
 use place::Place;
 pub use rejoin::Rejoin;
@@ -246,7 +250,8 @@ pub fn restore_with(
     }
     let new = place.begin(now)?;
     let built = held.put(&new).and_then(|()| {
-        let restored = restore_snapshot(path, &new, raise(info.created_unix, now))?;
+        let mut restored = restore_snapshot(path, &new, raise(info.created_unix, now))?;
+        restored.revision = begin_series(&new)?;
         edit(&new)?;
         Joined {
             joined_at: None,
@@ -268,6 +273,27 @@ pub fn restore_with(
         place.finish()?;
     }
     Ok(restored)
+}
+
+/// Gives the restored state a series of backups of its own, since the original may still run. Returns its new revision.
+fn begin_series(state: &Path) -> Result<Revision, SnapshotError> {
+    let begin = || {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build();
+        let runtime = runtime.map_err(|source| access("open", state, source))?;
+        let config = StoreConfig {
+            data_dir: state.to_owned(),
+            ..StoreConfig::default()
+        };
+        let store = runtime.block_on(Box::pin(Store::open(config)))?;
+        let begun = runtime.block_on(Series::begin(&store));
+        runtime.block_on(store.shutdown());
+        Ok(begun?)
+    };
+    // The caller's thread may already run a runtime.
+    let ended = std::thread::scope(|scope| scope.spawn(begin).join());
+    ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Refuses a data directory in which a cluster is still to be restored: one that begins there would

@@ -47,6 +47,15 @@ pub(crate) fn unfinalized(store: &Datastore) -> Result<Option<String>, StoreErro
     Ok(stored.map(|it| UpgradeState::decode(it.value).unwrap_or_default().summary))
 }
 
+/// Whether an unfinalized upgrade began at a release before `version`. A state that cannot be read counts as one.
+pub(crate) fn may_return_before(store: &Datastore, version: (u32, u32)) -> bool {
+    let Ok(stored) = store.get(STATE.as_bytes()) else {
+        return true;
+    };
+    let from = |value| UpgradeState::decode(value).unwrap_or_default().from;
+    stored.is_some_and(|it| !it.value.is_empty() && minor(&from(it.value)) < Some(version))
+}
+
 /// Implements the admin socket's service of this name, so its errors are gRPC's.
 pub struct Upgrades {
     pub(crate) store: Datastore,

@@ -92,8 +92,31 @@ fn a_scheduled_backup_restores_a_lost_server_only_with_its_key() {
     server.wait("the first backup", |it| metric(it, "size_bytes") > 0);
     let lines = || run(&mut server.pintle(&["backup", "list"])).lines().count();
     assert_eq!(lines(), before + 1);
-    back_up_and_use_the_path(&server);
-    assert_eq!(lines(), 2);
+
+    // The manual backup displaces neither the scheduled one nor the original's, and only the next one displaces it.
+    let first = back_up_and_use_the_path(&server);
+    let name = first.rsplit('/').next().unwrap().split('.').next().unwrap();
+    says(
+        &run(&mut server.pintle(&["backup", "now"])),
+        &format!("pruned {name}"),
+    );
+    assert_eq!(lines(), before + 2);
+    server.wait_status("backup delete --series original");
+    run(&mut server.pintle(&["backup", "verify"]));
+    says(
+        &refused(server.pintle(&["backup", "restore"])),
+        "several series",
+    );
+    let delete = |series: &str| server.pintle(&["backup", "delete", "--series", series]);
+    says(
+        &refused(delete(name.rsplit('-').next().unwrap())),
+        "writes the series",
+    );
+    says(&refused(delete("original")), "confirm with --yes");
+    run(delete("original").arg("--yes"));
+    assert_eq!(lines(), 3);
+    server.wait("one series", |it| !it.status().contains("other series"));
+    says(&server.status(), "backups ok last verified");
 }
 
 #[test]

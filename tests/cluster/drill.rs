@@ -240,7 +240,7 @@ fn inventory(dir: &Path) -> String {
 fn a_destroyed_server_comes_back_with_its_secret_and_its_volume() {
     let Some(lan) = lan() else { return };
     let offsite = Offsite::new(&lan);
-    let settings = offsite.settings("destination: DIR/backups, volumes: {}");
+    let settings = offsite.settings("destination: DIR/backups");
     let mut old = Node::prepare_server(&lan, 1, &settings);
     old.up();
     old.import_busybox();
@@ -260,6 +260,18 @@ fn a_destroyed_server_comes_back_with_its_secret_and_its_volume() {
     });
     assert_eq!(inventory(&data_dir(&new, &new)), files);
     assert_eq!(new.field("secret/login", "{.data.password}"), "YWJj");
+
+    // The original's data stays until it is deleted, and the new series does not need it.
+    let delete = || new.pintle(&["backup", "delete", "--series", "original", "--yes"]);
+    says(&refused(delete()), "run `pintle backup now`");
+    wait_event(&new, "Restored claim");
+    run(&mut new.pintle(&["backup", "now"]));
+    assert_eq!(offsite.files("snapshots/*").len(), 2);
+    says(
+        &run(&mut delete()),
+        "deleted 1 backups and 1 volume repositories",
+    );
+    says(&run(&mut offsite.command(&new, "list")), "1 saved");
 }
 
 #[test]
@@ -344,6 +356,33 @@ fn three_destroyed_servers_come_back_from_s3_with_postgresqls_rows() {
     }
     says(&server.status(), "1 of 1 volumes have a backup");
     run(&mut offsite.command(server, "verify"));
+    run(&mut offsite.command(server, "delete --series original --yes"));
+    run(&mut offsite.command(server, "verify"));
+}
+
+#[test]
+#[ignore = "full: needs SeaweedFS"]
+fn without_credentials_for_nodes_only_a_servers_volumes_reach_s3() {
+    let Some(lan) = lan() else { return };
+    let mut offsite = Offsite::new(&lan);
+    offsite.serve_s3();
+    let settings = offsite.settings(&format!(
+        "destination: 's3://drill/prod', s3: {{endpoint: 'http://{S3}:8333', credentialsFile: DIR/servers}}"
+    ));
+    let mut server = Node::prepare_server(&lan, 1, &settings);
+    server.up();
+    server.import_busybox();
+    let mut worker = Node::prepare_on(&lan, "worker", 2, "");
+    worker.join(&server);
+    worker.import_busybox();
+    create_files(&server, &server);
+    server.kubectl("label node worker role=media");
+    server.apply(&FILES.replace(": files", ": media"));
+    wait_running(&server, "pod/media");
+    let saved = run(&mut server.pintle(&["backup", "now"]));
+    says(&saved, "1 not backed up, 1 saved");
+    server.wait_status("set backup.volumes.credentialsFile");
+    run(&mut offsite.command(&server, "verify"));
 }
 
 #[test]

@@ -189,6 +189,7 @@ fn a_copy_of_the_only_server_is_refused_or_its_backups_are_noticed() {
     copy.signal(Signal::SIGTERM);
     run(&mut original.pintle(&["backup", "now"]));
     assert!(!original.status().contains("has not saved"));
+    original.wait_status("the other series original");
 }
 
 #[test]

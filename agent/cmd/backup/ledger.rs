@@ -5,17 +5,19 @@ use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
 use pintle_control_plane::backup::{
-    Backup, BackupError, KnownDamage, Ledger, Reason, Repository, Saved, Scrub, State, VOLUMES_OFF,
+    Backup, BackupError, Entry, KnownDamage, Ledger, Reason, Repository, Saved, Scrub, State,
 };
 use pintle_control_plane::volume_backups::ledger_of;
 use pintle_proto::admin::{BackupRequest, BackupResponse};
 use pintle_util::error::chain;
 use pintle_util::restic::Cause;
+use pintle_util::sort::Order as _;
 use pintle_util::text::bytes;
 use pintle_volumes::restic::{Restic, ResticError};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
+use super::Source;
 use crate::flags::Output;
 use crate::{admin, snapshot, table};
 
@@ -28,20 +30,37 @@ enum Unread {
     Unavailable(#[source] ResticError),
 }
 
+fn has_saved(ledger: &Ledger) -> bool {
+    ledger.with(State::Saved).next().is_some()
+}
+
 fn status(ledger: &Ledger) -> &'static str {
     if ledger.failure().is_some() {
         "failed"
-    } else if ledger.left_out() > 0 {
-        "state-only"
-    } else {
+    } else if ledger.left_out() == 0 {
         "ok"
+    } else if has_saved(ledger) {
+        "partial"
+    } else {
+        "state-only"
     }
 }
 
-fn warn_if_state_only(ledger: &Ledger) {
-    if let count @ 1.. = ledger.left_out() {
+/// Why a claim is left out.
+fn cause(entry: &Entry) -> &str {
+    match entry.reason {
+        Some(Reason::VolumesOff) => "the backup holds only the cluster's state",
+        _ => entry.why(),
+    }
+}
+
+fn warn_if_left_out(ledger: &Ledger) {
+    if let Some(first) = ledger.claims.iter().find(|it| it.is_left_out()) {
+        let (count, cause) = (ledger.left_out(), cause(first));
         let claims = if count == 1 { "claim" } else { "claims" };
-        eprintln!("warning: the backup lacks the data of {count} {claims}: {VOLUMES_OFF}");
+        eprintln!(
+            "warning: the backup lacks the data of {count} {claims}, such as {first}: {cause}"
+        );
     }
 }
 
@@ -51,6 +70,9 @@ fn summary(saved: &BackupResponse, ledger: Option<&Ledger>) -> String {
     match ledger {
         Some(ledger) if ledger.failure().is_some() => {
             format!("incomplete backup {place}; claims: {ledger}")
+        }
+        Some(ledger) if ledger.left_out() > 0 && has_saved(ledger) => {
+            format!("saved the state and some claims in {place}; claims: {ledger}")
         }
         Some(ledger) if ledger.left_out() > 0 => {
             format!("saved only the state in {place}; claims: {ledger}")
@@ -79,23 +101,39 @@ pub(super) async fn now(run_dir: &Path, output: Output) -> Result<()> {
             let report = json!({
                 "name": saved.name, "location": saved.location, "bytes": saved.bytes,
                 "status": status, "errors": saved.errors, "claims": ledger.as_ref().map(|it| &it.claims),
+                "pruned": saved.pruned,
             });
             format!("{report:#}")
         }
         Output::Text => summary(&saved, ledger.as_ref()),
     };
     writeln!(stdout(), "{text}")?;
-    ledger.iter().for_each(warn_if_state_only);
+    if matches!(output, Output::Text) && !saved.pruned.is_empty() {
+        writeln!(stdout(), "pruned {}", saved.pruned.join(", "))?;
+    }
+    ledger.iter().for_each(warn_if_left_out);
     ensure!(saved.errors.is_empty(), "{}", saved.errors.join("\n"));
     Ok(())
 }
 
-pub(super) fn list(repository: &Repository, cluster: Option<&str>, output: Output) -> Result<()> {
+pub(super) fn list(repository: &Repository, source: &Source, output: Output) -> Result<()> {
     let mut damage = KnownDamage::new(repository);
-    let mut rows =
-        vec![["NAME", "CREATED", "SIZE", "CLUSTER", "STATUS", "CLAIMS"].map(str::to_owned)];
+    let mut rows = vec![
+        [
+            "NAME", "CREATED", "SIZE", "CLUSTER", "STATUS", "SERIES", "KIND", "CLAIMS",
+        ]
+        .map(str::to_owned),
+    ];
     let mut items = Vec::new();
-    for backup in repository.list(cluster)? {
+    let backups = repository.list(source.cluster.as_deref())?;
+    let mut all: Vec<_> = backups
+        .chunk_by(|a, b| (&a.cluster, a.series) == (&b.cluster, b.series))
+        .collect();
+    all.order_by_key(|series| series.last().map(|it| (it.cluster.clone(), it.time)));
+    for backup in all.concat() {
+        if source.series.is_some_and(|it| it != backup.series) {
+            continue;
+        }
         let ledger = ledger_of(repository, &backup)
             .and_then(|mut it| damage.apply(&backup.cluster, &mut it).map(|()| it))
             .map_err(|error| chain(&error));
@@ -107,6 +145,7 @@ pub(super) fn list(repository: &Repository, cluster: Option<&str>, output: Outpu
             "name": backup.name, "created": backup.time, "bytes": backup.bytes,
             "clusterId": backup.cluster, "location": repository.location(&backup), "status": status,
             "claims": ledger.as_ref().ok().map(|it| &it.claims), "error": ledger.as_ref().err(),
+            "series": backup.series.to_string(), "kind": backup.kind,
         }));
         let (created, size) = (backup.time.to_string(), bytes(backup.bytes));
         rows.push([
@@ -115,6 +154,8 @@ pub(super) fn list(repository: &Repository, cluster: Option<&str>, output: Outpu
             size,
             backup.cluster,
             status.to_owned(),
+            backup.series.to_string(),
+            backup.kind.as_str().to_owned(),
             summary,
         ]);
     }
@@ -129,7 +170,7 @@ pub(super) fn list(repository: &Repository, cluster: Option<&str>, output: Outpu
     }
 }
 
-/// Reads the state and all volume data, the latter with the credentials that nodes get.
+/// Reads the state and all volume data, the latter with the credentials that nodes get, if there are any.
 pub(super) fn verify(repository: &Repository, backup: &Backup, output: Output) -> Result<()> {
     let info = repository.verify(backup).inspect_err(|error| {
         if repository.is_damage(backup, error) {
@@ -146,17 +187,13 @@ pub(super) fn verify(repository: &Repository, backup: &Backup, output: Output) -
             .saved
             .clone()
             .filter(|_| entry.state != State::Excluded);
-        let volume = entry.volume.clone().unwrap_or_default();
-        if let Some(Err(error)) = saved
-            .as_ref()
-            .map(|it| read(repository, backup, &volume, it))
-        {
+        if let Some(Err(error)) = saved.as_ref().map(|it| read(repository, backup, it)) {
             unread += usize::from(error.is::<Unread>());
             entry.fail(Reason::Other(format!("{error:#}")));
         }
         match (&entry.reason, saved) {
             (None, Some(saved)) => eprintln!("{entry}: verified, as of {:.0}", saved.time),
-            _ if entry.is_left_out() => eprintln!("{entry}: not backed up: {VOLUMES_OFF}"),
+            _ if entry.is_left_out() => eprintln!("{entry}: not backed up: {}", cause(entry)),
             _ => eprintln!("{entry}: {}: {}", entry.state, entry.why()),
         }
     }
@@ -166,7 +203,7 @@ pub(super) fn verify(repository: &Repository, backup: &Backup, output: Output) -
         report["claims"] = json!(ledger.claims);
         table::print_json(&report)?;
     }
-    warn_if_state_only(&ledger);
+    warn_if_left_out(&ledger);
     match ledger.with(State::Failed).count() {
         0 => Ok(()),
         count if count == unread => bail!(
@@ -178,9 +215,10 @@ pub(super) fn verify(repository: &Repository, backup: &Backup, output: Output) -
     }
 }
 
-fn read(repository: &Repository, backup: &Backup, volume: &str, saved: &Saved) -> Result<()> {
+fn read(repository: &Repository, backup: &Backup, saved: &Saved) -> Result<()> {
     let (cluster, name) = (&backup.cluster, &saved.repository);
-    let (_, access) = repository.config().restic(cluster, volume, Some(name))?;
+    let mut access = repository.config().restic_named(cluster, name)?;
+    repository.config().add_own_credentials(&mut access)?;
     let scratch = tempfile::tempdir()?;
     let restic = Restic::new(
         access,
@@ -265,10 +303,10 @@ mod tests {
             ),
             (
                 "excluded",
-                VOLUMES_OFF,
+                pintle_control_plane::backup::VOLUMES_OFF,
                 "state-only",
                 "saved only the state",
-                "1 not backed up (backup.volumes is not set), 0 saved, 0 excluded",
+                "1 not backed up, 0 saved, 0 excluded",
             ),
         ] {
             let ledger = json!({"claims": [{"state": state, "reason": reason}]});

@@ -24,7 +24,7 @@ pub(crate) struct Part {
         long,
         short,
         requires = "name",
-        conflicts_with_all = ["config", "cluster", "replace", "replace_all"]
+        conflicts_with_all = ["config", "cluster", "series", "replace", "replace_all"]
     )]
     pub(super) namespace: Option<String>,
     /// Restore only this claim of the namespace, with its data

@@ -66,7 +66,7 @@ pub(super) fn show(config: &BackupConfig, backup: &Backup, volumes: &[Volume]) -
     let mut rows = vec![["VOLUME", "CLAIM", "NODE", "BACKUP"].map(str::to_owned)];
     for volume in volumes {
         let state = volume.saved.as_ref().map(|saved| {
-            match config.restic(&backup.cluster, &volume.name, Some(&saved.repository)) {
+            match config.restic_named(&backup.cluster, &saved.repository) {
                 Ok(_) => format!("{:.0}", saved.time),
                 Err(error) => error.to_string(),
             }

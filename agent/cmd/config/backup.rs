@@ -8,6 +8,7 @@ use pintle_control_plane::Quantity;
 use pintle_control_plane::backup::{
     BackupConfig, Credentials, Destination, S3Config, VolumesConfig,
 };
+use pintle_volumes::restic::OwnCredentials;
 use serde::Deserialize;
 
 use super::{ConfigError, Settings, absolute, duration_text, read_file};
@@ -36,7 +37,7 @@ struct Volumes {
     timeout: Option<Duration>,
 }
 
-/// A bare `volumes:` is null in YAML, and must not turn them off.
+/// A bare `volumes:` is null in YAML, and still requires them.
 fn present<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Option<Volumes>, D::Error> {
     Ok(Some(Option::deserialize(input)?.unwrap_or_default()))
 }
@@ -62,7 +63,7 @@ impl Volumes {
             (_, Some(_)) => return invalid(CREDENTIALS, "requires an s3:// destination"),
             (_, None) => None,
         };
-        let timeout = self.timeout.unwrap_or(Duration::from_hours(2));
+        let timeout = self.timeout.unwrap_or(VolumesConfig::TIMEOUT);
         if !(Duration::from_secs(1)..=Duration::from_hours(168)).contains(&timeout) {
             return invalid("backup.volumes.timeout", "expected 1s to 168h");
         }
@@ -100,6 +101,16 @@ pub(crate) fn load(instance: &Instance, path: Option<&Path>) -> Result<BackupCon
         None => Settings::load(instance)?.and_then(|it| it.backup),
     };
     Ok(config.unwrap_or_else(|| BackupConfig::local(&instance.data_dir)))
+}
+
+/// What the node of a server adds to a request for a volume's backup.
+pub(crate) fn own_credentials(settings: &Settings) -> OwnCredentials {
+    let Some(config) = settings.backup.clone() else {
+        return OwnCredentials::default();
+    };
+    OwnCredentials::new(move |repository| {
+        (config.add_own_credentials(repository)).map_err(|error| pintle_util::error::chain(&error))
+    })
 }
 
 impl Backup {

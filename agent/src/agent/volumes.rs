@@ -86,6 +86,7 @@ impl Storage {
         } = view;
         let (name, store) = (&config.node_name, Store::new(&config.data_dir));
         let local = Local::new(store, name, state.clone(), api.clone(), events.clone());
+        let local = local.with_credentials(config.backup_credentials.clone());
         let (dir, clock) = (config.kubelet_dir.clone(), Clock::system());
         let csi = Csi::new(name.clone(), dir, state.clone(), api.clone(), clock.clone());
         let csi = Arc::new(csi);

@@ -30,6 +30,7 @@ use crate::plugin::{
     Plan, PluginError, Publication, Published, Source, Stats, Target, Volume, VolumePlugin,
     blocking,
 };
+use crate::restic::OwnCredentials;
 pub use backup::BackupFailure;
 use capture::Lock;
 pub use capture::{Capture, CopyHost, Users};
@@ -43,6 +44,7 @@ pub use store::{Entry, Store, StoreError};
 pub struct Local {
     store: Store,
     node_name: Arc<str>,
+    credentials: OwnCredentials,
     state: ClusterState,
     control_plane: Arc<dyn ControlPlane>,
     events: EventSink,
@@ -62,6 +64,7 @@ impl Local {
         Self {
             store,
             node_name: node_name.into(),
+            credentials: OwnCredentials::default(),
             state,
             control_plane,
             events,

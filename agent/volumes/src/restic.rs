@@ -10,19 +10,23 @@ mod sparse;
 #[cfg(test)]
 mod tests;
 
+use std::fmt;
 use std::fs::{self, DirBuilder};
 use std::io::{self, Read};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::SignedDuration;
 use pintle_host::remove;
 use pintle_proto::node::ResticRepository;
 use pintle_reason::{BACKUP_DESTINATION_FULL, RESTIC_FAILED, RESTIC_STALLED};
 use pintle_util::restic::Cause;
+use pintle_util::sort::Order as _;
 use serde::Deserialize;
 use tokio_util::sync::CancellationToken;
 
@@ -45,6 +49,8 @@ const PROGRESS_BYTES: u64 = 4 << 10;
 const MAX_OUTPUT: u64 = 16 << 20;
 /// Characters of restic's messages that go into an error, from their start and from their end.
 const EXCERPT: usize = 250;
+/// No backup takes this long from naming a snapshot to being listed.
+const SUPERSEDED_AFTER: SignedDuration = SignedDuration::from_hours(24);
 const NO_SPACE: [&str; 2] = ["no space left on device", "disk quota exceeded"];
 const INHERITED: [&str; 8] = [
     "HTTPS_PROXY",
@@ -66,16 +72,24 @@ pub enum ResticError {
     /// It is too old, or another program.
     #[error("unsupported restic version {0:?}: expected 0.17 or later; hint: install {SOURCE}")]
     Version(String),
-    /// The request names another backend, or lacks the keys.
-    #[error(
-        "invalid restic repository: expected an absolute path, or S3 with an access key and a secret key"
-    )]
+    /// The request names another backend.
+    #[error("invalid restic repository: expected an absolute path, or S3")]
     Repository,
+    /// The request lacks the keys for S3, and this machine has none of its own.
+    #[error(
+        "this node lacks an access key and a secret key for S3: set backup.volumes.credentialsFile on the servers"
+    )]
+    NoCredentials,
     /// The server has created the directory, so this machine has another file system there.
     #[error(
         "{0} does not exist on this machine: mount the backup directory on every node, or use S3"
     )]
     NotShared(String),
+    /// The directory exists, but is not the server's.
+    #[error(
+        "{0} is another directory than on the server: mount the same file system on every node, or use S3"
+    )]
+    OtherDirectory(String),
     /// The destination has no space for the volume.
     #[error("{}", BACKUP_DESTINATION_FULL.with([.0]))]
     Full(String),
@@ -118,6 +132,31 @@ struct Snapshot {
     original: Option<String>,
 }
 
+type Complete = dyn Fn(&mut ResticRepository) -> Result<(), String> + Send + Sync;
+
+/// Adds a server's own S3 credentials to a request without any, so that they never leave its machine. A worker has none.
+#[derive(Clone, Default)]
+pub struct OwnCredentials(Option<Arc<Complete>>);
+
+impl OwnCredentials {
+    /// `complete` blocks.
+    pub fn new(
+        complete: impl Fn(&mut ResticRepository) -> Result<(), String> + Send + Sync + 'static,
+    ) -> Self {
+        Self(Some(Arc::new(complete)))
+    }
+
+    pub(crate) fn complete(&self, repository: &mut ResticRepository) -> Result<(), String> {
+        self.0.as_ref().map_or(Ok(()), |it| it(repository))
+    }
+}
+
+impl fmt::Debug for OwnCredentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OwnCredentials").finish_non_exhaustive()
+    }
+}
+
 /// restic and one repository.
 pub struct Restic {
     program: PathBuf,
@@ -150,11 +189,10 @@ impl Restic {
             if !Path::new(location).is_dir() {
                 return Err(ResticError::NotShared(repository.location));
             }
-        } else if !location.starts_with("s3:")
-            || repository.access_key_id.is_empty()
-            || repository.secret_access_key.is_empty()
-        {
+        } else if !location.starts_with("s3:") {
             return Err(ResticError::Repository);
+        } else if repository.access_key_id.is_empty() || repository.secret_access_key.is_empty() {
+            return Err(ResticError::NoCredentials);
         }
         remove::tree(&scratch)?;
         DirBuilder::new()
@@ -178,6 +216,16 @@ impl Restic {
             return Err(ResticError::Version(excerpt(version)));
         }
         Ok(this)
+    }
+
+    /// Fails unless the directory has the file that the server has put there. It is then on this node's own disk.
+    pub(crate) fn expect_witness(&self, witness: &str) -> Result<(), ResticError> {
+        match self.directory() {
+            Some(directory) if !directory.join(witness).exists() => Err(
+                ResticError::OtherDirectory(self.repository.location.clone()),
+            ),
+            _ => Ok(()),
+        }
     }
 
     /// Creates the repository, or removes the locks and temporary files of processes that were killed.
@@ -210,7 +258,7 @@ impl Restic {
         self.run(&mut command, self.stall_timeout()).map(drop)
     }
 
-    /// Deletes the snapshots that are older than all of `kept`. With `reclaims`, it deletes unfinished uploads even
+    /// Deletes the [`expired`] snapshots. With `reclaims`, it deletes unfinished uploads even
     /// if none is, and repacks nothing, which would need space.
     pub(crate) fn prune(&self, kept: &[String], reclaims: bool) -> Result<(), ResticError> {
         let timeout = self.stall_timeout();
@@ -387,15 +435,25 @@ fn bytes_read(child: &Child) -> Option<u64> {
     line.strip_prefix("rchar: ")?.parse().ok()
 }
 
-/// A newer snapshot that is not kept may belong to a backup in progress, so it expires later.
+/// The snapshots that are not `kept`, except the recent ones, which may belong to another server's backup in progress.
+/// One old backup that is kept, such as a manual one, must not hold all that follow it.
 fn expired<'a>(all: &'a [Snapshot], kept: &[String]) -> Vec<&'a str> {
-    let oldest = all
+    let is_kept =
+        |it: &Snapshot| kept.contains(&it.id) || it.original.iter().any(|id| kept.contains(id));
+    let mut times: Vec<_> = all
         .iter()
-        .filter(|it| kept.contains(&it.id) || it.original.iter().any(|id| kept.contains(id)))
+        .filter(|it| is_kept(it))
         .map(|it| it.time.0)
-        .min();
-    let older = all.iter().filter(|it| Some(it.time.0) < oldest);
-    older.map(|it| it.id.as_str()).collect()
+        .collect();
+    times.order();
+    let Some(newest) = times.pop() else {
+        return Vec::new();
+    };
+    let previous = times.pop().unwrap_or(newest);
+    let is_old =
+        |it: &Snapshot| it.time.0 < previous || newest.duration_since(it.time.0) > SUPERSEDED_AFTER;
+    let expired = all.iter().filter(|it| is_old(it) && !is_kept(it));
+    expired.map(|it| it.id.as_str()).collect()
 }
 
 fn drain(pipe: Option<impl Read>, into: &mut Vec<u8>) -> io::Result<()> {

@@ -1,20 +1,46 @@
 //! The names of backups, and retention. Pure.
 //!
-//! A name is `SEQUENCE-TIME-RANDOM`. The sequence number continues the destination's highest and alone decides the
-//! order, so neither a wrong clock nor a restore makes a new backup look old.
+//! A name is `SEQUENCE-TIME-RANDOM`, and ends in `-SERIES` after a restore. The sequence number continues the highest of
+//! its series and alone decides the order there, so a wrong clock does not make a new backup look old.
 
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
+use serde::{Deserialize, Serialize};
+
+use crate::series::Series;
 
 pub(crate) const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 
-/// A backup in a destination. Those of a cluster sort from oldest to newest.
+/// Why a backup was taken. Each kind has its own retention, so neither displaces the other.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Kind {
+    /// By the schedule, or by a release that did not record why.
+    #[default]
+    Scheduled,
+    /// By `pintle backup now`.
+    Manual,
+}
+
+impl Kind {
+    /// The word in listings.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Scheduled => "scheduled",
+            Self::Manual => "manual",
+        }
+    }
+}
+
+/// A backup in a destination. Those of a series sort from oldest to newest.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Backup {
     /// The cluster's ID.
     pub cluster: String,
-    /// Its position among the cluster's backups.
+    /// The series of the cluster that took it.
+    pub series: Series,
+    /// Its position in the series.
     pub sequence: u64,
     /// When it was taken, by that server's clock.
     pub time: Timestamp,
@@ -22,23 +48,41 @@ pub struct Backup {
     pub name: String,
     /// The stored size.
     pub bytes: u64,
+    /// Why it was taken. The name does not tell.
+    pub kind: Kind,
 }
 
 impl Backup {
     /// `tag` keeps apart the backups that two servers take at once.
-    pub(crate) fn new(cluster: &str, sequence: u64, time: Timestamp, tag: u16) -> Self {
+    pub(crate) fn new(
+        cluster: &str,
+        series: Series,
+        sequence: u64,
+        time: Timestamp,
+        tag: u16,
+    ) -> Self {
         Self {
             cluster: cluster.to_owned(),
+            series,
             sequence,
             time: Timestamp::from_second(time.as_second()).unwrap_or(time),
-            name: format!("{sequence:06}-{}-{tag:04x}", time.strftime(TIME_FORMAT)),
+            name: series.name(&format!(
+                "{sequence:06}-{}-{tag:04x}",
+                time.strftime(TIME_FORMAT)
+            )),
             bytes: 0,
+            kind: Kind::default(),
         }
     }
 
     /// The name without the sequence number, which can differ between the servers' copies of a backup.
     pub(crate) fn id(&self) -> &str {
         self.name.split_once('-').map_or("", |it| it.1)
+    }
+
+    /// Whether it is an earlier backup of the series of `other`.
+    pub(crate) fn precedes(&self, other: &Self) -> bool {
+        self.series == other.series && self.sequence < other.sequence
     }
 
     /// Its copy in a directory whose newest backup is `last`. Servers of 0.4.0 each counted on their own, so the copy
@@ -57,23 +101,44 @@ impl Backup {
 
     /// Accepts exactly the names that [`Self::new`] produces.
     pub(crate) fn parse(cluster: &str, name: &str, bytes: u64) -> Option<Self> {
-        let mut parts = name.split('-');
+        let (base, series) = Series::split(name);
+        let mut parts = base.split('-');
         let sequence = parts.next()?.parse().ok()?;
         let time = DateTime::strptime(TIME_FORMAT, parts.next()?).ok()?;
         let tag = u16::from_str_radix(parts.next()?, 16).ok()?;
-        let backup = Self::new(cluster, sequence, Offset::UTC.to_timestamp(time).ok()?, tag);
+        let backup = Self::new(
+            cluster,
+            series,
+            sequence,
+            Offset::UTC.to_timestamp(time).ok()?,
+            tag,
+        );
         (backup.name == name).then_some(Self { bytes, ..backup })
     }
 }
 
-/// How many of the sorted `backups` have expired, from the oldest. The last one never has.
-pub(crate) fn expired(backups: &[Backup], keep: usize, max_bytes: u64) -> usize {
-    let mut total = 0_u64;
-    let kept = backups.iter().rev().take(keep).take_while(|backup| {
-        total = total.saturating_add(backup.bytes);
-        total <= max_bytes
-    });
-    backups.len().saturating_sub(kept.count().max(1))
+/// Those of a series' sorted `backups` that have expired. The last one of each kind never has.
+///
+/// Each kind may take half of `max_size`. The manual ones also yield the space that the next backup needs.
+pub(crate) fn expired(backups: &[Backup], keep: usize, max_size: u64) -> Vec<Backup> {
+    let mut expired = Vec::new();
+    let mut free = max_size.saturating_sub(backups.last().map_or(0, |it| it.bytes));
+    for kind in [Kind::Scheduled, Kind::Manual] {
+        let limit = match kind {
+            Kind::Scheduled => max_size / 2,
+            Kind::Manual => free.min(max_size / 2),
+        };
+        let (newest_first, mut total) = (backups.iter().rev(), 0_u64);
+        for (index, backup) in newest_first.filter(|it| it.kind == kind).enumerate() {
+            total = total.saturating_add(backup.bytes);
+            if index == 0 || (index < keep && total <= limit) {
+                free = free.saturating_sub(backup.bytes);
+            } else {
+                expired.push(backup.clone());
+            }
+        }
+    }
+    expired
 }
 
 #[cfg(test)]
@@ -82,7 +147,14 @@ mod tests {
 
     fn any(rng: &mut fastrand::Rng) -> Backup {
         let time = Timestamp::from_second(rng.i64(0..1 << 33)).unwrap();
-        let backup = Backup::new("c", rng.u64(..3_000_000), time, rng.u16(..));
+        let series = rng.choice(["original", "0123abcd"]).unwrap();
+        let backup = Backup::new(
+            "c",
+            series.parse().unwrap(),
+            rng.u64(..3_000_000),
+            time,
+            rng.u16(..),
+        );
         Backup {
             bytes: rng.u64(..100),
             ..backup
@@ -92,7 +164,13 @@ mod tests {
     #[test]
     fn a_copy_becomes_the_newest_backup_unless_it_is_older() {
         let backup = |sequence, second| {
-            Backup::new("c", sequence, Timestamp::from_second(second).unwrap(), 0)
+            Backup::new(
+                "c",
+                Series::default(),
+                sequence,
+                Timestamp::from_second(second).unwrap(),
+                0,
+            )
         };
         for (sequence, second, expected) in [(3, 90, 5), (40, 90, 41), (4, 900, 5), (6, 110, 5)] {
             let copy = backup(5, 100).copy_beside(Some(&backup(sequence, second)));
@@ -122,10 +200,36 @@ mod tests {
             let fits = |kept: &[Backup]| {
                 kept.len() <= keep && kept.iter().map(|it| it.bytes).sum::<u64>() <= max
             };
-            let count = expired(&all, keep, max);
+            let count = expired(&all, keep, max * 2).len();
             assert!(count < all.len());
             assert!(count + 1 == all.len() || fits(&all[count..]));
             assert!(count == 0 || !fits(&all[count - 1..]));
+        }
+    }
+
+    #[test]
+    fn manual_backups_displace_no_scheduled_one_by_count_or_by_size() {
+        let mut rng = fastrand::Rng::with_seed(3);
+        for _ in 0..2_000 {
+            let mut all: Vec<_> = (0..rng.usize(1..20)).map(|_| any(&mut rng)).collect();
+            for backup in &mut all {
+                backup.kind = rng.choice([Kind::Scheduled, Kind::Manual]).unwrap();
+            }
+            let (keep, max) = (rng.usize(1..9), rng.u64(400..1_000));
+            let of = |backups: &[Backup], kind| -> Vec<_> {
+                backups
+                    .iter()
+                    .filter(|it| it.kind == kind)
+                    .cloned()
+                    .collect()
+            };
+            let gone = expired(&all, keep, max);
+            let alone = expired(&of(&all, Kind::Scheduled), keep, max);
+            assert_eq!(of(&gone, Kind::Scheduled), alone);
+            let newest = all.last().unwrap().clone();
+            all.retain(|it| !gone.contains(it));
+            assert!(all.contains(&newest) && of(&all, Kind::Manual).len() <= keep);
+            assert!(all.iter().map(|it| it.bytes).sum::<u64>() + newest.bytes <= max);
         }
     }
 }

@@ -21,11 +21,11 @@ pub struct BackupConfig {
     pub key_file: Option<PathBuf>,
     /// Zero turns the schedule off.
     pub interval: Duration,
-    /// The number of backups to keep.
+    /// The number of scheduled backups to keep, and that of manual ones.
     pub keep: usize,
-    /// The limit in bytes: half for the kept backups, and half for the one being written.
+    /// The limit in bytes for a series, of which the scheduled backups, or a single one, may take half.
     pub max_size: Option<u64>,
-    /// Set if backups include the built-in volumes.
+    /// Set if every claim must be saved or excluded.
     pub volumes: Option<VolumesConfig>,
 }
 
@@ -38,7 +38,37 @@ pub struct VolumesConfig {
     pub timeout: Duration,
 }
 
+impl VolumesConfig {
+    /// The default of [`Self::timeout`].
+    pub const TIMEOUT: Duration = Duration::from_hours(2);
+}
+
+/// Which volumes a backup saves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Coverage {
+    /// None.
+    StateOnly,
+    /// Those whose node can store them in the destination. The others are left out, and fail no backup.
+    Reachable,
+    /// All: a claim that is neither saved nor excluded fails the backup.
+    Required,
+}
+
 impl BackupConfig {
+    /// `is_rollback_possible` says that 0.6.0 may return, which would take a claim that was left out for an excluded one.
+    pub fn coverage(&self, is_rollback_possible: bool) -> Coverage {
+        match (&self.volumes, &self.key_file) {
+            (Some(_), _) => Coverage::Required,
+            (None, Some(_)) if !is_rollback_possible => Coverage::Reachable,
+            (None, _) => Coverage::StateOnly,
+        }
+    }
+
+    /// See [`VolumesConfig::timeout`].
+    pub fn volume_timeout(&self) -> Duration {
+        (self.volumes.as_ref()).map_or(VolumesConfig::TIMEOUT, |it| it.timeout)
+    }
+
     /// The default. It is not encrypted, because the same directory holds the state and the CA's key.
     pub fn local(data_dir: &Path) -> Self {
         Self {

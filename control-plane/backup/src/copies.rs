@@ -12,7 +12,7 @@ use pintle_proto::node::ReadBackupResponse;
 use pintle_util::error::chain;
 use tokio::sync::mpsc;
 
-use crate::catalog::Backup;
+use crate::catalog::{Backup, Kind};
 use crate::config::BackupConfig;
 use crate::error::BackupError;
 use crate::job::{Cluster, Worker};
@@ -66,6 +66,7 @@ pub(crate) struct Fetch<'a> {
     pub(crate) cluster_id: &'a str,
     /// The backup's ID, or the start of it.
     pub(crate) id: &'a str,
+    pub(crate) kind: Kind,
 }
 
 impl Fetch<'_> {
@@ -103,7 +104,11 @@ impl Fetch<'_> {
     /// Stores the copy, verifies it and then prunes, as for a backup of this server.
     async fn download(&self, server: &str, first: ReadBackupResponse) -> Result<(), BackupError> {
         let backup = Backup::parse(self.cluster_id, &first.name, first.size)
-            .filter(|it| it.id().starts_with(self.id));
+            .filter(|it| it.id().starts_with(self.id))
+            .map(|it| Backup {
+                kind: self.kind,
+                ..it
+            });
         let backup = backup.ok_or_else(|| BackupError::corrupt(server, "it sent another file"))?;
         let (sender, mut receiver) = mpsc::channel::<io::Result<bytes::Bytes>>(1);
         let receive = async {
@@ -126,21 +131,22 @@ impl Fetch<'_> {
         let store = self.worker.run(self.config, move |repository| {
             priority::lower();
             let name = |last: Option<&Backup>| backup.copy_beside(last);
-            let (copy, mut kept) = repository.store(&backup.cluster, &name, &mut |out| {
-                let mut written = 0;
-                while written < backup.bytes {
-                    let chunk = receiver
-                        .blocking_recv()
-                        .ok_or(io::ErrorKind::UnexpectedEof)??;
-                    out.write_all(&chunk)?;
-                    written += chunk.len() as u64;
-                    repository.progress.advance();
-                }
-                Ok(written)
-            })?;
+            let (copy, mut kept) =
+                repository.store(&backup.cluster, backup.series, &name, &mut |out| {
+                    let mut written = 0;
+                    while written < backup.bytes {
+                        let chunk = receiver
+                            .blocking_recv()
+                            .ok_or(io::ErrorKind::UnexpectedEof)??;
+                        out.write_all(&chunk)?;
+                        written += chunk.len() as u64;
+                        repository.progress.advance();
+                    }
+                    Ok(written)
+                })?;
             kept.retain(|it| it.sequence < copy.sequence);
             kept.push(copy.clone());
-            repository.prune(&mut kept).map(|()| copy)
+            repository.prune(&mut kept, &mut Vec::new()).map(|()| copy)
         });
         let copy = tokio::select! {
             stored = store => stored?,

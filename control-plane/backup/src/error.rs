@@ -73,6 +73,11 @@ pub enum BackupError {
     /// Backups of several clusters match.
     #[error("the destination has backups of several clusters; select one with --cluster: {}", .0.join(", "))]
     Ambiguous(Vec<String>),
+    /// Backups of several series match. Each text describes one.
+    #[error(
+        "the destination has several series of this cluster's backups, because a restored or copied cluster has written to it; name a backup, or select a series with --series:\n  {}", .0.join("\n  ")
+    )]
+    SeveralSeries(Vec<String>),
     /// No other server supplied a backup.
     #[error("no other server sent it{}", .0.as_ref().map_or(String::new(), |it| format!(": {it}")))]
     NoCopy(Option<String>),

@@ -12,13 +12,14 @@ use pintle_util::error::chain;
 use tokio::sync::{Mutex, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use crate::catalog::Backup;
-use crate::config::BackupConfig;
+use crate::catalog::{Backup, Kind};
+use crate::config::{BackupConfig, Coverage};
 use crate::error::BackupError;
 use crate::keys::Keys;
 use crate::ledger::Ledger;
 use crate::priority;
 use crate::repository::Repository;
+use crate::series::Series;
 
 /// Longer than the retries of an S3 request.
 const STALL_TIMEOUT: Duration = Duration::from_mins(15);
@@ -50,6 +51,11 @@ pub trait Cluster: Send + Sync + 'static {
         Err(io::ErrorKind::Unsupported.into())
     }
 
+    /// Whether an upgrade could still be rolled back to 0.6.0.
+    fn is_rollback_possible(&self) -> bool {
+        false
+    }
+
     /// Runs before the state is read. An error is reported, and the backup continues.
     async fn before(&self, _config: &BackupConfig) -> Result<(), String> {
         Ok(())
@@ -63,7 +69,7 @@ pub trait Cluster: Send + Sync + 'static {
         Ok(Ledger::default())
     }
 
-    /// Runs after pruning, with the remaining backups from oldest to newest. An error is reported.
+    /// Runs after pruning, with the remaining backups of the series from oldest to newest. An error is reported.
     async fn after(&self, _config: &BackupConfig, _kept: &[Backup]) -> Result<(), String> {
         Ok(())
     }
@@ -80,6 +86,8 @@ pub struct Outcome {
     pub key: Option<String>,
     /// `None` if it could not be drawn up.
     pub ledger: Option<Ledger>,
+    /// The names of the backups that it has displaced.
+    pub pruned: Vec<String>,
     /// The other steps that failed, such as saving a claim or pruning.
     pub errors: Vec<String>,
 }
@@ -94,24 +102,28 @@ impl Worker {
         config: &BackupConfig,
         store: &Store,
         cluster: &Arc<dyn Cluster>,
+        kind: Kind,
     ) -> Result<Outcome, BackupError> {
         let before = cluster.before(config).await;
-        let mut saved = self.save(config, store, cluster).await;
+        let (mut saved, mut made_room) =
+            (self.save(config, store, cluster, kind).await, Vec::new());
         if matches!(
             saved,
             Err(BackupError::Io { .. } | BackupError::Corrupt { .. })
         ) {
             // The destination may be full of what the next success would have deleted.
-            let id = store.cluster_id().to_owned();
-            let pruned = self.run(config, move |it| it.prune_without_new(&id));
-            if let Ok((kept, has_pruned)) = pruned.await
-                && (has_pruned || config.volumes.is_some())
+            let (id, series) = (store.cluster_id().to_owned(), Series::of(store)?);
+            let pruned = self.run(config, move |it| it.prune_without_new(&id, series));
+            if let Ok((kept, pruned)) = pruned.await
+                && (!pruned.is_empty()
+                    || config.coverage(cluster.is_rollback_possible()) != Coverage::StateOnly)
             {
                 cluster.reclaim(&kept).await;
-                saved = self.save(config, store, cluster).await;
+                (saved, made_room) = (self.save(config, store, cluster, kind).await, pruned);
             }
         }
         let (mut outcome, kept) = saved?;
+        outcome.pruned.append(&mut made_room);
         let mut errors = Vec::from_iter(before.err());
         match cluster.record(&outcome.backup).await {
             Ok(ledger) => {
@@ -147,24 +159,28 @@ impl Worker {
         config: &BackupConfig,
         store: &Store,
         cluster: &Arc<dyn Cluster>,
+        kind: Kind,
     ) -> Result<(Outcome, Vec<Backup>), BackupError> {
         // A partitioned server must not store stale state as the newest backup.
         store.linearizable().await?;
         let (id, source) = (store.cluster_id().to_owned(), Arc::clone(cluster));
+        let series = Series::of(store)?;
         let job = self.run(config, move |repository| {
             let time = Timestamp::now();
             let (backup, mut kept) = priority::yielding(
                 |out| source.write_snapshot(time.into(), out),
-                |snapshot| repository.save(&id, time, snapshot),
+                |snapshot| repository.save(&id, series, kind, time, snapshot),
             )?;
             kept.push(backup.clone());
-            let pruned = repository.prune(&mut kept).map_err(|error| chain(&error));
+            let mut pruned = Vec::new();
+            let error = repository.prune(&mut kept, &mut pruned).err();
             let outcome = Outcome {
                 location: repository.location(&backup),
                 backup,
                 key: repository.keys.as_ref().map(Keys::id),
                 ledger: None,
-                errors: pruned.err().into_iter().collect(),
+                pruned,
+                errors: error.iter().map(|error| chain(error)).collect(),
             };
             Ok((outcome, kept))
         });

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::catalog::Backup;
 use crate::error::BackupError;
-use crate::reason::{Reason, VOLUMES_OFF};
+use crate::reason::Reason;
 use crate::repository::Repository;
 
 /// The limit of a ledger or a record of checks.
@@ -36,7 +36,7 @@ pub struct Saved {
 pub enum State {
     /// The backup has its data.
     Saved,
-    /// It has no data, or a setting or annotation leaves it out.
+    /// It has no data, is annotated, or is [left out](Entry::is_left_out).
     Excluded,
     /// The backup lacks its data, or has only an earlier state of it.
     Failed,
@@ -70,9 +70,10 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Whether it has data, and is excluded only because backups hold no volumes.
+    /// Whether it has data, and is excluded although its owner did not ask for that.
     pub fn is_left_out(&self) -> bool {
-        self.state == State::Excluded && self.reason == Some(Reason::VolumesOff)
+        self.state == State::Excluded
+            && matches!(self.reason, Some(Reason::VolumesOff | Reason::LeftOut(_)))
     }
 
     /// The message of its reason, which is empty for a saved entry.
@@ -117,6 +118,19 @@ impl Ledger {
         self.claims.iter().filter(|it| it.is_left_out()).count()
     }
 
+    /// Turns the failed entries whose reason is `selected` into ones that are left out.
+    pub fn leave_out(&mut self, selected: fn(&Reason) -> bool) {
+        for entry in self
+            .claims
+            .iter_mut()
+            .filter(|it| it.state == State::Failed)
+        {
+            if let Some(reason) = entry.reason.take_if(|it| selected(it)) {
+                (entry.state, entry.reason) = (State::Excluded, Some(reason.left_out()));
+            }
+        }
+    }
+
     /// A message about the failed entries, if there are any.
     pub fn failure(&self) -> Option<String> {
         let mut failed = self.with(State::Failed);
@@ -137,7 +151,7 @@ impl fmt::Display for Ledger {
             [State::Saved, State::Excluded, State::Failed].map(|it| self.with(it).count());
         let left_out = self.left_out();
         if left_out > 0 {
-            write!(f, "{left_out} not backed up ({VOLUMES_OFF}), ")?;
+            write!(f, "{left_out} not backed up, ")?;
         }
         let excluded = excluded - left_out;
         write!(f, "{saved} saved, {excluded} excluded")?;
@@ -215,8 +229,7 @@ impl Repository {
             // A crash leaves `.NAME.new`.
             let name = file.trim_start_matches('.').trim_end_matches(".new");
             let owner = Backup::parse(&newest.cluster, name, 0);
-            if owner.is_some_and(|it| it.sequence < newest.sequence)
-                && !kept.iter().any(|it| it.name == file)
+            if owner.is_some_and(|it| it.precedes(newest)) && !kept.iter().any(|it| it.name == file)
             {
                 self.delete_file(&format!("{directory}/{file}"))?;
             }

@@ -1,6 +1,6 @@
 //! Backups: snapshots on a schedule, in a directory or an S3 bucket.
 //!
-//! Owns the backup files and the store's keys under `/pintle/backup/`. It must not know the API or the CA: the
+//! Owns the backup files and the store's keys that start with `/pintle/backup`. It must not know the API or the CA: the
 //! control plane implements [`Cluster`].
 //!
 //! ```text
@@ -15,6 +15,7 @@ mod config;
 mod error;
 mod keys;
 mod reason;
+mod series;
 
 // Layer: destinations
 mod ledger;
@@ -27,14 +28,15 @@ mod volumes;
 // Layer: the schedule
 mod copies;
 mod job;
+mod leftovers;
 mod plan;
 mod service;
 
 #[cfg(test)]
 mod tests;
 
-pub use catalog::Backup;
-pub use config::{BackupConfig, Credentials, Destination, S3Config, VolumesConfig};
+pub use catalog::{Backup, Kind};
+pub use config::{BackupConfig, Coverage, Credentials, Destination, S3Config, VolumesConfig};
 pub use error::BackupError;
 pub use job::{Cluster, Outcome, Worker};
 pub use keys::Keys;
@@ -42,4 +44,5 @@ pub use ledger::{Entry, Ledger, Saved, State};
 pub use reason::{AWAITS_RESTORE, DAMAGED, Reason, VOLUMES_OFF};
 pub use repository::{Extracted, Repository};
 pub use scrub::{KnownDamage, Scrub};
+pub use series::Series;
 pub use service::{Backups, History};

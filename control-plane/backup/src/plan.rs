@@ -12,7 +12,7 @@ use pintle_store::Revision;
 use pintle_util::duration::show;
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::{Backup, TIME_FORMAT};
+use crate::catalog::{Backup, Kind, TIME_FORMAT};
 
 /// A backup that is dated further ahead has an unknown age.
 const MAX_SKEW: SignedDuration = SignedDuration::from_mins(5);
@@ -27,12 +27,30 @@ pub(crate) struct Record {
     pub(crate) node: String,
     pub(crate) settings: Settings,
     pub(crate) success: Option<Success>,
+    /// The last scheduled backup, if `success` is a manual one.
+    pub(crate) scheduled: Option<Success>,
     pub(crate) failure: Option<Failure>,
     /// `None` for a server that keeps no copies: it has a destination, or 0.4.0 wrote the record.
     pub(crate) copy: Option<LocalCopy>,
     /// It may have written a backup that `success` does not name yet.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_saving: bool,
+    /// Its backups have [`Coverage::Reachable`](crate::Coverage::Reachable). No setting, since an upgrade changes it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) saves_reachable: bool,
+}
+
+impl Record {
+    fn last_scheduled(&self) -> Option<&Success> {
+        let mut both = self.success.iter().chain(&self.scheduled);
+        both.find(|it| it.kind == Kind::Scheduled)
+    }
+
+    pub(crate) fn succeed(&mut self, success: Success) {
+        let scheduled = self.last_scheduled().cloned();
+        self.scheduled = scheduled.filter(|_| success.kind == Kind::Manual);
+        self.success = Some(success);
+    }
 }
 
 /// What a server last found when it looked for a backup in its data directory.
@@ -78,6 +96,7 @@ pub(crate) struct Success {
     pub(crate) bytes: u64,
     /// 0.4.0 does not record it.
     pub(crate) id: Option<String>,
+    pub(crate) kind: Kind,
 }
 
 impl Success {
@@ -140,6 +159,13 @@ impl Plan {
             .max_by_key(|(_, it)| it.revision)
     }
 
+    /// The last scheduled backup with the destination and key in effect. A manual one does not delay the next.
+    pub(crate) fn scheduled(&self) -> Option<&Success> {
+        let all = self.records.values().filter_map(Record::last_scheduled);
+        all.filter(|it| it.target == self.settings().target)
+            .max_by_key(|it| it.revision)
+    }
+
     /// The last failure and its server, unless a good backup followed.
     pub(crate) fn failure(&self) -> Option<(&str, &Failure)> {
         let since = self.success().map_or(0, |(_, it)| it.revision);
@@ -151,7 +177,7 @@ impl Plan {
             .max_by_key(|(_, it)| it.revision)
     }
 
-    /// The newest of a destination's `backups`, if no server of this cluster has saved it. `known` is the ID of one that
+    /// The newest of the series' `backups`, if no server of this cluster has saved it. `known` is the ID of one that
     /// a former member may have saved.
     pub(crate) fn foreign<'a>(&self, backups: &'a [Backup], known: &str) -> Option<&'a Backup> {
         let ((_, last), newest) = (self.success()?, backups.last()?);
@@ -199,12 +225,7 @@ impl Plan {
 
     /// The time until this server's next backup, if it is the one to take it.
     pub(crate) fn due_in(&self, now: Timestamp, ca: &str) -> Option<Duration> {
-        let Record {
-            node,
-            settings,
-            success,
-            ..
-        } = &self.records[&self.own];
+        let record @ Record { node, settings, .. } = &self.records[&self.own];
         if self.leader.is_none() || self.owner() != self.own || settings.interval.is_zero() {
             return None;
         }
@@ -217,7 +238,7 @@ impl Plan {
             return Some(Duration::ZERO);
         }
         // Its own last backup counts too. Otherwise, with skewed clocks, each election would displace an old backup.
-        let recent = self.success().map(|(_, it)| it).into_iter().chain(success);
+        let recent = self.scheduled().into_iter().chain(record.last_scheduled());
         let usable = recent.filter(|it| it.ca == ca && it.target == settings.target);
         let age = usable.filter_map(|it| it.age(now)).min();
         Some(age.map_or(Duration::ZERO, |age| settings.interval.saturating_sub(age)))

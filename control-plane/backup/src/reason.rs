@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use pintle_reason::NO_BACKUP_YET;
+use pintle_reason::{LEFT_OUT, NO_BACKUP_YET};
 use serde::{Deserialize, Serialize};
 
 /// The message of [`Reason::VolumesOff`].
@@ -30,6 +30,8 @@ pub enum Reason {
     SnapshotLost,
     /// The volume awaits a restore and its node did not respond, with the whole message.
     AwaitsRestore(String),
+    /// Nothing requires the volume in backups, and it could not be saved, with the whole message.
+    LeftOut(String),
     /// A message on which no decision depends.
     Other(String),
 }
@@ -42,7 +44,16 @@ impl Reason {
             Self::NoBackupYet => NO_BACKUP_YET.text(),
             Self::Damaged => DAMAGED,
             Self::SnapshotLost => SNAPSHOT_LOST,
-            Self::AwaitsRestore(text) | Self::Other(text) => text,
+            Self::AwaitsRestore(text) | Self::LeftOut(text) | Self::Other(text) => text,
+        }
+    }
+
+    /// The same cause as a [`Self::LeftOut`].
+    #[must_use]
+    pub fn left_out(self) -> Self {
+        match self {
+            Self::LeftOut(_) => self,
+            cause => Self::LeftOut(LEFT_OUT.with([&cause])),
         }
     }
 }
@@ -58,6 +69,7 @@ impl From<String> for Reason {
         match fixed.into_iter().find(|it| it.as_str() == stored) {
             Some(known) => known,
             None if stored.starts_with(AWAITS_RESTORE) => Self::AwaitsRestore(stored),
+            None if LEFT_OUT.parse(&stored).is_some() => Self::LeftOut(stored),
             None => Self::Other(stored),
         }
     }

@@ -1,7 +1,11 @@
 //! The backups in a destination: `CLUSTER/NAME.pintle.zst.age`, or without `.age` for local snapshots.
 //!
+//! The empty file `NAME.manual` beside one says that it is no scheduled backup. 0.6.0 ignores that file, and so still
+//! reads such a backup.
+//!
 //! There is no index and no lock. Files with other names are never read or deleted.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::AsRawFd;
@@ -10,18 +14,20 @@ use std::path::{Path, PathBuf};
 use jiff::Timestamp;
 use pintle_progress::Progress;
 use pintle_store::{SnapshotInfo, StoreError, verify_snapshot_from};
-use pintle_util::sort::Order as _;
+use pintle_util::sort::{CollectTree as _, Order as _};
 use tokio_util::sync::CancellationToken;
 
-use crate::catalog::{self, Backup};
+use crate::catalog::{self, Backup, Kind};
 use crate::config::{BackupConfig, Destination};
 use crate::error::{BackupError, BucketError};
 use crate::keys::Keys;
+use crate::series::Series;
 use crate::storage::directory::Directory;
 use crate::storage::s3::{self, Bucket};
 use crate::storage::{Checked, Contents, Counted, Listing, Storage};
 
 const ZSTD_LEVEL: i32 = 1;
+const MANUAL: &str = ".manual";
 
 impl BackupConfig {
     /// Refuses unusable settings, keys and credentials. It does not access the destination, which may be down.
@@ -107,16 +113,28 @@ impl Repository {
         clusters.retain(|id| id.bytes().all(|it| it.is_ascii_hexdigit() || it == b'-'));
         let mut backups = Vec::new();
         for cluster in clusters {
-            let files = self.entries(&cluster)?.files.into_iter();
-            backups.extend(files.filter_map(|(file, bytes)| self.parse(&cluster, &file, bytes)));
+            backups.extend(self.backups_among(&cluster, &self.entries(&cluster)?.files));
         }
         backups.order();
         Ok(backups)
     }
 
-    /// The backup with this name, file name or location, or else the newest. It never guesses the cluster.
-    pub fn find(&self, cluster: Option<&str>, name: Option<&str>) -> Result<Backup, BackupError> {
+    /// The backups of one series, sorted.
+    pub fn list_series(&self, cluster: &str, series: Series) -> Result<Vec<Backup>, BackupError> {
+        let mut backups = self.list(Some(cluster))?;
+        backups.retain(|it| it.series == series);
+        Ok(backups)
+    }
+
+    /// The backup with this name, file name or location, or else the newest. It guesses neither the cluster nor the series.
+    pub fn find(
+        &self,
+        cluster: Option<&str>,
+        series: Option<Series>,
+        name: Option<&str>,
+    ) -> Result<Backup, BackupError> {
         let mut found = self.list(cluster)?;
+        found.retain(|it| series.is_none_or(|series| it.series == series));
         let name = name.filter(|it| *it != "latest");
         found.retain(|it| {
             name.is_none_or(|name| {
@@ -127,6 +145,22 @@ impl Repository {
         clusters.dedup();
         if clusters.len() > 1 {
             return Err(BackupError::Ambiguous(clusters));
+        }
+        let describe = |series: &[Backup]| {
+            let (
+                Backup {
+                    series: id, name, ..
+                },
+                count,
+            ) = (series.last()?, series.len());
+            Some(format!(
+                "{id}: {count} backups, of which the newest is {name}"
+            ))
+        };
+        let series = found.chunk_by(|a, b| a.series == b.series);
+        let series: Vec<_> = series.filter_map(describe).collect();
+        if series.len() > 1 {
+            return Err(BackupError::SeveralSeries(series));
         }
         found
             .pop()
@@ -156,102 +190,144 @@ impl Repository {
         Ok(extracted)
     }
 
-    /// Stores `snapshot`, which is dated `time`, and reads it back. Returns it with the backups that precede it.
+    /// Stores `snapshot`, which is dated `time`, and reads it back. Returns it with those that precede it in its series.
     pub(crate) fn save(
         &self,
         cluster: &str,
+        series: Series,
+        kind: Kind,
         time: Timestamp,
         snapshot: Contents<'_>,
     ) -> Result<(Backup, Vec<Backup>), BackupError> {
         let name = |last: Option<&Backup>| {
             let sequence = last.map_or(1, |it| it.sequence.saturating_add(1));
-            Backup::new(cluster, sequence, time, rand::random())
+            Backup {
+                kind,
+                ..Backup::new(cluster, series, sequence, time, rand::random())
+            }
         };
-        self.store(cluster, &name, &mut |out| self.encode(snapshot, out))
+        self.store(cluster, series, &name, &mut |out| {
+            self.encode(snapshot, out)
+        })
     }
 
-    /// As [`Self::save`], for a `file` that returns its size. `name` gets the newest existing backup.
+    /// As [`Self::save`], for a `file` that returns its size. `name` gets the newest backup of the series.
     pub(crate) fn store(
         &self,
         cluster: &str,
+        series: Series,
         name: &dyn Fn(Option<&Backup>) -> Backup,
         file: &mut dyn FnMut(&mut dyn Write) -> io::Result<u64>,
     ) -> Result<(Backup, Vec<Backup>), BackupError> {
-        let mut older = Vec::new();
-        for (file, bytes) in self.entries(cluster)?.files {
-            older.extend(self.parse(cluster, &file, bytes));
-            // A crash left it; see `atomic::replace`.
-            let partial = file
-                .strip_prefix('.')
-                .and_then(|it| it.strip_suffix(".new"));
-            if partial.is_some_and(|it| self.parse(cluster, it, 0).is_some()) {
+        let files = self.entries(cluster)?.files;
+        let mut older = self.backups_among(cluster, &files);
+        older.retain(|it| it.series == series);
+        for (file, _) in &files {
+            if self.is_leftover(cluster, series, file, &older) {
                 self.discard(&format!("{cluster}/{file}"));
             }
         }
-        older.order();
         let mut backup = name(older.last());
         let path = self.path(&backup);
+        let failed = BackupError::io("write a backup to", &self.config.destination);
+        // First, so that no crash leaves a manual backup that displaces a scheduled one.
+        if backup.kind == Kind::Manual {
+            let marked = self.storage.write(&marker(&backup), &mut |_| Ok(()));
+            marked.map_err(&failed)?;
+        }
         let written = self.storage.write(&path, &mut |out| {
             backup.bytes = file(out)?;
             Ok(())
         });
-        written.map_err(BackupError::io(
-            "write a backup to",
-            &self.config.destination,
-        ))?;
+        written.map_err(&failed)?;
         self.verify(&backup).inspect_err(|_| self.discard(&path))?;
         Ok((backup, older))
     }
 
-    /// Deletes the expired ones of `backups`, whose last one is verified. Those that it fails to delete stay listed.
-    pub(crate) fn prune(&self, backups: &mut Vec<Backup>) -> Result<(), BackupError> {
+    /// Whether a crash or a failure in this series, which has `backups`, has left the file.
+    fn is_leftover(&self, cluster: &str, series: Series, file: &str, backups: &[Backup]) -> bool {
+        let marked = |file: &str| Backup::parse(cluster, file.strip_suffix(MANUAL)?, 0);
+        // See `atomic::replace`.
+        if let Some(partial) = file
+            .strip_prefix('.')
+            .and_then(|it| it.strip_suffix(".new"))
+        {
+            let owner = self.parse(cluster, partial, 0).or_else(|| marked(partial));
+            return owner.is_some_and(|it| it.series == series);
+        }
+        // Another server may still be writing a backup with the highest number.
+        marked(file).is_some_and(|owner| {
+            backups.last().is_some_and(|last| owner.precedes(last))
+                && !backups.iter().any(|it| it.name == owner.name)
+        })
+    }
+
+    /// Deletes the expired ones of a series' `backups`, whose last one is verified. Those that it fails to delete stay
+    /// listed, and the names of the others are added to `pruned`.
+    pub(crate) fn prune(
+        &self,
+        backups: &mut Vec<Backup>,
+        pruned: &mut Vec<String>,
+    ) -> Result<(), BackupError> {
         let mut result = Ok(());
-        let kept = backups.split_off(catalog::expired(
-            backups,
-            self.config.keep,
-            self.half_size(),
-        ));
-        backups.retain(|backup| match self.storage.delete(&self.path(backup)) {
-            Err(error) if error.kind() != ErrorKind::NotFound => {
-                result = Err(BackupError::io("prune", self.location(backup))(error));
-                true
+        for backup in self.expired(backups) {
+            match self.storage.delete(&self.path(&backup)) {
+                Err(error) if error.kind() != ErrorKind::NotFound => {
+                    result = Err(BackupError::io("prune", self.location(&backup))(error));
+                }
+                _ => {
+                    if backup.kind == Kind::Manual {
+                        self.discard(&marker(&backup));
+                    }
+                    backups.retain(|it| *it != backup);
+                    pruned.push(backup.name);
+                }
             }
-            _ => false,
-        });
-        backups.extend(kept);
+        }
         self.prune_ledgers(backups)?;
         // Only the marker of the newest backup matters to the servers.
         if let Some(newest) = backups.last() {
-            for older in self
-                .unreadable(&newest.cluster)?
-                .iter()
-                .filter(|it| it.sequence < newest.sequence)
-            {
+            let unreadable = self.unreadable(&newest.cluster)?;
+            for older in unreadable.iter().filter(|it| it.precedes(newest)) {
                 self.forget_checks(&older.cluster, &older.name)?;
             }
         }
         result
     }
 
-    /// Prunes after a backup that failed. Returns the remaining backups, and whether any were deleted.
+    /// Prunes after a backup that failed. Returns the remaining backups, and the names of the deleted ones.
     pub(crate) fn prune_without_new(
         &self,
         cluster: &str,
-    ) -> Result<(Vec<Backup>, bool), BackupError> {
-        let mut backups = self.list(Some(cluster))?;
-        let before = backups.len();
-        if catalog::expired(&backups, self.config.keep, self.half_size()) > 0
+        series: Series,
+    ) -> Result<(Vec<Backup>, Vec<String>), BackupError> {
+        let (mut backups, mut pruned) = (self.list_series(cluster, series)?, Vec::new());
+        if !self.expired(&backups).is_empty()
             && backups.last().is_some_and(|it| self.verify(it).is_ok())
         {
-            self.prune(&mut backups)?;
+            self.prune(&mut backups, &mut pruned)?;
         }
-        let has_pruned = backups.len() < before;
-        Ok((backups, has_pruned))
+        Ok((backups, pruned))
+    }
+
+    fn expired(&self, backups: &[Backup]) -> Vec<Backup> {
+        let mut expired = catalog::expired(backups, self.config.keep, self.max_size());
+        expired.order();
+        expired
+    }
+
+    /// Deletes a backup with its records, but not the data of its volumes. After an interruption it is still listed.
+    pub fn delete(&self, backup: &Backup) -> Result<(), BackupError> {
+        self.delete_ledger(backup)?;
+        self.forget_checks(&backup.cluster, &backup.name)?;
+        self.forget_states(backup)?;
+        self.delete_file(&marker(backup))?;
+        self.delete_file(&self.path(backup))
     }
 
     fn discard(&self, path: &str) {
         if let Err(error) = self.storage.delete(path) {
-            tracing::warn!(path, %error, "failed to delete an unverified backup");
+            tracing::warn!(path, %error, "failed to delete a leftover of a backup");
         }
     }
 
@@ -264,7 +340,7 @@ impl Repository {
             if self.cancel.is_cancelled() {
                 return Err(io::Error::from(ErrorKind::TimedOut));
             }
-            if total > self.half_size() {
+            if total > self.max_size() / 2 {
                 return Err(io::Error::other("it is larger than half of backup.maxSize"));
             }
             Ok(())
@@ -337,6 +413,25 @@ impl Repository {
         Backup::parse(cluster, file.strip_suffix(self.extension())?, bytes)
     }
 
+    /// Sorted.
+    fn backups_among(&self, cluster: &str, files: &[(String, u64)]) -> Vec<Backup> {
+        let marked = files
+            .iter()
+            .filter_map(|(file, _)| file.strip_suffix(MANUAL));
+        let manual: BTreeSet<_> = marked.collect_tree();
+        let mut backups = Vec::new();
+        for (file, bytes) in files {
+            if let Some(mut backup) = self.parse(cluster, file, *bytes) {
+                if manual.contains(backup.name.as_str()) {
+                    backup.kind = Kind::Manual;
+                }
+                backups.push(backup);
+            }
+        }
+        backups.order();
+        backups
+    }
+
     fn path(&self, backup: &Backup) -> String {
         format!("{}/{}{}", backup.cluster, backup.name, self.extension())
     }
@@ -350,7 +445,11 @@ impl Repository {
         }
     }
 
-    fn half_size(&self) -> u64 {
-        self.config.max_size.map_or(u64::MAX, |it| it / 2)
+    fn max_size(&self) -> u64 {
+        self.config.max_size.unwrap_or(u64::MAX)
     }
+}
+
+fn marker(backup: &Backup) -> String {
+    format!("{}/{}{MANUAL}", backup.cluster, backup.name)
 }

@@ -2,7 +2,7 @@
 //!
 //! Watches the servers' records and the leadership. It takes a backup when the [`Plan`] says so or an operator asks,
 //! and writes the result to its own record, from which every server derives its status and metrics. It needs no
-//! fence: backups have unique names and prune only their predecessors.
+//! fence: backups have unique names and prune only their predecessors in the series.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,13 +19,15 @@ use pintle_util::error::chain;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep};
 
-use crate::catalog::Backup;
-use crate::config::{BackupConfig, Destination};
+use crate::catalog::{Backup, Kind};
+use crate::config::{BackupConfig, Coverage, Destination};
 use crate::copies::Fetch;
 use crate::error::BackupError;
 use crate::job::{Cluster, Outcome, Worker};
+use crate::leftovers;
 use crate::plan::{self, Failure, LocalCopy, Plan, Record, Settings, Success};
 use crate::repository::Repository;
+use crate::series::{self, Series};
 
 /// Followed by the member ID.
 const RECORDS: &str = "/pintle/backup/";
@@ -52,6 +54,10 @@ pub struct Backups {
     /// Callers of [`Self::now`]; `None` once the task has ended.
     requests: Mutex<Option<Vec<Reply>>>,
     requested: Notify,
+    /// The backups of all of the cluster's series, as last listed.
+    listed: Mutex<Vec<Backup>>,
+    /// Ends the wait for the next listing.
+    saved: Notify,
     worker: Worker,
     /// Reads for other servers.
     reader: tokio::sync::Mutex<Worker>,
@@ -73,12 +79,19 @@ impl Backups {
             record: Mutex::new(record),
             requests: Mutex::new(Some(Vec::new())),
             requested: Notify::new(),
+            listed: Mutex::default(),
+            saved: Notify::new(),
             worker: Worker::default(),
             reader: tokio::sync::Mutex::default(),
         })
     }
 
-    /// Takes a backup on this server, after any that is in progress. Once begun, it outlives the caller.
+    /// The series to which this cluster's backups belong.
+    pub fn series(&self) -> Result<Series, BackupError> {
+        Series::of(&self.store)
+    }
+
+    /// Takes a manual backup on this server, after any that is in progress. Once begun, it outlives the caller.
     pub async fn now(&self) -> Result<Outcome, BackupError> {
         let (reply, outcome) = oneshot::channel();
         self.requests
@@ -125,7 +138,15 @@ impl Backups {
             return plan::check(Health::Degraded, detail, hint);
         }
         match self.plan() {
-            Ok(plan) => plan.check(Timestamp::now()),
+            Ok(plan) => {
+                let now = Timestamp::now();
+                let mut check = plan.check(now);
+                // If it is unreadable, every backup fails with that.
+                if let Ok(own) = self.series() {
+                    leftovers::report(&mut check, &self.listed.lock(), own, &self.config, now);
+                }
+                check
+            }
             Err(error) => plan::check(
                 Health::Degraded,
                 chain(&error),
@@ -156,7 +177,8 @@ impl Backups {
             let id = self.store.cluster_id().to_owned();
             // A destination that is down is reported by the next backup.
             let marked = worker.run(&self.config, move |it| it.unreadable(&id)).await;
-            let marked = marked.unwrap_or_default();
+            let (mut marked, own) = (marked.unwrap_or_default(), self.series().ok());
+            marked.retain(|it| Some(it.series) == own);
             let mut record = self.record.lock();
             if let (Some(success), None) = (&record.success, &record.failure)
                 && let Some(backup) = marked.iter().find(|it| it.time == success.time)
@@ -172,21 +194,28 @@ impl Backups {
         }
     }
 
-    /// Reports it as a failure if a copy of a server has written to the destination, since `latest` is then its state.
+    /// Lists the other series for the status. Reports it as a failure if a copy of a server has written to this series,
+    /// since `latest` is then its state.
     async fn watch_other_writers(&self, cluster: &dyn Cluster) {
-        if self.config.key_file.is_none() {
-            return std::future::pending().await;
-        }
         let (worker, mut known) = (Worker::default(), String::new());
+        self.saved.notify_one();
         loop {
-            sleep(self.config.damage_interval()).await;
-            let Some(plan) = self.plan().ok().filter(|plan| plan.failure().is_none()) else {
-                continue;
-            };
+            tokio::select! {
+                () = sleep(self.config.damage_interval()) => {}
+                () = self.saved.notified() => {}
+            }
+            let plan = self.plan().ok().filter(|plan| plan.failure().is_none());
             let id = self.store.cluster_id().to_owned();
             let listed = worker.run(&self.config, move |repository| repository.list(Some(&id)));
             // A destination that is down is reported by the next backup.
-            let backups = listed.await.unwrap_or_default();
+            let (Ok(mut backups), Ok(own)) = (listed.await, self.series()) else {
+                continue;
+            };
+            self.listed.lock().clone_from(&backups);
+            let Some(plan) = plan.filter(|_| self.config.key_file.is_some()) else {
+                continue;
+            };
+            backups.retain(|it| it.series == own);
             if plan.foreign(&backups, &known).is_none() {
                 let last = plan.success().map(|(_, success)| success.id());
                 let is_newest =
@@ -202,7 +231,7 @@ impl Backups {
                     .and_then(|plan| plan.foreign(&backups, &known))
             {
                 let message = format!(
-                    "this cluster has not saved the newest backup, {}: stop the copy of a server, or the restored cluster, that writes to the destination",
+                    "this cluster has not saved the newest backup, {}: stop the copy of a server that writes to the destination",
                     backup.name
                 );
                 cluster.warn("BackupFailed", &message);
@@ -228,10 +257,14 @@ impl Backups {
                 ..WatchRequest::default()
             });
             let (last, mut pause) = (self.record.lock().copy.clone(), POLL_INTERVAL);
-            if let Some((last, id)) = last.zip(self.plan().ok().and_then(|it| it.to_copy())) {
+            if let Some((last, (id, kind))) = last.zip(
+                self.plan()
+                    .ok()
+                    .and_then(|it| Some((it.to_copy()?, it.success()?.1.kind))),
+            ) {
                 pause = pause.min(copy_at.duration_since(Instant::now()));
                 if last.id != id || pause.is_zero() {
-                    let is_held = Box::pin(self.hold(cluster.as_ref(), id)).await;
+                    let is_held = Box::pin(self.hold(cluster.as_ref(), id, kind)).await;
                     (copy_at, copy_failures) = if is_held {
                         (Instant::now() + POLL_INTERVAL, 0)
                     } else {
@@ -245,7 +278,7 @@ impl Backups {
             }
             let due_in = self.plan().ok().and_then(|plan| {
                 export(&plan);
-                let is_first_local = self.config.key_file.is_none() && plan.success().is_none();
+                let is_first_local = self.config.key_file.is_none() && plan.scheduled().is_none();
                 let delay = if is_first_local {
                     FIRST_LOCAL_DELAY.min(self.config.interval)
                 } else {
@@ -257,40 +290,43 @@ impl Backups {
                         .max(earliest),
                 )
             });
+            // The schedule comes first, so that no stream of requests delays it.
+            if due_in == Some(Duration::ZERO) {
+                if self.back_up(cluster, Kind::Scheduled).await.is_ok() {
+                    retry_delay = RETRY.first;
+                }
+                retry_at = Instant::now() + retry_delay.min(self.config.interval);
+                retry_delay = RETRY.after(retry_delay);
+                continue;
+            }
             let reply = self.requests.lock().as_mut().and_then(|requests| {
                 requests.retain(|it| !it.is_closed());
                 requests.pop()
             });
-            if reply.is_none() && due_in != Some(Duration::ZERO) {
-                tokio::select! {
-                    () = sleep(due_in.unwrap_or(pause).min(pause)) => {}
-                    () = self.requested.notified() => {}
-                    Ok(()) = leadership.changed() => {}
-                    Some(_) = async { changes.ok()?.next().await?.ok() } => {}
-                }
-                continue;
-            }
-            let result = self.back_up(cluster).await;
-            if result.is_ok() {
-                retry_delay = RETRY.first;
-            }
-            retry_at = Instant::now() + retry_delay.min(self.config.interval);
-            retry_delay = RETRY.after(retry_delay);
             if let Some(reply) = reply {
+                let result = self.back_up(cluster, Kind::Manual).await;
                 self.publish().await;
                 drop(reply.send(result));
+                continue;
+            }
+            tokio::select! {
+                () = sleep(due_in.unwrap_or(pause).min(pause)) => {}
+                () = self.requested.notified() => {}
+                Ok(()) = leadership.changed() => {}
+                Some(_) = async { changes.ok()?.next().await?.ok() } => {}
             }
         }
     }
 
     /// Fetches a backup unless this server has it, and records the result.
-    async fn hold(&self, cluster: &dyn Cluster, id: String) -> bool {
+    async fn hold(&self, cluster: &dyn Cluster, id: String, kind: Kind) -> bool {
         let fetch = Fetch {
             worker: &self.worker,
             config: &self.config,
             cluster,
             cluster_id: self.store.cluster_id(),
             id: &id,
+            kind,
         };
         let error = fetch.run().await.err().map(|it| chain(&it));
         let is_held = error.is_none();
@@ -298,16 +334,41 @@ impl Backups {
         is_held
     }
 
-    async fn back_up(&self, cluster: &Arc<dyn Cluster>) -> Result<Outcome, BackupError> {
+    async fn back_up(
+        &self,
+        cluster: &Arc<dyn Cluster>,
+        kind: Kind,
+    ) -> Result<Outcome, BackupError> {
         let ca = cluster.ca_digest();
         let mut config = self.config.clone();
-        // The first backup after a restore must not displace the one that was restored.
+        // Without a record, the series may be that of a restore by an older release, or of another key.
         if self.plan().is_ok_and(|plan| plan.success().is_none()) {
             config.keep = usize::MAX;
         }
+        let is_rollback_possible = cluster.is_rollback_possible();
+        // 0.6.0 would read no other series.
+        let may_be_shared = config.key_file.is_some() && !is_rollback_possible;
+        if may_be_shared
+            && let Err(error) = Box::pin(self.leave_shared_series(cluster.as_ref())).await
+        {
+            // The backup meets the same cause, and reports it.
+            tracing::debug!(error = chain(&error), "failed to look for another writer");
+        }
         self.record.lock().is_saving = config.key_file.is_some();
+        self.record.lock().saves_reachable =
+            config.coverage(is_rollback_possible) == Coverage::Reachable;
         self.publish().await;
-        let result = self.worker.back_up(&config, &self.store, cluster).await;
+        let result = self
+            .worker
+            .back_up(&config, &self.store, cluster, kind)
+            .await;
+        if may_be_shared && let Ok(Outcome { backup, .. }) = &result {
+            let last = series::set_last_backup(&self.store, Some(backup.id().to_owned()));
+            if let Err(error) = last.await {
+                tracing::debug!(error = chain(&error), "failed to record the last backup");
+            }
+        }
+        self.saved.notify_one();
         let (revision, mut record) = (self.store.revision(), self.record.lock());
         record.is_saving = false;
         let message = match &result {
@@ -315,22 +376,25 @@ impl Backups {
                 backup,
                 location,
                 key,
+                pruned,
                 errors,
                 ..
             }) => {
                 tracing::info!(
                     location,
                     bytes = backup.bytes,
+                    ?pruned,
                     "saved and verified a backup"
                 );
                 let target = key.as_deref().map(|key| self.target(key));
-                record.success = Some(Success {
+                record.succeed(Success {
                     revision,
                     time: backup.time,
                     target,
                     ca,
                     bytes: backup.bytes,
                     id: Some(backup.id().to_owned()),
+                    kind,
                 });
                 if let Some(copy) = &mut record.copy {
                     (copy.id, copy.error) = (backup.id().to_owned(), None);
@@ -346,6 +410,38 @@ impl Backups {
             record.failure = Some(Failure { revision, message });
         }
         result
+    }
+
+    /// Starts a new series if a copy of this cluster has continued the present one, so that neither prunes what the other
+    /// writes. It acts only on certainty, since a needless series makes a restore ask which to take.
+    async fn leave_shared_series(&self, cluster: &dyn Cluster) -> Result<(), BackupError> {
+        self.store.linearizable().await?;
+        if series::last_backup(&self.store)?.is_none() {
+            return Ok(());
+        }
+        let (id, own) = (self.store.cluster_id().to_owned(), self.series()?);
+        let listed = (self.worker)
+            .run(&self.config, move |it| it.list_series(&id, own))
+            .await;
+        // Another server may have begun a backup meanwhile.
+        self.store.linearizable().await?;
+        let Some(last) = series::last_backup(&self.store)? else {
+            return Ok(());
+        };
+        if let Ok(backups) = listed
+            && let Some(backup) = self.plan()?.foreign(&backups, &last)
+        {
+            Series::begin(&self.store).await?;
+            let message = format!(
+                "a copy of this cluster has saved {}, so this cluster continues in the series {}",
+                backup.name,
+                self.series()?
+            );
+            tracing::warn!("{message}");
+            cluster.warn("BackupSeriesChanged", &message);
+            return Ok(());
+        }
+        series::set_last_backup(&self.store, None).await
     }
 
     fn target(&self, key: &str) -> String {
@@ -432,8 +528,8 @@ impl Backups {
 /// What the servers' records in a backup say about the circumstances in which it was taken.
 #[derive(Clone, Copy, Debug)]
 pub struct History {
-    /// Whether any server had `backup.volumes`.
-    pub has_volumes: bool,
+    /// The widest of any server.
+    pub coverage: Coverage,
     /// The time of the backup before.
     pub previous: Option<Timestamp>,
 }
@@ -451,8 +547,15 @@ impl History {
             })?);
         }
         let successes = records.iter().filter_map(|it| it.success.as_ref());
+        let coverage = if (records.iter()).any(|it| it.settings.options.ends_with(WITH_VOLUMES)) {
+            Coverage::Required
+        } else if records.iter().any(|it| it.saves_reachable) {
+            Coverage::Reachable
+        } else {
+            Coverage::StateOnly
+        };
         Ok(Self {
-            has_volumes: (records.iter()).any(|it| it.settings.options.ends_with(WITH_VOLUMES)),
+            coverage,
             previous: successes.max_by_key(|it| it.revision).map(|it| it.time),
         })
     }

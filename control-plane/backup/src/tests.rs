@@ -3,6 +3,7 @@
 mod bucket;
 mod files;
 mod schedule;
+mod series;
 mod states;
 mod tls;
 
@@ -14,7 +15,7 @@ use pintle_store::{Op, Store, StoreConfig, Txn};
 use pintle_util::error::chain;
 use tokio::runtime::Runtime;
 
-use crate::{Backup, BackupConfig, BackupError, Destination, Keys, Repository};
+use crate::{Backup, BackupConfig, BackupError, Destination, Keys, Kind, Repository, Series};
 
 struct Fixture {
     config: BackupConfig,
@@ -67,15 +68,20 @@ impl Fixture {
 
     /// Saves and prunes while the clock shows `second`.
     fn save(&self, second: i64) -> Result<Backup, BackupError> {
+        self.save_as(Series::default(), Kind::Scheduled, second)
+    }
+
+    fn save_as(&self, series: Series, kind: Kind, second: i64) -> Result<Backup, BackupError> {
         let (repository, time) = (self.open(), Timestamp::from_second(second).unwrap());
-        let (backup, mut all) = repository.save(self.store.cluster_id(), time, &mut |out| {
-            self.store
-                .write_snapshot(time.into(), &[], out)
-                .map(drop)
-                .map_err(std::io::Error::other)
-        })?;
+        let (backup, mut all) =
+            repository.save(self.store.cluster_id(), series, kind, time, &mut |out| {
+                self.store
+                    .write_snapshot(time.into(), &[], out)
+                    .map(drop)
+                    .map_err(std::io::Error::other)
+            })?;
         all.push(backup.clone());
-        repository.prune(&mut all).map(|()| backup)
+        repository.prune(&mut all, &mut Vec::new()).map(|()| backup)
     }
 
     fn sequences(&self) -> Vec<u64> {

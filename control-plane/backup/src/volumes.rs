@@ -1,4 +1,5 @@
-//! The restic repositories in a destination: `CLUSTER/volumes/VOLUME.ID`, one for each volume and key.
+//! The restic repositories in a destination: `CLUSTER/volumes/VOLUME.ID`, one for each volume, key and series.
+//! All series share that directory, because a worker may have access to no other.
 //!
 //! Each has a password of its own, so a node can read only the volumes that it holds. A new key starts new
 //! repositories, because a new password would not change restic's master key.
@@ -15,9 +16,10 @@ use pintle_proto::node::ResticRepository;
 use pintle_util::restic::Cause;
 
 use crate::catalog::Backup;
-use crate::config::{BackupConfig, Credentials, Destination};
+use crate::config::{BackupConfig, Credentials, Destination, S3Config};
 use crate::error::BackupError;
 use crate::repository::Repository;
+use crate::series::Series;
 use crate::storage::directory::reserve;
 
 const ID_BYTES: usize = 4;
@@ -32,44 +34,99 @@ fn path(cluster: &str, name: &str) -> String {
     format!("{cluster}/volumes/{name}")
 }
 
+/// The destination as restic names it.
+fn restic_root(destination: &Destination) -> String {
+    let root = destination.to_string();
+    match destination {
+        Destination::Directory(_) => root,
+        Destination::S3(S3Config { endpoint, .. }) => {
+            root.replacen("s3://", &format!("s3:{endpoint}/"), 1)
+        }
+    }
+}
+
+fn add_credentials(repository: &mut ResticRepository, file: &Path) -> Result<(), BackupError> {
+    let credentials = Credentials::load(file)?;
+    repository.access_key_id = credentials.key_id;
+    repository.secret_access_key = credentials.secret_key;
+    repository.session_token = credentials.token.unwrap_or_default();
+    Ok(())
+}
+
 impl BackupConfig {
-    /// The name of a volume's repository, and what a node needs to open it. Without `name`, that of the current key.
+    /// The name of the repository that takes a volume's next backup, and what a node needs to open it.
     pub fn restic(
         &self,
         cluster: &str,
+        series: Series,
+        volume: &str,
+    ) -> Result<(String, ResticRepository), BackupError> {
+        self.derive(cluster, series, volume, None)
+    }
+
+    /// What a node needs to open an existing repository. It can be of another series, or of the volume that a restored
+    /// claim had before.
+    pub fn restic_named(&self, cluster: &str, name: &str) -> Result<ResticRepository, BackupError> {
+        let (base, series) = Series::split(name);
+        let volume = base.rsplit_once('.').map_or(base, |(volume, _)| volume);
+        Ok(self.derive(cluster, series, volume, Some(name))?.1)
+    }
+
+    /// Completes a request that has no S3 credentials with this server's own, if it is for this destination. Only the
+    /// machine that runs restic may call it: these credentials can delete the cluster's snapshots.
+    pub fn add_own_credentials(
+        &self,
+        repository: &mut ResticRepository,
+    ) -> Result<(), BackupError> {
+        let root = restic_root(&self.destination) + "/";
+        match &self.destination {
+            Destination::S3(s3)
+                if repository.access_key_id.is_empty()
+                    && repository.location.starts_with(&root) =>
+            {
+                add_credentials(repository, &s3.credentials_file)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// With the key that yields `name`, or else the current key.
+    fn derive(
+        &self,
+        cluster: &str,
+        series: Series,
         volume: &str,
         name: Option<&str>,
     ) -> Result<(String, ResticRepository), BackupError> {
-        let unset = || BackupError::invalid("backup.volumes", "this setting on every server");
-        let (keys, volumes) = self.keys()?.zip(self.volumes.as_ref()).ok_or_else(unset)?;
-        // A restored claim has a new volume, whose backup is that of the old one until it has its own.
-        let volume = (name.and_then(|it| it.rsplit_once('.'))).map_or(volume, |(owner, _)| owner);
-        let mut candidates = keys
-            .derive(&path(cluster, volume))
-            .into_iter()
-            .map(|password| {
-                let id = hex::encode(&digest(&SHA256, password.as_bytes()).as_ref()[..ID_BYTES]);
-                (format!("{volume}.{id}"), password)
-            });
+        let unset = || BackupError::invalid("backup.destination", "this setting on every server");
+        let passwords = self
+            .keys()?
+            .ok_or_else(unset)?
+            .derive(&path(cluster, volume));
+        let mut candidates = passwords.into_iter().map(|password| {
+            let id = hex::encode(&digest(&SHA256, password.as_bytes()).as_ref()[..ID_BYTES]);
+            (series.name(&format!("{volume}.{id}")), password)
+        });
         let (name, password) = candidates
             .find(|(it, _)| name.is_none_or(|name| name == it))
             .ok_or_else(|| BackupError::invalid("keyFile", "the key of the volume's backup"))?;
         let mut repository = ResticRepository {
-            location: format!("{}/{}", self.destination, path(cluster, &name)),
+            location: format!(
+                "{}/{}",
+                restic_root(&self.destination),
+                path(cluster, &name)
+            ),
             password,
             ..ResticRepository::default()
         };
         if let Destination::S3(s3) = &self.destination {
-            // Never the servers' own credentials, which can delete the cluster's snapshots.
-            let credentials =
-                Credentials::load(volumes.credentials_file.as_deref().ok_or_else(unset)?)?;
-            repository.location =
-                repository
-                    .location
-                    .replacen("s3://", &format!("s3:{}/", s3.endpoint), 1);
-            repository.access_key_id = credentials.key_id;
-            repository.secret_access_key = credentials.secret_key;
-            repository.session_token = credentials.token.unwrap_or_default();
+            if let Some(file) = self
+                .volumes
+                .as_ref()
+                .and_then(|it| it.credentials_file.as_ref())
+            {
+                add_credentials(&mut repository, file)?;
+            }
             repository.region.clone_from(&s3.region);
             if let Some(file) = &s3.ca_file {
                 repository.ca_pem = fs::read(file)
@@ -99,14 +156,20 @@ impl Repository {
         Ok(found?)
     }
 
-    /// The names of a cluster's restic repositories.
-    pub fn list_restic(&self, cluster: &str) -> Result<Vec<String>, BackupError> {
+    /// The names of a cluster's restic repositories: those of one series, or all.
+    pub fn list_restic(
+        &self,
+        cluster: &str,
+        series: Option<Series>,
+    ) -> Result<Vec<String>, BackupError> {
         let mut names = self.entries(&path(cluster, ""))?.directories;
         names.retain(|name| {
-            let id = name
+            let (base, owner) = Series::split(name);
+            let id = base
                 .rsplit_once('.')
                 .and_then(|(_, id)| hex::decode(id).ok());
             id.is_some_and(|id| id.len() == ID_BYTES)
+                && series.is_none_or(|it| it == owner)
                 && name.bytes().all(|it| it.is_ascii_graphic())
         });
         Ok(names)
@@ -154,6 +217,19 @@ impl Repository {
             created.map_err(BackupError::io("create", location))?;
         }
         Ok(true)
+    }
+
+    /// Puts a file with a new name into a repository that awaits `restic init`, and returns that name. Only a node that
+    /// sees it shares the directory. It is empty for S3.
+    pub fn witness(&self, cluster: &str, name: &str) -> Result<String, BackupError> {
+        if matches!(self.config.destination, Destination::S3(_)) {
+            return Ok(String::new());
+        }
+        let witness = format!("witness-{:016x}", rand::random::<u64>());
+        let path = format!("{}/{witness}", path(cluster, name));
+        let written = self.storage.write(&path, &mut |_| Ok(()));
+        written.map_err(self.failed("write", &path))?;
+        Ok(witness)
     }
 
     /// The error to report instead of restic's `failure`, if the repository's `config` or key file is the cause.
@@ -221,23 +297,68 @@ mod tests {
     fn each_volume_and_key_has_its_own_repository() {
         let dir = tempfile::tempdir().unwrap();
         let (config, file) = (config(dir.path()), dir.path().join("key"));
-        let (name, old) = config.restic("c", "a", None).unwrap();
+        let (name, old) = config.restic("c", Series::default(), "a").unwrap();
         assert_ne!(
             old.password,
-            config.restic("c", "b", None).unwrap().1.password
+            config
+                .restic("c", Series::default(), "b")
+                .unwrap()
+                .1
+                .password
         );
-        assert_eq!(config.restic("c", "b", Some(&name)).unwrap().1, old);
-        assert!(config.restic("c", "b", Some("../a.0123abcd")).is_err());
+        assert_eq!(config.restic_named("c", &name).unwrap(), old);
+        assert!(config.restic_named("c", "../a.0123abcd").is_err());
+        let (restored, own) = config
+            .restic("c", "0123abcd".parse().unwrap(), "a")
+            .unwrap();
+        assert_eq!(own.location, format!("{}-0123abcd", old.location));
+        assert_eq!(config.restic_named("c", &restored).unwrap(), own);
 
         let keys = [Keys::generate(), fs::read_to_string(&file).unwrap()];
         fs::write(&file, keys.join("\n")).unwrap();
         assert_ne!(
-            config.restic("c", "a", None).unwrap().1.location,
+            config
+                .restic("c", Series::default(), "a")
+                .unwrap()
+                .1
+                .location,
             old.location
         );
-        assert_eq!(config.restic("c", "a", Some(&name)).unwrap().1, old);
+        assert_eq!(config.restic_named("c", &name).unwrap(), old);
         fs::write(&file, &keys[0]).unwrap();
-        assert!(config.restic("c", "a", Some(&name)).is_err());
+        assert!(config.restic_named("c", &name).is_err());
+    }
+
+    #[test]
+    fn a_request_never_carries_the_servers_credentials() {
+        let dir = tempfile::tempdir().unwrap();
+        let [servers, nodes] = ["servers", "nodes"].map(|name| {
+            let text = format!("AWS_ACCESS_KEY_ID={name}\nAWS_SECRET_ACCESS_KEY={name}-secret");
+            fs::write(dir.path().join(name), text).unwrap();
+            dir.path().join(name)
+        });
+        let mut config = config(dir.path());
+        config.destination = Destination::S3(S3Config {
+            bucket: "b".to_owned(),
+            prefix: "p".to_owned(),
+            endpoint: "http://127.0.0.1:1".to_owned(),
+            region: "r".to_owned(),
+            credentials_file: servers,
+            ca_file: None,
+        });
+        let request = |config: &BackupConfig| config.restic("c", Series::default(), "a").unwrap().1;
+        let on_server = |config: &BackupConfig, mut request| {
+            config.add_own_credentials(&mut request).unwrap();
+            request.secret_access_key
+        };
+        config.volumes.as_mut().unwrap().credentials_file = Some(nodes);
+        assert_eq!(on_server(&config, request(&config)), "nodes-secret");
+        config.volumes = None;
+        let mut sent = request(&config);
+        assert_eq!([&sent.access_key_id, &sent.secret_access_key], [""; 2]);
+        assert_eq!(on_server(&config, sent.clone()), "servers-secret");
+        sent.location = sent.location.replace("/b/p/", "/b/p2/");
+        assert_eq!(on_server(&config, sent), "");
     }
 
     #[test]
@@ -271,7 +392,7 @@ mod tests {
 
         let foreign = touch("../notes/file");
         std::os::unix::fs::symlink("../../notes", snapshot.with_file_name("link")).unwrap();
-        assert_eq!(repository.list_restic("c").unwrap(), ["a.0123abcd"]);
+        assert_eq!(repository.list_restic("c", None).unwrap(), ["a.0123abcd"]);
         repository.delete_restic("c", "a.0123abcd").unwrap();
         assert!(
             foreign

@@ -7,14 +7,14 @@ use std::time::{Duration, SystemTime};
 use k8s_openapi::api::core::v1::ObjectReference;
 use pintle_api::auth::UserInfo;
 use pintle_api::auth::authenticate::PeerCertificate;
-use pintle_backup::{Backup, BackupConfig, Backups, Cluster, Ledger};
+use pintle_backup::{Backup, BackupConfig, BackupError, Backups, Cluster, Ledger, Series};
 use pintle_client::EventRecorder;
 use pintle_datastore::Datastore;
 use pintle_proto::node::backup_copies_client::BackupCopiesClient;
 use pintle_proto::node::backup_copies_server::{BackupCopies, BackupCopiesServer};
 use pintle_proto::node::{ReadBackupRequest, ReadBackupResponse};
 use pintle_store::{Store, StoreError, verify_member};
-use pintle_transfer::volume_backups::VolumeBackups;
+use pintle_transfer::volume_backups::{Context, VolumeBackups};
 use pintle_util::error::chain;
 use rustls::pki_types::CertificateDer;
 use sha2::{Digest, Sha256};
@@ -34,6 +34,18 @@ struct Source {
     events: EventRecorder,
 }
 
+struct Stored(Datastore);
+
+impl Context for Stored {
+    fn series(&self) -> Result<Series, BackupError> {
+        self.0.own().map_or(Ok(Series::default()), Series::of)
+    }
+
+    fn is_rollback_possible(&self) -> bool {
+        crate::upgrade::may_return_before(&self.0, (0, 7))
+    }
+}
+
 impl ControlPlane {
     /// This server's backups; `None` on an external etcd.
     pub fn backups(&self) -> Option<&Backups> {
@@ -47,6 +59,7 @@ impl ControlPlane {
             VolumeBackups::new(
                 settings(&inner.config),
                 &inner.settings.cluster_id,
+                Box::new(Stored(inner.store.clone())),
                 client,
                 Arc::new(nodes),
             )
@@ -121,6 +134,10 @@ impl Cluster for Source {
             Ok(response) => Ok(response.into_inner()),
             Err(status) => Err(io::Error::other(status.message())),
         }
+    }
+
+    fn is_rollback_possible(&self) -> bool {
+        Stored(self.server.inner.store.clone()).is_rollback_possible()
     }
 
     async fn before(&self, _: &BackupConfig) -> Result<(), String> {

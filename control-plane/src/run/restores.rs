@@ -20,6 +20,7 @@ impl ControlPlane {
             client: self.client(partial_restore::user()),
             config: backups::settings(&self.inner.config),
             cluster: self.inner.settings.cluster_id.clone(),
+            series: self.backups().and_then(|it| it.series().ok()),
             keyring: self.inner.encryption.keyring(),
             retries: RETRIES,
         };

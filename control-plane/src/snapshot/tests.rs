@@ -109,12 +109,19 @@ async fn a_restored_cluster_has_its_state_keys_and_ranges() {
     assert_eq!(store.get(b"fruit").unwrap().unwrap().value, "apple");
 
     // A second restore of the same begins after what was written since the first.
+    let series = Series::of(&store).unwrap();
     put(&store, "fruit", "plum").await;
     store.shutdown().await;
     let later = SystemTime::now() + std::time::Duration::from_secs(10);
     let again = restore(&origin.snapshot(), &origin.dir.path().join("again"), later).unwrap();
     assert!(again.revision > restored.revision + RAISE_PER_SECOND * 9);
     assert_ne!(again.member_id, restored.member_id);
+    let store = open(&config(&origin.dir.path().join("again")))
+        .await
+        .unwrap();
+    assert!(![Series::default(), series].contains(&Series::of(&store).unwrap()));
+    assert_ne!(series, Series::default());
+    store.shutdown().await;
 }
 
 #[tokio::test]

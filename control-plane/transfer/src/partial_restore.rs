@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pintle_api::storage::encryption::{EncryptionError, Keyring};
-use pintle_backup::{BackupConfig, BackupError};
+use pintle_backup::{BackupConfig, BackupError, Series};
 use pintle_client::user::{GROUP_AUTHENTICATED, GROUP_MASTERS};
 use pintle_client::{Client, ListParams, Patch, UserInfo};
 use pintle_kube_types::lookup::{at, items};
@@ -57,6 +57,9 @@ pub enum RestoreError {
     /// The cluster has no backup of that name.
     #[error("no backup {0:?} of this cluster; `pintle backup list` shows the names")]
     NoBackup(String),
+    /// `latest` could be of any of these series.
+    #[error("this cluster has no backup of its own yet, and the destination has several series; name a backup: {}", .0.join("; "))]
+    SeveralSeries(Vec<String>),
     /// The backup lacks the object.
     #[error("backup {backup} has no {object}; choose another from `pintle backup list`")]
     Missing {
@@ -97,6 +100,8 @@ pub struct Restorer {
     pub config: BackupConfig,
     /// The cluster's ID.
     pub cluster: String,
+    /// The series of its own backups, if that is known.
+    pub series: Option<Series>,
     /// The keys of Secrets.
     pub keyring: Keyring,
     /// [`RETRIES`], except in tests.

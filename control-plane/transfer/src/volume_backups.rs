@@ -22,9 +22,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use pintle_api::stream::NodeProxy;
-use pintle_backup::{AWAITS_RESTORE, BackupConfig, BackupError, Repository, Worker};
+use pintle_backup::{
+    AWAITS_RESTORE, BackupConfig, BackupError, Coverage, Repository, Series, Worker,
+};
 use pintle_client::{Client, EventRecorder, ListParams, Patch};
 use pintle_kube_types::Status;
 use pintle_proto::node::VolumeTarget;
@@ -91,10 +94,20 @@ struct Round {
     substituted: Vec<String>,
 }
 
+/// What backups of volumes ask the server's store. Either can change after the start.
+pub trait Context: Send + Sync {
+    /// The series to which the cluster's backups belong.
+    fn series(&self) -> Result<Series, BackupError>;
+
+    /// See [`BackupConfig::coverage`].
+    fn is_rollback_possible(&self) -> bool;
+}
+
 /// One server's part in backing up and restoring volumes.
 pub struct VolumeBackups {
     config: BackupConfig,
     cluster: String,
+    context: Box<dyn Context>,
     client: Client,
     nodes: Arc<dyn NodeProxy>,
     events: EventRecorder,
@@ -103,6 +116,8 @@ pub struct VolumeBackups {
     /// What each kept backup names, so that it is downloaded once.
     references: Mutex<BTreeMap<String, Vec<Saved>>>,
     round: parking_lot::Mutex<Round>,
+    /// An error of the last backup that concerns no single claim and did not fail it, with its time.
+    tolerated: parking_lot::Mutex<Option<(Timestamp, String)>>,
 }
 
 impl VolumeBackups {
@@ -110,19 +125,49 @@ impl VolumeBackups {
     pub fn new(
         config: BackupConfig,
         cluster: &str,
+        context: Box<dyn Context>,
         client: Client,
         nodes: Arc<dyn NodeProxy>,
     ) -> Self {
         Self {
             config,
             cluster: cluster.to_owned(),
+            context,
             events: EventRecorder::new(&client, "backup"),
             client,
             nodes,
             workers: parking_lot::Mutex::default(),
             references: Mutex::default(),
             round: parking_lot::Mutex::default(),
+            tolerated: parking_lot::Mutex::default(),
         }
+    }
+
+    /// Which volumes the next backup saves.
+    fn coverage(&self) -> Coverage {
+        self.config.coverage(self.context.is_rollback_possible())
+    }
+
+    /// The result of a step. Its `errors` fail the backup only if volumes are required, and otherwise show in the status.
+    fn conclude(&self, errors: &[String]) -> Result<(), String> {
+        let message = match errors {
+            [] => return Ok(()),
+            [only] => only.clone(),
+            [first, rest @ ..] => format!("{first} (and {} more)", rest.len()),
+        };
+        if self.coverage() == Coverage::Required {
+            return Err(message);
+        }
+        tracing::warn!("{message}");
+        *self.tolerated.lock() = Some((Timestamp::now(), message));
+        Ok(())
+    }
+
+    /// The repositories of the cluster's own series. It must neither prune nor repair any other.
+    async fn own_repositories(&self) -> Result<Vec<String>, BackupError> {
+        let series = Some(self.context.series()?);
+        self.at_destination(move |it, cluster| it.list_restic(cluster, series))
+            .await
     }
 
     fn report(&self, reason: &str, verb: &str, volume: &Volume, error: &VolumeError) -> String {
@@ -132,16 +177,18 @@ impl VolumeBackups {
         message
     }
 
-    /// The repository's name, and a request for it.
+    /// The repository's name, and a request for it. Without `repository`, it is the volume's own in this series.
     fn request(
         &self,
         action: Action,
         volume: &Volume,
         repository: Option<&str>,
     ) -> Result<(String, VolumeTarget), BackupError> {
-        let (name, repository) = self
-            .config
-            .restic(&self.cluster, &volume.name, repository)?;
+        let (config, cluster) = (&self.config, &self.cluster);
+        let (name, repository) = match repository {
+            Some(name) => (name.to_owned(), config.restic_named(cluster, name)?),
+            None => config.restic(cluster, self.context.series()?, &volume.name)?,
+        };
         let request = VolumeTarget {
             action: action.into(),
             volume: volume.name.clone(),

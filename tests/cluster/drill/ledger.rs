@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
 
 use nix::sys::signal::Signal;
 use pintle_lab::Instance;
@@ -18,6 +19,19 @@ fn listed(offsite: &Offsite, server: &Node) -> Vec<String> {
     let backups: Vec<Value> = serde_json::from_str(&json).unwrap();
     let status = |it: &Value| it["status"].as_str().unwrap().to_owned();
     backups.iter().map(status).collect()
+}
+
+/// Returns the program, which hides the real one until it is deleted.
+fn start_with_old_restic(offsite: &Offsite, server: &mut Node) -> PathBuf {
+    let dir = offsite.machine.dir();
+    let old = dir.join("restic");
+    fs::write(&old, "#!/bin/sh\necho restic 0.14.0\n").unwrap();
+    fs::set_permissions(&old, fs::Permissions::from_mode(0o755)).unwrap();
+    let mut daemon = server.up_command();
+    let path = format!("{}:{}", dir.display(), Instance::search_path());
+    daemon.env("PATH", path);
+    server.start_command(daemon);
+    old
 }
 
 #[test]
@@ -70,19 +84,19 @@ fn damage_outlives_a_restart_and_is_repaired_from_the_live_volume() {
 
 #[test]
 #[ignore = "full: starts a server for a message that unit tests cover"]
-fn without_the_setting_every_reader_shows_a_claim_as_not_backed_up() {
+fn by_default_a_claim_without_restic_fails_nothing_and_every_reader_shows_it() {
     let Some(lan) = lan() else { return };
     let offsite = Offsite::new(&lan);
     let mut server = Node::prepare_server(&lan, 1, &offsite.settings("destination: DIR/backups"));
-    server.up();
+    start_with_old_restic(&offsite, &mut server);
     server.import_busybox();
     create_files(&server, &server);
+    let expected = "1 not backed up";
+    says(&run(&mut server.pintle(&["backup", "now"])), expected);
     server.wait("the metric", |it| {
         it.kubectl("get --raw /metrics")
             .contains("pintle_backup_claims{state=\"unprotected\"} 1")
     });
-    let expected = "not backed up (backup.volumes is not set)";
-    says(&run(&mut server.pintle(&["backup", "now"])), expected);
     says(&run(&mut offsite.command(&server, "list")), expected);
     says(&server.status(), expected);
     says(
@@ -91,7 +105,7 @@ fn without_the_setting_every_reader_shows_a_claim_as_not_backed_up() {
     );
     server.wait("the annotation", |it| {
         let why = run(&mut it.pintle(&["why", "pvc/files"]));
-        why.contains("backup.volumes is not set") && !why.contains("is new")
+        why.contains("expected 0.17") && !why.contains("is new")
     });
 }
 
@@ -104,13 +118,7 @@ fn a_volume_that_is_not_saved_fails_alone_and_fails_its_backup() {
     offsite.machine.disk().use_tmpfs(54).unwrap();
     let settings = offsite.settings("destination: DIR/data, volumes: {}");
     let mut server = Node::prepare_server(&lan, 1, &settings);
-    let old = dir.join("restic");
-    fs::write(&old, "#!/bin/sh\necho restic 0.14.0\n").unwrap();
-    fs::set_permissions(&old, fs::Permissions::from_mode(0o755)).unwrap();
-    let mut daemon = server.up_command();
-    let path = format!("{}:{}", dir.display(), Instance::search_path());
-    daemon.env("PATH", path);
-    server.start_command(daemon);
+    let old = start_with_old_restic(&offsite, &mut server);
     server.import_busybox();
     create_files(&server, &server);
     let states = || {

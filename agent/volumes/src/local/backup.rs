@@ -1,6 +1,6 @@
 //! Backs up, prunes and restores a volume with restic, at a server's request.
 //!
-//! The node stores nothing of it: the request has the credentials, and the server records the result.
+//! The node stores nothing of it: the request has a worker's credentials, and the server records the result.
 
 use std::fs;
 use std::io;
@@ -19,7 +19,7 @@ use super::capture::CAPTURE;
 use super::{Local, Lock, Store, StoreError, request_failed};
 use crate::locks::Held;
 use crate::plugin::{PluginError, blocking};
-use crate::restic::{Restic, ResticError};
+use crate::restic::{OwnCredentials, Restic, ResticError};
 
 /// Why a server's request failed.
 #[derive(Debug, thiserror::Error)]
@@ -46,6 +46,15 @@ impl From<PluginError> for BackupFailure {
 }
 
 impl Local {
+    /// The same plugin on a server, which has S3 credentials of its own.
+    #[must_use]
+    pub fn with_credentials(self, credentials: OwnCredentials) -> Self {
+        Self {
+            credentials,
+            ..self
+        }
+    }
+
     /// Serves a request, and returns the ID of the snapshot that it created or restored, if any. Dropping the future
     /// cancels all but a restore, which a change of leader must not restart.
     pub async fn serve(&self, request: VolumeTarget) -> Result<String, BackupFailure> {
@@ -95,7 +104,8 @@ impl Local {
         let scratch = format!("agent/restic/{purpose}");
         let path = self.store.root().with_file_name(&scratch);
         let turn = self.locks.lock(vec![scratch]);
-        let repository = request.repository.clone().unwrap_or_default();
+        let mut repository = request.repository.clone().unwrap_or_default();
+        (self.credentials.complete(&mut repository)).map_err(PluginError::Failed)?;
         Ok((turn, Restic::new(repository, path, cancel)?))
     }
 
@@ -132,6 +142,7 @@ impl Local {
         let (_turn, restic) = self.restic_for_backup(request, cancel.clone())?;
         let is_repair = request.action() == Action::Repair;
         // First, so that no pod is frozen for a backup that cannot be stored.
+        restic.expect_witness(&request.witness)?;
         restic.prepare(request.create)?;
         let capture = runtime.block_on(cancel.run_until_cancelled(self.capture(name)));
         let capture = capture.ok_or_else(|| PluginError::Failed("cancelled".to_owned()))??;

@@ -193,6 +193,42 @@ fn what_a_repair_has_left_of_a_kept_snapshot_stays() {
     assert_eq!(expired(&all, &["b".into(), "c".into()]), ["a"]);
 }
 
+#[test]
+fn an_old_snapshot_that_is_kept_holds_no_later_ones() {
+    let times = [
+        "01T00", "02T00", "09T00", "09T06", "09T12", "09T18", "09T19",
+    ];
+    let snapshot = |(id, time): (usize, &&str)| Snapshot {
+        id: id.to_string(),
+        time: Time(format!("2020-01-{time}:00:00Z").parse().unwrap()),
+        original: None,
+    };
+    let all: Vec<_> = times.iter().enumerate().map(snapshot).collect();
+    for (kept, expected) in [("035", "12"), ("05", "1"), ("5", "01234")] {
+        let kept: Vec<_> = kept.chars().map(String::from).collect();
+        assert_eq!(expired(&all, &kept).concat(), expected);
+    }
+}
+
+#[test]
+fn a_directory_of_the_same_name_is_not_the_destination() {
+    let dir = tempfile::tempdir().unwrap();
+    let location = dir.path().display().to_string();
+    let restic = fake(
+        dir.path(),
+        "0.18.0",
+        "",
+        ResticRepository { location, ..s3() },
+    )
+    .unwrap();
+    let error = restic.expect_witness("witness-1").unwrap_err();
+    assert!(matches!(error, ResticError::OtherDirectory(_)), "{error}");
+    fs::write(dir.path().join("witness-1"), "").unwrap();
+    for witness in ["witness-1", ""] {
+        restic.expect_witness(witness).unwrap();
+    }
+}
+
 proptest! {
     #[test]
     fn a_kept_snapshot_never_expires_whatever_the_clock_did(history in prop::collection::vec((0..9, any::<bool>()), 0..9)) {

@@ -14,6 +14,10 @@ use crate::repository::Repository;
 /// The name of their record. That of a repository has a dot.
 const RECORD: &str = "states";
 
+fn states_path(backup: &Backup) -> String {
+    record_path(&backup.cluster, &backup.series.name(RECORD))
+}
+
 fn file(backup: &Backup) -> File {
     File {
         path: backup.name.clone(),
@@ -33,6 +37,11 @@ impl Repository {
         }
     }
 
+    /// Deletes the record of the series of `backup`, which costs only repeated reads.
+    pub(crate) fn forget_states(&self, backup: &Backup) -> Result<(), BackupError> {
+        self.delete_file(&states_path(backup))
+    }
+
     /// Verifies those of `kept` whose turn it is; the last one has just been verified. It calls `report` once for each
     /// backup that is damaged, and fails if any could not be read. The calling thread stays niced.
     pub(crate) fn scrub_states(
@@ -45,7 +54,7 @@ impl Repository {
             return Ok(());
         };
         priority::lower();
-        let (path, now) = (record_path(&newest.cluster, RECORD), now.as_millisecond());
+        let (path, now) = (states_path(newest), now.as_millisecond());
         let mut record = self.load_checks(&path)?;
         (record.damaged).retain(|name| older.iter().any(|it| it.name == *name));
         let intact = older.iter().filter(|it| !record.damaged.contains(&it.name));

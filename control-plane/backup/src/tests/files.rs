@@ -32,10 +32,16 @@ fn pruning_ignores_the_clock_other_clusters_and_foreign_files() {
     assert!(foreign.iter().all(|it| it.exists()) && !partial.exists());
 
     let repository = ours.open();
-    fails(repository.find(None, None), "--cluster");
-    fails(repository.find(None, Some(name)), "no matching backup");
-    assert_eq!(repository.find(Some(&last.cluster), None).unwrap(), last);
-    assert_eq!(repository.find(None, Some(&last.name)).unwrap(), last);
+    fails(repository.find(None, None, None), "--cluster");
+    fails(
+        repository.find(None, None, Some(name)),
+        "no matching backup",
+    );
+    assert_eq!(
+        repository.find(Some(&last.cluster), None, None).unwrap(),
+        last
+    );
+    assert_eq!(repository.find(None, None, Some(&last.name)).unwrap(), last);
 }
 
 #[test]
@@ -132,9 +138,13 @@ fn local_snapshots_stay_within_their_size_and_a_failure_deletes_nothing() {
     fixture.config.max_size = Some(first.bytes);
     fails(fixture.save(5), "half of backup.maxSize");
     fails(
-        fixture
-            .open()
-            .save(&first.cluster, first.time, &mut |_| Ok(())),
+        fixture.open().save(
+            &first.cluster,
+            first.series,
+            first.kind,
+            first.time,
+            &mut |_| Ok(()),
+        ),
         "not a backup",
     );
     assert_eq!(fixture.sequences(), [3, 4, 5]);
@@ -204,7 +214,7 @@ fn samples_of_a_backup() {
             ..BackupConfig::local(directory.path())
         };
         let (repository, time) = (Repository::open(&config).unwrap(), Timestamp::UNIX_EPOCH);
-        let saved = repository.save("c1", time, &mut |out| {
+        let saved = repository.save("c1", Series::default(), Kind::Scheduled, time, &mut |out| {
             let written = store.write_snapshot(time.into(), &[], out);
             written.map(drop).map_err(std::io::Error::other)
         });

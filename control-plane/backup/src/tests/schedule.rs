@@ -78,6 +78,28 @@ fn a_new_leader_continues_the_schedule_and_catches_up() {
 }
 
 #[test]
+fn manual_backups_do_not_delay_the_schedule() {
+    let mut plan = plan([Some("/b"); 3]);
+    let manual = |plan: &mut Plan, id, revision, hour| {
+        plan.records.get_mut(&id).unwrap().succeed(Success {
+            revision,
+            time: at(hour),
+            target: Some("/b".to_owned()),
+            kind: crate::Kind::Manual,
+            ..Success::default()
+        });
+    };
+    manual(&mut plan, 0, 9, 99);
+    assert_eq!(due_hours(&plan, 99), Some(0));
+    succeed(&mut plan, 1, 10, 100);
+    for (id, revision) in [(0, 11), (1, 12), (1, 13)] {
+        manual(&mut plan, id, revision, 104);
+        assert_eq!(due_hours(&plan, 105), Some(1));
+    }
+    says(&plan, 105, "Ok: last verified 1h ago by n1");
+}
+
+#[test]
 fn a_wrong_clock_neither_stops_backups_nor_multiplies_them() {
     let mut plan = plan([Some("/b"); 3]);
     succeed(&mut plan, 1, 10, 9_000);
@@ -165,8 +187,9 @@ fn exactly_one_server_acts_and_it_has_a_destination_if_any_has() {
 fn a_newest_backup_that_no_server_has_saved_is_foreign() {
     let mut plan = plan([Some("/b"); 3]);
     let series = |hours: &[i64]| -> Vec<_> {
-        let backup =
-            |(sequence, hour): (u64, &i64)| crate::Backup::new("c", sequence, at(*hour), 0);
+        let backup = |(sequence, hour): (u64, &i64)| {
+            crate::Backup::new("c", crate::Series::default(), sequence, at(*hour), 0)
+        };
         (1..).zip(hours).map(backup).collect()
     };
     let is_foreign = |plan: &Plan, hours: &[i64]| plan.foreign(&series(hours), "").is_some();

@@ -297,24 +297,24 @@ async fn restore(inquiry: &mut Inquiry<'_>, claim: &Document, volume: &Document)
 fn volumes_off(fact: &str) -> Cause {
     Cause::note(Code::NotBackedUp, "the volume is not backed up")
         .fact(fact)
-        .advise("Set backup.destination and backup.volumes on every server")
+        .advise("Set backup.destination on every server, and finalize any upgrade")
 }
 
 /// Without a destination, no server annotates a volume.
 fn never_saved(volume: &Document) -> Option<Cause> {
     let annotations = &volume["metadata"]["annotations"];
-    (annotations[LOCAL_CREATED].is_string() && annotations[LAST_BACKUP].is_null()).then(|| {
-        volumes_off(&format!(
-            "{}, or the volume is new",
-            reason::VOLUMES_OFF.text()
-        ))
-    })
+    (annotations[LOCAL_CREATED].is_string() && annotations[LAST_BACKUP].is_null())
+        .then(|| volumes_off("backups have no destination, or the volume is new"))
 }
 
 fn unprotected(volume: &Document) -> Option<Cause> {
     let why = volume["metadata"]["annotations"][BACKUP_FAILURE].as_str()?;
     if why == reason::VOLUMES_OFF.text() {
-        return Some(volumes_off(why));
+        return Some(volumes_off("backups hold only the cluster's state"));
+    }
+    if reason::LEFT_OUT.parse(why).is_some() {
+        let cause = Cause::note(Code::NotBackedUp, "the volume is not backed up").fact(why);
+        return Some(cause.advise("Fix the cause, then run `pintle backup now` on a server"));
     }
     if why == reason::NO_BACKUP_YET.text() {
         let cause = Cause::note(Code::NotBackedUp, "the volume has no backup yet");

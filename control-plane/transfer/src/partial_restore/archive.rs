@@ -83,14 +83,23 @@ impl Archive {
     ) -> Result<Self, RestoreError> {
         let (cluster, keyring) = (server.cluster.clone(), server.keyring.clone());
         let (name, scope, worker) = (name.to_owned(), scope.clone(), Worker::default());
+        let series = server.series;
         let read = worker.run(&server.config, move |repository| {
-            let backup = match repository.find(Some(&cluster), Some(&name)) {
+            // `latest` is the cluster's own, unless it has taken none since its restore.
+            let mut found = repository.find(Some(&cluster), series, Some(&name));
+            if matches!(found, Err(BackupError::NotFound(_))) {
+                found = repository.find(Some(&cluster), None, Some(&name));
+            }
+            let backup = match found {
+                Err(BackupError::SeveralSeries(all)) => {
+                    return Ok(Err(RestoreError::SeveralSeries(all)));
+                }
                 Err(BackupError::NotFound(_)) => return Ok(Err(RestoreError::NoBackup(name))),
                 found => found?,
             };
             let stored = repository.select(&backup, &|key| is_wanted(&scope, key))?;
-            let repositories = match repository.config().volumes {
-                Some(_) => repository.list_restic(&cluster)?,
+            let repositories = match repository.config().key_file {
+                Some(_) => repository.list_restic(&cluster, None)?,
                 None => Vec::new(),
             };
             let archive = Self {

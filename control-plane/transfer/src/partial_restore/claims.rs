@@ -207,7 +207,7 @@ impl<'a> Run<'a> {
                 return Box::pin(self.occupied(&live, Some(old))).await;
             }
             (live, _) => {
-                self.check_backup(&name, saved)?;
+                self.check_backup(saved)?;
                 let bytes = storage::requested(&from_object(&claim)?).max(storage::capacity(old));
                 let node = Box::pin(self.place(old, bytes)).await?;
                 if !self.scope.is_dry_run {
@@ -226,7 +226,7 @@ impl<'a> Run<'a> {
         details.extend(stranded);
         let detail = details.join("; ");
         if self.scope.is_dry_run {
-            self.check_backup(&name, saved)?;
+            self.check_backup(saved)?;
             return Ok(Outcome::Created(detail));
         }
         let mut download = Download {
@@ -249,9 +249,9 @@ impl<'a> Run<'a> {
         })
     }
 
-    fn check_backup(&self, volume: &str, saved: &Saved) -> Result<(), Refusal> {
+    fn check_backup(&self, saved: &Saved) -> Result<(), Refusal> {
         let (server, name) = (self.server, &saved.repository);
-        let access = server.config.restic(&server.cluster, volume, Some(name));
+        let access = server.config.restic_named(&server.cluster, name);
         let message = match access {
             Err(error) => error.to_string(),
             Ok(_) if self.archive.repositories.contains(name) => {

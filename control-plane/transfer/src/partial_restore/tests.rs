@@ -9,7 +9,7 @@ use std::time::SystemTime;
 use pintle_api::storage::encryption::{KeyId, RootKey};
 use pintle_api::storage::key;
 use pintle_api::storage::value::Encoded;
-use pintle_backup::{Backups, Cluster, Keys, VolumesConfig};
+use pintle_backup::{Backups, Cluster, Keys, Series, VolumesConfig};
 use pintle_client::DeleteParams;
 use pintle_kube_types::lookup::text;
 use pintle_kube_types::storage::{BACKUP_EXCLUDED, BIND_COMPLETED, LOCAL_CREATED, LOCAL_DRIVER};
@@ -153,6 +153,7 @@ impl Fixture {
                 ..BackupConfig::local(old.directory())
             },
             cluster: old.store().cluster_id().to_owned(),
+            series: Some(Series::default()),
             keyring: vec![RootKey::new(b"root")].into(),
             retries: 2,
         };
@@ -198,7 +199,7 @@ impl Fixture {
         if is_saved {
             let (repository, access) = server
                 .config
-                .restic(&server.cluster, &volume, None)
+                .restic(&server.cluster, Series::default(), &volume)
                 .unwrap();
             let (snapshots, id) = (format!("{}/snapshots", access.location), "ab".repeat(32));
             std::fs::create_dir_all(&snapshots).unwrap();
@@ -469,7 +470,9 @@ async fn known_damage_an_unused_node_and_a_blocking_pod_are_reported() {
         ..it.request()
     };
     let (config, cluster) = (&it.restorer.config, &it.restorer.cluster);
-    let (name, access) = config.restic(cluster, "pv-data-db-0", None).unwrap();
+    let (name, access) = config
+        .restic(cluster, Series::default(), "pv-data-db-0")
+        .unwrap();
     let repository = pintle_backup::Repository::open(config).unwrap();
     repository.mark_damaged(cluster, &name).unwrap();
     for (node, dry_run, expected) in [

@@ -6,7 +6,9 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use pintle_api::storage::key;
 use pintle_api::storage::value::Encoded;
-use pintle_backup::{Backup, BackupError, Entry, History, Ledger, Reason, Repository, State};
+use pintle_backup::{
+    Backup, BackupError, Coverage, Entry, History, Ledger, Reason, Repository, State,
+};
 use pintle_client::from_object;
 use pintle_kube_types::snapshot::is_snapshot;
 use pintle_kube_types::storage::{self, BACKUP_EXCLUDED};
@@ -31,6 +33,15 @@ pub(super) enum Basis<'a> {
     Since(Option<Timestamp>),
 }
 
+impl Basis<'_> {
+    pub(super) fn within(self, coverage: Coverage) -> Self {
+        match coverage {
+            Coverage::StateOnly => Self::Off,
+            Coverage::Reachable | Coverage::Required => self,
+        }
+    }
+}
+
 /// The ledger of a backup. Without a stored copy, as in 0.3.0, it downloads the backup, and a snapshot counts as saved
 /// if it is newer than the backup before. Blocks.
 pub fn ledger_of(repository: &Repository, backup: &Backup) -> Result<Ledger, BackupError> {
@@ -38,18 +49,19 @@ pub fn ledger_of(repository: &Repository, backup: &Backup) -> Result<Ledger, Bac
         return Ok(ledger);
     }
     let history = History::of(repository, backup)?;
-    let basis = if history.has_volumes {
-        Basis::Since(history.previous)
-    } else {
-        Basis::Off
-    };
-    of_backup(repository, backup, basis)
+    of_backup(
+        repository,
+        backup,
+        history.coverage,
+        Basis::Since(history.previous),
+    )
 }
 
 /// Downloads the backup. Blocks.
 pub(super) fn of_backup(
     repository: &Repository,
     backup: &Backup,
+    coverage: Coverage,
     basis: Basis<'_>,
 ) -> Result<Ledger, BackupError> {
     let prefixes = ["persistentvolumes", "persistentvolumeclaims"].map(|it| key::resource("", it));
@@ -71,7 +83,15 @@ pub(super) fn of_backup(
     // Pruning goes by the ledger, which would not name such a volume's snapshot.
     let mut built_in = volumes.iter().filter_map(Volume::of);
     (built_in.try_for_each(|it| it.format)).map_err(StoreError::from)?;
-    Ok(derive(&mut volumes.iter(), &mut claims.iter(), basis))
+    let mut ledger = derive(
+        &mut volumes.iter(),
+        &mut claims.iter(),
+        basis.within(coverage),
+    );
+    if coverage == Coverage::Reachable {
+        ledger.leave_out(|_| true);
+    }
+    Ok(ledger)
 }
 
 pub(super) fn derive(
@@ -86,7 +106,7 @@ pub(super) fn derive(
         let key = claim_key(metadata.namespace.as_deref(), metadata.name.as_deref());
         // Its directory may still exist, and its pods may still write to it.
         let phase = claim.status.as_ref().and_then(|it| it.phase.as_deref());
-        if phase == Some("Lost") && !annotated && !matches!(basis, Basis::Off) {
+        if phase == Some("Lost") && !annotated {
             lost.extend(key.clone());
         }
         is_excluded.extend(key.map(|it| (it, annotated)));
@@ -121,17 +141,17 @@ pub(super) fn derive(
         });
     }
     for claim in is_excluded.into_keys() {
-        let (state, reason) = if lost.contains(&claim) {
-            (State::Failed, LOST)
-        } else {
-            (State::Excluded, "it has no volume")
+        let (state, reason) = match basis {
+            _ if !lost.contains(&claim) => (State::Excluded, other("it has no volume")),
+            Basis::Off => (State::Excluded, Some(Reason::VolumesOff)),
+            _ => (State::Failed, other(LOST)),
         };
         entries.push(Entry {
             claim: Some(claim),
             volume: None,
             node: None,
             state,
-            reason: other(reason),
+            reason,
             saved: None,
         });
     }

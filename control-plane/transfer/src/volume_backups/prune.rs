@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use jiff::Timestamp;
-use pintle_backup::{Backup, Repository, Scrub};
+use pintle_backup::{Backup, Coverage, Repository, Scrub};
 use pintle_proto::node::volume_target::Action;
 use pintle_util::error::chain;
 use pintle_util::sort::CollectTree as _;
@@ -26,11 +26,12 @@ const PARALLEL_SCRUBS: usize = 4;
 type Needed = BTreeMap<String, Vec<String>>;
 
 impl VolumeBackups {
-    /// Deletes the volume data that neither the cluster nor any of the `kept` backups names, and reads back the rest.
+    /// Deletes the volume data of this series that neither the cluster nor any of the `kept` backups names, and reads back the rest.
     pub async fn prune(&self, kept: &[Backup]) -> Result<(), String> {
-        let Some(settings) = &self.config.volumes else {
+        if self.coverage() == Coverage::StateOnly {
             return Ok(());
-        };
+        }
+        let limit = self.config.volume_timeout();
         self.export();
         let failed = |error| format!("failed to prune the volumes' backups: {}", chain(&error));
         let round = std::mem::take(&mut *self.round.lock());
@@ -40,7 +41,7 @@ impl VolumeBackups {
                 errors.extend(deleted.err().map(failed));
                 // Pruning would discard their unfinished uploads.
                 volumes.retain(|it| !round.interrupted.contains(&it.name));
-                let deadline = Instant::now() + settings.timeout;
+                let deadline = Instant::now() + limit;
                 let prune = |volume| self.forget(volume, &needed, false);
                 for (volume, error) in for_each(volumes, deadline, &prune).await {
                     // Of the others, the failure to save them is already reported.
@@ -58,30 +59,26 @@ impl VolumeBackups {
             .into_values()
             .map(|it| it.repository)
             .collect_tree();
-        match self.scrub_all(sampled, settings.timeout).await {
+        match self.scrub_all(sampled, limit).await {
             Ok(failures) => errors.extend(failures),
             Err(error) => errors.push(format!(
                 "failed to check the volumes' backups: {}",
                 chain(&error)
             )),
         }
-        match &errors[..] {
-            [] => Ok(()),
-            [only] => Err(only.clone()),
-            [first, rest @ ..] => Err(format!("{first} (and {} more)", rest.len())),
-        }
+        self.conclude(&errors)
     }
 
     /// Frees what it can in a destination that may be full, also the unfinished uploads.
     pub async fn reclaim(&self, kept: &[Backup]) {
-        let Some(settings) = &self.config.volumes else {
+        if self.coverage() == Coverage::StateOnly {
             return;
-        };
+        }
         let mut errors = Vec::new();
         match self.needed(kept, true).await {
             Ok((volumes, needed, deleted)) => {
                 errors.extend(deleted.err());
-                let deadline = Instant::now() + settings.timeout.min(RECLAIM_TIMEOUT);
+                let deadline = Instant::now() + self.config.volume_timeout().min(RECLAIM_TIMEOUT);
                 let prune = |volume| self.forget(volume, &needed, true);
                 let failures = for_each(volumes, deadline, &prune).await;
                 errors.extend(failures.into_iter().map(|(_, error)| error));
@@ -106,6 +103,11 @@ impl VolumeBackups {
         if request.snapshots.is_empty() {
             return Ok(());
         }
+        // The node may then have another directory of that name, whose backups this server does not know.
+        let stored = self.at_repository(&repository, Repository::snapshots);
+        if stored.await?.is_empty() {
+            return Ok(());
+        }
         self.call(&volume, request, Instant::now()).await.map(drop)
     }
 
@@ -127,7 +129,7 @@ impl VolumeBackups {
             }
         }
         // In this order, a repository that another server has just created has its volume in the list.
-        let mut unused = self.at_destination(Repository::list_restic).await?;
+        let mut unused = self.own_repositories().await?;
         let mut volumes = self.list().await?;
         let (mut needed, mut begun) = (Needed::new(), BTreeSet::new());
         let current = volumes.iter().flat_map(|it| &it.saved);
@@ -161,9 +163,8 @@ impl VolumeBackups {
         sampled: BTreeSet<String>,
         limit: Duration,
     ) -> Result<Vec<String>, VolumeError> {
-        let listed =
-            self.at_destination(|it, cluster| Ok((it.list_restic(cluster)?, it.damaged(cluster)?)));
-        let (names, marked) = listed.await?;
+        let names = self.own_repositories().await?;
+        let marked = self.at_destination(Repository::damaged).await?;
         let (turns, mut all) = (&Semaphore::new(PARALLEL_SCRUBS), Vec::new());
         for name in names {
             if marked.contains(&name) {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
-use pintle_backup::{Backup, KnownDamage, Ledger, Reason, Repository, Saved, Scrub};
+use pintle_backup::{Backup, Coverage, KnownDamage, Ledger, Reason, Saved, Scrub};
 use pintle_kube_types::impact::DISK_ID;
 use pintle_kube_types::storage::{BACKUP_FAILURE, annotation};
 use pintle_proto::node::volume_target::Action;
@@ -39,30 +39,31 @@ impl VolumeError {
 impl VolumeBackups {
     /// Backs up every volume. One that fails keeps its previous snapshot, and gets the reason as an annotation.
     pub async fn back_up(&self) -> Result<(), String> {
-        let Some(settings) = &self.config.volumes else {
+        if self.coverage() == Coverage::StateOnly {
             return Ok(());
-        };
+        }
+        let limit = self.config.volume_timeout();
         *self.round.lock() = Round::default();
+        *self.tolerated.lock() = None;
         let mut due = match self.due().await {
             Ok(due) => due,
             Err(error) => {
                 let reason = chain(&error);
                 Box::pin(self.fail_all(&reason)).await;
-                return Err(format!("failed to back up the volumes: {reason}"));
+                return self.conclude(&[format!("failed to back up the volumes: {reason}")]);
             }
         };
-        let (deadline, patience) = (
-            Instant::now() + settings.timeout,
-            Instant::now() + CONNECT_GRACE,
-        );
+        let (deadline, patience) = (Instant::now() + limit, Instant::now() + CONNECT_GRACE);
         let save = |volume| self.save(volume, patience);
         let known: BTreeSet<_> = due.iter().map(|it| it.name.clone()).collect_tree();
         let mut failures = for_each(due, deadline, &save).await;
 
         // Leftovers, or a larger volume on another node, may have taken the space. So each gets a turn alone.
         let full: Vec<_> = failures.extract_if(.., |(_, it)| it.is_full()).collect();
-        if !full.is_empty() {
-            let kept = self.at_destination(|it, cluster| it.list(Some(cluster)));
+        if !full.is_empty()
+            && let Ok(series) = self.context.series()
+        {
+            let kept = self.at_destination(move |it, cluster| it.list_series(cluster, series));
             if let Ok(kept) = kept.await {
                 self.reclaim(&kept).await;
             }
@@ -74,7 +75,7 @@ impl VolumeBackups {
                 failures.push((volume, error));
             }
         }
-        Box::pin(self.account_for_restores(patience, settings.timeout)).await;
+        Box::pin(self.account_for_restores(patience, limit)).await;
         // Those that got their first data or ended their restore meanwhile. If this fails, the ledger lists them as failed.
         due = self.due().await.unwrap_or_default();
         due.retain(|it| !known.contains(&it.name));
@@ -83,28 +84,20 @@ impl VolumeBackups {
         for (volume, error) in failures {
             self.fail(&volume, &error).await;
         }
-        match &self.round.lock().substituted[..] {
-            [] => Ok(()),
-            [only] => Err(only.clone()),
-            [first, rest @ ..] => Err(format!("{first} (and {} more)", rest.len())),
-        }
+        self.conclude(&self.round.lock().substituted)
     }
 
     /// Draws up the ledger of a new backup from the objects in it, and stores it.
     pub async fn record(&self, backup: &Backup) -> Result<Ledger, String> {
-        let (backup, is_on) = (backup.clone(), self.config.volumes.is_some());
+        let (backup, coverage) = (backup.clone(), self.coverage());
         let taken: BTreeSet<_> = {
             let round = self.round.lock();
             let saved = round.saved.values().map(|it| &it.snapshot);
             saved.chain(&round.restoring).cloned().collect_tree()
         };
         let recorded = self.at_destination(move |repository, cluster| {
-            let basis = if is_on {
-                Basis::Taken(&taken)
-            } else {
-                Basis::Off
-            };
-            let mut ledger = ledger::of_backup(repository, &backup, basis)?;
+            let mut ledger =
+                ledger::of_backup(repository, &backup, coverage, Basis::Taken(&taken))?;
             if let Err(error) = repository.store_ledger(&backup, &ledger) {
                 // Its readers derive it from the backup.
                 tracing::warn!(error = chain(&error), "failed to store a backup's ledger");
@@ -118,7 +111,7 @@ impl VolumeBackups {
 
     async fn due(&self) -> Result<Vec<Volume>, VolumeError> {
         // A destination that is down fails once, not for each volume.
-        self.at_destination(Repository::list_restic).await?;
+        self.own_repositories().await?;
         let mut volumes = self.list_all().await?;
         for volume in &volumes {
             if volume.saved.is_some()
@@ -137,15 +130,26 @@ impl VolumeBackups {
 
     /// Records that no volume was attempted. The backup's own Event stands for those of the claims.
     async fn fail_all(&self, reason: &str) {
+        let reason = self.note_of(reason.to_owned());
         for volume in self.included() {
-            if volume.is_restoring || volume.failure.as_ref().map(Reason::as_str) == Some(reason) {
+            if volume.is_restoring || volume.failure.as_ref() == Some(&reason) {
                 continue;
             }
-            let noted = self.annotate(&volume, BACKUP_FAILURE, Some(reason.to_owned()));
+            let noted = self.annotate(&volume, BACKUP_FAILURE, Some(reason.to_string()));
             if let Err(error) = noted.await {
                 tracing::warn!(%volume, %error, "failed to record why a volume was not saved");
                 break;
             }
+        }
+    }
+
+    /// The annotation for an attempt that failed with `message`.
+    fn note_of(&self, message: String) -> Reason {
+        match Reason::from(message) {
+            reason @ Reason::Other(_) if self.coverage() == Coverage::Reachable => {
+                reason.left_out()
+            }
+            reason => reason,
         }
     }
 
@@ -159,7 +163,11 @@ impl VolumeBackups {
         self.report("VolumeBackupFailed", "back up", volume, error);
         // Without the annotation the ledger still says failed, with a vaguer reason.
         if let Err(error) = self
-            .annotate(volume, BACKUP_FAILURE, Some(chain(error)))
+            .annotate(
+                volume,
+                BACKUP_FAILURE,
+                Some(self.note_of(chain(error)).into()),
+            )
             .await
         {
             tracing::warn!(%volume, %error, "failed to record why a volume was not saved");
@@ -213,6 +221,9 @@ impl VolumeBackups {
         let (repository, mut request) = self.request(Action::Backup, volume, None)?;
         let prepared = self.at_repository(&repository, move |it, cluster, name| {
             request.create = it.prepare_restic(cluster, name)?;
+            if request.create {
+                request.witness = it.witness(cluster, name)?;
+            }
             request.keep_free = Some(it.keep_free(cluster)?);
             if it.damaged(cluster)?.contains(name) {
                 request.set_action(Action::Repair);

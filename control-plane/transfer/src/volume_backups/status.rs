@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use pintle_backup::{Entry, Ledger, Reason, State, VOLUMES_OFF};
+use pintle_backup::{Coverage, Entry, Ledger, Reason, State};
 use pintle_kube_types::storage::{BACKUP_EXCLUDED, annotation};
 use pintle_metrics::server::{BACKUP_CLAIMS, VOLUME_BACKUP_TIME};
 use pintle_proto::admin::{Check, Health};
@@ -15,6 +15,9 @@ use super::{Volume, VolumeBackups};
 
 const EXPORT_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_SKEW_SECONDS: i64 = 300;
+const EXCLUDE_HINT: &str =
+    "or annotate the claims that need no backup with backup.pintle.io/exclude=true";
+const RETRY_HINT: &str = "fix the cause, then run `pintle backup now`";
 const REPAIR_HINT: &str = "run `pintle backup now`, which repairs it from the live volume";
 
 impl VolumeBackups {
@@ -52,21 +55,34 @@ impl VolumeBackups {
     pub(super) fn ledger(&self) -> Ledger {
         let volumes = self.client.informer::<PersistentVolume>().list();
         let claims = self.client.informer::<PersistentVolumeClaim>().list();
-        let basis = (self.config.volumes.as_ref()).map_or(Basis::Off, |_| Basis::Since(None));
-        ledger::derive(
+        let coverage = self.coverage();
+        let mut ledger = ledger::derive(
             &mut volumes.iter().map(Arc::as_ref),
             &mut claims.iter().map(Arc::as_ref),
-            basis,
-        )
+            Basis::Since(None).within(coverage),
+        );
+        if coverage == Coverage::Reachable {
+            // The other reasons have a remedy of their own.
+            ledger.leave_out(|reason| matches!(reason, Reason::Other(_) | Reason::LeftOut(_)));
+        }
+        ledger
     }
 
     pub(super) fn export(&self) {
-        let mut time = 0;
-        if self.config.volumes.is_some() {
-            let oldest = self.included().iter().map(Volume::unprotected_since).min();
-            time = oldest.unwrap_or_else(Timestamp::now).as_second();
-        }
-        VOLUME_BACKUP_TIME.with([]).set(time);
+        let oldest = match self.coverage() {
+            Coverage::StateOnly => None,
+            // One that was never saved is unprotected, and not overdue.
+            Coverage::Reachable => (self.included().iter())
+                .filter_map(|it| Some(it.saved.as_ref()?.time))
+                .min(),
+            Coverage::Required => {
+                let oldest = self.included().iter().map(Volume::unprotected_since).min();
+                Some(oldest.unwrap_or_else(Timestamp::now))
+            }
+        };
+        VOLUME_BACKUP_TIME
+            .with([])
+            .set(oldest.map_or(0, Timestamp::as_second));
         for (state, count) in counts(&self.ledger()) {
             BACKUP_CLAIMS
                 .with([state])
@@ -84,7 +100,7 @@ impl VolumeBackups {
         }
     }
 
-    /// Adds to the line of the backups that they hold only the state, if claims have data, or that they are damaged.
+    /// Adds to the line of the backups that they lack the data of claims, or that they are damaged.
     pub fn qualify(&self, mut backups: Check) -> Check {
         let ledger = self.ledger();
         if backups.health() == Health::Ok
@@ -95,52 +111,72 @@ impl VolumeBackups {
             REPAIR_HINT.clone_into(&mut backups.hint);
         }
         if let count @ 1.. = ledger.left_out() {
-            let detail = format!("; state only: {count} claims are not backed up ({VOLUMES_OFF})");
+            let detail = format!("; {count} claims are not backed up");
             backups.detail.push_str(&detail);
         }
         backups
     }
 
-    /// The line of `pintle status`, if backups include volumes, or have a destination and leave out claims with data.
+    /// The line of `pintle status`, if backups include volumes or leave out claims with data. It is ok only while every
+    /// such claim is saved or excluded.
     pub fn status(&self, now: Timestamp) -> Option<Check> {
-        self.config.key_file.as_ref()?;
-        let (ledger, interval) = (self.ledger(), self.config.interval);
+        let (ledger, coverage) = (self.ledger(), self.coverage());
         let is_listed = self.client.informer::<PersistentVolume>().has_synced()
             && self.client.informer::<PersistentVolumeClaim>().has_synced();
-        let (health, detail, hint) = match &self.config.volumes {
-            None => {
-                let first = ledger.claims.iter().find(|it| it.is_left_out())?;
-                (
-                    Health::Degraded,
-                    format!(
-                        "{} claims are not backed up ({VOLUMES_OFF}), such as {first}",
-                        ledger.left_out()
-                    ),
-                    "set backup.volumes, or annotate the claims with backup.pintle.io/exclude=true",
-                )
-            }
-            Some(settings) if is_listed => {
-                let limit = interval.saturating_add(settings.timeout).saturating_mul(2);
-                assess(
-                    &self.included(),
-                    &ledger,
-                    (!interval.is_zero()).then_some(limit),
-                    now,
-                )
-            }
-            Some(_) => (
+        let (health, detail, hint) = if coverage == Coverage::StateOnly {
+            let first = ledger.claims.iter().find(|it| it.is_left_out())?;
+            let remedy = match self.config.key_file {
+                Some(_) => "finalize the upgrade",
+                None => "set backup.destination",
+            };
+            let count = ledger.left_out();
+            (
                 Health::Degraded,
-                "the volumes are not listed yet".to_owned(),
-                "try again",
-            ),
+                format!("{count} claims are not backed up, such as {first}"),
+                format!("{remedy}, {EXCLUDE_HINT}"),
+            )
+        } else if is_listed {
+            self.assess_included(&ledger, coverage, now)
+        } else {
+            let detail = "the volumes are not listed yet".to_owned();
+            (Health::Degraded, detail, "try again".to_owned())
         };
         Some(Check {
             component: "control plane".to_owned(),
             name: "volume backups".to_owned(),
             health: health.into(),
             detail,
-            hint: hint.to_owned(),
+            hint,
         })
+    }
+
+    fn assess_included(
+        &self,
+        ledger: &Ledger,
+        coverage: Coverage,
+        now: Timestamp,
+    ) -> (Health, String, String) {
+        let (volumes, interval) = (self.included(), self.config.interval);
+        let limit = (interval.saturating_add(self.config.volume_timeout())).saturating_mul(2);
+        let limit = (!interval.is_zero()).then_some(limit);
+        let (health, detail, hint) = assess(&volumes, ledger, coverage, limit, now);
+        // A later snapshot means that another server has taken a backup since.
+        let last_saved = volumes
+            .iter()
+            .filter_map(|it| Some(it.saved.as_ref()?.time))
+            .max();
+        match &*self.tolerated.lock() {
+            Some((time, error))
+                if health == Health::Ok && last_saved.is_some_and(|it| it <= *time) =>
+            {
+                (
+                    Health::Degraded,
+                    format!("{detail}; {error}"),
+                    RETRY_HINT.to_owned(),
+                )
+            }
+            _ => (health, detail, hint),
+        }
     }
 }
 
@@ -169,9 +205,10 @@ fn is_pending(entry: &Entry) -> bool {
 fn assess(
     volumes: &[Volume],
     ledger: &Ledger,
+    coverage: Coverage,
     limit: Option<Duration>,
     now: Timestamp,
-) -> (Health, String, &'static str) {
+) -> (Health, String, String) {
     let age = |volume: &Volume| now.as_second() - volume.unprotected_since().as_second();
     let restoring: Vec<_> = volumes.iter().filter(|it| it.is_restoring).collect();
     let (saved, unsaved): (Vec<_>, Vec<_>) = volumes.iter().partition(|it| it.saved.is_some());
@@ -196,10 +233,7 @@ fn assess(
     if let Some(first) = failed.next() {
         let (count, reason) = (1 + failed.count(), first.why());
         details.push(format!("{count} failed, such as {first}: {reason}"));
-        verdict = (
-            Health::Degraded,
-            "fix the cause, then run `pintle backup now`",
-        );
+        verdict = (Health::Degraded, RETRY_HINT);
     }
     if volumes.iter().any(|it| age(it) < -MAX_SKEW_SECONDS) {
         details.push("one is dated in the future".to_owned());
@@ -224,7 +258,17 @@ fn assess(
         .is_some_and(|(age, limit)| age.max(0).unsigned_abs() > limit.as_secs())
     {
         details.push("overdue".to_owned());
-        verdict = (Health::Failed, "run `pintle backup now`");
+        verdict = match coverage {
+            Coverage::Required => (Health::Failed, "run `pintle backup now`"),
+            _ => (Health::Degraded, "run `pintle backup now`"),
+        };
     }
-    (verdict.0, details.join("; "), verdict.1)
+    let mut hint = verdict.1.to_owned();
+    if let Some(first) = ledger.claims.iter().find(|it| it.is_left_out()) {
+        let (count, reason) = (ledger.left_out(), first.why());
+        details.push(format!("{count} not backed up, such as {first}: {reason}"));
+        verdict.0 = Health::Degraded;
+        hint = format!("fix the cause and run `pintle backup now`, {EXCLUDE_HINT}");
+    }
+    (verdict.0, details.join("; "), hint)
 }

@@ -1,12 +1,13 @@
 //! A real API and destination, and nodes that only respond.
 
+mod defaults;
 mod ledger;
 
 use std::io;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
 use pintle_api::storage::key;
 use pintle_api::storage::value::Encoded;
@@ -16,7 +17,7 @@ use pintle_kube_types::Object;
 use pintle_kube_types::storage::{self, LOCAL_CREATED, LOCAL_DRIVER, LOCAL_NODE};
 use pintle_proto::admin::Health;
 use pintle_proto::node::{StreamData, StreamFrame};
-use pintle_store::{Op, Txn};
+use pintle_store::{Op, Store, Txn};
 use pintle_wait::until;
 use sha2::{Digest, Sha256};
 use tokio::sync::mpsc;
@@ -91,7 +92,22 @@ impl NodeProxy for Nodes {
     }
 }
 
+/// The flag says whether a rollback is possible.
+#[derive(Clone)]
+struct Stored(Store, Arc<AtomicBool>);
+
+impl Context for Stored {
+    fn series(&self) -> Result<Series, BackupError> {
+        Series::of(&self.0)
+    }
+
+    fn is_rollback_possible(&self) -> bool {
+        self.1.load(Ordering::Relaxed)
+    }
+}
+
 struct Fixture {
+    stored: Stored,
     api: TestApi,
     nodes: Arc<Nodes>,
     volumes: VolumeBackups,
@@ -114,6 +130,10 @@ impl Cluster for Fixture {
 
     fn warn(&self, _: &str, _: &str) {}
 
+    fn is_rollback_possible(&self) -> bool {
+        self.stored.is_rollback_possible()
+    }
+
     async fn before(&self, _: &BackupConfig) -> Result<(), String> {
         self.volumes.back_up().await
     }
@@ -133,30 +153,38 @@ impl Cluster for Fixture {
 
 impl Fixture {
     async fn new(timeout: u64) -> Arc<Self> {
+        Self::with(Some(VolumesConfig {
+            credentials_file: None,
+            timeout: Duration::from_secs(timeout),
+        }))
+        .await
+    }
+
+    async fn with(volumes: Option<VolumesConfig>) -> Arc<Self> {
         let (api, nodes) = (Box::pin(TestApi::start()).await, Arc::<Nodes>::default());
         std::fs::write(api.directory().join("key"), Keys::generate()).unwrap();
         std::fs::create_dir(api.directory().join("backups")).unwrap();
         let config = BackupConfig {
             key_file: Some(api.directory().join("key")),
             keep: 2,
-            volumes: Some(VolumesConfig {
-                credentials_file: None,
-                timeout: Duration::from_secs(timeout),
-            }),
+            volumes,
             ..BackupConfig::local(api.directory())
         };
         let unscheduled = BackupConfig {
             interval: Duration::ZERO,
             ..config.clone()
         };
+        let stored = Stored(api.store().clone(), Arc::default());
         let this = Arc::new(Self {
             volumes: VolumeBackups::new(
                 config,
                 api.store().cluster_id(),
+                Box::new(stored.clone()),
                 api.client(),
                 nodes.clone(),
             ),
             backups: Backups::new(unscheduled, api.store().clone(), "server").unwrap(),
+            stored,
             api,
             nodes,
         });
@@ -217,11 +245,7 @@ impl Fixture {
     }
 
     async fn repositories(&self) -> usize {
-        self.volumes
-            .at_destination(Repository::list_restic)
-            .await
-            .unwrap()
-            .len()
+        self.volumes.own_repositories().await.unwrap().len()
     }
 }
 

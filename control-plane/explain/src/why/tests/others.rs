@@ -51,12 +51,20 @@ fn a_claim_that_backups_do_not_protect_has_a_problem() {
     problem(&fake, claim, &[Code::NotBackedUp], &parts);
     annotate("backup.pintle.io/failure: it has no backup yet");
     healthy(&fake, claim, &[Code::NotBackedUp]);
+    annotate("backup.pintle.io/failure: 'backups leave it out: no restic'");
+    expect(
+        &fake,
+        claim,
+        Verdict::Healthy,
+        &[Code::NotBackedUp],
+        &["no restic"],
+    );
     for annotations in [
         "backup.pintle.io/failure: backup.volumes is not set, backup.pintle.io/last: old",
         "local.pintle.io/created: 'true'",
     ] {
         annotate(annotations);
-        let parts = ["is not backed up", "backup.volumes is not set"];
+        let parts = ["is not backed up", "Set backup.destination"];
         expect(&fake, claim, Verdict::Healthy, &[Code::NotBackedUp], &parts);
     }
     annotate("local.pintle.io/created: 'true', backup.pintle.io/last: new");

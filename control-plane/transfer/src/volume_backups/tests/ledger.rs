@@ -9,7 +9,7 @@ use super::*;
 
 impl Fixture {
     /// The state of each entry of each backup, as `pintle backup list` shows it.
-    async fn listed(&self) -> Vec<Vec<State>> {
+    pub(super) async fn listed(&self) -> Vec<Vec<State>> {
         let listed = self.volumes.at_destination(|repository, cluster| {
             let (mut damage, mut all) = (KnownDamage::new(repository), Vec::new());
             for backup in repository.list(Some(cluster))? {
@@ -22,14 +22,14 @@ impl Fixture {
         listed.await.unwrap()
     }
 
-    fn in_destination(&self, path: &str) -> PathBuf {
+    pub(super) fn in_destination(&self, path: &str) -> PathBuf {
         let cluster = self.api.store().cluster_id();
         self.api
             .directory()
             .join(format!("backups/{cluster}/{path}"))
     }
 
-    async fn until_status(&self, health: Health, part: &str) {
+    pub(super) async fn until_status(&self, health: Health, part: &str) {
         until(|| {
             let check = self.volumes.status(Timestamp::now()).unwrap();
             check.health() == health && check.detail.contains(part)
@@ -38,7 +38,7 @@ impl Fixture {
     }
 
     /// Moves `db` to a node, and asks for its restore there.
-    async fn request_restore(&self, node: &str) {
+    pub(super) async fn request_restore(&self, node: &str) {
         self.place("db", node).await;
         let (volume, value) = (self.volumes.current("db").unwrap(), "true".to_owned());
         let requested = (self.volumes).annotate(&volume, storage::RESTORE_REQUESTED, Some(value));
@@ -46,7 +46,7 @@ impl Fixture {
         until(|| self.volumes.current("db").unwrap().is_restoring).await;
     }
 
-    async fn claim(&self, name: &str, is_excluded: bool) {
+    pub(super) async fn claim(&self, name: &str, is_excluded: bool) {
         let annotations = json!({storage::BACKUP_EXCLUDED: is_excluded.to_string()});
         let metadata = json!({"namespace": "default", "name": name, "annotations": annotations});
         self.put("PersistentVolumeClaim", json!({"metadata": metadata}))
@@ -221,7 +221,7 @@ async fn a_volume_that_awaits_its_restore_is_saved_only_if_its_node_has_no_data(
 }
 
 #[tokio::test]
-async fn without_the_setting_claims_are_shown_as_not_backed_up() {
+async fn claims_degrade_the_check_without_a_destination_and_until_an_upgrade_is_finalized() {
     let it = Fixture::new(60).await;
     it.place("db", "a").await;
     for key_file in [None, it.volumes.config.key_file.clone()] {
@@ -230,18 +230,18 @@ async fn without_the_setting_claims_are_shown_as_not_backed_up() {
             key_file,
             ..BackupConfig::local(it.api.directory())
         };
-        let off = VolumeBackups::new(config, "c", it.api.client(), it.nodes.clone());
+        let upgrading = Box::new(Stored(it.api.store().clone(), Arc::new(true.into())));
+        let off = VolumeBackups::new(config, "c", upgrading, it.api.client(), it.nodes.clone());
         off.synced().await;
         let counts = status::counts(&off.ledger());
         let counts: Vec<_> = counts.into_iter().filter(|it| it.1 > 0).collect();
         assert_eq!(counts, [("unprotected", 1)]);
-        let expected = "1 claims are not backed up (backup.volumes is not set)";
+        let expected = "1 claims are not backed up";
         assert!(off.qualify(it.backups.status()).detail.ends_with(expected));
-        let line = off.status(Timestamp::now());
-        assert_eq!(
-            line.is_some_and(|it| it.detail.starts_with(expected)),
-            has_destination
-        );
+        let line = off.status(Timestamp::now()).unwrap();
+        assert_eq!(line.health(), Health::Degraded);
+        assert!(line.detail.starts_with(expected), "{line:?}");
+        assert_eq!(line.hint.starts_with("finalize"), has_destination);
         assert!(off.update_notes().await);
         let volume = Volume::of(&it.api.client().get(None, "db").await.unwrap());
         assert_eq!(
