@@ -130,7 +130,8 @@ impl Space {
 
     /// Refills the reserve; fails unless as much again stays free.
     fn recover(&self) -> io::Result<()> {
-        let free = self.free()?;
+        // A container's root can use up what ext4 keeps for root, and the space that the node then releases returns there.
+        let free = self.disk.free_for_root(&self.root)?;
         if free >= self.reserve.missing_bytes() + self.bytes.max(self.owed()) + MARGIN {
             return self.reserve.refill(FILES);
         }
