@@ -26,6 +26,7 @@ mod container;
 mod deletion;
 mod dependencies;
 mod devices;
+mod disk;
 mod document;
 mod eviction;
 mod filters;

@@ -66,6 +66,7 @@ pub enum Code {
     ClaimMissing,
     ClaimUnbound,
     VolumeFailed,
+    VolumeOversize,
     NotBackedUp,
     VolumeRestoring,
     DeviceUnavailable,

@@ -10,7 +10,7 @@ use super::pod::fix;
 use super::referent::values;
 use super::symptom::failed_at;
 use super::words::kubectl;
-use super::{Cause, Code, node};
+use super::{Cause, Code, Severity, disk, node};
 use crate::Resource;
 
 /// Seconds by which a node's report of its pressure can follow an eviction.
@@ -77,6 +77,9 @@ pub(super) async fn by_pressure(inquiry: &mut Inquiry<'_>, pod: &Document) -> Op
 /// An eviction that no present state of the node explains.
 pub(super) fn of_pod(pod: &Document) -> Cause {
     let message = text(&pod["status"]["message"]);
+    if let Some(cause) = disk::oversize(message, Severity::Problem) {
+        return cause;
+    }
     let node = format!("node/{}", text(&pod["spec"]["nodeName"]));
     let describe = kubectl(&["describe", &node], "", &[]);
     if reason::REJECTED.parse(message).is_some() {

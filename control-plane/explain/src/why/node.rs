@@ -89,6 +89,7 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, node: &Document) -> Findi
     causes.extend(super::server::slow(inquiry, node).await);
     causes.extend(full_table(inquiry, node).await);
     causes.extend(duplicate(inquiry, node).await);
+    causes.extend(super::disk::of_node(inquiry, name).await);
     causes.extend(pressures(node));
     if let Some(cause) = cordoned(node, Severity::Note) {
         causes.push(cause);

@@ -13,7 +13,7 @@ use super::pod::fix;
 use super::rollout::Surge;
 use super::symptom::Container;
 use super::words::{duration, kubectl, some};
-use super::{Cause, Code, Link, devices, has_problem, storage};
+use super::{Cause, Code, Link, Severity, devices, disk, has_problem, storage};
 use crate::Resource;
 
 /// Seconds for which a warning counts as current. A repeated Event is written at least every five minutes.
@@ -170,8 +170,12 @@ async fn config_map_volumes(inquiry: &mut Inquiry<'_>, pod: &Document) -> Option
 fn in_mount(pod: &Document, event: &Event) -> Option<Cause> {
     let [_, name] = reason::VOLUME_FAILED.find(&event.message)?;
     let user = format!("volume {name}");
+    let node = text(&pod["spec"]["nodeName"]);
+    let hidden = disk::hidden(Code::MountFailed, &event.message, node);
+    if let Some(cause) = hidden.or_else(|| disk::oversize(&event.message, Severity::Problem)) {
+        return Some(cause);
+    }
     if reason::VOLUME_LOST.is_in(&event.message) {
-        let node = text(&pod["spec"]["nodeName"]);
         let summary = format!("the data of {user} is missing on node {node}");
         let cause = Cause::problem(Code::MountFailed, summary)
             .advise("Mount its disk, if that is missing")

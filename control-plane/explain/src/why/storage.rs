@@ -205,6 +205,7 @@ pub(super) async fn claim(inquiry: &mut Inquiry<'_>, claim: &Document) -> Findin
     match text(&claim["status"]["phase"]) {
         "Bound" => {
             let causes = [
+                super::disk::of_claim(inquiry, claim).await,
                 expansion(inquiry, claim).await,
                 backup(inquiry, claim).await,
             ];
@@ -286,6 +287,9 @@ async fn restore(inquiry: &mut Inquiry<'_>, claim: &Document, volume: &Document)
         let summary = format!("the volume is being restored on node {node}");
         return Cause::progressing(Code::VolumeRestoring, summary);
     };
+    if let Some(cause) = super::disk::hidden(Code::VolumeFailed, &event.message, node) {
+        return cause;
+    }
     let summary = "the restore of the volume has failed, and is being retried";
     Cause::problem(Code::VolumeFailed, summary)
         .fact(event.describe())

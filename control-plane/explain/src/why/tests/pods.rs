@@ -518,6 +518,50 @@ fn a_volume_without_its_data_gets_the_restore_as_a_step() {
 }
 
 #[test]
+fn a_hidden_volume_gets_no_restore_as_a_step() {
+    let why = pintle_reason::VOLUME_HIDDEN.with([&"/data/volumes"]);
+    let message = format!("MountVolume.SetUp failed for volume \"v\" : {why}");
+    let pod = POD.waiting("p", "ContainerCreating", "");
+    let fake = cluster(&[&pod, &event("pod-p", "FailedMount", &message)]);
+    let said = problem(&fake, "pod/p", &[Code::MountFailed], &["unmount the disk"]);
+    assert!(!said.contains("restore"), "{said}");
+}
+
+#[test]
+fn a_volume_beyond_its_size_is_named_for_its_pod_its_claim_and_its_node() {
+    use serde_json::json;
+
+    let why =
+        pintle_reason::VOLUME_OVERSIZE.with([&"default/logs", &"n9"]) + ": it holds 2Gi of 1Gi";
+    let annotations = json!({"local.pintle.io/node": "n9", "local.pintle.io/oversize": why});
+    let objects = [
+        json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v", "annotations": annotations}}),
+        json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "logs", "namespace": "default"},
+            "spec": {"volumeName": "v"}, "status": {"phase": "Bound"}}),
+        json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n9"},
+            "status": {"conditions": [{"type": "Ready", "status": "True"}]}}),
+    ];
+    let [volume, claim, node] = objects.map(|it| it.to_string());
+    let pod = POD.waiting("p", "ContainerCreating", "");
+    let message = format!("MountVolume.SetUp failed for volume \"v\" : {why}");
+    let fake = cluster(&[
+        &volume,
+        &claim,
+        &node,
+        &pod,
+        &event("pod-p", "FailedMount", &message),
+    ]);
+    for subject in ["pod/p", "pvc/logs", "node/n9"] {
+        let parts = [
+            "it holds 2Gi of 1Gi",
+            "Delete files",
+            "patch persistentvolumeclaim/logs",
+        ];
+        problem(&fake, subject, &[Code::VolumeOversize], &parts);
+    }
+}
+
+#[test]
 fn a_container_that_a_reboot_ended_has_not_crashed() {
     const LOST: &str = "ContainerStatusUnknown";
     let ended = |code, reason, at| last_exit(code, reason, at).replace("lastState", "state");
