@@ -10,12 +10,15 @@
 //! - [`rank`]: the pod to evict, and the pods to refuse (pure).
 //! - [`limits`]: disk usage → the storage limit that a pod exceeds (pure).
 //! - [`measure`]: reads the signals, and the usage of pods with [`cgroup`], [`disk`] and [`volumes`].
+//! - [`oversize`]: stops the pods whose built-in volume fills the disk, and corrects the signals in the [`ledger`].
 
 mod cgroup;
 pub mod disk;
+pub mod ledger;
 pub mod limits;
 pub mod measure;
 pub mod monitor;
+pub mod oversize;
 pub mod rank;
 #[cfg(test)]
 mod tests;
@@ -29,15 +32,17 @@ use std::time::{Duration, Instant};
 use pintle_metrics::node::EVICTIONS;
 use pintle_progress::Stalled;
 use pintle_supervisor::work;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 pub use threshold::{EvictionConfig, EvictionSettings};
 
 use self::disk::Scope;
+use self::ledger::Ledger;
 use self::measure::Meter;
-use self::monitor::{Breach, MAX_INTERVAL, Monitor, Verdict};
+use self::monitor::{Breach, MAX_INTERVAL, MIN_INTERVAL, Monitor, Verdict};
 use self::rank::Notice;
 use self::threshold::{Resource, Signal};
+use self::volumes::VolumeUsage;
 use crate::image::ImageStore;
 use crate::pod::machine::Disruption;
 use crate::pod::{Message, PodEntry, PodTable};
@@ -72,12 +77,25 @@ pub struct Evictor {
     pub events: EventSink,
     /// Reaches every pod worker.
     pub workers: mpsc::UnboundedSender<Message>,
+    /// What the built-in volumes have to do with the disk signals.
+    pub ledger: watch::Sender<Ledger>,
+}
+
+/// The history of the signals.
+struct Monitors {
+    /// As if every built-in volume were within its size. Only these set conditions.
+    excused: Monitor,
+    actual: Monitor,
 }
 
 impl Evictor {
     /// Reports the current pressure at once, and returns the task that enforces the thresholds.
     pub fn enforce_thresholds(self) -> impl Future<Output = ()> {
-        let mut monitor = Monitor::new(&self.config);
+        let mut monitor = Monitors {
+            excused: Monitor::new(&self.config),
+            actual: Monitor::new(&self.config),
+        };
+        let mut ledger = self.ledger.subscribe();
         let mut pause = self.observe(&mut monitor).interval;
         let mut evicted = HashSet::new();
         // A rate misses the first eviction unless the series exists before it.
@@ -86,13 +104,31 @@ impl Evictor {
             EVICTIONS.with([signal]);
         }
         async move {
+            // The last breach for which no pod could be evicted. Other signals are observed meanwhile.
+            let mut futile: Option<(Breach, Instant)> = None;
             loop {
-                tokio::time::sleep(pause).await;
+                tokio::time::sleep(MIN_INTERVAL).await;
+                tokio::select! {
+                    () = tokio::time::sleep(pause.saturating_sub(MIN_INTERVAL)) => {}
+                    Ok(()) = ledger.changed() => {}
+                }
                 let verdict = self.observe(&mut monitor);
-                pause = match verdict.breach {
-                    None => verdict.interval,
-                    Some(breach) => self.relieve(breach, &mut monitor, &mut evicted).await,
+                pause = verdict.interval;
+                let is_known = |breach: &Breach| {
+                    futile.is_some_and(|(last, at)| {
+                        last.signal == breach.signal
+                            && breach.available >= last.available - last.available / 4
+                            && at.elapsed() < MAX_INTERVAL
+                    })
                 };
+                if let Some(breach) = verdict.breach.filter(|it| !is_known(it)) {
+                    if self.relieve(breach, &mut monitor, &mut evicted).await {
+                        tokio::time::sleep(SETTLE_TIME.saturating_sub(MIN_INTERVAL)).await;
+                        (pause, futile) = (MIN_INTERVAL, None);
+                    } else {
+                        futile = Some((breach, Instant::now()));
+                    }
+                }
             }
         }
     }
@@ -120,8 +156,13 @@ impl Evictor {
         }
     }
 
-    fn observe(&self, monitor: &mut Monitor) -> Verdict {
-        let verdict = monitor.update(Instant::now(), &self.meter.signals());
+    fn observe(&self, monitor: &mut Monitors) -> Verdict {
+        let (now, signals) = (Instant::now(), self.meter.signals());
+        let [actual, excused] = self.ledger.borrow().apply(signals);
+        let (actual, verdict) = (
+            monitor.actual.update(now, &actual),
+            monitor.excused.update(now, &excused),
+        );
         if self.health.set_pressure(verdict.pressure) {
             let conditions = verdict.pressure.conditions().join(" ");
             tracing::info!(conditions, "node pressure changed");
@@ -131,20 +172,27 @@ impl Evictor {
                 );
             }
         }
-        verdict
+        Verdict {
+            breach: verdict.breach.or(actual.breach),
+            interval: verdict.interval.min(actual.interval),
+            ..verdict
+        }
     }
 
-    /// Reclaims disk space or evicts one pod. Returns the pause before the next observation.
+    /// Reclaims disk space or evicts one pod. Returns false if there was nothing to do.
     async fn relieve(
         &self,
         mut breach: Breach,
-        monitor: &mut Monitor,
+        monitor: &mut Monitors,
         evicted: &mut HashSet<String>,
-    ) -> Duration {
+    ) -> bool {
         let resource = breach.signal.resource();
-        let message = format!("Attempting to reclaim {}", resource.name());
-        self.events
-            .node(None, true, "EvictionThresholdMet", message);
+        let is_explained = self.ledger.borrow().explains(&breach);
+        if !is_explained {
+            let message = format!("Attempting to reclaim {}", resource.name());
+            self.events
+                .node(None, true, "EvictionThresholdMet", message);
+        }
         if matches!(resource, Resource::Storage | Resource::Inodes) {
             // `buildSignalToNodeReclaimFuncs`: images on another file system are kept.
             let steps: &[_] = match self.meter.scope(breach.signal) {
@@ -152,11 +200,15 @@ impl Evictor {
                 Scope::ImageFs => &[Reclaim::Images],
                 Scope::All | Scope::Ephemeral => &[Reclaim::Images, Reclaim::Logs],
             };
-            for &step in steps {
+            // A neighbour's excess costs no pod its logs.
+            for &step in steps
+                .iter()
+                .filter(|it| !is_explained || matches!(it, Reclaim::Images))
+            {
                 work(self.reclaim(step, &breach)).await;
                 match self.observe(monitor).breach {
                     Some(left) if left.signal == breach.signal => breach = left,
-                    _ => return SETTLE_TIME,
+                    _ => return true,
                 }
             }
         }
@@ -166,11 +218,19 @@ impl Evictor {
             .select(|entry| (entry.is_alive || !entry.is_ending) && !evicted.contains(entry.uid()));
         let meter = self.meter.clone();
         let choose = move || {
-            let volumes = meter.built_in_volumes(breach.signal);
+            let volumes = if is_explained {
+                VolumeUsage::default()
+            } else {
+                meter.built_in_volumes(breach.signal)
+            };
             let measured = pods.iter().filter_map(|entry| {
                 let usage = meter.usage(breach.signal, entry);
                 let usage = usage.map(|usage| meter.charge(&volumes, entry, usage));
-                let is_spared = rank::is_bystander(&breach, volumes.total, usage.as_ref());
+                let is_spared = if is_explained {
+                    rank::is_within_sizes(&breach, &entry.pod, usage.as_ref())
+                } else {
+                    rank::is_bystander(&breach, volumes.total, usage.as_ref())
+                };
                 (!is_spared).then_some((entry, (&*entry.pod, usage)))
             });
             let (pods, candidates): (Vec<_>, Vec<_>) = measured.unzip();
@@ -180,7 +240,7 @@ impl Evictor {
             Some((pods[index].clone(), notice))
         };
         let Ok(Some((entry, notice))) = work(tokio::task::spawn_blocking(choose)).await else {
-            return MAX_INTERVAL;
+            return false;
         };
         let grace = if breach.is_hard {
             IMMEDIATE
@@ -201,7 +261,7 @@ impl Evictor {
                 tracing::warn!(pod, "timed out waiting for an evicted pod to be cleaned up");
             }
         }
-        SETTLE_TIME
+        true
     }
 
     async fn reclaim(&self, step: Reclaim, breach: &Breach) {

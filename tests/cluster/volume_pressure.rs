@@ -8,7 +8,7 @@ use crate::harness::node::{Node, Start as _, cluster, lan};
 fn create(node: &Node, name: &str) {
     let claim = json!({
         "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name},
-        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "400Mi"}}},
+        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "460Mi"}}},
     });
     let pod = json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
@@ -48,8 +48,8 @@ fn a_claim_waits_for_room_and_only_the_writer_is_evicted() {
         message.contains("did not have enough free storage")
     });
 
-    // tmpfs has no project quotas. The eviction may end the command.
-    node.try_kubectl("exec writer -- dd if=/dev/zero of=/d/a bs=1M count=480");
+    // The volume stays within its size. The eviction may end the command.
+    node.try_kubectl("exec writer -- dd if=/dev/zero of=/d/a bs=1M count=458");
     node.wait("the eviction", |it| {
         it.field("pod/writer", "{.status.reason}") == "Evicted"
     });

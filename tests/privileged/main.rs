@@ -68,6 +68,7 @@ mod shared;
 mod shutdown;
 mod starts;
 mod ui;
+mod volume_sizes;
 mod volume_snapshots;
 mod volumes;
 mod why;

@@ -53,6 +53,8 @@ impl Agent {
         checks.extend(shims::check(&inner.runtime.list_all()));
         checks.extend(apparmor::check(&inner.view.state, &inner.runtime));
         checks.extend(inner.storage.orphan_checks());
+        checks.extend(inner.storage.hidden_checks());
+        checks.extend(inner.storage.size_checks());
         checks.extend(inner.storage.iscsi.check());
         checks.extend(inner.static_pods.checks());
         checks.extend(inner.fencing.check());

@@ -12,6 +12,7 @@ use super::{Agent, AgentError, teardown};
 use crate::cgroup::CgroupTree;
 use crate::eviction::Evictor;
 use crate::eviction::measure::Meter;
+use crate::eviction::oversize::SizeGuard;
 use crate::host;
 use crate::node::memory_limits::MemoryLimits;
 use crate::node::oom;
@@ -52,7 +53,19 @@ impl Agent {
             health: inner.view.health.clone(),
             events: inner.view.events.clone(),
             workers: workers.clone(),
+            ledger: tokio::sync::watch::Sender::default(),
         };
+        let guard = SizeGuard {
+            evictor: evictor.clone(),
+            local: inner.storage.local.clone(),
+            state: inner.view.state.clone(),
+            rollback: inner.config.rollback.clone(),
+            node_name: inner.config.node_name.as_str().into(),
+            changes: inner.storage.manager.changes(),
+        };
+        guard.announce();
+        let component = supervisor.component("node/volume-sizes");
+        component.restart(move || guard.clone().run());
         let (table, node) = (inner.table.clone(), self.node_resources());
         if cgroups.missing_controllers().contains(&"memory") {
             let limits = MemoryLimits {

@@ -6,12 +6,13 @@ use pintle_kube_types::storage::{LOCAL_DRIVER, unique_name};
 use pintle_proto::admin::{Check, Health};
 use pintle_supervisor::Supervisor;
 use pintle_util::error::chain;
+use pintle_view::health::check;
 use pintle_view::{Clock, ControlPlane, EventSink, View};
 use pintle_volumes::csi::Csi;
 use pintle_volumes::disk::Disk;
 use pintle_volumes::host_path::HostPath;
 use pintle_volumes::iscsi::{self, Iscsi};
-use pintle_volumes::local::{CopyHost, KeepFree, Local, Store};
+use pintle_volumes::local::{CopyHost, Hidden, KeepFree, Local, Store};
 use pintle_volumes::manager::{ManagerConfig, VolumeManager};
 use pintle_volumes::nfs::Nfs;
 use pintle_volumes::plugin::VolumePlugin;
@@ -51,14 +52,22 @@ pub(super) fn manager_config(config: &AgentConfig) -> ManagerConfig {
     }
 }
 
-/// A copy stops 1 % of the disk short of the eviction thresholds.
+/// A copy stops 1 % of the disk short of the eviction thresholds, for which the volumes' reserve counts as free.
 fn keep_free(config: &AgentConfig) -> KeepFree {
     let thresholds = config.resources.eviction.thresholds.clone();
+    let store = Store::new(&config.data_dir);
     Arc::new(move |[bytes, inodes]| {
-        [(Signal::NodeFs, bytes), (Signal::NodeFsInodes, inodes)].map(|(signal, capacity)| {
+        let reserve = store.reserve();
+        let all = [
+            (Signal::NodeFs, bytes, reserve.bytes()),
+            (Signal::NodeFsInodes, inodes, reserve.inodes()),
+        ];
+        all.map(|(signal, capacity, reserve)| {
             let own = thresholds.iter().filter(|it| it.signal == signal);
-            let highest = own.map(|it| it.amount.of(capacity)).max();
-            highest.unwrap_or(0).saturating_add(capacity / 100)
+            let highest = own.map(|it| it.amount.of(capacity)).max().unwrap_or(0);
+            // With less than a quarter of the reserve free, the disk counts as short.
+            let kept = highest.saturating_sub(reserve).max(reserve / 4);
+            kept.saturating_add(capacity / 100)
         })
     })
 }
@@ -137,6 +146,11 @@ impl Storage {
         component.restart(move || manager.clone().run());
         let component = supervisor.component("node/volume-populator");
         component.restart(move || local.clone().populate());
+        let (local, component) = (
+            self.local.clone(),
+            supervisor.component("node/volume-annotations"),
+        );
+        component.restart(move || local.clone().annotate_oversize());
         let (manager, plugin) = (self.manager.clone(), self.iscsi.clone());
         supervisor.component("node/iscsi-paths").restart(move || {
             let (manager, changes) = (manager.clone(), manager.changes());
@@ -151,6 +165,36 @@ impl Storage {
                     .clone()
                     .reclaim(move |name| manager.is_in_use(name), uses)
             });
+    }
+
+    /// One line of `pintle status` for each built-in volume that a mounted disk hides.
+    pub(super) fn hidden_checks(&self) -> Vec<Check> {
+        let line =
+            |health, detail, hint: &str| check("node", "hidden volumes", health, detail, hint);
+        let describe = |(volume, claim): (Hidden, Option<String>)| {
+            let claim = claim
+                .map(|it| format!(" of claim {it}"))
+                .unwrap_or_default();
+            let (name, mount) = (volume.name, volume.mount.display());
+            let detail = format!("the disk that is mounted on {mount} hides volume {name}{claim}");
+            let hint = if volume.has_copy {
+                "pods that started before the mount write to the hidden data, not to the copy on that disk; run `pintle down`, unmount the disk, copy what is newer, and delete the hidden directory"
+            } else {
+                "the hidden data is newer than any backup; run `pintle down`, unmount the disk, and move the volumes to it before you mount it there again"
+            };
+            line(Health::Degraded, detail, hint)
+        };
+        match self.local.hidden() {
+            Ok(hidden) => hidden.into_iter().map(describe).collect(),
+            Err(error) => vec![line(Health::Unspecified, chain(&error), "")],
+        }
+    }
+
+    /// One line of `pintle status` for each built-in volume that is held for exceeding its size.
+    pub(super) fn size_checks(&self) -> impl Iterator<Item = Check> {
+        let hint = "pods that make it grow are stopped; expand the claim, delete files in it, or free space on the disk";
+        let messages = self.local.oversize().into_values();
+        messages.map(move |it| check("node", "volume sizes", Health::Degraded, it, hint))
     }
 
     /// One line of `pintle status` for each built-in volume that has no PersistentVolume.

@@ -36,7 +36,7 @@ impl Scope {
 }
 
 /// Whether two directories draw on the same free space. One that does not exist yet does.
-pub(super) fn is_shared(one: &Path, other: &Path) -> bool {
+pub fn is_shared(one: &Path, other: &Path) -> bool {
     let device = |dir| fs::metadata(dir).ok().map(|it| it.dev());
     let is_pooled =
         |dir| rustix::fs::statfs(dir).is_ok_and(|it| POOLED.contains(&it.f_type.into()));

@@ -21,6 +21,15 @@ pub fn has_any(pod: &Pod) -> bool {
     of_volumes(pod).chain(of_containers(pod)).next().is_some()
 }
 
+/// The most bytes that the pod's request, limits or `emptyDir` sizes announce.
+pub fn declared(pod: &Pod) -> u64 {
+    let storage = Resource::Storage.name();
+    let volumes = of_volumes(pod).map(|(_, limit)| limit.value().unsigned_abs());
+    (volumes.fold(0, u64::saturating_add))
+        .max(resources::pod_request(pod, storage))
+        .max(resources::limit_sum(pod, storage))
+}
+
 /// The signal and the `status.message` of a pod whose disk usage exceeds one of its limits.
 pub fn exceeded(pod: &Pod, usage: &Usage) -> Option<(&'static str, String)> {
     let is_above = |used: Option<&u64>, limit: &Quantity| {

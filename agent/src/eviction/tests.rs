@@ -10,6 +10,7 @@ use pintle_view::resources::CRITICAL_PRIORITY;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
+use super::ledger::{Account, Ledger};
 use super::monitor::{Breach, MAX_INTERVAL, MIN_INTERVAL, Monitor, Observation, Observations};
 use super::rank::{self, Usage};
 use super::threshold::{Amount, Resource, Signal, Threshold};
@@ -200,6 +201,56 @@ fn small_pods_are_spared_only_while_built_in_volumes_hold_the_missing_space() {
     ] {
         let verdict = rank::is_bystander(&breach, in_volumes, usage.as_ref());
         assert_eq!(verdict, is_spared, "{in_volumes} {usage:?}");
+    }
+}
+
+#[test]
+fn a_volumes_excess_and_the_reserve_set_no_condition_while_pods_can_start() {
+    let config = EvictionSettings::default().parse().unwrap();
+    let account = |reserve, left, excess, is_exhausted| Account {
+        reserve: reserve * MIB,
+        left: left * MIB,
+        excess: excess * MIB,
+        is_short: true,
+        is_exhausted,
+    };
+    // MiB free against a threshold of 5000 → whether it is met, and whether that is a condition.
+    for (free, account, expected) in [
+        (4500, account(1000, 5500, 0, false), [false, false]),
+        (0, Account::PENDING, [false, false]),
+        (0, account(1000, 9000, 0, false), [false, false]),
+        (700, account(300, 1000, 8000, false), [true, false]),
+        (700, account(300, 1000, 3000, false), [true, true]),
+        (1, account(0, 1, 8000, true), [true, true]),
+    ] {
+        let ledger = Ledger([(Signal::NodeFs, account)].into());
+        let both = ledger.apply(seen(&[(Signal::NodeFs, free * MIB)]));
+        let is_met = both.map(|it| {
+            Monitor::new(&config)
+                .update(Instant::now(), &it)
+                .pressure
+                .disk
+        });
+        assert_eq!(is_met, expected, "{account:?}");
+    }
+}
+
+#[test]
+fn beside_a_volume_beyond_its_size_only_a_pod_that_fills_the_rest_is_evicted() {
+    let breach = Breach {
+        signal: Signal::NodeFs,
+        threshold: 500 * MIB,
+        available: 40 * MIB,
+        deficit: 460 * MIB,
+        is_hard: true,
+    };
+    let plain = pod(&json!({"containers": []}));
+    let sized = pod(
+        &json!({"containers": [], "volumes": [{"name": "v", "emptyDir": {"sizeLimit": "1Gi"}}]}),
+    );
+    for (pod, used, is_spared) in [(&plain, 30, true), (&plain, 50, false), (&sized, 900, true)] {
+        let verdict = rank::is_within_sizes(&breach, pod, Some(&using(used * MIB)));
+        assert_eq!(verdict, is_spared, "{used}");
     }
 }
 

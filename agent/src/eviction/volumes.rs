@@ -27,6 +27,46 @@ pub fn disk(data_dir: &Path) -> String {
     }
 }
 
+/// The bytes and the inodes of one volume.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Tally {
+    pub(super) total: [u64; 2],
+    /// Of recently changed files.
+    pub(super) recent: [u64; 2],
+}
+
+impl Tally {
+    /// Walks the directory that pods see. `now` is in Unix seconds. May block for long.
+    pub(super) fn of(path: &Path, now: i64) -> Self {
+        let (mut tally, mut linked) = (Self::default(), HashSet::new());
+        let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let Ok(root) = rustix::fs::open(path, flags, Mode::empty()) else {
+            return tally;
+        };
+        // Creating the root is not a pod's write.
+        let root_inode = path.metadata().ok().map(|it| it.ino());
+        walk::tree(root, |file| {
+            if let Ok(file) = file.metadata()
+                && Some(file.ino()) != root_inode
+                && (file.is_dir() || file.nlink() == 1 || linked.insert(file.ino()))
+            {
+                for (index, size) in [file.blocks().saturating_mul(512), 1]
+                    .into_iter()
+                    .enumerate()
+                {
+                    tally.total[index] += size;
+                    // Unlike mtime, a pod cannot set it.
+                    if file.ctime().abs_diff(now) <= RECENT_SECONDS {
+                        tally.recent[index] += size;
+                    }
+                }
+            }
+            Ok(())
+        });
+        tally
+    }
+}
+
 /// The bytes or inodes of the built-in volumes.
 #[derive(Debug, Default)]
 pub(super) struct VolumeUsage {
@@ -48,30 +88,12 @@ impl VolumeUsage {
             .inspect_err(|error| tracing::warn!(%error, "failed to list volumes"));
         for volume in volumes.unwrap_or_default() {
             let path = store.data(&volume.name);
-            let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let Ok(root) = rustix::fs::open(&path, flags, Mode::empty()) else {
-                continue;
-            };
-            let (mut linked, mut recent) = (HashSet::new(), 0);
-            // Creating the root is not a pod's write.
-            let root_inode = path.metadata().ok().map(|it| it.ino());
-            walk::tree(root, |file| {
-                if let Ok(file) = file.metadata()
-                    && Some(file.ino()) != root_inode
-                    && (file.is_dir() || file.nlink() == 1 || linked.insert(file.ino()))
-                {
-                    let size = match resource {
-                        Resource::Inodes => 1,
-                        _ => file.blocks().saturating_mul(512),
-                    };
-                    usage.total += size;
-                    // Unlike mtime, a pod cannot set it.
-                    if file.ctime().abs_diff(now) <= RECENT_SECONDS {
-                        recent += size;
-                    }
-                }
-                Ok(())
-            });
+            let (tally, index) = (
+                Tally::of(&path, now),
+                usize::from(resource == Resource::Inodes),
+            );
+            usage.total += tally.total[index];
+            let recent = tally.recent[index];
             if recent > 0 {
                 usage.recent.insert(path, recent);
             }

@@ -6,10 +6,12 @@ use std::path::{Path, PathBuf};
 use pintle_proto::admin::{Check, Health};
 use pintle_util::mountinfo::{self, Mount};
 use pintle_view::health::check;
+use pintle_volumes::local::Store;
 use rustix::fs::{
     AtFlags, CWD, Dir, FileType, StatVfs, StatVfsMountFlags, StatxFlags, statvfs, statx,
 };
 
+use crate::eviction::disk::is_shared;
 use crate::eviction::threshold::{EvictionConfig, Resource};
 
 const MOVE: &str = "put --data-dir on ext4, XFS or Btrfs";
@@ -80,7 +82,7 @@ fn inspect(path: &Path, eviction: &EvictionConfig) -> io::Result<(String, Vec<Fi
         let detail = "it is mounted noexec, which `pintle upgrade` refuses".to_owned();
         findings.push((Health::Degraded, detail, "mount it with exec"));
     }
-    findings.extend(pressure(&space, eviction));
+    findings.extend(pressure(&space, reserved(path), eviction));
     let fstab = std::fs::read_to_string("/etc/fstab").unwrap_or_default();
     findings.extend(unmounted(&fstab, &mounts, [path, &dir]));
     let free = space.f_bavail.saturating_mul(space.f_frsize) >> 20;
@@ -110,13 +112,20 @@ fn lacks_file_types(dir: &Path) -> io::Result<bool> {
         .any(|it| it.file_type() == FileType::Unknown))
 }
 
+/// The bytes and inodes of the volumes' reserve, which count as free.
+fn reserved(data_dir: &Path) -> [u64; 2] {
+    let store = Store::new(data_dir);
+    let reserve = Some(store.reserve()).filter(|_| is_shared(data_dir, store.root()));
+    reserve.map_or([0, 0], |it| [it.bytes(), it.inodes()])
+}
+
 /// A node with DiskPressure admits no pods.
-fn pressure(space: &StatVfs, eviction: &EvictionConfig) -> Option<Finding> {
+fn pressure(space: &StatVfs, reserved: [u64; 2], eviction: &EvictionConfig) -> Option<Finding> {
     let bytes = |blocks: u64| blocks.saturating_mul(space.f_frsize);
     let crossed = eviction.thresholds.iter().find(|it| {
         let (free, total) = match it.signal.resource() {
-            Resource::Storage => (bytes(space.f_bavail), bytes(space.f_blocks)),
-            Resource::Inodes => (space.f_ffree, space.f_files),
+            Resource::Storage => (bytes(space.f_bavail) + reserved[0], bytes(space.f_blocks)),
+            Resource::Inodes => (space.f_ffree + reserved[1], space.f_files),
             Resource::Memory | Resource::Pids => return false,
         };
         total > 0 && free < it.amount.of(total)

@@ -127,6 +127,13 @@ fn set(cgroup: &Path, value: &str) -> io::Result<()> {
     }
 }
 
+/// Stops the processes of a pod that is about to be killed. No watchdog thaws them.
+pub fn halt(cgroup: &Path) {
+    if let Err(error) = set(cgroup, "1") {
+        tracing::error!(cgroup = %cgroup.display(), %error, "failed to freeze a pod");
+    }
+}
+
 /// Lets the processes of a pod's cgroup run.
 pub fn thaw(cgroup: &Path) {
     if let Err(error) = set(cgroup, "0") {

@@ -7,15 +7,19 @@
 mod backup;
 mod capture;
 mod copy;
+mod hidden;
+mod hold;
 mod moving;
 pub mod pipe;
 mod populate;
 mod project;
 mod reclaim;
+mod reserve;
 mod store;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
@@ -24,6 +28,7 @@ use pintle_macros::async_trait;
 use pintle_util::error::chain;
 use pintle_view::{ClusterState, ControlPlane, EventSink, RequestError};
 use serde_json::json;
+use tokio::sync::watch;
 
 use crate::locks::Locks;
 use crate::plugin::{
@@ -35,7 +40,10 @@ pub use backup::BackupFailure;
 use capture::Lock;
 pub use capture::{Capture, CopyHost, Users};
 pub use copy::{KeepFree, Method};
+pub use hidden::Hidden;
+pub use hold::Allotment;
 pub use moving::MoveFailure;
+pub use reserve::Reserve;
 use store::Limit;
 pub use store::{Entry, Store, StoreError};
 
@@ -50,6 +58,12 @@ pub struct Local {
     events: EventSink,
     host: CopyHost,
     locks: Locks,
+    /// Wakes the manager, and all that watch it.
+    changes: watch::Sender<()>,
+    /// The guard of the disk rests until there is a volume.
+    is_unguarded: watch::Sender<bool>,
+    /// `None` until the volumes have been examined.
+    oversize: watch::Sender<Option<BTreeMap<String, String>>>,
 }
 
 impl Local {
@@ -70,6 +84,9 @@ impl Local {
             events,
             host: CopyHost::default(),
             locks: Locks::default(),
+            changes: watch::Sender::default(),
+            is_unguarded: watch::Sender::default(),
+            oversize: watch::Sender::default(),
         }
     }
 
@@ -223,6 +240,10 @@ impl VolumePlugin for Local {
         }
     }
 
+    fn changes(&self) -> Option<watch::Receiver<()>> {
+        Some(self.changes.subscribe())
+    }
+
     fn applies_fs_group_once(&self) -> bool {
         true
     }
@@ -231,9 +252,12 @@ impl VolumePlugin for Local {
         &self,
         volume: &Volume,
         publication: &Publication,
-        _pod: &Pod,
+        pod: &Pod,
     ) -> Result<Published, PluginError> {
+        self.check_hold(volume.source.name(), publication, pod)
+            .await?;
         self.prepare(volume, publication).await?;
+        self.await_guard().await;
         Ok(Published {
             apply_fs_group: true,
             republish_after: None,

@@ -11,6 +11,8 @@
 //!                       leaving/      `data` during the last pass of a move from this node
 //!                       moved/        the old copy after that move
 //!                       move.json     the move that took `data`; on a full disk, a link to `volume.json` or an empty file
+//!                       hold, hold.*  links to `volume.json` while the volume exceeds its size on a disk that is short
+//! DATA_DIR/volumes/.reserve/          the reserve on a disk of their own; otherwise it is `agent/volume-reserve`
 //! DATA_DIR/agent/volumes-disk         exists if `volumes` has been a disk of its own
 //! ```
 
@@ -51,6 +53,12 @@ pub enum StoreError {
         pintle_reason::VOLUME_LOST.with([&.0.display()])
     )]
     Lost(PathBuf),
+    /// The volume's newest data is under this mount.
+    #[error(
+        "{}: stop the node with `pintle down`, unmount that disk, and copy the volumes to it before you mount it there again",
+        pintle_reason::VOLUME_HIDDEN.with([&.0.display()])
+    )]
+    Hidden(PathBuf),
     /// A move has the volume's data.
     #[error(
         "the volume is being moved; if its PersistentVolume records no move, see docs/volume-move.md"
@@ -307,7 +315,9 @@ impl Store {
         }
         let directory = match File::open(&data) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                return Err(StoreError::Lost(data));
+                return Err(self
+                    .stacked_mount()
+                    .map_or(StoreError::Lost(data), StoreError::Hidden));
             }
             opened => opened.map_err(failed("open", &data))?,
         };
@@ -352,6 +362,8 @@ impl Store {
 
     /// Whether the directory that pods see exists. Fails if a move has taken it, so that nothing older replaces it.
     pub(super) fn has_data(&self, name: &str) -> Result<bool, StoreError> {
+        // First, because a disk that is to be unmounted again must not be noted as the volumes' own.
+        self.check_visible(name)?;
         self.check_disk()?;
         let data = self.data(name);
         if data.try_exists().map_err(failed("inspect", &data))? {
@@ -410,6 +422,7 @@ impl Store {
 
     /// Deletes a volume durably. Succeeds if nothing of it is left.
     pub(super) fn delete(&self, name: &str) -> Result<(), StoreError> {
+        self.check_visible(name)?;
         self.check_disk()?;
         let path = self.root.join(name);
         let directory = match File::open(&path) {
