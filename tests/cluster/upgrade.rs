@@ -8,6 +8,7 @@
 mod addresses;
 mod ca;
 mod connections;
+mod defaults;
 mod endpoints;
 mod features;
 mod gangs;
