@@ -130,7 +130,8 @@ impl Surface {
         }
         for (command, code) in &self.exits {
             let now = later.exits[command];
-            if now != *code {
+            // A usage error of the release is a new command; the script has this build's code.
+            if now != *code && *code != 2 {
                 found.push(format!("{command} exited with {code}, now {now}"));
             }
         }
