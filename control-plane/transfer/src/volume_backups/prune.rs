@@ -139,6 +139,10 @@ impl VolumeBackups {
         }
         for volume in volumes.iter().filter(|it| self.is_included(it)) {
             begun.insert(self.request(Action::Backup, volume, None)?.0);
+            for (repository, snapshot) in volume.former_snapshots().into_values() {
+                let snapshots = needed.entry(repository.to_owned()).or_default();
+                snapshots.push(snapshot.to_owned());
+            }
         }
         unused.retain(|name| !needed.contains_key(name));
         let mut deleted = Ok(());

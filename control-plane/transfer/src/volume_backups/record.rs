@@ -1,5 +1,6 @@
 //! What a PersistentVolume says about its backup.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use jiff::Timestamp;
@@ -13,6 +14,9 @@ use pintle_util::formats::{Newer, VOLUME_BACKUP};
 pub(crate) const LAST_BACKUP: &str = "backup.pintle.io/last";
 /// Annotation of a volume: `NODE/DISK_ID` of the disk from which its last backup was taken.
 pub(super) const LAST_DISK: &str = "backup.pintle.io/disk";
+/// Annotation of a volume: the last snapshot of each disk that another one has replaced, as `DISK_ID=REPOSITORY/SNAPSHOT`
+/// with commas. They are not pruned until an administrator removes it.
+pub(super) const FORMER_DISKS: &str = "backup.pintle.io/former-disks";
 
 /// A built-in volume that has data. It displays as its claim and node.
 #[derive(Clone, Debug)]
@@ -33,6 +37,8 @@ pub struct Volume {
     pub(super) failure: Option<Reason>,
     /// The value of [`LAST_DISK`].
     pub(super) disk: Option<String>,
+    /// The value of [`FORMER_DISKS`].
+    pub(super) former_disks: Option<String>,
     pub(super) uid: Option<String>,
     /// The object that gets its Events.
     pub(super) regarding: ObjectReference,
@@ -71,6 +77,7 @@ impl Volume {
             format: VOLUME_BACKUP.check_json(last_backup),
             failure: annotation(BACKUP_FAILURE).map(|it| it.to_owned().into()),
             disk: annotation(LAST_DISK).map(str::to_owned),
+            former_disks: annotation(FORMER_DISKS).map(str::to_owned),
             uid: meta.uid.clone(),
             regarding: claim.unwrap_or_else(|| ObjectReference {
                 api_version: Some("v1".to_owned()),
@@ -89,6 +96,27 @@ impl Volume {
             is_snapshot: is_snapshot(volume),
             is_restoring: annotation(RESTORE_REQUESTED) == Some("true"),
         })
+    }
+
+    /// The repository and snapshot of each former disk.
+    pub(super) fn former_snapshots(&self) -> BTreeMap<&str, (&str, &str)> {
+        let mut all = BTreeMap::new();
+        for entry in self.former_disks.iter().flat_map(|it| it.split(',')) {
+            if let Some((disk, place)) = entry.trim().rsplit_once('=') {
+                all.extend(place.split_once('/').map(|it| (disk, it)));
+            }
+        }
+        all
+    }
+
+    /// The value of [`FORMER_DISKS`] once `disk`, whose snapshot is `last`, has been replaced too.
+    pub(super) fn with_former_disk(&self, disk: &str, last: &Saved) -> String {
+        let mut all = self.former_snapshots();
+        all.insert(disk, (last.repository.as_str(), last.snapshot.as_str()));
+        let entries = all
+            .iter()
+            .map(|(disk, (repository, id))| format!("{disk}={repository}/{id}"));
+        entries.collect::<Vec<_>>().join(",")
     }
 
     /// The time from which its writes are in no backup.

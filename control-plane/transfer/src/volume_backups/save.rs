@@ -11,12 +11,12 @@ use pintle_proto::node::volume_target::Action;
 use pintle_util::error::chain;
 use pintle_util::restic::Cause;
 use pintle_util::sort::{CollectTree as _, Order as _};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::ledger::{self, Basis};
 use super::pacing::for_each;
-use super::record::{LAST_BACKUP, LAST_DISK};
+use super::record::{FORMER_DISKS, LAST_BACKUP, LAST_DISK};
 use super::{CONNECT_GRACE, Round, Volume, VolumeBackups, VolumeError};
 
 impl VolumeError {
@@ -182,27 +182,34 @@ impl VolumeBackups {
         }
         let saved = attempt?;
         let mut annotations = json!({LAST_BACKUP: json!(saved).to_string(), BACKUP_FAILURE: null});
-        if let Some(disk) = Box::pin(self.identify_disk(&volume)).await {
-            annotations[LAST_DISK] = disk.into();
-        }
+        Box::pin(self.identify_disk(&volume, &mut annotations)).await?;
         let metadata = json!({"uid": volume.uid, "annotations": annotations});
         self.patch(&volume.name, metadata).await?;
         self.round.lock().saved.insert(volume.name, saved);
         Ok(())
     }
 
-    /// The value of [`LAST_DISK`] for a volume that was just saved. Reports it if the node had another disk at the last
-    /// backup: an old copy of a disk would otherwise displace the original's backups unnoticed.
-    async fn identify_disk(&self, volume: &Volume) -> Option<String> {
-        let node = self.client.get::<Node>(None, &volume.node).await.ok()?;
-        let disk = annotation(&node.metadata, DISK_ID)?;
+    /// Adds the disk to the `annotations` of a volume that was just saved. If the node had another disk at the last
+    /// backup, that disk's snapshot is kept: an old copy of a disk would otherwise displace the original's backups.
+    async fn identify_disk(
+        &self,
+        volume: &Volume,
+        annotations: &mut Value,
+    ) -> Result<(), VolumeError> {
+        let node = match self.client.get::<Node>(None, &volume.node).await {
+            Err(error) if error.is_not_found() => return Ok(()),
+            node => node?,
+        };
+        let Some(disk) = annotation(&node.metadata, DISK_ID) else {
+            return Ok(());
+        };
         if let Some((name, before)) = volume.disk.as_ref().and_then(|it| it.split_once('/'))
             && name == volume.node
             && before != disk
             && let Some(last) = &volume.saved
         {
             let message = format!(
-                "{volume} was saved from another disk than before, whose data may be older; the former disk's last backup is of {:.0}",
+                "{volume} was saved from another disk than before, whose data may be older; the former disk's last snapshot, of {:.0}, is kept",
                 last.time
             );
             self.events.record(
@@ -211,9 +218,13 @@ impl VolumeBackups {
                 "VolumeDiskChanged",
                 &message,
             );
-            self.round.lock().substituted.push(message);
+            annotations[FORMER_DISKS] = volume.with_former_disk(before, last).into();
+            if self.coverage() == Coverage::Required {
+                self.round.lock().substituted.push(message);
+            }
         }
-        Some(format!("{}/{disk}", volume.node))
+        annotations[LAST_DISK] = format!("{}/{disk}", volume.node).into();
+        Ok(())
     }
 
     /// Repairs the repository if it is marked as damaged, saves the volume, and reads the new data back.

@@ -11,6 +11,7 @@ use pintle_metrics::server::{BACKUP_CLAIMS, VOLUME_BACKUP_TIME};
 use pintle_proto::admin::{Check, Health};
 
 use super::ledger::{self, Basis};
+use super::record::FORMER_DISKS;
 use super::{Volume, VolumeBackups};
 
 const EXPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -264,6 +265,18 @@ fn assess(
         };
     }
     let mut hint = verdict.1.to_owned();
+    if let Some(first) = volumes.iter().find(|it| it.former_disks.is_some()) {
+        details.push(format!(
+            "{first} is on another disk than before, and the former disk's last snapshot is kept"
+        ));
+        if verdict.0 == Health::Ok {
+            verdict.0 = Health::Degraded;
+            hint = format!(
+                "check that the volume's data is current, then run `kubectl annotate pv {} {FORMER_DISKS}-`",
+                first.name
+            );
+        }
+    }
     if let Some(first) = ledger.claims.iter().find(|it| it.is_left_out()) {
         let (count, reason) = (ledger.left_out(), first.why());
         details.push(format!("{count} not backed up, such as {first}: {reason}"));

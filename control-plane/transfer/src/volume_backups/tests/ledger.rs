@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use pintle_backup::{DAMAGED, KnownDamage, Reason, State};
 
 use super::*;
+use crate::volume_backups::record::FORMER_DISKS;
 
 impl Fixture {
     /// The state of each entry of each backup, as `pintle backup list` shows it.
@@ -372,4 +373,34 @@ async fn a_backup_from_another_disk_of_the_same_node_is_reported_once() {
             "{errors}"
         );
     }
+}
+
+#[tokio::test]
+async fn the_last_snapshot_of_each_former_disk_is_kept_until_it_is_released() {
+    let it = Fixture::with(None).await;
+    it.place("db", "a").await;
+    let mut snapshots = Vec::new();
+    for disk in ["original", "copy", "third", "third", "third"] {
+        let annotations = json!({pintle_kube_types::impact::DISK_ID: disk});
+        let node = json!({"metadata": {"name": "a", "annotations": annotations}});
+        it.put("Node", node).await;
+        assert_eq!(it.back_up().await, "");
+        snapshots.push(it.saved("db").await.unwrap().snapshot);
+    }
+    let kept = || {
+        let ids = it.last_request(Action::Prune);
+        snapshots
+            .iter()
+            .map(|id| ids.contains(id))
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(kept(), [true, true, false, true, true]);
+    it.until_status(Health::Degraded, "another disk").await;
+
+    let volume = it.volumes.current("db").unwrap();
+    let released = it.volumes.annotate(&volume, FORMER_DISKS, None);
+    released.await.unwrap();
+    it.until_status(Health::Ok, "1 of 1").await;
+    assert_eq!(it.back_up().await, "");
+    assert_eq!(kept(), [false, false, false, false, true]);
 }
