@@ -14,6 +14,9 @@ use serde::Deserialize;
 use super::{ConfigError, Settings, absolute, duration_text, read_file};
 use crate::flags::Instance;
 
+/// The value of `backup.destination` that asks for local snapshots.
+const NO_DESTINATION: &str = "none";
+
 /// The `backup` section.
 #[derive(Debug, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -139,7 +142,7 @@ impl Backup {
                 );
             }
             (None, Some(_)) => return invalid("backup.keyFile", "requires backup.destination"),
-            (None, None) => {}
+            (None, None) => config.is_local_by_choice = self.destination.is_some(),
         }
         config.volumes = self
             .volumes
@@ -168,7 +171,7 @@ impl Backup {
     }
 
     fn destination(&self, data_dir: &Path) -> Result<Option<Destination>, ConfigError> {
-        let text = self.destination.as_deref();
+        let text = (self.destination.as_deref()).filter(|it| *it != NO_DESTINATION);
         match (text.and_then(|it| it.strip_prefix("s3://")), &self.s3) {
             (Some(rest), Some(s3)) => {
                 let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
@@ -229,6 +232,9 @@ mod tests {
         let s3 = "destination: 's3://b/p/', keyFile: $DIR/key, s3: {endpoint: 'http://127.0.0.1:1', credentialsFile: $DIR/login}";
         assert_eq!(load(s3, &[]).unwrap().destination.to_string(), "s3://b/p");
         assert_eq!(load("interval: 0s", &[]).unwrap().max_size, Some(1 << 30));
+        for (fields, expected) in [("destination: none", true), ("keep: 3", false)] {
+            assert_eq!(load(fields, &[]).unwrap().is_local_by_choice, expected);
+        }
         assert!(ConfigFile::of_agent(Some(&config)).is_err());
         let error = load(s3, &["--datastore", "etcd://127.0.0.1:1"]).unwrap_err();
         assert!(error.contains("etcdctl snapshot save"), "{error}");

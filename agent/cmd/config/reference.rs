@@ -89,7 +89,7 @@ pub(crate) const SECTIONS: &[(&str, &[Row])] = &[
         ("audit.maxAge", "none", "older rotated files are deleted at startup and at each rotation, such as `30d`"),
     ]),
     ("Backups", &[
-        ("backup.destination", "`DATA_DIR/backups`, unencrypted", "the absolute path of a directory, or `s3://BUCKET/PREFIX`"),
+        ("backup.destination", "`DATA_DIR/backups`, unencrypted", "the absolute path of a directory, `s3://BUCKET/PREFIX`, or `none` to give up a destination"),
         ("backup.keyFile", "required with a destination", "from `pintle backup keygen`; the first line encrypts, and all decrypt"),
         ("backup.interval", "`6h`", "time between backups; `0s` turns the schedule off"),
         ("backup.keep", "`28`", "scheduled backups to keep; as many manual ones are kept beside them"),

@@ -27,6 +27,9 @@ pub struct BackupConfig {
     pub max_size: Option<u64>,
     /// Set if every claim must be saved or excluded.
     pub volumes: Option<VolumesConfig>,
+    /// The operator has asked for no destination, so the loss of an earlier one is no accident.
+    #[serde(skip)]
+    pub is_local_by_choice: bool,
 }
 
 /// How nodes back up their volumes.
@@ -78,6 +81,7 @@ impl BackupConfig {
             keep: 28,
             max_size: Some(1 << 30),
             volumes: None,
+            is_local_by_choice: false,
         }
     }
 

@@ -38,6 +38,9 @@ pub(crate) struct Record {
     /// Its backups have [`Coverage::Reachable`](crate::Coverage::Reachable). No setting, since an upgrade changes it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) saves_reachable: bool,
+    /// The [`Settings::target`] that it had, while it has none and the operator has not confirmed that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) lost_target: Option<String>,
 }
 
 impl Record {
@@ -273,6 +276,15 @@ impl Plan {
             hints.push(RETRY_HINT);
         } else if is_unprotected || (success.is_none() && !is_local) {
             hints.push("run `pintle backup now`");
+        }
+        let mut lost = self
+            .records
+            .values()
+            .filter_map(|it| it.lost_target.as_ref());
+        if let Some(target) = lost.next().filter(|_| is_local) {
+            details.push(format!("the destination was {target}"));
+            hints
+                .push("set backup.destination again, or set it to `none`, and restart the servers");
         }
         if let Some(copies) = self.copies() {
             let holders = copies.iter().filter(|it| it.1.is_none());

@@ -470,10 +470,13 @@ impl Backups {
             options,
         };
         let mut record = self.record.lock();
-        if let (Some(before), None) = (&record.settings.target, &settings.target) {
+        if settings.target.is_some() || self.config.is_local_by_choice {
+            record.lost_target = None;
+        } else if let Some(before) = record.settings.target.clone() {
             let message = format!("the server no longer has a backup destination; it was {before}");
             tracing::warn!("{message}");
             cluster.warn("BackupDestinationRemoved", &message);
+            record.lost_target = Some(before);
         }
         if record.settings.target != settings.target
             || (record.settings != settings && interval.is_zero())

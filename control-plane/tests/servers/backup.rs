@@ -70,7 +70,7 @@ async fn a_follower_backs_up_for_a_leader_without_a_destination_and_both_report_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restart_takes_no_extra_backup_and_a_lost_setting_is_an_event() {
+async fn a_restart_takes_no_extra_backup_and_a_lost_destination_degrades_the_check() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join("root")).unwrap();
     let mut config = config(dir.path(), "node-a", [87, 3]);
@@ -85,6 +85,19 @@ async fn a_restart_takes_no_extra_backup_and_a_lost_setting_is_an_event() {
     config.backup = None;
     let server = Server::run(&config).await;
     until_event(&server, "BackupDestinationRemoved").await;
+    server.control_plane.backups().unwrap().now().await.unwrap();
+    server.stop().await;
+
+    let server = Server::run(&config).await;
+    until_status(&server, "Degraded: last verified").await;
+    until_status(&server, "the destination was").await;
+    server.stop().await;
+    config.backup = Some(BackupConfig {
+        is_local_by_choice: true,
+        ..BackupConfig::local(&config.data_dir)
+    });
+    let server = Server::run(&config).await;
+    until_status(&server, "Ok: last verified").await;
     server.stop().await;
 }
 
