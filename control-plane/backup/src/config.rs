@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::BackupError;
 
+/// The time that volumes get by default, however short the interval is.
+const MIN_VOLUME_TIMEOUT: Duration = Duration::from_mins(10);
 const MAX_SECRET_FILE: u64 = 64 << 10;
 
 /// Where backups go, how often, and how many are kept.
@@ -67,9 +69,14 @@ impl BackupConfig {
         }
     }
 
-    /// See [`VolumesConfig::timeout`].
+    /// See [`VolumesConfig::timeout`]. The state waits for the volumes, so those that nobody has asked for must not make
+    /// its backup overdue.
     pub fn volume_timeout(&self) -> Duration {
-        (self.volumes.as_ref()).map_or(VolumesConfig::TIMEOUT, |it| it.timeout)
+        match &self.volumes {
+            Some(volumes) => volumes.timeout,
+            None if self.interval.is_zero() => VolumesConfig::TIMEOUT,
+            None => (self.interval).clamp(MIN_VOLUME_TIMEOUT, VolumesConfig::TIMEOUT),
+        }
     }
 
     /// The default. It is not encrypted, because the same directory holds the state and the CA's key.

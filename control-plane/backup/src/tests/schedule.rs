@@ -208,3 +208,19 @@ fn a_newest_backup_that_no_server_has_saved_is_foreign() {
     plan.records.get_mut(&2).unwrap().is_saving = true;
     assert_eq!(plan.foreign(&later, ""), None);
 }
+
+#[test]
+fn by_default_a_hung_volume_does_not_make_the_state_overdue() {
+    let mut config = crate::BackupConfig::local(std::path::Path::new("/"));
+    for (minutes, expected) in [(1, 10), (15, 15), (360, 120), (0, 120)] {
+        config.interval = Duration::from_mins(minutes);
+        assert_eq!(config.volume_timeout(), Duration::from_mins(expected));
+        let mut plan = plan([Some("/b"); 3]);
+        for record in plan.records.values_mut() {
+            record.settings.interval = config.interval;
+        }
+        succeed(&mut plan, 0, 10, 100);
+        let check = plan.check(at(100) + config.interval + config.volume_timeout());
+        assert!(check.hint.is_empty(), "{check:?}");
+    }
+}
