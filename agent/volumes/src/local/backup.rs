@@ -139,7 +139,9 @@ impl Local {
         cancel: &CancellationToken,
     ) -> Result<String, BackupFailure> {
         let name = &request.volume;
-        let (_turn, restic) = self.restic_for_backup(request, cancel.clone())?;
+        let (_turn, mut restic) = self.restic_for_backup(request, cancel.clone())?;
+        // A destination on this node's own disk must not be filled until pods are evicted.
+        restic.spare(self.store.root(), &*self.host.keep_free);
         let is_repair = request.action() == Action::Repair;
         // First, so that no pod is frozen for a backup that cannot be stored.
         restic.expect_witness(&request.witness)?;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::{Restic, ResticError};
@@ -32,6 +33,17 @@ impl Restic {
     /// From now on, a command fails rather than leave less than `bytes` of a directory's file system free.
     pub(crate) fn keep_free(&mut self, bytes: u64) {
         self.keep_free = bytes;
+    }
+
+    /// If the repository is on the file system of `root`, also leaves free what `needed` gives for its bytes and inodes.
+    pub(crate) fn spare(&mut self, root: &Path, needed: &dyn Fn([u64; 2]) -> [u64; 2]) {
+        let device = |path: &Path| fs::metadata(path).ok().map(|it| it.dev());
+        if self.directory().and_then(device) == device(root)
+            && let Ok(disk) = rustix::fs::statvfs(root)
+        {
+            let [bytes, _] = needed([disk.f_blocks.saturating_mul(disk.f_frsize), disk.f_files]);
+            self.keep_free = self.keep_free.max(bytes);
+        }
     }
 
     /// `None` for S3.

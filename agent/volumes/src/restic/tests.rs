@@ -211,6 +211,18 @@ fn an_old_snapshot_that_is_kept_holds_no_later_ones() {
 }
 
 #[test]
+fn a_repository_on_the_nodes_own_disk_stays_clear_of_the_eviction_threshold() {
+    let dir = tempfile::tempdir().unwrap();
+    let location = dir.path().display().to_string();
+    let repository = ResticRepository { location, ..s3() };
+    let mut restic = fake(dir.path(), "0.18.0", "", repository).unwrap();
+    restic.spare(Path::new("/proc"), &|_| [u64::MAX, 0]);
+    restic.check_space().unwrap();
+    restic.spare(dir.path(), &|_| [u64::MAX, 0]);
+    assert!(matches!(restic.check_space(), Err(ResticError::Full(_))));
+}
+
+#[test]
 fn a_directory_of_the_same_name_is_not_the_destination() {
     let dir = tempfile::tempdir().unwrap();
     let location = dir.path().display().to_string();
