@@ -96,9 +96,10 @@ fn containers_start_on_nested_mounts_and_after_a_failed_setup() {
         let path = "{.status.containerStatuses[*].lastState.terminated.message}";
         node.field("pod/retry", path) == "mount /v/late: read-only file system"
     });
-    let script = "mkdir /v/late; sleep 800 & echo made";
+    // The session outlasts its command for a silent child that has its output, but not for a daemon.
+    let script = "mkdir /v/late; sleep 800 >/dev/null 2>&1 & (sleep 3; echo late) & echo made";
     let out = node.kubectl_stdin("exec -i retry -c helper -- sh", script);
-    assert_eq!(text(&out.stdout), "made\n", "{}", text(&out.stderr));
+    assert_eq!(text(&out.stdout), "made\nlate\n", "{}", text(&out.stderr));
 
     for (pod, expected) in [
         ("mounts", "innerinner 2777 3777 65536\n"),

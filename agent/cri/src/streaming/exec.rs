@@ -16,12 +16,12 @@ use tokio::net::unix::pipe;
 use tokio_util::sync::CancellationToken;
 
 use super::Incoming;
-use super::relay::{Linger, Relay, Source};
+use super::relay::{Relay, Source};
 
 /// SIGHUP, for a process whose terminal is gone.
 const HANGUP: i32 = 1;
-/// How long a session waits for output after its command has exited: a daemon may hold the pipes for ever.
-const LINGER: Duration = Duration::from_secs(2);
+/// How long a session with a terminal waits for output after its command has exited.
+const TERMINAL_LINGER: Duration = Duration::from_secs(2);
 /// How long a client may block the container's output under [`SlowClient::Detach`].
 const ATTACH_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an attached client still gets output after its input has ended.
@@ -73,17 +73,12 @@ pub async fn exec(
         (None, Some(stdin)) => Input::Pipe(stdin),
         (None, None) => Input::None,
     };
-    let exited = CancellationToken::new();
+    let ending = CancellationToken::new();
     let relay = Relay {
         sender,
         stall_timeout: Duration::MAX,
-        ending: &exited,
-        // A user who leaves a shell expects the prompt, whatever its jobs print.
-        linger: if target.tty {
-            Linger::Total(LINGER)
-        } else {
-            Linger::Silence(LINGER)
-        },
+        ending: &ending,
+        linger: TERMINAL_LINGER,
     };
     let [stdout, stderr] = [session.stdout, session.stderr].map(|it| Some(Source::Pipe(it?, None)));
     let stdout = terminal.as_ref().map(Source::Terminal).or(stdout);
@@ -91,7 +86,11 @@ pub async fn exec(
     let input = Box::pin(to_process(incoming, input, terminal.as_ref(), None));
     let exit = async {
         let exit = session.exit.await;
-        exited.cancel();
+        // A user who leaves a shell expects the prompt, whatever its jobs print. Pipes are read until the last background
+        // process has closed them, as with containerd.
+        if target.tty {
+            ending.cancel();
+        }
         exit
     };
     let ended = async { tokio::join!(output, exit) };
@@ -148,7 +147,7 @@ pub async fn attach(
             SlowClient::Detach => ATTACH_STALL_TIMEOUT,
         },
         ending: &input_ended,
-        linger: Linger::Total(ATTACH_LINGER),
+        linger: ATTACH_LINGER,
     };
     let stdout = (session.stdout).map(|pipe| Source::Pipe(pipe, session.stdout_tail));
     let stderr = (session.stderr).map(|pipe| Source::Pipe(pipe, session.stderr_tail));

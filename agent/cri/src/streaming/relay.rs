@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Bytes read at once.
 const CHUNK: usize = 32 * 1024;
-/// Bytes that [`Linger::Total`] relays, at most: more than an unprivileged process and its shim can have buffered.
+/// Bytes that a session relays once it is ending, at most: more than an unprivileged process and its shim can have buffered.
 const BUFFERED_LIMIT: usize = 2 << 20;
 
 /// Where a process writes to.
@@ -23,15 +23,6 @@ pub(super) enum Source<'a> {
     Pipe(pipe::Receiver, Option<Tail>),
     /// Its terminal.
     Terminal(&'a Terminal),
-}
-
-/// How long a session that is ending waits for output. Time spent waiting for the client does not count.
-#[derive(Clone, Copy)]
-pub(super) enum Linger {
-    /// Until nothing has been written for this long.
-    Silence(Duration),
-    /// This long in all.
-    Total(Duration),
 }
 
 /// Why the client did not get all output.
@@ -52,7 +43,8 @@ pub(super) struct Relay<'a> {
     pub(super) stall_timeout: Duration,
     /// Cancelled when the session no longer waits for the end of the streams.
     pub(super) ending: &'a CancellationToken,
-    pub(super) linger: Linger,
+    /// How long it then waits for output, in all. Time spent waiting for the client does not count.
+    pub(super) linger: Duration,
 }
 
 impl Relay<'_> {
@@ -64,8 +56,7 @@ impl Relay<'_> {
         mut stderr: Option<Source<'s>>,
     ) -> Result<(), RelayError> {
         let (mut out, mut errors) = (vec![0; CHUNK], vec![0; CHUNK]);
-        let (Linger::Silence(mut time_left) | Linger::Total(mut time_left)) = self.linger;
-        let mut bytes_left = BUFFERED_LIMIT;
+        let (mut time_left, mut bytes_left) = (self.linger, BUFFERED_LIMIT);
         while (stdout.is_some() || stderr.is_some()) && bytes_left > 0 {
             let either = async {
                 tokio::select! {
@@ -84,7 +75,7 @@ impl Relay<'_> {
                 (channel, read) = either => (channel, read.map_err(RelayError::Read)?),
                 () = lingered => break,
             };
-            if matches!(self.linger, Linger::Total(_)) && self.ending.is_cancelled() {
+            if self.ending.is_cancelled() {
                 let waited = waits_since.map(|since| since.elapsed());
                 time_left = time_left.saturating_sub(waited.unwrap_or_default());
                 bytes_left = bytes_left.saturating_sub(length);
@@ -151,7 +142,7 @@ mod tests {
     /// Relays a pipe to a client that pauses before each frame. The session is ending from the start.
     async fn relay(
         source: Source<'_>,
-        linger: Linger,
+        linger: Duration,
         stall_timeout: Duration,
         pause: Duration,
     ) -> (Result<(), RelayError>, Vec<u8>) {
@@ -187,39 +178,34 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_slow_client_gets_all_that_was_written_in_time() {
         let output: Vec<u8> = (0..251).cycle().take(1 << 20).collect();
-        for linger in [Linger::Silence(SECOND), Linger::Total(SECOND)] {
-            // The pipe stays open, as with a silent background process.
-            let (mut process, source) = pipe();
-            let client = relay(source, linger, FOREVER, 3600 * SECOND);
-            let ((result, received), written) = tokio::join!(client, process.write_all(&output));
-            assert!(result.is_ok() && written.is_ok() && received == output);
-        }
+        // The pipe stays open, as with a silent background process.
+        let (mut process, source) = pipe();
+        let client = relay(source, SECOND, FOREVER, 3600 * SECOND);
+        let ((result, received), written) = tokio::join!(client, process.write_all(&output));
+        assert!(result.is_ok() && written.is_ok() && received == output);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_silence_ends_the_output_of_background_processes() {
-        let limit = 5 * SECOND / 2;
-        for (linger, expected) in [(Linger::Silence(limit), 9), (Linger::Total(limit), 3)] {
-            let (mut process, source) = pipe();
-            let write = async {
-                for _ in 0..9 {
-                    let _closed = process.write_all(b"x").await;
-                    // In steps, so that the paused clock does not jump past the reader.
-                    for _ in 0..100 {
-                        sleep(SECOND / 100).await;
-                    }
+    async fn further_output_does_not_prolong_a_session_that_is_ending() {
+        let (mut process, source) = pipe();
+        let write = async {
+            for _ in 0..9 {
+                let _closed = process.write_all(b"x").await;
+                // In steps, so that the paused clock does not jump past the reader.
+                for _ in 0..100 {
+                    sleep(SECOND / 100).await;
                 }
-            };
-            let client = relay(source, linger, FOREVER, Duration::ZERO);
-            let ((result, received), ()) = tokio::join!(client, write);
-            assert_eq!((result.is_ok(), received.len()), (true, expected));
-        }
+            }
+        };
+        let client = relay(source, 5 * SECOND / 2, FOREVER, Duration::ZERO);
+        let ((result, received), ()) = tokio::join!(client, write);
+        assert_eq!((result.is_ok(), received.len()), (true, 3));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_stalled_observer_releases_the_container_and_gets_an_error() {
         let (mut container, source) = pipe();
-        let client = relay(source, Linger::Silence(SECOND), 10 * SECOND, 60 * SECOND);
+        let client = relay(source, SECOND, 10 * SECOND, 60 * SECOND);
         let flood = vec![0; 4 << 20];
         let ((result, _), written) = tokio::join!(client, container.write_all(&flood));
         assert!(matches!(result, Err(RelayError::Stalled(_))));
@@ -238,8 +224,7 @@ mod tests {
             shim.write_all(b"pipe ").await.unwrap();
             drop(shim);
             let source = Source::Pipe(pipe, Some(OwnedFd::from(tail).into()));
-            let linger = Linger::Silence(FOREVER);
-            let (result, received) = relay(source, linger, FOREVER, Duration::ZERO).await;
+            let (result, received) = relay(source, FOREVER, FOREVER, Duration::ZERO).await;
             assert_eq!(
                 (result.is_ok(), &*received),
                 (is_sealed, expected.as_bytes())
