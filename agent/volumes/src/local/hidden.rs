@@ -15,7 +15,7 @@ use pintle_util::sort::Order as _;
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::mount::{OpenTreeFlags, open_tree};
 
-use super::store::failed;
+use super::store::{RECORD, failed};
 use super::{Local, Store, StoreError, is_created};
 
 /// A volume whose data is under a mount.
@@ -61,13 +61,18 @@ impl Underside {
     }
 }
 
-/// When a file below a directory was last written, in whole seconds, as archives keep it.
-fn last_write(directory: &Path) -> Option<i64> {
+/// When a file below a directory was last written, in whole seconds, as archives keep it. `with_deletions` also
+/// counts the directories, which is where a deletion shows.
+fn last_write(directory: &Path, with_deletions: bool) -> Option<i64> {
     let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
     let root = rustix::fs::open(directory, flags, Mode::empty()).ok()?;
-    let mut newest = None;
+    let own = fs::metadata(directory).ok().filter(|_| with_deletions);
+    let mut newest = own.map(|it| it.mtime());
     walk::tree(root, |file| {
-        let file = file.metadata().ok().filter(fs::Metadata::is_file);
+        let file = file
+            .metadata()
+            .ok()
+            .filter(|it| with_deletions || it.is_file());
         newest = newest.max(file.map(|it| it.mtime()));
         Ok(())
     });
@@ -111,12 +116,17 @@ impl Store {
     /// still an error, and `pintle status` reports the refusal.
     pub(super) fn check_visible(&self, name: &str) -> Result<(), StoreError> {
         let data = self.data(name);
-        match self.hidden(name) {
-            Ok(Some(old)) if !data.exists() || last_write(&data) < last_write(&old.path) => {
-                Err(StoreError::Hidden(old.mount))
-            }
-            _ => Ok(()),
+        let Ok(Some(old)) = self.hidden(name) else {
+            return Ok(());
+        };
+        // A pod may have deleted the newest files of a copy. A new disk's root, or a directory that was made by hand, is
+        // recent without being a copy.
+        let is_copy = self.root().join(name).join(RECORD).exists()
+            && remove::is_mount_point(&data).is_ok_and(|it| !it);
+        if !data.exists() || last_write(&data, is_copy) < last_write(&old.path, false) {
+            return Err(StoreError::Hidden(old.mount));
         }
+        Ok(())
     }
 
     fn all_hidden(&self) -> io::Result<Vec<Hidden>> {
@@ -238,8 +248,16 @@ mod tests {
             let copy = fs::File::create(store.data("db").join("rows")).unwrap();
             assert!(store.all_hidden().unwrap()[0].has_copy);
             store.prepare("db", "shop/db", 1, false).unwrap();
-            copy.set_modified(SystemTime::now() - Duration::from_hours(1))
-                .unwrap();
+            for it in [copy, fs::File::open(store.data("db")).unwrap()] {
+                it.set_modified(SystemTime::now() - Duration::from_hours(1))
+                    .unwrap();
+            }
+            assert!(is_refused(&store.prepare("db", "shop/db", 1, false)));
+
+            // As a queue does.
+            fs::remove_file(store.data("db").join("rows")).unwrap();
+            store.prepare("db", "shop/db", 1, false).unwrap();
+            fs::remove_file(store.root().join("db").join(RECORD)).unwrap();
             assert!(is_refused(&store.prepare("db", "shop/db", 1, false)));
         });
     }
