@@ -99,9 +99,18 @@ impl Store {
     fn obstacle(&self, name: &str, pod: &Pod) -> Result<Option<String>, StoreError> {
         let mut entry = self.refuses(name, pod).then(|| self.entry(name)).flatten();
         // Each replacement gets a new volume, and the stopped pod keeps its own.
-        if entry.is_none() && pod::volumes(pod).any(|it| it.ephemeral.is_some()) {
+        let ephemeral = pod::volumes(pod).filter(|it| it.ephemeral.is_some());
+        let suffixes: Vec<_> = ephemeral.map(|it| format!("-{}", it.name)).collect();
+        if entry.is_none() && !suffixes.is_empty() {
+            // Any other claim is a sibling's own, as in a StatefulSet.
+            let is_ephemeral = |claim: &str| suffixes.iter().any(|it| claim.ends_with(it));
             let (mark, mut all) = (workload_mark(pod), self.list()?.into_iter());
-            entry = all.find(|it| self.root().join(&it.name).join(&mark).exists());
+            entry = all.find(|it| {
+                it.record
+                    .as_ref()
+                    .is_some_and(|record| is_ephemeral(&record.claim))
+                    && self.root().join(&it.name).join(&mark).exists()
+            });
         }
         Ok(entry.and_then(|it| it.record).map(|it| it.claim))
     }
@@ -268,7 +277,7 @@ mod tests {
     fn a_hold_refuses_replacements_and_admits_a_pod_that_empties_the_volume() {
         let data_dir = tempfile::tempdir().unwrap();
         let store = Store::new(data_dir.path());
-        for name in ["full", "other"] {
+        for name in ["full", "other", "app-1-v"] {
             store
                 .prepare(name, &format!("shop/{name}"), 1, true)
                 .unwrap();
@@ -280,8 +289,11 @@ mod tests {
         store.hold("full", &[&shell, &app]).unwrap();
         assert!(refuses("full", &app) && !refuses("other", &app));
         assert!(!refuses("full", &shell) && !refuses("full", &claimed("rm", true)));
-        let obstacle = store.obstacle("other", &pod("app", true, "ephemeral"));
-        assert_eq!(obstacle.unwrap().as_deref(), Some("shop/full"));
+        let sibling = pod("app", true, "ephemeral");
+        assert!(!refuses("other", &sibling));
+        store.hold("app-1-v", &[&app]).unwrap();
+        let obstacle = store.obstacle("other", &sibling);
+        assert_eq!(obstacle.unwrap().as_deref(), Some("shop/app-1-v"));
 
         store.hold("full", &[&shell]).unwrap();
         assert!(refuses("full", &shell));
