@@ -11,7 +11,9 @@
 //! - [`limits`]: disk usage → the storage limit that a pod exceeds (pure).
 //! - [`measure`]: reads the signals, and the usage of pods with [`cgroup`], [`disk`] and [`volumes`].
 //! - [`oversize`]: stops the pods whose built-in volume fills the disk, and corrects the signals in the [`ledger`].
+//! - [`baseline`]: what the other pods used by then (pure).
 
+mod baseline;
 mod cgroup;
 pub mod disk;
 pub mod ledger;
@@ -29,6 +31,8 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use k8s_openapi::jiff::Timestamp;
+use parking_lot::Mutex;
 use pintle_metrics::node::EVICTIONS;
 use pintle_progress::Stalled;
 use pintle_supervisor::work;
@@ -36,6 +40,7 @@ use tokio::sync::{mpsc, watch};
 
 pub use threshold::{EvictionConfig, EvictionSettings};
 
+use self::baseline::Baseline;
 use self::disk::Scope;
 use self::ledger::Ledger;
 use self::measure::Meter;
@@ -86,6 +91,7 @@ struct Monitors {
     /// As if every built-in volume were within its size. Only these set conditions.
     excused: Monitor,
     actual: Monitor,
+    baseline: Arc<Mutex<Baseline>>,
 }
 
 impl Evictor {
@@ -94,6 +100,7 @@ impl Evictor {
         let mut monitor = Monitors {
             excused: Monitor::new(&self.config),
             actual: Monitor::new(&self.config),
+            baseline: Arc::default(),
         };
         let mut ledger = self.ledger.subscribe();
         let mut pause = self.observe(&mut monitor).interval;
@@ -112,6 +119,7 @@ impl Evictor {
                     () = tokio::time::sleep(pause.saturating_sub(MIN_INTERVAL)) => {}
                     Ok(()) = ledger.changed() => {}
                 }
+                self.follow_holds(&monitor.baseline).await;
                 let verdict = self.observe(&mut monitor);
                 pause = verdict.interval;
                 let is_known = |breach: &Breach| {
@@ -154,6 +162,30 @@ impl Evictor {
             // Pods with millions of files cost at most a tenth of a core.
             pause = MAX_INTERVAL.max(began.elapsed() * 10);
         }
+    }
+
+    /// Measures the pods once for each volume that is held.
+    async fn follow_holds(&self, baseline: &Arc<Mutex<Baseline>>) {
+        let ledger = self.ledger.borrow().clone();
+        if !baseline
+            .lock()
+            .follow(ledger.holds(), Timestamp::now().as_second())
+        {
+            return;
+        }
+        let mut signals: Vec<_> = ledger.0.into_keys().collect();
+        signals.retain(|signal| self.config.thresholds.iter().any(|it| it.signal == *signal));
+        let pods = self.table.select(|entry| !entry.is_ending);
+        let (meter, baseline) = (self.meter.clone(), baseline.clone());
+        let measure = move || {
+            for signal in signals {
+                for entry in &pods {
+                    let usage = meter.usage(signal, entry);
+                    baseline.lock().of(signal, &entry.pod, usage.as_ref());
+                }
+            }
+        };
+        let _shutting_down = work(tokio::task::spawn_blocking(measure)).await;
     }
 
     fn observe(&self, monitor: &mut Monitors) -> Verdict {
@@ -216,7 +248,7 @@ impl Evictor {
         let pods = self
             .table
             .select(|entry| (entry.is_alive || !entry.is_ending) && !evicted.contains(entry.uid()));
-        let meter = self.meter.clone();
+        let (meter, baseline) = (self.meter.clone(), monitor.baseline.clone());
         let choose = move || {
             let volumes = if is_explained {
                 VolumeUsage::default()
@@ -227,7 +259,10 @@ impl Evictor {
                 let usage = meter.usage(breach.signal, entry);
                 let usage = usage.map(|usage| meter.charge(&volumes, entry, usage));
                 let is_spared = if is_explained {
-                    rank::is_within_sizes(&breach, &entry.pod, usage.as_ref())
+                    let before = baseline
+                        .lock()
+                        .of(breach.signal, &entry.pod, usage.as_ref());
+                    rank::is_within_sizes(&breach, &entry.pod, usage.as_ref(), before)
                 } else {
                     rank::is_bystander(&breach, volumes.total, usage.as_ref())
                 };

@@ -123,6 +123,43 @@ fn a_claim_that_fills_the_disk_stops_only_its_pods_until_it_is_emptied() {
 }
 
 #[test]
+#[ignore = "full: fills a disk twice"]
+fn a_pod_is_evicted_only_for_what_it_writes_after_a_neighbour_has_filled_the_disk() {
+    let Some(mut node) = Node::prepare("evictionHard: {nodefs.available: 25%}") else {
+        return;
+    };
+    node.machine().disk().use_ext4(700).unwrap();
+    node.up();
+    node.import_busybox();
+    node.wait("the class", |it| {
+        !it.field("sc/local", "{.kind}").is_empty()
+    });
+    start_neighbour(&node);
+    node.apply(&crate::eviction::pod(
+        "cache",
+        "fallocate -l 130M /cache; touch /done",
+    ));
+    node.wait("the cache", |it| {
+        it.try_kubectl("exec cache -- ls /done").status.success()
+    });
+    // A pod's age is known in whole seconds.
+    node.kubectl("exec cache -- sleep 1");
+    claim(&node, "logs");
+    pod(&node, "logs", "logs", "fallocate -l 1G /v/a");
+    node.wait("the offender's eviction", |it| stopped(it, "logs") == 1);
+    assert_neighbours_are_unharmed(&node, "new");
+
+    node.apply(&crate::eviction::pod(
+        "filler",
+        "while :; do cat /dev/zero >>/a; sleep 1; done",
+    ));
+    node.wait("the filler's eviction", |it| {
+        it.field("pod/filler", "{.status.reason}") == "Evicted"
+    });
+    assert_eq!(node.field("pod/cache", "{.status.phase}"), "Running");
+}
+
+#[test]
 #[ignore = "full: fills a disk three times"]
 fn open_files_inodes_and_a_second_offender_stop_only_their_pods() {
     let Some(node) = start(|it| it.machine().disk().use_ext4(500).unwrap()) else {

@@ -21,6 +21,8 @@ pub struct Account {
     pub is_short: bool,
     /// Whether too little is left to start a pod.
     pub is_exhausted: bool,
+    /// How many volumes are held.
+    pub holds: usize,
 }
 
 impl Account {
@@ -31,6 +33,7 @@ impl Account {
         excess: 0,
         is_short: false,
         is_exhausted: false,
+        holds: 0,
     };
 }
 
@@ -56,6 +59,11 @@ impl Ledger {
             }
         }
         [actual, excused]
+    }
+
+    /// How many volumes are held.
+    pub fn holds(&self) -> usize {
+        self.0.values().next().map_or(0, |it| it.holds)
     }
 
     /// Whether the threshold would not be met if every volume were within its size.

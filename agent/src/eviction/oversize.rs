@@ -92,6 +92,10 @@ struct Memory {
     /// The largest recent excess of each resource.
     excess: [Option<(u64, Instant)>; 2],
     resized: Option<Instant>,
+    /// When the volumes were last listed, if the disk had room then and no volume was held.
+    calm: Option<Instant>,
+    /// How many volumes are held.
+    holds: usize,
     has_changes: bool,
     /// A pod waits for the first round, so that leaves the reserve's many files to the second.
     has_begun: bool,
@@ -120,6 +124,13 @@ impl Memory {
             MAX_INTERVAL.max(last.took * 100)
         };
         last.ended.elapsed() >= pause
+    }
+
+    /// Whether a disk that had room still has it, and the volumes need not be listed yet.
+    fn is_calm(&self, gauges: [Gauge; 2]) -> bool {
+        !self.has_changes
+            && !gauges.iter().any(|it| it.is_short())
+            && self.calm.is_some_and(|at| at.elapsed() < MAX_INTERVAL)
     }
 
     fn remember_excess(&mut self, excess: [u64; 2]) {
@@ -204,7 +215,11 @@ impl SizeGuard {
         let (store, signals) = (self.store(), self.signals());
         let read = || gauges(&store, &self.evictor.config, &signals);
         // Most rounds find nothing new, and need not list the volumes.
-        if let Some(now) = read()
+        let first = read();
+        if let Some(now) = first.filter(|it| memory.is_calm(*it)) {
+            return Some(interval(now, false));
+        }
+        if let Some(now) = first
             && memory.survey.is_some()
             && !memory.is_survey_due(now)
         {
@@ -216,7 +231,7 @@ impl SizeGuard {
                 pause
             });
         }
-        memory.has_changes = false;
+        (memory.has_changes, memory.calm) = (false, None);
         let volumes = match self.local.allotments() {
             Ok(volumes) => volumes,
             Err(error) => {
@@ -240,6 +255,7 @@ impl SizeGuard {
             memory.baselines.clear();
             memory.tallies.clear();
             memory.stopping.clear();
+            memory.holds = 0;
             memory.remember_excess([0, 0]);
             self.local.set_oversize(BTreeMap::new());
         }
@@ -265,14 +281,16 @@ impl SizeGuard {
             has_resized || after.iter().any(|it| it.wanted_reserve() < it.reserve);
         self.publish(ledger(&signals, before, after, memory));
         self.local.set_unguarded(false);
+        memory.calm = (memory.has_begun && !is_watching).then(Instant::now);
         memory.has_begun = true;
         Some(interval(after, is_watching))
     }
 
     fn publish(&self, ledger: Ledger) {
-        // Eviction is woken only for a disk that is short.
+        // Eviction is woken only for a disk that is short, or for a hold.
         self.evictor.ledger.send_if_modified(|known| {
-            let is_news = *known != ledger && ledger.0.values().any(|it| it.is_short);
+            let is_news = known.holds() != ledger.holds()
+                || (*known != ledger && ledger.0.values().any(|it| it.is_short));
             *known = ledger;
             is_news
         });
@@ -314,6 +332,10 @@ impl SizeGuard {
     }
 
     fn measure(&self, volume: &str, data: &Path, writers: &[PodEntry]) -> Tally {
+        // A volume on a disk of its own takes nothing from the others.
+        if !is_shared(data, self.store().root()) {
+            return Tally::default();
+        }
         let mut tally = Tally::of(data, Timestamp::now().as_second());
         let cgroups = self.evictor.meter.runtime.cgroups();
         let pods = writers.iter().filter_map(|it| cgroups.find_pod(it.uid()));
@@ -394,6 +416,7 @@ impl SizeGuard {
             }
         }
         memory.remember_excess(excess);
+        memory.holds = messages.len();
         self.local.set_oversize(messages);
     }
 
@@ -543,6 +566,7 @@ fn ledger(signals: &[Signal], before: [Gauge; 2], after: [Gauge; 2], memory: &Me
             excess: memory.excess[index].map_or(0, |it| it.0),
             is_short: after.is_short(),
             is_exhausted: before.is_exhausted() && after.is_exhausted(),
+            holds: memory.holds,
         };
         (signal, account)
     });

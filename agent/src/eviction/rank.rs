@@ -59,15 +59,17 @@ pub fn is_bystander(breach: &Breach, in_volumes: u64, usage: Option<&Usage>) -> 
 }
 
 /// Whether a pod is spared although built-in volumes beyond their sizes have made the disk short. It is, unless it uses
-/// more than is left beyond what it has declared: such a pod is filling the rest.
-pub fn is_within_sizes(breach: &Breach, pod: &Pod, usage: Option<&Usage>) -> bool {
+/// more than is left beyond what it has declared or used `before`: such a pod is filling the rest.
+pub fn is_within_sizes(breach: &Breach, pod: &Pod, usage: Option<&Usage>, before: u64) -> bool {
     const NEGLIGIBLE_BYTES: u64 = 4 << 20;
     const NEGLIGIBLE_INODES: u64 = 1000;
     let (declared, negligible) = match breach.signal.resource() {
         Resource::Inodes => (0, NEGLIGIBLE_INODES),
         _ => (super::limits::declared(pod), NEGLIGIBLE_BYTES),
     };
-    usage.is_none_or(|it| it.total.saturating_sub(declared) <= breach.available.max(negligible))
+    usage.is_none_or(|it| {
+        it.total.saturating_sub(declared.max(before)) <= breach.available.max(negligible)
+    })
 }
 
 /// Why a pod is evicted.

@@ -213,6 +213,7 @@ fn a_volumes_excess_and_the_reserve_set_no_condition_while_pods_can_start() {
         excess: excess * MIB,
         is_short: true,
         is_exhausted,
+        holds: 0,
     };
     // MiB free against a threshold of 5000 → whether it is met, and whether that is a condition.
     for (free, account, expected) in [
@@ -248,8 +249,14 @@ fn beside_a_volume_beyond_its_size_only_a_pod_that_fills_the_rest_is_evicted() {
     let sized = pod(
         &json!({"containers": [], "volumes": [{"name": "v", "emptyDir": {"sizeLimit": "1Gi"}}]}),
     );
-    for (pod, used, is_spared) in [(&plain, 30, true), (&plain, 50, false), (&sized, 900, true)] {
-        let verdict = rank::is_within_sizes(&breach, pod, Some(&using(used * MIB)));
+    for (pod, before, used, is_spared) in [
+        (&plain, 0, 30, true),
+        (&plain, 0, 50, false),
+        (&plain, 900, 930, true),
+        (&plain, 900, 950, false),
+        (&sized, 0, 900, true),
+    ] {
+        let verdict = rank::is_within_sizes(&breach, pod, Some(&using(used * MIB)), before * MIB);
         assert_eq!(verdict, is_spared, "{used}");
     }
 }

@@ -1,5 +1,8 @@
 //! Tables of the pure parts.
 
+use std::time::Instant;
+
+use super::Memory;
 use super::gauge::{BYTES, Gauge, INODES};
 use super::judge::{Case, Ruling};
 use crate::eviction::volumes::Tally;
@@ -93,6 +96,23 @@ fn only_a_volume_that_grows_beyond_its_size_on_a_short_disk_is_stopped() {
             baseline: baseline.map(|it| [it * MIB, 1]),
         };
         assert_eq!(case.rule([bytes, inodes(30_000)]), ruling, "{case:?}");
+    }
+}
+
+#[test]
+fn the_volumes_of_a_disk_with_room_are_not_listed_in_every_round() {
+    for (free, has_changes, is_calm) in [(200, false, true), (200, true, false), (10, false, false)]
+    {
+        let memory = Memory {
+            // It stays recent however slowly the test runs.
+            calm: Some(Instant::now() + std::time::Duration::from_hours(1)),
+            has_changes,
+            ..Memory::default()
+        };
+        assert_eq!(
+            memory.is_calm([disk(700, free, 96), inodes(30_000)]),
+            is_calm
+        );
     }
 }
 

@@ -1,0 +1,78 @@
+//! What each pod used of the disk when a volume was last held. Pure.
+//!
+//! That volume's writer has made the disk short, so only what a pod adds afterwards counts against it.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::Pod;
+
+use super::rank::Usage;
+use super::threshold::Signal;
+
+/// Empty while no volume is held.
+#[derive(Debug, Default)]
+pub(super) struct Baseline {
+    holds: usize,
+    /// When the last hold was noticed, in Unix seconds.
+    since: Option<i64>,
+    /// By signal and UID.
+    usage: BTreeMap<(Signal, String), u64>,
+}
+
+impl Baseline {
+    /// Takes the number of held volumes. Returns whether the pods must be measured, because it has risen.
+    pub(super) fn follow(&mut self, holds: usize, now: i64) -> bool {
+        let has_risen = holds > std::mem::replace(&mut self.holds, holds);
+        if has_risen || holds == 0 {
+            self.usage.clear();
+            self.since = has_risen.then_some(now);
+        }
+        has_risen
+    }
+
+    /// The first `usage` since the hold, which after a reboot has to wait for the pod's sandbox. Zero for a later pod.
+    pub(super) fn of(&mut self, signal: Signal, pod: &Pod, usage: Option<&Usage>) -> u64 {
+        let created = pod.metadata.creation_timestamp.as_ref();
+        let is_older =
+            (created.zip(self.since)).is_some_and(|(at, since)| at.0.as_second() < since);
+        usage.filter(|_| is_older).map_or(0, |usage| {
+            let uid = pod.metadata.uid.clone().unwrap_or_default();
+            *self.usage.entry((signal, uid)).or_insert(usage.total)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_pod_keeps_what_it_used_before_the_last_hold() {
+        let metadata = json!({"uid": "u", "creationTimestamp": "1970-01-01T00:01:40Z"});
+        let pod = serde_json::from_value(json!({"metadata": metadata})).unwrap();
+        let mut baseline = Baseline::default();
+        // The pod is from second 100.
+        for (holds, now, is_due, used, expected) in [
+            (0, 40, false, Some(1), 0),
+            (1, 50, true, Some(2), 0),
+            (1, 150, false, Some(3), 0),
+            (2, 160, true, None, 0),
+            (2, 170, false, Some(4), 4),
+            (1, 180, false, Some(9), 4),
+            (0, 190, false, Some(9), 0),
+        ] {
+            assert_eq!(baseline.follow(holds, now), is_due, "{now}");
+            let usage = used.map(|total| Usage {
+                total,
+                ..Usage::default()
+            });
+            assert_eq!(
+                baseline.of(Signal::NodeFs, &pod, usage.as_ref()),
+                expected,
+                "{now}"
+            );
+        }
+    }
+}
