@@ -46,6 +46,7 @@ use pintle_datapath::dns::Nameserver;
 use pintle_datapath::links::InterfaceSettings;
 use pintle_util::atomic::{self, Durability};
 use pintle_util::formats;
+use pintle_volumes::local::Store;
 use serde::{Deserialize, Serialize};
 
 use crate::config::flags::{Agent, Up};
@@ -501,6 +502,7 @@ impl Settings {
             jwt: self.jwt.clone(),
             audit: self.audit.clone(),
             backup: self.backup.clone(),
+            preallocated: Store::new(&self.data_dir).reserve().space_files().into(),
             cluster_domain: self.cluster_domain.clone(),
             node_name: self.node_name.clone(),
             kubeconfig: self.kubeconfig.clone(),

@@ -95,6 +95,8 @@ pub struct ControlPlaneConfig {
     pub audit: Option<pintle_api::audit::AuditConfig>,
     /// `backup`; without it, local snapshots.
     pub backup: Option<pintle_backup::BackupConfig>,
+    /// The files with which this machine's node holds space back from its volumes.
+    pub preallocated: Vec<PathBuf>,
     /// `--etcd-listen`: where the etcd API is served; port 0 takes a free one.
     pub etcd_listen: Option<EtcdListen>,
     /// How the state is written to the disk before it is synced, which takes a call of the kernel's.
@@ -156,6 +158,7 @@ impl Default for ControlPlaneConfig {
             jwt: crate::JwtAuthenticators::default(),
             audit: None,
             backup: None,
+            preallocated: Vec::new(),
             etcd_listen: None,
             write_out: None,
             keep_memory: None,

@@ -32,6 +32,9 @@ pub struct BackupConfig {
     /// The operator has asked for no destination, so the loss of an earlier one is no accident.
     #[serde(skip)]
     pub is_local_by_choice: bool,
+    /// The files with which this machine's node holds space back from its volumes. That space counts as free.
+    #[serde(skip)]
+    pub preallocated: Vec<PathBuf>,
 }
 
 /// How nodes back up their volumes.
@@ -89,6 +92,7 @@ impl BackupConfig {
             max_size: Some(1 << 30),
             volumes: None,
             is_local_by_choice: false,
+            preallocated: Vec::new(),
         }
     }
 

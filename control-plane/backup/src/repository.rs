@@ -80,6 +80,7 @@ impl Repository {
             Destination::Directory(root) => Box::new(Directory {
                 root: root.clone(),
                 creates_root: keys.is_none(),
+                preallocated: config.preallocated.clone(),
             }),
             Destination::S3(config) => {
                 Box::new(Bucket::open(config, cancel.clone(), progress.clone())?)

@@ -180,8 +180,9 @@ impl Repository {
         let Destination::Directory(root) = &self.config.destination else {
             return Ok(0);
         };
-        let stats = rustix::fs::statvfs(root).map_err(io::Error::from);
-        let reserve = reserve(&stats.map_err(BackupError::io("measure", root.display()))?);
+        let reserve = fs::File::open(root)
+            .and_then(|root| reserve(&root, &self.config.preallocated))
+            .map_err(BackupError::io("measure", root.display()))?;
         if reserve == 0 {
             return Ok(0);
         }

@@ -68,7 +68,10 @@ impl ControlPlane {
 }
 
 pub(super) fn settings(config: &ControlPlaneConfig) -> BackupConfig {
-    (config.backup.clone()).unwrap_or_else(|| BackupConfig::local(&config.data_dir))
+    BackupConfig {
+        preallocated: config.preallocated.clone(),
+        ..(config.backup.clone()).unwrap_or_else(|| BackupConfig::local(&config.data_dir))
+    }
 }
 
 pub(super) fn open(

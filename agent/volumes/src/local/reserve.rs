@@ -52,6 +52,11 @@ impl Reserve {
         file.map_or(0, |it| it.len().min(it.blocks().saturating_mul(512)))
     }
 
+    /// The file that holds its bytes, in both of its places.
+    pub fn space_files(&self) -> [PathBuf; 2] {
+        [&self.directory, &self.other].map(|directory| directory.join(SPACE))
+    }
+
     /// The inodes that it holds.
     pub fn inodes(&self) -> u64 {
         let (mut present, mut absent) = (0, 1 << 16);

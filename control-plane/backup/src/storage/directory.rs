@@ -2,12 +2,12 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use pintle_util::atomic::{self, Durability};
-use rustix::fs::{Advice, StatVfs, fadvise, fstatvfs};
+use rustix::fs::{Advice, fadvise, fstatvfs};
 
 use super::{Checked, Contents, Listing, Storage};
 
@@ -21,6 +21,8 @@ pub(crate) struct Directory {
     pub(crate) root: PathBuf,
     /// Whether a missing root is created. A configured one is not: its disk may be unmounted.
     pub(crate) creates_root: bool,
+    /// See [`crate::BackupConfig::preallocated`].
+    pub(crate) preallocated: Vec<PathBuf>,
 }
 
 impl Storage for Directory {
@@ -68,7 +70,7 @@ impl Storage for Directory {
                     file.sync_data()?;
                     std::thread::sleep(pintle_progress::rest_after(began.elapsed()));
                 }
-                check_space(&file, bytes)
+                check_space(&file, bytes, &self.preallocated)
             }))?;
             file.sync_all()
         })
@@ -94,18 +96,24 @@ fn create(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// The bytes that a backup leaves free. Some FUSE file systems report no size, and get no reserve.
-pub(crate) fn reserve(stats: &StatVfs) -> u64 {
+/// The bytes that a backup leaves free on the file system of `file`. Some FUSE file systems report no size, and get no reserve.
+pub(crate) fn reserve(file: &File, preallocated: &[PathBuf]) -> io::Result<u64> {
+    let (stats, device) = (fstatvfs(file)?, file.metadata()?.dev());
     let size = stats.f_blocks.saturating_mul(stats.f_frsize);
-    (size / 100 * RESERVE_PERCENT).min(MAX_RESERVE)
+    let whole = (size / 100 * RESERVE_PERCENT).min(MAX_RESERVE);
+    let held: u64 = (preallocated.iter())
+        .filter_map(|path| fs::metadata(path).ok())
+        .filter(|held| held.dev() == device)
+        .map(|held| held.blocks().saturating_mul(512))
+        .sum();
+    // The node needs a moment to release its space.
+    Ok(whole.saturating_sub(held).max(whole / 4))
 }
 
-fn check_space(file: &File, bytes: u64) -> io::Result<()> {
+fn check_space(file: &File, bytes: u64, preallocated: &[PathBuf]) -> io::Result<()> {
     let stats = fstatvfs(file)?;
-    let (free, reserve) = (
-        stats.f_bavail.saturating_mul(stats.f_frsize),
-        reserve(&stats),
-    );
+    let free = stats.f_bavail.saturating_mul(stats.f_frsize);
+    let reserve = reserve(file, preallocated)?;
     if free.saturating_sub(bytes) < reserve {
         let message = format!(
             "it would leave less than {} MiB of the file system free",
@@ -114,4 +122,25 @@ fn check_space(file: &File, bytes: u64) -> io::Result<()> {
         return Err(io::Error::new(ErrorKind::StorageFull, message));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_nodes_preallocated_space_counts_as_free_on_its_own_file_system() {
+        let directory = tempfile::tempdir().unwrap();
+        let files = ["space", "absent"].map(|name| directory.path().join(name));
+        fs::write(&files[0], vec![1; 1 << 20]).unwrap();
+        File::open(&files[0]).unwrap().sync_all().unwrap();
+        let held = fs::metadata(&files[0]).unwrap().blocks() * 512;
+        let saved_on = |path: &Path| {
+            let root = File::open(path).unwrap();
+            reserve(&root, &[]).unwrap() - reserve(&root, &files).unwrap()
+        };
+        assert!(held > 0);
+        assert_eq!(saved_on(directory.path()), held);
+        assert_eq!(saved_on(Path::new("/dev")), 0);
+    }
 }
