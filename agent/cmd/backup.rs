@@ -10,7 +10,7 @@ use std::io::{IsTerminal, Write, stdin, stdout};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Args, Subcommand};
 use pintle_control_plane::backup::{Backup, BackupError, Keys, Repository, Series};
 use pintle_control_plane::snapshot::SnapshotError;
@@ -50,7 +50,7 @@ pub(crate) enum BackupCommand {
     /// Fails if the backup lacks a claim that is not excluded. Damage is recorded in the destination,
     /// and the next backup repairs it from the live volume.
     Verify {
-        /// The backup's name [default: the newest; of several series, that of the server on this machine]
+        /// The backup's name [default: the newest of the series of this machine's running server, or else of the only series]
         name: Option<String>,
         #[command(flatten)]
         source: Source,
@@ -79,11 +79,15 @@ pub(crate) enum BackupCommand {
     /// Delete a series of backups that no cluster continues, with the data of its volumes
     ///
     /// A restored cluster starts a series of its own, and prunes no other. Volume data stays while a
-    /// backup of another series needs it.
-    #[command(mut_arg("series", |it| it.required(true)))]
+    /// backup of another series needs it. A series with a recent backup is refused, unless it began after
+    /// that of this machine's running server, as a rehearsal's does.
+    #[command(mut_arg("series", |it| it.required(true).help("The series to delete: its ID or `original` (required)")))]
     Delete {
         #[command(flatten)]
         source: Source,
+        /// Delete the series even if its cluster may still be running, which then loses all of its backups
+        #[arg(long)]
+        force: bool,
         /// Do not ask for confirmation
         #[arg(long, short)]
         yes: bool,
@@ -112,19 +116,33 @@ impl Source {
         )?)?)
     }
 
-    /// `default` selects among several series.
+    /// Unless the arguments select another, it takes only the series that `own` returns.
     fn find(
         &self,
         instance: &Instance,
         name: Option<&str>,
-        default: impl FnOnce() -> Option<Series>,
+        own: impl FnOnce() -> Option<Series>,
     ) -> Result<(Repository, Backup)> {
         let (repository, cluster) = (self.open(instance)?, self.cluster.as_deref());
-        let mut found = repository.find(cluster, self.series, name);
-        if matches!(found, Err(BackupError::SeveralSeries(_)))
-            && let Some(series) = default()
-        {
-            found = repository.find(cluster, Some(series), name);
+        let is_latest = name.is_none_or(|it| it == "latest");
+        let own = (is_latest && self.series.is_none()).then(own).flatten();
+        let found = repository.find(cluster, self.series.or(own), name);
+        if matches!(found, Err(BackupError::NotFound(_))) {
+            if let Some(own) = own {
+                bail!(
+                    "the series {own} of this machine's server has no backup in {}; run `pintle backup now`, or name a backup from `pintle backup list`",
+                    repository.config().destination
+                );
+            }
+            if let Some(series) = self.series.filter(|_| !is_latest)
+                && let Ok(other) = repository.find(cluster, None, name)
+            {
+                bail!(
+                    "the backup {} is of the series {}, not {series}",
+                    other.name,
+                    other.series
+                );
+            }
         }
         let backup = found?;
         eprintln!(
@@ -148,16 +166,24 @@ pub(crate) fn run(
         BackupCommand::List { source, output } => {
             ledger::list(&source.open(instance)?, &source, output)
         }
-        BackupCommand::Delete { source, yes } => {
+        BackupCommand::Delete { source, force, yes } => {
             let own = runtime.block_on(series::own(&instance.run_dir))?;
-            series::delete(&source.open(instance)?, &source, own, yes)
+            series::delete(&source.open(instance)?, &source, own, force, yes)
         }
         BackupCommand::Verify {
             name,
             source,
             output,
         } => {
-            let own = || runtime.block_on(series::own(&instance.run_dir)).ok()?;
+            let own = || {
+                let own = runtime.block_on(series::own(&instance.run_dir));
+                let warn = |error: &anyhow::Error| {
+                    eprintln!(
+                        "warning: the backup may be of another cluster than this machine's: {error:#}"
+                    )
+                };
+                own.inspect_err(warn).ok()?
+            };
             let (repository, backup) = source.find(instance, name.as_deref(), own)?;
             ledger::verify(&repository, &backup, output)
         }

@@ -101,7 +101,7 @@ fn a_scheduled_backup_restores_a_lost_server_only_with_its_key() {
         &format!("pruned {name}"),
     );
     assert_eq!(lines(), before + 2);
-    server.wait_status("backup delete --series original");
+    server.wait_status("backup delete --series original --force");
     run(&mut server.pintle(&["backup", "verify"]));
     says(
         &refused(server.pintle(&["backup", "restore"])),
@@ -110,13 +110,54 @@ fn a_scheduled_backup_restores_a_lost_server_only_with_its_key() {
     let delete = |series: &str| server.pintle(&["backup", "delete", "--series", series]);
     says(
         &refused(delete(name.rsplit('-').next().unwrap())),
-        "writes the series",
+        "the cluster on this machine writes it",
     );
-    says(&refused(delete("original")), "confirm with --yes");
-    run(delete("original").arg("--yes"));
+    let mut unforced = delete("original");
+    unforced.arg("--yes");
+    says(&refused(unforced), "may still be running");
+    let force = ["backup", "delete", "--series", "original", "--force"];
+    says(&refused(server.pintle(&force)), "confirm with --yes");
+    run(server.pintle(&force).arg("--yes"));
     assert_eq!(lines(), 3);
     server.wait("one series", |it| !it.status().contains("other series"));
     says(&server.status(), "backups ok last verified");
+}
+
+#[test]
+fn a_server_whose_backups_are_gone_says_so_and_verifies_none_of_another_series() {
+    let Some(lan) = lan() else { return };
+    let outside = tempfile::tempdir().unwrap();
+    let [root, key] = ["root", "key"].map(|it| outside.path().join(it));
+    fs::create_dir(&root).unwrap();
+    run(Command::new(pintle_binary())
+        .args(["backup", "keygen"])
+        .arg(&key));
+    let config = format!(
+        "backup: {{destination: {}, keyFile: {}, interval: 0s}}",
+        root.display(),
+        key.display()
+    );
+    let mut server = Node::prepare_server(&lan, 1, &config);
+    server.up();
+    let own = back_up_and_use_the_path(&server);
+    let other = own.replace(".pintle.zst", "-0000000a.pintle.zst");
+    fs::rename(&own, &other).unwrap();
+    server.wait_status("that backup is gone from the destination");
+    says(&server.status(), "backups degraded");
+    says(
+        &refused(server.pintle(&["backup", "verify"])),
+        "has no backup",
+    );
+    run(&mut server.pintle(&["backup", "verify", &other]));
+    let mismatch = ["backup", "verify", "--series", "original", &other];
+    says(
+        &refused(server.pintle(&mismatch)),
+        "is of the series 0000000a",
+    );
+
+    run(&mut server.pintle(&["backup", "now"]));
+    says(&server.status(), "backups ok last verified");
+    run(&mut server.pintle(&["backup", "delete", "--series", "0000000a", "--yes"]));
 }
 
 #[test]

@@ -267,9 +267,10 @@ fn a_destroyed_server_comes_back_with_its_secret_and_its_volume() {
     wait_event(&new, "Restored claim");
     run(&mut new.pintle(&["backup", "now"]));
     assert_eq!(offsite.files("snapshots/*").len(), 2);
+    says(&refused(delete()), "may still be running");
     says(
-        &run(&mut delete()),
-        "deleted 1 backups and 1 volume repositories",
+        &run(delete().arg("--force")),
+        "deleted 1 backup and 1 volume repository",
     );
     says(&run(&mut offsite.command(&new, "list")), "1 saved");
 }

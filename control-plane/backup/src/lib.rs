@@ -41,6 +41,7 @@ pub use error::BackupError;
 pub use job::{Cluster, Outcome, Worker};
 pub use keys::Keys;
 pub use ledger::{Entry, Ledger, Saved, State};
+pub use leftovers::may_be_live;
 pub use reason::{AWAITS_RESTORE, DAMAGED, Reason, VOLUMES_OFF};
 pub use repository::{Extracted, Repository};
 pub use scrub::{KnownDamage, Scrub};

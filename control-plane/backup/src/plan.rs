@@ -100,6 +100,9 @@ pub(crate) struct Success {
     /// 0.4.0 does not record it.
     pub(crate) id: Option<String>,
     pub(crate) kind: Kind,
+    /// The server's last listing of the destination lacked it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_lost: bool,
 }
 
 impl Success {
@@ -160,6 +163,11 @@ impl Plan {
             .filter_map(|it| Some((it.node.as_str(), it.success.as_ref()?)));
         all.filter(|(_, it)| it.target == *target)
             .max_by_key(|(_, it)| it.revision)
+    }
+
+    /// Whether the last good backup is gone from the destination.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.success().is_some_and(|(_, it)| it.is_lost)
     }
 
     /// The last scheduled backup with the destination and key in effect. A manual one does not delay the next.
@@ -232,7 +240,10 @@ impl Plan {
         if self.leader.is_none() || self.owner() != self.own || settings.interval.is_zero() {
             return None;
         }
-        // The last backup is lost, or out of reach.
+        if self.is_lost() {
+            return Some(Duration::ZERO);
+        }
+        // The last local backup is lost, or out of reach.
         if self.lacks_copies()
             && self
                 .copies()
@@ -262,6 +273,9 @@ impl Plan {
             (Some((node, it)), None) => format!("the last one, by {node}, is dated {}", it.time),
             (None, _) => format!("none yet, in {place}"),
         }];
+        if self.is_lost() {
+            details.push("that backup is gone from the destination".to_owned());
+        }
         let mut hints = Vec::new();
         let limit = settings.interval.saturating_mul(2).saturating_add(GRACE);
         let mut is_unprotected = is_scheduled && age.is_some_and(|age| age > limit);
@@ -274,7 +288,7 @@ impl Plan {
             is_unprotected |= success.is_none();
             details.push(format!("{node}: {}", failure.message));
             hints.push(RETRY_HINT);
-        } else if is_unprotected || (success.is_none() && !is_local) {
+        } else if is_unprotected || self.is_lost() || (success.is_none() && !is_local) {
             hints.push("run `pintle backup now`");
         }
         let mut lost = self

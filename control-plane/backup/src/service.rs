@@ -195,7 +195,7 @@ impl Backups {
     }
 
     /// Lists the other series for the status. Reports it as a failure if a copy of a server has written to this series,
-    /// since `latest` is then its state.
+    /// since `latest` is then its state. Also notices the loss of the last backup.
     async fn watch_other_writers(&self, cluster: &dyn Cluster) {
         let (worker, mut known) = (Worker::default(), String::new());
         self.saved.notify_one();
@@ -205,6 +205,7 @@ impl Backups {
                 () = self.saved.notified() => {}
             }
             let plan = self.plan().ok().filter(|plan| plan.failure().is_none());
+            let saved = self.record.lock().success.clone();
             let id = self.store.cluster_id().to_owned();
             let listed = worker.run(&self.config, move |repository| repository.list(Some(&id)));
             // A destination that is down is reported by the next backup.
@@ -212,6 +213,9 @@ impl Backups {
                 continue;
             };
             self.listed.lock().clone_from(&backups);
+            if let Some(saved) = saved {
+                self.note_loss(cluster, &saved, &backups);
+            }
             let Some(plan) = plan.filter(|_| self.config.key_file.is_some()) else {
                 continue;
             };
@@ -240,6 +244,36 @@ impl Backups {
                 self.requested.notify_one();
             }
         }
+    }
+
+    /// Records whether the last good backup is among the `listed` ones, if it is the one that this server had `saved`
+    /// before that listing. The other servers may see another directory.
+    fn note_loss(&self, cluster: &dyn Cluster, saved: &Success, listed: &[Backup]) {
+        let is_saved = |backup: &Backup| match &saved.id {
+            Some(id) => backup.id() == id,
+            None => backup.time == saved.time,
+        };
+        let is_lost = !listed.iter().any(is_saved);
+        let is_last = |plan: Plan| plan.success().is_some_and(|(_, last)| last == saved);
+        if is_lost == saved.is_lost || saved.target.is_none() || !self.plan().is_ok_and(is_last) {
+            return;
+        }
+        let mut record = self.record.lock();
+        // The next backup may have pruned it.
+        if record.is_saving {
+            return;
+        }
+        let Some(success) = record.success.as_mut().filter(|it| **it == *saved) else {
+            return;
+        };
+        success.is_lost = is_lost;
+        drop(record);
+        if is_lost {
+            let message = format!("the backup of {} is gone from the destination", saved.time);
+            tracing::warn!("{message}");
+            cluster.warn("BackupFailed", &message);
+        }
+        self.requested.notify_one();
     }
 
     async fn follow(&self, cluster: &Arc<dyn Cluster>) {
@@ -395,6 +429,7 @@ impl Backups {
                     bytes: backup.bytes,
                     id: Some(backup.id().to_owned()),
                     kind,
+                    is_lost: false,
                 });
                 if let Some(copy) = &mut record.copy {
                     (copy.id, copy.error) = (backup.id().to_owned(), None);
@@ -590,7 +625,8 @@ fn export(plan: &Plan) {
     BACKUP_INTERVAL
         .with([])
         .set(plan.settings().interval.as_secs().cast_signed());
-    BACKUP_FAILED.with([]).set(plan.failure().is_some().into());
+    let has_failed = plan.failure().is_some() || plan.is_lost();
+    BACKUP_FAILED.with([]).set(has_failed.into());
 }
 
 #[cfg(test)]

@@ -57,8 +57,11 @@ pub enum RestoreError {
     /// The cluster has no backup of that name.
     #[error("no backup {0:?} of this cluster; `pintle backup list` shows the names")]
     NoBackup(String),
+    /// `latest` matches nothing.
+    #[error("this cluster's series has no backup; name one from `pintle backup list`")]
+    NoOwnBackup,
     /// `latest` could be of any of these series.
-    #[error("this cluster has no backup of its own yet, and the destination has several series; name a backup: {}", .0.join("; "))]
+    #[error("this cluster's series is unknown, and the destination has several series; name a backup: {}", .0.join("; "))]
     SeveralSeries(Vec<String>),
     /// The backup lacks the object.
     #[error("backup {backup} has no {object}; choose another from `pintle backup list`")]

@@ -41,7 +41,7 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
-pub use ledger::ledger_of;
+pub use ledger::{former_repositories, ledger_of};
 pub use pintle_backup::Saved;
 pub(crate) use record::LAST_BACKUP;
 pub use record::Volume;

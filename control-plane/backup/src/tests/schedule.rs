@@ -224,3 +224,20 @@ fn by_default_a_hung_volume_does_not_make_the_state_overdue() {
         assert!(check.hint.is_empty(), "{check:?}");
     }
 }
+
+#[test]
+fn a_backup_that_is_gone_from_the_destination_is_reported_and_replaced() {
+    let mut plan = plan([Some("/b"); 3]);
+    succeed(&mut plan, 1, 10, 100);
+    let record = plan.records.get_mut(&1).unwrap();
+    record.success.as_mut().unwrap().is_lost = true;
+    says(
+        &plan,
+        101,
+        "Degraded: last verified 1h ago by n1, in /b; that backup is gone",
+    );
+    assert_eq!(due_hours(&plan, 101), Some(0));
+    succeed(&mut plan, 0, 11, 101);
+    says(&plan, 101, "Ok");
+    assert_eq!(due_hours(&plan, 101), Some(6));
+}

@@ -149,5 +149,43 @@ fn another_series_is_named_and_degrades_the_check_once_retention_would_have_dele
             check.hint.contains("--series original"),
             expected != Health::Ok
         );
+        assert_eq!(check.hint.contains("--force"), now == 104);
+    }
+}
+
+#[test]
+fn only_a_later_or_a_silent_series_is_known_not_to_be_live() {
+    let mut config = BackupConfig::local(Path::new("/"));
+    let at = |hour: i64| Timestamp::from_second(hour * 3600).unwrap();
+    let [original, first, second, pruned, weekly] =
+        ["original", "0000000a", "0000000b", "0000000c", "0000000d"].map(series);
+    let backups = [
+        (original, 1, 400),
+        (first, 1, 390),
+        (second, 1, 395),
+        (pruned, 9, 399),
+        (weekly, 8, 232),
+        (weekly, 9, 400),
+    ]
+    .map(|(series, sequence, hour)| Backup::new("c", series, sequence, at(hour), 0));
+    for (doomed, own, interval, keep, now, expected) in [
+        (original, Some(first), 6, 8, 401, true),
+        (original, Some(first), 6, 8, 448, true),
+        (original, Some(first), 6, 8, 449, false),
+        (original, Some(first), 6, 8, 100, true),
+        (original, Some(first), 1, 1, 424, true),
+        (original, Some(first), 0, 8, 900, true),
+        (pruned, Some(original), 6, 8, 401, false),
+        (second, Some(first), 6, 8, 401, false),
+        (first, Some(second), 6, 8, 401, true),
+        (pruned, Some(first), 6, 8, 401, true),
+        (weekly, Some(first), 6, 8, 600, true),
+        (weekly, Some(first), 6, 8, 737, false),
+        (second, None, 6, 8, 401, true),
+        (second, None, 6, 8, 449, false),
+    ] {
+        (config.interval, config.keep) = (Duration::from_hours(interval), keep);
+        let is_live = leftovers::may_be_live(&backups, doomed, own, &config, at(now));
+        assert_eq!(is_live, expected, "{doomed} from {own:?} at {now}");
     }
 }

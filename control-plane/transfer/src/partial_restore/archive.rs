@@ -85,12 +85,12 @@ impl Archive {
         let (name, scope, worker) = (name.to_owned(), scope.clone(), Worker::default());
         let series = server.series;
         let read = worker.run(&server.config, move |repository| {
-            // `latest` is the cluster's own, unless it has taken none since its restore.
-            let mut found = repository.find(Some(&cluster), series, Some(&name));
-            if matches!(found, Err(BackupError::NotFound(_))) {
-                found = repository.find(Some(&cluster), None, Some(&name));
-            }
-            let backup = match found {
+            // Another series may be a rehearsal's, so only a name selects its backups.
+            let series = series.filter(|_| name == "latest");
+            let backup = match repository.find(Some(&cluster), series, Some(&name)) {
+                Err(BackupError::NotFound(_)) if series.is_some() => {
+                    return Ok(Err(RestoreError::NoOwnBackup));
+                }
                 Err(BackupError::SeveralSeries(all)) => {
                     return Ok(Err(RestoreError::SeveralSeries(all)));
                 }

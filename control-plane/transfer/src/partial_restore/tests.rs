@@ -751,3 +751,15 @@ async fn a_wrong_request_or_a_missing_key_changes_nothing() {
             .all(|it| it.namespace() != Some("shop"))
     );
 }
+
+#[tokio::test]
+async fn latest_is_never_a_backup_of_another_series() {
+    let mut it = Box::pin(Fixture::new()).await;
+    it.back_up().await;
+    it.restorer.series = Some("0000000a".parse().unwrap());
+    let latest = RestoreRequest {
+        backup: "latest".to_owned(),
+        ..it.request()
+    };
+    says(&it.run(&latest, true).await, &["series has no backup"]);
+}

@@ -57,6 +57,27 @@ pub fn ledger_of(repository: &Repository, backup: &Backup) -> Result<Ledger, Bac
     )
 }
 
+/// The repositories with the snapshots of former disks that a backup's volumes name. Downloads the backup. Blocks.
+pub fn former_repositories(
+    repository: &Repository,
+    backup: &Backup,
+) -> Result<Vec<String>, BackupError> {
+    let mut names = Vec::new();
+    for value in repository.scan(backup, &key::resource("", "persistentvolumes"))? {
+        let object = Encoded::from_stored(value).and_then(|it| it.object()).ok();
+        let volume: Option<PersistentVolume> = object.and_then(|it| from_object(&it).ok());
+        let volume = volume.ok_or_else(|| BackupError::Corrupt {
+            location: repository.location(backup),
+            reason: "failed to decode a volume".to_owned(),
+        })?;
+        if let Some(volume) = Volume::of(&volume) {
+            let former = volume.former_snapshots().into_values();
+            names.extend(former.map(|(name, _)| name.to_owned()));
+        }
+    }
+    Ok(names)
+}
+
 /// Downloads the backup. Blocks.
 pub(super) fn of_backup(
     repository: &Repository,

@@ -26,7 +26,8 @@ const PARALLEL_SCRUBS: usize = 4;
 type Needed = BTreeMap<String, Vec<String>>;
 
 impl VolumeBackups {
-    /// Deletes the volume data of this series that neither the cluster nor any of the `kept` backups names, and reads back the rest.
+    /// Deletes the volume data of this series that neither the cluster, the `kept` backups nor those of another series
+    /// name, and reads back the rest.
     pub async fn prune(&self, kept: &[Backup]) -> Result<(), String> {
         if self.coverage() == Coverage::StateOnly {
             return Ok(());
@@ -119,7 +120,21 @@ impl VolumeBackups {
         reclaim: bool,
     ) -> Result<(Vec<Volume>, Needed, Result<(), VolumeError>), VolumeError> {
         let mut references = self.references.lock().await;
-        references.retain(|name, _| kept.iter().any(|it| it.name == *name));
+        // A restored cluster's backups name this series' snapshot of a volume until it has saved that volume itself.
+        let listed = self.at_destination(|it, cluster| it.list(Some(cluster)));
+        let mut others = listed.await?;
+        others.retain(|other| kept.iter().all(|it| it.series != other.series));
+        references.retain(|name, _| kept.iter().chain(&others).any(|it| it.name == *name));
+        others.retain(|it| !references.contains_key(&it.name));
+        for backup in others {
+            let name = backup.name.clone();
+            let ledger = self.at_destination(move |it, _| it.stored_ledger(&backup));
+            // Another cluster's key or release must not stop this one's pruning.
+            if let Ok(Some(ledger)) = ledger.await {
+                let saved = ledger.claims.into_iter().filter_map(|it| it.saved);
+                references.insert(name, saved.collect());
+            }
+        }
         for backup in kept {
             if !references.contains_key(&backup.name) {
                 let own = backup.clone();

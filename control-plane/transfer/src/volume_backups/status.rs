@@ -224,7 +224,7 @@ fn assess(
         details.push(format!("the oldest is from {age:#} ago ({oldest})"));
     }
     if let Some(first) = unsaved.iter().max_by_key(|it| age(it)) {
-        details.push(format!("none of {first}"));
+        details.push(format!("{first} has no backup"));
         verdict = (
             Health::Degraded,
             "wait for the next backup, or run `pintle backup now`",

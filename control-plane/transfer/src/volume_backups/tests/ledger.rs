@@ -396,6 +396,12 @@ async fn the_last_snapshot_of_each_former_disk_is_kept_until_it_is_released() {
     };
     assert_eq!(kept(), [true, true, false, true, true]);
     it.until_status(Health::Degraded, "another disk").await;
+    let former = it.volumes.at_destination(|repository, _| {
+        let newest = repository.find(None, None, None)?;
+        crate::volume_backups::former_repositories(repository, &newest)
+    });
+    let name = it.saved("db").await.unwrap().repository;
+    assert_eq!(former.await.unwrap(), [name.as_str(); 2]);
 
     let volume = it.volumes.current("db").unwrap();
     let released = it.volumes.annotate(&volume, FORMER_DISKS, None);
@@ -403,4 +409,31 @@ async fn the_last_snapshot_of_each_former_disk_is_kept_until_it_is_released() {
     it.until_status(Health::Ok, "1 of 1").await;
     assert_eq!(it.back_up().await, "");
     assert_eq!(kept(), [false, false, false, false, true]);
+}
+
+#[tokio::test]
+async fn a_snapshot_is_kept_while_a_backup_of_another_series_names_it() {
+    let it = Fixture::with(None).await;
+    it.place("db", "a").await;
+    assert_eq!(it.back_up().await, "");
+    let first = it.saved("db").await.unwrap().snapshot;
+    let copied = it.volumes.at_destination(|repository, _| {
+        let own = repository.find(None, None, None)?;
+        let name = format!("{}-0000000a", own.name);
+        let other = Backup {
+            name,
+            ..own.clone()
+        };
+        fs::copy(repository.location(&own), repository.location(&other)).unwrap();
+        repository.store_ledger(&other, &repository.stored_ledger(&own)?.unwrap())?;
+        Ok(repository.location(&other))
+    });
+    let other = copied.await.unwrap();
+    for _ in 0..3 {
+        assert_eq!(it.back_up().await, "");
+    }
+    assert!(it.last_request(Action::Prune).contains(&first));
+    fs::remove_file(other).unwrap();
+    assert_eq!(it.back_up().await, "");
+    assert!(!it.last_request(Action::Prune).contains(&first));
 }
