@@ -31,7 +31,6 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::jiff::Timestamp;
 use parking_lot::Mutex;
 use pintle_metrics::node::EVICTIONS;
 use pintle_progress::Stalled;
@@ -167,10 +166,7 @@ impl Evictor {
     /// Measures the pods once for each volume that is held.
     async fn follow_holds(&self, baseline: &Arc<Mutex<Baseline>>) {
         let ledger = self.ledger.borrow().clone();
-        if !baseline
-            .lock()
-            .follow(ledger.holds(), Timestamp::now().as_second())
-        {
+        if !baseline.lock().follow(ledger.last_hold()) {
             return;
         }
         let mut signals: Vec<_> = ledger.0.into_keys().collect();

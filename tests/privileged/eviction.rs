@@ -18,6 +18,9 @@ pub fn pod(name: &str, script: &str) -> Value {
     })
 }
 
+/// Fills the disk. On a small one, the volumes' reserve can fail a write before the threshold is met.
+pub const FILL: &str = "while :; do cat /dev/zero >>/a; sleep 0.2; done";
+
 /// The reason of a pod's `DisruptionTarget` condition.
 pub const TARGET: &str = r#"{.status.conditions[?(@.type=="DisruptionTarget")].reason}"#;
 
@@ -79,7 +82,7 @@ fn pods_that_exceed_a_storage_limit_or_fill_the_disk_are_evicted_while_others_se
     let files_of_pod: u64 = node.kubectl("logs modest").trim().parse().unwrap();
     assert!(files_of_pod >= files.maximum.unwrap_or(u64::MAX).min(1 << 20));
 
-    node.apply(&pod("filler", "cat /dev/zero >/a").to_string());
+    node.apply(&pod("filler", FILL).to_string());
     let message = evicted(&node, "filler");
     let low = "The node was low on resource: ephemeral-storage. Threshold quantity: 64Mi, ";
     assert!(message.starts_with(low), "{message}");

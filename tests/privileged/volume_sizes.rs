@@ -149,10 +149,7 @@ fn a_pod_is_evicted_only_for_what_it_writes_after_a_neighbour_has_filled_the_dis
     node.wait("the offender's eviction", |it| stopped(it, "logs") == 1);
     assert_neighbours_are_unharmed(&node, "new");
 
-    node.apply(&crate::eviction::pod(
-        "filler",
-        "while :; do cat /dev/zero >>/a; sleep 1; done",
-    ));
+    node.apply(&crate::eviction::pod("filler", crate::eviction::FILL));
     node.wait("the filler's eviction", |it| {
         it.field("pod/filler", "{.status.reason}") == "Evicted"
     });
@@ -193,7 +190,7 @@ fn open_files_inodes_and_a_second_offender_stop_only_their_pods() {
     assert_neighbours_are_unharmed(&node, "after-two");
 
     // A pod that fills the rest is evicted as ever.
-    node.apply(&crate::eviction::pod("filler", "cat /dev/zero >/a"));
+    node.apply(&crate::eviction::pod("filler", crate::eviction::FILL));
     node.wait("the eviction", |it| {
         it.field("pod/filler", "{.status.reason}") == "Evicted"
     });

@@ -12,22 +12,20 @@ use super::threshold::Signal;
 /// Empty while no volume is held.
 #[derive(Debug, Default)]
 pub(super) struct Baseline {
-    holds: usize,
-    /// When the last hold was noticed, in Unix seconds.
+    /// The time of that hold, in Unix seconds.
     since: Option<i64>,
     /// By signal and UID.
     usage: BTreeMap<(Signal, String), u64>,
 }
 
 impl Baseline {
-    /// Takes the number of held volumes. Returns whether the pods must be measured, because it has risen.
-    pub(super) fn follow(&mut self, holds: usize, now: i64) -> bool {
-        let has_risen = holds > std::mem::replace(&mut self.holds, holds);
-        if has_risen || holds == 0 {
+    /// Takes the time of the last hold. Returns whether the pods must be measured, because it is a new one.
+    pub(super) fn follow(&mut self, last_hold: Option<i64>) -> bool {
+        let has_changed = std::mem::replace(&mut self.since, last_hold) != last_hold;
+        if has_changed {
             self.usage.clear();
-            self.since = has_risen.then_some(now);
         }
-        has_risen
+        has_changed && last_hold.is_some()
     }
 
     /// The first `usage` since the hold, which after a reboot has to wait for the pod's sandbox. Zero for a later pod.
@@ -54,16 +52,16 @@ mod tests {
         let pod = serde_json::from_value(json!({"metadata": metadata})).unwrap();
         let mut baseline = Baseline::default();
         // The pod is from second 100.
-        for (holds, now, is_due, used, expected) in [
-            (0, 40, false, Some(1), 0),
-            (1, 50, true, Some(2), 0),
-            (1, 150, false, Some(3), 0),
-            (2, 160, true, None, 0),
-            (2, 170, false, Some(4), 4),
-            (1, 180, false, Some(9), 4),
-            (0, 190, false, Some(9), 0),
+        for (last_hold, is_due, used, expected) in [
+            (None, false, Some(1), 0),
+            (Some(50), true, Some(2), 0),
+            (Some(150), true, Some(3), 3),
+            (Some(160), true, None, 0),
+            (Some(160), false, Some(4), 4),
+            (Some(160), false, Some(9), 4),
+            (None, false, Some(9), 0),
         ] {
-            assert_eq!(baseline.follow(holds, now), is_due, "{now}");
+            assert_eq!(baseline.follow(last_hold), is_due, "{used:?}");
             let usage = used.map(|total| Usage {
                 total,
                 ..Usage::default()
@@ -71,7 +69,7 @@ mod tests {
             assert_eq!(
                 baseline.of(Signal::NodeFs, &pod, usage.as_ref()),
                 expected,
-                "{now}"
+                "{used:?}"
             );
         }
     }

@@ -21,8 +21,8 @@ pub struct Account {
     pub is_short: bool,
     /// Whether too little is left to start a pod.
     pub is_exhausted: bool,
-    /// How many volumes are held.
-    pub holds: usize,
+    /// While a volume is held: when the last hold began, in Unix seconds.
+    pub last_hold: Option<i64>,
 }
 
 impl Account {
@@ -33,7 +33,7 @@ impl Account {
         excess: 0,
         is_short: false,
         is_exhausted: false,
-        holds: 0,
+        last_hold: None,
     };
 }
 
@@ -61,9 +61,9 @@ impl Ledger {
         [actual, excused]
     }
 
-    /// How many volumes are held.
-    pub fn holds(&self) -> usize {
-        self.0.values().next().map_or(0, |it| it.holds)
+    /// See [`Account::last_hold`].
+    pub fn last_hold(&self) -> Option<i64> {
+        self.0.values().next()?.last_hold
     }
 
     /// Whether the threshold would not be met if every volume were within its size.

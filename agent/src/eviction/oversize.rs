@@ -94,8 +94,8 @@ struct Memory {
     resized: Option<Instant>,
     /// When the volumes were last listed, if the disk had room then and no volume was held.
     calm: Option<Instant>,
-    /// How many volumes are held.
-    holds: usize,
+    /// See [`Account::last_hold`]. For a hold of an earlier agent, it is when this one found it.
+    last_hold: Option<i64>,
     has_changes: bool,
     /// A pod waits for the first round, so that leaves the reserve's many files to the second.
     has_begun: bool,
@@ -255,7 +255,7 @@ impl SizeGuard {
             memory.baselines.clear();
             memory.tallies.clear();
             memory.stopping.clear();
-            memory.holds = 0;
+            memory.last_hold = None;
             memory.remember_excess([0, 0]);
             self.local.set_oversize(BTreeMap::new());
         }
@@ -289,7 +289,7 @@ impl SizeGuard {
     fn publish(&self, ledger: Ledger) {
         // Eviction is woken only for a disk that is short, or for a hold.
         self.evictor.ledger.send_if_modified(|known| {
-            let is_news = known.holds() != ledger.holds()
+            let is_news = known.last_hold() != ledger.last_hold()
                 || (*known != ledger && ledger.0.values().any(|it| it.is_short));
             *known = ledger;
             is_news
@@ -416,7 +416,12 @@ impl SizeGuard {
             }
         }
         memory.remember_excess(excess);
-        memory.holds = messages.len();
+        let known = self.local.oversize();
+        let has_new = messages.keys().any(|it| !known.contains_key(it));
+        memory.last_hold = (!messages.is_empty()).then(|| {
+            let earlier = memory.last_hold.filter(|_| !has_new);
+            earlier.unwrap_or_else(|| Timestamp::now().as_second())
+        });
         self.local.set_oversize(messages);
     }
 
@@ -492,7 +497,7 @@ fn gauges(store: &Store, config: &EvictionConfig, signals: &[Signal]) -> Option<
     };
     let space =
         [disk.f_blocks, disk.f_bavail, disk.f_bfree].map(|it| it.saturating_mul(disk.f_frsize));
-    let bytes = gauge(&BYTES, space, reserve.bytes());
+    let bytes = gauge(&BYTES, gauge::usable(space), reserve.bytes());
     let is_derived = bytes.is_short()
         && rustix::fs::statfs(store.root())
             .is_ok_and(|it| DYNAMIC_INODES.contains(&it.f_type.into()));
@@ -566,7 +571,7 @@ fn ledger(signals: &[Signal], before: [Gauge; 2], after: [Gauge; 2], memory: &Me
             excess: memory.excess[index].map_or(0, |it| it.0),
             is_short: after.is_short(),
             is_exhausted: before.is_exhausted() && after.is_exhausted(),
-            holds: memory.holds,
+            last_hold: memory.last_hold,
         };
         (signal, account)
     });

@@ -213,7 +213,7 @@ fn a_volumes_excess_and_the_reserve_set_no_condition_while_pods_can_start() {
         excess: excess * MIB,
         is_short: true,
         is_exhausted,
-        holds: 0,
+        last_hold: None,
     };
     // MiB free against a threshold of 5000 → whether it is met, and whether that is a condition.
     for (free, account, expected) in [

@@ -34,6 +34,13 @@ pub(super) const INODES: Unit = Unit {
     slack: 64,
 };
 
+/// Corrects the capacity, the free bytes and those for root. ext4 counts the blocks that it keeps for its own metadata
+/// as free for root, although no file can get them.
+pub(super) fn usable([capacity, free, free_for_root]: [u64; 3]) -> [u64; 3] {
+    let kept = (capacity / 48).min(16 << 20);
+    [capacity, free, free_for_root.saturating_sub(kept).max(free)]
+}
+
 /// One resource of the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Gauge {

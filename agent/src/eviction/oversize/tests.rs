@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use super::Memory;
-use super::gauge::{BYTES, Gauge, INODES};
+use super::gauge::{BYTES, Gauge, INODES, usable};
 use super::judge::{Case, Ruling};
 use crate::eviction::volumes::Tally;
 
@@ -113,6 +113,18 @@ fn the_volumes_of_a_disk_with_room_are_not_listed_in_every_round() {
             memory.is_calm([disk(700, free, 96), inodes(30_000)]),
             is_calm
         );
+    }
+}
+
+#[test]
+fn a_full_ext4_is_exhausted_unless_root_has_blocks_left() {
+    for (free, free_for_root, is_exhausted) in [(0, 14, true), (0, 40, false), (10, 10, false)] {
+        let [_, _, free_for_root] = usable([672, free, free_for_root].map(|it| it * MIB));
+        let gauge = Gauge {
+            free_for_root,
+            ..disk(672, free, 0)
+        };
+        assert_eq!(gauge.is_exhausted(), is_exhausted, "{gauge:?}");
     }
 }
 
