@@ -304,8 +304,7 @@ fn run_steps(workspace: &Path, options: &Options, report: &mut Report) -> Result
     for release in released::ALL {
         // The restore drill reads backups of 0.3.0 and later, and image sharing has a node of the last release.
         let is_needed = options.includes(Part::Upgrade)
-            || options.includes(Part::Programs)
-                && !["0.1.0", "0.2.0"].contains(&release.version)
+            || options.includes(Part::Programs) && !["0.1.0", "0.2.0"].contains(&release.version)
             || options.includes(Part::Long) && release.version == released::LAST.version;
         if options.full && is_needed {
             let binary = step("earlier release", || released::binary(workspace, &release))?;
