@@ -59,7 +59,7 @@ impl Journal {
 #[test]
 fn a_volume_moves_under_its_pod_and_a_restored_cluster_does_not_use_the_old_copy() {
     let Some(lan) = lan() else { return };
-    let [mut server, worker] = cluster(&lan).servers(1).workers(1).busybox().up();
+    let [mut server, mut worker] = cluster(&lan).servers(1).workers(1).busybox().up();
     let journal = Journal::start(&server, [&server, &worker]);
     let snapshot = server.path("snapshot");
     run(server.pintle(&["snapshot", "save"]).arg(&snapshot));
@@ -100,8 +100,17 @@ fn a_volume_moves_under_its_pod_and_a_restored_cluster_does_not_use_the_old_copy
     server.wait("the expansion", |it| {
         it.field("pvc/data-db-0", "{.status.capacity.storage}") == "70Mi"
     });
+
+    // The former node is offline when the claim is deleted.
+    worker.signal(Signal::SIGKILL);
     server.kubectl("delete statefulset/db pvc/data-db-0 --wait=false");
     server.wait("the deletion", |it| !journal.path(it, "").exists());
+    let has_volume = |it: &Node| it.kubectl("get pv -o name").contains(&journal.volume);
+    assert!(has_volume(&server) && journal.path(&worker, "moved/journal").exists());
+    worker.start_again();
+    server.enter();
+    server.wait("the volume's end", |it| !has_volume(it));
+    assert!(!journal.path(&worker, "").exists());
 }
 
 #[test]

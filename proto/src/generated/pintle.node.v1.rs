@@ -1025,6 +1025,8 @@ pub mod move_target {
         Retire = 6,
         /// The new node gives its copy to the pods.
         Activate = 7,
+        /// A node deletes the copies that moves have left of a deleted volume. Since 0.7.0.
+        Purge = 8,
     }
     impl Action {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -1041,6 +1043,7 @@ pub mod move_target {
                 Self::Discard => "ACTION_DISCARD",
                 Self::Retire => "ACTION_RETIRE",
                 Self::Activate => "ACTION_ACTIVATE",
+                Self::Purge => "ACTION_PURGE",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1054,6 +1057,7 @@ pub mod move_target {
                 "ACTION_DISCARD" => Some(Self::Discard),
                 "ACTION_RETIRE" => Some(Self::Retire),
                 "ACTION_ACTIVATE" => Some(Self::Activate),
+                "ACTION_PURGE" => Some(Self::Purge),
                 _ => None,
             }
         }
