@@ -23,7 +23,7 @@ use super::{Local, Store, StoreError};
 use crate::plugin::{PluginError, Publication};
 
 /// The mark of a held volume. That of a workload has its fingerprint appended.
-const MARK: &str = "hold";
+pub(super) const MARK: &str = "hold";
 /// After this many workloads, no controller's pod gets the volume: each attempt costs some of the remaining space.
 const MAX_WORKLOADS: usize = 3;
 /// How long the pod of a node's first volume waits for the reserve.
