@@ -59,7 +59,7 @@ use crate::policy::is_isolated;
 use crate::tag::Tag;
 use crate::{
     alias, announce, choice, cidr, deliver, firewall, ip6, link, maps, masquerade, nat, ports,
-    snat, wireguard,
+    snat, untranslated, wireguard,
 };
 
 /// In place of a verdict: the packet is translated and for an isolated pod, so [`deliver::admit`] decides.
@@ -337,6 +337,9 @@ extern "C" fn plan_for_client(
         || host_flows::is_reply(ctx, packet, key)
     {
         return NOT_OURS;
+    }
+    if untranslated::bypasses_egress(packet) {
+        return shot(Reason::Untranslated, key, 0, 0);
     }
     frontend.flags = own_flags(frontend.flags, frontend.count);
     if packet.is_tcp() && !opens(flags) {

@@ -1,5 +1,6 @@
 //! NetworkPolicies as users write them, between pods of two nodes and from outside.
 
+mod frontends;
 mod imported;
 mod strict;
 mod tiers;

@@ -264,8 +264,12 @@ pub const OWN: u32 = 1;
 pub const PEER: u32 = 2;
 /// Value in [`map::ADDRESSES`]: Services are reached there, from outside as well.
 pub const EXTERNAL: u32 = 3;
-/// Value in [`map::ADDRESSES`]: it is a node's ExternalIP, and none of the above.
+/// Value in [`map::ADDRESSES`]: it is a node's ExternalIP or secondary address, and none of the above.
 pub const NODE_EXTERNAL: u32 = 4;
+/// Value in [`map::ADDRESSES`]: both [`EXTERNAL`] and [`NODE_EXTERNAL`]. 0.6.0 does not know it.
+pub const SHARED_EXTERNAL: u32 = 5;
+/// Key and value in [`map::ADDRESSES`] while the programs mark the pods' connections that they have not translated.
+pub const MARKING: u32 = u32::MAX;
 
 /// Flag of a [`Pod`]: what comes to it waits at the host side of its interface for its turn.
 pub const LIMITED: u32 = 1;

@@ -24,6 +24,7 @@ mod host_ports;
 mod local_endpoints;
 mod log;
 mod orphans;
+mod other_nodes;
 mod own_addresses;
 mod peers;
 pub(crate) mod pins;
@@ -55,6 +56,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use pintle_kube_types::external::Reserved;
+use pintle_kube_types::node_frontends::NodeFrontends;
 use pintle_progress::Reachability;
 use pintle_view::journal::{Changes, Cursor};
 use pintle_view::{ClusterChange, EventSink};
@@ -177,6 +179,7 @@ pub struct ServiceHandle {
     api: watch::Sender<Option<ApiFrontend>>,
     status: watch::Sender<ServiceStatus>,
     served: watch::Sender<Option<Served>>,
+    frontends: watch::Sender<Option<NodeFrontends>>,
     /// Those of CRI clients that have host ports, by ID.
     sandboxes: Arc<Mutex<HashMap<String, Arc<Pod>>>>,
 }
@@ -206,6 +209,7 @@ impl ServiceProxy {
                 api: watch::Sender::default(),
                 status: watch::Sender::default(),
                 served: watch::Sender::default(),
+                frontends: watch::Sender::default(),
                 sandboxes: Arc::default(),
             },
             changes,
@@ -361,6 +365,7 @@ impl ServiceProxy {
                 reconnecting.spawn_blocking(move || stranded::reconnect(&data_path, &stranded));
             }
             publish(&checks, synchroniser.health_checks());
+            publish(&self.handle.frontends, synchroniser.frontends());
             publish(&dns_targets, synchroniser.dns_targets());
             self.handle.status.send_if_modified(|current| {
                 if *current == status {
@@ -483,6 +488,11 @@ impl ServiceHandle {
             self.served
                 .send_if_modified(|known| std::mem::replace(known, served) != *known);
         }
+    }
+
+    /// Follows the frontends that the other nodes are to translate for their pods; `None` until they are known.
+    pub(crate) fn frontends(&self) -> watch::Receiver<Option<NodeFrontends>> {
+        self.frontends.subscribe()
     }
 
     /// Follows the state of the data path.

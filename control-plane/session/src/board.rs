@@ -41,6 +41,7 @@ use pintle_client::{
 use pintle_kube_types::cluster_dns::ClusterDns;
 use pintle_kube_types::cluster_policy::{self, Addresses};
 use pintle_kube_types::nat;
+use pintle_kube_types::node_frontends::{self, NodeFrontends};
 use pintle_kube_types::wireguard;
 use pintle_supervisor::{Supervisor, contain_sync};
 use pintle_util::sort::CollectTree as _;
@@ -564,6 +565,9 @@ fn peer(node: &Node, labels: &BTreeSet<String>) -> Option<Bytes> {
     let annotations = node.metadata.annotations.as_ref();
     if let Some((key, list)) = annotations.and_then(|it| it.get_key_value(nat::CONTESTED)) {
         object["metadata"]["annotations"][key] = list.as_str().into();
+    }
+    if let Some(report) = NodeFrontends::of(node).encode() {
+        object["metadata"]["annotations"][node_frontends::ANNOTATION] = report.into();
     }
     if let Some(key) = wireguard::PublicKey::of(node) {
         object["metadata"]["annotations"][wireguard::KEY] = key.to_string().into();

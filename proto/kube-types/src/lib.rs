@@ -61,6 +61,7 @@ pub mod load_balancer;
 pub mod nat;
 pub mod networks;
 pub mod node_features;
+pub mod node_frontends;
 pub mod node_session;
 pub mod placement;
 pub mod pod_security;

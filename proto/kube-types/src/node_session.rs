@@ -11,6 +11,7 @@ use crate::balancing::{Forwarding, USUAL_FORWARDING};
 use crate::bgp::SessionState;
 use crate::external::{API_ADDRESS, SERVER_ENDPOINTS};
 use crate::load_balancer::{self, Port};
+use crate::node_frontends::{self, NodeFrontends};
 use crate::{announce, bgp, fencing, wireguard};
 
 /// The Node condition that is true while the node's state takes long to reach it. The node stays Ready, as a kubelet
@@ -63,6 +64,8 @@ pub enum NodeReport {
     Bgp(BTreeMap<String, SessionState>),
     /// Its watchdog, and the fencing plan that it enforces.
     Fencing(fencing::Report),
+    /// The frontends that the other nodes translate for their pods.
+    Frontends(NodeFrontends),
     /// The ports that its host uses; `None` if it serves no LoadBalancer at its own addresses.
     HostPorts(Option<BTreeSet<Port>>),
 }
@@ -72,6 +75,7 @@ impl NodeReport {
         match self {
             Self::Announcements(report) => (announce::ANNOUNCES, Some(report.encode())),
             Self::Fencing(report) => (fencing::REPORT, Some(report.encode())),
+            Self::Frontends(report) => (node_frontends::ANNOTATION, report.encode()),
             Self::HostPorts(ports) => (
                 load_balancer::HOST_PORTS,
                 ports.as_ref().map(load_balancer::format_ports),

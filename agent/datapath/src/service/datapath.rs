@@ -81,7 +81,7 @@ use host_flows::HostFlowMaps;
 use isolation::{Isolated, PolicyMaps};
 pub(crate) use isolation::{Isolation, PortPrefix, RemoteRange};
 use links::LinkMaps;
-pub(super) use outside::{Outside, Reach};
+pub(super) use outside::{FurtherAddresses, Outside, Reach};
 use places::PlacesMap;
 pub(super) use release::remove_frontends;
 
@@ -389,6 +389,10 @@ impl DataPath {
     /// True once the maps have the pods that are connected: at once, but after an upgrade to others.
     pub(super) fn has_pods(&self) -> watch::Receiver<bool> {
         self.inner.has_pods.subscribe()
+    }
+
+    pub(super) fn is_dual_stack(&self) -> bool {
+        self.inner.dual_stack
     }
 
     pub(super) fn bpffs_dir(&self) -> &Path {

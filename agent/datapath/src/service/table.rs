@@ -114,6 +114,7 @@ fn number_of(owner: &Owner, id: &PortId) -> u32 {
     let (kind, key) = match owner {
         Owner::Service(key) => ("Service ", key),
         Owner::Pod(key) => ("Pod ", key),
+        Owner::Node(name) => ("Node ", name),
     };
     let family = match family {
         Family::V4 => "V4",
