@@ -180,7 +180,7 @@ pub(crate) fn run(
                 let warn = |error: &anyhow::Error| {
                     eprintln!(
                         "warning: the backup may be of another cluster than this machine's: {error:#}"
-                    )
+                    );
                 };
                 own.inspect_err(warn).ok()?
             };
