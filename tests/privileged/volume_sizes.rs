@@ -157,6 +157,41 @@ fn a_pod_is_evicted_only_for_what_it_writes_after_a_neighbour_has_filled_the_dis
 }
 
 #[test]
+#[ignore = "full: fills a disk twice"]
+fn an_expansion_that_the_disk_cannot_hold_harms_no_neighbour() {
+    let Some(node) = start(|it| it.machine().disk().use_ext4(700).unwrap()) else {
+        return;
+    };
+    // The scheduler and the resizer know nothing of this file.
+    run(Command::new("fallocate")
+        .args(["-l", "200M"])
+        .arg(node.path("data/other")));
+    start_neighbour(&node);
+    claim(&node, "logs");
+    pod(&node, "first", "logs", "cat /dev/zero >/v/a");
+    node.wait("the eviction", |it| stopped(it, "logs") == 1);
+    node.kubectl(r#"patch pvc logs -p {"spec":{"resources":{"requests":{"storage":"550Mi"}}}}"#);
+    node.wait("the hold to end", |it| {
+        !it.status().contains("volume sizes")
+    });
+    assert_neighbours_are_unharmed(&node, "new");
+
+    pod(
+        &node,
+        "second",
+        "logs",
+        "while :; do cat /dev/zero >>/v/b; done",
+    );
+    node.wait("the second eviction", |it| stopped(it, "logs") == 2);
+    node.wait_status("the disk has no room for its expansion");
+    assert_neighbours_are_unharmed(&node, "later");
+    pod(&node, "clean", "logs", "rm /v/a /v/b");
+    node.wait("the hold to end", |it| {
+        !it.status().contains("volume sizes")
+    });
+}
+
+#[test]
 #[ignore = "full: fills a disk three times"]
 fn open_files_inodes_and_a_second_offender_stop_only_their_pods() {
     let Some(node) = start(|it| it.machine().disk().use_ext4(500).unwrap()) else {

@@ -246,8 +246,7 @@ impl SizeGuard {
             self.local.set_unguarded(volumes.is_empty() && !is_dormant);
             return (!volumes.is_empty()).then_some(MAX_INTERVAL);
         };
-        let is_watching =
-            before.iter().any(|it| it.is_short()) || volumes.iter().any(|it| it.is_held);
+        let is_watching = before.iter().any(|it| it.is_short()) || volumes.iter().any(is_marked);
         let began = Instant::now();
         if is_watching {
             self.survey(&volumes, before, memory);
@@ -303,7 +302,7 @@ impl SizeGuard {
             tracing::warn!(%error, "failed to remove the volumes' reserve");
         }
         for volume in volumes {
-            self.lift(volume);
+            self.clear(volume);
         }
         self.local.set_oversize(BTreeMap::new());
         self.publish(Ledger::default());
@@ -312,6 +311,14 @@ impl SizeGuard {
     fn lift(&self, volume: &Allotment) {
         if volume.is_held
             && let Err(error) = self.local.lift(&volume.name)
+        {
+            tracing::warn!(error = chain(&error), "failed to end the hold of a volume");
+        }
+    }
+
+    fn clear(&self, volume: &Allotment) {
+        if is_marked(volume)
+            && let Err(error) = self.local.clear(&volume.name)
         {
             tracing::warn!(error = chain(&error), "failed to end the hold of a volume");
         }
@@ -354,7 +361,7 @@ impl SizeGuard {
         memory.stopping.retain(|uid| alive.contains(uid.as_str()));
         let mut baselines = std::mem::take(&mut memory.baselines);
         let (mut excess, mut messages) = ([0_u64; 2], BTreeMap::new());
-        let mut is_release_due = false;
+        let (mut is_release_due, mut is_any_expanded) = (false, false);
         let mut tallies = std::mem::take(&mut memory.tallies);
         // A writer is stopped without waiting for the walk of a large neighbour.
         let mut volumes: Vec<_> = volumes.iter().collect();
@@ -386,13 +393,23 @@ impl SizeGuard {
                 size: volume.bytes,
                 tally,
                 is_held: volume.is_held,
+                held_at: &volume.held_at,
                 baseline: baselines.remove(&volume.name),
             };
             excess = [0, 1].map(|index| excess[index].saturating_add(case.excess()[index]));
             let ruling = case.rule(gauges);
-            let (Ruling::Watch(index) | Ruling::Stop(index)) = ruling else {
-                self.lift(volume);
-                continue;
+            let index = match ruling {
+                Ruling::Watch(index) | Ruling::Stop(index) => index,
+                Ruling::Expanded => {
+                    self.lift(volume);
+                    is_any_expanded = true;
+                    memory.baselines.insert(volume.name.clone(), tally.total);
+                    continue;
+                }
+                Ruling::Free => {
+                    self.clear(volume);
+                    continue;
+                }
             };
             let message = self.describe(volume, &case, gauges[index], index);
             let is_settling = writers.iter().any(|it| memory.stopping.contains(it.uid()));
@@ -418,19 +435,22 @@ impl SizeGuard {
         memory.remember_excess(excess);
         let known = self.local.oversize();
         let has_new = messages.keys().any(|it| !known.contains_key(it));
-        memory.last_hold = (!messages.is_empty()).then(|| {
+        let is_blamed = !messages.is_empty() || is_any_expanded;
+        memory.last_hold = is_blamed.then(|| {
             let earlier = memory.last_hold.filter(|_| !has_new);
             earlier.unwrap_or_else(|| Timestamp::now().as_second())
         });
         self.local.set_oversize(messages);
     }
 
-    fn describe(&self, volume: &Allotment, case: &Case, gauge: Gauge, index: usize) -> String {
+    fn describe(&self, volume: &Allotment, case: &Case<'_>, gauge: Gauge, index: usize) -> String {
         let (used, allowed) = (case.tally.total[index], allowance(case.size)[index]);
-        let amounts = if gauge.unit == &BYTES {
+        let amounts = if used <= allowed {
+            "the disk has no room for its expansion".to_owned()
+        } else if gauge.unit == &BYTES {
             let [used, size] =
                 [used.next_multiple_of(1 << 20), allowed].map(|it| BYTES.resource.quantity(it));
-            format!("it holds {used} of {size}")
+            format!("it holds {used}, and its size is {size}")
         } else {
             format!("it holds {used} files, and its size allows {allowed}")
         };
@@ -447,7 +467,7 @@ impl SizeGuard {
             freeze::halt(cgroup);
         }
         let pods: Vec<_> = writers.iter().map(|it| &*it.pod).collect();
-        if let Err(error) = self.store().hold(&volume.name, &pods) {
+        if let Err(error) = self.store().hold(&volume.name, volume.bytes, &pods) {
             tracing::warn!(error = chain(&error), "failed to hold a volume");
         }
         for entry in writers {
@@ -477,6 +497,10 @@ impl SizeGuard {
             }
         }
     }
+}
+
+fn is_marked(volume: &Allotment) -> bool {
+    volume.is_held || !volume.held_at.is_empty()
 }
 
 /// The bytes and the inodes of the volumes' file system, which has these `signals`.

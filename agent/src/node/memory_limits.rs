@@ -301,7 +301,7 @@ fn announcement(pod: &Pod, name: &str, excess: &Excess, verdict: Verdict) -> Ann
     let off = match verdict {
         Verdict::TurnedOff => "",
         _ => {
-            ". To stop the node from killing containers, set userspaceOOMKill: false in its config file"
+            ". To stop the node from killing containers, set userspaceOOMKill: false in its config file and restart Pintle"
         }
     };
     let remedy = controllers::remedy(&["memory"]);

@@ -90,6 +90,11 @@ impl Gauge {
         self.capacity == 0 || self.left() >= self.line().saturating_add(2 * self.whole_reserve())
     }
 
+    /// Whether a writer is taking the last blocks, or has used half of the reserve.
+    pub(super) fn is_nearly_full(self) -> bool {
+        self.free < self.low() / 2 || self.left() < self.whole_reserve() / 2
+    }
+
     /// Whether too little is left to start a pod.
     pub(super) fn is_exhausted(self) -> bool {
         self.free_for_root.saturating_add(self.reserve) < self.whole_reserve() / 16

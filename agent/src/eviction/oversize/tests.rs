@@ -93,9 +93,40 @@ fn only_a_volume_that_grows_beyond_its_size_on_a_short_disk_is_stopped() {
                 recent: [recent * MIB, 1],
             },
             is_held,
+            held_at: &[],
             baseline: baseline.map(|it| [it * MIB, 1]),
         };
         assert_eq!(case.rule([bytes, inodes(30_000)]), ruling, "{case:?}");
+    }
+}
+
+#[test]
+fn an_expansion_ends_one_hold_and_never_moves_the_excess_to_the_neighbours() {
+    let (roomy, short, full) = (disk(700, 200, 64), disk(700, 30, 32), disk(700, 0, 64));
+    let (once, twice) = (&[10 * MIB][..], &[10 * MIB, 500 * MIB][..]);
+    // The volume has grown from 390 to 400 MiB.
+    for (size, held_at, is_held, bytes, ruling) in [
+        (500, once, true, short, Ruling::Expanded),
+        (500, once, false, short, Ruling::Expanded),
+        (500, once, false, full, Ruling::Stop(0)),
+        (500, once, false, disk(700, 30, 0), Ruling::Stop(0)),
+        (500, once, false, roomy, Ruling::Free),
+        (300, once, true, short, Ruling::Stop(0)),
+        (600, twice, true, short, Ruling::Stop(0)),
+        (600, twice, true, roomy, Ruling::Free),
+    ] {
+        let case = Case {
+            size: size * MIB,
+            tally: Tally {
+                total: [400 * MIB, 1],
+                recent: [0, 0],
+            },
+            is_held,
+            held_at,
+            baseline: Some([390 * MIB, 1]),
+        };
+        assert_eq!(case.rule([bytes, inodes(30_000)]), ruling, "{case:?}");
+        assert_eq!(case.excess(), [390 * MIB, 0]);
     }
 }
 
@@ -142,6 +173,7 @@ fn files_count_only_while_inodes_are_short() {
                 recent: [MIB, files],
             },
             is_held: false,
+            held_at: &[],
             baseline: None,
         };
         assert_eq!(case.rule([disk(700, 20, 0), inodes(free)]), ruling);

@@ -61,7 +61,8 @@ fn contents(directory: &Path) -> Result<Vec<PathBuf>, StoreError> {
 }
 
 fn is_hold(path: &Path) -> bool {
-    path.file_prefix().is_some_and(|it| it == hold::MARK)
+    path.file_prefix()
+        .is_some_and(|it| it == hold::MARK || it == hold::SIZE_MARK)
 }
 
 fn is_part(path: &Path) -> bool {

@@ -24,6 +24,8 @@ use crate::plugin::{PluginError, Publication};
 
 /// The mark of a held volume. That of a workload has its fingerprint appended.
 pub(super) const MARK: &str = "hold";
+/// Followed by the size that a volume had when it was held. This mark outlasts a hold that an expansion ends.
+pub(super) const SIZE_MARK: &str = "held-at";
 /// After this many workloads, no controller's pod gets the volume: each attempt costs some of the remaining space.
 const MAX_WORKLOADS: usize = 3;
 /// How long the pod of a node's first volume waits for the reserve.
@@ -42,6 +44,8 @@ pub struct Allotment {
     pub bytes: u64,
     /// Whether it has a hold.
     pub is_held: bool,
+    /// The sizes at which it was held since the disk last had room, in ascending order.
+    pub held_at: Vec<u64>,
 }
 
 /// The same for a pod and its replacements, also those of a CronJob's later Jobs.
@@ -63,22 +67,29 @@ fn has_controller(pod: &Pod) -> bool {
 }
 
 impl Store {
-    fn marks(&self, name: &str) -> BTreeSet<String> {
+    fn marks(&self, name: &str, prefix: &str) -> BTreeSet<String> {
         let entries = fs::read_dir(self.root().join(name));
         let names = (entries.into_iter().flatten().flatten())
             .filter_map(|entry| entry.file_name().into_string().ok());
-        names.filter(|it| it.starts_with(MARK)).collect_tree()
+        names.filter(|it| it.starts_with(prefix)).collect_tree()
     }
 
-    /// Holds a volume against the replacements of the pods that were `stopped`. A pod without a controller may be the
-    /// owner's shell, so it is refused only after it has filled a volume that was held already.
-    pub fn hold(&self, name: &str, stopped: &[&Pod]) -> Result<(), StoreError> {
+    fn held_at(&self, name: &str) -> Vec<u64> {
+        let marks = self.marks(name, SIZE_MARK);
+        let sizes = (marks.iter()).filter_map(|it| it.split_once('.')?.1.parse().ok());
+        let sizes: BTreeSet<u64> = sizes.collect_tree();
+        sizes.into_iter().collect()
+    }
+
+    /// Holds a volume of this `size` against the replacements of the pods that were `stopped`. A pod without a controller
+    /// may be the owner's shell, so it is refused only after it has filled a volume that was held already.
+    pub fn hold(&self, name: &str, size: u64, stopped: &[&Pod]) -> Result<(), StoreError> {
         let path = self.root().join(name);
         let was_held = path.join(MARK).exists();
         let repeating = stopped.iter().filter(|it| was_held || has_controller(it));
         for mark in repeating
             .map(|it| workload_mark(it))
-            .chain([MARK.to_owned()])
+            .chain([format!("{SIZE_MARK}.{size}"), MARK.to_owned()])
         {
             match fs::hard_link(path.join(RECORD), path.join(mark)) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
@@ -89,7 +100,7 @@ impl Store {
     }
 
     fn refuses(&self, name: &str, pod: &Pod) -> bool {
-        let marks = self.marks(name);
+        let marks = self.marks(name, MARK);
         !marks.is_empty()
             && (marks.contains(&workload_mark(pod))
                 || (marks.len() > MAX_WORKLOADS && has_controller(pod)))
@@ -127,6 +138,7 @@ impl Local {
             let expanded = object.map_or(0, |it| storage::capacity(&it).unsigned_abs());
             Some(Allotment {
                 is_held: self.store.root().join(&entry.name).join(MARK).exists(),
+                held_at: self.store.held_at(&entry.name),
                 name: entry.name,
                 claim: record.claim,
                 bytes: record.bytes.max(expanded),
@@ -137,9 +149,19 @@ impl Local {
 
     /// Ends a volume's hold, and lets its pods start. Blocks.
     pub fn lift(&self, name: &str) -> Result<(), StoreError> {
+        self.unmark(name, MARK)
+    }
+
+    /// Also forgets the sizes at which the volume was held. Blocks.
+    pub fn clear(&self, name: &str) -> Result<(), StoreError> {
+        self.unmark(name, SIZE_MARK)?;
+        self.lift(name)
+    }
+
+    fn unmark(&self, name: &str, prefix: &str) -> Result<(), StoreError> {
         let path = self.store.root().join(name);
         // The volume's own mark goes last, so that an interrupted call is repeated.
-        for mark in self.store.marks(name).iter().rev() {
+        for mark in self.store.marks(name, prefix).iter().rev() {
             fs::remove_file(path.join(mark)).map_err(failed("unmark", &path))?;
         }
         self.changes.send_replace(());
@@ -286,18 +308,19 @@ mod tests {
         let refuses = |name, pod: &Pod| store.obstacle(name, pod).unwrap().is_some();
         let (shell, app) = (claimed("sleep", false), claimed("app", true));
 
-        store.hold("full", &[&shell, &app]).unwrap();
+        store.hold("full", 20, &[&shell, &app]).unwrap();
         assert!(refuses("full", &app) && !refuses("other", &app));
         assert!(!refuses("full", &shell) && !refuses("full", &claimed("rm", true)));
         let sibling = pod("app", true, "ephemeral");
         assert!(!refuses("other", &sibling));
-        store.hold("app-1-v", &[&app]).unwrap();
+        store.hold("app-1-v", 20, &[&app]).unwrap();
         let obstacle = store.obstacle("other", &sibling);
         assert_eq!(obstacle.unwrap().as_deref(), Some("shop/app-1-v"));
 
-        store.hold("full", &[&shell]).unwrap();
+        store.hold("full", 100, &[&shell]).unwrap();
         assert!(refuses("full", &shell));
-        store.hold("full", &[&claimed("app2", true)]).unwrap();
+        store.hold("full", 100, &[&claimed("app2", true)]).unwrap();
+        assert_eq!(store.held_at("full"), [20, 100]);
         assert!(refuses("full", &claimed("app3", true)));
         assert!(!refuses("full", &claimed("rm", false)));
     }
