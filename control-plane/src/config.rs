@@ -418,6 +418,11 @@ impl ControlPlaneConfig {
         self.pod_cidr.nth(1)
     }
 
+    /// The first node's PodCIDR, which has the [gateway](Self::pod_gateway).
+    pub(crate) fn first_pod_cidr(&self) -> Ipv4Net {
+        Ipv4Net::new_assert(self.pod_cidr.v4.network(), self.node_cidr_mask())
+    }
+
     /// Prefix length of one node's share of the pod range.
     pub fn node_cidr_mask(&self) -> u8 {
         self.pod_cidr.v4.prefix_len().max(24)

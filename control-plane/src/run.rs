@@ -730,7 +730,8 @@ fn listen(config: &ControlPlaneConfig) -> Result<(SocketAddr, Vec<TcpListener>),
     let mut listeners = vec![main];
     if config.needs_gateway_listener() {
         let gateway = SocketAddr::new(config.pod_gateway(), address.port());
-        listeners.push(server::bind(gateway, true).map_err(|source| failed(gateway, source))?);
+        let bound = server::bind_gateway(gateway, config.first_pod_cidr());
+        listeners.push(bound.map_err(|source| failed(gateway, source))?);
     }
     Ok((address, listeners))
 }
