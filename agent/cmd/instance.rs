@@ -116,10 +116,6 @@ impl Running {
         self.status_with(of_node.await)
     }
 
-    pub(crate) fn settings(&self) -> &Settings {
-        &self.inner.settings
-    }
-
     pub(crate) async fn check_disk(&self) -> Check {
         self.inner.disk.check().await
     }

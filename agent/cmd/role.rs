@@ -14,7 +14,8 @@ use std::sync::atomic::Ordering;
 use anyhow::{Context, Result, bail, ensure};
 use pintle_agent::session::departure::Departure;
 use pintle_agent::session::membership::Membership;
-use pintle_control_plane::Forwarding;
+use pintle_control_plane::config::SECRETS_KEY_FILE;
+use pintle_control_plane::guards;
 use pintle_control_plane::joined::Joined;
 use pintle_proto::node::DepartureResponse;
 use pintle_upgrade::staged::restart::RESTART_REQUESTED;
@@ -122,28 +123,8 @@ pub(crate) struct Promotion {
     pub(crate) token: Option<String>,
     pub(crate) node_ip: IpAddr,
     pub(crate) port: u16,
-    /// The [`server_settings`] that the node must have.
+    /// The [settings](pintle_control_plane::ControlPlane::required_settings) that the node must have.
     pub(crate) settings: Vec<String>,
-}
-
-/// A server without this setting of the others cannot decrypt Secrets, and does not start.
-pub(crate) const REQUIRED_SETTING: &str = "secretsKeyFile";
-
-/// The names of the settings that differ from their defaults, and whose absence on one server would weaken the cluster.
-pub(crate) fn server_settings(settings: &Settings) -> Vec<String> {
-    let all = [
-        ("audit", settings.audit.is_some()),
-        ("authenticationConfigFile", settings.jwt.has_file()),
-        ("backup", settings.backup.is_some()),
-        ("denyServiceExternalIPs", settings.deny_external_ips),
-        ("forwarding", settings.forwarding != Forwarding::default()),
-        (REQUIRED_SETTING, settings.secrets_key_file.is_some()),
-        ("strictNetworkPolicy", settings.strict_network_policy),
-    ];
-    all.iter()
-        .filter(|it| it.1)
-        .map(|it| it.0.to_owned())
-        .collect()
 }
 
 /// Runs in the node's process, which `shutdown` ends.
@@ -236,16 +217,15 @@ async fn promote(worker: &Settings, promotion: Promotion) -> Result<bool> {
     }
     let candidate = Candidate::new(worker, &promotion);
     let settings = candidate.resolve(None)?;
-    let (own, mut missing) = (server_settings(&settings), promotion.settings);
-    missing.retain(|it| !own.contains(it));
-    let is_required = missing.iter().any(|name| name == REQUIRED_SETTING);
+    let config = control_plane_config(&settings);
+    let missing = guards::missing(&promotion.settings, &guards::offered(&config));
+    let is_required = missing.iter().any(|name| name == SECRETS_KEY_FILE);
     ensure!(
         missing.is_empty(),
-        "its config file lacks these settings of this server: {}; add them there without restarting it{}",
+        "its config file lacks these settings of the servers: {}; add them there without restarting it{}",
         missing.join(", "),
         if is_required { "" } else { ", or pass --force" }
     );
-    let config = control_plane_config(&settings);
     config.check()?;
     config.check_secrets_key_file()?;
     let disk =
@@ -280,6 +260,7 @@ async fn promote(worker: &Settings, promotion: Promotion) -> Result<bool> {
         &token,
         &config,
         address(&settings),
+        join_server::Origin::Worker,
         accept,
     )
     .await?;

@@ -38,7 +38,7 @@ mod conventions;
 pub mod datastore;
 pub mod encryption;
 mod failover;
-mod guards;
+pub mod guards;
 pub mod joined;
 mod leader;
 pub mod machines;

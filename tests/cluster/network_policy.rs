@@ -92,6 +92,7 @@ spec:
   egress:
     - to: [{podSelector: {matchLabels: {app: web}}}]
       ports: [{port: http}]
+    - ports: [{port: 53, protocol: UDP}]
 ";
 
 /// What lies outside of the cluster but for the server, at some ports, a whole namespace, and datagrams to each other.

@@ -219,6 +219,8 @@ impl ConfigFile {
             default_kubelet_port: self.default_kubelet_port,
             fencing: self.fencing,
             wireguard: self.wire_guard,
+            strict_network_policy: self.strict_network_policy,
+            deny_external_ips: self.deny_external_ips,
         }
     }
 

@@ -73,9 +73,7 @@ pub(crate) const SECTIONS: &[(&str, &[Row])] = &[
         ("podCidr", "`10.244.0.0/16`", "each node is allocated a /24; see also [dual stack](networking.md#dual-stack)"),
         ("serviceCidr", "`10.96.0.0/16`", "ClusterIPs; the tenth address is the cluster DNS"),
         ("clusterDomain", "`cluster.local`", "cluster DNS domain"),
-        ("denyServiceExternalIPs", "`false`", "refuses new [`externalIPs`](networking.md#address-ownership) entries"),
         ("forwarding", "`snat`", "default [forwarding mode](networking.md#direct-server-return): `snat` or `dsr`"),
-        ("strictNetworkPolicy", "`false`", "egress policies also cover [cluster DNS and the pod's own node](networking.md#strict-egress)"),
         ("etcdListen", "disabled", "address of the [etcd API](clusters.md#the-etcd-api)"),
         ("datastore", "built-in store", "URL of an [external etcd](clusters.md#external-etcd)"),
         ("datastoreCa", "none", "CA bundle; required with `etcds://`"),
@@ -112,6 +110,10 @@ pub(crate) const SECTIONS: &[(&str, &[Row])] = &[
         ("podSecurity.defaults", "none", "[Pod Security](admission.md#pod-security) levels of namespaces without labels"),
         ("podSecurity.exemptions.usernames podSecurity.exemptions.runtimeClasses podSecurity.exemptions.namespaces", "none", "requests that Pod Security does not check"),
         ("anonymousAuth", "`false`", "RBAC decides on [requests without credentials](security.md#anonymous-requests), which otherwise get 401"),
+    ]),
+    ("Isolation", &[
+        ("strictNetworkPolicy", "`true`", "egress policies also cover [cluster DNS and the pod's own node](networking.md#strict-egress)"),
+        ("denyServiceExternalIPs", "`false`", "refuses new [`externalIPs`](networking.md#address-ownership) entries"),
     ]),
     ("DNS", &[
         ("dns.hosts dns.stubDomains dns.rewrites", "none", "[rules of cluster DNS](networking.md#hosts-stub-domains-and-rewrites); an edit of one in a file writes all three"),

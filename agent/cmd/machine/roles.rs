@@ -17,7 +17,7 @@ use crate::config::{Role, Settings};
 use crate::consent;
 use crate::flags::Instance;
 use crate::node::{self, RunDir};
-use crate::role::{self, Port, Promotion, REQUIRED_SETTING, Request};
+use crate::role::{self, Port, Promotion, Request};
 
 const KEPT_BACKUPS: &str = "any backups in its DATA_DIR/backups remain, and contain the cluster's keys and Secrets; delete them once `pintle backup list` on a server shows a good one";
 pub(super) const NO_QUORUM: &str = "the other servers would have no quorum; promote another node, start those that are down, or run `pintle member remove` for them";
@@ -125,9 +125,9 @@ pub(super) async fn promote(
         port: own.port,
         settings: found.server_settings,
     };
-    promotion
-        .settings
-        .retain(|name| !force || name == REQUIRED_SETTING);
+    if force {
+        pintle_control_plane::guards::waive(&mut promotion.settings);
+    }
     let check = Request::Promote(promotion.clone());
     until_done(target.timeout, async || {
         let role = call(instance, name, &check).await?;

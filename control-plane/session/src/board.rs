@@ -38,6 +38,7 @@ use pintle_api::auth::graph::Graph;
 use pintle_client::{
     Cached, Client, DynamicObject, Informer, InformerEvent, Kind, PodView, View, object_key,
 };
+use pintle_kube_types::cluster_config::Protections;
 use pintle_kube_types::cluster_dns::ClusterDns;
 use pintle_kube_types::cluster_policy::{self, Addresses};
 use pintle_kube_types::nat;
@@ -59,8 +60,8 @@ pub(crate) struct Board {
 
 struct Inner {
     informers: Informers,
-    /// Cluster DNS, with `strictNetworkPolicy`.
-    strict_dns: Option<ClusterDns>,
+    cluster_dns: ClusterDns,
+    file_protections: Protections,
     addresses: Addresses,
     state: Mutex<State>,
     /// Number of the newest post that the sessions were woken for.
@@ -204,12 +205,14 @@ impl Board {
     /// An empty board, which [`run`](Self::run) fills.
     pub(crate) fn new(
         client: &Client,
-        strict_dns: Option<ClusterDns>,
+        cluster_dns: ClusterDns,
+        file_protections: Protections,
         addresses: Addresses,
     ) -> Self {
         Self {
             inner: Arc::new(Inner {
-                strict_dns,
+                cluster_dns,
+                file_protections,
                 addresses,
                 informers: Informers {
                     client: client.clone(),

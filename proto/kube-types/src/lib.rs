@@ -52,6 +52,7 @@ pub mod cluster_policy;
 pub mod connection;
 pub mod device_claims;
 pub mod dns_rules;
+pub mod egress;
 pub mod external;
 pub mod fencing;
 pub mod foreign;

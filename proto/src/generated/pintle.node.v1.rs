@@ -51,6 +51,12 @@ pub struct JoinServerRequest {
     /// The node's InternalIP.
     #[prost(string, tag = "7")]
     pub node_ip: ::prost::alloc::string::String,
+    /// Those of its settings that all servers must agree on, each as `KEY` or `KEY: VALUE`.
+    #[prost(string, repeated, tag = "8")]
+    pub settings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// It may lack those of the other servers, except `secretsKeyFile`.
+    #[prost(bool, tag = "9")]
+    pub force: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinServerResponse {

@@ -63,11 +63,16 @@ impl State {
 
 impl Board {
     pub(super) fn network_policy(&self, key: &str, _: &InformerEvent<NetworkPolicy>) {
+        self.post_policy(key);
+    }
+
+    /// Posts a NetworkPolicy as it is now, with the current mark.
+    pub(super) fn post_policy(&self, key: &str) {
         let informers = self.informers();
         let policy = informers.network_policies.get(key);
         let policy = policy.and_then(|policy| {
             let mut policy = NetworkPolicy::clone(&policy);
-            mark(self.inner.strict_dns, &mut policy);
+            mark(self.strict_dns(), &mut policy);
             encode(&policy)
         });
         self.post(|state| state.put_policy(informers, Watched::NetworkPolicy, key, policy));
