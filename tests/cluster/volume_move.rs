@@ -1,14 +1,14 @@
 //! `pintle volume move` under a pod that keeps writing.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use pintle_lab::Wait;
 
-use crate::harness::node::{Node, Start, cluster, lan, run, text};
+use crate::harness::node::{Node, Start, cluster, lan, pintle_binary, run, text};
 use crate::joining::says;
 use crate::servers::refused;
 
@@ -196,6 +196,30 @@ fn the_last_release_takes_part_in_moves_and_uses_only_the_new_copy() {
     server.kubectl("delete statefulset/db pvc/data-db-0 --wait=false");
     server.wait("the deletion", |_| !journal.path(&worker, "").exists());
     assert!(journal.path(&server, "moved/journal").exists());
+}
+
+#[test]
+#[ignore = "full: needs the last release"]
+fn a_copy_on_a_node_of_the_last_release_goes_after_its_upgrade() {
+    let Some(lan) = lan() else { return };
+    let released = PathBuf::from(std::env::var_os("PINTLE_RELEASED_BIN").unwrap());
+    let [server, mut worker] = cluster(&lan).servers(1).workers(1).busybox().up();
+    let journal = Journal::start(&server, [&worker, &server]);
+    run(&mut server.pintle(&MOVE));
+    let restart = |node: &mut Node, binary: &Path| {
+        node.install_from(binary);
+        node.reboot();
+        node.start_again();
+        server.enter();
+    };
+    restart(&mut worker, &released);
+    server.kubectl("delete statefulset/db pvc/data-db-0 --wait=false");
+    server.wait("the deletion", |it| !journal.path(it, "").exists());
+    assert!(journal.path(&worker, "moved/journal").exists());
+    restart(&mut worker, &pintle_binary());
+    server.wait("the copy's deletion", |_| {
+        !journal.path(&worker, "").exists()
+    });
 }
 
 #[test]

@@ -211,7 +211,7 @@ impl Storage {
             health: Health::Ok.into(),
             ..check(
                 format!(
-                    "{} is a copy from a volume move, which no pod uses; you may delete it",
+                    "{} is a copy from a volume move, which no pod uses",
                     path.display()
                 ),
                 "",
