@@ -37,6 +37,8 @@ impl VolumeMoves {
         let informer = self.client.informer::<PersistentVolume>();
         let mut events = informer.subscribe();
         let (mut names, mut running) = (BTreeSet::new(), FuturesUnordered::new());
+        // The volumes that have changed while they were driven.
+        let mut changed = BTreeSet::new();
         loop {
             let name = tokio::select! {
                 event = events.next() => match event {
@@ -46,13 +48,20 @@ impl VolumeMoves {
                 },
                 Some(name) = running.next() => {
                     names.remove(&name);
+                    // The informer may still show the finished work. Repeating that would never let it catch up.
+                    if !changed.remove(&name) {
+                        continue;
+                    }
                     name
                 }
             };
             let has_work = informer.get(&name).is_some_and(|it| {
                 matches!(Move::of(&it), Ok(Some(_))) || leftover(&it).is_some() || awaits_purge(&it)
             });
-            if has_work && names.insert(name.clone()) {
+            if names.contains(&name) {
+                changed.insert(name);
+            } else if has_work {
+                names.insert(name.clone());
                 running.push(Box::pin(self.drive(name, OUTAGE_LIMIT)));
             }
         }
