@@ -52,6 +52,8 @@ pub struct NodeAddresses {
     pub secondary: Vec<IpAddr>,
     /// The frontends that it reports, at each of their addresses; `None` until an upgrade from 0.6.0 is finalized.
     pub frontends: Option<BTreeMap<ExternalPort, Target>>,
+    /// Whether its heartbeats have stopped, so that it may have lost a floating address.
+    pub is_disconnected: bool,
 }
 
 /// A change of what NetworkPolicies are compiled from; a subscription works as that of

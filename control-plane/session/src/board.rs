@@ -569,15 +569,17 @@ fn peer(node: &Node, labels: &BTreeSet<String>) -> Option<Bytes> {
     if let Some((key, list)) = annotations.and_then(|it| it.get_key_value(nat::CONTESTED)) {
         object["metadata"]["annotations"][key] = list.as_str().into();
     }
-    if let Some(report) = NodeFrontends::of(node).encode() {
+    let report = NodeFrontends::of(node).encode();
+    let key = wireguard::PublicKey::of(node);
+    if (report.is_some() || key.is_some()) && wireguard::is_disconnected(node) {
+        object["status"]["conditions"] =
+            serde_json::json!([{"type": "Ready", "status": "Unknown"}]);
+    }
+    if let Some(report) = report {
         object["metadata"]["annotations"][node_frontends::ANNOTATION] = report.into();
     }
-    if let Some(key) = wireguard::PublicKey::of(node) {
+    if let Some(key) = key {
         object["metadata"]["annotations"][wireguard::KEY] = key.to_string().into();
-        if wireguard::is_disconnected(node) {
-            object["status"]["conditions"] =
-                serde_json::json!([{"type": "Ready", "status": "Unknown"}]);
-        }
     }
     Some(Bytes::from(object.to_string()))
 }
@@ -621,6 +623,20 @@ mod tests {
         let news = posts.news(0, "", &[], false);
         let told: Node = serde_json::from_slice(&news.changes[0].object).unwrap();
         assert_eq!(told.status.unwrap().addresses.unwrap().len(), 1);
+    }
+
+    #[test]
+    fn a_peer_has_its_report_and_says_whether_that_may_be_stale() {
+        let node = json!({
+            "metadata": {"annotations": {node_frontends::ANNOTATION: "10.1.0.2,invalid"}},
+            "spec": {},
+            "status": {"conditions": [{"type": "Ready", "status": "Unknown"}]},
+        });
+        let posted = peer(&serde_json::from_value(node).unwrap(), &BTreeSet::new());
+        let posted: Node = serde_json::from_slice(&posted.unwrap()).unwrap();
+        assert!(wireguard::is_disconnected(&posted));
+        let annotations = posted.metadata.annotations.unwrap();
+        assert_eq!(annotations[node_frontends::ANNOTATION], "10.1.0.2");
     }
 
     #[test]

@@ -4,17 +4,15 @@ use std::net::TcpListener;
 
 use nix::sys::signal::Signal;
 use pintle_ebpf_abi::Reason;
-use pintle_lab::{Verdict, Wait};
+use pintle_lab::{Machine, Nic, Verdict, Wait};
 use serde_json::{Value, json};
 
 use super::*;
 
 const CONFIG: &str = "podCidr: 10.244.0.0/16,fd00:244::/48
 serviceCidr: 10.96.0.0/16,fd00:96::/108";
-/// The InternalIPs of the worker, and then the addresses that its Node does not list.
-const WORKER: [&str; 4] = ["198.18.0.2", "2001:db8::2", "198.18.0.102", "2001:db8::102"];
 const HOST_PORT: u16 = 8_080;
-/// It has the worker's third address as its `hostIP`.
+/// It has the worker's secondary address as its `hostIP`.
 const BOUND_PORT: u16 = 8_081;
 const NODE_PORT: u16 = 30_080;
 const BALANCER_PORT: u16 = 8_443;
@@ -102,11 +100,35 @@ fn deny(server: &Node) {
 
 #[test]
 fn neither_a_host_port_nor_an_unlisted_address_nor_a_stopped_node_passes_a_deny() {
+    check(0, "");
+}
+
+#[test]
+#[ignore = "full: the same over VXLAN, with DSR and masquerading in eBPF"]
+fn neither_do_they_behind_a_router() {
+    check(1, "masquerade: ebpf");
+}
+
+/// The server is on link 0, and the worker on this one.
+fn check(link: u8, node_config: &str) {
     let Some(lan) = lan() else { return };
-    let builder = cluster(&lan).servers(1).workers(1).dual_stack();
+    lan.route(&[0, 1]).unwrap();
+    let machine = Machine::on(&lan, "node2", [Nic::dual_stack(link, 2)]).unwrap();
+    let builder = cluster(&lan).servers(1).worker_on(machine).dual_stack();
+    let forwarding = if link == 0 { "snat" } else { "dsr" };
+    let builder = builder
+        .config(node_config)
+        .server_config(&format!("forwarding: {forwarding}"));
     let [server, mut worker]: [Node; 2] = builder.server_config(CONFIG).busybox().up();
     server.enter();
-    let [_, _, second, second_6] = WORKER;
+    // The worker's Node lists only the first two.
+    let addresses = [2, 102].map(|host| {
+        [
+            format!("198.18.{link}.{host}"),
+            format!("2001:db8:{link}::{host}"),
+        ]
+    });
+    let [[internal, _], [second, second_6]] = &addresses;
     let lines = format!("address add {second}/24 dev up0\naddress add {second_6}/64 dev up0 nodad");
     worker.machine().netns().ip(&lines).unwrap();
     server.kubectl(r#"patch clusterconfig cluster --type=merge -p {"spec":{"loadBalancerNodeAddresses":true}}"#);
@@ -135,7 +157,10 @@ fn neither_a_host_port_nor_an_unlisted_address_nor_a_stopped_node_passes_a_deny(
         drops(&[Reason::Untranslated]),
     );
 
-    let at_worker = |port| WORKER.map(|address| at(address, port));
+    let at_worker = |port| -> Vec<_> {
+        let all = addresses.iter().flatten();
+        all.map(|address| at(address, port)).collect()
+    };
     let mut all = [HOST_PORT, NODE_PORT, BALANCER_PORT]
         .map(at_worker)
         .concat();
@@ -160,7 +185,7 @@ fn neither_a_host_port_nor_an_unlisted_address_nor_a_stopped_node_passes_a_deny(
     server.wait("a status without the worker", |server| {
         server.set_ready("/api/v1/nodes/node2", "Unknown", "NodeStatusUnknown");
         let listed = server.fields("service/near", "{.status.loadBalancer.ingress[*].ip}");
-        !listed.iter().any(|it| it == WORKER[0])
+        !listed.iter().any(|it| it == internal)
     });
     expect_verdicts();
 

@@ -422,7 +422,7 @@ fn by_node<'a>(
     let mut seen = BTreeSet::new();
     let serving = nodes.into_iter().filter_map(|(node, all)| {
         let chosen = backends(&all, Place { node, zone: None }, true);
-        let addresses = cluster.nodes().addresses_of(node);
+        let addresses = cluster.nodes().addresses_of(node).into_iter();
         let addresses = addresses
             .filter(|address| !chosen.is_empty() && family.has(*address) && seen.insert(*address));
         let addresses: Vec<IpAddr> = addresses.collect();

@@ -15,6 +15,8 @@ pub(super) struct OtherNodes {
     by_name: HashMap<String, NodeAddresses>,
     /// The nodes that have each InternalIP.
     internal: BTreeMap<IpAddr, BTreeSet<String>>,
+    /// The nodes that have each address, in the order in which they got it.
+    holders: HashMap<IpAddr, Vec<String>>,
     /// The nodes that report each frontend. Several may share an address.
     reports: BTreeMap<ExternalPort, BTreeMap<String, Target>>,
     /// The frontends at which each Service is reported, with the node.
@@ -24,7 +26,7 @@ pub(super) struct OtherNodes {
 impl OtherNodes {
     /// Replaces or removes a node. Returns the old and the new target of each frontend that changes, with its node.
     pub(super) fn set(&mut self, name: &str, new: NodeAddresses) -> Vec<(String, Target)> {
-        let old = self.by_name.remove(name).unwrap_or_default();
+        let old = self.by_name.get(name).cloned().unwrap_or_default();
         let mut affected = BTreeSet::new();
         for node in [&old, &new] {
             affected.extend(frontends(node).map(|(at, _)| *at));
@@ -46,12 +48,30 @@ impl OtherNodes {
         let before = targets(self);
         self.unindex(name, &old);
         self.index(name, &new);
-        if new != NodeAddresses::default() {
+        self.move_addresses(name, &old, &new);
+        if new == NodeAddresses::default() {
+            self.by_name.remove(name);
+        } else {
             self.by_name.insert(name.to_owned(), new);
         }
         let changes = before.into_iter().zip(targets(self));
         let changes = changes.filter(|(old, new)| old != new);
         changes.flat_map(<[_; 2]>::from).flatten().collect()
+    }
+
+    fn move_addresses(&mut self, name: &str, old: &NodeAddresses, new: &NodeAddresses) {
+        let [old, new] = [old, new].map(|it| addresses(it).collect_tree::<BTreeSet<_>>());
+        for address in old.difference(&new) {
+            let holders = self.holders.entry(*address).or_default();
+            holders.retain(|it| it != name);
+            if holders.is_empty() {
+                self.holders.remove(address);
+            }
+        }
+        for address in new.difference(&old) {
+            let holders = self.holders.entry(*address).or_default();
+            holders.push(name.to_owned());
+        }
     }
 
     fn index(&mut self, name: &str, node: &NodeAddresses) {
@@ -95,12 +115,26 @@ impl OtherNodes {
         }
     }
 
-    /// Where a reported frontend leads, and by which node's report. An InternalIP is its node's alone, and any other
-    /// shared address leads to the first node that has the port.
+    /// The eligible node to which an address leads. An InternalIP is its node's alone. A failed node still reports the
+    /// floating address that another has taken over, so the last one to get it wins, unless that is disconnected.
+    fn holder(&self, address: IpAddr, is_eligible: &dyn Fn(&str) -> bool) -> Option<&String> {
+        let owners = self.internal.get(&address);
+        let newest_first = self.holders.get(&address)?.iter().rev();
+        let mut eligible = newest_first
+            .filter(|node| owners.is_none_or(|it| it.contains(*node)) && is_eligible(node));
+        let is_connected = |node: &&String| {
+            self.by_name
+                .get(*node)
+                .is_some_and(|it| !it.is_disconnected)
+        };
+        let connected = eligible.clone().find(is_connected);
+        connected.or_else(|| eligible.next())
+    }
+
+    /// Where a reported frontend leads, and by which node's report.
     pub(super) fn target(&self, at: &ExternalPort) -> Option<(&String, &Target)> {
-        let owners = self.internal.get(&at.address);
-        let mut reports = self.reports.get(at)?.iter();
-        reports.find(|(node, _)| owners.is_none_or(|owners| owners.contains(*node)))
+        let reports = self.reports.get(at)?;
+        reports.get_key_value(self.holder(at.address, &|node| reports.contains_key(node))?)
     }
 
     /// The frontends that lead to the Service with this key.
@@ -136,11 +170,14 @@ impl OtherNodes {
         !self.is_empty() && self.by_name.values().all(|it| it.frontends.is_some())
     }
 
-    /// All addresses of one node.
-    pub(super) fn addresses_of(&self, name: &str) -> impl Iterator<Item = IpAddr> {
-        let node = self.by_name.get(name).into_iter();
-        node.flat_map(|it| it.internal.iter().chain(&it.external).chain(&it.secondary))
-            .copied()
+    /// The addresses of one node, without the secondary ones that lead to another.
+    pub(super) fn addresses_of(&self, name: &str) -> Vec<IpAddr> {
+        let Some(node) = self.by_name.get(name) else {
+            return Vec::new();
+        };
+        let is_held = |address| self.holder(address, &|_| true).is_some_and(|it| it == name);
+        let own = addresses(node).filter(|it| !node.secondary.contains(it) || is_held(*it));
+        own.collect()
     }
 
     /// Whether [`further_addresses`](Self::further_addresses) may change if a node gets these addresses.
@@ -169,6 +206,11 @@ impl OtherNodes {
     }
 }
 
+fn addresses(node: &NodeAddresses) -> impl Iterator<Item = IpAddr> {
+    let all = node.internal.iter().chain(&node.external);
+    all.chain(&node.secondary).copied()
+}
+
 fn frontends(node: &NodeAddresses) -> impl Iterator<Item = (&ExternalPort, &Target)> {
     node.frontends.iter().flatten()
 }
@@ -182,10 +224,11 @@ mod tests {
     }
 
     fn node(internal: &str, frontends: &[(&str, &Target)]) -> NodeAddresses {
-        let frontends = frontends.iter().map(|(it, to)| (at(it), (*to).clone()));
+        let all = frontends.iter().map(|(it, to)| (at(it), (*to).clone()));
         NodeAddresses {
             internal: vec![internal.parse().unwrap()],
-            frontends: Some(frontends.collect()),
+            secondary: frontends.iter().map(|it| at(it.0).address).collect(),
+            frontends: Some(all.collect()),
             ..NodeAddresses::default()
         }
     }
@@ -200,17 +243,41 @@ mod tests {
         assert_eq!(nodes.set("b", of_b.clone()).len(), 2);
         assert_eq!(nodes.set("b", of_b), []);
 
-        let changed = nodes.set("c", node("192.0.2.3", &[(shared, &service)]));
+        let changed = nodes.set("c", node("192.0.2.3", &[]));
         assert_eq!(changed, [("b".to_owned(), pod.clone())]);
         assert_eq!(nodes.host_ports("b"), [(at(shared), backend)]);
-        assert_eq!(nodes.of_service("a/web").count(), 0);
 
-        let changed = nodes.set("b", NodeAddresses::default());
+        let changed = nodes.set("c", node("192.0.2.3", &[(shared, &service)]));
         assert_eq!(changed, [("b".to_owned(), pod), ("c".to_owned(), service)]);
+        assert_eq!(nodes.host_ports("b"), []);
         assert!(nodes.of_service("a/web").eq([at(shared)]));
 
-        nodes.set("c", NodeAddresses::default());
-        assert!(nodes.reports.is_empty() && nodes.internal.is_empty());
+        for name in ["b", "c"] {
+            nodes.set(name, NodeAddresses::default());
+        }
+        assert!(nodes.reports.is_empty() && nodes.internal.is_empty() && nodes.holders.is_empty());
         assert!(nodes.of_services.is_empty() && !nodes.are_complete());
+    }
+
+    #[test]
+    fn a_floating_address_leads_to_the_last_connected_node_that_got_it() {
+        let (floating, target) = ("192.0.2.100:80", Target::Service("a/web".to_owned()));
+        let mut nodes = OtherNodes::default();
+        for (name, internal, is_disconnected, expected) in [
+            ("b", "192.0.2.2", false, "b"),
+            ("a", "192.0.2.1", false, "a"),
+            ("b", "192.0.2.2", false, "a"),
+            ("a", "192.0.2.1", true, "b"),
+            ("b", "192.0.2.2", true, "a"),
+        ] {
+            let addresses = NodeAddresses {
+                is_disconnected,
+                ..node(internal, &[(floating, &target)])
+            };
+            nodes.set(name, addresses);
+            assert_eq!(nodes.target(&at(floating)).unwrap().0, expected);
+            let has_it = nodes.addresses_of(name).contains(&at(floating).address);
+            assert_eq!(has_it, name == expected);
+        }
     }
 }

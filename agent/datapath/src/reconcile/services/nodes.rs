@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::Node;
 use pintle_kube_types::external::ExternalPort;
 use pintle_kube_types::nat::EXTERNAL_IP;
 use pintle_kube_types::node_frontends::{NodeFrontends, Target};
+use pintle_kube_types::wireguard::is_disconnected;
 use pintle_view::journal::Cursor;
 use pintle_view::{ClusterChange, ClusterState, NodeAddresses};
 
@@ -132,6 +133,7 @@ impl Viewpoint {
             }
         }
         all.frontends = Some(frontends);
+        all.is_disconnected = is_disconnected(node);
         all
     }
 }
