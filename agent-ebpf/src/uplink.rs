@@ -81,11 +81,9 @@ pub(crate) fn ingress(ctx: &TcContext, packet: &Packet, found: &mut Translation,
         if ports::is_of_host(skb, &found.key) {
             return NOT_OURS;
         }
-        if scope != INSIDE {
-            let verdict = firewall::enter(ctx, packet, found);
-            if verdict != TC_ACT_UNSPEC {
-                return verdict;
-            }
+        let verdict = firewall::enter(ctx, packet, found);
+        if verdict != TC_ACT_UNSPEC {
+            return verdict;
         }
         if !snat::bind(ctx, packet, found) {
             return TC_ACT_SHOT;
@@ -163,7 +161,10 @@ fn dispatch(ctx: &TcContext, packet: &Packet, flow: &Flow, found: i32) -> i32 {
     }
     match maps::pod(flow.destination) {
         // Those that others have connected have no interface here.
-        Some(Pod { ifindex: 0, .. }) | None => TC_ACT_OK,
+        Some(Pod { ifindex: 0, .. }) | None => {
+            firewall::to_host(ctx, flow);
+            TC_ACT_OK
+        }
         Some(pod) if is_isolated(pod) => NEEDS_POLICY,
         Some(pod) => deliver::from_link(ctx, packet, pod, pod.flags & LIMITED == 0),
     }

@@ -11,6 +11,7 @@ mod connections;
 mod defaults;
 mod endpoints;
 mod features;
+mod firewall;
 mod gangs;
 mod inventory;
 mod networks;

@@ -220,12 +220,16 @@ pub const DIRECT: u32 = 8;
 /// Flag of a [`Frontend`] without backends: its connections stay on this node, and other nodes have endpoints.
 pub const ELSEWHERE: u32 = 32;
 
+/// Flag of a [`Frontend`] for external clients: a `hostPort`, or `externalTrafficPolicy: Local`. Its connections get no
+/// [`firewall::ACCEPT_MARK`].
+pub const UNMARKED: u32 = 64;
+
 /// Flag of a [`Connection`]: it is one of [`map::LOADS`].
 pub const COUNTED: u32 = 1;
 
 /// Flag of a [`Flow`]: the packet goes out again, to another node.
 pub const THROUGH: u32 = 1;
-/// Flag of a [`Flow`]: as it is, since that node has the same Services.
+/// Flag of a [`Flow`]: as it is, since that node has the same Services. Without [`THROUGH`], netfilter translates it.
 pub const UNTOUCHED: u32 = 2;
 /// Flag of a [`Flow`]: its client is a pod of this node, at whose interface the answers are translated.
 pub const OF_POD: u32 = 4;

@@ -48,7 +48,7 @@ pub(crate) struct ConfigFile {
     #[serde(default)]
     pub(super) close_interfaces: Vec<InterfacePattern>,
     #[serde(default)]
-    pub(super) host_firewall: HostFirewall,
+    pub(super) host_firewall: Option<HostFirewall>,
     #[serde(default)]
     pub(super) masquerade: Masquerade,
     #[serde(default)]
@@ -236,7 +236,7 @@ impl ConfigFile {
                 Ok(None)
             };
         }
-        if self.host_firewall == HostFirewall::Enforce {
+        if self.host_firewall == Some(HostFirewall::Enforce) {
             return Err(ConfigError::Field {
                 field: "hostFirewall",
                 reason: "`enforce` is not supported with `podNetwork: cni`".to_owned(),

@@ -16,7 +16,7 @@ pub(crate) const SECTIONS: &[(&str, &[Row])] = &[
         ("nodeExternalIp", "none", "the public IPv4 address of a [node behind NAT](networking.md#nodes-behind-nat)"),
         ("excludeInterfaces", "none", "[interfaces](networking.md#host-interfaces) that serve no NodePorts, host ports or external addresses"),
         ("closeInterfaces", "none", "interfaces on which only nodes reach ClusterIPs, pod addresses and VXLAN"),
-        ("hostFirewall", "`bypass`", "`enforce`: new connections to NodePorts, host ports and load balancers [pass the host's netfilter rules](networking.md#filter-external-clients)"),
+        ("hostFirewall", "`auto`", "new connections of external clients [pass the host's netfilter rules](networking.md#filter-external-clients) while it has any; `enforce`: always, and without an accept rule; `bypass`: never"),
         ("masquerade", "`netfilter`", "`ebpf`: pods' outbound TCP [bypasses netfilter](egress.md#masquerade-in-ebpf)"),
         ("xdp", "`auto`", "`on` attaches [XDP](networking.md#xdp), which may reset the link; `off` detaches it"),
         ("kubeletPort", "the cluster's `defaultKubeletPort`", "the node's [HTTPS port](runtime.md#the-nodes-https-port) for scrapers; `0` is off"),

@@ -25,6 +25,7 @@
 //! connections bypass conntrack. If a reply does pass it, it looks like the first packet of a pod's own connection.
 
 pub(crate) mod external;
+pub(crate) mod host;
 pub(crate) mod nodes;
 pub(crate) mod replies;
 mod uapi;
@@ -164,7 +165,7 @@ pub(crate) fn listing<A: Address>(name: &str, exempt: &[IpAddr]) -> Option<Vec<u
     if exempt.is_empty() {
         return list_table(family, name, 1, 4);
     }
-    let is_intact = nodes::list(family, name).ok()? == BTreeSet::from_items(exempt);
+    let is_intact = nodes::list(family, name, nodes::NAME).ok()? == BTreeSet::from_items(exempt);
     list_table(family, name, 2, 6).filter(|_| is_intact)
 }
 

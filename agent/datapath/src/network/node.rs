@@ -524,6 +524,9 @@ pub(super) fn cleanup(instance: &str, state_dir: &Path) -> Result<(), NetworkErr
     if let Err(error) = nft::external::remove(&nft::external::table_name(instance)) {
         tracing::debug!(%error, "failed to remove the table of hostFirewall");
     }
+    if let Err(error) = nft::host::remove_accept_rules(instance) {
+        tracing::warn!(%error, "failed to remove the accept rule from the FORWARD chain");
+    }
     forwarding::remove_records(state_dir)?;
     ReservedPorts::open(state_dir, sysctl_path(IPV4)).release(|_| true)?;
     Ok(ipam::remove_all(state_dir)?)

@@ -31,6 +31,7 @@ use super::datapath::{DataPath, FurtherAddresses, Outside, Reach};
 use super::desired::{self, DesiredPort, Site};
 use super::dns_probe::Targets;
 use super::error::DataPathError;
+use super::exposed::{self, ExposedPort};
 use super::health_check::{HealthCheck, HealthChecks};
 use super::orphans::{Departures, Orphan};
 use super::served::Served;
@@ -40,6 +41,7 @@ use super::table::{Op, TABLES, Table};
 use super::uplink::Uplink;
 use super::warnings::{Refused, Warnings};
 use super::{OwnAddresses, PeerRole, ServiceStatus, host_ports};
+use crate::links::HostFirewall;
 
 /// Writes that are done together, and owners for whom a second thread is worth its start.
 const TOGETHER: usize = 4_096;
@@ -371,6 +373,8 @@ impl Synchroniser {
         self.arrivals = None;
         self.broken = self.start().err().map(|error| error::chain(&error));
         self.arrivals = self.table.is_some().then(Arrivals::default);
+        // First, so that no connection bypasses the rules after a boot.
+        self.sync_firewall();
         self.serve_outside(true);
         if let Some(table) = &self.table {
             // The programs that ran until now may be of a release that did not track them.
@@ -396,9 +400,23 @@ impl Synchroniser {
         self.status()
     }
 
+    /// Sends new connections through the host's firewall or past it, and returns the state afterwards.
+    pub(crate) fn set_firewall(&mut self, mode: HostFirewall) -> ServiceStatus {
+        self.data_path.set_firewall(mode);
+        self.sync_firewall();
+        self.status()
+    }
+
+    /// `None` before the first sync.
+    pub(crate) fn exposed_ports(&self) -> Option<Vec<ExposedPort>> {
+        let table = self.table.as_ref().filter(|_| self.broken.is_none())?;
+        let has_routed_clients = self.data_path.has_routed_clients();
+        Some(exposed::list(table, &self.site.aliases, has_routed_clients))
+    }
+
     fn sync_firewall(&mut self) {
         let Some(table) = &self.table else { return };
-        let synced = self.data_path.sync_firewall(|| table.external_backends());
+        let synced = self.data_path.sync_firewall(table.backends_by_exposure());
         self.firewall_error = synced.err().map(|error| error::chain(&error));
     }
 
@@ -826,6 +844,7 @@ impl Synchroniser {
             backends,
             outside: self.outside.how.clone(),
             uses_xdp: self.outside.uses_xdp,
+            filtering: self.data_path.filtering(),
             unattached: (self.outside.unattached.clone()).or_else(|| self.firewall_error.clone()),
             problem: self
                 .broken
