@@ -2,6 +2,7 @@
 
 mod frontends;
 mod imported;
+mod reuse;
 mod strict;
 mod tiers;
 mod verdicts;

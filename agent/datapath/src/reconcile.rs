@@ -16,6 +16,7 @@ mod own_addresses;
 mod peers;
 mod pod_cidr;
 mod proxy_health;
+mod quarantine;
 mod reachability;
 mod repair;
 mod reserved;

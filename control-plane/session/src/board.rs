@@ -19,6 +19,7 @@ mod pacing;
 mod peers;
 mod posts;
 mod settings;
+pub(crate) mod stale;
 mod storage;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -29,6 +30,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream, SelectAll};
 use k8s_openapi::api::certificates::v1::{ClusterTrustBundle, PodCertificateRequest};
+use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{NetworkPolicy, ServiceCIDR};
@@ -68,12 +70,14 @@ struct Inner {
     newest: watch::Sender<u64>,
     peers_changed: Notify,
     complete: watch::Sender<bool>,
+    stale_nodes: stale::Cache,
 }
 
 /// The objects as they are now.
 pub(super) struct Informers {
     client: Client,
     pub(super) nodes: Informer<Node>,
+    leases: Informer<Lease>,
     pub(super) pods: Informer<PodView>,
     pub(super) services: Informer<Service>,
     pub(super) endpoint_slices: Informer<EndpointSlice>,
@@ -217,6 +221,7 @@ impl Board {
                 informers: Informers {
                     client: client.clone(),
                     nodes: client.informer(),
+                    leases: client.informer(),
                     pods: client.informer(),
                     services: client.informer(),
                     endpoint_slices: client.informer(),
@@ -242,6 +247,7 @@ impl Board {
                 newest: watch::Sender::new(0),
                 peers_changed: Notify::new(),
                 complete: watch::Sender::new(false),
+                stale_nodes: stale::Cache::default(),
             }),
         }
     }

@@ -284,7 +284,7 @@ impl NodeSession for SessionServer {
             Arc::clone(&config.tokens),
             config.keys.clone(),
             claim,
-            self.board.informers().graph.clone(),
+            self.board.clone(),
         )
         .with_source(address.filter(|_| !is_own))
         .with_key((!is_own).then_some(key));

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use k8s_openapi::api::core::v1::{Node, Service};
 use pintle_util::sort::CollectTree as _;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::balancing::{Forwarding, USUAL_FORWARDING};
@@ -23,6 +24,22 @@ pub const CONTESTED_QUERY: &str = "contested";
 
 /// The TCP port on which nodes serve images to one another, with `imageSharing`.
 pub const IMAGE_PORT: u16 = 6445;
+
+/// How recent the nodes' copies of the cluster are. Each node has received all changes before its revision.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StaleNodes {
+    /// The server's revision.
+    pub revision: u64,
+    /// The nodes that receive no changes now, with their revisions. At most [`Self::MAX`], the oldest first.
+    pub stale: Vec<(String, u64)>,
+    /// The lowest revision of all other nodes.
+    pub others: u64,
+}
+
+impl StaleNodes {
+    /// Each listed node costs the others a table in some of their rule sets.
+    pub const MAX: usize = 8;
+}
 
 /// The network settings on which all nodes must agree.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -566,7 +566,7 @@ pub struct Change {
 pub struct Request {
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    #[prost(oneof = "request::Request", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
+    #[prost(oneof = "request::Request", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14")]
     pub request: ::core::option::Option<request::Request>,
 }
 /// Nested message and enum types in `Request`.
@@ -601,6 +601,9 @@ pub mod request {
         /// The generation that is now durable on the disk. Sent only after a Welcome with a disk.
         #[prost(uint64, tag = "13")]
         MarkDisk(u64),
+        /// Servers before 0.7.0 respond with 400.
+        #[prost(message, tag = "14")]
+        ListStaleNodes(super::ListStaleNodes),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -647,6 +650,9 @@ pub struct RenewLease {
     #[prost(uint32, tag = "1")]
     pub duration_seconds: u32,
 }
+/// The response is the JSON of `node_session::StaleNodes` in kube-types.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListStaleNodes {}
 /// A service-account token bound to a pod of this node (TokenRequest).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateToken {
