@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use pintle_agent::remove;
+use pintle_control_plane::backup::{LATE_UPGRADE_SNAPSHOT, UPGRADE_SNAPSHOT};
 use pintle_util::sort::Order as _;
 use pintle_volumes::local::{Store, goes_with, is_shared, resolved};
 
@@ -23,11 +24,12 @@ use crate::config::{INSTANCE_FILE, ROLE_FILE};
 const GONE: &str = "gone";
 
 /// The entries of a data directory beside its [parts](part).
-const OWN: [&str; 11] = [
+const OWN: [&str; 12] = [
     INSTANCE_FILE,
     "addons",
     "backups",
-    "before-upgrade.pintle",
+    LATE_UPGRADE_SNAPSHOT,
+    UPGRADE_SNAPSHOT,
     "disk-probe",
     "kubelet",
     "last-start.json",

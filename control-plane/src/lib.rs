@@ -39,6 +39,7 @@ pub mod datastore;
 pub mod encryption;
 mod failover;
 pub mod guards;
+pub mod handover;
 pub mod joined;
 mod leader;
 pub mod machines;

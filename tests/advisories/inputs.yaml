@@ -739,12 +739,12 @@
   guard: They are withheld while the namespace has weaker guards than the saved one.
   tests:
     - control-plane/transfer/src/partial_restore/tests/fidelity.rs::weaker_guards_withhold_workloads_and_access_until_they_are_fixed
-- input: a request for a copy of a backup
+- input: a request for a copy of a backup, or the offer of one
   writer: node
   used_for: nothing; only servers copy backups
   guard: The caller needs the certificate that only servers have.
   tests:
-    - control-plane/tests/servers/session/images.rs::a_worker_gets_no_copy_of_a_backup
+    - control-plane/tests/servers/session/images.rs::a_worker_neither_gets_nor_plants_a_backup
 - input: PersistentVolumeClaim spec.volumeName and backup.pintle.io/restored-from
   writer: tenant
   used_for: the name of the volume that a repeated restore of a namespace creates
