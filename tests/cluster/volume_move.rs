@@ -62,7 +62,9 @@ fn a_volume_moves_under_its_pod_and_a_restored_cluster_does_not_use_the_old_copy
     let [mut server, mut worker] = cluster(&lan).servers(1).workers(1).busybox().up();
     let journal = Journal::start(&server, [&server, &worker]);
     let snapshot = server.path("snapshot");
-    run(server.pintle(&["snapshot", "save"]).arg(&snapshot));
+    run(server
+        .pintle(&["snapshot", "save", "--plaintext"])
+        .arg(&snapshot));
     says(
         &refused(worker.pintle(&MOVE)),
         "run the command on a server",
