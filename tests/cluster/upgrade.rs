@@ -14,6 +14,7 @@ mod features;
 mod firewall;
 mod gangs;
 mod inventory;
+mod isolation;
 mod networks;
 mod promise;
 mod rolling;
