@@ -111,7 +111,11 @@ impl MissingRules {
         let rules = self.dns.then(cluster_dns::rule).into_iter().chain(api);
         let add = |path: &str, value: Value| json!({"op": "add", "path": path, "value": value});
         let patch: Value = if items(&policy["spec"]["egress"]).is_empty() {
-            json!([add("/spec/egress", rules.collect())])
+            // `add` replaces a list that exists by now, so the command fails once the policy has changed.
+            let generation = &policy["metadata"]["generation"];
+            let unchanged =
+                json!({"op": "test", "path": "/metadata/generation", "value": generation});
+            json!([unchanged, add("/spec/egress", rules.collect())])
         } else {
             rules.map(|rule| add("/spec/egress/-", rule)).collect()
         };

@@ -118,7 +118,7 @@ fn a_denied_connection_counts_until_the_policy_changes() {
 fn a_missing_dns_or_api_rule_is_named_and_printed() {
     let policy = |rules: &str| {
         format!(
-            "{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {{name: lockdown}},
+            "{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {{name: lockdown, generation: 7}},
               spec: {{podSelector: {{}}, policyTypes: [Egress], egress: [{rules}]}}}}"
         )
     };
@@ -126,11 +126,12 @@ fn a_missing_dns_or_api_rule_is_named_and_printed() {
         ports: [{port: 6443}], endpoints: [{addresses: [192.0.2.1]}, {addresses: [192.0.2.2]}]}";
     let both_servers =
         r#"[{"ipBlock":{"cidr":"192.0.2.1/32"}},{"ipBlock":{"cidr":"192.0.2.2/32"}}]"#;
+    let creates_list_if_unchanged = r#"[{"op":"test","path":"/metadata/generation","value":7},{"op":"add","path":"/spec/egress","#;
     for (rules, denied, expected) in [
         (
             "",
             "UDP to 10.96.0.10 port 53",
-            ["reach cluster DNS", r#""path":"/spec/egress""#, "kube-dns"],
+            ["reach cluster DNS", creates_list_if_unchanged, "kube-dns"],
         ),
         (
             "{ports: [{port: 443}]}",
