@@ -212,6 +212,7 @@ pub(crate) async fn run(instance: &Instance, yes: bool, force: bool) -> Result<(
         Some(settings) => Box::pin(look(&data_dir, settings)).await,
         None => Outlook::default(),
     };
+    spare_kept_volumes(&mut outlook.impact, &data_dir)?;
     impact.append(&mut outlook.impact);
     consent::show("Resetting this machine", &impact);
     let what = match (&datastore, is_agent) {
@@ -295,6 +296,25 @@ fn lost_volumes(data_dir: &Path) -> Result<Vec<String>> {
     Ok(lines.collect())
 }
 
+/// The cluster counts every volume of the node as lost. Only this machine knows whose data a link or a mount keeps.
+fn spare_kept_volumes(cluster_impact: &mut Vec<String>, data_dir: &Path) -> Result<()> {
+    if cluster_impact.is_empty() {
+        return Ok(());
+    }
+    let store = Store::new(data_dir);
+    for entry in store.list()? {
+        if store.kept_data(&entry).is_some() {
+            let loss = format!("destroys volume {}", entry.name);
+            cluster_impact.retain(|line| {
+                !line
+                    .strip_prefix(&loss)
+                    .is_some_and(|rest| rest.starts_with([' ', ':']))
+            });
+        }
+    }
+    Ok(())
+}
+
 /// The file that a server has written. A directory in its place has only made the start fail.
 fn kubeconfig_of(settings: &Settings) -> Option<PathBuf> {
     let is_written = settings.role == Role::Server && !settings.kubeconfig.is_dir();
@@ -349,6 +369,19 @@ mod tests {
             assert!(report.starts_with("still deleting after 10s. "), "{report}");
         }
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn a_volume_whose_data_stays_is_not_listed_as_destroyed() {
+        let (dir, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let volumes = dir.path().join("volumes");
+        std::fs::create_dir_all(volumes.join("pv-1")).unwrap();
+        std::os::unix::fs::symlink(elsewhere.path(), volumes.join("pv-1/data")).unwrap();
+        std::fs::create_dir_all(volumes.join("pv-10/data")).unwrap();
+        let loss = |name| format!("destroys volume {name} of claim a/b: its data is on this disk");
+        let mut impact = vec![loss("pv-1"), loss("pv-10")];
+        spare_kept_volumes(&mut impact, dir.path()).unwrap();
+        assert_eq!(impact, [loss("pv-10")]);
     }
 
     #[test]
