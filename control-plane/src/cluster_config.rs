@@ -99,6 +99,7 @@ impl ConfigFile {
     pub(crate) async fn run(self) {
         let mut events = self.informer.subscribe();
         loop {
+            self.guards.prepare_checks();
             let are_shared = self.guards.are_shared();
             let interval = if are_shared {
                 MEMBERS_INTERVAL

@@ -194,6 +194,14 @@ impl Guards {
         }))
     }
 
+    /// Starts the informers that the check of a kept default reads, so that the first `pintle status` names its dependents.
+    pub(crate) fn prepare_checks(&self) {
+        let config = self.config.get(cluster_config::NAME);
+        if config.is_some_and(|it| it.object.annotation(KEPT_DEFAULT).is_some()) {
+            Workloads::of(&self.client);
+        }
+    }
+
     /// The lines of `pintle status`, given the registered servers.
     pub(crate) fn checks(&self, registered: Vec<Server>) -> Vec<Check> {
         let servers = self.with_own(registered);
@@ -206,12 +214,15 @@ impl Guards {
     fn isolation(&self, config: &Object, servers: &[Server]) -> Option<Check> {
         let keys = Protections::KEYS.join(" and ");
         if !Protections::are_shared(config) {
+            let files = compare(ISOLATION, servers, |it| {
+                Some(it.guards.iter().cloned().collect())
+            });
             if upgrade::may_return_before(&self.store, RELEASE) {
-                let guards = |it: &Announced| Some(it.guards.iter().cloned().collect());
-                return compare(ISOLATION, servers, guards);
+                return files;
             }
+            let files = files.map_or_else(|| "no file turns one on".to_owned(), |it| it.detail);
             let detail = format!(
-                "{keys} follow each server's config file, and are off by default, until all servers are up and upgraded"
+                "{keys} follow each server's config file until all servers are up and upgraded: {files}"
             );
             return Some(degraded(
                 ISOLATION,

@@ -260,6 +260,9 @@ async fn a_manual_upgrade_waits_for_every_server() {
             .unwrap();
         assert_eq!(upgrade.file.is_adoption_due().await, is_due, "{version}");
     }
+    let expected = "Degraded: denyServiceExternalIPs and strictNetworkPolicy follow each server's config file until \
+        all servers are up and upgraded: no file turns one on";
+    upgrade.until_status(expected).await;
     upgrade.policy("sealed", &[]).await;
     let after = upgrade.finalize().await;
     assert_eq!(after.0["spec"], json!({STRICT_NETWORK_POLICY: true}));
