@@ -6,10 +6,16 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Write as _};
 use std::process::{Command, Stdio};
 
+use crate::link_names::is_instance_id;
 use crate::sys::x_tables::{self, TableInfo};
 
 /// Followed by the instance ID, it names the chain of the [`accept`] rule.
-pub(crate) const CHAIN_PREFIX: &str = "PINTLE-";
+const CHAIN_PREFIX: &str = "PINTLE-";
+
+/// Whether a chain has the accept rule of any instance.
+pub(crate) fn is_own_chain(name: &str) -> bool {
+    name.strip_prefix(CHAIN_PREFIX).is_some_and(is_instance_id)
+}
 
 /// One of the iptables programs. Each has rules of its own.
 #[derive(Debug)]

@@ -43,6 +43,7 @@ use pintle_util::sort::Tree as _;
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 
 use crate::cidr::Address;
+use crate::link_names::is_instance_id;
 use crate::links::LAYER_3;
 use crate::netlink::raw;
 
@@ -96,6 +97,13 @@ const PORTS: [u16; 2] = [LOWEST_PORT, FIRST_PORT - 1];
 
 pub(crate) fn table_name(instance: &str) -> String {
     format!("pintle-{instance}")
+}
+
+/// Whether a table is that of any instance.
+pub(crate) fn is_own_table(name: &str) -> bool {
+    let rest = name.strip_prefix(&table_name(""));
+    rest.and_then(|it| it.split('-').next())
+        .is_some_and(is_instance_id)
 }
 
 /// Puts the table in place, replacing one that is there.

@@ -96,7 +96,9 @@ impl Table {
     fn drops_all(&self, rule: &[String], depth: usize) -> bool {
         for pair in rule.chunks_exact(2) {
             match (pair[0].as_str(), pair[1].as_str()) {
-                ("-i" | "--comment", _) | ("-m", "comment" | "conntrack" | "state") => {}
+                ("-i" | "--comment", _)
+                | ("-p", "tcp" | "udp")
+                | ("-m", "comment" | "conntrack" | "state" | "tcp" | "udp") => {}
                 ("--ctstate" | "--state", states) if states.split(',').any(|it| it == "NEW") => {}
                 ("-j", "DROP" | "REJECT") => return true,
                 ("-j", "RETURN") | ("-g", _) if depth == 0 => return true,
@@ -135,7 +137,7 @@ mod tests {
     #[test]
     fn the_accept_rule_follows_specific_rules_and_never_moves_up() {
         const OWN: &str = "-j PINTLE-a";
-        let cases: [(&[&str], _); 10] = [
+        let cases: [(&[&str], _); 11] = [
             (&["-j DOCKER-USER", "-o docker0 -j DROP"], Some(3)),
             (
                 &["-j bans", "-j REJECT --reject-with icmp-host-prohibited"],
@@ -154,6 +156,10 @@ mod tests {
             ),
             (&["-j bans", "-j ufw-after-logging-forward"], Some(2)),
             (&[OWN, "-j bans", "-j DROP"], Some(2)),
+            (
+                &["-p tcp -m tcp --dport 22 -j DROP", "-p tcp -j REJECT"],
+                Some(2),
+            ),
             (&[OWN, "-j DROP"], None),
             (&["-j DROP", OWN], None),
             (&["-j bans", OWN], None),

@@ -17,7 +17,7 @@ use super::uapi::{
 };
 use super::{
     Attributes, Batch, DELETE_TABLE, DROP, GENERIC_HEADER, GET_CHAIN, GET_RULE, IPV4, IPV6,
-    NEW_CHAIN, NEW_RULE, NEW_TABLE, SUBSYSTEM, UNSPECIFIED, table_name, table_of,
+    NEW_CHAIN, NEW_RULE, NEW_TABLE, SUBSYSTEM, UNSPECIFIED, is_own_table, table_of,
 };
 use crate::iptables::{self, LegacyState};
 use crate::netlink::raw;
@@ -65,7 +65,7 @@ impl<'a> BaseChain<'a> {
             }
             family => family == NFPROTO_NETDEV,
         };
-        is_on_path && !self.is_nat && !is_own(self.table)
+        is_on_path && !self.is_nat && !is_own_table(self.table)
     }
 
     /// Whether it has any rule but the jump to an instance's accept rule.
@@ -73,18 +73,18 @@ impl<'a> BaseChain<'a> {
         let mut request = Attributes(vec![self.family, 0, 0, 0]);
         request.string(NFTA_RULE_TABLE, self.table);
         request.string(NFTA_RULE_CHAIN, self.name);
-        let own = iptables::CHAIN_PREFIX.as_bytes();
+        // The name of a jump's target is the last string of its rule, and ends with a NUL.
+        let names_own_chain = |expressions: &[u8]| {
+            let mut strings = expressions.split(|it| *it == 0).filter(|it| !it.is_empty());
+            let last = strings.next_back().and_then(|it| str::from_utf8(it).ok());
+            last.is_some_and(iptables::is_own_chain)
+        };
         let is_own_jump = |rule: &Vec<u8>| {
-            raw::attribute(rule, GENERIC_HEADER, NFTA_RULE_EXPRESSIONS)
-                .is_some_and(|expressions| expressions.windows(own.len()).any(|it| it == own))
+            raw::attribute(rule, GENERIC_HEADER, NFTA_RULE_EXPRESSIONS).is_some_and(names_own_chain)
         };
         let rules = raw::dump(NETLINK_NETFILTER, GET_RULE, &request.0)?;
         Ok(!rules.iter().all(is_own_jump))
     }
-}
-
-fn is_own(table: &str) -> bool {
-    table.starts_with(&table_name(""))
 }
 
 fn chains(family: u8) -> io::Result<Vec<Vec<u8>>> {
@@ -195,7 +195,7 @@ impl RuleMonitor {
             matches!(
                 message.kind,
                 NEW_TABLE | DELETE_TABLE | NEW_CHAIN | DELETE_CHAIN | NEW_RULE | DELETE_RULE
-            ) && !table_of(message.payload).is_some_and(is_own)
+            ) && !table_of(message.payload).is_some_and(is_own_table)
         };
         loop {
             let has_changed = tokio::select! {

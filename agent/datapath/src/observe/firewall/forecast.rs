@@ -79,8 +79,7 @@ impl Firewall {
     /// Whether the host has nftables rules, but no `nft` to list them.
     pub(super) fn has_unlisted_rules(&self) -> bool {
         let is_unlisted = |table: &String| {
-            !table.starts_with(&nft::table_name(""))
-                && !self.iptables.iter().any(|it| it.table.name == *table)
+            !nft::is_own_table(table) && !self.iptables.iter().any(|it| it.table.name == *table)
         };
         self.nftables.is_none() && nft::tables().iter().any(is_unlisted)
     }

@@ -4,7 +4,7 @@ use ipnet::IpNet;
 
 use super::{Block, Chains, End, Hook, Packet, Rule, Verdict, any, both, firewalld_command, quote};
 use crate::cidr;
-use crate::iptables::{CHAIN_PREFIX, Table, Tool};
+use crate::iptables::{Table, Tool, is_own_chain};
 
 /// Match extensions that decide nothing beyond what their options say.
 const PLAIN_MODULES: [&str; 7] = [
@@ -108,7 +108,7 @@ impl Ruleset {
                 ("-j", "NFQUEUE" | "QUEUE") => {
                     return Rule::new(both(matches, None), Verdict::Accept);
                 }
-                ("-j", chain) if chain.starts_with(CHAIN_PREFIX) => packet.accept_rule()?,
+                ("-j", chain) if is_own_chain(chain) => packet.accept_rule()?,
                 ("-j", chain) if self.table.chains.contains_key(chain) => Verdict::Jump(chain),
                 ("-j", _) => return None,
                 _ => {

@@ -9,8 +9,8 @@ use serde_json::Value;
 
 use super::{Block, Chains, End, Hook, Packet, Rule, Verdict, any, both, firewalld_command, quote};
 use crate::cidr;
-use crate::iptables::CHAIN_PREFIX;
-use crate::nft::{external::DNAT_PRIORITY, table_name};
+use crate::iptables::is_own_chain;
+use crate::nft::{external::DNAT_PRIORITY, is_own_table};
 
 /// Statements that neither match nor decide.
 const NEUTRAL: [&str; 6] = ["counter", "log", "mangle", "flow", "notrack", "continue"];
@@ -59,8 +59,7 @@ impl Ruleset {
         for table in self.all("table") {
             let (family, name) = (text(&table["family"]), text(&table["name"]));
             let is_dormant = items(&table["flags"]).iter().any(|flag| flag == "dormant");
-            let is_own = name.starts_with(&table_name(""));
-            if is_dormant || is_own || (family != ip && family != "inet") {
+            if is_dormant || is_own_table(name) || (family != ip && family != "inet") {
                 continue;
             }
             let is_here = |it: &&Value| it["family"] == family && it["table"] == name;
@@ -124,7 +123,7 @@ impl<'a, 'p> Scope<'a, 'p> {
         let mut matches = Some(true);
         for statement in statements {
             match verdict(statement) {
-                Some(Verdict::Jump(chain)) if chain.starts_with(CHAIN_PREFIX) => {
+                Some(Verdict::Jump(chain)) if is_own_chain(chain) => {
                     return Rule::new(matches, self.packet.accept_rule()?);
                 }
                 Some(verdict) => return Rule::new(matches, verdict),

@@ -262,6 +262,23 @@ fn rules_are_noticed_and_the_ports_that_they_close_are_named() {
             closed,
         ),
         (
+            "iptables-nft -A FORWARD -p tcp -j REJECT --reject-with tcp-reset".to_owned(),
+            true,
+            [false, true],
+        ),
+        (
+            chain(forward, "policy drop").replace("inet t", "inet pintle-guard"),
+            true,
+            closed,
+        ),
+        (
+            "iptables-nft -N PINTLE-BAN; iptables-nft -A PINTLE-BAN -s 192.0.2.0/24 -j DROP; \
+             iptables-nft -A FORWARD -j PINTLE-BAN"
+                .to_owned(),
+            true,
+            closed,
+        ),
+        (
             "iptables-nft -t mangle -A FORWARD -m conntrack --ctstate DNAT -j DROP".to_owned(),
             true,
             closed,
