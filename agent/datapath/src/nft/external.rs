@@ -6,6 +6,7 @@
 //!   chain zones {
 //!     type filter hook prerouting priority -201;
 //!     meta iiftype != loopback meta priority >= 8000:0 ct zone set numgen random mod 4096 offset 61440
+//!     meta iiftype != loopback meta priority >= 4000:0 meta l4proto != tcp ct original zone set 61439
 //!   }
 //!   chain prerouting {
 //!     type nat hook prerouting priority dstnat - 1;
@@ -17,7 +18,8 @@
 //! ```
 //! Conntrack sees no further packet of such a connection, so its entry lingers. In a random zone, it cannot send the
 //! client's next connection from the same port to the old backend. Connections to the host's own sockets have a lower
-//! priority, and stay in the default zone, because conntrack translates their replies.
+//! priority, and their replies stay in the default zone, because conntrack translates them. Their datagrams have a zone
+//! too: a client that sent before the port was served has an entry without DNAT, which it would keep alive for ever.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -31,16 +33,16 @@ use super::uapi::{
     NFT_META_L4PROTO, NFT_META_PRIORITY, NFT_NAT_DNAT, NFT_NG_RANDOM, NFT_REG_2, NFT_REG32_01,
     NFT_SET_MAP, NFTA_BYTEORDER_DREG, NFTA_BYTEORDER_LEN, NFTA_BYTEORDER_OP, NFTA_BYTEORDER_SIZE,
     NFTA_BYTEORDER_SREG, NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME, NFTA_CHAIN_TABLE, NFTA_CHAIN_TYPE,
-    NFTA_CT_KEY, NFTA_CT_SREG, NFTA_HOOK_HOOKNUM, NFTA_HOOK_PRIORITY, NFTA_LIST_ELEM,
-    NFTA_LOOKUP_DREG, NFTA_LOOKUP_SET, NFTA_LOOKUP_SET_ID, NFTA_LOOKUP_SREG, NFTA_META_DREG,
-    NFTA_META_KEY, NFTA_NAT_FAMILY, NFTA_NAT_REG_ADDR_MIN, NFTA_NAT_REG_PROTO_MIN, NFTA_NAT_TYPE,
-    NFTA_NG_DREG, NFTA_NG_MODULUS, NFTA_NG_OFFSET, NFTA_NG_TYPE, NFTA_RULE_CHAIN,
-    NFTA_RULE_EXPRESSIONS, NFTA_RULE_TABLE, NFTA_SET_DATA_LEN, NFTA_SET_DATA_TYPE,
-    NFTA_SET_ELEM_DATA, NFTA_SET_ELEM_KEY, NFTA_SET_ELEM_LIST_ELEMENTS, NFTA_SET_ELEM_LIST_SET,
-    NFTA_SET_ELEM_LIST_SET_ID, NFTA_SET_ELEM_LIST_TABLE, NFTA_SET_FLAGS, NFTA_SET_ID,
-    NFTA_SET_KEY_LEN, NFTA_SET_KEY_TYPE, NFTA_SET_NAME, NFTA_SET_TABLE, NFTA_SET_USERDATA,
-    NFTNL_UDATA_SET_KEYBYTEORDER, TYPE_BITS, TYPE_CLASSID, TYPE_INET_SERVICE, TYPE_IP6ADDR,
-    TYPE_IPADDR,
+    NFTA_CT_DIRECTION, NFTA_CT_KEY, NFTA_CT_SREG, NFTA_HOOK_HOOKNUM, NFTA_HOOK_PRIORITY,
+    NFTA_IMMEDIATE_DATA, NFTA_IMMEDIATE_DREG, NFTA_LIST_ELEM, NFTA_LOOKUP_DREG, NFTA_LOOKUP_SET,
+    NFTA_LOOKUP_SET_ID, NFTA_LOOKUP_SREG, NFTA_META_DREG, NFTA_META_KEY, NFTA_NAT_FAMILY,
+    NFTA_NAT_REG_ADDR_MIN, NFTA_NAT_REG_PROTO_MIN, NFTA_NAT_TYPE, NFTA_NG_DREG, NFTA_NG_MODULUS,
+    NFTA_NG_OFFSET, NFTA_NG_TYPE, NFTA_RULE_CHAIN, NFTA_RULE_EXPRESSIONS, NFTA_RULE_TABLE,
+    NFTA_SET_DATA_LEN, NFTA_SET_DATA_TYPE, NFTA_SET_ELEM_DATA, NFTA_SET_ELEM_KEY,
+    NFTA_SET_ELEM_LIST_ELEMENTS, NFTA_SET_ELEM_LIST_SET, NFTA_SET_ELEM_LIST_SET_ID,
+    NFTA_SET_ELEM_LIST_TABLE, NFTA_SET_FLAGS, NFTA_SET_ID, NFTA_SET_KEY_LEN, NFTA_SET_KEY_TYPE,
+    NFTA_SET_NAME, NFTA_SET_TABLE, NFTA_SET_USERDATA, NFTNL_UDATA_SET_KEYBYTEORDER, TYPE_BITS,
+    TYPE_CLASSID, TYPE_INET_SERVICE, TYPE_IP6ADDR, TYPE_IPADDR,
 };
 use super::{
     AT_LEAST, Attributes, Batch, DELETE_TABLE, DROP, EQUAL, IPV4, IPV6, NEW_CHAIN, NEW_ELEMENTS,
@@ -52,6 +54,8 @@ use crate::netlink::raw;
 const SUFFIX: &str = "-external";
 const MAP: &str = "backends";
 const MAP_ID: u32 = 1;
+/// The first of the random conntrack zones, which follow the one of the host's own backends.
+const FIRST_ZONE: u16 = 0xf000;
 /// Name, type and priority: just before conntrack, and just before the host's own DNAT.
 const ZONES: (&str, &str, i32) = ("zones", "filter", -201);
 const DNAT: (&str, &str, i32) = ("prerouting", "nat", DNAT_PRIORITY);
@@ -90,6 +94,13 @@ pub(crate) fn install(name: &str, is_dual_stack: bool, backends: &Backends) -> i
             });
         }
         add_rule(&mut batch, name, ZONES.0, FIRST_PRIORITY, set_random_zone);
+        add_rule(
+            &mut batch,
+            name,
+            ZONES.0,
+            FIRST_HOST_PRIORITY,
+            set_host_zone,
+        );
         for protocol in [TCP, UDP] {
             add_rule(&mut batch, name, DNAT.0, FIRST_HOST_PRIORITY, |list| {
                 load_meta(list, NFT_META_L4PROTO);
@@ -127,7 +138,7 @@ pub(crate) fn count(name: &str, is_dual_stack: bool) -> Option<usize> {
 
 /// The tables as the kernel lists them, without their backends; `None` if one is missing or incomplete.
 pub(crate) fn listing(name: &str, is_dual_stack: bool) -> Option<Vec<u8>> {
-    let tables = families(is_dual_stack).map(|family| list_table(family, name, 2, 4));
+    let tables = families(is_dual_stack).map(|family| list_table(family, name, 2, 5));
     Some(tables.collect::<Option<Vec<_>>>()?.concat())
 }
 
@@ -225,16 +236,31 @@ fn load_meta(list: &mut Attributes, key: u32) {
 }
 
 fn set_random_zone(list: &mut Attributes) {
-    const FIRST_ZONE: u32 = 0xf000;
     list.expression("numgen", |number| {
         number.word(NFTA_NG_DREG, REGISTER);
-        number.word(NFTA_NG_MODULUS, (1 << u16::BITS) - FIRST_ZONE);
+        number.word(NFTA_NG_MODULUS, (1 << u16::BITS) - u32::from(FIRST_ZONE));
         number.word(NFTA_NG_TYPE, NFT_NG_RANDOM);
-        number.word(NFTA_NG_OFFSET, FIRST_ZONE);
+        number.word(NFTA_NG_OFFSET, FIRST_ZONE.into());
     });
     list.expression("ct", |conntrack| {
         conntrack.word(NFTA_CT_KEY, NFT_CT_ZONE);
         conntrack.word(NFTA_CT_SREG, REGISTER);
+    });
+}
+
+/// Has no effect on a packet that has a zone already. A SYN replaces a refused connection's entry, so TCP needs none.
+fn set_host_zone(list: &mut Attributes) {
+    const IP_CT_DIR_ORIGINAL: u8 = 0;
+    load_meta(list, NFT_META_L4PROTO);
+    list.require(NOT_EQUAL, &[TCP]);
+    list.expression("immediate", |immediate| {
+        immediate.word(NFTA_IMMEDIATE_DREG, REGISTER);
+        immediate.data(NFTA_IMMEDIATE_DATA, &(FIRST_ZONE - 1).to_ne_bytes());
+    });
+    list.expression("ct", |conntrack| {
+        conntrack.word(NFTA_CT_KEY, NFT_CT_ZONE);
+        conntrack.word(NFTA_CT_SREG, REGISTER);
+        conntrack.attribute(NFTA_CT_DIRECTION, |value| value.0.push(IP_CT_DIR_ORIGINAL));
     });
 }
 

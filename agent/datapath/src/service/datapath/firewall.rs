@@ -13,6 +13,7 @@ use pintle_util::error::chain;
 use super::{DataPath, DataPathError, Op};
 use crate::cidr::ClusterCidr;
 use crate::links::HostFirewall;
+use crate::nft;
 use crate::nft::external::{self, Backends};
 use crate::service::ServiceConfig;
 
@@ -137,9 +138,14 @@ impl DataPath {
         let set_filtered = |is_on| self.inner.loaded.lock().maps.links.set_filtered(is_on);
         if state.mode == HostFirewall::Bypass {
             set_filtered(false)?;
+            let is_installed = nft::tables().contains(&table.name);
+            if is_installed || state.filtering == Filtering::On {
+                // Without the table, conntrack does not find them in their zone.
+                self.forget_netfilter_flows()?;
+            }
             (state.filtering, state.listing) = (Filtering::Off, None);
             state.backends.clear();
-            if external::listing(&table.name, false).is_some() {
+            if is_installed {
                 external::remove(&table.name).map_err(DataPathError::FirewallTable)?;
             }
             state.is_due = false;

@@ -171,6 +171,33 @@ fn a_backend_on_the_host_passes_the_rules_with_the_services_port() {
 }
 
 #[test]
+fn a_backend_on_the_host_gets_datagrams_from_before_its_service_and_after_the_rules() {
+    const PORT: u16 = 20_000;
+    let Some(mut transit) = Transit::with("firewall-early", VETH, VETH, HostFirewall::Auto) else {
+        return;
+    };
+    serve_ports(&transit.sites[NEAR].host);
+    let (udp, frontends) = (PROTOCOLS[1], each(FRONT).map(|at| (at, NODE_PORT)));
+    for to in frontends {
+        let early = transit
+            .client
+            .run(|| Connection::try_open(udp, PORT, to, WAIT));
+        let refusal = early.err().map(|it| it.kind());
+        assert_eq!(refusal, Some(io::ErrorKind::ConnectionRefused), "{to:?}");
+    }
+    transit.set_backend(FRONT, "snat");
+    let flows = frontends.map(|to| Connection::open(&transit.client, udp, PORT, to));
+    let others = open_all(&transit);
+
+    let Site { host, services, .. } = &mut transit.sites[NEAR];
+    let status = host.run(|| services.set_firewall(HostFirewall::Bypass));
+    assert_eq!(status.filtering, Filtering::Off);
+    for connection in flows.iter().chain(&others) {
+        assert_ne!(connection.port(), 0);
+    }
+}
+
+#[test]
 fn the_mode_changes_under_open_connections() {
     let Some(mut transit) = Transit::new("firewall-switch", VETH, VETH) else {
         return;
