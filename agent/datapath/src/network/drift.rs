@@ -16,6 +16,7 @@ use netlink_packet_route::RouteNetlinkMessage::{
 use netlink_packet_route::route::{RouteAttribute, RouteType};
 use nix::net::if_::if_indextoname;
 use rtnetlink::MulticastGroup;
+use tokio::time::Instant;
 
 use super::nft::{self, table_name};
 use super::overlay::{neighbour_of, overlay_name};
@@ -82,6 +83,10 @@ pub struct DriftMonitor {
     link_prefix: String,
     table: String,
     pending: Drift,
+    /// The table was deleted without which external clients are refused.
+    is_urgent: bool,
+    /// When a drift was last reported at once.
+    hurried_at: Option<Instant>,
 }
 
 impl DriftMonitor {
@@ -95,6 +100,8 @@ impl DriftMonitor {
             link_prefix: link_prefix(instance_id),
             table: table_name(instance_id),
             pending: Drift::default(),
+            is_urgent: false,
+            hurried_at: None,
         })
     }
 
@@ -104,12 +111,23 @@ impl DriftMonitor {
             self.read().await?;
         }
         let mut settled = std::pin::pin!(tokio::time::sleep(SETTLE));
-        loop {
+        while !self.hurries() {
             tokio::select! {
-                () = &mut settled => return Ok(std::mem::take(&mut self.pending)),
+                () = &mut settled => break,
                 read = self.read() => read?,
             }
         }
+        Ok(std::mem::take(&mut self.pending))
+    }
+
+    /// Whether to report without settling, which is done at most once per [`SETTLE`].
+    fn hurries(&mut self) -> bool {
+        let is_due = std::mem::take(&mut self.is_urgent)
+            && self.hurried_at.is_none_or(|at| at.elapsed() >= SETTLE);
+        if is_due {
+            self.hurried_at = Some(Instant::now());
+        }
+        is_due
     }
 
     async fn read(&mut self) -> io::Result<()> {
@@ -135,6 +153,7 @@ impl DriftMonitor {
             && !nft::external::is_extension(message)
         {
             self.pending.is_general = true;
+            self.is_urgent |= nft::external::is_deletion(message);
         }
     }
 

@@ -130,6 +130,11 @@ pub(crate) fn is_extension(message: raw::Message<'_>) -> bool {
     message.kind == NEW_ELEMENTS && table_of(message.payload).is_some_and(|it| it.ends_with(SUFFIX))
 }
 
+/// Whether a notification reports the deletion of such a table.
+pub(crate) fn is_deletion(message: raw::Message<'_>) -> bool {
+    message.kind == DELETE_TABLE && table_of(message.payload).is_some_and(|it| it.ends_with(SUFFIX))
+}
+
 /// The number of backends in the kernel.
 pub(crate) fn count(name: &str, is_dual_stack: bool) -> Option<usize> {
     let maps = families(is_dual_stack).map(|family| nodes::list(family, name, MAP));
