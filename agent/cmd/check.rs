@@ -47,7 +47,7 @@ pub(crate) struct CheckArgs {
     #[arg(long, short, value_enum, default_value_t = Output::Text)]
     output: Output,
     #[command(flatten)]
-    pub(crate) up: Up,
+    up: Up,
 }
 
 /// Prints the checks, and returns an error if one has failed.

@@ -48,7 +48,7 @@ pub(crate) struct ConfigFile {
     #[serde(default)]
     pub(super) close_interfaces: Vec<InterfacePattern>,
     #[serde(default)]
-    pub(super) host_firewall: Option<HostFirewall>,
+    pub(super) host_firewall: HostFirewall,
     #[serde(default)]
     pub(super) masquerade: Masquerade,
     #[serde(default)]
@@ -219,8 +219,6 @@ impl ConfigFile {
             default_kubelet_port: self.default_kubelet_port,
             fencing: self.fencing,
             wireguard: self.wire_guard,
-            strict_network_policy: self.strict_network_policy,
-            deny_external_ips: self.deny_external_ips,
         }
     }
 
@@ -236,7 +234,7 @@ impl ConfigFile {
                 Ok(None)
             };
         }
-        if self.host_firewall == Some(HostFirewall::Enforce) {
+        if self.host_firewall == HostFirewall::Enforce {
             return Err(ConfigError::Field {
                 field: "hostFirewall",
                 reason: "`enforce` is not supported with `podNetwork: cni`".to_owned(),

@@ -15,8 +15,7 @@ pub mod netlink;
 // Layer: the host's links and addresses
 pub mod links;
 
-// Layer: netfilter rules
-mod iptables;
+// Layer: nftables tables
 mod nft;
 
 // Layer: BPF programs and Services

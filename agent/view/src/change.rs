@@ -1,6 +1,5 @@
 //! The changes that subscribers of the node's copy of the cluster receive.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -9,8 +8,6 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use pintle_kube_types::cluster_dns::ClusterDns;
 use pintle_kube_types::cluster_policy::{Addresses, ClusterPolicy};
-use pintle_kube_types::external::ExternalPort;
-use pintle_kube_types::node_frontends::Target;
 use pintle_kube_types::node_session::NetworkSettings;
 
 use crate::journal::Changes;
@@ -48,12 +45,6 @@ pub struct NodeAddresses {
     pub internal: Vec<IpAddr>,
     /// Its ExternalIPs.
     pub external: Vec<IpAddr>,
-    /// The other addresses that it reports.
-    pub secondary: Vec<IpAddr>,
-    /// The frontends that it reports, at each of their addresses; `None` until an upgrade from 0.6.0 is finalized.
-    pub frontends: Option<BTreeMap<ExternalPort, Target>>,
-    /// Whether its heartbeats have stopped, so that it may have lost a floating address.
-    pub is_disconnected: bool,
 }
 
 /// A change of what NetworkPolicies are compiled from; a subscription works as that of

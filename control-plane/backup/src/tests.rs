@@ -2,7 +2,6 @@
 
 mod bucket;
 mod files;
-mod local;
 mod schedule;
 mod series;
 mod states;

@@ -92,9 +92,9 @@ pub enum DataPathError {
     /// The monotonic clock cannot be read.
     #[error("failed to read the monotonic clock")]
     Clock(#[source] io::Error),
-    /// The kernel refuses the table of `hostFirewall`.
+    /// The kernel refuses the table of `hostFirewall: enforce`.
     #[error(
-        "failed to update the nftables table of `hostFirewall`; hint: it needs the kernel's nft_nat, nft_ct, nft_numgen and conntrack zones"
+        "failed to update the nftables table of `hostFirewall`; hint: `enforce` needs nft_nat, nft_ct, nft_numgen and conntrack zones, and drops new external connections without them"
     )]
     FirewallTable(#[source] io::Error),
     /// Two backends have the same hash there.

@@ -50,20 +50,15 @@ impl Mode {
             .find(|it| name.eq_ignore_ascii_case(&format!("{it:?}")))
     }
 
-    /// Whether the node has run before. It then needs neither `--join` nor a token, which may have become invalid.
-    pub fn is_restart(self) -> bool {
-        !matches!(self, Self::Child | Self::Watched)
-    }
-
     pub(crate) fn command(self, binary: &Path) -> Command {
         let mut command = Command::new(binary);
         let mut args = std::env::args_os();
         command.arg0(args.next().unwrap_or_default());
         command.env(VARIABLE, format!("{self:?}"));
-        if self.is_restart() {
-            command.args(without_flags(args, &["--join"]));
-        } else {
+        if matches!(self, Self::Child | Self::Watched) {
             command.args(args);
+        } else {
+            command.args(without_join(args)).env_remove("PINTLE_TOKEN");
         }
         command
     }
@@ -74,12 +69,12 @@ impl Mode {
     }
 }
 
-/// The arguments without these flags and their values.
-pub fn without_flags(mut args: impl Iterator<Item = OsString>, flags: &[&str]) -> Vec<OsString> {
+/// A restart needs neither flag, and their values may have become invalid since the first start.
+fn without_join(mut args: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut kept = Vec::new();
     while let Some(arg) = args.next() {
         let text = arg.to_string_lossy();
-        if !flags.contains(&text.split('=').next().unwrap_or_default()) {
+        if !matches!(text.split('=').next(), Some("--join" | "--token")) {
             kept.push(arg);
         } else if !text.contains('=') {
             args.next();
@@ -133,10 +128,10 @@ mod tests {
     }
 
     #[test]
-    fn only_the_named_flags_are_dropped() {
+    fn a_restart_drops_only_the_join_flags() {
         let args = "agent --join h:1 --config c --token=a=b --node-name=n".split(' ');
         assert_eq!(
-            without_flags(args.map(OsString::from), &["--join", "--token"]),
+            without_join(args.map(OsString::from)),
             ["agent", "--config", "c", "--node-name=n"]
         );
     }

@@ -129,7 +129,7 @@ impl Store {
         Ok(())
     }
 
-    pub(super) fn all_hidden(&self) -> io::Result<Vec<Hidden>> {
+    fn all_hidden(&self) -> io::Result<Vec<Hidden>> {
         let under = Underside::of(self.root())?;
         let directories = under
             .iter()

@@ -65,8 +65,7 @@ impl Surface {
             .find(|(command, _)| command.iter().eq(words.iter().take(command.len())))
             .unwrap_or_else(|| panic!("the help of {words:?} offers no JSON"));
         *has_printed = true;
-        // With this flag, this build does what the release does without it.
-        let flags = (words.iter()).filter(|word| word.starts_with('-') && **word != "--plaintext");
+        let flags = words.iter().filter(|word| word.starts_with('-'));
         let form: Vec<_> = words[..command.len()]
             .iter()
             .chain(flags)

@@ -12,7 +12,6 @@ mod kept;
 mod links;
 mod pods;
 mod ports;
-mod untranslated;
 
 use std::process::Command;
 use std::thread;
