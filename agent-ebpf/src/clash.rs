@@ -4,7 +4,7 @@
 use aya_ebpf::bindings::{__sk_buff, TC_ACT_SHOT};
 use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::table::OWNER_SHIFT;
-use pintle_ebpf_abi::{MOVED, OF_POD, OUTSIDE, THROUGH};
+use pintle_ebpf_abi::{MOVED, OF_POD, OUTSIDE, THROUGH, UNTOUCHED};
 
 use crate::alias::NOBODY;
 use crate::argument::{checked, checked_mut};
@@ -173,6 +173,8 @@ extern "C" fn may_move(skb: *mut __sk_buff, packet: &Packet, place: u32) -> u32 
             let reply = &reversed(key);
             let is_taken = match conntrack::peek(reply, place) {
                 Some(holder) if is_moved(reply, holder) => false,
+                // Netfilter has translated this reply of a backend on the host's network.
+                Some(holder) if holder.flags & (UNTOUCHED | THROUGH) == UNTOUCHED => false,
                 Some(holder) if place == INBOUND => {
                     holder.flags & THROUGH == 0 && frontend(key, OUTSIDE).is_none()
                 }

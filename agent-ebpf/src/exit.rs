@@ -145,16 +145,38 @@ impl Exit {
     /// For a packet as it is. `None` also if it is too big, or the next hop is not resolved.
     #[inline(always)]
     pub(crate) fn resolved(ctx: &TcContext, packet: &Packet) -> Option<&'static mut Self> {
+        Self::of_packet(ctx, packet, packet.length).filter(|exit| exit.is_resolved)
+    }
+
+    /// Whether the packet's destination is on an Ethernet link of the node, with no router in between.
+    #[inline(always)]
+    pub(crate) fn is_on_link(ctx: &TcContext, packet: &Packet) -> bool {
+        let exit = Self::of_packet(ctx, packet, SHORT);
+        let Some(exit) = exit.filter(|exit| exit.link & ETHERNET != 0) else {
+            return false;
+        };
+        // SAFETY: as in `refresh`.
+        let [a, b, c, d] = unsafe { exit.neighbour.__bindgen_anon_1.ipv6_nh };
+        if !packet.is_ipv6() {
+            return a == packet.key.destination;
+        }
+        let destination = ip6::address(ctx, packet.ip() + ip6::DESTINATION);
+        destination.is_some_and(|it| it.a ^ a | it.b ^ b | it.c ^ c | it.d ^ d == 0)
+    }
+
+    /// For the addresses of a packet, as if it had `length` bytes.
+    #[inline(always)]
+    fn of_packet(ctx: &TcContext, packet: &Packet, length: u16) -> Option<&'static mut Self> {
         let (source, destination) = (packet.key.source, packet.key.destination);
         let exit = Self::slot(source, destination)?;
         let found = exit.refresh(
             link::index(ctx),
             (source, destination),
-            packet.length,
+            length,
             #[inline(always)]
             |route| route::of(ctx, route, packet),
         );
-        (found == FOUND && exit.is_resolved).then_some(exit)
+        (found == FOUND).then_some(exit)
     }
 
     /// The same under XDP, for a packet of `length` bytes that NAT gives these addresses.
@@ -271,20 +293,21 @@ impl Exit {
 /// Decrements the TTL, as a router does. Fails if it has expired.
 #[inline(always)]
 pub(crate) fn hop(ctx: &TcContext, packet: &Packet) -> Result<(), i64> {
-    let ttl = packet.ttl;
-    if ttl <= 1 {
+    if packet.ttl <= 1 {
         return Err(0);
     }
+    set_ttl(ctx, packet, packet.ttl - 1)
+}
+
+/// Replaces the TTL or hop limit. `packet` still has the old one afterwards.
+#[inline(always)]
+pub(crate) fn set_ttl(ctx: &TcContext, packet: &Packet, ttl: u8) -> Result<(), i64> {
     if packet.is_ipv6() {
         // No header checksum offsets the change in a sum that the device has computed.
-        return ctx.store(
-            packet.ip() + ip6::HOPS,
-            &(ttl - 1),
-            BPF_F_RECOMPUTE_CSUM.into(),
-        );
+        return ctx.store(packet.ip() + ip6::HOPS, &ttl, BPF_F_RECOMPUTE_CSUM.into());
     }
     // The checksum is of 16-bit words: this one is time to live and protocol.
     let word = |ttl: u8| u64::from(u16::from_ne_bytes([ttl, packet.protocol()]));
-    ctx.l3_csum_replace(packet.ip() + IP_CHECKSUM, word(ttl), word(ttl - 1), 2)?;
-    ctx.store(packet.ip() + IP_TTL, &(ttl - 1), 0)
+    ctx.l3_csum_replace(packet.ip() + IP_CHECKSUM, word(packet.ttl), word(ttl), 2)?;
+    ctx.store(packet.ip() + IP_TTL, &ttl, 0)
 }

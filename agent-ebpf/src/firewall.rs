@@ -5,28 +5,26 @@
 //!   [`enter`] chooses the backend                                  [`leave`] tracks the connection
 //! ```
 //! The agent's nftables table does the DNAT, by the packet's [`priority`]. No flow exists unless the packet gets
-//! through, and then the rest of the connection bypasses netfilter as ever. While the setting is off, the verifier removes
-//! the calls.
+//! through, and then the rest of the connection bypasses netfilter. Only [`FILTERED`] links take this path.
+//!
+//! No program runs between netfilter and a socket of the host. So netfilter translates the whole connection to such a
+//! backend ([`to_host`]), and its record only keeps the choice.
 
 use aya_ebpf::bindings::{__sk_buff, BPF_F_INGRESS, TC_ACT_OK, TC_ACT_UNSPEC};
 use aya_ebpf::helpers::generated::{bpf_get_prandom_u32, bpf_redirect, bpf_set_hash};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::LruHashMap;
 use aya_ebpf::programs::TcContext;
-use pintle_ebpf_abi::firewall::priority;
-use pintle_ebpf_abi::link::{BRIDGE, WIREGUARD};
-use pintle_ebpf_abi::{Flow, FlowKey, THROUGH, UNTOUCHED};
+use pintle_ebpf_abi::firewall::{ACCEPT_MARK, host_priority, priority};
+use pintle_ebpf_abi::link::{BRIDGE, FILTERED, WIREGUARD};
+use pintle_ebpf_abi::{Flow, FlowKey, OUTSIDE, THROUGH, UNMARKED, UNTOUCHED};
 
 use crate::argument::{checked, checked_mut};
 use crate::conntrack::{self, OF_OTHERS, Translation};
 use crate::packet::{LATER_FRAGMENT, Packet};
 use crate::tag::Tag;
-use crate::tuple::copy;
-use crate::{link, maps, nat, snat};
-
-/// See [`pintle_ebpf_abi::firewall::ENABLED`].
-#[unsafe(no_mangle)]
-static HOST_FIREWALL: u32 = 0;
+use crate::tuple::{CLOSED_PORT, copy};
+use crate::{backend, cidr, link, maps, nat, snat};
 
 /// A connection whose first packet is in the host's stack.
 #[derive(Clone, Copy)]
@@ -43,12 +41,6 @@ struct Pending {
 static PENDING: LruHashMap<u32, Pending> = LruHashMap::pinned(2_048, 0);
 
 #[inline(always)]
-fn is_enabled() -> bool {
-    // SAFETY: it is a static. Volatile, because the agent sets it before the program is loaded.
-    unsafe { (&raw const HOST_FIREWALL).read_volatile() != 0 }
-}
-
-#[inline(always)]
 fn pending(ctx: &TcContext) -> Option<Pending> {
     // SAFETY: the context is valid for the whole program.
     let number = unsafe { (*ctx.skb.skb).hash };
@@ -62,31 +54,54 @@ fn set_priority(ctx: &TcContext, priority: u32) {
     unsafe { (*ctx.skb.skb).priority = priority };
 }
 
+#[inline(always)]
+fn set_mark(ctx: &TcContext, is_marked: bool) {
+    // SAFETY: the context is valid for the whole program.
+    let others = unsafe { (*ctx.skb.skb).mark } & !ACCEPT_MARK;
+    // SAFETY: as above, and the program may write this field.
+    unsafe { (*ctx.skb.skb).mark = others | if is_marked { ACCEPT_MARK } else { 0 } };
+}
+
 /// The verdict on the first packet of a connection, or `TC_ACT_UNSPEC` if the caller is to track it at once.
 #[inline(always)]
-pub(crate) fn enter(ctx: &TcContext, packet: &Packet, new: &Translation) -> i32 {
-    if is_enabled() {
-        firewall_enter(ctx.skb.skb, new, packet.link)
-    } else {
-        TC_ACT_UNSPEC
+pub(crate) fn enter(ctx: &TcContext, packet: &Packet, new: &mut Translation) -> i32 {
+    firewall_enter(ctx.skb.skb, new, packet.link)
+}
+
+/// Names the backend of a packet that goes to the host's stack, unless the programs have translated it.
+#[inline(always)]
+pub(crate) fn to_host(ctx: &TcContext, flow: &Flow) {
+    if flow.flags & UNTOUCHED != 0 {
+        set_priority(ctx, host_priority(flow.destination, flow.destination_port));
     }
 }
 
 /// A global function, which the verifier checks once.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn firewall_enter(skb: *mut __sk_buff, new: &Translation, link: u32) -> i32 {
+extern "C" fn firewall_enter(skb: *mut __sk_buff, new: &mut Translation, link: u32) -> i32 {
     let ctx = &TcContext::new(skb);
-    let Some(&Translation { key, flow: plan }) = checked(new) else {
+    let Some(new) = checked_mut(new) else {
         return TC_ACT_OK;
     };
-    // All packets for a backend on this node's network pass netfilter. WireGuard carries what another node has
-    // admitted, and the stack would take the node's own packets for spoofed.
-    if plan.flags & THROUGH == 0 && maps::pod(plan.destination).is_none_or(|it| it.ifindex == 0)
-        || link & WIREGUARD != 0
-        || maps::is_own(key.source)
-    {
+    let Translation { key, flow: plan } = *new;
+    // WireGuard carries what another node has admitted, and the stack would take the node's own packets for spoofed.
+    if link & (FILTERED | WIREGUARD) != FILTERED || maps::is_own(key.source) {
         return TC_ACT_UNSPEC;
+    }
+    if plan.flags & THROUGH == 0 && maps::pod(plan.destination).is_none_or(|it| it.ifindex == 0) {
+        // On a bridge, `br_netfilter` may have run the prerouting hook already.
+        if link & BRIDGE == 0
+            && plan.destination_port != CLOSED_PORT
+            && !cidr::is_pod(plan.destination)
+        {
+            new.flow.flags |= UNTOUCHED;
+        }
+        return TC_ACT_UNSPEC;
+    }
+    // A ClusterIP has no frontend in this scope.
+    if backend::frontend(&key, OUTSIDE).is_none_or(|it| it.flags & UNMARKED == 0) {
+        set_mark(ctx, true);
     }
     // SAFETY: the helper has no preconditions.
     let number = unsafe { bpf_get_prandom_u32() };
@@ -108,7 +123,7 @@ extern "C" fn firewall_enter(skb: *mut __sk_buff, new: &Translation, link: u32) 
 /// Whether [`enter`] has requeued the packet, which is then ready for the stack.
 #[inline(always)]
 pub(crate) fn resume(ctx: &TcContext) -> bool {
-    if !is_enabled() || !Tag::Requeued.is_on(ctx) {
+    if !Tag::Requeued.is_on(ctx) {
         return false;
     }
     let Some(Pending { plan, .. }) = pending(ctx) else {
@@ -123,7 +138,7 @@ pub(crate) fn resume(ctx: &TcContext) -> bool {
 /// dropped.
 #[inline(always)]
 pub(crate) fn leave(ctx: &TcContext, packet: &mut Packet, new: &mut Translation) -> bool {
-    if !is_enabled() || !Tag::Filtered.is_on(ctx) {
+    if !Tag::Filtered.is_on(ctx) {
         return true;
     }
     let skb = ctx.skb.skb;
@@ -178,5 +193,7 @@ extern "C" fn firewall_leave(skb: *mut __sk_buff, packet: &Packet, new: &mut Tra
     new.key = current;
     Tag::Translated.set(ctx);
     set_priority(ctx, 0);
+    // A tunnel's outer packet would inherit it.
+    set_mark(ctx, false);
     u32::from(nat::rewrite(skb, packet, new) == TC_ACT_UNSPEC)
 }

@@ -78,6 +78,7 @@ mod masquerade;
 mod mtu;
 mod remote;
 mod route;
+mod untranslated;
 mod wireguard;
 
 // Layer: hooks
@@ -99,6 +100,7 @@ use conntrack::{OF_OTHERS, Translation};
 use packet::{FRAGMENT, ICMP_ERROR, Packet, TO_CLUSTER_IP, TO_POD};
 use policy::deferred::settle;
 use tag::{Tag, noted};
+use untranslated::{bypasses_ingress, mark_untranslated};
 
 /// `connect(2)` on an IPv4 socket.
 #[cgroup_sock_addr(connect4)]
@@ -209,6 +211,8 @@ fn on_pod_egress(ctx: TcContext) -> i32 {
     if verdict == pod::MAY_BE_REPLY {
         let outcome = if packet.is(ICMP_ERROR) {
             pod_error_replies(skb, packet)
+        } else if masquerade::may_open(packet) && mark_untranslated(skb, packet) == TC_ACT_SHOT {
+            TC_ACT_SHOT
         } else {
             go_on(uplink::answer(&ctx, packet, found))
         };
@@ -217,7 +221,10 @@ fn on_pod_egress(ctx: TcContext) -> i32 {
     if verdict == TC_ACT_UNSPEC && packet.is(TO_POD) {
         pod_departures(skb, packet)
     } else if verdict == TC_ACT_UNSPEC {
-        forwarded::reply(&ctx, packet)
+        match forwarded::reply(&ctx, packet) {
+            TC_ACT_UNSPEC => mark_untranslated(skb, packet),
+            sent => sent,
+        }
     } else if verdict >= exit::TOO_BIG {
         mtu::handle(skb, packet, verdict)
     } else {
@@ -281,6 +288,9 @@ fn on_pod_ingress(ctx: TcContext) -> i32 {
     let (packet, found) = (&mut Packet::empty(), &mut Translation::empty());
     packet.parse(&ctx);
     if pod::drops_dhcp(packet) || !firewall::leave(&ctx, packet, found) {
+        return TC_ACT_SHOT;
+    }
+    if bypasses_ingress(packet) {
         return TC_ACT_SHOT;
     }
     clash::to_pod(&ctx, packet);
@@ -371,6 +381,9 @@ fn on_uplink_ingress(ctx: TcContext) -> i32 {
     }
     // Policies apply to the translated headers.
     packet.parse_on(&ctx, packet.link);
+    if bypasses_ingress(packet) {
+        return TC_ACT_SHOT;
+    }
     pod_admissions(skb, packet)
 }
 

@@ -24,12 +24,13 @@ use pintle_ebpf_abi::table::{OWNER_SHIFT, UNOWNED, pod_owner};
 use pintle_ebpf_abi::{
     ANYWHERE, ANYWHERE_6, ASKED_FROM_OUTSIDE, Address6, Affinity, AffinityKey, Backend, BackendKey,
     COUNTED, Connection, DIRECT, DROPPED_BYTES, Dropped, EXTERNAL, FROM_PODS, FlowKey, FragmentKey,
-    Frontend, FrontendKey, MAX_ADDRESSES, MAX_AFFINITIES, MAX_BACKENDS, MAX_CONNECTED, MAX_COUNTED,
-    MAX_FRAGMENTS, MAX_FRONTENDS, MAX_LOADS, MAX_NAMESPACES, MAX_OPEN, MAX_PEERS, MAX_PLACES,
-    MAX_PODS, MAX_PORTS, MAX_REASONS, MAX_REMOTES, MAX_SOURCES, MAX_TURNS, MAX_UDP_FLOWS,
-    MAX_VERDICTS, NO_PORT, NODE_ADDRESS, NODE_EXTERNAL, ONLY_CLUSTER_IPS, OUTSIDE, OVERLAY_ADDRESS,
-    OVERLAY_INTERFACE, OWN, PEER, Peer, PeerKey, PlaceKey, Pod, PortKey, RESTRICTED, Range6,
-    Reason, RemoteKey, ServiceCount, Source, UdpFlowKey, Verdict, identity,
+    Frontend, FrontendKey, MARKING, MAX_ADDRESSES, MAX_AFFINITIES, MAX_BACKENDS, MAX_CONNECTED,
+    MAX_COUNTED, MAX_FRAGMENTS, MAX_FRONTENDS, MAX_LOADS, MAX_NAMESPACES, MAX_OPEN, MAX_PEERS,
+    MAX_PLACES, MAX_PODS, MAX_PORTS, MAX_REASONS, MAX_REMOTES, MAX_SOURCES, MAX_TURNS,
+    MAX_UDP_FLOWS, MAX_VERDICTS, NO_PORT, NODE_ADDRESS, NODE_EXTERNAL, ONLY_CLUSTER_IPS, OUTSIDE,
+    OVERLAY_ADDRESS, OVERLAY_INTERFACE, OWN, PEER, Peer, PeerKey, PlaceKey, Pod, PortKey,
+    RESTRICTED, Range6, Reason, RemoteKey, SHARED_EXTERNAL, ServiceCount, Source, UdpFlowKey,
+    Verdict, identity,
 };
 
 use crate::alias;
@@ -257,7 +258,14 @@ pub(crate) fn frontend_of_other_node(key: &FrontendKey) -> Option<Frontend> {
 pub(crate) fn is_other_node(address: u32) -> bool {
     // SAFETY: as for `frontend`.
     let whose = unsafe { ADDRESSES.get(address) };
-    whose == Some(&PEER) || whose == Some(&NODE_EXTERNAL)
+    matches!(whose, Some(&(PEER | NODE_EXTERNAL | SHARED_EXTERNAL)))
+}
+
+/// Whether this node has the other nodes' frontends, so that a connection to any other one is to be marked.
+#[inline(always)]
+pub(crate) fn marks_untranslated() -> bool {
+    // SAFETY: as for `frontend`.
+    unsafe { ADDRESSES.get(MARKING) }.is_some()
 }
 
 /// Whether Services may be reached at an address, other than a ClusterIP, from this node.
@@ -268,7 +276,7 @@ pub(crate) fn is_served(address: u32) -> bool {
     }
     // SAFETY: as for `frontend`.
     let whose = unsafe { ADDRESSES.get(address) };
-    whose == Some(&OWN) || whose == Some(&EXTERNAL)
+    matches!(whose, Some(&(OWN | EXTERNAL | SHARED_EXTERNAL)))
 }
 
 /// Whether an address is the node's own, so that its stack takes what is for it.

@@ -21,13 +21,18 @@ use crate::{alias, backend, ip6, link, maps, ports, snat};
 #[unsafe(no_mangle)]
 static MASQUERADE: u32 = 0;
 
+/// Whether a pod's packet may open a connection that this module masquerades.
+#[inline(always)]
+pub(crate) fn may_open(packet: &Packet) -> bool {
+    // SAFETY: it is a static. Volatile, because the agent sets it before the program is loaded.
+    let is_enabled = unsafe { (&raw const MASQUERADE).read_volatile() != 0 };
+    is_enabled && opens(packet.control)
+}
+
 /// Whether a pod's packet without a record has got one.
 #[inline(always)]
 pub(crate) fn open(ctx: &TcContext, packet: &Packet, new: &mut Translation) -> bool {
-    // SAFETY: it is a static. Volatile, because the agent sets it before the program is loaded.
-    let is_enabled = unsafe { (&raw const MASQUERADE).read_volatile() != 0 };
-    is_enabled
-        && opens(packet.control)
+    may_open(packet)
         && plan_masquerade(ctx.skb.skb, packet, new) != 0
         && snat::bind(ctx, packet, new)
 }

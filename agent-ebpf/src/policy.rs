@@ -11,7 +11,8 @@
 //! answers pass and a packet of a known flow costs one lookup. Answers to nothing are dropped, and so
 //! is what a pod sends as if it had a connection: they would open flows that the rules do not allow.
 //! VERDICTS evicts, so [`established`] flows are also known by other means.
-//! When the policies have changed, each flow is judged again by the rules for its opener. Nobody has followed the
+//! When the policies have changed, each flow is judged again by the rules for its opener. If they deny a flow of datagrams,
+//! the other side may open it anew. Nobody has followed the
 //! TCP connections of a pod without policies. Once it has some, its sockets tell who opened them, and of those
 //! that it only forwards, as for a virtual machine in it, their ports do. A pod's own [`node`] may always connect to it,
 //! and unless the pod is [`STRICT`], the pod to the node. ClusterNetworkPolicies compile to the same rule sets, and their
@@ -30,7 +31,7 @@ use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::tiers::listed_protocol;
 use pintle_ebpf_abi::{EVERY_PORT, FlowKey, NO_PORT, POD, Pod, REMOTE, Reason, STRICT, Verdict};
 
-use crate::ip::IPPROTO_TCP;
+use crate::ip::{IPPROTO_SCTP, IPPROTO_TCP};
 use crate::packet::{self, FROM_POD, MORE_FRAGMENTS, Packet};
 use crate::table::seconds;
 use crate::tag::noted;
@@ -178,29 +179,30 @@ fn judge(
         }
     };
     // The rest is the same whoever that was, also to the verifier.
-    let state = noted(ctx, state);
-    let opener = state & POD;
+    let mut state = noted(ctx, state);
     // What is remembered holds for this generation, and the rules may have changed between the look
     // at the pod and the one at that.
     let Some(pod) = maps::pod(flow.source) else {
         return Err(Reason::NoConnection);
     };
-    let (rules, port, reason) = if opener == POD {
-        (pod.egress, flow.destination_port, Reason::PolicyEgress)
-    } else {
-        (pod.ingress, flow.source_port, Reason::PolicyIngress)
-    };
     let is_forwarded = || way == Way::In && packet::is_forwarded(ctx);
-    if rules != 0 && !allows(rules, flow, port) {
-        let is_strict = opener == POD && pod.flags & STRICT != 0;
-        if is_strict {
-            let is_established = role == Role::Within || state > POD | CERTAIN;
-            if !variants::allow(flow, rules, pod.ifindex, is_established) {
-                return Err(reason);
-            }
-        } else if is_forwarded() || !node::has_address(flow.destination) {
-            return Err(reason);
+    let is_established = role == Role::Within || state > POD | CERTAIN;
+    if !may_open(pod, flow, state & POD, is_established, is_forwarded) {
+        // Either side may send the first datagram, so the one that did not may still be allowed to.
+        let is_reversible =
+            role == Role::Any && state & POD != sender && flow.protocol != u32::from(IPPROTO_SCTP);
+        if !is_reversible || !may_open(pod, flow, sender, false, is_forwarded) {
+            return Err(if state & POD == POD {
+                Reason::PolicyEgress
+            } else {
+                Reason::PolicyIngress
+            });
         }
+        // A server's response passes too, but must not reopen the flow for the denied client.
+        if opener::by_ports(flow, sender) != sender {
+            return Ok(());
+        }
+        state = noted(ctx, sender | CERTAIN);
     }
     // The node's probes pass at any limit, and so do connections of the pod's own sockets, which hardly need the table.
     let is_limited = role == Role::Opens
@@ -216,6 +218,29 @@ fn judge(
         }
     }
     Ok(())
+}
+
+/// Whether the pod's rules allow this side to open the flow.
+#[inline(always)]
+fn may_open(
+    pod: &Pod,
+    flow: &FlowKey,
+    opener: u32,
+    is_established: bool,
+    is_forwarded: impl Fn() -> bool,
+) -> bool {
+    let (rules, port) = if opener == POD {
+        (pod.egress, flow.destination_port)
+    } else {
+        (pod.ingress, flow.source_port)
+    };
+    if rules == 0 || allows(rules, flow, port) {
+        true
+    } else if opener == POD && pod.flags & STRICT != 0 {
+        variants::allow(flow, rules, pod.ifindex, is_established)
+    } else {
+        !is_forwarded() && node::has_address(flow.destination)
+    }
 }
 
 /// What was decided of a flow, unless it is one that ends by silence and has.

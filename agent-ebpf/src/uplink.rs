@@ -59,7 +59,7 @@ use crate::policy::is_isolated;
 use crate::tag::Tag;
 use crate::{
     alias, announce, choice, cidr, deliver, firewall, ip6, link, maps, masquerade, nat, ports,
-    snat, wireguard,
+    snat, untranslated, wireguard,
 };
 
 /// In place of a verdict: the packet is translated and for an isolated pod, so [`deliver::admit`] decides.
@@ -81,11 +81,9 @@ pub(crate) fn ingress(ctx: &TcContext, packet: &Packet, found: &mut Translation,
         if ports::is_of_host(skb, &found.key) {
             return NOT_OURS;
         }
-        if scope != INSIDE {
-            let verdict = firewall::enter(ctx, packet, found);
-            if verdict != TC_ACT_UNSPEC {
-                return verdict;
-            }
+        let verdict = firewall::enter(ctx, packet, found);
+        if verdict != TC_ACT_UNSPEC {
+            return verdict;
         }
         if !snat::bind(ctx, packet, found) {
             return TC_ACT_SHOT;
@@ -163,7 +161,10 @@ fn dispatch(ctx: &TcContext, packet: &Packet, flow: &Flow, found: i32) -> i32 {
     }
     match maps::pod(flow.destination) {
         // Those that others have connected have no interface here.
-        Some(Pod { ifindex: 0, .. }) | None => TC_ACT_OK,
+        Some(Pod { ifindex: 0, .. }) | None => {
+            firewall::to_host(ctx, flow);
+            TC_ACT_OK
+        }
         Some(pod) if is_isolated(pod) => NEEDS_POLICY,
         Some(pod) => deliver::from_link(ctx, packet, pod, pod.flags & LIMITED == 0),
     }
@@ -337,6 +338,9 @@ extern "C" fn plan_for_client(
         || host_flows::is_reply(ctx, packet, key)
     {
         return NOT_OURS;
+    }
+    if untranslated::bypasses_egress(packet) {
+        return shot(Reason::Untranslated, key, 0, 0);
     }
     frontend.flags = own_flags(frontend.flags, frontend.count);
     if packet.is_tcp() && !opens(flags) {

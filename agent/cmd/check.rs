@@ -47,7 +47,7 @@ pub(crate) struct CheckArgs {
     #[arg(long, short, value_enum, default_value_t = Output::Text)]
     output: Output,
     #[command(flatten)]
-    up: Up,
+    pub(crate) up: Up,
 }
 
 /// Prints the checks, and returns an error if one has failed.

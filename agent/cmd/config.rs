@@ -178,12 +178,6 @@ pub(crate) struct Settings {
     /// How clients outside reach endpoints on other nodes, where a Service does not say it.
     #[serde(skip)]
     pub(crate) forwarding: Forwarding,
-    /// Whether egress policies also cover cluster DNS and the pod's own node.
-    #[serde(skip)]
-    pub(crate) strict_network_policy: bool,
-    /// Admission refuses new `externalIPs`.
-    #[serde(skip)]
-    pub(crate) deny_external_ips: bool,
     #[serde(skip)]
     pub(crate) store_quota: Option<pintle_control_plane::QuotaSetting>,
     /// The OIDC issuers, as read at startup.
@@ -352,8 +346,6 @@ impl Settings {
                 ..ClusterSpec::default()
             },
             forwarding: file.forwarding.unwrap_or_default(),
-            strict_network_policy: file.strict_network_policy.unwrap_or_default(),
-            deny_external_ips: file.deny_external_ips.unwrap_or_default(),
             store_quota: file.store_quota,
             jwt: authentication::load(file.authentication.as_deref())?,
             audit: file.audit.map(|audit| audit.resolve()).transpose()?,
@@ -426,8 +418,6 @@ impl Settings {
             cluster: None,
             cluster_flags: ClusterSpec::default(),
             forwarding: defaults.forwarding,
-            strict_network_policy: defaults.strict_network_policy,
-            deny_external_ips: false,
             store_quota: None,
             jwt: JwtAuthenticators::default(),
             audit: None,
@@ -496,8 +486,6 @@ impl Settings {
             pod_cidr: self.pod_cidr,
             cluster: self.cluster.clone(),
             forwarding: self.forwarding,
-            strict_network_policy: self.strict_network_policy,
-            deny_external_ips: self.deny_external_ips,
             store_quota: self.store_quota,
             jwt: self.jwt.clone(),
             audit: self.audit.clone(),

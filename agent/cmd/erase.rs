@@ -4,6 +4,9 @@
 //! Each folder first gets a name that ends in `.gone`, in one step, and only then loses what is in
 //! it. Nothing reads such a folder; the next `reset` deletes it, or the next instance that runs there
 //! ([`finish`]). `instance.json` goes last: by it `reset` knows that all the rest is an instance's.
+//!
+//! A data directory that is a symbolic link or a mount point may be shared, so it loses only the entries that Pintle
+//! creates. Of the links in it, only those to volumes are followed. [`remnants`] names all that stays.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -11,20 +14,97 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use pintle_agent::remove;
+use pintle_control_plane::backup::{LATE_UPGRADE_SNAPSHOT, UPGRADE_SNAPSHOT};
 use pintle_util::sort::Order as _;
+use pintle_volumes::local::{Store, goes_with, is_shared, resolved};
 
-use crate::config::INSTANCE_FILE;
+use crate::config::{INSTANCE_FILE, ROLE_FILE};
 
 /// The ending of what is being deleted.
 const GONE: &str = "gone";
 
-/// Deletes all that is in a data directory.
-pub(crate) fn everything(data_dir: &Path) -> Result<()> {
+/// The entries of a data directory beside its [parts](part).
+const OWN: [&str; 12] = [
+    INSTANCE_FILE,
+    "addons",
+    "backups",
+    LATE_UPGRADE_SNAPSHOT,
+    UPGRADE_SNAPSHOT,
+    "disk-probe",
+    "kubelet",
+    "last-start.json",
+    "manifests",
+    "pintle.log",
+    ROLE_FILE,
+    "upgrade",
+];
+
+/// The entries of a data directory that are an instance's, and the others.
+fn sorted_out(data_dir: &Path) -> Result<(Vec<PathBuf>, Vec<PathBuf>)> {
     let mut found =
         entries(data_dir).with_context(|| format!("failed to read {}", data_dir.display()))?;
-    found.retain(|path| !path.ends_with(INSTANCE_FILE));
+    found.order();
+    let is_shared = is_shared(data_dir);
+    Ok(found.into_iter().partition(|path| {
+        !is_shared || part(path).is_some() || OWN.iter().any(|name| path.ends_with(name))
+    }))
+}
+
+/// Deletes all of an instance that is in its data directory, and its volumes wherever they are. `report` gets the
+/// [`remnants`] while the links to them still exist.
+pub(crate) fn everything(data_dir: &Path, report: impl FnOnce(&[String])) -> Result<()> {
+    let store = Store::new(data_dir);
+    store.erase_outside()?;
+    report(&remnants(data_dir)?);
+    let (mut found, _) = sorted_out(data_dir)?;
+    let has_disk = remove::is_mount_point(store.root())
+        .with_context(|| format!("failed to inspect {}", store.root().display()))?;
+    found.retain(|path| !(path.ends_with(INSTANCE_FILE) || (has_disk && path == store.root())));
     parts(data_dir, found)?;
     remove(&data_dir.join(INSTANCE_FILE))
+}
+
+/// Describes what [`everything`] leaves.
+pub(crate) fn remnants(data_dir: &Path) -> Result<Vec<String>> {
+    let store = Store::new(data_dir);
+    let (mut own, mut others) = sorted_out(data_dir)?;
+    own.retain(|path| path != store.root());
+    others.retain(|path| !path.ends_with("lost+found"));
+    let mut lines = store.remnants()?;
+    lines.extend(link_targets(data_dir, &own));
+    lines.extend(
+        (others.iter()).map(|it| format!("{}, which is not Pintle's", resolved(it).display())),
+    );
+    Ok(lines)
+}
+
+/// Describes what stays because these paths, or Pintle's own directories below them, are symbolic links.
+pub(crate) fn link_targets(data_dir: &Path, paths: &[PathBuf]) -> Vec<String> {
+    // Further down, the links are those of pods, images and log records.
+    let depth = |path: &Path| match part(path) {
+        Some("agent") => 1,
+        Some("control-plane") => 2,
+        None if path.ends_with("backups") => 2,
+        _ => 0,
+    };
+    let mut pending: Vec<_> = paths.iter().map(|it| (it.clone(), depth(it))).collect();
+    let mut lines = Vec::new();
+    while let Some((path, depth)) = pending.pop() {
+        if path.is_symlink() {
+            let target = resolved(&path);
+            let is_device = (target.metadata()).is_ok_and(|it| !it.is_dir() && !it.is_file());
+            if !is_device && !goes_with(data_dir, &target) {
+                let (target, link) = (target.display(), path.display());
+                lines.push(format!("{target}, the target of the link {link}"));
+            }
+        } else if depth > 0 && (part(&path).is_some() || !is_shared(&path)) {
+            // A file has no entries, and a directory that cannot be read fails the deletion.
+            let below = entries(&path).unwrap_or_default();
+            pending.extend(below.into_iter().map(|it| (it, depth - 1)));
+        }
+    }
+    lines.order();
+    lines
 }
 
 /// Deletes these entries of a data directory.
@@ -41,10 +121,14 @@ pub(crate) fn parts(data_dir: &Path, found: Vec<PathBuf>) -> Result<()> {
     File::open(data_dir)
         .and_then(|directory| directory.sync_all())
         .with_context(|| format!("failed to sync {}", data_dir.display()))?;
+    // A mount in one entry must not preserve the keys and backups in the others.
+    let mut outcome = Ok(());
     for path in &found {
-        remove(path)?;
+        if outcome.is_ok() || !path.ends_with("control-plane") {
+            outcome = outcome.and(remove(path));
+        }
     }
-    Ok(())
+    outcome
 }
 
 /// Deletes a file or a folder, if it is there. A part of the instance that has a disk of its own is
@@ -130,6 +214,8 @@ fn set_aside(path: PathBuf) -> Result<PathBuf> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::symlink;
+
     use super::*;
 
     #[test]
@@ -141,8 +227,62 @@ mod tests {
         for file in [INSTANCE_FILE, "pintle.log"] {
             std::fs::write(dir.path().join(file), "").unwrap();
         }
-        everything(dir.path()).unwrap();
+        everything(dir.path(), |kept| assert_eq!(kept, [""; 0])).unwrap();
         assert!(entries(dir.path()).unwrap().is_empty());
+    }
+
+    fn create(path: &Path) {
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, "").unwrap();
+    }
+
+    #[test]
+    fn the_target_of_a_link_stays_and_is_named() {
+        for link in [
+            "agent",
+            "agent/images",
+            "agent/logs",
+            "backups",
+            "backups/cluster",
+            "control-plane",
+            "control-plane/pki/ca.key",
+            "pintle.log",
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let (data_dir, disk) = (dir.path().join("data"), resolved(dir.path()).join("disk"));
+            create(&disk.join("file"));
+            create(&data_dir.join(INSTANCE_FILE));
+            let link = data_dir.join(link);
+            std::fs::create_dir_all(link.parent().unwrap()).unwrap();
+            symlink(&disk, &link).unwrap();
+            symlink("/dev/null", data_dir.join("null")).unwrap();
+            let (target, link) = (disk.display(), link.display());
+            let expected = [format!("{target}, the target of the link {link}")];
+            everything(&data_dir, |kept| assert_eq!(kept, expected)).unwrap();
+            assert!(entries(&data_dir).unwrap().is_empty() && disk.join("file").exists());
+        }
+    }
+
+    #[test]
+    fn a_linked_data_directory_keeps_the_files_of_others() {
+        let dir = tempfile::tempdir().unwrap();
+        let (link, disk) = (dir.path().join("data"), resolved(dir.path()).join("disk"));
+        for file in [
+            "photos/1",
+            "agent/a",
+            "control-plane.new/a",
+            "volumes/a/data/a",
+        ] {
+            create(&disk.join(file));
+        }
+        for name in OWN {
+            create(&disk.join(name));
+        }
+        symlink(&disk, &link).unwrap();
+        let photos = disk.join("photos");
+        let expected = [format!("{}, which is not Pintle's", photos.display())];
+        everything(&link.join(""), |kept| assert_eq!(kept, expected)).unwrap();
+        assert_eq!(entries(&disk).unwrap(), [photos]);
     }
 
     #[test]

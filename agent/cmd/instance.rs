@@ -104,6 +104,7 @@ impl Running {
             let mut checks = inner.agent.status();
             checks.extend(pintle_upgrade::staged::Slot::of(&inner.settings.data_dir).check());
             checks.extend(crate::config::source::check(&inner.settings));
+            checks.extend(crate::role::keys::check(&inner.settings));
             if inner.settings.role != crate::config::Role::Cri {
                 let state = crate::identity::check_running(&crate::flags::Instance {
                     data_dir: inner.settings.data_dir.clone(),
@@ -114,10 +115,6 @@ impl Running {
             checks
         });
         self.status_with(of_node.await)
-    }
-
-    pub(crate) fn settings(&self) -> &Settings {
-        &self.inner.settings
     }
 
     pub(crate) async fn check_disk(&self) -> Check {

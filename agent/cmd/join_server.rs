@@ -13,6 +13,7 @@ use pintle_agent::session::identity::IdentityStore;
 use pintle_agent::session::join::{RESPONSE_TIMEOUT, connect, through_elections};
 use pintle_agent::session::pin;
 use pintle_control_plane::ControlPlaneConfig;
+use pintle_control_plane::guards;
 use pintle_control_plane::joined::{Joined, JoinedError};
 use pintle_proto::node::server_join_client::ServerJoinClient;
 use pintle_proto::node::{JoinServerRequest, JoinServerResponse};
@@ -84,13 +85,24 @@ pub(crate) fn token(text: Option<&str>) -> Result<Option<JoinToken>, JoinError> 
     text.map(str::parse).transpose().map_err(JoinError::Token)
 }
 
-/// Asks the cluster for a new membership. With `is_former`, only if this machine was in that cluster.
+/// What a machine was before it asks for a membership.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// The cluster compares its settings with those of the servers.
+    New,
+    /// Its promotion has compared them, or was forced.
+    Worker,
+    /// It must have been in that cluster. Its config file is not read, so only `pintle status` can compare its settings.
+    FormerServer,
+}
+
+/// Asks the cluster for a new membership.
 pub(crate) async fn request(
     server: &str,
     token: &JoinToken,
     config: &ControlPlaneConfig,
     node_ip: IpAddr,
-    is_former: bool,
+    origin: Origin,
 ) -> Result<JoinServerResponse> {
     let own = SocketAddr::new(config.bind, config.raft_port);
     // Found out before anybody waits for a server that cannot be reached.
@@ -104,7 +116,10 @@ pub(crate) async fn request(
     config.check_secrets_key_file()?;
     let (channel, ca_pem) = connect(server, token).await?;
     let key = node_key_hash(config, ca_pem);
-    if is_former && key.is_none() && ca_hash(&config.data_dir) != Some(token.ca_hash) {
+    if origin == Origin::FormerServer
+        && key.is_none()
+        && ca_hash(&config.data_dir) != Some(token.ca_hash)
+    {
         return Err(JoinError::NotFormer(server.to_owned()).into());
     }
     let request = JoinServerRequest {
@@ -115,6 +130,8 @@ pub(crate) async fn request(
         api_port: config.port.into(),
         node_key_hash: key.into_iter().flatten().collect(),
         node_ip: node_ip.to_string(),
+        settings: guards::offered(config),
+        force: origin != Origin::New,
     };
     let call = || async {
         ServerJoinClient::new(channel.clone())
@@ -138,9 +155,10 @@ pub(crate) async fn join<T>(
     token: &JoinToken,
     config: &ControlPlaneConfig,
     node_ip: IpAddr,
+    origin: Origin,
     accept: impl FnOnce(Joined) -> Result<T>,
 ) -> Result<T> {
-    let answer = request(server, token, config, node_ip, false).await?;
+    let answer = request(server, token, config, node_ip, origin).await?;
     let joined = Joined::of(server, &answer).map_err(JoinError::Keep)?;
     let member = joined.member_id;
     let accepted = accept(joined.clone()).with_context(|| {

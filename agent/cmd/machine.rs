@@ -48,9 +48,10 @@ pub(crate) enum NodeCommand {
     },
     /// Make a server a worker, keeping its pods and volumes
     ///
-    /// Run it on any server, or on the machine itself while Pintle is stopped there. The server leaves
-    /// the membership, deletes its copy of the cluster state and restarts in place. Its unit and
-    /// command line need no change. Refused if the other servers would have no quorum.
+    /// Run it on any server, or on the machine itself while Pintle is stopped there. The server hands
+    /// over the backups that the others lack, leaves the membership, deletes its copies of the cluster's
+    /// keys and state, and restarts in place. Its unit and command line need no change. Refused if the
+    /// other servers would have no quorum, or cannot take a backup.
     Demote(Target),
 }
 

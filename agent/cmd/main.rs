@@ -11,6 +11,7 @@ mod duration;
 mod exclusions;
 mod flags;
 mod flush;
+mod held_token;
 mod last_start;
 mod notify;
 mod start_flags;
@@ -127,11 +128,14 @@ fn main() -> ExitCode {
     if cfg!(target_feature = "crt-static") {
         wait_for_entropy();
     }
-    let cli = Cli::parse();
-    if matches!(cli.command, Command::Cni { command: None }) && cni::is_called() {
+    let cli = parse();
+    if let Ok(cli) = &cli
+        && matches!(cli.command, Command::Cni { command: None })
+        && cni::is_called()
+    {
         return cni::plugin();
     }
-    match with_start_flags(cli).and_then(run) {
+    match cli.and_then(with_start_flags).and_then(run) {
         Ok(()) => ExitCode::SUCCESS,
         // Whoever read our output has seen enough, as `head` does.
         Err(error) if is_closed_output(&error) => ExitCode::SUCCESS,
@@ -153,6 +157,29 @@ fn is_closed_output(error: &anyhow::Error) -> bool {
         .is_some_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe)
 }
 
+/// Parses the command line, after a join token has left it.
+fn parse() -> Result<Cli> {
+    let cli = if held_token::is_held() {
+        Cli::parse_from(held_token::arguments(Vec::new())?)
+    } else {
+        Cli::parse()
+    };
+    let (token, starts_node) = match &cli.command {
+        Command::Up(up) => (up.token.as_deref(), !up.systemd),
+        Command::Agent(agent) => (agent.token.as_deref(), !agent.systemd),
+        Command::Check(args) => (args.up.token.as_deref(), false),
+        Command::Member(member::MemberCommand::Rejoin { token, .. }) => (Some(&**token), false),
+        _ => (None, false),
+    };
+    if let Some(token) = token {
+        held_token::conceal(token)?;
+    }
+    if !starts_node {
+        held_token::release();
+    }
+    Ok(cli)
+}
+
 /// Adds the flags that `--systemd` has left for this start of its unit.
 fn with_start_flags(cli: Cli) -> Result<Cli> {
     let unit = match &cli.command {
@@ -162,9 +189,7 @@ fn with_start_flags(cli: Cli) -> Result<Cli> {
         _ => return Ok(cli),
     };
     let flags = start_flags::read(&cli.instance.run_dir, unit.name)?;
-    Ok(Cli::try_parse_from(
-        std::env::args_os().chain(flags.into_iter().map(Into::into)),
-    )?)
+    Ok(Cli::try_parse_from(held_token::arguments(flags)?)?)
 }
 
 /// In a static binary the `getrandom` crate cannot find the system call, and polls /dev/random instead. On an idle
@@ -367,12 +392,8 @@ fn start_node(instance: &flags::Instance, start: Start, joins: bool) -> Result<(
 /// Executes this command again with `--config`. Restarts, also by other releases, and `pintle check` and `pintle report`
 /// take the file from the command line.
 fn exec_with_config(file: &Path) -> anyhow::Error {
-    let mut args = std::env::args_os();
-    // The process is named after the path.
-    let binary = std::env::current_exe().ok().filter(|path| path.exists());
-    let error = std::process::Command::new(binary.unwrap_or_else(|| "/proc/self/exe".into()))
-        .arg0(args.next().unwrap_or_default())
-        .args(args.filter(|arg| arg != "--"))
+    let args = std::env::args_os().skip(1);
+    let error = held_token::own_command(args.filter(|arg| arg != "--"))
         .arg("--config")
         .arg(file)
         .exec();

@@ -123,6 +123,9 @@ async fn show_removal(instance: &Instance, id: u64) {
         impact.push(format!(
             "note: its machine cannot start again, so its pods and volumes are unavailable after a reboot, until `pintle node demote {node}` makes it a worker or it runs `pintle member rejoin`"
         ));
+        impact.push(format!(
+            "note: its disk keeps the cluster's private keys and its backups until `pintle node demote {node}`"
+        ));
     }
     consent::show(&format!("Removing member {id}"), &impact);
 }

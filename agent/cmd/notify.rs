@@ -1,7 +1,9 @@
 //! Saying "ready" to whoever waits: the parent of `pintle up --detach`, and systemd.
 
+use std::fs::{DirBuilder, File, Permissions};
 use std::io::{BufRead, BufReader, Write};
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -80,18 +82,28 @@ pub(crate) fn send(message: &str) -> Result<()> {
     Ok(())
 }
 
+/// Only root may read the log or enter a new data directory, as after a start in the foreground.
+fn open_log(log: &Path) -> std::io::Result<File> {
+    if let Some(dir) = log.parent() {
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    }
+    let file = File::options()
+        .create(true)
+        .append(true)
+        .mode(0o600)
+        .open(log)?;
+    // Earlier releases left the mode to the umask.
+    let found = file.metadata()?;
+    if found.is_file() && found.permissions().mode() & 0o004 != 0 {
+        file.set_permissions(Permissions::from_mode(0o600))?;
+    }
+    Ok(file)
+}
+
 /// Starts this program again in a session of its own, with its log in `log`, and returns once it
 /// has printed `ready`. When it ends before that, its last words become the error.
 pub(crate) fn detach(log: &Path) -> Result<()> {
-    if let Some(dir) = log.parent() {
-        std::fs::create_dir_all(dir)
-            .with_context(|| format!("failed to create {}", dir.display()))?;
-    }
-    let file = std::fs::OpenOptions::new()
-        .create(true)
-        .append(true)
-        .open(log)
-        .with_context(|| format!("failed to open {}", log.display()))?;
+    let file = open_log(log).with_context(|| format!("failed to open {}", log.display()))?;
     let start = file
         .metadata()
         .context("failed to stat the log file")?
@@ -143,10 +155,26 @@ pub(crate) fn release_stdout() -> Result<()> {
     if std::env::var_os(DETACHED).is_none() {
         return Ok(());
     }
-    let null: OwnedFd = std::fs::File::options()
-        .write(true)
-        .open("/dev/null")?
-        .into();
+    let null: OwnedFd = File::options().write(true).open("/dev/null")?.into();
     nix::unistd::dup2_stdout(null.as_fd()).context("failed to redirect standard output")?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn others_cannot_read_the_log_of_a_detached_node() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("data/pintle.log");
+        let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
+        open_log(&log).unwrap();
+        assert_eq!([mode(log.parent().unwrap()), mode(&log)], [0o700, 0o600]);
+        for (before, after) in [(0o644, 0o600), (0o640, 0o640)] {
+            std::fs::set_permissions(&log, Permissions::from_mode(before)).unwrap();
+            open_log(&log).unwrap();
+            assert_eq!(mode(&log), after);
+        }
+    }
 }

@@ -9,7 +9,7 @@ use pintle_control_plane::joined::Joined;
 use pintle_proto::node::DepartingMember;
 use pintle_volumes::local::Store;
 
-use crate::config::{Role, Settings};
+use crate::config::{INSTANCE_FILE, Role, Settings};
 use crate::down::{Data, say, settings_of, take_off};
 use crate::flags::Instance;
 use crate::node::{self, RunDir};
@@ -199,21 +199,20 @@ pub(crate) async fn run(instance: &Instance, yes: bool, force: bool) -> Result<(
     };
     let datastore = pintle_control_plane::datastore::address_of(&data_dir)?;
     let is_cri = settings.as_ref().is_some_and(|it| it.role == Role::Cri);
-    let mut impact = Vec::new();
-    if settings.is_some() {
-        impact.extend(Store::new(&data_dir).list()?.iter().map(|it| {
-            if it.is_leftover() {
-                format!("note: deletes the old copy of a moved volume: {it}")
-            } else {
-                format!("destroys the data of {it}")
-            }
-        }));
-    }
+    let (mut impact, mut kept) = match &settings {
+        Some(_) => (lost_volumes(&data_dir)?, erase::remnants(&data_dir)?),
+        None => (Vec::new(), unstarted_remnants(&data_dir, &left)?),
+    };
+    let kubeconfig = settings.as_ref().and_then(kubeconfig_of);
+    let linked_kubeconfig = erase::link_targets(&data_dir, kubeconfig.as_slice());
+    kept.extend(linked_kubeconfig.iter().cloned());
+    impact.extend(kept.iter().map(|it| format!("keeps {it}")));
     drop(reading);
     let mut outlook = match settings.as_ref().filter(|_| !is_cri) {
         Some(settings) => Box::pin(look(&data_dir, settings)).await,
         None => Outlook::default(),
     };
+    spare_kept_volumes(&mut outlook.impact, &data_dir)?;
     impact.append(&mut outlook.impact);
     consent::show("Resetting this machine", &impact);
     let what = match (&datastore, is_agent) {
@@ -251,14 +250,16 @@ pub(crate) async fn run(instance: &Instance, yes: bool, force: bool) -> Result<(
     let run_dir = RunDir::take(&run_dir)
         .await
         .context("an instance may be starting; stop it first")?;
-    if let Some(settings) = &settings {
-        if settings.role == Role::Server {
-            erase::remove(&settings.kubeconfig)?;
+    if settings.is_some() {
+        if let Some(kubeconfig) = &kubeconfig {
+            report_kept(&linked_kubeconfig);
+            erase::remove(kubeconfig)?;
         }
         pintle_volumes::logs::remove_published(&data_dir.join("agent/logs"))
             .context("failed to remove container logs")?;
-        erase::everything(&data_dir)?;
+        erase::everything(&data_dir, report_kept)?;
     } else {
+        report_kept(&kept);
         erase::parts(&data_dir, left)?;
     }
     // It may hold what is somebody else's, or something may be mounted there.
@@ -278,6 +279,65 @@ pub(crate) async fn run(instance: &Instance, yes: bool, force: bool) -> Result<(
         ))?;
     }
     say("reset")
+}
+
+/// The lines of the impact for the volumes that the reset deletes.
+fn lost_volumes(data_dir: &Path) -> Result<Vec<String>> {
+    let store = Store::new(data_dir);
+    let lost = store.list()?.into_iter();
+    let lost = lost.filter(|it| store.kept_data(it).is_none());
+    let lines = lost.map(|it| {
+        if it.is_leftover() {
+            format!("note: deletes the old copy of a moved volume: {it}")
+        } else {
+            format!("destroys the data of {it}")
+        }
+    });
+    Ok(lines.collect())
+}
+
+/// The cluster counts every volume of the node as lost. Only this machine knows whose data a link or a mount keeps.
+fn spare_kept_volumes(cluster_impact: &mut Vec<String>, data_dir: &Path) -> Result<()> {
+    if cluster_impact.is_empty() {
+        return Ok(());
+    }
+    let store = Store::new(data_dir);
+    for entry in store.list()? {
+        if store.kept_data(&entry).is_some() {
+            let loss = format!("destroys volume {}", entry.name);
+            cluster_impact.retain(|line| {
+                !line
+                    .strip_prefix(&loss)
+                    .is_some_and(|rest| rest.starts_with([' ', ':']))
+            });
+        }
+    }
+    Ok(())
+}
+
+/// The file that a server has written. A directory in its place has only made the start fail.
+fn kubeconfig_of(settings: &Settings) -> Option<PathBuf> {
+    let is_written = settings.role == Role::Server && !settings.kubeconfig.is_dir();
+    is_written.then(|| settings.kubeconfig.clone())
+}
+
+fn report_kept(remnants: &[String]) {
+    for line in remnants {
+        eprintln!("kept {}", pintle_explain::text::line(line));
+    }
+}
+
+/// Describes what stays of a data directory without settings, of which only `left` is deleted.
+fn unstarted_remnants(data_dir: &Path, left: &[PathBuf]) -> Result<Vec<String>> {
+    let shown = data_dir.display();
+    let mut others = erase::entries(data_dir).with_context(|| format!("failed to read {shown}"))?;
+    others.retain(|path| !left.contains(path) && !path.ends_with("lost+found"));
+    let mut lines = erase::link_targets(data_dir, left);
+    lines.extend(others.iter().map(|path| {
+        let path = path.display();
+        format!("{path}, because no {INSTANCE_FILE} marks it as Pintle's")
+    }));
+    Ok(lines)
 }
 
 /// What is an instance's in a data directory without its settings. Those are written when it starts, and until then
@@ -309,6 +369,19 @@ mod tests {
             assert!(report.starts_with("still deleting after 10s. "), "{report}");
         }
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn a_volume_whose_data_stays_is_not_listed_as_destroyed() {
+        let (dir, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let volumes = dir.path().join("volumes");
+        std::fs::create_dir_all(volumes.join("pv-1")).unwrap();
+        std::os::unix::fs::symlink(elsewhere.path(), volumes.join("pv-1/data")).unwrap();
+        std::fs::create_dir_all(volumes.join("pv-10/data")).unwrap();
+        let loss = |name| format!("destroys volume {name} of claim a/b: its data is on this disk");
+        let mut impact = vec![loss("pv-1"), loss("pv-10")];
+        spare_kept_volumes(&mut impact, dir.path()).unwrap();
+        assert_eq!(impact, [loss("pv-10")]);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! Once `role.json` exists, the data directory decides the role: with `control-plane/` it is a server's. The running node
 //! changes the membership, records that and restarts. [`settle`] then removes the state of the old role, also after a crash.
 
+pub(crate) mod keys;
 mod ports;
 
 use std::io::ErrorKind;
@@ -14,7 +15,9 @@ use std::sync::atomic::Ordering;
 use anyhow::{Context, Result, bail, ensure};
 use pintle_agent::session::departure::Departure;
 use pintle_agent::session::membership::Membership;
-use pintle_control_plane::Forwarding;
+use pintle_control_plane::config::SECRETS_KEY_FILE;
+use pintle_control_plane::guards;
+use pintle_control_plane::handover::{RoleLock, hand_over};
 use pintle_control_plane::joined::Joined;
 use pintle_proto::node::DepartureResponse;
 use pintle_upgrade::staged::restart::RESTART_REQUESTED;
@@ -39,8 +42,9 @@ const MIN_FREE: u64 = 64 << 20;
 /// The config file of this process, which a promotion reads again.
 static CONFIG: OnceLock<Option<PathBuf>> = OnceLock::new();
 
-/// `role.json`. It is empty between changes.
+/// `role.json`. Its first fields are empty between changes.
 #[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 struct Record {
     /// The member whose removal this machine has asked for. Only that member's state is ever deleted.
     leaving: Option<u64>,
@@ -48,6 +52,12 @@ struct Record {
     membership: Option<Membership>,
     /// A worker keeps it after a failed promotion, for the command that waits.
     trial: Option<Trial>,
+    /// The IDs of this machine's backups that another server has.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    handed_over: Vec<String>,
+    /// The operator's key files, which the settings named while the machine was a server. A worker keeps the list.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    key_files: Vec<PathBuf>,
 }
 
 impl Record {
@@ -113,6 +123,8 @@ pub(crate) enum Request {
     Connect(Vec<Port>),
     /// Ends [`Self::Listen`].
     Release,
+    /// Returns the [`keys::Remains`] of a worker.
+    Remains,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -122,28 +134,8 @@ pub(crate) struct Promotion {
     pub(crate) token: Option<String>,
     pub(crate) node_ip: IpAddr,
     pub(crate) port: u16,
-    /// The [`server_settings`] that the node must have.
+    /// The [settings](pintle_control_plane::ControlPlane::required_settings) that the node must have.
     pub(crate) settings: Vec<String>,
-}
-
-/// A server without this setting of the others cannot decrypt Secrets, and does not start.
-pub(crate) const REQUIRED_SETTING: &str = "secretsKeyFile";
-
-/// The names of the settings that differ from their defaults, and whose absence on one server would weaken the cluster.
-pub(crate) fn server_settings(settings: &Settings) -> Vec<String> {
-    let all = [
-        ("audit", settings.audit.is_some()),
-        ("authenticationConfigFile", settings.jwt.has_file()),
-        ("backup", settings.backup.is_some()),
-        ("denyServiceExternalIPs", settings.deny_external_ips),
-        ("forwarding", settings.forwarding != Forwarding::default()),
-        (REQUIRED_SETTING, settings.secrets_key_file.is_some()),
-        ("strictNetworkPolicy", settings.strict_network_policy),
-    ];
-    all.iter()
-        .filter(|it| it.1)
-        .map(|it| it.0.to_owned())
-        .collect()
 }
 
 /// Runs in the node's process, which `shutdown` ends.
@@ -161,6 +153,7 @@ pub(crate) async fn handle(
             return Ok(json!(ports::listen(&config)));
         }
         (Request::Connect(all), _) => return Ok(json!(ports::connect(all).await)),
+        (Request::Remains, _) => return Ok(json!(remains(&settings.data_dir)?)),
         (Request::Release, _) => {
             ports::release();
             false
@@ -236,16 +229,15 @@ async fn promote(worker: &Settings, promotion: Promotion) -> Result<bool> {
     }
     let candidate = Candidate::new(worker, &promotion);
     let settings = candidate.resolve(None)?;
-    let (own, mut missing) = (server_settings(&settings), promotion.settings);
-    missing.retain(|it| !own.contains(it));
-    let is_required = missing.iter().any(|name| name == REQUIRED_SETTING);
+    let config = control_plane_config(&settings);
+    let missing = guards::missing(&promotion.settings, &guards::offered(&config));
+    let is_required = missing.iter().any(|name| name == SECRETS_KEY_FILE);
     ensure!(
         missing.is_empty(),
-        "its config file lacks these settings of this server: {}; add them there without restarting it{}",
+        "its config file lacks these settings of the servers: {}; add them there without restarting it{}",
         missing.join(", "),
         if is_required { "" } else { ", or pass --force" }
     );
-    let config = control_plane_config(&settings);
     config.check()?;
     config.check_secrets_key_file()?;
     let disk =
@@ -280,6 +272,7 @@ async fn promote(worker: &Settings, promotion: Promotion) -> Result<bool> {
         &token,
         &config,
         address(&settings),
+        join_server::Origin::Worker,
         accept,
     )
     .await?;
@@ -312,14 +305,33 @@ pub(crate) async fn check_demotion(
     Ok((departure, found))
 }
 
-/// Leaves the store's group, so that the next start is a worker's.
+/// What a worker still has of the time when it was a server.
+pub(crate) fn remains(data_dir: &Path) -> Result<keys::Remains> {
+    let key_files = Record::load(data_dir)?.unwrap_or_default().key_files;
+    keys::Remains::find(data_dir, key_files)
+}
+
+/// Hands over the backups and leaves the store's group, so that the next start is a worker's.
 pub(crate) async fn demote(data_dir: &Path, settings: &Settings, is_running: bool) -> Result<()> {
     let (departure, found) = check_demotion(data_dir, settings, is_running).await?;
     let mut record = Record {
         leaving: Joined::stored_member(data_dir)?,
-        membership: None,
         trial: Record::load(data_dir)?.and_then(|record| record.trial),
+        ..Record::default()
     };
+    let _leaving = RoleLock::leave(data_dir).await?;
+    let cluster = found.settings.clone().unwrap_or_default().cluster_id;
+    let done = &mut record.handed_over;
+    let handed = Box::pin(hand_over(data_dir, &cluster, &found.servers, done)).await;
+    // A failed promotion is undone in any case. The backups that no server has taken then stay.
+    if let Err(error) = handed
+        && record.trial.is_none()
+    {
+        bail!(
+            "{}. The machine stays a server; fix that, or move the file to a safe place, and repeat the command",
+            pintle_util::error::chain(&error)
+        );
+    }
     record.save(data_dir)?;
     record.membership = Some(departure.leave(&found).await.map_err(departure::refused)?);
     record.save(data_dir)
@@ -365,18 +377,19 @@ pub(crate) async fn settle<L>(
     let joined = modified(&data_dir.join("control-plane/joined.json"));
     let is_users = record.trial.is_some()
         && joined.is_none_or(|joined| modified(&settings.kubeconfig) < Some(joined));
+    let mut key_files = keys::of_operator(&settings);
     if !is_users
         && !settings.kubeconfig.is_dir()
-        && let Err(error) = erase::remove(&settings.kubeconfig)
+        && let Err(error) = keys::erase_kubeconfig(&settings.kubeconfig)
     {
         eprintln!("warning: {error:#}");
+        key_files.push(settings.kubeconfig);
     }
-    if is_server {
-        erase::parts(data_dir, vec![data_dir.join("control-plane")])?;
-    }
+    Box::pin(keys::erase(data_dir, &membership, record.handed_over)).await?;
     let trial = record.trial.filter(|trial| trial.failure.is_some());
     Record {
         trial,
+        key_files,
         ..Record::default()
     }
     .save(data_dir)
@@ -470,7 +483,7 @@ mod tests {
             let record = Record {
                 leaving,
                 membership,
-                trial: None,
+                ..Record::default()
             };
             // The second round is that after a crash before the last write.
             for start in [Start::Server(Box::default()), Start::Agent(Box::default())] {

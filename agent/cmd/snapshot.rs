@@ -1,47 +1,53 @@
 //! `pintle snapshot`: the cluster as a file, and back; and `pintle member recover`, a server that
 //! goes on alone.
 //!
-//! `save` makes a file, has the running instance write into it, and verifies what it wrote; the others work
-//! on files while no server runs on them.
+//! [`save`] needs the running server; the others work on files while no server runs on them.
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, IsTerminal, Read, Write};
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::OpenOptionsExt;
+mod file;
+mod save;
+
+use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{self, Receiver, SyncSender, TrySendError};
-use std::thread::{self, JoinHandle};
 use std::time::SystemTime;
 
-use anyhow::{Context, Result, anyhow, bail};
-use clap::Subcommand;
+use anyhow::{Context, Result, bail};
+use clap::{Args, Subcommand};
 use pintle_agent::session::membership::Membership;
+use pintle_control_plane::backup::Extracted;
 use pintle_control_plane::impact;
 use pintle_control_plane::joined::Joined;
 use pintle_control_plane::snapshot::{self, Recovered, SnapshotError, SnapshotInfo};
-use pintle_proto::admin::SaveSnapshotRequest;
-use tokio::signal::unix::{SignalKind, signal};
 
+use self::file::Opened;
+pub(crate) use self::save::save_for_upgrade;
 use crate::flags::{Instance, Output};
-use crate::{admin, identity, table};
+use crate::{identity, table};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
-    /// Save the running cluster to a file, consistent at one revision
+    /// Save the running cluster to an encrypted file, consistent at one revision
     ///
-    /// Runs online, on any server. The file is verified, synced and renamed into place atomically,
-    /// replacing any existing file. Only its owner can read it.
+    /// Runs online, on any server. A snapshot contains the cluster's private keys, so it is encrypted
+    /// with the server's `backup.keyFile`, or with --key-file. The file is verified, synced and renamed
+    /// into place atomically, replacing any existing file. Only its owner can read it.
     Save {
         /// The file to write
         file: PathBuf,
+        #[command(flatten)]
+        key: KeyFile,
+        /// Do not encrypt it; anyone who can read the file then controls the cluster
+        #[arg(long, conflicts_with = "key_file")]
+        plaintext: bool,
         /// Output format
         #[arg(long, short, value_enum, default_value_t = Output::Text)]
         output: Output,
     },
     /// Verify a snapshot's checksums and summarise its contents
     Status {
-        /// Snapshot file
+        /// Snapshot file, encrypted or not
         file: PathBuf,
+        #[command(flatten)]
+        key: KeyFile,
         /// Output format
         #[arg(long, short, value_enum, default_value_t = Output::Text)]
         output: Output,
@@ -54,273 +60,61 @@ pub(crate) enum SnapshotCommand {
     /// kubeconfigs stay valid. All changes since the snapshot are undone, including deletions and
     /// revocations. Run `pintle member rejoin` on the other servers before you start them.
     Restore {
-        /// Snapshot file
+        /// Snapshot file, encrypted or not
         file: PathBuf,
+        #[command(flatten)]
+        key: KeyFile,
     },
+}
+
+/// The key of an encrypted snapshot.
+#[derive(Debug, Args)]
+pub(crate) struct KeyFile {
+    /// A key file from `pintle backup keygen` [default: this machine's `backup.keyFile`]
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
 }
 
 /// Runs a command.
 pub(crate) async fn run(instance: &Instance, command: SnapshotCommand) -> Result<()> {
     match command {
-        SnapshotCommand::Save { file, output } => save(&instance.run_dir, &file, output).await,
-        SnapshotCommand::Status { file, output } => {
-            refuse_backup(&file, "verify")?;
-            show(&snapshot::verify(&file)?, output)
-        }
-        SnapshotCommand::Restore { file } => {
-            refuse_backup(&file, "restore")?;
-            restore(&file, &file.to_string_lossy(), instance, |_| Ok(Vec::new()))
-        }
-    }
-}
-
-/// Keeps a good backup from being reported as a corrupt snapshot.
-fn refuse_backup(path: &Path, verb: &str) -> Result<()> {
-    const AGE: [u8; 4] = *b"age-";
-    const ZSTD: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
-    let mut magic = [0; 4];
-    // A pipe can be read only once.
-    if path.is_file()
-        && File::open(path).is_ok_and(|mut it| it.read_exact(&mut magic).is_ok())
-        && matches!(magic, AGE | ZSTD)
-    {
-        bail!(
-            "{} is encrypted or compressed; for a backup, use `pintle backup {verb}`",
-            path.display()
-        );
-    }
-    Ok(())
-}
-
-/// Bytes after which the disk is told to take what there is, so that it does so while more arrives.
-const SYNC_BYTES: u64 = 16 << 20;
-
-/// A snapshot that arrives. It is synced and verified while it is written.
-struct Arriving {
-    partial: Partial,
-    file: File,
-    /// What there was at the last word to the thread that syncs.
-    synced: u64,
-    syncs: Aside<io::Result<()>>,
-    verifies: Aside<Result<SnapshotInfo, SnapshotError>>,
-}
-
-/// A file that becomes the snapshot at the end, or goes.
-struct Partial {
-    path: PathBuf,
-    is_finished: bool,
-}
-
-/// A thread that goes on whenever it is told that there is more, and ends when there will be none.
-struct Aside<T> {
-    more: SyncSender<()>,
-    ended: JoinHandle<T>,
-}
-
-impl<T: Send + 'static> Aside<T> {
-    fn start(run: impl FnOnce(Receiver<()>) -> T + Send + 'static) -> Self {
-        // One word is enough: it takes all that is there.
-        let (more, told) = mpsc::sync_channel(1);
-        let ended = thread::spawn(move || run(told));
-        Self { more, ended }
-    }
-
-    /// Answers whether it still goes on: it ends early when it fails.
-    fn tell(&self) -> bool {
-        !matches!(self.more.try_send(()), Err(TrySendError::Disconnected(())))
-    }
-
-    fn finish(self) -> Result<T> {
-        drop(self.more);
-        let ended = self.ended.join();
-        ended.map_err(|_panic| anyhow!("a worker thread panicked"))
-    }
-}
-
-/// Reads a file that is being written to its end.
-struct Growing {
-    file: File,
-    more: Receiver<()>,
-}
-
-impl Read for Growing {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        loop {
-            let read = self.file.read(into)?;
-            if read > 0 {
-                return Ok(read);
-            }
-            if self.more.recv().is_err() {
-                return self.file.read(into);
-            }
-        }
-    }
-}
-
-impl Arriving {
-    fn create(to: &Path) -> Result<Self> {
-        let mut name = to
-            .file_name()
-            .context("invalid path: expected a file name")?
-            .to_owned();
-        name.push(format!(".{}.partial", std::process::id()));
-        let path = to.with_file_name(name);
-        let creating = || format!("failed to create {}", path.display());
-        // In a container every process may have the same id, also the one before that was killed.
-        if let Err(error) = std::fs::remove_file(&path)
-            && error.kind() != io::ErrorKind::NotFound
-        {
-            return Err(error).with_context(|| format!("failed to remove {}", path.display()));
-        }
-        let file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&path)
-            .with_context(creating)?;
-        let partial = Partial {
-            path: path.clone(),
-            is_finished: false,
-        };
-        let synced = file.try_clone().with_context(creating)?;
-        let verified = File::open(&path).with_context(creating)?;
-        Ok(Self {
-            partial,
+        SnapshotCommand::Save {
             file,
-            synced: 0,
-            syncs: Aside::start(move |more| {
-                for () in more {
-                    synced.sync_data()?;
-                }
-                synced.sync_all()
-            }),
-            verifies: Aside::start(move |more| {
-                let file = verified;
-                snapshot::verify_from(&path, &mut Growing { file, more })
-            }),
-        })
-    }
-
-    /// Takes note of how much is in the file. Answers whether to go on; if not, [`Arriving::end`] says why.
-    fn grows(&mut self, bytes: u64) -> bool {
-        let mut goes_on = self.verifies.tell();
-        if bytes >= self.synced + SYNC_BYTES {
-            self.synced = bytes;
-            goes_on &= self.syncs.tell();
+            key,
+            plaintext,
+            output,
+        } => {
+            let key = key.key_file.as_deref();
+            Box::pin(save::run(instance, &file, key, plaintext, output)).await
         }
-        goes_on
-    }
-
-    /// Waits until all of it is on disk and verified.
-    fn end(self) -> Result<(Partial, SnapshotInfo)> {
-        let synced = self.syncs.finish()?;
-        synced.with_context(|| format!("failed to write {}", self.partial.path.display()))?;
-        let info = self.verifies.finish()??;
-        Ok((self.partial, info))
-    }
-}
-
-impl Partial {
-    /// Gives it its name.
-    fn keep(mut self, to: &Path) -> Result<()> {
-        let written = || format!("failed to write {}", to.display());
-        std::fs::rename(&self.path, to).with_context(written)?;
-        self.is_finished = true;
-        let parent = to.parent().filter(|parent| !parent.as_os_str().is_empty());
-        File::open(parent.unwrap_or(Path::new(".")))
-            .and_then(|directory| directory.sync_all())
-            .with_context(written)
-    }
-}
-
-impl Drop for Partial {
-    fn drop(&mut self) {
-        if !self.is_finished
-            && let Err(error) = std::fs::remove_file(&self.path)
-        {
-            eprintln!("pintle: failed to remove {}: {error}", self.path.display());
+        SnapshotCommand::Status { file, key, output } => {
+            let opened = Opened::open(instance, &file, key.key_file.as_deref(), "verify")?;
+            let is_encrypted = opened.is_encrypted;
+            show_file(&opened.verify()?, is_encrypted, output)
+        }
+        SnapshotCommand::Restore { file, key } => {
+            let opened = Opened::open(instance, &file, key.key_file.as_deref(), "restore")?;
+            let extracted = opened.extract(&instance.data_dir)?;
+            let plain = extracted
+                .as_ref()
+                .map_or_else(|| file.clone(), Extracted::path);
+            restore(
+                &plain,
+                &file.to_string_lossy(),
+                instance,
+                |_| Ok(Vec::new()),
+            )
         }
     }
 }
 
-async fn save(run_dir: &Path, to: &Path, output: Output) -> Result<()> {
-    if to.is_dir() {
-        bail!("{}: is a directory; expected a file path", to.display());
+fn show_file(info: &SnapshotInfo, is_encrypted: bool, output: Output) -> Result<()> {
+    if output == Output::Text {
+        return show(info, output);
     }
-    let mut client = admin::connect_running(run_dir).await?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut arriving = Arriving::create(to)?;
-    let request = SaveSnapshotRequest {
-        file: u32::try_from(arriving.file.as_raw_fd()).ok(),
-    };
-    let steps = tokio::select! {
-        steps = client.save_snapshot(request) => steps.map_err(admin::refused)?,
-        _ = terminate.recv() => bail!("interrupted; no snapshot was saved"),
-        _ = interrupt.recv() => bail!("interrupted; no snapshot was saved"),
-    };
-    let mut steps = steps.into_inner();
-    let mut progress = Progress::default();
-    let summary = loop {
-        let step = tokio::select! {
-            step = steps.message() => step.map_err(admin::refused)?,
-            _ = terminate.recv() => bail!("interrupted; no snapshot was saved"),
-            _ = interrupt.recv() => bail!("interrupted; no snapshot was saved"),
-        };
-        let Some(step) = step else {
-            bail!("the instance exited during the snapshot; no snapshot was saved");
-        };
-        if step.summary.is_some() || !arriving.grows(step.bytes) {
-            break step.summary.unwrap_or_default();
-        }
-        progress.show(step.bytes);
-    };
-    progress.end();
-    let (partial, info) = arriving.end()?;
-    if (info.bytes, info.revision) != (summary.bytes, summary.revision) {
-        bail!("the written file does not match what the server sent; no snapshot was saved");
-    }
-    partial.keep(to)?;
-    if !summary.behind.is_empty() {
-        eprintln!(
-            "pintle: this snapshot may be behind other servers: {}",
-            summary.behind
-        );
-    }
-    match output {
-        Output::Json => show(&info, output),
-        Output::Text => say(&format!(
-            "saved {} keys at revision {} to {}, {}; it contains the cluster's private keys: store it as a secret",
-            info.keys,
-            info.revision,
-            to.display(),
-            pintle_util::text::bytes(info.bytes)
-        )),
-    }
-}
-
-/// How much was written, for people who watch.
-#[derive(Default)]
-struct Progress {
-    bytes: u64,
-    shown: u64,
-}
-
-impl Progress {
-    fn show(&mut self, bytes: u64) {
-        const STEP: u64 = 16 << 20;
-        self.bytes = bytes;
-        if self.bytes >= self.shown + STEP && std::io::stderr().is_terminal() {
-            self.shown = self.bytes;
-            eprint!("\r{} ", pintle_util::text::bytes(self.bytes));
-        }
-    }
-
-    fn end(&self) {
-        if self.shown > 0 {
-            eprintln!("\r{} ", pintle_util::text::bytes(self.bytes));
-        }
-    }
+    let mut report = to_json(info);
+    report["encrypted"] = is_encrypted.into();
+    say(&serde_json::to_string_pretty(&report)?)
 }
 
 fn created(info: &SnapshotInfo) -> String {
@@ -503,22 +297,4 @@ fn ask(found: &Recovered, yes: bool, force: bool) -> Result<()> {
 
 fn say(text: &str) -> Result<()> {
     Ok(writeln!(std::io::stdout(), "{text}")?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_a_killed_save_left_is_in_nobodys_way() {
-        let dir = tempfile::tempdir().unwrap();
-        let to = dir.path().join("snapshot");
-        let left = dir
-            .path()
-            .join(format!("snapshot.{}.partial", std::process::id()));
-        std::fs::write(&left, "half").unwrap();
-        let arriving = Arriving::create(&to).unwrap();
-        assert_eq!(arriving.partial.path, left);
-        assert_eq!(std::fs::read(&left).unwrap(), b"");
-    }
 }

@@ -100,7 +100,7 @@ fn check_lasting(first: &Settings, next: &Settings) -> Result<()> {
     Ok(())
 }
 
-/// The arguments without the subcommand and `--systemd`, and with a token from the environment.
+/// The arguments without the subcommand and `--systemd`, and with the token, which has left them.
 fn forwarded(mut args: Vec<String>, token: Option<String>) -> Vec<String> {
     if let Some(index) = args
         .iter()
@@ -109,9 +109,7 @@ fn forwarded(mut args: Vec<String>, token: Option<String>) -> Vec<String> {
         args.drain(..=index);
     }
     args.retain(|it| it != "--systemd");
-    if !args.iter().any(|it| it.starts_with("--token")) {
-        args.extend(token.map(|token| format!("--token={token}")));
-    }
+    args.extend(token.map(|token| format!("--token={token}")));
     args
 }
 
@@ -264,10 +262,7 @@ mod tests {
                 "agent --systemd --node-name agent",
                 "--node-name agent --token=t",
             ),
-            (
-                "--run-dir /run/pintle server --token t --systemd",
-                "--token t",
-            ),
+            ("--run-dir /run/pintle server --systemd", "--token=t"),
         ] {
             let args = line.split(' ').map(str::to_owned).collect();
             assert_eq!(forwarded(args, Some("t".to_owned())).join(" "), expected);

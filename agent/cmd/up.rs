@@ -183,7 +183,15 @@ async fn join(
     let is_new = !settings.data_dir.exists();
     node::directory("data-dir", &settings.data_dir)?;
     let config = control_plane_config(settings);
-    let joined = join_server::join(server, token, &config, address(settings), accept).await;
+    let joined = join_server::join(
+        server,
+        token,
+        &config,
+        address(settings),
+        join_server::Origin::New,
+        accept,
+    )
+    .await;
     if is_new && joined.is_err() {
         // Only when it is empty: never what somebody put there meanwhile.
         if let Err(error) = std::fs::remove_dir(&settings.data_dir) {

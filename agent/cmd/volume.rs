@@ -22,9 +22,9 @@ pub(crate) enum VolumeCommand {
     /// Move a built-in volume and its pods to another node
     ///
     /// Copies the files while the pods run, evicts the pods, copies the rest, verifies it and
-    /// switches. Other built-in volumes of the same pods move too. The old node keeps its copy, but
-    /// never uses it again. Run it on a server. The move continues if the command is interrupted;
-    /// repeat the command to follow it.
+    /// switches. Other built-in volumes of the same pods move too. The old node keeps its copy until
+    /// the volume's data is deleted, but never uses it again. Run it on a server. The move continues if
+    /// the command is interrupted; repeat the command to follow it.
     #[command(after_help = "Examples:\n  \
         pintle volume move data-db-0 -n shop --to node2\n  \
         pintle volume move pv/pvc-0b1c --dry-run\n  \
@@ -222,7 +222,7 @@ async fn execute(instance: &Instance, request: MoveVolumeRequest, timeout: Durat
         writeln!(stdout(), "volume {volume} is on node {to}")?;
         if action == Action::Start {
             eprintln!(
-                "node {from} keeps the old copy in DATA_DIR/volumes/{volume}/moved until you delete it"
+                "node {from} keeps the old copy in DATA_DIR/volumes/{volume}/moved until the volume's data is deleted"
             );
         }
     }

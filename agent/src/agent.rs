@@ -30,7 +30,7 @@ use pintle_datapath::observe::check::{Checker, Report, Scope};
 use pintle_datapath::observe::flows::FlowReader;
 use pintle_datapath::observe::traffic::Collector;
 use pintle_datapath::observe::{Drops, FlowStream, Flows, Traffic};
-use pintle_datapath::reconcile::{Networking, Observer, Reconcilers};
+use pintle_datapath::reconcile::{Networking, Observer, Reconcilers, firewall};
 use pintle_datapath::service::{DataPathError, ServiceConfig, ServiceProxy, default_memory};
 use pintle_kube_types::version::GIT_VERSION;
 use pintle_proto::admin::{Drop, PodSummary};
@@ -210,6 +210,12 @@ impl Agent {
     /// Prepares every room; touches no pod.
     pub async fn build(config: AgentConfig) -> Result<Self, AgentError> {
         formats::check(&config.agent_dir(), &config.run_dir)?;
+        // Before the directory exists by which an upgraded node is recognized.
+        if !config.pods_dir().exists() {
+            let path = config.agent_dir();
+            firewall::record_new_node(&path)
+                .map_err(|source| AgentError::CreateDirectory { path, source })?;
+        }
         for path in [
             config.agent_dir(),
             config.pods_dir(),
@@ -242,7 +248,7 @@ impl Agent {
             cluster_ips: network.service_cidr,
             pod_ips,
             instance_id: config.instance_id.clone(),
-            host_firewall: config.interfaces.firewall,
+            host_firewall: firewall::initial_mode(&network),
             masquerade: config.interfaces.masquerade,
             xdp: config.interfaces.xdp,
         })?;

@@ -74,9 +74,19 @@ pub(crate) struct Announced {
     /// The addresses and ports that are reserved for it.
     #[serde(default)]
     pub(crate) listeners: BTreeSet<SocketAddr>,
-    /// See [`crate::guards::enabled`].
+    /// The [protections](cluster_config::Protections) that its config file turns on.
     #[serde(default)]
     pub(crate) guards: BTreeSet<String>,
+    /// Those that the file turns off.
+    #[serde(
+        default,
+        rename = "guardsOff",
+        skip_serializing_if = "BTreeSet::is_empty"
+    )]
+    pub(crate) guards_off: BTreeSet<String>,
+    /// Its [settings that must agree](crate::ControlPlaneConfig::must_agree); `None` before 0.7.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) settings: Option<Vec<String>>,
     /// The health of its components that do not work, by ID. ComponentStatus reads it on any server.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) unhealthy: BTreeMap<String, String>,
@@ -118,6 +128,8 @@ impl Announced {
             etcd: None,
             listeners: BTreeSet::new(),
             guards: BTreeSet::new(),
+            guards_off: BTreeSet::new(),
+            settings: None,
             unhealthy: BTreeMap::new(),
             is_backlogged: false,
             heartbeat_delay_seconds: 0,

@@ -1,10 +1,14 @@
 //! Imports a server's config file into the ClusterConfig, and reports the files that differ from it.
 //!
-//! Watches the object only for this server's entry in its status. [`merge`] decides what changes in the spec. Who reacts
+//! Watches the object only for this server's entry in its status and, during an upgrade from 0.6.0, for when the object can
+//! take over the [`Protections`]. [`merge`] decides what changes in the spec. Who reacts
 //! next: admission, the controllers and the scheduler, which read only the object.
 
 mod merge;
+#[cfg(test)]
+mod tests;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,16 +17,17 @@ use parking_lot::Mutex;
 use pintle_api::auth::UserInfo;
 use pintle_client::{Client, DynamicObject, Informer, Patch};
 use pintle_datastore::Datastore;
-use pintle_kube_types::cluster_config::{GROUP, KIND, NAME, RESOURCE, Spec, VERSION};
+use pintle_kube_types::cluster_config::{GROUP, KIND, NAME, Protections, RESOURCE, Spec, VERSION};
 use pintle_kube_types::{GroupVersionKind, Object, Status};
 use pintle_pki::{ADMIN_GROUP, ADMIN_USER};
 use pintle_proto::admin::{Check, Health};
 use pintle_util::sort::CollectTree as _;
-use tokio::time::timeout;
 
 use self::merge::File;
 use crate::api_servers::{self, Announced};
 use crate::config::ControlPlaneConfig;
+use crate::guards::Guards;
+use crate::upgrade;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(10);
@@ -38,6 +43,7 @@ pub(crate) struct ConfigFile {
     client: Client,
     store: Datastore,
     informer: Informer<DynamicObject>,
+    guards: Guards,
     /// Why the last import failed.
     failure: Arc<Mutex<Option<String>>>,
 }
@@ -48,11 +54,11 @@ impl ConfigFile {
         config: &ControlPlaneConfig,
         client: &Client,
         store: &Datastore,
-        server: String,
+        guards: Guards,
     ) -> Self {
         let this = Self {
             own: File {
-                server,
+                server: guards.own().server.clone(),
                 node: config.node_name.clone(),
                 settings: config.cluster.iter().flat_map(Spec::to_json).collect_tree(),
             },
@@ -60,9 +66,12 @@ impl ConfigFile {
             client: client.clone(),
             store: store.clone(),
             informer: client.dyn_informer(&RESOURCE),
+            guards,
             failure: Arc::default(),
         };
-        this.import().await;
+        // Sessions read it, and would take a missing object for that of an unfinished upgrade.
+        this.informer.synced().await;
+        Box::pin(this.import()).await;
         this
     }
 
@@ -78,8 +87,9 @@ impl ConfigFile {
             let patch = Patch::Merge(serde_json::json!({"spec": flags.to_json()}));
             Some(admin.dyn_patch(&RESOURCE, None, NAME, &patch, None).await?)
         };
-        let generation = current.map(|it| it.generation());
-        while self.informer.get(NAME).map(|it| it.object.generation()) < generation {
+        let progress = |it: &Object| (it.generation(), Protections::are_shared(it));
+        let wanted = current.as_ref().map(progress);
+        while self.informer.get(NAME).map(|it| progress(&it.object)) < wanted {
             events.next().await;
         }
         Ok(())
@@ -88,24 +98,40 @@ impl ConfigFile {
     /// Imports the file whenever the object lacks it, and drops the files of removed servers, until `shutdown`.
     pub(crate) async fn run(self) {
         let mut events = self.informer.subscribe();
-        while !matches!(timeout(MEMBERS_INTERVAL, events.next()).await, Ok(None)) {
-            while !self.is_imported() {
+        loop {
+            self.guards.prepare_checks();
+            let are_shared = self.guards.are_shared();
+            let interval = if are_shared {
+                MEMBERS_INTERVAL
+            } else {
+                RETRY_INTERVAL
+            };
+            tokio::select! {
+                event = events.next() => if event.is_none() { return },
+                () = upgrade::changed(&self.store), if !are_shared => {}
+                () = tokio::time::sleep(interval) => {}
+            }
+            while !self.is_imported() || self.is_adoption_due().await {
                 Box::pin(self.import()).await;
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
     }
 
+    async fn is_adoption_due(&self) -> bool {
+        !self.guards.are_shared() && matches!(Box::pin(self.guards.upgraded()).await, Ok(Some(_)))
+    }
+
     fn is_imported(&self) -> bool {
         let config = self.informer.get(NAME);
-        self.failure.lock().is_none()
-            && config.is_some_and(|it| self.is_current(&File::all(&it.object)))
+        self.failure.lock().is_none() && config.is_some_and(|it| self.is_current(&it.object))
     }
 
     /// Whether the recorded files include this server's and none of a removed one, whose settings a reset would restore.
-    fn is_current(&self, files: &[File]) -> bool {
+    fn is_current(&self, config: &Object) -> bool {
+        let (files, own) = (File::all(config), self.own.storable_in(config));
         let is_removed = |file: &File| self.is_store_member(&file.server) == Some(false);
-        files.contains(&self.own) && !files.iter().any(|it| *it != self.own && is_removed(it))
+        files.contains(&own) && !files.iter().any(|it| *it != own && is_removed(it))
     }
 
     /// `None` on an external etcd.
@@ -121,7 +147,12 @@ impl ConfigFile {
     }
 
     async fn import(&self) {
-        let failure = self.write().await.err().map(|status| status.to_string());
+        let mut written = Box::pin(self.write()).await;
+        // At the end of an upgrade all servers write at once, and one of them wins.
+        if written.as_ref().is_err_and(Status::is_conflict) {
+            written = Box::pin(self.write()).await;
+        }
+        let failure = written.err().map(|status| status.to_string());
         let before = std::mem::replace(&mut *self.failure.lock(), failure.clone());
         if let (None, Some(error)) = (before, failure) {
             tracing::warn!(error, "failed to import the cluster settings; retrying");
@@ -138,27 +169,39 @@ impl ConfigFile {
             }
             found => found?,
         };
-        let recorded = File::all(&object);
-        if !self.is_current(&recorded) {
+        let (is_current, mut changed) = (self.is_current(&object), Vec::new());
+        if !is_current {
             let mut files = Vec::new();
-            for file in recorded {
+            for file in File::all(&object) {
                 if file.server == self.own.server
                     || self.is_member(&file.server, &file.node).await?
                 {
                     files.push(file);
                 }
             }
-            let changed = merge::import(&mut object, files, &self.own, self.is_given);
+            let own = self.own.storable_in(&object);
+            changed = merge::import(&mut object, files, &own, self.is_given);
+        }
+        let mut adoption = None;
+        if !Protections::are_shared(&object) {
+            adoption = Box::pin(self.guards.adoption())
+                .await
+                .map_err(Status::internal_error)?;
+        }
+        if let Some(adoption) = &adoption {
+            merge::adopt(&mut object, adoption);
+        }
+        if !is_current || adoption.is_some() {
             object = if object.uid().is_some() {
                 client.dyn_update(&RESOURCE, None, NAME, None, object).await
             } else {
                 client.dyn_create(&RESOURCE, None, None, None, object).await
             }?;
-            for setting in changed {
-                tracing::info!(setting, "the config file changed a cluster setting");
-            }
         }
-        for difference in self.own.differences(&object) {
+        for setting in changed {
+            tracing::info!(setting, "the config file changed a cluster setting");
+        }
+        for difference in self.own.storable_in(&object).differences(&object) {
             tracing::warn!("{difference}; hint: {HINT}");
         }
         Ok(())
@@ -180,7 +223,7 @@ impl ConfigFile {
     }
 
     /// The line of `pintle status`, given the running servers.
-    pub(crate) fn status(&self, servers: &[Announced]) -> Check {
+    pub(crate) fn status(&self, servers: &[(SocketAddr, Announced)]) -> Check {
         let check = |health: Health, detail: String, hint: &str| Check {
             component: "control plane".to_owned(),
             name: "cluster settings".to_owned(),
@@ -197,9 +240,12 @@ impl ConfigFile {
             return check(Health::Degraded, detail, "the server retries every second");
         };
         let files = File::all(&config.object);
-        let mut differences = self.own.differences(&config.object);
+        let mut differences = self
+            .own
+            .storable_in(&config.object)
+            .differences(&config.object);
         let mut unknown = Vec::new();
-        for server in servers.iter().filter(|it| it.server != self.own.server) {
+        for (_, server) in servers.iter().filter(|it| it.1.server != self.own.server) {
             match files.iter().find(|file| file.server == server.server) {
                 Some(file) => differences.extend(file.differences(&config.object)),
                 None => unknown.push(format!("{} (pintle {})", server.node, server.version)),

@@ -15,7 +15,7 @@ use pintle_datastore::{EtcdAddress, EtcdTls};
 use pintle_etcd::EtcdListen;
 use pintle_kube_types::balancing::Forwarding;
 use pintle_kube_types::cidr::{self, IpNet, Ipv4Net};
-use pintle_kube_types::cluster_config::OutOfRange;
+use pintle_kube_types::cluster_config::{OutOfRange, Protections};
 pub use pintle_kube_types::cluster_config::{Scoring, Spec as ClusterSpec};
 use pintle_kube_types::cluster_dns::ClusterDns;
 pub use pintle_kube_types::{dns_rules, load_balancer, pod_security};
@@ -27,6 +27,8 @@ use crate::cidr::ClusterCidr;
 const RAFT_PORT: u16 = 2380;
 
 /// Settings of one control plane. [`Default`] is what `pintle up` uses.
+///
+/// [`Self::must_agree`] marks each field as the server's own, or as one that all servers need alike.
 #[derive(Clone, Debug)]
 pub struct ControlPlaneConfig {
     /// `--data-dir`; the control plane keeps its state in `control-plane/` below it.
@@ -60,10 +62,6 @@ pub struct ControlPlaneConfig {
     pub cluster: Option<ClusterSpec>,
     /// `forwarding`: how clients outside reach endpoints on other nodes, where a Service does not say it.
     pub forwarding: Forwarding,
-    /// `strictNetworkPolicy`: egress policies also cover cluster DNS and the pod's own node.
-    pub strict_network_policy: bool,
-    /// `denyServiceExternalIPs`: admission refuses new `externalIPs`.
-    pub deny_external_ips: bool,
     /// `storeQuota`; `None` follows the machine's memory and disk.
     pub store_quota: Option<QuotaSetting>,
     /// Receives `HOST:PORT` of the Raft members once the store is open, before the server waits for a quorum.
@@ -111,6 +109,77 @@ pub struct ControlPlaneConfig {
     pub components: pintle_supervisor::Registry,
 }
 
+/// A server without this setting of the others cannot decrypt Secrets, so no flag waives it.
+pub const SECRETS_KEY_FILE: &str = "secretsKeyFile";
+
+impl ControlPlaneConfig {
+    /// The settings that all servers must agree on and that are not at their defaults here, each as `KEY` or `KEY: VALUE`.
+    /// A server without one would be a way around it. A join, a promotion and `pintle status` compare this list.
+    pub fn must_agree(&self) -> Vec<String> {
+        // No `..`: a new field does not compile until it is marked.
+        let Self {
+            // Must agree. The files that they name are each machine's own, and are not compared.
+            audit,
+            backup,
+            forwarding,
+            jwt,
+            node_certificate_life: life,
+            secrets_key_file,
+            // The cluster has one value, and a start with another is refused or reported.
+            cluster: _,
+            cluster_domain: _,
+            datastore: _,
+            pod_cidr: _,
+            port: _,
+            service_cidr: _,
+            // The server's own.
+            addon_path: _,
+            advertise: _,
+            approves_node_serving: _,
+            bind: _,
+            commit: _,
+            components: _,
+            data_dir: _,
+            etcd_listen: _,
+            joins: _,
+            keep_memory: _,
+            kubeconfig: _,
+            kubeconfig_access: _,
+            more_names: _,
+            node_name: _,
+            preallocated: _,
+            prioritize_thread: _,
+            raft_advertise: _,
+            raft_members: _,
+            raft_port: _,
+            registries: _,
+            startup: _,
+            store_quota: _,
+            write_out: _,
+        } = self;
+        let mode = format!("forwarding: {}", forwarding.name());
+        let ttl = format!(
+            "nodeCertificateLife: {}",
+            pintle_util::duration::show(*life)
+        );
+        let all = [
+            ("audit", audit.is_some()),
+            ("authenticationConfigFile", jwt.has_file()),
+            ("backup", backup.is_some()),
+            (mode.as_str(), *forwarding != Forwarding::default()),
+            (ttl.as_str(), *life != NODE_CERTIFICATE_LIFE),
+            (SECRETS_KEY_FILE, secrets_key_file.is_some()),
+        ];
+        let set = all.into_iter().filter(|(_, is_set)| *is_set);
+        set.map(|(setting, _)| setting.to_owned()).collect()
+    }
+
+    /// What this server enforces until the ClusterConfig holds these settings.
+    pub(crate) fn file_protections(&self) -> Protections {
+        Protections::of_file(self.cluster.as_ref())
+    }
+}
+
 /// Who may read the admin kubeconfig.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Access {
@@ -141,8 +210,6 @@ impl Default for ControlPlaneConfig {
             pod_cidr: Ipv4Net::new_assert([10, 244, 0, 0].into(), 16).into(),
             cluster: None,
             forwarding: Forwarding::default(),
-            strict_network_policy: false,
-            deny_external_ips: false,
             store_quota: None,
             raft_members: tokio::sync::watch::Sender::default(),
             startup: crate::startup::Startup::default(),
@@ -416,6 +483,11 @@ impl ControlPlaneConfig {
     /// The pod gateway of this process's node: the first address of the first node's PodCIDR.
     pub fn pod_gateway(&self) -> IpAddr {
         self.pod_cidr.nth(1)
+    }
+
+    /// The first node's PodCIDR, which has the [gateway](Self::pod_gateway).
+    pub(crate) fn first_pod_cidr(&self) -> Ipv4Net {
+        Ipv4Net::new_assert(self.pod_cidr.v4.network(), self.node_cidr_mask())
     }
 
     /// Prefix length of one node's share of the pod range.

@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::{ControlPlaneConfig, DatastoreConfig};
 use crate::snapshot::{self, CA, CLUSTER, Cluster, SERVICE_ACCOUNT_KEY, SnapshotError};
-use crate::{api_servers, joined};
+use crate::{api_servers, guards, joined};
 
 const FILE: &str = "datastore.json";
 /// Exists once the data directory was refused as a copy. A service manager would otherwise restart the copy until it
@@ -108,6 +108,16 @@ pub enum DatastoreError {
         given: String,
         /// The cluster's.
         cluster: String,
+        /// The cluster.
+        address: Box<EtcdAddress>,
+    },
+    /// A new server would be a way around a protection of the others.
+    #[error(
+        "this server lacks these settings of the servers in {address}: {}; add them to its config file", missing.join(", ")
+    )]
+    MissingSettings {
+        /// The settings.
+        missing: Vec<String>,
         /// The cluster.
         address: Box<EtcdAddress>,
     },
@@ -342,6 +352,12 @@ impl Shared {
             address: address(),
             source,
         })?;
+        let missing = guards::missing(&guards::required(&others), &config.must_agree());
+        // A member may differ, or no setting could be changed by restarting one server after another.
+        if self.is_new && !missing.is_empty() {
+            let address = address();
+            return Err(DatastoreError::MissingSettings { missing, address });
+        }
         for (other, _announced) in others {
             if config.is_loopback_only() || is_hidden(own) {
                 return Err(DatastoreError::Hidden {

@@ -8,6 +8,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use pintle_kube_types::cluster_config::Protections;
 use pintle_kube_types::impact;
 use pintle_pki::{Pki, clock};
 use pintle_proto::node::server_join_server::ServerJoin;
@@ -24,6 +25,7 @@ use crate::ca::Ca;
 use crate::cidr::ClusterCidr;
 use crate::config::is_dns_subdomain;
 use crate::error::is_transient;
+use crate::guards::{self, Guards};
 use crate::join::{refused_name, refused_token};
 use crate::machines;
 use crate::peers::PeerError;
@@ -48,6 +50,8 @@ pub(crate) struct ServerJoiner {
     pub(crate) own_node: String,
     /// Port of this server's API.
     pub(crate) api_port: u16,
+    /// Has the settings that the new server needs too.
+    pub(crate) guards: Guards,
     /// Handed over.
     pub(crate) settings: ClusterSettings,
 }
@@ -70,13 +74,14 @@ impl ServerJoin for ServerJoiner {
         if request.node_name == self.own_node {
             return Err(refused_name(ClaimError::Taken(request.node_name)));
         }
+        let mut warnings = Box::pin(self.check_settings(&request)).await?;
         if !Box::pin(self.is_returning(&request, address)).await? {
             self.keys
                 .claim_for_server(&request.node_name, address, clock::now())
                 .await
                 .map_err(refused_name)?;
         }
-        let warnings = Box::pin(self.warnings(&request)).await?;
+        warnings.extend(Box::pin(self.warnings(&request)).await?);
         let joins =
             self.state
                 .add_member(&address.to_string())
@@ -111,6 +116,43 @@ impl ServerJoin for ServerJoiner {
 }
 
 impl ServerJoiner {
+    /// Refuses a server that would be a way around a protection. Returns a warning for each setting that only it has.
+    async fn check_settings(&self, request: &JoinServerRequest) -> Result<Vec<String>, Status> {
+        if !guards::is_current(&request.version) {
+            if self.guards.are_shared() {
+                return Err(Status::failed_precondition(format!(
+                    "the new server runs pintle {}, which would ignore the cluster's {}; join with pintle {PROGRAM_VERSION}",
+                    request.version,
+                    Protections::KEYS.join(" and ")
+                )));
+            }
+            // It sends no settings. `pintle status` reports that until it is upgraded with the others.
+            return Ok(Vec::new());
+        }
+        let required = self.guards.required().await;
+        let mut required = required.map_err(|error| Status::unavailable(chain(&error)))?;
+        let only_own = request.settings.iter().filter(|setting| {
+            !required.contains(setting) && !Protections::KEYS.contains(&setting.as_str())
+        });
+        let warning = |setting| {
+            format!(
+                "{setting} is set only on the new server; add it to the config files of the others, and restart them"
+            )
+        };
+        let warnings = only_own.map(warning).collect();
+        if request.force {
+            guards::waive(&mut required);
+        }
+        let missing = guards::missing(&required, &request.settings);
+        if missing.is_empty() {
+            return Ok(warnings);
+        }
+        Err(Status::failed_precondition(format!(
+            "the new server lacks these settings of the cluster's servers: {}; add them to its config file, and repeat the command",
+            missing.join(", ")
+        )))
+    }
+
     async fn warnings(&self, request: &JoinServerRequest) -> Result<Vec<String>, Status> {
         let mut lines = Vec::new();
         if request.node_key_hash.is_empty() {

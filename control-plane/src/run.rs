@@ -58,6 +58,7 @@ use crate::encryption::{Encryption, SecretsError};
 use crate::error::{BuildError, RunError};
 use crate::failover::{self, Failover};
 use crate::group::Group;
+use crate::guards::Guards;
 use crate::health::check;
 use crate::identity::{BoundTokenVerifier, Minter};
 use crate::join::JoinServer;
@@ -72,7 +73,7 @@ use crate::snapshot::{self, SnapshotError};
 use crate::state::{State, instead};
 use crate::token::JoinTokens;
 use crate::upgrade::Upgrades;
-use crate::{api_servers, guards, kubeconfig, server, standby};
+use crate::{api_servers, kubeconfig, server, standby};
 
 /// The Kubernetes version that is served.
 pub fn kubernetes_version() -> String {
@@ -95,6 +96,7 @@ struct Inner {
     api: ApiServer,
     quota: StoreQuota,
     config_file: ConfigFile,
+    guards: Guards,
     addons: Option<Addons>,
     bundled: Bundled,
     api_address: ApiAddress,
@@ -235,7 +237,7 @@ impl ControlPlane {
             keyring,
             service_cidr: config.service_cidr.to_string(),
             pod_cidr: config.pod_cidr.to_string(),
-            deny_external_ips: config.deny_external_ips,
+            file_protections: config.file_protections(),
             node_ports: (30000, 32767),
             cluster_domain: config.cluster_domain.clone(),
             port: address.port(),
@@ -245,7 +247,7 @@ impl ControlPlane {
             front_proxy,
             node_proxy: Arc::new(sessions.clone()),
             usual_forwarding: config.forwarding,
-            exempt_dns: (!config.strict_network_policy).then(|| config.dns_peer()),
+            cluster_dns: Some(config.dns_peer()),
             audit: config.audit.clone(),
             version: version(config.commit),
             clock: Arc::new(SystemClock),
@@ -261,7 +263,9 @@ impl ControlPlane {
         }
 
         let addons = Addons::new(&config, &store, &server);
-        let config_file = Box::pin(ConfigFile::open(&config, &system, &store, server)).await;
+        let guards = Guards::new(&config, &system, &store, server, endpoint);
+        let config_file =
+            Box::pin(ConfigFile::open(&config, &system, &store, guards.clone())).await;
         let applied = Box::pin(config_file.apply_flags(&config.startup.cluster_flags)).await;
         applied.map_err(|status| BuildError::ClusterFlags(status.into()))?;
         let api_address = ApiAddress::new(&config, address.port(), &system).await;
@@ -304,6 +308,7 @@ impl ControlPlane {
                 api,
                 quota,
                 config_file,
+                guards,
                 addons,
                 bundled: Bundled::default(),
                 api_address,
@@ -461,6 +466,11 @@ impl ControlPlane {
         self.inner.state.add_member(address).await
     }
 
+    /// The settings that a new server must have, because a running one has them.
+    pub async fn required_settings(&self) -> Result<Vec<String>, StoreError> {
+        self.inner.guards.required().await
+    }
+
     /// Lists and removes members.
     pub fn membership(&self) -> Result<Members, PeerError> {
         Ok(Members::new(self.group()?.store.clone()))
@@ -537,13 +547,16 @@ impl ControlPlane {
         }
         let mut addresses = BTreeSet::from_items([self.inner.endpoint.to_string()]);
         addresses.extend(self.inner.servers.borrow().iter().cloned());
-        let registration = |address: &String| api_servers::registration(&self.inner.store, address);
+        let registration = |address: &String| {
+            let server = api_servers::registration(&self.inner.store, address)?;
+            Some((address.parse().ok()?, server))
+        };
         let servers: Vec<_> = addresses.iter().filter_map(registration).collect();
         checks.push(self.inner.config_file.status(&servers));
         checks.extend(self.inner.api_address.status());
         checks.extend(self.inner.addons.as_ref().and_then(Addons::status));
         checks.extend(self.inner.bundled.status());
-        checks.extend(guards::check(&servers));
+        checks.extend(self.inner.guards.checks(servers));
         checks.extend(self.upgrades().status());
         if let Some(etcd) = self.inner.etcd {
             checks.push(check(
@@ -606,7 +619,8 @@ impl ControlPlane {
             client: self.client(UserInfo::apiserver()),
             sessions: self.inner.sessions.clone(),
             own_node: config.node_name.clone(),
-            strict_dns: config.strict_network_policy.then(|| config.dns_peer()),
+            cluster_dns: config.dns_peer(),
+            file_protections: config.file_protections(),
             tokens: Arc::clone(&self.inner.tokens),
             keys: self.inner.node_keys.clone(),
             servers: self.inner.servers.subscribe(),
@@ -629,6 +643,7 @@ impl ControlPlane {
             keys: self.inner.node_keys.clone(),
             own_node: self.inner.config.node_name.clone(),
             api_port: self.inner.address.port(),
+            guards: self.inner.guards.clone(),
             settings: self.inner.settings.clone(),
         };
         sessions
@@ -730,7 +745,8 @@ fn listen(config: &ControlPlaneConfig) -> Result<(SocketAddr, Vec<TcpListener>),
     let mut listeners = vec![main];
     if config.needs_gateway_listener() {
         let gateway = SocketAddr::new(config.pod_gateway(), address.port());
-        listeners.push(server::bind(gateway, true).map_err(|source| failed(gateway, source))?);
+        let bound = server::bind_gateway(gateway, config.first_pod_cidr());
+        listeners.push(bound.map_err(|source| failed(gateway, source))?);
     }
     Ok((address, listeners))
 }

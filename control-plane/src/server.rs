@@ -4,6 +4,7 @@
 //! `PeerCertificate` its connection was verified with: the REST authenticator and the node
 //! session read it.
 
+mod local;
 mod long_urls;
 
 use std::io;
@@ -22,6 +23,7 @@ use pintle_api::audit::PeerAddress;
 use pintle_api::auth::impersonate;
 use pintle_api::http::{Reconnect, failure};
 use pintle_http::server::Handler;
+use pintle_kube_types::cidr::Ipv4Net;
 use pintle_progress::{Metered, Progress};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -53,8 +55,18 @@ const STREAMS: u32 = 1024;
 const WINDOW: u32 = 256 << 10;
 
 /// Binds a TCP listener. With `freebind` (Linux `IP_FREEBIND`, ip(7)) the address need not be on
-/// an interface yet: the pod gateway appears only with the first pod.
+/// an interface yet. A listener on loopback is [closed to other machines](local).
 pub(crate) fn bind(address: SocketAddr, freebind: bool) -> io::Result<TcpListener> {
+    let is_loopback = address.is_ipv4() && address.ip().is_loopback();
+    listen(address, freebind, is_loopback.then_some(local::LOOPBACK))
+}
+
+/// Binds a listener for this machine and its `pods` to their gateway, which appears only with the first pod.
+pub(crate) fn bind_gateway(gateway: SocketAddr, pods: Ipv4Net) -> io::Result<TcpListener> {
+    listen(gateway, true, Some(pods))
+}
+
+fn listen(address: SocketAddr, freebind: bool, only: Option<Ipv4Net>) -> io::Result<TcpListener> {
     let socket = Socket::new(
         Domain::for_address(address),
         Type::STREAM.nonblocking().cloexec(),
@@ -67,6 +79,9 @@ pub(crate) fn bind(address: SocketAddr, freebind: bool) -> io::Result<TcpListene
             IpAddr::V4(_) => socket.set_freebind_v4(true)?,
             IpAddr::V6(_) => socket.set_freebind_v6(true)?,
         }
+    }
+    if let Some(clients) = only {
+        socket.attach_filter(&local::filter(clients))?;
     }
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;

@@ -217,12 +217,7 @@ pub(crate) fn files(
     ])
 }
 
-/// Verifies every byte of a snapshot and says what is in it.
-pub fn verify(path: &Path) -> Result<SnapshotInfo, SnapshotError> {
-    Ok(pintle_store::verify_snapshot(path)?)
-}
-
-/// As [`verify`], of what `source` reads of `path`, which may still be written.
+/// Verifies every byte of the snapshot that `source` reads of `path`, which may still be written.
 pub fn verify_from(path: &Path, source: &mut dyn io::Read) -> Result<SnapshotInfo, SnapshotError> {
     Ok(pintle_store::verify_snapshot_from(path, source)?)
 }

@@ -20,7 +20,7 @@ use pintle_proto::node::{Channel, StreamData, StreamFrame, UpgradeTarget};
 use pintle_session::version_skew::PROGRAM_VERSION;
 pub use pintle_session::version_skew::minor;
 use pintle_session::{Sessions, node_keys};
-use pintle_store::{Compare, Op, StoreError, Txn};
+use pintle_store::{Compare, Op, StoreError, Txn, WatchRequest, prefix_end};
 use pintle_util::sort::{CollectTree as _, Order as _};
 use prost::Message as _;
 use serde_json::Value;
@@ -54,6 +54,35 @@ pub(crate) fn may_return_before(store: &Datastore, version: (u32, u32)) -> bool 
     };
     let from = |value| UpgradeState::decode(value).unwrap_or_default().from;
     stored.is_some_and(|it| !it.value.is_empty() && minor(&from(it.value)) < Some(version))
+}
+
+/// Returns at the next write of the upgrade's state, and never if that cannot be watched.
+pub(crate) async fn changed(store: &Datastore) {
+    let request = WatchRequest {
+        start: STATE.into(),
+        end: prefix_end(STATE.as_bytes()),
+        from_revision: Some(store.revision() + 1),
+        ..WatchRequest::default()
+    };
+    if let Ok(mut changes) = store.watch(request) {
+        while let Some(Ok(batch)) = changes.next().await {
+            if !batch.events.is_empty() {
+                return;
+            }
+        }
+    }
+    std::future::pending::<()>().await;
+}
+
+/// The ID and a description of each server, running or not.
+pub(crate) async fn members(store: &Datastore) -> Result<Vec<(String, String)>, StoreError> {
+    let Some(own) = store.own() else {
+        return node_keys::etcd_servers(store).await;
+    };
+    let members = own.members().into_iter();
+    Ok(members
+        .map(|it| (it.id.to_string(), format!("{} ({})", it.id, it.address)))
+        .collect())
 }
 
 /// Implements the admin socket's service of this name, so its errors are gRPC's.
@@ -114,14 +143,7 @@ impl Upgrades {
     async fn servers(&self) -> Result<(BTreeSet<String>, Vec<String>), StoreError> {
         self.store.linearizable().await?;
         let running = api_servers::others(&self.store, "").await?;
-        let mut known = match self.store.own() {
-            Some(store) => store
-                .members()
-                .into_iter()
-                .map(|it| (it.id.to_string(), format!("{} ({})", it.id, it.address)))
-                .collect(),
-            None => node_keys::etcd_servers(&self.store).await?,
-        };
+        let mut known = members(&self.store).await?;
         known.retain(|(id, _)| !running.iter().any(|(_, it)| it.server == *id));
         Ok((
             running.into_iter().map(|(_, it)| it.node).collect_tree(),

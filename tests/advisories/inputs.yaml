@@ -487,6 +487,15 @@
   tests:
     - control-plane/controllers/src/service/pool/tests.rs::labels_select_the_nodes
     - control-plane/controllers/src/service/pool/tests.rs::a_pool_may_name_a_nodes_address_but_no_node_takes_an_announced_one
+- input: the Node annotation pintle.io/frontends
+  writer: node
+  used_for: translating that node's host ports and secondary addresses for the pods of other nodes
+  guard: A report is limited in size, leads only to the node's own pods or to a Service, and covers no address of the cluster's CIDRs, no link-local address and no other node's InternalIP.
+  accepted: A node can report an address outside the cluster as its own, and then receives the pods' connections to it at the ports that it reports.
+  tests:
+    - proto/kube-types/src/node_frontends.rs::a_report_is_limited
+    - agent/datapath/src/reconcile/services/nodes.rs::a_node_reports_frontends_only_at_its_own_addresses_and_for_its_own_pods
+    - agent/datapath/src/service/other_nodes.rs::a_frontend_has_one_target_and_no_node_takes_anothers_internal_ip
 - input: the number of ports, addresses and source ranges of Services
   writer: tenant
   used_for: the nodes' BPF maps
@@ -730,12 +739,12 @@
   guard: They are withheld while the namespace has weaker guards than the saved one.
   tests:
     - control-plane/transfer/src/partial_restore/tests/fidelity.rs::weaker_guards_withhold_workloads_and_access_until_they_are_fixed
-- input: a request for a copy of a backup
+- input: a request for a copy of a backup, or the offer of one
   writer: node
   used_for: nothing; only servers copy backups
   guard: The caller needs the certificate that only servers have.
   tests:
-    - control-plane/tests/servers/session/images.rs::a_worker_gets_no_copy_of_a_backup
+    - control-plane/tests/servers/session/images.rs::a_worker_neither_gets_nor_plants_a_backup
 - input: PersistentVolumeClaim spec.volumeName and backup.pintle.io/restored-from
   writer: tenant
   used_for: the name of the volume that a repeated restore of a namespace creates

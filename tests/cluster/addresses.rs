@@ -57,10 +57,7 @@ fn a_service_captures_no_server() {
     servers.push(second);
     says(&claim(&servers[1], 3), "Use of external IPs is denied");
     servers[0].wait("both vote", |server| vote(server, 2));
-    servers[0].wait("the status names the difference", |server| {
-        let status = server.status();
-        status.contains("denyServiceExternalIPs is not set on server1")
-    });
+    says(&claim(&servers[0], 3), "Use of external IPs is denied");
     servers[0].wait("the Service has an Event", |server| {
         let events = "events --field-selector=reason=AddressReserved";
         server

@@ -64,6 +64,12 @@ fn a_scheduled_backup_restores_a_lost_server_only_with_its_key() {
         run(&mut it.pintle(&["backup", "list"])).contains("000002-")
     });
     says(&server.status(), "backups ok last verified");
+    // A snapshot uses the same key.
+    let snapshot = outside.path().join("snapshot");
+    let saved = run(server.pintle(&["snapshot", "save"]).arg(&snapshot));
+    says(&saved, &format!("of {}", key.display()));
+    assert!(fs::read(&snapshot).unwrap().starts_with(b"age-"));
+    run(server.pintle(&["snapshot", "status"]).arg(&snapshot));
     server.signal(Signal::SIGKILL);
     run(&mut server.pintle(&["reset", "--yes"]));
 

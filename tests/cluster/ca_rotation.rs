@@ -241,8 +241,12 @@ fn snapshots_from_before_and_after_a_rotation_keep_the_workers() {
     let Some(lan) = lan() else { return };
     let (mut servers, _worker) = start(&lan, 1);
     let server = &mut servers[0];
-    let snapshot =
-        |server: &Node, verb, name| run(server.pintle(&["snapshot", verb]).arg(server.path(name)));
+    let key = server.path("key");
+    run(server.pintle(&["backup", "keygen"]).arg(&key));
+    let snapshot = |server: &Node, verb, name| {
+        let mut command = server.pintle(&["snapshot", verb, "--key-file"]);
+        run(command.arg(&key).arg(server.path(name)))
+    };
     let restore = |server: &mut Node, name| {
         server.signal(Signal::SIGTERM);
         fs::remove_dir_all(server.path("data/control-plane")).unwrap();

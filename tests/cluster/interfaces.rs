@@ -7,7 +7,7 @@ use nix::sys::signal::Signal;
 use pintle_lab::Verdict::Blocked;
 use pintle_lab::{Lan, Machine, Nic, Probe, Tunnel};
 
-use crate::harness::node::{Node, lan, text};
+use crate::harness::node::{Node, lan, run};
 use crate::joining::{page, says};
 use crate::servers::refused;
 
@@ -29,7 +29,7 @@ fn ip(node: &Node, lines: &str) {
     node.machine().netns().ip(lines).unwrap();
 }
 
-fn serve(server: &Node, host_network: bool) {
+pub(crate) fn serve(server: &Node, host_network: bool) {
     server.import_busybox();
     let pod = format!(
         "{{apiVersion: v1, kind: Pod, metadata: {{name: web, labels: {{app: web}}}}, spec: {{\
@@ -40,19 +40,24 @@ fn serve(server: &Node, host_network: bool) {
     server.apply(&format!("---\n{pod}\n---\n{SERVICE}"));
 }
 
+/// Runs in the node's network namespace.
+pub(crate) fn shell(node: &Node, script: &str) -> String {
+    run(node.machine().netns().command("sh").args(["-ec", script]))
+}
+
 fn restart(server: &mut Node, config: &str) {
     server.signal(Signal::SIGKILL);
     server.configure(config);
     server.up();
 }
 
-fn wait_served(server: &Node, client: &Machine, address: &str, port: u16) {
+pub(crate) fn wait_served(server: &Node, client: &Machine, address: &str, port: u16) {
     server.wait(&format!("{address} serves port {port}"), |_| {
         client.netns().run(|| page(address, port)).is_ok()
     });
 }
 
-fn wait_closed(server: &Node, client: &Machine, address: &str, port: u16) {
+pub(crate) fn wait_closed(server: &Node, client: &Machine, address: &str, port: u16) {
     let to = SocketAddr::new(address.parse().unwrap(), port);
     let api = SocketAddr::from(([198, 18, 0, 1], 6443));
     let verdict = || Probe::tcp(to).controlled_by(Probe::tcp(api));
@@ -129,13 +134,14 @@ fn node_ports_are_served_on_every_link_that_is_not_excluded() {
 }
 
 #[test]
-#[ignore = "full: starts a server three times"]
-fn a_banned_client_loses_node_ports_and_host_ports_only_with_the_setting() {
+fn the_hosts_rules_stop_external_clients_unless_they_are_bypassed() {
     const BY_PORT: &str = "table inet ban { chain c { type filter hook forward priority 0; \
         meta l4proto tcp ct original proto-dst 30080 drop; }; }";
     const IN_INPUT: &str = "table inet input { chain c { type filter hook input priority 0; ip saddr 198.18.0.9 drop; }; }";
     const BAN: &str = "table inet ban { chain c { type filter hook forward priority 0; ip saddr 198.18.0.9 drop; }; }";
-    let Some(lan) = lan() else { return };
+    let (true, Some(lan)) = (pintle_needs::programs(&["iptables"]), lan()) else {
+        return;
+    };
     let base = format!("{DUAL_STACK}\nbind: 198.18.0.1");
     let (mut server, client) = machines(&lan, &base);
     server.up();
@@ -144,34 +150,18 @@ fn a_banned_client_loses_node_ports_and_host_ports_only_with_the_setting() {
          containers: [{name: main, image: 'busybox:1.36', ports: [{containerPort: 80, hostPort: 8080}], \
          command: [sh, -c, 'echo hello > /tmp/index.html; exec httpd -f -h /tmp']}]}}",
     );
-    let nft = |server: &Node, command| {
-        let out = server
-            .machine()
-            .netns()
-            .command("nft")
-            .arg(command)
-            .output()
-            .unwrap();
-        assert!(out.status.success(), "{out:?}");
-        text(&out.stdout)
-    };
+    let nft = |server: &Node, command: &str| shell(server, &format!("nft '{command}'"));
     let wait_all = |server: &Node, wait: fn(&Node, &Machine, &str, u16)| {
         for port in [30080, 8080] {
             wait(server, &client, "198.18.0.1", port);
         }
     };
-    nft(&server, BAN);
+    client
+        .netns()
+        .ip("route add 10.96.0.0/16 via 198.18.0.1")
+        .unwrap();
     wait_all(&server, wait_served);
-    says(&server.status(), "load balancers bypass the host's rules");
-
-    restart(&mut server, &format!("{base}\nhostFirewall: enforce"));
-    wait_all(&server, wait_closed);
-    server.wait("the check to name the setting's effect", |server| {
-        server
-            .status()
-            .contains("pass the host's rules in the prerouting and forward hooks, but not in input")
-    });
-    nft(&server, "flush ruleset");
+    says(&server.status(), "Services bypass netfilter");
     nft(&server, IN_INPUT);
     wait_all(&server, wait_served);
     nft(&server, "delete table inet input");
@@ -179,14 +169,36 @@ fn a_banned_client_loses_node_ports_and_host_ports_only_with_the_setting() {
     nft(&server, BY_PORT);
     wait_closed(&server, &client, "198.18.0.1", 30080);
     wait_served(&server, &client, "198.18.0.1", 8080);
-
+    wait_served(&server, &client, CLUSTER_IP, 80);
+    server.wait_status("pass the host's rules in the prerouting and forward hooks");
     nft(&server, BAN);
     wait_all(&server, wait_closed);
-    restart(&mut server, &base);
+    wait_closed(&server, &client, CLUSTER_IP, 80);
+
+    // As with Docker. The accept rule returns after the flush, and covers what kube-proxy's does.
+    nft(&server, "flush ruleset");
+    shell(&server, "iptables -P FORWARD DROP");
+    wait_served(&server, &client, "198.18.0.1", 30080);
+    wait_closed(&server, &client, "198.18.0.1", 8080);
+
+    nft(&server, BAN);
+    restart(&mut server, &format!("{base}\nhostFirewall: bypass"));
     wait_all(&server, wait_served);
-    server.wait("the table to be removed", |server| {
-        !nft(server, "list tables").contains("-external")
+    says(&server.status(), "load balancers bypass the host's rules");
+    let has_own_rules = |server: &Node| {
+        let rules = nft(server, "list ruleset");
+        ["-external", "PINTLE-"].map(|it| rules.contains(it))
+    };
+    server.wait("the rules to be removed", |it| {
+        has_own_rules(it) == [false; 2]
     });
+
+    restart(&mut server, &base);
+    wait_all(&server, wait_closed);
+    server.wait("the rules to return", |it| has_own_rules(it) == [true; 2]);
+    server.take_down();
+    assert_eq!(has_own_rules(&server), [false; 2]);
+    says(&shell(&server, "iptables -S FORWARD"), "-P FORWARD DROP");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -357,6 +358,44 @@ fn refusal_of_another_cluster(agent: &Node) -> String {
         .unwrap();
     assert!(!out.status.success());
     text(&out.stderr)
+}
+
+/// The running node has the secret neither where other users see it, nor where its children inherit it.
+fn assert_conceals(node: &Node, token: &str) {
+    let lock = fs::read_to_string(node.path("run/pintle.lock")).unwrap();
+    let process = Path::new("/proc").join(lock.lines().next().unwrap());
+    for file in ["cmdline", "environ"] {
+        let shown = text(&fs::read(process.join(file)).unwrap());
+        assert!(!shown.is_empty() && !shown.contains(token), "{file}");
+    }
+    for descriptor in fs::read_dir(process.join("fd")).unwrap() {
+        let file = descriptor.unwrap().path().read_link().unwrap_or_default();
+        assert!(!file.to_string_lossy().contains("pintle-join-token"));
+    }
+}
+
+#[test]
+fn a_token_does_not_stay_in_the_process_list() {
+    let Some(server) = Node::start_with("bind: 198.18.0.1") else {
+        return;
+    };
+    let mut agent = server.prepare_peer("node2", "");
+    let token = token(&server, &[]);
+    agent.enter();
+    let mut detached = agent.agent_command(&["--detach", "--join", SERVER]);
+    run(detached.env("PINTLE_TOKEN", &token));
+    assert_conceals(&agent, &token);
+    for name in ["data", "data/pintle.log"] {
+        let mode = agent.path(name).metadata().unwrap().mode();
+        assert_eq!(mode & 0o077, 0, "{name}");
+    }
+
+    run(&mut agent.pintle(&["reset", "--yes"]));
+    server.enter();
+    server.kubectl("delete node node2");
+    agent.enter();
+    agent.start_command(agent.agent_command(&["--token", &token, "--join", SERVER]));
+    assert_conceals(&agent, &token);
 }
 
 #[test]

@@ -33,6 +33,12 @@ fn a_few_histories_match_kube_proxy() {
 }
 
 #[test]
+#[ignore = "full: nineteen rule sets take a minute"]
+fn firewall_rules_stop_the_same_clients_as_with_kube_proxy() {
+    judge("firewall", "--firewall");
+}
+
+#[test]
 #[ignore = "full: ten minutes"]
 fn a_thousand_histories_match_kube_proxy() {
     judge("many", "--seeds 0..1000");

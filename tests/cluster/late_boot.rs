@@ -55,7 +55,9 @@ fn a_restore_a_reset_or_a_deletion_replaces_the_record() {
     node.up();
     node.kubectl("create configmap precious");
     let snapshot = node.path("snapshot");
-    run(node.pintle(&["snapshot", "save"]).arg(&snapshot));
+    run(node
+        .pintle(&["snapshot", "save", "--plaintext"])
+        .arg(&snapshot));
     unmount(&mut node);
     let mut detached = node.up_command();
     detached.arg("--detach");

@@ -128,7 +128,9 @@ fn restore_and_recovery_keep_nodes_pods_and_volumes() {
     };
     let before = intact(&servers);
     let file = servers[0].path("snapshot");
-    run(servers[0].pintle(&["snapshot", "save"]).arg(&file));
+    run(servers[0]
+        .pintle(&["snapshot", "save", "--plaintext"])
+        .arg(&file));
 
     // On a server other than the one that bootstrapped the cluster.
     kill(&mut servers);
@@ -163,7 +165,9 @@ fn a_former_quorum_serves_nothing_while_the_restored_server_runs() {
     let (restored, former) = servers.split_last_mut().unwrap();
     let file = restored.path("snapshot");
     restored.enter();
-    run(restored.pintle(&["snapshot", "save"]).arg(&file));
+    run(restored
+        .pintle(&["snapshot", "save", "--plaintext"])
+        .arg(&file));
     restored.signal(Signal::SIGKILL);
     fs::rename(restored.path("data/control-plane"), restored.path("lost")).unwrap();
     run(restored.pintle(&["snapshot", "restore"]).arg(&file));

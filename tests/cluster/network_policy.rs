@@ -1,6 +1,8 @@
 //! NetworkPolicies as users write them, between pods of two nodes and from outside.
 
+mod frontends;
 mod imported;
+mod reuse;
 mod strict;
 mod tiers;
 mod verdicts;
@@ -91,6 +93,7 @@ spec:
   egress:
     - to: [{podSelector: {matchLabels: {app: web}}}]
       ports: [{port: http}]
+    - ports: [{port: 53, protocol: UDP}]
 ";
 
 /// What lies outside of the cluster but for the server, at some ports, a whole namespace, and datagrams to each other.

@@ -167,7 +167,9 @@ fn running_agents_report_the_truth_after_a_restore() {
     run_static_pod(&server, &early);
     occupy(&server, "10.244.2.0/24");
     let file = server.path("snapshot");
-    run(server.pintle(&["snapshot", "save"]).arg(&file));
+    run(server
+        .pintle(&["snapshot", "save", "--plaintext"])
+        .arg(&file));
 
     // After a restart the allocator reuses the podCIDR at once.
     server.kubectl("delete node/other pod/deleted");

@@ -38,6 +38,40 @@ spec:
   volumeClaimTemplates: [{metadata: {name: d}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 10Mi}}}}]
 ";
 
+/// The names of the backups in a machine's data directory.
+fn backups(node: &Node) -> Vec<String> {
+    let listed: Value =
+        serde_json::from_str(&run(&mut pintle(node, "backup list -o json"))).unwrap();
+    let names = listed
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|backup| &backup["name"]);
+    names
+        .map(|name| name.as_str().unwrap().to_owned())
+        .collect()
+}
+
+/// Saves the cluster as an upgrade does, and returns the CA's key as it is in that file.
+fn save_before_upgrade(server: &Node) -> String {
+    let file = server.path("data/before-upgrade.pintle");
+    ok(
+        server,
+        &format!("snapshot save --plaintext {}", file.display()),
+    );
+    let ca = fs::read_to_string(server.path("data/control-plane/pki/ca.pem")).unwrap();
+    ca.lines().nth(1).unwrap().to_owned()
+}
+
+fn assert_has_no_keys(worker: &Node, ca_key: &str) {
+    assert_eq!(backups(worker), [""; 0]);
+    let mut grep = Command::new("grep");
+    grep.args(["-rlF", "--devices=skip", "--exclude-dir=pods", "-e", ca_key]);
+    let found = grep.arg(worker.path("data")).output().unwrap();
+    assert_eq!(text(&found.stdout), "");
+    assert!(!worker.path("data/control-plane").exists());
+}
+
 #[test]
 fn a_worker_replaces_the_only_server_and_takes_its_volume() {
     let Some(lan) = lan() else { return };
@@ -45,6 +79,10 @@ fn a_worker_replaces_the_only_server_and_takes_its_volume() {
     old.import_busybox();
     old.apply(DATABASE);
     exec(&old, "db-0", "touch /d/mark");
+    // A new server copies only the last one.
+    ok(&old, "backup now");
+    ok(&old, "backup now");
+    let (held, ca_key) = (backups(&old), save_before_upgrade(&old));
     let mut new = Node::prepare_on(&lan, "new", 11, "");
     new.join(&old);
     new.import_busybox();
@@ -57,9 +95,14 @@ fn a_worker_replaces_the_only_server_and_takes_its_volume() {
 
     says(&refused(pintle(&old, &retire)), "cannot retire itself");
     says(&refused(pintle(&new, &retire)), "confirm with --yes");
-    ok(&new, &format!("{retire} --yes"));
+    says(
+        &ok(&new, &format!("{retire} --yes")),
+        "has no state, backup",
+    );
     says(&ok(&new, &retire), "already retired");
-    assert!(!old.path("data/control-plane").exists());
+    assert_has_no_keys(&old, &ca_key);
+    assert!(held.len() == 2 && backups(&new).starts_with(&held));
+    assert!(new.path("data/before-upgrade.pintle").exists());
     let said = ok(&old, "reset --yes");
     assert!(!said.contains("destroys"), "{said}");
 
@@ -114,6 +157,55 @@ fn three_servers_become_one_and_their_pods_keep_running() {
         // A restarted container would have lost /mark.
         exec(&servers[1], pod, "ls /d/mark /mark");
     }
+}
+
+#[test]
+#[ignore = "full: a demotion that fails, and one of a stopped server"]
+fn a_removed_server_keeps_its_backups_until_another_has_them() {
+    let Some(lan) = lan() else { return };
+    let outside = tempfile::tempdir().unwrap();
+    let key = outside.path().join("secrets.keys");
+    fs::write(&key, format!("{}=", "A".repeat(43))).unwrap();
+    let config = format!("secretsKeyFile: {}", key.display());
+    let mut old = Node::prepare_server(&lan, 1, &config);
+    old.up();
+    ok(&old, "backup now");
+    ok(&old, "backup now");
+    let (held, ca_key) = (backups(&old), save_before_upgrade(&old));
+    let mut new = Node::prepare_server(&lan, 2, &config);
+    let obstacle = new.path("data/backups");
+    new.join_as_server(&old);
+    new.wait("two servers vote", |new| vote(new, 2));
+    new.wait("the copy", |new| backups(new).len() == 1);
+    fs::remove_dir_all(&obstacle).unwrap();
+    fs::write(&obstacle, "").unwrap();
+    let demote = format!("node demote {}", old.name());
+    says(&refused(pintle(&new, &demote)), "failed to hand over");
+    assert!(vote(&new, 2) && backups(&old) == held);
+
+    ok(&new, &format!("member remove {}", id_of(&new, 1)));
+    old.signal(Signal::SIGKILL);
+    says(&refused(pintle(&old, &demote)), "failed to hand over");
+    fs::remove_file(&obstacle).unwrap();
+    let earlier = old.path("data/control-plane.before-1");
+    run(Command::new("cp")
+        .arg("-aT")
+        .arg(old.path("data/control-plane"))
+        .arg(earlier));
+    says(
+        &ok(&old, &demote),
+        &format!("no longer needs them: {}", key.display()),
+    );
+    assert_has_no_keys(&old, &ca_key);
+    assert!(key.exists() && backups(&new).starts_with(&held));
+    old.up();
+    assert!(!old.status().contains("server keys"));
+
+    // 0.6.0 left such files.
+    let [from, to] = [&new, &old].map(|node| node.path("data/before-upgrade.pintle"));
+    fs::copy(from, to).unwrap();
+    old.wait_status("this worker has a server's private keys");
+    says(&ok(&new, &demote), "still has private keys");
 }
 
 #[test]

@@ -137,7 +137,11 @@ fn save_under_load(server: &Node, file: &Path) -> usize {
     let load = Load::start(server);
     server.wait("some writes", |_| load.written() > 3);
     let before = load.written();
-    let out = run(&mut snapshot(server, &["save", "-o", "json"], file));
+    let out = run(&mut snapshot(
+        server,
+        &["save", "--plaintext", "-o", "json"],
+        file,
+    ));
     server.wait("writes after the snapshot", |_| load.written() > before + 3);
     load.stop();
     let saved: Value = serde_json::from_str(&out).expect("JSON");
@@ -163,6 +167,37 @@ fn damage(server: &Node, file: &Path) {
         says(&refused(command), "a chunk is corrupt");
         assert!(!fresh.exists(), "something is left of a refused {verb}");
     }
+}
+
+/// Without a key nothing is written. With one, the file opens only with that key.
+fn save_encrypted(server: &Node, key: &str) -> PathBuf {
+    let file = server.path("encrypted");
+    says(
+        &refused(snapshot(server, &["save"], &file)),
+        "pintle backup keygen",
+    );
+    assert!(!file.exists());
+    run(&mut server.pintle(&["backup", "keygen", key]));
+    let save = ["save", "--key-file", key];
+    says(
+        &refused(snapshot(server, &save, Path::new(key))),
+        "is the key file",
+    );
+    says(
+        &run(&mut snapshot(server, &save, &file)),
+        "encrypted with key",
+    );
+    assert!(!text(&fs::read(&file).unwrap()).contains("PRIVATE KEY"));
+    says(
+        &refused(snapshot(server, &["status"], &file)),
+        "pass --key-file",
+    );
+    let status = ["status", "--key-file", key, "-o", "json"];
+    says(
+        &run(&mut snapshot(server, &status, &file)),
+        r#""encrypted": true"#,
+    );
+    file
 }
 
 /// Names in the server's data directory that are of its state.
@@ -201,9 +236,11 @@ fn a_cluster_comes_back_from_a_snapshot() {
     damage(&server, &file);
     let again = server.path("again");
     kill_ever_later(
-        || snapshot(&server, &["save"], &again),
+        || snapshot(&server, &["save", "--plaintext"], &again),
         || again.exists() && status(&server, &again)["format"] == 2,
     );
+    let key = server.path("key").display().to_string();
+    let encrypted = save_encrypted(&server, &key);
     server.kubectl("create configmap after-the-snapshot --from-literal=a=1");
     let seen = server.field(
         "configmap/after-the-snapshot",
@@ -211,7 +248,7 @@ fn a_cluster_comes_back_from_a_snapshot() {
     );
 
     // Not over what is there.
-    let restore = |server: &Node| snapshot(server, &["restore"], &file);
+    let restore = |server: &Node| snapshot(server, &["restore", "--key-file", &key], &encrypted);
     says(&refused(restore(&server)), "in use by a running server");
     server.signal(Signal::SIGKILL);
     says(&refused(restore(&server)), "already contains a cluster");
@@ -274,7 +311,7 @@ fn a_server_goes_on_alone_when_the_others_are_lost() {
     }
     third.enter();
     let file = third.path("snapshot");
-    let saved = snapshot(&third, &["save"], &file).output();
+    let saved = snapshot(&third, &["save", "--plaintext"], &file).output();
     let words = text(&saved.expect("pintle runs").stderr);
     says(&words, "this snapshot may be behind other servers");
     assert!(status(&third, &file)["keys"].as_u64() > Some(0), "{words}");

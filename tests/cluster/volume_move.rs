@@ -1,14 +1,14 @@
 //! `pintle volume move` under a pod that keeps writing.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use pintle_lab::Wait;
 
-use crate::harness::node::{Node, Start, cluster, lan, run, text};
+use crate::harness::node::{Node, Start, cluster, lan, pintle_binary, run, text};
 use crate::joining::says;
 use crate::servers::refused;
 
@@ -59,10 +59,12 @@ impl Journal {
 #[test]
 fn a_volume_moves_under_its_pod_and_a_restored_cluster_does_not_use_the_old_copy() {
     let Some(lan) = lan() else { return };
-    let [mut server, worker] = cluster(&lan).servers(1).workers(1).busybox().up();
+    let [mut server, mut worker] = cluster(&lan).servers(1).workers(1).busybox().up();
     let journal = Journal::start(&server, [&server, &worker]);
     let snapshot = server.path("snapshot");
-    run(server.pintle(&["snapshot", "save"]).arg(&snapshot));
+    run(server
+        .pintle(&["snapshot", "save", "--plaintext"])
+        .arg(&snapshot));
     says(
         &refused(worker.pintle(&MOVE)),
         "run the command on a server",
@@ -100,8 +102,17 @@ fn a_volume_moves_under_its_pod_and_a_restored_cluster_does_not_use_the_old_copy
     server.wait("the expansion", |it| {
         it.field("pvc/data-db-0", "{.status.capacity.storage}") == "70Mi"
     });
+
+    // The former node is offline when the claim is deleted.
+    worker.signal(Signal::SIGKILL);
     server.kubectl("delete statefulset/db pvc/data-db-0 --wait=false");
     server.wait("the deletion", |it| !journal.path(it, "").exists());
+    let has_volume = |it: &Node| it.kubectl("get pv -o name").contains(&journal.volume);
+    assert!(has_volume(&server) && journal.path(&worker, "moved/journal").exists());
+    worker.start_again();
+    server.enter();
+    server.wait("the volume's end", |it| !has_volume(it));
+    assert!(!journal.path(&worker, "").exists());
 }
 
 #[test]
@@ -187,6 +198,30 @@ fn the_last_release_takes_part_in_moves_and_uses_only_the_new_copy() {
     server.kubectl("delete statefulset/db pvc/data-db-0 --wait=false");
     server.wait("the deletion", |_| !journal.path(&worker, "").exists());
     assert!(journal.path(&server, "moved/journal").exists());
+}
+
+#[test]
+#[ignore = "full: needs the last release"]
+fn a_copy_on_a_node_of_the_last_release_goes_after_its_upgrade() {
+    let Some(lan) = lan() else { return };
+    let released = PathBuf::from(std::env::var_os("PINTLE_RELEASED_BIN").unwrap());
+    let [server, mut worker] = cluster(&lan).servers(1).workers(1).busybox().up();
+    let journal = Journal::start(&server, [&worker, &server]);
+    run(&mut server.pintle(&MOVE));
+    let restart = |node: &mut Node, binary: &Path| {
+        node.install_from(binary);
+        node.reboot();
+        node.start_again();
+        server.enter();
+    };
+    restart(&mut worker, &released);
+    server.kubectl("delete statefulset/db pvc/data-db-0 --wait=false");
+    server.wait("the deletion", |it| !journal.path(it, "").exists());
+    assert!(journal.path(&worker, "moved/journal").exists());
+    restart(&mut worker, &pintle_binary());
+    server.wait("the copy's deletion", |_| {
+        !journal.path(&worker, "").exists()
+    });
 }
 
 #[test]

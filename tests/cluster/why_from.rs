@@ -11,8 +11,7 @@ use crate::harness::node::{Node, PATIENCE, Start as _, cluster, lan, run, text};
 /// Nothing listens there, so names outside the cluster fail at once.
 const UPSTREAM: &str = "dns: {upstreams: ['127.0.0.1:53']}";
 const CONFIG: &str = "podCidr: 10.244.0.0/16,fd00:244::/48
-serviceCidr: 10.96.0.0/16,fd00:96::/108
-strictNetworkPolicy: true";
+serviceCidr: 10.96.0.0/16,fd00:96::/108";
 const SERVE: &str =
     "echo >index.html; httpd -p 127.0.0.1:81; httpd -p 0.0.0.0:82; exec httpd -f -p 8080";
 

@@ -50,6 +50,7 @@ pub const POLICY: &[Reason] = &[
     Reason::PolicyIngress,
     Reason::PolicyEgress,
     Reason::NoConnection,
+    Reason::Untranslated,
 ];
 
 /// A counter of the packets that the nodes drop for these reasons, for [`pintle_lab::Probe::counted_by`].

@@ -51,10 +51,7 @@ fn a_blocking_chain_is_named_and_a_flushed_table_comes_back() {
     node.wait("the trace to know the pod", |node| {
         targets.iter().all(|(to, _)| trace(node, to).0)
     });
-    let check = firewall_check(&node);
-    assert_eq!(check["health"], "ok");
-    let detail = check["detail"].as_str().unwrap();
-    assert!(detail.contains("load balancers bypass"), "{detail}");
+    assert_eq!(firewall_check(&node)["health"], "ok");
 
     shell(
         "iptables-nft -A INPUT -i lo -j ACCEPT; iptables-nft -P INPUT DROP; iptables-nft -P FORWARD DROP",

@@ -141,6 +141,40 @@ fn only_reset_deletes_retained_data() {
     assert!(!node.path("data").exists());
 }
 
+#[test]
+fn reset_deletes_the_volumes_behind_a_link_and_names_the_rest() {
+    let Some(mut node) = Node::prepare("") else {
+        return;
+    };
+    let disk = node.path("larger-disk");
+    fs::create_dir_all(disk.join("postgres/data")).unwrap();
+    fs::create_dir_all(node.path("data")).unwrap();
+    std::os::unix::fs::symlink(&disk, node.path("data/volumes")).unwrap();
+    node.up();
+    node.import_busybox();
+    create(&node, "db", None);
+    wait_for_starts(&node, "db", 1);
+    node.take_down();
+
+    let reset = node.pintle(&["reset", "--yes"]).output().unwrap();
+    let said = text(&reset.stderr);
+    assert!(reset.status.success(), "{said}");
+    let destroyed: Vec<_> = said.lines().filter(|it| it.contains("data of")).collect();
+    assert!(
+        destroyed.len() == 1 && destroyed[0].contains("default/db"),
+        "{said}"
+    );
+    for verb in ["keeps", "kept"] {
+        let line = format!("{verb} {}/postgres, ", disk.display());
+        assert!(said.contains(&line), "{said}");
+    }
+    let left = fs::read_dir(&disk)
+        .unwrap()
+        .map(|it| it.unwrap().file_name());
+    assert_eq!(left.collect::<Vec<_>>(), ["postgres"]);
+    assert!(disk.join("postgres/data").exists() && !node.path("data").exists());
+}
+
 /// Kills Pintle as soon as a step shows on disk. The unit tests of the plugin stop at every step.
 #[test]
 fn a_kill_during_provisioning_or_deletion_loses_and_leaks_nothing() {

@@ -207,7 +207,7 @@ fn denying_webhook(node: &Node) -> u16 {
 
 /// A node that lists nothing at first, and then gets the healthy and the broken objects.
 fn broken_node() -> Option<Node> {
-    let node = Node::start_with("nodeMonitorGracePeriod: 25s\nstrictNetworkPolicy: true")?;
+    let node = Node::start_with("nodeMonitorGracePeriod: 25s")?;
     wait_for(&node, Wait::default(), "-A", 0, |it| {
         it.lines().count() == 1
     })

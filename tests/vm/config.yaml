@@ -5,4 +5,3 @@ loadBalancerRanges: [198.18.0.240/32, '2001:db8::f0/128']
 systemReserved: {cpu: 100m, memory: 256Mi}
 evictionHard: {memory.available: 1Gi}
 evictionPressureTransitionPeriod: 5s
-strictNetworkPolicy: true

@@ -1,4 +1,4 @@
-# NetworkPolicy fails closed. Sourced by guest.sh while the pods `client` and `server` run, with strictNetworkPolicy on.
+# NetworkPolicy fails closed. Sourced by guest.sh while the pods `client` and `server` run.
 # The default route moves to a table that only packets of pods and of the node's address use.
 outside ip link set lo up
 outside ip address add 198.19.0.1/32 dev lo

@@ -9,6 +9,7 @@ mod choice;
 mod clusters;
 mod cpus;
 mod event;
+mod firewall;
 mod game;
 mod generate;
 mod history;
@@ -45,6 +46,9 @@ pub(crate) struct Options {
     /// Play these saved histories instead
     #[arg(long, value_name = "FILE", num_args = 1.., conflicts_with = "seeds")]
     replay: Vec<PathBuf>,
+    /// Compare the effect of the host's firewall rules instead
+    #[arg(long, conflicts_with_all = ["seeds", "replay"])]
+    firewall: bool,
     /// Leave out the waits that are longer than this
     #[arg(long, value_name = "SECONDS")]
     max_idle: Option<u64>,
@@ -105,6 +109,9 @@ pub(crate) fn run(workspace: &Path, options: &Options) -> Result<()> {
     setrlimit(Resource::RLIMIT_NOFILE, most, most)?;
 
     let config = options.config.join("\n");
+    if options.firewall {
+        return firewall::run(&tools, &config);
+    }
     let save = |trace: &Trace| {
         let file = tools.out.join(trace.history.seed.to_string());
         fs::write(file.with_extension("txt"), trace.to_string())?;

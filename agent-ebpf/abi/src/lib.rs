@@ -220,12 +220,16 @@ pub const DIRECT: u32 = 8;
 /// Flag of a [`Frontend`] without backends: its connections stay on this node, and other nodes have endpoints.
 pub const ELSEWHERE: u32 = 32;
 
+/// Flag of a [`Frontend`] for external clients: a `hostPort`, or `externalTrafficPolicy: Local`. Its connections get no
+/// [`firewall::ACCEPT_MARK`].
+pub const UNMARKED: u32 = 64;
+
 /// Flag of a [`Connection`]: it is one of [`map::LOADS`].
 pub const COUNTED: u32 = 1;
 
 /// Flag of a [`Flow`]: the packet goes out again, to another node.
 pub const THROUGH: u32 = 1;
-/// Flag of a [`Flow`]: as it is, since that node has the same Services.
+/// Flag of a [`Flow`]: as it is, since that node has the same Services. Without [`THROUGH`], netfilter translates it.
 pub const UNTOUCHED: u32 = 2;
 /// Flag of a [`Flow`]: its client is a pod of this node, at whose interface the answers are translated.
 pub const OF_POD: u32 = 4;
@@ -264,8 +268,12 @@ pub const OWN: u32 = 1;
 pub const PEER: u32 = 2;
 /// Value in [`map::ADDRESSES`]: Services are reached there, from outside as well.
 pub const EXTERNAL: u32 = 3;
-/// Value in [`map::ADDRESSES`]: it is a node's ExternalIP, and none of the above.
+/// Value in [`map::ADDRESSES`]: it is a node's ExternalIP or secondary address, and none of the above.
 pub const NODE_EXTERNAL: u32 = 4;
+/// Value in [`map::ADDRESSES`]: both [`EXTERNAL`] and [`NODE_EXTERNAL`]. 0.6.0 does not know it.
+pub const SHARED_EXTERNAL: u32 = 5;
+/// Key and value in [`map::ADDRESSES`] while the programs mark the pods' connections that they have not translated.
+pub const MARKING: u32 = u32::MAX;
 
 /// Flag of a [`Pod`]: what comes to it waits at the host side of its interface for its turn.
 pub const LIMITED: u32 = 1;

@@ -30,13 +30,15 @@ pub const GUARDED: u32 = 1 << 9;
 pub const WIREGUARD: u32 = 1 << 10;
 /// Flag of that device: the node has no IPv6 InternalIP, so peers accept only its pod gateway as an IPv6 source.
 pub const NO_NODE_6: u32 = 1 << 11;
-/// Flag: it is a bridge, on which `br_netfilter` may run the prerouting hook before the programs. Set only while
-/// external connections pass the host's firewall.
+/// Flag: it is a bridge, on which `br_netfilter` may run the prerouting hook before the programs. It matters only
+/// with [`FILTERED`].
 pub const BRIDGE: u32 = 1 << 12;
 /// Flag: the link has one IPv4 address, which netfilter would also choose for masquerading. Set only with [`MASQUERADE`].
 pub const SOLE_ADDRESS: u32 = 1 << 13;
 /// Flag: the same for IPv6.
 pub const SOLE_ADDRESS_6: u32 = 1 << 14;
+/// Flag: new connections to Services pass the host's firewall.
+pub const FILTERED: u32 = 1 << 15;
 /// The global variable that is 1 if the programs masquerade pods' TCP connections.
 pub const MASQUERADE: &str = "MASQUERADE";
 /// The flags of an Ethernet link without restrictions.

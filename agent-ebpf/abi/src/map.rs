@@ -54,7 +54,7 @@ pub const SOURCES_6: &str = "SOURCES_6";
 pub const REMOTES_6: &str = "REMOTES_6";
 /// `ONLY_CLUSTER_IPS` or `ASKED_FROM_OUTSIDE` → 1 if that is so.
 pub const QUIET: &str = "QUIET";
-/// Address of a node → `OWN`, `PEER` or `NODE_EXTERNAL`; external address of Services → `EXTERNAL`.
+/// Address of a node → `OWN`, `PEER` or `NODE_EXTERNAL`; external address of Services → `EXTERNAL` or `SHARED_EXTERNAL`.
 pub const ADDRESSES: &str = "ADDRESSES";
 /// `Range6` of an address on one of the node's interfaces → 1.
 pub const LOCAL_ADDRESSES: &str = "LOCAL_ADDRESSES";

@@ -52,6 +52,7 @@ reasons! {
     TooBig = 15, "too-big", "the packet exceeds the MTU of its route, and cannot be fragmented";
     Unencrypted = 16, "unencrypted", "WireGuard is on, and traffic between nodes arrived or would have left in clear";
     TableFull = 17, "table-full", "the connection table is full, or the Service or namespace has used up its share";
+    Untranslated = 18, "untranslated", "a pod of another node connected to a port that its own node does not know, so the policies of one of the two pods could not be checked";
 }
 
 impl Reason {
@@ -70,6 +71,7 @@ impl Reason {
                 | Self::SourceRange
                 | Self::NoPort
                 | Self::TableFull
+                | Self::Untranslated
                 | Self::NoLocalEndpoints
         )
     }

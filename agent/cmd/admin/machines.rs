@@ -6,7 +6,6 @@ use tonic::{Request, Response, Status};
 
 use super::failed;
 use crate::instance::Running;
-use crate::role;
 
 pub(super) struct Service(Running);
 
@@ -20,9 +19,11 @@ impl Machines for Service {
     async fn plan(&self, request: Request<PlanRequest>) -> Result<Response<MachinePlan>, Status> {
         let change = request.into_inner().change;
         let change = change.ok_or_else(|| Status::invalid_argument("unsupported change"))?;
-        let machines = self.0.control_plane().map_err(failed)?.machines();
+        let server = self.0.control_plane().map_err(failed)?;
+        let (machines, required) = (server.machines(), server.required_settings().await);
         Ok(Response::new(MachinePlan {
-            server_settings: role::server_settings(self.0.settings()),
+            server_settings: required
+                .map_err(|error| Status::unavailable(pintle_util::error::chain(&error)))?,
             ..Box::pin(machines.plan(&change)).await?
         }))
     }

@@ -48,7 +48,7 @@ pub(crate) struct ConfigFile {
     #[serde(default)]
     pub(super) close_interfaces: Vec<InterfacePattern>,
     #[serde(default)]
-    pub(super) host_firewall: HostFirewall,
+    pub(super) host_firewall: Option<HostFirewall>,
     #[serde(default)]
     pub(super) masquerade: Masquerade,
     #[serde(default)]
@@ -219,6 +219,8 @@ impl ConfigFile {
             default_kubelet_port: self.default_kubelet_port,
             fencing: self.fencing,
             wireguard: self.wire_guard,
+            strict_network_policy: self.strict_network_policy,
+            deny_external_ips: self.deny_external_ips,
         }
     }
 
@@ -234,7 +236,7 @@ impl ConfigFile {
                 Ok(None)
             };
         }
-        if self.host_firewall == HostFirewall::Enforce {
+        if self.host_firewall == Some(HostFirewall::Enforce) {
             return Err(ConfigError::Field {
                 field: "hostFirewall",
                 reason: "`enforce` is not supported with `podNetwork: cni`".to_owned(),

@@ -40,8 +40,8 @@ pub(crate) struct Up {
     /// Join an existing cluster as an additional server, via this server
     #[arg(long, help_heading = JOIN, value_name = "HOST:PORT")]
     pub(crate) join: Option<String>,
-    /// Join token from `pintle token create --role server`; use the environment variable to keep it
-    /// out of the process list
+    /// Join token from `pintle token create --role server`; as a flag, it shows in the
+    /// process list for a moment
     #[arg(
         long, help_heading = JOIN,
         value_name = "TOKEN",
@@ -158,7 +158,7 @@ pub(crate) struct Agent {
     /// Server to join; on a node that has already joined, the server's new address
     #[arg(long, help_heading = JOIN, value_name = "HOST:PORT")]
     pub(crate) join: Option<String>,
-    /// Join token; use the environment variable to keep it out of the process list
+    /// Join token; as a flag, it shows in the process list for a moment
     #[arg(
         long, help_heading = JOIN,
         value_name = "TOKEN",

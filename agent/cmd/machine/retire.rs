@@ -106,6 +106,7 @@ pub(super) async fn run(instance: &Instance, own: &Settings, args: &Retire) -> R
     if left.is_ready && (left.member_id != 0 || is_removed) {
         roles::change(instance, target, &Request::Demote, Role::Agent).await?;
         say(&format!("node {name} is no longer a server"));
+        roles::ask_for_remains(instance, name).await;
     } else if left.member_id != 0 {
         let request = RemoveMemberRequest {
             id: left.member_id,
@@ -115,7 +116,10 @@ pub(super) async fn run(instance: &Instance, own: &Settings, args: &Retire) -> R
             .remove_member(request)
             .await;
         removed.map_err(failed)?;
-        say(&format!("removed member {}", left.member_id));
+        say(&format!(
+            "removed member {}; its disk still has the cluster's private keys, and any backups that only it had",
+            left.member_id
+        ));
     }
     perform(instance, args, Step::Delete).await?;
     say(&if left.volumes.is_empty() {

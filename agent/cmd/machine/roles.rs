@@ -17,9 +17,10 @@ use crate::config::{Role, Settings};
 use crate::consent;
 use crate::flags::Instance;
 use crate::node::{self, RunDir};
-use crate::role::{self, Port, Promotion, REQUIRED_SETTING, Request};
+use crate::role::keys::Remains;
+use crate::role::{self, Port, Promotion, Request};
 
-const KEPT_BACKUPS: &str = "any backups in its DATA_DIR/backups remain, and contain the cluster's keys and Secrets; delete them once `pintle backup list` on a server shows a good one";
+const ERASES_KEYS: &str = "note: it hands the backups that the other servers lack over to them, and deletes its copies of the cluster's keys and state";
 pub(super) const NO_QUORUM: &str = "the other servers would have no quorum; promote another node, start those that are down, or run `pintle member remove` for them";
 
 /// Returns the role in which the node is running.
@@ -61,6 +62,25 @@ pub(super) async fn change(
         ))
     };
     until_done(target.timeout, step).await
+}
+
+/// Prints what a former server still has of the cluster's keys. The demotion itself has succeeded.
+fn show_remains(node: &str, remains: Result<Remains>) {
+    match remains {
+        Ok(remains) => {
+            for line in remains.lines(node) {
+                say(&line);
+            }
+        }
+        Err(error) => say(&format!(
+            "not checked: whether node {node} still has the cluster's keys, as in DATA_DIR/backups: {error:#}"
+        )),
+    }
+}
+
+/// Asks a node that has restarted as a worker.
+pub(super) async fn ask_for_remains(instance: &Instance, node: &str) {
+    show_remains(node, ask(instance, node, &Request::Remains).await);
 }
 
 /// Fails unless the worker and each server that is up reach each other's API and Raft ports.
@@ -125,9 +145,9 @@ pub(super) async fn promote(
         port: own.port,
         settings: found.server_settings,
     };
-    promotion
-        .settings
-        .retain(|name| !force || name == REQUIRED_SETTING);
+    if force {
+        pintle_control_plane::guards::waive(&mut promotion.settings);
+    }
     let check = Request::Promote(promotion.clone());
     until_done(target.timeout, async || {
         let role = call(instance, name, &check).await?;
@@ -189,13 +209,18 @@ pub(super) async fn demote(instance: &Instance, own: &Settings, target: &Target)
     let is_worker_here = || !Joined::is_server(&instance.data_dir);
     if is_here && is_worker_here() && own.role == Role::Agent {
         say(&format!("node {name} is already a worker"));
+        show_remains(name, role::remains(&instance.data_dir));
         return Ok(());
     }
     if is_here && node::holder(&instance.run_dir).is_none() {
         return Box::pin(demote_stopped(instance, own, target)).await;
     }
     let found = plan(instance, Change::Demote(name.clone())).await;
-    let found = found.context("failed to plan the change, which needs a server with a quorum")?;
+    let mut found =
+        found.context("failed to plan the change, which needs a server with a quorum")?;
+    if found.member_id != 0 || found.has_role_label {
+        found.impact.push(ERASES_KEYS.to_owned());
+    }
     ensure!(
         found.exists || found.member_id != 0,
         "node {name:?} not found"
@@ -227,7 +252,11 @@ pub(super) async fn demote(instance: &Instance, own: &Settings, target: &Target)
         change(instance, target, &Request::Demote, Role::Agent).await?;
     }
     say(&format!("node {name} is a worker"));
-    say(KEPT_BACKUPS);
+    if is_here {
+        show_remains(name, role::remains(&instance.data_dir));
+    } else {
+        ask_for_remains(instance, name).await;
+    }
     Ok(())
 }
 
@@ -240,16 +269,17 @@ async fn demote_stopped(instance: &Instance, own: &Settings, target: &Target) ->
     if target.dry_run {
         role::check_demotion(data_dir, own, false).await?;
         say("the other servers keep their quorum without this one");
+        say(ERASES_KEYS);
         return Ok(());
     }
     // Keeps a service manager from starting the server meanwhile.
     let run_dir = RunDir::take(&instance.run_dir).await?;
-    role::demote(data_dir, own, false).await?;
-    role::settle(instance, async { Ok(run_dir) }).await?;
+    Box::pin(role::demote(data_dir, own, false)).await?;
+    Box::pin(role::settle(instance, async { Ok(run_dir) })).await?;
     say(&format!(
         "node {} is a worker; start Pintle as usual",
         target.name
     ));
-    say(KEPT_BACKUPS);
+    show_remains(&target.name, role::remains(data_dir));
     Ok(())
 }

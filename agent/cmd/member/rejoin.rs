@@ -11,6 +11,7 @@ use pintle_control_plane::snapshot::Rejoin;
 
 use crate::config::{Role, Settings};
 use crate::flags::Instance;
+use crate::join_server::Origin;
 use crate::node::RunDir;
 use crate::server::{address, control_plane_config};
 use crate::{identity, join_server};
@@ -34,7 +35,14 @@ pub(super) async fn run(instance: &Instance, server: &str, token: &str) -> Resul
     // Keeps a service manager from starting the server meanwhile.
     let _run_dir = RunDir::take(&settings.run_dir).await?;
     let config = control_plane_config(&settings);
-    let response = join_server::request(server, &token, &config, address(&settings), true).await?;
+    let response = join_server::request(
+        server,
+        &token,
+        &config,
+        address(&settings),
+        Origin::FormerServer,
+    )
+    .await?;
     let joined = Joined::of(server, &response)?;
     let before = rejoin.finish(&joined, &response, SystemTime::now())?;
     identity::record(instance);

@@ -6,14 +6,17 @@ use pintle_upgrade::{HostError, watchdog};
 
 use crate::flags::Instance;
 use crate::node::{RunDir, StartError};
-use crate::{admin, notify, telemetry, version};
+use crate::{admin, held_token, notify, telemetry, version};
 
 /// Calls `run_node`, unless the staged binary is to run the node.
 pub(crate) fn launch(
     instance: &Instance,
     run_node: impl FnOnce(notify::Ready) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let run_node = || run_node(notify::Ready::from_environment());
+    let run_node = || {
+        held_token::release();
+        run_node(notify::Ready::from_environment())
+    };
     let slot = Slot::of(&instance.data_dir);
     watchdog::launch(&slot, instance, telemetry::install, run_node)
 }

@@ -4,6 +4,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressFinish};
+use pintle_control_plane::backup::{LATE_UPGRADE_SNAPSHOT, UPGRADE_SNAPSHOT};
 use pintle_explain::text;
 use pintle_proto::admin::upgrades_client::UpgradesClient;
 use pintle_proto::admin::{
@@ -15,12 +16,9 @@ use pintle_upgrade::{Error, HostError, Result};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
-use crate::admin;
-use crate::flags::{Instance, Output};
-use crate::snapshot::{self, SnapshotCommand};
+use crate::flags::Instance;
+use crate::{admin, snapshot};
 
-const SNAPSHOT: &str = "before-upgrade.pintle";
-const LATE_SNAPSHOT: &str = "before-late-upgrade.pintle";
 const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// For requests that copy a binary within a machine.
@@ -136,10 +134,12 @@ impl Cluster for Link<'_> {
         if !self.saves_snapshot {
             return Ok(());
         }
-        let name = if is_late { LATE_SNAPSHOT } else { SNAPSHOT };
-        let (file, output) = (self.instance.data_dir.join(name), Output::Text);
-        let saved = snapshot::run(self.instance, SnapshotCommand::Save { file, output });
-        Ok(Box::pin(saved).await?)
+        let name = if is_late {
+            LATE_UPGRADE_SNAPSHOT
+        } else {
+            UPGRADE_SNAPSHOT
+        };
+        Ok(Box::pin(snapshot::save_for_upgrade(self.instance, name)).await?)
     }
 
     fn say(&self, line: &str) {

@@ -15,7 +15,8 @@ pub mod netlink;
 // Layer: the host's links and addresses
 pub mod links;
 
-// Layer: nftables tables
+// Layer: netfilter rules
+mod iptables;
 mod nft;
 
 // Layer: BPF programs and Services

@@ -27,6 +27,11 @@ pub(crate) fn link_alias(instance: &str, uid: &str) -> String {
     format!("pintle:{instance}:{uid}")
 }
 
+/// Whether the text has the form of an instance ID. An operator's own tables and chains may have Pintle's name too.
+pub(crate) fn is_instance_id(text: &str) -> bool {
+    text.len() == 8 && text.bytes().all(|it| it.is_ascii_hexdigit())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

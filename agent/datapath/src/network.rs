@@ -46,7 +46,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use pintle_kube_types::node_session::StaleNodes;
 use pintle_view::journal::Changes;
+use pintle_view::{ClusterState, Rollback};
+use tokio::sync::Notify;
 
 pub use bandwidth::{Bandwidth, BandwidthError};
 pub use blackholes::set_blackholes;
@@ -72,6 +75,7 @@ pub use way::{Way, way_to};
 pub use node::gateway_name;
 pub use node::{PeerUpdate, Release, Repair, forwarding_notice, has_ipv6, upgrade_masquerade};
 
+use ipam::Listed;
 use node::Node;
 use plugins::Plugins;
 
@@ -292,7 +296,29 @@ pub enum NetworkError {
 pub struct Network {
     node: Arc<Node>,
     plugins: Option<Arc<Plugins>>,
-    policies: Option<PolicyHandle>,
+    enforcement: Option<Enforcement>,
+    quarantined: Arc<Notify>,
+}
+
+/// What ties a network's leases to NetworkPolicy.
+#[derive(Clone, Debug)]
+pub struct Enforcement {
+    /// Enforces the policies.
+    pub policies: PolicyHandle,
+    /// Has the addresses that the node's pods list.
+    pub state: ClusterState,
+    /// Release 0.6.0 would deny all traffic of a container that is no pod and has a rule set.
+    pub rollback: Rollback,
+}
+
+impl Enforcement {
+    fn publish(&self, node: &Node) {
+        self.policies.set_leases(&|| {
+            let mut leases = node.policy_leases();
+            leases.retain(|_, lease| lease.is_pod || !self.rollback.is_possible());
+            leases
+        });
+    }
 }
 
 impl Network {
@@ -309,9 +335,10 @@ impl Network {
         };
         let node = blocking(move || Node::build(config, data_path)).await?;
         let network = Self {
+            quarantined: node.quarantined(),
             node: Arc::new(node),
             plugins,
-            policies: None,
+            enforcement: None,
         };
         if let Some(plugins) = network.plugins_in_use() {
             plugins.check_ready().await?;
@@ -333,11 +360,52 @@ impl Network {
 
     /// The same network, whose pods are connected only when their policies are enforced.
     #[must_use]
-    pub fn with_policies(self, policies: PolicyHandle) -> Self {
+    pub fn with_policies(self, enforcement: Enforcement) -> Self {
+        enforcement.publish(&self.node);
         Self {
-            policies: Some(policies),
+            enforcement: Some(enforcement),
             ..self
         }
+    }
+
+    /// Runs what may change the leases, and passes them on to the policies.
+    async fn change_leases<T: Send + 'static>(
+        &self,
+        change: impl FnOnce(&Node) -> Result<T, NetworkError> + Send + 'static,
+    ) -> Result<T, NetworkError> {
+        let (node, enforcement) = (self.node.clone(), self.enforcement.clone());
+        blocking(move || {
+            let result = change(&node);
+            if let Some(enforcement) = enforcement {
+                enforcement.publish(&node);
+            }
+            result
+        })
+        .await
+    }
+
+    fn listed(&self) -> Listed {
+        let pods = self.enforcement.as_ref().map(|it| it.state.api_pods());
+        Listed::of(&pods.unwrap_or_default())
+    }
+
+    async fn enforced(&self) -> Result<(), NetworkError> {
+        match &self.enforcement {
+            Some(enforcement) => enforcement.policies.enforced().await,
+            None => Ok(()),
+        }
+    }
+
+    /// Waits until an address has entered the quarantine, which only [`set_stale_nodes`](Self::set_stale_nodes) ends.
+    pub async fn quarantined(&self) {
+        self.quarantined.notified().await;
+    }
+
+    /// Returns whether an address is still in quarantine.
+    pub async fn set_stale_nodes(&self, nodes: StaleNodes) -> Result<bool, NetworkError> {
+        let listed = self.listed();
+        self.change_leases(move |node| node.set_stale_nodes(nodes, &listed))
+            .await
     }
 
     /// Connects the network namespace at `netns` for the pod; the same pod gets the same
@@ -358,9 +426,11 @@ impl Network {
         }
         // Any pod may get a chained plugin's rules, also while it runs.
         pod.per_packet |= self.node.config().has_chain() && !pod.at_socket;
-        if let Some(policies) = &self.policies {
-            policies.enforced().await?;
-        }
+        // The pod's rule sets depend on its address.
+        let (uid, listed) = (pod.uid.clone(), self.listed());
+        self.change_leases(move |node| node.lease(&uid, &listed))
+            .await?;
+        self.enforced().await?;
         let node = self.node.clone();
         let netns = netns.to_owned();
         blocking(move || {
@@ -379,14 +449,14 @@ impl Network {
             let (node, uid) = (self.node.clone(), pod_uid.to_owned());
             return blocking(move || node.dismiss(&uid, &ips)).await;
         }
-        let node = self.node.clone();
         let uid = pod_uid.to_owned();
-        let link = blocking(move || {
-            let link = node.detach(&uid)?;
-            named_netns::remove(&node.config().instance_id, &uid);
-            Ok(link)
-        })
-        .await?;
+        let link = self
+            .change_leases(move |node| {
+                let link = node.detach(&uid)?;
+                named_netns::remove(&node.config().instance_id, &uid);
+                Ok(link)
+            })
+            .await?;
         if let Some(link) = link {
             let node = self.node.clone();
             tokio::spawn(async move {
@@ -407,14 +477,27 @@ impl Network {
         netns: PathBuf,
         bandwidth: Bandwidth,
     ) -> Result<Connection, NetworkError> {
-        let node = self.node.clone();
-        blocking(move || node.connect_container(&attachment, &netns, bandwidth)).await
+        self.node.check_own()?;
+        let (uid, listed) = (attachment.uid(), self.listed());
+        let lease = move |node: &Node| Ok((!node.knows(&uid), node.lease(&uid, &listed)?));
+        let (is_new, is_exposed) = self.change_leases(lease).await?;
+        if is_exposed {
+            self.enforced().await?;
+        }
+        self.change_leases(move |node| {
+            let connection = node.connect_container(&attachment, &netns, bandwidth);
+            if connection.is_err() && is_new {
+                node.disconnect_container(&attachment)?;
+            }
+            connection
+        })
+        .await
     }
 
     /// Disconnects a container of another runtime. One that is not connected stays so.
     pub async fn disconnect_container(&self, attachment: Attachment) -> Result<(), NetworkError> {
-        let node = self.node.clone();
-        blocking(move || node.disconnect_container(&attachment)).await
+        self.change_leases(move |node| node.disconnect_container(&attachment))
+            .await
     }
 
     /// Whether a container of another runtime is connected as it was when it got these addresses;
@@ -435,8 +518,8 @@ impl Network {
         network: String,
         valid: Vec<Attachment>,
     ) -> Result<(), NetworkError> {
-        let node = self.node.clone();
-        blocking(move || node.retain_containers(&network, &valid)).await
+        self.change_leases(move |node| node.retain_containers(&network, &valid))
+            .await
     }
 
     /// Why no container can be connected, if none can.
@@ -571,7 +654,10 @@ impl Network {
 
     /// What does not work although the network does, in one line for people.
     pub fn problem(&self) -> Option<String> {
-        let policies = self.policies.as_ref().and_then(PolicyHandle::problem);
+        let policies = self
+            .enforcement
+            .as_ref()
+            .and_then(|it| it.policies.problem());
         let problems: Vec<String> = self.node.problem().into_iter().chain(policies).collect();
         (!problems.is_empty()).then(|| problems.join("; "))
     }

@@ -25,6 +25,7 @@
 //! connections bypass conntrack. If a reply does pass it, it looks like the first packet of a pod's own connection.
 
 pub(crate) mod external;
+pub(crate) mod host;
 pub(crate) mod nodes;
 pub(crate) mod replies;
 mod uapi;
@@ -42,6 +43,7 @@ use pintle_util::sort::Tree as _;
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 
 use crate::cidr::Address;
+use crate::link_names::is_instance_id;
 use crate::links::LAYER_3;
 use crate::netlink::raw;
 
@@ -95,6 +97,13 @@ const PORTS: [u16; 2] = [LOWEST_PORT, FIRST_PORT - 1];
 
 pub(crate) fn table_name(instance: &str) -> String {
     format!("pintle-{instance}")
+}
+
+/// Whether a table is that of any instance.
+pub(crate) fn is_own_table(name: &str) -> bool {
+    let rest = name.strip_prefix(&table_name(""));
+    rest.and_then(|it| it.split('-').next())
+        .is_some_and(is_instance_id)
 }
 
 /// Puts the table in place, replacing one that is there.
@@ -164,7 +173,7 @@ pub(crate) fn listing<A: Address>(name: &str, exempt: &[IpAddr]) -> Option<Vec<u
     if exempt.is_empty() {
         return list_table(family, name, 1, 4);
     }
-    let is_intact = nodes::list(family, name).ok()? == BTreeSet::from_items(exempt);
+    let is_intact = nodes::list(family, name, nodes::NAME).ok()? == BTreeSet::from_items(exempt);
     list_table(family, name, 2, 6).filter(|_| is_intact)
 }
 

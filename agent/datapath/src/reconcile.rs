@@ -6,6 +6,7 @@
 mod balancers;
 mod bgp;
 mod dns;
+pub mod firewall;
 mod handles;
 mod interfaces;
 mod nat;
@@ -15,6 +16,7 @@ mod own_addresses;
 mod peers;
 mod pod_cidr;
 mod proxy_health;
+mod quarantine;
 mod reachability;
 mod repair;
 mod reserved;
@@ -42,12 +44,14 @@ pub struct Reconcilers {
     upstreams: dns::Upstreams,
     announcements: balancers::Announcements,
     bgp: bgp::Bgp,
+    firewall: firewall::HostRules,
 }
 
 impl Reconcilers {
     /// Starts nothing.
     pub fn new(net: Networking, observer: Observer) -> Self {
         Self {
+            firewall: firewall::HostRules::new(&net),
             net,
             observer,
             upstreams: dns::Upstreams::default(),
@@ -70,6 +74,7 @@ impl Reconcilers {
         reserved::start(net, supervisor);
         let guard = own_addresses::start(net, supervisor);
         services::start(net, proxy, guard, supervisor);
+        self.firewall.start(supervisor);
         self.observer.start(&net.services, flows, supervisor);
         if !net.config.is_standalone {
             reachability::start(net, data_path.clone(), supervisor);
@@ -100,6 +105,7 @@ impl Reconcilers {
         };
         add(Subsystem::Dns, Vec::from_iter(self.upstreams.check()));
         add(Subsystem::DataPath, Vec::from_iter(services::check(net)));
+        add(Subsystem::DataPath, vec![self.firewall.check()]);
         add(
             Subsystem::Network,
             Vec::from_iter(service_cidrs::check(net)),

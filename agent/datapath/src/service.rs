@@ -18,12 +18,14 @@ mod desired;
 mod dns_probe;
 mod driver;
 mod error;
+mod exposed;
 pub(crate) mod health_check;
 mod hook;
 mod host_ports;
 mod local_endpoints;
 mod log;
 mod orphans;
+mod other_nodes;
 mod own_addresses;
 mod peers;
 pub(crate) mod pins;
@@ -55,6 +57,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use pintle_kube_types::external::Reserved;
+use pintle_kube_types::node_frontends::NodeFrontends;
 use pintle_progress::Reachability;
 use pintle_view::journal::{Changes, Cursor};
 use pintle_view::{ClusterChange, EventSink};
@@ -75,11 +78,12 @@ pub use arrivals::ServiceBackends;
 #[cfg(test)]
 pub(crate) use datapath::MAX_PER_POD;
 pub use datapath::probe::{lacks_context_types, probe_programs};
-pub use datapath::{DataPath, PodLink};
+pub use datapath::{DataPath, Filtering, PodLink};
 pub(crate) use datapath::{
     Isolation, PortPrefix, RemoteRange, Variants, domain_selector, split_key,
 };
 pub use error::DataPathError;
+pub(crate) use exposed::ExposedPort;
 pub use hook::has_tcx;
 pub(crate) use local_endpoints::local_endpoints;
 pub(crate) use own_addresses::{OwnAddresses, Rivals, UsedPorts};
@@ -97,8 +101,13 @@ const QUEUED_QUERIES: usize = 16;
 /// The interval of retries after an error, which keeps the node from being Ready.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// The keys of Services, and where to send their backends.
-type Query = (Vec<String>, oneshot::Sender<Vec<ServiceBackends>>);
+/// A request for what the maps hold. Its client may have left before the response.
+#[derive(Debug)]
+enum Query {
+    /// Of the Services with these keys.
+    Backends(Vec<String>, oneshot::Sender<Vec<ServiceBackends>>),
+    ExposedPorts(oneshot::Sender<Option<Vec<ExposedPort>>>),
+}
 
 /// How long Services wait after an upgrade for the pods to be in the new maps. Without a pod network
 /// there may be none for long.
@@ -123,7 +132,7 @@ pub struct ServiceConfig {
     pub pod_ips: ClusterCidr,
     /// Part of the names of nftables tables.
     pub instance_id: String,
-    /// Whether external connections pass the host's netfilter rules.
+    /// Whether external connections pass the host's netfilter rules, until the handle says otherwise.
     pub host_firewall: HostFirewall,
     /// Whether the programs masquerade.
     pub masquerade: Masquerade,
@@ -144,6 +153,8 @@ pub struct ServiceStatus {
     pub outside: Option<String>,
     /// Whether the XDP program forwards packets.
     pub uses_xdp: bool,
+    /// Whether new connections of external clients pass the host's firewall.
+    pub filtering: Filtering,
     /// Why one of the links is not served, or not all backends are through the host's firewall. The node stays Ready.
     pub unattached: Option<String>,
     /// What is wrong, in one line for people.
@@ -175,8 +186,10 @@ pub struct ServiceHandle {
     reserved: watch::Sender<Reserved>,
     own_addresses: watch::Sender<OwnAddresses>,
     api: watch::Sender<Option<ApiFrontend>>,
+    firewall: watch::Sender<HostFirewall>,
     status: watch::Sender<ServiceStatus>,
     served: watch::Sender<Option<Served>>,
+    frontends: watch::Sender<Option<NodeFrontends>>,
     /// Those of CRI clients that have host ports, by ID.
     sandboxes: Arc<Mutex<HashMap<String, Arc<Pod>>>>,
 }
@@ -204,8 +217,10 @@ impl ServiceProxy {
                 reserved: watch::Sender::default(),
                 own_addresses: watch::Sender::default(),
                 api: watch::Sender::default(),
+                firewall: watch::Sender::new(config.host_firewall),
                 status: watch::Sender::default(),
                 served: watch::Sender::default(),
+                frontends: watch::Sender::default(),
                 sandboxes: Arc::default(),
             },
             changes,
@@ -293,6 +308,8 @@ impl ServiceProxy {
         own.mark_changed();
         let mut api = self.handle.api.subscribe();
         synchroniser.set_api_frontend(*api.borrow_and_update());
+        let mut firewall = self.handle.firewall.subscribe();
+        synchroniser.set_firewall(latest(&mut firewall));
         let mut unreachable = self.reachability.subscribe();
         unreachable.mark_changed();
         let mut retry = pin!(tokio::time::sleep(RETRY));
@@ -313,11 +330,14 @@ impl ServiceProxy {
                     synchroniser.retry()
                 }
                 Some(_done) = ending.join_next(), if !ending.is_empty() => continue,
-                Some((keys, reply)) = self.queries.recv() => {
-                    // The client may have left.
-                    drop(reply.send(synchroniser.backends(keys)));
+                Some(query) = self.queries.recv() => {
+                    match query {
+                        Query::Backends(keys, reply) => drop(reply.send(synchroniser.backends(keys))),
+                        Query::ExposedPorts(reply) => drop(reply.send(synchroniser.exposed_ports())),
+                    }
                     continue;
                 }
+                Ok(()) = firewall.changed() => synchroniser.set_firewall(latest(&mut firewall)),
                 Ok(()) = uplink.changed() => synchroniser.set_uplink(latest(&mut uplink)),
                 Ok(()) = peers.changed() => {
                     let changes = peers.borrow_and_update().since(&mut cursor);
@@ -361,6 +381,7 @@ impl ServiceProxy {
                 reconnecting.spawn_blocking(move || stranded::reconnect(&data_path, &stranded));
             }
             publish(&checks, synchroniser.health_checks());
+            publish(&self.handle.frontends, synchroniser.frontends());
             publish(&dns_targets, synchroniser.dns_targets());
             self.handle.status.send_if_modified(|current| {
                 if *current == status {
@@ -414,8 +435,20 @@ impl ServiceHandle {
     /// The ready backends that the maps have of these Services. `None`: the data path has stopped.
     pub async fn backends(&self, keys: Vec<String>) -> Option<Vec<ServiceBackends>> {
         let (reply, backends) = oneshot::channel();
-        self.queries.send((keys, reply)).await.ok()?;
+        self.queries.send(Query::Backends(keys, reply)).await.ok()?;
         backends.await.ok()
+    }
+
+    /// The ports that external clients can connect to. `None`: the maps are not in sync.
+    pub(crate) async fn exposed_ports(&self) -> Option<Vec<ExposedPort>> {
+        let (reply, ports) = oneshot::channel();
+        self.queries.send(Query::ExposedPorts(reply)).await.ok()?;
+        ports.await.ok()?
+    }
+
+    /// Sends new connections through the host's firewall or past it. [`HostFirewall::Auto`] means that the host has rules.
+    pub(crate) fn set_firewall(&self, mode: HostFirewall) {
+        self.firewall.send_replace(mode);
     }
 
     /// Tells by which interface the world reaches the node now.
@@ -483,6 +516,11 @@ impl ServiceHandle {
             self.served
                 .send_if_modified(|known| std::mem::replace(known, served) != *known);
         }
+    }
+
+    /// Follows the frontends that the other nodes are to translate for their pods; `None` until they are known.
+    pub(crate) fn frontends(&self) -> watch::Receiver<Option<NodeFrontends>> {
+        self.frontends.subscribe()
     }
 
     /// Follows the state of the data path.

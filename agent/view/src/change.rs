@@ -1,5 +1,6 @@
 //! The changes that subscribers of the node's copy of the cluster receive.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -8,6 +9,8 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use pintle_kube_types::cluster_dns::ClusterDns;
 use pintle_kube_types::cluster_policy::{Addresses, ClusterPolicy};
+use pintle_kube_types::external::ExternalPort;
+use pintle_kube_types::node_frontends::Target;
 use pintle_kube_types::node_session::NetworkSettings;
 
 use crate::journal::Changes;
@@ -45,6 +48,12 @@ pub struct NodeAddresses {
     pub internal: Vec<IpAddr>,
     /// Its ExternalIPs.
     pub external: Vec<IpAddr>,
+    /// The other addresses that it reports.
+    pub secondary: Vec<IpAddr>,
+    /// The frontends that it reports, at each of their addresses; `None` until an upgrade from 0.6.0 is finalized.
+    pub frontends: Option<BTreeMap<ExternalPort, Target>>,
+    /// Whether its heartbeats have stopped, so that it may have lost a floating address.
+    pub is_disconnected: bool,
 }
 
 /// A change of what NetworkPolicies are compiled from; a subscription works as that of

@@ -1,4 +1,4 @@
-//! Sends the node's reports of its announced addresses, BGP sessions, watchdog and host ports.
+//! Sends the node's reports of its announced addresses, BGP sessions, watchdog, frontends and host ports.
 
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ async fn send(
 ) -> Result<(), RequestError> {
     let request = match report {
         // The session has no request for these reports.
-        NodeReport::Fencing(_) | NodeReport::HostPorts(_) => {
+        NodeReport::Fencing(_) | NodeReport::Frontends(_) | NodeReport::HostPorts(_) => {
             let patch = report.patch();
             return control_plane
                 .patch::<Node>(None, node, &patch, None)

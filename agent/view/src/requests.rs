@@ -14,9 +14,10 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Event, Node, NodeStatus, Pod, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Status};
 use pintle_kube_codec::Codec;
+use pintle_kube_types::node_session::StaleNodes;
 use pintle_proto::node::{
-    CreateMirrorPod, CreateToken, FinalizePod, RecordEvent, RegisterNode, RenewLease,
-    UpdateNodeStatus, UpdatePodStatus, request,
+    CreateMirrorPod, CreateToken, FinalizePod, ListStaleNodes, RecordEvent, RegisterNode,
+    RenewLease, UpdateNodeStatus, UpdatePodStatus, request,
 };
 
 pub use api::{ApiObject, ApiRequest, Verb};
@@ -149,6 +150,12 @@ pub trait ControlPlane: Send + Sync + 'static {
         let request = request::Request::RenewLease(RenewLease { duration_seconds });
         let lease = Lease::from_json(&self.call(request).await?).ok();
         Ok(lease.and_then(|lease| lease.spec?.renew_time))
+    }
+
+    /// Asks how recent the other nodes' copies of the cluster are.
+    async fn stale_nodes(&self) -> Result<StaleNodes, RequestError> {
+        let request = request::Request::ListStaleNodes(ListStaleNodes {});
+        serde_json::from_slice(&self.call(request).await?).map_err(RequestError::codec)
     }
 
     /// Asks for a service-account token bound to a pod.

@@ -7,6 +7,7 @@
 mod backup;
 mod capture;
 mod copy;
+mod erase;
 mod hidden;
 mod hold;
 mod moving;
@@ -40,6 +41,7 @@ pub use backup::BackupFailure;
 use capture::Lock;
 pub use capture::{Capture, CopyHost, Users};
 pub use copy::{KeepFree, Method};
+pub use erase::{goes_with, is_shared, resolved};
 pub use hidden::Hidden;
 pub use hold::Allotment;
 pub use moving::MoveFailure;

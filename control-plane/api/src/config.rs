@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use pintle_datastore::Datastore;
 use pintle_kube_types::balancing::Forwarding;
+use pintle_kube_types::cluster_config::Protections;
 use pintle_kube_types::cluster_dns::ClusterDns;
 
 use crate::audit::AuditConfig;
@@ -49,8 +50,8 @@ pub struct ApiConfig {
     pub service_cidr: String,
     /// The pod CIDRs, in the same form.
     pub pod_cidr: String,
-    /// Refuses new `externalIPs`, as Kubernetes' DenyServiceExternalIPs does.
-    pub deny_external_ips: bool,
+    /// Those of this server's config file, which are in effect until the ClusterConfig holds them.
+    pub file_protections: Protections,
     /// First and last node port.
     pub node_ports: (u16, u16),
     /// DNS domain of the cluster.
@@ -69,8 +70,8 @@ pub struct ApiConfig {
     pub node_proxy: Arc<dyn NodeProxy>,
     /// How clients outside reach endpoints on other nodes, where a Service does not say it.
     pub usual_forwarding: Forwarding,
-    /// Cluster DNS, if egress policies do not apply to it.
-    pub exempt_dns: Option<ClusterDns>,
+    /// Cluster DNS as a peer of egress policies, if the cluster has one.
+    pub cluster_dns: Option<ClusterDns>,
     /// The audit log, if there is one.
     pub audit: Option<AuditConfig>,
     /// What `/version` answers.

@@ -195,7 +195,7 @@ impl Api {
             keyring: pintle_api::storage::encryption::Keyring::default(),
             service_cidr: "10.96.0.0/16".to_owned(),
             pod_cidr: "10.244.0.0/16".to_owned(),
-            deny_external_ips: false,
+            file_protections: pintle_kube_types::cluster_config::Protections::default(),
             node_ports: (30000, 32767),
             cluster_domain: "cluster.local".to_owned(),
             port: 6443,
@@ -205,7 +205,7 @@ impl Api {
             front_proxy: FrontProxy::derive(b"secret", "the cluster CA").unwrap(),
             node_proxy: Arc::new(Nodes),
             usual_forwarding: Forwarding::default(),
-            exempt_dns: None,
+            cluster_dns: None,
             audit: None,
             version: VersionInfo {
                 major: "1".to_owned(),

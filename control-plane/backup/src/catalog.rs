@@ -92,6 +92,16 @@ impl Backup {
         let sequence = self
             .sequence
             .max(before.map_or(0, |it| it.sequence.saturating_add(1)));
+        self.numbered(sequence)
+    }
+
+    /// Its copy among `others`, which may have been counted apart from it. It sorts before those that were taken later.
+    pub(crate) fn copy_among(&self, others: &[Self]) -> Self {
+        let later = (others.iter()).filter(|it| it.series == self.series && it.time > self.time);
+        self.numbered(later.map(|it| it.sequence).fold(self.sequence, u64::min))
+    }
+
+    fn numbered(&self, sequence: u64) -> Self {
         Self {
             sequence,
             name: format!("{sequence:06}-{}", self.id()),
@@ -175,6 +185,19 @@ mod tests {
         for (sequence, second, expected) in [(3, 90, 5), (40, 90, 41), (4, 900, 5), (6, 110, 5)] {
             let copy = backup(5, 100).copy_beside(Some(&backup(sequence, second)));
             assert_eq!(copy, backup(expected, 100));
+        }
+    }
+
+    #[test]
+    fn a_backup_that_is_handed_over_never_passes_a_later_one() {
+        let backup = |sequence, second| {
+            let time = Timestamp::from_second(second).unwrap();
+            Backup::new("c", Series::default(), sequence, time, 0)
+        };
+        for (sequence, second, expected) in [(30, 900, 5), (1, 900, 1), (1, 90, 5), (40, 90, 5)] {
+            let copy = backup(5, 100).copy_among(&[backup(sequence, second)]);
+            assert_eq!(copy, backup(expected, 100));
+            assert!(second < 100 || copy < backup(sequence, second));
         }
     }
 

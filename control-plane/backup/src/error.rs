@@ -81,6 +81,11 @@ pub enum BackupError {
     /// No other server supplied a backup.
     #[error("no other server sent it{}", .0.as_ref().map_or(String::new(), |it| format!(": {it}")))]
     NoCopy(Option<String>),
+    /// The server that offers a backup stores it in the same directory as this one.
+    #[error(
+        "both servers store their backups in the same directory; unmount or unlink DATA_DIR/backups on the one that leaves"
+    )]
+    SharedDirectory,
     /// The destination hangs.
     #[error("the backup to {0} made no progress for 15 minutes")]
     Timeout(String),

@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::catalog::{Backup, Kind};
 use crate::config::{BackupConfig, Coverage};
 use crate::error::BackupError;
+use crate::holdings::Holdings;
 use crate::keys::Keys;
 use crate::ledger::Ledger;
 use crate::priority;
@@ -35,6 +36,11 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// Records a Warning Event.
     fn warn(&self, reason: &str, message: &str);
+
+    /// The unencrypted copies of the state on this server.
+    fn holdings(&self) -> Option<Holdings> {
+        None
+    }
 
     /// The addresses of the other servers.
     fn other_servers(&self) -> Vec<String> {

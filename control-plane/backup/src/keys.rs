@@ -61,7 +61,7 @@ impl Keys {
     }
 
     /// Encrypts what `plaintext` writes into `out`.
-    pub(crate) fn encrypt(
+    pub fn encrypt(
         &self,
         out: impl Write,
         plaintext: impl FnOnce(&mut dyn Write) -> io::Result<()>,
@@ -77,7 +77,7 @@ impl Keys {
     }
 
     /// The plaintext of `input`. A read fails at the first modified chunk, and at a premature end.
-    pub(crate) fn decrypt<'a>(
+    pub fn decrypt<'a>(
         &self,
         location: &str,
         mut input: Box<dyn Read + 'a>,

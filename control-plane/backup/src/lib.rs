@@ -18,6 +18,7 @@ mod reason;
 mod series;
 
 // Layer: destinations
+mod holdings;
 mod ledger;
 mod priority;
 mod repository;
@@ -38,6 +39,7 @@ mod tests;
 pub use catalog::{Backup, Kind};
 pub use config::{BackupConfig, Coverage, Credentials, Destination, S3Config, VolumesConfig};
 pub use error::BackupError;
+pub use holdings::{Held, Holdings, LATE_UPGRADE_SNAPSHOT, UPGRADE_SNAPSHOT};
 pub use job::{Cluster, Outcome, Worker};
 pub use keys::Keys;
 pub use ledger::{Entry, Ledger, Saved, State};

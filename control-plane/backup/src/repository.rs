@@ -53,11 +53,30 @@ pub struct Repository {
     pub(crate) keys: Option<Keys>,
 }
 
-/// A verified snapshot in a file without a name, so that no crash leaves the plaintext behind.
+/// A snapshot in a file without a name, so that no crash leaves the plaintext behind.
 #[derive(Debug)]
 pub struct Extracted(File);
 
 impl Extracted {
+    /// Copies `plaintext` onto the file system on which `directory` is or would be. The caller verifies the result.
+    pub fn from_reader(
+        plaintext: &mut dyn Read,
+        directory: &Path,
+        read_error: &dyn Fn(io::Error) -> BackupError,
+    ) -> Result<Self, BackupError> {
+        let directory = directory
+            .ancestors()
+            .find(|it| it.is_dir())
+            .unwrap_or(Path::new("."));
+        let failed = BackupError::io("use a temporary file in", directory.display());
+        let mut file = tempfile::tempfile_in(directory).map_err(&failed)?;
+        io::copy(plaintext, &mut file).map_err(|error| match error.kind() {
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => failed(error),
+            _ => read_error(error),
+        })?;
+        Ok(Self(file))
+    }
+
     /// Valid in this process, until `self` is dropped.
     pub fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
@@ -175,19 +194,11 @@ impl Repository {
 
     /// Downloads and verifies a backup, onto the file system on which `directory` is or would be.
     pub fn extract(&self, backup: &Backup, directory: &Path) -> Result<Extracted, BackupError> {
-        let directory = directory
-            .ancestors()
-            .find(|it| it.is_dir())
-            .unwrap_or(Path::new("."));
+        let read_error = |error| self.read_error(backup, error);
+        let extracted =
+            Extracted::from_reader(&mut self.plaintext(backup)?, directory, &read_error)?;
         let failed = BackupError::io("use a temporary file in", directory.display());
-        let mut extracted = Extracted(tempfile::tempfile_in(directory).map_err(&failed)?);
-        io::copy(&mut self.plaintext(backup)?, &mut extracted.0).map_err(|error| {
-            match error.kind() {
-                ErrorKind::StorageFull | ErrorKind::QuotaExceeded => failed(error),
-                _ => self.read_error(backup, error),
-            }
-        })?;
-        self.verify_plaintext(backup, &mut File::open(extracted.path()).map_err(&failed)?)?;
+        self.verify_plaintext(backup, &mut File::open(extracted.path()).map_err(failed)?)?;
         Ok(extracted)
     }
 

@@ -4,6 +4,8 @@
 //! and writes the result to its own record, from which every server derives its status and metrics. It needs no
 //! fence: backups have unique names and prune only their predecessors in the series.
 
+pub(crate) mod local;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,6 +63,12 @@ pub struct Backups {
     worker: Worker,
     /// Reads for other servers.
     reader: tokio::sync::Mutex<Worker>,
+    /// Held by whatever changes the backups in the data directory, since each writer deletes unfinished files.
+    writing: tokio::sync::Mutex<()>,
+    /// The destination's backups or the local ones have changed.
+    changed: Notify,
+    /// What the status says of the local backups of a server that has a destination.
+    unencrypted: Mutex<Option<String>>,
 }
 
 impl Backups {
@@ -83,6 +91,9 @@ impl Backups {
             saved: Notify::new(),
             worker: Worker::default(),
             reader: tokio::sync::Mutex::default(),
+            writing: tokio::sync::Mutex::default(),
+            changed: Notify::new(),
+            unencrypted: Mutex::default(),
         })
     }
 
@@ -145,6 +156,9 @@ impl Backups {
                 if let Ok(own) = self.series() {
                     leftovers::report(&mut check, &self.listed.lock(), own, &self.config, now);
                 }
+                if let Some(note) = &*self.unencrypted.lock() {
+                    check.detail = format!("{}; {note}", check.detail);
+                }
                 check
             }
             Err(error) => plan::check(
@@ -162,6 +176,7 @@ impl Backups {
             () = Box::pin(self.follow(&cluster)) => {}
             () = Box::pin(self.watch_damage(cluster.as_ref())) => {}
             () = Box::pin(self.watch_other_writers(cluster.as_ref())) => {}
+            () = Box::pin(self.watch_local(cluster.as_ref())) => {}
         }
         *self.requests.lock() = None;
     }
@@ -212,7 +227,9 @@ impl Backups {
             let (Ok(mut backups), Ok(own)) = (listed.await, self.series()) else {
                 continue;
             };
-            self.listed.lock().clone_from(&backups);
+            if std::mem::replace(&mut *self.listed.lock(), backups.clone()) != backups {
+                self.changed.notify_one();
+            }
             if let Some(saved) = saved {
                 self.note_loss(cluster, &saved, &backups);
             }
@@ -354,6 +371,7 @@ impl Backups {
 
     /// Fetches a backup unless this server has it, and records the result.
     async fn hold(&self, cluster: &dyn Cluster, id: String, kind: Kind) -> bool {
+        let _writing = self.writing.lock().await;
         let fetch = Fetch {
             worker: &self.worker,
             config: &self.config,
@@ -373,6 +391,10 @@ impl Backups {
         cluster: &Arc<dyn Cluster>,
         kind: Kind,
     ) -> Result<Outcome, BackupError> {
+        let _writing = match self.config.key_file {
+            Some(_) => None,
+            None => Some(self.writing.lock().await),
+        };
         let ca = cluster.ca_digest();
         let mut config = self.config.clone();
         // Without a record, the series may be that of a restore by an older release, or of another key.

@@ -2,6 +2,7 @@
 
 mod bucket;
 mod files;
+mod local;
 mod schedule;
 mod series;
 mod states;

@@ -39,6 +39,7 @@ mod isolation;
 mod job;
 mod loss;
 mod matching;
+mod missing_rules;
 mod monitoring;
 mod networks;
 mod node;

@@ -19,6 +19,7 @@ mod pacing;
 mod peers;
 mod posts;
 mod settings;
+pub(crate) mod stale;
 mod storage;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -29,6 +30,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream, SelectAll};
 use k8s_openapi::api::certificates::v1::{ClusterTrustBundle, PodCertificateRequest};
+use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{NetworkPolicy, ServiceCIDR};
@@ -38,9 +40,11 @@ use pintle_api::auth::graph::Graph;
 use pintle_client::{
     Cached, Client, DynamicObject, Informer, InformerEvent, Kind, PodView, View, object_key,
 };
+use pintle_kube_types::cluster_config::Protections;
 use pintle_kube_types::cluster_dns::ClusterDns;
 use pintle_kube_types::cluster_policy::{self, Addresses};
 use pintle_kube_types::nat;
+use pintle_kube_types::node_frontends::{self, NodeFrontends};
 use pintle_kube_types::wireguard;
 use pintle_supervisor::{Supervisor, contain_sync};
 use pintle_util::sort::CollectTree as _;
@@ -58,20 +62,22 @@ pub(crate) struct Board {
 
 struct Inner {
     informers: Informers,
-    /// Cluster DNS, with `strictNetworkPolicy`.
-    strict_dns: Option<ClusterDns>,
+    cluster_dns: ClusterDns,
+    file_protections: Protections,
     addresses: Addresses,
     state: Mutex<State>,
     /// Number of the newest post that the sessions were woken for.
     newest: watch::Sender<u64>,
     peers_changed: Notify,
     complete: watch::Sender<bool>,
+    stale_nodes: stale::Cache,
 }
 
 /// The objects as they are now.
 pub(super) struct Informers {
     client: Client,
     pub(super) nodes: Informer<Node>,
+    leases: Informer<Lease>,
     pub(super) pods: Informer<PodView>,
     pub(super) services: Informer<Service>,
     pub(super) endpoint_slices: Informer<EndpointSlice>,
@@ -203,16 +209,19 @@ impl Board {
     /// An empty board, which [`run`](Self::run) fills.
     pub(crate) fn new(
         client: &Client,
-        strict_dns: Option<ClusterDns>,
+        cluster_dns: ClusterDns,
+        file_protections: Protections,
         addresses: Addresses,
     ) -> Self {
         Self {
             inner: Arc::new(Inner {
-                strict_dns,
+                cluster_dns,
+                file_protections,
                 addresses,
                 informers: Informers {
                     client: client.clone(),
                     nodes: client.informer(),
+                    leases: client.informer(),
                     pods: client.informer(),
                     services: client.informer(),
                     endpoint_slices: client.informer(),
@@ -238,6 +247,7 @@ impl Board {
                 newest: watch::Sender::new(0),
                 peers_changed: Notify::new(),
                 complete: watch::Sender::new(false),
+                stale_nodes: stale::Cache::default(),
             }),
         }
     }
@@ -565,12 +575,17 @@ fn peer(node: &Node, labels: &BTreeSet<String>) -> Option<Bytes> {
     if let Some((key, list)) = annotations.and_then(|it| it.get_key_value(nat::CONTESTED)) {
         object["metadata"]["annotations"][key] = list.as_str().into();
     }
-    if let Some(key) = wireguard::PublicKey::of(node) {
+    let report = NodeFrontends::of(node).encode();
+    let key = wireguard::PublicKey::of(node);
+    if (report.is_some() || key.is_some()) && wireguard::is_disconnected(node) {
+        object["status"]["conditions"] =
+            serde_json::json!([{"type": "Ready", "status": "Unknown"}]);
+    }
+    if let Some(report) = report {
+        object["metadata"]["annotations"][node_frontends::ANNOTATION] = report.into();
+    }
+    if let Some(key) = key {
         object["metadata"]["annotations"][wireguard::KEY] = key.to_string().into();
-        if wireguard::is_disconnected(node) {
-            object["status"]["conditions"] =
-                serde_json::json!([{"type": "Ready", "status": "Unknown"}]);
-        }
     }
     Some(Bytes::from(object.to_string()))
 }
@@ -614,6 +629,20 @@ mod tests {
         let news = posts.news(0, "", &[], false);
         let told: Node = serde_json::from_slice(&news.changes[0].object).unwrap();
         assert_eq!(told.status.unwrap().addresses.unwrap().len(), 1);
+    }
+
+    #[test]
+    fn a_peer_has_its_report_and_says_whether_that_may_be_stale() {
+        let node = json!({
+            "metadata": {"annotations": {node_frontends::ANNOTATION: "10.1.0.2,invalid"}},
+            "spec": {},
+            "status": {"conditions": [{"type": "Ready", "status": "Unknown"}]},
+        });
+        let posted = peer(&serde_json::from_value(node).unwrap(), &BTreeSet::new());
+        let posted: Node = serde_json::from_slice(&posted.unwrap()).unwrap();
+        assert!(wireguard::is_disconnected(&posted));
+        let annotations = posted.metadata.annotations.unwrap();
+        assert_eq!(annotations[node_frontends::ANNOTATION], "10.1.0.2");
     }
 
     #[test]

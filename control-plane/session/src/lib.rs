@@ -55,5 +55,6 @@ mod relay_server;
 mod service;
 
 pub use holder::last_disk;
+pub use relay::connect_as_member;
 pub use service::{SessionConfig, serve};
 pub use table::Sessions;

@@ -98,15 +98,14 @@ impl Relay {
     pub(crate) fn new(
         cluster: Cluster,
         servers: watch::Receiver<Vec<String>>,
-        mut tls: rustls::ClientConfig,
+        tls: rustls::ClientConfig,
         shutdown: CancellationToken,
         tasks: TaskTracker,
     ) -> Self {
-        tls.alpn_protocols = vec![b"h2".to_vec()];
         Self {
             cluster,
             servers,
-            tls: TlsConnector::from(Arc::new(tls)),
+            tls: connector(tls),
             connecting: Arc::new(Latency::new(Duration::from_mins(5))),
             shutdown,
             tasks,
@@ -178,22 +177,38 @@ impl Relay {
     }
 
     pub(super) async fn connect(&self, server: &str) -> Result<Channel, tonic::transport::Error> {
-        let (tls, server) = (self.tls.clone(), server.to_owned());
-        let endpoint = Endpoint::from_static("https://server")
-            .initial_stream_window_size(WINDOW)
-            .initial_connection_window_size(pintle_http::limits::MAX_WINDOW)
-            .http2_keep_alive_interval(KEEP_ALIVE)
-            .keep_alive_timeout(PING_TIMEOUT);
-        pintle_http::client::channel(endpoint, move || {
-            let (tls, server) = (tls.clone(), server.clone());
-            async move {
-                let address: SocketAddr = server.parse().map_err(io::Error::other)?;
-                let stream = TcpStream::connect(address).await?;
-                stream.set_nodelay(true)?;
-                let name = ServerName::from(address.ip());
-                tls.connect(name, stream).await
-            }
-        })
-        .await
+        connect(self.tls.clone(), server.to_owned()).await
     }
+}
+
+/// Connects to the API port of a server, with a member's certificate.
+pub async fn connect_as_member(
+    tls: rustls::ClientConfig,
+    server: &str,
+) -> Result<Channel, tonic::transport::Error> {
+    connect(connector(tls), server.to_owned()).await
+}
+
+fn connector(mut tls: rustls::ClientConfig) -> TlsConnector {
+    tls.alpn_protocols = vec![b"h2".to_vec()];
+    TlsConnector::from(Arc::new(tls))
+}
+
+async fn connect(tls: TlsConnector, server: String) -> Result<Channel, tonic::transport::Error> {
+    let endpoint = Endpoint::from_static("https://server")
+        .initial_stream_window_size(WINDOW)
+        .initial_connection_window_size(pintle_http::limits::MAX_WINDOW)
+        .http2_keep_alive_interval(KEEP_ALIVE)
+        .keep_alive_timeout(PING_TIMEOUT);
+    pintle_http::client::channel(endpoint, move || {
+        let (tls, server) = (tls.clone(), server.clone());
+        async move {
+            let address: SocketAddr = server.parse().map_err(io::Error::other)?;
+            let stream = TcpStream::connect(address).await?;
+            stream.set_nodelay(true)?;
+            let name = ServerName::from(address.ip());
+            tls.connect(name, stream).await
+        }
+    })
+    .await
 }

@@ -20,7 +20,7 @@ use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::api::core::v1::{Event, Node, NodeStatus, Pod, PodStatus, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference, Time};
 use k8s_openapi::jiff::Timestamp;
-use pintle_api::auth::graph::{Graph, requested_audience};
+use pintle_api::auth::graph::requested_audience;
 use pintle_client::{Client, DeleteParams, EventRecorder, Patch};
 use pintle_kube_codec::Codec;
 use pintle_kube_types::Object;
@@ -37,12 +37,12 @@ use pintle_proto::node::{CreateToken, FinalizePod, Request, Response, UpdatePodS
 use pintle_store::StoreError;
 use serde_json::json;
 
+use crate::board::Board;
+use crate::board::stale::{Heartbeats, LEASE_NAMESPACE, RECEIVED};
 use crate::holder::Claim;
 use crate::node_keys::{KeyHash, NodeKeys};
 use crate::takeover::Disk;
 
-/// Namespace of the nodes' heartbeats.
-const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// Writes of one node's pods that run concurrently.
 const POD_LANES: usize = 8;
 /// Generic API calls of one node that run concurrently.
@@ -61,7 +61,8 @@ pub(super) struct Requests {
     keys: NodeKeys,
     claim: Arc<Claim>,
     recorder: EventRecorder,
-    graph: Graph,
+    board: Board,
+    heartbeats: Arc<Heartbeats>,
     /// The source address of the session.
     source: Option<IpAddr>,
     /// The session's key, unless the node runs in this process.
@@ -76,7 +77,7 @@ impl Requests {
         tokens: Arc<ServiceAccountTokens>,
         keys: NodeKeys,
         claim: Claim,
-        graph: Graph,
+        board: Board,
     ) -> Self {
         let recorder = EventRecorder::on_node(&client, "kubelet", node);
         Self {
@@ -87,7 +88,8 @@ impl Requests {
             keys,
             claim: Arc::new(claim),
             recorder,
-            graph,
+            board,
+            heartbeats: Arc::default(),
             source: None,
             key: None,
         }
@@ -124,9 +126,13 @@ impl Requests {
             Some(Body::CreateMirrorPod(_)) => 0,
             Some(Body::RenewLease(_)) => POD_LANES,
             Some(Body::RegisterNode(_) | Body::UpdateNodeStatus(_)) => POD_LANES + 1,
-            Some(Body::CreateToken(_) | Body::RecordEvent(_) | Body::MarkDisk(_)) | None => {
-                POD_LANES + 2
-            }
+            Some(
+                Body::CreateToken(_)
+                | Body::RecordEvent(_)
+                | Body::MarkDisk(_)
+                | Body::ListStaleNodes(_),
+            )
+            | None => POD_LANES + 2,
             Some(Body::ReportAnnouncements(_) | Body::ReportBgpSessions(_)) => POD_LANES + 3,
             Some(Body::ApiCall(r)) => POD_LANES + 3 + hash(&r.namespace, &r.name) % API_LANES,
         }
@@ -155,6 +161,7 @@ impl Requests {
             Body::FinalizePod(r) => self.finalize_pod(&r).await,
             Body::RecordEvent(r) => self.record_event(decode(&r.event)?),
             Body::RenewLease(r) => self.renew_lease(r.duration_seconds).await,
+            Body::ListStaleNodes(_) => self.board.stale_nodes(timestamp().as_second()),
             Body::CreateToken(r) => self.create_token(r).await,
             Body::CreateMirrorPod(r) => self.create_mirror_pod(&decode::<Pod>(&r.pod)?).await,
             Body::ApiCall(r) => Box::pin(api_call::perform(&self.client, &r)).await,
@@ -313,8 +320,12 @@ impl Requests {
             renew_time: Some(MicroTime(timestamp())),
             ..LeaseSpec::default()
         };
-        let lease = json!({ "spec": spec });
+        let mut lease = json!({ "spec": spec });
         let response = encode(&lease)?;
+        let now = timestamp().as_second();
+        if let Some(receipt) = self.board.receipt(&self.node, &self.heartbeats, now) {
+            lease["metadata"]["annotations"][RECEIVED] = receipt.into();
+        }
         let patch = Patch::Merge(lease);
         let renewed = self
             .client
@@ -414,7 +425,7 @@ impl Requests {
         let accounts = GroupResource::new("", "serviceaccounts");
         let refuse = |why: &str| Status::forbidden(&accounts, &request.service_account, why);
         let audience = requested_audience(&request.audiences).map_err(refuse)?;
-        if self.graph.uses_audience(pod, audience) {
+        if self.board.informers().graph.uses_audience(pod, audience) {
             return Ok(());
         }
         Err(refuse(&format!(

@@ -10,6 +10,7 @@ use pintle_api::audit::PeerAddress;
 use pintle_api::auth::UserInfo;
 use pintle_client::Client;
 use pintle_datastore::Datastore;
+use pintle_kube_types::cluster_config::Protections;
 use pintle_kube_types::cluster_dns::ClusterDns;
 use pintle_kube_types::cluster_policy::Addresses;
 use pintle_pki::service_account::ServiceAccountTokens;
@@ -70,8 +71,10 @@ pub struct SessionConfig {
     pub sessions: Sessions,
     /// The node of this process, which never waits for admission.
     pub own_node: String,
-    /// Cluster DNS, if egress policies cover it.
-    pub strict_dns: Option<ClusterDns>,
+    /// Cluster DNS as a peer of egress policies.
+    pub cluster_dns: ClusterDns,
+    /// Those of this server's config file, which are in effect until the ClusterConfig holds them.
+    pub file_protections: Protections,
     /// Signs the tokens that pods get.
     pub tokens: Arc<ServiceAccountTokens>,
     /// Which keys may act as which node.
@@ -113,7 +116,12 @@ pub fn serve(config: SessionConfig) -> Routes {
             .map(|it| it.trim().to_owned())
             .collect(),
     };
-    let board = Board::new(&config.client, config.strict_dns, addresses);
+    let board = Board::new(
+        &config.client,
+        config.cluster_dns,
+        config.file_protections,
+        addresses,
+    );
     board.supervise(supervisor);
     config.sessions.report_on(board.informers().nodes.clone());
     let (client, keys, sessions) = (
@@ -276,7 +284,7 @@ impl NodeSession for SessionServer {
             Arc::clone(&config.tokens),
             config.keys.clone(),
             claim,
-            self.board.informers().graph.clone(),
+            self.board.clone(),
         )
         .with_source(address.filter(|_| !is_own))
         .with_key((!is_own).then_some(key));

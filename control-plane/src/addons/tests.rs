@@ -288,13 +288,9 @@ async fn servers_that_differ_neither_fight_nor_prune() {
 
     // n1 is not a member of the store's group, as after its removal or a restore.
     let (config, client) = (ControlPlaneConfig::default(), api.client());
-    let members = Box::pin(ConfigFile::open(
-        &config,
-        &client,
-        &first.shared.store,
-        "n0".to_owned(),
-    ))
-    .await;
+    let (store, endpoint) = (&first.shared.store, config.local_endpoint(config.port));
+    let guards = crate::guards::Guards::new(&config, &client, store, "n0".to_owned(), endpoint);
+    let members = Box::pin(ConfigFile::open(&config, &client, store, guards)).await;
     first.shared.release_departed(&members).await.unwrap();
     first.settle(Health::Ok, "").await;
     assert!(first.shared.read().unwrap().0.is_empty());

@@ -1,10 +1,15 @@
 //! The three-way merge of a config file, its previous version and the ClusterConfig. Pure.
 
 use pintle_kube_types::Object;
-use pintle_kube_types::cluster_config::Spec;
+use pintle_kube_types::cluster_config::{
+    self, DEFAULTS, KEPT_DEFAULT, Protections, STRICT_NETWORK_POLICY, Spec,
+};
 use pintle_kube_types::lookup::{at, items, text};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
+
+use crate::api_servers::Announced;
+use crate::guards::{Adoption, RELEASE};
 
 /// An entry of `status.configFiles`.
 #[derive(Clone, PartialEq, Eq, Serialize)]
@@ -25,6 +30,15 @@ impl File {
         };
         let files = items(at(config, "/status/configFiles"));
         files.iter().map(read).collect()
+    }
+
+    /// The part of the file that `config` may hold.
+    pub(super) fn storable_in(&self, config: &Object) -> Self {
+        let mut file = self.clone();
+        if !Protections::are_shared(config) {
+            (file.settings).retain(|key, _| !Protections::KEYS.contains(&key.as_str()));
+        }
+        file
     }
 
     /// One message for each setting of the file that is not in effect.
@@ -64,6 +78,9 @@ pub(super) fn import(
             config.set_path(&["spec", key], value.clone());
             changed.push(key.clone());
         }
+        if applies || spec.get(key) == Some(value) {
+            cluster_config::confirm(config, key);
+        }
     }
     files.push(own.clone());
     // A forgotten `--config` removes nothing.
@@ -79,6 +96,35 @@ pub(super) fn import(
     }
     config.set_path(&["status", "configFiles"], json!(files));
     changed
+}
+
+/// Moves the protections of all servers' files into the object, and puts this release's defaults into effect.
+///
+/// If the files disagree, the protection is on. The files are recorded in the same write, so no import takes them for edits.
+pub(super) fn adopt(config: &mut Object, adoption: &Adoption) {
+    let value = |server: &Announced, key: &str| {
+        let is_on = server.guards.contains(key);
+        (is_on || server.guards_off.contains(key)).then_some(is_on)
+    };
+    let mut files = File::all(config);
+    for key in Protections::KEYS {
+        for file in &mut files {
+            let server = adoption.servers.iter().find(|it| it.server == file.server);
+            let own = server.and_then(|it| value(it, key));
+            file.settings
+                .extend(own.map(|it| (key.to_owned(), Value::Bool(it))));
+        }
+        let values = adoption.servers.iter().filter_map(|it| value(it, key));
+        if let Some(is_on) = values.max() {
+            config.set_path(&["spec", key], is_on.into());
+        } else if key == STRICT_NETWORK_POLICY && adoption.has_dependents {
+            config.set_path(&["spec", key], false.into());
+            config.set_annotation(KEPT_DEFAULT, key);
+        }
+    }
+    let (major, minor) = RELEASE;
+    config.set_path(&["status", "configFiles"], json!(files));
+    config.set_path(&["status", DEFAULTS], format!("{major}.{minor}").into());
 }
 
 #[cfg(test)]
@@ -127,6 +173,71 @@ mod tests {
             let files = files.filter(|file| !file.differences(&config).is_empty());
             let nodes: String = files.map(|file| file.node).collect();
             assert_eq!(nodes, disagreeing, "{steps}");
+        }
+    }
+
+    /// A server's file has `true`, `false` or, for `-`, no value.
+    #[test]
+    fn a_protection_that_one_file_turns_on_is_adopted_and_stays_on() {
+        const KEY: &str = STRICT_NETWORK_POLICY;
+        for (values, has_dependents, expected, is_kept) in [
+            ("- -", false, None, false),
+            ("- -", true, Some(false), true),
+            ("- false", true, Some(false), false),
+            ("- false", false, Some(false), false),
+            ("- true", true, Some(true), false),
+            ("true false", true, Some(true), false),
+            ("false true", false, Some(true), false),
+        ] {
+            let (mut files, mut servers) = (Vec::new(), Vec::new());
+            for (index, value) in values.split(' ').enumerate() {
+                let value = value.parse::<bool>().ok();
+                let mut server = Announced::by(index.to_string());
+                server
+                    .guards
+                    .extend((value == Some(true)).then(|| KEY.to_owned()));
+                server
+                    .guards_off
+                    .extend((value == Some(false)).then(|| KEY.to_owned()));
+                files.push(File {
+                    server: server.server.clone(),
+                    node: server.server.clone(),
+                    settings: Spec::from_json(&json!({KEY: value})).to_json(),
+                });
+                servers.push(server);
+            }
+            let start_all = |config: &mut Object| {
+                for file in &files {
+                    let (recorded, own) = (File::all(config), file.storable_in(config));
+                    import(config, recorded, &own, true);
+                }
+            };
+            let mut config = Object::default();
+            start_all(&mut config);
+            assert!(!config.to_value().to_string().contains(KEY), "{values}");
+            adopt(
+                &mut config,
+                &Adoption {
+                    servers,
+                    has_dependents,
+                },
+            );
+            start_all(&mut config);
+            assert_eq!(
+                Spec::of(&config).strict_network_policy,
+                expected,
+                "{values}"
+            );
+            assert_eq!(
+                config.annotation(KEPT_DEFAULT).is_some(),
+                is_kept,
+                "{values}"
+            );
+
+            files[0].settings.insert(KEY.to_owned(), false.into());
+            let recorded = File::all(&config);
+            import(&mut config, recorded, &files[0], true);
+            assert_eq!(config.annotation(KEPT_DEFAULT), None, "{values}");
         }
     }
 }

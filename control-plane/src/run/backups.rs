@@ -4,25 +4,31 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use k8s_openapi::api::core::v1::ObjectReference;
 use pintle_api::auth::UserInfo;
 use pintle_api::auth::authenticate::PeerCertificate;
-use pintle_backup::{Backup, BackupConfig, BackupError, Backups, Cluster, Ledger, Series};
+use pintle_backup::{
+    Backup, BackupConfig, BackupError, Backups, Cluster, Holdings, Ledger, Series,
+};
 use pintle_client::EventRecorder;
 use pintle_datastore::Datastore;
 use pintle_proto::node::backup_copies_client::BackupCopiesClient;
 use pintle_proto::node::backup_copies_server::{BackupCopies, BackupCopiesServer};
-use pintle_proto::node::{ReadBackupRequest, ReadBackupResponse};
+use pintle_proto::node::{
+    PushBackupRequest, PushBackupResponse, ReadBackupRequest, ReadBackupResponse,
+};
 use pintle_store::{Store, StoreError, verify_member};
 use pintle_transfer::volume_backups::{Context, VolumeBackups};
 use pintle_util::error::chain;
 use rustls::pki_types::CertificateDer;
 use sha2::{Digest, Sha256};
 use tokio_util::sync::CancellationToken;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 
 use super::ControlPlane;
 use crate::config::ControlPlaneConfig;
+use crate::handover::RoleLock;
 use crate::snapshot::SnapshotError;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -50,6 +56,11 @@ impl ControlPlane {
     /// This server's backups; `None` on an external etcd.
     pub fn backups(&self) -> Option<&Backups> {
         self.inner.backups.as_ref()
+    }
+
+    fn holdings(&self) -> Holdings {
+        let (config, cluster) = (&self.inner.config, &self.inner.settings.cluster_id);
+        Holdings::new(&config.data_dir, cluster, config.preallocated.clone())
     }
 
     pub(super) fn volume_backups(&self) -> &VolumeBackups {
@@ -105,6 +116,10 @@ pub(super) async fn run(server: ControlPlane, shutdown: CancellationToken) {
 #[tonic::async_trait]
 #[pintle_macros::without_bounds]
 impl Cluster for Source {
+    fn holdings(&self) -> Option<Holdings> {
+        Some(self.server.holdings())
+    }
+
     fn other_servers(&self) -> Vec<String> {
         self.server
             .inner
@@ -189,7 +204,7 @@ impl Cluster for Source {
     }
 }
 
-/// Serves the backups in this server's data directory to the other servers.
+/// Serves the backups in this server's data directory to the other servers, and takes those of one that leaves.
 pub(super) struct Copies(ControlPlane);
 
 pub(super) fn copies(server: ControlPlane) -> BackupCopiesServer<Copies> {
@@ -203,10 +218,7 @@ impl BackupCopies for Copies {
         &self,
         request: Request<ReadBackupRequest>,
     ) -> Result<Response<ReadBackupResponse>, Status> {
-        let certificate = request.extensions().get::<PeerCertificate>();
-        let certificate = certificate.map(|peer| CertificateDer::from(&*peer.der));
-        verify_member(certificate.as_ref())
-            .map_err(|error| Status::permission_denied(error.to_string()))?;
+        check_certificate(request.extensions().get())?;
         let (request, server) = (request.into_inner(), &self.0);
         let members = server.members().unwrap_or_default();
         let is_member = request.cluster_id == server.inner.settings.cluster_id
@@ -221,4 +233,34 @@ impl BackupCopies for Copies {
             Err(error) => Err(Status::unavailable(chain(&error))),
         }
     }
+
+    /// The caller may have been removed already. Its certificate proves that it has the CA's key.
+    async fn push(
+        &self,
+        request: Request<Streaming<PushBackupRequest>>,
+    ) -> Result<Response<PushBackupResponse>, Status> {
+        check_certificate(request.extensions().get())?;
+        let (mut parts, server) = (request.into_inner(), &self.0);
+        let offer = parts.message().await?.and_then(|first| first.offer);
+        let offer = offer.filter(|it| it.cluster_id == server.inner.settings.cluster_id);
+        let (offer, backups) = offer.zip(server.backups()).ok_or_else(|| {
+            Status::invalid_argument("invalid offer: expected a backup of this cluster")
+        })?;
+        let staying = RoleLock::stay(&server.inner.config.data_dir);
+        let _staying = staying
+            .map_err(|error| Status::unavailable(chain(&error)))?
+            .ok_or_else(|| Status::aborted("it is being demoted"))?;
+        let data = parts.map_ok(|part| part.data).map_err(io::Error::other);
+        match Box::pin(backups.receive(server.holdings(), offer, data.boxed())).await {
+            Ok(is_stored) => Ok(Response::new(PushBackupResponse { is_stored })),
+            Err(error) => Err(Status::unavailable(chain(&error))),
+        }
+    }
+}
+
+/// Refuses all but the certificate that only servers have.
+fn check_certificate(peer: Option<&PeerCertificate>) -> Result<(), Status> {
+    let certificate = peer.map(|peer| CertificateDer::from(&*peer.der));
+    verify_member(certificate.as_ref())
+        .map_err(|error| Status::permission_denied(error.to_string()))
 }

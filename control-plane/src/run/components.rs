@@ -20,7 +20,7 @@ use crate::connections::Connections;
 use crate::leader::{Candidate, GRACE, while_leading};
 use crate::server::{self, Services};
 use crate::state::State;
-use crate::{conventions, etcd_listener, guards, reachability};
+use crate::{conventions, etcd_listener, reachability};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
@@ -144,11 +144,9 @@ impl ControlPlane {
     async fn announce(self, shutdown: CancellationToken) {
         let inner = &self.inner;
         let announced = Announced {
-            node: inner.config.node_name.clone(),
             etcd: self.etcd_elsewhere().map(|listen| listen.to_string()),
             listeners: inner.config.listeners(),
-            guards: guards::enabled(&inner.config),
-            ..Announced::by(inner.state.server())
+            ..inner.guards.own().clone()
         };
         let states = inner.api.serving().subscribe();
         let current = || self.with_state(announced.clone());

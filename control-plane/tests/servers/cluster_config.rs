@@ -1,5 +1,6 @@
 //! Config files and the ClusterConfig, across restarts and on several servers.
 
+use k8s_openapi::api::core::v1::Service;
 use pintle_api::auth::UserInfo;
 use pintle_client::Patch;
 use pintle_kube_types::cluster_config::{NAME, RESOURCE, Spec};
@@ -118,4 +119,34 @@ async fn a_flag_outlasts_its_start_and_a_server_on_loopback_does_not_hold_the_ap
     let kubeconfig = std::fs::read_to_string(&config.kubeconfig).unwrap();
     assert!(kubeconfig.contains("https://127.0.0.1:"));
     server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_with_default_settings_refuses_what_the_first_ones_file_denies() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let mut config = config(dirs[0].path(), "node-b", [91, 5]);
+    config.cluster = Some(Spec::from_json(&json!({"denyServiceExternalIPs": true})));
+    config.forwarding = pintle_control_plane::Forwarding::Dsr;
+    let first = Server::run(&config).await;
+    let second = first.join(dirs[1].path(), [91, 6]).await;
+    let service = json!({"metadata": {"name": "s", "namespace": "default"},
+        "spec": {"externalIPs": ["192.0.2.9"], "ports": [{"port": 80}]}});
+    let service: Service = serde_json::from_value(service).unwrap();
+    let client = second
+        .control_plane
+        .client(UserInfo::new("admin", &["system:masters"]));
+    let refused = client.create(&service).await.unwrap_err().to_string();
+    assert!(refused.contains("external IPs is denied"), "{refused}");
+    set(&first, json!({"denyServiceExternalIPs": false})).await;
+    client.create(&service).await.unwrap();
+
+    // The harness adds a member without a join, which would have been refused.
+    until("the status names the difference", async || {
+        let checks = second.control_plane.status();
+        let check = checks.iter().find(|it| it.name == "server settings")?;
+        let line = format!("{:?}: {}", check.health(), check.detail);
+        (line == "Degraded: forwarding: dsr is not set on node-a").then_some(())
+    })
+    .await;
+    tokio::join!(first.stop(), second.stop());
 }

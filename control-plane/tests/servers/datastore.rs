@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use pintle_control_plane::{ControlPlaneConfig, DatastoreConfig};
+use pintle_control_plane::{ControlPlaneConfig, DatastoreConfig, Forwarding};
 
 use crate::etcd::Etcd;
 use crate::harness::{self, Server, build, until};
@@ -48,14 +48,24 @@ async fn a_node_name_is_that_of_one_server() {
 async fn servers_that_cannot_reach_each_other_are_none_of_one_cluster() {
     let Some(etcd) = Etcd::start() else { return };
     let dir = tempfile::tempdir().unwrap();
-    let first = config(dir.path(), "one", &etcd, 2);
+    let mut first = config(dir.path(), "one", &etcd, 2);
+    first.forwarding = Forwarding::Dsr;
     let running = Server::run(&first).await;
 
     // The first one announces itself while it runs.
-    let second = config(dir.path(), "two", &etcd, 2);
-    let said = until("the second is refused", async || build(&second).await.err())
-        .await
-        .to_string();
+    until("the first is registered", async || {
+        let survey = running.control_plane.upgrades().survey().await.ok()?;
+        survey.machines.iter().any(|it| it.server).then_some(())
+    })
+    .await;
+    let mut second = config(dir.path(), "two", &etcd, 2);
+    let said = refused(&second).await;
+    assert!(
+        said.contains("lacks these settings") && said.contains("forwarding: dsr"),
+        "{said}"
+    );
+    second.forwarding = Forwarding::Dsr;
+    let said = refused(&second).await;
     assert!(said.starts_with("--bind 127.0.0.1: "), "{said}");
     running.stop().await;
     drop(build(&first).await.expect("it is not another one"));

@@ -10,6 +10,7 @@ mod fit;
 mod nodes;
 mod plan;
 mod pods;
+mod purge;
 #[cfg(test)]
 mod tests;
 
@@ -19,7 +20,8 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use pintle_api::stream::NodeProxy;
 use pintle_client::{Client, Patch};
 use pintle_kube_types::Status;
-use pintle_kube_types::volume_move::{MOVE, MOVE_FAILURE, Move};
+use pintle_kube_types::volume_move::{MOVE, MOVE_FAILURE, MOVE_NODES, Move, nodes_with_copies};
+use pintle_util::sort::Order as _;
 use serde_json::{Value, json};
 
 use crate::workloads::{Scheduler, claim_of};
@@ -73,9 +75,17 @@ fn found<T>(result: Result<T, Status>) -> Result<Option<T>, Status> {
     }
 }
 
-/// A patch that stores a record.
-fn recording(record: &Move) -> Value {
-    json!({"metadata": {"annotations": {MOVE: record.encode(), MOVE_FAILURE: null}}})
+/// A patch that stores a record. It names both nodes before either has a copy, so no copy is ever without an owner.
+fn recording(volume: &PersistentVolume, record: &Move) -> Value {
+    let mut nodes = nodes_with_copies(volume);
+    nodes.extend([record.from.as_str(), record.to.as_str()]);
+    nodes.order();
+    nodes.dedup();
+    json!({"metadata": {"annotations": {
+        MOVE: record.encode(),
+        MOVE_FAILURE: null,
+        MOVE_NODES: nodes.join(","),
+    }}})
 }
 
 impl VolumeMoves {

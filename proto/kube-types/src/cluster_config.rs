@@ -81,6 +81,15 @@ pub const TRAEFIK_IMAGE: &str = "traefikImage";
 pub const LOCAL_PATH_CLASS: &str = "localPathClass";
 /// The key of [`Spec::default_kubelet_port`].
 pub const DEFAULT_KUBELET_PORT: &str = "defaultKubeletPort";
+/// The key of [`Spec::strict_network_policy`].
+pub const STRICT_NETWORK_POLICY: &str = "strictNetworkPolicy";
+/// The key of [`Spec::deny_external_ips`].
+pub const DENY_EXTERNAL_IPS: &str = "denyServiceExternalIPs";
+
+/// The field of the status that names the release whose defaults are in effect.
+pub const DEFAULTS: &str = "defaults";
+/// The annotation with the key of a setting whose earlier default an upgrade has stored, until the owner sets a value.
+pub const KEPT_DEFAULT: &str = "pintle.io/kept-default";
 
 /// The annotation on an object that [`TRAEFIK`] or [`LOCAL_PATH_CLASS`] has created: a digest of its manifest.
 pub const BUNDLED: &str = "pintle.io/bundled";
@@ -184,6 +193,68 @@ pub struct Spec {
     pub local_path_class: Option<bool>,
     /// The HTTPS port of the nodes that have no `kubeletPort`; 0 is off.
     pub default_kubelet_port: Option<i64>,
+    /// See [`Protections::strict_network_policy`].
+    pub strict_network_policy: Option<bool>,
+    /// See [`Protections::deny_external_ips`].
+    pub deny_external_ips: Option<bool>,
+}
+
+/// The values in effect of the settings that were each server's own before 0.7.0.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Protections {
+    /// Egress policies also cover cluster DNS and the pod's own node.
+    pub strict_network_policy: bool,
+    /// Admission refuses new `externalIPs`, as Kubernetes' DenyServiceExternalIPs does.
+    pub deny_external_ips: bool,
+}
+
+impl Default for Protections {
+    fn default() -> Self {
+        Self {
+            strict_network_policy: true,
+            deny_external_ips: false,
+        }
+    }
+}
+
+impl Protections {
+    /// Their keys.
+    pub const KEYS: [&str; 2] = [DENY_EXTERNAL_IPS, STRICT_NETWORK_POLICY];
+
+    /// Whether the ClusterConfig holds them. It does not while a server of an earlier release, which would drop them, runs
+    /// or may return.
+    pub fn are_shared(config: &Object) -> bool {
+        at(config, "/status")[DEFAULTS].is_string()
+    }
+
+    /// What a server enforces until then, given the settings of its config file.
+    pub fn of_file(file: Option<&Spec>) -> Self {
+        Self {
+            strict_network_policy: file.and_then(|it| it.strict_network_policy) == Some(true),
+            deny_external_ips: file.and_then(|it| it.deny_external_ips) == Some(true),
+        }
+    }
+
+    /// What a server enforces, given the ClusterConfig and the values of [its file](Self::of_file).
+    pub fn in_effect(config: Option<&Object>, of_file: Self) -> Self {
+        let Some(config) = config.filter(|it| Self::are_shared(it)) else {
+            return of_file;
+        };
+        let value =
+            |key: &str, default: bool| at(config, "/spec")[key].as_bool().unwrap_or(default);
+        let default = Self::default();
+        Self {
+            strict_network_policy: value(STRICT_NETWORK_POLICY, default.strict_network_policy),
+            deny_external_ips: value(DENY_EXTERNAL_IPS, default.deny_external_ips),
+        }
+    }
+}
+
+/// Records that the owner has chosen the value of a setting, if that was a [kept default](KEPT_DEFAULT).
+pub fn confirm(config: &mut Object, key: &str) {
+    if config.annotation(KEPT_DEFAULT) == Some(key) {
+        config.remove_path(&["metadata", "annotations", KEPT_DEFAULT]);
+    }
 }
 
 /// A setting whose value is out of range.
@@ -245,6 +316,8 @@ impl Spec {
             traefik_image: spec[TRAEFIK_IMAGE].as_str().map(str::to_owned),
             local_path_class: spec[LOCAL_PATH_CLASS].as_bool(),
             default_kubelet_port: spec[DEFAULT_KUBELET_PORT].as_i64(),
+            strict_network_policy: spec[STRICT_NETWORK_POLICY].as_bool(),
+            deny_external_ips: spec[DENY_EXTERNAL_IPS].as_bool(),
         }
     }
 
@@ -310,6 +383,8 @@ impl Spec {
             (TRAEFIK_IMAGE, self.traefik_image.clone().into()),
             (LOCAL_PATH_CLASS, self.local_path_class.into()),
             (DEFAULT_KUBELET_PORT, self.default_kubelet_port.into()),
+            (STRICT_NETWORK_POLICY, self.strict_network_policy.into()),
+            (DENY_EXTERNAL_IPS, self.deny_external_ips.into()),
         ];
         let set = all.into_iter().filter(|(_, value)| !value.is_null());
         let dns = (!self.dns.is_empty()).then(|| (DNS, json!(self.dns)));

@@ -12,8 +12,10 @@ use k8s_openapi::api::networking::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector as TypedSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pintle_util::sort::Tree as _;
+use serde_json::{Value, json};
 
 use crate::cidr::IpNet;
+use crate::egress::{self, covers, empty_or_any, keeps};
 use crate::selector::LabelSelector;
 
 /// The namespace in which DNS counts as a pod.
@@ -26,6 +28,16 @@ pub const SERVICE: &str = "kube-dns";
 pub const PROXY_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 /// Its value on the default [`SERVICE`], which has no endpoints since each node answers at that address.
 pub const PROXY: &str = "pintle-dns";
+
+/// The usual egress rule for cluster DNS.
+pub fn rule() -> Value {
+    let peer = json!({
+        "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": NAMESPACE}},
+        "podSelector": {"matchLabels": {"k8s-app": SERVICE}},
+    });
+    let ports = ["UDP", "TCP"].map(|it| json!({"port": PORT, "protocol": it}));
+    json!({"to": [peer], "ports": ports})
+}
 
 type Labels = BTreeMap<String, String>;
 
@@ -57,8 +69,7 @@ impl ClusterDns {
             };
             is_there && peer.pod_selector.iter().all(|it| selects(it, &pod))
         };
-        let rules = policy.spec.iter().flat_map(|spec| &spec.egress);
-        rules.flatten().any(|rule| {
+        egress::rules(policy).any(|rule| {
             empty_or_any(rule.ports.as_deref(), |port| is_dns_port(port, protocol))
                 && empty_or_any(rule.to.as_deref(), is_peer)
         })
@@ -66,24 +77,10 @@ impl ClusterDns {
 
     /// Whether the block has the DNS address or, unless it excepts that address, every pod.
     fn is_in(&self, block: &IPBlock) -> bool {
-        let covers = |target: IpNet| {
-            block
-                .cidr
-                .parse()
-                .is_ok_and(|it: IpNet| it.contains(&target))
-        };
-        let keeps = |target: IpNet| {
-            let is_disjoint = |cidr: IpNet| !cidr.contains(&target) && !target.contains(&cidr);
-            let mut exceptions = block.except.iter().flatten();
-            exceptions.all(|cidr| cidr.parse().is_ok_and(is_disjoint))
-        };
         let address = self.address.into();
-        keeps(address) && (covers(address) || covers(self.pods) && keeps(self.pods))
+        keeps(block, address)
+            && (covers(block, address) || covers(block, self.pods) && keeps(block, self.pods))
     }
-}
-
-fn empty_or_any<T>(list: Option<&[T]>, matches: impl Fn(&T) -> bool) -> bool {
-    list.is_none_or(|list| list.is_empty() || list.iter().any(matches))
 }
 
 fn selects(selector: &TypedSelector, labels: &Labels) -> bool {
@@ -91,17 +88,12 @@ fn selects(selector: &TypedSelector, labels: &Labels) -> bool {
 }
 
 fn is_dns_port(port: &NetworkPolicyPort, protocol: &str) -> bool {
+    let Some(IntOrString::String(name)) = &port.port else {
+        return egress::has_port(port, protocol, PORT);
+    };
     port.protocol.as_deref().unwrap_or("TCP") == protocol
-        && match &port.port {
-            None => true,
-            Some(IntOrString::Int(first)) => {
-                (*first..=port.end_port.unwrap_or(*first)).contains(&i32::from(PORT))
-            }
-            Some(IntOrString::String(name)) => {
-                matches!(
-                    (name.as_str(), protocol),
-                    ("dns", "UDP") | ("dns-tcp", "TCP")
-                )
-            }
-        }
+        && matches!(
+            (name.as_str(), protocol),
+            ("dns", "UDP") | ("dns-tcp", "TCP")
+        )
 }

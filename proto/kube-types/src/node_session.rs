@@ -5,12 +5,14 @@ use std::net::SocketAddr;
 
 use k8s_openapi::api::core::v1::{Node, Service};
 use pintle_util::sort::CollectTree as _;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::balancing::{Forwarding, USUAL_FORWARDING};
 use crate::bgp::SessionState;
 use crate::external::{API_ADDRESS, SERVER_ENDPOINTS};
 use crate::load_balancer::{self, Port};
+use crate::node_frontends::{self, NodeFrontends};
 use crate::{announce, bgp, fencing, wireguard};
 
 /// The Node condition that is true while the node's state takes long to reach it. The node stays Ready, as a kubelet
@@ -22,6 +24,22 @@ pub const CONTESTED_QUERY: &str = "contested";
 
 /// The TCP port on which nodes serve images to one another, with `imageSharing`.
 pub const IMAGE_PORT: u16 = 6445;
+
+/// How recent the nodes' copies of the cluster are. Each node has received all changes before its revision.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StaleNodes {
+    /// The server's revision.
+    pub revision: u64,
+    /// The nodes that receive no changes now, with their revisions. At most [`Self::MAX`], the oldest first.
+    pub stale: Vec<(String, u64)>,
+    /// The lowest revision of all other nodes.
+    pub others: u64,
+}
+
+impl StaleNodes {
+    /// Each listed node costs the others a table in some of their rule sets.
+    pub const MAX: usize = 8;
+}
 
 /// The network settings on which all nodes must agree.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -63,6 +81,8 @@ pub enum NodeReport {
     Bgp(BTreeMap<String, SessionState>),
     /// Its watchdog, and the fencing plan that it enforces.
     Fencing(fencing::Report),
+    /// The frontends that the other nodes translate for their pods.
+    Frontends(NodeFrontends),
     /// The ports that its host uses; `None` if it serves no LoadBalancer at its own addresses.
     HostPorts(Option<BTreeSet<Port>>),
 }
@@ -72,6 +92,7 @@ impl NodeReport {
         match self {
             Self::Announcements(report) => (announce::ANNOUNCES, Some(report.encode())),
             Self::Fencing(report) => (fencing::REPORT, Some(report.encode())),
+            Self::Frontends(report) => (node_frontends::ANNOTATION, report.encode()),
             Self::HostPorts(ports) => (
                 load_balancer::HOST_PORTS,
                 ports.as_ref().map(load_balancer::format_ports),

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use pintle_util::formats::VOLUME_MOVE;
 use serde::{Deserialize, Serialize};
 
-use crate::storage::{annotation, local_node};
+use crate::storage::{LOCAL_FINALIZER, annotation, local_node};
 
 /// Annotation of a volume that is being moved: a [`Move`] as JSON. Nodes cannot write it.
 pub const MOVE: &str = "pintle.io/move";
@@ -14,6 +14,8 @@ pub const MOVE: &str = "pintle.io/move";
 pub const MOVE_FAILURE: &str = "pintle.io/move-failure";
 /// Annotation of a volume: the record of a cancelled move, until its new node has deleted the partial copy.
 pub const MOVE_LEFTOVER: &str = "pintle.io/move-leftover";
+/// Annotation of a volume: the nodes of its moves, comma-separated, until they have deleted their copies.
+pub const MOVE_NODES: &str = "pintle.io/move-nodes";
 
 /// How far a move is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,6 +69,35 @@ impl Move {
 /// Whether a volume has a move, even one that this release cannot read.
 pub fn is_moving(volume: &PersistentVolume) -> bool {
     annotation(&volume.metadata, MOVE).is_some()
+}
+
+/// The nodes in a value of [`MOVE_NODES`] other than the volume's own.
+pub fn other_nodes<'a>(list: &'a str, holder: &str) -> Vec<&'a str> {
+    let nodes = list.split(',');
+    nodes.filter(|it| !it.is_empty() && *it != holder).collect()
+}
+
+/// The other nodes on which a move may have left a copy of the volume.
+pub fn nodes_with_copies(volume: &PersistentVolume) -> Vec<&str> {
+    match (annotation(&volume.metadata, MOVE_NODES), local_node(volume)) {
+        (Some(list), Some(holder)) => other_nodes(list, holder),
+        _ => Vec::new(),
+    }
+}
+
+/// Whether the data of a built-in volume is to be deleted now, with all its copies.
+pub fn is_condemned(volume: &PersistentVolume) -> bool {
+    let (Some(spec), Some(status)) = (&volume.spec, &volume.status) else {
+        return false;
+    };
+    let mut finalizers = volume.metadata.finalizers.iter().flatten();
+    let claim = (spec.claim_ref.as_ref()).and_then(|claim| claim.uid.as_deref());
+    status.phase.as_deref() == Some("Released")
+        && spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete")
+        && claim.is_some_and(|uid| !uid.is_empty())
+        && volume.metadata.deletion_timestamp.is_some()
+        && !is_moving(volume)
+        && finalizers.any(|finalizer| finalizer == LOCAL_FINALIZER)
 }
 
 /// Whether the volume's pods must not be scheduled now.

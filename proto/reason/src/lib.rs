@@ -61,6 +61,7 @@ pintle_util::reasons! {
     CHAIN_FAILED = "chained CNI plugins: {why}";
     NO_PLUGIN = "not found in {directories}";
     NO_INGRESS_RULE = "no ingress rule of {policies} allows it";
+    TO_PORT = "to {peer} port {port}";
     NOT_SERVED = "{field}: {address} ({protocol}) {why}, and is not served";
 
     // The agent: its session

@@ -51,6 +51,12 @@ pub struct JoinServerRequest {
     /// The node's InternalIP.
     #[prost(string, tag = "7")]
     pub node_ip: ::prost::alloc::string::String,
+    /// Those of its settings that all servers must agree on, each as `KEY` or `KEY: VALUE`.
+    #[prost(string, repeated, tag = "8")]
+    pub settings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// It may lack those of the other servers, except `secretsKeyFile`.
+    #[prost(bool, tag = "9")]
+    pub force: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinServerResponse {
@@ -136,6 +142,37 @@ pub struct ReadBackupResponse {
     /// Some of its bytes, from the offset on.
     #[prost(bytes = "bytes", tag = "3")]
     pub data: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PushBackupRequest {
+    /// Only in the first message, which has no data.
+    #[prost(message, optional, tag = "1")]
+    pub offer: ::core::option::Option<BackupOffer>,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub data: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupOffer {
+    #[prost(string, tag = "1")]
+    pub cluster_id: ::prost::alloc::string::String,
+    /// The name of a backup, or the file name of an upgrade's snapshot.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub size: u64,
+    #[prost(bool, tag = "4")]
+    pub is_manual: bool,
+    #[prost(uint64, tag = "5")]
+    pub created_unix: u64,
+    /// The name of a file beside the caller's backups. A server that sees it shares that directory.
+    #[prost(string, tag = "6")]
+    pub probe: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PushBackupResponse {
+    /// The server has verified a copy of its own.
+    #[prost(bool, tag = "1")]
+    pub is_stored: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LocateImageRequest {
@@ -560,7 +597,7 @@ pub struct Change {
 pub struct Request {
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    #[prost(oneof = "request::Request", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
+    #[prost(oneof = "request::Request", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14")]
     pub request: ::core::option::Option<request::Request>,
 }
 /// Nested message and enum types in `Request`.
@@ -595,6 +632,9 @@ pub mod request {
         /// The generation that is now durable on the disk. Sent only after a Welcome with a disk.
         #[prost(uint64, tag = "13")]
         MarkDisk(u64),
+        /// Servers before 0.7.0 respond with 400.
+        #[prost(message, tag = "14")]
+        ListStaleNodes(super::ListStaleNodes),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -641,6 +681,9 @@ pub struct RenewLease {
     #[prost(uint32, tag = "1")]
     pub duration_seconds: u32,
 }
+/// The response is the JSON of `node_session::StaleNodes` in kube-types.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListStaleNodes {}
 /// A service-account token bound to a pod of this node (TokenRequest).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateToken {
@@ -1025,6 +1068,8 @@ pub mod move_target {
         Retire = 6,
         /// The new node gives its copy to the pods.
         Activate = 7,
+        /// A node deletes the copies that moves have left of a deleted volume. Since 0.7.0.
+        Purge = 8,
     }
     impl Action {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -1041,6 +1086,7 @@ pub mod move_target {
                 Self::Discard => "ACTION_DISCARD",
                 Self::Retire => "ACTION_RETIRE",
                 Self::Activate => "ACTION_ACTIVATE",
+                Self::Purge => "ACTION_PURGE",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1054,6 +1100,7 @@ pub mod move_target {
                 "ACTION_DISCARD" => Some(Self::Discard),
                 "ACTION_RETIRE" => Some(Self::Retire),
                 "ACTION_ACTIVATE" => Some(Self::Activate),
+                "ACTION_PURGE" => Some(Self::Purge),
                 _ => None,
             }
         }
@@ -2833,6 +2880,31 @@ pub mod backup_copies_client {
                 .insert(GrpcMethod::new("pintle.node.v1.BackupCopies", "Read"));
             self.inner.unary(req, path, codec).await
         }
+        /// Hands over a file of a server that is being demoted, or was removed. Without data, it only asks. Since 0.7.0.
+        pub async fn push(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::PushBackupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PushBackupResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/pintle.node.v1.BackupCopies/Push",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("pintle.node.v1.BackupCopies", "Push"));
+            self.inner.client_streaming(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -2853,6 +2925,14 @@ pub mod backup_copies_server {
             request: tonic::Request<super::ReadBackupRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ReadBackupResponse>,
+            tonic::Status,
+        >;
+        /// Hands over a file of a server that is being demoted, or was removed. Without data, it only asks. Since 0.7.0.
+        async fn push(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::PushBackupRequest>>,
+        ) -> std::result::Result<
+            tonic::Response<super::PushBackupResponse>,
             tonic::Status,
         >;
     }
@@ -2974,6 +3054,53 @@ pub mod backup_copies_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/pintle.node.v1.BackupCopies/Push" => {
+                    #[allow(non_camel_case_types)]
+                    struct PushSvc<T: BackupCopies>(pub Arc<T>);
+                    impl<
+                        T: BackupCopies,
+                    > tonic::server::ClientStreamingService<super::PushBackupRequest>
+                    for PushSvc<T> {
+                        type Response = super::PushBackupResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                tonic::Streaming<super::PushBackupRequest>,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as BackupCopies>::push(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PushSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.client_streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

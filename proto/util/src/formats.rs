@@ -68,6 +68,7 @@ formats! {
     NODE_DISK = "nodeDisk", 1, "`agent/disk.json`", FORMAT_FIELD;
     NODE_IP = "nodeIp", 1, "`agent/node-ip.json`", FORMAT_FIELD;
     HOST_PORTS = "hostPorts", 1, "`agent/host-ports.json`", FORMAT_FIELD;
+    HOST_FIREWALL = "hostFirewall", 1, "`agent/host-firewall.json`", FORMAT_FIELD;
     UPGRADE_RECORD = "upgradeRecord", 1, "`upgrade/record.json`", FORMAT_FIELD;
     MEMBERSHIP = "membership", 1, "`agent/cluster.json`", FORMAT_FIELD;
     CHECKPOINT = "checkpoint", 1, "`agent/state.log`", NODE_MARKER;

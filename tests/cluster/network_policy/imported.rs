@@ -151,10 +151,7 @@ fn is_reported(findings: &[Value], policies: &[Policy], flow: &Flow, passes: boo
 fn a_translated_policy_passes_the_same_packets_or_the_report_says_so() {
     let Some(lan) = lan() else { return };
     let builder = cluster(&lan).servers(1).workers(1);
-    let [server, worker] = builder
-        .server_config("strictNetworkPolicy: true")
-        .busybox()
-        .up();
+    let [server, worker] = builder.busybox().up();
     let client = Node::prepare_on(&lan, "client", 9, "");
     let mut ends = vec![
         host(Place::Node(SERVER), 1, server.machine().netns()),

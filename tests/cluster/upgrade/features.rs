@@ -101,7 +101,7 @@ fn fetch(what: &str, from: &Machine, to: SocketAddr) -> String {
     eventually(what, || Ok(from.netns().run(|| http::get(to))?))
 }
 
-fn lookups(server: SocketAddr, progress: &Progress) -> io::Result<()> {
+pub(super) fn lookups(server: SocketAddr, progress: &Progress) -> io::Result<()> {
     while !progress.is_over() {
         let address = dns::resolve(server, API_NAME)?;
         if address != API_IP {

@@ -224,7 +224,10 @@ fn an_upgrade_a_rollback_and_a_finalized_upgrade_disturb_no_client() {
     builds.fails(server, "--rollback", "no upgrade to roll back");
     for node in &nodes {
         assert_eq!(node_pid(node), Some(node.pid()));
-        assert!(!node.path("data/upgrade").exists() && !node.status().contains("upgrade"));
+        assert!(!node.path("data/upgrade").exists());
+        node.wait("no check mentions the upgrade", |it| {
+            !it.status().contains("upgrade")
+        });
         let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", node.pid()));
         for child in children.unwrap().split_whitespace() {
             let stat = fs::read_to_string(format!("/proc/{child}/stat")).unwrap_or_default();

@@ -289,6 +289,8 @@ fn samples_of_the_cluster_config() {
         traefik_image: Some("registry.example.com/traefik:v3".to_owned()),
         local_path_class: Some(true),
         default_kubelet_port: Some(10250),
+        strict_network_policy: Some(false),
+        deny_external_ips: Some(true),
     };
     let written = json!({
         "apiVersion": format!("{}/{}", cluster_config::GROUP, cluster_config::VERSION),
@@ -318,6 +320,9 @@ fn samples_of_the_cluster_config() {
             expected.load_balancer_pools.clear();
             expected.load_balancer_classes.clear();
             expected.load_balancer_node_addresses = None;
+        }
+        if sample["spec"][cluster_config::STRICT_NETWORK_POLICY].is_null() {
+            (expected.strict_network_policy, expected.deny_external_ips) = (None, None);
         }
         assert_eq!(Spec::from_json(&sample["spec"]), expected);
     }

@@ -150,7 +150,6 @@ tried:
     works: run 'nc -w 2 isolated 80 </dev/null'
   NetworkPolicy/no-dns:
     step: Allow egress to UDP and TCP port 53
-    edit: "kubectl patch networkpolicy/no-dns -p 'spec: {egress: [{ports: [{port: 443}, {port: 53}, {port: 53, protocol: UDP}]}]}'"
     corrects: networkpolicies/no-dns
     works: kubectl exec isolated -- nslookup -type=a web.default.svc.cluster.local
   NetworkPolicy/typo:

@@ -236,7 +236,7 @@ fn one_member(
         let mut groups = start("keys")?;
         let servers = groups.each_mut().map(|it| &mut it.members[0]);
         let mut save = Command::new(pintle);
-        save.arg("snapshot").arg("save").arg("--run-dir");
+        save.args(["snapshot", "save", "--plaintext", "--run-dir"]);
         save.arg(dir.join("pintle-keys/1/run"));
         let saving = keys::Saving {
             command: save,

@@ -198,7 +198,12 @@ impl Trial<'_> {
         let snapshot = self.site.machine.dir().join("snapshot");
         cluster::pintle(
             &self.cluster.nodes[0],
-            &["snapshot", "save", &snapshot.to_string_lossy()],
+            &[
+                "snapshot",
+                "save",
+                "--plaintext",
+                &snapshot.to_string_lossy(),
+            ],
         )?;
         self.site
             .client(0)

@@ -1,6 +1,6 @@
 //! The pair of clusters, and the changes that apply to both.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::iter::Cycle;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::ops::Range;
@@ -132,6 +132,33 @@ impl Clusters {
         let request = Request::get(format!("{PODS}/{pod}"));
         wait().until(&format!("the deletion of {pod}"), || {
             matches!(self.api.exchange(&request), Ok((404, _)))
+        })
+    }
+
+    /// Waits until the Nodes report exactly the pods that have host ports. The markers do not wait for these reports.
+    pub(super) fn wait_for_host_ports(&mut self) -> Result<()> {
+        let mut wanted = BTreeSet::new();
+        for pod in self.api.list(PODS)? {
+            let port = pod["spec"]["containers"][0]["ports"][0]["hostPort"].as_u64();
+            let ip = pod["status"]["podIP"].as_str();
+            wanted.extend(
+                port.zip(ip)
+                    .map(|(port, ip)| (port.to_string(), ip.to_owned())),
+            );
+        }
+        let parse = |entry: &str| {
+            let (port, rest) = entry.strip_prefix("0.0.0.0:")?.split_once('/')?;
+            let (ip, _) = rest.split_once('=')?.1.split_once(':')?;
+            Some((port.to_owned(), ip.to_owned()))
+        };
+        wait().retry("the nodes' reports of their host ports", || {
+            let mut reported = BTreeSet::new();
+            for node in self.api.list("/api/v1/nodes")? {
+                let report = node["metadata"]["annotations"]["pintle.io/frontends"].as_str();
+                reported.extend(report.unwrap_or_default().split(',').filter_map(parse));
+            }
+            ensure!(reported == wanted, "{reported:?}, expected {wanted:?}");
+            Ok(())
         })
     }
 

@@ -140,10 +140,13 @@ impl Games {
         for (at, node) in &pods {
             self.0[*at].1.create_pod(clusters, *node)?;
         }
-        for (at, node) in pods {
+        for (at, node) in &pods {
             if let Some(node) = node {
-                self.0[at].1.enter_pod(clusters, node)?;
+                self.0[*at].1.enter_pod(clusters, *node)?;
             }
+        }
+        if !pods.is_empty() {
+            clusters.wait_for_host_ports()?;
         }
         clusters.synchronize()?;
         for mut holder in holders {

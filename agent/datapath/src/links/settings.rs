@@ -38,14 +38,15 @@ impl InterfacePattern {
     }
 }
 
-/// Whether connections to NodePorts, host ports and external addresses pass the host's netfilter rules.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+/// Whether new connections of external clients pass the host's netfilter rules.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum HostFirewall {
+    /// They do while the host has any, if the kernel allows it. Pintle adds an accept rule, as kube-proxy does.
+    Auto,
     /// They do not.
-    #[default]
     Bypass,
-    /// The first packet of each does, as with kube-proxy.
+    /// They always do, or else are dropped. Pintle adds no accept rule.
     Enforce,
 }
 
@@ -99,8 +100,8 @@ pub struct InterfaceSettings {
     pub exclude: Vec<InterfacePattern>,
     /// On these, only nodes reach ClusterIPs, pod addresses and VXLAN.
     pub close: Vec<InterfacePattern>,
-    /// Applies to all links.
-    pub firewall: HostFirewall,
+    /// Applies to all links. `None`: [`HostFirewall::Auto`], unless an upgrade has kept the earlier default.
+    pub firewall: Option<HostFirewall>,
     /// Applies to the links that have the programs.
     pub masquerade: Masquerade,
     /// Applies to the link with the node's address.

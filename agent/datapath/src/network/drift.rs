@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -17,17 +16,13 @@ use netlink_packet_route::RouteNetlinkMessage::{
 use netlink_packet_route::route::{RouteAttribute, RouteType};
 use nix::net::if_::if_indextoname;
 use rtnetlink::MulticastGroup;
-use rtnetlink::sys::protocols::NETLINK_NETFILTER;
-use rtnetlink::sys::{Socket, SocketAddr};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
+use tokio::time::Instant;
 
 use super::nft::{self, table_name};
 use super::overlay::{neighbour_of, overlay_name};
 use super::routes::{destination_of, is_own_route};
 use crate::link_names::link_prefix;
 use crate::netlink::{Link, Notification, Notifications, ROUTE_PROTOCOL, raw};
-use crate::sys;
 
 const ROUTE_GROUPS: [MulticastGroup; 9] = [
     MulticastGroup::Link,
@@ -40,7 +35,6 @@ const ROUTE_GROUPS: [MulticastGroup; 9] = [
     MulticastGroup::Ipv6Route,
     MulticastGroup::Ipv6Netconf,
 ];
-const NFNLGRP_NFTABLES: u32 = 7;
 const RTM_NEWNETCONF: u16 = 80;
 const NETCONFA_IFINDEX: u16 = 1;
 const NETCONFA_FORWARDING: u16 = 2;
@@ -80,39 +74,34 @@ impl Drift {
     }
 }
 
-fn subscribe_to_nftables() -> io::Result<(Socket, AsyncFd<OwnedFd>)> {
-    let mut socket = Socket::new(NETLINK_NETFILTER)?;
-    socket.bind(&SocketAddr::new(0, 1 << (NFNLGRP_NFTABLES - 1)))?;
-    socket.set_non_blocking(true)?;
-    let readiness = sys::watch(socket.as_fd().try_clone_to_owned()?, Interest::READABLE)?;
-    Ok((socket, readiness))
-}
-
 /// See the module's description.
 #[derive(Debug)]
 pub struct DriftMonitor {
     routing: Notifications,
-    /// `None`: the kernel has no nf_tables, which the network reports itself.
-    nftables: Option<(Socket, AsyncFd<OwnedFd>)>,
+    nftables: nft::host::Subscription,
     instance_id: String,
     link_prefix: String,
     table: String,
     pending: Drift,
+    /// The table was deleted without which external clients are refused.
+    is_urgent: bool,
+    /// When a drift was last reported at once.
+    hurried_at: Option<Instant>,
 }
 
 impl DriftMonitor {
     /// Subscribes, in the calling thread's network namespace.
     pub fn open(instance_id: &str) -> io::Result<Self> {
-        let nftables = subscribe_to_nftables()
-            .inspect_err(|error| tracing::warn!(%error, "failed to watch nf_tables"));
         Ok(Self {
             routing: Notifications::open(&ROUTE_GROUPS)?
                 .without_additions(&link_prefix(instance_id)),
-            nftables: nftables.ok(),
+            nftables: nft::host::Subscription::open(),
             instance_id: instance_id.to_owned(),
             link_prefix: link_prefix(instance_id),
             table: table_name(instance_id),
             pending: Drift::default(),
+            is_urgent: false,
+            hurried_at: None,
         })
     }
 
@@ -122,28 +111,33 @@ impl DriftMonitor {
             self.read().await?;
         }
         let mut settled = std::pin::pin!(tokio::time::sleep(SETTLE));
-        loop {
+        while !self.hurries() {
             tokio::select! {
-                () = &mut settled => return Ok(std::mem::take(&mut self.pending)),
+                () = &mut settled => break,
                 read = self.read() => read?,
             }
         }
+        Ok(std::mem::take(&mut self.pending))
+    }
+
+    /// Whether to report without settling, which is done at most once per [`SETTLE`].
+    fn hurries(&mut self) -> bool {
+        let is_due = std::mem::take(&mut self.is_urgent)
+            && self.hurried_at.is_none_or(|at| at.elapsed() >= SETTLE);
+        if is_due {
+            self.hurried_at = Some(Instant::now());
+        }
+        is_due
     }
 
     async fn read(&mut self) -> io::Result<()> {
-        let nftables = async {
-            match &self.nftables {
-                Some((socket, readiness)) => raw::receive(socket, readiness).await,
-                None => std::future::pending().await,
-            }
-        };
         tokio::select! {
             notifications = self.routing.next() => {
                 for notification in notifications? {
                     self.note(notification);
                 }
             }
-            datagram = nftables => match datagram? {
+            datagram = self.nftables.next() => match datagram? {
                 Some(datagram) => raw::messages(&datagram).for_each(|it| self.note_nftables(it)),
                 None => self.pending.is_general = true,
             },
@@ -155,8 +149,11 @@ impl DriftMonitor {
         if let Some((addresses, is_added)) = nft::nodes::changed(message, &self.table) {
             let changes = addresses.into_iter().map(|it| (it, is_added));
             self.pending.exempt.extend(changes);
-        } else if nft::table_of(message.payload).is_some_and(|it| it.starts_with(&self.table)) {
+        } else if nft::table_of(message.payload).is_some_and(|it| it.starts_with(&self.table))
+            && !nft::external::is_extension(message)
+        {
             self.pending.is_general = true;
+            self.is_urgent |= nft::external::is_deletion(message);
         }
     }
 

@@ -1,23 +1,32 @@
 //! Which pod has which address.
 //!
 //! Owns one file per pod, `leases/<uid>`, which holds its address; written whole by rename
-//! before the address is used, so a crash leaves either a lease or none. Nothing is synced to
-//! disk: after a power failure no pod is left, and a file that came out empty is no lease.
+//! before the address is used, so a crash leaves either a lease or none. Leases outlast `pintle down` and a reboot.
+//! They are not synced: a pod whose lease a power loss took gets the address that its status [lists](Listed).
 //! Addresses are handed out in a circle, so one that was given back rests as long as possible
 //! before another pod gets it, also across restarts: where the circle stands is the newest lease,
-//! which stays as `last-lease` when it is given back.
+//! which stays as `last-lease` when it is given back. Addresses in [`quarantine`] come last.
+
+mod quarantine;
 
 use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use ipnet::Ipv4Net;
+use k8s_openapi::api::core::v1::Pod;
 use pintle_kube_types::cidr::{index_of, size};
+use pintle_kube_types::node_session::StaleNodes;
 use pintle_util::atomic::{self, Durability};
+use pintle_util::sort::Order as _;
+use pintle_view::pod::is_host_network;
+use pintle_view::static_pod;
 
 use crate::cidr::Address;
+use quarantine::Quarantine;
 
 /// Addresses never given to pods: the network and the gateway at the start, the broadcast
 /// address at the end.
@@ -62,6 +71,40 @@ pub enum IpamError {
     },
 }
 
+/// The addresses that the statuses of this node's pods list, each with the pods' UIDs. Other nodes take such an address
+/// for that pod's, whether it has a lease or not.
+#[derive(Debug, Default)]
+pub(super) struct Listed(BTreeMap<Ipv4Addr, Vec<String>>);
+
+impl Listed {
+    /// `pods` are those of the API.
+    pub(super) fn of(pods: &[Arc<Pod>]) -> Self {
+        let mut listed = Self::default();
+        for pod in pods.iter().filter(|pod| !is_host_network(pod)) {
+            let mirrored = static_pod::annotation(pod, static_pod::MIRROR);
+            let uid = mirrored.or(pod.metadata.uid.as_deref()).unwrap_or_default();
+            let has_ended = |phase: &str| matches!(phase, "Succeeded" | "Failed");
+            let status = pod.status.iter();
+            let status = status.filter(|it| !it.phase.as_deref().is_some_and(has_ended));
+            let addresses = status.flat_map(|it| &it.pod_ips).flatten();
+            for address in addresses.filter_map(|it| it.ip.parse().ok()) {
+                listed.0.entry(address).or_default().push(uid.to_owned());
+            }
+        }
+        listed
+    }
+
+    fn has(&self, address: Ipv4Addr) -> bool {
+        self.0.contains_key(&address)
+    }
+
+    /// The address that only this pod lists.
+    fn of_pod(&self, uid: &str) -> Option<Ipv4Addr> {
+        let (address, _) = self.0.iter().find(|(_, uids)| **uids == [uid])?;
+        Some(*address)
+    }
+}
+
 /// The leases of one node.
 #[derive(Debug)]
 pub(super) struct Ipam {
@@ -72,6 +115,10 @@ pub(super) struct Ipam {
     taken: HashSet<Ipv4Addr>,
     /// Index in the range after which the search starts.
     last: u128,
+    /// The number of leases since the start, and which of them each address had last.
+    leased: u64,
+    serials: BTreeMap<Ipv4Addr, u64>,
+    pub(super) quarantine: Quarantine,
 }
 
 impl Ipam {
@@ -90,6 +137,9 @@ impl Ipam {
             leases: BTreeMap::new(),
             taken: HashSet::new(),
             last: RESERVED - 1,
+            leased: 0,
+            serials: BTreeMap::new(),
+            quarantine: Quarantine::open(state_dir)?,
         };
         let mut newest = SystemTime::UNIX_EPOCH;
         let last = state_dir.join(LAST);
@@ -125,9 +175,18 @@ impl Ipam {
         }
     }
 
-    /// The pod's address: the one it has, else a free one. A lease outside the range, left
-    /// from before the node got another one, is replaced.
+    /// [`lease_among`](Self::lease_among) pods that list no address.
     pub(super) fn lease(&mut self, uid: &str) -> Result<Ipv4Addr, IpamError> {
+        self.lease_among(uid, &Listed::default())
+    }
+
+    /// The pod's address: the one that it has or lists, else a free one that no pod lists. A lease outside the range,
+    /// left from before the node got another one, is replaced.
+    pub(super) fn lease_among(
+        &mut self,
+        uid: &str,
+        listed: &Listed,
+    ) -> Result<Ipv4Addr, IpamError> {
         if let Some(address) = self.leases.get(uid).copied() {
             if self.cidr.contains(&address) {
                 return Ok(address);
@@ -137,12 +196,43 @@ impl Ipam {
         if !is_uid(uid) {
             return Err(IpamError::Uid(uid.to_owned()));
         }
-        let (index, address) = self.free().ok_or(IpamError::Exhausted(self.cidr))?;
+        let own = listed.of_pod(uid);
+        let restored = own.and_then(|own| self.free().find(|(_, address)| *address == own));
+        let (index, address) = restored
+            .or_else(|| self.choose(listed))
+            .ok_or(IpamError::Exhausted(self.cidr))?;
+        self.quarantine.reuse(address)?;
         self.write(uid, address)?;
         self.last = index;
+        self.leased += 1;
+        self.serials.insert(address, self.leased);
         self.taken.insert(address);
         self.leases.insert(uid.to_owned(), address);
         Ok(address)
+    }
+
+    /// The next address that is not in quarantine. If all are, the half that was leased longest ago is spared: a stale node
+    /// knows only the pods from before it became stale.
+    fn choose(&self, listed: &Listed) -> Option<(u128, Ipv4Addr)> {
+        let unlisted = || self.free().filter(|(_, address)| !listed.has(*address));
+        if let Some(next) = unlisted().find(|(_, address)| !self.quarantine.has(*address)) {
+            return Some(next);
+        }
+        let serial = |address: Ipv4Addr| self.serials.get(&address).copied().unwrap_or(0);
+        let mut serials: Vec<u64> = unlisted().map(|(_, address)| serial(address)).collect();
+        serials.order();
+        let median = *serials.get(serials.len() / 2)?;
+        unlisted().find(|(_, address)| serial(*address) >= median)
+    }
+
+    /// Ends the quarantine of the addresses whose earlier pods no node knows any more.
+    pub(super) fn set_stale_nodes(
+        &mut self,
+        nodes: StaleNodes,
+        listed: &Listed,
+    ) -> Result<(), IpamError> {
+        let is_withdrawn = |address| self.taken.contains(&address) || !listed.has(address);
+        self.quarantine.update(nodes, &is_withdrawn)
     }
 
     /// The address of a pod that has one.
@@ -155,6 +245,7 @@ impl Ipam {
         let Some(address) = self.leases.get(uid).copied() else {
             return Ok(());
         };
+        self.quarantine.add(address);
         remove(&self.state_dir, uid)?;
         self.leases.remove(uid);
         self.taken.remove(&address);
@@ -163,7 +254,7 @@ impl Ipam {
 
     /// Why no pod can have an address, if none can.
     pub(super) fn check_room(&self) -> Result<(), IpamError> {
-        match self.free() {
+        match self.free().next() {
             Some(_) => Ok(()),
             None => Err(IpamError::Exhausted(self.cidr)),
         }
@@ -174,16 +265,14 @@ impl Ipam {
         self.leases.iter()
     }
 
-    fn free(&self) -> Option<(u128, Ipv4Addr)> {
-        let end = size(self.cidr.into()).checked_sub(1)?;
-        let count = end.checked_sub(RESERVED)?;
-        (1..=count)
-            .map(|step| {
-                let position = (self.last.max(RESERVED - 1) - (RESERVED - 1) + step - 1) % count;
-                RESERVED + position
-            })
+    /// The addresses without a lease and their indexes, in the order of the circle.
+    fn free(&self) -> impl Iterator<Item = (u128, Ipv4Addr)> {
+        let count = size(self.cidr.into()).saturating_sub(RESERVED + 1);
+        let next = self.last.max(RESERVED - 1) - (RESERVED - 1);
+        (0..count)
+            .map(move |step| RESERVED + (next + step) % count)
             .filter_map(|index| Some((index, Ipv4Addr::nth(self.cidr, index)?)))
-            .find(|(_, address)| !self.taken.contains(address))
+            .filter(|(_, address)| !self.taken.contains(address))
     }
 
     fn write(&self, uid: &str, address: Ipv4Addr) -> Result<(), IpamError> {
@@ -203,7 +292,7 @@ fn written(path: &Path) -> Option<SystemTime> {
     std::fs::metadata(path).ok()?.modified().ok()
 }
 
-/// Whether the node has ever leased an address, and was not taken off its host since.
+/// Whether the node has ever had a pod network.
 pub(super) fn has_any(state_dir: &Path) -> bool {
     state_dir.join(LEASES).exists()
 }
@@ -237,13 +326,6 @@ pub(super) fn remove(state_dir: &Path, uid: &str) -> Result<(), IpamError> {
     }
 }
 
-/// Removes all leases from a state directory, in which nothing else is left then.
-pub(super) fn remove_all(state_dir: &Path) -> Result<(), IpamError> {
-    remove_file(&state_dir.join(LAST))?;
-    let path = state_dir.join(LEASES);
-    pintle_host::remove::tree(&path).map_err(|source| IpamError::Directory { path, source })
-}
-
 pub(super) fn remove_file(path: &Path) -> Result<(), IpamError> {
     match std::fs::remove_file(path) {
         Err(source) if source.kind() != io::ErrorKind::NotFound => Err(IpamError::Remove {
@@ -267,6 +349,7 @@ pub(super) fn is_uid(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use serde_json::json;
 
     use super::*;
 
@@ -315,6 +398,10 @@ mod tests {
             let address = ipam.lease(&uid.to_string()).unwrap();
             ipam.release(&uid.to_string()).unwrap();
             order.push(address);
+            for revision in [uid * 10, uid * 10 + 2] {
+                let confirmed = nodes(revision, None, revision - 1);
+                ipam.set_stale_nodes(confirmed, &Listed::default()).unwrap();
+            }
         }
         assert_eq!(order.first(), order.last());
         assert_eq!(order.iter().collect::<HashSet<_>>().len(), 5);
@@ -339,6 +426,132 @@ mod tests {
         let ipam = open();
         assert_eq!(ipam.leases().count(), 1, "the last lease is nobody's");
         assert_eq!(ipam.last, 4);
+    }
+
+    /// Pods by UID, phase and the last byte of the address.
+    fn listed(pods: &[(&str, &str, u8)]) -> Listed {
+        let pod = |(uid, phase, host): &(&str, &str, u8)| {
+            let status = json!({"phase": phase, "podIPs": [{"ip": format!("10.244.0.{host}")}]});
+            let pod = json!({"metadata": {"uid": uid}, "status": status});
+            Arc::new(serde_json::from_value(pod).unwrap())
+        };
+        Listed::of(&pods.iter().map(pod).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn statuses_restore_lost_leases_and_lend_no_address() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut ipam = Ipam::open(dir.path(), cidr("10.244.0.0/29")).unwrap();
+        let listed = listed(&[
+            ("waiting", "Running", 2),
+            ("ended", "Succeeded", 3),
+            ("twin", "Running", 4),
+            ("other-twin", "Running", 4),
+            ("kept", "Running", 5),
+        ]);
+        let mut lease = |uid| ipam.lease_among(uid, &listed).ok().map(|it| it.octets()[3]);
+        assert_eq!(lease("new"), Some(3));
+        assert_eq!(lease("twin"), Some(6));
+        assert_eq!(lease("late"), None);
+        assert_eq!(lease("kept"), Some(5));
+        assert_eq!(lease("waiting"), Some(2));
+    }
+
+    /// `cut` is the revision of a stale node.
+    fn nodes(revision: u64, cut: Option<u64>, others: u64) -> StaleNodes {
+        let stale = cut.map(|it| ("cut".to_owned(), it)).into_iter().collect();
+        StaleNodes {
+            revision,
+            stale,
+            others,
+        }
+    }
+
+    /// Whether any node, and whether the stale one, may know an earlier pod at the address.
+    fn exposure(ipam: &Ipam, address: Ipv4Addr) -> (bool, bool) {
+        let exposure = ipam.quarantine.exposure(address);
+        (exposure.is_to_all, exposure.nodes.contains("cut"))
+    }
+
+    #[test]
+    fn an_address_is_in_quarantine_until_every_node_knows_that_its_pod_is_gone() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || Ipam::open(dir.path(), cidr("10.244.0.0/30")).unwrap();
+        let (mut ipam, none) = (open(), Listed::default());
+        ipam.set_stale_nodes(nodes(1, None, 2), &none).unwrap();
+        let address = ipam.lease("old").unwrap();
+        assert!(ipam.quarantine.is_empty());
+
+        ipam.release("old").unwrap();
+        let old = listed(&[("old", "Running", 2)]);
+        ipam.set_stale_nodes(nodes(10, None, 5), &old).unwrap();
+        ipam.set_stale_nodes(nodes(20, None, 15), &old).unwrap();
+        assert_eq!(exposure(&ipam, address), (true, false), "still listed");
+        ipam.set_stale_nodes(nodes(30, None, 25), &none).unwrap();
+        assert_eq!(ipam.lease("new").unwrap(), address);
+        assert_eq!(exposure(&ipam, address), (true, false));
+        ipam.set_stale_nodes(nodes(40, Some(25), 35), &none)
+            .unwrap();
+        assert_eq!(exposure(&ipam, address), (false, true));
+
+        let mut ipam = open();
+        assert_eq!(exposure(&ipam, address), (true, false), "after a crash");
+        ipam.set_stale_nodes(nodes(50, Some(25), 45), &none)
+            .unwrap();
+        ipam.set_stale_nodes(nodes(60, Some(25), 55), &none)
+            .unwrap();
+        assert_eq!(exposure(&ipam, address), (false, true));
+        ipam.set_stale_nodes(nodes(70, None, 65), &none).unwrap();
+        assert!(ipam.quarantine.is_empty());
+        assert_eq!(exposure(&open(), address), (false, false));
+    }
+
+    #[test]
+    fn a_node_that_was_stale_before_the_start_may_know_any_free_address() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || Ipam::open(dir.path(), cidr("10.244.0.0/24")).unwrap();
+        let kept = open().lease("kept").unwrap();
+        let mut ipam = open();
+        let new = ipam.lease("new").unwrap();
+        assert_eq!(exposure(&ipam, new), (false, false));
+        let stale = nodes(50, Some(25), 45);
+        ipam.set_stale_nodes(stale, &Listed::default()).unwrap();
+        assert_eq!(exposure(&ipam, new), (false, true));
+        assert_eq!(exposure(&ipam, kept), (false, false));
+        assert_eq!(exposure(&open(), new), (true, false), "after a crash");
+    }
+
+    #[test]
+    fn an_address_in_quarantine_is_leased_last() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut ipam = Ipam::open(dir.path(), cidr("10.244.0.0/29")).unwrap();
+        let addresses = ["a", "b", "c", "d", "e"].map(|uid| ipam.lease(uid).unwrap());
+        ipam.release("c").unwrap();
+        for confirmed in [nodes(10, None, 5), nodes(20, None, 15)] {
+            ipam.set_stale_nodes(confirmed, &Listed::default()).unwrap();
+        }
+        ipam.release("a").unwrap();
+        assert_eq!(ipam.lease("f").unwrap(), addresses[2]);
+        assert_eq!(ipam.lease("g").unwrap(), addresses[0]);
+    }
+
+    #[test]
+    fn a_cidr_that_wraps_in_quarantine_spares_the_addresses_of_old_pods() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut ipam = Ipam::open(dir.path(), cidr("10.244.0.0/28")).unwrap();
+        let old = ["a", "b", "c", "d"].map(|uid| ipam.lease(uid).unwrap());
+        for uid in ["a", "b", "c", "d"] {
+            ipam.release(uid).unwrap();
+        }
+        let mut previous = None;
+        for _ in 0..40 {
+            let address = ipam.lease("job").unwrap();
+            assert!(!old.contains(&address) && previous.replace(address) != Some(address));
+            ipam.release("job").unwrap();
+        }
+        for uid in 0..13 {
+            ipam.lease(&uid.to_string()).unwrap();
+        }
     }
 
     #[test]

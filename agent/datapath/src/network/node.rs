@@ -18,6 +18,7 @@
 
 mod containers;
 mod forwarding;
+mod leases;
 mod mtu;
 mod repair;
 mod routing;
@@ -40,7 +41,7 @@ use parking_lot::Mutex;
 use pintle_kube_types::cidr::index_of;
 use pintle_util::error;
 
-use super::ipam::{self, Ipam};
+use super::ipam::Ipam;
 use super::nft::table_name;
 use super::overlay::overlay_name;
 use super::pod::{
@@ -101,7 +102,7 @@ impl Node {
             .filter(|_| config.pod_cidr.prefix_len() <= 30)
             .ok_or(NetworkError::TooSmall(config.pod_cidr))?;
         let gateway_6 = config.ipv6.and_then(|ipv6| Ipv6Addr::nth(ipv6.pod_cidr, 1));
-        let ipam = Ipam::open(&config.state_dir, config.pod_cidr)?;
+        let mut ipam = Ipam::open(&config.state_dir, config.pod_cidr)?;
         let mut netlink = Netlink::open()?;
         let uplink = mtu::node_link(&mut netlink, config.node_ip)?;
         let mtu = mtu::of_pods(&config, uplink.as_ref(), 0);
@@ -112,6 +113,9 @@ impl Node {
             .plugins
             .as_ref()
             .is_some_and(|it| it.networks.is_some());
+        if by_plugins {
+            leases::release_unconnected(&mut ipam, &mut netlink, &config.instance_id)?;
+        }
         // Pods from before the plugins stay where they are.
         let has_pods = !by_plugins || ipam.leases().next().is_some();
         let gateways = has_pods.then_some((gateway, gateway_6));
@@ -246,7 +250,6 @@ impl Node {
         self.reserve_ports(pod);
         let mut state = self.state.lock();
         let State { netlink, ipam, .. } = &mut *state;
-        let is_new = ipam.get(uid).is_none();
         let address = ipam.lease(uid)?;
         let connected = Inside::open(netns).and_then(|mut inside| {
             self.connect_pod(
@@ -258,12 +261,6 @@ impl Node {
                 Some(pod.translation()),
             )
         });
-        if connected.is_err() && is_new {
-            if let Some(data_path) = &self.data_path {
-                data_path.detach_pod(&link_name(&self.config.instance_id, uid), address)?;
-            }
-            ipam.release(uid)?;
-        }
         let sandbox = Sandbox {
             netns: netns.to_owned(),
             cookie: connected?.namespace,
@@ -498,7 +495,7 @@ impl Node {
     }
 }
 
-/// Removes everything of an instance from this network namespace, and its leases.
+/// Removes everything of an instance from this network namespace. The leases stay, so that its pods keep their addresses.
 pub(super) fn cleanup(instance: &str, state_dir: &Path) -> Result<(), NetworkError> {
     let mut netlink = Netlink::open()?;
     let prefix = link_prefix(instance);
@@ -524,9 +521,12 @@ pub(super) fn cleanup(instance: &str, state_dir: &Path) -> Result<(), NetworkErr
     if let Err(error) = nft::external::remove(&nft::external::table_name(instance)) {
         tracing::debug!(%error, "failed to remove the table of hostFirewall");
     }
+    if let Err(error) = nft::host::remove_accept_rules(instance) {
+        tracing::warn!(%error, "failed to remove the accept rule from the FORWARD chain");
+    }
     forwarding::remove_records(state_dir)?;
     ReservedPorts::open(state_dir, sysctl_path(IPV4)).release(|_| true)?;
-    Ok(ipam::remove_all(state_dir)?)
+    Ok(())
 }
 
 fn ipv4<'a>(ips: impl IntoIterator<Item = &'a IpAddr>) -> impl Iterator<Item = Ipv4Addr> {

@@ -256,6 +256,25 @@ impl PodCidrs {
         !ignored.any(|cidr| cidr.contains(&address))
     }
 
+    /// The cluster's pod CIDRs.
+    pub(crate) fn cluster(&self) -> &[IpNet] {
+        &self.cluster
+    }
+
+    /// This node's `podCIDR`s.
+    pub(crate) fn own(&self) -> impl Iterator<Item = IpNet> {
+        self.own.iter().flat_map(|it| &it.cidrs).copied()
+    }
+
+    /// The `podCIDR`s that another node owns.
+    pub(crate) fn of_peer(&self, name: &str) -> impl Iterator<Item = IpNet> + use<'_> {
+        self.peers.get(name).into_iter().flat_map(Peer::owned)
+    }
+
+    pub(crate) fn has_peers(&self) -> bool {
+        !self.peers.is_empty()
+    }
+
     /// The node whose `podCIDR` has this address.
     pub fn owner(&self, address: IpAddr) -> Option<&str> {
         Some(self.overlapping(IpNet::from(address)).next()?.1)

@@ -8,6 +8,7 @@
 //! - [`rules`]: a policy's selectors, ranges and ports.
 //! - [`cluster`]: who they speak of.
 //! - [`tiers`]: the ordered rules of ClusterNetworkPolicies, and the [`nodes`] that they select (pure).
+//! - [`remote`]: the rules of other nodes' pods, for a pod whose address those nodes may take for another's (pure).
 //! - [`compile`]: all of these become rule sets (pure).
 //! - [`identities`]: which pods and nodes the rules tell apart, and the [`directory`] of them (pure).
 //! - [`capacity`]: which of them fit into the maps (pure).
@@ -24,6 +25,7 @@ mod explain;
 mod identities;
 mod nodes;
 mod ports;
+mod remote;
 mod rules;
 pub(crate) mod sync;
 mod table;
@@ -39,6 +41,7 @@ use super::NetworkError;
 use crate::service::DataPath;
 use sync::Synchroniser;
 
+pub(crate) use cluster::{Exposure, Lease, Leases};
 pub(crate) use explain::isolating;
 pub use explain::{Explainer, Opinion};
 pub use rules::Direction;
@@ -59,6 +62,7 @@ pub struct Policies {
     asked: mpsc::UnboundedReceiver<oneshot::Sender<()>>,
     waiting: Vec<oneshot::Sender<()>>,
     problem: watch::Sender<Option<String>>,
+    leases: watch::Receiver<Leases>,
 }
 
 /// Tells whether policies are enforced. Cheap to clone.
@@ -66,6 +70,7 @@ pub struct Policies {
 pub struct PolicyHandle {
     ask: mpsc::UnboundedSender<oneshot::Sender<()>>,
     problem: watch::Receiver<Option<String>>,
+    leases: watch::Sender<Leases>,
 }
 
 impl Policies {
@@ -73,14 +78,23 @@ impl Policies {
     pub fn new(data_path: DataPath, pod_cidrs: Vec<IpNet>) -> (Self, PolicyHandle) {
         let (ask, asked) = mpsc::unbounded_channel();
         let (sender, problem) = watch::channel(None);
+        let leases = watch::Sender::new(Leases::new());
         let policies = Self {
             data_path,
             pod_cidrs,
             asked,
             waiting: Vec::new(),
             problem: sender,
+            leases: leases.subscribe(),
         };
-        (policies, PolicyHandle { ask, problem })
+        (
+            policies,
+            PolicyHandle {
+                ask,
+                problem,
+                leases,
+            },
+        )
     }
 
     /// Adopts the maps, and applies changes until it is dropped; what is enforced stays so.
@@ -106,13 +120,15 @@ impl Policies {
                     self.waiting.push(asker);
                     Vec::new()
                 }
+                Ok(()) = self.leases.changed() => Vec::new(),
                 Some(batch) = changes.recv() => batch,
             };
             // Who asks means everything that was told before.
             while let Ok(more) = changes.try_recv() {
                 batch.extend(more);
             }
-            if has_failed || is_switching || !batch.is_empty() {
+            let has_new_leases = synchroniser.set_leases(&self.leases.borrow_and_update());
+            if has_failed || is_switching || has_new_leases || !batch.is_empty() {
                 if !synchroniser.is_by_identity() {
                     synchroniser.set_readers(readers());
                 }
@@ -155,6 +171,14 @@ impl PolicyHandle {
             return Err(NetworkError::PoliciesStopped);
         }
         Ok(())
+    }
+
+    /// Reads the leases under the channel's lock, so that older ones never replace newer ones.
+    pub(super) fn set_leases(&self, read: &dyn Fn() -> Leases) {
+        self.leases.send_if_modified(|known| {
+            let before = std::mem::replace(known, read());
+            before != *known
+        });
     }
 
     /// What is wrong, in one line for people.

@@ -45,11 +45,11 @@ pub(crate) fn update<A: Address>(
     batch.commit()
 }
 
-/// The addresses in the kernel.
-pub(super) fn list(family: u8, table: &str) -> io::Result<BTreeSet<IpAddr>> {
+/// The keys of a set in the kernel, as addresses.
+pub(super) fn list(family: u8, table: &str, set: &str) -> io::Result<BTreeSet<IpAddr>> {
     let mut request = Attributes(vec![family, 0, 0, 0]);
     request.string(NFTA_SET_ELEM_LIST_TABLE, table);
-    request.string(NFTA_SET_ELEM_LIST_SET, NAME);
+    request.string(NFTA_SET_ELEM_LIST_SET, set);
     let payloads = raw::dump(NETLINK_NETFILTER, GET_ELEMENTS, &request.0)?;
     Ok(payloads.iter().flat_map(|it| elements(it)).collect_tree())
 }

@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::Pod;
 use pintle_ebpf_abi::{Dropped, Reason};
 use pintle_kube_types::cluster_policy::{Action, DENIED};
 use pintle_kube_types::external::namespace_of;
-use pintle_reason::NO_INGRESS_RULE;
+use pintle_reason::{NO_INGRESS_RULE, TO_PORT};
 use pintle_view::{Announcement, ClusterState, EventSink};
 
 use super::names::{Names, protocol_name};
@@ -183,23 +183,19 @@ fn connection(
     } else {
         names.describe(remote)
     };
-    let at = match port {
-        0 => String::new(),
-        port => format!(" port {port}"),
-    };
     match direction {
         Direction::Ingress => {
             let service = names.service_of(destination, port, protocol);
             let service = service.filter(|it| !is_foreign(it.trim_start_matches("Service ")));
             let service = service.map_or_else(String::new, |service| format!(" of {service}"));
-            let at = if at.is_empty() {
-                at
-            } else {
-                format!(" to{at}{service}")
+            let at = match port {
+                0 => String::new(),
+                port => format!(" to port {port}{service}"),
             };
             format!("{kind} from {remote}{at}")
         }
-        Direction::Egress => format!("{kind} to {remote}{at}"),
+        Direction::Egress if port == 0 => format!("{kind} to {remote}"),
+        Direction::Egress => format!("{kind} {}", TO_PORT.with([&remote, &port])),
     }
 }
 

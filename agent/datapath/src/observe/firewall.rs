@@ -5,29 +5,27 @@
 //! tools and evaluates them for the first packet of a connection and for its reply. It sends and changes
 //! nothing. A match that it cannot evaluate never causes an alarm.
 
+mod external;
 mod forecast;
 mod iptables;
 mod nftables;
 
 use std::collections::HashMap;
 use std::fmt;
-use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::process::{Command, Stdio};
 
 use ipnet::IpNet;
 use pintle_proto::admin::{Check, Health};
 
 use super::names::protocol_name;
+use crate::iptables::{for_each_tool, run};
 use crate::link_names::link_name;
 use crate::network::{gateway_name, next_hops, way_to};
-use crate::nft::external;
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 /// Stands for a client's port.
 const EPHEMERAL_PORT: u16 = 45_678;
-const BYPASS: &str = "NodePorts, host ports and load balancers bypass the host's rules without `hostFirewall: enforce`";
 /// Jumps that are followed. The kernel refuses loops.
 const MAX_DEPTH: usize = 64;
 
@@ -69,6 +67,10 @@ pub(super) struct Block {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Hook {
+    /// The prerouting chains that see a Service's address.
+    BeforeDnat,
+    /// Those that see its backend.
+    AfterDnat,
     Input,
     Forward,
     Output,
@@ -77,6 +79,7 @@ enum Hook {
 impl Hook {
     fn name(self) -> &'static str {
         match self {
+            Self::BeforeDnat | Self::AfterDnat => "prerouting",
             Self::Input => "input",
             Self::Forward => "forward",
             Self::Output => "output",
@@ -115,10 +118,24 @@ struct Packet<'a> {
     protocol: u8,
     is_ipv6: bool,
     is_reply: bool,
+    /// Set for an external client's first packet to a Service.
+    service: Option<external::Stage>,
 }
 
 impl Packet<'_> {
+    fn is_translated(&self) -> bool {
+        self.service.is_some_and(|it| it.hook != Hook::BeforeDnat)
+    }
+
+    /// The verdict of Pintle's accept rule; `None`: it does not match.
+    fn accept_rule(&self) -> Option<Verdict<'static>> {
+        self.service?.is_marked.then_some(Verdict::Accept)
+    }
+
     fn hook(&self) -> Hook {
+        if let Some(stage) = self.service {
+            return stage.hook;
+        }
         match (self.from.interface, self.to.interface) {
             (_, None) => Hook::Input,
             (None, _) => Hook::Output,
@@ -257,15 +274,17 @@ impl Firewall {
     pub fn read(pods: Vec<IpNet>) -> Self {
         let mut errors = Vec::new();
         let has_ipv6 = pods.iter().any(|range| matches!(range, IpNet::V6(_)));
-        let tools = iptables::TOOLS.iter();
         let mut iptables = Vec::new();
-        for tool in tools.filter(|tool| (has_ipv6 || !tool.is_ipv6) && tool.may_have_rules()) {
-            match list(&format!("{}-save", tool.name), &["-t", "filter"]) {
-                Ok(text) => iptables.extend(text.map(|text| iptables::Ruleset::parse(tool, &text))),
-                Err(error) => errors.push(error),
+        let listed = for_each_tool(|tool| {
+            if has_ipv6 || !tool.is_ipv6 {
+                let tables = tool.tables()?.into_iter();
+                iptables.extend(tables.map(|table| iptables::Ruleset { tool, table }));
             }
-        }
-        let nftables = list("nft", &["--json", "list", "ruleset"]).and_then(|text| {
+            Ok(())
+        });
+        errors.extend(listed.err().map(|error| error.to_string()));
+        let listing = run("nft", &["--json", "list", "ruleset"], "");
+        let nftables = listing.map_err(|error| error.to_string()).and_then(|text| {
             let parsed = text.map(|text| serde_json::from_str(&text)).transpose();
             parsed.map_err(|error| format!("failed to parse the output of nft: {error}"))
         });
@@ -321,17 +340,23 @@ impl Firewall {
                 protocol: connection.protocol,
                 is_ipv6: connection.source.is_ipv6(),
                 is_reply,
+                service: None,
             };
-            let rulesets = self.iptables.iter();
-            blocks.extend(rulesets.filter_map(|rules| rules.block(&packet, pods)));
-            // nft lists the chains of iptables-nft too, but not their matches.
-            let is_known = |table: &str, chain: &str| {
-                let mut rulesets = self.iptables.iter();
-                rulesets.any(|rules| rules.is_nft_chain(packet.is_ipv6, table, chain))
-            };
-            let rulesets = self.nftables.iter();
-            blocks.extend(rulesets.flat_map(|rules| rules.blocks(&packet, pods, &is_known)));
+            blocks.extend(self.packet_blocks(&packet, pods));
         }
+        blocks
+    }
+
+    fn packet_blocks(&self, packet: &Packet<'_>, pods: IpNet) -> Vec<Block> {
+        let rulesets = self.iptables.iter();
+        let mut blocks: Vec<_> = rulesets.filter_map(|it| it.block(packet, pods)).collect();
+        // nft lists the chains of iptables-nft too, but not their matches.
+        let is_known = |table: &str, chain: &str| {
+            let mut rulesets = self.iptables.iter();
+            rulesets.any(|rules| rules.is_nft_chain(packet, table, chain))
+        };
+        let rulesets = self.nftables.iter();
+        blocks.extend(rulesets.flat_map(|rules| rules.blocks(packet, pods, &is_known)));
         blocks
     }
 
@@ -340,11 +365,7 @@ impl Firewall {
     /// `None` if this network namespace has no pod gateway: CNI plugins connect the pods, or the caller is elsewhere.
     pub fn check(&self, instance_id: &str, dns: IpAddr, api: Option<SocketAddr>) -> Option<Check> {
         let probes = self.probes(self.gateways(instance_id), instance_id, dns, api);
-        (!probes.is_empty()).then(|| {
-            let mut check = self.summary(&probes);
-            check.detail = format!("{}; {}", check.detail, external_clients(instance_id));
-            check
-        })
+        (!probes.is_empty()).then(|| self.summary(&probes))
     }
 
     fn gateways(&self, instance_id: &str) -> Vec<IpAddr> {
@@ -445,15 +466,6 @@ impl Firewall {
     }
 }
 
-/// Goes by the table in the kernel, since the config file may have changed since the agent started.
-fn external_clients(instance_id: &str) -> &'static str {
-    if external::listing(&external::table_name(instance_id), false).is_some() {
-        "new connections to NodePorts, host ports and load balancers pass the host's rules in the prerouting and forward hooks, but not in input, where fail2ban and ufw ban by default"
-    } else {
-        BYPASS
-    }
-}
-
 impl Block {
     fn finding(&self) -> String {
         if self.is_certain {
@@ -496,22 +508,6 @@ pub(super) fn local_addresses() -> impl Iterator<Item = (String, IpAddr)> {
         let v6 = address.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip()));
         Some((interface.interface_name, v4.or(v6)?))
     })
-}
-
-/// The output of a tool; `None` if it is not installed. The PATH of cron or `su` has no sbin directories.
-fn list(tool: &str, arguments: &[&str]) -> Result<Option<String>, String> {
-    for directory in ["", "/usr/sbin/", "/sbin/"] {
-        let mut command = Command::new(format!("{directory}{tool}"));
-        match command.args(arguments).stdin(Stdio::null()).output() {
-            Ok(output) if output.status.success() => {
-                return Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned()));
-            }
-            Ok(output) => return Err(format!("failed to list rules: {tool}: {}", output.status)),
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            Err(error) => return Err(format!("failed to run {tool}: {error}")),
-        }
-    }
-    Ok(None)
 }
 
 /// A table or chain name as one word of a shell command, without control characters.

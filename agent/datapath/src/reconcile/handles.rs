@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use pintle_view::{ControlPlane, View};
+use pintle_view::{ControlPlane, Rollback, View};
 use tokio::sync::watch;
 
 use crate::cidr::ClusterCidr;
@@ -56,6 +56,8 @@ pub struct Config {
     pub was_forwarding: bool,
     /// Where the binary of an unfinalized upgrade from 0.5.0 is.
     pub upgrade_dir: Option<PathBuf>,
+    /// Whether 0.6.0 may take over again.
+    pub rollback: Rollback,
 }
 
 impl Config {

@@ -15,11 +15,11 @@ use pintle_view::health::{State, Subsystem};
 use tokio_util::sync::CancellationToken;
 
 use super::interfaces::uplink;
-use super::{Networking, Pods, peers, pod_cidr, repair, service_cidrs, wireguard};
+use super::{Networking, Pods, peers, pod_cidr, quarantine, repair, service_cidrs, wireguard};
 use crate::cidr::ClusterCidr;
 use crate::network::{
-    Ipv6Ranges, LinkMonitor, Network, NetworkConfig, NetworkError, Policies, PolicyHandle, Readers,
-    upgrade_masquerade,
+    Enforcement, Ipv6Ranges, LinkMonitor, Network, NetworkConfig, NetworkError, Policies,
+    PolicyHandle, Readers, upgrade_masquerade,
 };
 use crate::service::DataPath;
 
@@ -159,9 +159,13 @@ impl PodNetwork {
             wait = RETRY.after(wait);
         };
         tracing::info!(ranges = ?own.ranges(), "pod network is up");
+        let network = network.with_policies(Enforcement {
+            policies: self.policies.clone(),
+            state: net.view.state.clone(),
+            rollback: net.config.rollback.clone(),
+        });
         // Pods from before keep the rules they had until now, and no others are connected.
         self.may_enforce.cancel();
-        let network = network.with_policies(self.policies.clone());
         if wireguard::is_on(net) {
             net.services.set_uplink(uplink(net));
             wireguard::before_pods(net, &network).await;
@@ -196,6 +200,7 @@ async fn maintain(net: &Networking, network: Network) {
     tokio::join!(
         peers::follow(net, &network),
         repair::follow(net, &network),
+        quarantine::follow(net, &network),
         follow_addresses(net, &network),
         service_cidrs::follow(net, &network),
     );

@@ -4,6 +4,8 @@ mod nodes;
 
 use std::time::Duration;
 
+use pintle_kube_types::external::Reserved;
+use pintle_kube_types::node_session::NodeReport;
 use pintle_proto::admin::{Check, Health};
 use pintle_supervisor::Supervisor;
 use pintle_view::ClusterChange;
@@ -24,6 +26,15 @@ pub(super) fn start(
     guard: HostGuard,
     supervisor: &Supervisor,
 ) {
+    if !net.config.is_standalone {
+        let component = supervisor.component("node/frontends");
+        component.restart_with(net.clone(), |net| async move {
+            let (state, control_plane) = (&net.view.state, &*net.control_plane);
+            let report = |it: &Option<_>| it.clone().map(NodeReport::Frontends);
+            pintle_view::report::publish(net.services.frontends(), report, state, control_plane)
+                .await;
+        });
+    }
     let proxy = proxy.with_events(net.view.events.clone());
     let proxy = proxy.avoiding(net.paths.reachability.clone());
     let state = (net.clone(), proxy, guard, supervisor.shutdown());
@@ -61,12 +72,16 @@ async fn run(
 }
 
 /// The other nodes' addresses wait until an upgrade from 0.5.0 is finalized: that release would not go on with the connections
-/// that were translated there.
+/// that were translated there. For the same reason, their reports wait until an upgrade from 0.6.0 is finalized.
 async fn feed(net: Networking, guard: HostGuard) {
     let state = &net.view.state;
     let mut changes = state.subscribe_cluster();
     let (mut peers, mut own) = (state.watch_peers(), state.watch_node());
     let (mut told, mut may_roll_back) = (nodes::Told::default(), net.config.may_roll_back());
+    let mut is_unfinalized = net.config.rollback.is_possible();
+    let [pods, services] = [net.config.cluster_cidr, net.config.service_cidr];
+    let cidrs = Reserved::of_cidrs(&pods.to_string(), &services.to_string()).cidrs;
+    let mut upgrade_checks = tokio::time::interval(UPGRADE_INTERVAL);
     loop {
         let change = tokio::select! {
             change = changes.recv() => match change {
@@ -75,13 +90,15 @@ async fn feed(net: Networking, guard: HostGuard) {
             },
             Ok(()) = peers.changed() => None,
             Ok(()) = own.changed() => None,
-            () = tokio::time::sleep(UPGRADE_INTERVAL), if may_roll_back => None,
+            _ = upgrade_checks.tick(), if may_roll_back || is_unfinalized => None,
         };
         // The first sync would otherwise remove the frontends that the previous agent has left at those addresses.
         if matches!(change, None | Some(ClusterChange::Synced)) {
             may_roll_back = may_roll_back && net.config.may_roll_back();
+            is_unfinalized = is_unfinalized && net.config.rollback.is_possible();
             if !may_roll_back {
-                for change in told.changes(state, &net.config.node_name) {
+                let reserved = (!is_unfinalized).then(|| cidrs.clone());
+                for change in told.changes(state, &net.config.node_name, reserved) {
                     net.services.apply(change);
                 }
             }

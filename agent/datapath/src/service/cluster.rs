@@ -14,10 +14,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_kube_types::balancing::Forwarding;
 use pintle_kube_types::external::{Claim, Claims, ExternalPort, Field, Refusal, Reserved};
 use pintle_kube_types::load_balancer::{self, Port};
+use pintle_kube_types::node_frontends::Target;
 use pintle_kube_types::node_session::NetworkSettings;
 use pintle_util::sort::Order as _;
 use pintle_view::{ClusterChange, NodeAddresses};
 
+use super::other_nodes::OtherNodes;
 use super::own_addresses::OwnAddresses;
 use super::{cluster_dns, host_ports};
 
@@ -37,9 +39,8 @@ pub(crate) struct ClusterServices {
     /// Their addresses that are other nodes'.
     elsewhere: HashMap<String, load_balancer::NodeAddresses>,
     own_addresses: OwnAddresses,
-    /// The nodes' addresses at which this node translates for its pods, by the node's name.
-    nodes: HashMap<String, NodeAddresses>,
-    /// The Services with `externalTrafficPolicy: Local`, whose frontends depend on those.
+    nodes: OtherNodes,
+    /// The Services with `externalTrafficPolicy: Local`, whose frontends depend on the nodes' addresses.
     local: BTreeSet<String>,
     slices: HashMap<String, Arc<EndpointSlice>>,
     slices_of: HashMap<String, BTreeSet<String>>,
@@ -62,11 +63,13 @@ pub(crate) enum Owner {
     Service(String),
     /// A pod of this node with host ports, by its key.
     Pod(String),
+    /// The host ports of another node, by its name.
+    Node(String),
 }
 
 impl AsRef<str> for Owner {
     fn as_ref(&self) -> &str {
-        let (Self::Service(key) | Self::Pod(key)) = self;
+        let (Self::Service(key) | Self::Pod(key) | Self::Node(key)) = self;
         key
     }
 }
@@ -76,6 +79,7 @@ impl std::fmt::Display for Owner {
         match self {
             Self::Service(key) => write!(f, "Service {key}"),
             Self::Pod(key) => write!(f, "Pod {key}"),
+            Self::Node(name) => write!(f, "Node {name}"),
         }
     }
 }
@@ -102,7 +106,7 @@ impl ClusterServices {
                 self.reclaim(Owner::Service(key), before.as_ref(), after.as_ref())
             }
             ClusterChange::Settings(settings) => self.set_settings(&settings),
-            ClusterChange::NodeAddresses(name, addresses) => self.set_node(name, addresses),
+            ClusterChange::NodeAddresses(name, addresses) => self.set_node(&name, addresses),
             ClusterChange::EndpointSlice(key, slice) => {
                 let services = self.set_slice(key, slice);
                 services.into_iter().map(Owner::Service).collect()
@@ -152,17 +156,24 @@ impl ClusterServices {
         Some(Arc::new(local))
     }
 
-    fn set_node(&mut self, name: String, addresses: NodeAddresses) -> Vec<Owner> {
+    fn set_node(&mut self, name: &str, addresses: NodeAddresses) -> Vec<Owner> {
         let had_nodes = self.has_nodes();
-        if addresses == NodeAddresses::default() {
-            self.nodes.remove(&name);
+        let changed = self.nodes.set(name, addresses).into_iter();
+        let changed = changed.map(|(node, target)| match target {
+            Target::Pod(_) => Owner::Node(node),
+            Target::Service(key) => Owner::Service(key),
+        });
+        let mut concerned: Vec<Owner> = changed.collect();
+        // A node's report replaces what a Service's status says of that node.
+        if !concerned.is_empty() {
+            concerned.extend(self.elsewhere.keys().cloned().map(Owner::Service));
+        }
+        if had_nodes == self.has_nodes() {
+            concerned.extend(self.local.iter().cloned().map(Owner::Service));
         } else {
-            self.nodes.insert(name, addresses);
+            concerned.extend(self.owners());
         }
-        if had_nodes != self.has_nodes() {
-            return self.owners();
-        }
-        self.local.iter().cloned().map(Owner::Service).collect()
+        concerned
     }
 
     /// Whether pods can dial a node's address that this machine does not have.
@@ -170,21 +181,8 @@ impl ClusterServices {
         !self.nodes.is_empty()
     }
 
-    /// Those addresses of one node.
-    pub(super) fn addresses_of(&self, node: &str) -> impl Iterator<Item = IpAddr> {
-        let node = self.nodes.get(node).into_iter();
-        node.flat_map(|node| node.internal.iter().chain(&node.external))
-            .copied()
-    }
-
-    /// The ExternalIPs of one node.
-    pub(super) fn external_ips_of(&self, node: &str) -> &[IpAddr] {
-        self.nodes.get(node).map_or(&[], |node| &node.external)
-    }
-
-    /// Those of all nodes.
-    pub(super) fn external_ips(&self) -> impl Iterator<Item = IpAddr> {
-        self.nodes.values().flat_map(|node| &node.external).copied()
+    pub(super) fn nodes(&self) -> &OtherNodes {
+        &self.nodes
     }
 
     /// The ports of a Service that are not served at an address, if that is another node's.
@@ -387,7 +385,8 @@ impl ClusterServices {
     pub(crate) fn owners(&self) -> Vec<Owner> {
         let services = self.services.keys().cloned().map(Owner::Service);
         let pods = self.pods.keys().cloned().map(Owner::Pod);
-        let mut owners: Vec<Owner> = services.chain(pods).collect();
+        let nodes = self.nodes.with_frontends().cloned().map(Owner::Node);
+        let mut owners: Vec<Owner> = services.chain(pods).chain(nodes).collect();
         owners.order();
         owners
     }

@@ -75,13 +75,14 @@ use domains::Domains;
 #[cfg(test)]
 pub(crate) use domains::MAX_PER_POD;
 pub(crate) use domains::{Variants, domain_selector, split_key};
+pub use firewall::Filtering;
 use firewall::FirewallTable;
 use growth::Slots;
 use host_flows::HostFlowMaps;
 use isolation::{Isolated, PolicyMaps};
 pub(crate) use isolation::{Isolation, PortPrefix, RemoteRange};
 use links::LinkMaps;
-pub(super) use outside::{Outside, Reach};
+pub(super) use outside::{FurtherAddresses, Outside, Reach};
 use places::PlacesMap;
 pub(super) use release::remove_frontends;
 
@@ -282,9 +283,6 @@ impl DataPath {
         }
         let dual_stack = u32::from(config.dual_stack);
         loader.override_global(program::DUAL_STACK, &dual_stack, true);
-        let firewall = FirewallTable::new(config);
-        let is_enforced = u32::from(firewall.is_enforced);
-        loader.override_global(pintle_ebpf_abi::firewall::ENABLED, &is_enforced, true);
         let masquerades = u32::from(config.masquerade == Masquerade::Ebpf);
         loader.override_global(pintle_ebpf_abi::link::MASQUERADE, &masquerades, true);
         let octets = |range: ClusterCidr| {
@@ -349,7 +347,7 @@ impl DataPath {
                 dual_stack: config.dual_stack,
                 masquerade: config.masquerade,
                 aliases,
-                firewall,
+                firewall: FirewallTable::new(config),
                 domains,
                 has_pods: watch::Sender::new(has_pods),
                 loaded: Mutex::new(Loaded {
@@ -389,6 +387,10 @@ impl DataPath {
     /// True once the maps have the pods that are connected: at once, but after an upgrade to others.
     pub(super) fn has_pods(&self) -> watch::Receiver<bool> {
         self.inner.has_pods.subscribe()
+    }
+
+    pub(super) fn is_dual_stack(&self) -> bool {
+        self.inner.dual_stack
     }
 
     pub(super) fn bpffs_dir(&self) -> &Path {
@@ -570,6 +572,7 @@ impl DataPath {
     /// Performs writes in their order. An error comes with the number of those before it, which are done.
     pub(super) fn write(&self, ops: &[Op]) -> Result<(), (usize, DataPathError)> {
         self.prepare_frontends(ops);
+        self.prepare_backends(ops);
         let mut loaded = self.inner.loaded.lock();
         let maps = &mut loaded.maps;
         let aliases = &self.inner.aliases;

@@ -151,7 +151,7 @@ pub(super) struct Site {
 }
 
 impl Site {
-    fn socket_address(&self, backend: Backend) -> SocketAddr {
+    pub(super) fn socket_address(&self, backend: Backend) -> SocketAddr {
         let address = self.aliases.address(backend.address);
         SocketAddr::new(address, u16::from_be(backend.port))
     }
@@ -294,9 +294,16 @@ fn ports_of(
             add(false, restricted, false, frontend(at, INSIDE));
         }
         // A pod's own node translates the other nodes' addresses too, so that policies see both pods.
+        let is_unreported = |other| cluster.nodes().target(&at(other)).is_none();
         for (at, restricted) in elsewhere.into_iter().filter(|_| cluster.has_nodes()) {
-            if unserved(at.0).is_some_and(|ports| !ports.contains(&named)) {
+            if is_unreported(at) && unserved(at.0).is_some_and(|ports| !ports.contains(&named)) {
                 add(false, restricted, false, frontend(at, FROM_PODS));
+            }
+        }
+        for reported in cluster.nodes().of_service(key) {
+            let other = (reported.address, number);
+            if reported == at(other) && family.has(reported.address) {
+                add(false, sources.is_some(), false, frontend(other, FROM_PODS));
             }
         }
         if let Some(at) = on_node.filter(|_| !stays_outside) {
@@ -348,7 +355,8 @@ fn ports_of(
         let Some((_, node_port)) = on_node.filter(|_| stays_outside) else {
             continue;
         };
-        for (node, addresses, mut backends) in by_node(cluster, family, &endpoints) {
+        for (node, mut addresses, mut backends) in by_node(cluster, family, &endpoints) {
+            addresses.retain(|address| is_unreported((*address, node_port)));
             let at = |address| frontend((address, node_port), FROM_PODS);
             ports.push(DesiredPort {
                 id: PortId {
@@ -414,7 +422,7 @@ fn by_node<'a>(
     let mut seen = BTreeSet::new();
     let serving = nodes.into_iter().filter_map(|(node, all)| {
         let chosen = backends(&all, Place { node, zone: None }, true);
-        let addresses = cluster.addresses_of(node);
+        let addresses = cluster.nodes().addresses_of(node).into_iter();
         let addresses = addresses
             .filter(|address| !chosen.is_empty() && family.has(*address) && seen.insert(*address));
         let addresses: Vec<IpAddr> = addresses.collect();

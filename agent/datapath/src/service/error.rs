@@ -92,9 +92,9 @@ pub enum DataPathError {
     /// The monotonic clock cannot be read.
     #[error("failed to read the monotonic clock")]
     Clock(#[source] io::Error),
-    /// The kernel refuses the table of `hostFirewall: enforce`.
+    /// The kernel refuses the table of `hostFirewall`.
     #[error(
-        "failed to update the nftables table of `hostFirewall`; hint: `enforce` needs nft_nat, nft_ct, nft_numgen and conntrack zones, and drops new external connections without them"
+        "failed to update the nftables table of `hostFirewall`; hint: it needs the kernel's nft_nat, nft_ct, nft_numgen and conntrack zones"
     )]
     FirewallTable(#[source] io::Error),
     /// Two backends have the same hash there.

@@ -5,12 +5,12 @@
 //! node port. That stays the Service's, but for the one address that a pod names (`hostIP`): there it is the
 //! pod's.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 
 use k8s_openapi::api::core::v1::{ContainerPort, Pod};
 use k8s_openapi::jiff::Timestamp;
-use pintle_ebpf_abi::{Backend, FrontendKey, INSIDE, OUTSIDE};
+use pintle_ebpf_abi::{Backend, FROM_PODS, FrontendKey, INSIDE, OUTSIDE};
 use pintle_kube_types::external::{Claim, ExternalPort, Field};
 use pintle_util::sort::{CollectTree as _, Tree as _};
 
@@ -45,6 +45,23 @@ pub(super) fn ports(
 ) -> Vec<DesiredPort> {
     let ports = host_ports(pod).into_iter().filter(|port| has(&port.at));
     ports.map(|port| port.desired(aliases)).collect()
+}
+
+/// The host ports that another node reports, each with its backend, as this node translates them for its pods.
+pub(super) fn of_other_node(
+    reported: &[(ExternalPort, SocketAddr)],
+    aliases: &AliasBook,
+) -> Vec<DesiredPort> {
+    let mut by_backend: BTreeMap<_, Vec<FrontendKey>> = BTreeMap::new();
+    for (at, backend) in reported {
+        let frontends = by_backend.entry((*backend, at.protocol)).or_default();
+        frontends.push(frontend(at, FROM_PODS, aliases));
+    }
+    let all = by_backend.into_iter();
+    all.map(|((backend, protocol), frontends)| {
+        desired(backend.to_string(), frontends, (backend, protocol), aliases)
+    })
+    .collect()
 }
 
 /// None before it has an address, and none after it has ended.
@@ -107,40 +124,53 @@ impl<'a> HostPort<'a> {
     }
 
     fn desired(&self, aliases: &AliasBook) -> DesiredPort {
-        let ExternalPort {
-            address,
-            port,
+        let at = &self.at;
+        let outside = (!at.address.is_loopback()).then_some(OUTSIDE);
+        let scopes = [INSIDE].into_iter().chain(outside);
+        let frontends = scopes.map(|scope| frontend(at, scope, aliases)).collect();
+        let name = format!("{}:{}", self.given.unwrap_or_default(), at.port);
+        let backend = SocketAddr::new(self.pod, self.target);
+        desired(name, frontends, (backend, at.protocol), aliases)
+    }
+}
+
+fn frontend(at: &ExternalPort, scope: u8, aliases: &AliasBook) -> FrontendKey {
+    FrontendKey {
+        address: aliases.wire(at.address),
+        port: at.port.to_be(),
+        protocol: at.protocol,
+        scope,
+    }
+}
+
+/// A port with one backend.
+fn desired(
+    name: String,
+    frontends: Vec<FrontendKey>,
+    (backend, protocol): (SocketAddr, u8),
+    aliases: &AliasBook,
+) -> DesiredPort {
+    let backends = BTreeSet::from_items([Backend {
+        address: aliases.wire(backend.ip()),
+        port: backend.port().to_be(),
+        flags: 0,
+    }]);
+    DesiredPort {
+        id: PortId {
+            name,
+            family: family(backend.ip()),
             protocol,
-        } = self.at;
-        let frontend = |scope| FrontendKey {
-            address: aliases.wire(address),
-            port: port.to_be(),
-            protocol,
-            scope,
-        };
-        let outside = (!address.is_loopback()).then(|| frontend(OUTSIDE));
-        let backends = BTreeSet::from_items([Backend {
-            address: aliases.wire(self.pod),
-            port: self.target.to_be(),
-            flags: 0,
-        }]);
-        DesiredPort {
-            id: PortId {
-                name: format!("{}:{port}", self.given.unwrap_or_default()),
-                family: family(self.pod),
-                protocol,
-                near: false,
-                restricted: false,
-                direct: false,
-            },
-            frontends: [frontend(INSIDE)].into_iter().chain(outside).collect(),
-            serving: backends.clone(),
-            backends,
-            is_elsewhere: false,
-            affinity: 0,
-            sources: None,
-            sharing: Sharing::default(),
-        }
+            near: false,
+            restricted: false,
+            direct: false,
+        },
+        frontends,
+        serving: backends.clone(),
+        backends,
+        is_elsewhere: false,
+        affinity: 0,
+        sources: None,
+        sharing: Sharing::default(),
     }
 }
 

@@ -5,6 +5,7 @@
 //! tried again with the next change, because by then there may be room. Other errors are also retried on a timer.
 
 mod peers;
+mod report;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::iter;
@@ -15,20 +16,22 @@ use std::thread::{self, JoinHandle};
 
 use pintle_ebpf_abi::{ANYWHERE, ANYWHERE_6, map};
 use pintle_kube_types::balancing::ALGORITHM;
-use pintle_kube_types::external::{API_SERVICE, Reserved};
+use pintle_kube_types::external::{API_SERVICE, ExternalPort, Reserved};
+use pintle_kube_types::node_frontends::Target;
 use pintle_progress::Unreachable;
 use pintle_util::error;
-use pintle_util::sort::{CollectTree as _, Order as _};
+use pintle_util::sort::CollectTree as _;
 use pintle_view::{Clock, ClusterChange, EventSink};
 
 use super::api_address::ApiFrontend;
 use super::arrivals::{Arrivals, ServiceBackends};
 use super::cluster::{ClusterServices, Owner};
 use super::cluster_dns::KUBE_DNS;
-use super::datapath::{DataPath, Outside, Reach};
+use super::datapath::{DataPath, FurtherAddresses, Outside, Reach};
 use super::desired::{self, DesiredPort, Site};
 use super::dns_probe::Targets;
 use super::error::DataPathError;
+use super::exposed::{self, ExposedPort};
 use super::health_check::{HealthCheck, HealthChecks};
 use super::orphans::{Departures, Orphan};
 use super::served::Served;
@@ -38,6 +41,7 @@ use super::table::{Op, TABLES, Table};
 use super::uplink::Uplink;
 use super::warnings::{Refused, Warnings};
 use super::{OwnAddresses, PeerRole, ServiceStatus, host_ports};
+use crate::links::HostFirewall;
 
 /// Writes that are done together, and owners for whom a second thread is worth its start.
 const TOGETHER: usize = 4_096;
@@ -68,6 +72,10 @@ pub(crate) struct Synchroniser {
     arrivals: Option<Arrivals>,
     /// What load balancers are told, with the port, by the key of the Service.
     health: BTreeMap<String, (u16, HealthCheck)>,
+    /// The frontends that the other nodes cannot derive from Services.
+    reported: BTreeMap<Owner, Vec<(ExternalPort, Target)>>,
+    /// The other nodes' addresses, besides their InternalIPs, that were last written.
+    further: FurtherAddresses,
     /// What the last writes mean for UDP sockets.
     udp: UdpNews,
     /// Sockets that must be connected anew.
@@ -120,6 +128,7 @@ struct Wanted {
     /// Whether clients outside may be sent on to other nodes.
     sends_on: bool,
     refused: Refused,
+    reported: Vec<(ExternalPort, Target)>,
 }
 
 impl Wanted {
@@ -138,9 +147,15 @@ impl Wanted {
                 let ports = pod.map(|pod| host_ports::ports(pod, &site.aliases, has));
                 (ports.unwrap_or_default(), None, false)
             }
+            Owner::Node(name) => {
+                let reported = cluster.nodes().host_ports(name);
+                let ports = host_ports::of_other_node(&reported, &site.aliases);
+                (ports, None, false)
+            }
         };
         Self {
             refused: Refused::of(&owner, cluster),
+            reported: report::frontends(&owner, &ports, cluster, site),
             owner,
             ports,
             check,
@@ -228,6 +243,8 @@ impl Synchroniser {
             warnings: Warnings::default(),
             arrivals: None,
             health: BTreeMap::new(),
+            reported: BTreeMap::new(),
+            further: FurtherAddresses::default(),
             udp: UdpNews::default(),
             stranded: Reconnects::default(),
             reconnecting: false,
@@ -312,10 +329,10 @@ impl Synchroniser {
         changes: impl IntoIterator<Item = ClusterChange>,
     ) -> ServiceStatus {
         let mut touched = BTreeSet::new();
-        let (mut synced, mut has_other_external_ips) = (false, false);
+        let (mut synced, mut have_nodes_moved) = (false, false);
         for change in changes {
             if let ClusterChange::NodeAddresses(name, addresses) = &change {
-                has_other_external_ips |= self.cluster.external_ips_of(name) != addresses.external;
+                have_nodes_moved |= self.cluster.nodes().would_move(name, addresses);
             }
             synced |= matches!(change, ClusterChange::Synced);
             self.departures.note(&self.cluster, &change);
@@ -337,7 +354,7 @@ impl Synchroniser {
             self.serve_outside(false);
         }
         self.sync_firewall();
-        self.tell_addresses(has_other_external_ips);
+        self.tell_addresses(have_nodes_moved);
         self.settle_datagrams();
         self.status()
     }
@@ -356,6 +373,8 @@ impl Synchroniser {
         self.arrivals = None;
         self.broken = self.start().err().map(|error| error::chain(&error));
         self.arrivals = self.table.is_some().then(Arrivals::default);
+        // First, so that no connection bypasses the rules after a boot.
+        self.sync_firewall();
         self.serve_outside(true);
         if let Some(table) = &self.table {
             // The programs that ran until now may be of a release that did not track them.
@@ -381,23 +400,42 @@ impl Synchroniser {
         self.status()
     }
 
+    /// Sends new connections through the host's firewall or past it, and returns the state afterwards.
+    pub(crate) fn set_firewall(&mut self, mode: HostFirewall) -> ServiceStatus {
+        self.data_path.set_firewall(mode);
+        self.sync_firewall();
+        self.status()
+    }
+
+    /// `None` before the first sync.
+    pub(crate) fn exposed_ports(&self) -> Option<Vec<ExposedPort>> {
+        let table = self.table.as_ref().filter(|_| self.broken.is_none())?;
+        let has_routed_clients = self.data_path.has_routed_clients();
+        Some(exposed::list(table, &self.site.aliases, has_routed_clients))
+    }
+
     fn sync_firewall(&mut self) {
         let Some(table) = &self.table else { return };
-        let synced = self.data_path.sync_firewall(|| table.external_backends());
+        let synced = self.data_path.sync_firewall(table.backends_by_exposure());
         self.firewall_error = synced.err().map(|error| error::chain(&error));
     }
 
     /// Says at which addresses there are node ports and Services, if these have changed, or `anew`.
     fn tell_addresses(&mut self, anew: bool) {
         let Some(table) = &mut self.table else { return };
-        if table.has_moved() || anew || self.nowhere.is_some() {
-            let mut of_nodes: Vec<IpAddr> = self.cluster.external_ips().collect();
-            of_nodes.order();
+        let nodes = self.cluster.nodes();
+        let are_complete = nodes.are_complete();
+        let has_switched = are_complete != self.further.are_complete;
+        if table.has_moved() || anew || has_switched || self.nowhere.is_some() {
+            self.further = FurtherAddresses {
+                addresses: nodes.further_addresses(),
+                are_complete,
+            };
             let told = self.data_path.set_addresses(
                 self.uplink.as_ref(),
                 &self.peers,
                 table.external(),
-                &of_nodes,
+                &self.further,
             );
             self.nowhere = told.err().map(|error| error::chain(&error));
         }
@@ -740,6 +778,12 @@ impl Synchroniser {
                 None => self.health.remove(key),
             };
         }
+        if wanted.reported.is_empty() {
+            self.reported.remove(&wanted.owner);
+        } else {
+            let reported = take(&mut wanted.reported);
+            self.reported.insert(wanted.owner.clone(), reported);
+        }
         self.sends_on |= wanted.sends_on;
         let shares = self.shares.as_mut();
         let lacking = shares.and_then(|shares| shares.fit(&wanted.owner, &mut wanted.ports));
@@ -800,6 +844,7 @@ impl Synchroniser {
             backends,
             outside: self.outside.how.clone(),
             uses_xdp: self.outside.uses_xdp,
+            filtering: self.data_path.filtering(),
             unattached: (self.outside.unattached.clone()).or_else(|| self.firewall_error.clone()),
             problem: self
                 .broken
@@ -810,7 +855,8 @@ impl Synchroniser {
                 .or_else(|| failed(false)),
             shortage: failed(true)
                 .or_else(|| self.shares.as_ref()?.shortage())
-                .or_else(crowded),
+                .or_else(crowded)
+                .or_else(|| self.excess()),
         }
     }
 }

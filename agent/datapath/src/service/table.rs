@@ -20,7 +20,7 @@ use pintle_ebpf_abi::table::OWNER_SHIFT;
 use pintle_ebpf_abi::{
     ANYWHERE, ANYWHERE_6, Backend, BackendKey, DIRECT, ELSEWHERE, FROM_PODS, Frontend, FrontendKey,
     HASHED, IN_TURNS, INSIDE, LEAST_USED, MAX_PLACES, OUTSIDE, PLACES, PlaceKey, RESTRICTED,
-    UdpFlowKey, is_alias,
+    UNMARKED, UdpFlowKey, is_alias,
 };
 use pintle_kube_types::balancing::Algorithm;
 use sha2::{Digest, Sha256};
@@ -114,6 +114,7 @@ fn number_of(owner: &Owner, id: &PortId) -> u32 {
     let (kind, key) = match owner {
         Owner::Service(key) => ("Service ", key),
         Owner::Pod(key) => ("Pod ", key),
+        Owner::Node(name) => ("Node ", name),
     };
     let family = match family {
         Family::V4 => "V4",
@@ -194,14 +195,35 @@ impl Table {
         self.external.contains_key(&address)
     }
 
-    /// The backends of the frontends for external clients.
-    pub(super) fn external_backends(&self) -> BTreeSet<Backend> {
-        let external = self
-            .frontends
-            .iter()
-            .filter(|(key, _)| key.scope == OUTSIDE);
-        let sets = external.filter_map(|(_, frontend)| self.sets.get(&frontend.service));
-        sets.flatten().flatten().copied().collect()
+    /// All backends, since a ClusterIP may have external clients too. Those of external frontends come first, and repeat.
+    pub(super) fn backends_by_exposure(&self) -> impl Iterator<Item = Backend> {
+        let external = self.frontends.iter().filter(|it| it.0.scope == OUTSIDE);
+        let external = external.filter_map(|(_, frontend)| self.sets.get(&frontend.service));
+        external
+            .chain(self.sets.values())
+            .flatten()
+            .flatten()
+            .copied()
+    }
+
+    /// Every frontend that has an owner, with its slots.
+    pub(super) fn owned_frontends(
+        &self,
+    ) -> impl Iterator<Item = (&Owner, FrontendKey, &[Option<Backend>])> {
+        self.owners.keys().flat_map(move |owner| {
+            self.frontends_by_number(owner)
+                .flat_map(move |(number, keys)| {
+                    let slots = self.sets.get(&number).map_or(&[][..], Vec::as_slice);
+                    keys.iter().map(move |key| (owner, *key, slots))
+                })
+        })
+    }
+
+    /// Whether the connections of a frontend get the mark of the accept rule.
+    pub(super) fn is_marked(&self, key: FrontendKey) -> bool {
+        self.frontends
+            .get(&key)
+            .is_some_and(|it| it.flags & UNMARKED == 0)
     }
 
     /// Whether these are others than when this was asked last.
@@ -350,6 +372,7 @@ impl Table {
                     affinity: port.affinity,
                     flags: port.sources.as_ref().map_or(0, |_| RESTRICTED)
                         | order(port, frontend.scope, places)
+                        | marking(owner, port, frontend.scope)
                         | share << OWNER_SHIFT,
                     places,
                 };
@@ -779,6 +802,16 @@ fn order(port: &DesiredPort, scope: u8, places: u32) -> u32 {
             None | Some(Algorithm::Maglev) if scope == OUTSIDE && places > 0 => HASHED,
             _ => 0,
         }
+}
+
+/// kube-proxy accepts only the connections that it masquerades, and `hostPort`s are not its own.
+fn marking(owner: &Owner, port: &DesiredPort, scope: u8) -> u32 {
+    let keeps_client = port.id.near || matches!(owner, Owner::Pod(_));
+    if scope == OUTSIDE && keeps_client {
+        UNMARKED
+    } else {
+        0
+    }
 }
 
 fn is_for_udp_sockets(key: FrontendKey) -> bool {

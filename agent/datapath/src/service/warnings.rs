@@ -32,6 +32,7 @@ impl Refused {
     pub(super) fn of(owner: &Owner, cluster: &ClusterServices) -> Self {
         let (ports, excess) = match owner {
             Owner::Pod(key) => (cluster.pod(key).map(|it| host_ports::claim(it).ports), None),
+            Owner::Node(_) => (None, None),
             Owner::Service(key) => {
                 let service = cluster.proxied_service(key);
                 let excess = service.and_then(|service| {
@@ -105,6 +106,8 @@ impl Warnings {
                         events.warning(&**service, reason, message.clone());
                     }
                 }
+                // The data path's status reports the shortage.
+                Owner::Node(_) => {}
                 Owner::Pod(key) => {
                     if let Some(pod) = cluster.pod(key) {
                         events.pod_warning(pod, reason, message.clone());

@@ -187,6 +187,15 @@ impl Machine {
             return;
         }
         self.facts.network.fail(now);
+        // They are those of an earlier sandbox, unless a new agent has failed to adopt a pod that runs.
+        if self
+            .facts
+            .containers
+            .iter()
+            .all(|it| it.running().is_none())
+        {
+            self.facts.ips.clear();
+        }
         let message = format!(
             "Failed to create pod sandbox: failed to set up network for sandbox: {message}"
         );

@@ -50,15 +50,20 @@ impl Mode {
             .find(|it| name.eq_ignore_ascii_case(&format!("{it:?}")))
     }
 
+    /// Whether the node has run before. It then needs neither `--join` nor a token, which may have become invalid.
+    pub fn is_restart(self) -> bool {
+        !matches!(self, Self::Child | Self::Watched)
+    }
+
     pub(crate) fn command(self, binary: &Path) -> Command {
         let mut command = Command::new(binary);
         let mut args = std::env::args_os();
         command.arg0(args.next().unwrap_or_default());
         command.env(VARIABLE, format!("{self:?}"));
-        if matches!(self, Self::Child | Self::Watched) {
-            command.args(args);
+        if self.is_restart() {
+            command.args(without_flags(args, &["--join"]));
         } else {
-            command.args(without_join(args)).env_remove("PINTLE_TOKEN");
+            command.args(args);
         }
         command
     }
@@ -69,12 +74,12 @@ impl Mode {
     }
 }
 
-/// A restart needs neither flag, and their values may have become invalid since the first start.
-fn without_join(mut args: impl Iterator<Item = OsString>) -> Vec<OsString> {
+/// The arguments without these flags and their values.
+pub fn without_flags(mut args: impl Iterator<Item = OsString>, flags: &[&str]) -> Vec<OsString> {
     let mut kept = Vec::new();
     while let Some(arg) = args.next() {
         let text = arg.to_string_lossy();
-        if !matches!(text.split('=').next(), Some("--join" | "--token")) {
+        if !flags.contains(&text.split('=').next().unwrap_or_default()) {
             kept.push(arg);
         } else if !text.contains('=') {
             args.next();
@@ -128,10 +133,10 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_drops_only_the_join_flags() {
+    fn only_the_named_flags_are_dropped() {
         let args = "agent --join h:1 --config c --token=a=b --node-name=n".split(' ');
         assert_eq!(
-            without_join(args.map(OsString::from)),
+            without_flags(args.map(OsString::from), &["--join", "--token"]),
             ["agent", "--config", "c", "--node-name=n"]
         );
     }

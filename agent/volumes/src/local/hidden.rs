@@ -129,7 +129,7 @@ impl Store {
         Ok(())
     }
 
-    fn all_hidden(&self) -> io::Result<Vec<Hidden>> {
+    pub(super) fn all_hidden(&self) -> io::Result<Vec<Hidden>> {
         let under = Underside::of(self.root())?;
         let directories = under
             .iter()

@@ -23,9 +23,9 @@ use super::{Local, Store, StoreError};
 use crate::plugin::{PluginError, Publication};
 
 /// The mark of a held volume. That of a workload has its fingerprint appended.
-const MARK: &str = "hold";
+pub(super) const MARK: &str = "hold";
 /// Followed by the size that a volume had when it was held. This mark outlasts a hold that an expansion ends.
-const SIZE_MARK: &str = "held-at";
+pub(super) const SIZE_MARK: &str = "held-at";
 /// After this many workloads, no controller's pod gets the volume: each attempt costs some of the remaining space.
 const MAX_WORKLOADS: usize = 3;
 /// How long the pod of a node's first volume waits for the reserve.

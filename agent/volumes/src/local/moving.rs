@@ -122,7 +122,9 @@ impl Step {
         let lock = (request.action() != Action::Inspect).then(|| Lock::Move.of(name));
         let _held = self.local.locks.lock(lock.into_iter().collect());
         self.check_cancelled()?;
-        store.check_disk()?;
+        if request.action() != Action::Purge {
+            store.check_disk()?;
+        }
         match request.action() {
             Action::Inspect => {
                 self.report.send_replace(store.inspect(name, &keep_free)?);
@@ -145,6 +147,7 @@ impl Step {
                 store.activate(name, record)?;
                 self.prepare(&volume, false)?;
             }
+            Action::Purge => self.purge()?,
             Action::Unspecified => {
                 return Err(MoveFailure::Failed(
                     "unsupported step of a move: upgrade this node".to_owned(),
@@ -152,6 +155,20 @@ impl Step {
             }
         }
         Ok(())
+    }
+
+    /// No command follows this step, so an Event reports its failure.
+    fn purge(&self) -> Result<(), StoreError> {
+        let (local, name) = (&self.local, &self.name);
+        let _publish = local.locks.lock(vec![Lock::Publish.of(name)]);
+        local.store.purge(name).inspect_err(|error| {
+            let error = pintle_util::error::chain(error);
+            let message = format!("Keeping a copy of the deleted volume {name}: {error}");
+            let node = local.state.node();
+            local
+                .events
+                .node(node.as_deref(), true, "VolumeFailedDelete", message);
+        })
     }
 
     fn check_cancelled(&self) -> Result<(), CopyError> {

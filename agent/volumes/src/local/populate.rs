@@ -27,7 +27,7 @@ const CONCURRENT_COPIES: usize = 4;
 const RETRY: Backoff = Backoff::from_millis(1000, 300_000);
 /// A failed attempt is followed by a pause of at least this many times its length, since it may have frozen pods.
 const PAUSE_FACTOR: u32 = 5;
-const RECEIPT: &str = "copy.json";
+pub(super) const RECEIPT: &str = "copy.json";
 
 impl Local {
     /// Populates volumes until it is dropped. Also checks once that each snapshot still has its data.

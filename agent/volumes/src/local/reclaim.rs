@@ -119,18 +119,7 @@ impl Local {
     }
 
     fn is_condemned(&self, volume: &PersistentVolume) -> bool {
-        let (Some(spec), Some(status)) = (&volume.spec, &volume.status) else {
-            return false;
-        };
-        let mut finalizers = volume.metadata.finalizers.iter().flatten();
-        let claim = (spec.claim_ref.as_ref()).and_then(|claim| claim.uid.as_deref());
-        status.phase.as_deref() == Some("Released")
-            && spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete")
-            && claim.is_some_and(|uid| !uid.is_empty())
-            && volume.metadata.deletion_timestamp.is_some()
-            && !volume_move::is_moving(volume)
-            && finalizers.any(|finalizer| finalizer == LOCAL_FINALIZER)
-            && storage::local_node(volume) == Some(&*self.node_name)
+        volume_move::is_condemned(volume) && storage::local_node(volume) == Some(&*self.node_name)
     }
 
     /// Deletes a volume's data and then its finalizer.
@@ -171,6 +160,10 @@ impl Local {
                 .warning(&volume, "VolumeFailedDelete", error.to_string());
             pintle_supervisor::retrying(&format!("delete volume {name}"), &error, RETRY_DELAY);
             return Outcome::Retry;
+        }
+        // The object is the only record of the copies on other nodes. The leader has those deleted, and then changes it.
+        if !volume_move::nodes_with_copies(&volume).is_empty() {
+            return Outcome::Done;
         }
         let finalizers = volume.metadata.finalizers.iter().flatten();
         let others: Vec<_> = finalizers.filter(|it| *it != LOCAL_FINALIZER).collect();

@@ -15,6 +15,8 @@ use rustix::fs::{FallocateFlags, fallocate};
 use super::Store;
 use crate::sys::quota;
 
+/// The reserve's directory among the volumes, if those have a disk of their own.
+pub(super) const ON_OWN_DISK: &str = ".reserve";
 const SPACE: &str = "space";
 
 /// The reserve on the volumes' file system, which may not exist.
@@ -30,7 +32,7 @@ impl Store {
     pub fn reserve(&self) -> Reserve {
         let (root, agent) = (self.root(), self.root().with_file_name("agent"));
         let device = |path: &Path| fs::metadata(path).ok().map(|it| it.dev());
-        let (mut directory, mut other) = (agent.join("volume-reserve"), root.join(".reserve"));
+        let (mut directory, mut other) = (agent.join("volume-reserve"), root.join(ON_OWN_DISK));
         if device(root) != device(&agent) {
             std::mem::swap(&mut directory, &mut other);
         }

@@ -37,8 +37,8 @@ use crate::sys::quota;
 
 pub(super) const RECORD: &str = "volume.json";
 pub(super) const DATA: &str = "data";
-const DELETED: &str = "deleted";
-const INCOMING: &str = "incoming";
+pub(super) const DELETED: &str = "deleted";
+pub(super) const INCOMING: &str = "incoming";
 pub(super) const ARRIVING: &str = "arriving";
 pub(super) const LEAVING: &str = "leaving";
 pub(super) const MOVED: &str = "moved";
@@ -158,7 +158,7 @@ pub(super) enum Limit {
 pub struct Entry {
     /// Name of the PersistentVolume.
     pub name: String,
-    path: PathBuf,
+    pub(super) path: PathBuf,
     pub(super) record: Option<Record>,
     /// A move may switch to this copy or return to it.
     pub(super) is_moving: bool,
@@ -279,9 +279,13 @@ impl Store {
             .map_err(failed("write", &path))
     }
 
+    pub(super) fn disk_note(&self) -> PathBuf {
+        self.root.with_file_name("agent/volumes-disk")
+    }
+
     /// Fails if the volumes had a disk of their own and now have none: what is absent is then not gone.
     pub(super) fn check_disk(&self) -> Result<(), StoreError> {
-        let (root, note) = (&self.root, self.root.with_file_name("agent/volumes-disk"));
+        let (root, note) = (&self.root, self.disk_note());
         let device = |path: &Path| fs::metadata(path).ok().map(|it| it.dev());
         let has_disk = remove::is_mount_point(root).map_err(failed("inspect", root))?
             || device(root).is_some_and(|own| Some(own) != root.parent().and_then(device));
@@ -438,7 +442,10 @@ impl Store {
                 renamed => renamed?,
             }
             directory.sync_all()?;
-            remove::tree(&deleted)?;
+            // Before the records that say what they are, and also if the volume's directory is a link.
+            for part in [DELETED, MOVED, ARRIVING] {
+                remove::tree(&path.join(part))?;
+            }
             if let Some(id) = project
                 && quota::is_enforced(directory.as_fd())?
             {

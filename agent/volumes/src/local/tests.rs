@@ -8,6 +8,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use pintle_kube_codec::Codec;
 use pintle_kube_types::storage::LOCAL_FINALIZER;
+use pintle_kube_types::volume_move::MOVE_NODES;
 use pintle_proto::node::api_call::Verb;
 use pintle_proto::node::request::Request;
 use pintle_view::Clock;
@@ -220,6 +221,18 @@ async fn deletion_resumes_after_a_crash_at_any_step() {
         *node.server.drops_writes.lock() = false;
         assert_eq!(node.local.delete(NAME).await, Outcome::Done);
         assert_eq!(node.stored().metadata.finalizers.unwrap(), ["other"]);
+    }
+}
+
+#[tokio::test]
+async fn the_data_goes_at_once_and_the_object_after_the_last_copy() {
+    let node = Fixture::used().await;
+    node.condemn();
+    for (nodes, finalizers) in [("node1,node2", 2), ("node1", 1)] {
+        node.server.volume.lock()["metadata"]["annotations"][MOVE_NODES] = nodes.into();
+        assert_eq!(node.local.delete(NAME).await, Outcome::Done);
+        assert!(!node.directory.exists());
+        assert_eq!(node.stored().metadata.finalizers.unwrap().len(), finalizers);
     }
 }
 

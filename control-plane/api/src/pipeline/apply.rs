@@ -55,13 +55,15 @@ impl Core {
                 let name = attributes.name()?;
                 return Err(Status::conflict(&resource.group_resource(), name, why));
             }
-            let new = apply::apply(
+            let mut new = apply::apply(
                 live,
                 &configuration,
                 schema,
                 &manager.write(),
                 options.force,
             )?;
+            let sets = |pointer: &str| configuration.pointer(pointer).is_some();
+            resource.strategy.patched(&mut new, &sets);
             Ok((new, warnings.clone()))
         })
         .await

@@ -82,6 +82,18 @@ impl<'a> ParsedPatch<'a> {
         Decoding::new(source, &self.faults, validation)
     }
 
+    /// Whether it has a value for the field at a JSON pointer.
+    pub(super) fn sets(&self, pointer: &str) -> bool {
+        match &self.format {
+            Format::Merge(patch) | Format::Strategic(patch) => patch.pointer(pointer).is_some(),
+            Format::Json(patch) => {
+                let patch: Value = serde_json::from_slice(patch).unwrap_or_default();
+                let mut operations = items(&patch).iter();
+                operations.any(|it| it["path"] == pointer && it["op"] != "test")
+            }
+        }
+    }
+
     pub(super) fn apply(&self, schema: &Schema, current: Object) -> Result<Value, Status> {
         let patched = match &self.format {
             Format::Json(patch) => patch::json::apply_json_patch(&current.into_value(), patch),

@@ -303,6 +303,7 @@ impl Core {
             let (mut new, warnings) =
                 conform(resource, value, &patch.decoding(options.field_validation))?;
             check_name(attributes, &mut new)?;
+            resource.strategy.patched(&mut new, &|it| patch.sets(it));
             Ok((new, warnings))
         })
         .await

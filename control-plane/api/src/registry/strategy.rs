@@ -117,6 +117,9 @@ pub trait Strategy: Send + Sync {
         new.0.get("spec") != old.0.get("spec")
     }
 
+    /// Receives a patched object. `sets` says whether the patch sets the field at a JSON pointer, even to the value that it had.
+    fn patched(&self, _new: &mut Object, _sets: &dyn Fn(&str) -> bool) {}
+
     /// Whether creating `new` replaces the stored object of that name, a default of the cluster.
     fn replaces_default(&self, _storage: &Storage, _new: &Object) -> Result<bool, Status> {
         Ok(false)

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use pintle_client::transport::{Batch, Body, Feed, Source};
 use pintle_client::{Informer, Informers, View};
-use pintle_kube_types::cluster_config::{self, Spec};
+use pintle_kube_types::cluster_config::{self, Protections, Spec};
 use pintle_kube_types::scheduling::versions::{V1BETA1, to_v1beta1};
 use pintle_kube_types::{GroupVersionResource, Object, Status};
 use pintle_macros::async_trait;
@@ -99,6 +99,18 @@ impl Lister {
             *cached = (record.mod_revision, Arc::new(spec));
         }
         Ok(cached.1.clone())
+    }
+
+    /// The ClusterConfig, from this server's store.
+    pub fn cluster_config(&self) -> Result<Option<Object>, Status> {
+        let (group, plural) = (cluster_config::GROUP, cluster_config::PLURAL);
+        self.get(group, plural, None, cluster_config::NAME)
+    }
+
+    /// The protections in effect, given those of this server's config file.
+    pub fn protections(&self, of_file: Protections) -> Result<Protections, Status> {
+        let config = self.cluster_config()?;
+        Ok(Protections::in_effect(config.as_ref(), of_file))
     }
 
     /// The version at which an unfinalized upgrade began, which is empty before 0.6.0.

@@ -18,6 +18,7 @@ use pintle_api::auth::UserInfo;
 use pintle_api::config::ApiConfig;
 use pintle_api::storage::lister::Lister;
 use pintle_kube_codec::Codec;
+use pintle_kube_types::cluster_config::Protections;
 use pintle_kube_types::cluster_config::{self, Spec};
 use pintle_kube_types::external::{
     self, API_ADDRESS, API_SERVICE, ExternalPort, Field, QUEUE_PLACES, Refusal, Reserved,
@@ -50,7 +51,7 @@ pub(crate) struct Addresses {
     lister: Lister,
     /// Without the servers' endpoints and the added ServiceCIDRs, which change.
     reserved: Reserved,
-    deny_external_ips: bool,
+    file_protections: Protections,
     services: Mutex<Index>,
     slices: Mutex<Index>,
     large: Arc<tokio::sync::Mutex<()>>,
@@ -114,7 +115,7 @@ impl Addresses {
         Self {
             lister: lister.clone(),
             reserved: Reserved::of_cidrs(&config.pod_cidr, &config.service_cidr),
-            deny_external_ips: config.deny_external_ips,
+            file_protections: config.file_protections,
             services: Mutex::new(Index::of_services(lister)),
             slices: Mutex::new(Index::of_slices(lister)),
             large: Arc::default(),
@@ -178,11 +179,15 @@ impl Addresses {
         if new.key() == API_SERVICE {
             check_api_service(review.old, new).map_err(|why| review.refuse(new, &why))?;
         }
-        if self.deny_external_ips
-            && !external_ips(new).is_subset(&review.old.map(external_ips).unwrap_or_default())
-        {
-            // As in Kubernetes' DenyServiceExternalIPs.
-            return Err(review.refuse(new, "Use of external IPs is denied by admission control"));
+        if !external_ips(new).is_subset(&review.old.map(external_ips).unwrap_or_default()) {
+            // Another server may just have stored the setting.
+            self.lister.catch_up().await?;
+            let protections = self.lister.protections(self.file_protections)?;
+            if protections.deny_external_ips {
+                // As in Kubernetes' DenyServiceExternalIPs.
+                let why = "Use of external IPs is denied by admission control";
+                return Err(review.refuse(new, why));
+            }
         }
         let decode = |it: &Object| Service::from_json(&it.to_vec()).map_err(Status::internal_error);
         let (service, old) = (decode(new)?, review.old.map(decode).transpose()?);

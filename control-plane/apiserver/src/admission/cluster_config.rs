@@ -1,5 +1,5 @@
-//! Keeps the ClusterConfig's load balancer addresses and `apiAddress` off the cluster's own addresses, and warns of the
-//! effects of a change or a reset.
+//! Keeps the ClusterConfig's load balancer addresses and `apiAddress` off the cluster's own addresses, refuses a setting
+//! that not all servers would follow, and warns of the effects of a change or a reset.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -13,7 +13,9 @@ use pintle_api::storage::lister::Lister;
 use pintle_api::table::format::first_three;
 use pintle_kube_codec::Codec;
 use pintle_kube_types::announce::Report;
-use pintle_kube_types::cluster_config::{API_ADDRESS, GROUP, PLURAL, POOLS, RANGES, Spec};
+use pintle_kube_types::cluster_config::{
+    API_ADDRESS, GROUP, PLURAL, POOLS, Protections, RANGES, Spec,
+};
 use pintle_kube_types::dns_rules::{self, DnsRules, Pattern};
 use pintle_kube_types::external::{self, API_SERVICE, Reserved};
 use pintle_kube_types::lookup::{at, items, text};
@@ -40,6 +42,7 @@ impl Plugin for ClusterConfig {
         let Some(new) = new else {
             return self.warn_of_reset(review);
         };
+        self.check_protections(review, new).await?;
         let (before, after) = (review.old.map(Spec::of).unwrap_or_default(), Spec::of(new));
         if let Some(address) = after
             .api_address
@@ -124,6 +127,26 @@ impl ClusterConfig {
             dns: reserved.dns,
             domain: config.cluster_domain.clone(),
         }
+    }
+
+    /// Unlike a row in [`super::rollback`], this also holds during a manual upgrade.
+    async fn check_protections(&self, review: &mut Review<'_>, new: &Object) -> Result<(), Status> {
+        let mut keys = Protections::KEYS.into_iter();
+        let used = keys.find(|key| !at(new, "/spec")[*key].is_null());
+        let Some(key) = used.filter(|_| !Protections::are_shared(new)) else {
+            return Ok(());
+        };
+        // A create is merged into the stored object, and gets its status only then.
+        self.lister.catch_up().await?;
+        let stored = self.lister.cluster_config()?;
+        if stored.as_ref().is_some_and(Protections::are_shared) {
+            return Ok(());
+        }
+        let why = format!(
+            "spec.{key} is new in pintle 0.7, and a server of an earlier release would ignore and drop it; upgrade all \
+             servers and run `pintle upgrade --finalize` first. Until then, set it in every server's config file"
+        );
+        Err(review.refuse(new, &why))
     }
 
     /// A delete is never refused: the servers have checked the config files that it returns to.

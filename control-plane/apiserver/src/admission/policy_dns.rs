@@ -5,17 +5,21 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use pintle_api::admission::{Plugin, Review};
 use pintle_api::storage::lister::Lister;
 use pintle_kube_codec::Codec;
+use pintle_kube_types::cluster_config::Protections;
 use pintle_kube_types::cluster_dns::{ClusterDns, NAMESPACE};
-use pintle_kube_types::selector::LabelSelector;
-use pintle_kube_types::{Object, Status};
+use pintle_kube_types::{Object, Status, egress};
 use pintle_macros::async_trait;
 
 const GROUP: &str = "networking.k8s.io";
 const PLURAL: &str = "networkpolicies";
 const WARNING: &str = "spec.egress: no rule allows DNS, but the selected pods still reach cluster DNS and their own \
-    node; set strictNetworkPolicy: true in the servers' config file to block both";
+    node; the cluster setting strictNetworkPolicy: true blocks both";
 
-pub(crate) struct PolicyDns(pub(crate) Lister, pub(crate) Option<ClusterDns>);
+pub(crate) struct PolicyDns {
+    pub(crate) lister: Lister,
+    pub(crate) dns: Option<ClusterDns>,
+    pub(crate) file_protections: Protections,
+}
 
 #[async_trait]
 impl Plugin for PolicyDns {
@@ -28,11 +32,17 @@ impl Plugin for PolicyDns {
         review: &mut Review<'_>,
         object: Option<&Object>,
     ) -> Result<(), Status> {
-        let (Self(lister, Some(dns)), Some(object)) = (self, object) else {
+        let (lister, Some(dns), Some(object)) = (&self.lister, self.dns, object) else {
             return Ok(());
         };
+        if lister
+            .protections(self.file_protections)?
+            .strict_network_policy
+        {
+            return Ok(());
+        }
         let policy: NetworkPolicy = typed(object)?;
-        let Some(pods) = egress_selector(&policy) else {
+        let Some(pods) = egress::selector(&policy) else {
             return Ok(());
         };
         let labels = match lister.get("", "namespaces", None, NAMESPACE)? {
@@ -41,7 +51,7 @@ impl Plugin for PolicyDns {
         };
         // Policies add up, so it is enough that one allows DNS for all of these pods.
         let allows = |other: &NetworkPolicy| {
-            egress_selector(other).is_some_and(|wider| {
+            egress::selector(other).is_some_and(|wider| {
                 let mut required = wider.requirements().iter();
                 required.all(|it| pods.requirements().contains(it))
             }) && dns.is_allowed(other, "UDP", labels.as_ref())
@@ -59,16 +69,6 @@ impl Plugin for PolicyDns {
         review.warnings.push(WARNING.to_owned());
         Ok(())
     }
-}
-
-/// The pods that the policy isolates for egress.
-fn egress_selector(policy: &NetworkPolicy) -> Option<LabelSelector> {
-    let spec = policy.spec.as_ref()?;
-    spec.policy_types
-        .iter()
-        .flatten()
-        .find(|it| *it == "Egress")?;
-    LabelSelector::from_typed(Some(&spec.pod_selector.clone().unwrap_or_default())).ok()
 }
 
 fn typed<T: Codec>(object: &Object) -> Result<T, Status> {

@@ -70,7 +70,11 @@ pub(super) fn admission(
         Box::new(StorageAnnotations),
         Box::new(ClaimResize(lister.clone())),
         Box::new(DefaultIngressClass(lister.clone())),
-        Box::new(PolicyDns(lister.clone(), config.exempt_dns)),
+        Box::new(PolicyDns {
+            lister: lister.clone(),
+            dns: config.cluster_dns,
+            file_protections: config.file_protections,
+        }),
         Box::new(ClusterPolicies(lister.clone())),
         Box::new(ServiceAddresses::new(lister, config)),
         Box::new(AnnouncerAnnotations(authorizers.clone())),

@@ -244,7 +244,7 @@ async fn a_load_balancer_at_a_nodes_address_owns_only_its_ports() {
 #[tokio::test]
 async fn new_external_ips_can_be_denied() {
     const WHY: &str = "is forbidden: Use of external IPs is denied by admission control";
-    let api = start(|config| config.deny_external_ips = true).await;
+    let api = start(|config| config.file_protections.deny_external_ips = true).await;
     refused(&api.post(OURS, wide("s", 1, 1)).await, WHY);
     let path = store(&api, wide("s", 1, 2)).await;
     accepted(&api.patch(&path, MERGE, wide("s", 2, 1)).await);

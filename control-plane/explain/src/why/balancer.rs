@@ -31,7 +31,7 @@ const FREE_THE_PORT: &str = "Give the Service another port, or move the host's p
 
 /// The manual's warning about `loadBalancerNodeAddresses`.
 pub(super) const OPENS_NODE_PORTS: &str = "everyone who may create a Service can then open ports on the nodes, \
-    which bypass the host's firewall unless `hostFirewall` is `enforce`";
+    which the input rules of the host's firewall do not cover";
 const OTHER_PORT: &str = "Choose another address or port, or remove it from the other Service";
 const REQUESTS: [&str; 4] = [
     "metallb.io/loadBalancerIPs",

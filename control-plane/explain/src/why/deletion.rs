@@ -5,6 +5,7 @@ use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::storage::{
     ATTRIBUTES_CLASS_PROTECTION, CLAIM_PROTECTION, LOCAL_FINALIZER, LOCAL_NODE, VOLUME_PROTECTION,
 };
+use pintle_kube_types::volume_move::{MOVE_NODES, other_nodes};
 use pintle_reason as reason;
 use serde_json::json;
 
@@ -147,9 +148,15 @@ async fn finalizers(inquiry: &mut Inquiry<'_>, object: &Document) -> Vec<Cause> 
                 let path = format!("/metadata/finalizers/{index}");
                 let patch = json!([{"op": "test", "path": path, "value": name}, {"op": "remove", "path": path}]);
                 let command = object.kubectl("patch", &["--type=json", "-p", &patch.to_string()]);
-                let advice = match object["metadata"]["annotations"][LOCAL_NODE].as_str() {
+                let annotations = &object["metadata"]["annotations"];
+                let advice = match annotations[LOCAL_NODE].as_str() {
                     Some(node) if name == LOCAL_FINALIZER => {
-                        format!("Check node {node}, which must delete the data")
+                        match other_nodes(text(&annotations[MOVE_NODES]), node).first() {
+                            Some(other) => format!(
+                                "Check node {other}, which must delete its copy from a move, and needs Pintle 0.7 for that"
+                            ),
+                            None => format!("Check node {node}, which must delete the data"),
+                        }
                     }
                     _ => "Check that the controller of this finalizer runs, and read its log"
                         .to_owned(),

@@ -7,13 +7,14 @@ use std::net::SocketAddr;
 use pintle_kube_types::connection::Isolation;
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::{LabelSelector, cluster_dns};
-use pintle_reason::NO_INGRESS_RULE;
+use pintle_reason::{NO_INGRESS_RULE, TO_PORT};
 use serde_json::Value;
 
 use super::document::{Document, has_ended, plain, selector, time};
 use super::inquiry::{Event, Inquiry, Need};
+use super::missing_rules::MissingRules;
 use super::ports::{declared, protocol, samples, target};
-use super::words::{count, kubectl, some};
+use super::words::{Command, between, count, kubectl, some};
 use super::{Cause, Code, Finding, Severity, cluster_policy, workload};
 use crate::{ApiError, Meta, Object, Resource};
 
@@ -132,6 +133,26 @@ pub(super) fn blame(
     direction: Direction,
     advice: &str,
 ) -> Cause {
+    blame_with(cause, policies, direction, advice, &|it| {
+        it.kubectl("edit", &[])
+    })
+}
+
+/// The same, with the command that adds the missing egress rules.
+pub(super) fn prescribe(cause: Cause, policies: &[Document], missing: &MissingRules) -> Cause {
+    let advice = missing.advice();
+    blame_with(cause, policies, Direction::Egress, &advice, &|it| {
+        missing.command(it)
+    })
+}
+
+fn blame_with(
+    cause: Cause,
+    policies: &[Document],
+    direction: Direction,
+    advice: &str,
+    command: &dyn Fn(&Document) -> Option<Command>,
+) -> Cause {
     let mut rules = policies.iter().flat_map(|it| describe_rules(it, direction));
     let cause = cause.facts(rules.by_ref().take(MAX_RULES));
     let cause = cause.facts(
@@ -143,9 +164,7 @@ pub(super) fn blame(
         .iter()
         .min_by_key(|it| direction.rules(it).is_empty())
     {
-        Some(policy) => cause
-            .at(policy.link())
-            .step(advice, policy.kubectl("edit", &[])),
+        Some(policy) => cause.at(policy.link()).step(advice, command(policy)),
         None => cause.advise(advice),
     }
 }
@@ -222,11 +241,24 @@ pub(super) async fn denied(inquiry: &mut Inquiry<'_>, pod: &Document) -> Option<
     let unchanged_for =
         changed.map_or(CURRENT_DENIAL, |_| inquiry.age(changed).min(CURRENT_DENIAL));
     let events = inquiry.events(pod, Need::Detail).await;
-    let denial = events.iter().find(|it| {
+    let denials = events.iter().filter(|it| {
         it.reason == "NetworkPolicyDenied"
             && !NO_INGRESS_RULE.is_in(&it.message)
             && it.age <= unchanged_for
-    })?;
+    });
+    let denials: Vec<&Event> = denials.take(MAX_RULES).collect();
+    let (denial, mut missing) = (denials.first()?, MissingRules::default());
+    for denied in &denials {
+        if let Some(to) = destination(&denied.message) {
+            Box::pin(missing.add(inquiry, pod, to)).await;
+        }
+    }
+    if let Some(peers) = missing.peers() {
+        let summary = format!("no egress rule lets the pod reach {peers}");
+        let cause = Cause::note(Code::Isolated, summary);
+        let cause = cause.facts(denials.iter().map(|it| it.describe()));
+        return Some(prescribe(cause, &policies, &missing));
+    }
     let cause = Cause::note(
         Code::Isolated,
         "NetworkPolicies deny connections that the pod tries to make",
@@ -239,6 +271,14 @@ pub(super) async fn denied(inquiry: &mut Inquiry<'_>, pod: &Document) -> Option<
         Direction::Egress,
         advice,
     ))
+}
+
+/// The address and port in the Event of a denied egress connection.
+fn destination(message: &str) -> Option<SocketAddr> {
+    let [peer, rest] = TO_PORT.find(message)?;
+    let port = rest.split(':').next()?;
+    let address = between(peer, "(", ")").unwrap_or(peer);
+    Some(SocketAddr::new(address.parse().ok()?, port.parse().ok()?))
 }
 
 /// Whether an ingress rule applies to a port of the pod.
@@ -390,10 +430,7 @@ pub(super) async fn policy(inquiry: &mut Inquiry<'_>, policy: &Document) -> Find
         "no egress rule lets the pod query cluster DNS",
     )
     .at(pod.link());
-    Finding::new(
-        summary,
-        [blame(cause, &policies, Direction::Egress, ALLOW_DNS)],
-    )
+    Finding::new(summary, [prescribe(cause, &policies, &MissingRules::DNS)])
 }
 
 /// A policy may be meant for the pods that a workload will create.

@@ -16,7 +16,7 @@ use crate::inventory::{Inventory, Item};
 use crate::object::{self, NODE, SERVICE, addresses, kind, name, node_addresses};
 use crate::policy::pod_cidrs;
 
-const STRICT: &str = "strictNetworkPolicy";
+const STRICT: &str = config::STRICT_NETWORK_POLICY;
 
 /// The ClusterConfig, without content.
 pub(super) fn cluster_config() -> Object {
@@ -193,7 +193,7 @@ impl Run<'_> {
             let sheet = &mut assessment.sheet;
             if key == STRICT {
                 if !is_strict(new).await? {
-                    sheet.block(STRICT, "without this setting, pods that a policy isolates still reach DNS and their node; set it on every server");
+                    sheet.block(STRICT, "without this setting, pods that a policy isolates still reach DNS and their node; set it to true with `kubectl edit clusterconfig cluster`");
                 }
             } else if !sheet.assumed.contains(&*key) {
                 let detail = "the move cannot make a machine's setting, and no Node shows this one; take it from the config.yaml of --check --out, and waive what remains";

@@ -5,18 +5,22 @@
 //! only members have, so that no node's or user's certificate passes for it.
 
 use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use parking_lot::RwLock;
-use rcgen::{ExtendedKeyUsagePurpose, KeyUsagePurpose, SanType};
+use rcgen::{
+    CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsagePurpose, SanType,
+};
 use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
 use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 
 use super::{
-    LEAF_VALIDITY, Pki, PkiError, base_params, certified_key, der, issue, lasts, validity,
+    LEAF_VALIDITY, Pki, PkiError, base_params, certified_key, damaged, der, issue, lasts, read,
+    validity,
 };
 
 /// The common name of every member's certificate.
@@ -70,35 +74,29 @@ pub struct MemberTls {
 impl Pki {
     /// Makes a certificate with the DNS name that all members have, and TLS with it.
     pub fn member_tls(&self, name: &'static str, now: SystemTime) -> Result<MemberTls, PkiError> {
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let mut roots = rustls::RootCertStore::empty();
-        roots
-            .add(der(&self.directory.join("ca.pem"), &self.ca_pem)?)
-            .map_err(PkiError::Tls)?;
-        let roots = Arc::new(roots);
-        let certificate = Arc::new(MemberCertificate {
+        tls(
+            &self.ca_path(),
+            &self.ca_pem,
             name,
-            current: RwLock::new(self.issue_member(name, now)?),
-        });
-        let verifier =
-            WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
-                .build()
-                .map_err(PkiError::ClientVerifier)?;
-        let server = rustls::ServerConfig::builder_with_provider(Arc::clone(&provider))
-            .with_safe_default_protocol_versions()
-            .map_err(PkiError::Tls)?
-            .with_client_cert_verifier(verifier)
-            .with_cert_resolver(Arc::clone(&certificate) as Arc<dyn ResolvesServerCert>);
-        let client = rustls::ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(PkiError::Tls)?
-            .with_root_certificates(roots)
-            .with_client_cert_resolver(Arc::clone(&certificate) as Arc<dyn ResolvesClientCert>);
-        Ok(MemberTls {
-            server,
-            client,
-            certificate,
-        })
+            self.issue_member(name, now)?,
+        )
+    }
+
+    /// As [`Self::member_tls`], for a server that may be running or stopped: it only reads `directory`.
+    pub fn stored_member_tls(
+        directory: &Path,
+        name: &'static str,
+        now: SystemTime,
+    ) -> Result<MemberTls, PkiError> {
+        let path = directory.join("ca.pem");
+        let ca = read(&path)?.ok_or(damaged(&path, "the file is missing"))?;
+        let key = KeyPair::from_pem(&ca.key_pem).ok();
+        let key = key.ok_or(damaged(&path, "invalid private key"))?;
+        let root = der(&path, &ca.certificate_pem)?;
+        let issuer = Issuer::from_ca_cert_der(&root, key).ok();
+        let issuer = issuer.ok_or(damaged(&path, "the certificate is not a CA"))?;
+        let current = certified_key(&path, &issue(&issuer, &params(name, now)?)?, &root)?;
+        tls(&path, &ca.certificate_pem, name, current)
     }
 
     /// Renews the certificate in the last quarter of its validity, or if it is not yet valid; true if it did.
@@ -114,23 +112,66 @@ impl Pki {
         Ok(is_due)
     }
 
+    fn ca_path(&self) -> PathBuf {
+        self.directory.join("ca.pem")
+    }
+
     fn issue_member(&self, name: &str, now: SystemTime) -> Result<Arc<CertifiedKey>, PkiError> {
-        let mut params = base_params(MEMBER_USER, LEAF_VALIDITY, now);
-        let name = name.try_into().map_err(|source| PkiError::Sign {
-            subject: name.to_owned(),
-            source,
-        })?;
-        params.subject_alt_names.push(SanType::DnsName(name));
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![
-            ExtendedKeyUsagePurpose::ServerAuth,
-            ExtendedKeyUsagePurpose::ClientAuth,
-        ];
-        params.use_authority_key_identifier_extension = true;
-        let identity = issue(&self.authorities().original, &params)?;
-        let ca = self.directory.join("ca.pem");
+        let identity = issue(&self.authorities().original, &params(name, now)?)?;
+        let ca = self.ca_path();
         certified_key(&ca, &identity, &der(&ca, &self.ca_pem)?)
     }
+}
+
+fn params(name: &str, now: SystemTime) -> Result<CertificateParams, PkiError> {
+    let mut params = base_params(MEMBER_USER, LEAF_VALIDITY, now);
+    let name = name.try_into().map_err(|source| PkiError::Sign {
+        subject: name.to_owned(),
+        source,
+    })?;
+    params.subject_alt_names.push(SanType::DnsName(name));
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = vec![
+        ExtendedKeyUsagePurpose::ServerAuth,
+        ExtendedKeyUsagePurpose::ClientAuth,
+    ];
+    params.use_authority_key_identifier_extension = true;
+    Ok(params)
+}
+
+fn tls(
+    ca_path: &Path,
+    ca_pem: &str,
+    name: &'static str,
+    current: Arc<CertifiedKey>,
+) -> Result<MemberTls, PkiError> {
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(der(ca_path, ca_pem)?).map_err(PkiError::Tls)?;
+    let roots = Arc::new(roots);
+    let certificate = Arc::new(MemberCertificate {
+        name,
+        current: RwLock::new(current),
+    });
+    let verifier =
+        WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
+            .build()
+            .map_err(PkiError::ClientVerifier)?;
+    let server = rustls::ServerConfig::builder_with_provider(Arc::clone(&provider))
+        .with_safe_default_protocol_versions()
+        .map_err(PkiError::Tls)?
+        .with_client_cert_verifier(verifier)
+        .with_cert_resolver(Arc::clone(&certificate) as Arc<dyn ResolvesServerCert>);
+    let client = rustls::ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(PkiError::Tls)?
+        .with_root_certificates(roots)
+        .with_client_cert_resolver(Arc::clone(&certificate) as Arc<dyn ResolvesClientCert>);
+    Ok(MemberTls {
+        server,
+        client,
+        certificate,
+    })
 }
 
 #[cfg(test)]

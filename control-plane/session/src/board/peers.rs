@@ -63,11 +63,16 @@ impl State {
 
 impl Board {
     pub(super) fn network_policy(&self, key: &str, _: &InformerEvent<NetworkPolicy>) {
+        self.post_policy(key);
+    }
+
+    /// Posts a NetworkPolicy as it is now, with the current mark.
+    pub(super) fn post_policy(&self, key: &str) {
         let informers = self.informers();
         let policy = informers.network_policies.get(key);
         let policy = policy.and_then(|policy| {
             let mut policy = NetworkPolicy::clone(&policy);
-            mark(self.inner.strict_dns, &mut policy);
+            mark(self.strict_dns(), &mut policy);
             encode(&policy)
         });
         self.post(|state| state.put_policy(informers, Watched::NetworkPolicy, key, policy));
@@ -118,7 +123,8 @@ fn namespace(namespace: &Namespace) -> Bytes {
     Bytes::from(object.to_string())
 }
 
-/// `None` for a pod that has no address, has its node's, or has given it back.
+/// `None` for a pod that has no address, has its node's, or has given it back. As under the kubelet, a pod that has lost
+/// its sandbox still lists the address that it had.
 fn pod(pod: &PodView) -> Option<Bytes> {
     let (spec, status) = (pod.spec.as_ref()?, pod.status.as_ref()?);
     let mut addresses: Vec<&str> = status.pod_ips.iter().flatten().map(|ip| &*ip.ip).collect();
@@ -126,7 +132,10 @@ fn pod(pod: &PodView) -> Option<Bytes> {
         addresses.extend(status.pod_ip.as_deref());
     }
     let has_ended = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
-    if addresses.is_empty() || has_ended || spec.host_network == Some(true) {
+    let mut conditions = status.conditions.iter().flatten();
+    let lacks_network =
+        conditions.any(|it| it.type_ == "PodReadyToStartContainers" && it.status == "False");
+    if addresses.is_empty() || has_ended || lacks_network || spec.host_network == Some(true) {
         return None;
     }
     let init = spec.init_containers.iter().flatten();
@@ -203,6 +212,12 @@ mod tests {
         assert_eq!(told(json!({"phase": "Pending"}), Value::Null), None);
         let ended = json!({"phase": "Succeeded", "podIPs": [{"ip": "10.0.0.1"}]});
         assert_eq!(told(ended, Value::Null), None);
+        for (status, is_posted) in [("True", true), ("False", false)] {
+            let mut waiting = running.clone();
+            waiting["conditions"] =
+                json!([{"type": "PodReadyToStartContainers", "status": status}]);
+            assert_eq!(told(waiting, Value::Null).is_some(), is_posted);
+        }
         assert_eq!(told(running, json!({"hostNetwork": true})), None);
     }
 }

@@ -5,8 +5,10 @@ use std::sync::atomic::Ordering;
 
 use pintle_kube_types::balancing::Forwarding;
 use pintle_kube_types::cluster_config::{
-    self, CLASSES, DEFAULT_KUBELET_PORT, DNS, NODE_ADDRESSES, POOLS, RANGES, TRAFFIC_FAILOVER,
+    self, CLASSES, DEFAULT_KUBELET_PORT, DNS, NODE_ADDRESSES, POOLS, Protections, RANGES,
+    TRAFFIC_FAILOVER,
 };
+use pintle_kube_types::cluster_dns::ClusterDns;
 use pintle_kube_types::external::API_SERVICE;
 use pintle_kube_types::lookup::at;
 use pintle_kube_types::node_session::NetworkSettings;
@@ -22,11 +24,19 @@ impl Board {
     pub(super) async fn follow_cluster_config(&self) {
         let mut events = self.informers().bgp.settings.subscribe();
         let mut cidrs = self.informers().service_cidrs.subscribe();
+        let mut was_strict = None;
         loop {
             tokio::select! {
                 Some(_) = events.next() => {}
                 Some(_) = cidrs.next() => {}
                 else => return,
+            }
+            // A node restarts from the marks on its policies.
+            let is_strict = self.strict_dns().is_some();
+            if was_strict.replace(is_strict) != Some(is_strict) {
+                for policy in self.informers().network_policies.list() {
+                    self.post_policy(&pintle_client::object_key(&policy.metadata));
+                }
             }
             for (_, inbox) in self.inner.state.lock().readers.values() {
                 inbox.has_new_config.store(true, Ordering::Release);
@@ -42,6 +52,14 @@ impl Board {
         all.retain(|it| it.metadata.name.as_deref() != Some(service_cidr::DEFAULT));
         let cidrs = all.iter().flat_map(|it| service_cidr::cidrs(it));
         Some(cidrs.map(|it| it.to_string()).collect_tree())
+    }
+
+    /// Cluster DNS, with `strictNetworkPolicy`.
+    pub(super) fn strict_dns(&self) -> Option<ClusterDns> {
+        let config = self.informers().bgp.settings.get(cluster_config::NAME);
+        let config = config.as_ref().map(|it| &it.object);
+        let protections = Protections::in_effect(config, self.inner.file_protections);
+        (protections.strict_network_policy).then_some(self.inner.cluster_dns)
     }
 
     /// The cluster setting `imageSharing`.
@@ -79,7 +97,7 @@ impl Board {
         NodeSettings {
             cluster_config: config.unwrap_or_default(),
             network,
-            strict_dns: self.inner.strict_dns.map(|dns| node_settings::StrictDns {
+            strict_dns: self.strict_dns().map(|dns| node_settings::StrictDns {
                 address: dns.address.to_string(),
                 pod_cidr: dns.pods.to_string(),
             }),

@@ -268,18 +268,29 @@ async fn a_peer_has_only_the_grants_of_its_own_pod_and_login() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_worker_gets_no_copy_of_a_backup() {
-    use pintle_proto::node::ReadBackupRequest;
+async fn a_worker_neither_gets_nor_plants_a_backup() {
     use pintle_proto::node::backup_copies_client::BackupCopiesClient;
+    use pintle_proto::node::{BackupOffer, PushBackupRequest, ReadBackupRequest};
 
     let dir = tempfile::tempdir().unwrap();
     let (server, _, [worker, ..]) = cluster(dir.path()).await;
     let taken = server.control_plane.backups().unwrap().now().await.unwrap();
     let request = ReadBackupRequest {
-        cluster_id: taken.backup.cluster,
+        cluster_id: taken.backup.cluster.clone(),
         member_id: server.control_plane.member_id().unwrap(),
         ..ReadBackupRequest::default()
     };
-    let response = BackupCopiesClient::new(worker.channel).read(request).await;
+    let mut client = BackupCopiesClient::new(worker.channel);
+    let response = client.read(request).await;
+    assert_eq!(response.unwrap_err().code(), tonic::Code::PermissionDenied);
+    let first = PushBackupRequest {
+        offer: Some(BackupOffer {
+            cluster_id: taken.backup.cluster,
+            name: taken.backup.name,
+            ..BackupOffer::default()
+        }),
+        ..PushBackupRequest::default()
+    };
+    let response = client.push(tokio_stream::once(first)).await;
     assert_eq!(response.unwrap_err().code(), tonic::Code::PermissionDenied);
 }

@@ -28,8 +28,7 @@ impl Session {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_agent_receives_the_settings_and_the_objects_that_store_them() {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = config(dir.path(), "node-a", [78, 183]);
-    config.strict_network_policy = true;
+    let config = config(dir.path(), "node-a", [78, 183]);
     let server = Server::run(&config).await;
     let control_plane = &server.control_plane;
     let admin = control_plane.client(UserInfo::apiserver());
@@ -101,6 +100,19 @@ async fn an_agent_receives_the_settings_and_the_objects_that_store_them() {
     assert_eq!(sent["loadBalancerRanges"], single);
     assert_eq!(sent["loadBalancerPools"][0]["addresses"], pool);
 
+    // A node restarts from the marks, so they follow the setting.
+    for is_strict in [false, true] {
+        let patch = Patch::Merge(json!({"spec": {"strictNetworkPolicy": is_strict}}));
+        let patched = admin.dyn_patch(&resource, None, cluster_config::NAME, &patch, None);
+        patched.await.unwrap();
+        session
+            .settings(|it| it.strict_dns.is_some() == is_strict)
+            .await;
+        let policy = session.change(Resource::NetworkPolicy, "default/p").await;
+        let marks = &policy.unwrap()["metadata"]["annotations"];
+        assert_eq!(marks["pintle.io/strict-egress"].is_string(), is_strict);
+    }
+
     // Whether or not it resumes, a session begins with the settings.
     let revision = session.last_revision;
     drop(session);
@@ -163,5 +175,55 @@ async fn reports_are_stored_as_the_released_annotations() {
         assert_eq!(stored("pintle.io/bgp").await.as_deref(), text);
     }
     drop(session);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_joins_only_with_the_settings_of_the_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = config(dir.path(), "node-a", [78, 231]);
+    config.forwarding = pintle_control_plane::Forwarding::Dsr;
+    let server = Server::run(&config).await;
+    let control_plane = &server.control_plane;
+    let channel = connect(control_plane.address(), &control_plane.ca_pem(), None).await;
+    let (life, now) = (Duration::from_hours(1), std::time::SystemTime::now());
+    let tokens = control_plane.join_tokens();
+    let token = tokens.create(Role::Server, life, "", now).await.unwrap();
+    let join = async |version: &str, settings: &[&str], force| {
+        let request = JoinServerRequest {
+            token: token.credential(),
+            node_name: "node-b".to_owned(),
+            version: version.to_owned(),
+            raft_address: "127.0.0.1:1".to_owned(),
+            api_port: control_plane.address().port().into(),
+            settings: settings.iter().map(ToString::to_string).collect(),
+            force,
+            ..JoinServerRequest::default()
+        };
+        let response = ServerJoinClient::new(channel.clone())
+            .join_server(request)
+            .await;
+        response.map(|it| it.into_inner().warnings.concat())
+    };
+    let version = env!("CARGO_PKG_VERSION");
+    for (version, expected) in [
+        (
+            version,
+            "lacks these settings of the cluster's servers: forwarding: dsr;",
+        ),
+        ("0.6.0", "would ignore the cluster's denyServiceExternalIPs"),
+    ] {
+        let refused = join(version, &["audit"], false).await.unwrap_err();
+        assert!(refused.message().contains(expected), "{refused}");
+    }
+    assert_eq!(control_plane.members().unwrap().len(), 1);
+    let warnings = join(version, &["audit", "forwarding: dsr"], false)
+        .await
+        .unwrap();
+    assert!(
+        warnings.contains("audit is set only on the new server"),
+        "{warnings}"
+    );
+    join(version, &[], true).await.unwrap();
     server.stop().await;
 }

@@ -21,6 +21,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::nodes::NO_VOLUME;
+use super::purge::awaits_purge;
 use super::{MoveError, VolumeMoves, claim_of, found, name_of, recording};
 
 const RETRY: Backoff = Backoff::from_millis(100, 3_000);
@@ -36,6 +37,8 @@ impl VolumeMoves {
         let informer = self.client.informer::<PersistentVolume>();
         let mut events = informer.subscribe();
         let (mut names, mut running) = (BTreeSet::new(), FuturesUnordered::new());
+        // The volumes that have changed while they were driven.
+        let mut changed = BTreeSet::new();
         loop {
             let name = tokio::select! {
                 event = events.next() => match event {
@@ -45,13 +48,20 @@ impl VolumeMoves {
                 },
                 Some(name) = running.next() => {
                     names.remove(&name);
+                    // The informer may still show the finished work. Repeating that would never let it catch up.
+                    if !changed.remove(&name) {
+                        continue;
+                    }
                     name
                 }
             };
-            let has_work = informer
-                .get(&name)
-                .is_some_and(|it| matches!(Move::of(&it), Ok(Some(_))) || leftover(&it).is_some());
-            if has_work && names.insert(name.clone()) {
+            let has_work = informer.get(&name).is_some_and(|it| {
+                matches!(Move::of(&it), Ok(Some(_))) || leftover(&it).is_some() || awaits_purge(&it)
+            });
+            if names.contains(&name) {
+                changed.insert(name);
+            } else if has_work {
+                names.insert(name.clone());
                 running.push(Box::pin(self.drive(name, OUTAGE_LIMIT)));
             }
         }
@@ -83,6 +93,9 @@ impl VolumeMoves {
         let Some(volume) = found(self.volume(name).await)? else {
             return Ok(false);
         };
+        if awaits_purge(&volume) {
+            return self.purge(&volume).await.map(|()| true);
+        }
         let Some(mut record) = Move::of(&volume)? else {
             if let Some(cancelled) = leftover(&volume) {
                 self.discard(&volume, &cancelled).await?;
@@ -95,7 +108,7 @@ impl VolumeMoves {
             } else {
                 // The first volume was deleted or adopted, so this one goes on alone.
                 record.volumes = vec![name.to_owned()];
-                self.write(&volume, recording(&record)).await?;
+                self.write(&volume, recording(&volume, &record)).await?;
             }
             return Ok(true);
         }
@@ -193,7 +206,7 @@ impl VolumeMoves {
 
     /// Writes a record. The one write that records `Switched` also gives the volume to the new node.
     async fn store(&self, volume: &PersistentVolume, record: &Move) -> Result<(), MoveError> {
-        let mut patch = recording(record);
+        let mut patch = recording(volume, record);
         if awaits_switch(volume, record) {
             let labels = self
                 .node(&record.to)
@@ -243,7 +256,7 @@ impl VolumeMoves {
     }
 
     /// A deleted Node is the administrator's word that its machine will not return.
-    async fn call_unless_deleted(
+    pub(super) async fn call_unless_deleted(
         &self,
         node: &str,
         action: Action,

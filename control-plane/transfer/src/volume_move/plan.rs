@@ -172,7 +172,7 @@ impl VolumeMoves {
             (_, None) => return Ok(response),
         };
         if let Some(first) = first.filter(|_| !request.dry_run) {
-            self.write(&first, recording(&record)).await?;
+            self.write(&first, recording(&first, &record)).await?;
         }
         Ok(MoveVolumeResponse {
             from: record.from,

@@ -1,5 +1,6 @@
 //! A real API, and nodes that only keep the names of their directories.
 
+mod purge;
 mod workloads;
 
 use std::collections::BTreeMap;
@@ -11,7 +12,7 @@ use pintle_api::stream::NodeStream;
 use pintle_client::DeleteParams;
 use pintle_kube_types::storage::{self, LOCAL_DISK, LOCAL_DRIVER, LOCAL_NODE};
 use pintle_kube_types::volume_move::{Phase, Report, holds_pods};
-use pintle_kube_types::{GroupVersionResource, Object};
+use pintle_kube_types::{GroupVersionResource, Object, Reason};
 use pintle_proto::admin::move_volume_request::Action as Command;
 use pintle_proto::admin::{MoveVolumeRequest, MoveVolumeResponse};
 use pintle_proto::node::move_target::Action;
@@ -33,6 +34,8 @@ struct Machines {
     crash: Notify,
     /// The status code with which a copy fails once the volume is sealed.
     failure: Mutex<Option<u16>>,
+    /// A node without a session.
+    offline: Mutex<&'static str>,
 }
 
 impl Machines {
@@ -77,7 +80,7 @@ impl Machines {
                     (Action::Receive, _) => "arriving",
                     (Action::Unseal, "leaving") | (Action::Activate, "arriving") => "data",
                     (Action::Retire, "leaving") => "moved",
-                    (Action::Discard, "arriving") => "",
+                    (Action::Discard, "arriving") | (Action::Purge, "arriving" | "moved") => "",
                     (_, unchanged) => unchanged,
                 };
                 disks.retain(|_, it| !it.is_empty());
@@ -100,6 +103,9 @@ impl NodeProxy for Nodes {
         let Target::VolumeMove(it) = target else {
             panic!("unexpected stream")
         };
+        if *self.0.offline.lock() == node {
+            return Err(Status::new(Reason::ServiceUnavailable, "no session"));
+        }
         let ((out, frames_in), frames_out) = (mpsc::channel(2), mpsc::channel(1).0);
         let (machines, node) = (self.0.clone(), node.to_owned());
         tokio::spawn(async move { machines.serve(&node, it.action(), &it.volume, &out).await });
@@ -126,6 +132,7 @@ impl Fixture {
             fuse: AtomicUsize::new(usize::MAX),
             crash: Notify::new(),
             failure: Mutex::default(),
+            offline: Mutex::default(),
         });
         let moves = VolumeMoves {
             client: api.client(),

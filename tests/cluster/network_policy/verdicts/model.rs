@@ -19,9 +19,27 @@ pub(super) struct Pod {
     pub(super) namespace: usize,
     /// Its label `app`.
     pub(super) app: &'static str,
+    /// How many pods had its name before.
+    pub(super) generation: u32,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Copy)]
+pub(super) enum Direction {
+    Ingress,
+    Egress,
+}
+
+impl Direction {
+    /// The policy's type, and its fields for rules and for peers.
+    fn words(self) -> [&'static str; 3] {
+        match self {
+            Self::Ingress => ["Ingress", "ingress", "from"],
+            Self::Egress => ["Egress", "egress", "to"],
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
 pub(super) struct World {
     /// The label `team` of each namespace. Other namespaces have none, and no policy selects their pods.
     pub(super) teams: [&'static str; 2],
@@ -79,10 +97,11 @@ pub(super) fn cluster_policy(rng: &mut Rng, name: &str) -> Value {
             rule
         })
     };
-    json!({"apiVersion": "policy.networking.k8s.io/v1alpha2", "kind": "ClusterNetworkPolicy", "metadata": {"name": name}, "spec": {
+    let spec = json!({
         "tier": pick(rng, &["Admin", "Baseline"]), "priority": rng.u8(..3), "subject": pods(rng),
         "ingress": rules(rng, "from"), "egress": rules(rng, "to"),
-    }})
+    });
+    manifest(name, None, &spec)
 }
 
 pub(super) fn policy(rng: &mut Rng, name: &str, namespace: &str) -> Value {
@@ -108,9 +127,33 @@ pub(super) fn policy(rng: &mut Rng, name: &str, namespace: &str) -> Value {
         rng,
         &[&["Ingress"][..], &["Egress"], &["Ingress", "Egress"]],
     );
-    json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": name, "namespace": namespace}, "spec": {
+    let spec = json!({
         "podSelector": selector(rng, "app"), "policyTypes": types, "ingress": rules(rng, "from"), "egress": rules(rng, "to"),
-    }})
+    });
+    manifest(name, Some(namespace), &spec)
+}
+
+/// A policy for all pods, in one direction. In a namespace it allows the peers with a label, and otherwise denies them.
+pub(super) fn by_label(rng: &mut Rng, name: &str, namespace: Option<&str>) -> Value {
+    let [kind, rules, peers] = pick(rng, &[Direction::Ingress, Direction::Egress]).words();
+    let teams = json!({"matchExpressions": [{"key": "team", "operator": "Exists"}]});
+    let peer = json!({"namespaceSelector": teams, "podSelector": {"matchLabels": {"app": pick(rng, &LABELS)}}});
+    let spec = if namespace.is_some() {
+        json!({"podSelector": {}, "policyTypes": [kind], rules: [{peers: [peer]}]})
+    } else {
+        let tier = pick(rng, &["Admin", "Baseline"]);
+        let rule = json!({"action": "Deny", peers: [{"pods": peer}]});
+        json!({"tier": tier, "priority": 0, "subject": {"namespaces": teams}, rules: [rule]})
+    };
+    manifest(name, namespace, &spec)
+}
+
+fn manifest(name: &str, namespace: Option<&str>, spec: &Value) -> Value {
+    let (version, kind) = match namespace {
+        Some(_) => ("networking.k8s.io/v1", "NetworkPolicy"),
+        None => ("policy.networking.k8s.io/v1alpha2", "ClusterNetworkPolicy"),
+    };
+    json!({"apiVersion": version, "kind": kind, "metadata": {"name": name, "namespace": namespace}, "spec": spec})
 }
 
 fn items(list: &Value) -> &[Value] {
@@ -130,29 +173,35 @@ fn matches(selector: &Value, label: &str) -> bool {
 struct Side {
     own: Pod,
     peer: Pod,
-    /// The policy's type, and its fields for rules and for peers.
+    /// See [`Direction::words`].
     words: [&'static str; 3],
     port: (&'static str, u16),
 }
 
 impl World {
     pub(super) fn allows(&self, from: Pod, to: Pod, port: (&'static str, u16)) -> bool {
-        let sides = [
-            (from, to, ["Egress", "egress", "to"]),
-            (to, from, ["Ingress", "ingress", "from"]),
-        ];
-        sides.into_iter().all(|(own, peer, words)| {
-            let side = Side {
-                own,
-                peer,
-                words,
-                port,
-            };
-            let verdict = self.tier("Admin", side).or_else(|| self.namespaced(side));
-            verdict
-                .or_else(|| self.tier("Baseline", side))
-                .unwrap_or(true)
-        })
+        self.side_allows(from, Direction::Egress, to, port)
+            && self.side_allows(to, Direction::Ingress, from, port)
+    }
+
+    /// The verdict of the policies that select `own`.
+    pub(super) fn side_allows(
+        &self,
+        own: Pod,
+        direction: Direction,
+        peer: Pod,
+        port: (&'static str, u16),
+    ) -> bool {
+        let side = Side {
+            own,
+            peer,
+            words: direction.words(),
+            port,
+        };
+        let verdict = self.tier("Admin", side).or_else(|| self.namespaced(side));
+        verdict
+            .or_else(|| self.tier("Baseline", side))
+            .unwrap_or(true)
     }
 
     fn selects(&self, peer: &Value, pod: Pod) -> bool {

@@ -1,3 +1,5 @@
 # The differences from the last release, as the test prints them. An exit code may change only if the release's result was
 # wrong; `because` says how, and the changelog tells the users. A difference that is no longer observed fails the test.
-[]
+- because: Without a key, the cluster's private keys were written in plain text.
+  differences:
+  - "`snapshot save snapshot -o json` on the server exited with 0, now 1"

@@ -65,7 +65,8 @@ impl Surface {
             .find(|(command, _)| command.iter().eq(words.iter().take(command.len())))
             .unwrap_or_else(|| panic!("the help of {words:?} offers no JSON"));
         *has_printed = true;
-        let flags = words.iter().filter(|word| word.starts_with('-'));
+        // With this flag, this build does what the release does without it.
+        let flags = (words.iter()).filter(|word| word.starts_with('-') && **word != "--plaintext");
         let form: Vec<_> = words[..command.len()]
             .iter()
             .chain(flags)

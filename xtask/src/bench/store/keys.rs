@@ -91,7 +91,7 @@ pub(super) fn measure_keys(
 
 /// A server whose snapshots are saved.
 pub(super) struct Saving {
-    /// `pintle snapshot save`, without the file.
+    /// `pintle snapshot save --plaintext`, without the file.
     pub(super) command: Command,
     /// What the snapshot is made of.
     pub(super) state: PathBuf,

@@ -98,7 +98,7 @@ impl Operator<'_> {
                 format!("kubectl drain {name} --ignore-daemonsets --delete-emptydir-data")
             }
             Procedure::Recover => "confirm pintle member recover".to_owned(),
-            Procedure::Restore => "pintle snapshot save snapshot".to_owned(),
+            Procedure::Restore => "pintle snapshot save --plaintext snapshot".to_owned(),
             Procedure::RestoreNamespace => RESTORE_NAMESPACE.to_owned(),
             Procedure::RemoveMember => {
                 let members = cluster::members(&self.cluster.nodes[self.desk])?;

@@ -45,7 +45,7 @@ fn network_prefix(network: &str) -> String {
 
 impl Attachment {
     /// Its name among the pods' uids.
-    fn uid(&self) -> String {
+    pub(in crate::network) fn uid(&self) -> String {
         let hash = Sha256::new()
             .chain_update(self.container.as_bytes())
             // In no container's id.
@@ -234,7 +234,7 @@ impl Node {
 
     /// Where plugins connect pods there is nothing for containers to be on. One of these plugins might
     /// even be Pintle's own.
-    fn check_own(&self) -> Result<(), NetworkError> {
+    pub(in crate::network) fn check_own(&self) -> Result<(), NetworkError> {
         match &self.config.plugins {
             Some(plugins) if plugins.networks.is_some() => Err(NetworkError::NoOwnNetwork),
             _ => Ok(()),

@@ -203,12 +203,13 @@ impl Node {
         if !drift.is_general && !is_concerned && !desired.is_concerned(drift) {
             return repair;
         }
+        // First, because external clients are refused without it.
+        let external = self.repair_external_table(&mut repair.restored);
+        repair.note(external);
         let forwarding = self.repair_forwarding(&mut repair.restored);
         repair.note(forwarding);
         let masquerade = self.repair_masquerade(&mut desired, &mut repair.restored);
         repair.note(masquerade);
-        let external = self.repair_external_table(&mut repair.restored);
-        repair.note(external);
         let routing = self.repair_routing(&mut state, &mut desired, drift, &mut repair);
         repair.note(routing);
         repair

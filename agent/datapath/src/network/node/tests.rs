@@ -266,7 +266,8 @@ fn what_belongs_to_no_pod_is_removed() {
     host.run(move || removed.remove_link(&left.unwrap()).unwrap());
     assert_eq!(names(&host).len(), 2);
     let c = Namespace::new();
-    assert_ne!(attach(&host, &node, "uid-c", &c), a_ip, "reused late");
+    let c_ip = attach(&host, &node, "uid-c", &c);
+    assert_ne!(c_ip, a_ip, "reused late");
 
     let reconciled = node.clone();
     let live = HashSet::from(["uid-c".to_owned()]);
@@ -286,7 +287,11 @@ fn what_belongs_to_no_pod_is_removed() {
     });
     assert_eq!(names(&host), Vec::<String>::new());
     assert_eq!(leftovers, Vec::new());
-    assert_eq!(std::fs::read_dir(state.path()).unwrap().count(), 0);
+    let files = std::fs::read_dir(state.path()).unwrap();
+    let files: BTreeSet<_> = files.map(|it| it.unwrap().file_name()).collect();
+    assert!(files.iter().eq(["last-lease", "leases", "quarantine"]));
+    let ipam = Ipam::open(state.path(), config(state.path()).pod_cidr).unwrap();
+    assert_eq!(ipam.get("uid-c"), Some(c_ip), "it keeps its address");
     let forwarding = host.run(|| std::fs::read_to_string(sysctl_path(FORWARDING)).unwrap());
     assert_eq!(forwarding.trim(), "1", "other programs may rely on it");
     let close_wait = sysctl_path(super::forwarding::CLOSE_WAIT);

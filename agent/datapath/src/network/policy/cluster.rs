@@ -17,12 +17,41 @@ use pintle_view::PolicyChange;
 use pintle_view::pod::is_host_network;
 
 use super::nodes::Nodes;
-use super::ports::PortRange;
-use super::rules::{IPPROTO_TCP, IPPROTO_UDP, NamedPort, Namespaces, Peer, Policy, container_port};
+use super::ports::{PortRange, Ports};
+use super::rules::{
+    IPPROTO_TCP, IPPROTO_UDP, NamedPort, Namespaces, Peer, Policy, Rule, container_port,
+};
 use crate::cidr;
 use crate::network::PodCidrs;
 
 pub(super) type Labels = BTreeMap<String, String>;
+
+/// The nodes that may still know an earlier pod at an address.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Exposure {
+    /// Those that receive no changes.
+    pub(crate) nodes: BTreeSet<String>,
+    /// The address was released so recently that any node may.
+    pub(crate) is_to_all: bool,
+}
+
+impl Exposure {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.nodes.is_empty() && !self.is_to_all
+    }
+}
+
+/// The addresses of a pod or container of this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Lease {
+    pub(crate) addresses: Vec<IpAddr>,
+    /// False for a container of another runtime and a sandbox of a CRI client, which no policy selects.
+    pub(crate) is_pod: bool,
+    pub(crate) exposure: Exposure,
+}
+
+/// By UID. Those of pods without an exposure may be missing.
+pub(crate) type Leases = BTreeMap<String, Lease>;
 
 /// What a pod is for policies.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -60,6 +89,13 @@ impl Member {
         ports.collect()
     }
 
+    /// The ports of these rules, with the names taken for this pod's.
+    pub(super) fn ports_of(&self, rules: &[&Rule]) -> Ports {
+        let mut ports = Ports::of(rules.iter().flat_map(|rule| self.resolve(&rule.named)));
+        ports.join(rules.iter().map(|rule| &rule.ports));
+        ports
+    }
+
     /// A node reports its pods' addresses itself, so one in another node's `podCIDR` gives no identity.
     fn may_have(&self, address: IpAddr, cidrs: &PodCidrs) -> bool {
         self.node.iter().all(|node| cidrs.admits(node, address))
@@ -78,7 +114,10 @@ pub(super) struct Cluster {
     by_address: BTreeMap<IpAddr, BTreeSet<String>>,
     /// Pods of this node with a network of their own.
     pods: BTreeMap<String, Member>,
-    owners: PodCidrs,
+    /// By UID, those with a lease that are no pods.
+    containers: BTreeMap<String, Member>,
+    pub(super) leases: Leases,
+    pub(super) owners: PodCidrs,
     /// With `strictNetworkPolicy`.
     pub(super) strict_dns: Option<ClusterDns>,
     pub(super) nodes: Nodes,
@@ -119,13 +158,14 @@ impl Cluster {
                     pods.filter(|(_, pod)| pod.namespace == namespace)
                         .map(|(key, _)| key.clone()),
                 );
+                self.touch_leases(touched);
                 match object {
                     Some(object) => self.policies.insert(key, Policy::read(&object)),
                     None => self.policies.remove(&key),
                 };
             }
             PolicyChange::ClusterPolicy(name, policy) => {
-                touched.pods.extend(self.pods.keys().cloned());
+                touched.pods.extend(self.own_keys().cloned());
                 self.tiered.remove(&name);
                 if let Some((policy, addresses)) = policy {
                     let cidrs = addresses
@@ -173,13 +213,51 @@ impl Cluster {
                 if !self.owners.has_cluster_cidrs() {
                     return;
                 }
-                for cidr in self.owners.update(own.as_deref(), others).cidrs {
+                let cidrs = self.owners.update(own.as_deref(), others).cidrs;
+                if !cidrs.is_empty() {
+                    self.touch_leases(touched);
+                }
+                for cidr in cidrs {
                     let pods = self.by_address.range(cidr.network()..=cidr.broadcast());
                     touched.addresses.extend(pods.map(|(address, _)| *address));
                 }
             }
             PolicyChange::Synced => {}
         }
+    }
+
+    /// Returns whether they have changed.
+    pub(super) fn set_leases(&mut self, leases: &Leases, touched: &mut Touched) -> bool {
+        if self.leases == *leases {
+            return false;
+        }
+        let before = std::mem::replace(&mut self.leases, leases.clone());
+        let gone = self
+            .containers
+            .extract_if(.., |uid, _| !leases.contains_key(uid));
+        touched.gone.extend(gone.map(|(uid, _)| uid));
+        for (uid, _) in leases.iter().filter(|(_, lease)| !lease.is_pod) {
+            let container = Member {
+                uid: uid.clone(),
+                ..Member::default()
+            };
+            self.containers.insert(uid.clone(), container);
+        }
+        self.touch(&|uid| before.get(uid) != leases.get(uid), touched);
+        true
+    }
+
+    /// Their rule sets depend on the policies of all namespaces, and on the nodes' `podCIDR`s.
+    fn touch_leases(&self, touched: &mut Touched) {
+        if !self.leases.is_empty() {
+            self.touch(&|uid| self.leases.contains_key(uid), touched);
+        }
+    }
+
+    fn touch(&self, is_affected: &dyn Fn(&str) -> bool, touched: &mut Touched) {
+        let own = self.pods.iter().chain(&self.containers);
+        let affected = own.filter(|(_, it)| is_affected(&it.uid));
+        touched.pods.extend(affected.map(|(key, _)| key.clone()));
     }
 
     fn peer(&mut self, key: String, new: Option<Member>, touched: &mut Touched) {
@@ -222,14 +300,25 @@ impl Cluster {
         }
     }
 
-    /// Keys of the pods of this node.
+    /// Keys of the pods and containers of this node.
     pub(super) fn own_keys(&self) -> impl Iterator<Item = &String> {
-        self.pods.keys()
+        self.pods.keys().chain(self.containers.keys())
     }
 
-    /// A pod of this node.
+    /// A pod or container of this node.
     pub(super) fn own(&self, key: &str) -> Option<&Member> {
-        self.pods.get(key)
+        self.pods.get(key).or_else(|| self.containers.get(key))
+    }
+
+    /// Whether it is no pod, so that no policy selects it.
+    pub(super) fn is_container(&self, member: &Member) -> bool {
+        self.containers.contains_key(&member.uid)
+    }
+
+    /// The NetworkPolicies of all namespaces, each with its namespace.
+    pub(super) fn all_policies(&self) -> impl Iterator<Item = (&str, &Policy)> {
+        let all = self.policies.iter();
+        all.map(|(key, policy)| (key.split('/').next().unwrap_or_default(), policy))
     }
 
     /// A pod of any node.

@@ -15,6 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, Hash as _, Hasher as _};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use foldhash::fast::FixedState;
 use ipnet::IpNet;
@@ -27,6 +28,7 @@ use super::blocks::Blocks;
 use super::cluster::{Cluster, Member};
 use super::identities::Trait;
 use super::ports::{PortRange, Ports};
+use super::remote::Remote;
 use super::rules::{Direction, IPPROTO_TCP, IPPROTO_UDP, Peer, Policy, Rule};
 use super::tiers::Tiers;
 use crate::service::domain_selector;
@@ -57,6 +59,8 @@ pub(super) struct Recipe {
     /// of the node, so no rule opens its other ports.
     dns: Option<(IpAddr, Ports)>,
     own_node: OwnNode,
+    /// What the other side has to allow too.
+    remote: Vec<Arc<Remote>>,
     /// The rules exceed [`MAX_COMPLEXITY`] and are left out.
     pub(super) is_too_complex: bool,
 }
@@ -71,8 +75,22 @@ enum OwnNode {
 }
 
 impl Recipe {
-    /// `None`: no policy isolates the pod in this direction.
+    /// `None`: everything is allowed in this direction.
     pub(super) fn of(cluster: &Cluster, pod: &Member, direction: Direction) -> Option<Self> {
+        let own = Self::of_own(cluster, pod, direction);
+        let remote = Remote::of(cluster, pod, direction);
+        if remote.is_empty() {
+            return own;
+        }
+        let own = own.unwrap_or_else(|| Self::open(None, None));
+        Some(Self { remote, ..own })
+    }
+
+    /// `None`: no policy isolates the pod in this direction.
+    fn of_own(cluster: &Cluster, pod: &Member, direction: Direction) -> Option<Self> {
+        if cluster.is_container(pod) {
+            return None;
+        }
         let policies = cluster.policies(pod).map(|(_, policy)| policy);
         let own = Self::new(policies.collect(), cluster, pod, direction);
         let Some(tiers) = Tiers::of(cluster, pod, direction, own.is_some()) else {
@@ -104,6 +122,7 @@ impl Recipe {
             tiers,
             dns,
             own_node: OwnNode::Nothing,
+            remote: Vec::new(),
             is_too_complex: false,
         }
     }
@@ -119,7 +138,11 @@ impl Recipe {
         let domains =
             domains.map(|(names, tiers)| (names.into_iter().map(domain_selector).collect(), tiers));
         let all = own_node.into_iter().chain(domains);
-        all.map(|(selectors, tiers)| (selectors, Self::open(Some(tiers), self.dns.clone())))
+        let variant = |tiers| Self {
+            remote: self.remote.clone(),
+            ..Self::open(Some(tiers), self.dns.clone())
+        };
+        all.map(|(selectors, tiers)| (selectors, variant(tiers)))
             .collect()
     }
 
@@ -163,6 +186,7 @@ impl Recipe {
                 OwnNode::Nothing
             },
             dns,
+            remote: Vec::new(),
             is_too_complex,
         })
     }
@@ -174,9 +198,8 @@ impl Recipe {
 
     /// Whether its rule set changes with the cluster's pods or nodes.
     pub(super) fn depends_on_pods(&self) -> bool {
-        let is_selector = |peer: &Peer| matches!(peer, Peer::Pods { .. });
-        let mut rules = self.rules.iter();
-        rules.any(|rule| !rule.named.is_empty() || rule.peers.iter().any(is_selector))
+        self.rules.iter().any(Rule::depends_on_pods)
+            || !self.remote.is_empty()
             || self.tiers.as_ref().is_some_and(Tiers::has_selectors)
     }
 
@@ -189,7 +212,12 @@ impl Recipe {
     /// What the rules ask about a pod or a node.
     pub(super) fn traits(&self) -> impl Iterator<Item = Trait> {
         let tiers = self.tiers.iter().flat_map(Tiers::traits);
-        self.rules.iter().flat_map(Trait::of).chain(tiers)
+        let remote = self.remote.iter().flat_map(|it| it.traits());
+        self.rules
+            .iter()
+            .flat_map(Trait::of)
+            .chain(tiers)
+            .chain(remote)
     }
 
     /// Equal recipes have the same, and it is much cheaper to compare.
@@ -204,7 +232,8 @@ impl Recipe {
     pub(super) fn cidrs(&self) -> impl Iterator<Item = IpNet> {
         let tiers = self.tiers.iter().flat_map(Tiers::cidrs);
         let dns = self.dns.as_ref().map(|(address, _)| IpNet::from(*address));
-        self.blocks.cidrs().chain(tiers).chain(dns)
+        let remote = self.remote.iter().flat_map(|it| it.cidrs());
+        self.blocks.cidrs().chain(tiers).chain(dns).chain(remote)
     }
 
     /// Whether the rules name exactly this address.
@@ -243,31 +272,54 @@ impl Recipe {
         (self.names(address) || ports != self.in_blocks(cluster, range)).then_some(ports)
     }
 
-    /// The ports that are allowed in a CIDR with a pod or node like the one at `address`.
+    /// The ports that are allowed in a CIDR with a pod or node like the one at `address`. If several pods have the address,
+    /// those that are allowed with each.
     pub(super) fn with(&self, cluster: &Cluster, range: IpNet, address: IpAddr) -> Ports {
         let by_block = self.blocks.rules_for(range);
-        let mut ports = self.ports_of(&by_block);
-        for pod in cluster.at(address) {
-            let rules = self.rules.iter().enumerate().filter(|(at, rule)| {
-                by_block.contains(at) || rule.peers.iter().any(|peer| cluster.selects(peer, pod))
-            });
-            let rules: Vec<&Rule> = rules.map(|(_, rule)| rule).collect();
-            ports.join(rules.iter().map(|rule| &rule.ports));
-            ports.extend(rules.iter().flat_map(|rule| pod.resolve(&rule.named)));
-        }
-        match &self.tiers {
-            Some(tiers) => tiers.with(cluster, range, address, &ports),
-            None => ports,
-        }
+        let with = |pod: Option<&Member>| {
+            let mut ports = match pod {
+                Some(pod) => pod.ports_of(&self.matching(cluster, &by_block, pod)),
+                None => self.ports_of(&by_block),
+            };
+            if let Some(tiers) = &self.tiers {
+                ports = tiers.with(cluster, range, (address, pod), &ports);
+            }
+            if pod.is_none() && cluster.nodes.at(address).next().is_some() {
+                return ports;
+            }
+            self.within_remote(cluster, range, pod, ports)
+        };
+        let each = cluster.at(address).map(|pod| with(Some(pod)));
+        let common = each.reduce(|one, other| one.within(&other));
+        common.unwrap_or_else(|| with(None))
     }
 
     /// The ports that are allowed in a CIDR, except with its pods and nodes.
     pub(super) fn in_blocks(&self, cluster: &Cluster, range: IpNet) -> Ports {
-        let ports = self.ports_of(&self.blocks.rules_for(range));
-        match &self.tiers {
-            Some(tiers) => tiers.in_cidr(cluster, range, &ports),
-            None => ports,
+        let mut ports = self.ports_of(&self.blocks.rules_for(range));
+        if let Some(tiers) = &self.tiers {
+            ports = tiers.in_cidr(cluster, range, &ports);
         }
+        self.within_remote(cluster, range, None, ports)
+    }
+
+    /// The rules that select a pod, and those at the positions `by_block`.
+    fn matching(&self, cluster: &Cluster, by_block: &BTreeSet<usize>, pod: &Member) -> Vec<&Rule> {
+        let rules = self.rules.iter().enumerate().filter(|(at, rule)| {
+            by_block.contains(at) || rule.peers.iter().any(|peer| cluster.selects(peer, pod))
+        });
+        rules.map(|(_, rule)| rule).collect()
+    }
+
+    fn within_remote(
+        &self,
+        cluster: &Cluster,
+        range: IpNet,
+        pod: Option<&Member>,
+        ports: Ports,
+    ) -> Ports {
+        let limits = self.remote.iter().map(|it| it.allowed(cluster, range, pod));
+        limits.fold(ports, |ports, limit| ports.within(&limit))
     }
 
     fn ports_of(&self, rules: &BTreeSet<usize>) -> Ports {

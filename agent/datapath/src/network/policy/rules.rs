@@ -3,6 +3,7 @@
 //! Pure: the typed object in, selectors and ranges out. What the API's validation refuses does not
 //! occur; should it do so all the same, it allows nothing.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
@@ -32,6 +33,14 @@ pub enum Direction {
 }
 
 impl Direction {
+    /// The direction of the same connection for the other side.
+    pub(super) fn opposite(self) -> Self {
+        match self {
+            Self::Ingress => Self::Egress,
+            Self::Egress => Self::Ingress,
+        }
+    }
+
     /// The rules of a ClusterNetworkPolicy for this direction.
     pub(crate) fn of(self, policy: &ClusterPolicy) -> &[cluster_policy::Rule] {
         match self {
@@ -126,6 +135,18 @@ impl Rule {
         Self::read("", None, None)
     }
 
+    /// Whether it tells pods apart by more than their addresses.
+    pub(super) fn depends_on_pods(&self) -> bool {
+        let is_selector = |peer: &Peer| matches!(peer, Peer::Pods { .. });
+        !self.named.is_empty() || self.peers.iter().any(is_selector)
+    }
+
+    /// Whether one of its blocks has the address.
+    pub(super) fn has_address(&self, address: IpAddr) -> bool {
+        let mut peers = self.peers.iter();
+        peers.any(|peer| matches!(peer, Peer::Block(block) if block.contains(address)))
+    }
+
     fn read(
         namespace: &str,
         peers: Option<&[NetworkPolicyPeer]>,
@@ -179,6 +200,10 @@ impl Block {
             range,
             except: Vec::new(),
         }
+    }
+
+    pub(super) fn contains(&self, address: IpAddr) -> bool {
+        self.range.contains(&address) && !self.except.iter().any(|it| it.contains(&address))
     }
 
     fn read(block: &IPBlock) -> Option<Self> {

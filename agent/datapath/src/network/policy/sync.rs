@@ -17,7 +17,7 @@ use pintle_util::sort::CollectTree as _;
 use pintle_view::PolicyChange;
 
 use super::capacity::{self, Entries, TOO_MANY};
-use super::cluster::{Cluster, Touched};
+use super::cluster::{Cluster, Leases, Touched};
 use super::compile::{MAX_COMPLEXITY, Ranges, Recipe};
 use super::directory::{Directory, Recipes};
 use super::ports::{PortRange, Ports};
@@ -46,6 +46,8 @@ type Adopted = Vec<(u32, Option<Ranges>)>;
 pub(crate) struct Synchroniser {
     data_path: DataPath,
     cluster: Cluster,
+    /// What the leases have changed since the last `apply`.
+    touched: Touched,
     /// Everything there is was told.
     is_complete: bool,
     /// `None` before that.
@@ -100,6 +102,7 @@ impl Synchroniser {
         Self {
             data_path,
             cluster: Cluster::new(pod_cidrs),
+            touched: Touched::default(),
             capacity: Entries::default(),
             is_complete: false,
             table: None,
@@ -130,12 +133,17 @@ impl Synchroniser {
         self.readers = readers;
     }
 
+    /// Likewise. Returns whether they have changed.
+    pub(crate) fn set_leases(&mut self, leases: &Leases) -> bool {
+        self.cluster.set_leases(leases, &mut self.touched)
+    }
+
     /// Takes changes in their order, and returns what is wrong afterwards.
     pub(crate) fn apply(
         &mut self,
         changes: impl IntoIterator<Item = PolicyChange>,
     ) -> Option<String> {
-        let mut touched = Touched::default();
+        let mut touched = std::mem::take(&mut self.touched);
         let mut is_retry = true;
         for change in changes {
             is_retry = false;
@@ -407,12 +415,12 @@ impl Synchroniser {
             let is_strict = recipes.iter().flatten().any(Recipe::is_strict);
             let [ingress, egress] =
                 recipes.map(|recipe| recipe.map_or(0, |recipe| self.set(recipe, adopted)));
-            let name = key.rsplit('/').next().unwrap_or_default();
+            let owner = |(_, name)| pintle_ebpf_abi::table::owner(&namespace, name);
             let isolation = Isolation {
                 ingress,
                 egress,
                 is_strict,
-                owner: pintle_ebpf_abi::table::owner(&namespace, name),
+                owner: key.split_once('/').map_or(0, owner),
             };
             let variants = self
                 .sets

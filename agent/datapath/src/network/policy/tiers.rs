@@ -217,6 +217,54 @@ impl Tiers {
         (!steps.is_empty()).then(|| Self::new(steps, &cluster.pod_cidrs))
     }
 
+    /// The rules that apply to other pods' connections in `direction` with `pod` at `address`. Each has the subject of its
+    /// policy as its peer. The first result is for pods that NetworkPolicies isolate, and the second for the others.
+    pub(super) fn inverted(
+        cluster: &Cluster,
+        (address, pod): (IpAddr, &Member),
+        direction: Direction,
+    ) -> [Self; 2] {
+        let mut steps = Vec::new();
+        for (name, policy) in cluster.cluster_policies() {
+            for rule in direction.of(policy) {
+                let mut step = Step::read(name, policy.tier, rule);
+                let named = match direction {
+                    Direction::Ingress => std::mem::take(&mut step.rule.named),
+                    Direction::Egress => Vec::new(),
+                };
+                let target = Target {
+                    by_block: step
+                        .rule
+                        .has_address(address)
+                        .then_some(0)
+                        .into_iter()
+                        .collect_tree(),
+                    pod: Some(pod),
+                    nodes: Vec::new(),
+                    is_unknown_pod: cluster.namespace(&pod.namespace).is_none(),
+                };
+                let Some((action, ports)) = step.effect(0, cluster, &target) else {
+                    continue;
+                };
+                let peers = vec![Peer::Pods {
+                    namespaces: Namespaces::Labelled(policy.subject.namespaces.clone()),
+                    pods: policy.subject.pods.clone(),
+                }];
+                steps.push(Step {
+                    action,
+                    rule: Rule {
+                        peers,
+                        ports,
+                        named,
+                    },
+                    ..Step::deny_all(name, policy.tier)
+                });
+            }
+        }
+        let admin = steps.iter().filter(|it| it.tier == Tier::Admin);
+        [admin.cloned().collect(), steps].map(|steps| Self::new(steps, &[]))
+    }
+
     fn new(steps: Vec<Step>, pod_cidrs: &[IpNet]) -> Self {
         let selects_pods = steps.iter().any(Step::selects_pods);
         Self {
@@ -297,21 +345,25 @@ impl Tiers {
         self.evaluate(cluster, &self.anonymous(cidr), by_policies)
     }
 
-    /// The allowed ports in a CIDR, with the pod or node at `address`. If two pods have it for a moment, those that are
-    /// allowed for both.
+    /// The allowed ports in a CIDR, with the nodes at `address` and with one of its pods.
     pub(super) fn with(
         &self,
         cluster: &Cluster,
         cidr: IpNet,
-        address: IpAddr,
+        (address, pod): (IpAddr, Option<&Member>),
         by_policies: &Ports,
     ) -> Ports {
-        let targets = self.targets(cluster, cidr, address);
-        let each = targets
-            .iter()
-            .map(|it| self.evaluate(cluster, it, by_policies));
-        each.reduce(|one, other| one.within(&other))
-            .unwrap_or(Ports::NONE)
+        let target = self.target(cluster, cidr, address, pod);
+        self.evaluate(cluster, &target, by_policies)
+    }
+
+    /// The allowed ports with a pod, for rules without networks.
+    pub(super) fn with_pod(&self, cluster: &Cluster, pod: &Member, by_policies: &Ports) -> Ports {
+        let target = Target {
+            pod: Some(pod),
+            ..Target::default()
+        };
+        self.evaluate(cluster, &target, by_policies)
     }
 
     /// The allowed ports at the address of cluster DNS. It is an address of the node, so no rule opens its other ports.
@@ -330,21 +382,20 @@ impl Tiers {
         }
     }
 
-    fn targets<'a>(&self, cluster: &'a Cluster, cidr: IpNet, address: IpAddr) -> Vec<Target<'a>> {
+    fn target<'a>(
+        &self,
+        cluster: &'a Cluster,
+        cidr: IpNet,
+        address: IpAddr,
+        pod: Option<&'a Member>,
+    ) -> Target<'a> {
         let mut target = self.anonymous(cidr);
-        target.nodes = cluster.nodes.at(address).collect();
-        target.is_unknown_pod &= target.nodes.is_empty();
-        let with_pod = |pod: &'a Member| Target {
-            pod: Some(pod),
-            is_unknown_pod: cluster.namespace(&pod.namespace).is_none(),
-            ..target.clone()
+        (target.pod, target.nodes) = (pod, cluster.nodes.at(address).collect());
+        target.is_unknown_pod = match pod {
+            Some(pod) => cluster.namespace(&pod.namespace).is_none(),
+            None => target.is_unknown_pod && target.nodes.is_empty(),
         };
-        let targets: Vec<_> = cluster.at(address).map(with_pod).collect();
-        if targets.is_empty() {
-            vec![target]
-        } else {
-            targets
-        }
+        target
     }
 
     /// Policies are written for the DNS pods of other distributions, so a network with all pods has cluster DNS too.
@@ -399,8 +450,16 @@ impl Tiers {
         let target = if is_dns {
             self.dns_target(cluster, address, &dns)
         } else {
-            self.targets(cluster, address.into(), address)
-                .swap_remove(0)
+            // Of two pods at the address, the one that is denied decides.
+            let target = |pod| self.target(cluster, address.into(), address, pod);
+            let is_allowed = |it: &Target<'_>| {
+                self.evaluate(cluster, it, &Ports::Every)
+                    .has(protocol, port)
+            };
+            let targets = cluster.at(address).map(|pod| target(Some(pod)));
+            targets
+                .min_by_key(is_allowed)
+                .unwrap_or_else(|| target(None))
         };
         let (mut ruling, mut passed) = (Ruling::default(), None);
         for (at, step) in self.steps.iter().enumerate() {

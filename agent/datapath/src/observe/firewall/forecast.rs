@@ -9,9 +9,6 @@ use super::{Connection, Firewall, TCP, UDP, firewalld_command, protocol_name, pu
 use crate::links::HostLink;
 use crate::nft;
 
-/// The tables that iptables-nft creates.
-const IPTABLES: [&str; 5] = ["filter", "nat", "mangle", "raw", "security"];
-
 impl Firewall {
     /// Like [`Self::check`]. Without a pod gateway, it assumes that of a cluster's first node.
     pub fn forecast(&self, instance_id: &str, dns: IpAddr, api: Option<SocketAddr>) -> Check {
@@ -79,18 +76,22 @@ impl Firewall {
         self.qualify(line(health, details.join("; "), &commands.join(" && ")))
     }
 
+    /// Whether the host has nftables rules, but no `nft` to list them.
+    pub(super) fn has_unlisted_rules(&self) -> bool {
+        let is_unlisted = |table: &String| {
+            !nft::is_own_table(table) && !self.iptables.iter().any(|it| it.table.name == *table)
+        };
+        self.nftables.is_none() && nft::tables().iter().any(is_unlisted)
+    }
+
     /// A line is ok only if every rule was listed and evaluated.
     fn qualify(&self, mut line: Check) -> Check {
         if line.health() != Health::Ok {
             return line;
         }
-        let is_unlisted = |table: &String| {
-            !table.starts_with(&nft::table_name(""))
-                && (self.iptables.is_empty() || !IPTABLES.contains(&table.as_str()))
-        };
         if !self.errors.is_empty() || !line.hint.is_empty() {
             line.set_health(Health::Unspecified);
-        } else if self.nftables.is_none() && nft::tables().iter().any(is_unlisted) {
+        } else if self.has_unlisted_rules() {
             let detail = "the host has nftables rules, but no `nft` to list them".to_owned();
             return check(
                 "node",

@@ -1,43 +1,10 @@
-//! Evaluates the `filter` table as `iptables-save` prints it.
-
-use std::collections::BTreeMap;
+//! Evaluates the tables that `iptables-save` prints.
 
 use ipnet::IpNet;
 
 use super::{Block, Chains, End, Hook, Packet, Rule, Verdict, any, both, firewalld_command, quote};
 use crate::cidr;
-
-/// One of the iptables programs. Each has rules of its own.
-#[derive(Debug)]
-pub(super) struct Tool {
-    pub(super) name: &'static str,
-    pub(super) is_ipv6: bool,
-    /// The file that lists the loaded x_tables; `None` for the nf_tables backend.
-    legacy_tables: Option<&'static str>,
-}
-
-pub(super) static TOOLS: [Tool; 4] = [
-    Tool {
-        name: "iptables-nft",
-        is_ipv6: false,
-        legacy_tables: None,
-    },
-    Tool {
-        name: "ip6tables-nft",
-        is_ipv6: true,
-        legacy_tables: None,
-    },
-    Tool {
-        name: "iptables-legacy",
-        is_ipv6: false,
-        legacy_tables: Some("/proc/thread-self/net/ip_tables_names"),
-    },
-    Tool {
-        name: "ip6tables-legacy",
-        is_ipv6: true,
-        legacy_tables: Some("/proc/thread-self/net/ip6_tables_names"),
-    },
-];
+use crate::iptables::{Table, Tool, is_own_chain};
 
 /// Match extensions that decide nothing beyond what their options say.
 const PLAIN_MODULES: [&str; 7] = [
@@ -50,67 +17,46 @@ const PLAIN_MODULES: [&str; 7] = [
     "udp",
 ];
 
-impl Tool {
-    /// Listing a legacy table that does not exist would create it.
-    pub(super) fn may_have_rules(&self) -> bool {
-        self.legacy_tables.is_none_or(|path| {
-            let tables = std::fs::read_to_string(path).unwrap_or_default();
-            tables.lines().any(|table| table == "filter")
-        })
-    }
-}
-
 #[derive(Debug)]
 pub(super) struct Ruleset {
-    tool: &'static Tool,
-    chains: BTreeMap<String, Chain>,
-}
-
-#[derive(Debug, Default)]
-struct Chain {
-    policy_drops: bool,
-    /// The arguments of each rule.
-    rules: Vec<Vec<String>>,
+    pub(super) tool: &'static Tool,
+    pub(super) table: Table,
 }
 
 impl Ruleset {
-    pub(super) fn parse(tool: &'static Tool, text: &str) -> Self {
-        let mut chains = BTreeMap::<String, Chain>::new();
-        for line in text.lines() {
-            if let Some((name, rest)) = line.strip_prefix(':').and_then(|it| it.split_once(' ')) {
-                chains.entry(name.to_owned()).or_default().policy_drops = rest.starts_with("DROP");
-            } else if let Some(rule) = line.strip_prefix("-A ")
-                && let Some((name, rest)) = rule.split_once(' ')
-                && let Some(chain) = chains.get_mut(name)
-            {
-                chain.rules.push(words(rest));
+    /// Pods' connections are evaluated against the table `filter` alone.
+    fn applies(&self, packet: &Packet<'_>) -> bool {
+        packet.is_ipv6 == self.tool.is_ipv6
+            && match self.table.name.as_str() {
+                "filter" => true,
+                "nat" => false,
+                _ => packet.service.is_some(),
             }
-        }
-        Self { tool, chains }
     }
 
     /// Whether a chain of the nf_tables family `ip` or `ip6` is one of these.
-    pub(super) fn is_nft_chain(&self, is_ipv6: bool, table: &str, chain: &str) -> bool {
-        self.tool.legacy_tables.is_none()
-            && self.tool.is_ipv6 == is_ipv6
-            && table == "filter"
-            && self.chains.contains_key(chain)
+    pub(super) fn is_nft_chain(&self, packet: &Packet<'_>, table: &str, chain: &str) -> bool {
+        !self.tool.is_legacy()
+            && self.applies(packet)
+            && table == self.table.name
+            && self.table.chains.contains_key(chain)
     }
 
     pub(super) fn block(&self, packet: &Packet<'_>, pods: IpNet) -> Option<Block> {
-        if packet.is_ipv6 != self.tool.is_ipv6 {
+        // Both tables with a PREROUTING chain come before NAT.
+        if !self.applies(packet) || packet.hook() == Hook::AfterDnat {
             return None;
         }
         let base = packet.hook().name().to_ascii_uppercase();
-        let policy_drops = self.chains.get(&base)?.policy_drops;
-        let chains = self.chains.iter().map(|(name, chain)| {
+        let policy_drops = self.table.chains.get(&base)?.policy_drops;
+        let chains = self.table.chains.iter().map(|(name, chain)| {
             let rules = chain.rules.iter();
             let rules = rules.filter_map(|rule| self.evaluate(rule, packet));
             (name.as_str(), rules.collect())
         });
         let dropped = Chains(chains.collect()).dropped(&base, policy_drops)?;
 
-        let has = |chain: &str| self.chains.contains_key(chain);
+        let has = |chain: &str| self.table.chains.contains_key(chain);
         let is_ufw = (has("ufw-user-input") || has("ufw6-user-input"))
             && (dropped.by_policy || dropped.chain.starts_with("ufw"));
         let (tool, protocol, port) = (self.tool.name, packet.protocol_name(), packet.to.port);
@@ -162,7 +108,8 @@ impl Ruleset {
                 ("-j", "NFQUEUE" | "QUEUE") => {
                     return Rule::new(both(matches, None), Verdict::Accept);
                 }
-                ("-j", chain) if self.chains.contains_key(chain) => Verdict::Jump(chain),
+                ("-j", chain) if is_own_chain(chain) => packet.accept_rule()?,
+                ("-j", chain) if self.table.chains.contains_key(chain) => Verdict::Jump(chain),
                 ("-j", _) => return None,
                 _ => {
                     let holds = condition(option, value, packet);
@@ -201,6 +148,7 @@ fn condition(option: &str, value: &str, packet: &Packet<'_>) -> Option<bool> {
         "--sport" | "--sports" => has_port(&packet.from),
         "--dport" | "--dports" => has_port(&packet.to),
         "--ports" => any([has_port(&packet.from), has_port(&packet.to)]),
+        "--ctstate" if is_listed("dnat") && packet.is_translated() => Some(true),
         // Replies to masqueraded connections are in the virtual state SNAT too.
         "--ctstate" if !is_listed(packet.state()) && is_listed("snat") => None,
         "--ctstate" | "--state" => Some(is_listed(packet.state())),
@@ -208,28 +156,4 @@ fn condition(option: &str, value: &str, packet: &Packet<'_>) -> Option<bool> {
         "--dst-type" => Some(is_listed(packet.to.address_type())),
         _ => None,
     }
-}
-
-/// Splits a rule at spaces outside double quotes.
-fn words(line: &str) -> Vec<String> {
-    let mut words = vec![String::new()];
-    let (mut letters, mut is_quoted) = (line.chars(), false);
-    while let Some(letter) = letters.next() {
-        let letter = match letter {
-            '"' => {
-                is_quoted = !is_quoted;
-                continue;
-            }
-            ' ' if !is_quoted => {
-                words.push(String::new());
-                continue;
-            }
-            '\\' if is_quoted => letters.next(),
-            letter => Some(letter),
-        };
-        if let Some(word) = words.last_mut() {
-            word.extend(letter);
-        }
-    }
-    words
 }

@@ -9,6 +9,8 @@ use serde_json::Value;
 
 use super::{Block, Chains, End, Hook, Packet, Rule, Verdict, any, both, firewalld_command, quote};
 use crate::cidr;
+use crate::iptables::is_own_chain;
+use crate::nft::{external::DNAT_PRIORITY, is_own_table};
 
 /// Statements that neither match nor decide.
 const NEUTRAL: [&str; 6] = ["counter", "log", "mangle", "flow", "notrack", "continue"];
@@ -57,7 +59,7 @@ impl Ruleset {
         for table in self.all("table") {
             let (family, name) = (text(&table["family"]), text(&table["name"]));
             let is_dormant = items(&table["flags"]).iter().any(|flag| flag == "dormant");
-            if is_dormant || (family != ip && family != "inet") {
+            if is_dormant || is_own_table(name) || (family != ip && family != "inet") {
                 continue;
             }
             let is_here = |it: &&Value| it["family"] == family && it["table"] == name;
@@ -73,7 +75,14 @@ impl Ruleset {
             }
             for chain in self.all("chain").filter(is_here) {
                 let base = text(&chain["name"]);
+                let is_early = chain["prio"].as_i64() < Some(DNAT_PRIORITY.into());
+                let other_stage = if is_early {
+                    Hook::AfterDnat
+                } else {
+                    Hook::BeforeDnat
+                };
                 if chain["hook"] != packet.hook().name()
+                    || packet.hook() == other_stage
                     || chain["type"] != "filter"
                     || (family == ip && is_known(name, base))
                 {
@@ -113,8 +122,12 @@ impl<'a, 'p> Scope<'a, 'p> {
     fn evaluate(&self, statements: &'a [Value]) -> Option<Rule<'a>> {
         let mut matches = Some(true);
         for statement in statements {
-            if let Some(verdict) = verdict(statement) {
-                return Rule::new(matches, verdict);
+            match verdict(statement) {
+                Some(Verdict::Jump(chain)) if is_own_chain(chain) => {
+                    return Rule::new(matches, self.packet.accept_rule()?);
+                }
+                Some(verdict) => return Rule::new(matches, verdict),
+                None => {}
             }
             let (kind, body) = single(statement).unwrap_or(("", statement));
             match kind {
@@ -147,9 +160,13 @@ impl<'a, 'p> Scope<'a, 'p> {
 
     fn holds(&self, comparison: &Value) -> Option<bool> {
         let (left, right) = (&comparison["left"], &comparison["right"]);
-        // Services are translated outside netfilter.
+        // Pods' connections to Services are translated outside netfilter.
         let field = if left["ct"]["key"] == "status" && right == "dnat" {
-            Field::Name("")
+            Field::Name(if self.packet.is_translated() {
+                "dnat"
+            } else {
+                ""
+            })
         } else {
             self.field(left)?
         };
@@ -194,6 +211,9 @@ impl<'a, 'p> Scope<'a, 'p> {
             ("meta", "nfproto") => Field::Name(family),
             ("meta", "protocol") => Field::Name(ip),
             ("ct", "state") => Field::Name(self.packet.state()),
+            ("ct", "proto-dst") if body["dir"] == "original" => {
+                Field::Port(self.packet.service?.port)
+            }
             ("fib", _) if body["result"] == "type" => match items(&body["flags"]) {
                 [flag] if flag == "saddr" => Field::Name(from.address_type()),
                 [flag] if flag == "daddr" => Field::Name(to.address_type()),

@@ -1,8 +1,13 @@
 //! Real rules in a network namespace: what is reported, and that the suggested command ends the report.
 
+use std::process::Command;
+
 use nix::sched::{CloneFlags, unshare};
 
 use super::*;
+use crate::iptables::accept;
+use crate::nft::host;
+use crate::service::{ExposedPort, Uplink};
 
 const PODS: &str = "10.244.0.0/16";
 
@@ -32,10 +37,7 @@ fn with_rules(rules: &str, test: impl FnOnce() + Send) {
 fn check() -> Check {
     let firewall = Firewall::read(vec![PODS.parse().unwrap()]);
     let dns = "10.96.0.10".parse().unwrap();
-    let mut check = firewall.check("7e571a9e", dns, None).unwrap();
-    let of_pods = check.detail.strip_suffix(&format!("; {BYPASS}"));
-    check.detail = of_pods.unwrap().to_owned();
-    check
+    firewall.check("7e571a9e", dns, None).unwrap()
 }
 
 fn assert_open() {
@@ -178,6 +180,131 @@ fn ufw_and_firewalld_get_their_own_commands() {
             assert_eq!(check().hint, wanted);
         },
     );
+}
+
+fn add_accept_rules() {
+    for_each_tool(|tool| accept::install(tool, "7e571a9e")).unwrap();
+}
+
+#[test]
+fn the_accept_rule_opens_nothing_for_pods_and_leaves_no_trace() {
+    with_rules("true", || {
+        add_accept_rules();
+        shell(
+            "iptables-nft -C FORWARD -j PINTLE-7e571a9e; nft list ruleset | unshare --net nft -f -",
+        );
+        assert!(!host::has_rules());
+        host::remove_accept_rules("7e571a9e").unwrap();
+        assert_eq!(crate::nft::tables(), [""; 0]);
+
+        shell("iptables-nft -P FORWARD DROP; iptables-legacy -A FORWARD -j REJECT");
+        add_accept_rules();
+        shell("iptables-legacy -S FORWARD 1 | grep -q PINTLE-7e571a9e");
+        assert_eq!(check().health(), Health::Degraded);
+        host::remove_accept_rules("7e571a9e").unwrap();
+        shell("! { iptables-nft-save; iptables-legacy-save; } | grep PINTLE");
+        shell("iptables-nft -S FORWARD | grep -q DROP");
+    });
+}
+
+/// Whether the fast path would skip a rule, and whether the rules close a marked and an unmarked NodePort.
+#[test]
+fn rules_are_noticed_and_the_ports_that_they_close_are_named() {
+    let chain = |hook: &str, rules: &str| {
+        format!("nft 'table inet t {{ chain c {{ type filter hook {hook}; {rules}; }}; }}'")
+    };
+    let (forward, raw) = ("forward priority 0", "prerouting priority raw");
+    let (open, closed) = ([false; 2], [true; 2]);
+    for (rules, has_rules, wanted) in [
+        (chain(forward, "policy accept"), false, open),
+        (chain("input priority 0", "policy drop"), false, open),
+        (
+            "iptables-legacy -t nat -A POSTROUTING -j MASQUERADE".to_owned(),
+            false,
+            open,
+        ),
+        (chain(forward, "policy drop"), true, closed),
+        (
+            chain(forward, "policy drop; ct status dnat accept"),
+            true,
+            open,
+        ),
+        (
+            chain(
+                forward,
+                "policy drop; meta l4proto tcp ct original proto-dst 30080 accept",
+            ),
+            true,
+            open,
+        ),
+        (chain(forward, "ip saddr 192.0.2.9 drop"), true, open),
+        (chain(forward, "ip saddr 192.0.2.0/24 drop"), true, closed),
+        (chain(raw, "tcp dport 30080 drop"), true, closed),
+        (chain(raw, "tcp dport 80 drop"), true, open),
+        (
+            chain("prerouting priority 0", "tcp dport 30080 drop"),
+            true,
+            open,
+        ),
+        (
+            "iptables-nft -P FORWARD DROP".to_owned(),
+            true,
+            [false, true],
+        ),
+        (
+            "iptables-legacy -A FORWARD -j REJECT".to_owned(),
+            true,
+            [false, true],
+        ),
+        (
+            "iptables-legacy -t raw -A PREROUTING -p tcp --dport 30080 -j DROP".to_owned(),
+            true,
+            closed,
+        ),
+        (
+            "iptables-nft -A FORWARD -p tcp -j REJECT --reject-with tcp-reset".to_owned(),
+            true,
+            [false, true],
+        ),
+        (
+            chain(forward, "policy drop").replace("inet t", "inet pintle-guard"),
+            true,
+            closed,
+        ),
+        (
+            "iptables-nft -N PINTLE-BAN; iptables-nft -A PINTLE-BAN -s 192.0.2.0/24 -j DROP; \
+             iptables-nft -A FORWARD -j PINTLE-BAN"
+                .to_owned(),
+            true,
+            closed,
+        ),
+        (
+            "iptables-nft -t mangle -A FORWARD -m conntrack --ctstate DNAT -j DROP".to_owned(),
+            true,
+            closed,
+        ),
+    ] {
+        with_rules(
+            &format!("ip address add 192.0.2.1/24 dev eth0; {rules}"),
+            || {
+                add_accept_rules();
+                assert_eq!(host::has_rules(), has_rules, "{rules}");
+                let firewall = Firewall::read(vec![PODS.parse().unwrap()]);
+                let uplink = Uplink::of([192, 0, 2, 1].into()).unwrap();
+                let found = [true, false].map(|is_marked| {
+                    let ports = [ExposedPort {
+                        owner: "Service default/web".to_owned(),
+                        frontend: "0.0.0.0:30080".parse().unwrap(),
+                        protocol: TCP,
+                        backends: vec!["10.244.0.2:80".parse().unwrap()],
+                        is_marked,
+                    }];
+                    firewall.closed_ports(&ports, &uplink, "7e571a9e").count() > 0
+                });
+                assert_eq!(found, wanted, "{rules}");
+            },
+        );
+    }
 }
 
 #[test]

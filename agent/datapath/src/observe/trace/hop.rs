@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use pintle_ebpf_abi::{
     ANYWHERE, ANYWHERE_6, ELSEWHERE, FROM_PODS, Frontend, FrontendKey, INSIDE, NODE_EXTERNAL,
-    OUTSIDE, OWN, PEER, map,
+    OUTSIDE, OWN, PEER, SHARED_EXTERNAL, map,
 };
 use pintle_kube_types::connection::{Branch, Check, Hop, Outcome, Refusal, Stage};
 
@@ -126,7 +126,7 @@ impl Tracer<'_> {
         Ok(
             at(address, scope).or_else(|| match whose.map(|(_, whose)| *whose)? {
                 OWN => at(anywhere, scope),
-                PEER | NODE_EXTERNAL if is_local_pod => {
+                PEER | NODE_EXTERNAL | SHARED_EXTERNAL if is_local_pod => {
                     at(address, FROM_PODS).or_else(|| at(anywhere, FROM_PODS))
                 }
                 _ => None,

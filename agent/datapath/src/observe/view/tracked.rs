@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use foldhash::HashMap;
 use pintle_ebpf_abi::{
     ANYWHERE, ANYWHERE_6, Address6, DIRECT, Entry, FROM_PODS, FlowKey, Frontend, FrontendKey,
-    INSIDE, NODE_EXTERNAL, OF_POD, OUTSIDE, OWN, PEER, POD, Verdict, map,
+    INSIDE, NODE_EXTERNAL, OF_POD, OUTSIDE, OWN, PEER, POD, SHARED_EXTERNAL, Verdict, map,
 };
 use pintle_util::sort::Order as _;
 use serde::Serialize;
@@ -69,7 +69,7 @@ impl Lookup<'_> {
             self.frontends.get(&key).is_some_and(|frontend| {
                 whose == OWN
                     || whose == PEER && scope == OUTSIDE && frontend.flags & DIRECT != 0
-                    || matches!(whose, PEER | NODE_EXTERNAL) && scope == FROM_PODS
+                    || matches!(whose, PEER | NODE_EXTERNAL | SHARED_EXTERNAL) && scope == FROM_PODS
             })
         })
     }

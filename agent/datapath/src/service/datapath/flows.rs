@@ -12,7 +12,7 @@ use pintle_ebpf_abi::conntrack::{CURRENT, RESET};
 use pintle_ebpf_abi::kept::PARKED;
 use pintle_ebpf_abi::{
     Backend, Connection, Entry, FINISHED, Flow, FlowKey, FrontendKey, INSIDE, MOVED, OUTSIDE, Peer,
-    PeerKey, UdpFlowKey, map,
+    PeerKey, THROUGH, UNTOUCHED, UdpFlowKey, map,
 };
 use tokio::runtime::{Handle, RuntimeFlavor};
 
@@ -78,7 +78,22 @@ impl DataPath {
             }
             gone.push((way, flow));
         })?;
-        let removed = off_runtime(|| Tables::at(&self.inner.bpffs_dir).remove_flows(&gone));
+        self.remove_flows(&gone)
+    }
+
+    /// Lets the programs translate the UDP flows that netfilter has translated to backends on the host's network.
+    pub(super) fn forget_netfilter_flows(&self) -> Result<(), DataPathError> {
+        let mut gone = Vec::new();
+        self.each_flow(|key, flow| {
+            if key.protocol == u32::from(UDP) && flow.flags & (UNTOUCHED | THROUGH) == UNTOUCHED {
+                gone.push((key, flow));
+            }
+        })?;
+        self.remove_flows(&gone)
+    }
+
+    fn remove_flows(&self, flows: &[(FlowKey, Flow)]) -> Result<(), DataPathError> {
+        let removed = off_runtime(|| Tables::at(&self.inner.bpffs_dir).remove_flows(flows));
         removed.map_err(|source| map_error(CONNECTIONS, source))
     }
 

@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use aya::Ebpf;
 use aya::maps::{Array, HashMap, LpmTrie, MapData};
 use pintle_ebpf_abi::link::{
-    BRIDGE, CLOSED, ETHERNET, EXCLUDED, GUARDED, HAS_NODES, KERNEL, KERNEL_6, Link, MAP, NO_NODE_6,
-    PLAIN, PLAIN_MAP, SLOTS, SOLE_ADDRESS, SOLE_ADDRESS_6, TUNNELLED_MAP, WIREGUARD,
+    BRIDGE, CLOSED, ETHERNET, EXCLUDED, FILTERED, GUARDED, HAS_NODES, KERNEL, KERNEL_6, Link, MAP,
+    NO_NODE_6, PLAIN, PLAIN_MAP, SLOTS, SOLE_ADDRESS, SOLE_ADDRESS_6, TUNNELLED_MAP, WIREGUARD,
 };
 use pintle_ebpf_abi::{Entry, FlowKey};
 use pintle_util::sort::CollectTree as _;
@@ -24,26 +24,43 @@ pub(super) struct LinkMaps {
     plain: Array<MapData, u32>,
     /// This process has attached the programs for WireGuard.
     pub(super) is_guarded: bool,
+    /// All links are [`FILTERED`]. An earlier agent's choice holds until the first sync.
+    pub(super) is_filtered: bool,
     tunnelled: LpmTrie<MapData, <FlowKey as Entry>::Bytes, u32>,
 }
 
 impl LinkMaps {
     pub(super) fn take(ebpf: &mut Ebpf) -> Result<Self, DataPathError> {
-        Ok(Self {
+        let mut maps = Self {
             links: take(ebpf, MAP)?,
             plain: take(ebpf, PLAIN_MAP)?,
             is_guarded: false,
+            is_filtered: false,
             tunnelled: take(ebpf, TUNNELLED_MAP)?,
-        })
+        };
+        maps.is_filtered = !maps.with(FILTERED)?.is_empty();
+        Ok(maps)
+    }
+
+    /// Sends new connections through the host's firewall, or ends that.
+    pub(super) fn set_filtered(&mut self, is_filtered: bool) -> Result<(), DataPathError> {
+        if std::mem::replace(&mut self.is_filtered, is_filtered) == is_filtered {
+            return Ok(());
+        }
+        let written = self.matching(|_| true).and_then(|all| self.put(&all));
+        // So that the next call tries again.
+        written.inspect_err(|_| self.is_filtered = !is_filtered)
     }
 
     /// The links that have any of these flags now, also from an earlier agent.
     pub(super) fn with(&self, flags: u32) -> Result<Links, DataPathError> {
+        self.matching(|link| link.flags & flags != 0)
+    }
+
+    fn matching(&self, is_wanted: impl Fn(&Link) -> bool) -> Result<Links, DataPathError> {
         let links = collect(MAP, self.links.iter())?.into_iter();
         let links = links.map(|(index, link)| (index, Link::from_bytes(link)));
-        Ok(links
-            .filter(|(_, link)| link.flags & flags != 0)
-            .collect_tree())
+        Ok(links.filter(|(_, link)| is_wanted(link)).collect_tree())
     }
 
     pub(super) fn needs_guard(&self, index: u32) -> bool {
@@ -68,9 +85,14 @@ impl LinkMaps {
 
     /// Adds or updates these links. The programs need a link's entry from their first packet on it.
     pub(super) fn put(&mut self, links: &Links) -> Result<(), DataPathError> {
+        let filtered = if self.is_filtered { FILTERED } else { 0 };
+        let mut links = links.clone();
+        for link in links.values_mut() {
+            link.flags = (link.flags & !FILTERED) | filtered;
+        }
         let plain = links
             .iter()
-            .filter(|(_, link)| link.flags & !(SOLE_ADDRESS | SOLE_ADDRESS_6) == PLAIN);
+            .filter(|(_, link)| link.flags & !(SOLE_ADDRESS | SOLE_ADDRESS_6 | BRIDGE) == PLAIN);
         for slot in 0..SLOTS {
             let index = plain.clone().find(|(index, _)| *index % SLOTS == slot);
             self.plain
@@ -115,7 +137,7 @@ impl DataPath {
                 let own = own.filter(|it| it.ip.is_ipv4() == node.is_ipv4());
                 Some(self.inner.aliases.wire(own.min_by_key(|it| it.state)?.ip))
             });
-            let is_bridge = served.link.kind == LinkKind::Bridge && self.inner.firewall.is_enforced;
+            let is_bridge = served.link.kind == LinkKind::Bridge;
             let bridge = if is_bridge { BRIDGE } else { 0 };
             let sole = match self.inner.masquerade {
                 Masquerade::Ebpf => sole_addresses(&served.link),

@@ -3,7 +3,7 @@
 //! Watches nothing. Changes which of them have programs, and what these know of the node's addresses.
 //! Who reacts next: the programs, at the next packet.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsFd as _;
 use std::path::Path;
@@ -13,8 +13,8 @@ use aya::programs::tc::TcAttachType;
 use parking_lot::MutexGuard;
 use pintle_ebpf_abi::link::{CLOSED, GUARDED, GUARDED_EGRESS, WIREGUARD};
 use pintle_ebpf_abi::{
-    EXTERNAL, MAX_ADDRESSES, NODE_ADDRESS, NODE_EXTERNAL, ONLY_CLUSTER_IPS, OVERLAY_ADDRESS,
-    OVERLAY_INTERFACE, OWN, PEER, map, program,
+    EXTERNAL, MARKING, MAX_ADDRESSES, NODE_ADDRESS, NODE_EXTERNAL, ONLY_CLUSTER_IPS,
+    OVERLAY_ADDRESS, OVERLAY_INTERFACE, OWN, PEER, SHARED_EXTERNAL, map, program,
 };
 use pintle_util::error;
 use pintle_util::sort::{CollectTree as _, Tree as _};
@@ -51,6 +51,24 @@ pub(in crate::service) struct Outside {
     pub(in crate::service) unattached: Option<String>,
 }
 
+/// The nodes' ExternalIPs and secondary addresses.
+#[derive(Debug, Default)]
+pub(in crate::service) struct FurtherAddresses {
+    /// The most important first.
+    pub(in crate::service) addresses: Vec<IpAddr>,
+    /// Whether the maps have the frontends that the nodes report. Until then they get no value that 0.6.0 does not know.
+    pub(in crate::service) are_complete: bool,
+}
+
+impl FurtherAddresses {
+    /// The map's capacity for them.
+    pub(in crate::service) const LIMIT: usize = MAX_ADDRESSES as usize / 8;
+}
+
+fn is_of_service(whose: u32) -> bool {
+    matches!(whose, EXTERNAL | SHARED_EXTERNAL)
+}
+
 /// In batches: the map has an entry for every node.
 fn read_addresses(
     addresses: &HashMap<MapData, u32, u32>,
@@ -60,13 +78,13 @@ fn read_addresses(
 
 impl DataPath {
     /// Says at which addresses the node's ports are, and the others': at 127.0.0.1 they always are. `external` are
-    /// those of Services alone, and `of_nodes` the nodes' ExternalIPs.
+    /// those of Services alone.
     pub(in crate::service) fn set_addresses(
         &self,
         uplink: Option<&Uplink>,
         peers: &BTreeMap<IpAddr, PeerRole>,
         external: impl Iterator<Item = u32>,
-        of_nodes: &[IpAddr],
+        further: &FurtherAddresses,
     ) -> Result<(), DataPathError> {
         let aliases = &self.inner.aliases;
         let is_served = |address: &&IpAddr| address.is_ipv4() || self.inner.dual_stack;
@@ -84,18 +102,24 @@ impl DataPath {
         let own = own.map(|address| (aliases.wire(*address), OWN));
         // Only virtual machines in pods need these. The nodes' own always find room.
         let external = external.take(MAX_ADDRESSES as usize / 2);
-        let external = external.map(|address| (address, EXTERNAL));
-        // An address that is also a node's is that. A node cannot take a Service's as its ExternalIP.
-        let of_nodes = of_nodes
-            .iter()
-            .filter(is_served)
-            .take(MAX_ADDRESSES as usize / 8);
+        let of_nodes = further.addresses.iter().filter(is_served);
+        let of_nodes: BTreeSet<u32> = of_nodes
+            .take(FurtherAddresses::LIMIT)
+            .map(|address| aliases.wire(*address))
+            .collect_tree();
+        let external = external.map(|address| {
+            let is_shared = further.are_complete && of_nodes.contains(&address);
+            (address, if is_shared { SHARED_EXTERNAL } else { EXTERNAL })
+        });
+        // An address that is also a node's is that. A node cannot take a Service's by reporting it.
         let wanted: BTreeMap<u32, u32> = of_nodes
-            .map(|address| (aliases.wire(*address), NODE_EXTERNAL))
+            .iter()
+            .map(|address| (*address, NODE_EXTERNAL))
             .chain(gateways)
             .chain(external)
             .chain(peers)
             .chain(own)
+            .chain(further.are_complete.then_some((MARKING, MARKING)))
             .collect_tree();
         let mut loaded = self.inner.loaded.lock();
         let named = wanted.keys().copied();
@@ -110,10 +134,10 @@ impl DataPath {
                 .insert(address, whose, 0)
                 .map_err(|source| map_error(map::ADDRESSES, source))?;
         }
-        if gone.iter().any(|(_, whose)| *whose == EXTERNAL) {
+        if gone.iter().any(|(_, whose)| is_of_service(*whose)) {
             // Pods go on with connections to a Service that has lost the address.
             let in_use = MutexGuard::unlocked(&mut loaded, || self.in_use(&gone))?;
-            gone.retain(|address, whose| *whose != EXTERNAL || !in_use.contains(address));
+            gone.retain(|address, whose| !is_of_service(*whose) || !in_use.contains(address));
         }
         for (address, _) in gone {
             if let Err(source) = loaded.maps.addresses.remove(&address)
@@ -138,7 +162,7 @@ impl DataPath {
         }
         let address = self.inner.aliases.wire(address);
         let maps = &mut self.inner.loaded.lock().maps;
-        if is_external(address) || matches!(maps.addresses.get(&address, 0), Ok(EXTERNAL)) {
+        if is_external(address) || maps.addresses.get(&address, 0).is_ok_and(is_of_service) {
             return Ok(false);
         }
         let written = if is_peer {

@@ -38,8 +38,7 @@ impl Synchroniser {
             return true;
         }
         let is_external = |wire| {
-            table.is_external(wire)
-                || !is_peer && self.cluster.external_ips().any(|other| other == address)
+            table.is_external(wire) || !is_peer && self.cluster.nodes().has_further_address(address)
         };
         let written = self.data_path.set_peer(address, is_peer, is_external);
         self.nowhere.is_none() && matches!(written, Ok(true))

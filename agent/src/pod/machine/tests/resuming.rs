@@ -67,6 +67,21 @@ fn what_runs_is_left_alone() {
 }
 
 #[test]
+fn a_pod_without_a_network_lists_no_address() {
+    let bench = Bench::running(json!({}));
+    for is_alive in [true, false] {
+        let mut resumed = resume(&bench, &observed(&bench, is_alive, None));
+        resumed.answer_except(|action| *action == Action::AttachNetwork);
+        resumed.event(Event::NetworkFailed {
+            message: "no".into(),
+        });
+        assert_eq!(resumed.status().pod_ip.is_some(), is_alive);
+        let condition = resumed.condition("PodReadyToStartContainers").0;
+        assert_eq!(condition == "True", is_alive);
+    }
+}
+
+#[test]
 fn an_exit_that_nobody_saw() {
     let bench = Bench::running(json!({}));
     let ended = exit(&bench.id("web"), 3, bench.now);

@@ -168,6 +168,20 @@ impl Store {
         Ok(())
     }
 
+    /// Deletes the old and the partial copy. Data that pods may have written since, which a restored cluster does not
+    /// know of, stays as an orphan.
+    pub(super) fn purge(&self, name: &str) -> Result<(), StoreError> {
+        self.check_disk()?;
+        let volume = self.root().join(name);
+        if !exists(&self.data(name))? && !exists(&volume.join(LEAVING))? {
+            return self.delete(name);
+        }
+        delete(&volume.join(MOVED))?;
+        delete(&volume.join(ARRIVING))?;
+        let synced = File::open(&volume).and_then(|it| it.sync_all());
+        synced.map_err(failed("sync", &volume))
+    }
+
     pub(super) fn activate(&self, name: &str, record: &Move) -> Result<(), StoreError> {
         let volume = self.root().join(name);
         let arriving = volume.join(ARRIVING);

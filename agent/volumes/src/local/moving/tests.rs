@@ -128,6 +128,37 @@ fn a_cluster_that_forgot_the_move_revives_and_overwrites_nothing() {
 }
 
 #[test]
+fn a_purge_deletes_old_and_partial_copies_but_never_the_newest_data() {
+    for done in 0..=STEPS.len() {
+        let disks = Disks::after(done);
+        let left = [&disks.old, &disks.new].map(|store| {
+            for _repeated in 0..2 {
+                store.purge(NAME).unwrap();
+            }
+            store.root().join(NAME).exists()
+        });
+        assert_eq!(left, [done <= SWITCH, done == STEPS.len()], "{done}");
+    }
+
+    // The volume has returned, which a restored cluster does not know.
+    let mut disks = Disks::after(STEPS.len());
+    std::mem::swap(&mut disks.old, &mut disks.new);
+    disks.run(0..STEPS.len());
+    disks.new.purge(NAME).unwrap();
+    assert_eq!(disks.usable(), [false, true]);
+    assert!(!disks.new.root().join(NAME).join("moved").exists());
+}
+
+#[test]
+fn a_purge_waits_for_a_disk_that_is_not_mounted() {
+    let root = tempfile::tempdir().unwrap();
+    fs::create_dir(root.path().join("agent")).unwrap();
+    fs::write(root.path().join("agent/volumes-disk"), "").unwrap();
+    let purged = Store::new(root.path()).purge(NAME);
+    assert!(matches!(purged, Err(StoreError::NoDisk { .. })));
+}
+
+#[test]
 fn samples_of_a_move() {
     let samples = pintle_samples::of(VOLUME_MOVE, "json");
     for record in samples.open(|json| VOLUME_MOVE.decode::<Move>(json)) {

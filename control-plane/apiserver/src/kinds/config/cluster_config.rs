@@ -82,14 +82,21 @@ impl Defined for ClusterConfig {
         settings[config::NODE_ADDRESSES] = boolean(
             "Serves a LoadBalancer Service for which there is no pool at the nodes' own addresses. Defaults to false.",
         );
+        settings[config::STRICT_NETWORK_POLICY] = boolean(
+            "Egress policies also cover cluster DNS and the pod's own node. Defaults to true.",
+        );
+        settings[config::DENY_EXTERNAL_IPS] =
+            boolean("Refuses new externalIPs of Services. Defaults to false.");
         let file = json!({
             "server": string("The server's ID."),
             "node": string("The name of its node."),
             "settings": object("The settings in the file.", &settings),
         });
         let file = object("A server's config file.", &file);
-        let status =
-            json!({"configFiles": list("Each server's config file at its last start.", &file)});
+        let status = json!({
+            "configFiles": list("Each server's config file at its last start.", &file),
+            config::DEFAULTS: string("The release whose defaults are in effect. Absent until an upgrade from 0.6 or earlier is complete."),
+        });
         object(
             "ClusterConfig holds the settings that all servers share. The only object is named cluster.",
             &json!({
@@ -284,6 +291,19 @@ impl Strategy for ClusterConfig {
         if caller.user.name != UserInfo::apiserver().name {
             let status = old.0.get("status").cloned();
             new.set_path(&["status"], status.unwrap_or_else(|| json!({})));
+        }
+        if let Some(key) = old.annotation(config::KEPT_DEFAULT)
+            && at(new, "/spec")[key] != at(old, "/spec")[key]
+        {
+            config::confirm(new, key);
+        }
+    }
+
+    /// The owner also confirms a kept default by setting the value that it has.
+    fn patched(&self, new: &mut Object, sets: &dyn Fn(&str) -> bool) {
+        let kept = new.annotation(config::KEPT_DEFAULT).map(str::to_owned);
+        if let Some(key) = kept.filter(|key| sets(&format!("/spec/{key}"))) {
+            config::confirm(new, &key);
         }
     }
 

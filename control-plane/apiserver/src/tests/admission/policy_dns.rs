@@ -1,5 +1,6 @@
 //! The warning about NetworkPolicies that leave DNS open.
 
+use pintle_kube_types::cluster_config::Protections;
 use pintle_kube_types::cluster_dns::ClusterDns;
 
 use super::*;
@@ -12,7 +13,8 @@ async fn a_policy_that_would_block_dns_names_the_strict_setting() {
     let deny = named("strict", "spec: {policyTypes: [Egress]}");
     assert!(warnings(&api.post(POLICIES, deny).await).is_empty());
     let config = ApiConfig {
-        exempt_dns: Some(ClusterDns {
+        file_protections: Protections::of_file(None),
+        cluster_dns: Some(ClusterDns {
             address: "10.96.0.10".parse().unwrap(),
             pods: "10.244.0.0/16".parse().unwrap(),
         }),

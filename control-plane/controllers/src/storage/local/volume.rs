@@ -8,7 +8,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use pintle_client::{Client, DeleteParams, EventRecorder, Informer, InformerEvent};
 use pintle_kube_types::storage::{self, LOCAL_CREATED, LOCAL_FINALIZER};
-use pintle_kube_types::volume_move::is_moving;
+use pintle_kube_types::volume_move::{is_moving, nodes_with_copies};
 
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, synced};
 use crate::runtime::objects;
@@ -146,7 +146,8 @@ fn decide(volume: &PersistentVolume, node_exists: bool) -> Action {
     let phase = shared::volume_phase(volume);
     let is_reclaimed = deletes_data && phase == "Released";
     if meta.deletion_timestamp.is_some() {
-        let keeps_data = !deletes_data || phase == "Failed" || (is_reclaimed && !node_exists);
+        let is_out_of_reach = is_reclaimed && !node_exists && nodes_with_copies(volume).is_empty();
+        let keeps_data = !deletes_data || phase == "Failed" || is_out_of_reach;
         return if has_finalizer && keeps_data && phase != "Bound" && !is_moving(volume) {
             Action::RemoveFinalizer
         } else {
@@ -167,6 +168,7 @@ fn decide(volume: &PersistentVolume, node_exists: bool) -> Action {
 
 #[cfg(test)]
 mod tests {
+    use pintle_kube_types::volume_move::MOVE_NODES;
     use serde_json::json;
 
     use super::*;
@@ -190,6 +192,8 @@ mod tests {
             ("Released terminating", Action::None),
             ("Released terminating retain", Action::RemoveFinalizer),
             ("Released terminating no-node", Action::RemoveFinalizer),
+            ("Released terminating no-node moved", Action::None),
+            ("Released terminating retain moved", Action::RemoveFinalizer),
             ("Available terminating unclaimed", Action::RemoveFinalizer),
             ("Failed terminating", Action::RemoveFinalizer),
         ] {
@@ -198,9 +202,14 @@ mod tests {
                 "metadata": {
                     "deletionTimestamp": is("terminating").then_some("2026-01-01T00:00:00Z"),
                     "finalizers": (!is("no-finalizer")).then_some([LOCAL_FINALIZER]),
-                    "annotations": (!is("unused")).then(|| json!({LOCAL_CREATED: "true"})),
+                    "annotations": (!is("unused")).then(|| json!({
+                        LOCAL_CREATED: "true",
+                        storage::LOCAL_NODE: "new",
+                        MOVE_NODES: if is("moved") { "new,old" } else { "new" },
+                    })),
                 },
                 "spec": {
+                    "csi": {"driver": storage::LOCAL_DRIVER, "volumeHandle": "pvc-1"},
                     "persistentVolumeReclaimPolicy": if is("retain") { "Retain" } else { "Delete" },
                     "claimRef": (!is("unclaimed")).then(|| json!({"name": "c", "uid": "u"})),
                 },

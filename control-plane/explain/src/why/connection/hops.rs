@@ -11,6 +11,7 @@ use super::{Observation, Walk, addresses, page};
 use crate::why::document::{Document, pairs};
 use crate::why::inquiry::Need;
 use crate::why::isolation::{self, Direction};
+use crate::why::missing_rules::MissingRules;
 use crate::why::pod::fix;
 use crate::why::words::{Command, count};
 use crate::why::{Cause, Code, Link, cluster_policy, has_problem, ports};
@@ -354,7 +355,14 @@ impl Walk<'_> {
         } else {
             "Add a rule for this peer and port"
         };
-        cause = isolation::blame(cause, &policies, direction, advice);
+        let mut missing = MissingRules::default();
+        if stage == Stage::Egress && server.is_none() {
+            Box::pin(missing.add(&mut self.inquiry, &self.client, leg.to)).await;
+        }
+        cause = match missing.peers() {
+            Some(_) => isolation::prescribe(cause, &policies, &missing),
+            None => isolation::blame(cause, &policies, direction, advice),
+        };
         match peer {
             Some(pod) if pod["spec"]["hostNetwork"] != true => {
                 let labels = pairs(&pod["metadata"]["labels"]);

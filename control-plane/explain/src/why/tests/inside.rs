@@ -115,6 +115,44 @@ fn a_denied_connection_counts_until_the_policy_changes() {
 }
 
 #[test]
+fn a_missing_dns_or_api_rule_is_named_and_printed() {
+    let policy = |rules: &str| {
+        format!(
+            "{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {{name: lockdown, generation: 7}},
+              spec: {{podSelector: {{}}, policyTypes: [Egress], egress: [{rules}]}}}}"
+        )
+    };
+    let api = "{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, metadata: {name: kubernetes},
+        ports: [{port: 6443}], endpoints: [{addresses: [192.0.2.1]}, {addresses: [192.0.2.2]}]}";
+    let both_servers =
+        r#"[{"ipBlock":{"cidr":"192.0.2.1/32"}},{"ipBlock":{"cidr":"192.0.2.2/32"}}]"#;
+    let creates_list_if_unchanged = r#"[{"op":"test","path":"/metadata/generation","value":7},{"op":"add","path":"/spec/egress","#;
+    for (rules, denied, expected) in [
+        (
+            "",
+            "UDP to 10.96.0.10 port 53",
+            ["reach cluster DNS", creates_list_if_unchanged, "kube-dns"],
+        ),
+        (
+            "{ports: [{port: 443}]}",
+            "TCP to Node n1 (192.0.2.1) port 6443",
+            ["reach the API", "/spec/egress/-", both_servers],
+        ),
+        (
+            "",
+            "TCP to 192.0.2.3 port 6443",
+            ["deny connections", "add an egress rule", "kubectl edit"],
+        ),
+    ] {
+        let message =
+            format!("Denied {denied}: no egress rule of NetworkPolicy lockdown allows it");
+        let denial = event("pod-web", "NetworkPolicyDenied", &message);
+        let fake = cluster(&[&POD.ready("web"), &policy(rules), api, &denial]);
+        noted(&fake, "pod/web", &[Code::Isolated], &expected);
+    }
+}
+
+#[test]
 fn a_config_map_is_noted_if_the_container_uses_a_key_that_may_have_changed() {
     let pod =
         with_container("env: [{name: A, valueFrom: {configMapKeyRef: {name: settings, key: a}}}],");

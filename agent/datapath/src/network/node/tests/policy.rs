@@ -1,6 +1,7 @@
 //! NetworkPolicies on real packets: between pods, from the node and from a machine outside.
 
 mod capacity;
+mod datagrams;
 mod identities;
 mod own_node;
 mod tiers;

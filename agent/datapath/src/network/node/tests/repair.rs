@@ -57,6 +57,32 @@ fn check_settled(host: &Namespace, node: &std::sync::Arc<Node>) {
 }
 
 #[test]
+fn the_loss_of_the_table_for_external_clients_is_reported_at_once_but_not_in_a_loop() {
+    if !is_root() {
+        return;
+    }
+    Namespace::new().run(|| {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .start_paused(true)
+            .build()
+            .unwrap();
+        runtime.block_on(async {
+            let mut monitor = DriftMonitor::open(INSTANCE).unwrap();
+            let table = format!("{}-external", table_name(INSTANCE));
+            let mut waits = Vec::new();
+            for _ in 0..2 {
+                shell(&format!("nft add table ip {table}; nft flush ruleset"));
+                let start = tokio::time::Instant::now();
+                assert!(monitor.next().await.unwrap().is_general);
+                waits.push(!start.elapsed().is_zero());
+            }
+            assert_eq!(waits, [false, true]);
+        });
+    });
+}
+
+#[test]
 fn tables_routes_addresses_neighbours_links_and_sysctls_are_restored() {
     if !is_root() {
         return;

@@ -208,38 +208,46 @@ impl World {
         isolating.collect()
     }
 
-    /// Whether the first pod may be reached from, or may reach, an address.
+    /// The pods at an address, or one `None`: then only blocks of addresses speak of it.
+    fn at(&self, address: &str) -> Vec<Option<&Value>> {
+        let there = |pod: &&Value| pod["status"]["podIPs"][0]["ip"] == address;
+        let pods: Vec<_> = self.pods.iter().filter(there).map(Some).collect();
+        if pods.is_empty() { vec![None] } else { pods }
+    }
+
+    /// Whether the first pod may be reached from, or may reach, every pod at an address.
     fn allows(&self, direction: Direction, remote: &str, protocol: u8, port: u16) -> bool {
+        let mut others = self.at(remote).into_iter();
+        others.all(|other| self.allows_pod(direction, (remote, other), protocol, port))
+    }
+
+    fn allows_pod(
+        &self,
+        direction: Direction,
+        (remote, other): (&str, Option<&Value>),
+        protocol: u8,
+        port: u16,
+    ) -> bool {
         let (own, isolating) = (&self.pods[0], self.isolating(direction));
-        let (rules, peers) = match direction {
-            Direction::Ingress => ("ingress", "from"),
-            Direction::Egress => ("egress", "to"),
+        let (rules, peers, listening) = match direction {
+            Direction::Ingress => ("ingress", "from", Some(own)),
+            Direction::Egress => ("egress", "to", other),
         };
-        let there = |pod: &&Value| pod["status"]["podIPs"][0]["ip"] == remote;
-        // Also nobody: then only blocks of addresses speak of it.
-        let others = self.pods.iter().filter(there).map(Some);
-        let others: Vec<Option<&Value>> = others.chain([None]).collect();
         isolating.is_empty()
             || isolating.iter().any(|policy| {
                 let rules = policy["spec"][rules].as_array().unwrap();
                 rules.iter().any(|rule| {
-                    others.iter().any(|other| {
-                        let listening = match direction {
-                            Direction::Ingress => Some(own),
-                            Direction::Egress => *other,
-                        };
-                        let list = rule[peers].as_array().unwrap();
-                        let is_peer = list.is_empty()
-                            || list.iter().any(|peer| {
-                                self.is_peer(&policy["metadata"]["namespace"], peer, remote, *other)
-                            });
-                        let list = rule["ports"].as_array().unwrap();
-                        let is_port = list.is_empty()
-                            || list
-                                .iter()
-                                .any(|own| is_port(own, listening, protocol, port));
-                        is_peer && is_port
-                    })
+                    let list = rule[peers].as_array().unwrap();
+                    let is_peer = list.is_empty()
+                        || list.iter().any(|peer| {
+                            self.is_peer(&policy["metadata"]["namespace"], peer, remote, other)
+                        });
+                    let list = rule["ports"].as_array().unwrap();
+                    let is_port = list.is_empty()
+                        || list
+                            .iter()
+                            .any(|own| is_port(own, listening, protocol, port));
+                    is_peer && is_port
                 })
             })
     }

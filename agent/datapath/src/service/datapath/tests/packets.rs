@@ -12,6 +12,7 @@ mod kept;
 mod links;
 mod pods;
 mod ports;
+mod untranslated;
 
 use std::process::Command;
 use std::thread;

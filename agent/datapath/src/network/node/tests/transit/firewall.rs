@@ -1,8 +1,11 @@
-//! `hostFirewall: enforce`, with real rules on the node that the client connects to.
+//! `hostFirewall`, with real rules on the node that the client connects to.
+
+use std::process::Stdio;
 
 use super::ports::{Connection, PROTOCOLS, serve_ports};
 use super::*;
 use crate::network::Drift;
+use crate::service::Filtering;
 
 const VETH: (Kind, u32) = (Kind::Veth, 1_500);
 /// Accepts only what kube-proxy's rules would have translated, and masquerades that.
@@ -139,4 +142,129 @@ fn only_first_packets_pass_the_rules_and_a_flush_opens_nothing() {
     let table = format!("nftables table {table}");
     assert!(repair.restored.contains(&table), "{repair:?}");
     assert_eq!(transit.seen(FRONT, NODE_PORT), each(NODES[NEAR]));
+}
+
+#[test]
+fn a_backend_on_the_host_passes_the_rules_with_the_services_port() {
+    let Some(mut transit) = Transit::with("firewall-host", VETH, VETH, HostFirewall::Auto) else {
+        return;
+    };
+    serve_ports(&transit.sites[NEAR].host);
+    // The address from which a wildcard UDP socket replies to the client.
+    transit.set_backend(FRONT, "snat");
+    let near = &transit.sites[NEAR].host;
+    let established = open_all(&transit);
+    let ports: Vec<_> = established.iter().map(Connection::port).collect();
+    assert!(established.iter().map(Connection::port).eq(ports));
+    let rule = format!(
+        "meta l4proto {{ tcp, udp }} th dport 30080 counter drop; ip daddr {} drop; ip6 daddr {} drop",
+        EXTERNAL.0, EXTERNAL.1
+    );
+    nft(
+        near,
+        &format!(
+            "table inet ban {{ chain c {{ type filter hook prerouting priority raw; {rule}; }}; }}"
+        ),
+    );
+    let control = SocketAddr::from((FRONT.0, 80));
+    assert_closed(&transit, "raw", |it| it.controlled_by(Probe::tcp(control)));
+}
+
+#[test]
+fn a_backend_on_the_host_gets_datagrams_from_before_its_service_and_after_the_rules() {
+    const PORT: u16 = 20_000;
+    let Some(mut transit) = Transit::with("firewall-early", VETH, VETH, HostFirewall::Auto) else {
+        return;
+    };
+    serve_ports(&transit.sites[NEAR].host);
+    let (udp, frontends) = (PROTOCOLS[1], each(FRONT).map(|at| (at, NODE_PORT)));
+    for to in frontends {
+        let early = transit
+            .client
+            .run(|| Connection::try_open(udp, PORT, to, WAIT));
+        let refusal = early.err().map(|it| it.kind());
+        assert_eq!(refusal, Some(io::ErrorKind::ConnectionRefused), "{to:?}");
+    }
+    transit.set_backend(FRONT, "snat");
+    let flows = frontends.map(|to| Connection::open(&transit.client, udp, PORT, to));
+    let others = open_all(&transit);
+
+    let Site { host, services, .. } = &mut transit.sites[NEAR];
+    let status = host.run(|| services.set_firewall(HostFirewall::Bypass));
+    assert_eq!(status.filtering, Filtering::Off);
+    for connection in flows.iter().chain(&others) {
+        assert_ne!(connection.port(), 0);
+    }
+}
+
+#[test]
+fn the_mode_changes_under_open_connections() {
+    let Some(mut transit) = Transit::new("firewall-switch", VETH, VETH) else {
+        return;
+    };
+    let (pod, addresses) = transit.attach(NEAR, PodRequest::default());
+    serve_ports(&pod);
+    transit.set_backend(addresses, "snat");
+    let switch = |transit: &mut Transit, mode| {
+        let Site { host, services, .. } = &mut transit.sites[NEAR];
+        let status = host.run(|| services.set_firewall(mode));
+        (
+            status.filtering,
+            nft(host, "list tables").contains("-external"),
+        )
+    };
+    let before = open_all(&transit);
+    assert_eq!(
+        switch(&mut transit, HostFirewall::Auto),
+        (Filtering::On, true)
+    );
+    check_bans(&transit);
+    let between = open_all(&transit);
+    assert_eq!(
+        switch(&mut transit, HostFirewall::Bypass),
+        (Filtering::Off, false)
+    );
+    for connection in before.iter().chain(&between).chain(&open_all(&transit)) {
+        assert_ne!(connection.port(), 0);
+    }
+}
+
+/// A table that another netlink socket owns makes the kernel refuse Pintle's, as a missing module does.
+#[test]
+fn a_kernel_that_refuses_the_table_still_serves_unless_it_must_enforce() {
+    let Some(mut transit) = Transit::with("firewall-refused", VETH, VETH, HostFirewall::Bypass)
+    else {
+        return;
+    };
+    let _pod = transit.start_pod(NEAR, "snat", Bandwidth::default());
+    let Site { host, services, .. } = &mut transit.sites[NEAR];
+    let mut owner = host.command("nft");
+    let owner = owner.arg("-i").stdin(Stdio::piped()).stdout(Stdio::null());
+    let mut owner = owner.spawn().unwrap();
+    let table = format!("add table ip pintle-{INSTANCE}-external {{ flags owner; }}");
+    writeln!(owner.stdin.as_mut().unwrap(), "{table}").unwrap();
+    let is_there = || nft(host, "list tables").contains("-external");
+    pintle_lab::Wait::default()
+        .until("the table", is_there)
+        .unwrap();
+
+    let status = host.run(|| services.set_firewall(HostFirewall::Auto));
+    assert!(
+        matches!(status.filtering, Filtering::Unsupported(_)),
+        "{status:?}"
+    );
+    assert_eq!(transit.seen(FRONT, NODE_PORT), each(CLIENT));
+
+    let Site { host, services, .. } = &mut transit.sites[NEAR];
+    let status = host.run(|| services.set_firewall(HostFirewall::Enforce));
+    assert!(
+        status.filtering == Filtering::On && status.unattached.is_some(),
+        "{status:?}"
+    );
+    let listener = host.run(|| TcpListener::bind((FRONT.0, 0)).unwrap());
+    let control = listener.local_addr().unwrap();
+    assert_closed(&transit, "enforce", |it| {
+        it.controlled_by(Probe::tcp(control))
+    });
+    owner.wait().unwrap();
 }

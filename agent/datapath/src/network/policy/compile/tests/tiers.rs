@@ -1,6 +1,7 @@
 //! Rule sets and explanations against a direct interpreter of ClusterNetworkPolicy.
 
 mod identities;
+mod remote;
 
 use pintle_kube_types::cluster_policy::{Action, Addresses, ClusterPolicy};
 use pintle_kube_types::lookup::{items, text};
@@ -223,15 +224,7 @@ impl Model {
 
     /// What ClusterNetworkPolicies decide for each pod at the remote address, or for none.
     fn decisions(&self, it: Connection<'_>) -> Vec<Option<bool>> {
-        let there = self
-            .world
-            .pods
-            .iter()
-            .filter(|pod| pod["status"]["podIPs"][0]["ip"] == it.remote);
-        let mut pods: Vec<_> = there.map(Some).collect();
-        if pods.is_empty() {
-            pods.push(None);
-        }
+        let pods = self.world.at(it.remote);
         let is_open = self.world.isolating(it.direction).is_empty();
         let decide = |pod| {
             self.tier("Admin", it, pod)
@@ -241,13 +234,15 @@ impl Model {
     }
 
     fn allows(&self, it: Connection<'_>) -> bool {
-        let otherwise = it.remote == OWN
-            || self
-                .world
-                .allows(it.direction, it.remote, it.protocol, it.port);
-        self.decisions(it)
-            .into_iter()
-            .all(|it| it.unwrap_or(otherwise))
+        let otherwise = |pod| {
+            let peer = (it.remote, pod);
+            it.remote == OWN
+                || self
+                    .world
+                    .allows_pod(it.direction, peer, it.protocol, it.port)
+        };
+        let mut each = self.decisions(it).into_iter().zip(self.world.at(it.remote));
+        each.all(|(decision, pod)| decision.unwrap_or_else(|| otherwise(pod)))
     }
 }
 

@@ -209,7 +209,12 @@ fn packets_do_not_reach_the_nodes_loopback_address() {
         programs.isolate(0, 0);
         programs
             .data_path
-            .set_addresses(None, &[].into(), std::iter::empty(), &[])
+            .set_addresses(
+                None,
+                &[].into(),
+                std::iter::empty(),
+                &FurtherAddresses::default(),
+            )
             .unwrap();
         // A NodePort, which the node's own sockets also reach at 127.0.0.1.
         for scope in [INSIDE, OUTSIDE] {

@@ -200,7 +200,12 @@ fn connections_of_pods_stay_with_whom_they_were_opened_to() {
         let has_external = |has: bool| {
             let external = has.then_some(wire(EXTERNAL));
             data_path
-                .set_addresses(None, &[].into(), external.into_iter(), &[])
+                .set_addresses(
+                    None,
+                    &[].into(),
+                    external.into_iter(),
+                    &FurtherAddresses::default(),
+                )
                 .unwrap();
             let loaded = data_path.inner.loaded.lock();
             loaded.maps.addresses.get(&wire(EXTERNAL), 0).is_ok()

@@ -103,6 +103,12 @@ fn verdicts(recipes: &Recipes<'_>, cluster: &Cluster) -> Verdicts {
     all
 }
 
+/// Asserts that the maps give each address the verdicts of these recipes.
+pub(super) fn check_directory(recipes: &Recipes<'_>, cluster: &Cluster) {
+    let (_, wanted) = Directory::build(FIRST, cluster, recipes.clone(), ROOM);
+    Maps::default().write(&wanted, [&Verdicts::new(), &verdicts(recipes, cluster)]);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 

@@ -53,7 +53,13 @@ fn a_node_port_without_endpoints_is_not_left_to_a_listener_of_the_host() {
     with_service("reuse-listener", |programs| {
         let uplink = Uplink::of(NODE.into()).unwrap();
         let (data_path, none) = (&programs.data_path, std::iter::empty());
-        (data_path.set_addresses(Some(&uplink), &[].into(), none, &[])).unwrap();
+        (data_path.set_addresses(
+            Some(&uplink),
+            &[].into(),
+            none,
+            &FurtherAddresses::default(),
+        ))
+        .unwrap();
         for (protocol, scope, name, client) in [
             (TCP, OUTSIDE, program::UPLINK_INGRESS, CLIENT),
             (UDP, OUTSIDE, program::UPLINK_INGRESS, CLIENT),
@@ -101,7 +107,13 @@ fn a_syn_on_the_tuple_of_the_hosts_connection_goes_to_its_socket() {
     with_service("reuse-host-syn", |programs| {
         let uplink = Uplink::of(NODE.into()).unwrap();
         let (data_path, none) = (&programs.data_path, std::iter::empty());
-        (data_path.set_addresses(Some(&uplink), &[].into(), none, &[])).unwrap();
+        (data_path.set_addresses(
+            Some(&uplink),
+            &[].into(),
+            none,
+            &FurtherAddresses::default(),
+        ))
+        .unwrap();
         let key = FrontendKey {
             address: wire(NODE),
             port: SERVICE_PORT.to_be(),

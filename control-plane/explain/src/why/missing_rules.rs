@@ -1,0 +1,124 @@
+//! The egress rules for cluster DNS and the API, as a command that adds them to a policy.
+
+use std::net::{IpAddr, SocketAddr};
+
+use pintle_kube_types::lookup::{items, text};
+use pintle_kube_types::{cluster_dns, egress};
+use serde_json::{Value, json};
+
+use super::document::Document;
+use super::inquiry::Inquiry;
+use super::words::{Command, some};
+use crate::Resource;
+
+/// The rules that a pod's policies lack.
+#[derive(Default)]
+pub(super) struct MissingRules {
+    dns: bool,
+    /// All endpoints of the API, if one of them is denied.
+    api: Vec<SocketAddr>,
+}
+
+/// An object that only refines the advice, so a user who may not read it misses no check.
+async fn read(
+    inquiry: &mut Inquiry<'_>,
+    resource: &Resource,
+    namespace: &str,
+    name: &str,
+) -> Value {
+    let body = inquiry.body(&resource.object(namespace, name)).await.ok();
+    body.and_then(|it| serde_json::from_slice(&it).ok())
+        .unwrap_or_default()
+}
+
+async fn is_cluster_dns(inquiry: &mut Inquiry<'_>, pod: &Document, address: IpAddr) -> bool {
+    let service = read(
+        inquiry,
+        &Resource::SERVICE,
+        cluster_dns::NAMESPACE,
+        cluster_dns::SERVICE,
+    )
+    .await;
+    match text(&service["spec"]["clusterIP"]).parse::<IpAddr>() {
+        Ok(dns) => dns == address,
+        Err(_) => !matches!(text(&pod["spec"]["dnsPolicy"]), "Default" | "None"),
+    }
+}
+
+async fn api_endpoints(inquiry: &mut Inquiry<'_>) -> Vec<SocketAddr> {
+    let slice = read(inquiry, &Resource::ENDPOINT_SLICE, "default", "kubernetes").await;
+    let port = slice["ports"][0]["port"]
+        .as_u64()
+        .and_then(|it| u16::try_from(it).ok());
+    let addresses = items(&slice["endpoints"])
+        .iter()
+        .flat_map(|it| items(&it["addresses"]));
+    addresses
+        .filter_map(|it| Some(SocketAddr::new(text(it).parse().ok()?, port?)))
+        .collect()
+}
+
+impl MissingRules {
+    pub(super) const DNS: Self = Self {
+        dns: true,
+        api: Vec::new(),
+    };
+
+    /// Adds the rule for a destination that the pod was denied, if that is cluster DNS or the API.
+    pub(super) async fn add(
+        &mut self,
+        inquiry: &mut Inquiry<'_>,
+        pod: &Document,
+        denied: SocketAddr,
+    ) {
+        if denied.port() == cluster_dns::PORT {
+            self.dns |= is_cluster_dns(inquiry, pod, denied.ip()).await;
+            return;
+        }
+        let endpoints = api_endpoints(inquiry).await;
+        if endpoints.contains(&denied) {
+            self.api = endpoints;
+        }
+    }
+
+    /// What the rules lead to, in words; `None` without any.
+    pub(super) fn peers(&self) -> Option<&'static str> {
+        match (self.dns, !self.api.is_empty()) {
+            (true, true) => Some("cluster DNS and the API"),
+            (true, false) => Some("cluster DNS"),
+            (false, true) => Some("the API"),
+            (false, false) => None,
+        }
+    }
+
+    /// The text of the step.
+    pub(super) fn advice(&self) -> String {
+        let dns = self
+            .dns
+            .then(|| "UDP and TCP port 53 of cluster DNS".to_owned());
+        let endpoints = some(self.api.iter().map(ToString::to_string));
+        let api = (!self.api.is_empty()).then(|| format!("the API's endpoints ({endpoints})"));
+        let all: Vec<String> = dns.into_iter().chain(api).collect();
+        format!(
+            "Allow egress to {}, for all pods of this policy",
+            all.join(" and to ")
+        )
+    }
+
+    /// Appends the rules to those of the policy. One command has all of them, since only the first can create the list.
+    pub(super) fn command(&self, policy: &Document) -> Option<Command> {
+        let api = (!self.api.is_empty()).then(|| egress::tcp_rule(&self.api));
+        let rules = self.dns.then(cluster_dns::rule).into_iter().chain(api);
+        let add = |path: &str, value: Value| json!({"op": "add", "path": path, "value": value});
+        let patch: Value = if items(&policy["spec"]["egress"]).is_empty() {
+            // `add` replaces a list that exists by now, so the command fails once the policy has changed.
+            let generation = &policy["metadata"]["generation"];
+            let unchanged =
+                json!({"op": "test", "path": "/metadata/generation", "value": generation});
+            json!([unchanged, add("/spec/egress", rules.collect())])
+        } else {
+            rules.map(|rule| add("/spec/egress/-", rule)).collect()
+        };
+        policy.kubectl("patch", &["--type=json", "-p", &patch.to_string()])
+    }
+}
