@@ -27,18 +27,18 @@ function add(kind, name, { owner, labels, ...fields }) {
 /** @param {string} reason */
 const waiting = (reason) => ({ phase: "Pending", containerStatuses: [{ state: { waiting: { reason } } }] });
 
-await test("quantities and durations", () => {
+test("quantities and durations", () => {
   const values = ["2", "250m", "1500000000n", "1k", "4Ki", "1.5Gi", "1e3", "", undefined].map(quantity);
   assert.deepEqual(values, [2, 0.25, 1.5, 1000, 4096, 1.5 * 2 ** 30, 1000, NaN, NaN]);
   const texts = [0, -0.01, 4.26, 1234.5, 12_340, 700_000].map(duration);
   assert.deepEqual(texts, ["0 ms", "0 ms", "4.3 ms", "1,235 ms", "12.3 s", "11m"]);
 });
 
-await test("control characters are shown, not obeyed", () => {
+test("control characters are shown, not obeyed", () => {
   assert.deepEqual(h("p", {}, "a\u202eb\x1b\n\t", false, 0).children, ["a\\u{202e}b\\u{1b}\n\t", "0"]);
 });
 
-await test("the verdict of why decides, whatever the status suggests", () => {
+test("the verdict of why decides, whatever the status suggests", () => {
   const labels = { "kubernetes.io/service-name": "broken" };
   add("EndpointSlice", "broken-1", { labels, endpoints: [{ addresses: ["10.0.0.9"] }] });
   const objects = [
@@ -72,13 +72,13 @@ await test("the verdict of why decides, whatever the status suggests", () => {
   );
 });
 
-await test("a cycle of owners ends", () => {
+test("a cycle of owners ends", () => {
   const a = add("Job", "a", { owner: ["Job", "b"] });
   const b = add("Job", "b", { owner: ["Job", "a"] });
   assert.deepEqual([ancestors(a), family(a)], [[b], [a, b]]);
 });
 
-await test("a dual-stack Service counts each pod once", () => {
+test("a dual-stack Service counts each pod once", () => {
   const [service, pod] = [add("Service", "db", {}), add("Pod", "db-0", {})];
   for (const address of ["10.0.0.1", "fd00::1"]) {
     const endpoints = [{ addresses: [address], targetRef: { uid: "db-0" } }];
@@ -87,7 +87,7 @@ await test("a dual-stack Service counts each pod once", () => {
   assert.deepEqual(podsOf(service), [pod]);
 });
 
-await test("flows are summed over nodes, by workload", () => {
+test("flows are summed over nodes, by workload", () => {
   add("StatefulSet", "cart", {});
   add("Pod", "cart-0", { owner: ["StatefulSet", "cart"], status: { podIPs: [{ ip: "10.0.0.7" }] } });
   const destination = { kind: "Service", namespace: "shop", name: "db" };
@@ -104,7 +104,7 @@ await test("flows are summed over nodes, by workload", () => {
   assert.deepEqual([sums, isPartial], [[["cart", 4, 4]], false]);
 });
 
-await test("an outage keeps the last state, and a refusal is no outage", () => {
+test("an outage keeps the last state, and a refusal is no outage", () => {
   add("Node", "n1", {});
   const delta = { kind: "Node", namespace: null, reset: false, put: [], remove: [] };
   apply({ ...delta, error: { status: 502, message: "connection refused" } });

@@ -85,7 +85,7 @@ export async function readLines(path, signal, receive) {
   const { body } = await request(path, signal);
   const reader = body?.pipeThrough(new TextDecoderStream()).getReader();
   let partial = "";
-  for (let chunk; (chunk = await reader?.read())?.value !== undefined; ) {
+  for (let chunk; (chunk = await reader?.read())?.value !== undefined;) {
     const lines = (chunk?.value ?? "").split("\n");
     lines[0] = partial + lines[0];
     partial = lines.pop() ?? "";

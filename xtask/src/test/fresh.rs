@@ -2,7 +2,8 @@
 //!
 //! The machine has the README's prerequisites and a `git archive` of the work tree. It shares the host's kernel and devices,
 //! and has its own mounts, processes, cgroups and network, so the demo's node does not meet one on the host. It borrows what
-//! Cargo has downloaded and, from a host of the same release, compiled, but no tool, package or image.
+//! Cargo has downloaded and, from a host of the same release, compiled, but no tool, package or image. Its Rust and
+//! Node.js are the host's.
 
 mod proxy;
 
@@ -27,6 +28,7 @@ const BUILD_CACHES: [&str; 4] = ["debug", "bpf-clippy", "controller", "tools-bui
 pub(super) fn run(workspace: &Path, release: Release) -> Result<()> {
     ensure!(is_root(), "must run as root to create the machine");
     setup::require(&[("ip", "iproute2"), ("git", "git")])?;
+    let node = super::page::node_prefix()?;
     let target = std::path::absolute(target_dir(workspace))?;
     let lock = fs::File::create(target.join("fresh.lock"))?;
     lock.try_lock()
@@ -69,6 +71,7 @@ pub(super) fn run(workspace: &Path, release: Release) -> Result<()> {
             .args(["sh", "xtask/src/test/fresh/boot.sh"])
             .arg(&root.0)
             .args([sysroot.trim(), &format!("http://{proxy}")])
+            .arg(node)
             .args(caches)
             .env_clear()
             .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")

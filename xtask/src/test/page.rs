@@ -4,20 +4,26 @@
 //! them, and linked into the crate, where Node.js and editors look for them.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
+use super::gaps;
 use crate::command::{output, quiet, run};
 use crate::{setup, target_dir};
 
 const CRATE: &str = "control-plane/ui";
 const LOCK_FILE: &str = "package-lock.json";
+/// The major version in `engines` of package.json. Debian 12 and 13 have older ones, so the user installs Node.js.
+const NODE_VERSION: u32 = 26;
 
 /// Checks the types, lints and formatting of the page and its tests, and runs the tests that need no browser.
 pub(super) fn check(workspace: &Path) -> Result<()> {
-    if super::gaps::installed("the web page's checks", install_packages(workspace))?.is_none() {
+    let what = "the web page's checks";
+    if gaps::advisory(what, require_node())?.is_none()
+        || gaps::installed(what, install_packages(workspace))?.is_none()
+    {
         return Ok(());
     }
     let dir = workspace.join(CRATE);
@@ -28,21 +34,42 @@ pub(super) fn check(workspace: &Path) -> Result<()> {
 /// Installs what the browser test needs.
 pub(super) fn install_browser(workspace: &Path) -> Result<()> {
     setup::require(&[("chromium", "chromium")])?;
+    require_node()?;
     install_packages(workspace)
 }
 
-fn install_packages(workspace: &Path) -> Result<()> {
-    setup::require(&[("node", "nodejs"), ("npm", "npm")])?;
-    let version =
-        output(Command::new("node").args(["--print", "parseInt(process.versions.node)"]))?;
+/// The directory that holds the host's `bin/node` and `lib/node_modules/npm`, which the fresh machine borrows.
+pub(super) fn node_prefix() -> Result<PathBuf> {
+    require_node()?;
+    let program = output(Command::new("node").args(["--print", "process.execPath"]))?;
+    let program = Path::new(program.trim());
+    let prefix = program.ancestors().nth(2);
+    let prefix = prefix.filter(|it| it.join("lib/node_modules/npm").is_dir());
+    let prefix = prefix.with_context(|| {
+        format!(
+            "failed to find the npm of {}; hint: use an official build of Node.js",
+            program.display()
+        )
+    })?;
+    Ok(prefix.to_path_buf())
+}
+
+fn require_node() -> Result<()> {
+    let hint = format!("hint: install Node.js {NODE_VERSION} or later, with npm");
+    let version = output(Command::new("node").args(["--print", "parseInt(process.versions.node)"]))
+        .with_context(|| format!("failed to run Node.js; {hint}"))?;
     let version: u32 = version
         .trim()
         .parse()
         .context("invalid version of Node.js")?;
     ensure!(
-        version >= 18,
-        "Node.js {version} is too old; hint: install 18 or later"
+        version >= NODE_VERSION,
+        "Node.js {version} is too old; {hint}"
     );
+    Ok(())
+}
+
+fn install_packages(workspace: &Path) -> Result<()> {
     let source = workspace.join(CRATE);
     let tools = target_dir(workspace).join("tools/page");
     let modules = tools.join("node_modules");

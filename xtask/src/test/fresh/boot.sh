@@ -2,8 +2,8 @@
 # The first process of the fresh machine. It starts in the host's workspace, in namespaces of its own.
 set -eu
 [ $$ = 1 ] || { echo "run this with: cargo xtask test --full --part fresh" >&2; exit 1; }
-root=$1 toolchain=$2 proxy=$3 workspace=$PWD
-shift 3
+root=$1 toolchain=$2 proxy=$3 node=$4 workspace=$PWD
+shift 4
 
 borrow() { # DIRECTORY ro|rw
     mkdir -p "$root$1"
@@ -14,6 +14,11 @@ mount --bind "$root" "$root"
 if grep -qx 'VERSION_ID="13"' "$root/etc/os-release" && [ -z "$(ls "$root/tmp")" ]; then mount -t tmpfs tmpfs "$root/tmp"; fi
 borrow "$toolchain" ro
 borrow "$CARGO_HOME/registry" rw
+# The prefix of Node.js may be /usr/local, whose other programs the machine must not get.
+mkdir -p "$root/opt/node/bin"
+cp "$node/bin/node" "$root/opt/node/bin/"
+cp -RH "$node/lib/node_modules/npm" "$root/opt/node/npm"
+ln -s ../npm/bin/npm-cli.js "$root/opt/node/bin/npm"
 # Cargo's output is borrowed copy-on-write: a copy has up to 20 GB, and could put the demo's node under disk pressure.
 for name; do (
     cache=$CARGO_TARGET_DIR/$name layers=$root/.caches/$name
@@ -49,9 +54,9 @@ echo 'nameserver 192.0.2.1' >/etc/resolv.conf
 update-ca-certificates >/dev/null
 printf 'Acquire::%s::Proxy "%s";\n' http "$proxy" https "$proxy" >/etc/apt/apt.conf.d/zz-proxy
 printf 'proxy=%s\ncafile=/etc/ssl/certs/ca-certificates.crt\n' "$proxy" >/root/.npmrc
-export HOME=/root PATH="$toolchain/bin:$PATH" CARGO_HTTP_PROXY="$proxy"
+export HOME=/root PATH="$toolchain/bin:/opt/node/bin:$PATH" CARGO_HTTP_PROXY="$proxy"
 
-for program in kubectl restic micromamba node cargo-nextest git; do
+for program in kubectl restic micromamba cargo-nextest git; do
     if command -v $program; then echo "the machine is not fresh: it has $program" >&2; exit 1; fi
 done
 
