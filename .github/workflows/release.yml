@@ -27,7 +27,7 @@ jobs:
     needs: [test, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     environment: release
     steps:
       - uses: actions/checkout@v6

@@ -26,7 +26,7 @@ jobs:
     # Below the six hours after which a hosted runner is stopped.
     timeout-minutes: 350
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests load BPF programs and create namespaces and cgroups. Controllers cannot be enabled below the root
       # of a private cgroup namespace, which has processes. Shims outlive their parents, so PID 1 must reap them.
       options: --privileged --cgroupns=host --init

@@ -251,9 +251,7 @@ impl Admin for AdminService {
             bytes: outcome.backup.bytes,
             errors: outcome.errors,
             pruned: outcome.pruned,
-            ledger: (outcome.ledger)
-                .map(|it| serde_json::json!(it).to_string().into())
-                .unwrap_or_default(),
+            ledger: (outcome.ledger).map_or_default(|it| serde_json::json!(it).to_string().into()),
         }))
     }
 

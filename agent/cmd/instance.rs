@@ -130,7 +130,7 @@ impl Running {
             started_at,
             ..
         } = &*self.inner;
-        let mut checks = server.as_ref().map(Server::status).unwrap_or_default();
+        let mut checks = server.as_ref().map_or_default(Server::status);
         checks.extend(crate::addresses::lost(settings));
         // The node knows better whether other machines reach it.
         let is_api_address = |it: &Check| it.name == "api address";

@@ -123,7 +123,7 @@ pub(crate) enum Request {
     Connect(Vec<Port>),
     /// Ends [`Self::Listen`].
     Release,
-    /// Returns the [`keys::Remains`] of a worker.
+    /// Returns the [`keys::Remains`] of a worker, or those that a server would have.
     Remains,
 }
 

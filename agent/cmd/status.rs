@@ -50,8 +50,7 @@ async fn fetch(instance: &Instance) -> Result<StatusResponse> {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             node_name: Settings::load(instance)
                 .unwrap_or_default()
-                .map(|it| it.node_name)
-                .unwrap_or_default(),
+                .map_or_default(|it| it.node_name),
             pid,
             checks: vec![check],
             ..StatusResponse::default()

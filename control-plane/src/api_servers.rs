@@ -478,7 +478,7 @@ impl Publishing {
             let servers = if ready.is_empty() { &list.now } else { &ready };
             let servers = servers.iter().filter(|server| server.port() == port);
             let addresses: Vec<_> = servers.map(SocketAddr::ip).collect();
-            let members = self.store.own().map(Store::members).unwrap_or_default();
+            let members = self.store.own().map_or_default(Store::members);
             let listeners = self.all_listeners(&members).await?;
             while edits.try_next().is_some() {}
             let virtual_ip = api_address(&settings).map(|it| SocketAddr::new(it, port));

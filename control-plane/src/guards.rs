@@ -45,11 +45,7 @@ pub(crate) fn is_current(version: &str) -> bool {
 
 /// The protections that have this value in the config file.
 fn in_file(config: &ControlPlaneConfig, value: bool) -> BTreeSet<String> {
-    let file = config
-        .cluster
-        .as_ref()
-        .map(Spec::to_json)
-        .unwrap_or_default();
+    let file = config.cluster.as_ref().map_or_default(Spec::to_json);
     let keys = Protections::KEYS.into_iter();
     let keys = keys.filter(|key| file.get(*key).is_some_and(|it| *it == value));
     keys.map(str::to_owned).collect_tree()

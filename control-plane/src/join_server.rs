@@ -190,7 +190,7 @@ impl ServerJoiner {
         let servers = api_servers::others(&store, "").await;
         let mut servers = servers.map_err(|error| Status::unavailable(chain(&error)))?;
         servers.retain(|(_, server)| server.node == request.node_name);
-        let members = store.own().map(Store::members).unwrap_or_default();
+        let members = store.own().map_or_default(Store::members);
         let mut elsewhere = members
             .iter()
             .filter(|it| it.address.parse() != Ok(address));

@@ -129,7 +129,7 @@ impl StoreQuota {
 
     async fn update(&self) {
         let registered = api_servers::others(&self.store, &self.server).await;
-        let members = self.store.own().map(Store::members).unwrap_or_default();
+        let members = self.store.own().map_or_default(Store::members);
         let mut state = self.state.lock();
         match registered {
             Ok(registered) => {

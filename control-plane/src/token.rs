@@ -32,7 +32,7 @@ use pintle_kube_types::status::Status;
 use pintle_pki::clock;
 use pintle_proto::token::{ID_LENGTH, JoinToken, SECRET_LENGTH, split_credential};
 use pintle_util::sort::{CollectTree as _, Order as _};
-use rand::Rng as _;
+use rand::RngExt as _;
 use sha2::{Digest as _, Sha256};
 
 /// Where the tokens lie.

@@ -482,7 +482,7 @@
 - input: Node status.addresses and pintle.io/host-ports
   writer: node
   used_for: publishing LoadBalancer Services at the nodes' addresses
-  guard: No other node translates such an address, an announced address stays announced, and a label limits the nodes that are believed.
+  guard: An announced address stays announced, and a label limits the nodes that are believed.
   accepted: Without that label, a node can put any address into the status of Services that use the nodes' addresses.
   tests:
     - control-plane/controllers/src/service/pool/tests.rs::labels_select_the_nodes
@@ -490,11 +490,12 @@
 - input: the Node annotation pintle.io/frontends
   writer: node
   used_for: translating that node's host ports and secondary addresses for the pods of other nodes
-  guard: A report is limited in size, leads only to the node's own pods or to a Service, and covers no address of the cluster's CIDRs, no link-local address and no other node's InternalIP.
+  guard: A report is limited in size, leads only to the node's own pods or to a Service, and covers no address of the cluster's CIDRs, no link-local address, no endpoint of the API and no other node's InternalIP.
   accepted: A node can report an address outside the cluster as its own, and then receives the pods' connections to it at the ports that it reports.
   tests:
     - proto/kube-types/src/node_frontends.rs::a_report_is_limited
     - agent/datapath/src/reconcile/services/nodes.rs::a_node_reports_frontends_only_at_its_own_addresses_and_for_its_own_pods
+    - agent/datapath/src/service/other_nodes.rs::no_report_takes_an_endpoint_of_the_cluster
     - agent/datapath/src/service/other_nodes.rs::a_frontend_has_one_target_and_no_node_takes_anothers_internal_ip
 - input: the number of ports, addresses and source ranges of Services
   writer: tenant

@@ -276,7 +276,7 @@ impl Run {
         client.started = Instant::now();
         let turn = self
             .left
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, take);
         let (true, Ok(turn)) = (client.started < self.until, turn) else {
             return Ok(());
         };

@@ -34,7 +34,7 @@ fn capture(server: &Node) {
                 scope,
             };
             frontends
-                .insert(key.to_bytes(), Frontend::default().to_bytes(), 0)
+                .insert(&key.to_bytes(), &Frontend::default().to_bytes(), 0)
                 .unwrap();
         }
     }

@@ -1,11 +1,12 @@
 //! Somebody else's programs on the hooks that Pintle uses.
 
 use std::collections::BTreeMap;
+use std::ffi::CString;
 use std::fs::{self, File};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
-use aya::programs::tc::{NlOptions, TcAttachOptions, TcAttachType, TcHandle, qdisc_add_clsact};
+use aya::programs::tc::{NlOptions, TcAttach, TcAttachType, TcHandle, qdisc_add_clsact};
 use aya::programs::{CgroupAttachMode, CgroupSockAddr, SchedClassifier};
 use aya::sys::{Stats, enable_stats};
 use aya::{Ebpf, EbpfLoader};
@@ -37,10 +38,11 @@ impl Foreign {
             loader.load_file(object).unwrap()
         };
         let (mut links, mut filter) = (load(), load());
+        let interface = CString::new(interface).unwrap();
         for (name, interface, direction) in [
-            ("uplink_ingress", "up0", TcAttachType::Ingress),
-            ("uplink_egress", "up0", TcAttachType::Egress),
-            ("pod_answers", interface, TcAttachType::Egress),
+            ("uplink_ingress", c"up0", TcAttachType::Ingress),
+            ("uplink_egress", c"up0", TcAttachType::Egress),
+            ("pod_answers", interface.as_c_str(), TcAttachType::Egress),
         ] {
             let program = classifier(&mut links, name);
             program.load().unwrap();
@@ -52,15 +54,16 @@ impl Foreign {
         let cgroup = File::open(cgroup).unwrap();
         program.attach(cgroup, CgroupAttachMode::Single).unwrap();
 
-        qdisc_add_clsact("up0").unwrap();
-        let options = TcAttachOptions::Netlink(NlOptions {
+        qdisc_add_clsact(c"up0").unwrap();
+        let options = NlOptions {
             priority: 7,
             handle: TcHandle::new(0, 7),
             classid: None,
-        });
+        };
         let program = classifier(&mut filter, "pod_answers");
         program.load().unwrap();
-        let attached = program.attach_with_options("up0", TcAttachType::Ingress, options);
+        let parent = TcAttachType::Ingress.into();
+        let attached = program.attach(c"up0", TcAttach::Netlink { parent, options });
         attached.unwrap();
         Self {
             links,

@@ -23,7 +23,7 @@ use nix::sys::signal::{Signal, kill};
 use pintle_lab::{Lan, Wait};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::drama::{all_vote, leader};
 use crate::harness::node::{Node, Start as _, cluster, lan};

@@ -52,9 +52,7 @@ pub(crate) fn id_of(server: &Node, number: u8) -> String {
     let address = format!("198.18.0.{number}:2380");
     let members = members(server);
     let member = members.iter().find(|member| member["address"] == address);
-    member
-        .map(|member| member["id"].to_string())
-        .unwrap_or_default()
+    member.map_or_default(|member| member["id"].to_string())
 }
 
 /// Runs a command that must fail, and gives its words.

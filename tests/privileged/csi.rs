@@ -201,8 +201,8 @@ fn a_claim_is_staged_published_and_expanded() {
     assert_eq!(fs::metadata(&file).unwrap().gid(), 2000);
 
     let staged = format!(
-        "plugins/kubernetes.io/csi/{DRIVER}/{:x}",
-        Sha256::digest(&id)
+        "plugins/kubernetes.io/csi/{DRIVER}/{}",
+        hex::encode(Sha256::digest(&id))
     );
     let published = format!("pods/{uid}/volumes/kubernetes.io~csi/{id}");
     let stage = cluster.driver.state().stages[0].clone();
@@ -353,7 +353,7 @@ fn block_and_inline_volumes_are_published() {
     inline["spec"]["securityContext"] = json!({"fsGroup": 2000});
     let uid = cluster.create_pod(&inline);
     create_secret(&cluster, "late");
-    let id = format!("csi-{:x}", Sha256::digest(format!("{uid}data")));
+    let id = format!("csi-{}", hex::encode(Sha256::digest(format!("{uid}data"))));
     let file = cluster.driver.volume(&id).join("file");
     cluster.wait("the pod has written", |_| file.exists());
     let publish = cluster.driver.state().publishes.last().unwrap().clone();

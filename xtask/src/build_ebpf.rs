@@ -138,8 +138,7 @@ fn run_cargo(
     let mut path = toolchain
         .linker
         .parent()
-        .map(Path::as_os_str)
-        .unwrap_or_default()
+        .map_or_default(Path::as_os_str)
         .to_owned();
     if let Some(rest) = std::env::var_os("PATH") {
         path.push(":");

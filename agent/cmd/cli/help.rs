@@ -48,10 +48,7 @@ pub(super) fn template() -> String {
 }
 
 fn summary(command: &clap::Command) -> String {
-    let mut text = command
-        .get_about()
-        .map(ToString::to_string)
-        .unwrap_or_default();
+    let mut text = command.get_about().map_or_default(ToString::to_string);
     for alias in command.get_visible_aliases() {
         _ = write!(text, " [alias: {alias}]");
     }

@@ -152,7 +152,7 @@ fn fields(path: &str) -> Vec<String> {
     let keys = path.rsplit('.').filter(|it| !it.is_empty());
     let file = keys.fold(json!({"?": 0}), |value, key| json!({key: value}));
     let error = serde_json::from_value::<ConfigFile>(file).err();
-    let error = error.map(|it| it.to_string()).unwrap_or_default();
+    let error = error.map_or_default(|it| it.to_string());
     let expected = error.strip_prefix("unknown field `?`").unwrap_or_default();
     let names = expected.split('`').skip(1).step_by(2);
     names.map(str::to_owned).collect()

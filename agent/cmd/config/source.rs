@@ -176,7 +176,7 @@ fn unread(default: &Path, source: Option<&Source>) -> Vec<PathBuf> {
         let name = path.file_name().unwrap_or_default();
         name.to_string_lossy().to_ascii_lowercase()
     };
-    let mut files = default.parent().map(list).unwrap_or_default();
+    let mut files = default.parent().map_or_default(list);
     files.retain(|path| SIMILAR_NAMES.contains(&name(path).as_str()));
     let drop_ins = list(&default.with_file_name(DROP_INS)).into_iter();
     files.extend(drop_ins.filter(|path| {

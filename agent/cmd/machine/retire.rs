@@ -39,11 +39,14 @@ pub(super) async fn run(instance: &Instance, own: &Settings, args: &Retire) -> R
         args.to.as_ref() != Some(name),
         "invalid --to {name}: expected another node"
     );
-    let first = plan(instance, Change::Retire(name.clone())).await?;
+    let mut first = plan(instance, Change::Retire(name.clone())).await?;
     if !first.exists && first.member_id == 0 {
         ensure!(first.is_retired, "node {name:?} not found");
         say(&format!("node {name} is already retired"));
         return Ok(());
+    }
+    if first.is_ready && first.member_id != 0 {
+        first.impact.extend(roles::losses(instance, name).await);
     }
     consent::show(&format!("Retiring node {name}"), &first.impact);
     ensure!(!first.loses_quorum, NO_QUORUM);

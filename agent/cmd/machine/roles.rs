@@ -78,6 +78,16 @@ fn show_remains(node: &str, remains: Result<Remains>) {
     }
 }
 
+/// What only this server has, and its demotion deletes.
+pub(super) async fn losses(instance: &Instance, node: &str) -> Vec<String> {
+    match ask::<Remains>(instance, node, &Request::Remains).await {
+        Ok(remains) => remains.losses(),
+        Err(error) => vec![format!(
+            "not checked: whether node {node} has earlier states, which it would delete: {error:#}"
+        )],
+    }
+}
+
 /// Asks a node that has restarted as a worker.
 pub(super) async fn ask_for_remains(instance: &Instance, node: &str) {
     show_remains(node, ask(instance, node, &Request::Remains).await);
@@ -220,6 +230,9 @@ pub(super) async fn demote(instance: &Instance, own: &Settings, target: &Target)
         found.context("failed to plan the change, which needs a server with a quorum")?;
     if found.member_id != 0 || found.has_role_label {
         found.impact.push(ERASES_KEYS.to_owned());
+        if found.is_ready {
+            found.impact.extend(losses(instance, name).await);
+        }
     }
     ensure!(
         found.exists || found.member_id != 0,
@@ -266,6 +279,8 @@ async fn demote_stopped(instance: &Instance, own: &Settings, target: &Target) ->
         Slot::of(data_dir).check().is_none(),
         "roles cannot be changed during an upgrade"
     );
+    let losses = role::remains(data_dir)?.losses();
+    consent::show(&format!("Demoting node {}", target.name), &losses);
     if target.dry_run {
         role::check_demotion(data_dir, own, false).await?;
         say("the other servers keep their quorum without this one");

@@ -86,14 +86,23 @@ fn states(data_dir: &Path) -> Result<Vec<PathBuf>> {
 /// Whether a command or the manual has given the state its name. Any other is a copy that the operator made.
 fn is_pintles(state: &Path) -> bool {
     let ending = state.extension().and_then(|ending| ending.to_str());
-    ending.is_none_or(|ending| {
-        ["new", "joining", "before"].contains(&ending) || ending.starts_with("before-")
-    }) || erase::is_gone(state)
+    ending.is_none_or(|ending| ["new", "joining"].contains(&ending))
+        || is_earlier(state)
+        || erase::is_gone(state)
+}
+
+fn is_earlier(state: &Path) -> bool {
+    let ending = state.extension().and_then(|ending| ending.to_str());
+    ending.is_some_and(|ending| ending == "before" || ending.starts_with("before-"))
 }
 
 /// `None` for the running state, which is the cluster's in any case, and for an unfinished one.
 fn cluster_of(state: &Path) -> Option<String> {
     state.extension()?;
+    identity_of(state)
+}
+
+fn identity_of(state: &Path) -> Option<String> {
     ["identity.json", "joined.json"].iter().find_map(|file| {
         let json: Value = serde_json::from_slice(&std::fs::read(state.join(file)).ok()?).ok()?;
         json["clusterId"].as_str().map(str::to_owned)
@@ -146,13 +155,36 @@ pub(crate) fn check(settings: &Settings) -> Option<Check> {
 pub(crate) struct Remains {
     copies: Vec<PathBuf>,
     key_files: Vec<PathBuf>,
+    /// Those that a demotion would delete.
+    earlier_states: Vec<PathBuf>,
 }
 
 impl Remains {
     pub(super) fn find(data_dir: &Path, mut key_files: Vec<PathBuf>) -> Result<Self> {
         key_files.retain(|path| path.exists());
         let copies = copies(data_dir)?;
-        Ok(Self { copies, key_files })
+        let cluster = identity_of(&data_dir.join(STATE));
+        let mut earlier_states = states(data_dir)?;
+        earlier_states.retain(|path| {
+            is_earlier(path) && cluster_of(path).is_none_or(|it| Some(it) == cluster)
+        });
+        Ok(Self {
+            copies,
+            key_files,
+            earlier_states,
+        })
+    }
+
+    /// The lines of a server's demotion for its earlier states, which no other server gets.
+    pub(crate) fn losses(&self) -> Vec<String> {
+        let states = self.earlier_states.iter();
+        let line = |path: &PathBuf| {
+            let path = path.display();
+            format!(
+                "destroys {path}: no other server has this state from before a restore or recovery"
+            )
+        };
+        states.map(line).collect()
     }
 
     pub(crate) fn lines(&self, node: &str) -> Vec<String> {
@@ -224,6 +256,9 @@ mod tests {
             create(&disk.join(file), "");
         }
         symlink(&disk, data_dir.join(STATE)).unwrap();
+        let losses = Remains::find(&data_dir, Vec::new()).unwrap().losses();
+        assert_eq!(losses.len(), 1, "{losses:?}");
+        assert!(losses[0].contains("control-plane.before-1:"), "{losses:?}");
         for _repeated in 0..2 {
             let membership = member_of("c1");
             Box::pin(erase(&data_dir, &membership, Vec::new()))

@@ -417,6 +417,6 @@ mod tests {
         let items: Vec<_> = (0..5).map(container).collect();
         let batches = batches(items.clone());
         assert_eq!(batches.iter().map(Vec::len).collect::<Vec<_>>(), [2, 2, 1]);
-        assert!(batches.concat() == items);
+        assert_eq!(batches.concat(), items);
     }
 }

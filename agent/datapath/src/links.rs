@@ -117,7 +117,7 @@ impl HostAddress {
             }
         }
         let has = |flags| message.header.flags.intersects(flags);
-        let state = if has(AddressHeaderFlags::Tentative | AddressHeaderFlags::Dadfailed) {
+        let state = if has(AddressHeaderFlags::Tentative | AddressHeaderFlags::DadFailed) {
             AddressState::Tentative
         } else if has(AddressHeaderFlags::Deprecated) {
             AddressState::Deprecated

@@ -44,10 +44,11 @@ use netlink_packet_route::route::{
 use netlink_packet_route::tc::{TcAttribute, TcHandle, TcMessage, TcOption};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use pintle_util::sort::CollectTree as _;
-use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage,
+use rtnetlink::packet_core::{NLM_F_REQUEST, NetlinkMessage};
+use rtnetlink::{
+    Error, Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, NeighbourMessageBuilder,
+    RouteMessageBuilder, try_rtnl,
 };
-use rtnetlink::{Error, Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
 
 use crate::cidr::Address;
 use crate::sys;
@@ -219,8 +220,16 @@ impl Netlink {
 
     /// The link of that name.
     pub(crate) fn link(&mut self, name: &str) -> Result<Option<Link>, NetlinkError> {
-        let request = self.handle.link().get().match_name(name);
-        match self.list(format!("look up the interface {name}"), request.execute()) {
+        // `match_name` would discard a link that the kernel finds by an alternative name.
+        let link = LinkUnspec::new_with_name(name).build();
+        let mut message = NetlinkMessage::from(RouteNetlinkMessage::GetLink(link));
+        message.header.flags = NLM_F_REQUEST;
+        let responses = self.handle.request(message);
+        let request = async {
+            let links = responses?.map(|it| Ok(try_rtnl!(it, RouteNetlinkMessage::NewLink)));
+            links.try_collect::<Vec<_>>().await
+        };
+        match self.run(format!("look up the interface {name}"), request) {
             Ok(mut links) => Ok(links.pop().map(Link::from)),
             Err(error) if error.is_gone() => Ok(None),
             Err(error) => Err(error),
@@ -229,20 +238,20 @@ impl Netlink {
 
     /// All links of this namespace.
     pub(crate) fn links(&mut self) -> Result<Vec<Link>, NetlinkError> {
-        let links = self.handle.link().get().execute();
+        let links = self.handle.link().dump().execute();
         self.list("list interfaces", links.map_ok(Link::from))
     }
 
     /// The same with all attributes.
     pub(crate) fn link_messages(&mut self) -> Result<Vec<LinkMessage>, NetlinkError> {
-        self.list("list interfaces", self.handle.link().get().execute())
+        self.list("list interfaces", self.handle.link().dump().execute())
     }
 
     /// Makes both ends of a veth pair, the second one in another namespace and still down: the
     /// kernel cannot take it up before the pair is complete.
     pub(crate) fn add_veth(&mut self, pair: &LinkPair<'_>) -> Result<(), NetlinkError> {
         let peer = InfoVeth::Peer(pair.pod_side());
-        self.add_pair(pair, InfoKind::Veth, InfoData::Veth(peer))
+        self.add_pair(pair, InfoKind::Veth, InfoData::Veth(vec![peer]))
     }
 
     /// The same of netkit. What is sent at the second end is dropped as long as there is no program that looks
@@ -297,24 +306,24 @@ impl Netlink {
 
     /// Marks a link.
     pub(crate) fn set_alias(&mut self, index: u32, alias: &str) -> Result<(), NetlinkError> {
-        let link = LinkUnspec::new_with_index(index).alias(alias).build();
+        let link = LinkUnspec::new_with_ifindex(index).alias(alias).build();
         self.set_link(format!("set the alias {alias}"), link)
     }
 
     pub(crate) fn set_mtu(&mut self, index: u32, mtu: u32) -> Result<(), NetlinkError> {
-        let link = LinkUnspec::new_with_index(index).mtu(mtu).build();
+        let link = LinkUnspec::new_with_ifindex(index).mtu(mtu).build();
         self.set_link(format!("set the MTU {mtu}"), link)
     }
 
     /// Takes a link up.
     pub(crate) fn set_up(&mut self, index: u32) -> Result<(), NetlinkError> {
-        let link = LinkUnspec::new_with_index(index).up().build();
+        let link = LinkUnspec::new_with_ifindex(index).up().build();
         self.set_link("bring an interface up".to_owned(), link)
     }
 
     /// Removes a link and with it addresses, routes and neighbours. Takes some 20 ms.
     pub(crate) fn delete_link(&mut self, index: u32) -> Result<(), NetlinkError> {
-        let request = self.handle.link().del(index);
+        let request = self.handle.link().del_ifindex(index);
         gone_is_fine(self.run("remove an interface", request.execute()))
     }
 
@@ -324,10 +333,10 @@ impl Netlink {
         index: u32,
         address: A,
     ) -> Result<(), NetlinkError> {
-        let request = self.handle.address().add(index, address.into(), A::BITS);
-        let mut request = request.replace();
+        let addresses = self.handle.address();
+        let mut request = addresses.replace_ip(index, address.into(), A::BITS);
         if matches!(address.into(), IpAddr::V6(_)) {
-            request.message_mut().header.flags = AddressHeaderFlags::Nodad;
+            request.message_mut().header.flags = AddressHeaderFlags::NoDad;
         }
         self.run(format!("add the address {address}"), request.execute())
     }
@@ -343,12 +352,8 @@ impl Netlink {
         &mut self,
         family: AddressFamily,
     ) -> Result<Vec<AddressMessage>, NetlinkError> {
-        let mut request = self.handle.address().get();
-        request.message_mut().header.family = family;
-        let mut addresses = self.list("list addresses", request.execute())?;
-        // See `routes_in`.
-        addresses.retain(|it| family == AddressFamily::Unspec || it.header.family == family);
-        Ok(addresses)
+        let request = self.handle.address().dump().match_family(family);
+        self.list("list addresses", request.execute())
     }
 
     /// The addresses of a link, of one family.
@@ -377,7 +382,7 @@ impl Netlink {
     /// Makes or replaces a route.
     pub(crate) fn add_route<A: Address>(&mut self, route: &Route<A>) -> Result<(), NetlinkError> {
         let what = format!("add the route to {}", route.destination);
-        let request = self.handle.route().add(route.message()).replace();
+        let request = self.handle.route().replace(route.message());
         self.run(what, request.execute())
     }
 
@@ -401,13 +406,11 @@ impl Netlink {
     }
 
     /// For a family that it lacks, such as IPv6 with `ipv6.disable=1`, the kernel dumps all the others (`rtnl_dump_all`).
+    /// `match_family` discards those, as long as the socket has no strict checking.
     fn routes_in(&mut self, family: AddressFamily) -> Result<Vec<RouteMessage>, NetlinkError> {
-        let mut message = RouteMessage::default();
-        message.header.address_family = family;
-        let mut routes = self.list("list routes", self.handle.route().get(message).execute())?;
-        routes.retain(|it| {
-            it.header.address_family == family && it.header.table == RouteHeader::RT_TABLE_MAIN
-        });
+        let request = self.handle.route().dump().match_family(family);
+        let mut routes = self.list("list routes", request.execute())?;
+        routes.retain(|it| it.header.table == RouteHeader::RT_TABLE_MAIN);
         Ok(routes)
     }
 
@@ -434,8 +437,17 @@ impl Netlink {
             RouteAttribute::Source(route_address(source)),
         ];
         message.attributes.extend(input.map(RouteAttribute::Iif));
-        let routes = self.handle.route().get(message).execute();
-        self.list(format!("look up the route to {destination}"), routes)
+        self.look_up_route(destination.into(), message)
+    }
+
+    fn look_up_route(
+        &mut self,
+        destination: IpAddr,
+        message: RouteMessage,
+    ) -> Result<Vec<RouteMessage>, NetlinkError> {
+        let request = self.handle.route().lookup(message);
+        let routes = async { request?.execute().try_collect().await };
+        self.run(format!("look up the route to {destination}"), routes)
     }
 
     /// Removes a route as the kernel listed it.
@@ -454,7 +466,7 @@ impl Netlink {
         message.header.ifindex = index;
         let address: IpAddr = address.into();
         message.attributes = vec![NeighbourAttribute::Destination(address.into())];
-        let request = self.handle.neighbours().del(message);
+        let request = self.handle.neighbour().del(message);
         gone_is_fine(self.run("remove a neighbour", request.execute()))
     }
 
@@ -465,8 +477,11 @@ impl Netlink {
         address: A,
         mac: Mac,
     ) -> Result<(), NetlinkError> {
-        let request = self.handle.neighbours().add(index, address.into());
-        let request = request.link_layer_address(&mac).replace();
+        let entry = NeighbourMessageBuilder::new()
+            .ifindex(index)
+            .destination(address.into())
+            .link_layer_address(&mac);
+        let request = self.handle.neighbour().replace(entry.build());
         self.run(format!("add the neighbour {address}"), request.execute())
     }
 
@@ -475,7 +490,7 @@ impl Netlink {
         use AddressFamily::{Bridge, Inet, Inet6};
         let mut all = Vec::new();
         for family in [Inet, Inet6, Bridge] {
-            let request = self.handle.neighbours().get().set_address_family(family);
+            let request = self.handle.neighbour().dump().match_family(family);
             let entries = self.list("list neighbours", request.execute())?;
             all.extend(entries.into_iter().filter_map(permanent));
         }
@@ -489,20 +504,18 @@ impl Netlink {
         mac: Mac,
         remote: Ipv4Addr,
     ) -> Result<(), NetlinkError> {
-        let request = self.handle.neighbours().add_bridge(index, &mac);
-        let request = request.flags(NeighbourFlags::Own).replace();
+        let entry = fdb_entry(index, mac).destination(remote.into());
+        let request = self.handle.neighbour().replace(entry.build());
         let what = format!("add the VXLAN forwarding entry for {remote}");
-        self.run(what, request.destination(remote.into()).execute())
+        self.run(what, request.execute())
     }
 
     pub(crate) fn delete_fdb_entry(&mut self, index: u32, mac: Mac) -> Result<(), NetlinkError> {
-        let entry = self.handle.neighbours().add_bridge(index, &mac);
-        let entry = entry.flags(NeighbourFlags::Own).message_mut().clone();
-        let request = self.handle.neighbours().del(entry);
+        let request = self.handle.neighbour().del(fdb_entry(index, mac).build());
         gone_is_fine(self.run("remove a VXLAN forwarding entry", request.execute()))
     }
 
-    /// Makes a token bucket the root qdisc. `rtnetlink`'s request for qdiscs takes no options.
+    /// Makes a token bucket the root qdisc.
     pub(crate) fn set_token_bucket(
         &mut self,
         link: &Link,
@@ -510,26 +523,23 @@ impl Netlink {
     ) -> Result<(), NetlinkError> {
         let mut qdisc = TcMessage::with_index(link.index.cast_signed());
         qdisc.header.parent = TcHandle::ROOT;
-        qdisc.header.handle = TcHandle { major: 1, minor: 0 };
+        qdisc.header.handle = TcHandle::new(1, 0);
         qdisc.attributes = vec![
             TcAttribute::Kind(TOKEN_BUCKET.to_owned()),
             TcAttribute::Options(options),
         ];
-        let mut message = NetlinkMessage::from(RouteNetlinkMessage::NewQueueDiscipline(qdisc));
-        message.header.flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
-        let responses = self.handle.request(message);
+        let request = self.handle.qdisc().replace(qdisc);
         let what = format!(
             "limit the bandwidth of {} (the kernel needs the module sch_tbf)",
             link.name
         );
-        // The transport reports an error response.
-        let request = async { Ok(responses?.count().await) };
-        self.run(what, request).map(drop)
+        self.run(what, request.execute())
     }
 
     pub(crate) fn delete_token_bucket(&mut self, link: &Link) -> Result<(), NetlinkError> {
-        let mut request = self.handle.qdisc().del(link.index.cast_signed());
-        request.message_mut().header.parent = TcHandle::ROOT;
+        let mut qdisc = TcMessage::with_index(link.index.cast_signed());
+        qdisc.header.parent = TcHandle::ROOT;
+        let request = self.handle.qdisc().del(qdisc);
         let what = format!("remove the bandwidth limit of {}", link.name);
         gone_is_fine(self.run(what, request.execute()))
     }
@@ -580,7 +590,7 @@ fn route_address(address: impl Into<IpAddr>) -> RouteAddress {
 
 impl<A: Address> Route<A> {
     fn message(&self) -> RouteMessage {
-        let route = RouteMessageBuilder::<IpAddr>::new().protocol(ROUTE_PROTOCOL);
+        let route = RouteMessageBuilder::<IpAddr>::new_static().protocol(ROUTE_PROTOCOL);
         let (route, gateway) = match self.via {
             Via::Link(index) => (route.scope(RouteScope::Link).output_interface(index), None),
             Via::Gateway(gateway, index) => (route.onlink().output_interface(index), Some(gateway)),
@@ -605,6 +615,15 @@ impl<A: Address> Route<A> {
     }
 }
 
+/// The family is explicit because a destination would otherwise replace it with its own.
+fn fdb_entry(index: u32, mac: Mac) -> NeighbourMessageBuilder {
+    NeighbourMessageBuilder::new()
+        .family(AddressFamily::Bridge)
+        .ifindex(index)
+        .link_layer_address(&mac)
+        .flags(NeighbourFlags::Own)
+}
+
 fn link_of_kind(kind: InfoKind, data: InfoData) -> LinkMessageBuilder<LinkUnspec> {
     LinkMessageBuilder::new_with_info_kind(kind).set_info_data(data)
 }
@@ -627,7 +646,6 @@ fn permanent(entry: NeighbourMessage) -> Option<(u32, IpAddr)> {
     let address = entry.attributes.into_iter().find_map(|it| match it {
         Destination(NeighbourAddress::Inet(address)) => Some(address.into()),
         Destination(NeighbourAddress::Inet6(address)) => Some(address.into()),
-        Destination(NeighbourAddress::Other(it)) => <[u8; 4]>::try_from(it).ok().map(IpAddr::from),
         _ => None,
     })?;
     let is_permanent = u16::from(entry.header.state) & libc::NUD_PERMANENT != 0;

@@ -35,12 +35,12 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
+use libc::NETLINK_NETFILTER;
 use nix::libc::{ARPHRD_ETHER, ARPHRD_LOOPBACK};
 use nix::sys::socket::{setsockopt, sockopt::ReceiveTimeout, sockopt::SndBufForce};
 use nix::sys::time::{TimeVal, TimeValLike};
 use pintle_ebpf_abi::{FIRST_EPHEMERAL_PORT, FIRST_PORT, LOWEST_PORT};
 use pintle_util::sort::Tree as _;
-use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 
 use crate::cidr::Address;
 use crate::link_names::is_instance_id;

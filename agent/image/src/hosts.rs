@@ -292,7 +292,7 @@ pub(super) fn endpoints(
 ) -> Result<Vec<Endpoint>, RegistryError> {
     let settings = |host: &str| {
         let found = registries.iter().find(|(name, _)| key(name) == key(host));
-        found.map(|(_, it)| it.clone()).unwrap_or_default()
+        found.map_or_default(|(_, it)| it.clone())
     };
     let own = settings(&reference.registry);
     let host = match reference.registry.as_str() {

@@ -153,18 +153,15 @@ fn mount_overlay(
     place: &Path,
     labels: Option<&SeLinuxLabels>,
 ) -> Result<(), SetupError> {
-    let base = lowers
-        .first()
-        .map(|first| {
-            lowers.iter().fold(first.clone(), |common, path| {
-                common
-                    .ancestors()
-                    .find(|base| path.starts_with(base))
-                    .unwrap_or(common.as_path())
-                    .to_owned()
-            })
+    let base = lowers.first().map_or_default(|first| {
+        lowers.iter().fold(first.clone(), |common, path| {
+            common
+                .ancestors()
+                .find(|base| path.starts_with(base))
+                .unwrap_or(common.as_path())
+                .to_owned()
         })
-        .unwrap_or_default();
+    });
     // With a single layer the layer itself would be the base.
     let base = if lowers.len() == 1 {
         base.parent().unwrap_or(&base)

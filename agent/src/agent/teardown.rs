@@ -152,7 +152,7 @@ impl Node<'_> {
     /// A pod's running containers: the ordinary ones, and the sidecars in the order in which they stop.
     fn containers(&self, uid: &str) -> (Vec<ContainerState>, Vec<ContainerState>) {
         let sandbox = self.runtime.sandbox(uid);
-        let mut ordinary = sandbox.map(|it| it.containers).unwrap_or_default();
+        let mut ordinary = sandbox.map_or_default(|it| it.containers);
         ordinary.retain(|it| it.state == ContainerStatus::Running);
         let (pod, mut sidecars) = (self.pod(uid).unwrap_or_default(), Vec::new());
         let init = pod.spec.as_ref().and_then(|it| it.init_containers.as_ref());

@@ -172,9 +172,7 @@ impl Storage {
         let line =
             |health, detail, hint: &str| check("node", "hidden volumes", health, detail, hint);
         let describe = |(volume, claim): (Hidden, Option<String>)| {
-            let claim = claim
-                .map(|it| format!(" of claim {it}"))
-                .unwrap_or_default();
+            let claim = claim.map_or_default(|it| format!(" of claim {it}"));
             let (name, mount) = (volume.name, volume.mount.display());
             let detail = format!("the disk that is mounted on {mount} hides volume {name}{claim}");
             let hint = if volume.has_copy {

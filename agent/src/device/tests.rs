@@ -85,10 +85,7 @@ impl Bench {
         let change = Change {
             resource: Resource::Pod.into(),
             key: format!("default/{name}"),
-            object: pod
-                .map(|it| it.to_json().unwrap())
-                .unwrap_or_default()
-                .into(),
+            object: pod.map_or_default(|it| it.to_json().unwrap()).into(),
             ..Change::default()
         };
         let changes = vec![change];

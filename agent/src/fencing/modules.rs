@@ -12,7 +12,7 @@ use tokio::process::Command;
 
 /// Starts `modprobe` if the device is missing. The feeder finds the device once it exists.
 pub(super) fn load_for(device: Option<&Path>) {
-    let modules = device.map(pending).unwrap_or_default();
+    let modules = device.map_or_default(pending);
     if modules.is_empty() {
         return;
     }

@@ -115,7 +115,7 @@ fn lacks_file_types(dir: &Path) -> io::Result<bool> {
 /// The bytes and inodes of the volumes' reserve, which count as free.
 fn reserved(data_dir: &Path) -> [u64; 2] {
     let store = Store::new(data_dir);
-    let reserve = Some(store.reserve()).filter(|_| is_shared(data_dir, store.root()));
+    let reserve = is_shared(data_dir, store.root()).then(|| store.reserve());
     reserve.map_or([0, 0], |it| [it.bytes(), it.inodes()])
 }
 

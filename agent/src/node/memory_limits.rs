@@ -188,7 +188,7 @@ impl Sampler {
             }
             // An ephemeral container has only the pod's limit.
             let spec = resources::all_containers(pod).find(|it| it.name == container.name);
-            let own = spec.map(|it| plan.container(it).cgroup).unwrap_or_default();
+            let own = spec.map_or_default(|it| plan.container(it).cgroup);
             let (recorded, swap) = (
                 CgroupTree::recorded_limit(&cgroup),
                 own.swap_max.unwrap_or(0),

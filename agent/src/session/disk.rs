@@ -146,7 +146,7 @@ impl Disk {
     /// Runs for one session, whose Welcome had `known`.
     pub(super) async fn keep_marking(self: Arc<Self>, known: Option<node::Disk>) -> Infallible {
         let Some(known) = known else {
-            return std::future::pending().await;
+            std::future::pending::<!>().await
         };
         // After a restore or a takeover, the servers do not have this disk's generation.
         if known.generation == 0 || known.generation > self.offer().generation {

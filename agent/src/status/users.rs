@@ -13,7 +13,7 @@ pub(crate) fn report(
     before: Option<&PodStatus>,
     sandbox: impl FnOnce() -> Option<SandboxState>,
 ) {
-    let runs = LazyCell::new(|| sandbox().map(|it| it.containers).unwrap_or_default());
+    let runs = LazyCell::new(|| sandbox().map_or_default(|it| it.containers));
     let known = before.map(|it| {
         [
             &it.init_container_statuses,

@@ -5,7 +5,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
 
-use object::elf::{FileHeader64, SHF_WRITE};
+use object::elf::{FileHeader64, SHF_WRITE, SectionFlags};
 use object::read::elf::{FileHeader as _, SectionHeader as _};
 use object::{NativeEndian, ReadCache};
 
@@ -95,7 +95,7 @@ fn find_section(file: File, name: &str) -> object::Result<Option<Range<usize>>> 
     let sections = FileHeader64::<NativeEndian>::parse(&file)?.sections(NativeEndian, &file)?;
     let section = sections.section_by_name(NativeEndian, name.as_bytes());
     // The loader relocates a writable section before it makes it read-only.
-    let is_constant = |flags: u64| flags & u64::from(SHF_WRITE) == 0;
+    let is_constant = |flags: SectionFlags| !flags.contains(SHF_WRITE);
     let section = section.filter(|(_, header)| is_constant(header.sh_flags(NativeEndian)));
     let range = section.and_then(|(_, header)| header.file_range(NativeEndian));
     let index = |offset: u64| usize::try_from(offset).ok();

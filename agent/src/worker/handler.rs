@@ -21,6 +21,10 @@ pub(super) enum Error {
 }
 
 /// The handler of the pod's RuntimeClass, or the answer to `StartSandbox` if this node cannot run it now.
+#[expect(
+    clippy::result_large_err,
+    reason = "the worker takes it as its next event"
+)]
 pub(super) async fn resolve(handles: &Handles, pod: &Pod) -> Result<Option<String>, Event> {
     let name = pod
         .spec

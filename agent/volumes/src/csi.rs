@@ -238,7 +238,7 @@ impl Csi {
     fn staging_path(&self, volume: &Volume, capabilities: &Capabilities) -> String {
         let path = volume.staging_path.as_deref();
         let path = path.filter(|_| capabilities.has(Capability::StageUnstageVolume));
-        path.map(|path| self.for_driver(path)).unwrap_or_default()
+        path.map_or_default(|path| self.for_driver(path))
     }
 }
 

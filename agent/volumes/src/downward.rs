@@ -49,7 +49,7 @@ pub fn field_value(
             .collect::<Vec<_>>()
             .join(",")
     };
-    let first = |list: &[IpAddr]| list.first().map(ToString::to_string).unwrap_or_default();
+    let first = |list: &[IpAddr]| list.first().map_or_default(ToString::to_string);
     if let Some((list, key)) = subscript(path) {
         let map = match list {
             "metadata.labels" => &meta.labels,

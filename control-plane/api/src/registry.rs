@@ -111,7 +111,7 @@ impl Registry {
 
     /// The versions of a group, the preferred one first.
     pub fn versions(&self, group: &str) -> Vec<&str> {
-        self.group(group).map(Group::versions).unwrap_or_default()
+        self.group(group).map_or_default(Group::versions)
     }
 
     /// Whether a resource is built in, in any version.

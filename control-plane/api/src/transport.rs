@@ -278,16 +278,11 @@ struct Watch(crate::storage::watch::ObjectWatch);
 #[async_trait]
 impl ObjectWatch for Watch {
     async fn next(&mut self) -> Option<Result<ObjectEvent, Status>> {
-        Some(self.0.next().await?.map(|event| {
-            ObjectEvent {
-                kind: event.kind,
-                revision: event.revision,
-                key: event.key().to_owned(),
-                object: event
-                    .entry()
-                    .map(|entry| entry.resident_json())
-                    .unwrap_or_default(),
-            }
+        Some(self.0.next().await?.map(|event| ObjectEvent {
+            kind: event.kind,
+            revision: event.revision,
+            key: event.key().to_owned(),
+            object: event.entry().map_or_default(|entry| entry.resident_json()),
         }))
     }
 }
@@ -300,8 +295,7 @@ fn list_options(params: &ListParams) -> ListOptions {
         continue_token: params.continue_token.clone().unwrap_or_default(),
         resource_version: params
             .resource_version
-            .map(|revision| revision.to_string())
-            .unwrap_or_default(),
+            .map_or_default(|revision| revision.to_string()),
         ..ListOptions::default()
     }
 }

@@ -120,7 +120,7 @@ mod tests {
         let mut whole = Vec::new();
         encrypt(&mut whole).unwrap();
         for room in [0, 30, whole.len() - 30, whole.len() - 1] {
-            let error = encrypt(&mut &mut whole[..room]).unwrap_err();
+            let error = encrypt(&mut std::io::Cursor::new(&mut whole[..room])).unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::WriteZero, "{room}: {error}");
         }
     }

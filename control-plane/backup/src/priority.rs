@@ -84,7 +84,9 @@ mod tests {
         assert_eq!(niceness(), (normal + NICENESS).min(19));
 
         let endless = |out: &mut dyn Write| io::copy(&mut io::repeat(0), out).map(drop);
-        let full = yielding(endless, |contents| Ok(contents(&mut &mut [0_u8; 1][..])));
+        let full = yielding(endless, |contents| {
+            Ok(contents(&mut std::io::Cursor::new([0_u8; 1])))
+        });
         assert_eq!(full.unwrap().unwrap_err().kind(), ErrorKind::WriteZero);
     }
 }

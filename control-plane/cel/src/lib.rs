@@ -164,7 +164,7 @@ pub enum EvalError {
     #[error("{0}")]
     Failed(String),
     /// No overload takes these arguments. The field is the call, where cel-go names it.
-    #[error("no such overload{}", .0.as_ref().map(|call| format!(": {call}")).unwrap_or_default())]
+    #[error("no such overload{}", .0.as_ref().map_or_default(|call| format!(": {call}")))]
     NoOverload(Option<String>),
     /// The evaluation cost more than [`PER_CALL_LIMIT`].
     #[error("operation cancelled: actual cost limit exceeded")]

@@ -279,7 +279,7 @@ impl<'a> Translator<'a> {
             states,
             repeats,
         });
-        let max = max.map(|max| max.to_string()).unwrap_or_default();
+        let max = max.map_or_default(|max| max.to_string());
         write!(self.out, "{{{min},{max}}}{}", if lazy { "?" } else { "" }).ok();
         Ok(())
     }

@@ -389,7 +389,7 @@ struct Index {
 
 impl Index {
     fn update(&mut self, key: &Arc<str>, old: Option<&Shared>, new: Option<&Shared>) {
-        let [old, new] = [old, new].map(|object| object.map(&self.values).unwrap_or_default());
+        let [old, new] = [old, new].map(|object| object.map_or_default(&self.values));
         if old == new {
             return;
         }

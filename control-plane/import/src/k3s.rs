@@ -147,7 +147,7 @@ impl Files {
         for (key, value) in entries(file) {
             match key.strip_suffix('+') {
                 Some(key) => {
-                    let mut all = self.config.get(key).map(words).unwrap_or_default();
+                    let mut all = self.config.get(key).map_or_default(words);
                     all.extend(words(value));
                     self.config.insert(key.to_owned(), all.into());
                 }

@@ -198,13 +198,11 @@ impl PodInfo {
             priority: spec.and_then(|spec| spec.priority).unwrap_or(0),
             requests: resources::pod_requests(&pod),
             weight: resources::pod_weight(&pod),
-            ports: spec.map(host_ports).unwrap_or_default(),
+            ports: spec.map_or_default(host_ports),
             needs_certificates: (spec.iter().flat_map(|spec| spec.volumes.iter().flatten()))
                 .filter_map(|volume| volume.projected.as_ref())
                 .any(node_features::needs_certificates),
-            terms: spec
-                .map(|spec| terms(spec, namespace).into())
-                .unwrap_or_default(),
+            terms: spec.map_or_default(|spec| terms(spec, namespace).into()),
             constraints: (constraints.into_iter().flatten())
                 .map(|constraint| Constraint::new(constraint, &pod))
                 .collect(),

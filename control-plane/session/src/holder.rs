@@ -231,7 +231,7 @@ impl Holders {
         address: Option<IpAddr>,
         impact: &Impact,
     ) -> Status {
-        let at = address.map(|it| format!(" at {it}")).unwrap_or_default();
+        let at = address.map_or_default(|it| format!(" at {it}"));
         let takeover = match impact.losses().count() {
             0 => "To make it the node, stop the other machine and restart this one's agent"
                 .to_owned(),

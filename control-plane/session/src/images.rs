@@ -154,7 +154,7 @@ impl Directory {
         let info = status.and_then(|it| it.node_info.as_ref());
         Some(NodeState {
             is_ready: conditions.any(|it| it.type_ == "Ready" && it.status == "True"),
-            architecture: info.map(|it| it.architecture.clone()).unwrap_or_default(),
+            architecture: info.map_or_default(|it| it.architecture.clone()),
         })
     }
 

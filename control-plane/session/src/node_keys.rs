@@ -411,7 +411,7 @@ impl NodeKeys {
     /// Keeps the machine from creating its Node again. Another machine may join with the name once the Node is deleted.
     pub async fn retire(&self, node: &str) -> Result<(), Status> {
         let stored = self.get(node).await?;
-        let mut record = stored.as_ref().map(Record::read).unwrap_or_default();
+        let mut record = stored.as_ref().map_or_default(Record::read);
         record.is_retired = true;
         self.put(node, stored, &record).await
     }

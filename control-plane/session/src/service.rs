@@ -474,7 +474,7 @@ impl Lanes {
     fn new(admission: Arc<Admission>, slot: Option<Arc<Slot>>) -> Self {
         Self {
             admission,
-            starting: slot.as_ref().map(Arc::downgrade).unwrap_or_default(),
+            starting: slot.as_ref().map_or_default(Arc::downgrade),
             slot,
             running: JoinSet::new(),
             busy: [false; LANES],

@@ -91,7 +91,7 @@ pub(crate) trait DiskFile: fmt::Debug + Send + Sync {
 /// What a `StorageBackend` does not do itself, but has the one do that it holds as `file`.
 macro_rules! as_its_file {
     () => {
-        fn close(&self) -> ::std::io::Result<()> {
+        fn close(&self) -> Result<(), ::redb::BackendError> {
             self.file.close()
         }
 
@@ -217,7 +217,7 @@ impl Disk for RealDisk {
         let mut options = OpenOptions::new();
         let options = options.read(true).write(true).create(true).truncate(false);
         let file = options.open(path)?;
-        Ok(Box::new(FileBackend::new(file).map_err(io::Error::other)?))
+        Ok(Box::new(FileBackend::new(file)))
     }
 
     fn read_ahead(&self, path: &Path, is_over: &AtomicBool) -> io::Result<()> {

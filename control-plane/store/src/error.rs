@@ -48,7 +48,7 @@ pub enum StoreError {
     #[error(
         "{} is corrupt{}: {detail}; {way_out}",
         path.display(),
-        offset.map(|offset| format!(" at offset {offset}")).unwrap_or_default()
+        offset.map_or_default(|offset| format!(" at offset {offset}"))
     )]
     Corrupt {
         /// The damaged file.
@@ -99,7 +99,7 @@ pub enum StoreError {
         path: PathBuf,
     },
     /// This member does not lead; ask the one that does.
-    #[error("this member is not the leader{}", leader.map(|id| format!("; the leader is member {id}")).unwrap_or_default())]
+    #[error("this member is not the leader{}", leader.map_or_default(|id| format!("; the leader is member {id}")))]
     NotLeader {
         /// The leader, when known.
         leader: Option<u64>,

@@ -44,8 +44,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use redb::{Database, Durability, ReadableDatabase, TableError, WriteTransaction};
-use smallvec::smallvec;
+use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableError, WriteTransaction};
+use smallvec::SmallVec;
 
 use crate::config::WriteOut;
 use crate::disk::Disk;
@@ -348,7 +348,7 @@ impl Machine {
     pub(crate) fn view(&self) -> Result<View, StoreError> {
         let current = self.current.read();
         let current = current.as_ref().ok_or(StoreError::Closed)?;
-        let mut recent = smallvec![Arc::clone(&current.newest)];
+        let mut recent = SmallVec::from([Arc::clone(&current.newest)]);
         recent.extend(current.frozen.clone());
         Ok(View {
             layers: Layers {

@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 use tokio::sync::watch;
 
 use crate::disk::{Disk, as_its_file};
@@ -353,9 +353,9 @@ impl Patient {
         }
     }
 
-    fn insist<T>(&self, mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    fn insist<T>(&self, mut attempt: impl FnMut() -> Result<T, BackendError>) -> io::Result<T> {
         loop {
-            match (attempt(), &self.space) {
+            match (attempt().map_err(io::Error::from), &self.space) {
                 (Err(error), Some(space)) => space.wait_here(&self.path, error)?,
                 (done, _) => return done,
             }
@@ -381,11 +381,11 @@ impl fmt::Debug for Patient {
 }
 
 impl StorageBackend for Patient {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.file.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let deferred = self.deferred.read();
         self.file.read(offset, out)?;
         let skip =
@@ -401,20 +401,22 @@ impl StorageBackend for Patient {
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.drain()?;
-        self.insist(|| self.file.set_len(len))
+        Ok(self.insist(|| self.file.set_len(len))?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.drain()?;
         self.file.sync_data()
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         if self.deferred.read().is_empty() {
             match (self.file.write(offset, data), &self.space) {
-                (Err(error), Some(space)) if is_full(&error) => space.report(&self.path),
+                (Err(BackendError::Io(error)), Some(space)) if is_full(&error) => {
+                    space.report(&self.path)
+                }
                 (done, _) => return done,
             }
         }

@@ -183,10 +183,7 @@ async fn a_server_that_leaves_gives_up_only_what_another_has_verified() {
     let attempt = async || {
         let mut done = Vec::new();
         let handed = Box::pin(hand_over(&from, &cluster, &servers, &mut done)).await;
-        (
-            done,
-            handed.err().map(|it| it.to_string()).unwrap_or_default(),
-        )
+        (done, handed.err().map_or_default(|it| it.to_string()))
     };
     let also_leaving = RoleLock::leave(&to).await.unwrap();
     let (done, error) = attempt().await;

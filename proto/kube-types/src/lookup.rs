@@ -16,7 +16,7 @@ pub fn text(value: &Value) -> &str {
 
 /// The items of a list.
 pub fn items(value: &Value) -> &[Value] {
-    value.as_array().map(Vec::as_slice).unwrap_or_default()
+    value.as_array().map_or_default(Vec::as_slice)
 }
 
 /// The entries of a map.

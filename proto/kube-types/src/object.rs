@@ -211,12 +211,11 @@ impl Object {
         self.metadata()
             .and_then(|m| m.get(field))
             .and_then(Value::as_object)
-            .map(|map| {
+            .map_or_default(|map| {
                 map.iter()
                     .filter_map(|(k, v)| Some((k.as_str(), v.as_str()?)))
                     .collect_tree()
             })
-            .unwrap_or_default()
     }
 
     /// `metadata.labels`.
@@ -252,8 +251,7 @@ impl Object {
         self.metadata()
             .and_then(|m| m.get("finalizers"))
             .and_then(Value::as_array)
-            .map(|list| list.iter().filter_map(Value::as_str).collect())
-            .unwrap_or_default()
+            .map_or_default(|list| list.iter().filter_map(Value::as_str).collect())
     }
 
     /// Replaces `metadata.finalizers`; none removes it.
@@ -267,12 +265,11 @@ impl Object {
         self.metadata()
             .and_then(|m| m.get("ownerReferences"))
             .and_then(Value::as_array)
-            .map(|list| {
+            .map_or_default(|list| {
                 list.iter()
                     .filter_map(|v| OwnerReference::deserialize(v).ok())
                     .collect()
             })
-            .unwrap_or_default()
     }
     /// `metadata.deletionTimestamp`, where the object is being deleted.
     pub fn deletion_timestamp(&self) -> Option<&str> {

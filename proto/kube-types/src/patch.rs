@@ -134,7 +134,7 @@ pub fn go_text(value: &serde_json::Value) -> String {
             names.order();
             let parts: Vec<String> = names
                 .into_iter()
-                .map(|name| format!("{name}:{}", map.get(name).map(go_text).unwrap_or_default()))
+                .map(|name| format!("{name}:{}", map.get(name).map_or_default(go_text)))
                 .collect();
             format!("map[{}]", parts.join(" "))
         }

@@ -88,7 +88,7 @@ pub fn claimed(
             *sum = sum.add(&count);
         }
     }
-    let paid = payer.map(|pod| usage("pods", pod, now)).unwrap_or_default();
+    let paid = payer.map_or_default(|pod| usage("pods", pod, now));
     total.retain(|name, amount| {
         *amount = amount.sub(&paid.get(name).copied().unwrap_or_default());
         *amount > Quantity::ZERO && !at(quota, "/spec/hard")[name].is_null()

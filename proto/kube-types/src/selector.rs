@@ -597,7 +597,7 @@ fn unescape(value: &str) -> Result<String, SelectorError> {
                 Some(next @ ('\\' | ',' | '=')) => result.push(next),
                 other => {
                     return Err(SelectorError::FieldEscape {
-                        sequence: format!("\\{}", other.map(String::from).unwrap_or_default()),
+                        sequence: format!("\\{}", other.map_or_default(String::from)),
                     });
                 }
             },

@@ -306,7 +306,7 @@ pub fn iscsi_secret(volume: &PersistentVolume) -> Option<(&str, &str)> {
 pub fn attachment_name(driver: &str, handle: &str, node: &str) -> String {
     use sha2::{Digest, Sha256};
     let digest = Sha256::digest(format!("{handle}{driver}{node}"));
-    format!("csi-{digest:x}")
+    format!("csi-{}", hex::encode(digest))
 }
 
 #[cfg(test)]

@@ -45,8 +45,7 @@ impl SpdyStream {
         self.headers
             .iter()
             .find(|(n, _)| n == name)
-            .map(|(_, value)| value.as_str())
-            .unwrap_or_default()
+            .map_or_default(|(_, value)| value.as_str())
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use pintle_proto::etcd::etcdserverpb as pb;
 use pintle_proto::etcd::mvccpb;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};

@@ -231,8 +231,7 @@ fn bird(config: &RouterConfig) -> Result<String> {
     } = config;
     let password = password
         .as_ref()
-        .map(|it| format!("password \"{it}\";"))
-        .unwrap_or_default();
+        .map_or_default(|it| format!("password \"{it}\";"));
     // By default, BIRD refuses a peer for a minute or more after an error such as an expired hold timer.
     let mut text = format!(
         "log stderr all;

@@ -71,7 +71,7 @@ impl Facts {
                     .unwrap_or_default()
             };
             let container = text("/involvedObject/fieldPath").split(['{', '}']).nth(1);
-            let container = container.map(|it| format!("{it}.")).unwrap_or_default();
+            let container = container.map_or_default(|it| format!("{it}."));
             let mut sources = ["/reportingComponent", "/source/component"]
                 .into_iter()
                 .map(text);

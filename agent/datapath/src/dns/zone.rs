@@ -187,10 +187,11 @@ impl Zone {
                 }
             }
         }
-        if matches!(kind, RecordType::TXT | RecordType::ANY) && !found.texts.is_empty() {
-            reply
-                .answers
-                .push(record(RData::TXT(TXT::new(found.texts))));
+        if matches!(kind, RecordType::TXT | RecordType::ANY)
+            && !found.texts.is_empty()
+            && let Ok(texts) = TXT::try_new(found.texts.into_iter().map(String::into_bytes))
+        {
+            reply.answers.push(record(RData::TXT(texts)));
         }
         if reply.answers.is_empty() {
             return Answer::Reply(self.nothing(ResponseCode::NoError));

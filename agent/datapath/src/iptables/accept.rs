@@ -94,7 +94,7 @@ impl Table {
 
     /// Whether a rule drops new connections whatever their addresses and ports, or leaves them to the policy.
     fn drops_all(&self, rule: &[String], depth: usize) -> bool {
-        for pair in rule.chunks_exact(2) {
+        for pair in rule.as_chunks::<2>().0 {
             match (pair[0].as_str(), pair[1].as_str()) {
                 ("-i" | "--comment", _)
                 | ("-p", "tcp" | "udp")

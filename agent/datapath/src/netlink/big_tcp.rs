@@ -46,9 +46,9 @@ impl GsoSize {
         if (ipv4, ipv6) == (present.ipv4.max(LEGACY), present.ipv6.max(LEGACY)) {
             return Ok(());
         }
-        let message = LinkUnspec::new_with_index(link.index)
-            .append_extra_attribute(LinkAttribute::GsoMaxSize(ipv6))
-            .append_extra_attribute(LinkAttribute::GsoIpv4MaxSize(ipv4))
+        let message = LinkUnspec::new_with_ifindex(link.index)
+            .append_attribute(LinkAttribute::GsoMaxSize(ipv6))
+            .append_attribute(LinkAttribute::GsoIpv4MaxSize(ipv4))
             .build();
         netlink.set_link(format!("set the GSO size of {}", link.name), message)
     }
@@ -58,9 +58,9 @@ impl Netlink {
     /// Brings a loopback interface up with BIG TCP for IPv4, whose attribute kernels before 6.3 ignore. For IPv6 it
     /// may add an extension header, which a pod's packet filters need not expect.
     pub(crate) fn set_up_with_big_tcp(&mut self, loopback: u32) -> Result<(), NetlinkError> {
-        let message = LinkUnspec::new_with_index(loopback)
+        let message = LinkUnspec::new_with_ifindex(loopback)
             .up()
-            .append_extra_attribute(LinkAttribute::GsoIpv4MaxSize(LOOPBACK))
+            .append_attribute(LinkAttribute::GsoIpv4MaxSize(LOOPBACK))
             .build();
         self.set_link("bring the loopback interface up".to_owned(), message)
     }

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use rtnetlink::sys::protocols::NETLINK_NETFILTER;
+use libc::NETLINK_NETFILTER;
 
 use super::raw::{self, attribute, encode_attribute};
 

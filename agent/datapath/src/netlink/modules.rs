@@ -43,10 +43,7 @@ fn missing_for_tc(qdisc: &str, filter: &str) -> Option<&'static str> {
     let mut netlink = netns::within(&namespace, Netlink::open).ok()?.ok()?;
     let mut lacks = |request: fn(TcMessage) -> RouteNetlinkMessage, kind: &str, minor| {
         let mut message = TcMessage::with_index(LOOPBACK);
-        message.header.parent = TcHandle {
-            minor,
-            ..TcHandle::CLSACT
-        };
+        message.header.parent = TcHandle::new(TcHandle::CLSACT.major, minor);
         message.attributes = vec![TcAttribute::Kind(kind.to_owned())];
         let mut message = NetlinkMessage::from(request(message));
         message.header.flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE;
@@ -55,17 +52,13 @@ fn missing_for_tc(qdisc: &str, filter: &str) -> Option<&'static str> {
         let errno = result.err().and_then(|it| it.source.raw_os_error());
         matches!(errno, Some(libc::ENOENT | libc::EOPNOTSUPP))
     };
-    if lacks(
-        RouteNetlinkMessage::NewQueueDiscipline,
-        qdisc,
-        TcHandle::CLSACT.minor,
-    ) {
+    if lacks(RouteNetlinkMessage::NewQdisc, qdisc, TcHandle::CLSACT.minor) {
         return Some("sch_ingress (CONFIG_NET_SCH_INGRESS)");
     }
     let new_filter = |mut message: TcMessage| {
         // The protocol: any but zero.
         message.header.info = 1;
-        RouteNetlinkMessage::NewTrafficFilter(message)
+        RouteNetlinkMessage::NewFilter(message)
     };
     lacks(new_filter, filter, TcHandle::MIN_INGRESS).then_some("cls_bpf (CONFIG_NET_CLS_BPF)")
 }

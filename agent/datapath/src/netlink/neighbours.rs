@@ -2,7 +2,6 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use netlink_packet_route::AddressFamily;
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage};
 use netlink_packet_route::route::{RouteAddress, RouteAttribute};
 
@@ -28,8 +27,7 @@ fn resolved(entry: &NeighbourMessage) -> Option<(IpAddr, Mac)> {
 impl Netlink {
     /// The entries of the ARP and NDP caches that have a MAC address.
     pub(crate) fn resolved_neighbours(&mut self) -> Result<Vec<(IpAddr, Mac)>, NetlinkError> {
-        let request = self.handle.neighbours().get();
-        let request = request.set_address_family(AddressFamily::Unspec);
+        let request = self.handle.neighbour().dump();
         let entries = self.list("list neighbours", request.execute())?;
         Ok(entries.iter().filter_map(resolved).collect())
     }

@@ -38,8 +38,7 @@ impl Netlink {
             IpAddr::V6(_) => (AddressFamily::Inet6, 128),
         };
         message.attributes = vec![RouteAttribute::Destination(address.into())];
-        let routes = self.handle.route().get(message).execute();
-        match self.list(format!("look up the route to {address}"), routes) {
+        match self.look_up_route(address, message) {
             Ok(routes) => Ok(routes.first().map(PathTo::from)),
             Err(error)
                 if error.is_unreachable()

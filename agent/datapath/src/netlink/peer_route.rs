@@ -4,13 +4,12 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use netlink_packet_route::AddressFamily;
-use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteScope};
+use netlink_packet_route::route::{
+    RouteAttribute, RouteMessage, RouteMetric, RouteMetricLock, RouteScope,
+};
 use rtnetlink::RouteMessageBuilder;
 
 use super::{Netlink, NetlinkError, ROUTE_PROTOCOL};
-
-/// The bit of `RTAX_MTU` in `RTAX_LOCK`. `bpf_fib_lookup` ignores an MTU that is not locked.
-const LOCK_MTU: u32 = 1 << 2;
 
 /// The next hop of such a route.
 #[derive(Clone, Copy, Debug)]
@@ -56,8 +55,8 @@ impl Netlink {
         destination: IpNet,
         metric: u32,
     ) -> Result<(), NetlinkError> {
-        let route = RouteMessageBuilder::<IpAddr>::new().protocol(ROUTE_PROTOCOL);
-        let mut message = route.priority(metric).scope(RouteScope::NoWhere).build();
+        let route = RouteMessageBuilder::<IpAddr>::new_static().protocol(ROUTE_PROTOCOL);
+        let mut message = route.priority(metric).scope(RouteScope::Nowhere).build();
         set_destination(&mut message, destination);
         self.delete_listed_route(message)
     }
@@ -70,7 +69,7 @@ impl Netlink {
         hop: NextHop,
         mtu: Option<u32>,
     ) -> Result<(), NetlinkError> {
-        let route = RouteMessageBuilder::<IpAddr>::new()
+        let route = RouteMessageBuilder::<IpAddr>::new_static()
             .protocol(ROUTE_PROTOCOL)
             .priority(metric);
         let mut attributes = Vec::new();
@@ -94,12 +93,14 @@ impl Netlink {
                 route.onlink().output_interface(index)
             }
         };
-        let metrics = mtu.map(|mtu| vec![RouteMetric::Lock(LOCK_MTU), RouteMetric::Mtu(mtu)]);
+        // `bpf_fib_lookup` ignores an MTU that is not locked.
+        let lock = RouteMetric::Lock(RouteMetricLock::Mtu);
+        let metrics = mtu.map(|mtu| vec![lock, RouteMetric::Mtu(mtu)]);
         attributes.extend(metrics.map(RouteAttribute::Metrics));
         let mut message = route.build();
         set_destination(&mut message, destination);
         message.attributes.extend(attributes);
-        let request = self.handle.route().add(message).replace();
+        let request = self.handle.route().replace(message);
         self.run(format!("add the route to {destination}"), request.execute())
     }
 }

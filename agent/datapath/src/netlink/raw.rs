@@ -93,7 +93,7 @@ pub(super) fn encode(kind: u16, flags: u16, payload: &[u8]) -> io::Result<Vec<u8
 }
 
 /// A socket to the kernel, which stays in the calling thread's network namespace.
-pub(crate) fn connect(protocol: isize) -> io::Result<Socket> {
+pub(crate) fn connect(protocol: i32) -> io::Result<Socket> {
     let socket = Socket::new(protocol)?;
     socket.connect(&SocketAddr::new(0, 0))?;
     Ok(socket)
@@ -120,7 +120,7 @@ pub(crate) fn request(
 }
 
 /// The payloads of a dump in the calling thread's network namespace.
-pub(crate) fn dump(protocol: isize, kind: u16, payload: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+pub(crate) fn dump(protocol: i32, kind: u16, payload: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     request(&connect(protocol)?, kind, NLM_F_DUMP, payload)
 }
 

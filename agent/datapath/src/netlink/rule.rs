@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute};
-use rtnetlink::{IpVersion, RouteMessageBuilder};
+use rtnetlink::{RouteMessageBuilder, RuleMessageBuilder};
 
 use super::{Netlink, NetlinkError, ROUTE_PROTOCOL, Route};
 use crate::cidr::Address;
@@ -33,20 +33,14 @@ impl Netlink {
         priority: u32,
         table: u8,
     ) -> Result<(), NetlinkError> {
-        let request = self.handle.rule().add().action(RuleAction::ToTable);
-        let mut request = request.priority(priority).table_id(table.into());
-        let message = request.message_mut();
+        let rule = RuleMessageBuilder::<IpAddr>::new().action(RuleAction::ToTable);
+        let rule = rule.priority(priority).table_id(table.into());
         let (Selector::From(cidr) | Selector::To(cidr)) = selector;
-        message.header.family = family_of(cidr.addr());
-        if matches!(selector, Selector::From(_)) {
-            message.header.src_len = cidr.prefix_len();
-            message.attributes.push(RuleAttribute::Source(cidr.addr()));
-        } else {
-            message.header.dst_len = cidr.prefix_len();
-            message
-                .attributes
-                .push(RuleAttribute::Destination(cidr.addr()));
-        }
+        let rule = match selector {
+            Selector::From(_) => rule.source_prefix(cidr.addr(), cidr.prefix_len()),
+            Selector::To(_) => rule.destination_prefix(cidr.addr(), cidr.prefix_len()),
+        };
+        let request = self.handle.rule().add(rule.build());
         match self.run(
             format!("add the routing rule for {cidr}"),
             request.execute(),
@@ -62,8 +56,8 @@ impl Netlink {
         priority: u32,
         table: u8,
     ) -> Result<bool, NetlinkError> {
-        let rules = self.handle.rule().get(IpVersion::V4).execute();
-        let rules = match self.list("list routing rules", rules) {
+        let rules = self.handle.rule().dump().match_family(AddressFamily::Inet);
+        let rules = match self.list("list routing rules", rules.execute()) {
             Err(error)
                 if matches!(
                     error.source.raw_os_error(),
@@ -93,10 +87,10 @@ impl Netlink {
         table: u8,
     ) -> Result<(), NetlinkError> {
         route.header.table = table;
-        route.header.flags &= RouteFlags::Onlink;
+        route.header.flags &= RouteFlags::OnLink;
         (route.attributes)
             .retain(|it| !matches!(it, RouteAttribute::Table(_) | RouteAttribute::CacheInfo(_)));
-        let request = self.handle.route().add(route).replace();
+        let request = self.handle.route().replace(route);
         self.run(format!("add a route to table {table}"), request.execute())
     }
 
@@ -106,7 +100,7 @@ impl Netlink {
         gateway: IpAddr,
         index: u32,
     ) -> Result<(), NetlinkError> {
-        let route = RouteMessageBuilder::<IpAddr>::new().protocol(ROUTE_PROTOCOL);
+        let route = RouteMessageBuilder::<IpAddr>::new_static().protocol(ROUTE_PROTOCOL);
         let mut route = route.output_interface(index).build();
         route.header.address_family = family_of(gateway);
         route

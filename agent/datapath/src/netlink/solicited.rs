@@ -10,6 +10,7 @@ use std::net::Ipv6Addr;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags};
 use pintle_util::sort::CollectTree as _;
+use rtnetlink::NeighbourMessageBuilder;
 
 use super::{Netlink, NetlinkError, gone_is_fine};
 
@@ -27,12 +28,8 @@ impl Netlink {
         let proxy =
             |(index, address): &(u32, Ipv6Addr)| (*index, prefix | address.to_bits() & GROUP_BITS);
         let mut missing: BTreeSet<_> = addresses.iter().map(proxy).collect_tree();
-        let request = self
-            .handle
-            .neighbours()
-            .get()
-            .proxies()
-            .set_address_family(AddressFamily::Inet6);
+        let request = self.handle.neighbour().dump().proxy();
+        let request = request.match_family(AddressFamily::Inet6);
         for entry in self.list("list NDP proxy entries", request.execute())? {
             let address = entry.attributes.iter().find_map(|it| match it {
                 NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) => {
@@ -43,19 +40,17 @@ impl Netlink {
             if address.is_some_and(|it| {
                 it & !GROUP_BITS == prefix && !missing.remove(&(entry.header.ifindex, it))
             }) {
-                let request = self.handle.neighbours().del(entry);
+                let request = self.handle.neighbour().del(entry);
                 gone_is_fine(self.run("remove an NDP proxy entry", request.execute()))?;
             }
         }
         for (index, address) in missing {
-            let request = self
-                .handle
-                .neighbours()
-                .add(index, Ipv6Addr::from_bits(address).into());
-            self.run(
-                "add an NDP proxy entry",
-                request.flags(NeighbourFlags::Proxy).replace().execute(),
-            )?;
+            let entry = NeighbourMessageBuilder::new()
+                .ifindex(index)
+                .destination(Ipv6Addr::from_bits(address).into())
+                .flags(NeighbourFlags::Proxy);
+            let request = self.handle.neighbour().replace(entry.build());
+            self.run("add an NDP proxy entry", request.execute())?;
         }
         Ok(())
     }

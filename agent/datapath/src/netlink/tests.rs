@@ -3,10 +3,10 @@
 use std::process::Command;
 use std::time::Duration;
 
+use libc::NETLINK_ROUTE;
 use nix::sched::{CloneFlags, unshare};
 use rtnetlink::MulticastGroup;
-use rtnetlink::sys::protocols::NETLINK_ROUTE;
-use rtnetlink::sys::{Socket, SocketAddr};
+use rtnetlink::sys::Socket;
 
 use super::*;
 
@@ -102,8 +102,7 @@ fn the_socket_accepts_only_the_kernel_and_closes_on_drop() {
     let Some(mut netlink) = isolated() else {
         return;
     };
-    let mut port = SocketAddr::new(0, 0);
-    netlink.transport.socket().get_address(&mut port).unwrap();
+    let port = netlink.transport.socket().local_addr().unwrap();
     let sent = Socket::new(NETLINK_ROUTE)
         .unwrap()
         .send_to(&[0; 16], &port, 0);

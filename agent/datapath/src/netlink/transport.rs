@@ -3,8 +3,8 @@
 //! The kernel executes a request inside `sendmsg` and continues a dump inside `recvmsg`. Both can block on
 //! `rtnl_lock`, so a task would stall a runtime thread; its socket would also keep a pod's namespace alive.
 //!
-//! The connection only logs I/O errors and undecodable messages, and ignores the status of a dump. A request would
-//! then hang, succeed falsely or return a short list, so each datagram is checked here first.
+//! The connection ends at an I/O error, and rejects a whole message for one undecodable attribute, so each datagram is
+//! checked here first.
 
 use std::cell::Cell;
 use std::os::fd::{AsFd, OwnedFd};
@@ -12,12 +12,10 @@ use std::pin::pin;
 use std::task::{Context, Poll};
 use std::{fmt, io};
 
-use bytes::BufMut;
-use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
 use netlink_packet_route::RouteNetlinkMessage;
-use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
-use rtnetlink::proto::Connection;
+use rtnetlink::packet_core::{NLM_F_DUMP_INTR, NetlinkMessage, NetlinkPayload};
+use rtnetlink::proto::{Connection, NetlinkUnsolicitedStream};
 use rtnetlink::sys::{AsyncSocket, Socket, SocketAddr};
 use rtnetlink::{Error, Handle, MulticastGroup};
 use tokio::io::Interest;
@@ -49,9 +47,8 @@ pub(crate) struct Meter {
 type Polled<T> = Poll<io::Result<T>>;
 
 impl AsyncSocket for CheckedSocket {
-    fn new(protocol: isize) -> io::Result<Self> {
-        let socket = Socket::new(protocol)?;
-        socket.set_non_blocking(true)?;
+    fn from_socket(socket: Socket) -> io::Result<Self> {
+        socket.set_nonblocking(true)?;
         Ok(Self {
             socket,
             inbox: Cell::default(),
@@ -63,10 +60,6 @@ impl AsyncSocket for CheckedSocket {
 
     fn socket_ref(&self) -> &Socket {
         &self.socket
-    }
-
-    fn socket_mut(&mut self) -> &mut Socket {
-        &mut self.socket
     }
 
     fn poll_send(&self, _: &mut Context<'_>, bytes: &[u8]) -> Polled<usize> {
@@ -87,14 +80,15 @@ impl AsyncSocket for CheckedSocket {
         self.poll_send(cx, bytes)
     }
 
-    fn poll_recv<B: BufMut>(&self, cx: &mut Context<'_>, into: &mut B) -> Polled<()> {
-        self.poll_recv_from(cx, into).map_ok(|_| ())
+    fn poll_recv(&self, cx: &mut Context<'_>, into: &mut [u8]) -> Polled<usize> {
+        self.poll_recv_from(cx, into).map_ok(|(length, _)| length)
     }
 
-    fn poll_recv_from<B: BufMut>(&self, cx: &mut Context<'_>, into: &mut B) -> Polled<SocketAddr> {
+    fn poll_recv_from(&self, cx: &mut Context<'_>, into: &mut [u8]) -> Polled<(usize, SocketAddr)> {
         self.poll_recv_from_full(cx).map_ok(|(bytes, sender)| {
-            into.put_slice(&bytes);
-            sender
+            let length = bytes.len().min(into.len());
+            into[..length].copy_from_slice(&bytes[..length]);
+            (length, sender)
         })
     }
 
@@ -107,7 +101,7 @@ impl AsyncSocket for CheckedSocket {
 /// A connection in the network namespace of the thread that opened it.
 pub(super) struct Transport {
     connection: Box<Connection<RouteNetlinkMessage, CheckedSocket>>,
-    notifications: BoxStream<'static, (NetlinkMessage<RouteNetlinkMessage>, SocketAddr)>,
+    notifications: NetlinkUnsolicitedStream<RouteNetlinkMessage>,
 }
 
 impl fmt::Debug for Transport {
@@ -118,14 +112,18 @@ impl fmt::Debug for Transport {
 
 impl Transport {
     pub(super) fn open(groups: &[MulticastGroup]) -> io::Result<(Self, Handle)> {
-        let (connection, handle, notifications) =
-            rtnetlink::new_multicast_connection_with_socket(groups)?;
-        let mut transport = Self {
-            connection: Box::new(connection),
-            notifications: notifications.boxed(),
-        };
+        // `rtnetlink`'s own constructors hide the errno of a failure to create the socket.
+        let socket = CheckedSocket::new(libc::NETLINK_ROUTE)?;
         // Otherwise a pod with CAP_NET_ADMIN could send responses.
-        transport.socket().connect(&SocketAddr::new(0, 0))?;
+        socket.socket.connect(&SocketAddr::new(0, 0))?;
+        for group in groups {
+            socket.socket.add_membership(*group as u32)?;
+        }
+        let (connection, handle, notifications) = rtnetlink::from_socket(socket);
+        let transport = Self {
+            connection: Box::new(connection),
+            notifications,
+        };
         Ok((transport, handle))
     }
 
@@ -175,7 +173,11 @@ impl Transport {
     fn deliver(&mut self, message: raw::Message<'_>) -> io::Result<()> {
         #[cfg(test)]
         self.meter().messages.update(|it| it + 1);
-        let checked = decodable(message)?;
+        let mut checked = decodable(message)?;
+        // Any concurrent change, such as a new pod, marks a dump as interrupted, and `rtnetlink` would fail it.
+        if let Some(flags) = checked.get_mut(6..).and_then(<[u8]>::first_chunk_mut) {
+            *flags = (u16::from_ne_bytes(*flags) & !NLM_F_DUMP_INTR).to_ne_bytes();
+        }
         self.connection.socket_mut().inbox.set(Some(checked));
         self.connection.as_mut().now_or_never();
         Ok(())
@@ -287,7 +289,10 @@ impl Notifications {
                 return Notification::Other(message.kind, message.payload.to_vec());
             }
             let decoded = transport.notifications.next().now_or_never().flatten();
-            match decoded.map(|(message, _)| message.payload) {
+            match decoded
+                .and_then(Result::ok)
+                .map(|(message, _)| message.payload)
+            {
                 Some(NetlinkPayload::InnerMessage(message)) => Notification::Decoded(message),
                 _ => Notification::Lost,
             }

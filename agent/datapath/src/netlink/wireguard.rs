@@ -6,6 +6,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use ipnet::IpNet;
+use libc::NETLINK_GENERIC;
+use netlink_packet_core::{Emitable as _, NlasIterator, Parseable as _};
 use netlink_packet_wireguard::{
     WireguardAddressFamily as Family, WireguardAllowedIp as AllowedIp,
     WireguardAllowedIpAttr as IpAttribute, WireguardAttribute as Attribute, WireguardCmd,
@@ -13,8 +15,8 @@ use netlink_packet_wireguard::{
     WireguardPeerFlags,
 };
 use pintle_kube_types::wireguard::PublicKey;
-use rtnetlink::packet_core::{Emitable as _, NLM_F_ACK, NLM_F_DUMP, NlasIterator, Parseable as _};
-use rtnetlink::sys::{Socket, protocols::NETLINK_GENERIC};
+use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_DUMP};
+use rtnetlink::sys::Socket;
 
 use super::{generic, raw};
 

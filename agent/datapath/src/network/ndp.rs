@@ -42,9 +42,9 @@ pub(super) fn frame(hardware: Mac, address: Ipv6Addr) -> Vec<u8> {
 
 /// The Internet checksum (RFC 1071) of an even number of bytes.
 fn checksum(bytes: &[u8]) -> [u8; 2] {
-    let words = bytes.chunks_exact(2);
-    let mut sum: u32 = words
-        .map(|word| u32::from(word[0]) << 8 | u32::from(word[1]))
+    let (words, _) = bytes.as_chunks();
+    let mut sum: u32 = (words.iter())
+        .map(|word| u32::from(u16::from_be_bytes(*word)))
         .sum();
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);

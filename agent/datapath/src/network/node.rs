@@ -138,7 +138,7 @@ impl Node {
             gateway,
             gateway_6,
             mtu: mtu.into(),
-            gso_size: uplink.map(|link| link.gso_size).unwrap_or_default(),
+            gso_size: uplink.map_or_default(|link| link.gso_size),
             has_netkit,
             has_pods,
             problem,

@@ -45,7 +45,7 @@ pub fn device_name(instance: &str) -> String {
 pub fn sessions(instance: &str) -> BTreeSet<PublicKey> {
     let index = nix::net::if_::if_nametoindex(device_name(instance).as_str()).ok();
     let device = index.and_then(|it| Device::read(it).ok());
-    device.as_ref().map(live).unwrap_or_default()
+    device.as_ref().map_or_default(live)
 }
 
 fn live(device: &Device) -> BTreeSet<PublicKey> {

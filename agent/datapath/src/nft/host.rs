@@ -4,7 +4,7 @@ use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::time::Duration;
 
-use rtnetlink::sys::protocols::NETLINK_NETFILTER;
+use libc::NETLINK_NETFILTER;
 use rtnetlink::sys::{Socket, SocketAddr};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -145,9 +145,9 @@ impl Subscription {
     /// Subscribes in the calling thread's network namespace. The pod network reports a kernel without nf_tables.
     pub(crate) fn open() -> Self {
         let subscribe = || -> io::Result<_> {
-            let mut socket = Socket::new(NETLINK_NETFILTER)?;
+            let socket = Socket::new(NETLINK_NETFILTER)?;
             socket.bind(&SocketAddr::new(0, 1 << (NFNLGRP_NFTABLES - 1)))?;
-            socket.set_non_blocking(true)?;
+            socket.set_nonblocking(true)?;
             let readiness = sys::watch(socket.as_fd().try_clone_to_owned()?, Interest::READABLE)?;
             Ok((socket, readiness))
         };

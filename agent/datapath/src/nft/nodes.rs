@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 
+use libc::NETLINK_NETFILTER;
 use pintle_util::sort::CollectTree as _;
-use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 
 use super::uapi::{
     NFT_MSG_DELSETELEM, NFT_MSG_GETSETELEM, NFTA_DATA_VALUE, NFTA_LIST_ELEM, NFTA_SET_ELEM_KEY,

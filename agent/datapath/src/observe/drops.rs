@@ -127,7 +127,7 @@ impl Seen {
             time_unix_ms: self.at.as_millisecond(),
             // One of a newer version's programs.
             reason: reason.map_or("unknown", Reason::name).to_owned(),
-            meaning: reason.map(Reason::words).unwrap_or_default().to_owned(),
+            meaning: reason.map_or_default(Reason::words).to_owned(),
             protocol: protocol_name(protocol),
             source: Some(end(self.source, dropped.source_port)),
             destination: Some(end(self.destination, dropped.destination_port)),

@@ -235,8 +235,8 @@ fn describe(event: &FlowEvent, time: Timestamp, ends: [IpAddr; 3], names: &Names
     Flow {
         time_unix_ms: time.as_millisecond(),
         event: kind.to_owned(),
-        reason: reason.map(Reason::name).unwrap_or_default().to_owned(),
-        meaning: reason.map(Reason::words).unwrap_or_default().to_owned(),
+        reason: reason.map_or_default(Reason::name).to_owned(),
+        meaning: reason.map_or_default(Reason::words).to_owned(),
         protocol: protocol_name(protocol),
         source: Some(end(source, event.source_port)),
         destination: Some(end(destination, event.destination_port)),
@@ -287,7 +287,7 @@ impl Programs {
                 now.saturating_add(u64::try_from(lease.as_nanos()).unwrap_or(u64::MAX))
             }
         };
-        let set = self.followed.set(FOLLOWED_UNTIL, until, 0);
+        let set = self.followed.set(FOLLOWED_UNTIL, &until, 0);
         set.map_err(|source| access(map::FOLLOWED, source))
     }
 

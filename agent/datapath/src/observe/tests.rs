@@ -312,7 +312,7 @@ fn sockets_are_told_of_while_somebody_follows() {
     };
 
     // As an agent leaves it that is killed.
-    followed.set(FOLLOWED_UNTIL, u64::MAX, 0).unwrap();
+    followed.set(FOLLOWED_UNTIL, &u64::MAX, 0).unwrap();
     TcpStream::connect(vip()).unwrap();
     let (flows, reading) = read_flows(&runtime, &config.bpffs_dir);
     assert!(is_off(&followed));

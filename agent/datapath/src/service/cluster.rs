@@ -159,11 +159,7 @@ impl ClusterServices {
     fn set_node(&mut self, name: &str, addresses: NodeAddresses) -> Vec<Owner> {
         let had_nodes = self.has_nodes();
         let changed = self.nodes.set(name, addresses).into_iter();
-        let changed = changed.map(|(node, target)| match target {
-            Target::Pod(_) => Owner::Node(node),
-            Target::Service(key) => Owner::Service(key),
-        });
-        let mut concerned: Vec<Owner> = changed.collect();
+        let mut concerned: Vec<Owner> = changed.map(Self::owner_of_report).collect();
         // A node's report replaces what a Service's status says of that node.
         if !concerned.is_empty() {
             concerned.extend(self.elsewhere.keys().cloned().map(Owner::Service));
@@ -174,6 +170,13 @@ impl ClusterServices {
             concerned.extend(self.owners());
         }
         concerned
+    }
+
+    fn owner_of_report((node, target): (String, Target)) -> Owner {
+        match target {
+            Target::Pod(_) => Owner::Node(node),
+            Target::Service(key) => Owner::Service(key),
+        }
     }
 
     /// Whether pods can dial a node's address that this machine does not have.
@@ -235,7 +238,10 @@ impl ClusterServices {
             .host_ports
             .clone_from(&self.own_addresses.host_ports);
         reserved.peers.clone_from(&self.claims.reserved().peers);
-        self.claims.reserve(reserved)
+        let reports = self.nodes.reserve(&reserved.endpoints);
+        let mut concerned = self.claims.reserve(reserved);
+        concerned.extend(reports.into_iter().map(Self::owner_of_report));
+        concerned
     }
 
     /// Returns the owners that the new settings may affect.

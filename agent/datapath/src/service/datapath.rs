@@ -195,7 +195,7 @@ impl Maps {
     /// Makes `namespace` the one of its owner, and no other.
     fn set_namespace(&mut self, owner: u32, namespace: u64) -> Result<(), DataPathError> {
         self.namespaces
-            .insert(namespace, owner, 0)
+            .insert(&namespace, &owner, 0)
             .map_err(|source| map_error(map::NAMESPACES, source))?;
         self.remove_namespaces(owner, Some(namespace))
     }
@@ -226,7 +226,7 @@ impl Maps {
         self.aliases.write(aliases, second)?;
         for at in second.into_iter().chain([address]) {
             self.pods
-                .insert(at, entry.to_bytes(), 0)
+                .insert(&at, &entry.to_bytes(), 0)
                 .map_err(|source| map_error(map::PODS, source))?;
         }
         Ok(())
@@ -280,6 +280,11 @@ impl DataPath {
         let mut loader = pins::loader(&config.bpffs_dir)?;
         for (map, entries) in &sizes {
             loader.map_max_entries(map, sizes::first(map, *entries));
+        }
+        // aya refuses a pinned map of another capacity, such as one that has grown or that an earlier release sized.
+        let pinned = pins::capacities(&config.bpffs_dir);
+        for (map, capacity) in &pinned {
+            loader.map_max_entries(map, *capacity);
         }
         let dual_stack = u32::from(config.dual_stack);
         loader.override_global(program::DUAL_STACK, &dual_stack, true);
@@ -606,7 +611,7 @@ fn put_all<K: Plain, V: Plain>(
     let entries: Vec<(K, V)> = ops.iter().map_while(entry).collect();
     let count = entries.len();
     let written = match entries[..] {
-        [(key, value)] => map.insert(key, value, 0).map_err(|error| (0, error)),
+        [(key, value)] => map.insert(&key, &value, 0).map_err(|error| (0, error)),
         _ => bpf::entries::put(map, entries).map_err(|(written, error)| (written, error.into())),
     };
     written.map_err(|(written, source)| (written, map_error(name, source)))?;
@@ -704,7 +709,7 @@ fn put_range<K: Plain>(
     key: &Key<K>,
     value: u32,
 ) -> Result<(), DataPathError> {
-    trie.insert(key, value, 0)
+    trie.insert(key, &value, 0)
         .map_err(|source| map_error(name, source))
 }
 

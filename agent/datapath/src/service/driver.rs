@@ -8,8 +8,8 @@
 
 use std::io;
 
+use libc::NETLINK_GENERIC;
 use netlink_packet_route::link::InfoKind;
-use rtnetlink::sys::protocols::NETLINK_GENERIC;
 
 use crate::links::{HostLink, LinkKind, XdpMode};
 use crate::netlink::{Netlink, NetlinkError, generic, raw};

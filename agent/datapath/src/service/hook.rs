@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use aya::Ebpf;
 use aya::programs::links::FdLink;
 use aya::programs::tc::{
-    NlOptions, SchedClassifierLink, TcAttachOptions, TcAttachType, TcHandle, qdisc_add_clsact,
+    NlOptions, SchedClassifierLink, TcAttach, TcAttachType, TcError, TcHandle, qdisc_add_clsact,
 };
 use aya::programs::{LinkOrder, ProgramError, SchedClassifier};
 
@@ -34,7 +34,7 @@ const HANDLE: TcHandle = TcHandle::new(0, 1);
 
 /// Whether the kernel has TCX (Linux 6.6, `CONFIG_NET_XGRESS`): only then it says what is on an interface by it.
 pub fn has_tcx() -> bool {
-    SchedClassifier::query_tcx("lo", TcAttachType::Ingress).is_ok()
+    SchedClassifier::query_tcx(c"lo", TcAttachType::Ingress).is_ok()
 }
 
 impl Hook<'_> {
@@ -44,6 +44,11 @@ impl Hook<'_> {
             target: self.interface.to_owned(),
             source: Box::new(source),
         }
+    }
+
+    fn index(&self) -> Result<u32, DataPathError> {
+        let index = nix::net::if_::if_nametoindex(self.interface);
+        index.map_err(|errno| self.error(TcError::IoError(errno.into()).into()))
     }
 
     /// A pinned link, which goes on without an agent and gets the new program in one step.
@@ -62,8 +67,11 @@ impl Hook<'_> {
             // The interface it was for is gone, or another one has its name now.
             remove_pin(pin)?;
         }
-        let options = TcAttachOptions::TcxOrder(LinkOrder::default());
-        let id = program.attach_with_options(self.interface, self.direction, options);
+        let tcx = TcAttach::Tcx {
+            attach_type: self.direction,
+            order: LinkOrder::default(),
+        };
+        let id = program.attach(self.index()?, tcx);
         let link = id.and_then(|id| program.take_link(id));
         let link = link.map_err(|source| self.error(source))?;
         let link: FdLink = link.try_into().map_err(|source| link_error(pin, source))?;
@@ -92,8 +100,9 @@ impl Hook<'_> {
     /// goes with the interface.
     pub(super) fn attach_clsact(&self, ebpf: &mut Ebpf) -> Result<(), DataPathError> {
         let program = classifier(ebpf, self.program)?;
+        let index = self.index()?;
         // Fails when the qdisc is there already; if it is not, attaching says so.
-        if let Err(error) = qdisc_add_clsact(self.interface) {
+        if let Err(error) = qdisc_add_clsact(index) {
             tracing::debug!(interface = self.interface, %error, "failed to add the clsact qdisc");
         }
         let id = match self.attached() {
@@ -102,14 +111,16 @@ impl Hook<'_> {
         };
         let id = match id {
             Some(id) => Ok(id),
-            None => program.attach_with_options(
-                self.interface,
-                self.direction,
-                TcAttachOptions::Netlink(NlOptions {
-                    priority: PRIORITY,
-                    handle: HANDLE,
-                    classid: None,
-                }),
+            None => program.attach(
+                index,
+                TcAttach::Netlink {
+                    parent: self.direction.into(),
+                    options: NlOptions {
+                        priority: PRIORITY,
+                        handle: HANDLE,
+                        classid: None,
+                    },
+                },
             ),
         };
         let link = id.and_then(|id| program.take_link(id));
@@ -126,8 +137,8 @@ impl Hook<'_> {
 
     /// The filter that is there.
     fn attached(&self) -> Option<SchedClassifierLink> {
-        let (interface, direction) = (self.interface, self.direction);
-        SchedClassifierLink::attached(interface, direction, PRIORITY, HANDLE, None).ok()
+        let (index, parent) = (self.index().ok()?, self.direction.into());
+        SchedClassifierLink::attached(index, parent, PRIORITY, HANDLE, None).ok()
     }
 }
 

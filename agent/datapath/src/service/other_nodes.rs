@@ -21,6 +21,8 @@ pub(super) struct OtherNodes {
     reports: BTreeMap<ExternalPort, BTreeMap<String, Target>>,
     /// The frontends at which each Service is reported, with the node.
     of_services: HashMap<String, BTreeSet<(ExternalPort, String)>>,
+    /// The ports that the cluster depends on, such as the API's, which no report can take.
+    endpoints: BTreeSet<ExternalPort>,
 }
 
 impl OtherNodes {
@@ -57,6 +59,17 @@ impl OtherNodes {
         let changes = before.into_iter().zip(targets(self));
         let changes = changes.filter(|(old, new)| old != new);
         changes.flat_map(<[_; 2]>::from).flatten().collect()
+    }
+
+    /// Replaces the cluster's endpoints. Returns each report of a frontend that this frees or reserves, with its node.
+    pub(super) fn reserve(&mut self, endpoints: &BTreeSet<ExternalPort>) -> Vec<(String, Target)> {
+        let changed = self.endpoints.symmetric_difference(endpoints);
+        let reports = changed.filter_map(|at| self.reports.get(at)).flatten();
+        let reports = reports
+            .map(|(node, target)| (node.clone(), target.clone()))
+            .collect();
+        self.endpoints.clone_from(endpoints);
+        reports
     }
 
     fn move_addresses(&mut self, name: &str, old: &NodeAddresses, new: &NodeAddresses) {
@@ -133,7 +146,10 @@ impl OtherNodes {
 
     /// Where a reported frontend leads, and by which node's report.
     pub(super) fn target(&self, at: &ExternalPort) -> Option<(&String, &Target)> {
-        let reports = self.reports.get(at)?;
+        let reports = self
+            .reports
+            .get(at)
+            .filter(|_| !self.endpoints.contains(at))?;
         reports.get_key_value(self.holder(at.address, &|node| reports.contains_key(node))?)
     }
 
@@ -231,6 +247,19 @@ mod tests {
             frontends: Some(all.collect()),
             ..NodeAddresses::default()
         }
+    }
+
+    #[test]
+    fn no_report_takes_an_endpoint_of_the_cluster() {
+        let (api, backend) = ("203.0.113.1:6443", "10.244.1.9:80".parse().unwrap());
+        let pod = Target::Pod(backend);
+        let mut nodes = OtherNodes::default();
+        nodes.set("b", node("192.0.2.2", &[(api, &pod)]));
+        let report = [("b".to_owned(), pod)];
+        assert_eq!(nodes.reserve(&[at(api)].into()), report);
+        assert_eq!(nodes.host_ports("b"), []);
+        assert_eq!(nodes.reserve(&BTreeSet::new()), report);
+        assert_eq!(nodes.host_ports("b"), [(at(api), backend)]);
     }
 
     #[test]

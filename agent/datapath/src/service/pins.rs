@@ -19,6 +19,7 @@ use pintle_ebpf_abi::{LASTING, LASTING_DIR, Pin, VERSION, map};
 use super::bpffs;
 use super::error::DataPathError;
 use crate::sys::bpf;
+use crate::sys::bpf::entries::Layout;
 
 /// Where a map is.
 pub(crate) fn of(bpffs_dir: &Path, map: &str) -> PathBuf {
@@ -67,6 +68,16 @@ pub(crate) fn present(bpffs_dir: &Path) -> Option<Vec<(String, PathBuf)>> {
             .chain(lasting)
             .collect(),
     )
+}
+
+/// The capacity of each map that is [`present`]. One that cannot be read is left to the loader, which reports it.
+pub(super) fn capacities(bpffs_dir: &Path) -> Vec<(String, u32)> {
+    let capacity = |(map, pin): (String, PathBuf)| {
+        let layout = bpf::obj_get(&pin).and_then(|fd| Layout::of(fd.as_fd()));
+        Some((map, layout.ok()?.capacity))
+    };
+    let maps = present(bpffs_dir).unwrap_or_default();
+    maps.into_iter().filter_map(capacity).collect()
 }
 
 /// Whether maps of another version are there, with which programs of before still serve.

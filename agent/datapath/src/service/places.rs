@@ -322,7 +322,7 @@ mod tests {
         let mut endpoints: Vec<Ipv6Addr> = (1..=9).map(address).collect();
         let here = owners(&endpoints);
         endpoints.reverse();
-        assert!(here == owners(&endpoints));
+        assert_eq!(here, owners(&endpoints));
     }
 
     /// An upgrade would move connections that go on.

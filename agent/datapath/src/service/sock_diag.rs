@@ -10,11 +10,11 @@ use std::mem::offset_of;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use libc::NETLINK_SOCK_DIAG;
 use pintle_kube_types::external::ExternalPort;
 use pintle_util::sort::CollectTree as _;
 use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use rtnetlink::sys::Socket;
-use rtnetlink::sys::protocols::NETLINK_SOCK_DIAG;
 
 use crate::netlink::raw;
 use crate::{netns, sys};

@@ -250,7 +250,7 @@ impl Opened {
         key: &impl Entry<Bytes = Raw>,
         entry: &Tracked<V>,
     ) -> Result<(), MapError> {
-        self.current.insert(key.to_bytes(), entry.to_bytes(), 0)
+        self.current.insert(&key.to_bytes(), &entry.to_bytes(), 0)
     }
 
     /// Replaces an entry, unless the programs have removed it.
@@ -261,7 +261,7 @@ impl Opened {
     ) -> Result<(), MapError> {
         let mut maps = self.previous.iter_mut().chain([&mut self.current]);
         maps.try_for_each(|map| {
-            found(map.insert(key.to_bytes(), entry.to_bytes(), ONLY_EXISTING)).map(drop)
+            found(map.insert(&key.to_bytes(), &entry.to_bytes(), ONLY_EXISTING)).map(drop)
         })
     }
 

@@ -121,7 +121,7 @@ impl Attachment {
         }
         self.set_paused(true)?;
         let program = load(ebpf, name)?;
-        let id = program.attach_to_if_index(link.index, aya::programs::XdpMode::Driver);
+        let id = program.attach(link.index, aya::programs::XdpMode::Driver);
         let reason = match id.and_then(|id| program.take_link(id)) {
             Ok(attached) => {
                 let attached = FdLink::try_from(attached).map_err(|it| link_error(&self.pin, it));
@@ -174,7 +174,7 @@ impl Attachment {
     }
 
     fn set_paused(&mut self, is_paused: bool) -> Result<(), DataPathError> {
-        let written = self.paused.set(0, u32::from(is_paused), 0);
+        let written = self.paused.set(0, &u32::from(is_paused), 0);
         written.map_err(|source| DataPathError::Map {
             map: map::XDP_PAUSED,
             source: Box::new(source),

@@ -182,7 +182,7 @@ pub(crate) fn link_cgroup(link: BorrowedFd<'_>) -> io::Result<u64> {
 fn link_target(link: BorrowedFd<'_>) -> io::Result<[u8; 8]> {
     let [_kind, _id, _program, _padding, target @ ..] = info::<6>(link)?;
     let mut bytes = [0; 8];
-    for (bytes, word) in bytes.chunks_exact_mut(4).zip(target) {
+    for (bytes, word) in bytes.as_chunks_mut::<4>().0.iter_mut().zip(target) {
         bytes.copy_from_slice(&word.to_ne_bytes());
     }
     Ok(bytes)

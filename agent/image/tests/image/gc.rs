@@ -58,7 +58,10 @@ async fn the_least_recently_used_image_goes_first_and_needed_ones_stay() {
     assert!(!has(&store, &oldest) && has(&store, &used_last));
     assert!(store.reclaim(u64::MAX).await >= 512);
     assert_eq!(store.reclaim(u64::MAX).await, 0);
-    assert!([&imported, &running, &wanted].map(|it| has(&store, it)) == [true; 3]);
+    assert_eq!(
+        [&imported, &running, &wanted].map(|it| has(&store, it)),
+        [true; 3]
+    );
     assert_eq!(read_lower(&rootfs.lowers, "base").unwrap(), "shared");
     assert_eq!(fs::read_dir(root.join("snapshots")).unwrap().count(), 4);
     assert_eq!(fs::read_dir(root.join("ingest")).unwrap().count(), 0);

@@ -97,7 +97,7 @@ fn guard(code: &mut Code, opcode: u16, operand: u32, wanted: bool, body: Code) {
 fn search(ranges: &[(u32, Code)]) -> Code {
     let (lower, upper) = ranges.split_at(ranges.len() / 2);
     let Some((last, _)) = lower.last() else {
-        return upper.first().map(|only| only.1.clone()).unwrap_or_default();
+        return upper.first().map_or_default(|only| only.1.clone());
     };
     let mut code = Vec::new();
     guard(&mut code, JUMP_GREATER, *last, false, search(lower));

@@ -203,10 +203,7 @@ impl Container {
         self.pidfd = None;
         // Only an exec needs it, and a pod can have many init containers with large environments.
         *self.spec = ContainerSpec::default();
-        self.stop
-            .take()
-            .map(|stop| stop.waiting)
-            .unwrap_or_default()
+        self.stop.take().map_or_default(|stop| stop.waiting)
     }
 }
 

@@ -51,7 +51,7 @@ impl Machine {
     /// When the containers may be reset: at once only after the trigger's first run.
     pub(super) fn restart_all_due(&self, trigger: usize) -> Option<Timestamp> {
         let container = &self.facts.containers[trigger];
-        let pause = container.last.as_ref().map(|_| PAUSE).unwrap_or_default();
+        let pause = container.last.as_ref().map_or_default(|_| PAUSE);
         Some(clock::add(container.exited()?.finished_at, pause))
     }
 

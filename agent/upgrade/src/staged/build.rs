@@ -106,11 +106,11 @@ pub(crate) fn check_skew(from: &str, to: &str) -> Result<()> {
 
 /// A file's SHA-256, in hex. Blocks.
 pub(crate) fn sha256(path: &Path) -> Result<String> {
-    let mut hash = Sha256::new();
+    let mut hash = digest_io::IoWrapper(Sha256::new());
     std::fs::File::open(path)
         .and_then(|file| io::copy(&mut BufReader::with_capacity(1 << 18, file), &mut hash))
         .map_err(Error::file("read", path))?;
-    Ok(format!("{:x}", hash.finalize()))
+    Ok(hex::encode(hash.0.finalize()))
 }
 
 #[cfg(test)]

@@ -166,7 +166,7 @@ impl Csi {
                 return;
             }
             let result = self.publish_node_info(Some(&info)).await;
-            let error = result.err().map(|it| it.to_string()).unwrap_or_default();
+            let error = result.err().map_or_default(|it| it.to_string());
             if !error.is_empty() && error != reported {
                 tracing::warn!(
                     driver = info.driver,

@@ -187,7 +187,7 @@ impl<'a> Spec<'a> {
             AccessType::Mount(MountVolume {
                 fs_type: self.fs_type().to_owned(),
                 mount_flags: self.source.mount_options().to_vec(),
-                volume_mount_group: group.map(|it| it.to_string()).unwrap_or_default(),
+                volume_mount_group: group.map_or_default(|it| it.to_string()),
             })
         };
         VolumeCapability {
@@ -283,7 +283,7 @@ mod tests {
         let only = |mode: &str| json!({"volumeLifecycleModes": [mode]});
         let check = |source, options: Value| {
             let result = spec(source, &options).check_lifecycle_mode();
-            result.err().map(|it| it.to_string()).unwrap_or_default()
+            result.err().map_or_default(|it| it.to_string())
         };
         assert_eq!(check(&persistent, Value::Null), "");
         assert_eq!(check(&inline, only("Ephemeral")), "");

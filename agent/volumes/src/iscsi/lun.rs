@@ -91,7 +91,7 @@ impl Lun {
             initiator,
             chap_discovery: given.chap_auth_discovery == Some(true),
             chap_session: given.chap_auth_session == Some(true),
-            secret_name: given.secret_ref.map(|it| it.name).unwrap_or_default(),
+            secret_name: given.secret_ref.map_or_default(|it| it.name),
             fs_type,
             is_inline: source.inline().is_some(),
         })

@@ -4,7 +4,6 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -12,6 +11,7 @@ use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, fstat, openat2};
 use rustix::io::Errno;
 use sha2::{Digest, Sha256};
 use walkdir::WalkDir;
+use walkdir::os::unix::MetadataExt;
 
 use crate::sys::quota::{self, Usage};
 

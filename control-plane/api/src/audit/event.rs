@@ -142,7 +142,7 @@ impl Event {
             let query = long_query::whole(&parts.uri, &parts.extensions);
             format!("{}?{query}", parts.uri.path())
         } else {
-            uri.map(ToString::to_string).unwrap_or_default()
+            uri.map_or_default(ToString::to_string)
         };
         self.audit_id = header(super::ID.as_str());
         self.user_agent = header("user-agent");

@@ -61,10 +61,10 @@ impl LogFile {
         directories.create(self.directory())?;
         let mut file = self.open()?;
         file.set_permissions(Permissions::from_mode(MODE))?;
-        let mut last = [b'\n'];
+        let mut last = *b"\n";
         file.read_at(&mut last, file.metadata()?.len().saturating_sub(1))?;
         // A server with a full disk must still start.
-        if last != [b'\n']
+        if last != *b"\n"
             && let Err(error) = file.write_all(b"\n")
         {
             tracing::warn!(%error, "failed to end the audit log's last line");

@@ -102,11 +102,7 @@ impl Rbac {
                 None => errors.push(grant.missing_role()),
             }
         }
-        Decision::NoOpinion(
-            aggregate(errors)
-                .map(|text| format!("RBAC: {text}"))
-                .unwrap_or_default(),
-        )
+        Decision::NoOpinion(aggregate(errors).map_or_default(|text| format!("RBAC: {text}")))
     }
 }
 

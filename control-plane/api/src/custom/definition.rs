@@ -182,7 +182,7 @@ impl Definition {
             group: spec.group,
             namespaced: spec.scope == "Namespaced",
             names: status.accepted_names,
-            storage_version: storage.map(|it| it.api_version.clone()).unwrap_or_default(),
+            storage_version: storage.map_or_default(|it| it.api_version.clone()),
             versions,
             webhook: has_webhook.then(|| Webhook::new(&spec.conversion["webhook"], outbound)),
             stored,

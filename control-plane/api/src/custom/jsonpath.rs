@@ -269,7 +269,7 @@ fn literal(text: &str) -> Option<Value> {
 mod tests {
     use rand::rngs::StdRng;
     use rand::seq::IndexedRandom;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     use serde_json::json;
 
     use super::*;

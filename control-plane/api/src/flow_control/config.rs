@@ -175,7 +175,7 @@ impl Schema {
         Self {
             name: name.to_owned(),
             uid: uid(object),
-            stats: known.map(|it| it.stats.clone()).unwrap_or_default(),
+            stats: known.map_or_default(|it| it.stats.clone()),
             level,
             precedence: number(&spec["matchingPrecedence"]),
             distinguisher: match text(&spec["distinguisherMethod"]["type"]) {

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures_util::stream;
 use pintle_client::ObjectEventKind;
 use pintle_kube_types::status::Status;
-use rand::Rng;
+use rand::RngExt;
 use serde_json::json;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

@@ -57,9 +57,7 @@ impl Pool {
     pub(super) fn new(resolver: Resolver, settings: Tls) -> Result<Self, Error> {
         let outbound = resolver.outbound.as_ref();
         Ok(Self {
-            reachability: outbound
-                .map(|it| it.nodes.reachability())
-                .unwrap_or_default(),
+            reachability: outbound.map_or_default(|it| it.nodes.reachability()),
             resolver,
             connector: tls::connector(settings)?,
             idle: Mutex::default(),
@@ -139,9 +137,7 @@ impl Pool {
     }
 
     async fn dial_any(&self, endpoints: &[Endpoint]) -> Result<Connection, Error> {
-        let mut chosen: Vec<&Endpoint> = endpoints
-            .choose_multiple(&mut rand::rng(), MAX_DIALS)
-            .collect();
+        let mut chosen: Vec<&Endpoint> = endpoints.sample(&mut rand::rng(), MAX_DIALS).collect();
         let mut failure = Error::Timeout;
         while let Some(endpoint) = chosen.pop() {
             let timeout = if chosen.is_empty() {

@@ -202,10 +202,7 @@ mod tests {
                 found.name.unwrap_or_default(),
                 found.subresource.unwrap_or_default(),
                 if found.watch { "|watch" } else { "" },
-                found
-                    .proxied
-                    .map(|path| format!("|{path}"))
-                    .unwrap_or_default(),
+                found.proxied.map_or_default(|path| format!("|{path}")),
             ),
         }
     }

@@ -65,10 +65,7 @@ async fn exchange(
     let (mut parts, body) = request.into_parts();
     let uri = std::mem::take(&mut parts.uri);
     let (prefix, path) = split(uri.path());
-    let query = uri
-        .query()
-        .map(|query| format!("?{query}"))
-        .unwrap_or_default();
+    let query = uri.query().map_or_default(|query| format!("?{query}"));
     let upgrades = parts.headers.contains_key(UPGRADE);
     if path.is_empty() && !upgrades && matches!(parts.method, Method::GET | Method::HEAD) {
         // Relative links resolve correctly only below a trailing slash.

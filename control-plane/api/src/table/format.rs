@@ -101,8 +101,7 @@ pub fn object_list<'a>(object: &'a Object, pointer: &str) -> &'a [Value] {
     object
         .pointer(pointer)
         .and_then(Value::as_array)
-        .map(Vec::as_slice)
-        .unwrap_or_default()
+        .map_or_default(Vec::as_slice)
 }
 
 /// The text, or what stands for its absence.

@@ -81,7 +81,7 @@ impl Plugin for Addresses {
             frontends: items(at(object, "/spec/ports")).len(),
             ..Usage::default()
         };
-        let before = review.old.map(least).unwrap_or_default();
+        let before = review.old.map_or_default(least);
         let fits = least(new).ratcheted(before, Usage::SERVICE);
         fits.map_err(|excess| review.refuse(new, &format!("the Service needs at least {excess}")))?;
         if review.attributes.target().1 == "services" {
@@ -179,7 +179,7 @@ impl Addresses {
         if new.key() == API_SERVICE {
             check_api_service(review.old, new).map_err(|why| review.refuse(new, &why))?;
         }
-        if !external_ips(new).is_subset(&review.old.map(external_ips).unwrap_or_default()) {
+        if !external_ips(new).is_subset(&review.old.map_or_default(external_ips)) {
             // Another server may just have stored the setting.
             self.lister.catch_up().await?;
             let protections = self.lister.protections(self.file_protections)?;
@@ -195,7 +195,7 @@ impl Addresses {
         self.check_limits(review, new, &self.services, before, after)
             .await?;
 
-        let held = old.as_ref().map(external::requests).unwrap_or_default();
+        let held = old.as_ref().map_or_default(external::requests);
         let mut added = external::requests(&service);
         // The allocator checks ClusterIPs and NodePorts.
         added.retain(|at, field| {
@@ -205,7 +205,7 @@ impl Addresses {
             .await?;
 
         // A request for an address that is in use stays pending, so only the cluster's own are refused.
-        let held = old.as_ref().map(asked_ports).unwrap_or_default();
+        let held = old.as_ref().map_or_default(asked_ports);
         let asked = &asked_ports(&service) - &held;
         if !asked.is_empty() {
             let (mut reserved, key) = (self.reserved()?, new.key());
@@ -250,7 +250,7 @@ impl Addresses {
     /// Other nodes would send the address's traffic to this one as to a peer. A tenant can request the address of
     /// a machine that joins later, so a Service keeps no node from registering or from reporting its other status.
     async fn check_node(&self, review: &mut Review<'_>, node: &mut Object) -> Result<(), Status> {
-        let added = &internal_ips(node) - &review.old.map(internal_ips).unwrap_or_default();
+        let added = &internal_ips(node) - &review.old.map_or_default(internal_ips);
         if added.is_empty() {
             return Ok(());
         }
@@ -348,7 +348,7 @@ impl Addresses {
     fn settings(&self) -> Result<Spec, Status> {
         let (group, plural) = (cluster_config::GROUP, cluster_config::PLURAL);
         let settings = self.lister.get(group, plural, None, cluster_config::NAME)?;
-        Ok(settings.as_ref().map(Spec::of).unwrap_or_default())
+        Ok(settings.as_ref().map_or_default(Spec::of))
     }
 
     /// Adds the nodes' addresses, and whether fencing uses them. Few verdicts depend on that, so other requests list no nodes.

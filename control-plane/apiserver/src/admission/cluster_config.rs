@@ -43,7 +43,7 @@ impl Plugin for ClusterConfig {
             return self.warn_of_reset(review);
         };
         self.check_protections(review, new).await?;
-        let (before, after) = (review.old.map(Spec::of).unwrap_or_default(), Spec::of(new));
+        let (before, after) = (review.old.map_or_default(Spec::of), Spec::of(new));
         if let Some(address) = after
             .api_address
             .filter(|it| before.api_address != Some(*it))
@@ -153,8 +153,7 @@ impl ClusterConfig {
     fn warn_of_reset(&self, review: &mut Review<'_>) -> Result<(), Status> {
         let strategy = &review.attributes.resource.strategy;
         let reset = review.old.and_then(|old| strategy.successor(old));
-        let [before, after] =
-            [review.old, reset.as_ref()].map(|it| it.map(Spec::of).unwrap_or_default());
+        let [before, after] = [review.old, reset.as_ref()].map(|it| it.map_or_default(Spec::of));
         let kept = after.to_json();
         let mut changed = before.to_json();
         changed.retain(|key, value| kept.get(key) != Some(&*value));

@@ -149,7 +149,7 @@ impl SecondaryNetworks {
         services.synced().await;
         let (group, plural) = (cluster_config::GROUP, cluster_config::PLURAL);
         let config = lister.get(group, plural, None, cluster_config::NAME)?;
-        let spec = config.as_ref().map(Spec::of).unwrap_or_default();
+        let spec = config.as_ref().map_or_default(Spec::of);
         let mut reserved = ReservedAddresses {
             cidrs: [self.cidrs.clone(), super::service_addresses::added(lister)?].concat(),
             ranges: spec.load_balancer_cidrs(),

@@ -162,8 +162,7 @@ fn taint_new(node: &mut Object) {
 /// Why a node may not write its own Node like this.
 fn node_fault(review: &Review<'_>, node: &str, new: &Object) -> Option<String> {
     let old = review.old;
-    let changes =
-        |list| items(at(new, list)) != old.map(|old| items(at(old, list))).unwrap_or_default();
+    let changes = |list| items(at(new, list)) != old.map_or_default(|old| items(at(old, list)));
     // Other nodes route this CIDR to the node. Defaulting has put `podCIDR` into the list, and validation refuses
     // its removal. In the second pass the value is a webhook's.
     let chooses_cidr = changes("/spec/podCIDRs")
@@ -265,7 +264,7 @@ const KUBELET_LABELS: &[&str] = &[
 /// Labels that were set, changed or removed and are not an agent's to touch: workloads that
 /// must not run on a node that was broken into are kept away by them.
 fn forbidden_labels(object: &Object, old: Option<&Object>) -> Vec<String> {
-    let (new, old) = (object.labels(), old.map(Object::labels).unwrap_or_default());
+    let (new, old) = (object.labels(), old.map_or_default(Object::labels));
     let names: BTreeSet<&str> = new.keys().chain(old.keys()).copied().collect_tree();
     names
         .into_iter()

@@ -73,7 +73,7 @@ fn canonical_ips(node: &Node) -> Vec<String> {
 
 impl ReportedAddresses {
     async fn record_contested(&self, review: &Review<'_>, node: &mut Object) {
-        let before = review.old.map(internal_ips).unwrap_or_default();
+        let before = review.old.map_or_default(internal_ips);
         let marked = review.old.and_then(|old| old.annotation(CONTESTED));
         // An update of the Node itself does not store the status that it carries.
         let keeps_status = review.old.is_some() && review.attributes.subresource.is_none();

@@ -114,7 +114,7 @@ impl ServiceAddresses {
         {
             return Ok(Some(format!("a cluster has at most {MAX} ServiceCIDRs")));
         }
-        let before = review.old.map(parsed).unwrap_or_default();
+        let before = review.old.map_or_default(parsed);
         let mut added = parsed(object);
         added.retain(|it| !before.contains(it) && !self.is_in_first(it));
         for new in added {

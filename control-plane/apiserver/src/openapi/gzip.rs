@@ -78,7 +78,7 @@ pub(super) fn plain(pieces: Vec<Piece>) -> Body {
 mod tests {
     use flate2::read::GzDecoder;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

@@ -100,7 +100,7 @@ fn cached(
         let slot = Slot {
             source,
             owner: owner.map(Arc::downgrade),
-            part: known.map(|slot| slot.part).unwrap_or_default(),
+            part: known.map_or_default(|slot| slot.part),
         };
         cache.entry(key).or_insert(slot).part.clone()
     };

@@ -22,7 +22,12 @@ async fn a_self_signed_certificate_may_be_its_own_ca_file() {
     let own = params.self_signed(&key).unwrap();
     let other = params.self_signed(&rcgen::KeyPair::generate().unwrap());
     let key = PrivatePkcs8KeyDer::from(key.serialize_der());
-    let tls = ServerConfig::builder().with_no_client_auth();
+    let provider = tokio_rustls::rustls::crypto::aws_lc_rs::default_provider();
+    let tls = ServerConfig::builder_with_provider(provider.into());
+    let tls = tls
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth();
     let tls = tls.with_single_cert(vec![own.der().clone()], key.into());
     let acceptor = TlsAcceptor::from(Arc::new(tls.unwrap()));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -133,7 +133,7 @@ impl DeviceTaints {
         host.route(&this.slices, &this, |this, event| {
             // The deletion of a newer generation can bring back the taints of an older one.
             let (old, new) = objects::sides(event);
-            let pools = new.or(old).map(pool_of).unwrap_or_default();
+            let pools = new.or(old).map_or_default(pool_of);
             for pool in pools.iter().filter(|it| this.is_tainted(it)) {
                 this.claims.add_index(CLAIMS_BY_POOL, pools_of);
                 for claim in this.claims.by_index(CLAIMS_BY_POOL, pool) {

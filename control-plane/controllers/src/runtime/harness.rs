@@ -195,7 +195,7 @@ impl Host {
         let mut events = informer.subscribe();
         let read = move || {
             let config = informer.get(cluster_config::NAME);
-            config.map(|it| Spec::of(&it.object)).unwrap_or_default()
+            config.map_or_default(|it| Spec::of(&it.object))
         };
         let mut known = read();
         handle(&known);

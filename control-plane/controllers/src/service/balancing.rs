@@ -13,7 +13,7 @@ use crate::runtime::objects;
 pub(super) fn report(recorder: &EventRecorder, event: &InformerEvent<Service>) {
     let (old, new) = objects::sides(event);
     let Some(service) = new else { return };
-    let before = old.map(meaningless).unwrap_or_default();
+    let before = old.map_or_default(meaningless);
     for one in meaningless(service) {
         if !before.contains(&one) {
             recorder.record(

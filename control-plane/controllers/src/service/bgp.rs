@@ -97,7 +97,7 @@ impl Reconcile for BgpNeighbors {
             return Ok(());
         };
         let neighbor = Neighbor::resolve(at(&stored.object, "/spec"), &Spec::default());
-        let status = neighbor.map(|it| self.status(key, &it)).unwrap_or_default();
+        let status = neighbor.map_or_default(|it| self.status(key, &it));
         if entries(&status).any(|(field, value)| at(&stored.object, "/status")[field] != *value) {
             let patch = Patch::Merge(json!({"status": status}));
             self.client

@@ -118,7 +118,7 @@ impl LoadBalancers {
                 balancing::report(recorder, &event);
                 contested::report(recorder, services, &mut claims, &event);
                 if let (Some(old), new) = objects::sides(&event)
-                    && !node_ports(old).is_subset(&new.map(node_ports).unwrap_or_default())
+                    && !node_ports(old).is_subset(&new.map_or_default(node_ports))
                 {
                     controller.retry_unsatisfied();
                 }

@@ -135,9 +135,7 @@ impl AddressPool {
     ) -> bool {
         let before = self.holders.remove(key);
         let has_changed = before.as_ref().is_some_and(|it| it.request != request);
-        let (addresses, is_allocated) = before
-            .map(|it| (it.addresses, it.is_allocated))
-            .unwrap_or_default();
+        let (addresses, is_allocated) = before.map_or_default(|it| (it.addresses, it.is_allocated));
         self.holders.insert(
             key.to_owned(),
             Holder {

@@ -122,7 +122,7 @@ async fn a_job_runs_as_a_gang_and_survives_its_preemption() {
         [SCHEDULED, INITIALLY_SCHEDULED].map(|type_| {
             let mut conditions = conditions.iter().flatten();
             let found = conditions.find(|condition| condition.type_ == type_);
-            found.map(|found| found.status.clone()).unwrap_or_default()
+            found.map_or_default(|found| found.status.clone())
         })
     };
     cluster.until("its status", || shown() == ["True"; 2]).await;

@@ -94,14 +94,13 @@ impl Cluster {
             .into_iter()
             .flatten()
             .find(|condition| condition.type_ == "Ready")
-            .map(|ready| {
+            .map_or_default(|ready| {
                 (
                     ready.status,
                     ready.reason.unwrap_or_default(),
                     ready.message.unwrap_or_default(),
                 )
             })
-            .unwrap_or_default()
     }
 }
 

@@ -128,7 +128,7 @@ impl<E, F: FnMut(Vec<u8>) -> Result<(), E>> Trees<F> {
         let full = Branch { children: full };
         let id = self.write(|id| full.page(id))?;
         let first = full.children.into_iter().next();
-        let first = first.map(|(key, _)| key).unwrap_or_default();
+        let first = first.map_or_default(|(key, _)| key);
         self.add_child(level + 1, first, id)
     }
 

@@ -89,7 +89,7 @@ pub(super) fn build(mut config: Config, roots: Roots) -> Result<Client, Error> {
 
 /// The `Proxy-Authorization` header for the user and password in a proxy's URL.
 fn login(proxy: &Uri, server: &Uri) -> Option<http::HeaderValue> {
-    let matcher = Matcher::builder().all(proxy.to_string()).build();
+    let matcher = Matcher::builder().all(proxy.to_string()).build_lossy();
     matcher.intercept(server)?.basic_auth().cloned()
 }
 

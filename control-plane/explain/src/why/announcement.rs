@@ -67,9 +67,7 @@ pub(super) async fn of_service(inquiry: &mut Inquiry<'_>, service: &Document) ->
     if service["spec"]["type"] != "LoadBalancer" {
         return causes;
     }
-    let announcer = Service::from_json_value(&service.json)
-        .map(|it| Announcer::of(&it))
-        .unwrap_or_default();
+    let announcer = Service::from_json_value(&service.json).map_or_default(|it| Announcer::of(&it));
     if service["spec"]["loadBalancerClass"].is_string() && announcer == Announcer::default() {
         return causes;
     }

@@ -210,9 +210,7 @@ async fn data(inquiry: &mut Inquiry<'_>, pod: &Document, reference: &Value) -> V
         .get(&Resource::CONFIG_MAP, pod.namespace(), name, Need::Detail)
         .await
         .found();
-    found
-        .map(|mut it| it.json["data"].take())
-        .unwrap_or_default()
+    found.map_or_default(|mut it| it.json["data"].take())
 }
 
 /// The URL in a word such as `--upstream=http://web` or `jdbc:postgresql://db`. A scheme such as `s3` names no host, and

@@ -84,7 +84,7 @@ impl Document {
         let selector = typed
             .ok()
             .and_then(|it| LabelSelector::from_typed(Some(&it)).ok());
-        selector.map(|it| it.to_string()).unwrap_or_default()
+        selector.map_or_default(|it| it.to_string())
     }
 
     /// `kubectl VERB KIND/NAME -n NAMESPACE MORE…`. `verb` may be several words.

@@ -275,8 +275,7 @@ impl Pki {
     pub fn fingerprint(&self, generation: usize) -> String {
         let all = self.authorities();
         let der = CertificateDer::from_pem_slice(all.certificate(generation).as_bytes());
-        der.map(|der| hex::encode(Sha256::digest(der)))
-            .unwrap_or_default()
+        der.map_or_default(|der| hex::encode(Sha256::digest(der)))
     }
 
     /// The issuer of a certificate in DER whose chain is valid.

@@ -55,7 +55,7 @@ impl Budgets {
                 selector: selector.unwrap_or_else(|_| LabelSelector::nothing()),
                 allowed: allowed.unwrap_or(0),
                 updated: now,
-                evictions: before.map(|it| it.evictions).unwrap_or_default(),
+                evictions: before.map_or_default(|it| it.evictions),
             };
             budgets.insert(name, budget);
         } else if budgets.is_empty() {

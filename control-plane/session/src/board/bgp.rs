@@ -87,7 +87,7 @@ impl Bgp {
 impl Snapshot {
     async fn read(informers: &Informers) -> Self {
         let settings = informers.bgp.settings.get(cluster_config::NAME);
-        let settings = settings.map(|it| Spec::of(&it.object)).unwrap_or_default();
+        let settings = settings.map_or_default(|it| Spec::of(&it.object));
         let nodes = informers.nodes.list();
         let cordoned = nodes.iter().filter(|it| bgp::is_cordoned(it));
         let mut snapshot = Self {

@@ -50,7 +50,7 @@ impl Cluster {
     /// Null if it does not exist.
     async fn get(&self, (gvr, namespace): Place, name: &str) -> Value {
         let found = self.0.client().dyn_get(&gvr, namespace, name).await;
-        found.map(Object::into_value).unwrap_or_default()
+        found.map_or_default(Object::into_value)
     }
 
     async fn create(&self, (gvr, namespace): Place, object: Value) {

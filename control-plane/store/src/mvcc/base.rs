@@ -64,7 +64,7 @@ impl Base {
     pub(super) fn versions(
         &self,
         from: Revision,
-    ) -> Result<Range<'static, (u64, u32), Bytestring>, redb::Error> {
+    ) -> Result<Range<'_, (u64, u32), Bytestring>, redb::Error> {
         Ok(self.versions.range((from, 0)..)?)
     }
 
@@ -73,7 +73,7 @@ impl Base {
         &self,
         revision: Revision,
         nth: u32,
-    ) -> Result<AccessGuard<'static, Bytestring>, redb::Error> {
+    ) -> Result<AccessGuard<'_, Bytestring>, redb::Error> {
         let row = self.versions.get((revision, nth))?;
         row.ok_or_else(|| corrupted("of versions is missing or").into())
     }
@@ -165,7 +165,7 @@ impl Base {
     /// The version that a row of the history points to, if it was not replaced yet at a revision.
     fn replaced(
         &self,
-        (place, row): &HistoryRow,
+        (place, row): &HistoryRow<'_>,
         at: Revision,
     ) -> Result<Option<Version>, redb::Error> {
         let (_, _, revision) = place.value();
@@ -233,12 +233,12 @@ fn newest(row: &[u8]) -> Result<Version, redb::Error> {
 }
 
 /// A key on its way out of a scan.
-pub(super) enum Key {
-    Stored(AccessGuard<'static, Bytestring>),
+pub(super) enum Key<'a> {
+    Stored(AccessGuard<'a, Bytestring>),
     Shared(Bytes),
 }
 
-impl Key {
+impl Key<'_> {
     pub(super) fn bytes(&self) -> &[u8] {
         match self {
             Self::Stored(row) => row.value(),
@@ -256,15 +256,15 @@ impl Key {
 
 /// The keys of a range, in order.
 pub(super) enum Scan<'a> {
-    Newest(Box<Range<'static, Bytestring, Bytestring>>),
+    Newest(Box<Range<'a, Bytestring, Bytestring>>),
     Past(Box<Past<'a>>),
 }
 
 /// Rows of the history, by era, key and revision.
-type HistoryRange = Range<'static, (u64, Bytestring, u64), (u32, u64)>;
-type HistoryRow = (
-    AccessGuard<'static, (u64, Bytestring, u64)>,
-    AccessGuard<'static, (u32, u64)>,
+type HistoryRange<'a> = Range<'a, (u64, Bytestring, u64), (u32, u64)>;
+type HistoryRow<'a> = (
+    AccessGuard<'a, (u64, Bytestring, u64)>,
+    AccessGuard<'a, (u32, u64)>,
 );
 
 /// Merges tables in key order. At a revision a key has one version, which is in one place: in
@@ -272,14 +272,14 @@ type HistoryRow = (
 pub(super) struct Past<'a> {
     base: &'a Base,
     at: Revision,
-    latest: Range<'static, Bytestring, Bytestring>,
-    eras: Vec<HistoryRange>,
+    latest: Range<'a, Bytestring, Bytestring>,
+    eras: Vec<HistoryRange<'a>>,
     /// What comes next in `latest`, and in each of the eras.
     next: Vec<Option<(Bytes, Version)>>,
 }
 
-impl Scan<'_> {
-    pub(super) fn next(&mut self) -> Result<Option<(Key, Version)>, redb::Error> {
+impl<'a> Scan<'a> {
+    pub(super) fn next(&mut self) -> Result<Option<(Key<'a>, Version)>, redb::Error> {
         match self {
             Self::Newest(rows) => {
                 let Some(row) = rows.next() else {
@@ -293,8 +293,8 @@ impl Scan<'_> {
     }
 }
 
-impl Past<'_> {
-    fn next(&mut self) -> Result<Option<(Key, Version)>, redb::Error> {
+impl<'a> Past<'a> {
+    fn next(&mut self) -> Result<Option<(Key<'a>, Version)>, redb::Error> {
         let next = self.next.iter().enumerate();
         let keys = next.filter_map(|(source, next)| Some((&next.as_ref()?.0, source)));
         let Some((_, source)) = keys.min() else {

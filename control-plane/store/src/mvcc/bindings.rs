@@ -48,7 +48,6 @@ impl Bindings {
     pub(super) fn keys(&self, id: LeaseId) -> Vec<Bytes> {
         self.leases
             .get(&id)
-            .map(|keys| keys.iter().cloned().collect())
-            .unwrap_or_default()
+            .map_or_default(|keys| keys.iter().cloned().collect())
     }
 }

@@ -10,7 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 use super::Settings;
 use crate::disk::as_its_file;
@@ -65,15 +65,15 @@ impl fmt::Debug for StateFile {
 }
 
 impl StorageBackend for StateFile {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.file.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.file.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let grows = len > self.file.len()?;
         self.file.set_len(len)?;
         if grows {
@@ -83,14 +83,14 @@ impl StorageBackend for StateFile {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         if self.has_just_grown.swap(false, Ordering::AcqRel) {
             return Ok(());
         }
-        self.sync()
+        Ok(self.sync()?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.has_just_grown.store(false, Ordering::Release);
         let is_header = offset == 0;
         if is_header && self.settled.load(Ordering::Acquire) < self.grown.load(Ordering::Acquire) {
@@ -116,25 +116,25 @@ mod tests {
     struct Told(Arc<Mutex<Vec<String>>>);
 
     impl StorageBackend for Told {
-        fn len(&self) -> io::Result<u64> {
+        fn len(&self) -> Result<u64, BackendError> {
             Ok(100)
         }
 
-        fn read(&self, _offset: u64, _out: &mut [u8]) -> io::Result<()> {
+        fn read(&self, _offset: u64, _out: &mut [u8]) -> Result<(), BackendError> {
             Ok(())
         }
 
-        fn set_len(&self, len: u64) -> io::Result<()> {
+        fn set_len(&self, len: u64) -> Result<(), BackendError> {
             self.0.lock().push(format!("length {len}"));
             Ok(())
         }
 
-        fn sync_data(&self) -> io::Result<()> {
+        fn sync_data(&self) -> Result<(), BackendError> {
             self.0.lock().push("sync".to_owned());
             Ok(())
         }
 
-        fn write(&self, offset: u64, _data: &[u8]) -> io::Result<()> {
+        fn write(&self, offset: u64, _data: &[u8]) -> Result<(), BackendError> {
             self.0.lock().push(format!("write {offset}"));
             Ok(())
         }
@@ -145,7 +145,7 @@ mod tests {
         let told = Told::default();
         let done = Arc::clone(&told.0);
         let file = StateFile::new(Box::new(told), Path::new("state"), Settings::cached(0));
-        let after = |act: &dyn Fn() -> io::Result<()>| {
+        let after = |act: &dyn Fn() -> Result<(), BackendError>| {
             act().unwrap();
             std::mem::take(&mut *done.lock()).join(", ")
         };

@@ -31,7 +31,7 @@ type Read<T> = Result<T, redb::Error>;
 pub(super) struct Layers {
     pub(super) base: Arc<Base>,
     /// The newest first.
-    pub(super) recent: SmallVec<[Arc<Recent>; 2]>,
+    pub(super) recent: SmallVec<Arc<Recent>, 2>,
 }
 
 /// A consistent view of the state.
@@ -53,7 +53,7 @@ impl Layers {
     }
 
     /// The value of a version.
-    fn value(&self, of: &Version) -> Read<Value> {
+    fn value(&self, of: &Version) -> Read<Value<'_>> {
         Ok(match &of.body {
             Body::Stored(nth) => Value::Stored(self.base.row(of.head.mod_revision, *nth)?),
             Body::Recent(value) => Value::Recent(value.clone()),
@@ -83,7 +83,7 @@ impl Layers {
         }
         let mut base = self.base.scan(start, end, at)?;
         let mut stored = base.next()?;
-        let mut recent: SmallVec<[Cursor<'_>; 2]> = self
+        let mut recent: SmallVec<Cursor<'_>, 2> = self
             .recent
             .iter()
             .map(|recent| Cursor::new(recent, start, end, at))
@@ -200,9 +200,9 @@ impl Layers {
     }
 }
 
-fn show_rest(
-    mut stored: Option<(Key, Version)>,
-    base: &mut Scan<'_>,
+fn show_rest<'a>(
+    mut stored: Option<(Key<'a>, Version)>,
+    base: &mut Scan<'a>,
     show: &mut impl FnMut(&Key, &Version) -> Read<()>,
 ) -> Read<()> {
     while let Some((key, version)) = stored {
@@ -221,13 +221,13 @@ fn version(kept: Kept) -> Option<Version> {
 }
 
 /// A value, wherever it is.
-enum Value {
+enum Value<'a> {
     /// In this row.
-    Stored(AccessGuard<'static, &'static [u8]>),
+    Stored(AccessGuard<'a, &'static [u8]>),
     Recent(Bytes),
 }
 
-impl Value {
+impl Value<'_> {
     fn bytes(&self, of: &Version) -> Read<&[u8]> {
         Ok(match self {
             Self::Stored(row) => VersionRow::decode(of.head.mod_revision, row.value())?.value,

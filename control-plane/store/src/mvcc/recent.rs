@@ -52,7 +52,7 @@ pub(super) enum LeaseRow {
 #[derive(Debug, Default)]
 pub(super) struct Contents {
     /// By key, a key's versions in order.
-    pub(super) versions: BTreeMap<Bytes, SmallVec<[Kept; 1]>>,
+    pub(super) versions: BTreeMap<Bytes, SmallVec<Kept, 1>>,
     /// In order.
     pub(super) touched: Vec<Touched>,
     /// In order.

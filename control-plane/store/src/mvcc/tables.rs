@@ -84,7 +84,7 @@ pub(crate) fn encode_latest(head: &VersionHead, nth: u32) -> [u8; LATEST_ROW] {
         head.version,
         head.lease,
     ];
-    for (at, number) in row.chunks_exact_mut(8).zip(numbers) {
+    for (at, number) in row.as_chunks_mut::<8>().0.iter_mut().zip(numbers) {
         at.copy_from_slice(&number.to_le_bytes());
     }
     row[32..].copy_from_slice(&nth.to_le_bytes());
@@ -244,7 +244,7 @@ impl StateRow {
             0,
         ];
         let mut row = [0; 40];
-        for (at, number) in row.chunks_exact_mut(8).zip(numbers) {
+        for (at, number) in row.as_chunks_mut::<8>().0.iter_mut().zip(numbers) {
             at.copy_from_slice(&number.to_le_bytes());
         }
         row
@@ -291,7 +291,7 @@ pub(crate) fn set_position(
         position.map_or(0, |position| position.term),
         0,
     ];
-    for (at, number) in row.chunks_exact_mut(8).zip(numbers) {
+    for (at, number) in row.as_chunks_mut::<8>().0.iter_mut().zip(numbers) {
         at.copy_from_slice(&number.to_le_bytes());
     }
     txn.open_table(META)?.insert(name, row.as_slice())?;
@@ -304,10 +304,7 @@ pub(crate) fn ids(
     name: &str,
 ) -> Result<Vec<u64>, redb::StorageError> {
     let row = meta.get(name)?;
-    let row = row
-        .as_ref()
-        .map(redb::AccessGuard::value)
-        .unwrap_or_default();
+    let row = row.as_ref().map_or_default(redb::AccessGuard::value);
     let numbers = row.chunks(8).map(|number| {
         let number = <[u8; 8]>::try_from(number).map_err(|_short| corrupted(name))?;
         Ok(u64::from_le_bytes(number))

@@ -97,7 +97,7 @@ impl Versions {
 /// Goes through [`Versions`].
 pub struct VersionIter<'a> {
     versions: &'a Versions,
-    rows: Range<'static, (u64, u32), &'static [u8]>,
+    rows: Range<'a, (u64, u32), &'static [u8]>,
 }
 
 impl VersionIter<'_> {

@@ -465,6 +465,7 @@ mod tests {
     }
 
     /// As openraft asks for it.
+    #[expect(clippy::result_large_err, reason = "openraft's error")]
     async fn attempt(
         remote: &mut Remote,
         first: u64,

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pintle_progress::Progress;
+use rand::RngExt;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -126,7 +126,7 @@ impl Default for Group {
             replaced: Signal::new(0),
             term: AtomicU64::new(0),
             sent: Mutex::default(),
-            random: Mutex::new(StdRng::from_os_rng()),
+            random: Mutex::new(rand::make_rng::<StdRng>()),
             refused: Mutex::new(None),
             displaced: Mutex::default(),
             disks: Mutex::default(),
@@ -154,7 +154,7 @@ impl Group {
     #[cfg(test)]
     pub(crate) fn simulated(background: Background, seed: u64) -> Self {
         Self {
-            random: Mutex::new(StdRng::seed_from_u64(seed)),
+            random: Mutex::new(rand::SeedableRng::seed_from_u64(seed)),
             background,
             ..Self::default()
         }

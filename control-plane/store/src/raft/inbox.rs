@@ -693,7 +693,7 @@ mod tests {
         assert_eq!(chunks[1], again, "{chunks:?}");
         assert!(chunks.is_sorted_by(|one, next| one < next), "{chunks:?}");
         let value = local(&cluster.stores[&2], "d").unwrap();
-        assert!(value == "d".repeat(256 << 10));
+        assert_eq!(value, "d".repeat(256 << 10));
         cluster.shutdown().await;
     }
 }

@@ -245,6 +245,7 @@ impl Remote {
         slot.await.ok()?.ok()
     }
 
+    #[expect(clippy::result_large_err, reason = "openraft's error")]
     async fn heartbeat(
         &self,
         rpc: &AppendEntriesRequest<TypeConfig>,
@@ -260,6 +261,7 @@ impl Remote {
     ///
     /// A new leader commits nothing until openraft has found the end of a follower's log. It bisects, with 300 entries per
     /// step, which can add up to the whole log. By the Log Matching property, a peer that has the last entry has them all.
+    #[expect(clippy::result_large_err, reason = "openraft's error")]
     async fn probe(
         &mut self,
         rpc: &AppendEntriesRequest<TypeConfig>,

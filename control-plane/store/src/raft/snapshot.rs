@@ -14,7 +14,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use redb::{Database, Durability, Key, ReadTransaction, TableDefinition, Value, WriteTransaction};
+use redb::{
+    Database, Durability, Key, ReadTransaction, ReadableTable, TableDefinition, Value,
+    WriteTransaction,
+};
 
 use crate::background::Background;
 use crate::disk::{Disk, RealDisk};
@@ -168,7 +171,7 @@ fn read_table<K: Key + 'static, V: Value + 'static>(
         Some(key) => Bound::Excluded(K::from_bytes(key)),
         None => Bound::Unbounded,
     };
-    for row in table.range::<K::SelfType<'_>>((start, Bound::Unbounded))? {
+    for row in table.range((start, Bound::Unbounded))? {
         let (key, value) = row?;
         let key = key.value();
         let key = K::as_bytes(&key);

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
-use redb::StorageBackend;
+use rand::{RngExt, SeedableRng};
+use redb::{BackendError, StorageBackend};
 use tokio::time::Instant;
 
 use crate::disk::{Disk, DiskFile};
@@ -29,7 +29,7 @@ pub(crate) struct Drive {
     state: Arc<Mutex<State>>,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 struct State {
     /// Counts the times the power went.
     epoch: u64,
@@ -561,28 +561,28 @@ impl DiskFile for Handle {
 }
 
 impl StorageBackend for Handle {
-    fn len(&self) -> io::Result<u64> {
-        self.with(|contents| Ok(contents.now.len() as u64))
+    fn len(&self) -> Result<u64, BackendError> {
+        Ok(self.with(|contents| Ok(contents.now.len() as u64))?)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        Handle::read(self, out, offset)
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        Ok(Handle::read(self, out, offset)?)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.set_length(len)
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        Ok(self.set_length(len)?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        self.sync()
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.sync()?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.with(|contents| {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.with(|contents| {
             let offset = usize::try_from(offset).map_err(io::Error::other)?;
             contents.write(offset, data);
             Ok(())
-        })
+        })?)
     }
 }
 
@@ -612,8 +612,17 @@ mod tests {
 
     /// Another disk, with the same on it.
     fn copy(drive: &Drive, seed: u64) -> Drive {
-        let mut state = drive.state.lock().clone();
-        state.random = StdRng::seed_from_u64(seed);
+        let old = drive.state.lock();
+        let state = State {
+            random: StdRng::seed_from_u64(seed),
+            files: old.files.clone(),
+            directories: old.directories.clone(),
+            names: old.names.clone(),
+            durable: old.durable.clone(),
+            renamed: old.renamed.clone(),
+            locked: old.locked.clone(),
+            ..*old
+        };
         Drive {
             state: Arc::new(Mutex::new(state)),
         }

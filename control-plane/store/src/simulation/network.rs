@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use pintle_progress::Progress;
 use pintle_proto::raft::{Kind, RaftRequest, RaftResponse};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 

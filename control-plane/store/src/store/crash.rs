@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use rand::Rng;
+use rand::RngExt;
 
 use super::*;
 use crate::key_value::Op;
@@ -42,7 +42,7 @@ async fn writer_process() {
     let writers = (0..WRITERS).map(|writer| {
         let store = store.clone();
         async move {
-            for at in 0_u64.. {
+            for at in 0..u64::MAX {
                 let number = format!("{start}.{at}");
                 let txn = Txn {
                     success: vec![

@@ -66,7 +66,7 @@ impl Load {
     pub(super) fn begin(&mut self, id: u64, store: &Store) {
         let (store, written) = (store.clone(), Arc::clone(&self.written));
         self.clients.spawn(async move {
-            for number in 0_u64.. {
+            for number in 0..u64::MAX {
                 // Whether one that failed was taken is not known, so its key is not used again.
                 let key = format!("load/{id}/{number}");
                 if put(&store, &key, "x").await.is_ok() {

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use pintle_proto::MAX_MESSAGE_BYTES;
 use pintle_proto::raft::{Kind, RaftRequest, RaftResponse};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 use tokio::time::sleep;
 

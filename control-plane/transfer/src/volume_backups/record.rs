@@ -87,11 +87,7 @@ impl Volume {
                 ..ObjectReference::default()
             }),
             capacity: storage::capacity(volume),
-            created: meta
-                .creation_timestamp
-                .as_ref()
-                .map(|it| it.0)
-                .unwrap_or_default(),
+            created: meta.creation_timestamp.as_ref().map_or_default(|it| it.0),
             is_replaced: false,
             is_snapshot: is_snapshot(volume),
             is_restoring: annotation(RESTORE_REQUESTED) == Some("true"),

@@ -174,7 +174,7 @@ impl Group {
         // A node that stays counts for spread constraints.
         let mut labels = from.metadata.labels.iter();
         let stays = !is_retired && !labels.any(|labels| labels.contains_key(RETIRING));
-        simulation.set_node(&name, Some(from).filter(|_| stays));
+        simulation.set_node(&name, stays.then_some(from));
     }
 
     /// Simulates the start of the pods on a node, after [`Self::leave`]. Returns the idle workloads that could not start

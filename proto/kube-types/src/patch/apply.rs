@@ -435,7 +435,7 @@ fn merge_configuration(
     displace(&mut owners, &writer, &comparison, force, yielded).map_err(ApplyError::Conflicts)?;
     // The time is that of the manager's last change to the object.
     if let Some(own) = owners.last_mut().filter(|_| result == live) {
-        own.time = last.map(|last| last.time).unwrap_or_default();
+        own.time = last.map_or_default(|last| last.time);
     }
     let mut object = Object::from_value(result).unwrap_or_default();
     ManagedFields::encode(&owners).put(&mut object);

@@ -149,8 +149,7 @@ impl Builder<'_> {
             let required: Vec<&str> = source
                 .get("required")
                 .and_then(Value::as_array)
-                .map(|list| list.iter().filter_map(Value::as_str).collect())
-                .unwrap_or_default();
+                .map_or_default(|list| list.iter().filter_map(Value::as_str).collect());
             let fields: Fields = properties
                 .iter()
                 .map(|(field, source)| {

@@ -46,11 +46,7 @@ fn field(schema: Arc<Schema>) -> Field {
         required: false,
         presence: Presence::Given,
         patch: PatchStrategy::default(),
-        list: schema
-            .custom
-            .as_ref()
-            .map(|it| it.list.clone())
-            .unwrap_or_default(),
+        list: schema.custom.as_ref().map_or_default(|it| it.list.clone()),
         atomic: schema.atomic,
         schema,
     }

@@ -86,8 +86,8 @@ impl fmt::Display for Row {
         let [ours, baseline] = self
             .samples
             .each_ref()
-            .map(|it| Average::Geometric.of(it).map(number).unwrap_or_default());
-        let ratio = self.ratio().map(|it| it.to_string()).unwrap_or_default();
+            .map(|it| Average::Geometric.of(it).map_or_default(number));
+        let ratio = self.ratio().map_or_default(|it| it.to_string());
         let (name, verdict) = (self.name(), self.verdict().name());
         write!(
             out,

@@ -241,7 +241,7 @@ impl Plan<'_> {
         let timed = |figure, samples: fn(&Loaded<'_>) -> Vec<f64>| {
             let cells = proxies.iter().map(|proxy| Cell {
                 average: Average::Median,
-                samples: proxy.as_ref().map(samples).unwrap_or_default(),
+                samples: proxy.as_ref().map_or_default(samples),
                 ..Cell::default()
             });
             Row::new(figure, &case, cells.collect())

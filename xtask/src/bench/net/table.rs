@@ -195,7 +195,7 @@ impl fmt::Display for Table {
         let figures = |row: &Row| {
             let values = row.cells.iter().map(|cell| text(cell.value()));
             let ratios = self.ratios.iter().map(|&pair| row.ratio(pair));
-            let ratios = ratios.map(|ratio| ratio.map(|it| it.to_string()).unwrap_or_default());
+            let ratios = ratios.map(|ratio| ratio.map_or_default(|it| it.to_string()));
             values.chain(ratios).collect()
         };
         for row in &self.rows {

@@ -48,7 +48,7 @@ impl<'a> Cluster<'a> {
         let watchdogs = web.machines().filter(|_| is_on).map(Machine::watchdog);
         let watchdogs = watchdogs.collect::<Result<Vec<_>>>()?;
         web.start_pintle(|at| {
-            let device = watchdogs.get(at).map(Watchdog::config).unwrap_or_default();
+            let device = watchdogs.get(at).map_or_default(Watchdog::config);
             match at {
                 WORKER => device,
                 _ => format!("{device}trafficFailover: {is_on}\nfencing: {is_on}"),

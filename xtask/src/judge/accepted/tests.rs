@@ -118,8 +118,7 @@ fn as_if_played(seed: u64) -> Trace {
         });
         if let Some(&host) = case
             .filter(Case::is_request)
-            .map(|case| case.eligible())
-            .unwrap_or_default()
+            .map_or_default(|case| case.eligible())
             .first()
         {
             record.outcomes = [(); 2].map(|()| served(host, Peer::Client));
@@ -173,9 +172,7 @@ fn a_history_goes_on_after_a_choice_and_holds_pintle_to_its_affinity() {
             client: step.socket().map(|_| client),
             step,
             at: Duration::from_secs(trace.records.len() as u64),
-            outcomes: hosts
-                .map(|hosts| hosts.map(|host| served(host, NODE)))
-                .unwrap_or_default(),
+            outcomes: hosts.map_or_default(|hosts| hosts.map(|host| served(host, NODE))),
             accepted: Vec::new(),
         };
         let sequel = explain(&trace, &mut record);

@@ -104,7 +104,7 @@ impl Responder {
     /// Tells the data path that the agent runs, and which replies are recent.
     pub(super) fn heartbeat(&mut self, now: u64, round: u64) -> Result<(), MapError> {
         (self.voter.heartbeat, self.voter.round) = (now, round);
-        self.voters.set(0, self.voter.to_bytes(), 0)
+        self.voters.set(0, &self.voter.to_bytes(), 0)
     }
 
     /// Waits for messages that arrive after [`Self::next`] has returned `None`.
@@ -125,11 +125,11 @@ impl Responder {
     pub(super) fn perform(&mut self, action: Action) -> Result<(), AnnounceError> {
         let (address, written) = match action {
             Action::Claim(address, lease) => {
-                return Ok(self.leases.insert(address, lease.to_bytes(), 0)?);
+                return Ok(self.leases.insert(&address, &lease.to_bytes(), 0)?);
             }
             Action::Update(address, lease) => (
                 address,
-                self.leases.insert(address, lease.to_bytes(), BPF_EXIST),
+                self.leases.insert(&address, &lease.to_bytes(), BPF_EXIST),
             ),
             Action::Release(address) => (address, self.leases.remove(&address)),
             Action::Announce(address) => return Ok(self.announce(address)?),

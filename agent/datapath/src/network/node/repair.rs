@@ -9,9 +9,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 
 use ipnet::IpNet;
+use libc::NETLINK_ROUTE;
 use netlink_packet_route::route::RouteAttribute;
 use pintle_util::sort::CollectTree as _;
-use rtnetlink::sys::protocols::NETLINK_ROUTE;
 
 use super::routing::Routing;
 use super::{

@@ -5,7 +5,7 @@ use pintle_view::ClusterState;
 use pintle_view::journal::Cursor;
 use proptest::{prop_assert, prop_assert_eq, proptest};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use super::*;

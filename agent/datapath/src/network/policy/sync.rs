@@ -469,7 +469,7 @@ impl Synchroniser {
             recipe,
             fingerprint,
             variants,
-            entries: ranges.as_ref().map(capacity::entries).unwrap_or_default(),
+            entries: ranges.as_ref().map_or_default(capacity::entries),
             is_suspended: present.is_none(),
         };
         self.sets.insert(id, set);

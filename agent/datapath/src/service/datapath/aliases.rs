@@ -56,9 +56,9 @@ impl AliasMaps {
             };
             // The way back first: who finds the alias can rely on it.
             self.aliased
-                .insert(alias, address.octets(), 0)
+                .insert(&alias, &address.octets(), 0)
                 .map_err(|source| map_error(map::ALIASED, source))?;
-            let switch = || self.aliases.insert(address.octets(), alias, 0);
+            let switch = || self.aliases.insert(&address.octets(), &alias, 0);
             self.tables
                 .rename_client(Address6::from_bytes(address.octets()), alias, switch)
                 .map_err(|source| map_error(map::ALIASES, source))?;
@@ -94,7 +94,7 @@ impl AliasMaps {
         second: Option<Ipv6Addr>,
     ) -> Result<(), DataPathError> {
         let done = match second {
-            Some(second) => self.aliased.insert(address, second.octets(), 0),
+            Some(second) => self.aliased.insert(&address, &second.octets(), 0),
             None => self.aliased.remove(&address),
         };
         match done {

@@ -160,7 +160,7 @@ impl Domains {
             self.admit(at, &selectors, expires)?;
             let mut names = self.names_of(at)?;
             if names.renew(name, expires) {
-                let inserted = self.names.insert(&key(at.0, at.1), names.to_bytes(), 0);
+                let inserted = self.names.insert(&key(at.0, at.1), &names.to_bytes(), 0);
                 inserted.map_err(|source| map_error(RESOLVED_NAMES, source))?;
             }
         }
@@ -193,7 +193,7 @@ impl Domains {
             renew(&mut slots, *selector, expires);
         }
         if old != Some(slots) {
-            let inserted = self.resolved.insert(&key, slots.to_bytes(), 0);
+            let inserted = self.resolved.insert(&key, &slots.to_bytes(), 0);
             inserted.map_err(|source| map_error(RESOLVED, source))?;
             self.note((interface, address), &slots);
         }
@@ -202,9 +202,7 @@ impl Domains {
 
     fn names_of(&self, (interface, address): (u32, Address6)) -> Result<Names, DataPathError> {
         let bytes = found(RESOLVED_NAMES, self.names.get(&key(interface, address), 0))?;
-        Ok(bytes
-            .map(|bytes| Names::from_bytes(&bytes))
-            .unwrap_or_default())
+        Ok(bytes.map_or_default(|bytes| Names::from_bytes(&bytes)))
     }
 
     /// Gives a pod's addresses the selectors by which this rule set accepts their names.

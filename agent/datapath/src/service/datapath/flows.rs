@@ -232,10 +232,10 @@ impl DataPath {
             flags: 0,
         };
         maps.peers
-            .insert(key.to_bytes(), peer.to_bytes(), 0)
+            .insert(&key.to_bytes(), &peer.to_bytes(), 0)
             .map_err(|source| map_error(map::PEERS, source))?;
         maps.connected
-            .insert(flow.to_bytes(), backend.to_bytes(), 0)
+            .insert(&flow.to_bytes(), &backend.to_bytes(), 0)
             .map_err(|source| map_error(map::CONNECTED, source))
     }
 

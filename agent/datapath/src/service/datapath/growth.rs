@@ -52,7 +52,7 @@ impl Slots {
     pub(super) fn fill(&self) -> Result<(), DataPathError> {
         for (index, ((name, slot), limit)) in (0..).zip(map::GROWING.into_iter().zip(self.limits)) {
             let fill = || {
-                Array::<_, u32>::try_from(self.typed(map::LIMITS)?)?.set(index, limit, 0)?;
+                Array::<_, u32>::try_from(self.typed(map::LIMITS)?)?.set(index, &limit, 0)?;
                 self.set(slot, &self.pinned(name)?)
             };
             fill().map_err(|source| map_error(name, source))?;

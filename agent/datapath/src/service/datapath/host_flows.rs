@@ -119,7 +119,7 @@ impl DataPath {
             } else {
                 key(flow.client, flow.server)
             };
-            map.insert(key, value.to_bytes(), 0)
+            map.insert(&key, &value.to_bytes(), 0)
                 .map_err(io::Error::other)?;
         }
         Ok(())
@@ -131,15 +131,15 @@ fn watch(maps: &mut Maps, ports: &BTreeSet<u16>) -> Result<(), aya::maps::MapErr
         watched, settings, ..
     } = &mut maps.host_flows;
     for (index, timeout) in (HOST_TIMEOUTS..).zip(conntrack::udp_timeouts()) {
-        settings.set(index, timeout, 0)?;
+        settings.set(index, &timeout, 0)?;
     }
     for port in ports {
         let index = u32::from(port / 64);
         let word = watched.get(&index, 0)?;
-        watched.set(index, word | (1 << (port % 64)), 0)?;
+        watched.set(index, &(word | (1 << (port % 64))), 0)?;
     }
     // The egress programs of a node without external frontends look at no packet.
-    maps.quiet.set(ONLY_CLUSTER_IPS, 0, 0)
+    maps.quiet.set(ONLY_CLUSTER_IPS, &0, 0)
 }
 
 /// The key of a flow between two sockets of the host.

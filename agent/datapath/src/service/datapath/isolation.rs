@@ -99,7 +99,7 @@ impl PolicyMaps {
     pub(super) fn judge_again(&mut self) -> Result<(), DataPathError> {
         let error = |source| map_error(map::GENERATION, source);
         let next = self.generation.get(&0, 0).map_err(error)?.wrapping_add(1);
-        self.generation.set(0, next, 0).map_err(error)
+        self.generation.set(0, &next, 0).map_err(error)
     }
 
     pub(super) fn remove_pod(&mut self, address: u32) -> Result<(), DataPathError> {
@@ -406,7 +406,7 @@ impl DataPath {
                 .maps
                 .policy
                 .ports
-                .insert(&port_key(id, *port), 1_u32, 0);
+                .insert(&port_key(id, *port), &1_u32, 0);
             drop(loaded);
             if let Err(source) = put {
                 self.remove_ports(id, &ports[..at])?;

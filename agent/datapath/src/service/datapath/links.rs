@@ -73,7 +73,7 @@ impl LinkMaps {
             flags: WIREGUARD,
             ..Link::default()
         };
-        let added = self.links.insert(index, link.to_bytes(), 0);
+        let added = self.links.insert(&index, &link.to_bytes(), 0);
         added.map_err(|source| map_error(MAP, source))
     }
 
@@ -96,12 +96,12 @@ impl LinkMaps {
         for slot in 0..SLOTS {
             let index = plain.clone().find(|(index, _)| *index % SLOTS == slot);
             self.plain
-                .set(slot, index.map_or(0, |(index, _)| *index), 0)
+                .set(slot, &index.map_or(0, |(index, _)| *index), 0)
                 .map_err(|source| map_error(PLAIN_MAP, source))?;
         }
         links
             .iter()
-            .try_for_each(|(index, link)| self.links.insert(index, link.to_bytes(), 0))
+            .try_for_each(|(index, link)| self.links.insert(index, &link.to_bytes(), 0))
             .map_err(|source| map_error(MAP, source))
     }
 

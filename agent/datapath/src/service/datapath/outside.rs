@@ -167,7 +167,7 @@ impl DataPath {
         }
         let written = if is_peer {
             maps.aliases.write(&self.inner.aliases, [address])?;
-            maps.addresses.insert(address, PEER, 0)
+            maps.addresses.insert(&address, &PEER, 0)
         } else {
             maps.addresses.remove(&address)
         };
@@ -191,7 +191,7 @@ impl DataPath {
                 && !self.is_reached_still(&loaded.maps.addresses)?;
         let quiet = &mut loaded.maps.quiet;
         quiet
-            .set(ONLY_CLUSTER_IPS, u32::from(is_quiet), 0)
+            .set(ONLY_CLUSTER_IPS, &u32::from(is_quiet), 0)
             .map_err(|source| map_error(map::QUIET, source))?;
         let overlay = uplink.and_then(|uplink| uplink.overlay);
         let second = uplink.and_then(|uplink| uplink.address_6);
@@ -205,7 +205,7 @@ impl DataPath {
             (OVERLAY_INTERFACE, overlay.map_or(0, |(index, ..)| index)),
         ] {
             let node = &mut loaded.maps.node;
-            node.set(entry, value, 0)
+            node.set(entry, &value, 0)
                 .map_err(|source| map_error(map::NODE, source))?;
         }
         let links = self.inner.bpffs_dir.join("links");
@@ -315,7 +315,7 @@ impl DataPath {
         loaded.maps.aliases.write(aliases, named)?;
         for (entry, value) in entries {
             let node = &mut loaded.maps.node_6;
-            node.set(entry, value, 0)
+            node.set(entry, &value, 0)
                 .map_err(|source| map_error(map::NODE_6, source))?;
         }
         Ok(())

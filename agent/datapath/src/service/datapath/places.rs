@@ -26,7 +26,7 @@ pub(super) fn put(
         for (place, slot) in entry.iter_mut().zip(slots) {
             *place = slot.to_ne_bytes();
         }
-        map.insert(PlaceKey { service, part }.to_bytes(), entry, 0)
+        map.insert(&PlaceKey { service, part }.to_bytes(), &entry, 0)
             .map_err(|source| map_error(name::PLACES, source))?;
     }
     Ok(())

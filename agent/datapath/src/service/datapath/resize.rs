@@ -77,7 +77,7 @@ where
         let mut new = HashMap::<MapData, K::Bytes, V::Bytes>::create(entries, ON_DEMAND)?;
         for entry in &old {
             let (key, value) = entry?;
-            new.insert(key, value, 0)?;
+            new.insert(&key, &value, 0)?;
         }
         Ok(new)
     };
@@ -97,7 +97,7 @@ where
         let mut new = LpmTrie::<MapData, K::Bytes, u32>::create(entries, ON_DEMAND)?;
         for entry in &old {
             let (key, value): (Key<K::Bytes>, u32) = entry?;
-            new.insert(&key, value, 0)?;
+            new.insert(&key, &value, 0)?;
         }
         Ok(new)
     };

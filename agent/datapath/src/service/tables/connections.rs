@@ -53,10 +53,10 @@ impl Tables {
         let mut settings: Array<MapData, u32> = self.pinned(conntrack::CONNTRACK)?;
         settings.set(
             conntrack::PART_SIZE,
-            self.layout(EVICTIONS)?.capacity / QUEUE_PARTS,
+            &(self.layout(EVICTIONS)?.capacity / QUEUE_PARTS),
             0,
         )?;
-        settings.set(conntrack::HAS_LEGACY, u32::from(self.has_legacy()?), 0)
+        settings.set(conntrack::HAS_LEGACY, &u32::from(self.has_legacy()?), 0)
     }
 
     /// The entries that a table's map holds beyond its capacity, for evictable records.

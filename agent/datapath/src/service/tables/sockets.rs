@@ -128,7 +128,7 @@ impl Tables {
             .to_bytes()
         };
         if let Some(connection) = found(open.get(&cookie, 0))? {
-            return found(open.insert(cookie, parked(connection), ONLY_EXISTING)).map(drop);
+            return found(open.insert(&cookie, &parked(connection), ONLY_EXISTING)).map(drop);
         }
         let key = UdpFlowKey {
             cookie,

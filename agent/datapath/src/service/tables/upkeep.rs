@@ -100,7 +100,7 @@ impl Tables {
             limit,
             alarmed: is_alarmed.into(),
         };
-        self.rooms()?.set(table as u32, room.to_bytes(), 0)
+        self.rooms()?.set(table as u32, &room.to_bytes(), 0)
     }
 
     /// Gives a table the capacity that its entries call for, and lets the programs raise the alarm again unless it
@@ -228,7 +228,7 @@ impl Tables {
                 continue;
             }
             let middle = before.wrapping_add_signed(after.wrapping_sub(before).cast_signed() / 2);
-            let written = corrections.insert(key, middle.wrapping_sub(live), 0);
+            let written = corrections.insert(&key, &middle.wrapping_sub(live), 0);
             // An owner for which there is no room has no share of its own.
             if matches!(counter, Counter::Total) {
                 written?;
@@ -240,7 +240,7 @@ impl Tables {
 
 /// Copies an entry that was read from `previous`, where the programs may since have changed or removed it.
 fn copy(key: Raw, entry: [u8; 24], previous: &Inner, current: &mut Inner) -> Result<(), MapError> {
-    if !is_added(current.insert(key, entry, ONLY_NEW))? {
+    if !is_added(current.insert(&key, &entry, ONLY_NEW))? {
         return Ok(());
     }
     let now = found(previous.get(&key, 0))?;
@@ -248,7 +248,7 @@ fn copy(key: Raw, entry: [u8; 24], previous: &Inner, current: &mut Inner) -> Res
         return Ok(());
     }
     match now {
-        Some(changed) => current.insert(key, changed, 0),
+        Some(changed) => current.insert(&key, &changed, 0),
         None => found(current.remove(&key)).map(drop),
     }
 }

@@ -57,7 +57,7 @@ impl Layout {
         let (stride, processors) = match kind {
             PER_PROCESSOR_HASH | PER_PROCESSOR_ARRAY | PER_PROCESSOR_LRU => {
                 let count = aya::util::nr_cpus().map_err(|(_path, error)| error)?;
-                (value_size.next_multiple_of(8), count)
+                (value_size.next_multiple_of(8), count.get() as usize)
             }
             _ => (value_size, 1),
         };

@@ -234,7 +234,7 @@ impl World {
         // At most one run per container, and only in a pod with a sandbox.
         for container in &facts.containers {
             if container.running().is_some() {
-                assert!(facts.sandbox.step == super::facts::Step::Ready);
+                assert_eq!(facts.sandbox.step, super::facts::Step::Ready);
             }
         }
         // Ordinary containers do not run beside an init container that has work to do.

@@ -1,7 +1,7 @@
 //! The machine against a model of the host, with failures, crashes and reboots at every point.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use super::*;

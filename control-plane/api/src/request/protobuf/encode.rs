@@ -271,5 +271,6 @@ fn finish(start: usize, out: &mut Vec<u8>) {
     let extra = encoded_len_varint(length) - 1;
     out.resize(end + extra, 0);
     out.copy_within(start..end, start + extra);
-    encode_varint(length, &mut &mut out[start - 1..]);
+    let mut prefix = &mut out[start - 1..];
+    encode_varint(length, &mut prefix);
 }

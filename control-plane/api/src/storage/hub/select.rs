@@ -259,7 +259,7 @@ pub(super) mod tests {
     use pintle_kube_types::Object;
     use pintle_store::{EventKind, KeyValue, WatchEvent};
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     use serde_json::json;
     use tokio::sync::watch;
 

@@ -82,8 +82,7 @@ fn unconfined_annotation(pod: &Pod<'_>, key: &str, alias: &str) -> Option<String
 
 pub(super) fn app_armor(pod: &Pod<'_>) -> Option<Violation> {
     let (mut setters, mut values) = unconfined(pod, "appArmorProfile")
-        .map(|found| (vec![found.to_string()], found.values))
-        .unwrap_or_default();
+        .map_or_default(|found| (vec![found.to_string()], found.values));
     let mut annotations: Vec<_> = entries(pod.annotations)
         .filter(|(key, _)| key.starts_with("container.apparmor.security.beta.kubernetes.io/"))
         .filter_map(|(key, _)| unconfined_annotation(pod, key, ""))

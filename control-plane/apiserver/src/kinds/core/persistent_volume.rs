@@ -232,7 +232,7 @@ fn iscsi_fields(volume: &Object) -> impl Iterator<Item = (&str, &Value)> {
 }
 
 fn terms(spec: &Value) -> &[Value] {
-    spec.pointer(TERMS).map(items).unwrap_or_default()
+    spec.pointer(TERMS).map_or_default(items)
 }
 
 fn validate_source(spec: &Value, root: &Path, errors: &mut ErrorList) {

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use pintle_kube_types::lookup::items;
 use pintle_kube_types::patch::merge::merge_patch;
 use pintle_kube_types::schema::Schema;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use serde::Deserialize;

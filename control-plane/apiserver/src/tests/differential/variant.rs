@@ -1,7 +1,7 @@
 //! Derives a random variant of a manifest: what another manager, or a later revision, might send.
 
 use pintle_kube_types::schema::{Schema, Shape};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use serde_json::{Value, json};

@@ -12,7 +12,7 @@ use pintle_kube_types::schema::{KindSchema, Schema, Shape};
 use prost::Message as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Map, Value, json};
 
 use super::decode::{decode, names};

@@ -424,9 +424,7 @@ impl AddressPool {
         let entry = |address: &IpAddr| {
             let is_on_node = uses_nodes || self.is_on_node(*address);
             let host = is_on_node.then(|| self.host_of(*address)).flatten();
-            let used = host
-                .map(|it| it.1.conflicts(&holder.request))
-                .unwrap_or_default();
+            let used = host.map_or_default(|it| it.1.conflicts(&holder.request));
             let error = |port: &Port| {
                 let in_use = used.contains(&port).then_some(PORT_IN_USE);
                 in_use.or(taken.contains_key(port).then_some(PORT_TAKEN))

@@ -70,8 +70,7 @@ fn run(pool: &mut AddressPool, steps: &str) {
         let mut current = pool
             .holders
             .get(key)
-            .map(|it| it.addresses.clone())
-            .unwrap_or_default();
+            .map_or_default(|it| it.addresses.clone());
         let (mut meta, mut spec) = (
             json!({"namespace": "one"}),
             json!({"ports": [{"port": 53}]}),

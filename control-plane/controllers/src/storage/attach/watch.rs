@@ -119,7 +119,7 @@ impl Informers {
         follow((host, &all, queue), &all.pods, |all, old, new| {
             let moved = old.and_then(needed_on) != new.and_then(needed_on);
             let pod = new.or(old).filter(|_| moved);
-            pod.map(|pod| all.of_pod(pod)).unwrap_or_default()
+            pod.map_or_default(|pod| all.of_pod(pod))
         });
         follow((host, &all, queue), &all.claims, |all, old, new| {
             let name = new.or(old).and_then(|claim| all.of_claim(claim));

@@ -43,8 +43,7 @@ pub(super) fn covers(budget: &PodDisruptionBudget, pod: &PodView) -> bool {
 pub(super) fn selector_text(budget: &PodDisruptionBudget) -> String {
     let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
     pintle_kube_types::LabelSelector::from_typed(selector)
-        .map(|selector| selector.to_string())
-        .unwrap_or_default()
+        .map_or_default(|selector| selector.to_string())
 }
 
 /// Whether the status is about the present wish.

@@ -16,10 +16,7 @@ use crate::why::{Cause, Code, Link, has_problem, pod, service};
 
 fn describe_ports(service: &Document) -> String {
     let ports = items(&service["spec"]["ports"]).iter().map(|port| {
-        let name = port["name"]
-            .as_str()
-            .map(|it| format!("{it}, "))
-            .unwrap_or_default();
+        let name = port["name"].as_str().map_or_default(|it| format!("{it}, "));
         let target = plain(&port["targetPort"]);
         format!(
             "{}/{} ({name}targetPort {target})",

@@ -129,8 +129,8 @@ async fn damage_is_reported_everywhere_until_a_backup_repairs_it() {
     assert_eq!(it.back_up().await, "");
     let name = it.saved("db").await.unwrap().repository;
     let pack = it.in_destination(&format!(
-        "volumes/{name}/data/00/{:x}",
-        Sha256::digest(b"rows")
+        "volumes/{name}/data/00/{}",
+        hex::encode(Sha256::digest(b"rows"))
     ));
 
     // As `pintle backup verify` does.

@@ -63,8 +63,7 @@ fn fields_of(object: &Object, manager: &str) -> Vec<String> {
         .expect("well formed")
         .into_iter()
         .find(|o| o.manager == manager)
-        .map(|o| o.fields.paths())
-        .unwrap_or_default()
+        .map_or_default(|o| o.fields.paths())
 }
 
 #[test]

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Node as NodeObject;
 use pintle_view::ClusterState;
 use pintle_view::journal::Cursor;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::repair::damage;
 use super::*;

@@ -1,7 +1,7 @@
 //! The detector under loss, delay and flapping, in virtual time.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 

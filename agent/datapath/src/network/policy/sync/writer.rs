@@ -50,7 +50,7 @@ impl Writer<'_> {
     ) -> Result<(), DataPathError> {
         let mut result = Ok(());
         unsettled.retain(|uid| {
-            let isolation = pods.get(uid).map(|pod| pod.isolation).unwrap_or_default();
+            let isolation = pods.get(uid).map_or_default(|pod| pod.isolation);
             match self.data_path.isolate(uid, isolation) {
                 Ok(has_others) => {
                     self.has_written |= has_others;

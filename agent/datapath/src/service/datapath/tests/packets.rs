@@ -301,12 +301,12 @@ impl Programs {
             ..Pod::default()
         };
         let pods = &mut loaded.maps.pods;
-        pods.insert(wire(POD), pod.to_bytes(), 0).unwrap();
+        pods.insert(&wire(POD), &pod.to_bytes(), 0).unwrap();
         let pod = Pod {
             ifindex: 1,
             ..Pod::default()
         };
-        pods.insert(wire(OPEN), pod.to_bytes(), 0).unwrap();
+        pods.insert(&wire(OPEN), &pod.to_bytes(), 0).unwrap();
         for name in [program::UPLINK_XDP, program::UPLINK_XDP_VETH] {
             driver_program(&mut loaded.ebpf, name).load().unwrap();
         }
@@ -339,13 +339,13 @@ impl Programs {
         };
         let mut loaded = self.data_path.inner.loaded.lock();
         let maps = &mut loaded.maps;
-        maps.node.set(NODE_ADDRESS, wire(NODE), 0).unwrap();
+        maps.node.set(NODE_ADDRESS, &wire(NODE), 0).unwrap();
         let (backends, frontends) = (&mut maps.backends, &mut maps.frontends);
         backends
-            .insert(slot.to_bytes(), backend.to_bytes(), 0)
+            .insert(&slot.to_bytes(), &backend.to_bytes(), 0)
             .unwrap();
         frontends
-            .insert(key.to_bytes(), frontend.to_bytes(), 0)
+            .insert(&key.to_bytes(), &frontend.to_bytes(), 0)
             .unwrap();
     }
 
@@ -739,7 +739,7 @@ fn connections_are_told_of_once_while_somebody_follows() {
         programs.ask(&first_packet(OPEN, SERVICE, 2_001)).unwrap();
         assert_eq!(told(), [], "nobody follows");
         let mut followed = Array::<_, u64>::try_from(pinned(map::FOLLOWED)).unwrap();
-        followed.set(FOLLOWED_UNTIL, u64::MAX, 0).unwrap();
+        followed.set(FOLLOWED_UNTIL, &u64::MAX, 0).unwrap();
 
         let asked = first_packet(OPEN, SERVICE, 2_002);
         for _ in 0..2 {
@@ -774,7 +774,7 @@ fn connections_are_told_of_once_while_somebody_follows() {
         let frontends = &mut loaded.maps.frontends;
         let empty_port = SERVICE_PORT + 1;
         frontends
-            .insert(key(empty_port).to_bytes(), empty.to_bytes(), 0)
+            .insert(&key(empty_port).to_bytes(), &empty.to_bytes(), 0)
             .unwrap();
         drop(loaded);
         let kinds = |events: Vec<FlowEvent>| -> Vec<(u16, u16, u32)> {
@@ -806,7 +806,7 @@ fn connections_are_told_of_once_while_somebody_follows() {
         };
         let mut loaded = programs.data_path.inner.loaded.lock();
         let pods = &mut loaded.maps.pods;
-        pods.insert(wire(POD), open.to_bytes(), 0).unwrap();
+        pods.insert(&wire(POD), &open.to_bytes(), 0).unwrap();
         drop(loaded);
         assert_eq!(enter(2), OK);
         let denied = Reason::PolicyIngress as u16;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use pintle_view::journal::Changes;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::service::cluster::fixtures::balanced;

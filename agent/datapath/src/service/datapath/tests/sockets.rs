@@ -41,7 +41,7 @@ pub(super) fn limit(data_path: &DataPath, kind: Kind, capacity: u32) {
         alarmed: 0,
     };
     let mut rooms: Array<MapData, [u8; 12]> = pinned(data_path, ROOMS);
-    rooms.set(kind as u32, room.to_bytes(), 0).unwrap();
+    rooms.set(kind as u32, &room.to_bytes(), 0).unwrap();
 }
 
 pub(super) fn refusals(data_path: &DataPath) -> u64 {

@@ -168,8 +168,10 @@ impl Scanner {
 /// The offsets and hashes in a result of [`Scanner::blocks`].
 pub(super) fn each_block(blocks: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
     let blocks = blocks
-        .chunks_exact(8 + HASH)
-        .filter_map(<[u8]>::split_first_chunk);
+        .as_chunks::<{ 8 + HASH }>()
+        .0
+        .iter()
+        .filter_map(|block| block.split_first_chunk());
     blocks.map(|(offset, hash)| (u64::from_be_bytes(*offset), hash))
 }
 

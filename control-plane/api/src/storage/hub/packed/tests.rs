@@ -51,7 +51,7 @@ fn usual(number: usize) -> Encoded {
 fn write(hub: &Hub, key: &str, value: Option<&Encoded>) {
     let revision = hub.revision() + 1;
     let mut change = change(key, value.map(|_| ""), revision);
-    change.kv.value = value.map(Encoded::stored).unwrap_or_default();
+    change.kv.value = value.map_or_default(Encoded::stored);
     hub.apply(revision, vec![change], Arrival::default());
 }
 

@@ -74,7 +74,7 @@ fn label_keys(spec: &mut Map<String, Value>, pod: &Object) {
 fn merge_keys(term: &mut Map<String, Value>, pod: &Object) {
     let mut added = Vec::new();
     for (field, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
-        for key in term.get(field).map(items).unwrap_or_default() {
+        for key in term.get(field).map_or_default(items) {
             // Validation refuses a longer value, which each key would copy.
             if let Some(value) = pod.label(text(key)).filter(|value| value.len() <= 63) {
                 added.push(json!({"key": key, "operator": operator, "values": [value]}));

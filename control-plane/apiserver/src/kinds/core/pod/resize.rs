@@ -55,7 +55,7 @@ fn take(to: &mut Map<String, Value>, from: &mut Map<String, Value>, field: &str)
 }
 
 fn names(list: Option<&Value>) -> Vec<&str> {
-    let list = list.map(items).unwrap_or_default();
+    let list = list.map_or_default(items);
     list.iter().map(|it| text(&it["name"])).collect()
 }
 

@@ -16,7 +16,7 @@ use pintle_kube_types::status::Status;
 use pintle_kube_types::{ErrorList, FieldError, GroupKind, Object, Path};
 use pintle_store::{Compare, Op};
 use pintle_util::sort::CollectTree as _;
-use rand::Rng;
+use rand::RngExt;
 use serde_json::{Value, json};
 
 use self::cluster_ips::{Allocator, ServiceRange};
@@ -84,8 +84,7 @@ fn cluster_ips(service: &Object) -> Vec<String> {
         _ => service
             .str_at(&["spec", "clusterIP"])
             .filter(|ip| !ip.is_empty())
-            .map(|ip| vec![ip.to_owned()])
-            .unwrap_or_default(),
+            .map_or_default(|ip| vec![ip.to_owned()]),
     }
 }
 
@@ -316,7 +315,7 @@ pub(crate) fn allocate(
     old: Option<&Object>,
 ) -> Result<Effects, Status> {
     let store = storage.store();
-    let (mut old_ips, old_ports) = old.map(owned).unwrap_or_default();
+    let (mut old_ips, old_ports) = old.map_or_default(owned);
     let owner = new.key();
     let invalid = |service: &Object, error: FieldError| {
         Status::invalid(

@@ -24,7 +24,7 @@ fn age_host_flows(transit: &Transit, seconds: u32) {
     for (key, bytes) in map.iter().flatten().collect::<Vec<_>>() {
         let mut flow = HostFlow::from_bytes(bytes);
         flow.expires = flow.expires.saturating_sub(seconds);
-        map.insert(key, flow.to_bytes(), 0).unwrap();
+        map.insert(&key, &flow.to_bytes(), 0).unwrap();
     }
 }
 

@@ -243,7 +243,7 @@ fn a_client_reaches_a_backend_directly_and_through_a_service_from_one_port() {
                 ] {
                     let port = ports.next().unwrap();
                     let open = |to| Connection::open(&transit.sites[FAR].host, protocol, port, to);
-                    let first = Some(open(order[0])).filter(|_| !is_closed);
+                    let first = (!is_closed).then_some(open(order[0]));
                     assert_ne!(open(order[1]).port(), port, "{protocol:?} {order:?}");
                     assert!(first.is_none_or(|it| it.port() == port));
                 }

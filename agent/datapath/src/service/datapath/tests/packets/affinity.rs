@@ -42,7 +42,7 @@ fn serve(programs: &Programs, flags: u32, affinity: u32) {
         };
         let backends = &mut loaded.maps.backends;
         backends
-            .insert(key.to_bytes(), backend.to_bytes(), 0)
+            .insert(&key.to_bytes(), &backend.to_bytes(), 0)
             .unwrap();
     }
 }
@@ -90,7 +90,7 @@ fn expire(programs: &Programs) {
         seen: 0,
         ..Affinity::from_bytes(map.get(&key, 0).unwrap())
     };
-    map.insert(key, affinity.to_bytes(), 0).unwrap();
+    map.insert(&key, &affinity.to_bytes(), 0).unwrap();
 }
 
 #[test]
@@ -191,7 +191,7 @@ fn a_dsr_client_keeps_its_backend_when_the_hash_changes_and_a_looping_syn_gets_s
         // As if an earlier table had selected another backend.
         let other = 2 + (hashed.address.to_ne_bytes()[3] - 1) % BACKENDS;
         let address = wire(Ipv4Addr::new(10, 244, 8, other));
-        map.insert(key, Affinity { address, ..hashed }.to_bytes(), 0)
+        map.insert(&key, &Affinity { address, ..hashed }.to_bytes(), 0)
             .unwrap();
         assert!((2..20).all(|port| send(programs, port, SYN) == untranslated(port)));
         assert!((0..64).any(|_| send(programs, 20, SYN).0 == other));

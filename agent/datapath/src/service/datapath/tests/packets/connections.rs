@@ -160,7 +160,7 @@ fn pinned<M: TryFrom<Map, Error = aya::maps::MapError>>(programs: &Programs, nam
 
 fn configure(programs: &Programs, index: u32, value: u32) {
     pinned::<Array<MapData, u32>>(programs, CONNTRACK)
-        .set(index, value, 0)
+        .set(index, &value, 0)
         .unwrap();
 }
 
@@ -400,7 +400,7 @@ fn connections_of_earlier_releases_are_adopted() {
             };
             let mut flows: TypedMap<FlowKey, Flow> = pinned(programs, map::FLOWS);
             for (key, flow) in [(key, flow), (flow.reverse(key.protocol), back)] {
-                flows.insert(key.to_bytes(), flow.to_bytes(), 0).unwrap();
+                flows.insert(&key.to_bytes(), &flow.to_bytes(), 0).unwrap();
             }
         };
         write(old, 1_026, [0, OPENING | 1 << LAST]);

@@ -61,7 +61,7 @@ fn know(programs: &Programs, address: IpAddr, whose: u32) {
     let mut loaded = programs.data_path.inner.loaded.lock();
     let maps = &mut loaded.maps;
     maps.aliases.write(&aliases, [known]).unwrap();
-    maps.addresses.insert(known, whose, 0).unwrap();
+    maps.addresses.insert(&known, &whose, 0).unwrap();
 }
 
 /// Has a Service of that kind at an address.
@@ -93,10 +93,10 @@ fn serve(programs: &Programs, [node, at, backend]: [IpAddr; 3]) {
     } else {
         &mut maps.node
     };
-    own.set(NODE_ADDRESS, node, 0).unwrap();
+    own.set(NODE_ADDRESS, &node, 0).unwrap();
     let backends = &mut maps.backends;
     backends
-        .insert(slot.to_bytes(), backend.to_bytes(), 0)
+        .insert(&slot.to_bytes(), &backend.to_bytes(), 0)
         .unwrap();
 }
 

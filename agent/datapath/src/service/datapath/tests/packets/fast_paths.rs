@@ -66,7 +66,7 @@ fn only_connections_that_a_node_forwards_bypass_the_stack() {
     with_programs("packets-bypass", |programs| {
         let lock = || programs.data_path.inner.loaded.lock();
         let peer = wire(OTHER_NODE);
-        lock().maps.addresses.insert(peer, PEER, 0).unwrap();
+        lock().maps.addresses.insert(&peer, &PEER, 0).unwrap();
         let request = |port| Packet {
             ports: [SOURCE_PORT, port],
             ..first_packet(OTHER_NODE, OPEN, 0)

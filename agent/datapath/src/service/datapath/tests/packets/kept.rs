@@ -177,7 +177,7 @@ fn a_namespace_at_its_share_is_refused_new_connections_only() {
             loaded
                 .maps
                 .pods
-                .insert(wire(pod), entry.to_bytes(), 0)
+                .insert(&wire(pod), &entry.to_bytes(), 0)
                 .unwrap();
             move |port| Guest {
                 pod,
@@ -270,9 +270,9 @@ fn an_ipv6_client_keeps_its_alias_while_it_has_a_connection() {
         loaded
             .maps
             .backends
-            .insert(slot, backend.to_bytes(), 0)
+            .insert(&slot, &backend.to_bytes(), 0)
             .unwrap();
-        loaded.maps.node_6.set(NODE_ADDRESS, node, 0).unwrap();
+        loaded.maps.node_6.set(NODE_ADDRESS, &node, 0).unwrap();
         drop(loaded);
         let pass = |name, ends, ports, flags| {
             let packet = Packet {

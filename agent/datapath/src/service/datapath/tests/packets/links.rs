@@ -28,7 +28,7 @@ fn restrict(programs: &Programs, flags: u32) {
         ..Link::default()
     };
     let maps = &mut programs.data_path.inner.loaded.lock().maps;
-    maps.addresses.insert(wire(OTHER_NODE), PEER, 0).unwrap();
+    maps.addresses.insert(&wire(OTHER_NODE), &PEER, 0).unwrap();
     maps.links.put(&[(1, link)].into()).unwrap();
 }
 

@@ -21,7 +21,7 @@ fn connections_that_a_pod_forwards_go_on_as_their_openers_may() {
             };
             let mut loaded = programs.data_path.inner.loaded.lock();
             let pods = &mut loaded.maps.pods;
-            pods.insert(wire(POD), pod.to_bytes(), 0).unwrap();
+            pods.insert(&wire(POD), &pod.to_bytes(), 0).unwrap();
         };
         // The ports of the pod and of the other side, and whether the pod speaks.
         let passes = |[own, other]: [u16; 2], speaks: bool| {
@@ -123,7 +123,7 @@ fn a_pod_asks_other_addresses_of_services_packet_by_packet() {
         let mut loaded = programs.data_path.inner.loaded.lock();
         let addresses = &mut loaded.maps.addresses;
         for (address, whose) in [(NODE, OWN_ADDRESS), (EXTERNAL, EXTERNAL_ADDRESS)] {
-            addresses.insert(wire(address), whose, 0).unwrap();
+            addresses.insert(&wire(address), &whose, 0).unwrap();
         }
         drop(loaded);
         for service in [NODE, EXTERNAL] {
@@ -153,7 +153,7 @@ fn a_pod_asks_other_addresses_of_services_packet_by_packet() {
             let mut loaded = programs.data_path.inner.loaded.lock();
             let backends = &mut loaded.maps.backends;
             let (slot, backend) = (slot.to_bytes(), backend.to_bytes());
-            backends.insert(slot, backend, 0).unwrap();
+            backends.insert(&slot, &backend, 0).unwrap();
             drop(loaded);
             let asked = first_packet(OPEN, service, CLIENT_PORT + 1);
             let (verdict, out) = programs.in_kernel(program::POD_EGRESS, &asked.frame());

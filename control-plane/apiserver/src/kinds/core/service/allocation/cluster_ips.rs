@@ -8,7 +8,7 @@ use pintle_api::storage::persist::{Effects, Storage};
 use pintle_kube_types::external::Reserved;
 use pintle_kube_types::{Status, cidr};
 use pintle_store::Compare;
-use rand::Rng;
+use rand::RngExt;
 
 use super::{claim, family, taken};
 use crate::admission::service_addresses::has_valid_size;

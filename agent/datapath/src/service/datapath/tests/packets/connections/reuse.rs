@@ -230,7 +230,7 @@ fn racing_cpus_give_each_connection_one_port_of_its_own() {
         let [one, other] = thread::scope(|scope| {
             [scope.spawn(open), scope.spawn(open)].map(|it| it.join().unwrap())
         });
-        assert!(one == other);
+        assert_eq!(one, other);
         assert_eq!(
             (BTreeSet::from_iter(one).len(), entries(programs)),
             (10_000, 20_000)
