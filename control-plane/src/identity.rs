@@ -358,7 +358,7 @@ mod tests {
         let spec = json!({"containers": [{"name": "c", "image": "i"}]});
         let pod = Pod::from_json_value(&json!({"metadata": meta, "spec": spec})).unwrap();
         let pod = api.client().create(&pod).await.unwrap();
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let tokens = Arc::new(ServiceAccountTokens::new("cluster.local", &key).unwrap());
         let verifier =
             BoundTokenVerifier::new(tokens.clone(), api.store.clone().into(), Keyring::default());

@@ -259,7 +259,10 @@ mod tests {
     async fn a_refused_join_leaves_nothing_behind() {
         let api = TestApi::start().await;
         let server = server(&api);
-        let (key, now) = (KeyPair::generate().unwrap(), clock::now());
+        let (key, now) = (
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+            clock::now(),
+        );
         let create = |life| server.tokens.create(Role::Agent, life, "", now);
         let token = create(DAY).await.unwrap().credential();
 
@@ -296,7 +299,7 @@ mod tests {
         assert_eq!(refusal(&server, bad).await.code(), Code::InvalidArgument);
 
         // So the name is still free, for any key.
-        let other = KeyPair::generate().unwrap();
+        let other = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         server
             .join(Request::new(request(&token, "a", &other)))
             .await
@@ -310,7 +313,10 @@ mod tests {
     async fn a_certificate_is_renewed_for_a_new_key_only_by_its_node() {
         let api = TestApi::start().await;
         let server = server(&api);
-        let (first, second) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+        let (first, second) = (
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        );
         let token = server
             .tokens
             .create(Role::Agent, DAY, "", clock::now())
@@ -352,7 +358,10 @@ mod tests {
             .await
             .unwrap()
             .credential();
-        let tokens = ServiceAccountTokens::new("cluster.local", &KeyPair::generate().unwrap());
+        let tokens = ServiceAccountTokens::new(
+            "cluster.local",
+            &KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        );
         let verifier = Arc::new(BoundTokenVerifier::new(
             Arc::new(tokens.unwrap()),
             api.store().clone().into(),
@@ -367,7 +376,7 @@ mod tests {
         };
         let mut certificates = Vec::new();
         for _ in 0..2 {
-            let key = KeyPair::generate().unwrap();
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             let joined = server
                 .join(Request::new(request(&token, "a", &key)))
                 .await
@@ -405,13 +414,13 @@ mod tests {
     async fn the_own_agent_has_its_name_whatever_was_before() {
         let api = TestApi::start().await;
         let server = server(&api);
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let token = "own".to_owned();
         server
             .join(Request::new(request(&token, "own", &key)))
             .await
             .unwrap();
-        let again = KeyPair::generate().unwrap();
+        let again = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         server
             .join(Request::new(request(&token, "own", &again)))
             .await

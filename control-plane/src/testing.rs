@@ -33,7 +33,7 @@ impl TestApi {
         })
         .await
         .unwrap();
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let tokens = Arc::new(ServiceAccountTokens::new("cluster.local", &key).unwrap());
         let server = Box::pin(ApiServer::build(ApiConfig {
             components: pintle_supervisor::Registry::default(),

@@ -81,7 +81,7 @@ pub(crate) fn around(address: IpAddr, prefix: u8) -> IpNet {
 
 /// The CIDR that a text means in which host bits may be set.
 pub(crate) fn around_text(text: &str) -> Option<IpNet> {
-    Some(text.parse::<IpNet>().ok()?.trunc())
+    Some(cidr::parse_stored(text)?.trunc())
 }
 
 /// A CIDR without host bits.

@@ -309,7 +309,9 @@ async fn silence_and_refusal_are_failures_in_the_words_of_the_kubelet() {
 #[tokio::test]
 async fn https_accepts_any_certificate_and_both_protocol_versions() {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let key = rcgen::KeyPair::generate().unwrap().serialize_der();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+        .unwrap()
+        .serialize_der();
     let key = PrivateKeyDer::try_from(key).unwrap();
     let key = provider.key_provider.load_private_key(key).unwrap();
     // Stands for whatever webpki cannot parse, such as X.509 v1.

@@ -186,7 +186,7 @@ impl ServingCertificate {
     }
 
     async fn issue(&self, names: &[String]) -> Result<(Arc<CertifiedKey>, Validity), IssueError> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let mut params = CertificateParams::new(names)?;
         params.distinguished_name = identity::subject(&self.node_name);
         let pem = params.serialize_request(&key)?.pem()?;

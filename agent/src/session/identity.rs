@@ -234,7 +234,7 @@ pub fn stored_key(directory: &Path) -> Result<Option<String>, IdentityError> {
 
 /// A new key.
 pub fn new_key() -> Result<String, IdentityError> {
-    let key = KeyPair::generate().map_err(IdentityError::Key)?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(IdentityError::Key)?;
     Ok(key.serialize_pem())
 }
 
@@ -336,7 +336,7 @@ mod tests {
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, "ca");
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let issuer = rcgen::Issuer::new(params, key);
         let mut csr = rcgen::CertificateSigningRequestParams::from_pem(request_pem).unwrap();
         let at = |seconds: i64| {

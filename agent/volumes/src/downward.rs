@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::net::IpAddr;
+use std::sync::LazyLock;
 
 use k8s_openapi::api::core::v1::{Container, ObjectFieldSelector, Pod, ResourceFieldSelector};
 use pintle_host::budget::{Budget, Exceeded};
 use pintle_view::resources;
+use regex::Regex;
 
 /// Why a reference has no value.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
@@ -107,12 +109,18 @@ fn quote(text: &str) -> String {
         '\x0b' => "\\v".to_owned(),
         '\x0c' => "\\f".to_owned(),
         _ if letter.is_ascii() => format!("\\x{:02x}", u32::from(letter)),
-        // After a string's first character, Rust escapes only what is not printable.
-        _ if format!("a{letter}").escape_debug().count() == 2 => letter.to_string(),
+        _ if is_printable(letter) => letter.to_string(),
         _ if letter <= '\u{ffff}' => format!("\\u{:04x}", u32::from(letter)),
         _ => format!("\\U{:08x}", u32::from(letter)),
     };
     format!("\"{}\"", text.chars().map(escape).collect::<String>())
+}
+
+/// Go's `unicode.IsPrint`, outside ASCII.
+fn is_printable(letter: char) -> bool {
+    static PRINTABLE: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r"[\pL\pM\pN\pP\pS]").expect("the pattern is valid"));
+    PRINTABLE.is_match(letter.encode_utf8(&mut [0; 4]))
 }
 
 /// A request or limit of a container, in units of the divisor, rounded up.

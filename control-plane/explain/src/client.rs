@@ -313,7 +313,7 @@ users: [{{name: u, user: {user}}}]"
     async fn a_self_signed_server_is_verified_directly_and_through_a_proxy() {
         use base64::Engine as _;
 
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = rcgen::CertificateParams::new(["api".to_owned()]).unwrap();
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         let own = params.self_signed(&key).unwrap();

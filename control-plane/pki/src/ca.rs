@@ -902,7 +902,7 @@ mod tests {
     fn a_client_gets_the_name_it_was_granted_not_the_one_it_asked_for() {
         let dir = tempfile::tempdir().unwrap();
         let pki = Pki::open(dir.path(), names(), now()).unwrap();
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut asked = CertificateParams::default();
         asked
             .distinguished_name

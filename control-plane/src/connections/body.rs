@@ -11,9 +11,10 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use super::{Connection, InFlight};
 
 /// The gRPC methods whose requests are streams.
-const CLIENT_STREAMS: [&str; 5] = [
+const CLIENT_STREAMS: [&str; 6] = [
     "/etcdserverpb.Lease/LeaseKeepAlive",
     "/etcdserverpb.Watch/Watch",
+    "/pintle.node.v1.BackupCopies/Push",
     "/pintle.node.v1.NodeRelay/Open",
     "/pintle.node.v1.NodeSession/Session",
     "/pintle.node.v1.NodeSession/Stream",

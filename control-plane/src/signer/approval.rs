@@ -119,7 +119,8 @@ mod tests {
         let mut params = CertificateParams::new(&words[2..]).unwrap();
         let subject = format!("{NODE_USER_PREFIX}{}", words[1]);
         params.distinguished_name.push(DnType::CommonName, subject);
-        let request = params.serialize_request(&KeyPair::generate().unwrap());
+        let request = params
+            .serialize_request(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
         let spec = CertificateSigningRequestSpec {
             request: ByteString(request.unwrap().pem().unwrap().into_bytes()),
             username: Some(format!("{NODE_USER_PREFIX}{}", words[0])),

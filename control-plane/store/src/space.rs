@@ -415,7 +415,7 @@ impl StorageBackend for Patient {
         if self.deferred.read().is_empty() {
             match (self.file.write(offset, data), &self.space) {
                 (Err(BackendError::Io(error)), Some(space)) if is_full(&error) => {
-                    space.report(&self.path)
+                    space.report(&self.path);
                 }
                 (done, _) => return done,
             }

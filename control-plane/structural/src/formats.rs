@@ -126,7 +126,7 @@ fn decimal(text: &str) -> Option<u8> {
 }
 
 fn cidr(text: &str) -> bool {
-    text.parse::<pintle_kube_types::cidr::IpNet>().is_ok()
+    pintle_kube_types::cidr::parse_stored(text).is_some()
 }
 
 fn mac(text: &str) -> bool {

@@ -53,7 +53,7 @@ impl Cluster {
             plane,
             api,
             ca,
-            key: KeyPair::generate().unwrap(),
+            key: KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
         }
     }
 

@@ -101,7 +101,7 @@ async fn join(control_plane: &ControlPlane, node: &str) -> Channel {
 
 async fn join_with(control_plane: &ControlPlane, node: &str, token: String) -> Channel {
     let (address, ca) = (control_plane.address(), &*control_plane.ca_pem());
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let csr = rcgen::CertificateParams::default()
         .serialize_request(&key)
         .unwrap();

@@ -1,4 +1,4 @@
-//! Parses CIDRs. `ipnet` reads leading zeros as decimal, as Kubernetes does in stored objects; new input may not have
+//! Parses CIDRs. Kubernetes reads leading zeros as decimal in stored objects; new input may not have
 //! them, because other programs read them as octal (KEP-4858).
 
 use std::fmt;
@@ -8,6 +8,17 @@ use std::str::FromStr;
 use ipnet::{IpAdd, Ipv4Subnets, Ipv6Subnets};
 
 pub use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+
+/// A CIDR of a stored object, whose IPv4 address may have leading zeros. Host bits are kept.
+pub fn parse_stored(text: &str) -> Option<IpNet> {
+    if text.contains(':') {
+        return text.parse().ok();
+    }
+    let (address, prefix) = text.split_once('/')?;
+    let octet = |text: &str| text.parse::<u8>().ok().filter(|_| !text.starts_with('+'));
+    let octets: Vec<u8> = address.split('.').map(octet).collect::<Option<_>>()?;
+    IpNet::new(<[u8; 4]>::try_from(octets).ok()?.into(), octet(prefix)?).ok()
+}
 
 /// A CIDR without leading zeros in an IPv4 address. Host bits are kept.
 pub fn parse(text: &str) -> Option<IpNet> {
@@ -150,6 +161,22 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_stored_cidr_may_have_leading_zeros() {
+        for (text, meant) in [("010.00.0.1/08", "10.0.0.1/8"), ("fd00::/8", "fd00::/8")] {
+            assert_eq!(parse_stored(text), Some(meant.parse().unwrap()));
+        }
+        for text in [
+            "10.0.0/8",
+            "10.0.0.+1/8",
+            "10.0.0.256/8",
+            "10.0.0.0/33",
+            "10.0.0.0",
+        ] {
+            assert_eq!(parse_stored(text), None, "{text}");
+        }
+    }
 
     #[test]
     fn ambiguous_and_malformed_text_is_refused() {

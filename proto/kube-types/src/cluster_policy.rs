@@ -345,7 +345,7 @@ fn fill(rule: &mut Rule, value: &Value, towards: &str, path: &Path) -> Parsed<()
             ("to", "nodes") => rule.peers.push(Peer::Nodes(selector(value, &at)?)),
             ("to", "networks") => {
                 for item in items(value) {
-                    let cidr = text(item).parse::<IpNet>().ok();
+                    let cidr = crate::cidr::parse_stored(text(item));
                     let cidr = cidr.ok_or_else(|| invalid(&at, item, "a CIDR"))?;
                     rule.peers.push(Peer::Network(cidr.trunc()));
                 }

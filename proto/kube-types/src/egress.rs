@@ -70,15 +70,14 @@ pub(crate) fn has_port(entry: &NetworkPolicyPort, protocol: &str, port: u16) -> 
 
 /// Whether the block's CIDR contains `target`, whatever its exceptions.
 pub(crate) fn covers(block: &IPBlock, target: IpNet) -> bool {
-    let cidr = block.cidr.parse();
-    cidr.is_ok_and(|it: IpNet| it.contains(&target))
+    crate::cidr::parse_stored(&block.cidr).is_some_and(|it| it.contains(&target))
 }
 
 /// Whether none of the block's exceptions overlaps `target`.
 pub(crate) fn keeps(block: &IPBlock, target: IpNet) -> bool {
     let is_disjoint = |cidr: IpNet| !cidr.contains(&target) && !target.contains(&cidr);
     let mut exceptions = block.except.iter().flatten();
-    exceptions.all(|cidr| cidr.parse().is_ok_and(is_disjoint))
+    exceptions.all(|cidr| crate::cidr::parse_stored(cidr).is_some_and(is_disjoint))
 }
 
 fn has_host(peer: &NetworkPolicyPeer, host: IpAddr) -> bool {

@@ -9,7 +9,6 @@ use std::net::IpAddr;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde::Serialize;
 
-use crate::cidr::IpNet;
 use crate::field::{ErrorList, ErrorType, FieldError, Path};
 use crate::names;
 
@@ -171,7 +170,9 @@ pub fn endpoint_ip(text: &str) -> Vec<String> {
 /// An unambiguous CIDR (KEP-4858).
 pub fn cidr(text: &str) -> Vec<String> {
     let fault = match crate::cidr::parse_strict(text) {
-        None if text.parse::<IpNet>().is_ok() => "must not have leading 0s in IP or prefix length",
+        None if crate::cidr::parse_stored(text).is_some() => {
+            "must not have leading 0s in IP or prefix length"
+        }
         None => "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)",
         Some(net) if net.addr().to_canonical() != net.addr() => {
             "must not have an IPv4-mapped IPv6 address"

@@ -97,33 +97,18 @@ struct Count {
 impl Count {
     fn observe(&mut self, event: &Event<'_>) {
         match event {
-            Event::Scalar {
-                value: text,
-                anchor_id: anchor,
-                tag,
-                ..
-            } => {
+            Event::Scalar(text, _, anchor, tag) => {
                 self.nodes += 1;
                 self.add(Size::of(text, tag.as_deref()), *anchor);
             }
-            Event::SequenceStart {
-                anchor_id: anchor,
-                tag,
-                ..
-            } => {
+            Event::SequenceStart(_, anchor, tag) => {
                 self.start(Position::Item, *anchor, tag.as_deref());
             }
-            Event::MappingStart {
-                anchor_id: anchor,
-                tag,
-                ..
-            } => {
+            Event::MappingStart(_, anchor, tag) => {
                 self.start(Position::Key, *anchor, tag.as_deref());
             }
-            Event::SequenceEnd { .. } | Event::MappingEnd { .. } => self.end(),
-            Event::Alias {
-                anchor_id: anchor, ..
-            } => {
+            Event::SequenceEnd | Event::MappingEnd => self.end(),
+            Event::Alias(anchor) => {
                 // Only an alias within its own anchor finds nothing, and the second pass refuses that.
                 let size = self.anchors.get(anchor).copied().unwrap_or_default();
                 self.nodes += 1;

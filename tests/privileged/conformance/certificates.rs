@@ -51,8 +51,8 @@ fn many_bundles() -> Value {
 
 pub(super) fn run(admin: &pintle_lab::Api) {
     let (signer, now) = (Signer::generate(), || Timestamp::now().as_second());
-    let stub =
-        rcgen::CertificateParams::default().serialize_request(&rcgen::KeyPair::generate().unwrap());
+    let stub = rcgen::CertificateParams::default()
+        .serialize_request(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
     let stub = Value::from(STANDARD.encode(stub.unwrap().der()));
     let spec = json!({"podName": "a", "maxExpirationSeconds": 3600, "stubPKCS10Request": stub});
     let (live, dead) = (Signer::generate().pem(), Signer::generate().pem());

@@ -583,7 +583,7 @@ async fn tls_settings_decide_which_registries_are_trusted() {
         fs::write(dir.path().join(name), pem).unwrap();
         dir.path().join(name)
     };
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let params = |name: &str, is_ca: bool| {
         let mut params = rcgen::CertificateParams::new([name.to_owned()]).unwrap();
         if is_ca {

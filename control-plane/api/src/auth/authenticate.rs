@@ -273,7 +273,8 @@ mod tests {
         let mut params = rcgen::CertificateParams::default();
         let oid = rcgen::DnType::CustomDnType(vec![1, 3, 6, 1, 4, 1, 57683, 2]);
         params.distinguished_name.push(oid, "42");
-        let certificate = params.self_signed(&rcgen::KeyPair::generate().unwrap());
+        let certificate = params
+            .self_signed(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
         let der = Bytes::from(certificate.unwrap().der().to_vec());
         let id = format!("X509SHA256={}", hex::encode(digest(&SHA256, &der)));
         let authenticator = RequestAuthenticator::new(Arc::new(OneToken));
@@ -293,7 +294,7 @@ mod tests {
             let mut params = rcgen::CertificateParams::default();
             params.not_after = rcgen::date_time_ymd(year, 1, 1);
             let certificate = params
-                .self_signed(&rcgen::KeyPair::generate().unwrap())
+                .self_signed(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
                 .unwrap();
             let peer = PeerCertificate::new(certificate.der().to_vec().into());
             let user =

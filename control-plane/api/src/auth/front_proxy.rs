@@ -124,7 +124,7 @@ pub(crate) fn set_user(headers: &mut HeaderMap, user: &UserInfo) -> Result<(), S
     let mut add = |suffix: &str, text: &str| {
         let name = HeaderName::try_from(format!("{HEADER_PREFIX}{suffix}")).ok();
         // The recipient would trim the value, and so see another user.
-        let value = HeaderValue::from_str(text).ok();
+        let value = HeaderValue::from_bytes(text.as_bytes()).ok();
         let header = name.zip(value).filter(|_| text.trim_ascii() == text);
         let added = header.and_then(|(name, value)| headers.try_append(name, value).ok());
         added.map(drop).ok_or_else(|| {

@@ -158,7 +158,7 @@ mod tests {
     fn resolve(requester: &UserInfo, pairs: &[(&'static str, &str)]) -> Result<UserInfo, Status> {
         let mut headers = HeaderMap::new();
         for (name, value) in pairs {
-            headers.append(*name, value.parse().unwrap());
+            headers.append(*name, HeaderValue::from_bytes(value.as_bytes()).unwrap());
         }
         let chain = Authorizers::new(vec![Arc::new(Masters)]);
         let request = Access::path(requester, "get", "/api");

@@ -166,7 +166,7 @@ pub(super) fn object(
 /// Adds a `Warning` header.
 pub(super) fn warn(response: &mut Response<Body>, warning: &str) {
     let quoted = warning.replace('\\', "\\\\").replace('"', "\\\"");
-    if let Ok(value) = HeaderValue::from_str(&format!("299 - \"{quoted}\"")) {
+    if let Ok(value) = HeaderValue::from_bytes(format!("299 - \"{quoted}\"").as_bytes()) {
         response.headers_mut().append(WARNING, value);
     }
 }

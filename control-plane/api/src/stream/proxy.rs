@@ -84,7 +84,10 @@ async fn exchange(
     parts.version = Version::HTTP_11;
     prepare_headers(&mut parts.headers, upgrades)?;
     parts.headers.insert(HOST, host.parse()?);
-    parts.headers.insert("x-forwarded-uri", uri.path().parse()?);
+    parts.headers.insert(
+        "x-forwarded-uri",
+        HeaderValue::from_bytes(uri.path().as_bytes())?,
+    );
 
     let tunnel = connect(nodes, backend).await?;
     let mut settings = pintle_http::client::http1_settings();

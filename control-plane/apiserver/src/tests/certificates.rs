@@ -16,7 +16,7 @@ fn pkcs10(group: &str) -> rcgen::CertificateSigningRequest {
         .distinguished_name
         .push(DnType::OrganizationName, group);
     params
-        .serialize_request(&KeyPair::generate().unwrap())
+        .serialize_request(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
         .unwrap()
 }
 

@@ -29,7 +29,11 @@ impl Key {
         let mut header = Header::new(algorithm);
         header.kid = Some(id.to_owned());
         let private = if algorithm == Algorithm::ES256 {
-            EncodingKey::from_ec_der(&rcgen::KeyPair::generate().unwrap().serialize_der())
+            EncodingKey::from_ec_der(
+                &rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+                    .unwrap()
+                    .serialize_der(),
+            )
         } else {
             let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256).unwrap();
             EncodingKey::from_rsa_pem(pair.serialize_pem().as_bytes()).unwrap()

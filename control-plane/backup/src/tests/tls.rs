@@ -16,11 +16,12 @@ use crate::storage::s3;
 #[tokio::test]
 async fn a_self_signed_certificate_may_be_its_own_ca_file() {
     // As `openssl req -x509` makes it.
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let own = params.self_signed(&key).unwrap();
-    let other = params.self_signed(&rcgen::KeyPair::generate().unwrap());
+    let other =
+        params.self_signed(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
     let key = PrivatePkcs8KeyDer::from(key.serialize_der());
     let provider = tokio_rustls::rustls::crypto::aws_lc_rs::default_provider();
     let tls = ServerConfig::builder_with_provider(provider.into());

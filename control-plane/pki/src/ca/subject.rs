@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn every_group_is_an_organization_and_the_signature_holds() {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let plain = CertificateParams::default().self_signed(&key).unwrap();
         let groups = ["developers", "größe", &"x".repeat(300)];
         let der = replace(plain.der(), "jane", &groups, &key).unwrap();
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn what_is_no_certificate_is_refused() {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let plain = CertificateParams::default().self_signed(&key).unwrap();
         for cut in 0..plain.der().len() {
             assert!(replace(&plain.der()[..cut], "a", &[], &key).is_err());

@@ -291,7 +291,7 @@ async fn signers_issue_no_identity_of_another_node_or_a_server() {
     let Some(running) = Running::start(24).await else {
         return;
     };
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let hash = format!(
         "sha256:{}",
         hex::encode(Sha256::digest(key.subject_public_key_info()))

@@ -20,7 +20,7 @@ async fn a_node_is_sent_only_the_bundles_of_its_pods_and_its_own_requests() {
         create::<ClusterTrustBundle>(admin, bundle).await;
     };
     let request = async |node: &str| {
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let stub = rcgen::CertificateParams::default().serialize_request(&key);
         let request = json!({"metadata": {"name": node, "namespace": "default"}, "spec": {
             "signerName": "a.b/c", "podName": "p", "podUID": "1", "serviceAccountName": "s", "serviceAccountUID": "2",

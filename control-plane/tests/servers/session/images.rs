@@ -52,7 +52,7 @@ struct Worker {
 impl Worker {
     async fn join(control_plane: &ControlPlane, name: &str) -> Self {
         let (address, ca) = (control_plane.address(), &*control_plane.ca_pem());
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let csr = rcgen::CertificateParams::default().serialize_request(&key);
         let (life, now) = (Duration::from_hours(1), std::time::SystemTime::now());
         let tokens = control_plane.join_tokens();

@@ -87,7 +87,7 @@ fn a_self_signed_server_needs_trust_its_name_and_its_key() {
 
 #[test]
 fn a_client_certificate_of_any_version_must_match_its_key() {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     identity(vec![self_signed(&key)], private(&key)).unwrap();
     let legacy = x509::certificates(include_bytes!("../../testdata/legacy.pem"));
     let version_1 = legacy.last().unwrap().clone();

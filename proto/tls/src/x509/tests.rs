@@ -44,10 +44,15 @@ fn make(
 }
 
 fn ca(name: &str, parent: Option<&Made>, edit: impl FnOnce(&mut CertificateParams)) -> Made {
-    make(name, parent, KeyPair::generate().unwrap(), |params| {
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        edit(params);
-    })
+    make(
+        name,
+        parent,
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        |params| {
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            edit(params);
+        },
+    )
 }
 
 fn sans(params: &mut CertificateParams, names: &[&str]) {
@@ -56,10 +61,15 @@ fn sans(params: &mut CertificateParams, names: &[&str]) {
 }
 
 fn leaf(parent: Option<&Made>, edit: impl FnOnce(&mut CertificateParams)) -> Made {
-    make(HOST, parent, KeyPair::generate().unwrap(), |params| {
-        sans(params, &[HOST]);
-        edit(params);
-    })
+    make(
+        HOST,
+        parent,
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        |params| {
+            sans(params, &[HOST]);
+            edit(params);
+        },
+    )
 }
 
 fn critical(params: &mut CertificateParams, oid: &[u64], der: &[u8]) {
@@ -356,7 +366,10 @@ fn a_constraint_on_directory_names_is_ignored_unless_it_is_critical() {
 
 #[test]
 fn a_certificate_cannot_borrow_the_signature_of_its_expired_twin() {
-    let (root, key) = (ca("root", None, |_| {}), KeyPair::generate().unwrap());
+    let (root, key) = (
+        ca("root", None, |_| {}),
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+    );
     let [expired, mut renewed] = [2029, 2031].map(|year| {
         let key = KeyPair::from_pem(&key.serialize_pem()).unwrap();
         make("issuer", Some(&root), key, |params| {

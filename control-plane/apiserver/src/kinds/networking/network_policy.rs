@@ -207,7 +207,7 @@ fn cidr(
     accepted: &HashSet<&str>,
     errors: &mut ErrorList,
 ) -> Option<IpNet> {
-    let parsed = text.parse().ok();
+    let parsed = pintle_kube_types::cidr::parse_stored(text);
     if parsed.is_none() || !accepted.contains(&text) {
         invalid_each(errors, path, text, validation::cidr(text));
     }

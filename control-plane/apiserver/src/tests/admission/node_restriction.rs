@@ -371,7 +371,9 @@ async fn leases_slices_and_signing_requests_name_their_node() {
         params
             .distinguished_name
             .push(rcgen::DnType::CommonName, name);
-        let request = params.serialize_request(&rcgen::KeyPair::generate().unwrap());
+        let request = params.serialize_request(
+            &rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        );
         let request =
             base64::engine::general_purpose::STANDARD.encode(request.unwrap().pem().unwrap());
         let spec = format!(

@@ -18,7 +18,8 @@ const REQUESTS: &str = "/apis/certificates.k8s.io/v1/namespaces/default/podcerti
 fn self_signed(is_ca: IsCa) -> String {
     let mut params = CertificateParams::default();
     params.is_ca = is_ca;
-    let certificate = params.self_signed(&KeyPair::generate().unwrap());
+    let certificate =
+        params.self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
     certificate.unwrap().pem()
 }
 
@@ -236,7 +237,10 @@ async fn a_request_has_a_strong_key_and_an_immutable_spec() {
 
 #[tokio::test]
 async fn a_signer_completes_a_request_once() {
-    let (api, key) = (Api::start().await, KeyPair::generate().unwrap());
+    let (api, key) = (
+        Api::start().await,
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+    );
     api.create(REQUESTS, request("r", &key)).await;
     let path = format!("{REQUESTS}/r/status");
     let valid = issued(&key, [-1, 30, 60], &[]);
@@ -276,7 +280,11 @@ async fn a_signer_completes_a_request_once() {
             "intermediate certificate does not parse",
         ),
         (
-            issued(&KeyPair::generate().unwrap(), [0, 30, 60], &[]),
+            issued(
+                &KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+                [0, 30, 60],
+                &[],
+            ),
             "requested public key",
         ),
         (dns("a..b"), "should not contain '..'"),
@@ -398,7 +406,10 @@ async fn invalid_projections_are_refused() {
 
 #[tokio::test]
 async fn a_node_requests_only_what_its_own_pods_mount() {
-    let (api, key) = (Api::start().await, KeyPair::generate().unwrap());
+    let (api, key) = (
+        Api::start().await,
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+    );
     let (node, other) = (api.as_user("node:n1"), api.as_user("node:n2"));
     let uid = |mut object: Value| object["metadata"]["uid"].take();
     let status =

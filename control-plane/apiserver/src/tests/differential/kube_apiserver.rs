@@ -67,7 +67,7 @@ impl KubeApiserver {
         let token = uuid::Uuid::new_v4().to_string();
         let users = format!("{token},admin,,system:masters\n");
         fs::write(directory.path().join("users.csv"), users).unwrap();
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let key = key.serialize_pem() + &key.public_key_pem();
         fs::write(directory.path().join("tokens.key"), key).unwrap();
         let [client, peer, address] = [(); 3]
