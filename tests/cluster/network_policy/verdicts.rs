@@ -176,7 +176,15 @@ impl Trial {
         let url = format!("{}://{}", PORTS[port].0.to_lowercase(), dial.address);
         let (namespace, pod) = (NAMESPACES[PLACES[from].0], format!("p{from}"));
         let mut why = self.site.nodes[SERVER].pintle(&["why", "-n", namespace, "--from", &pod]);
-        let output = why.arg(&url).output().unwrap();
+        let mut output = why.arg(&url).output().unwrap();
+        // After a restart of its agent, a node does not know at once whether its peers answer.
+        let _still_unknown = Wait::up_to(SETTLE_TIMEOUT).until("the probes' result", || {
+            let is_known = !text(&output.stdout).contains("probes have no result yet");
+            if !is_known {
+                output = why.output().unwrap();
+            }
+            is_known
+        });
         let said = text(&output.stdout) + &text(&output.stderr);
         let is_right = match output.status.code() {
             Some(0) => dial.expected == Expected::Pass,

@@ -4,7 +4,7 @@
 //! dropped, and it notices one that reaches another pod at a reused address.
 
 use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -14,6 +14,7 @@ use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, connect, socket};
 use pintle_lab::{Netns, Wait};
 
+use super::history::PLACES;
 use super::model::PORTS;
 use super::promise::{Expected, Path};
 
@@ -91,17 +92,31 @@ fn prepare(stream: TcpStream) -> Rc<TcpStream> {
     Rc::new(stream)
 }
 
-fn open(kind: SockType, to: SocketAddr) -> Result<OwnedFd, Errno> {
+fn open(to: SocketAddr) -> Result<OwnedFd, Errno> {
     let family = match to {
         SocketAddr::V4(_) => AddressFamily::Inet,
         SocketAddr::V6(_) => AddressFamily::Inet6,
     };
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-    let socket = socket(family, kind, flags, None).unwrap();
+    let socket = socket(family, SockType::Stream, flags, None).unwrap();
     match connect(socket.as_raw_fd(), &SockaddrStorage::from(to)) {
         Ok(()) | Err(Errno::EINPROGRESS) => Ok(socket),
         Err(errno) => Err(errno),
     }
+}
+
+/// A socket whose port this pod has not used for as long as possible. With a port of the kernel's choice, a datagram may
+/// answer an earlier flow: a pod that is isolated between its request and the reply tracks that reply as the opener.
+fn new_flow(pod: usize, to: SocketAddr) -> UdpSocket {
+    static USED: [AtomicU32; PLACES.len()] = [const { AtomicU32::new(0) }; PLACES.len()];
+    let any: IpAddr = match to {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let port = 0x8000 + USED[pod].fetch_add(1, Ordering::Relaxed) % 0x8000;
+    let socket = UdpSocket::bind((any, u16::try_from(port).unwrap())).unwrap();
+    socket.set_nonblocking(true).unwrap();
+    socket
 }
 
 fn read_number(mut stream: &TcpStream) -> Option<u32> {
@@ -140,11 +155,12 @@ impl Batch<'_> {
         } else if dial.path.is_symmetric {
             drop(own.datagrams.send_to(&number.to_be_bytes(), dial.address));
         } else if PORTS[dial.path.port].0 == "UDP" {
-            if let Ok(socket) = open(SockType::Datagram, dial.address).map(UdpSocket::from) {
+            let socket = new_flow(dial.path.from, dial.address);
+            if socket.connect(dial.address).is_ok() {
                 drop(socket.send(&number.to_be_bytes()));
                 self.datagram_clients.push(socket);
             }
-        } else if let Ok(socket) = open(SockType::Stream, dial.address) {
+        } else if let Ok(socket) = open(dial.address) {
             let client = prepare(socket.into());
             self.connecting.push((number, client.clone()));
             outcome.client = Some(client);
