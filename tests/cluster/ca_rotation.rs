@@ -244,8 +244,8 @@ fn snapshots_from_before_and_after_a_rotation_keep_the_workers() {
     let key = server.path("key");
     run(server.pintle(&["backup", "keygen"]).arg(&key));
     let snapshot = |server: &Node, verb, name| {
-        let mut command = server.pintle(&["snapshot", verb, "--key-file"]);
-        run(command.arg(&key).arg(server.path(name)))
+        let mut command = server.pintle(&["snapshot", verb]);
+        run(command.arg("--key-file").arg(&key).arg(server.path(name)))
     };
     let restore = |server: &mut Node, name| {
         server.signal(Signal::SIGTERM);
