@@ -10,9 +10,10 @@ use bytes::Bytes;
 use k8s_openapi::api::core::v1::{self as core, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{OwnerReference, Time};
+use k8s_openapi::jiff::Timestamp;
 use k8s_openapi::{Metadata, NamespaceResourceScope, Resource};
 use pintle_kube_codec::Codec;
-use pintle_kube_types::access::Meta;
+use pintle_kube_types::access::{ConditionFields, Conditions, Meta, OrZero as _};
 use pintle_kube_types::selector::Labels;
 use serde::de::{Error as _, IgnoredAny};
 use serde::{Deserialize, Deserializer};
@@ -217,7 +218,35 @@ fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     Option::deserialize(deserializer).map(Option::unwrap_or_default)
 }
 
-pintle_kube_types::impl_access!(PodView, PodMeta, VolumeView);
+pintle_kube_types::impl_meta!(PodMeta);
+pintle_kube_types::impl_pod!(PodView, SpecView, ContainerView, VolumeView);
+
+impl ConditionFields for ConditionView {
+    fn type_(&self) -> &str {
+        &self.type_
+    }
+    fn status(&self) -> &str {
+        &self.status
+    }
+    fn reason(&self) -> &str {
+        self.reason.or_zero()
+    }
+    fn message(&self) -> &str {
+        self.message.or_zero()
+    }
+    fn since(&self) -> Option<Timestamp> {
+        Some(self.last_transition_time.as_ref()?.0)
+    }
+}
+
+impl Conditions for PodView {
+    type Condition = ConditionView;
+
+    fn conditions(&self) -> &[ConditionView] {
+        let status = self.status.as_ref();
+        status.map_or_default(|status| status.conditions.or_zero())
+    }
+}
 
 impl PodView {
     /// The view of a whole pod.

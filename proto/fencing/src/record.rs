@@ -124,7 +124,7 @@ pub fn is_protected(pod: &impl PodFields) -> bool {
             && it.toleration_seconds.is_none()
     };
     (is_owned_by("StatefulSet") || (has_volume && !is_owned_by("DaemonSet")))
-        && !matches!(pod.phase(), Some("Succeeded" | "Failed"))
+        && !pod.has_ended()
         && !pod.tolerations().iter().any(stays)
 }
 

@@ -43,7 +43,7 @@ impl Pod {
         let key = |name: &str| format!("{}/{name}", meta.namespace().unwrap_or_default());
         let controller = meta.owners().iter().find(|it| it.controller == Some(true));
         let claims = pod.volumes().iter().filter_map(|it| it.claim().map(key));
-        (!matches!(pod.phase(), Some("Succeeded" | "Failed"))).then(|| Self {
+        (!pod.has_ended()).then(|| Self {
             key: key(meta.name().unwrap_or_default()),
             node: node.to_owned(),
             controller: controller.map(|it| it.kind.clone()),

@@ -1,0 +1,209 @@
+//! Metadata, which every object has.
+
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+
+use crate::selector::Labels;
+
+/// An object's `metadata`, or a projection of it.
+pub trait Meta: Sync {
+    /// `name`.
+    fn name(&self) -> Option<&str>;
+    /// `namespace`.
+    fn namespace(&self) -> Option<&str>;
+    /// `uid`.
+    fn uid(&self) -> Option<&str>;
+    /// `resourceVersion`.
+    fn resource_version(&self) -> Option<&str>;
+    /// `generation`.
+    fn generation(&self) -> i64;
+    /// `labels`.
+    fn labels(&self) -> Option<&Labels>;
+    /// `annotations`.
+    fn annotations(&self) -> Option<&Labels>;
+    /// `ownerReferences`.
+    fn owners(&self) -> &[OwnerReference];
+    /// `finalizers`.
+    fn finalizers(&self) -> &[String];
+    /// `creationTimestamp`.
+    fn created(&self) -> Option<Timestamp>;
+    /// `deletionTimestamp`.
+    fn deleted(&self) -> Option<Timestamp>;
+
+    /// Whether `deletionTimestamp` is set.
+    fn is_deleting(&self) -> bool {
+        self.deleted().is_some()
+    }
+
+    /// The owner that manages the object.
+    fn controller(&self) -> Option<&OwnerReference> {
+        let mut owners = self.owners().iter();
+        owners.find(|owner| owner.controller == Some(true))
+    }
+}
+
+/// Implements [`Meta`] for a type with the field names of `ObjectMeta`.
+#[macro_export]
+macro_rules! impl_meta {
+    ($meta:ty) => {
+        const _: () = {
+            use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+            use k8s_openapi::jiff::Timestamp;
+            use $crate::access::OrZero as _;
+            use $crate::selector::Labels;
+
+            impl $crate::access::Meta for $meta {
+                fn name(&self) -> Option<&str> {
+                    self.name.as_deref()
+                }
+                fn namespace(&self) -> Option<&str> {
+                    self.namespace.as_deref()
+                }
+                fn uid(&self) -> Option<&str> {
+                    self.uid.as_deref()
+                }
+                fn resource_version(&self) -> Option<&str> {
+                    self.resource_version.as_deref()
+                }
+                fn generation(&self) -> i64 {
+                    self.generation.unwrap_or_default()
+                }
+                fn labels(&self) -> Option<&Labels> {
+                    self.labels.as_ref()
+                }
+                fn annotations(&self) -> Option<&Labels> {
+                    self.annotations.as_ref()
+                }
+                fn owners(&self) -> &[OwnerReference] {
+                    self.owner_references.or_zero()
+                }
+                fn finalizers(&self) -> &[String] {
+                    self.finalizers.or_zero()
+                }
+                fn created(&self) -> Option<Timestamp> {
+                    Some(self.creation_timestamp.as_ref()?.0)
+                }
+                fn deleted(&self) -> Option<Timestamp> {
+                    Some(self.deletion_timestamp.as_ref()?.0)
+                }
+            }
+        };
+    };
+}
+
+impl_meta!(ObjectMeta);
+
+/// Implements methods by those of the type `T` behind a reference.
+macro_rules! forward {
+    ($($method:ident -> $output:ty;)+) => {$(
+        fn $method(&self) -> $output {
+            T::$method(self)
+        }
+    )+};
+}
+pub(super) use forward;
+
+impl<T: Meta + ?Sized> Meta for &T {
+    forward! {
+        name -> Option<&str>;
+        namespace -> Option<&str>;
+        uid -> Option<&str>;
+        resource_version -> Option<&str>;
+        generation -> i64;
+        labels -> Option<&Labels>;
+        annotations -> Option<&Labels>;
+        owners -> &[OwnerReference];
+        finalizers -> &[String];
+        created -> Option<Timestamp>;
+        deleted -> Option<Timestamp>;
+    }
+}
+
+/// The metadata of an object of any kind, read from the object itself.
+pub trait ObjectExt {
+    /// `metadata`.
+    fn object_meta(&self) -> &dyn Meta;
+
+    /// Its name.
+    fn name(&self) -> &str {
+        self.object_meta().name().unwrap_or_default()
+    }
+
+    /// Its namespace; empty for a cluster-scoped object.
+    fn namespace(&self) -> &str {
+        self.object_meta().namespace().unwrap_or_default()
+    }
+
+    /// Its UID.
+    fn uid(&self) -> &str {
+        self.object_meta().uid().unwrap_or_default()
+    }
+
+    /// The generation of its spec.
+    fn generation(&self) -> i64 {
+        self.object_meta().generation()
+    }
+
+    /// Its labels.
+    fn labels(&self) -> &Labels {
+        let labels = self.object_meta().labels();
+        labels.unwrap_or(const { &Labels::new() })
+    }
+
+    /// The value of one label.
+    fn label(&self, key: &str) -> Option<&str> {
+        self.labels().get(key).map(String::as_str)
+    }
+
+    /// Its annotations.
+    fn annotations(&self) -> &Labels {
+        let annotations = self.object_meta().annotations();
+        annotations.unwrap_or(const { &Labels::new() })
+    }
+
+    /// The value of one annotation.
+    fn annotation(&self, key: &str) -> Option<&str> {
+        self.annotations().get(key).map(String::as_str)
+    }
+
+    /// Its owners.
+    fn owners(&self) -> &[OwnerReference] {
+        self.object_meta().owners()
+    }
+
+    /// The owner that manages it.
+    fn controller(&self) -> Option<&OwnerReference> {
+        self.object_meta().controller()
+    }
+
+    /// Whether the object with this UID is one of its owners.
+    fn is_owned_by(&self, uid: &str) -> bool {
+        self.owners().iter().any(|owner| owner.uid == uid)
+    }
+
+    /// Its finalizers.
+    fn finalizers(&self) -> &[String] {
+        self.object_meta().finalizers()
+    }
+
+    /// When it was created.
+    fn created(&self) -> Option<Timestamp> {
+        self.object_meta().created()
+    }
+
+    /// `deletionTimestamp`, which for a pod is the end of its grace period.
+    fn deleted(&self) -> Option<Timestamp> {
+        self.object_meta().deleted()
+    }
+
+    /// Whether its deletion has begun.
+    fn is_deleting(&self) -> bool {
+        self.object_meta().is_deleting()
+    }
+}
+
+impl<T: k8s_openapi::Metadata<Ty: Meta>> ObjectExt for T {
+    fn object_meta(&self) -> &dyn Meta {
+        self.metadata()
+    }
+}

@@ -1,0 +1,36 @@
+//! Nodes.
+
+use std::net::IpAddr;
+
+use k8s_openapi::api::core::v1::Node;
+
+use super::OrZero as _;
+use crate::{Object, lookup};
+
+/// A Node, typed or as JSON.
+pub trait NodeFields {
+    /// The items of `status.addresses` that have this type, in their order.
+    fn addresses(&self, type_: &str) -> impl Iterator<Item = &str>;
+
+    /// Its valid InternalIPs, the primary one first. As in Go, an IPv4-mapped address is the IPv4 address.
+    fn internal_ips(&self) -> impl Iterator<Item = IpAddr> {
+        let parsed = self.addresses("InternalIP").flat_map(str::parse::<IpAddr>);
+        parsed.map(|address| address.to_canonical())
+    }
+}
+
+impl NodeFields for Node {
+    fn addresses(&self, type_: &str) -> impl Iterator<Item = &str> {
+        let all = self.status.or_zero().addresses.or_zero().iter();
+        all.filter(move |entry| entry.type_ == type_)
+            .map(|entry| entry.address.as_str())
+    }
+}
+
+impl NodeFields for Object {
+    fn addresses(&self, type_: &str) -> impl Iterator<Item = &str> {
+        let all = lookup::items(lookup::at(self, "/status/addresses")).iter();
+        all.filter(move |entry| entry["type"] == type_)
+            .map(|entry| lookup::text(&entry["address"]))
+    }
+}
