@@ -3,7 +3,7 @@
 use std::io::IsTerminal as _;
 
 use anyhow::{Result, ensure};
-use pintle_explain::text;
+use pintle_util::terminal;
 
 /// Prints the lines of an impact, if it has any.
 pub(crate) fn show(action: &str, impact: &[String]) {
@@ -11,7 +11,7 @@ pub(crate) fn show(action: &str, impact: &[String]) {
         eprintln!("{action}:");
     }
     for line in impact {
-        eprintln!("  {}", text::line(line));
+        eprintln!("  {}", terminal::line(line));
     }
 }
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use pintle_explain::{Api, Client};
 use pintle_proto::admin::StatusRequest;
+use pintle_rest::{Api, Client};
 
 use crate::admin;
 use crate::config::{Role, Settings};

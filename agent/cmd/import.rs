@@ -8,11 +8,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::builder::NonEmptyStringValueParser;
 use nix::sys::memfd::{MFdFlags, memfd_create};
-use pintle_explain::text;
 use pintle_import::{
     Access, Check, Choices, Console, ImportError, Mode, Source, Transfer, Verdict,
 };
 use pintle_util::sort::CollectTree as _;
+use pintle_util::terminal;
 
 use crate::explain::{local_kubeconfig, user_kubeconfigs};
 use crate::flags::{Instance, Output};
@@ -119,7 +119,7 @@ impl Console for Terminal {
     fn say(&self, lines: &str) {
         for line in lines.split('\n') {
             // A closed output must not interrupt the move.
-            drop(writeln!(std::io::stdout(), "{}", text::line(line)));
+            drop(writeln!(std::io::stdout(), "{}", terminal::line(line)));
         }
     }
 
@@ -195,7 +195,7 @@ async fn check(
     .await?;
     let output = match args.output {
         Output::Text => report.to_string(),
-        Output::Json => text::json(&report)?,
+        Output::Json => terminal::json(&report)?,
     };
     Terminal { yes: false }.say(output.trim_end());
     Ok(match report.verdict {

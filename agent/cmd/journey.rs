@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use pintle_explain::journey::{self, Journey, JourneyError, State};
-use pintle_explain::{Target, text};
+use pintle_rest::Target;
+use pintle_util::terminal;
 use tokio_stream::StreamExt;
 
 use crate::duration;
@@ -43,7 +44,7 @@ pub(crate) async fn run(instance: &Instance, args: JourneyArgs) -> Result<()> {
         let journey = journey.map_err(|error| locate(error, &cluster, &target))?;
         return match args.output {
             Output::Text => print(&journey::render(&journey)),
-            Output::Json => print(&(text::json(&journey)? + "\n")),
+            Output::Json => print(&(terminal::json(&journey)? + "\n")),
         };
     }
 
@@ -75,7 +76,7 @@ async fn follow(
         let journey = match item {
             Ok(journey) => journey,
             Err(error) if error.is_transient() => {
-                progress.show(format!("retrying: {}", text::line(&error.to_string())));
+                progress.show(format!("retrying: {}", terminal::line(&error.to_string())));
                 continue;
             }
             Err(error) => return Err(locate(error, cluster, target)),
@@ -86,7 +87,7 @@ async fn follow(
                 last.elapsed_ms = journey.elapsed_ms;
             }
             if last.as_ref() != Some(&journey) {
-                print(&(text::json_line(&journey)? + "\n"))?;
+                print(&(terminal::json_line(&journey)? + "\n"))?;
             }
         }
         let journey = last.insert(journey);

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
-use pintle_explain::text;
 use pintle_proto::admin::machines_client::MachinesClient;
 use pintle_proto::admin::plan_request::Change;
 use pintle_proto::admin::{MachinePlan, PlanRequest};
+use pintle_util::terminal;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -114,7 +114,7 @@ pub(crate) async fn plan(instance: &Instance, change: Change) -> Result<MachineP
 
 /// A closed pipe must neither stop a change nor pass for its success.
 fn say(line: &str) {
-    let _closed = writeln!(std::io::stdout(), "{}", text::line(line));
+    let _closed = writeln!(std::io::stdout(), "{}", terminal::line(line));
 }
 
 /// Repeats `step` until it waits for nothing, and prints each new thing that it waits for.

@@ -142,7 +142,7 @@ fn main() -> ExitCode {
         Err(error) => {
             // An error can quote what a cluster's users wrote.
             let message = format!("{error:#}");
-            let lines: Vec<_> = message.lines().map(pintle_explain::text::line).collect();
+            let lines: Vec<_> = message.lines().map(pintle_util::terminal::line).collect();
             eprintln!("pintle: {}", lines.join("\n"));
             ExitCode::FAILURE
         }

@@ -52,7 +52,7 @@ impl Ready {
 
 /// Shows one effect of a join, also to a command that has no log.
 pub(crate) fn warn_of_join(effect: &str) {
-    let effect = pintle_explain::text::line(effect);
+    let effect = pintle_util::terminal::line(effect);
     let line = match effect.strip_prefix("note: ") {
         Some(note) => format!("after this join, {note}"),
         None => format!("this join: {effect}"),

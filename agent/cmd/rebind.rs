@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use pintle_explain::text::quote;
+use pintle_util::terminal::quote;
 
 use crate::flags::{DATA_DIR, RUN_DIR};
 use crate::{node, units};

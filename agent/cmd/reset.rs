@@ -323,7 +323,7 @@ fn kubeconfig_of(settings: &Settings) -> Option<PathBuf> {
 
 fn report_kept(remnants: &[String]) {
     for line in remnants {
-        eprintln!("kept {}", pintle_explain::text::line(line));
+        eprintln!("kept {}", pintle_util::terminal::line(line));
     }
 }
 

@@ -130,7 +130,7 @@ fn created_token(
 fn join_line(role: TokenRole, has_systemd: bool, server: &str, token: &str) -> String {
     let mode = if has_systemd { "--systemd" } else { "--detach" };
     // A shell takes the brackets of an IPv6 address for a pattern.
-    let server = pintle_explain::text::quote(server).unwrap_or_default();
+    let server = pintle_util::terminal::quote(server).unwrap_or_default();
     format!(
         "pintle {} {mode} --join {server} --token {token}",
         word(role)

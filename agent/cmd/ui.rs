@@ -4,8 +4,8 @@ use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use anyhow::{Context, Result};
-use pintle_explain::text;
 use pintle_ui::{Config, Server};
+use pintle_util::terminal;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::explain::Access;
@@ -38,7 +38,7 @@ async fn serve(instance: &Instance, ui: Ui) -> Result<()> {
     let cluster = ui.access.connect(instance).await?;
     let greeting = format!(
         "Showing {} read-only until Ctrl-C. This link signs one browser in:",
-        text::line(&cluster.server)
+        terminal::line(&cluster.server)
     );
     let config = Config {
         api: cluster.api,

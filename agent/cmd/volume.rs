@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
-use pintle_explain::text;
 use pintle_proto::admin::move_volume_request::Action;
 use pintle_proto::admin::{MoveVolumeRequest, MoveVolumeResponse};
+use pintle_util::terminal;
 
 use crate::admin;
 use crate::flags::Instance;
@@ -133,7 +133,7 @@ fn start(name: &str, to: Option<&str>, force: bool) -> MoveVolumeRequest {
 
 fn show(impact: &[String]) {
     for line in impact {
-        eprintln!("  {}", text::line(line));
+        eprintln!("  {}", terminal::line(line));
     }
 }
 
@@ -197,7 +197,7 @@ async fn execute(instance: &Instance, request: MoveVolumeRequest, timeout: Durat
             Err(_) => "waiting for this server".to_owned(),
         };
         if status != shown {
-            eprintln!("{}", text::line(&status));
+            eprintln!("{}", terminal::line(&status));
             (shown, changed) = (status, Instant::now());
         }
         ensure!(
@@ -216,7 +216,7 @@ async fn execute(instance: &Instance, request: MoveVolumeRequest, timeout: Durat
         end.node == *to,
         "failed to move volume {volume}, which stays on node {}: {}",
         end.node,
-        text::line(&end.status)
+        terminal::line(&end.status)
     );
     for volume in &plan.volumes {
         writeln!(stdout(), "volume {volume} is on node {to}")?;

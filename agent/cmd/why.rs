@@ -5,7 +5,8 @@ use std::io::Write;
 
 use anyhow::Result;
 use pintle_explain::why::{Destination, Verdict, connection, survey, why};
-use pintle_explain::{ResolveError, text};
+use pintle_rest::ResolveError;
+use pintle_util::terminal;
 use serde::Serialize;
 
 use crate::explain::Access;
@@ -80,7 +81,7 @@ pub(crate) async fn run(instance: &Instance, args: Why) -> Result<i32> {
 }
 
 fn usage(error: &dyn Display) -> i32 {
-    eprintln!("pintle: {}", text::line(&error.to_string()));
+    eprintln!("pintle: {}", terminal::line(&error.to_string()));
     2
 }
 
@@ -88,7 +89,7 @@ fn usage(error: &dyn Display) -> i32 {
 fn print(answer: &(impl Display + Serialize), verdict: Verdict, format: Output) -> Result<i32> {
     let output = match format {
         Output::Text => answer.to_string(),
-        Output::Json => text::json(answer)? + "\n",
+        Output::Json => terminal::json(answer)? + "\n",
     };
     match std::io::stdout().write_all(output.as_bytes()) {
         // The verdict stands if the reader has seen enough.

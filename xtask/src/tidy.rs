@@ -196,11 +196,15 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "pintle-rest",
+        &["pintle-tls", "pintle-kube-codec", "pintle-kube-types"],
+    ),
+    (
         "pintle-explain",
         &[
             "pintle-reason",
             "pintle-fencing",
-            "pintle-tls",
+            "pintle-rest",
             "pintle-kube-codec",
             "pintle-kube-types",
         ],
@@ -208,7 +212,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-import",
         &[
-            "pintle-explain",
+            "pintle-rest",
             "pintle-transfer",
             "pintle-api",
             "pintle-apiserver",
@@ -217,7 +221,10 @@ const ARROWS: &[(&str, &[&str])] = &[
             "pintle-kube-codec",
         ],
     ),
-    ("pintle-ui", &["pintle-http", "pintle-explain"]),
+    (
+        "pintle-ui",
+        &["pintle-http", "pintle-rest", "pintle-explain"],
+    ),
     ("pintle-host", &[]),
     (
         "pintle-image",
@@ -318,12 +325,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     (
         "pintle-upgrade",
-        &[
-            "pintle-control-plane",
-            "pintle-agent",
-            "pintle-explain",
-            "pintle-proto",
-        ],
+        &["pintle-control-plane", "pintle-agent", "pintle-proto"],
     ),
     (
         "pintle",
@@ -335,6 +337,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "pintle-datapath",
             "pintle-view",
             "pintle-volumes",
+            "pintle-rest",
             "pintle-explain",
             "pintle-import",
             "pintle-ui",

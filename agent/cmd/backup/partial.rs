@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use pintle_explain::text;
 use pintle_proto::admin::{RestoreRequest, RestoredObject};
+use pintle_util::terminal;
 use serde_json::json;
 
 use crate::flags::Output;
@@ -82,7 +82,7 @@ pub(super) async fn restore(run_dir: &Path, backup: String, part: Part) -> Resul
         if progress.finished {
             break;
         }
-        let step = text::line(&progress.step).into_owned();
+        let step = terminal::line(&progress.step).into_owned();
         if bar.is_hidden() && !step.is_empty() && step != shown {
             eprintln!("[{}/{}] {step}", progress.done, progress.total);
             shown.clone_from(&step);
@@ -128,5 +128,5 @@ fn line(object: &RestoredObject, is_dry_run: bool) -> String {
     let RestoredObject {
         kind, name, detail, ..
     } = object;
-    text::line(&format!("{result:<7} {kind} {name}{separator}{detail}")).into_owned()
+    terminal::line(&format!("{result:<7} {kind} {name}{separator}{detail}")).into_owned()
 }

@@ -186,7 +186,7 @@ async fn perform(instance: &Instance, args: &Retire, step: Step) -> Result<()> {
                     args.force,
                     "{pods}; change their controllers, or pass --force to delete them with the Node"
                 );
-                eprintln!("warning: {}", pintle_explain::text::line(pods));
+                eprintln!("warning: {}", pintle_util::terminal::line(pods));
                 Ok(Vec::new())
             }
             response => Ok(response.map_err(failed)?.into_inner().waiting),

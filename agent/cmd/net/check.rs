@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use pintle_datapath::observe::check::{Finding, Kind, Report, Verdict, check_external};
-use pintle_explain::{Api, ApiError, ApiPath, Resource, text};
 use pintle_proto::admin::CheckNetworkRequest;
+use pintle_rest::{Api, ApiError, ApiPath, Resource};
 use pintle_util::sort::{CollectTree as _, Order as _};
+use pintle_util::terminal;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
@@ -90,7 +91,7 @@ pub(super) async fn run(instance: &Instance, args: &Check) -> Result<()> {
         });
     if args.output == Output::Json {
         let all = json!({"passed": passed, "failed": failed, "skipped": skipped, "results": rows});
-        writeln!(std::io::stdout(), "{}", text::json(&all)?)?;
+        writeln!(std::io::stdout(), "{}", terminal::json(&all)?)?;
     } else {
         table::print(&matrix(&reports))?;
         if failed + skipped > 0 {
@@ -215,7 +216,7 @@ fn label(kind: Kind) -> &'static str {
 fn matrix(reports: &[Report]) -> Vec<[String; 7]> {
     let line = |from: &str, cell: &dyn Fn(Kind) -> String| {
         std::array::from_fn(|column| match column {
-            0 => text::line(from).into_owned(),
+            0 => terminal::line(from).into_owned(),
             _ => cell(COLUMNS[column - 1]),
         })
     };
@@ -263,7 +264,7 @@ fn exceptions(rows: &[Row<'_>]) -> Vec<[String; 5]> {
             &finding.to,
             &finding.detail,
         ];
-        lines.push(cells.map(|cell| text::line(cell).into_owned()));
+        lines.push(cells.map(|cell| terminal::line(cell).into_owned()));
     }
     lines
 }

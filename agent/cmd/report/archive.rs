@@ -46,7 +46,7 @@ impl Archive {
             Err(error) => {
                 let mut reason = self.redactor.text(&format!("{error:#}"));
                 reason.truncate(reason.floor_char_boundary(MAX_REASON_BYTES));
-                let reason = pintle_explain::text::line(&reason);
+                let reason = pintle_util::terminal::line(&reason);
                 self.missing.push(format!("{name}: {reason}"));
                 return;
             }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use pintle_explain::why::{Code, survey};
-use pintle_explain::{Api, ApiPath, Client};
+use pintle_rest::{Api, ApiPath, Client};
 use serde_json::Value;
 
 /// The causes whose evidence only Pintle writes. That of others can quote a container's output or command, a webhook or

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressFinish};
 use pintle_control_plane::backup::{LATE_UPGRADE_SNAPSHOT, UPGRADE_SNAPSHOT};
-use pintle_explain::text;
 use pintle_proto::admin::upgrades_client::UpgradesClient;
 use pintle_proto::admin::{
     CallNodeRequest, LockRequest, SurveyRequest, SurveyResponse, UpgradeState,
@@ -13,6 +12,7 @@ use pintle_proto::admin::{
 use pintle_upgrade::roll::Cluster;
 use pintle_upgrade::staged::protocol::{Report, Request};
 use pintle_upgrade::{Error, HostError, Result};
+use pintle_util::terminal;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
@@ -68,7 +68,7 @@ impl<'a> Link<'a> {
         let response = Box::pin(response).await;
         let response = response.unwrap_or_else(|_| Err(Status::unavailable("timed out")));
         response.map(Response::into_inner).map_err(|status| {
-            let message = text::line(status.message()).into_owned();
+            let message = terminal::line(status.message()).into_owned();
             match status.code() {
                 Code::FailedPrecondition | Code::Aborted | Code::DataLoss => {
                     Error::Refused(message)
@@ -145,12 +145,12 @@ impl Cluster for Link<'_> {
     fn say(&self, line: &str) {
         self.spinner.finish_and_clear();
         // A closed pipe must neither stop the upgrade nor pass for its success.
-        let _closed = writeln!(std::io::stdout(), "{}", text::line(line));
+        let _closed = writeln!(std::io::stdout(), "{}", terminal::line(line));
     }
 
     fn progress(&self, line: &str) {
         self.spinner.reset();
-        self.spinner.set_message(text::line(line).into_owned());
+        self.spinner.set_message(terminal::line(line).into_owned());
         self.spinner.enable_steady_tick(Duration::from_millis(120));
     }
 }

@@ -6,10 +6,10 @@
 use std::time::Duration;
 
 use pintle_control_plane::upgrade::minor;
-use pintle_explain::text;
 use pintle_proto::admin::{Machine, SurveyResponse, UpgradeState};
 use pintle_util::error::chain;
 use pintle_util::sort::Order as _;
+use pintle_util::terminal;
 use tokio::time::{Instant, sleep};
 
 use crate::error::Error::{self, Transient};
@@ -87,7 +87,7 @@ fn require_healthy(report: &Report) -> Result<()> {
 }
 
 fn refuse(problems: &[String]) -> Result<()> {
-    let lines: Vec<_> = problems.iter().map(|it| text::line(it)).collect();
+    let lines: Vec<_> = problems.iter().map(|it| terminal::line(it)).collect();
     ensure(lines.is_empty(), Error::Refused(lines.join("\n")))
 }
 
@@ -111,7 +111,7 @@ impl Roll<'_> {
                 &version,
                 state.as_deref().unwrap_or("none"),
             ];
-            rows.push(row.map(|cell| text::line(cell).into_owned()));
+            rows.push(row.map(|cell| terminal::line(cell).into_owned()));
         }
         Ok(rows)
     }
@@ -167,7 +167,7 @@ impl Roll<'_> {
 
     async fn stop(&self, at: &Machine, reason: &str, finalizing: bool) -> Result<String> {
         let summary = format!("the upgrade stopped at {}: {reason}", at.name);
-        let summary = text::line(&summary).into_owned();
+        let summary = terminal::line(&summary).into_owned();
         // The first error matters more, and the stored state already says that the upgrade is incomplete.
         drop(self.record(summary.clone(), RESUME, finalizing).await);
         Err(Error::Stopped(summary))

@@ -26,6 +26,7 @@ mod snapshot;
 mod tests;
 
 use futures_util::future::join_all;
+use pintle_rest::{Api, ApiError, Change, Target};
 
 pub use self::follow::follow;
 use self::record::Records;
@@ -34,7 +35,6 @@ pub use self::report::{
     Journey, Next, ObjectRef, Phase, PodJourney, PodPhase, State, Step, StepName, StepState,
 };
 use self::snapshot::Snapshot;
-use crate::{Api, ApiError, Change, Target};
 
 /// Why there is no journey to show.
 #[derive(Clone, Debug, thiserror::Error)]

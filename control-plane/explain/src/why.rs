@@ -74,16 +74,15 @@ mod workload;
 
 use futures_util::future::BoxFuture;
 use jiff::Timestamp;
+use pintle_rest::{Api, ApiError, Target};
 
 pub use self::answer::{Answer, Cause, Code, Link, NotChecked, Severity, Step, Verdict};
 pub use self::connection::{Connection, Destination, InvalidDestination, Observation, connection};
 use self::document::Document;
-pub use self::foreign::{IMPORT_ID, IMPORT_REPLICAS};
 use self::inquiry::Inquiry;
 pub use self::report::{Report, RootCause};
 pub use self::survey::survey;
 pub use self::verdicts::{Judgment, verdicts};
-use crate::{Api, ApiError, Target};
 
 /// Explains the state of an object at the time `now`. Fails only if that object cannot be read.
 pub async fn why(api: &dyn Api, target: &Target, now: Timestamp) -> Result<Answer, ApiError> {

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use http::Method;
-use pintle_explain::{Api, ApiError, ApiPath, Client, Resource};
 use pintle_kube_types::Object;
 use pintle_kube_types::lookup::{at, items, text};
+use pintle_rest::{Api, ApiError, ApiPath, Client, Resource};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use pintle_explain::{ApiError, ConnectError};
+use pintle_rest::{ApiError, ConnectError};
 
 use crate::choices::K3S_FILES;
 

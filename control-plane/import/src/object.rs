@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-pub(crate) use pintle_explain::why::{IMPORT_ID, IMPORT_REPLICAS as REPLICAS};
+pub(crate) use pintle_kube_types::foreign::{IMPORT_ID, IMPORT_REPLICAS as REPLICAS};
 use pintle_kube_types::lookup::{at, entries, items, text};
 use pintle_kube_types::{LabelSelector, Object};
 use pintle_util::sort::CollectTree as _;

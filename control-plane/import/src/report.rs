@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use pintle_explain::text::{line, quote};
 use pintle_kube_types::Object;
 use pintle_util::sort::Order as _;
+use pintle_util::terminal::{line, quote};
 use serde::Serialize;
 use serde_json::{Map, Value};
 

@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use pintle_explain::Api;
+use pintle_rest::Api;
 
 /// The cluster that the page shows.
 pub struct Config {

@@ -11,7 +11,7 @@ use axum::Extension;
 use axum::extract::{Query, State};
 use axum::response::Response;
 use futures_util::stream::{self, BoxStream, StreamExt};
-use pintle_explain::{Api, ApiError, Change, Object, watch};
+use pintle_rest::{Api, ApiError, Change, Object, watch};
 use pintle_util::sort::CollectTree as _;
 use serde::Deserialize;
 use serde_json::{Value, json};

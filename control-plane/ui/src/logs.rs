@@ -7,7 +7,7 @@ use axum::extract::{Query, State};
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::StreamExt;
-use pintle_explain::{ApiError, Resource, lines};
+use pintle_rest::{ApiError, Resource, lines};
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use pintle_explain::Resource;
+use pintle_rest::Resource;
 use pintle_util::sort::CollectTree as _;
 use serde_json::{Map, Value};
 

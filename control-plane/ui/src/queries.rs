@@ -10,7 +10,7 @@ use futures_util::{StreamExt, stream};
 use http::StatusCode;
 use pintle_explain::journey::{self, Journey, JourneyError};
 use pintle_explain::why::{Answer, Judgment, Report, survey};
-use pintle_explain::{ApiPath, Resource, Target};
+use pintle_rest::{ApiPath, Resource, Target};
 use serde::Deserialize;
 use serde_json::{Value, json};
 

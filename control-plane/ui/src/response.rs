@@ -7,7 +7,7 @@ use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use futures_util::{Stream, StreamExt};
 use http::{StatusCode, header};
-use pintle_explain::ApiError;
+use pintle_rest::ApiError;
 use serde_json::{Value, json};
 use tokio::sync::OwnedSemaphorePermit;
 

@@ -12,7 +12,7 @@ use futures_util::StreamExt;
 use http::request::Builder;
 use http::{Request, StatusCode, header};
 use parking_lot::Mutex;
-use pintle_explain::fake::Fake;
+use pintle_rest::fake::Fake;
 use serde_json::Value;
 use tower::ServiceExt;
 

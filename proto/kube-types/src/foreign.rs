@@ -7,6 +7,11 @@ use serde_json::Value;
 
 use crate::lookup::entries;
 
+/// Label of an import's copy pods and quotas: its ID.
+pub const IMPORT_ID: &str = "import.pintle.io/id";
+/// Annotation of a workload that an import has stopped: its former replicas.
+pub const IMPORT_REPLICAS: &str = "import.pintle.io/replicas";
+
 /// A program that `pintle import` leaves behind.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Program {

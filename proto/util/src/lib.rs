@@ -14,5 +14,6 @@ pub mod restic;
 pub mod slow;
 pub mod sort;
 pub mod store_quota;
+pub mod terminal;
 pub mod text;
 pub mod zoneinfo;

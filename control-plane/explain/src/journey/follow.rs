@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream, SelectAll};
+use pintle_rest::{Api, ApiError, Change, Target, watch};
 use pintle_util::sort::CollectTree as _;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::snapshot::{Snapshot, Source};
 use super::{Journey, JourneyError, State, StepName, StepState, report};
-use crate::{Api, ApiError, Change, Target, watch};
 
 /// The shortest pause between two reports.
 const MIN_PAUSE: Duration = Duration::from_millis(100);

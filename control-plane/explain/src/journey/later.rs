@@ -1,12 +1,12 @@
 //! Events that came after a rollout, and whose times must not count as its duration.
 
 use jiff::{SignedDuration, Timestamp};
+use pintle_rest::Meta;
 use pintle_util::sort::Order as _;
 
 use super::pod::{Mark, Progress};
 use super::record::{Record, ServiceRecord};
 use super::rollout::Rollout;
-use crate::Meta;
 
 /// A rollout has ended when none of its pods took a step for this long: the default `progressDeadlineSeconds`.
 const IDLE: SignedDuration = SignedDuration::from_mins(10);
@@ -60,7 +60,7 @@ pub(super) fn endpoint(
 ) -> Option<String> {
     let (ready, added) = (pod.ready.time?, service.endpoint.time?);
     let name = &service.name;
-    let created = meta.and_then(|it| it.creation_timestamp.as_deref()?.parse::<Timestamp>().ok());
+    let created = meta.and_then(|meta| meta.creation_timestamp);
     let mut changes = pod.readiness.iter().filter_map(|it| it.time);
     if changes.any(|change| change <= added) {
         Some("the pod has lost and regained readiness since".to_owned())

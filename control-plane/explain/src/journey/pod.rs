@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use jiff::{SignedDuration, Timestamp};
+use pintle_kube_types::access::Meta as _;
+use pintle_rest::Meta;
 use serde::Deserialize;
 
 use super::record::{Event, Record, Records, ServiceRecord, Time};
 use super::snapshot::{Kind, Snapshot};
 use super::{Next, StepName, counted, later};
-use crate::Meta;
 
 pub(super) const SCHEDULER: &str = "scheduler";
 pub(super) const NODE_AGENT: &str = "node agent";
@@ -281,9 +282,8 @@ impl<'a> Progress<'a> {
             return created < start;
         }
         // A creationTimestamp is no time to show, but it can prove the order.
-        let text = self.pod.meta.creation_timestamp.as_deref().unwrap_or("");
-        text.parse()
-            .is_ok_and(|second| start.duration_since(second) >= SignedDuration::from_secs(1))
+        let created = self.pod.meta.creation_timestamp;
+        created.is_some_and(|second| start.duration_since(second) >= SignedDuration::from_secs(1))
     }
 
     fn time(&self, event: impl Fn(&Record) -> &Event) -> Time {

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use jiff::Timestamp;
 use serde::Deserialize;
 
-use crate::{Api, ApiError, Meta, Resource};
+use pintle_rest::{Api, ApiError, Meta, Resource};
 
 const JOURNEYS: Resource =
     Resource::new("journey.pintle.io", "v1alpha1", "journeys", "Journey", true);

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
+use pintle_util::terminal;
+
 use super::{Journey, Phase, State, Step, StepName, StepState, counted};
-use crate::text;
 
 /// How many pods are listed.
 const SHOWN_PODS: usize = 3;
@@ -36,7 +37,7 @@ pub fn render(journey: &Journey) -> String {
         lines.extend(remarks);
     }
     lines.iter().fold(String::new(), |mut all, line| {
-        _ = writeln!(all, "{}", text::line(line));
+        _ = writeln!(all, "{}", terminal::line(line));
         all
     })
 }
@@ -53,7 +54,7 @@ pub fn render_progress(journey: &Journey) -> Option<String> {
         next.owner,
         next.cause
     );
-    Some(text::line(&line).into_owned())
+    Some(terminal::line(&line).into_owned())
 }
 
 fn name(journey: &Journey) -> String {
@@ -201,10 +202,10 @@ fn remarks(journey: &Journey) -> Vec<String> {
 }
 
 fn why_command(journey: &Journey) -> Option<String> {
-    let command = format!("pintle why {}", text::quote(&name(journey))?);
+    let command = format!("pintle why {}", terminal::quote(&name(journey))?);
     Some(match journey.object.namespace.as_str() {
         "" => command,
-        namespace => format!("{command} -n {}", text::quote(namespace)?),
+        namespace => format!("{command} -n {}", terminal::quote(namespace)?),
     })
 }
 
@@ -212,13 +213,13 @@ fn why_command(journey: &Journey) -> Option<String> {
 fn table(rows: &[Vec<String>], numeric: std::ops::Range<usize>) -> Vec<String> {
     let width = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column));
-        cells.map(|cell| text::line(cell).chars().count()).max()
+        cells.map(|cell| terminal::line(cell).chars().count()).max()
     };
     let widths: Vec<_> = (0..).map_while(width).collect();
     let align = |row: &Vec<String>| {
         let mut line = String::new();
         for (column, (cell, &width)) in row.iter().zip(&widths).enumerate() {
-            let cell = text::line(cell);
+            let cell = terminal::line(cell);
             _ = if numeric.contains(&column) {
                 write!(line, "{cell:>width$}  ")
             } else {

@@ -3,12 +3,13 @@
 
 use std::collections::HashMap;
 
+use pintle_kube_types::access::Meta as _;
+use pintle_rest::Meta;
 use serde_json::Value;
 
 use super::pod::Pod;
 use super::snapshot::{Item, Kind, Snapshot};
 use super::{Next, StepName, counted};
-use crate::Meta;
 
 const REVISION_LABEL: &str = "controller-revision-hash";
 const DEPLOYMENT_CONTROLLER: &str = "Deployment controller";
@@ -318,8 +319,8 @@ fn number(value: &Value) -> Option<usize> {
     usize::try_from(value.as_u64()?).ok()
 }
 
-fn age_order(meta: &Meta) -> (Option<&str>, &str) {
-    (meta.creation_timestamp.as_deref(), &meta.name)
+fn age_order(meta: &Meta) -> (Option<jiff::Timestamp>, &str) {
+    (meta.creation_timestamp, &meta.name)
 }
 
 fn revision_of(meta: &Meta) -> Option<&str> {

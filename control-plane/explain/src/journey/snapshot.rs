@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use pintle_kube_codec::Codec;
 use pintle_kube_types::LabelSelector;
+use pintle_rest::{Api, ApiError, ApiPath, Change, Meta, Object, Resource, Target};
 use serde_json::Value;
 
 use super::JourneyError;
 use super::pod::Pod;
-use crate::{Api, ApiError, ApiPath, Change, Meta, Object, Resource, Target};
 
 /// The kinds that play a part in a journey.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

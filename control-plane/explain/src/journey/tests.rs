@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use jiff::{SignedDuration, Timestamp};
+use pintle_rest::fake::Fake;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::fake::Fake;
 
 const RECORDS: &str = "/apis/journey.pintle.io/v1alpha1/namespaces/default/journeys";
 const SERVICE: &str =

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use pintle_kube_types::lookup::{items, text};
+use pintle_rest::Resource;
 use pintle_util::sort::CollectTree as _;
 use serde_json::{Value, json};
 
 use super::document::Document;
 use super::inquiry::{Inquiry, Need};
 use super::{Cause, Code, has_problem, ingress, refusal, service};
-use crate::Resource;
 
 /// Seconds that an installation may take to inject a CA bundle.
 const INSTALL_TIMEOUT: i64 = 60;

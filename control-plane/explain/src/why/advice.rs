@@ -4,11 +4,11 @@ use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use pintle_kube_codec::Codec as _;
 use pintle_kube_types::impact::{self, Action, State, Volume, assess};
 use pintle_kube_types::lookup::text;
+use pintle_rest::Resource;
 
 use super::Cause;
 use super::document::Document;
 use super::inquiry::{Inquiry, Lookup, Need};
-use crate::Resource;
 
 /// What a step does to pods or data. Namespaced objects are given by namespace and name.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

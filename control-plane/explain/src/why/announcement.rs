@@ -10,13 +10,13 @@ use pintle_kube_types::bgp::{self, Neighbor, RouteKind, covers};
 use pintle_kube_types::cluster_config::{self as config, GROUP, Spec, VERSION};
 use pintle_kube_types::load_balancer::PROXY;
 use pintle_kube_types::lookup::{items, text};
+use pintle_rest::Resource;
 use serde_json::Value;
 
 use super::document::Document;
 use super::inquiry::{Inquiry, Need};
 use super::words::{kubectl, some};
 use super::{Cause, Code, Finding};
-use crate::Resource;
 
 const NEIGHBOR: Resource = Resource::new(GROUP, VERSION, bgp::PLURAL, bgp::KIND, false);
 pub(super) const CONFIG: Resource =

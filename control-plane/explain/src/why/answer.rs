@@ -3,11 +3,11 @@
 use std::fmt;
 
 use pintle_util::sort::Order as _;
+use pintle_util::terminal::line;
 use serde::Serialize;
 
 use super::advice::Change;
 use super::words::Command;
-use crate::text::line;
 
 /// What `pintle why` found. Its strings are the cluster's, unescaped; `Display` escapes them.
 #[derive(Clone, Debug, Serialize)]

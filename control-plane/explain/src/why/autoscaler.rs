@@ -2,11 +2,11 @@
 
 use pintle_kube_types::lookup::text;
 use pintle_reason as reason;
+use pintle_rest::{ResolveError, Resource};
 
 use super::document::{Document, describe};
 use super::inquiry::{Inquiry, Lookup, Need};
 use super::{Cause, Code, Link, referent};
-use crate::{ResolveError, Resource};
 
 pub(super) async fn causes(inquiry: &mut Inquiry<'_>, autoscaler: &Document) -> Vec<Cause> {
     const FIELD: &str = "spec.scaleTargetRef";
@@ -15,7 +15,7 @@ pub(super) async fn causes(inquiry: &mut Inquiry<'_>, autoscaler: &Document) -> 
         ["apiVersion", "kind", "name"].map(|it| text(&autoscaler["spec"]["scaleTargetRef"][it]));
     let link = Link::new(kind, namespace, name);
     // The controller goes by the group, whatever the version.
-    let group = crate::resource::split_api_version(version).0;
+    let group = pintle_rest::split_api_version(version).0;
     let qualified = if group.is_empty() {
         format!("{kind}.v1.")
     } else {

@@ -14,6 +14,7 @@ use pintle_kube_types::load_balancer::{
 };
 use pintle_kube_types::lookup::{items, text};
 use pintle_reason::NOT_SERVED;
+use pintle_rest::{Object, Resource};
 use serde_json::{Value, json};
 
 use super::announcement::CONFIG;
@@ -21,7 +22,6 @@ use super::document::{Document, number};
 use super::inquiry::{Event, Inquiry, Need};
 use super::words::{Command, kubectl, some};
 use super::{Cause, Code, Link, Severity};
-use crate::{Object, Resource};
 
 /// Seconds that a load balancer may take to assign an address.
 const ADDRESS_TIMEOUT: i64 = 120;

@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use pintle_kube_types::LabelSelector;
+use pintle_kube_types::access::Meta as _;
 use pintle_kube_types::lookup::text;
+use pintle_rest::{Object, Resource};
 
 use super::document::{Document, describe, number, plain};
 use super::inquiry::{Inquiry, Need};
 use super::pod::{self, Leftovers};
 use super::words::{count, some};
 use super::{Cause, Code, Finding, Severity, has_problem, service, workload};
-use crate::{Object, Resource};
 
 /// The budgets of each pod of a namespace, by the pod's UID.
 pub(super) type Coverage = Arc<HashMap<String, Vec<Arc<Document>>>>;

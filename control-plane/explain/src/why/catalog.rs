@@ -8,7 +8,7 @@ use pintle_kube_types::{FieldSelector, LabelSelector};
 use pintle_util::sort::Order as _;
 use serde::Deserialize;
 
-use crate::{ApiError, ApiPath, Object, Resource};
+use pintle_rest::{ApiError, ApiPath, Object, Resource};
 
 /// What an index entry stands for. The first string of a pair or triple is a namespace, or empty for all.
 #[derive(PartialEq, Eq, Hash)]

@@ -8,13 +8,13 @@ use pintle_kube_types::cluster_policy::{
 };
 use pintle_kube_types::connection::ClusterDenial;
 use pintle_kube_types::lookup::text;
+use pintle_rest::{Api, Object, Resource};
 
 use super::document::{Document, has_ended};
 use super::inquiry::{Inquiry, Need};
 use super::pod::fix;
 use super::words::{count, kubectl, some};
 use super::{Cause, Code, Finding, Link};
-use crate::{Api, Object, Resource};
 
 const POLICY: Resource = Resource::new(GROUP, VERSION, PLURAL, KIND, false);
 const USE_CLUSTER_DNS: &str =

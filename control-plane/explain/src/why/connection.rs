@@ -14,6 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 use jiff::Timestamp;
 use pintle_kube_types::connection::{Check, Outcome, Stage};
 use pintle_kube_types::lookup::text;
+use pintle_rest::{Api, ApiError, ApiPath, Resource, Target};
 use pintle_util::sort::Order as _;
 
 pub use self::destination::{Destination, InvalidDestination};
@@ -22,7 +23,6 @@ pub use self::report::{Connection, Observation};
 use super::document::{Document, addresses};
 use super::inquiry::{Inquiry, Need};
 use super::{Answer, Cause, Code, pod, under};
-use crate::{Api, ApiError, ApiPath, Resource, Target};
 
 /// Explains a connection from a pod, or from one of a workload's pods. Fails only if that cannot be read.
 pub async fn connection(

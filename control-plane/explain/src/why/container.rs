@@ -2,6 +2,7 @@
 
 use pintle_kube_types::lookup::{items, text};
 use pintle_reason as reason;
+use pintle_rest::Resource;
 
 use super::document::{Document, has_ended, number, plain};
 use super::inquiry::{Inquiry, Need};
@@ -9,7 +10,6 @@ use super::pod::fix;
 use super::symptom::Container;
 use super::words::{count, duration, shorten};
 use super::{Cause, Code, Severity, optional, probe, references};
-use crate::Resource;
 
 /// Seconds after which a running init container gets advice. Slow work cannot be told from a hang.
 const INIT_TIMEOUT: i64 = 300;

@@ -7,6 +7,7 @@ use pintle_kube_types::storage::{
 };
 use pintle_kube_types::volume_move::{MOVE_NODES, other_nodes};
 use pintle_reason as reason;
+use pintle_rest::{Object, Resource};
 use serde_json::json;
 
 use super::advice::Change;
@@ -17,7 +18,6 @@ use super::words::{duration, kubectl, some};
 use super::{
     Cause, Code, Finding, Link, Severity, admission, devices, generic, is_explained, storage,
 };
-use crate::{Object, Resource};
 
 const API_SERVICE: Resource = Resource::new(
     "apiregistration.k8s.io",

@@ -3,6 +3,7 @@
 //! Only the host and port of a setting are ever shown.
 
 use pintle_kube_types::lookup::{entries, items, text};
+use pintle_rest::Resource;
 use serde_json::Value;
 
 use super::connection::{self, Destination};
@@ -10,7 +11,6 @@ use super::document::Document;
 use super::inquiry::{Inquiry, Need};
 use super::symptom::Container;
 use super::{Cause, Code, Severity};
-use crate::Resource;
 
 const MAX_DESTINATIONS: usize = 4;
 /// The endings of variables that hold a host, with or without a port.

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use pintle_kube_types::device_claims::MAX_CONSUMERS;
 use pintle_kube_types::lookup::{items, text};
 use pintle_reason as reason;
+use pintle_rest::Resource;
 use pintle_util::sort::CollectTree as _;
 use serde_json::Value;
 
@@ -15,7 +16,6 @@ use super::pod::fix;
 use super::referent::{self, values};
 use super::words::{count, kubectl, some};
 use super::{Cause, Code, Finding, Link, refusal, under};
-use crate::Resource;
 
 /// Seconds that the controller may take to create or reserve a claim.
 const CONTROLLER_TIMEOUT: i64 = 30;

@@ -3,13 +3,13 @@
 use pintle_kube_types::lookup::text;
 use pintle_kube_types::storage::{LOCAL_NODE, LOCAL_OVERSIZE};
 use pintle_reason as reason;
+use pintle_rest::Resource;
 
 use super::document::Document;
 use super::inquiry::{Inquiry, Lookup, Need};
 use super::references::CURRENT_EVENT;
 use super::words::kubectl;
 use super::{Cause, Code, Link, Severity};
-use crate::Resource;
 
 /// The cause, if a node's message says that a volume exceeds its size.
 pub(super) fn oversize(message: &str, severity: Severity) -> Option<Cause> {

@@ -7,11 +7,11 @@ use jiff::Timestamp;
 use pintle_kube_codec::Codec as _;
 use pintle_kube_types::LabelSelector;
 use pintle_kube_types::lookup::{entries, items, text};
+use pintle_rest::{ApiError, Meta, Object, Resource};
 use serde_json::Value;
 
 use super::Link;
 use super::words::{Command, kubectl};
-use crate::{ApiError, Meta, Object, Resource};
 
 /// A decoded object. Indexing gives null for a missing field.
 #[derive(Clone, Debug)]
@@ -26,6 +26,12 @@ impl Index<&str> for Document {
 
     fn index(&self, field: &str) -> &Value {
         &self.json[field]
+    }
+}
+
+impl pintle_kube_types::access::ObjectExt for Document {
+    fn object_meta(&self) -> &dyn pintle_kube_types::access::Meta {
+        &self.meta
     }
 }
 

@@ -3,6 +3,7 @@
 use pintle_kube_types::Quantity;
 use pintle_kube_types::lookup::text;
 use pintle_reason as reason;
+use pintle_rest::Resource;
 
 use super::document::{Document, time};
 use super::inquiry::{Inquiry, Need};
@@ -11,7 +12,6 @@ use super::referent::values;
 use super::symptom::failed_at;
 use super::words::kubectl;
 use super::{Cause, Code, Severity, disk, node};
-use crate::Resource;
 
 /// Seconds by which a node's report of its pressure can follow an eviction.
 const REPORT_DELAY: i64 = 60;

@@ -11,6 +11,7 @@ use pintle_kube_types::lookup::{entries, items, text};
 use pintle_kube_types::resource_list::{self, ResourceList};
 use pintle_kube_types::{Quantity, placement};
 use pintle_reason::{self as reason, CORDONED, INSUFFICIENT, NODE_AFFINITY, NOT_NAMED, TAINT};
+use pintle_rest::Resource;
 
 use super::document::{Document, containers, has_ended, number};
 use super::inquiry::{Inquiry, Need};
@@ -18,7 +19,6 @@ use super::pod::fix;
 use super::rollout::Surge;
 use super::words::{kubectl, some};
 use super::{Cause, Code};
-use crate::Resource;
 
 /// Whether a reason of the scheduler depends on the node alone.
 fn is_of_node(text: &str) -> bool {

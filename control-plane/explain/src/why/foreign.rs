@@ -4,16 +4,11 @@
 use pintle_kube_types::cluster_config as config;
 use pintle_kube_types::foreign::{Pattern, Program, conventions};
 use pintle_kube_types::lookup::{items, text};
+use pintle_rest::Resource;
 
 use super::document::Document;
 use super::inquiry::{Inquiry, Need};
 use super::{Cause, Code, Severity};
-use crate::Resource;
-
-/// Label of an import's copy pods and quotas: its ID.
-pub const IMPORT_ID: &str = "import.pintle.io/id";
-/// Annotation of a workload that an import has stopped: its former replicas.
-pub const IMPORT_REPLICAS: &str = "import.pintle.io/replicas";
 
 const SETTINGS: Resource = Resource::new(
     config::GROUP,

@@ -2,6 +2,7 @@
 
 use futures_util::future::BoxFuture;
 use pintle_kube_types::lookup::{items, text};
+use pintle_rest::{Object, Resource};
 
 use super::document::{Document, describe};
 use super::inquiry::{Inquiry, Need};
@@ -10,7 +11,6 @@ use super::words::some;
 use super::{
     Cause, Code, Finding, Severity, admission, autoscaler, rbac, referent, service, storage,
 };
-use crate::{Object, Resource};
 
 /// Conditions that are true when all is well, and those that are true when it is not. Others have no common meaning.
 const GOOD: [&str; 11] = [

@@ -2,6 +2,7 @@
 
 use pintle_kube_types::cluster_config::BUNDLED;
 use pintle_kube_types::lookup::{items, text};
+use pintle_rest::Resource;
 use serde_json::Value;
 
 use super::document::{Document, plain};
@@ -9,7 +10,6 @@ use super::inquiry::{Inquiry, Need};
 use super::ports::protocol;
 use super::words::{count, some};
 use super::{Cause, Code, Finding, Link, Severity, optional, referent, service};
-use crate::Resource;
 
 /// Seconds that a controller may take to publish an address.
 const ADDRESS_TIMEOUT: i64 = 30;

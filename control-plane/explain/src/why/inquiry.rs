@@ -7,8 +7,10 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use jiff::Timestamp;
 use pintle_kube_types::LabelSelector;
+use pintle_kube_types::access::ObjectExt as _;
 use pintle_kube_types::lookup::text;
 use pintle_reason as reason;
+use pintle_rest::{Api, ApiError, ApiPath, Object, Resource};
 use pintle_util::sort::Order as _;
 use serde_json::Value;
 
@@ -18,7 +20,6 @@ use super::catalog::Catalog;
 use super::document::{Document, number, time};
 use super::words::{duration, shorten};
 use super::{Cause, NotChecked, Severity};
-use crate::{Api, ApiError, ApiPath, Object, Resource};
 
 /// Groups of pods and other objects that one question examines.
 const BUDGET: usize = 40;
@@ -471,7 +472,7 @@ impl<'a> Inquiry<'a> {
             .await
             .unwrap_or_default();
         all.iter()
-            .filter(|it| it.meta.is_owned_by(uid))
+            .filter(|it| it.is_owned_by(uid))
             .cloned()
             .collect()
     }

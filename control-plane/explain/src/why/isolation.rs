@@ -8,6 +8,7 @@ use pintle_kube_types::connection::Isolation;
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::{LabelSelector, cluster_dns};
 use pintle_reason::{NO_INGRESS_RULE, TO_PORT};
+use pintle_rest::{ApiError, Meta, Object, Resource};
 use serde_json::Value;
 
 use super::document::{Document, has_ended, plain, selector, time};
@@ -16,7 +17,6 @@ use super::missing_rules::MissingRules;
 use super::ports::{declared, protocol, samples, target};
 use super::words::{Command, between, count, kubectl, some};
 use super::{Cause, Code, Finding, Severity, cluster_policy, workload};
-use crate::{ApiError, Meta, Object, Resource};
 
 const POLICY: Resource = Resource::new(
     "networking.k8s.io",

@@ -3,6 +3,7 @@
 use jiff::tz::TimeZone;
 use pintle_kube_types::cron::{Schedule, time_zone};
 use pintle_kube_types::lookup::text;
+use pintle_rest::Resource;
 
 use super::document::{Document, describe, number, time};
 use super::inquiry::{Inquiry, Need};
@@ -11,7 +12,6 @@ use super::references::CURRENT_EVENT;
 use super::words::count;
 use super::workload::{below, selected_pods, unexplained};
 use super::{Cause, Code, Finding, Severity, has_problem, is_explained, referent, refusal};
-use crate::Resource;
 
 /// Running Jobs of a CronJob that are examined.
 const MAX_ACTIVE: usize = 3;

@@ -5,8 +5,10 @@ use k8s_openapi::api::core::v1::Node;
 use pintle_fencing::record::{MIN_WITNESSES, Record, Report};
 use pintle_fencing::reset_bound;
 use pintle_kube_codec::Codec as _;
+use pintle_kube_types::access::Meta as _;
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::reachability;
+use pintle_rest::Resource;
 use pintle_util::formats::Newer;
 use pintle_util::sort::Order as _;
 
@@ -14,7 +16,6 @@ use super::document::{Document, describe, has_ended, time};
 use super::inquiry::{Inquiry, Need};
 use super::words::{duration, some};
 use super::{Cause, Code};
-use crate::Resource;
 
 /// The Events that belong in the timeline.
 const EVENTS: [&str; 6] = [

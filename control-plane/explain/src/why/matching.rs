@@ -3,6 +3,7 @@
 use pintle_kube_types::Quantity;
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::storage::BETA_CLASS;
+use pintle_rest::Resource;
 use pintle_util::sort::Order as _;
 use serde_json::Value;
 
@@ -12,7 +13,6 @@ use super::inquiry::{Inquiry, Need};
 use super::storage::{claim_names, release};
 use super::words::some;
 use super::{Cause, Code, Severity, under};
-use crate::Resource;
 
 const MAX_NEAR_MISSES: usize = 3;
 /// Seconds between the creation of a volume and of a claim that were applied together.

@@ -4,12 +4,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::{cluster_dns, egress};
+use pintle_rest::Resource;
 use serde_json::{Value, json};
 
 use super::document::Document;
 use super::inquiry::Inquiry;
 use super::words::{Command, some};
-use crate::Resource;
 
 /// The rules that a pod's policies lack.
 #[derive(Default)]

@@ -1,13 +1,13 @@
 //! What keeps the Prometheus operator from scraping: monitors that it does not select, and the kubelet's closed port.
 
 use pintle_kube_types::cluster_config::DEFAULT_KUBELET_PORT;
+use pintle_rest::Resource;
 use serde_json::json;
 
 use super::document::{Document, number, selector};
 use super::inquiry::{Inquiry, Need};
 use super::words::some;
 use super::{Cause, Code, optional};
-use crate::Resource;
 
 const PROMETHEUS: Resource = Resource::new(
     "monitoring.coreos.com",

@@ -4,12 +4,12 @@ use pintle_kube_types::lookup::text;
 use pintle_kube_types::node_session::BEHIND_CONDITION;
 use pintle_kube_types::{cluster_config, wireguard};
 use pintle_reason as reason;
+use pintle_rest::{ApiPath, Object, Resource};
 
 use super::announcement::CONFIG;
 use super::document::{Document, describe, has_ended};
 use super::inquiry::{Event, Inquiry, Lookup, Need};
 use super::{Cause, Code, Finding, Link, Severity, loss};
-use crate::{ApiPath, Object, Resource};
 
 const CHECK_MACHINE: &str =
     "Check the machine's power and its route to the servers, then run `pintle status` on it";

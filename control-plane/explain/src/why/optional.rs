@@ -2,6 +2,7 @@
 
 use pintle_kube_types::cluster_config::{self as config, patch_command};
 use pintle_kube_types::lookup::{items, text};
+use pintle_rest::Resource;
 use serde_json::{Value, json};
 
 use super::Cause;
@@ -10,7 +11,6 @@ use super::balancer::{OPENS_NODE_PORTS, edit_settings};
 use super::document::Document;
 use super::inquiry::{Inquiry, Need};
 use super::words::{Command, some};
-use crate::Resource;
 
 /// Seconds for which an Event about a bundled add-on is current. The leader repeats it at least every five minutes.
 const EVENT_AGE: i64 = 400;

@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pintle_kube_types::access::Meta as _;
 use pintle_kube_types::lookup::{items, text};
 use pintle_reason as reason;
+use pintle_rest::{Object, Resource};
 use pintle_util::sort::{CollectTree as _, Order as _, Tree as _};
 
 use super::document::{Document, describe, has_ended, time};
@@ -14,7 +16,6 @@ use super::{
     Cause, Code, Finding, Link, Severity, container, deletion, eviction, node, probe, references,
     scheduling, under,
 };
-use crate::{Object, Resource};
 
 /// Seconds for which a failed pod can be why its workload is short of pods. A Job's longest backoff is 6 minutes.
 const RECENT_FAILURE: i64 = 600;

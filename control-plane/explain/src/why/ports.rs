@@ -6,8 +6,10 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
+use pintle_kube_types::access::Meta as _;
 use pintle_kube_types::connection::{Hop, Outcome, Stage};
 use pintle_kube_types::lookup::{items, text};
+use pintle_rest::{ApiError, Object, Resource};
 use pintle_util::sort::Order as _;
 use serde::Deserialize;
 use serde_json::Value;
@@ -18,7 +20,6 @@ use super::pod::fix;
 use super::symptom::Container;
 use super::words::some;
 use super::{Cause, Code, Severity, probe};
-use crate::{ApiError, Object, Resource};
 
 /// Seconds that a container without any socket counts as starting.
 const STARTUP: i64 = 30;

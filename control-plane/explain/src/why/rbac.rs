@@ -1,14 +1,14 @@
 //! Roles and bindings that do not grant what they name.
 
 use pintle_kube_types::lookup::{items, text};
+use pintle_rest::BUILT_IN;
+use pintle_rest::Resource;
 use serde_json::Value;
 
 use super::document::Document;
 use super::inquiry::{Inquiry, Need};
 use super::words::some;
 use super::{Cause, Code, Link, pod, referent};
-use crate::Resource;
-use crate::resource::BUILT_IN;
 
 /// The default roles and bindings also name components that a cluster need not run.
 fn is_default(object: &Document) -> bool {

@@ -5,10 +5,13 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Pod;
 use pintle_kube_codec::Codec as _;
+use pintle_kube_types::access::Meta as _;
+use pintle_kube_types::access::ObjectExt as _;
 use pintle_kube_types::impact::{Action, State, Subject, assess};
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::placement;
 use pintle_kube_types::storage::LOCAL_NODE;
+use pintle_rest::Resource;
 use serde_json::{Value, json};
 
 use super::advice::{self, Change};
@@ -17,7 +20,6 @@ use super::inquiry::{Inquiry, Need};
 use super::storage::{LAST_BACKUP, claim_names};
 use super::words::{Command, count, kubectl, some};
 use super::{Cause, Code, Link, node, workload};
-use crate::Resource;
 
 /// Volumes that get a fact and commands.
 const MAX_VOLUMES: usize = 20;
@@ -136,9 +138,9 @@ async fn prepare(
             };
             user = Some((&set["spec"]["template"], set.meta.uid.as_str()));
             let (_, replicas) = found.sets.entry(set.link()).or_insert_with(|| {
-                let others = pods.iter().filter(|it| {
-                    it.meta.is_owned_by(&set.meta.uid) && it["spec"]["nodeName"] != lost
-                });
+                let others = pods
+                    .iter()
+                    .filter(|it| it.is_owned_by(&set.meta.uid) && it["spec"]["nodeName"] != lost);
                 found.state.pods.extend(others.filter_map(advice::facts_of));
                 (set.clone(), position)
             });
@@ -173,7 +175,7 @@ fn target(nodes: &[Document], pods: &[Document], spec: &Value, owner: &str) -> O
     let ranked = nodes.iter().filter_map(|node| {
         let has_peer = pods
             .iter()
-            .any(|it| it.meta.is_owned_by(owner) && it["spec"]["nodeName"] == node.name());
+            .any(|it| it.is_owned_by(owner) && it["spec"]["nodeName"] == node.name());
         let is_selected = placement::allows(&pod, node.name(), Some(&node.meta.labels));
         (!has_peer || items(apart).is_empty()).then_some((!is_selected, has_peer, node.name()))
     });

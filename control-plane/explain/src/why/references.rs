@@ -2,9 +2,11 @@
 //!
 //! Secrets are never requested. The node's message says which one is missing, or which key.
 
+use pintle_kube_types::access::Meta as _;
 use pintle_kube_types::lookup::{entries, items, text};
 use pintle_kube_types::storage::RESTORE_REQUESTED;
 use pintle_reason as reason;
+use pintle_rest::Resource;
 use serde_json::Value;
 
 use super::document::{Document, containers, find, has_ended, time};
@@ -14,7 +16,6 @@ use super::rollout::Surge;
 use super::symptom::Container;
 use super::words::{duration, kubectl, some};
 use super::{Cause, Code, Link, Severity, devices, disk, has_problem, storage};
-use crate::Resource;
 
 /// Seconds for which a warning counts as current. A repeated Event is written at least every five minutes.
 pub(super) const CURRENT_EVENT: i64 = 900;

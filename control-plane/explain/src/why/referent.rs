@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use pintle_kube_types::lookup::{items, text};
+use pintle_rest::Resource;
 use pintle_util::sort::CollectTree as _;
 use serde_json::Value;
 
 use super::document::Document;
 use super::inquiry::{Inquiry, Need};
 use super::{Cause, Code, Link, references};
-use crate::Resource;
 
 /// The cause for an object that `field` of `user` names, and that does not exist.
 pub(super) fn missing(user: &Document, field: &str, link: Link) -> Cause {

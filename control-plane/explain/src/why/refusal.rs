@@ -3,6 +3,7 @@
 use pintle_kube_types::lookup::{entries, items, text};
 use pintle_kube_types::resource_list;
 use pintle_reason as reason;
+use pintle_rest::Resource;
 
 use super::document::{Document, find, plain};
 use super::inquiry::{Event, Inquiry, Lookup, Need};
@@ -11,7 +12,6 @@ use super::rollout::Surge;
 use super::words::kubectl;
 use super::workload::fix_template;
 use super::{Cause, Code, Link, Severity, under};
-use crate::Resource;
 
 const LIMIT_RANGE: Resource = Resource::new("", "v1", "limitranges", "LimitRange", true);
 const ADMISSION: &str = "admissionregistration.k8s.io";
@@ -218,7 +218,9 @@ async fn quota(
         .get(&Resource::RESOURCE_QUOTA, namespace, name, Need::Detail)
         .await
     {
-        Lookup::Found(quota) if quota["metadata"]["labels"][super::IMPORT_ID].is_string() => {
+        Lookup::Found(quota)
+            if quota["metadata"]["labels"][pintle_kube_types::foreign::IMPORT_ID].is_string() =>
+        {
             return super::foreign::stopped_by_import(cause);
         }
         Lookup::Found(quota) => {

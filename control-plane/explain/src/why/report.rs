@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt;
 
 use pintle_util::sort::Order as _;
+use pintle_util::terminal::line;
 use serde::Serialize;
 
 use super::answer::{not_checked_section, section, warning};
 use super::words::{count, some};
 use super::{Cause, Code, Link, NotChecked, Severity, Verdict};
-use crate::text::line;
 
 /// Causes that can be the consequence of another one below the same object.
 const EFFECTS: [Code; 5] = [

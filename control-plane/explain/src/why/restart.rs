@@ -1,13 +1,13 @@
 //! What a running pod still has, and its replacement would lack: a claim, a ConfigMap, a Secret or a ServiceAccount.
 
 use pintle_kube_types::lookup::text;
+use pintle_rest::Resource;
 
 use super::document::Document;
 use super::inquiry::{Inquiry, Need};
 use super::storage::{claim_names, release};
 use super::words::kubectl;
 use super::{Cause, Code, Link, Severity, referent};
-use crate::Resource;
 
 /// The pod's claims that only their running pods keep from being deleted.
 pub(super) async fn deleted_claims(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cause> {
@@ -16,7 +16,7 @@ pub(super) async fn deleted_claims(inquiry: &mut Inquiry<'_>, pod: &Document) ->
     if names.is_empty() || inquiry.is_survey() {
         return Vec::new();
     }
-    let is_deleted = |claim: &crate::Object| {
+    let is_deleted = |claim: &pintle_rest::Object| {
         claim.meta.deletion_timestamp.is_some()
             && names.iter().any(|(name, _)| *name == claim.meta.name)
     };

@@ -2,8 +2,10 @@
 //!
 //! Stopping an old pod first is advised only if the new pod would then take its place. Otherwise it only causes an outage.
 
+use pintle_kube_types::access::Meta as _;
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::{Quantity, resource_list};
+use pintle_rest::Resource;
 use serde_json::{Value, json};
 
 use super::document::{Document, has_ended, plain};
@@ -13,7 +15,6 @@ use super::storage::claim_names;
 use super::words::some;
 use super::workload::{replicas, selected_pods};
 use super::{Cause, filters};
-use crate::Resource;
 
 const TEMPLATE_HASH: &str = "pod-template-hash";
 

@@ -2,7 +2,9 @@
 //!
 //! All are notes, because only the application knows whether they matter.
 
+use pintle_kube_types::access::Meta as _;
 use pintle_kube_types::lookup::{items, text};
+use pintle_rest::{Object, Resource};
 
 use super::document::{Document, time};
 use super::inquiry::{Inquiry, Need};
@@ -13,7 +15,6 @@ use super::{
     Cause, Code, dependencies, hints, isolation, matching, ports, restart, settings, topology,
     under,
 };
-use crate::{Object, Resource};
 
 /// Seconds after which a container that outlives the pod's work may be a sidecar.
 const LINGERS: i64 = 30;

@@ -1,8 +1,11 @@
 //! Pods without a node: gates, claims, gangs, queues and the scheduler's filters.
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use pintle_kube_types::access::Meta as _;
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::scheduling::{GROUP, QUEUE_LABEL, SCHEDULED, VERSION};
 use pintle_reason as reason;
+use pintle_rest::Resource;
 
 use super::document::{Document, describe, number, pairs};
 use super::inquiry::{Inquiry, Lookup, Need};
@@ -11,7 +14,6 @@ use super::words::{Command, count, duration, kubectl, some};
 use super::{
     Cause, Code, Finding, Link, Severity, devices, filters, has_problem, refusal, storage, under,
 };
-use crate::{Owner, Resource};
 
 /// Servers before 0.6 have only this version. The fields that are read here are the same in both.
 const OLDER_POD_GROUP: Resource = pod_groups("v1alpha2");
@@ -191,7 +193,7 @@ async fn refused_members(
     Vec::new()
 }
 
-fn owning_job(group: &Document) -> Option<&Owner> {
+fn owning_job(group: &Document) -> Option<&OwnerReference> {
     group
         .meta
         .owner_references

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use pintle_kube_types::lookup::text;
+use pintle_rest::Resource;
 use pintle_util::slow::{self, Slow};
 use pintle_util::store_quota::{self, Warning};
 use serde_json::Value;
@@ -10,7 +11,6 @@ use serde_json::Value;
 use super::document::Document;
 use super::inquiry::{Inquiry, Need};
 use super::{Cause, Code, Link};
-use crate::Resource;
 
 const ROLE: &str = "node-role.kubernetes.io/control-plane";
 const COMPONENT: Resource = Resource::new("", "v1", "componentstatuses", "ComponentStatus", false);

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use pintle_kube_types::access::Meta as _;
 use pintle_kube_types::cluster_dns;
 use pintle_kube_types::lookup::{entries, items, text};
+use pintle_rest::{Object, Resource};
 use pintle_util::sort::CollectTree as _;
 use serde_json::Value;
 
@@ -15,7 +17,6 @@ use super::words::{count, kubectl, some};
 use super::{
     Cause, Code, Finding, Link, Severity, is_explained, isolation, ports, under, workload,
 };
-use crate::{Object, Resource};
 
 /// Sets of labels that are shown as near misses.
 const MAX_NEAR_MISSES: usize = 3;
@@ -367,7 +368,9 @@ async fn without_pods(inquiry: &mut Inquiry<'_>, service: &Document, ended: usiz
                 let command = owner.kubectl("scale", &["--replicas=1", "--current-replicas=0"]);
                 let cause = Cause::problem(Code::ScaledToZero, summary).at(owner.link());
                 causes.push(
-                    match owner["metadata"]["annotations"][super::IMPORT_REPLICAS] {
+                    match owner["metadata"]["annotations"]
+                        [pintle_kube_types::foreign::IMPORT_REPLICAS]
+                    {
                         Value::Null => cause.step("Scale it up", command),
                         _ => super::foreign::stopped_by_import(cause),
                     },

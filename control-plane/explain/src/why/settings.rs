@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use pintle_kube_types::lookup::{entries, items, text};
+use pintle_rest::Resource;
 use serde_json::Value;
 
 use super::document::{Document, find, time};
@@ -13,7 +14,6 @@ use super::references::keys;
 use super::symptom::Container;
 use super::words::{kubectl, some};
 use super::{Cause, Code};
-use crate::Resource;
 
 const SHELLS: [&str; 5] = ["sh", "ash", "bash", "dash", "zsh"];
 

@@ -2,11 +2,11 @@
 
 use pintle_kube_types::lookup::text;
 use pintle_kube_types::snapshot::{COPY_METHOD, GROUP};
+use pintle_rest::Resource;
 
 use super::document::Document;
 use super::inquiry::{Inquiry, Lookup, Need};
 use super::{Cause, Code, Finding, Link};
-use crate::Resource;
 
 const SNAPSHOT: Resource = Resource::new(GROUP, "v1", "volumesnapshots", "VolumeSnapshot", true);
 /// Seconds after which a snapshot controller that has not reported counts as absent.

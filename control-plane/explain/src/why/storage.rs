@@ -11,6 +11,7 @@ use pintle_kube_types::storage::{
     LOCAL_OVERCOMMIT, NO_PROVISIONER, RESTORE_REQUESTED, SELECTED_NODE,
 };
 use pintle_reason as reason;
+use pintle_rest::Resource;
 
 use super::advice::Change;
 use super::document::{Document, plain};
@@ -18,7 +19,6 @@ use super::inquiry::{Event, Inquiry, Lookup, Need};
 use super::pod::fix;
 use super::words::{Command, duration, kubectl, some};
 use super::{Cause, Code, Finding, Link, Severity};
-use crate::Resource;
 
 /// Seconds after which a provisioner that has not answered counts as absent.
 const PROVISIONING_TIMEOUT: i64 = 120;

@@ -4,6 +4,8 @@ use std::collections::HashMap;
 
 use futures_util::future::join_all;
 use jiff::Timestamp;
+use pintle_kube_types::access::Meta as _;
+use pintle_rest::{Api, ApiError, Object, Resource};
 use pintle_util::sort::Order as _;
 
 use super::catalog::Catalog;
@@ -11,7 +13,6 @@ use super::inquiry::{Inquiry, Need};
 use super::report::{Grouping, Report};
 use super::symptom::DELETION_SLACK;
 use super::{Link, generic, node, server};
-use crate::{Api, ApiError, Object, Resource};
 
 const PARALLEL_LISTS: usize = 8;
 const PARALLEL_NODES: usize = 32;
@@ -95,11 +96,7 @@ pub async fn survey(api: &dyn Api, namespace: &str, now: Timestamp) -> Result<Re
                 .meta
                 .controller()
                 .and_then(|it| owners.get(it.uid.as_str()));
-            let deleted = object
-                .meta
-                .deletion_timestamp
-                .as_ref()
-                .and_then(|it| it.parse().ok());
+            let deleted = object.meta.deletion_timestamp;
             // An owner knows which failures are history. It does not mind a stuck deletion once it has a replacement.
             if owner.is_some_and(|it| examines(it, resource))
                 && inquiry.age(deleted) <= DELETION_SLACK

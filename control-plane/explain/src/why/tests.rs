@@ -17,10 +17,10 @@ mod surveys;
 mod workloads;
 
 use futures_util::FutureExt as _;
+use pintle_rest::Api;
+use pintle_rest::fake::Fake;
 
 use super::{Answer, Code, Verdict, why};
-use crate::Api;
-use crate::fake::Fake;
 
 const NOW: &str = "2026-01-01T12:00:00Z";
 const A_MOMENT_AGO: &str = "2026-01-01T11:59:58Z";

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use pintle_kube_types::lookup::text;
+use pintle_rest::Resource;
 
 use super::document::Document;
 use super::inquiry::{Inquiry, Need};
 use super::pod::fix;
 use super::referent::values;
 use super::{Cause, Code};
-use crate::Resource;
 
 const CHANGE: &str = "Label the nodes, or correct the topologyKey";
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
+use pintle_rest::{Api, Resource};
 use serde::Serialize;
 
 use super::inquiry::{Inquiry, Need};
 use super::{Code, Severity, Verdict, survey};
-use crate::{Api, Resource};
 
 /// The kinds that are judged.
 const KINDS: [Resource; 10] = [

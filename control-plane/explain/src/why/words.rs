@@ -1,7 +1,8 @@
 //! Wording: durations, counts, lists and shell commands.
 
+use pintle_util::terminal::quote;
+
 use super::advice::Change;
-use crate::text::quote;
 
 /// Characters of one fact or log line.
 const MAX_LENGTH: usize = 1000;

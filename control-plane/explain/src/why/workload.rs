@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use pintle_kube_types::LabelSelector;
+use pintle_kube_types::access::Meta as _;
+use pintle_kube_types::access::ObjectExt as _;
 use pintle_kube_types::lookup::{entries, text};
+use pintle_rest::{Object, Resource};
 use pintle_util::sort::Order as _;
 
 use super::document::{Document, describe, number, pairs};
@@ -12,7 +15,6 @@ use super::pod::{self, Leftovers};
 use super::references::CURRENT_EVENT;
 use super::words::{count, duration, kubectl};
 use super::{Cause, Code, Finding, Severity, has_problem, is_explained, referent, refusal, under};
-use crate::{Object, Resource};
 
 /// The pods that a workload's selector matches.
 pub(super) async fn selected_pods(inquiry: &mut Inquiry<'_>, workload: &Document) -> Arc<[Object]> {
@@ -39,7 +41,7 @@ pub(super) async fn below(
     }
     let own: Vec<&Object> = pods
         .iter()
-        .filter(|pod| pod.meta.is_owned_by(&controller.meta.uid))
+        .filter(|pod| pod.is_owned_by(&controller.meta.uid))
         .collect();
     let mut of_pods = pod::causes(inquiry, &own, leftovers).await;
     // The pods of an incomplete gang lead back to the same refusal.

@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use pintle_kube_types::cluster_dns;
 use pintle_kube_types::cluster_policy::patterns_of;
 use pintle_kube_types::connection::{Branch, Check, Hop, Outcome, Stage};
+use pintle_rest::{ApiError, Resource};
 
 use super::{Observation, Walk, addresses, page};
 use crate::why::document::{Document, pairs};
@@ -15,7 +16,6 @@ use crate::why::missing_rules::MissingRules;
 use crate::why::pod::fix;
 use crate::why::words::{Command, count};
 use crate::why::{Cause, Code, Link, cluster_policy, has_problem, ports};
-use crate::{ApiError, Resource};
 
 /// Pages that one trace requests. It also ends a loop between nodes that disagree.
 const MAX_REQUESTS: usize = 130;

@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use pintle_kube_types::cluster_dns;
 use pintle_kube_types::connection::{Outcome, Resolution, Stage};
 use pintle_kube_types::lookup::{items, text};
+use pintle_rest::Resource;
 use pintle_util::sort::Order as _;
 
 use super::destination::effective;
 use super::{Walk, page};
-use crate::Resource;
 use crate::why::document::{Document, containers};
 use crate::why::inquiry::{Lookup, Need};
 use crate::why::pod::fix;

@@ -7,10 +7,10 @@ use std::net::SocketAddr;
 use pintle_kube_types::connection::{Check, Outcome};
 use serde::Serialize;
 
-use crate::text::line;
 use crate::why::answer::not_checked_section;
 use crate::why::words::count;
 use crate::why::{Answer, Verdict};
+use pintle_util::terminal::line;
 
 /// Endpoints with the same result that the text shows.
 const MAX_SHOWN: usize = 3;

@@ -2,12 +2,12 @@
 
 use pintle_kube_types::connection::{Outcome, Refusal, Stage};
 use pintle_kube_types::lookup::{items, text};
+use pintle_rest::Resource;
 use serde_json::Value;
 
 use super::Walk;
 use super::destination::Port;
 use super::name::{meant, service_of, uses_cluster_dns};
-use crate::Resource;
 use crate::why::document::{Document, number, plain};
 use crate::why::inquiry::{Lookup, Need};
 use crate::why::ports::protocol;

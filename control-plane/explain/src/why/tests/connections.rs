@@ -1,10 +1,10 @@
 //! `--from` and NetworkPolicies, with fixed node pages. `tests/cluster/why_from.rs` has real nodes.
 
+use pintle_rest::{ApiError, Resource, Target};
 use serde_json::{Value, json};
 
 use super::*;
 use crate::why::{Connection, connection};
-use crate::{ApiError, Resource, Target};
 
 const SERVICE: &str = "{apiVersion: v1, kind: Service, metadata: {name: web},
     spec: {clusterIP: 10.96.0.5, selector: {app: web}, ports: [{name: http, port: 80, targetPort: 8080}]}}

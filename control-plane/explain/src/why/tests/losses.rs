@@ -1,12 +1,12 @@
 //! Lost nodes.
 
 use pintle_kube_types::storage::{LOCAL_CREATED, LOCAL_DRIVER, LOCAL_NODE};
+use pintle_rest::fake::Fake;
 use serde_json::{Value, json};
 
 use super::{
     A_MINUTE_AGO, A_MOMENT_AGO, Pod, YESTERDAY, ask, cluster, event, expect, owner, problem,
 };
-use crate::fake::Fake;
 use crate::why::{Code, Step, Verdict};
 
 /// The node `n2`, which was armed with the witnesses `a` and `b`.

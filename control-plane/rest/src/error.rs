@@ -66,7 +66,8 @@ impl ApiError {
         self.code() == Some(403)
     }
 
-    pub(crate) fn decode(what: &str, error: &serde_json::Error) -> Self {
+    /// The error of a response that is not the JSON that `what` should be.
+    pub fn decode(what: &str, error: &serde_json::Error) -> Self {
         Self::Decode {
             what: what.to_owned(),
             reason: error.to_string(),

@@ -39,8 +39,10 @@ impl dyn Api + '_ {
 /// The path and query of a request. Whatever is added to it is escaped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiPath {
-    pub(crate) path: String,
-    pub(crate) query: Vec<(String, String)>,
+    /// The escaped path.
+    pub path: String,
+    /// The parameters, which are not escaped yet.
+    pub query: Vec<(String, String)>,
     /// The first segment that escaping cannot make safe.
     invalid: Option<String>,
 }
@@ -81,13 +83,14 @@ impl ApiPath {
     }
 
     /// The value of a query parameter; empty if it is absent.
-    pub(crate) fn parameter(&self, name: &str) -> &str {
+    pub fn parameter(&self, name: &str) -> &str {
         let pair = self.query.iter().find(|(key, _)| key == name);
         pair.map_or("", |(_, value)| value)
     }
 
     /// Asks for the row of `kubectl get` in place of the object. Even the metadata of a Secret can hold its data.
-    pub(crate) fn row_only(self) -> Self {
+    #[must_use]
+    pub fn row_only(self) -> Self {
         self.query("includeObject", "None")
     }
 

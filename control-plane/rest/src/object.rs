@@ -1,9 +1,11 @@
 //! Objects as the API serves them: JSON text, of which only the metadata is decoded up front.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use pintle_kube_codec::Codec;
+use pintle_kube_types::access::{self, ObjectExt};
+use pintle_kube_types::selector::Labels;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -18,7 +20,7 @@ pub struct Object {
     pub json: Bytes,
 }
 
-/// The part of `metadata` that relates objects to each other.
+/// `metadata` without `managedFields`, which would take more memory than all the rest of a list.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 #[expect(missing_docs, reason = "the fields of Kubernetes' ObjectMeta")]
@@ -29,22 +31,12 @@ pub struct Meta {
     pub uid: String,
     pub resource_version: String,
     pub generation: i64,
-    pub labels: BTreeMap<String, String>,
-    pub owner_references: Vec<Owner>,
-    pub creation_timestamp: Option<String>,
-    pub deletion_timestamp: Option<String>,
-}
-
-/// An entry of `ownerReferences`.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-#[expect(missing_docs, reason = "the fields of Kubernetes' OwnerReference")]
-pub struct Owner {
-    pub api_version: String,
-    pub kind: String,
-    pub name: String,
-    pub uid: String,
-    pub controller: bool,
+    pub labels: Labels,
+    pub annotations: Labels,
+    pub owner_references: Vec<OwnerReference>,
+    pub finalizers: Vec<String>,
+    pub creation_timestamp: Option<Timestamp>,
+    pub deletion_timestamp: Option<Timestamp>,
 }
 
 /// All pages of a list.
@@ -83,14 +75,44 @@ impl Object {
     }
 }
 
-impl Meta {
-    /// The owner that manages the object.
-    pub fn controller(&self) -> Option<&Owner> {
-        self.owner_references.iter().find(|owner| owner.controller)
+impl ObjectExt for Object {
+    fn object_meta(&self) -> &dyn access::Meta {
+        &self.meta
     }
+}
 
-    /// Whether the object with this UID is one of the owners.
-    pub fn is_owned_by(&self, uid: &str) -> bool {
-        self.owner_references.iter().any(|owner| owner.uid == uid)
+impl access::Meta for Meta {
+    fn name(&self) -> Option<&str> {
+        Some(&self.name)
+    }
+    fn namespace(&self) -> Option<&str> {
+        Some(&self.namespace)
+    }
+    fn uid(&self) -> Option<&str> {
+        Some(&self.uid)
+    }
+    fn resource_version(&self) -> Option<&str> {
+        Some(&self.resource_version)
+    }
+    fn generation(&self) -> i64 {
+        self.generation
+    }
+    fn labels(&self) -> Option<&Labels> {
+        Some(&self.labels)
+    }
+    fn annotations(&self) -> Option<&Labels> {
+        Some(&self.annotations)
+    }
+    fn owners(&self) -> &[OwnerReference] {
+        &self.owner_references
+    }
+    fn finalizers(&self) -> &[String] {
+        &self.finalizers
+    }
+    fn created(&self) -> Option<Timestamp> {
+        self.creation_timestamp
+    }
+    fn deleted(&self) -> Option<Timestamp> {
+        self.deletion_timestamp
     }
 }

@@ -34,7 +34,7 @@ macro_rules! built_in {
         }
 
         /// The resources that every Kubernetes serves, as far as this crate names them.
-        pub(crate) static BUILT_IN: &[Resource] = &[$(Resource::$name),+];
+        pub static BUILT_IN: &[Resource] = &[$(Resource::$name),+];
     };
 }
 
@@ -127,7 +127,8 @@ fn group_path(group: &str, version: &str) -> ApiPath {
     }
 }
 
-pub(crate) fn split_api_version(api_version: &str) -> (&str, &str) {
+/// The group and the version of an `apiVersion`.
+pub fn split_api_version(api_version: &str) -> (&str, &str) {
     api_version.split_once('/').unwrap_or(("", api_version))
 }
 
