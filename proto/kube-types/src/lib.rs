@@ -69,6 +69,7 @@ pub mod pod_security;
 pub mod qos;
 pub mod quota;
 pub mod reachability;
+pub mod references;
 pub mod resize;
 pub mod resource_list;
 pub mod scheduling;
