@@ -55,8 +55,8 @@ pub(crate) struct Prepared {
     pub(crate) pod: Arc<PodInfo>,
     /// By index of the plugin.
     pub(crate) states: Vec<(usize, PluginState)>,
-    spread: pod_topology_spread::Prepared,
-    affinity: inter_pod_affinity::Prepared,
+    pub(crate) spread: pod_topology_spread::Prepared,
+    pub(crate) affinity: inter_pod_affinity::Prepared,
     /// The distinct rejections by plugins so far.
     rejections: RefCell<Vec<Rejection>>,
 }

@@ -44,7 +44,12 @@ mod test_objects;
 #[cfg(test)]
 mod test_random;
 
-pub use driver::simulation::{simulate, simulate_empty};
+pub use driver::simulation::rejection::{
+    Rejection, Scope, Shortage, TopologyRule, requests, required_labels,
+};
+pub use driver::simulation::{Snapshot, Verdict, simulate, simulate_empty};
+pub use pintle_client::PodView;
+
 pub use quarantine::Quarantine;
 
 const DEFAULT_NAME: &str = "default-scheduler";

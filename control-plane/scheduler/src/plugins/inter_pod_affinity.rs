@@ -3,7 +3,7 @@
 
 use super::{MAX_SCORE, Unfit, add_scores};
 use crate::cluster::{Cluster, Counter, NodeId, Reading};
-use crate::pod::{Effect, PodInfo};
+use crate::pod::{Effect, PodInfo, Term};
 
 const WEIGHT: i64 = 2;
 /// What an existing pod's required affinity term adds: Kubernetes' `hardPodAffinityWeight`.
@@ -18,27 +18,38 @@ pub(crate) struct Prepared {
     forbidden: Vec<(Counter, Unfit)>,
 }
 
+/// The pod's own terms that have this effect.
+pub(crate) fn terms(pod: &PodInfo, effect: Effect) -> impl Iterator<Item = &Term> {
+    pod.terms.iter().filter(move |term| term.effect == effect)
+}
+
 pub(crate) fn prepare(cluster: &mut Cluster, pod: &PodInfo) -> Prepared {
-    let with = |effect| pod.terms.iter().filter(move |term| term.effect == effect);
     // One pod must match all affinity terms.
-    let all: Vec<_> = with(Effect::Affinity).map(|it| it.pods.clone()).collect();
-    let affinity = with(Effect::Affinity)
+    let all: Vec<_> = terms(pod, Effect::Affinity)
+        .map(|it| it.pods.clone())
+        .collect();
+    let affinity = terms(pod, Effect::Affinity)
         .map(|term| cluster.tally(all.clone(), &term.topology_key))
         .collect();
-    let mut forbidden: Vec<_> = with(Effect::AntiAffinity)
+    let mut forbidden: Vec<_> = terms(pod, Effect::AntiAffinity)
         .map(|term| cluster.tally(vec![term.pods.clone()], &term.topology_key))
         .map(|counter| (counter, Unfit::AntiAffinity))
         .collect();
-    forbidden.extend(
-        (cluster.holders(pod))
-            .filter(|(term, _)| term.effect == Effect::AntiAffinity)
-            .map(|(_, counter)| (counter, Unfit::ExistingAntiAffinity)),
-    );
+    forbidden
+        .extend(repelling(cluster, pod).map(|(_, counter)| (counter, Unfit::ExistingAntiAffinity)));
     Prepared {
         affinity,
         matches_itself: all.iter().all(|it| it.matches(pod, cluster.namespaces())),
         forbidden,
     }
+}
+
+/// The anti-affinity terms of other pods that select `pod`.
+fn repelling<'a>(
+    cluster: &'a Cluster,
+    pod: &'a PodInfo,
+) -> impl Iterator<Item = (&'a Term, Counter)> {
+    (cluster.holders(pod)).filter(|(term, _)| term.effect == Effect::AntiAffinity)
 }
 
 /// [`Prepared`] with the current counts.
@@ -60,6 +71,25 @@ impl Prepared {
                 .collect(),
         }
     }
+
+    /// The topology key of the term for which the filter rejects a node.
+    pub(crate) fn violated_key<'a>(
+        &self,
+        cluster: &'a Cluster,
+        pod: &'a PodInfo,
+        node: NodeId,
+    ) -> Option<&'a str> {
+        let filter = self.read(cluster);
+        let mut readings = filter.affinity.iter();
+        if let Some(index) = readings.position(|reading| !filter.holds(reading, node)) {
+            return Some(&terms(pod, Effect::Affinity).nth(index)?.topology_key);
+        }
+        let mut counters = self.forbidden.iter();
+        let index = counters.position(|(counter, _)| cluster.read(*counter).at(node) > 0)?;
+        let others = repelling(cluster, pod).map(|(term, _)| term);
+        let mut all = terms(pod, Effect::AntiAffinity).chain(others);
+        Some(&all.nth(index)?.topology_key)
+    }
 }
 
 impl Filter<'_> {
@@ -67,10 +97,15 @@ impl Filter<'_> {
         self.affinity.is_empty() && self.forbidden.is_empty()
     }
 
+    /// Whether a node meets one of the affinity terms.
+    #[inline]
+    fn holds(&self, term: &Reading<'_>, node: NodeId) -> bool {
+        term.at(node) > 0 || (self.is_first && term.has_key(node))
+    }
+
     #[inline]
     pub(crate) fn check(&self, node: NodeId) -> Option<Unfit> {
-        let holds = |it: &Reading<'_>| it.at(node) > 0 || (self.is_first && it.has_key(node));
-        if !self.affinity.iter().all(holds) {
+        if !self.affinity.iter().all(|term| self.holds(term, node)) {
             return Some(Unfit::Affinity);
         }
         let violated = self.forbidden.iter().find(|(it, _)| it.at(node) > 0);

@@ -2,6 +2,7 @@
 //! sums over its pods.
 
 use foldhash::HashSet;
+
 use pintle_reason as reason;
 
 use super::{MAX_SCORE, Unfit};
@@ -21,6 +22,22 @@ fn bit(index: usize) -> u32 {
 
 fn scalar(resources: &Resources, name: &str) -> i64 {
     resources.scalar.get(name).copied().unwrap_or(0)
+}
+
+/// The names of the fixed resources, then those of the others.
+pub(crate) fn names(resources: &Resources) -> impl Iterator<Item = &str> {
+    let fixed = ["cpu", "memory", "ephemeral-storage"].into_iter();
+    fixed.chain(resources.scalar.keys().map(String::as_str))
+}
+
+/// The amount of any resource.
+pub(crate) fn amount(resources: &Resources, name: &str) -> i64 {
+    match name {
+        "cpu" => resources.milli_cpu,
+        "memory" => resources.memory,
+        "ephemeral-storage" => resources.ephemeral,
+        _ => scalar(resources, name),
+    }
 }
 
 pub(crate) fn filter(pod: &PodInfo, node: &NodeInfo, claimed: &HashSet<String>) -> Option<Unfit> {
@@ -65,16 +82,20 @@ pub(crate) fn fit(
     })
 }
 
-/// The messages for the bits of [`Unfit::Resources`].
-pub(crate) fn shortages(pod: &PodInfo, lacking: u32) -> impl Iterator<Item = String> {
-    let names = ["pods", "cpu", "memory", "ephemeral-storage"].into_iter();
-    (names.chain(pod.requests.scalar.keys().map(String::as_str)))
-        .enumerate()
+/// The resources for the bits of [`Unfit::Resources`].
+pub(crate) fn lacking_resources(pod: &PodInfo, lacking: u32) -> impl Iterator<Item = &str> {
+    let all = std::iter::once("pods").chain(names(&pod.requests));
+    all.enumerate()
         .filter(move |(index, _)| lacking & bit(*index) != 0)
-        .map(|(index, name)| match index {
-            0 => reason::TOO_MANY_PODS.with([]),
-            _ => reason::INSUFFICIENT.with([&name]),
-        })
+        .map(|(_, name)| name)
+}
+
+/// The messages for those.
+pub(crate) fn shortages(pod: &PodInfo, lacking: u32) -> impl Iterator<Item = String> {
+    lacking_resources(pod, lacking).map(|name| match name {
+        "pods" => reason::TOO_MANY_PODS.with([]),
+        _ => reason::INSUFFICIENT.with([&name]),
+    })
 }
 
 /// The sum of both scores, which have the weight 1.

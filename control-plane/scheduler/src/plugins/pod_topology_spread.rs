@@ -31,10 +31,16 @@ struct Required {
 #[derive(Debug)]
 pub(crate) struct Prepared(Vec<Required>);
 
+/// The pod's `DoNotSchedule` constraints.
+pub(crate) fn required(pod: &PodInfo) -> impl Iterator<Item = &Constraint> {
+    pod.constraints
+        .iter()
+        .filter(|constraint| constraint.required)
+}
+
 pub(crate) fn prepare(cluster: &mut Cluster, pod: &Arc<PodInfo>) -> Prepared {
-    let required = || pod.constraints.iter().filter(|it| it.required);
-    let keys: Vec<&str> = required().map(|it| it.topology_key.as_str()).collect();
-    let prepared = required().map(|constraint| {
+    let keys: Vec<&str> = required(pod).map(|it| it.topology_key.as_str()).collect();
+    let prepared = required(pod).map(|constraint| {
         let (counter, domains) = cluster.spread(pod, constraint, &keys);
         let itself = constraint.pods.matches(pod, cluster.namespaces());
         Required {
@@ -63,6 +69,19 @@ impl Prepared {
         });
         Filter(limits.collect())
     }
+
+    /// The topology key of the constraint for which the filter rejects a node.
+    pub(crate) fn violated_key<'a>(
+        &self,
+        cluster: &Cluster,
+        pod: &'a PodInfo,
+        node: NodeId,
+    ) -> Option<&'a str> {
+        let Filter(limits) = self.read(cluster);
+        let index = (limits.iter())
+            .position(|(reading, limit)| violation(reading, *limit, node).is_some())?;
+        Some(&required(pod).nth(index)?.topology_key)
+    }
 }
 
 impl Filter<'_> {
@@ -72,16 +91,16 @@ impl Filter<'_> {
 
     #[inline]
     pub(crate) fn check(&self, node: NodeId) -> Option<Unfit> {
-        for (reading, limit) in &self.0 {
-            if !reading.has_key(node) {
-                return Some(Unfit::SpreadLabel);
-            }
-            if reading.at(node) > *limit {
-                return Some(Unfit::Spread);
-            }
-        }
-        None
+        (self.0.iter()).find_map(|(reading, limit)| violation(reading, *limit, node))
     }
+}
+
+#[inline]
+fn violation(reading: &Reading<'_>, limit: i32, node: NodeId) -> Option<Unfit> {
+    if !reading.has_key(node) {
+        return Some(Unfit::SpreadLabel);
+    }
+    (reading.at(node) > limit).then_some(Unfit::Spread)
 }
 
 /// The pod's `ScheduleAnyway` constraints, or the default ones.
