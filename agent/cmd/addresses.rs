@@ -12,8 +12,8 @@ use anyhow::{Context, Result};
 use pintle_datapath::links::{NodeAddress, routed};
 use pintle_proto::admin::{Check, Health};
 
-use crate::config::Settings;
 use crate::config::stored::Stored;
+use crate::config::{InstanceRecord, Settings};
 use crate::notify::Ready;
 use crate::waiting::Waiting;
 
@@ -22,7 +22,7 @@ const POLL: Duration = Duration::from_millis(250);
 const GRACE: Duration = Duration::from_secs(30);
 const HINT: &str = "bring the address up; if it has changed, restart with the new one, or with --reconfigure to drop the stored addresses";
 
-impl Settings {
+impl InstanceRecord {
     fn specific_bind(&self) -> Option<IpAddr> {
         Some(self.bind).filter(|it| !it.is_loopback() && !it.is_unspecified())
     }
@@ -46,7 +46,7 @@ fn is_missing(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
 }
 
-fn required(settings: &Settings) -> impl Iterator<Item = (&'static str, IpAddr)> + use<> {
+fn required(settings: &InstanceRecord) -> impl Iterator<Item = (&'static str, IpAddr)> + use<> {
     let all = [
         ("--bind", Some(settings.bind)),
         ("--node-ip", settings.node_ip),
@@ -116,7 +116,7 @@ pub(crate) async fn detect(
         wait_for("--advertise", last, GRACE, &settings.run_dir, ready).await;
     }
     let server = || Some(join?.to_socket_addrs().ok()?.next()?.ip());
-    let any = || NodeAddress::new(None, None, false, settings.interfaces.clone()).known();
+    let any = || NodeAddress::new(None, None, false, settings.node.interfaces()).known();
     last.filter(|it| !is_missing(*it))
         .or_else(|| routed(server().or(last)))
         .or(last)

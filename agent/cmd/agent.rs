@@ -91,7 +91,7 @@ pub(crate) async fn run(instance: Instance, args: Args, ready: notify::Ready) ->
     if args.token.is_some() {
         identity::record(&instance);
     }
-    let settings = Settings::of_member(&instance, &args, file, &membership)?;
+    let settings = Settings::of_member(&instance, &args, &file, &membership)?;
     let config = agent_config(&settings, &membership, host.cgroup_root)?;
     let address = config.node_address().known();
     if let Err(error) = ranges::check(&settings, address, is_new(&config)) {
@@ -234,7 +234,7 @@ mod tests {
     fn a_machine_is_new_until_it_has_been_at_work() {
         let data_dir = tempfile::tempdir().unwrap();
         let mut settings = resolve(&[]).unwrap();
-        settings.data_dir = data_dir.path().to_owned();
+        settings.record.data_dir = data_dir.path().to_owned();
         // Of a cluster before, where `pintle reset` was interrupted.
         settings.save().unwrap();
         let config = node::offline_agent_config(&settings, PathBuf::new());

@@ -128,7 +128,7 @@ fn all(plan: &Plan, is_root: bool, forecast: Option<(&Instance, &Runtime)>) -> V
     let settings = &plan.settings;
     let (parent, connects_pods) = (
         settings.cgroup_parent.as_deref(),
-        settings.pod_plugins.is_none(),
+        settings.node.has_own_network(),
     );
     let mut checks = vec![plan.check()];
     if is_root {
@@ -186,17 +186,17 @@ fn network(plan: &Plan, links: &HostLinks, is_root: bool) -> Vec<Check> {
     let settings = &plan.settings;
     let (towards, interfaces) = (
         settings.advertised().or(plan.server),
-        settings.interfaces.clone(),
+        settings.node.interfaces(),
     );
     let own = NodeAddress::new(settings.fixed_node_ip(), towards, false, interfaces).known();
     let link = links.with_address(own);
     let address = addresses::lost(settings).unwrap_or_else(|| address(own, link));
     let mut checks = vec![address, cidrs(plan, own)];
-    let problems = settings.interfaces.problems(links).join("; ");
+    let problems = settings.node.interfaces().problems(links).join("; ");
     if !problems.is_empty() {
         checks.push(check("node", "interfaces", Health::Degraded, problems, ""));
     }
-    checks.extend(link.map(|it| xdp_check(settings.interfaces.xdp, it)));
+    checks.extend(link.map(|it| xdp_check(settings.node.xdp, it)));
     let ports = ports::of(plan);
     checks.push(ports::check(&ports, settings, is_root));
     if !is_root {
@@ -204,7 +204,7 @@ fn network(plan: &Plan, links: &HostLinks, is_root: bool) -> Vec<Check> {
         return checks;
     }
     let firewall = net::firewall(settings);
-    if settings.pod_plugins.is_none() {
+    if settings.node.has_own_network() {
         let (dns, api) = status::pod_destinations(settings);
         checks.push(firewall.forecast(&settings.instance_id(), dns, api));
     }

@@ -8,7 +8,7 @@ use pintle_control_plane::joined::Joined;
 
 use crate::config::flags::Cri;
 use crate::config::stored::Stored;
-use crate::config::{Role, Settings};
+use crate::config::{InstanceRecord, Role, Settings};
 use crate::flags::Instance;
 use crate::node::{self, RunDir};
 use crate::{addresses, notify, ranges};
@@ -23,7 +23,7 @@ pub(crate) async fn run(instance: Instance, args: Cri, ready: notify::Ready) -> 
         pod_cidr: Some(settings.pod_cidr.to_string()),
         ..node::offline_agent_config(&settings, host.cgroup_root)
     };
-    let previous = Settings::load(&instance)?;
+    let previous = InstanceRecord::load(&instance)?;
     let has_joined = Joined::is_server(&settings.data_dir) || config.identity_dir().exists();
     if has_joined || previous.as_ref().is_some_and(|it| it.role != Role::Cri) {
         bail!(

@@ -11,18 +11,18 @@ use pintle_control_plane::joined::Joined;
 use pintle_proto::node::{DepartingMember, DepartureRequest, DepartureResponse};
 use pintle_volumes::local::{Entry, Store};
 
-use crate::config::{Role, Settings};
-use crate::server::control_plane_config;
+use crate::config::{InstanceRecord, Role};
 
 /// Asks any server. The settings of a copied data directory may name another directory.
 pub(crate) async fn inspect(
     data_dir: &Path,
-    settings: &Settings,
+    settings: &InstanceRecord,
 ) -> Result<(Departure, DepartureResponse)> {
     let mut servers = Vec::new();
     if settings.role == Role::Server {
         servers.push(
-            control_plane_config(settings)
+            settings
+                .stored_control_plane()
                 .local_endpoint(settings.port)
                 .to_string(),
         );
@@ -75,7 +75,7 @@ fn has_address(wanted: IpAddr) -> bool {
 pub(crate) fn is_clone(
     departure: &Departure,
     member: &DepartingMember,
-    settings: &Settings,
+    settings: &InstanceRecord,
     is_running: bool,
 ) -> Result<bool> {
     if departure.is_older_copy(member)? || member.is_running && !is_running {

@@ -10,7 +10,7 @@ use nix::sys::signal::{Signal, kill};
 use pintle_proto::admin::StopRequest;
 use tonic::{Code, Status};
 
-use crate::config::Settings;
+use crate::config::{InstanceRecord, Settings};
 use crate::flags::Instance;
 use crate::node::{self, Holder, RunDir};
 use crate::{admin, flush};
@@ -56,7 +56,7 @@ pub(crate) async fn take_off(instance: &Instance, data: Data) -> Result<()> {
             drop(say(&step));
         }
     };
-    let config = node::offline_agent_config(&settings, host);
+    let config = node::offline_agent_config(&Settings::of_record(settings.clone()), host);
     let mut cleaned = pintle_agent::cleanup_host(&config, &report).await;
     // The instance's unit has just ended, so systemd may be disabling the cgroup controllers that the check enables.
     if has_reported && let Err(error) = &cleaned {
@@ -76,11 +76,11 @@ pub(crate) async fn take_off(instance: &Instance, data: Data) -> Result<()> {
 
 /// What the instance was last started with; `None` where none has run. Refuses the folders of two instances: one of
 /// them would be stopped for the other.
-pub(crate) fn settings_of(instance: &Instance) -> Result<Option<Settings>> {
-    let settings = Settings::load(instance)?;
+pub(crate) fn settings_of(instance: &Instance) -> Result<Option<InstanceRecord>> {
+    let settings = InstanceRecord::load(instance)?;
     let data_dir = std::path::absolute(&instance.data_dir)?;
     let run_dir = std::path::absolute(&instance.run_dir)?;
-    if let Some(Settings { run_dir: own, .. }) = &settings
+    if let Some(InstanceRecord { run_dir: own, .. }) = &settings
         && !node::is_same(own, &run_dir)
     {
         let (data_dir, own) = (data_dir.display(), own.display());
@@ -181,7 +181,7 @@ mod tests {
 
     /// An instance that has run, with its folders below this one.
     fn known(folder: &Path) -> Instance {
-        let mut settings = resolve(&[]).unwrap();
+        let mut settings = resolve(&[]).unwrap().record;
         settings.data_dir = folder.to_owned();
         settings.run_dir = folder.join("run");
         settings.save().unwrap();

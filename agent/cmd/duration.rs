@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use pintle_control_plane::{InvalidDuration, parse_duration};
+
 /// Reads numbers with units; `ms` is one, though none of those that are shown.
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
-    pintle_control_plane::parse_duration(text).ok_or_else(|| {
-        format!("invalid duration `{text}`: expected a value such as 500ms, 90s, 1m30s, 24h or 7d")
-    })
+    parse_duration(text).ok_or_else(|| InvalidDuration(text.to_owned()).to_string())
 }
 
 #[cfg(test)]

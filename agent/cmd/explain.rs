@@ -13,7 +13,7 @@ use pintle_proto::admin::StatusRequest;
 use pintle_rest::{Api, Client};
 
 use crate::admin;
-use crate::config::{Role, Settings};
+use crate::config::{InstanceRecord, Role};
 use crate::flags::{DATA_DIR, Instance, RUN_DIR};
 
 /// Where `pintle up` writes the administrator's kubeconfig by default.
@@ -106,7 +106,7 @@ pub(crate) async fn local_kubeconfig(instance: &Instance) -> Result<PathBuf> {
         let status = status.context("failed to ask the instance for its kubeconfig")?;
         PathBuf::from(status.map_err(admin::refused)?.into_inner().kubeconfig)
     } else {
-        match Settings::load(instance) {
+        match InstanceRecord::load(instance) {
             Ok(Some(settings)) if settings.role == Role::Server => settings.kubeconfig,
             Ok(Some(_)) => bail!("{NONE}; the instance on this machine is not a server"),
             // Only root can read the data directory, but the kubeconfig may have been shared.

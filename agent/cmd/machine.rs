@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::config::Settings;
+use crate::config::InstanceRecord;
 use crate::down::settings_of;
 use crate::flags::Instance;
 use crate::{admin, duration};
@@ -69,7 +69,7 @@ pub(crate) struct Target {
 }
 
 pub(crate) async fn run(instance: &Instance, command: NodeCommand) -> Result<()> {
-    let own: Settings = settings_of(instance)?
+    let own: InstanceRecord = settings_of(instance)?
         .context("this machine is in no cluster; run the command on a server")?;
     match command {
         NodeCommand::Retire(args) => Box::pin(retire::run(instance, &own, &args)).await,

@@ -20,7 +20,7 @@ use pintle_util::sort::CollectTree as _;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::config::{Settings, instance_id};
+use crate::config::{InstanceRecord, instance_id};
 use crate::flags::{Instance, Output};
 use crate::{admin, table};
 
@@ -143,8 +143,8 @@ pub(crate) async fn run(instance: &Instance, command: NetCommand) -> Result<()> 
             output,
         } => {
             let mut view = view(instance)?;
-            if let Some(settings) = Settings::load(instance)? {
-                let dns = settings.control_plane().cluster_dns();
+            if let Some(settings) = InstanceRecord::load(instance)? {
+                let dns = settings.stored_control_plane().cluster_dns();
                 view = view
                     .with_firewall(firewall(&settings))
                     .with_cluster_dns(dns);
@@ -155,7 +155,7 @@ pub(crate) async fn run(instance: &Instance, command: NetCommand) -> Result<()> 
 }
 
 /// The host's firewall rules, as they concern the pods of this cluster.
-pub(crate) fn firewall(settings: &Settings) -> Firewall {
+pub(crate) fn firewall(settings: &InstanceRecord) -> Firewall {
     let pods = settings.pod_cidr.iter();
     Firewall::read(pods.filter_map(|it| it.to_string().parse().ok()).collect())
 }

@@ -50,8 +50,8 @@ pub(crate) fn check(settings: &Settings, node: IpAddr, is_new: bool) -> Result<(
 }
 
 fn find(settings: &Settings, all: &[LinkAddress]) -> Result<(), RangeError> {
-    let balanced = settings.load_balancer_ranges();
-    let balanced = balanced.filter(|it| !settings.names_address(*it));
+    let balanced = settings.server.load_balancer_ranges();
+    let balanced = balanced.filter(|it| !settings.server.names_address(*it));
     let balanced = balanced.map(|range| GivenRange {
         option: BALANCED,
         range,
@@ -60,7 +60,7 @@ fn find(settings: &Settings, all: &[LinkAddress]) -> Result<(), RangeError> {
         .chain(GivenRange::all("--service-cidr", settings.service_cidr))
         .chain(balanced);
     let taken = ranges.find_map(|given| {
-        let is_of_plugins = given.option == "--pod-cidr" && settings.pod_plugins.is_some();
+        let is_of_plugins = given.option == "--pod-cidr" && !settings.node.has_own_network();
         let own = all
             .iter()
             .find(|own| own.conflicts(given.range, is_of_plugins))?;
@@ -72,9 +72,9 @@ fn find(settings: &Settings, all: &[LinkAddress]) -> Result<(), RangeError> {
     let instead = if range.option == BALANCED {
         "unused addresses on its subnet".to_owned()
     } else if settings.role == Role::Agent
-        || settings.joined.is_some()
+        || settings.server.joined.is_some()
         // Where another server has begun the cluster, it refuses other ranges.
-        || settings.datastore.is_some()
+        || settings.server.datastore.is_some()
     {
         return Err(RangeError::Cluster { range, own });
     } else {

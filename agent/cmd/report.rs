@@ -21,7 +21,7 @@ use clap::Args;
 use self::archive::{Archive, Contents};
 use self::machine::Process;
 use self::redact::Redactor;
-use crate::config::{Role, Settings};
+use crate::config::{InstanceRecord, Role};
 use crate::duration;
 use crate::flags::{DATA_DIR, Instance, RUN_DIR};
 
@@ -126,7 +126,7 @@ async fn collect(mut instance: Instance, args: &Report) -> Archive {
 
     let own = instance.clone();
     let (stored, config, host, log) = tokio::join!(
-        deadline.blocking(move || Settings::load(&own)?.context("no instance has run here")),
+        deadline.blocking(move || InstanceRecord::load(&own)?.context("no instance has run here")),
         deadline.blocking(move || settings::read(config.as_deref())),
         deadline.blocking(|| Ok(machine::describe())),
         deadline.blocking(move || {

@@ -9,7 +9,7 @@ use pintle_control_plane::joined::Joined;
 use pintle_proto::node::DepartingMember;
 use pintle_volumes::local::Store;
 
-use crate::config::{INSTANCE_FILE, Role, Settings};
+use crate::config::{INSTANCE_FILE, InstanceRecord, Role};
 use crate::down::{Data, say, settings_of, take_off};
 use crate::flags::Instance;
 use crate::node::{self, RunDir};
@@ -82,7 +82,7 @@ fn member_id(data_dir: &Path) -> Option<String> {
     stored.map_or_else(|_| Some("ID".to_owned()), |id| id.map(|id| id.to_string()))
 }
 
-async fn look(data_dir: &Path, settings: &Settings) -> Outlook {
+async fn look(data_dir: &Path, settings: &InstanceRecord) -> Outlook {
     let mut outlook = Outlook::default();
     let id = member_id(data_dir);
     let inspected = departure::inspect(data_dir, settings)
@@ -139,7 +139,7 @@ fn check_consent(member: &DepartingMember, yes: bool, named_quorum: bool) -> Res
 /// Returns whether the other servers have a quorum without this one; otherwise its member stays.
 async fn leave(
     data_dir: &Path,
-    settings: &Settings,
+    settings: &InstanceRecord,
     yes: bool,
     named_quorum: bool,
 ) -> Result<bool> {
@@ -316,7 +316,7 @@ fn spare_kept_volumes(cluster_impact: &mut Vec<String>, data_dir: &Path) -> Resu
 }
 
 /// The file that a server has written. A directory in its place has only made the start fail.
-fn kubeconfig_of(settings: &Settings) -> Option<PathBuf> {
+fn kubeconfig_of(settings: &InstanceRecord) -> Option<PathBuf> {
     let is_written = settings.role == Role::Server && !settings.kubeconfig.is_dir();
     is_written.then(|| settings.kubeconfig.clone())
 }

@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::ports::Port;
 use crate::config::flags::{Agent, Up};
 use crate::config::stored::Stored;
-use crate::config::{ROLE_FILE, Role, Settings, has_changed_role};
+use crate::config::{InstanceRecord, ROLE_FILE, Role, Settings, has_changed_role};
 use crate::flags::Instance;
 use crate::server::{address, control_plane_config};
 use crate::{departure, erase, join_server};
@@ -196,11 +196,11 @@ impl Candidate {
                 ..Up::default()
             },
             // As stored settings, these yield to the config file, now and at later starts.
-            stored: Stored(Some(Settings {
+            stored: Stored(Some(InstanceRecord {
                 role: Role::Server,
                 bind: promotion.node_ip,
                 port: promotion.port,
-                ..worker.clone()
+                ..worker.record.clone()
             })),
         }
     }
@@ -282,7 +282,7 @@ async fn promote(worker: &Settings, promotion: Promotion) -> Result<bool> {
 /// Fails unless this machine may leave the store's group.
 pub(crate) async fn check_demotion(
     data_dir: &Path,
-    settings: &Settings,
+    settings: &InstanceRecord,
     is_running: bool,
 ) -> Result<(Departure, DepartureResponse)> {
     ensure!(
@@ -312,7 +312,11 @@ pub(crate) fn remains(data_dir: &Path) -> Result<keys::Remains> {
 }
 
 /// Hands over the backups and leaves the store's group, so that the next start is a worker's.
-pub(crate) async fn demote(data_dir: &Path, settings: &Settings, is_running: bool) -> Result<()> {
+pub(crate) async fn demote(
+    data_dir: &Path,
+    settings: &InstanceRecord,
+    is_running: bool,
+) -> Result<()> {
     let (departure, found) = check_demotion(data_dir, settings, is_running).await?;
     let mut record = Record {
         leaving: Joined::stored_member(data_dir)?,
@@ -355,7 +359,7 @@ pub(crate) async fn settle<L>(
         return Ok(());
     }
     let _run_dir = lock.await?;
-    let mut settings = Settings::load(instance)?.context("failed to find instance.json")?;
+    let mut settings = InstanceRecord::load(instance)?.context("failed to find instance.json")?;
     // The process may have ended before it received the response to its removal.
     if record.membership.is_none()
         && let Ok((departure, found)) = departure::inspect(data_dir, &settings).await
@@ -469,7 +473,7 @@ mod tests {
                 data_dir: data_dir.to_owned(),
                 run_dir: data_dir.join("run"),
             };
-            let mut settings = crate::config::tests::resolve(&[]).unwrap();
+            let mut settings = crate::config::tests::resolve(&[]).unwrap().record;
             (settings.data_dir, settings.kubeconfig) =
                 (data_dir.to_owned(), data_dir.join("kubeconfig"));
             settings.save().unwrap();

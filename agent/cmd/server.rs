@@ -14,7 +14,7 @@ use pintle_datapath::service::release_endpoints;
 use pintle_proto::admin::Check;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::Settings;
+use crate::config::{InstanceRecord, Settings};
 
 /// How long the node waits for a control plane that depends on other machines.
 const NODE_DELAY: Duration = Duration::from_secs(1);
@@ -106,14 +106,26 @@ pub(crate) async fn build(config: ControlPlaneConfig, pins: PathBuf) -> Result<C
 }
 
 /// The address that this machine has to its cluster.
-pub(crate) fn address(settings: &Settings) -> IpAddr {
+pub(crate) fn address(settings: &InstanceRecord) -> IpAddr {
     NodeAddress::of(settings.fixed_node_ip(), settings.advertised()).known()
+}
+
+/// The settings of the control plane in this process.
+pub(crate) fn control_plane_config(settings: &Settings) -> ControlPlaneConfig {
+    with_own_addresses(settings.control_plane(), settings)
+}
+
+/// What is known of the control plane of an earlier start.
+pub(crate) fn stored_control_plane_config(record: &InstanceRecord) -> ControlPlaneConfig {
+    with_own_addresses(record.stored_control_plane(), record)
 }
 
 /// With `--bind 0.0.0.0` the certificate is valid for every address of this machine, and the
 /// others are told the node's.
-pub(crate) fn control_plane_config(settings: &Settings) -> ControlPlaneConfig {
-    let mut config = settings.control_plane();
+fn with_own_addresses(
+    mut config: ControlPlaneConfig,
+    settings: &InstanceRecord,
+) -> ControlPlaneConfig {
     if !settings.bind.is_unspecified() {
         return config;
     }

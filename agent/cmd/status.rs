@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use pintle_proto::admin::{Check, Health, InjectPanicRequest, StatusRequest, StatusResponse};
 
-use crate::config::{Role, Settings};
+use crate::config::{InstanceRecord, Role};
 use crate::flags::{Instance, Output};
 use crate::{admin, net, node, table};
 
@@ -48,7 +48,7 @@ async fn fetch(instance: &Instance) -> Result<StatusResponse> {
     {
         return Ok(StatusResponse {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            node_name: Settings::load(instance)
+            node_name: InstanceRecord::load(instance)
                 .unwrap_or_default()
                 .map_or_default(|it| it.node_name),
             pid,
@@ -73,18 +73,14 @@ async fn fetch(instance: &Instance) -> Result<StatusResponse> {
 
 /// Evaluated here and on demand: iptables-legacy has no notifications that the agent could follow.
 fn firewall_check(instance: &Instance) -> Option<Check> {
-    let settings = Settings::load(instance).ok()??;
+    let settings = InstanceRecord::load(instance).ok()??;
     let (dns, api) = pod_destinations(&settings);
-    let mut check = net::firewall(&settings).check(&settings.instance_id(), dns, api)?;
-    if settings.interfaces.masquerade == pintle_datapath::links::Masquerade::Ebpf {
-        check.detail += "; pods' outbound TCP bypasses the host's rules with `masquerade: ebpf`";
-    }
-    Some(check)
+    net::firewall(&settings).check(&settings.instance_id(), dns, api)
 }
 
 /// What pods connect to on this machine: the cluster DNS and, on a server, the API.
-pub(crate) fn pod_destinations(settings: &Settings) -> (IpAddr, Option<SocketAddr>) {
-    let config = settings.control_plane();
+pub(crate) fn pod_destinations(settings: &InstanceRecord) -> (IpAddr, Option<SocketAddr>) {
+    let config = settings.stored_control_plane();
     let api = SocketAddr::new(config.advertise_address(), settings.port);
     (
         config.cluster_dns(),

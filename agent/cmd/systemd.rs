@@ -17,7 +17,7 @@ use pintle_util::atomic::{self, Durability};
 use crate::config::flags::{Agent, Up};
 use crate::config::source::DEFAULT_FILE as CONFIG;
 use crate::config::stored::Stored;
-use crate::config::{Role, Settings, check};
+use crate::config::{InstanceRecord, Role, Settings, check};
 use crate::flags::{DATA_DIR, Instance, RUN_DIR};
 use crate::units::{self, Systemctl, is_booted, systemctl};
 use crate::{identity, join_server, node, start_flags};
@@ -58,7 +58,13 @@ pub(crate) fn server(instance: &Instance, mut up: Up) -> Result<()> {
     };
     check_lasting(
         &first,
-        &Settings::resolve(instance, &plain, joined, &Stored(Some(first.clone())))?,
+        &Settings::resolve(
+            instance,
+            &plain,
+            joined,
+            &Stored(Some(first.record.clone())),
+        )?
+        .record,
     )?;
     SERVER.run(instance, up.token)?;
     Ok(writeln!(
@@ -78,17 +84,20 @@ pub(crate) fn agent(instance: &Instance, mut agent: Agent) -> Result<()> {
         ..Agent::default()
     };
     // A former server keeps its stored name, as the membership will make this agent do.
-    let stored = Stored(Some(Settings {
+    let stored = Stored(Some(InstanceRecord {
         role: Role::Server,
-        ..first.clone()
+        ..first.record.clone()
     }));
-    check_lasting(&first, &check::before_join(instance, &plain, &stored)?)?;
+    check_lasting(
+        &first,
+        &check::before_join(instance, &plain, &stored)?.record,
+    )?;
     AGENT.run(instance, agent.token)?;
     Ok(writeln!(std::io::stdout(), "ready")?)
 }
 
 /// Refuses a flag that the config file would override at the next start.
-fn check_lasting(first: &Settings, next: &Settings) -> Result<()> {
+fn check_lasting(first: &InstanceRecord, next: &InstanceRecord) -> Result<()> {
     let (first, next) = (serde_json::to_value(first)?, serde_json::to_value(next)?);
     for (key, value) in first.as_object().into_iter().flatten() {
         ensure!(
@@ -155,7 +164,7 @@ impl Unit {
         let stored = Stored::load(instance)?;
         ensure!(
             running.is_none()
-                || Settings::load(instance)?.is_none_or(|last| last.role == self.role),
+                || InstanceRecord::load(instance)?.is_none_or(|last| last.role == self.role),
             "--systemd: Pintle is running in another role on this machine; see `pintle status`"
         );
         Ok(stored)

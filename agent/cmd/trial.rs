@@ -9,7 +9,7 @@ use pintle_control_plane::{ControlPlane, ControlPlaneConfig};
 use pintle_progress::Stalled;
 use pintle_upgrade::staged::restart::RESTART_REQUESTED;
 
-use crate::config::Settings;
+use crate::config::InstanceRecord;
 use crate::flags::Instance;
 use crate::node::RunDir;
 use crate::role;
@@ -69,7 +69,7 @@ pub(crate) async fn undo(instance: &Instance, error: &anyhow::Error) -> Result<(
     let Some(_run_dir) = RunDir::take_if_free(&instance.run_dir, RETRY).await? else {
         return Ok(());
     };
-    let settings = Settings::load(instance)?.context("failed to find instance.json")?;
+    let settings = InstanceRecord::load(instance)?.context("failed to find instance.json")?;
     let cause = format!("{error:#}");
     tracing::warn!(
         cause,

@@ -17,7 +17,7 @@ use pintle_proto::token::JoinToken;
 
 use crate::config::flags::Up;
 use crate::config::stored::Stored;
-use crate::config::{self, Settings};
+use crate::config::{self, InstanceRecord, Settings};
 use crate::flags::Instance;
 use crate::node::{self, RunDir};
 use crate::server::{self, Launch, address, control_plane_config};
@@ -42,7 +42,11 @@ pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Res
         );
     }
     // A new cluster has no Node by which admission could judge the address.
-    let in_file = settings.cluster.as_ref().and_then(|it| it.api_address);
+    let in_file = settings
+        .server
+        .cluster
+        .as_ref()
+        .and_then(|it| it.api_address);
     if let (Some(address), None, None) = (up.api_address.or(in_file), stored.server(), &up.join) {
         config::bind::neighbour_of(address)?;
     }
@@ -55,19 +59,19 @@ pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Res
     let last = stored.server().filter(|_| !up.reconfigure);
     let last = last.and_then(|it| it.detected_address);
     let detected = addresses::detect(&settings, last, up.join.as_deref(), ready).await;
-    settings.detected_address = detected;
+    settings.record.detected_address = detected;
     // Never as the member of before on a data directory that was emptied since.
-    if Joined::load(&data_dir)? != settings.joined {
+    if Joined::load(&data_dir)? != settings.server.joined {
         run_dir.undo();
         bail!(
             "--data-dir {}: modified by another command while waiting for the lock; try again",
             data_dir.display()
         );
     }
-    if let (None, Some(server), Some(token)) = (&settings.joined, &up.join, &token) {
+    if let (None, Some(server), Some(token)) = (&settings.server.joined, &up.join, &token) {
         let accept = |joined| -> Result<Settings> {
             let mut settings = Settings::resolve(&instance, &up, Some(joined), &stored)?;
-            settings.detected_address = detected;
+            settings.record.detected_address = detected;
             ranges::check(&settings, address(&settings), true)?;
             // The cluster knows this name and address from now on.
             settings.save()?;
@@ -85,7 +89,10 @@ pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Res
         run_dir.undo();
         return Err(error.into());
     }
-    if stored.server().is_some() && settings.datastore.is_none() && !Joined::is_server(&data_dir) {
+    if stored.server().is_some()
+        && settings.server.datastore.is_none()
+        && !Joined::is_server(&data_dir)
+    {
         run_dir.undo();
         bail!(
             "--data-dir {}: this machine is a server, but control-plane/ is missing or empty; mount its disk, run `pintle snapshot restore`, or rejoin with --join and --token. Only `pintle reset`, which deletes its volumes, allows a new cluster here",
@@ -100,7 +107,7 @@ pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Res
     node::directory("data-dir", &settings.data_dir)?;
 
     // A server that has just joined may wait long for its control plane.
-    if settings.joined.is_some() {
+    if settings.server.joined.is_some() {
         identity::record(&instance);
     }
 
@@ -138,14 +145,14 @@ pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Res
 }
 
 /// Otherwise the node may not start before the cluster has accepted the settings.
-fn is_same_node(last: &Settings, now: &Settings) -> bool {
+fn is_same_node(last: &InstanceRecord, now: &InstanceRecord) -> bool {
     (last.pod_cidr, last.service_cidr) == (now.pod_cidr, now.service_cidr)
         && (&last.node_name, &last.cluster_domain) == (&now.node_name, &now.cluster_domain)
 }
 
 /// The API's previous address, if other machines could reach it and it has changed.
-fn moved_from(last: &Settings, config: &ControlPlaneConfig) -> Option<SocketAddr> {
-    let from = control_plane_config(last).public_endpoint(last.port);
+fn moved_from(last: &InstanceRecord, config: &ControlPlaneConfig) -> Option<SocketAddr> {
+    let from = server::stored_control_plane_config(last).public_endpoint(last.port);
     let is_local = from.ip().is_loopback() || last.pod_cidr.contains(from.ip());
     (from != config.public_endpoint(config.port) && !is_local).then_some(from)
 }
@@ -166,10 +173,10 @@ fn steps_after_move(from: SocketAddr, config: &ControlPlaneConfig) -> String {
 /// Whether a cluster begins here, or this machine has just joined one. The ranges of one that was made of a snapshot
 /// cannot be others.
 fn is_new(instance: &Instance, settings: &Settings) -> bool {
-    let joined = settings.joined.as_ref();
+    let joined = settings.server.joined.as_ref();
     let is_restored = joined.is_some_and(|joined| joined.joined_at.is_none());
     // An interrupted `pintle reset` leaves the settings of a cluster that is gone.
-    let is_known = Settings::are_known(instance) && Joined::is_server(&instance.data_dir);
+    let is_known = InstanceRecord::exists(instance) && Joined::is_server(&instance.data_dir);
     !is_restored && !is_known
 }
 
@@ -233,7 +240,7 @@ mod tests {
         let mut settings = resolve(&[]).unwrap();
         assert!(is_new(&instance, &settings), "it begins here");
         for (joined_at, wanted) in [(Some("192.0.2.1:6443".to_owned()), true), (None, false)] {
-            settings.joined = Some(Joined {
+            settings.server.joined = Some(Joined {
                 joined_at,
                 cluster_id: "c".to_owned(),
                 member_id: 1,
@@ -253,7 +260,7 @@ mod tests {
             run_dir: data_dir.path().to_owned(),
         };
         let mut settings = resolve(&[]).unwrap();
-        settings.data_dir = data_dir.path().to_owned();
+        settings.record.data_dir = data_dir.path().to_owned();
         settings.save().unwrap();
         assert!(is_new(&instance, &settings), "only its settings are left");
         std::fs::create_dir_all(data_dir.path().join("control-plane/pki")).unwrap();

@@ -242,6 +242,7 @@ impl Agent {
             bpffs_dir: config.bpffs_dir.clone(),
             node_name: config.node_name.clone(),
             map_memory: config
+                .settings
                 .data_path_memory
                 .unwrap_or_else(|| default_memory(host::memory())),
             dual_stack: config.is_dual_stack(),
@@ -249,8 +250,8 @@ impl Agent {
             pod_ips,
             instance_id: config.instance_id.clone(),
             host_firewall: firewall::initial_mode(&network),
-            masquerade: config.interfaces.masquerade,
-            xdp: config.interfaces.xdp,
+            masquerade: config.settings.masquerade,
+            xdp: config.settings.xdp,
         })?;
         let state = ClusterState::new();
         let (link, session, streams) =
@@ -571,7 +572,7 @@ impl Agent {
 
     fn start_server(&self, supervisor: &Supervisor) -> Result<(), AgentError> {
         let (inner, config) = (self.inner.clone(), &self.inner.config);
-        let own = config.kubelet_port;
+        let own = config.settings.kubelet_port;
         if own == Some(0) || config.is_standalone() {
             return Ok(());
         }
@@ -603,7 +604,7 @@ impl Agent {
         let config = pintle_cri::Config {
             runtime: inner.runtime.clone(),
             images: inner.images.clone(),
-            cdi: Cdi::new(inner.config.cdi_spec_dirs.clone()),
+            cdi: Cdi::new(inner.config.settings.cdi_spec_dirs()),
             host: Arc::new(cri::Node::new(
                 inner.config.clone(),
                 inner.net.clone(),
@@ -662,8 +663,7 @@ impl Agent {
                 address: inner.net.address.clone(),
                 resources: self.node_resources(),
                 cluster_domain: inner.config.cluster_domain.clone(),
-                allowed_sysctls: inner.config.allowed_sysctls.clone(),
-                runtime_handlers: inner.config.runtime_handlers.clone(),
+                node: inner.config.settings.clone(),
                 rollback: inner.config.rollback.clone(),
             },
             dirs: Directories {
@@ -686,20 +686,20 @@ impl Agent {
             HeartbeatConfig {
                 facts: NodeFacts {
                     name: inner.config.node_name.clone(),
-                    labels: inner.config.node_labels.clone(),
-                    taints: inner.config.node_taints.clone(),
+                    labels: inner.config.settings.node_labels.clone(),
+                    taints: inner.config.settings.node_taints.clone(),
                     host: inner.host.clone(),
                     external_ip: inner.config.node_external_ip,
                     withheld: resources
                         .reserved
                         .with_thresholds(&resources.eviction, &inner.host),
                     volume_disk: crate::eviction::volumes::disk(&inner.config.data_dir),
-                    max_pods: inner.config.max_pods,
+                    max_pods: inner.config.settings.max_pods(),
                     kubelet_port: 0,
                     version: inner.config.version.clone(),
                     kubernetes_version: kubernetes_version(&inner.config.version),
                     missing_controllers: missing,
-                    runtime_handlers: inner.config.runtime_handlers.clone(),
+                    runtime_handlers: inner.config.settings.runtime_handlers.clone(),
                     has_network_plugins: inner.net.config.has_plugins(),
                 },
                 address: inner.net.address.clone(),

@@ -3,17 +3,14 @@
 //! Watches and changes nothing; `agent/cmd` fills it from flags and the config file, and
 //! [`Agent::build`](crate::Agent::build) hands each room its part.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use crate::pod::confinement::Confinement;
-pub use crate::pod::handler::RuntimeHandlers;
+pub use crate::settings::NodeSettings;
 
-pub use pintle_kube_types::sysctl::Allowlist as SysctlAllowlist;
 pub use pintle_view::Rollback;
-use serde::{Deserialize, Serialize};
 
 use crate::eviction::EvictionConfig;
 use crate::image::ImageConfig;
@@ -21,7 +18,6 @@ use crate::node::NodeAddress;
 use crate::node::allocatable::Reserved;
 use crate::node::shutdown::ShutdownPolicy;
 use pintle_datapath::dns::{KeeperConfig, Nameserver};
-use pintle_datapath::links::InterfaceSettings;
 use pintle_datapath::network::PluginsConfig;
 use pintle_datapath::network::secondary::Secondary;
 pub use pintle_volumes::kubelet_dir::KubeletDir;
@@ -75,8 +71,6 @@ pub struct AgentConfig {
     pub backup_credentials: pintle_volumes::restic::OwnCredentials,
     /// The directory that CSI drivers know as `/var/lib/kubelet`. It may not exist yet.
     pub kubelet_dir: KubeletDir,
-    /// Directories of CDI specs; a later one takes precedence.
-    pub cdi_spec_dirs: Vec<PathBuf>,
     /// The directory that log shippers know as `/var/log`.
     pub log_dir: LogDir,
     /// The directory of static pod manifests. It may not exist.
@@ -87,8 +81,6 @@ pub struct AgentConfig {
     pub cgroup_root: PathBuf,
     /// Directory on bpffs for pinned maps and links.
     pub bpffs_dir: PathBuf,
-    /// Bytes that the maps may take when they are full; `None`: a part of the machine's memory.
-    pub data_path_memory: Option<u64>,
     /// Registries and garbage collection. The store's root is [`Self::images_dir`].
     pub images: ImageConfig,
     /// Command line that becomes a pod's shim, normally `[/proc/self/exe, "shim"]`.
@@ -103,34 +95,10 @@ pub struct AgentConfig {
     /// A server of the cluster: the node is at the address from which this is reached; `None`: at
     /// the source address of the default route.
     pub towards: Option<SocketAddr>,
-    /// The links that are excluded from Services, or closed.
-    pub interfaces: InterfaceSettings,
-    /// Labels to put on the Node object besides the well-known ones.
-    pub node_labels: BTreeMap<String, String>,
-    /// Taints with which the Node is created.
-    pub node_taints: crate::node::taints::NodeTaints,
-    /// The node's HTTPS port; 0: closed; `None`: the cluster's `defaultKubeletPort`.
-    pub kubelet_port: Option<u16>,
-    /// The port of kube-proxy's health checks; `None`: closed.
-    pub proxy_health_port: Option<u16>,
-    /// Pods this node takes at most.
-    pub max_pods: u32,
-    /// Processes a pod may have at most (`pids.max` of its cgroup); `None`: no limit.
-    pub pod_pids_limit: Option<u64>,
-    /// Sysctls that pods may set.
-    pub allowed_sysctls: SysctlAllowlist,
-    /// Containers without a `seccompProfile` get `RuntimeDefault`.
-    pub seccomp_default: bool,
-    /// Further names of the runtime.
-    pub runtime_handlers: RuntimeHandlers,
+    /// The keys of the config file that need no conversion.
+    pub settings: NodeSettings,
     /// Eviction, reserved resources and node shutdown.
     pub resources: ResourceConfig,
-    /// CNI plugins that connect pods, in place of Pintle's own network.
-    pub pod_plugins: Option<PodPlugins>,
-    /// The conflist whose plugins run after Pintle's own network.
-    pub cni_chain: Option<PathBuf>,
-    /// Directories of CNI plugins, for those and for secondary networks.
-    pub cni_bin_dirs: Vec<PathBuf>,
     /// Resolvers for names outside the cluster; empty: those of the host's `/etc/resolv.conf`.
     pub dns_upstreams: Vec<Nameserver>,
     /// Where the agent's components report their health.
@@ -152,17 +120,10 @@ pub struct ResourceConfig {
     pub shutdown: ShutdownPolicy,
 }
 
-/// CNI plugins of others.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PodPlugins {
-    /// Folder of the networks, of which the first by name counts.
-    pub networks: PathBuf,
-}
-
 impl AgentConfig {
     /// Detects the node's addresses.
     pub fn node_address(&self) -> NodeAddress {
-        let interfaces = self.interfaces.clone();
+        let interfaces = self.settings.interfaces();
         NodeAddress::new(self.node_ip, self.towards, self.is_dual_stack(), interfaces)
     }
 
@@ -172,17 +133,16 @@ impl AgentConfig {
             &self.agent_dir(),
             self.kubelet_dir.path(),
             &self.instance_id,
-            self.seccomp_default,
+            self.settings.seccomp_default(),
         )
     }
 
     /// What pods that plugins connect need.
     pub(crate) fn plugins(&self) -> PluginsConfig {
-        let plugins = self.pod_plugins.as_ref();
         PluginsConfig {
-            networks: plugins.map(|plugins| plugins.networks.clone()),
-            chain: self.cni_chain.clone(),
-            folders: self.cni_bin_dirs.clone(),
+            networks: self.settings.cni_networks(),
+            chain: self.settings.cni_chain.clone(),
+            folders: self.settings.cni_bin_dirs(),
             state_dir: self.agent_dir().join("cni"),
             netns_dir: self.run_dir.join("netns"),
             instance_id: self.instance_id.clone(),

@@ -46,6 +46,9 @@ mod sharing;
 pub mod stats;
 pub mod stream;
 
+// Layer: the node's keys of the config file
+mod settings;
+
 // Layer: one worker for each pod, and their manager
 pub mod manager;
 pub mod worker;

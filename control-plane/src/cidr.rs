@@ -1,6 +1,8 @@
 //! The CIDRs in a cluster's settings. Their host bits are cleared when they are parsed.
 
-pub use pintle_kube_types::cidr::{CidrError, ClusterCidr, IpNet, Ipv4Net, overlaps, unroutable};
+pub use pintle_kube_types::cidr::{
+    CidrError, ClusterCidr, IpNet, Ipv4Net, overlaps, parse_pool, unroutable,
+};
 pub use pintle_kube_types::nat::is_endpoint;
 
 /// The text is not `ADDRESS/PREFIX`.
@@ -16,20 +18,6 @@ pub fn parse(text: &str) -> Result<IpNet, CidrParseError> {
 
 /// The CIDRs of one entry of an address pool.
 pub type Pool = Vec<IpNet>;
-
-/// The text is neither a CIDR nor `FIRST-LAST`.
-#[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error(
-    "invalid address range: expected a CIDR such as 192.0.2.240/28, or an ascending range such as 192.0.2.240-192.0.2.250"
-)]
-pub struct PoolParseError;
-
-/// Parses a CIDR or a first-to-last range.
-pub fn parse_pool(text: &str) -> Result<Pool, PoolParseError> {
-    let cidr = parse(text).ok().map(|net| vec![net]);
-    cidr.or_else(|| pintle_kube_types::cidr::parse_range(text))
-        .ok_or(PoolParseError)
-}
 
 #[cfg(test)]
 mod tests {

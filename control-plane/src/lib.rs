@@ -85,7 +85,7 @@ pub use pintle_etcd::EtcdListen;
 pub use pintle_kube_types::balancing::Forwarding;
 pub use pintle_kube_types::impact;
 pub use pintle_kube_types::quantity::Quantity;
-pub use pintle_kube_types::time::parse_duration;
+pub use pintle_kube_types::time::{InvalidDuration, deserialize_duration, parse_duration};
 pub use pintle_session::images;
 pub use pintle_transfer::partial_restore::RestoreError;
 pub use pintle_transfer::volume_backups;

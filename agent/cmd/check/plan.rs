@@ -102,8 +102,8 @@ impl Plan {
             ensure!(!is_server, "--role agent: this machine is already a server");
             let mut settings = config::check::before_join(instance, &agent_flags(up)?, &stored)?;
             if let Some(membership) = membership {
-                settings.pod_cidr = membership.pod_cidr.parse()?;
-                settings.service_cidr = membership.service_cidr.parse()?;
+                settings.record.pod_cidr = membership.pod_cidr.parse()?;
+                settings.record.service_cidr = membership.service_cidr.parse()?;
             }
             settings
         } else {
@@ -120,11 +120,15 @@ impl Plan {
             ensure!(
                 cluster != Cluster::New
                     || stored.server().is_none()
-                    || settings.datastore.is_some(),
+                    || settings.server.datastore.is_some(),
                 "this machine is a server, but control-plane/ is missing from {}; mount its disk, restore a snapshot, or rejoin",
                 data_dir.display()
             );
-            let in_file = settings.cluster.as_ref().and_then(|it| it.api_address);
+            let in_file = settings
+                .server
+                .cluster
+                .as_ref()
+                .and_then(|it| it.api_address);
             if let (Some(address), Cluster::New) = (up.api_address.or(in_file), cluster) {
                 config::bind::neighbour_of(address)?;
             }
@@ -183,8 +187,8 @@ impl Plan {
 
     /// The health of a machine that lacks what a cluster setting needs. An existing cluster may have turned it on through the API.
     pub(super) fn if_missing(&self, setting: fn(&ClusterSpec) -> Option<bool>) -> Health {
-        let is_new = self.cluster == Cluster::New && self.settings.datastore.is_none();
-        match self.settings.cluster.as_ref().and_then(setting) {
+        let is_new = self.cluster == Cluster::New && self.settings.server.datastore.is_none();
+        match self.settings.server.cluster.as_ref().and_then(setting) {
             Some(true) => Health::Degraded,
             _ if self.is_starting || is_new && !self.is_hidden => Health::Ok,
             _ => Health::Unspecified,

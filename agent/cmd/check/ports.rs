@@ -42,7 +42,7 @@ pub(super) fn of(plan: &Plan) -> Vec<Port> {
     };
     if settings.role == Role::Server {
         add("port", true, settings.bind, settings.port, Health::Failed);
-        if settings.datastore.is_none() {
+        if settings.server.datastore.is_none() {
             // A single server opens it when the second one joins.
             let joins =
                 plan.cluster == Cluster::Unjoined || settings.control_plane().joins.is_some();
@@ -70,17 +70,17 @@ pub(super) fn of(plan: &Plan) -> Vec<Port> {
         ipv4
     };
     for (purpose, port, if_taken) in [
-        ("kubeletPort", settings.kubelet_port, Health::Failed),
+        ("kubeletPort", settings.node.kubelet_port, Health::Failed),
         (
             "defaultKubeletPort",
-            (settings.cluster.as_ref())
-                .filter(|_| settings.kubelet_port.is_none())
+            (settings.server.cluster.as_ref())
+                .filter(|_| settings.node.kubelet_port.is_none())
                 .and_then(|it| it.kubelet_port(None)),
             Health::Degraded,
         ),
         (
             "proxyHealthPort",
-            settings.proxy_health_port,
+            settings.node.proxy_health_port(),
             Health::Degraded,
         ),
         (
@@ -91,7 +91,7 @@ pub(super) fn of(plan: &Plan) -> Vec<Port> {
     ] {
         add(purpose, true, both, port.unwrap_or(0), if_taken);
     }
-    if settings.pod_plugins.is_none() {
+    if settings.node.has_own_network() {
         add("VXLAN", false, ipv4, OVERLAY_PORT, Health::Degraded);
         add(
             "wireGuard",

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use pintle_control_plane::Quantity;
 use pintle_control_plane::audit::{AuditConfig, LogFile, Policy};
+use pintle_control_plane::deserialize_duration;
 use serde::Deserialize;
 
-use super::{ConfigError, absolute, duration_text};
+use super::{ConfigError, absolute};
 
 const DEFAULT_MAX_SIZE: u64 = 100 << 20;
 const LEAST_MAX_SIZE: u64 = 1 << 20;
@@ -21,7 +22,7 @@ pub(super) struct Audit {
     log_path: PathBuf,
     max_size: Option<String>,
     max_backups: Option<usize>,
-    #[serde(default, deserialize_with = "duration_text")]
+    #[serde(default, deserialize_with = "deserialize_duration")]
     max_age: Option<Duration>,
 }
 

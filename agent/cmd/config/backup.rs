@@ -8,10 +8,11 @@ use pintle_control_plane::Quantity;
 use pintle_control_plane::backup::{
     BackupConfig, Credentials, Destination, S3Config, VolumesConfig,
 };
+use pintle_control_plane::deserialize_duration;
 use pintle_volumes::restic::OwnCredentials;
 use serde::Deserialize;
 
-use super::{ConfigError, Settings, absolute, duration_text, read_file};
+use super::{ConfigError, InstanceRecord, absolute, read_file};
 use crate::flags::Instance;
 
 /// The value of `backup.destination` that asks for local snapshots.
@@ -23,7 +24,7 @@ const NO_DESTINATION: &str = "none";
 pub(super) struct Backup {
     destination: Option<String>,
     key_file: Option<PathBuf>,
-    #[serde(default, deserialize_with = "duration_text")]
+    #[serde(default, deserialize_with = "deserialize_duration")]
     interval: Option<Duration>,
     keep: Option<NonZeroUsize>,
     max_size: Option<String>,
@@ -36,7 +37,7 @@ pub(super) struct Backup {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Volumes {
     credentials_file: Option<PathBuf>,
-    #[serde(default, deserialize_with = "duration_text")]
+    #[serde(default, deserialize_with = "deserialize_duration")]
     timeout: Option<Duration>,
 }
 
@@ -95,19 +96,21 @@ fn invalid<T>(field: &'static str, reason: &str) -> Result<T, ConfigError> {
 
 /// The settings in the config file at `path`, or else those of this machine's last start, or else those in its default file.
 pub(crate) fn load(instance: &Instance, path: Option<&Path>) -> Result<BackupConfig, ConfigError> {
-    let default = super::source::default_file(instance).filter(|_| !Settings::are_known(instance));
+    let default =
+        super::source::default_file(instance).filter(|_| !InstanceRecord::exists(instance));
     let config = match path.or(default.as_deref()) {
         Some(path) => read_file(path)?
+            .server
             .backup
             .map(|it| it.resolve(instance))
             .transpose()?,
-        None => Settings::load(instance)?.and_then(|it| it.backup),
+        None => InstanceRecord::load(instance)?.and_then(|it| it.backup),
     };
     Ok(config.unwrap_or_else(|| BackupConfig::local(&instance.data_dir)))
 }
 
 /// What the node of a server adds to a request for a volume's backup.
-pub(crate) fn own_credentials(settings: &Settings) -> OwnCredentials {
+pub(crate) fn own_credentials(settings: &InstanceRecord) -> OwnCredentials {
     let Some(config) = settings.backup.clone() else {
         return OwnCredentials::default();
     };

@@ -15,11 +15,11 @@ use super::{ConfigError, ConfigFile};
 /// Sets `bind` in `file` if it would otherwise be loopback by default.
 pub(super) fn fill(file: &mut ConfigFile, up: &Up, stored: &Stored) -> Result<(), ConfigError> {
     let last = stored.server().filter(|_| !up.reconfigure);
-    if up.bind.or(file.bind).is_some() || last.is_some_and(|it| !it.bind.is_loopback()) {
+    if up.bind.or(file.server.bind).is_some() || last.is_some_and(|it| !it.bind.is_loopback()) {
         return Ok(());
     }
-    let node_ip = up.node_ip.or(file.node_ip);
-    file.bind = match (&up.join, up.api_address.or(file.api_address)) {
+    let node_ip = up.node_ip.or(file.machine.node_ip);
+    file.server.bind = match (&up.join, up.api_address.or(file.cluster.api_address)) {
         // The join reports a server that cannot be reached.
         (Some(server), _) => {
             source_towards(server).map(|own| node_ip.filter(|_| !own.is_loopback()).unwrap_or(own))

@@ -1,13 +1,15 @@
 //! Refuses values that parse but cannot work, before anything on the host or in the cluster changes.
 
 use std::net::IpAddr;
+use std::path::Path;
 
+use pintle_agent::config::NodeSettings;
 use pintle_agent::node::object::{label_error, name_error};
 use pintle_agent::preflight::{self, Host, PreflightError};
 use pintle_agent::session::membership::Membership;
 use pintle_control_plane::ControlPlaneConfig;
 use pintle_control_plane::cidr::{self, IpNet};
-use pintle_datapath::links::Masquerade;
+use pintle_datapath::links::{HostFirewall, Masquerade};
 
 use super::{ConfigError, ConfigFile, Role, Settings};
 use crate::config::flags::Agent;
@@ -42,7 +44,7 @@ pub(crate) fn before_join(
         pod_cidr: defaults.pod_cidr.to_string(),
         ..Membership::default()
     };
-    Settings::of_member(instance, agent, file, &membership)
+    Settings::of_member(instance, agent, &file, &membership)
 }
 
 /// The checks of a config file that do not depend on its machine, for `pintle import`.
@@ -50,13 +52,13 @@ pub(crate) fn portable(
     settings: &serde_json::Map<String, serde_json::Value>,
 ) -> Result<(), String> {
     let text = serde_json::Value::from(settings.clone()).to_string();
-    let mut file: ConfigFile = pintle_yaml::from_str(&text).map_err(|error| error.to_string())?;
+    let mut file = ConfigFile::from_text(&text).map_err(|error| error.to_string())?;
     // Their files are on that machine.
-    file.registries.clear();
-    let parts = file.resources().and(file.images());
+    file.images.registries.clear();
+    let parts = file.resources.resolve().and(file.images.resolve());
     parts.map_err(|error| error.to_string())?;
-    let name = file.node_name.as_deref().and_then(name_error);
-    let mut labels = file.node_labels.iter();
+    let name = file.machine.node_name.as_deref().and_then(name_error);
+    let mut labels = file.node.node_labels.iter();
     name.or_else(|| labels.find_map(|(key, value)| label_error(key, value)))
         .map_or(Ok(()), Err)
 }
@@ -64,14 +66,14 @@ pub(crate) fn portable(
 impl Settings {
     /// Refuses a kernel that cannot run a node with these settings.
     pub(crate) fn check_host(&self) -> Result<Host, PreflightError> {
-        preflight::check(self.cgroup_parent.as_deref(), self.pod_plugins.is_none())
+        preflight::check(self.cgroup_parent.as_deref(), self.node.has_own_network())
     }
 }
 
 pub(super) fn all(settings: &Settings) -> Result<(), ConfigError> {
     labels(settings)?;
     addresses(settings)?;
-    if let Some(limit) = settings.pod_pids_limit
+    if let Some(limit) = settings.node.pod_pids_limit
         && !(1..=MAX_PIDS).contains(&limit)
     {
         let reason =
@@ -100,16 +102,13 @@ pub(super) fn all(settings: &Settings) -> Result<(), ConfigError> {
             "invalid path: expected another directory than staticPodPath".to_owned(),
         );
     }
-    if settings.interfaces.masquerade != Masquerade::Netfilter && settings.pod_plugins.is_some() {
-        let reason = "`ebpf` is not supported with `podNetwork: cni`";
-        return invalid("masquerade", reason.to_owned());
-    }
+    pod_network(&settings.node)?;
     if let Some(path) = (settings.watchdog_device.as_ref()).filter(|it| it.is_relative()) {
         let path = path.display();
         let reason = format!("invalid path `{path}`: expected one such as /dev/watchdog0");
         return invalid("watchdogDevice", reason);
     }
-    let mut cdi_dirs = settings.cdi_spec_dirs.iter().flatten();
+    let mut cdi_dirs = settings.node.cdi_spec_dirs().into_iter();
     if let Some(path) = cdi_dirs.find(|path| path.is_relative()) {
         let reason = format!(
             "invalid path `{}`: expected an absolute path",
@@ -123,12 +122,50 @@ pub(super) fn all(settings: &Settings) -> Result<(), ConfigError> {
     Ok(())
 }
 
+/// Refuses the settings of one kind of pod network beside the other kind.
+fn pod_network(node: &NodeSettings) -> Result<(), ConfigError> {
+    let is_conflist = |path: &Path| {
+        path.is_absolute()
+            && path
+                .extension()
+                .is_some_and(|extension| extension == "conflist")
+    };
+    let (field, reason) = if node.has_own_network() {
+        if node.cni_conf_dir.is_some() {
+            ("podNetwork", "cniConfDir requires `podNetwork: cni`")
+        } else if !node.cni_chain.as_deref().is_none_or(is_conflist) {
+            let reason = "expected the absolute path of a .conflist file, such as /etc/cni/net.d/10-pintle.conflist";
+            ("cniChain", reason)
+        } else {
+            return Ok(());
+        }
+    } else if node.host_firewall == Some(HostFirewall::Enforce) {
+        (
+            "hostFirewall",
+            "`enforce` is not supported with `podNetwork: cni`",
+        )
+    } else if node.cni_chain.is_some() {
+        (
+            "cniChain",
+            "with `podNetwork: cni`, add the plugins to that network's own list",
+        )
+    } else if node.masquerade != Masquerade::Netfilter {
+        (
+            "masquerade",
+            "`ebpf` is not supported with `podNetwork: cni`",
+        )
+    } else {
+        return Ok(());
+    };
+    invalid(field, reason.to_owned())
+}
+
 /// The API would refuse such a Node for ever.
 fn labels(settings: &Settings) -> Result<(), ConfigError> {
     if let Some(reason) = name_error(&settings.node_name) {
         return invalid("nodeName (--node-name)", reason);
     }
-    let mut labels = settings.node_labels.iter();
+    let mut labels = settings.node.node_labels.iter();
     match labels.find_map(|(key, value)| label_error(key, value)) {
         Some(reason) => invalid("nodeLabels", reason),
         None => Ok(()),
@@ -190,7 +227,7 @@ fn cluster(settings: &Settings) -> Result<(), ConfigError> {
         ),
         (
             "loadBalancerRanges",
-            settings.load_balancer_ranges().collect(),
+            settings.server.load_balancer_ranges().collect(),
         ),
     ];
     for (field, ranges) in ranges {

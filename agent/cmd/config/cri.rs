@@ -1,12 +1,11 @@
 //! The settings of `pintle cri`: those of a node that need no cluster.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use pintle_agent::session::membership::Membership;
 use pintle_control_plane::ControlPlaneConfig;
-use serde::de::IgnoredAny;
 
+use super::keys::Key;
 use super::{ConfigError, ConfigFile, Role, Settings, read_file};
 use crate::config::flags::{Agent, Cri};
 use crate::flags::Instance;
@@ -27,18 +26,11 @@ const POD_CIDR: &str = "10.88.0.0/24";
 /// There are no Services, but the data path needs a range: this one is reserved and unassigned (RFC 6890).
 const NO_SERVICES: &str = "192.0.0.240/28";
 
-#[expect(
-    clippy::zero_sized_map_values,
-    reason = "a set would be read from a sequence"
-)]
 fn read(path: &Path) -> Result<ConfigFile, ConfigError> {
     let file = read_file(path)?;
-    let text = file.source.as_ref().map_or("", |source| &source.text);
-    // A blank file is no map.
-    let given: BTreeMap<String, IgnoredAny> = pintle_yaml::from_str(text).unwrap_or_default();
-    match given.keys().find(|key| !KEYS.contains(&key.as_str())) {
+    match file.keys().into_keys().find(|key| !KEYS.contains(&key.0)) {
         None => Ok(file),
-        Some(key) => Err(ConfigError::Parse {
+        Some(Key(key)) => Err(ConfigError::Parse {
             path: path.to_owned(),
             reason: format!(
                 "{key} needs a cluster; `pintle cri` takes {}",
@@ -53,7 +45,7 @@ impl Settings {
         let file = cri.config.as_deref().map(read).transpose()?;
         let file = file.unwrap_or_default();
         let pod_cidr = (cri.pod_cidr.map(|cidr| cidr.to_string()))
-            .or_else(|| file.pod_cidr.map(|cidr| cidr.to_string()))
+            .or_else(|| file.server.pod_cidr.map(|cidr| cidr.to_string()))
             .unwrap_or_else(|| POD_CIDR.to_owned());
         if pod_cidr.contains(':') {
             return Err(ConfigError::Value {
@@ -81,10 +73,9 @@ impl Settings {
             pod_cidr,
             ..Membership::default()
         };
-        Ok(Self {
-            role: Role::Cri,
-            ..Self::of_member(instance, &agent, file, &membership)?
-        })
+        let mut settings = Self::of_member(instance, &agent, &file, &membership)?;
+        settings.record.role = Role::Cri;
+        Ok(settings)
     }
 }
 

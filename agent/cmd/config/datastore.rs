@@ -4,13 +4,14 @@ use std::path::PathBuf;
 
 use pintle_control_plane::{DatastoreConfig, EtcdTls};
 
-use super::{ConfigError, ConfigFile, absolute, check_join};
+use super::server::ServerFile;
+use super::{ConfigError, absolute, check_join};
 use crate::config::flags::Up;
 
 /// The etcd that the state is to lie in, and the files it is reached with.
 pub(super) fn datastore(
     up: &Up,
-    file: &ConfigFile,
+    file: &ServerFile,
 ) -> Result<Option<DatastoreConfig>, ConfigError> {
     let path = |option, flag: &Option<PathBuf>, field: &Option<PathBuf>| {
         let path = flag.as_ref().or(field.as_ref());

@@ -1,285 +1,60 @@
-//! The config file: its fields, how it is read, and which of them an agent may have.
+//! The config file: its parts, how it is read, and which of them an agent may have.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use pintle_agent::config::{PodPlugins, RuntimeHandlers, SysctlAllowlist};
-use pintle_agent::image::{Registry, VerificationPolicy};
-use pintle_agent::node::taints::NodeTaints;
-use pintle_control_plane::cidr::IpNet;
-use pintle_control_plane::config::{ClusterSpec, Scoring, load_balancer};
-use pintle_control_plane::{ClusterCidr, EtcdAddress, EtcdListen, Forwarding};
-use pintle_datapath::links::{HostFirewall, InterfacePattern, Masquerade, XdpMode};
-use serde::Deserialize;
+use pintle_agent::config::NodeSettings;
+use pintle_control_plane::config::ClusterSpec;
 
+use super::images::ImagesFile;
+use super::machine::MachineFile;
+use super::resources::ResourcesFile;
+use super::server::ServerFile;
 use super::source::Source;
-use super::{
-    ConfigError, absolute, audit, backup, cidr_text, dns, has_changed_role, host_name, resources,
-    typo,
-};
-use crate::duration;
+use super::{ConfigError, has_changed_role, host_name, keys, typo};
 use crate::flags::Instance;
 
-/// The config file; every field may be left out. Unknown fields are refused.
-#[derive(Debug, Default, PartialEq, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
+/// The config file; every key may be left out. Each part takes [its own keys](keys), and an unknown key is refused.
+#[derive(Debug, Default, PartialEq)]
 pub(crate) struct ConfigFile {
-    pub(super) kubeconfig: Option<PathBuf>,
-    pub(super) kubeconfig_mode: Option<String>,
-    pub(super) kubeconfig_group: Option<String>,
-    pub(super) bind: Option<IpAddr>,
-    pub(super) api_address: Option<IpAddr>,
-    pub(super) advertise: Option<IpAddr>,
-    pub(super) tls_sans: Option<Vec<String>>,
-    pub(super) node_certificate_life: Option<String>,
-    pub(super) secrets_key_file: Option<PathBuf>,
-    #[serde(rename = "authenticationConfigFile")]
-    pub(super) authentication: Option<PathBuf>,
-    pub(super) port: Option<u16>,
-    pub(super) node_name: Option<String>,
-    pub(super) node_ip: Option<IpAddr>,
-    pub(super) node_external_ip: Option<Ipv4Addr>,
-    pub(super) kubelet_port: Option<u16>,
-    pub(super) proxy_health_port: Option<u16>,
-    #[serde(default)]
-    pub(super) exclude_interfaces: Vec<InterfacePattern>,
-    #[serde(default)]
-    pub(super) close_interfaces: Vec<InterfacePattern>,
-    #[serde(default)]
-    pub(super) host_firewall: Option<HostFirewall>,
-    #[serde(default)]
-    pub(super) masquerade: Masquerade,
-    #[serde(default)]
-    pub(super) xdp: XdpMode,
-    #[serde(default)]
-    pub(super) node_labels: BTreeMap<String, String>,
-    #[serde(default)]
-    pub(super) node_taints: NodeTaints,
-    #[serde(default, deserialize_with = "parsed")]
-    pub(super) pod_cidr: Option<ClusterCidr>,
-    #[serde(default, deserialize_with = "parsed")]
-    pub(super) service_cidr: Option<ClusterCidr>,
-    #[serde(default, deserialize_with = "cidr_text::list::deserialize")]
-    pub(super) load_balancer_ranges: Vec<IpNet>,
-    #[serde(default)]
-    pub(super) load_balancer_pools: Vec<load_balancer::Pool>,
-    #[serde(default)]
-    pub(super) load_balancer_classes: Vec<String>,
-    pub(super) load_balancer_node_addresses: Option<bool>,
-    #[serde(default, deserialize_with = "parsed")]
-    pub(super) forwarding: Option<Forwarding>,
-    pub(super) strict_network_policy: Option<bool>,
-    #[serde(rename = "denyServiceExternalIPs")]
-    pub(super) deny_external_ips: Option<bool>,
-    #[serde(default, deserialize_with = "parsed")]
-    pub(super) store_quota: Option<pintle_control_plane::QuotaSetting>,
-    pub(super) cluster_domain: Option<String>,
-    pub(super) etcd_listen: Option<EtcdListen>,
-    #[serde(default, deserialize_with = "parsed")]
-    pub(super) datastore: Option<EtcdAddress>,
-    pub(super) datastore_ca: Option<PathBuf>,
-    pub(super) datastore_cert: Option<PathBuf>,
-    pub(super) datastore_key: Option<PathBuf>,
-    pub(super) raft_port: Option<u16>,
-    pub(super) raft_advertise: Option<IpAddr>,
-    pub(super) max_pods: Option<u32>,
-    pub(super) pod_pids_limit: Option<u64>,
-    #[serde(default)]
-    pub(super) allowed_unsafe_sysctls: SysctlAllowlist,
-    pub(super) seccomp_default: Option<bool>,
-    #[serde(default)]
-    pub(super) eviction_hard: BTreeMap<String, String>,
-    #[serde(default)]
-    pub(super) eviction_soft: BTreeMap<String, String>,
-    #[serde(default)]
-    pub(super) eviction_soft_grace_period: BTreeMap<String, String>,
-    #[serde(default)]
-    pub(super) eviction_minimum_reclaim: BTreeMap<String, String>,
-    #[serde(default)]
-    pub(super) eviction_max_pod_grace_period: u32,
-    #[serde(default, deserialize_with = "duration_text")]
-    pub(super) eviction_pressure_transition_period: Option<Duration>,
-    #[serde(default)]
-    pub(super) kube_reserved: BTreeMap<String, String>,
-    #[serde(default)]
-    pub(super) system_reserved: BTreeMap<String, String>,
-    #[serde(default)]
-    pub(super) memory_swap: resources::MemorySwap,
-    #[serde(rename = "userspaceOOMKill")]
-    pub(super) userspace_oom_kill: Option<bool>,
-    #[serde(default, deserialize_with = "duration_text")]
-    pub(super) shutdown_grace_period: Option<Duration>,
-    #[serde(default, deserialize_with = "duration_text")]
-    pub(super) shutdown_grace_period_critical_pods: Option<Duration>,
-    #[serde(default)]
-    pub(super) shutdown_grace_period_by_pod_priority: Vec<resources::ShutdownGroup>,
-    pub(super) cgroup_parent: Option<PathBuf>,
-    pub(super) kubelet_dir: Option<PathBuf>,
-    pub(super) cdi_spec_dirs: Option<Vec<PathBuf>>,
-    pub(super) container_log_dir: Option<PathBuf>,
-    pub(super) static_pod_path: Option<PathBuf>,
-    pub(super) addon_path: Option<PathBuf>,
-    pub(super) data_path_memory: Option<String>,
-    #[serde(default, deserialize_with = "duration_text")]
-    pub(super) node_monitor_grace_period: Option<Duration>,
-    #[serde(default, deserialize_with = "duration_text")]
-    pub(super) node_startup_grace_period: Option<Duration>,
-    pub(super) node_eviction_rate: Option<f64>,
-    pub(super) secondary_node_eviction_rate: Option<f64>,
-    pub(super) unhealthy_zone_threshold: Option<f64>,
-    pub(super) large_cluster_size_threshold: Option<usize>,
-    pub(super) terminated_pod_gc_threshold: Option<usize>,
-    #[serde(default, deserialize_with = "parsed")]
-    pub(super) scheduler_scoring_strategy: Option<Scoring>,
-    pub(super) default_not_ready_toleration_seconds: Option<i64>,
-    pub(super) default_unreachable_toleration_seconds: Option<i64>,
-    pub(super) anonymous_auth: Option<bool>,
-    pub(super) pod_security: Option<pintle_control_plane::config::pod_security::PodSecurity>,
-    pub(super) traffic_failover: Option<bool>,
-    pub(super) image_sharing: Option<bool>,
-    pub(super) traefik: Option<bool>,
-    pub(super) traefik_image: Option<String>,
-    pub(super) local_path_class: Option<bool>,
-    pub(super) default_kubelet_port: Option<i64>,
-    pub(super) fencing: Option<bool>,
-    pub(super) watchdog_device: Option<PathBuf>,
-    pub(super) wire_guard: Option<bool>,
-    pub(super) audit: Option<audit::Audit>,
-    pub(super) backup: Option<backup::Backup>,
-    pub(super) pod_network: Option<PodNetwork>,
-    pub(super) cni_conf_dir: Option<PathBuf>,
-    pub(super) cni_chain: Option<PathBuf>,
-    #[serde(default)]
-    pub(super) runtime_handlers: RuntimeHandlers,
-    #[serde(default)]
-    pub(super) cni_bin_dirs: Vec<PathBuf>,
-    #[serde(default)]
-    pub(super) registries: BTreeMap<String, Registry>,
-    #[serde(default)]
-    pub(super) image_pull_credentials_verification_policy: VerificationPolicy,
-    pub(super) image_cache_size: Option<String>,
-    #[serde(rename = "imageGCHighThresholdPercent")]
-    pub(super) image_gc_high_threshold: Option<i64>,
-    #[serde(rename = "imageGCLowThresholdPercent")]
-    pub(super) image_gc_low_threshold: Option<i64>,
-    #[serde(default, rename = "imageMinimumGCAge")]
-    #[serde(deserialize_with = "duration_text")]
-    pub(super) image_minimum_gc_age: Option<Duration>,
-    #[serde(default, rename = "imageMaximumGCAge")]
-    #[serde(deserialize_with = "duration_text")]
-    pub(super) image_maximum_gc_age: Option<Duration>,
-    #[serde(default)]
-    pub(super) dns: dns::Dns,
-    #[serde(skip)]
+    pub(super) machine: MachineFile,
+    pub(super) node: NodeSettings,
+    pub(super) resources: ResourcesFile,
+    pub(super) images: ImagesFile,
+    pub(super) server: ServerFile,
+    /// The settings that all servers share.
+    pub(super) cluster: ClusterSpec,
     pub(super) source: Option<Source>,
-    /// The last start's [`other_file`](super::Settings::other_file).
-    #[serde(skip)]
+    /// The last start's [`other_file`](super::InstanceRecord::other_file).
     pub(super) last_other_file: Option<PathBuf>,
 }
 
-/// Who connects pods.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) enum PodNetwork {
-    /// Pintle.
-    Pintle,
-    /// The plugins of a CNI network.
-    Cni,
-}
-
 impl ConfigFile {
-    /// The settings that all servers share.
-    pub(super) fn cluster(&self) -> ClusterSpec {
-        ClusterSpec {
-            api_address: self.api_address,
-            load_balancer_ranges: self.load_balancer_ranges.clone(),
-            load_balancer_pools: self.load_balancer_pools.clone(),
-            load_balancer_classes: self.load_balancer_classes.clone(),
-            load_balancer_node_addresses: self.load_balancer_node_addresses,
-            dns: self.dns.rules(),
-            scoring: self.scheduler_scoring_strategy,
-            grace: self.node_monitor_grace_period,
-            startup_grace: self.node_startup_grace_period,
-            eviction_rate: self.node_eviction_rate,
-            secondary_eviction_rate: self.secondary_node_eviction_rate,
-            unhealthy_zone_threshold: self.unhealthy_zone_threshold,
-            large_zone: self.large_cluster_size_threshold,
-            terminated_pods: self.terminated_pod_gc_threshold,
-            not_ready_seconds: self.default_not_ready_toleration_seconds,
-            unreachable_seconds: self.default_unreachable_toleration_seconds,
-            anonymous_auth: self.anonymous_auth,
-            pod_security: self.pod_security.clone(),
-            traffic_failover: self.traffic_failover,
-            image_sharing: self.image_sharing,
-            traefik: self.traefik,
-            traefik_image: self.traefik_image.clone(),
-            local_path_class: self.local_path_class,
-            default_kubelet_port: self.default_kubelet_port,
-            fencing: self.fencing,
-            wireguard: self.wire_guard,
-            strict_network_policy: self.strict_network_policy,
-            deny_external_ips: self.deny_external_ips,
-        }
-    }
-
-    /// The plugins that connect pods, if Pintle does not.
-    pub(super) fn pod_plugins(&self) -> Result<Option<PodPlugins>, ConfigError> {
-        if self.pod_network != Some(PodNetwork::Cni) {
-            return if self.cni_conf_dir.is_some() {
-                Err(ConfigError::Field {
-                    field: "podNetwork",
-                    reason: "cniConfDir requires `podNetwork: cni`".to_owned(),
-                })
-            } else {
-                Ok(None)
-            };
-        }
-        if self.host_firewall == Some(HostFirewall::Enforce) {
-            return Err(ConfigError::Field {
-                field: "hostFirewall",
-                reason: "`enforce` is not supported with `podNetwork: cni`".to_owned(),
-            });
-        }
-        let networks = self.cni_conf_dir.as_deref().unwrap_or(Path::new(NETWORKS));
-        Ok(Some(PodPlugins {
-            networks: absolute("config", networks)?,
-        }))
-    }
-
-    pub(super) fn cni_chain(&self) -> Result<Option<PathBuf>, ConfigError> {
-        let Some(path) = &self.cni_chain else {
-            return Ok(None);
-        };
-        let reason = if self.pod_network == Some(PodNetwork::Cni) {
-            "with `podNetwork: cni`, add the plugins to that network's own list"
-        } else if path.is_relative() || path.extension().is_none_or(|it| it != "conflist") {
-            "expected the absolute path of a .conflist file, such as /etc/cni/net.d/10-pintle.conflist"
-        } else {
-            return Ok(Some(path.clone()));
-        };
-        Err(ConfigError::Field {
-            field: "cniChain",
-            reason: reason.to_owned(),
+    /// Reads each part from the same text.
+    pub(super) fn from_text(text: &str) -> Result<Self, pintle_yaml::Error> {
+        pintle_yaml::from_str::<keys::Given>(text)?;
+        let machine: MachineFile = pintle_yaml::from_str(text)?;
+        Ok(Self {
+            node: pintle_yaml::from_str(text)?,
+            resources: pintle_yaml::from_str(text)?,
+            images: pintle_yaml::from_str(text)?,
+            server: pintle_yaml::from_str(text)?,
+            cluster: ClusterSpec {
+                dns: machine.dns.rules(),
+                ..pintle_yaml::from_str(text)?
+            },
+            machine,
+            source: None,
+            last_other_file: None,
         })
     }
 
-    pub(super) fn cni_bin_dirs(&self) -> Result<Vec<PathBuf>, ConfigError> {
-        let folders = match self.cni_bin_dirs.as_slice() {
-            [] => &PLUGINS.map(PathBuf::from),
-            folders => folders,
-        };
-        folders.iter().map(|it| absolute("config", it)).collect()
+    /// The keys that its text has.
+    pub(super) fn keys(&self) -> keys::Given {
+        let text = self.source.as_ref().map_or("", |source| &source.text);
+        // The text has been read before, so only a blank one is no map.
+        pintle_yaml::from_str(text).unwrap_or_default()
     }
-}
 
-/// Where CNI networks are, unless the config file says otherwise.
-const NETWORKS: &str = "/etc/cni/net.d";
-/// Where their plugins are: those of Debian's package in the second one.
-pub(super) const PLUGINS: [&str; 2] = ["/opt/cni/bin", "/usr/lib/cni"];
-
-impl ConfigFile {
     /// Like [`Self::of_agent`], but a demoted server may keep the settings that a promotion would need again.
     pub(crate) fn of_worker(instance: &Instance, path: Option<&Path>) -> Result<Self, ConfigError> {
         match Self::of_agent(path) {
@@ -295,106 +70,24 @@ impl ConfigFile {
         let Some(path) = path else {
             return Ok(Self::default());
         };
-        let file = read_file(path)?;
-        for (field, is_given) in [
-            ("kubeconfig", file.kubeconfig.is_some()),
-            ("kubeconfigMode", file.kubeconfig_mode.is_some()),
-            ("kubeconfigGroup", file.kubeconfig_group.is_some()),
-            ("bind", file.bind.is_some()),
-            ("apiAddress", file.api_address.is_some()),
-            ("advertise", file.advertise.is_some()),
-            ("tlsSans", file.tls_sans.iter().any(|it| !it.is_empty())),
-            ("nodeCertificateLife", file.node_certificate_life.is_some()),
-            ("addonPath", file.addon_path.is_some()),
-            ("secretsKeyFile", file.secrets_key_file.is_some()),
-            ("port", file.port.is_some()),
-            ("podCidr", file.pod_cidr.is_some()),
-            ("serviceCidr", file.service_cidr.is_some()),
-            ("loadBalancerRanges", !file.load_balancer_ranges.is_empty()),
-            ("loadBalancerPools", !file.load_balancer_pools.is_empty()),
-            (
-                "loadBalancerClasses",
-                !file.load_balancer_classes.is_empty(),
-            ),
-            (
-                "loadBalancerNodeAddresses",
-                file.load_balancer_node_addresses.is_some(),
-            ),
-            ("forwarding", file.forwarding.is_some()),
-            ("strictNetworkPolicy", file.strict_network_policy.is_some()),
-            ("podSecurity", file.pod_security.is_some()),
-            ("anonymousAuth", file.anonymous_auth.is_some()),
-            ("trafficFailover", file.traffic_failover.is_some()),
-            ("imageSharing", file.image_sharing.is_some()),
-            ("traefik", file.traefik.is_some()),
-            ("traefikImage", file.traefik_image.is_some()),
-            ("localPathClass", file.local_path_class.is_some()),
-            ("defaultKubeletPort", file.default_kubelet_port.is_some()),
-            ("fencing", file.fencing.is_some()),
-            ("wireGuard", file.wire_guard.is_some()),
-            ("a rule in dns", !file.dns.rules().is_empty()),
-            ("denyServiceExternalIPs", file.deny_external_ips.is_some()),
-            ("storeQuota", file.store_quota.is_some()),
-            ("authenticationConfigFile", file.authentication.is_some()),
-            ("audit", file.audit.is_some()),
-            ("backup", file.backup.is_some()),
-            ("clusterDomain", file.cluster_domain.is_some()),
-            ("etcdListen", file.etcd_listen.is_some()),
-            ("datastore", file.datastore.is_some()),
-            ("datastoreCa", file.datastore_ca.is_some()),
-            ("datastoreCert", file.datastore_cert.is_some()),
-            ("datastoreKey", file.datastore_key.is_some()),
-            ("raftPort", file.raft_port.is_some()),
-            ("raftAdvertise", file.raft_advertise.is_some()),
-            (
-                "nodeMonitorGracePeriod",
-                file.node_monitor_grace_period.is_some(),
-            ),
-            (
-                "nodeStartupGracePeriod",
-                file.node_startup_grace_period.is_some(),
-            ),
-            ("nodeEvictionRate", file.node_eviction_rate.is_some()),
-            (
-                "secondaryNodeEvictionRate",
-                file.secondary_node_eviction_rate.is_some(),
-            ),
-            (
-                "unhealthyZoneThreshold",
-                file.unhealthy_zone_threshold.is_some(),
-            ),
-            (
-                "largeClusterSizeThreshold",
-                file.large_cluster_size_threshold.is_some(),
-            ),
-            (
-                "terminatedPodGcThreshold",
-                file.terminated_pod_gc_threshold.is_some(),
-            ),
-            (
-                "schedulerScoringStrategy",
-                file.scheduler_scoring_strategy.is_some(),
-            ),
-            (
-                "defaultNotReadyTolerationSeconds",
-                file.default_not_ready_toleration_seconds.is_some(),
-            ),
-            (
-                "defaultUnreachableTolerationSeconds",
-                file.default_unreachable_toleration_seconds.is_some(),
-            ),
-        ] {
-            if is_given {
-                let path = path.to_owned();
-                return Err(ConfigError::ServerOnly { path, field });
-            }
+        let mut file = read_file(path)?;
+        // An empty list sets nothing, so one template can serve all machines.
+        file.server.tls_sans.take_if(|names| names.is_empty());
+        if file.server == ServerFile::default() && file.cluster == ClusterSpec::default() {
+            return Ok(file);
         }
-        Ok(file)
+        let mut given = file.keys().into_iter();
+        let key = given.find(|(key, value)| value.is_some() && keys::OF_SERVERS.contains(&key.0));
+        Err(ConfigError::ServerOnly {
+            path: path.to_owned(),
+            // The key `dns` also holds a node's upstreams.
+            field: key.map_or("a rule in dns", |(key, _)| key.0),
+        })
     }
 
     /// Name of the node: the flag's, the file's, or the machine's.
     pub(crate) fn node_name(&self, flag: Option<&str>) -> Result<String, ConfigError> {
-        match flag.or(self.node_name.as_deref()) {
+        match flag.or(self.machine.node_name.as_deref()) {
             Some(name) => Ok(name.to_owned()),
             None => host_name(),
         }
@@ -402,7 +95,7 @@ impl ConfigFile {
 
     /// The name somebody asked for.
     pub(crate) fn given_node_name<'a>(&'a self, flag: Option<&'a str>) -> Option<&'a str> {
-        flag.or(self.node_name.as_deref())
+        flag.or(self.machine.node_name.as_deref())
     }
 }
 
@@ -435,32 +128,10 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<ConfigFile, ConfigError> 
     if !has_settings(text) {
         return Ok(ConfigFile::default());
     }
-    pintle_yaml::from_str(text).map_err(|error| ConfigError::Parse {
+    ConfigFile::from_text(text).map_err(|error| ConfigError::Parse {
         path: path.to_path_buf(),
         reason: error.with_excerpt(Some(typo::unknown_field)),
     })
-}
-
-/// What has a text form of its own.
-fn parsed<'de, T, D>(deserializer: D) -> Result<Option<T>, D::Error>
-where
-    T: std::str::FromStr<Err: std::fmt::Display>,
-    D: serde::Deserializer<'de>,
-{
-    String::deserialize(deserializer)?
-        .parse()
-        .map(Some)
-        .map_err(serde::de::Error::custom)
-}
-
-/// Durations as Kubernetes' settings have them: `40s`, `1m30s`, `500ms`.
-pub(super) fn duration_text<'de, D: serde::Deserializer<'de>>(
-    deserializer: D,
-) -> Result<Option<Duration>, D::Error> {
-    let text = String::deserialize(deserializer)?;
-    duration::parse(&text)
-        .map(Some)
-        .map_err(serde::de::Error::custom)
 }
 
 #[cfg(test)]
@@ -482,15 +153,15 @@ mod tests {
         ))
         .unwrap();
         assert_eq!(
-            format!("{:?}", file.node_labels),
+            format!("{:?}", file.node.node_labels),
             r#"{"a": "1.10", "b": "no"}"#
         );
-        assert_eq!(file.kubeconfig_mode.as_deref(), Some("0640"));
+        assert_eq!(file.server.kubeconfig_mode.as_deref(), Some("0640"));
         assert_eq!(
-            (file.fencing, file.max_pods, file.port),
-            (Some(true), Some(16), None)
+            (file.cluster.fencing, file.node.max_pods(), file.server.port),
+            (Some(true), 16, None)
         );
-        assert_eq!(file.node_eviction_rate, Some(1.0));
+        assert_eq!(file.cluster.eviction_rate, Some(1.0));
     }
 
     #[test]
@@ -503,6 +174,31 @@ mod tests {
             let error = read(text).unwrap_err();
             assert!(error.contains(position), "{error}");
             assert!(error.contains("| port: 1"), "{error}");
+        }
+    }
+
+    #[test]
+    fn an_agent_is_refused_each_setting_of_a_server_but_not_an_empty_one() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let refused_key = |text: &str| {
+            std::fs::write(&file, text).unwrap();
+            match ConfigFile::of_agent(Some(file.path())) {
+                Ok(_) => None,
+                Err(ConfigError::ServerOnly { field, .. }) => Some(field),
+                Err(error) => panic!("{text}: {error}"),
+            }
+        };
+        for (text, key) in [
+            ("maxPods: 5\ndns: {upstreams: ['192.0.2.53:53']}", None),
+            ("tlsSans: []\nloadBalancerRanges: []\nbind: ~", None),
+            ("bind: ~\nraftPort: 2381", Some("raftPort")),
+            ("wireGuard: false", Some("wireGuard")),
+            (
+                "dns: {hosts: [{ip: 192.0.2.1, hostnames: [a.test]}]}",
+                Some("a rule in dns"),
+            ),
+        ] {
+            assert_eq!(refused_key(text), key, "{text}");
         }
     }
 }

@@ -1,16 +1,44 @@
 //! The config file's settings for images, and a server's use of them for its image directory.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use pintle_agent::image::{self, GcPolicy, ImageConfig, Reference, RegistryLogin};
-use pintle_control_plane::Quantity;
+use pintle_agent::image::{
+    self, GcPolicy, ImageConfig, Reference, Registry, RegistryLogin, VerificationPolicy,
+};
 use pintle_control_plane::images::{Name, Registries, Secret};
+use pintle_control_plane::{Quantity, deserialize_duration};
+use serde::Deserialize;
 
-use super::{ConfigError, ConfigFile};
+use super::ConfigError;
 
-impl ConfigFile {
+/// That part of the config file.
+#[derive(Debug, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct ImagesFile {
+    pub(super) registries: BTreeMap<String, Registry>,
+    image_pull_credentials_verification_policy: VerificationPolicy,
+    image_cache_size: Option<String>,
+    #[serde(rename = "imageGCHighThresholdPercent")]
+    image_gc_high_threshold: Option<i64>,
+    #[serde(rename = "imageGCLowThresholdPercent")]
+    image_gc_low_threshold: Option<i64>,
+    #[serde(
+        rename = "imageMinimumGCAge",
+        deserialize_with = "deserialize_duration"
+    )]
+    image_minimum_gc_age: Option<Duration>,
+    #[serde(
+        rename = "imageMaximumGCAge",
+        deserialize_with = "deserialize_duration"
+    )]
+    image_maximum_gc_age: Option<Duration>,
+}
+
+impl ImagesFile {
     /// The image store's settings, validated.
-    pub(super) fn images(&self) -> Result<ImageConfig, ConfigError> {
+    pub(super) fn resolve(&self) -> Result<ImageConfig, ConfigError> {
         for (host, registry) in &self.registries {
             registry
                 .validate(host)
@@ -166,7 +194,10 @@ mod tests {
         let text = "imageMinimumGCAge: 1h\nregistries: {r.test: {username: me, password: hunter2}}";
         let settings = settings(text).unwrap();
         assert_eq!(settings.images.gc.minimum_age.as_secs(), 3600);
-        let shown = format!("{settings:?} {}", serde_json::to_string(&settings).unwrap());
+        let shown = format!(
+            "{settings:?} {}",
+            serde_json::to_string(&settings.record).unwrap()
+        );
         assert!(!shown.contains("hunter2"));
     }
 }

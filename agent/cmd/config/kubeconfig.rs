@@ -2,12 +2,13 @@
 
 use pintle_control_plane::config::Access;
 
-use super::{ConfigError, ConfigFile};
+use super::ConfigError;
+use super::server::ServerFile;
 
 /// The static binary cannot load the host's NSS modules, so a directory service's group needs its number.
 const GROUPS: &str = "/etc/group";
 
-impl ConfigFile {
+impl ServerFile {
     /// `None` if neither setting is given.
     pub(super) fn kubeconfig_access(&self) -> Result<Option<Access>, ConfigError> {
         let group = self.kubeconfig_group.as_deref().map(group_id).transpose()?;
@@ -64,7 +65,7 @@ mod tests {
         let access = |text: &str| {
             std::fs::write(&file, text).unwrap();
             let settings = resolve(&["--config", file.path().to_str().unwrap()]);
-            settings.map(|it| it.kubeconfig_access.map(|it| (it.mode, it.group)))
+            settings.map(|it| it.server.kubeconfig_access.map(|it| (it.mode, it.group)))
         };
         assert_eq!(access("").unwrap(), None);
         for (text, expected) in [

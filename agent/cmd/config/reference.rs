@@ -1,8 +1,14 @@
 //! The reference of settings, from which a test generates the tables of `docs/configuration.md`.
 
+use pintle_agent::config::NodeSettings;
+use pintle_control_plane::config::ClusterSpec;
+use serde::Deserialize as _;
 use serde_json::json;
 
-use super::ConfigFile;
+use super::images::ImagesFile;
+use super::machine::MachineFile;
+use super::resources::ResourcesFile;
+use super::server::ServerFile;
 
 /// The keys, their default and their meaning. The last two are Markdown.
 type Row = (&'static str, &'static str, &'static str);
@@ -149,9 +155,17 @@ pub(crate) const SECTIONS: &[(&str, &[Row])] = &[
 
 /// The fields that the config file accepts below `path`, which serde lists when it refuses an unknown one.
 fn fields(path: &str) -> Vec<String> {
-    let keys = path.rsplit('.').filter(|it| !it.is_empty());
+    let keys = path.rsplit('.');
     let file = keys.fold(json!({"?": 0}), |value, key| json!({key: value}));
-    let error = serde_json::from_value::<ConfigFile>(file).err();
+    let errors = [
+        MachineFile::deserialize(&file).err(),
+        NodeSettings::deserialize(&file).err(),
+        ResourcesFile::deserialize(&file).err(),
+        ImagesFile::deserialize(&file).err(),
+        ServerFile::deserialize(&file).err(),
+        ClusterSpec::deserialize(&file).err(),
+    ];
+    let error = errors.into_iter().flatten().next();
     let error = error.map_or_default(|it| it.to_string());
     let expected = error.strip_prefix("unknown field `?`").unwrap_or_default();
     let names = expected.split('`').skip(1).step_by(2);
@@ -160,7 +174,8 @@ fn fields(path: &str) -> Vec<String> {
 
 /// The path of every setting that the config file accepts.
 pub(crate) fn keys() -> Vec<String> {
-    let (mut pending, mut keys) = (fields(""), Vec::new());
+    let mut pending: Vec<_> = super::keys::ALL.iter().map(ToString::to_string).collect();
+    let mut keys = Vec::new();
     while let Some(mut path) = pending.pop() {
         if path == "registries" {
             path.push_str(".HOST");

@@ -7,15 +7,39 @@ use pintle_agent::config::ResourceConfig;
 use pintle_agent::eviction::EvictionSettings;
 use pintle_agent::node::allocatable::Reserved;
 use pintle_agent::node::shutdown::ShutdownPolicy;
+use pintle_control_plane::deserialize_duration;
 use serde::Deserialize;
 
-use super::{ConfigError, ConfigFile};
+use super::ConfigError;
 use crate::duration;
+
+/// That part of the config file.
+#[derive(Debug, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct ResourcesFile {
+    eviction_hard: BTreeMap<String, String>,
+    eviction_soft: BTreeMap<String, String>,
+    eviction_soft_grace_period: BTreeMap<String, String>,
+    eviction_minimum_reclaim: BTreeMap<String, String>,
+    eviction_max_pod_grace_period: u32,
+    #[serde(deserialize_with = "deserialize_duration")]
+    eviction_pressure_transition_period: Option<Duration>,
+    kube_reserved: BTreeMap<String, String>,
+    system_reserved: BTreeMap<String, String>,
+    memory_swap: MemorySwap,
+    #[serde(rename = "userspaceOOMKill")]
+    userspace_oom_kill: Option<bool>,
+    #[serde(deserialize_with = "deserialize_duration")]
+    shutdown_grace_period: Option<Duration>,
+    #[serde(deserialize_with = "deserialize_duration")]
+    shutdown_grace_period_critical_pods: Option<Duration>,
+    shutdown_grace_period_by_pod_priority: Vec<ShutdownGroup>,
+}
 
 /// An entry of `shutdownGracePeriodByPodPriority`.
 #[derive(Debug, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(super) struct ShutdownGroup {
+struct ShutdownGroup {
     priority: i32,
     shutdown_grace_period_seconds: u32,
 }
@@ -23,7 +47,7 @@ pub(super) struct ShutdownGroup {
 /// `memorySwap`.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
-pub(super) struct MemorySwap {
+struct MemorySwap {
     swap_behavior: String,
 }
 
@@ -32,8 +56,8 @@ fn invalid(field: &'static str, reason: impl Into<String>) -> ConfigError {
     ConfigError::Field { field, reason }
 }
 
-impl ConfigFile {
-    pub(super) fn resources(&self) -> Result<ResourceConfig, ConfigError> {
+impl ResourcesFile {
+    pub(super) fn resolve(&self) -> Result<ResourceConfig, ConfigError> {
         let mut soft_grace = BTreeMap::new();
         for (signal, text) in &self.eviction_soft_grace_period {
             let grace = duration::parse(text).map_err(|it| invalid("evictionSoftGracePeriod", it));

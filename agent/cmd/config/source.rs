@@ -10,6 +10,7 @@ use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
 use super::file::{has_settings, parse, read_text};
+use super::server::ServerFile;
 use super::stored::Stored;
 use super::{ConfigFile, Settings};
 use crate::flags::{Instance, RUN_DIR};
@@ -54,7 +55,7 @@ fn applies(path: &Path, has_other_file: impl FnOnce() -> bool) -> bool {
     is_present(path) && !(is_blank() && has_other_file())
 }
 
-/// The value of [`Settings::other_file`] for a start with this `file`.
+/// The value of [`other_file`](super::InstanceRecord::other_file) for a start with this `file`.
 pub(super) fn other_file(instance: &Instance, file: &ConfigFile) -> Option<PathBuf> {
     match (&file.source, default_path(&instance.run_dir)) {
         // JSON has no other paths.
@@ -128,7 +129,7 @@ pub(crate) struct StartupFile {
 
 impl StartupFile {
     /// Those of a server. Every other file that a setting names is read again when it is used.
-    pub(super) fn all(file: &ConfigFile) -> Vec<Self> {
+    pub(super) fn all(file: &ServerFile) -> Vec<Self> {
         let policy = file.audit.as_ref().map(|audit| &audit.policy_file);
         let policy = policy.and_then(|path| Self::read(path, yaml_meaning));
         let keys = file.secrets_key_file.as_ref();
@@ -295,7 +296,7 @@ mod tests {
             data_dir: "/unused".into(),
             run_dir: RUN_DIR.into(),
         };
-        let mut last = resolve(&[]).unwrap();
+        let mut last = resolve(&[]).unwrap().record;
         for (given, expected) in [
             (None, None),
             (Some("/root/own.yaml"), Some("/root/own.yaml")),
@@ -386,10 +387,8 @@ mod tests {
         assert_eq!(check_with(&other, None).unwrap().health(), Health::Ok);
 
         fs::remove_file(&default).unwrap();
-        let forgetful = Settings {
-            other_file: Some(dir.path().join("own.yaml")),
-            ..without
-        };
+        let mut forgetful = without;
+        forgetful.record.other_file = Some(dir.path().join("own.yaml"));
         assert_eq!(problems(&forgetful, &default), "own.yaml is not read");
 
         let settings = start(&default, "maxPods: 5\n");

@@ -8,12 +8,12 @@ use pintle_control_plane::ClusterCidr;
 use pintle_control_plane::joined::Joined;
 
 use super::flags::Up;
-use super::{ConfigError, ConfigFile, Role, Settings};
+use super::{ConfigError, ConfigFile, InstanceRecord, Role};
 use crate::flags::{Instance, RUN_DIR};
 
 /// The settings of the last start as a node of the present cluster, if there was one.
 #[derive(Debug, Default)]
-pub(crate) struct Stored(pub(crate) Option<Settings>);
+pub(crate) struct Stored(pub(crate) Option<InstanceRecord>);
 
 impl Stored {
     pub(crate) fn load(instance: &Instance) -> Result<Self, ConfigError> {
@@ -22,7 +22,7 @@ impl Stored {
         if !Joined::is_server(data_dir) && !data_dir.join("agent/pods").exists() {
             return Ok(Self(None));
         }
-        let last = Settings::load(instance).map_err(|error| match error {
+        let last = InstanceRecord::load(instance).map_err(|error| match error {
             ConfigError::Parse { path, reason } => ConfigError::Field {
                 field: "--data-dir",
                 reason: format!(
@@ -36,7 +36,7 @@ impl Stored {
     }
 
     /// The last start, if it was a server's.
-    pub(crate) fn server(&self) -> Option<&Settings> {
+    pub(crate) fn server(&self) -> Option<&InstanceRecord> {
         self.0.as_ref().filter(|last| last.role == Role::Server)
     }
 
@@ -46,11 +46,13 @@ impl Stored {
         file.last_other_file.clone_from(&last.other_file);
         // An agent's name is in its membership; a former server has none yet.
         if last.role == Role::Server {
-            file.node_name.get_or_insert_with(|| last.node_name.clone());
+            file.machine
+                .node_name
+                .get_or_insert_with(|| last.node_name.clone());
         }
         if !reconfigure {
-            file.node_ip = file.node_ip.or(last.node_ip);
-            file.node_external_ip = file.node_external_ip.or(last.node_external_ip);
+            file.machine.node_ip = file.machine.node_ip.or(last.node_ip);
+            file.machine.node_external_ip = file.machine.node_external_ip.or(last.node_external_ip);
         }
     }
 
@@ -75,19 +77,21 @@ impl Stored {
                 ),
             });
         }
-        file.node_name.get_or_insert_with(|| name.clone());
+        file.machine.node_name.get_or_insert_with(|| name.clone());
         // The default path belongs to the default instance.
         if super::has_changed_role(&last.data_dir) && last.run_dir.as_os_str() != RUN_DIR {
-            file.kubeconfig
+            file.server
+                .kubeconfig
                 .get_or_insert_with(|| last.data_dir.join("admin.kubeconfig"));
         }
         if !has_joined {
             if !up.reconfigure {
                 check_fixed(last, file, up)?;
             }
-            file.pod_cidr.get_or_insert(last.pod_cidr);
-            file.service_cidr.get_or_insert(last.service_cidr);
-            file.cluster_domain
+            file.server.pod_cidr.get_or_insert(last.pod_cidr);
+            file.server.service_cidr.get_or_insert(last.service_cidr);
+            file.server
+                .cluster_domain
                 .get_or_insert_with(|| last.cluster_domain.clone());
         }
         if up.reconfigure {
@@ -95,8 +99,8 @@ impl Stored {
         }
         // A machine that moves gives its new address once: every stored use of the old one follows.
         let moves = [
-            (Some(last.bind), up.bind.or(file.bind)),
-            (last.node_ip, up.node_ip.or(file.node_ip)),
+            (Some(last.bind), up.bind.or(file.server.bind)),
+            (last.node_ip, up.node_ip.or(file.machine.node_ip)),
         ];
         let follow = |stored: Option<IpAddr>| {
             let is_specific = |it: &IpAddr| !it.is_unspecified() && !it.is_loopback();
@@ -106,37 +110,45 @@ impl Stored {
             });
             moved.or(stored)
         };
-        file.bind = file.bind.or(follow(Some(last.bind)));
-        file.node_ip = file.node_ip.or(follow(last.node_ip));
-        file.node_external_ip = file.node_external_ip.or(last.node_external_ip);
-        file.advertise = file.advertise.or(follow(last.advertise));
-        file.raft_advertise = file.raft_advertise.or(follow(last.raft_advertise));
-        file.port.get_or_insert(last.port);
-        file.raft_port = file.raft_port.or(last.raft_port);
+        file.server.bind = file.server.bind.or(follow(Some(last.bind)));
+        file.machine.node_ip = file.machine.node_ip.or(follow(last.node_ip));
+        file.machine.node_external_ip = file.machine.node_external_ip.or(last.node_external_ip);
+        file.server.advertise = file.server.advertise.or(follow(last.advertise));
+        file.server.raft_advertise = file.server.raft_advertise.or(follow(last.raft_advertise));
+        file.server.port.get_or_insert(last.port);
+        file.server.raft_port = file.server.raft_port.or(last.raft_port);
         if up.tls_sans.is_empty() {
-            file.tls_sans.get_or_insert_with(|| last.tls_sans.clone());
+            file.server
+                .tls_sans
+                .get_or_insert_with(|| last.tls_sans.clone());
         }
         Ok(())
     }
 }
 
 /// Refuses another value of a setting that is fixed at bootstrap. An IPv6 CIDR may be added.
-fn check_fixed(last: &Settings, file: &ConfigFile, up: &Up) -> Result<(), ConfigError> {
+fn check_fixed(last: &InstanceRecord, file: &ConfigFile, up: &Up) -> Result<(), ConfigError> {
     let changed = |stored: ClusterCidr, given: Option<ClusterCidr>| {
         let given = given.filter(|it| *it != stored && ClusterCidr::from(it.v4) != stored);
         given.map(|_| stored.to_string())
     };
-    let domain = up.cluster_domain.as_ref().or(file.cluster_domain.as_ref());
+    let domain = up
+        .cluster_domain
+        .as_ref()
+        .or(file.server.cluster_domain.as_ref());
     let domain = domain.filter(|it| **it != last.cluster_domain);
     for (field, stored, remedy) in [
         (
             "podCidr (--pod-cidr)",
-            changed(last.pod_cidr, up.pod_cidr.or(file.pod_cidr)),
+            changed(last.pod_cidr, up.pod_cidr.or(file.server.pod_cidr)),
             "",
         ),
         (
             "serviceCidr (--service-cidr)",
-            changed(last.service_cidr, up.service_cidr.or(file.service_cidr)),
+            changed(
+                last.service_cidr,
+                up.service_cidr.or(file.server.service_cidr),
+            ),
             ", and create a ServiceCIDR for more ClusterIPs",
         ),
         (
@@ -163,11 +175,11 @@ mod tests {
     const FIRST: &str = "--node-name one --bind 192.0.2.1 --node-ip 192.0.2.1 --node-external-ip 198.51.100.7 --advertise 192.0.2.9 \
         --port 7443 --raft-port 7380 --tls-san api.test --pod-cidr 10.1.0.0/16";
 
-    fn start(flags: &str, stored: &Stored) -> Result<Settings, ConfigError> {
-        resolve_with(&flags.split_whitespace().collect::<Vec<_>>(), stored)
+    fn start(flags: &str, stored: &Stored) -> Result<InstanceRecord, ConfigError> {
+        Ok(resolve_with(&flags.split_whitespace().collect::<Vec<_>>(), stored)?.record)
     }
 
-    fn first() -> Settings {
+    fn first() -> InstanceRecord {
         start(FIRST, &Stored::default()).unwrap()
     }
 
@@ -239,7 +251,7 @@ mod tests {
             .unwrap()
             .fill_agent(&mut file, false);
         assert_eq!(
-            (file.node_name.as_deref(), file.node_ip),
+            (file.machine.node_name.as_deref(), file.machine.node_ip),
             (Some("one"), settings.node_ip)
         );
         std::fs::write(dir.path().join("instance.json"), "{").unwrap();
@@ -262,6 +274,17 @@ mod tests {
             let settings = settings.unwrap();
             assert_eq!((settings.role, &*settings.node_name), (Role::Server, "n0"));
             assert_eq!(settings.pod_cidr.to_string(), "10.244.0.0/16");
+        }
+    }
+
+    /// After a rollback, 0.6.0 reads the file that this build has written.
+    #[test]
+    fn the_record_has_every_field_that_its_format_requires() {
+        let written = serde_json::to_value(first()).unwrap();
+        let required = "data_dir run_dir kubeconfig bind port node_name node_labels pod_cidr \
+            service_cidr cluster_domain max_pods dns_upstreams";
+        for field in required.split_whitespace() {
+            assert!(!written[field].is_null(), "{field}");
         }
     }
 }

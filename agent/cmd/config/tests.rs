@@ -1,6 +1,9 @@
 //! Tests of how flags and the config file become settings.
 
+use std::time::Duration;
+
 use clap::Parser;
+use pintle_control_plane::Forwarding;
 use pintle_control_plane::config::Scoring;
 
 use super::*;
@@ -86,7 +89,7 @@ fn an_error_names_its_option() {
 #[test]
 fn a_datastore_has_what_it_needs_and_no_more() {
     let plain = resolve(&["--datastore", "etcd://db1,db2/one"]).expect("resolves");
-    let datastore = plain.datastore.expect("a datastore");
+    let datastore = plain.server.datastore.expect("a datastore");
     assert_eq!(
         datastore.address.to_string(),
         "etcd://db1:2379,db2:2379/one"
@@ -95,7 +98,7 @@ fn a_datastore_has_what_it_needs_and_no_more() {
     let tls = ["--datastore", "etcds://db1", "--datastore-ca", "/ca"];
     let identity = ["--datastore-cert", "/cert", "--datastore-key", "/key"];
     let secure = resolve(&[tls, identity].concat()).expect("resolves");
-    let tls_files = secure.datastore.and_then(|datastore| datastore.tls);
+    let tls_files = secure.server.datastore.and_then(|datastore| datastore.tls);
     assert!(tls_files.is_some_and(|tls| tls.identity.is_some()));
     let etcd = ["--datastore", "etcd://db1"];
     for (args, want) in [
@@ -143,7 +146,7 @@ fn bin_packing_is_a_setting() {
     };
     let settings = resolve("MostAllocated").expect("resolves");
     assert_eq!(
-        settings.cluster.unwrap().scoring,
+        settings.server.cluster.unwrap().scoring,
         Some(Scoring::MostAllocated)
     );
     let error = resolve("full").expect_err("refused").to_string();
@@ -167,6 +170,7 @@ fn the_flag_and_the_file_take_address_ranges() {
     ] {
         let settings = settings.unwrap();
         let cidrs: Vec<_> = settings
+            .server
             .load_balancer_ranges()
             .map(|it| it.to_string())
             .collect();
@@ -197,7 +201,7 @@ fn patience_with_nodes_is_a_setting() {
     };
     let settings = resolve("nodeMonitorGracePeriod: 1m30s\nnodeEvictionRate: 1\ndefaultUnreachableTolerationSeconds: 30\n")
         .expect("resolves");
-    let cluster = settings.cluster.unwrap();
+    let cluster = settings.server.cluster.unwrap();
     assert_eq!(cluster.grace, Some(Duration::from_secs(90)));
     assert_eq!(cluster.unreachable_seconds, Some(30));
     assert_eq!(cluster.not_ready_seconds, None);
@@ -219,10 +223,6 @@ fn patience_with_nodes_is_a_setting() {
             "defaultNotReadyTolerationSeconds -1: expected seconds",
         ),
         (
-            "dataPathMemory: 1Mi",
-            "dataPathMemory: invalid size `1Mi`: expected at least",
-        ),
-        (
             "evictionHard: {nodefs.available: all}",
             "evictionHard: invalid nodefs.available \"all\": expected a quantity",
         ),
@@ -242,8 +242,19 @@ fn patience_with_nodes_is_a_setting() {
         let error = resolve(text).expect_err("refused").to_string();
         assert!(error.starts_with(want), "{error}");
     }
-    let quota = resolve("storeQuota: 4Gi").expect("resolves").store_quota;
+    let quota = resolve("storeQuota: 4Gi")
+        .expect("resolves")
+        .server
+        .store_quota;
     assert_eq!(quota, "4096Mi".parse().ok());
+    let error = resolve("dataPathMemory: 1Mi")
+        .expect_err("refused")
+        .to_string();
+    assert!(
+        error.contains("invalid size `1Mi`: expected at least"),
+        "{error}"
+    );
+    assert!(error.contains("| dataPathMemory: 1Mi"), "{error}");
     let error = resolve("storeQuota: 1Mi").expect_err("refused").to_string();
     assert!(error.contains("expected at least 16Mi"), "{error}");
     let error = resolve("nodeMonitorGracePeriod: soon")
@@ -278,12 +289,15 @@ fn pods_may_be_connected_by_others() {
         std::fs::write(&file, text).expect("written");
         resolve(&["--config", file.to_str().expect("text")])
     };
-    let plugins = |text: &str| resolve(text).expect("resolves").pod_plugins;
+    let plugins = |text: &str| resolve(text).expect("resolves").node.cni_networks();
     assert_eq!(plugins("podNetwork: pintle"), None);
     let plugins = plugins("podNetwork: cni\ncniConfDir: /x").expect("plugins");
-    assert_eq!(plugins.networks, PathBuf::from("/x"));
+    assert_eq!(plugins, PathBuf::from("/x"));
     let defaults = resolve("podNetwork: pintle").expect("resolves");
-    assert_eq!(defaults.cni_bin_dirs, file::PLUGINS.map(PathBuf::from));
+    assert_eq!(
+        defaults.node.cni_bin_dirs(),
+        ["/opt/cni/bin", "/usr/lib/cni"].map(PathBuf::from)
+    );
     let error = resolve("cniConfDir: /x").expect_err("refused").to_string();
     assert!(error.starts_with("podNetwork: cniConfDir"), "{error}");
 }

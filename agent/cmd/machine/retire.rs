@@ -12,7 +12,7 @@ use tonic::Code;
 
 use super::roles::{self, NO_QUORUM};
 use super::{Target, channel, failed, plan, say, until_done};
-use crate::config::{Role, Settings};
+use crate::config::{InstanceRecord, Role};
 use crate::consent;
 use crate::flags::Instance;
 use crate::role::Request;
@@ -33,7 +33,7 @@ pub(crate) struct Retire {
     force: bool,
 }
 
-pub(super) async fn run(instance: &Instance, own: &Settings, args: &Retire) -> Result<()> {
+pub(super) async fn run(instance: &Instance, own: &InstanceRecord, args: &Retire) -> Result<()> {
     let (target, name) = (&args.target, &args.target.name);
     ensure!(
         args.to.as_ref() != Some(name),

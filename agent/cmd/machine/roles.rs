@@ -13,7 +13,7 @@ use pintle_upgrade::staged::Slot;
 use serde::de::DeserializeOwned;
 
 use super::{Target, Transient, channel, failed, plan, say, until_done};
-use crate::config::{Role, Settings};
+use crate::config::{InstanceRecord, Role};
 use crate::consent;
 use crate::flags::Instance;
 use crate::node::{self, RunDir};
@@ -132,7 +132,7 @@ async fn check_ports(instance: &Instance, worker: &str, promotion: &Promotion) -
 
 pub(super) async fn promote(
     instance: &Instance,
-    own: &Settings,
+    own: &InstanceRecord,
     target: &Target,
     force: bool,
 ) -> Result<()> {
@@ -213,7 +213,11 @@ pub(super) async fn promote(
     Ok(())
 }
 
-pub(super) async fn demote(instance: &Instance, own: &Settings, target: &Target) -> Result<()> {
+pub(super) async fn demote(
+    instance: &Instance,
+    own: &InstanceRecord,
+    target: &Target,
+) -> Result<()> {
     let name = &target.name;
     let is_here = own.node_name == *name;
     let is_worker_here = || !Joined::is_server(&instance.data_dir);
@@ -273,7 +277,7 @@ pub(super) async fn demote(instance: &Instance, own: &Settings, target: &Target)
     Ok(())
 }
 
-async fn demote_stopped(instance: &Instance, own: &Settings, target: &Target) -> Result<()> {
+async fn demote_stopped(instance: &Instance, own: &InstanceRecord, target: &Target) -> Result<()> {
     let data_dir = &instance.data_dir;
     ensure!(
         Slot::of(data_dir).check().is_none(),

@@ -9,18 +9,19 @@ use anyhow::{Context, Result, bail};
 use pintle_control_plane::joined::Joined;
 use pintle_control_plane::snapshot::Rejoin;
 
-use crate::config::{Role, Settings};
+use crate::config::{InstanceRecord, Role};
 use crate::flags::Instance;
 use crate::join_server::Origin;
 use crate::node::RunDir;
-use crate::server::{address, control_plane_config};
+use crate::server::{address, stored_control_plane_config};
 use crate::{identity, join_server};
 
 pub(super) async fn run(instance: &Instance, server: &str, token: &str) -> Result<()> {
     let token = token.parse().context("--token")?;
     let data_dir = std::path::absolute(&instance.data_dir)?;
     let shown = data_dir.display();
-    let Some(mut settings) = Settings::load(instance)?.filter(|it| it.role == Role::Server) else {
+    let Some(mut settings) = InstanceRecord::load(instance)?.filter(|it| it.role == Role::Server)
+    else {
         bail!(
             "--data-dir {shown}: this machine was not a server; a new one joins with `pintle server --join`, and a worker with `pintle node promote`"
         );
@@ -34,7 +35,7 @@ pub(super) async fn run(instance: &Instance, server: &str, token: &str) -> Resul
     let rejoin = Rejoin::begin(&data_dir)?;
     // Keeps a service manager from starting the server meanwhile.
     let _run_dir = RunDir::take(&settings.run_dir).await?;
-    let config = control_plane_config(&settings);
+    let config = stored_control_plane_config(&settings);
     let response = join_server::request(
         server,
         &token,

@@ -12,7 +12,7 @@ use pintle_util::sort::Order as _;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::config::{Role, Settings};
+use crate::config::{InstanceRecord, Role};
 use crate::erase;
 
 const STATE: &str = "control-plane";
@@ -21,7 +21,7 @@ const SECRET_PARTS: [&str; 3] = ["pki", "state", "wal"];
 const ADVICE: &str = "copy those that you still need to a server, then delete them";
 
 /// The files with keys and credentials that only a server's settings name.
-pub(super) fn of_operator(settings: &Settings) -> Vec<PathBuf> {
+pub(super) fn of_operator(settings: &InstanceRecord) -> Vec<PathBuf> {
     let mut files = Vec::from_iter(settings.secrets_key_file.clone());
     if let Some(backup) = settings.backup.clone() {
         files.extend(backup.key_file);
@@ -126,7 +126,7 @@ fn list(paths: &[PathBuf]) -> String {
 }
 
 /// The line of `pintle status` on a worker that has a cluster's private keys, such as one that 0.6.0 has demoted.
-pub(crate) fn check(settings: &Settings) -> Option<Check> {
+pub(crate) fn check(settings: &InstanceRecord) -> Option<Check> {
     if settings.role != Role::Agent {
         return None;
     }
@@ -287,7 +287,7 @@ mod tests {
     async fn a_snapshot_that_no_server_has_confirmed_stays_and_degrades_the_worker() {
         let dir = tempfile::tempdir().unwrap();
         let (data_dir, membership) = (dir.path(), member_of("c1"));
-        let mut settings = crate::config::tests::resolve(&[]).unwrap();
+        let mut settings = crate::config::tests::resolve(&[]).unwrap().record;
         (settings.data_dir, settings.role) = (data_dir.to_owned(), Role::Agent);
         let sample = pintle_samples::of(pintle_util::formats::SNAPSHOT, "pintle");
         fs::write(data_dir.join("before-upgrade.pintle"), &sample.read()[0]).unwrap();

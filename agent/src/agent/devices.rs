@@ -16,7 +16,7 @@ pub(super) fn config(config: &AgentConfig) -> DevicesConfig {
     DevicesConfig {
         checkpoint: config.agent_dir().join("devices.json"),
         kubelet_dir: config.kubelet_dir.clone(),
-        cdi: Cdi::new(config.cdi_spec_dirs.clone()),
+        cdi: Cdi::new(config.settings.cdi_spec_dirs()),
     }
 }
 

@@ -104,7 +104,7 @@ impl Agent {
         let withheld = settings.reserved.with_thresholds(&settings.eviction, host);
         NodeResources {
             swap: if settings.limited_swap { host.swap } else { 0 },
-            pod_pids_limit: config.pod_pids_limit,
+            pod_pids_limit: config.settings.pod_pids_limit,
             ..withheld.remaining(host, crate::huge_pages::pools().values().sum())
         }
     }

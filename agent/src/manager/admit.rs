@@ -87,7 +87,7 @@ impl Manager {
     }
 
     fn check_sysctls(&self, pod: &Pod) -> Result<(), Rejection> {
-        let allowed = &self.handles.settings.allowed_sysctls;
+        let allowed = &self.handles.settings.node.allowed_unsafe_sysctls;
         let admitted = pod.spec.iter().try_for_each(|spec| allowed.admit(spec));
         admitted.map_err(|error| Rejection::new("SysctlForbidden", error.to_string()))
     }

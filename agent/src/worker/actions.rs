@@ -474,7 +474,7 @@ fn lost(clock: &Clock, id: &str, error: &RuntimeError) -> Termination {
 async fn start_sandbox(handles: &Handles, pod: &Pod, replace: bool) -> Event {
     // Sysctls are written only when a sandbox is created, so an adopted pod keeps running.
     if let Some(spec) = &pod.spec
-        && let Err(forbidden) = handles.settings.allowed_sysctls.admit(spec)
+        && let Err(forbidden) = handles.settings.node.allowed_unsafe_sysctls.admit(spec)
     {
         return Event::Rejected {
             reason: "SysctlForbidden",

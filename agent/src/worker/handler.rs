@@ -45,7 +45,7 @@ pub(super) async fn resolve(handles: &Handles, pod: &Pod) -> Result<Option<Strin
             return Err(Event::SandboxFailed { message });
         }
     };
-    match handles.settings.runtime_handlers.get(&handler) {
+    match handles.settings.node.runtime_handlers.get(&handler) {
         Ok(_) => Ok(Some(handler)),
         Err(unknown) => Err(Event::SandboxFailed {
             message: unknown.to_string(),
@@ -61,7 +61,7 @@ pub(super) async fn complete(
 ) -> Result<(), Error> {
     let sandbox = handles.backends.sandboxes.sandbox(uid);
     let name = sandbox.as_ref().map_or("", |it| it.spec.runtime_handler());
-    match handles.settings.runtime_handlers.get(name)? {
+    match handles.settings.node.runtime_handlers.get(name)? {
         Handler::Default => Ok(()),
         Handler::Nvidia => Ok(handles.backends.devices.add_visible_gpus(spec).await?),
     }

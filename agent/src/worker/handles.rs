@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use pintle_datapath::network::secondary::Secondary;
-use pintle_kube_types::sysctl::Allowlist as SysctlAllowlist;
 use pintle_view::{Clock, ClusterState, ControlPlane, EventSink};
 use pintle_volumes::Volumes;
 
@@ -13,8 +12,8 @@ use crate::device::Devices;
 use crate::node::NodeAddress;
 use crate::pod::PodTable;
 use crate::pod::confinement::Confinement;
-use crate::pod::handler::RuntimeHandlers;
 use crate::pod::seams::{Images, Networks, Sandboxes};
+use crate::settings::NodeSettings;
 use crate::status::StatusPublisher;
 
 /// The handles of a worker.
@@ -71,10 +70,8 @@ pub struct Settings {
     pub resources: pintle_view::resources::NodeResources,
     /// Domain of cluster names.
     pub cluster_domain: String,
-    /// Sysctls that pods may set.
-    pub allowed_sysctls: SysctlAllowlist,
-    /// The handlers that pods' RuntimeClasses may name.
-    pub runtime_handlers: RuntimeHandlers,
+    /// Its keys of the config file.
+    pub node: NodeSettings,
     /// Whether 0.6.0 may take over again.
     pub rollback: pintle_view::Rollback,
 }

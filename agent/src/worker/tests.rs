@@ -383,8 +383,7 @@ impl Bench {
                 address: NodeAddress::fixed([192, 0, 2, 1].into()),
                 resources: pintle_view::resources::NodeResources::default(),
                 cluster_domain: "cluster.local".into(),
-                allowed_sysctls: crate::config::SysctlAllowlist::default(),
-                runtime_handlers: crate::config::RuntimeHandlers::default(),
+                node: crate::settings::NodeSettings::default(),
                 rollback: crate::config::Rollback(Some(directory.path().join("upgrade"))),
             },
             dirs: Directories {

@@ -32,6 +32,19 @@ pub fn parse_strict(text: &str) -> Option<IpNet> {
     parse(text).filter(|net| text.ends_with(&format!("/{}", net.prefix_len())))
 }
 
+/// The text is neither a CIDR nor `FIRST-LAST`.
+#[derive(Debug, thiserror::Error, PartialEq, Eq)]
+#[error(
+    "invalid address range: expected a CIDR such as 192.0.2.240/28, or an ascending range such as 192.0.2.240-192.0.2.250"
+)]
+pub struct PoolParseError;
+
+/// Parses a CIDR, whose host bits it clears, or a first-to-last range.
+pub fn parse_pool(text: &str) -> Result<Vec<IpNet>, PoolParseError> {
+    let cidr = parse(text).map(|net| vec![net.trunc()]);
+    cidr.or_else(|| parse_range(text)).ok_or(PoolParseError)
+}
+
 /// The fewest CIDRs that cover `FIRST-LAST`, in order. As in MetalLB, both ends count and may have spaces around them.
 pub fn parse_range(text: &str) -> Option<Vec<IpNet>> {
     let (first, last) = text.split_once('-')?;

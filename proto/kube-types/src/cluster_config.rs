@@ -6,6 +6,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use pintle_util::sort::{CollectTree as _, Order as _};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value, json};
 
 use crate::cidr::{self, IpNet};
@@ -13,7 +15,7 @@ use crate::dns_rules::DnsRules;
 use crate::load_balancer::{self, Pool};
 use crate::lookup::{at, items, text};
 use crate::pod_security::PodSecurity;
-use crate::time::parse_duration;
+use crate::time::{deserialize_duration, parse_duration};
 use crate::{GroupVersionResource, Object, Path};
 
 /// The API group.
@@ -138,12 +140,32 @@ impl std::str::FromStr for Scoring {
     }
 }
 
+impl<'de> Deserialize<'de> for Scoring {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let name = String::deserialize(deserializer)?;
+        name.parse().map_err(D::Error::custom)
+    }
+}
+
+/// A list of CIDRs and ranges `FIRST-LAST`.
+fn address_ranges<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<IpNet>, D::Error> {
+    let mut cidrs = Vec::new();
+    for text in Vec::<String>::deserialize(deserializer)? {
+        cidrs.extend(cidr::parse_pool(&text).map_err(D::Error::custom)?);
+    }
+    Ok(cidrs)
+}
+
 /// The settings. An unset one has the default of the component that uses it.
-#[derive(Debug, Clone, Default, PartialEq)]
+///
+/// `Deserialize` reads them from a config file, whose other keys it ignores.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
 pub struct Spec {
     /// The API's virtual IP, which a healthy server announces.
     pub api_address: Option<IpAddr>,
     /// The addresses for Services of type LoadBalancer, in the order of allocation.
+    #[serde(deserialize_with = "address_ranges")]
     pub load_balancer_ranges: Vec<IpNet>,
     /// Further addresses, by name and for selected Services.
     pub load_balancer_pools: Vec<Pool>,
@@ -151,29 +173,45 @@ pub struct Spec {
     pub load_balancer_classes: Vec<String>,
     /// Whether a Service without a pool is served at the nodes' own addresses.
     pub load_balancer_node_addresses: Option<bool>,
-    /// The fixed hosts, stub domains and rewrites of cluster DNS.
+    /// The fixed hosts, stub domains and rewrites of cluster DNS. In a file, they share their key with a node's upstreams.
+    #[serde(skip)]
     pub dns: DnsRules,
     /// The defaults and exemptions of Pod Security admission.
     pub pod_security: Option<PodSecurity>,
     /// Whether pods are spread or packed.
+    #[serde(rename = "schedulerScoringStrategy")]
     pub scoring: Option<Scoring>,
     /// The time without a heartbeat before a node becomes Unknown.
+    #[serde(
+        rename = "nodeMonitorGracePeriod",
+        deserialize_with = "deserialize_duration"
+    )]
     pub grace: Option<Duration>,
     /// The same for a new node.
+    #[serde(
+        rename = "nodeStartupGracePeriod",
+        deserialize_with = "deserialize_duration"
+    )]
     pub startup_grace: Option<Duration>,
     /// Failed nodes tainted for eviction per second, per zone.
+    #[serde(rename = "nodeEvictionRate")]
     pub eviction_rate: Option<f64>,
     /// The same in a large unhealthy zone.
+    #[serde(rename = "secondaryNodeEvictionRate")]
     pub secondary_eviction_rate: Option<f64>,
     /// The fraction of failed nodes at which a zone is unhealthy.
     pub unhealthy_zone_threshold: Option<f64>,
     /// A zone with more nodes is large.
+    #[serde(rename = "largeClusterSizeThreshold")]
     pub large_zone: Option<usize>,
     /// Terminated pods to keep; 0 keeps all.
+    #[serde(rename = "terminatedPodGcThreshold")]
     pub terminated_pods: Option<usize>,
     /// The default toleration of the `not-ready` taint.
+    #[serde(rename = "defaultNotReadyTolerationSeconds")]
     pub not_ready_seconds: Option<i64>,
     /// The default toleration of the `unreachable` taint.
+    #[serde(rename = "defaultUnreachableTolerationSeconds")]
     pub unreachable_seconds: Option<i64>,
     /// Whether a request without credentials is authorized as `system:anonymous` instead of refused.
     pub anonymous_auth: Option<bool>,
@@ -184,6 +222,7 @@ pub struct Spec {
     /// Whether a lost node is reset by its watchdog and then tainted `out-of-service`.
     pub fencing: Option<bool>,
     /// Whether pod and Service traffic between nodes is encrypted.
+    #[serde(rename = "wireGuard")]
     pub wireguard: Option<bool>,
     /// Whether the bundled ingress controller is installed.
     pub traefik: Option<bool>,
@@ -196,6 +235,7 @@ pub struct Spec {
     /// See [`Protections::strict_network_policy`].
     pub strict_network_policy: Option<bool>,
     /// See [`Protections::deny_external_ips`].
+    #[serde(rename = "denyServiceExternalIPs")]
     pub deny_external_ips: Option<bool>,
 }
 

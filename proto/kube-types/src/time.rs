@@ -6,6 +6,23 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use jiff::fmt::temporal::DateTimePrinter;
+use serde::{Deserialize as _, Deserializer};
+
+/// Text that is not a [duration](parse_duration).
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid duration `{0}`: expected a value such as 500ms, 90s, 1m30s, 24h or 7d")]
+pub struct InvalidDuration(pub String);
+
+/// Reads a setting that is a [duration](parse_duration).
+pub fn deserialize_duration<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Duration>, D::Error> {
+    let text = String::deserialize(deserializer)?;
+    match parse_duration(&text) {
+        None => Err(serde::de::Error::custom(InvalidDuration(text))),
+        duration => Ok(duration),
+    }
+}
 
 /// A duration of Pintle's settings and flags: whole numbers with units, such as `500ms`, `1h30m` or `7d`.
 pub fn parse_duration(text: &str) -> Option<Duration> {

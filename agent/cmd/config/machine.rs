@@ -1,13 +1,34 @@
-//! The paths whose defaults depend on whether this is the machine's default instance.
+//! The keys that name a machine and its directories, whose defaults depend on whether this is its default instance.
 
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use pintle_agent::config::{KubeletDir, LogDir};
+use serde::Deserialize;
 
-use super::Settings;
+use super::{InstanceRecord, Settings, dns};
 use crate::flags::RUN_DIR;
 
-impl Settings {
+/// That part of the config file.
+#[derive(Debug, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct MachineFile {
+    pub(super) node_name: Option<String>,
+    pub(super) node_ip: Option<IpAddr>,
+    pub(super) node_external_ip: Option<Ipv4Addr>,
+    pub(super) cgroup_parent: Option<PathBuf>,
+    pub(super) kubelet_dir: Option<PathBuf>,
+    pub(super) static_pod_path: Option<PathBuf>,
+    pub(super) container_log_dir: Option<PathBuf>,
+    pub(super) watchdog_device: Option<PathBuf>,
+    pub(super) dns: dns::Dns,
+}
+
+impl InstanceRecord {
+    fn is_default(&self) -> bool {
+        self.run_dir == Path::new(RUN_DIR)
+    }
+
     /// The directory of the manifests that a server applies.
     pub(super) fn addon_path(&self) -> PathBuf {
         self.manifest_dir(self.addon_path.as_deref(), "addons")
@@ -21,7 +42,7 @@ impl Settings {
     fn manifest_dir(&self, configured: Option<&Path>, name: &str) -> PathBuf {
         match configured {
             Some(path) => path.components().collect(),
-            None if self.run_dir == Path::new(RUN_DIR) => Path::new("/etc/pintle").join(name),
+            None if self.is_default() => Path::new("/etc/pintle").join(name),
             None => self.data_dir.join(name),
         }
     }
@@ -30,32 +51,24 @@ impl Settings {
     pub(crate) fn kubelet_dir(&self) -> KubeletDir {
         match &self.kubelet_dir {
             Some(path) => KubeletDir::new(path),
-            None if self.run_dir == Path::new(RUN_DIR) => KubeletDir::default(),
+            None if self.is_default() => KubeletDir::default(),
             None => KubeletDir::new(&self.data_dir.join("kubelet")),
         }
     }
+}
 
+impl Settings {
     /// The watchdog for fencing. Only the machine's default instance gets the real one: others may share the kernel.
     pub(crate) fn watchdog_device(&self) -> Option<PathBuf> {
-        let default = (self.run_dir == Path::new(RUN_DIR)).then(|| "/dev/watchdog".into());
+        let default = self.is_default().then(|| "/dev/watchdog".into());
         self.watchdog_device.clone().or(default)
-    }
-
-    /// The directories of CDI specs.
-    pub(crate) fn cdi_spec_dirs(&self) -> Vec<PathBuf> {
-        let default = || {
-            pintle_agent::runtime::cdi::DEFAULT_SPEC_DIRS
-                .map(PathBuf::from)
-                .to_vec()
-        };
-        self.cdi_spec_dirs.clone().unwrap_or_else(default)
     }
 
     /// The directory that log shippers know as `/var/log`. Only the machine's default instance gets the real one.
     pub(crate) fn log_dir(&self) -> LogDir {
         match &self.container_log_dir {
             Some(path) => LogDir::new(path),
-            None if self.run_dir == Path::new(RUN_DIR) => LogDir::default(),
+            None if self.is_default() => LogDir::default(),
             None => LogDir::new(&self.data_dir.join("agent/var-log")),
         }
     }
