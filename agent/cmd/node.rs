@@ -333,7 +333,6 @@ pub(crate) fn offline_agent_config(
         bootstrap_token: None,
         data_dir: settings.data_dir.clone(),
         run_dir: settings.run_dir.clone(),
-        upgrade_dir: Slot::of(&settings.data_dir).dir_if_from_before((0, 6)),
         rollback: Rollback(Slot::of(&settings.data_dir).rollback_marker((0, 7), Mode::current())),
         backup_credentials: crate::config::backup::own_credentials(settings),
         kubelet_dir: settings.kubelet_dir(),

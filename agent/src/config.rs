@@ -63,8 +63,6 @@ pub struct AgentConfig {
     pub data_dir: PathBuf,
     /// Root of sockets and mounts that do not.
     pub run_dir: PathBuf,
-    /// Where the binary of an unfinalized upgrade from 0.5.0 is.
-    pub upgrade_dir: Option<PathBuf>,
     /// Whether 0.6.0 may take over again.
     pub rollback: Rollback,
     /// The S3 credentials of the server in this process, for the backups of this node's volumes.

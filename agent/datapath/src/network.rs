@@ -66,7 +66,7 @@ pub use pod_cidrs::{PeerTable, PodCidrs};
 pub(crate) use pod_cidrs::{Site, internal_ips};
 pub(crate) use policy::Ruling;
 pub(crate) use policy::isolating;
-pub use policy::{Direction, Explainer, Opinion, Policies, PolicyHandle, Readers};
+pub use policy::{Direction, Explainer, Opinion, Policies, PolicyHandle};
 pub use request::{IPS, MAC, PodRequest, PortMapping, RequestError};
 pub use slot::{AttachError, NetworkSlot};
 pub(crate) use way::next_hops;

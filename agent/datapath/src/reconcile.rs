@@ -122,7 +122,7 @@ impl Reconcilers {
         add(
             Subsystem::Maps,
             self.observer
-                .checks(network.as_deref(), net.config.may_roll_back()),
+                .checks(network.as_deref()),
         );
         if let Some(network) = network {
             let count = network.containers();

@@ -38,7 +38,6 @@ pub(super) fn config(config: &AgentConfig) -> Result<Config, AgentError> {
         agent_dir: config.agent_dir(),
         bpffs_dir: config.bpffs_dir.clone(),
         was_forwarding: pintle_datapath::service::is_pinned(&config.bpffs_dir),
-        upgrade_dir: config.upgrade_dir.clone(),
         rollback: config.rollback.clone(),
     })
 }

@@ -115,7 +115,7 @@ impl Slot {
     }
 
     /// The directory, unless its record shows that a rollback would lead to the major and minor version `release` or a later one.
-    pub fn dir_if_from_before(&self, release: (u32, u32)) -> Option<PathBuf> {
+    fn dir_if_from_before(&self, release: (u32, u32)) -> Option<PathBuf> {
         let from = self.load().transpose()?.ok();
         let from = from.and_then(|record| minor(&record.from.version));
         from.is_none_or(|from| from < release)

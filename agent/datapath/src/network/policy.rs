@@ -45,14 +45,11 @@ pub(crate) use cluster::{Exposure, Lease, Leases};
 pub(crate) use explain::isolating;
 pub use explain::{Explainer, Opinion};
 pub use rules::Direction;
-pub use sync::Readers;
 pub(crate) use tiers::Ruling;
 
 /// When writes that failed are tried again, if nothing changes before. Nobody tells when a map has
 /// room.
 const RETRY: Duration = Duration::from_secs(10);
-/// How often the [`Readers`] are looked at while they rule out identities.
-const READERS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The task that enforces policies; [`run`](Self::run) it.
 #[derive(Debug)]
@@ -98,23 +95,12 @@ impl Policies {
     }
 
     /// Adopts the maps, and applies changes until it is dropped; what is enforced stays so.
-    pub async fn run(&mut self, view: &View, readers: &(dyn Fn() -> Readers + Sync)) {
+    pub async fn run(&mut self, view: &View) {
         let mut synchroniser = Synchroniser::new(self.data_path.clone(), self.pod_cidrs.clone());
         let mut changes = view.state.subscribe_policies();
         loop {
             let has_failed = self.problem.borrow().is_some();
-            let may_switch = synchroniser.is_synced() && !synchroniser.is_by_identity();
-            let has_own_readers = async {
-                while readers() != Readers::Own {
-                    tokio::time::sleep(READERS_INTERVAL).await;
-                }
-            };
-            let mut is_switching = false;
             let mut batch = tokio::select! {
-                () = has_own_readers, if may_switch => {
-                    is_switching = true;
-                    Vec::new()
-                }
                 () = tokio::time::sleep(RETRY), if has_failed => Vec::new(),
                 Some(asker) = self.asked.recv() => {
                     self.waiting.push(asker);
@@ -128,10 +114,7 @@ impl Policies {
                 batch.extend(more);
             }
             let has_new_leases = synchroniser.set_leases(&self.leases.borrow_and_update());
-            if has_failed || is_switching || has_new_leases || !batch.is_empty() {
-                if !synchroniser.is_by_identity() {
-                    synchroniser.set_readers(readers());
-                }
+            if has_failed || has_new_leases || !batch.is_empty() {
                 self.report(synchroniser.apply(batch), view);
             }
             if synchroniser.is_synced() {

@@ -54,8 +54,6 @@ pub struct Config {
     pub bpffs_dir: PathBuf,
     /// Whether an earlier agent had pinned the data path when this one started.
     pub was_forwarding: bool,
-    /// Where the binary of an unfinalized upgrade from 0.5.0 is.
-    pub upgrade_dir: Option<PathBuf>,
     /// Whether 0.6.0 may take over again.
     pub rollback: Rollback,
 }
@@ -64,14 +62,6 @@ impl Config {
     /// Whether CNI plugins connect new pods.
     pub fn has_plugins(&self) -> bool {
         self.plugins.networks.is_some()
-    }
-
-    /// Whether this process runs that binary, so that 0.5.0 may take over again.
-    pub(super) fn may_roll_back(&self) -> bool {
-        let Some(Ok(directory)) = self.upgrade_dir.as_ref().map(|dir| dir.canonicalize()) else {
-            return false;
-        };
-        std::env::current_exe().is_ok_and(|binary| binary.starts_with(directory))
     }
 
     pub(super) fn is_dual_stack(&self) -> bool {

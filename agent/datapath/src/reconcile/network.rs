@@ -19,7 +19,7 @@ use super::{Networking, Pods, peers, pod_cidr, quarantine, repair, service_cidrs
 use crate::cidr::ClusterCidr;
 use crate::network::{
     Enforcement, Ipv6Ranges, LinkMonitor, Network, NetworkConfig, NetworkError, Policies,
-    PolicyHandle, Readers, upgrade_masquerade,
+    PolicyHandle, upgrade_masquerade,
 };
 use crate::service::DataPath;
 
@@ -47,8 +47,7 @@ pub(super) fn start(
     component.restart_with(state, |mut state| async move {
         let (policies, net, may_enforce) = &mut *state;
         may_enforce.cancelled().await;
-        let net = &*net;
-        policies.run(&net.view, &|| readers(net)).await;
+        policies.run(&net.view).await;
     });
     let state = PodNetwork {
         net: net.clone(),
@@ -60,16 +59,6 @@ pub(super) fn start(
     };
     let component = supervisor.component("node/pod-network");
     component.restart_with(state, |mut it| async move { Box::pin(it.run()).await });
-}
-
-fn readers(net: &Networking) -> Readers {
-    if net.config.may_roll_back() {
-        Readers::Any
-    } else if net.services.status().borrow().synced {
-        Readers::Own
-    } else {
-        Readers::Inherited
-    }
 }
 
 fn network_config(net: &Networking, own: ClusterCidr) -> NetworkConfig {

@@ -121,7 +121,7 @@ impl Observer {
     }
 
     /// What this kernel gives the data path, and how full the maps are.
-    pub(super) fn checks(&self, network: Option<&Network>, may_roll_back: bool) -> Vec<Check> {
+    pub(super) fn checks(&self, network: Option<&Network>) -> Vec<Check> {
         let check = |name: &str, level: CheckHealth, detail: String, hint: &str| {
             health::check("data path", name, level, detail, hint)
         };
@@ -145,8 +145,7 @@ impl Observer {
             let detail = format!("{used} of at most {limit} connections");
             checks.push(check("connection table", CheckHealth::Ok, detail, ""));
         }
-        // Until the upgrade is finalized, the rule sets have the size that the previous release gave them.
-        if let Some(detail) = crowded_policy_map(&usage).filter(|_| !may_roll_back) {
+        if let Some(detail) = crowded_policy_map(&usage) {
             let hint = "raise `dataPathMemory` and restart Pintle, which keeps open connections";
             checks.push(check("policy maps", CheckHealth::Degraded, detail, hint));
         }

@@ -71,13 +71,13 @@ async fn run(
     }
 }
 
-/// The other nodes' addresses wait until an upgrade from 0.5.0 is finalized: that release would not go on with the connections
-/// that were translated there. For the same reason, their reports wait until an upgrade from 0.6.0 is finalized.
+/// The other nodes' reports wait until an upgrade from 0.6.0 is finalized: that release would not go on with the connections
+/// that were translated there.
 async fn feed(net: Networking, guard: HostGuard) {
     let state = &net.view.state;
     let mut changes = state.subscribe_cluster();
     let (mut peers, mut own) = (state.watch_peers(), state.watch_node());
-    let (mut told, mut may_roll_back) = (nodes::Told::default(), net.config.may_roll_back());
+    let mut told = nodes::Told::default();
     let mut is_unfinalized = net.config.rollback.is_possible();
     let [pods, services] = [net.config.cluster_cidr, net.config.service_cidr];
     let cidrs = Reserved::of_cidrs(&pods.to_string(), &services.to_string()).cidrs;
@@ -90,18 +90,15 @@ async fn feed(net: Networking, guard: HostGuard) {
             },
             Ok(()) = peers.changed() => None,
             Ok(()) = own.changed() => None,
-            _ = upgrade_checks.tick(), if may_roll_back || is_unfinalized => None,
+            _ = upgrade_checks.tick(), if is_unfinalized => None,
         };
         // The first sync would otherwise remove the frontends that the previous agent has left at those addresses.
         if matches!(change, None | Some(ClusterChange::Synced)) {
-            may_roll_back = may_roll_back && net.config.may_roll_back();
             is_unfinalized = is_unfinalized && net.config.rollback.is_possible();
-            if !may_roll_back {
                 let reserved = (!is_unfinalized).then(|| cidrs.clone());
                 for change in told.changes(state, &net.config.node_name, reserved) {
                     net.services.apply(change);
                 }
-            }
         }
         if let Some(change) = change {
             guard.observe(&change);

@@ -113,7 +113,7 @@ impl Lister {
         Ok(Protections::in_effect(config.as_ref(), of_file))
     }
 
-    /// The version at which an unfinalized upgrade began, which is empty before 0.6.0.
+    /// The version at which an unfinalized upgrade began.
     pub fn rollback_version(&self) -> Result<Option<String>, Status> {
         let state = self.storage.store().get(key::UPGRADE.as_bytes());
         let state = state

@@ -27,17 +27,6 @@ use crate::cidr;
 use crate::service::{DataPath, DataPathError, Isolation, Variants};
 use writer::Writer;
 
-/// Which BPF programs may look up the rule sets. Those of 0.5.0 know no identities, and need an entry for each address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Readers {
-    /// The upgrade from 0.5.0 can still be rolled back.
-    Any,
-    /// The host's links may still have the programs of the previous agent.
-    Inherited,
-    /// Only this build's.
-    Own,
-}
-
 /// The rule sets that an earlier agent has left, with their ranges if another set can take them over.
 type Adopted = Vec<(u32, Option<Ranges>)>;
 
@@ -53,10 +42,7 @@ pub(crate) struct Synchroniser {
     /// `None` before that.
     table: Option<Table>,
     sets: BTreeMap<u32, RuleSet>,
-    readers: Readers,
-    /// The rule sets that select pods or nodes match them by identity. That is never turned off again.
-    is_by_identity: bool,
-    /// Has those of them that are not suspended.
+    /// Has the rule sets that select pods or nodes, and are not suspended. They match by identity.
     directory: Directory,
     /// As the map has them.
     variants: Variants,
@@ -107,8 +93,6 @@ impl Synchroniser {
             is_complete: false,
             table: None,
             sets: BTreeMap::new(),
-            readers: Readers::Own,
-            is_by_identity: false,
             directory: Directory::default(),
             variants: Variants::new(),
             last_set: 0,
@@ -124,16 +108,7 @@ impl Synchroniser {
         self.table.is_some()
     }
 
-    pub(super) fn is_by_identity(&self) -> bool {
-        self.is_by_identity
-    }
-
-    /// Takes effect with the next [`apply`](Self::apply).
-    pub(crate) fn set_readers(&mut self, readers: Readers) {
-        self.readers = readers;
-    }
-
-    /// Likewise. Returns whether they have changed.
+    /// Takes effect with the next [`apply`](Self::apply). Returns whether they have changed.
     pub(crate) fn set_leases(&mut self, leases: &Leases) -> bool {
         self.cluster.set_leases(leases, &mut self.touched)
     }
@@ -163,11 +138,9 @@ impl Synchroniser {
         }
         touched.addresses.append(&mut touched.nodes);
         let has_grown = self.update_sets(&touched.addresses);
-        let is_switching = !self.is_by_identity && self.readers == Readers::Own;
-        self.is_by_identity |= is_switching;
         self.select(&touched, &mut adopted);
         self.drop_unused(&adopted);
-        let has_other_sets = is_switching || !touched.pods.is_empty() || !touched.gone.is_empty();
+        let has_other_sets = !touched.pods.is_empty() || !touched.gone.is_empty();
         if is_retry || has_grown || has_other_sets {
             self.share(false);
         }
@@ -242,7 +215,7 @@ impl Synchroniser {
     /// The rule sets that belong in the directory.
     fn selecting_sets(&self) -> BTreeSet<u32> {
         let sets = self.sets.iter();
-        let sets = sets.filter(|(_, set)| self.is_by_identity && set.recipe.depends_on_pods());
+        let sets = sets.filter(|(_, set)| set.recipe.depends_on_pods());
         sets.map(|(id, _)| *id).collect_tree()
     }
 
@@ -358,11 +331,6 @@ impl Synchroniser {
         );
         let in_use = in_use.filter(|id| *id < identity::FIRST);
         self.last_set = in_use.max().unwrap_or_default();
-        // An earlier agent has found the programs fit for identities, or they have no rules that they could lose.
-        self.is_by_identity |= ranges
-            .iter()
-            .any(|range| identity::is_indirect(range.ports))
-            || ranges.is_empty() && self.readers == Readers::Inherited;
         let table = Table::adopt(
             ranges
                 .iter()
@@ -385,7 +353,7 @@ impl Synchroniser {
                 continue;
             }
             for address in addresses {
-                if !self.is_by_identity || set.recipe.names(*address) {
+                if set.recipe.names(*address) {
                     let ports = set.recipe.at(&self.cluster, *address);
                     self.wanted
                         .insert((*id, IpNet::from(*address)), ports.map(Value::Ports));
@@ -454,7 +422,7 @@ impl Synchroniser {
             .map(|(selectors, it)| (selectors, self.set(it, adopted)))
             .collect();
         // The directory measures and writes its own.
-        let is_selecting = self.is_by_identity && recipe.depends_on_pods();
+        let is_selecting = recipe.depends_on_pods();
         let ranges = (!is_selecting).then(|| recipe.ranges(&self.cluster));
         let present = adopted
             .iter()

@@ -26,7 +26,7 @@ use pintle_util::sort::{CollectTree as _, Order as _};
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    DataPath, DataPathError, collect, is_not_found, map_error, put_range, remove_range, take, wire,
+    DataPath, DataPathError, is_not_found, map_error, put_range, remove_range, take, wire,
 };
 use crate::service::pins;
 use crate::sys::{self, bpf};
@@ -110,12 +110,6 @@ impl Domains {
         domains.had_variants = domains.variants.keys().next().is_some();
         for (key, slots) in domains.read::<Prefix6, Slots>(RESOLVED)? {
             domains.note(split_key(key), &slots);
-        }
-        // Release 0.5.0 removes an address without its names.
-        for key in collect(RESOLVED_NAMES, domains.names.keys())? {
-            if found(RESOLVED, domains.resolved.get(&key, 0))?.is_none() {
-                found(RESOLVED_NAMES, domains.names.remove(&key))?;
-            }
         }
         Ok(domains)
     }

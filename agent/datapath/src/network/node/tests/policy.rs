@@ -18,7 +18,6 @@ use serde_json::{Value, json};
 
 use super::uplink::{FAR, NEAR, ip, link};
 use super::*;
-use crate::network::Readers;
 use crate::network::policy::sync::Synchroniser;
 
 /// A node with pods, each in a namespace of its own and labelled with its name.
@@ -134,16 +133,11 @@ impl Bench {
     }
 
     /// As a new agent process, which is told everything again.
-    fn restart(&mut self, changes: Vec<PolicyChange>) {
-        self.restart_for(Readers::Own, changes);
-    }
-
-    fn restart_for(&mut self, readers: Readers, mut changes: Vec<PolicyChange>) {
+    fn restart(&mut self, mut changes: Vec<PolicyChange>) {
         let (config, open) = (self.test.config(), self.open);
         self.data_path = self.host.run(move || open(&config).unwrap());
         self.node = build(&self.host, self.state.path(), Some(self.data_path.clone()));
         *self.policies.lock() = Synchroniser::new(self.data_path.clone(), Vec::new());
-        self.policies.lock().set_readers(readers);
         for (name, address) in &self.told {
             let key = format!("d/{name}");
             changes.push(PolicyChange::Peer(key.clone(), typed(pod(name, *address))));

@@ -114,7 +114,7 @@ fn assert_undisturbed(allowed: &Namespace, denied: &Namespace, to: Ipv4Addr, wor
 }
 
 #[test]
-fn neither_the_end_of_an_upgrade_nor_edits_and_restarts_disturb_a_verdict() {
+fn neither_edits_nor_restarts_disturb_a_verdict() {
     let Some(mut bench) = Bench::new("policy-switch", DataPath::open) else {
         return;
     };
@@ -130,18 +130,15 @@ fn neither_the_end_of_an_upgrade_nor_edits_and_restarts_disturb_a_verdict() {
         remotes.iter().any(|entry| is_indirect(entry.ports))
     };
     let [(_a, a_ip), (b, _), (c, _)] = ["a", "b", "c"].map(|name| bench.start(name));
-    bench.restart_for(Readers::Any, vec![allow(80)]);
+    bench.restart(vec![allow(80)]);
     let rules = bench.isolations();
-    bench.restart_for(Readers::Any, vec![allow(80)]);
-    assert!(bench.isolations() == rules && !has_identities(&bench));
+    bench.restart(vec![allow(80)]);
+    assert!(bench.isolations() == rules && has_identities(&bench));
     assert_undisturbed(&b, &c, a_ip, || {
-        bench.policies.lock().set_readers(Readers::Own);
-        bench.apply(Vec::new());
-        assert!(has_identities(&bench));
         for port in 81..200 {
             bench.apply(vec![allow(port)]);
         }
-        bench.restart_for(Readers::Inherited, vec![allow(80)]);
+        bench.restart(vec![allow(80)]);
         assert!(has_identities(&bench));
     });
     bench.check_dropped(&c, (a_ip, 80), a_ip);
