@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use foldhash::{HashMap, HashSet};
 use k8s_openapi::api::core::v1::{Node, Taint};
-use pintle_kube_types::node_features::{self, POD_CERTIFICATES};
 use pintle_kube_types::storage::LocalDisk;
 
 use crate::Scoring;
@@ -43,7 +42,6 @@ pub(crate) struct NodeInfo {
     pub(crate) node: Option<Arc<Node>>,
     pub(crate) allocatable: Resources,
     pub(crate) max_pods: i64,
-    pub(crate) lacks_certificates: bool,
     pub(crate) requested: Resources,
     pub(crate) weight: (i64, i64),
     pub(crate) pod_count: i64,
@@ -77,8 +75,6 @@ impl NodeInfo {
             name: name.to_owned(),
             allocatable: Resources::from_list(allocatable).capped(UNATTAINABLE - 1),
             max_pods: Resources::pods_of(allocatable),
-            lacks_certificates: status
-                .is_some_and(|status| node_features::lacks(status, POD_CERTIFICATES)),
             node,
             ..Self::default()
         }
@@ -89,7 +85,6 @@ impl NodeInfo {
             && (&self.allocatable, self.max_pods) == (&other.allocatable, other.max_pods)
             && (self.labels(), self.taints()) == (other.labels(), other.taints())
             && self.is_cordoned() == other.is_cordoned()
-            && self.lacks_certificates == other.lacks_certificates
             && self.node.as_deref().map(LocalDisk::of) == other.node.as_deref().map(LocalDisk::of)
     }
 
@@ -208,7 +203,7 @@ impl Cluster {
             }
             let info = &mut self.objects.nodes[id];
             (info.node, info.allocatable) = (new.node, new.allocatable);
-            (info.max_pods, info.lacks_certificates) = (new.max_pods, new.lacks_certificates);
+            info.max_pods = new.max_pods;
             self.topology.set_node(id, info);
             for pod in &pods {
                 self.topology.count(pod, id, 1, &self.objects);

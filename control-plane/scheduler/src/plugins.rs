@@ -21,7 +21,6 @@ pub(crate) enum Unfit {
     Cordoned,
     Taint,
     NodeAffinity,
-    Features,
     Ports,
     /// `lacking` has a bit for each of [`node_resources::shortages`].
     Resources {
@@ -83,7 +82,6 @@ impl Unfit {
             Self::Cordoned => reason::CORDONED.text(),
             Self::Taint => reason::TAINT.text(),
             Self::NodeAffinity => reason::NODE_AFFINITY.text(),
-            Self::Features => reason::NODE_FEATURES.text(),
             Self::Ports => reason::HOST_PORTS.text(),
             Self::SpreadLabel => {
                 "node(s) didn't match pod topology spread constraints (missing required label)"

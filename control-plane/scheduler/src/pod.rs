@@ -12,7 +12,7 @@ use pintle_client::PodView;
 use pintle_client::pod::SpecView;
 use pintle_kube_types::device_claims::{self, ClaimName};
 use pintle_kube_types::selector::Operator;
-use pintle_kube_types::{LabelSelector, node_features, placement};
+use pintle_kube_types::{LabelSelector, placement};
 use pintle_util::sort::Order as _;
 
 use crate::resources::{self, Resources};
@@ -181,7 +181,6 @@ pub(crate) struct PodInfo {
     /// CPU and memory for scoring, with defaults for containers that request none.
     pub(crate) weight: (i64, i64),
     pub(crate) ports: Vec<HostPort>,
-    pub(crate) needs_certificates: bool,
     pub(crate) terms: Arc<[Term]>,
     pub(crate) constraints: Arc<[Constraint]>,
     /// See [`label_hash`].
@@ -199,9 +198,6 @@ impl PodInfo {
             requests: resources::pod_requests(&pod),
             weight: resources::pod_weight(&pod),
             ports: spec.map_or_default(host_ports),
-            needs_certificates: (spec.iter().flat_map(|spec| spec.volumes.iter().flatten()))
-                .filter_map(|volume| volume.projected.as_ref())
-                .any(node_features::needs_certificates),
             terms: spec.map_or_default(|spec| terms(spec, namespace).into()),
             constraints: (constraints.into_iter().flatten())
                 .map(|constraint| Constraint::new(constraint, &pod))
@@ -346,7 +342,7 @@ fn host_ports(spec: &SpecView) -> Vec<HostPort> {
         .collect()
 }
 
-/// A pod compared by its node selector, node affinity, tolerations and required features only.
+/// A pod compared by its node selector, node affinity and tolerations only.
 #[derive(Debug, Clone)]
 pub(crate) struct Placement(pub(crate) Arc<PodInfo>);
 
@@ -355,7 +351,6 @@ impl PartialEq for Placement {
         self.0.node_selector() == other.node_selector()
             && placement::affinity(&self.0.pod) == placement::affinity(&other.pod)
             && self.0.tolerations() == other.tolerations()
-            && self.0.needs_certificates == other.needs_certificates
     }
 }
 

@@ -74,7 +74,6 @@ pintle_util::reasons! {
     CORDONED = "node(s) were unschedulable";
     TAINT = "node(s) had untolerated taint(s)";
     TAINT_0_1 = "node(s) had untolerated taint {taint}";
-    NODE_FEATURES = "node(s) didn't match Pod's required features";
     NODE_AFFINITY = "node(s) didn't match Pod's node affinity/selector";
     VOLUME_AFFINITY = "node(s) didn't match PersistentVolume's node affinity";
     VOLUME_MOVING = "is being moved to another node";

@@ -67,9 +67,6 @@ impl ClusterPolicies {
             )
         };
         Ok(match Enforcer::of(at(node, "/status")) {
-            Some(Enforcer::Missing) => Some(format!(
-                "node {name} runs a release that does not enforce {KIND}; upgrade it first"
-            )),
             Some(Enforcer::Plugins) if crd()?.is_none() => Some(format!(
                 "node {name} has `podNetwork: cni`, so only its CNI plugins can enforce {KIND}; \
                  if they do, install the CRD {GROUP_RESOURCE}"

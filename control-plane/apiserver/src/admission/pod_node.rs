@@ -1,34 +1,27 @@
-//! `NodeDeclaredFeatureValidator` and `PodResizeValidator`: refuse a pod or a resize that the pod's node cannot carry out.
+//! `NodeDeclaredFeatureValidator` and `PodResizeValidator`: refuse a resize that the pod's node cannot carry out.
 
-use k8s_openapi::api::core::v1::Node;
 use pintle_api::admission::{Operation, Plugin, Review};
-use pintle_api::storage::key;
 use pintle_api::storage::lister::Lister;
-use pintle_api::storage::persist::Storage;
-use pintle_kube_codec::Codec;
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::resource_list::{parse, pod_requests};
 use pintle_kube_types::status::Cause;
 use pintle_kube_types::{Object, Status, node_features};
 use pintle_macros::async_trait;
-use serde_json::Value;
 
 pub(crate) struct PodNode(pub(crate) Lister);
 
 #[async_trait]
 impl Plugin for PodNode {
     fn handles(&self, review: &Review<'_>) -> bool {
-        let is_resize = review.attributes.target() == ("", "pods", Some("resize"));
-        review.creates("", "pods") || (review.operation == Operation::Update && is_resize)
+        review.operation == Operation::Update
+            && review.attributes.target() == ("", "pods", Some("resize"))
     }
 
     async fn validate(&self, review: &mut Review<'_>, new: Option<&Object>) -> Result<(), Status> {
-        let Some(new) = new else { return Ok(()) };
-        let name = text(at(new, "/spec/nodeName"));
-        let Some(old) = review.old else {
-            let why = objection(review.context.storage(), at(new, "/spec/volumes"), name)?;
-            return why.map_or(Ok(()), |why| Err(review.refuse(new, &why)));
+        let (Some(new), Some(old)) = (new, review.old) else {
+            return Ok(());
         };
+        let name = text(at(new, "/spec/nodeName"));
         if name.is_empty() || new.generation() == old.generation() {
             return Ok(());
         }
@@ -56,26 +49,6 @@ impl Plugin for PodNode {
         });
         Err(refusal)
     }
-}
-
-/// Why a pod with these volumes cannot be bound to the node.
-pub(crate) fn objection(
-    storage: &Storage,
-    volumes: &Value,
-    name: &str,
-) -> Result<Option<String>, Status> {
-    if name.is_empty() || !node_features::have_certificates(volumes) {
-        return Ok(None);
-    }
-    let Some(node) = storage.read(&key::object(&key::resource("", "nodes"), None, name))? else {
-        return Ok(None);
-    };
-    let node = Node::from_json_map(&node.object()?.0).map_err(Status::internal_error)?;
-    let feature = node_features::POD_CERTIFICATES;
-    let lacks = (node.status).is_some_and(|status| node_features::lacks(&status, feature));
-    Ok(lacks.then(|| {
-        format!("pod requires features {feature} which are not available on node {name:?}; upgrade that node first")
-    }))
 }
 
 fn required_features(new: &Object, old: &Object) -> Vec<&'static str> {

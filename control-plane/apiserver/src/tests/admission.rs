@@ -18,7 +18,6 @@ mod pod_security;
 mod pod_updates;
 mod policy_dns;
 mod quota;
-mod rollback;
 mod secrets;
 mod storage_annotations;
 

@@ -48,39 +48,6 @@ fn place(Cache(cluster): &mut Cache, pod: Pod) -> String {
     }
 }
 
-#[test]
-fn a_pod_with_a_certificate_waits_for_a_node_that_can_project_it() {
-    let running = |version: &str, features: &[&str]| {
-        let mut node = node("n").build();
-        let status = node.status.get_or_insert_default();
-        status.node_info.get_or_insert_default().kubelet_version = version.to_owned();
-        status.declared_features = Some(features.iter().map(ToString::to_string).collect());
-        node
-    };
-    let with_source = |source: &str| {
-        let volumes = serde_json::json!([{"name": "v", "projected": {"sources": [{source: {}}]}}]);
-        pod("a")
-            .with(|spec| spec.volumes = serde_json::from_value(volumes).unwrap())
-            .build()
-    };
-    let mut cache = cluster(vec![running("v1.36.0-pintle0.5.0", &[])]);
-    assert_eq!(place(&mut cache, with_source("secret")), "n");
-    for source in ["podCertificate", "clusterTrustBundle"] {
-        assert_eq!(
-            place(&mut cache, with_source(source)),
-            "0/1 nodes are available: 1 node(s) didn't match Pod's required features."
-        );
-    }
-    let declared = pintle_kube_types::node_features::DECLARED;
-    for node in [
-        running("v1.37.0-pintle0.6.0", &declared),
-        running("v1.37.0", &[]),
-    ] {
-        cache.set_node(Arc::new(node));
-        assert_eq!(place(&mut cache, with_source("podCertificate")), "n");
-    }
-}
-
 fn app(name: &str) -> LabelSelector {
     LabelSelector {
         match_labels: Some([("app".to_owned(), name.to_owned())].into()),

@@ -1,4 +1,4 @@
-//! NodeUnschedulable, TaintToleration, NodeAffinity and NodeDeclaredFeatures: what depends on the Node object alone.
+//! NodeUnschedulable, TaintToleration and NodeAffinity: what depends on the Node object alone.
 
 use k8s_openapi::api::core::v1::{NodeSelectorTerm, Taint};
 use pintle_kube_types::placement::{self, tolerates};
@@ -32,8 +32,6 @@ pub(crate) fn filter(pod: &PodInfo, node: &NodeInfo) -> Option<Unfit> {
         Some(Unfit::Taint)
     } else if !placement::allows(&pod.pod, &node.name, node.labels()) {
         Some(Unfit::NodeAffinity)
-    } else if pod.needs_certificates && node.lacks_certificates {
-        Some(Unfit::Features)
     } else {
         None
     }

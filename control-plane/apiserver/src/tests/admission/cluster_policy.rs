@@ -73,31 +73,22 @@ async fn invalid_rules_are_refused() {
 #[tokio::test]
 async fn policies_and_nodes_that_would_ignore_them_exclude_each_other() {
     let api = Api::start().await;
-    let others: [(&[&str], _); 2] = [
-        (&[], "upgrade it first"),
-        (
-            &[CLUSTER_NETWORK_POLICY, NETWORK_PLUGINS],
-            "podNetwork: cni",
-        ),
-    ];
-    for (features, reason) in others {
-        check(&register(&api, "other", features).await, 201, "");
-        check(&define(&api, "p", DENY).await, 403, reason);
-        check(&api.delete(&format!("{NODES}/other")).await, 200, "");
-    }
+    let with_plugins = [CLUSTER_NETWORK_POLICY, NETWORK_PLUGINS];
+    let reason = "podNetwork: cni";
+    check(&register(&api, "other", &with_plugins).await, 201, "");
+    check(&define(&api, "p", DENY).await, 403, reason);
+    check(&api.delete(&format!("{NODES}/other")).await, 200, "");
     check(&define(&api, "p", DENY).await, 201, "");
-    for (features, reason) in others {
-        check(&register(&api, "other", features).await, 403, reason);
-    }
+    check(&register(&api, "other", &with_plugins).await, 403, reason);
     check(
         &register(&api, "new", &[CLUSTER_NETWORK_POLICY]).await,
         201,
         "",
     );
 
-    // A node that was downgraded blocks only changes of the spec.
-    let status = "status: {declaredFeatures: null}";
-    check(&merge(&api, NODES, "new/status", status).await, 200, "");
+    // A node that has changed to CNI plugins blocks only changes of the spec.
+    let status = format!("status: {{declaredFeatures: {with_plugins:?}}}");
+    check(&merge(&api, NODES, "new/status", &status).await, 200, "");
     check(
         &merge(&api, &policies(), "p", "metadata: {labels: {a: b}}").await,
         200,

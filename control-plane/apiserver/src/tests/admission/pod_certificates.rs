@@ -412,12 +412,9 @@ async fn a_node_requests_only_what_its_own_pods_mount() {
     );
     let (node, other) = (api.as_user("node:n1"), api.as_user("node:n2"));
     let uid = |mut object: Value| object["metadata"]["uid"].take();
-    let status =
-        json!({"status": {"declaredFeatures": pintle_kube_types::node_features::DECLARED}});
     let mut pods = Vec::new();
     for (name, pod) in [("n1", "p"), ("n2", "theirs")] {
-        let node = changed(&named(name, "spec: {}"), &status);
-        api.create("/api/v1/nodes", node).await;
+        api.create("/api/v1/nodes", named(name, "spec: {}")).await;
         let source = "{podCertificate: {signerName: a.b/c, keyType: ED25519, keyPath: k}}";
         pods.push(uid(api.create(PODS, projecting(pod, name, source)).await));
     }

@@ -5,11 +5,10 @@ use pintle_api::clock::rfc3339;
 use pintle_api::pipeline::write::ATTEMPTS;
 use pintle_api::registry::{Attributes, Context, Handler};
 use pintle_api::request::options::WriteOptions;
-use pintle_api::storage::persist::{Current, Effects, Put, Storage};
+use pintle_api::storage::persist::{Current, Effects, Put};
 use pintle_api::storage::value::Draft;
 use pintle_kube_types::json::{Members, passes};
 use pintle_kube_types::lookup::items;
-use pintle_kube_types::node_features::CERTIFICATE_SOURCES;
 use pintle_kube_types::validation::required_name;
 use pintle_kube_types::{
     ErrorList, FieldError, GroupKind, GroupResource, Object, Path, Status, names,
@@ -18,7 +17,6 @@ use pintle_macros::async_trait;
 use serde_json::{Value, json};
 
 use super::{status, success};
-use crate::admission::pod_node::objection;
 
 /// The `binding` subresource: assigns a pod to a node.
 pub(crate) struct Bind;
@@ -57,13 +55,12 @@ impl Handler for Bind {
                     value: entry.resident().into_owned(),
                     revision: entry.revision(),
                 };
-                assign(storage, &key, &current, &binding, node, &now).ok()
+                assign(&key, &current, &binding, node, &now).ok()
             });
         for _ in 0..ATTEMPTS {
             let put = match optimistic.take() {
                 Some(put) => put,
                 None => assign(
-                    storage,
                     &key,
                     &attributes.read(storage)?,
                     &binding,
@@ -86,7 +83,6 @@ fn bindings() -> GroupResource {
 
 /// The write that binds this revision of a pod.
 fn assign<'a>(
-    storage: &Storage,
     key: &'a Bytes,
     current: &Current,
     binding: &Object,
@@ -120,14 +116,6 @@ fn assign<'a>(
     }
     if !items(&field("schedulingGates")?).is_empty() {
         return conflict(format!("pod {name} has non-empty .spec.schedulingGates"));
-    }
-    // The search saves decoding the volumes of nearly every pod.
-    if CERTIFICATE_SOURCES
-        .iter()
-        .any(|source| text.contains(source))
-        && let Some(why) = objection(storage, &field("volumes")?, node)?
-    {
-        return conflict(why);
     }
     spec.0
         .insert("nodeName".into(), json!(node).to_string().into());
