@@ -88,7 +88,6 @@ struct Transient(String);
 fn failed(status: Status) -> anyhow::Error {
     match status.code() {
         Code::FailedPrecondition | Code::InvalidArgument => admin::refused(status),
-        Code::Unimplemented => anyhow::anyhow!("the running server is of an older release"),
         _ => Transient(status.message().to_owned()).into(),
     }
 }

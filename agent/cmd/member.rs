@@ -101,15 +101,6 @@ pub(crate) async fn run(instance: &Instance, command: MemberCommand) -> Result<(
     }
 }
 
-/// A running server of 0.2.0 reports none.
-fn health(member: &Member) -> &str {
-    if member.health.is_empty() {
-        "unknown"
-    } else {
-        &member.health
-    }
-}
-
 /// Prints what the removal does. The store itself refuses a loss of quorum.
 async fn show_removal(instance: &Instance, id: u64) {
     let (mut node, mut impact) = match machine::plan(instance, Change::RemoveMember(id)).await {
@@ -156,7 +147,7 @@ fn text(members: &[Member]) -> Result<()> {
             member.id.to_string(),
             address.to_owned(),
             role.to_owned(),
-            health(member).to_owned(),
+            member.health.clone(),
             member
                 .lag
                 .map_or_else(|| "-".to_owned(), |lag| lag.to_string()),
@@ -177,7 +168,7 @@ fn json(members: &[Member]) -> Result<()> {
                 "voter": member.voter,
                 "leader": member.leader,
                 "self": member.self_,
-                "health": health(member),
+                "health": member.health,
                 "lag": member.lag,
                 "slow": member.slow,
                 "timing": member.timing.map(|it| serde_json::json!({

@@ -140,12 +140,8 @@ fn show(impact: &[String]) {
 async fn execute(instance: &Instance, request: MoveVolumeRequest, timeout: Duration) -> Result<()> {
     let (action, is_dry_run) = (request.action(), request.dry_run);
     let mut client = admin::connect_running(&instance.run_dir).await?;
-    let plan = match client.move_volume(request).await {
-        Err(status) if status.code() == tonic::Code::Unimplemented => {
-            bail!("the running server predates volume moves: upgrade it")
-        }
-        response => response.map_err(admin::refused)?.into_inner(),
-    };
+    let response = client.move_volume(request).await;
+    let plan = response.map_err(admin::refused)?.into_inner();
     let MoveVolumeResponse {
         volume,
         node,

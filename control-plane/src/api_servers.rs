@@ -26,7 +26,7 @@ use pintle_client::{
     Client, DynamicObject, Informer, InformerEvent, InformerEvents, Kind, object_key,
 };
 use pintle_datastore::{Datastore, Watcher};
-use pintle_etcd::{EtcdListen, Registration};
+use pintle_etcd::Registration;
 use pintle_kube_types::Status;
 use pintle_kube_types::cluster_config::{self, Spec};
 use pintle_session::version_skew::{self, PROGRAM_VERSION};
@@ -443,9 +443,6 @@ impl Publishing {
         let mut all = self.listeners.clone();
         all.insert(self.own);
         for (api, server) in others(&self.store, "").await? {
-            // A server of 0.2.0 registers no listeners.
-            let etcd = server.etcd.and_then(|url| url.parse::<EtcdListen>().ok());
-            all.extend(etcd.map(|etcd| etcd.address));
             all.extend(server.listeners.into_iter().chain([api]));
         }
         for raft in members

@@ -104,7 +104,7 @@ fn check(status: &MemberStatus) -> Check {
     let parts: Vec<_> = status.timing.iter().flat_map(slow::parts).collect();
     let hint = match status.health {
         MemberHealth::Healthy => parts.first().map_or("", |it| it.part.advice()),
-        MemberHealth::Unknown => "it responds, but runs a release that does not report its health",
+        MemberHealth::Unknown => "it responds, but its report cannot be decoded",
         MemberHealth::Unreachable => {
             "check that the server is running and that its Raft port is reachable from here"
         }

@@ -89,7 +89,7 @@ pub(super) async fn now(run_dir: &Path, output: Output) -> Result<()> {
     let mut client = admin::connect_running(run_dir).await?;
     let saved = client.backup(BackupRequest {}).await;
     let saved = saved.map_err(admin::refused)?.into_inner();
-    // A server of 0.3.0 sends none.
+    // The server sends none if it cannot read the ledger.
     let ledger = serde_json::from_slice::<Ledger>(&saved.ledger).ok();
     let text = match output {
         Output::Json => {

@@ -164,11 +164,9 @@ async fn all_nodes(api: Arc<dyn Api>, namespace: Option<&str>) -> Result<Vec<Rep
 async fn one_node(api: &dyn Api, node: String, page: &ApiPath) -> Report {
     match api.json::<Report>(page).await {
         Ok(report) => Report { node, ..report },
-        Err(error) if error.is_not_found() => Report::untested(
-            node,
-            Verdict::Skipped,
-            "the node runs an older release, or was deleted".to_owned(),
-        ),
+        Err(error) if error.is_not_found() => {
+            Report::untested(node, Verdict::Skipped, "the node was deleted".to_owned())
+        }
         Err(ApiError::Unreachable { reason, .. }) => Report::untested(
             node,
             Verdict::Failed,

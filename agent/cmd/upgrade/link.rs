@@ -73,7 +73,6 @@ impl<'a> Link<'a> {
                 Code::FailedPrecondition | Code::Aborted | Code::DataLoss => {
                     Error::Refused(message)
                 }
-                Code::Unimplemented => Error::Refused(format!("this server {}", Error::TooOld)),
                 _ => Error::Transient(message),
             }
         })

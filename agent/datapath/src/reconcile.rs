@@ -119,11 +119,7 @@ impl Reconcilers {
         let paths = net.paths.check().into_iter().chain(wireguard::status(net));
         let paths = paths.chain(reachability::check(net));
         add(Subsystem::Network, paths.chain(nat::check(net)).collect());
-        add(
-            Subsystem::Maps,
-            self.observer
-                .checks(network.as_deref()),
-        );
+        add(Subsystem::Maps, self.observer.checks(network.as_deref()));
         if let Some(network) = network {
             let count = network.containers();
             let containers =

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 use super::identity;
 
-/// `None` until a server has sent one; those that predate elections do not.
+/// `None` until a server has sent one.
 pub(super) type Key = Option<[u8; 16]>;
 
 pub(super) struct ElectionKey {

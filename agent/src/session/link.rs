@@ -429,8 +429,7 @@ impl Link {
     fn stand_by(&mut self) {
         self.is_standby = true;
         self.objects = Known::default();
-        // Keeps the storage objects, without which the volumes would be reported as orphans.
-        self.state.set_served(&[]);
+        self.state.set_standby(true);
         self.apply(&Delta {
             snapshot: true,
             ..Delta::default()
@@ -641,7 +640,7 @@ impl Link {
     }
 
     fn welcome(&mut self, welcome: &Welcome) {
-        self.state.set_served(&welcome.resources);
+        self.state.set_standby(false);
         self.known_disk.clone_from(&welcome.disk);
         self.trust.set(welcome.trust.clone().unwrap_or_default());
         self.election_key.set(&welcome.election_key);

@@ -91,12 +91,6 @@ fn mark_not_ready(status: &mut PodStatus, since: &Time) {
     }
 }
 
-fn resize_conditions(status: &PodStatus) -> usize {
-    let all = status.conditions.iter().flatten();
-    all.filter(|it| pintle_kube_types::resize::is_condition(&it.type_))
-        .count()
-}
-
 impl Default for StatusPublisher {
     fn default() -> Self {
         Self::new()
@@ -205,15 +199,13 @@ impl StatusPublisher {
     }
 
     /// Looks at what the control plane has. When somebody there wrote that the pod does not serve (its
-    /// node was thought lost) and it does, the status is sent again. So it is when a server of 0.1.0 has kept
-    /// a resize condition that no longer holds.
+    /// node was thought lost) and it does, the status is sent again.
     pub fn compare(&self, uid: &str, stored: &PodStatus) {
         let mut entries = self.0.entries.lock();
         let Some(entry) = entries.get_mut(uid) else {
             return;
         };
-        let is_outdated = (is_ready(&entry.latest) && !is_ready(stored))
-            || resize_conditions(stored) > resize_conditions(&entry.latest);
+        let is_outdated = is_ready(&entry.latest) && !is_ready(stored);
         if entry.gone || entry.is_pending() || !is_outdated {
             return;
         }

@@ -137,10 +137,6 @@ pub enum Error {
     NoMachines,
     #[error("invalid --skip {0}: expected the name of a worker")]
     Skip(String),
-    #[error(
-        "runs a release before 0.3.0, which lacks `pintle upgrade`; install the new release there and restart Pintle, one machine at a time and servers first"
-    )]
-    TooOld,
     #[error("first upgrade or delete the node {0}")]
     Behind(String, #[source] Box<Self>),
     #[error("the files are different releases: {0} and {1}")]

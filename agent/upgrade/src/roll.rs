@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use pintle_control_plane::upgrade::minor;
 use pintle_proto::admin::{Machine, SurveyResponse, UpgradeState};
 use pintle_util::error::chain;
 use pintle_util::sort::Order as _;
@@ -446,8 +445,6 @@ impl Roll<'_> {
     }
 
     async fn report(&self, machine: &Machine) -> Result<Report> {
-        let has_upgrade = minor(&machine.version).is_none_or(|it| it >= (0, 3));
-        ensure(has_upgrade, Error::TooOld)?;
         self.cluster.call(&machine.name, &Request::Report, "").await
     }
 

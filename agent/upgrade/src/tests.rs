@@ -255,7 +255,6 @@ async fn a_refusal_changes_nothing() {
         (3, "offline", "0.4.0", "--skip w1"),
         (4, "full", "0.4.0", "w2: not enough space"),
         (4, "riscv64", "0.4.0", "w2: no file is for riscv64"),
-        (4, "0.2.0", "0.3.1", "w2: runs a release before 0.3.0"),
         (4, "0.2.0", "0.4.0 w2", "w2: invalid upgrade from 0.2.0"),
         (0, "", "0.5.0", "invalid upgrade"),
     ] {

@@ -96,18 +96,16 @@ pub enum StorageChange {
     Secret(String),
     /// A pod of this node appeared or changed, or its object is gone.
     Pod(String, Option<Arc<Pod>>),
-    /// `ClusterState::storage_support` changed, never to `Unknown`. It follows the changes of the same batch.
+    /// `ClusterState::storage_support` changed. It follows the changes of the same batch.
     Support(StorageSupport),
 }
 
 /// What the absence of a storage object from the local copy means.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StorageSupport {
-    /// No server has sent its state since the agent started. The copy is the checkpoint, which may be stale.
+    /// No server has sent its state since the agent started, or the agent stands by. The copy may be stale.
     #[default]
     Unknown,
-    /// The server predates storage. The copy keeps the storage objects it had, which may be stale.
-    OldServer,
     /// The copy has everything the server knew at its last batch. Kinds are watched independently, so an object may
     /// still arrive shortly after the pod that uses it.
     Synced,

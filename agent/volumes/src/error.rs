@@ -194,9 +194,6 @@ pub enum CertificateError {
         pintle_reason::NO_TRUST_BUNDLE_MATCHES.with([.0])
     )]
     NoMatch(String),
-    /// The node cannot tell whether a bundle exists.
-    #[error("the node's server runs a release without ClusterTrustBundles")]
-    OldServer,
 }
 
 /// Why an `emptyDir` cannot have its medium, in the kubelet's words.

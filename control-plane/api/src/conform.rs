@@ -113,8 +113,8 @@ pub(crate) fn canonical_pair(
     (new, old, None)
 }
 
-/// Gives the unchanged fields of the spec their stored form again. During a rolling upgrade, the
-/// controllers of 0.1.0 would take a normalised template for a new one.
+/// Gives the unchanged fields of the spec their stored form again. So a write never rewrites a pod
+/// template that an earlier release stored in another form.
 pub(crate) fn restore_unchanged(new: &mut Object, old: &Object, stored_spec: Option<Value>) {
     if let (Some(Value::Object(new)), Some(old), Some(Value::Object(stored))) =
         (new.0.get_mut("spec"), old.0.get("spec"), stored_spec)

@@ -67,7 +67,7 @@ pub(crate) struct Claim {
     agent: String,
     /// The revision of the record against which the session was admitted.
     admitted_at: Revision,
-    /// `None` for an agent before 0.5.0.
+    /// `None` if the agent has offered no disk.
     pub(crate) disk: Option<Disk>,
 }
 

@@ -83,7 +83,7 @@ pub struct LocalDisk {
 }
 
 impl LocalDisk {
-    /// `None` if the node does not report it, as one of 0.2.0.
+    /// `None` if the node does not report it.
     pub fn of(node: &Node) -> Option<Self> {
         let disk = annotation(&node.metadata, LOCAL_DISK)?;
         let is_shared = disk == SHARED_DISK;

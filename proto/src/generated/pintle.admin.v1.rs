@@ -27,7 +27,7 @@ pub struct StatusResponse {
     /// The Node is Ready and, on a server, the control plane has started.
     #[prost(bool, tag = "9")]
     pub ready: bool,
-    /// Ordered by ID. The check `components` sums them up. Empty before 0.4.0.
+    /// Ordered by ID. The check `components` sums them up.
     #[prost(message, repeated, tag = "10")]
     pub components: ::prost::alloc::vec::Vec<Component>,
     /// The series to which this server's backups belong. Empty before 0.7.0, and on a machine that takes none.
@@ -452,7 +452,7 @@ pub struct Member {
     /// Log entries behind the most advanced member; unset if unknown.
     #[prost(uint64, optional, tag = "7")]
     pub lag: ::core::option::Option<u64>,
-    /// Unset if the member does not respond, or runs a release before 0.4.0.
+    /// Unset if the member does not respond.
     #[prost(message, optional, tag = "8")]
     pub timing: ::core::option::Option<MemberTiming>,
     /// Its slow disk, link or CPU, each with its figure.
@@ -552,7 +552,7 @@ pub struct BackupResponse {
     /// The other steps that failed, such as pruning.
     #[prost(string, repeated, tag = "4")]
     pub errors: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The backup's ledger as JSON; empty from 0.3.0, or if it could not be read.
+    /// The backup's ledger as JSON; empty if it could not be read.
     #[prost(bytes = "bytes", tag = "5")]
     pub ledger: ::prost::bytes::Bytes,
     /// The names of the backups that it has displaced. Empty before 0.7.0.
@@ -639,7 +639,7 @@ pub struct UpgradeState {
     /// A rollback is no longer possible.
     #[prost(bool, tag = "3")]
     pub finalizing: bool,
-    /// The version of the server on which the upgrade began. That server sets it; a server before 0.6.0 leaves it empty.
+    /// The version of the server on which the upgrade began. That server sets it.
     #[prost(string, tag = "4")]
     pub from: ::prost::alloc::string::String,
 }

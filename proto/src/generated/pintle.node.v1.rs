@@ -204,7 +204,7 @@ pub struct LocateImageResponse {
     /// The grants of `node_tokens` in a form that only servers can check, and only for the caller.
     #[prost(string, repeated, tag = "5")]
     pub proofs: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// For a digest: no node has imported the image, so a registry's refusal holds. Since 0.5.0.
+    /// For a digest: no node has imported the image, so a registry's refusal holds.
     #[prost(bool, tag = "6")]
     pub from_registry: bool,
 }
@@ -239,7 +239,7 @@ pub mod announce_images_request {
         /// Tags that the node resolved in the registry.
         #[prost(string, repeated, tag = "4")]
         pub resolved_tags: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-        /// Set if the node has imported the image. Since 0.5.0.
+        /// Set if the node has imported the image.
         #[prost(message, optional, tag = "5")]
         pub import: ::core::option::Option<Import>,
     }
@@ -404,7 +404,7 @@ pub struct Hello {
     /// It is sent no others.
     #[prost(string, repeated, tag = "5")]
     pub resources: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Random for each agent process; tells apart machines that share a key. Empty before 0.3.0.
+    /// Random for each agent process; tells apart machines that share a key.
     #[prost(string, tag = "6")]
     pub agent_id: ::prost::alloc::string::String,
     /// The agent was refused as a duplicate, and waits until the node is unreachable.
@@ -416,10 +416,9 @@ pub struct Hello {
     /// Digests of objects that the agent has, back to back: the first 16 bytes of the SHA-256 of each Change.object.
     #[prost(bytes = "bytes", tag = "10")]
     pub known_objects: ::prost::bytes::Bytes,
-    /// Absent before 0.5.0.
     #[prost(message, optional, tag = "12")]
     pub disk: ::core::option::Option<Disk>,
-    /// The agent understands Delta.slice_patches. Since 0.6.0.
+    /// The agent understands Delta.slice_patches.
     #[prost(bool, tag = "13")]
     pub slice_patches: bool,
 }
@@ -452,7 +451,7 @@ pub mod server_message {
         Trust(super::Trust),
     }
 }
-/// The node's RenewLease is not written yet, but the server is completing those of other nodes. Since 0.4.0.
+/// The node's RenewLease is not written yet, but the server is completing those of other nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Queued {}
 /// Part of the encoding of a ServerMessage that is too long to be sent as one. Whole messages may come
@@ -482,11 +481,10 @@ pub struct Welcome {
     pub resumed: bool,
     #[prost(message, optional, tag = "4")]
     pub servers: ::core::option::Option<Servers>,
-    /// Those of Hello.resources that this server sends.
+    /// Those of Hello.resources that this server sends. Only agents of 0.6.0 read it.
     #[prost(string, repeated, tag = "5")]
     pub resources: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Authenticates the elections of announced addresses: 16 bytes, the same on all nodes. Empty
-    /// from a server that predates them.
+    /// Authenticates the elections of announced addresses: 16 bytes, the same on all nodes.
     #[prost(bytes = "bytes", tag = "6")]
     pub election_key: ::prost::bytes::Bytes,
     /// The agent stores this ID with a higher generation.
@@ -506,7 +504,7 @@ pub struct Delta {
     pub snapshot: bool,
     #[prost(message, repeated, tag = "3")]
     pub changes: ::prost::alloc::vec::Vec<Change>,
-    /// Identifies the set of peer nodes after this batch. Empty before 0.3.0.
+    /// Identifies the set of peer nodes after this batch.
     #[prost(bytes = "bytes", tag = "4")]
     pub peers_digest: ::prost::bytes::Bytes,
     /// A snapshot without peer nodes: the agent keeps those that Hello.peers_digest identifies.
@@ -627,7 +625,6 @@ pub mod request {
         CreateMirrorPod(super::CreateMirrorPod),
         #[prost(message, tag = "10")]
         ApiCall(super::ApiCall),
-        /// Servers before 0.4.0 respond to these two with 400.
         #[prost(message, tag = "11")]
         ReportAnnouncements(super::ReportAnnouncements),
         #[prost(message, tag = "12")]
@@ -945,7 +942,7 @@ pub struct PortForwardTarget {
 /// A page of the node's metrics or statistics, on stdout.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetricsTarget {
-    /// As on a kubelet, such as "/stats/summary". Empty: "/metrics", the only page of 0.1.0.
+    /// As on a kubelet, such as "/stats/summary". Empty: "/metrics".
     #[prost(string, tag = "1")]
     pub path: ::prost::alloc::string::String,
     /// Without the "?".
@@ -1030,7 +1027,7 @@ pub mod volume_target {
         }
     }
 }
-/// A step in the move of a built-in volume. Reports come on stderr as JSON. Status 404 asks for a retry. Since 0.5.0.
+/// A step in the move of a built-in volume. Reports come on stderr as JSON. Status 404 asks for a retry.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MoveTarget {
     #[prost(enumeration = "move_target::Action", tag = "1")]
@@ -1221,7 +1218,7 @@ pub struct DepartingMember {
     /// The other members have no quorum without it.
     #[prost(bool, tag = "4")]
     pub is_needed: bool,
-    /// The disk that last ran its node. Absent for an agent before 0.5.0.
+    /// The disk that last ran its node.
     #[prost(message, optional, tag = "5")]
     pub disk: ::core::option::Option<Disk>,
 }
@@ -2787,7 +2784,7 @@ pub mod backup_copies_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Between servers, like NodeRelay: the backups in a server's data directory. Since 0.5.0.
+    /// Between servers, like NodeRelay: the backups in a server's data directory.
     #[derive(Debug, Clone)]
     pub struct BackupCopiesClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -2949,7 +2946,7 @@ pub mod backup_copies_server {
             tonic::Status,
         >;
     }
-    /// Between servers, like NodeRelay: the backups in a server's data directory. Since 0.5.0.
+    /// Between servers, like NodeRelay: the backups in a server's data directory.
     #[derive(Debug)]
     pub struct BackupCopiesServer<T> {
         inner: Arc<T>,
@@ -3170,7 +3167,7 @@ pub mod image_directory_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Which nodes have which images, with the cluster setting imageSharing. Called by nodes. Since 0.4.0.
+    /// Which nodes have which images, with the cluster setting imageSharing. Called by nodes.
     #[derive(Debug, Clone)]
     pub struct ImageDirectoryClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -3365,7 +3362,7 @@ pub mod image_directory_server {
             tonic::Status,
         >;
     }
-    /// Which nodes have which images, with the cluster setting imageSharing. Called by nodes. Since 0.4.0.
+    /// Which nodes have which images, with the cluster setting imageSharing. Called by nodes.
     #[derive(Debug)]
     pub struct ImageDirectoryServer<T> {
         inner: Arc<T>,

@@ -65,7 +65,7 @@ pub enum Kind {
     MakeWay = 10,
     /// To any member: report your health and progress.
     Status = 11,
-    /// From the leader or a candidate: it is alive. The response waits for no disk. 0.3.0 refuses it.
+    /// From the leader or a candidate: it is alive. The response waits for no disk.
     Heartbeat = 12,
 }
 impl Kind {

@@ -61,7 +61,6 @@ pub(crate) struct Affected {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Claim {
     name: String,
-    /// Servers of 0.2.0 do not send it.
     created: Option<Timestamp>,
     /// Sorted.
     cidrs: Vec<IpNet>,

@@ -95,10 +95,10 @@ async fn feed(net: Networking, guard: HostGuard) {
         // The first sync would otherwise remove the frontends that the previous agent has left at those addresses.
         if matches!(change, None | Some(ClusterChange::Synced)) {
             is_unfinalized = is_unfinalized && net.config.rollback.is_possible();
-                let reserved = (!is_unfinalized).then(|| cidrs.clone());
-                for change in told.changes(state, &net.config.node_name, reserved) {
-                    net.services.apply(change);
-                }
+            let reserved = (!is_unfinalized).then(|| cidrs.clone());
+            for change in told.changes(state, &net.config.node_name, reserved) {
+                net.services.apply(change);
+            }
         }
         if let Some(change) = change {
             guard.observe(&change);

@@ -17,22 +17,18 @@ pub(super) struct Certificates {
     bundles: BTreeMap<String, Arc<ClusterTrustBundle>>,
     requests: BTreeMap<String, Arc<PodCertificateRequest>>,
     request_changes: watch::Sender<()>,
-    /// The server sends neither kind.
-    pub(super) is_old_server: bool,
 }
 
 impl ClusterState {
-    /// The bundles that a projection of a pod here selects, by name. `None` if the node has none, and its server
-    /// would not send any.
+    /// The bundles that a projection of a pod here selects, by name.
     pub fn trust_bundles(
         &self,
         projection: &ClusterTrustBundleProjection,
-    ) -> Option<Vec<Arc<ClusterTrustBundle>>> {
+    ) -> Vec<Arc<ClusterTrustBundle>> {
         let inner = self.0.lock();
         let all = inner.certificates.bundles.values();
         let selected = all.filter(|bundle| selects(projection, bundle));
-        let selected: Vec<_> = selected.cloned().collect();
-        (!selected.is_empty() || !inner.certificates.is_old_server).then_some(selected)
+        selected.cloned().collect()
     }
 
     /// A PodCertificateRequest of this node.
@@ -93,12 +89,9 @@ impl Inner {
         news.has_certificates = true;
     }
 
-    /// Removes what a snapshot does not name. Running pods keep their bundles while an old server has the session.
+    /// Removes what a snapshot does not name.
     pub(super) fn drop_missing_certificates(&mut self, delta: &Delta, news: &mut News) {
         let own = &self.certificates;
-        if own.is_old_server {
-            return;
-        }
         let named: BTreeSet<(&str, &String)> = (delta.changes.iter())
             .filter(|change| is_own(change))
             .map(|change| (change.group_resource.as_str(), &change.key))
@@ -124,7 +117,7 @@ mod tests {
     use crate::PodChange;
 
     #[test]
-    fn bundles_are_checkpointed_and_outlive_an_old_server() {
+    fn bundles_are_checkpointed_until_a_snapshot_lacks_them() {
         let source = json!({"name": "b", "path": "b"});
         let volume =
             json!({"name": "v", "projected": {"sources": [{"clusterTrustBundle": source}]}});
@@ -145,21 +138,13 @@ mod tests {
         earlier.apply(&snapshot(&[&bundle, &pod]));
         state.recall(&earlier.snapshot());
         let source = serde_json::from_value(source).unwrap();
-        let count = || state.trust_bundles(&source).map(|bundles| bundles.len());
-
-        state.set_served(&[]);
-        state.apply(&snapshot(&[&pod]));
-        assert_eq!(count(), Some(1));
+        let count = || state.trust_bundles(&source).len();
+        assert_eq!(count(), 1);
 
         let mut changes = state.subscribe_pods();
-        state.set_served(&[BUNDLES.to_owned()]);
         state.apply(&snapshot(&[&pod]));
-        assert_eq!(count(), Some(0));
+        assert_eq!(count(), 0);
         let last = std::iter::from_fn(|| changes.try_recv().ok()).last();
         assert!(matches!(last, Some(PodChange::Certificates(uid)) if uid == "u"));
-
-        // An optional bundle must not count as absent.
-        state.set_served(&[]);
-        assert_eq!(count(), None);
     }
 }

@@ -83,13 +83,9 @@ impl ClusterState {
         receiver
     }
 
-    /// Records `Welcome.resources` of a new session. It takes effect with the session's first batch. Without a call, the
-    /// server counts as sending everything.
-    pub fn set_served(&self, resources: &[String]) {
-        let is_served = |wanted: &&str| resources.iter().any(|served| served == wanted);
-        let mut inner = self.0.lock();
-        inner.storage.is_old_server = !RESOURCES.iter().all(is_served);
-        inner.certificates.is_old_server = !is_served(&pintle_kube_types::certificates::BUNDLES);
+    /// Records whether the agent stands by for another machine with its name. It takes effect with the next batch.
+    pub fn set_standby(&self, is_standby: bool) {
+        self.0.lock().storage.is_standby = is_standby;
     }
 }
 
@@ -100,7 +96,7 @@ pub(super) struct Storage {
     attachments: BTreeMap<String, Arc<VolumeAttachment>>,
     drivers: BTreeMap<String, Arc<CSIDriver>>,
     csi_nodes: BTreeMap<String, Arc<CSINode>>,
-    is_old_server: bool,
+    is_standby: bool,
     support: StorageSupport,
     subscribers: Vec<mpsc::UnboundedSender<StorageChange>>,
 }
@@ -124,10 +120,10 @@ impl Storage {
         }
     }
 
-    /// Removes what a snapshot does not name. The snapshot of an old server says nothing about storage, so the volumes of
-    /// running pods stay known.
+    /// Removes what a snapshot does not name. An agent that stands by keeps the storage objects, without which its volumes
+    /// would be reported as orphans.
     pub(super) fn drop_missing(&mut self, delta: &Delta) -> Vec<StorageChange> {
-        if self.is_old_server {
+        if self.is_standby {
             return Vec::new();
         }
         let named: BTreeSet<(&str, &str)> = (delta.changes.iter())
@@ -168,8 +164,8 @@ impl Storage {
             | PodChange::Node(_)
             | PodChange::Synced => None,
         }));
-        let support = if self.is_old_server {
-            StorageSupport::OldServer
+        let support = if self.is_standby {
+            StorageSupport::Unknown
         } else {
             StorageSupport::Synced
         };
@@ -267,19 +263,19 @@ mod tests {
     }
 
     #[test]
-    fn an_old_server_does_not_remove_storage_objects() {
+    fn standing_by_does_not_remove_storage_objects() {
         let state = ClusterState::new();
         state.apply(&snapshot(one_of_each()));
         let mut changes = state.subscribe_storage();
         assert!(seen(&mut changes).ends_with("Support(Synced)"));
 
-        state.set_served(&[]);
+        state.set_standby(true);
         state.apply(&snapshot(Vec::new()));
-        assert_eq!(seen(&mut changes), "Support(OldServer)");
+        assert_eq!(seen(&mut changes), "Support(Unknown)");
         assert!(state.claim("d", "c").is_some());
 
-        state.set_served(&RESOURCES.map(str::to_owned));
-        assert_eq!(state.storage_support(), StorageSupport::OldServer);
+        state.set_standby(false);
+        assert_eq!(state.storage_support(), StorageSupport::Unknown);
         state.apply(&snapshot(Vec::new()));
         assert_eq!(state.storage_support(), StorageSupport::Synced);
         assert!(state.claim("d", "c").is_none());

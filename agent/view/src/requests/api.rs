@@ -1,7 +1,6 @@
 //! Generic API requests over the session.
 //!
-//! The server runs each as the node's own user, so the node authorizer and NodeRestriction decide. A server that
-//! predates them responds with 400 `BadRequest`.
+//! The server runs each as the node's own user, so the node authorizer and NodeRestriction decide.
 
 use bytes::Bytes;
 use k8s_openapi::Metadata;

@@ -4,8 +4,8 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_kube_types::storage;
+use pintle_view::ClusterState;
 use pintle_view::resources::all_containers;
-use pintle_view::{ClusterState, StorageSupport};
 
 use crate::plugin::{PluginError, Source};
 
@@ -118,10 +118,7 @@ fn bound_volume(
     let about = |problem: &str| format!("error processing PVC {namespace}/{name}: {problem}");
     let waiting = |problem: &str| PluginError::Waiting(about(problem));
     let Some(claim) = state.claim(namespace, name) else {
-        return Err(waiting(match state.storage_support() {
-            StorageSupport::OldServer => "the server predates persistent volumes; upgrade it",
-            StorageSupport::Unknown | StorageSupport::Synced => "PVC not found",
-        }));
+        return Err(waiting("PVC not found"));
     };
     if volume.ephemeral.is_some() && !storage::is_for_pod(&claim, pod) {
         let pod = pod.metadata.name.as_deref().unwrap_or_default();

@@ -160,7 +160,7 @@ fn trust_anchors(
     source: &ClusterTrustBundleProjection,
     state: &ClusterState,
 ) -> Result<String, CertificateError> {
-    let bundles = (state.trust_bundles(source)).ok_or(CertificateError::OldServer)?;
+    let bundles = state.trust_bundles(source);
     if bundles.is_empty() && source.optional != Some(true) {
         return Err(match &source.name {
             Some(name) => CertificateError::NoBundle(name.clone()),

@@ -1,7 +1,6 @@
 //! Reconciles the default ServiceCIDR and the Services' IPAddresses at startup, and frees IPAddresses without a Service.
 //!
-//! Pintle 0.1.0 claims and releases ClusterIPs without writing IPAddresses. The last server of a rolling
-//! upgrade therefore repairs all differences.
+//! A store that Pintle 0.1.0 wrote has claims of ClusterIPs, but no IPAddresses.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

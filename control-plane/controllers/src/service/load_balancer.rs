@@ -479,7 +479,7 @@ fn choose(addresses: &[IpAddr], assigned: Option<String>, nodes: &[Arc<Node>]) -
     chosen
 }
 
-/// A node's addresses with their prefix lengths. An agent of 0.2.0 reports only its InternalIPs.
+/// A node's addresses with their prefix lengths. Until its agent reports them, only its InternalIPs are known.
 fn subnets(node: &Node) -> Vec<IpNet> {
     let all = node
         .status

@@ -203,7 +203,7 @@ impl GrpcTransport {
         let (bytes, began) = (request.body.len(), Instant::now());
         match client.call(compression.encode(request)).await {
             Ok(response) => {
-                compression.record(bytes, began.elapsed(), &response);
+                compression.record(bytes, began.elapsed());
                 Ok(response.into_inner())
             }
             Err(status) => Err(TransportError::unanswered(

@@ -14,7 +14,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use openraft::{LogId, Vote};
-use pintle_proto::raft::{Kind, Reason};
+use pintle_proto::raft::Kind;
 use tokio::time::{Instant, timeout};
 
 use super::members::CAUGHT_UP;
@@ -82,8 +82,6 @@ struct Follower {
     is_known: bool,
     /// When it last responded, and with what.
     latest: Option<(Instant, Acknowledgement)>,
-    /// Whether it refused the last heartbeat as unknown, as releases before 0.4.0 do.
-    is_too_old: bool,
     /// Only a heartbeat sent after the last sample is the next one. So all that an outage delayed make one sample.
     sampled: Option<Instant>,
 }
@@ -157,16 +155,6 @@ impl Heartbeats {
         };
         follower.in_flight = follower.in_flight.saturating_sub(1);
         follower.is_known = true;
-        let is_too_old = matches!(
-            &body,
-            Some(Err(MailError::Refused { refusal, .. })) if refusal.reason() == Reason::Invalid
-        );
-        if !std::mem::replace(&mut follower.is_too_old, is_too_old) && is_too_old {
-            tracing::error!(
-                member,
-                "the member refuses heartbeats, so its release is too old for this server; upgrade one minor version at a time"
-            );
-        }
         let body = body.and_then(Result::ok);
         let Some(Ok(acknowledgement)) = body.map(message::decode_acknowledgement) else {
             return;
@@ -227,10 +215,9 @@ impl Heartbeats {
         self.followers.values().any(|it| it.latest.is_some())
     }
 
-    /// Whether a member needs openraft's heartbeat, or may need it. A member that is too old needs a leader to read the
-    /// servers' versions and exit with that reason. Without a quorum, the sender leaves it free to elect another.
-    pub(super) fn wants_append(&self, limit: Duration, has_quorum: bool) -> bool {
-        (self.followers.values()).any(|it| !it.is_known || it.is_too_old && has_quorum)
+    /// Whether a member needs openraft's heartbeat, or may need it.
+    pub(super) fn wants_append(&self, limit: Duration) -> bool {
+        self.followers.values().any(|follower| !follower.is_known)
             || self.responses(limit).any(|(_, it)| it.wants_append)
     }
 

@@ -217,7 +217,6 @@ impl Engine {
                     Err(error) => Err(refusal(Reason::Members, chain(&error))),
                 }
             }
-            // A kind of its own: an older member would stand itself at a `TakeOver`.
             Kind::MakeWay => {
                 let limit = self.group.timings.election_timeout();
                 self.group.election.yield_for(limit * 2);

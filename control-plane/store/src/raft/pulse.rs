@@ -146,8 +146,7 @@ impl Sender<'_> {
             self.last_sent = Some(now);
             self.heartbeats.send(engine, shape, vote, is_working);
             // A stalled core would only queue them.
-            if leads && disk != DiskState::Stalled && self.heartbeats.wants_append(limit, is_fresh)
-            {
+            if leads && disk != DiskState::Stalled && self.heartbeats.wants_append(limit) {
                 // The next turn notices an engine that has stopped.
                 drop(engine.raft.trigger().heartbeat().await);
             }

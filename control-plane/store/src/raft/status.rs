@@ -40,7 +40,7 @@ pub enum MemberHealth {
     Failed,
     /// It does not respond, or rejects this member.
     Unreachable,
-    /// It responds, but its release sends no report that this one can read.
+    /// It responds, but its report cannot be decoded.
     Unknown,
 }
 
@@ -132,7 +132,6 @@ impl Engine {
                 Err(_) => MemberHealth::Unknown,
             },
             Ok(Err(MailError::Refused { refusal, .. })) => match refusal.reason() {
-                Reason::Invalid => MemberHealth::Unknown,
                 Reason::Failed => MemberHealth::Failed,
                 _ => MemberHealth::Unreachable,
             },

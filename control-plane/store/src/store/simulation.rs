@@ -48,7 +48,6 @@ struct State {
     lost: u32,
     messages: BTreeMap<i32, u64>,
     delivered_bytes: usize,
-    too_old: Vec<u64>,
     frozen: Option<u64>,
 }
 
@@ -64,7 +63,6 @@ impl Network {
             lost: 0,
             messages: BTreeMap::new(),
             delivered_bytes: 0,
-            too_old: Vec::new(),
             frozen: None,
         };
         Self {
@@ -87,11 +85,6 @@ impl Network {
     /// Bytes of the requests that reached a member since the last call.
     pub(crate) fn take_delivered_bytes(&self) -> usize {
         std::mem::take(&mut self.state.lock().delivered_bytes)
-    }
-
-    /// Heartbeats arrive at this member as an unknown kind, as in a release that is too old.
-    pub(crate) fn refuse_heartbeats(&self, id: u64) {
-        self.state.lock().too_old.push(id);
     }
 
     /// Messages to and from this member wait, without an error.
@@ -177,7 +170,7 @@ async fn carry(
     network: Network,
     from: u64,
     peer: Peer,
-    mut request: RaftRequest,
+    request: RaftRequest,
 ) -> Result<RaftResponse, TransportError> {
     *network
         .state
@@ -189,9 +182,6 @@ async fn carry(
         request.kind(),
         Kind::Append | Kind::Vote | Kind::PreVote | Kind::Snapshot | Kind::Heartbeat
     );
-    if request.kind() == Kind::Heartbeat && network.state.lock().too_old.contains(&peer.id) {
-        request.kind = i32::MAX;
-    }
     while network.is_frozen(from, peer.id) {
         sleep(Duration::from_millis(50)).await;
     }

@@ -1,4 +1,4 @@
-//! Members whose timeouts differ, members that are too old, and faults that must not change a timeout.
+//! Members whose timeouts differ, and faults that must not change a timeout.
 
 use pintle_proto::raft::Kind;
 use tokio::time::sleep;
@@ -33,20 +33,14 @@ async fn a_leader_with_a_longer_timeout_serves_no_stale_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn members_that_are_too_old_find_a_leader_and_are_no_part_of_its_quorum() {
+async fn an_idle_group_sends_no_appends() {
     let cluster = Cluster::start(3, 2, usual).await;
     let (leader, network) = (&cluster.stores[&1], &cluster.network);
     sleep(SECOND).await;
     let (term, before) = (leader.term(), network.sent(Kind::Append));
     sleep(SECOND).await;
-    assert_eq!(network.sent(Kind::Append), before, "an idle group");
-    network.refuse_heartbeats(2);
-    sleep(SECOND * 3).await;
-    assert_eq!(get(&cluster.stores[&2], "a").await.unwrap(), None);
+    assert_eq!(network.sent(Kind::Append), before);
     assert_eq!(leader.term(), term);
-    network.refuse_heartbeats(3);
-    sleep(SECOND * 10).await;
-    assert_ne!(cluster.leader().await, 1);
     cluster.shutdown().await;
 }
 

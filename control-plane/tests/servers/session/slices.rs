@@ -37,7 +37,7 @@ async fn next(session: &mut Session) -> Delta {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_endpoint_travels_alone_except_to_a_node_of_0_5() {
+async fn one_endpoint_travels_alone_to_a_node_that_takes_patches() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path(), [78, 78]).await;
     let control_plane = &server.control_plane;

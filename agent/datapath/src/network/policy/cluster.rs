@@ -61,7 +61,6 @@ pub(super) struct Member {
     pub(super) labels: Labels,
     pub(super) ports: BTreeMap<NamedPort, u16>,
     addresses: Vec<IpAddr>,
-    /// Servers of 0.2.0 do not send it for peers.
     node: Option<String>,
 }
 

@@ -176,15 +176,7 @@ impl Synchroniser {
         {
             set.entries = measured.entries_of(*id).unwrap_or(TOO_MANY);
         }
-        let mut admitted = self.admitted(reserved);
-        if !self.is_by_identity && (is_full || admitted.len() < self.sets.len()) {
-            for set in self.sets.values_mut() {
-                if set.recipe.depends_on_pods() {
-                    set.entries = capacity::entries(&set.recipe.ranges(&self.cluster));
-                }
-            }
-            admitted = self.admitted(reserved);
-        }
+        let admitted = self.admitted(reserved);
         let mut evicted = Vec::new();
         for (id, set) in self
             .sets

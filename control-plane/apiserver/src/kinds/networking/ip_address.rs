@@ -99,7 +99,7 @@ impl Strategy for IpAddressStrategy {
         reference::optional(parent, "namespace", names::path_segment, &path, errors);
     }
 
-    /// During a rolling upgrade, 0.1.0 servers claim ClusterIPs without writing objects.
+    /// A Service's claim decides who has an address, also if its IPAddress is missing.
     fn allocate(
         &self,
         storage: &Storage,

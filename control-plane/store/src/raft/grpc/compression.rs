@@ -1,8 +1,7 @@
 //! Compresses the messages of a connection while it is slow.
 //!
-//! A member says in its response to a large message that it accepts zstd; 0.4.0 does not. A wrong guess, as with a slow
-//! disk, costs about 1 % of the time that the messages take. Secrets are encrypted before they reach the store, so
-//! their compressed length discloses nothing.
+//! A wrong guess, as with a slow disk, costs about 1 % of the time that the messages take. Secrets are encrypted before
+//! they reach the store, so their compressed length discloses nothing.
 
 use std::io::{self, Read};
 use std::time::Duration;
@@ -16,7 +15,7 @@ use tonic::{Request, Response, Status};
 
 use crate::raft::transport::LARGE_BYTES;
 
-/// In a request, the encoding of its `body`. In a response, an encoding that the member accepts.
+/// In a request, the encoding of its `body`. In a response, an encoding that the member accepts: 0.6.0 waits for that.
 const HEADER: &str = "pintle-encoding";
 const ZSTD: &str = "zstd";
 /// The time of a smaller message says little about the link's rate.
@@ -51,11 +50,9 @@ impl Compression {
     }
 
     /// A message of so many bytes, before compression, was answered after `took`.
-    pub(super) fn record(&self, bytes: usize, took: Duration, response: &Response<RaftResponse>) {
+    pub(super) fn record(&self, bytes: usize, took: Duration) {
         let at_slow_rate = Duration::from_secs(bytes as u64) / SLOW_RATE;
-        if took > SLOW_TIME.max(at_slow_rate)
-            && response.metadata().get(HEADER).is_some_and(|it| it == ZSTD)
-        {
+        if bytes >= SAMPLE_BYTES && took > SLOW_TIME.max(at_slow_rate) {
             *self.until.lock() = Some(Instant::now() + PERIOD);
         }
     }
@@ -115,15 +112,18 @@ mod tests {
             assert_eq!(received, message(bytes));
             RaftResponse::default()
         };
-        sender.record(bytes, took, &serve(request, handle).await.unwrap());
+        let response = serve(request, handle).await.unwrap();
+        assert_eq!(
+            response.metadata().contains_key(HEADER),
+            bytes >= SAMPLE_BYTES
+        );
+        sender.record(bytes, took);
         is_compressed
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_slow_connection_to_a_member_that_accepts_it_compresses() {
+    async fn only_a_slow_connection_compresses() {
         let sender = Compression::default();
-        let of_old_release = Response::new(RaftResponse::default());
-        sender.record(100_000, SECOND, &of_old_release);
         for (bytes, took) in [(100_000, SLOW_TIME), (4 << 20, SECOND), (2_000, SECOND)] {
             assert!(!send(&sender, bytes, took).await);
         }

@@ -60,13 +60,7 @@ impl Handler for Bind {
         for _ in 0..ATTEMPTS {
             let put = match optimistic.take() {
                 Some(put) => put,
-                None => assign(
-                    &key,
-                    &attributes.read(storage)?,
-                    &binding,
-                    node,
-                    &now,
-                )?,
+                None => assign(&key, &attributes.read(storage)?, &binding, node, &now)?,
             };
             let written = storage.put(resource.ttl, put, Effects::default(), options.dry_run);
             if written.await?.is_some() {
