@@ -13,6 +13,7 @@
 
 mod assemble;
 mod follow;
+mod item;
 mod later;
 mod origin;
 mod phases;

@@ -2,16 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pintle_kube_types::access::prelude::*;
 use pintle_util::sort::CollectTree as _;
 
+use super::item::{Item, Kind};
 use super::origin::{Origin, first_write, origin};
 use super::phases::{phases, slowest, spread, uncertain_clocks, unknown_phases};
 use super::pod::{
-    CONTAINERS, Mark, NODE_AGENT, POD_STEPS, Progress, SCHEDULER, Services, exemption,
+    CONTAINERS, Mark, NODE_AGENT, POD_STEPS, Progress, SCHEDULER, Services, exemption, node,
 };
 use super::record::{Records, ServiceRecord, Time, millis};
 use super::rollout::{Rollout, rollouts};
-use super::snapshot::{Item, Kind, Snapshot};
+use super::snapshot::Snapshot;
 use super::{Journey, Next, ObjectRef, State, Step, StepName, StepState, counted, later};
 
 /// How many Services or owners a cause names.
@@ -103,7 +105,7 @@ fn first_origin(rollouts: &[Rollout<'_>], records: &Records) -> Result<Origin, S
             continue;
         }
         for pod in &rollout.pods {
-            let time = records.of(&pod.meta)?.created.at()?;
+            let time = records.of(pod.uid())?.created.at()?;
             let cause = "created".to_owned();
             origins.push(Origin { time, cause });
         }
@@ -240,7 +242,7 @@ impl Parts<'_> {
                 marks.push(Mark::Waiting(rollout.next_replica_set()));
                 continue;
             };
-            let (mark, verb) = match (self.start.clone(), self.records.of(&set.meta)) {
+            let (mark, verb) = match (self.start.clone(), self.records.of(&set.meta.uid)) {
                 (Ok(start), Ok(record)) => match first_write(record, start) {
                     Some((time, true)) => (Mark::Passed(time), "created "),
                     Some((time, false)) => (Mark::Passed(time), "updated "),
@@ -267,9 +269,13 @@ impl Parts<'_> {
         // The pods that do not exist yet are judged by their template.
         let (mut missing, mut exemptions) = (Some(0), Vec::new());
         for rollout in self.rollouts.iter().filter(|it| it.missing() != Some(0)) {
-            let labels = &rollout.item.json["spec"]["template"]["metadata"]["labels"];
+            let metadata = rollout
+                .item
+                .template()
+                .and_then(|template| template.metadata.clone());
+            let labels = metadata.or_zero().labels.or_zero();
             let namespace = &rollout.item.meta.namespace;
-            let selecting = (self.services).selecting(namespace, |key| labels[key].as_str());
+            let selecting = (self.services).selecting(namespace, labels);
             match exemption(name, rollout.runs_to_completion, &selecting) {
                 Some(reason) if rollout.item.kind != Kind::Custom => {
                     exemptions.push(Mark::Skipped(reason));
@@ -314,7 +320,7 @@ impl Parts<'_> {
                 let nodes: BTreeSet<_> = self
                     .pods
                     .iter()
-                    .filter_map(|it| it.pod.node())
+                    .filter_map(|it| node(it.pod))
                     .collect_tree();
                 let cause = match nodes.first() {
                     Some(node) if nodes.len() == 1 => format!("assigned to {node}"),

@@ -1,9 +1,11 @@
 //! Events that came after a rollout, and whose times must not count as its duration.
 
 use jiff::{SignedDuration, Timestamp};
-use pintle_rest::Meta;
+use k8s_openapi::api::core::v1::Service;
+use pintle_kube_types::access::prelude::*;
 use pintle_util::sort::Order as _;
 
+use super::item::Body;
 use super::pod::{Mark, Progress};
 use super::record::{Record, ServiceRecord};
 use super::rollout::Rollout;
@@ -45,9 +47,12 @@ pub(super) fn mark_pods(rollout: &Rollout<'_>, pods: &mut [Progress<'_>], start:
 
 /// The second in which a Deployment completed the rollout that began at `start`.
 fn completion(rollout: &Rollout<'_>, start: Timestamp) -> Option<Timestamp> {
-    let mut conditions = rollout.item.json["status"]["conditions"].as_array()?.iter();
-    let available = conditions.find(|it| it["reason"] == "NewReplicaSetAvailable")?;
-    let second: Timestamp = available["lastUpdateTime"].as_str()?.parse().ok()?;
+    let Body::Deployment(deployment) = &rollout.item.body else {
+        return None;
+    };
+    let mut conditions = deployment.conditions().iter();
+    let available = conditions.find(|condition| condition.reason() == "NewReplicaSetAvailable")?;
+    let second = available.last_update_time.as_ref()?.0;
     // Scaling leaves the condition of an earlier rollout in place.
     (second.as_second() >= start.as_second()).then_some(second)
 }
@@ -56,11 +61,11 @@ fn completion(rollout: &Rollout<'_>, start: Timestamp) -> Option<Timestamp> {
 pub(super) fn endpoint(
     pod: &Record,
     service: &ServiceRecord,
-    meta: Option<&Meta>,
+    object: Option<&Service>,
 ) -> Option<String> {
     let (ready, added) = (pod.ready.time?, service.endpoint.time?);
     let name = &service.name;
-    let created = meta.and_then(|meta| meta.creation_timestamp);
+    let created = object.and_then(Service::created);
     let mut changes = pod.readiness.iter().filter_map(|it| it.time);
     if changes.any(|change| change <= added) {
         Some("the pod has lost and regained readiness since".to_owned())

@@ -2,8 +2,8 @@
 
 use jiff::Timestamp;
 
+use super::item::{Item, Kind};
 use super::record::{Generation, NOT_RECORDED, Record, Records, Time};
-use super::snapshot::{Item, Kind};
 
 /// How many writes of a spec the server keeps.
 const KEPT_GENERATIONS: usize = 16;
@@ -32,7 +32,7 @@ fn generation(record: &Record, number: i64) -> Option<&Generation> {
 /// The last write that asks for new pods: the creation, a new template, or more replicas. If a write
 /// since then is not on record, that one may have, so the origin is unknown.
 pub(super) fn origin(item: &Item, records: &Records) -> Result<Origin, String> {
-    let record = records.of(&item.meta)?;
+    let record = records.of(&item.meta.uid)?;
     let rolls = matches!(
         item.kind,
         Kind::Deployment | Kind::StatefulSet | Kind::DaemonSet

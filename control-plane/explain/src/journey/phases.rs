@@ -4,9 +4,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
+use pintle_kube_types::access::prelude::*;
 use pintle_util::sort::{CollectTree as _, Order as _};
 
-use super::pod::{Mark, Progress};
+use super::pod::{Mark, Progress, node};
 use super::record::{NodePhase, NodeRecord, millis};
 use super::{Phase, PodJourney, PodPhase, counted};
 
@@ -98,13 +99,13 @@ pub(super) fn slowest(pods: &[Progress<'_>], start: Option<Timestamp>) -> Vec<Po
         let ends = times.first().zip(times.last());
         let took = ends.map(|(first, last)| last.1.duration_since(first.1));
         let step = pod.waiting().map(|next| next.step);
-        (step.is_none(), step, Reverse(took), &pod.pod.meta.name)
+        (step.is_none(), step, Reverse(took), pod.pod.name())
     });
     listed.truncate(LISTED_PODS);
     let offset = |time: Timestamp| Some(millis(start?, time));
     let describe = |pod: &Progress<'_>| PodJourney {
-        name: pod.pod.meta.name.clone(),
-        node: pod.pod.node().map(str::to_owned),
+        name: pod.pod.name().to_owned(),
+        node: node(pod.pod).map(str::to_owned),
         waiting_for: pod.waiting().map(|next| next.step),
         times: (times(pod).into_iter())
             .filter_map(|(step, time)| Some((step, offset(time)?)))

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 
 use jiff::{SignedDuration, Timestamp};
-use pintle_kube_types::access::Meta as _;
-use pintle_rest::Meta;
-use serde::Deserialize;
+use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodSpec, Service};
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::selector::{Labels, contains_all};
+use pintle_rest::{ApiError, Object};
 
+use super::item::Body;
 use super::record::{Event, Record, Records, ServiceRecord, Time};
-use super::snapshot::{Kind, Snapshot};
+use super::snapshot::Snapshot;
 use super::{Next, StepName, counted, later};
 
 pub(super) const SCHEDULER: &str = "scheduler";
@@ -16,127 +18,63 @@ pub(super) const NODE_AGENT: &str = "node agent";
 pub(super) const CONTAINERS: &str = "containers";
 const ENDPOINTS: &str = "EndpointSlice controller";
 
-/// How long a new endpoint waits for a first node to report its maps. An older agent never does.
+/// How long a new endpoint waits for a first node to report its maps.
 const REPORT_TIMEOUT: SignedDuration = SignedDuration::from_secs(30);
 /// The most nodes that the server asks.
 const SAMPLED_NODES: usize = 32;
 
-/// The few fields of a pod that tell its progress. There may be thousands of pods.
-#[derive(Deserialize)]
-pub(super) struct Pod {
-    #[serde(rename = "metadata")]
-    pub(super) meta: Meta,
-    #[serde(default)]
-    spec: Spec,
-    #[serde(default)]
-    status: Status,
+/// Decodes a pod, and keeps only what tells its progress. There may be thousands of pods.
+pub(super) fn decode(object: &Object) -> Result<Pod, ApiError> {
+    let mut pod: Pod = object.decode()?;
+    pod.metadata.managed_fields = None;
+    pod.spec = pod.spec.map(|spec| PodSpec {
+        node_name: spec.node_name,
+        scheduler_name: spec.scheduler_name,
+        ..PodSpec::default()
+    });
+    Ok(pod)
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Spec {
-    node_name: String,
-    scheduler_name: String,
+/// The node of a pod that is bound.
+pub(super) fn node(pod: &Pod) -> Option<&str> {
+    Some(pod.node_name()).filter(|name| !name.is_empty())
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Status {
-    phase: String,
-    reason: String,
-    conditions: Vec<Condition>,
-    init_container_statuses: Vec<Container>,
-    container_statuses: Vec<Container>,
+pub(super) fn has_succeeded(pod: &Pod) -> bool {
+    pod.phase() == "Succeeded"
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Condition {
-    r#type: String,
-    status: String,
-    reason: String,
-    message: String,
+pub(super) fn runs_to_completion(pod: &Pod) -> bool {
+    pod.has_ended() || pod.controller().is_some_and(|owner| owner.kind == "Job")
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Container {
-    name: String,
-    state: ContainerState,
+/// Why a pod has failed, if it has.
+pub(super) fn failure(pod: &Pod) -> Option<String> {
+    (pod.phase() == "Failed").then(|| match pod.status.or_zero().reason.or_zero() {
+        "" => container_trouble(pod).unwrap_or_else(|| "the pod has failed".to_owned()),
+        reason => reason.to_owned(),
+    })
 }
 
-#[derive(Default, Deserialize)]
-struct ContainerState {
-    waiting: Option<Detail>,
-    terminated: Option<Detail>,
+fn has_run(pod: &Pod) -> bool {
+    let mut containers = pod.status.or_zero().container_statuses.or_zero().iter();
+    matches!(pod.phase(), "Running" | "Succeeded")
+        || (pod.has_ended() && containers.any(|status| status.state.or_zero().terminated.is_some()))
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Detail {
-    reason: String,
-    exit_code: i32,
-}
-
-impl Pod {
-    pub(super) fn node(&self) -> Option<&str> {
-        Some(self.spec.node_name.as_str()).filter(|name| !name.is_empty())
-    }
-
-    /// Whether it is not being deleted.
-    pub(super) fn is_active(&self) -> bool {
-        self.meta.deletion_timestamp.is_none()
-    }
-
-    pub(super) fn has_succeeded(&self) -> bool {
-        self.status.phase == "Succeeded"
-    }
-
-    pub(super) fn is_finished(&self) -> bool {
-        self.has_succeeded() || self.status.phase == "Failed"
-    }
-
-    pub(super) fn runs_to_completion(&self) -> bool {
-        self.is_finished() || self.meta.controller().is_some_and(|it| it.kind == "Job")
-    }
-
-    /// Why it has failed, if it has.
-    pub(super) fn failure(&self) -> Option<String> {
-        (self.status.phase == "Failed").then(|| match self.container_trouble() {
-            _ if !self.status.reason.is_empty() => self.status.reason.clone(),
-            Some(trouble) => trouble,
-            None => "the pod has failed".to_owned(),
-        })
-    }
-
-    fn condition(&self, kind: &str) -> Option<&Condition> {
-        self.status.conditions.iter().find(|it| it.r#type == kind)
-    }
-
-    fn is_ready(&self) -> bool {
-        self.condition("Ready")
-            .is_some_and(|it| it.status == "True")
-    }
-
-    fn has_run(&self) -> bool {
-        let mut containers = self.status.container_statuses.iter();
-        matches!(self.status.phase.as_str(), "Running" | "Succeeded")
-            || (self.is_finished() && containers.any(|it| it.state.terminated.is_some()))
-    }
-
-    fn container_trouble(&self) -> Option<String> {
-        let status = &self.status;
-        let mut containers =
-            (status.init_container_statuses.iter()).chain(&status.container_statuses);
-        containers.find_map(|Container { name, state }| {
-            if let Some(Detail { reason, .. }) = &state.waiting {
-                let is_normal = matches!(&**reason, "" | "ContainerCreating" | "PodInitializing");
-                return (!is_normal).then(|| format!("container {name}: {reason}"));
-            }
-            let code = state.terminated.as_ref()?.exit_code;
-            (code != 0).then(|| format!("container {name} exited with code {code}"))
-        })
-    }
+fn container_trouble(pod: &Pod) -> Option<String> {
+    let status = pod.status.or_zero();
+    let init = status.init_container_statuses.or_zero().iter();
+    let mut containers = init.chain(status.container_statuses.or_zero());
+    containers.find_map(|ContainerStatus { name, state, .. }| {
+        if let Some(waiting) = &state.or_zero().waiting {
+            let reason = waiting.reason.or_zero();
+            let is_normal = matches!(reason, "" | "ContainerCreating" | "PodInitializing");
+            return (!is_normal).then(|| format!("container {name}: {reason}"));
+        }
+        let code = state.or_zero().terminated.as_ref()?.exit_code;
+        (code != 0).then(|| format!("container {name} exited with code {code}"))
+    })
 }
 
 /// Where one pod stands at one step.
@@ -154,41 +92,45 @@ pub(super) enum Mark {
 
 /// The Services that select pods.
 pub(super) struct Services<'a> {
-    selectors: Vec<(&'a Meta, &'a serde_json::Map<String, serde_json::Value>)>,
+    with_selectors: Vec<&'a Service>,
     unknown: Option<&'a str>,
 }
 
 impl<'a> Services<'a> {
     pub(super) fn of(snapshot: &'a Snapshot) -> Self {
-        let selectors = (snapshot.items.values())
-            .filter(|it| it.kind == Kind::Service && it.json["spec"]["type"] != "ExternalName")
-            .filter_map(|it| Some((&it.meta, it.json["spec"]["selector"].as_object()?)))
-            .filter(|(_, selector)| !selector.is_empty());
+        let services = snapshot.items.values().filter_map(|item| match &item.body {
+            Body::Service(service) => Some(&**service),
+            _ => None,
+        });
+        let with_selectors = services.filter(|service| {
+            let spec = service.spec.or_zero();
+            spec.type_.or_zero() != "ExternalName" && !spec.selector.or_zero().is_empty()
+        });
         Self {
-            selectors: selectors.collect(),
+            with_selectors: with_selectors.collect(),
             unknown: snapshot.services_unknown.as_deref(),
         }
     }
 
-    fn named(&self, name: &str) -> Option<&'a Meta> {
-        let mut services = self.selectors.iter().map(|(meta, _)| *meta);
-        services.find(|meta| meta.name == name)
+    fn named(&self, name: &str) -> Option<&'a Service> {
+        let mut services = self.with_selectors.iter().copied();
+        services.find(|service| service.name() == name)
     }
 
     /// The names of those that select a pod with these labels, or why they are not known.
-    pub(super) fn selecting<'l>(
+    pub(super) fn selecting(
         &self,
         namespace: &str,
-        label: impl Fn(&str) -> Option<&'l str>,
+        labels: &Labels,
     ) -> Result<Vec<&'a str>, &'a str> {
         if let Some(reason) = self.unknown {
             return Err(reason);
         }
-        let selecting = self.selectors.iter().filter(|(service, selector)| {
-            service.namespace == namespace
-                && (selector.iter()).all(|(key, value)| label(key) == value.as_str())
+        let selecting = self.with_selectors.iter().copied().filter(|service| {
+            let selector = service.spec.or_zero().selector.or_zero();
+            service.namespace() == namespace && contains_all(selector, Some(labels))
         });
-        Ok(selecting.map(|(meta, _)| meta.name.as_str()).collect())
+        Ok(selecting.map(Service::name).collect())
     }
 }
 
@@ -241,14 +183,13 @@ impl<'a> Progress<'a> {
     ) -> Self {
         let mut progress = Self {
             pod,
-            record: records.of(&pod.meta),
+            record: records.of(pod.uid()),
             is_earlier: false,
             is_later: false,
             marks: BTreeMap::new(),
         };
         progress.is_earlier = start.is_some_and(|start| progress.was_created_before(start));
-        let label = |key: &str| pod.meta.labels.get(key).map(String::as_str);
-        let selecting = services.selecting(&pod.meta.namespace, label);
+        let selecting = services.selecting(pod.namespace(), pod.labels());
         let mut is_waiting = false;
         for step in POD_STEPS {
             let mark = match exemption(step, runs_to_completion, &selecting) {
@@ -282,7 +223,7 @@ impl<'a> Progress<'a> {
             return created < start;
         }
         // A creationTimestamp is no time to show, but it can prove the order.
-        let created = self.pod.meta.creation_timestamp;
+        let created = self.pod.created();
         created.is_some_and(|second| start.duration_since(second) >= SignedDuration::from_secs(1))
     }
 
@@ -298,7 +239,7 @@ impl<'a> Progress<'a> {
     ) -> Mark {
         let pod = self.pod;
         let waiting = |owner: &str, cause: Option<String>, otherwise: &str| {
-            let cause = pod.failure().or(cause);
+            let cause = failure(pod).or(cause);
             Mark::Waiting(Next::new(
                 step,
                 owner,
@@ -306,44 +247,42 @@ impl<'a> Progress<'a> {
             ))
         };
         let message = |kind: &str| {
-            let Condition {
-                reason, message, ..
-            } = pod.condition(kind)?;
-            let text = [message, reason].into_iter().find(|it| !it.is_empty());
-            text.cloned()
+            let condition = pod.condition(kind)?;
+            let mut texts = [condition.message(), condition.reason()].into_iter();
+            texts.find(|text| !text.is_empty()).map(str::to_owned)
         };
         match step {
             StepName::Stored | StepName::ReplicaSet | StepName::Pods => {
                 Mark::Passed(self.time(|record| &record.created))
             }
-            StepName::Bound if pod.node().is_some() => {
+            StepName::Bound if node(pod).is_some() => {
                 Mark::Passed(self.time(|record| &record.bound))
             }
             StepName::Bound => {
                 let scheduled = pod.condition("PodScheduled");
-                let is_gated = scheduled.is_some_and(|it| it.reason == "SchedulingGated");
-                let owner = match pod.spec.scheduler_name.as_str() {
+                let is_gated = scheduled.is_some_and(|it| it.reason() == "SchedulingGated");
+                let owner = match pod.spec.or_zero().scheduler_name.or_zero() {
                     _ if is_gated => "scheduling gate's owner".to_owned(),
                     "" | "default-scheduler" => SCHEDULER.to_owned(),
                     name => format!("{SCHEDULER} {name}"),
                 };
                 waiting(&owner, message("PodScheduled"), "not scheduled yet")
             }
-            StepName::Running if pod.has_run() => Mark::Passed(self.running_time()),
+            StepName::Running if has_run(pod) => Mark::Passed(self.running_time()),
             StepName::Running => {
-                let cause = pod.container_trouble().or_else(|| self.node_activity());
+                let cause = container_trouble(pod).or_else(|| self.node_activity());
                 waiting(NODE_AGENT, cause, "the containers have not started yet")
             }
             StepName::Ready if pod.is_ready() => Mark::Passed(self.time(|record| &record.ready)),
             StepName::Ready => {
-                let cause = pod.container_trouble().or_else(|| message("Ready"));
+                let cause = container_trouble(pod).or_else(|| message("Ready"));
                 waiting(CONTAINERS, cause, "the pod is not ready")
             }
             StepName::Reachable => self.reachable(services, selecting),
-            StepName::Completed if pod.has_succeeded() => {
+            StepName::Completed if has_succeeded(pod) => {
                 Mark::Passed(self.time(|record| &record.finished))
             }
-            StepName::Completed => waiting(CONTAINERS, pod.container_trouble(), "still running"),
+            StepName::Completed => waiting(CONTAINERS, container_trouble(pod), "still running"),
         }
     }
 

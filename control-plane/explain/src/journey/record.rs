@@ -146,9 +146,9 @@ impl Records {
         Self(Err(error.to_string()))
     }
 
-    /// The record of an object, or why there is none.
-    pub(super) fn of(&self, object: &Meta) -> Result<&Record, String> {
-        let record = self.0.as_ref().map_err(String::clone)?.get(&object.uid);
+    /// The record of the object with this UID, or why there is none.
+    pub(super) fn of(&self, uid: &str) -> Result<&Record, String> {
+        let record = self.0.as_ref().map_err(String::clone)?.get(uid);
         record.ok_or_else(|| "the API server has no record of the object".to_owned())
     }
 

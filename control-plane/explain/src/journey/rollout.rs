@@ -3,12 +3,16 @@
 
 use std::collections::HashMap;
 
-use pintle_kube_types::access::Meta as _;
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
+use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
+use pintle_kube_types::access::ConditionFields;
+use pintle_kube_types::access::prelude::*;
 use pintle_rest::Meta;
-use serde_json::Value;
 
-use super::pod::Pod;
-use super::snapshot::{Item, Kind, Snapshot};
+use super::item::{Body, Item, Kind};
+use super::pod::{self, has_succeeded};
+use super::snapshot::Snapshot;
 use super::{Next, StepName, counted};
 
 const REVISION_LABEL: &str = "controller-revision-hash";
@@ -52,7 +56,7 @@ pub(super) fn rollouts(snapshot: &Snapshot) -> Vec<Rollout<'_>> {
         }
     }
     for pod in snapshot.pods.values() {
-        if let Some(owner) = pod.meta.controller() {
+        if let Some(owner) = pod.controller() {
             family.pods.entry(&owner.uid).or_default().push(pod);
         }
     }
@@ -62,8 +66,8 @@ pub(super) fn rollouts(snapshot: &Snapshot) -> Vec<Rollout<'_>> {
         Kind::Custom => {
             let owned = family.items(root).filter_map(|item| family.rollout(item));
             let mut rollouts: Vec<_> = owned.collect();
-            let pods = family.pods(root).filter(|pod| pod.is_active());
-            let (finished, running): (Vec<_>, Vec<_>) = pods.partition(|pod| pod.is_finished());
+            let pods = family.pods(root).filter(|pod| !pod.is_deleting());
+            let (finished, running): (Vec<_>, Vec<_>) = pods.partition(|pod| pod.has_ended());
             if !finished.is_empty() {
                 rollouts.push(Rollout::of_pods(root, finished));
             }
@@ -83,7 +87,7 @@ impl<'a> Rollout<'a> {
             replica_set: None,
             pods: Vec::new(),
             outdated: 0,
-            desired: Some(number(&item.json["spec"]["replicas"]).unwrap_or(1)),
+            desired: Some(item.replicas().unwrap_or(1)),
             controller,
             runs_to_completion: false,
             obstacle: None,
@@ -95,8 +99,8 @@ impl<'a> Rollout<'a> {
     fn of_pods(item: &'a Item, pods: Vec<&'a Pod>) -> Self {
         let mut rollout = Self::new(item, "operator");
         rollout.desired = (!pods.is_empty()).then_some(pods.len());
-        rollout.runs_to_completion = pods.iter().any(|pod| pod.runs_to_completion());
-        rollout.failure = pods.iter().find_map(|pod| pod.failure());
+        rollout.runs_to_completion = pods.iter().any(|pod| pod::runs_to_completion(pod));
+        rollout.failure = pods.iter().find_map(|pod| pod::failure(pod));
         rollout.pods = pods;
         rollout.hold("operator", "the object controls no workload or pod yet");
         rollout
@@ -113,9 +117,7 @@ impl<'a> Rollout<'a> {
             let cause = format!("{} to create", counted(self.missing().unwrap_or(0), "pod"));
             let owner = match self.replica_set {
                 // The ReplicaSet has all that it was asked for.
-                Some(set) if number(&set.json["spec"]["replicas"]) <= Some(self.pods.len()) => {
-                    DEPLOYMENT_CONTROLLER
-                }
+                Some(set) if set.replicas() <= Some(self.pods.len()) => DEPLOYMENT_CONTROLLER,
                 _ => self.controller,
             };
             Next::new(StepName::Pods, owner, cause)
@@ -127,15 +129,11 @@ impl<'a> Rollout<'a> {
         let step = StepName::ReplicaSet;
         match &self.obstacle {
             Some(obstacle) => Next::new(step, &obstacle.owner, &obstacle.cause),
-            None if self.outdated > 0
-                && self.item.json["spec"]["strategy"]["type"] == "Recreate" =>
-            {
-                Next::new(
-                    step,
-                    DEPLOYMENT_CONTROLLER,
-                    "the old pods have to terminate",
-                )
-            }
+            None if self.outdated > 0 && is_recreated(self.item) => Next::new(
+                step,
+                DEPLOYMENT_CONTROLLER,
+                "the old pods have to terminate",
+            ),
             None => Next::new(
                 step,
                 DEPLOYMENT_CONTROLLER,
@@ -152,21 +150,21 @@ impl<'a> Rollout<'a> {
 
     /// Sorts a workload's pods into current and outdated ones.
     fn sort(&mut self, pods: impl Iterator<Item = &'a Pod>, is_current: impl Fn(&Pod) -> bool) {
-        for pod in pods.filter(|pod| !pod.is_finished()) {
+        for pod in pods.filter(|pod| !pod.has_ended()) {
             if !is_current(pod) {
                 self.outdated += 1;
-            } else if pod.is_active() {
+            } else if !pod.is_deleting() {
                 self.pods.push(pod);
             }
         }
     }
 
     /// The obstacles that StatefulSets and DaemonSets share.
-    fn hold_update(&mut self) {
-        if !is_observed(self.item) {
+    fn hold_update(&mut self, is_observed: bool, strategy: &str) {
+        if !is_observed {
             self.hold(self.controller, NOT_OBSERVED);
         }
-        if self.outdated > 0 && self.item.json["spec"]["updateStrategy"]["type"] == "OnDelete" {
+        if self.outdated > 0 && strategy == "OnDelete" {
             self.hold(USER, "the update strategy is OnDelete: delete the old pods");
         }
     }
@@ -184,38 +182,42 @@ impl<'a> Family<'a> {
     }
 
     fn rollout(&self, item: &'a Item) -> Option<Rollout<'a>> {
-        Some(match item.kind {
-            Kind::Deployment => self.deployment(item),
-            Kind::ReplicaSet => self.replica_set(item, "ReplicaSet controller"),
-            Kind::ReplicationController => self.replica_set(item, "replication controller"),
-            Kind::StatefulSet => self.stateful_set(item),
-            Kind::DaemonSet => self.daemon_set(item),
-            Kind::Job => self.job(item),
-            Kind::CronJob => self.cron_job(item),
-            Kind::Pod | Kind::Service | Kind::ControllerRevision | Kind::Custom => return None,
+        Some(match &item.body {
+            Body::Deployment(deployment) => self.deployment(item, deployment),
+            Body::ReplicaSet(_) => self.replica_set(item, "ReplicaSet controller"),
+            Body::ReplicationController(_) => self.replica_set(item, "replication controller"),
+            Body::StatefulSet(set) => self.stateful_set(item, set),
+            Body::DaemonSet(set) => self.daemon_set(item, set),
+            Body::Job(job) => self.job(item, job),
+            Body::CronJob(job) => self.cron_job(item, job),
+            Body::Unread | Body::Service(_) | Body::Revision(_) => return None,
         })
     }
 
-    fn deployment(&self, item: &'a Item) -> Rollout<'a> {
+    fn deployment(&self, item: &'a Item, deployment: &Deployment) -> Rollout<'a> {
         let mut rollout = Rollout::new(item, "ReplicaSet controller");
         let sets = || self.items(item).filter(|it| it.kind == Kind::ReplicaSet);
         // The oldest with the template, as in FindNewReplicaSet (pkg/controller/deployment/util).
-        let wanted = template(&item.json);
+        let wanted = template(item);
         let current = sets()
-            .filter(|set| template(&set.json) == wanted)
+            .filter(|set| template(set) == wanted)
             .min_by_key(|set| age_order(&set.meta));
         rollout.replica_set = current;
         for set in sets() {
             let is_current = current.is_some_and(|it| it.meta.uid == set.meta.uid);
             rollout.sort(self.pods(set), |_| is_current);
         }
-        if let Some(refusal) = current.and_then(|set| condition(set, "ReplicaFailure", "True")) {
+        if let Some(refusal) = current.and_then(refusal) {
             rollout.hold(rollout.controller, &refusal);
         }
-        if item.json["spec"]["paused"] == true && (current.is_none() || rollout.outdated > 0) {
+        if deployment.spec.paused == Some(true) && (current.is_none() || rollout.outdated > 0) {
             rollout.hold(USER, "the Deployment is paused");
         }
-        let stalled = condition(item, "Progressing", "False").filter(|_| is_observed(item));
+        let is_observed = is_observed(item, deployment.status.or_zero().observed_generation);
+        let progress = deployment.condition("Progressing");
+        let stalled = progress
+            .filter(|condition| condition.is_false() && is_observed)
+            .map(describe);
         match stalled {
             Some(text) if text.starts_with("ProgressDeadlineExceeded") => {
                 rollout.failure = Some(text);
@@ -229,127 +231,146 @@ impl<'a> Family<'a> {
     fn replica_set(&self, item: &'a Item, controller: &'static str) -> Rollout<'a> {
         let mut rollout = Rollout::new(item, controller);
         rollout.sort(self.pods(item), |_| true);
-        if let Some(refusal) = condition(item, "ReplicaFailure", "True") {
+        if let Some(refusal) = refusal(item) {
             rollout.hold(controller, &refusal);
         }
         rollout
     }
 
-    fn stateful_set(&self, item: &'a Item) -> Rollout<'a> {
+    fn stateful_set(&self, item: &'a Item, set: &StatefulSet) -> Rollout<'a> {
         let mut rollout = Rollout::new(item, "StatefulSet controller");
-        let spec = &item.json["spec"];
-        let revision = item.json["status"]["updateRevision"].as_str();
+        let strategy = set.spec.update_strategy.or_zero();
+        let status = set.status.or_zero();
+        let is_observed = is_observed(item, status.observed_generation);
+        let revision = status.update_revision.as_deref().filter(|_| is_observed);
         // Pods below the partition keep their revision.
-        let first_updated = number(&spec["ordinals"]["start"]).unwrap_or(0)
-            + number(&spec["updateStrategy"]["rollingUpdate"]["partition"]).unwrap_or(0);
+        let start = set
+            .spec
+            .ordinals
+            .as_ref()
+            .and_then(|ordinals| ordinals.start);
+        let partition = strategy
+            .rolling_update
+            .as_ref()
+            .and_then(|update| update.partition);
+        let first_updated = count(start).unwrap_or(0) + count(partition).unwrap_or(0);
         rollout.sort(self.pods(item), |pod| {
-            let ordinal = pod.meta.name.rsplit('-').next().map(str::parse::<usize>);
+            let ordinal = pod.name().rsplit('-').next().map(str::parse::<usize>);
             matches!(ordinal, Some(Ok(ordinal)) if ordinal < first_updated)
-                || (is_observed(item) && revision.is_some() && revision_of(&pod.meta) == revision)
+                || (revision.is_some() && pod.label(REVISION_LABEL) == revision)
         });
-        rollout.hold_update();
+        rollout.hold_update(is_observed, strategy.type_.or_zero());
         rollout
     }
 
-    fn daemon_set(&self, item: &'a Item) -> Rollout<'a> {
+    fn daemon_set(&self, item: &'a Item, set: &DaemonSet) -> Rollout<'a> {
         let mut rollout = Rollout::new(item, "DaemonSet controller");
-        let desired = number(&item.json["status"]["desiredNumberScheduled"]).unwrap_or(0);
-        rollout.desired = is_observed(item).then_some(desired);
-        let wanted = template(&item.json);
+        let status = set.status.or_zero();
+        let is_observed = is_observed(item, status.observed_generation);
+        rollout.desired = count(is_observed.then_some(status.desired_number_scheduled));
+        let wanted = template(item);
         let current: Vec<_> = (self.items(item))
-            .filter(|it| it.kind == Kind::ControllerRevision)
-            .filter(|it| template(&it.json["data"]) == wanted)
-            .map(|it| revision_of(&it.meta))
+            .filter(|other| other.kind == Kind::ControllerRevision && template(other) == wanted)
+            .map(|revision| revision.meta.labels.get(REVISION_LABEL).map(String::as_str))
             .collect();
         rollout.sort(self.pods(item), |pod| {
-            current.contains(&revision_of(&pod.meta))
+            current.contains(&pod.label(REVISION_LABEL))
         });
-        rollout.hold_update();
+        rollout.hold_update(
+            is_observed,
+            set.spec.update_strategy.or_zero().type_.or_zero(),
+        );
         rollout
     }
 
-    fn job(&self, item: &'a Item) -> Rollout<'a> {
+    fn job(&self, item: &'a Item, job: &Job) -> Rollout<'a> {
         let mut rollout = Rollout::new(item, "Job controller");
-        let spec = &item.json["spec"];
+        let spec = job.spec.or_zero();
         rollout.runs_to_completion = true;
-        rollout.failure = condition(item, "Failed", "True");
-        if condition(item, "Complete", "True").is_some() {
-            rollout.pods = self.pods(item).filter(|pod| pod.has_succeeded()).collect();
+        rollout.failure = job.true_condition("Failed").map(describe);
+        if job.has_condition("Complete") {
+            rollout.pods = self.pods(item).filter(|pod| has_succeeded(pod)).collect();
             rollout.desired = Some(rollout.pods.len());
             return rollout;
         }
-        let desired = number(&spec["completions"]).or(number(&spec["parallelism"]));
+        let desired = count(spec.completions.or(spec.parallelism));
         rollout.desired = Some(desired.unwrap_or(1).max(1));
         // A failed pod is replaced, until the Job itself fails.
         let has_failed = rollout.failure.is_some();
         let counts = |pod: &&Pod| {
-            has_failed || pod.has_succeeded() || (pod.is_active() && !pod.is_finished())
+            has_failed || has_succeeded(pod) || (!pod.is_deleting() && !pod.has_ended())
         };
         rollout.pods = self.pods(item).filter(counts).collect();
-        if spec["suspend"] == true {
+        if spec.suspend == Some(true) {
             rollout.hold(USER, "the Job is suspended");
         }
-        let failed = number(&item.json["status"]["failed"]).unwrap_or(0);
-        if failed > 0 && !has_failed && rollout.pods.iter().all(|pod| pod.is_finished()) {
+        let failed = count(job.status.or_zero().failed).unwrap_or(0);
+        if failed > 0 && !has_failed && rollout.pods.iter().all(|pod| pod.has_ended()) {
             let cause = format!("backing off after {}", counted(failed, "failed pod"));
             rollout.hold(rollout.controller, &cause);
         }
         rollout
     }
 
-    fn cron_job(&self, item: &'a Item) -> Rollout<'a> {
+    fn cron_job(&self, item: &'a Item, cron_job: &CronJob) -> Rollout<'a> {
         let jobs = self.items(item).filter(|it| it.kind == Kind::Job);
-        if let Some(job) = jobs.max_by_key(|job| age_order(&job.meta)) {
-            return self.job(job);
+        let latest = jobs.max_by_key(|job| age_order(&job.meta));
+        if let Some(rollout) = latest.and_then(|job| self.rollout(job)) {
+            return rollout;
         }
         let mut rollout = Rollout::new(item, "CronJob controller");
         rollout.desired = None;
         rollout.runs_to_completion = true;
-        if item.json["spec"]["suspend"] == true {
+        if cron_job.spec.suspend == Some(true) {
             rollout.hold(USER, "the CronJob is suspended");
         }
-        let schedule = item.json["spec"]["schedule"].as_str().unwrap_or_default();
+        let schedule = &cron_job.spec.schedule;
         let cause = format!("no Job exists; the schedule is {schedule}");
         rollout.hold(rollout.controller, &cause);
         rollout
     }
 }
 
-fn number(value: &Value) -> Option<usize> {
-    usize::try_from(value.as_u64()?).ok()
+fn count(number: Option<i32>) -> Option<usize> {
+    usize::try_from(number?).ok()
 }
 
 fn age_order(meta: &Meta) -> (Option<jiff::Timestamp>, &str) {
     (meta.creation_timestamp, &meta.name)
 }
 
-fn revision_of(meta: &Meta) -> Option<&str> {
-    meta.labels.get(REVISION_LABEL).map(String::as_str)
+/// Whether the controller has seen an object's spec, given its `status.observedGeneration`.
+fn is_observed(item: &Item, observed: Option<i64>) -> bool {
+    observed >= Some(item.meta.generation)
 }
 
-fn is_observed(item: &Item) -> bool {
-    item.json["status"]["observedGeneration"].as_i64() >= Some(item.meta.generation)
+fn is_recreated(item: &Item) -> bool {
+    matches!(&item.body, Body::Deployment(deployment)
+        if deployment.spec.strategy.or_zero().type_.or_zero() == "Recreate")
 }
 
-/// The reason and message of a condition, if it has this status.
-fn condition(item: &Item, kind: &str, status: &str) -> Option<String> {
-    let mut conditions = item.json["status"]["conditions"].as_array()?.iter();
-    let found = conditions.find(|it| it["type"] == kind && it["status"] == status)?;
-    let parts = [found["reason"].as_str(), found["message"].as_str()];
-    Some(parts.into_iter().flatten().collect::<Vec<_>>().join(": "))
+/// Why the controller of a ReplicaSet or a ReplicationController fails to create pods.
+fn refusal(item: &Item) -> Option<String> {
+    match &item.body {
+        Body::ReplicaSet(set) => set.true_condition("ReplicaFailure").map(describe),
+        Body::ReplicationController(set) => set.true_condition("ReplicaFailure").map(describe),
+        _ => None,
+    }
+}
+
+/// The reason and the message of a condition.
+fn describe(condition: &impl ConditionFields) -> String {
+    let mut parts = vec![condition.reason(), condition.message()];
+    parts.retain(|part| !part.is_empty());
+    parts.join(": ")
 }
 
 /// The pod template of a workload or a revision, without what controllers add to their copies.
-fn template(object: &Value) -> Value {
-    let mut template = object["spec"]["template"].clone();
-    for (parent, key) in [
-        ("", "$patch"),
-        ("/metadata", "creationTimestamp"),
-        ("/metadata/labels", "pod-template-hash"),
-    ] {
-        if let Some(Value::Object(fields)) = template.pointer_mut(parent) {
-            fields.remove(key);
-        }
-    }
-    template
+fn template(item: &Item) -> Option<PodTemplateSpec> {
+    let mut template = item.template()?.clone();
+    let metadata = template.metadata.get_or_insert_default();
+    metadata.creation_timestamp = None;
+    let labels = metadata.labels.get_or_insert_default();
+    labels.remove("pod-template-hash");
+    Some(template)
 }

@@ -2,29 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use pintle_kube_codec::Codec;
+use k8s_openapi::api::core::v1::Pod;
 use pintle_kube_types::LabelSelector;
-use pintle_rest::{Api, ApiError, ApiPath, Change, Meta, Object, Resource, Target};
-use serde_json::Value;
+use pintle_rest::{Api, ApiError, ApiPath, Change, Object, Resource, Target};
 
 use super::JourneyError;
-use super::pod::Pod;
-
-/// The kinds that play a part in a journey.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
-    Pod,
-    Service,
-    ControllerRevision,
-    Deployment,
-    ReplicaSet,
-    ReplicationController,
-    StatefulSet,
-    DaemonSet,
-    Job,
-    CronJob,
-    Custom,
-}
+use super::item::{Item, Kind};
+use super::pod;
 
 static RESOURCES: [(Kind, Resource); 10] = [
     (Kind::Pod, Resource::POD),
@@ -86,23 +70,6 @@ pub(super) enum Source {
     Related(Kind),
 }
 
-/// An object of which there are few, so it is decoded in full.
-pub(super) struct Item {
-    pub(super) kind: Kind,
-    pub(super) meta: Meta,
-    pub(super) json: Value,
-}
-
-impl Item {
-    fn new(kind: Kind, object: Object) -> Result<Self, ApiError> {
-        Ok(Self {
-            kind,
-            json: object.decode()?,
-            meta: object.meta,
-        })
-    }
-}
-
 /// The object of a journey and those that may be related to it, by UID.
 pub(super) struct Snapshot {
     pub(super) target: Target,
@@ -150,11 +117,8 @@ impl Snapshot {
 
     /// The label selector that everything the root controls matches, if that cannot change.
     fn selector(&self) -> Option<String> {
-        if matches!(self.root.kind, Kind::Custom | Kind::ReplicationController) {
-            return None;
-        }
-        let typed = Codec::from_json_value(self.root.json.pointer("/spec/selector")?).ok()?;
-        Some(LabelSelector::from_typed(Some(&typed)).ok()?.to_string())
+        let typed = self.root.fixed_selector()?;
+        Some(LabelSelector::from_typed(Some(typed)).ok()?.to_string())
     }
 
     /// Takes in what a source delivers.
@@ -213,7 +177,7 @@ impl Snapshot {
     fn insert(&mut self, kind: Kind, object: Object) -> Result<(), ApiError> {
         let uid = object.meta.uid.clone();
         if kind == Kind::Pod {
-            self.pods.insert(uid, object.parse()?);
+            self.pods.insert(uid, pod::decode(&object)?);
         } else {
             self.items.insert(uid, Item::new(kind, object)?);
         }
