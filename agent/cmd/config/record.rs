@@ -71,8 +71,8 @@ pub(crate) struct InstanceRecord {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) other_file: Option<PathBuf>,
     /// The format requires this field and the next. Nothing reads them.
-    pub(super) node_labels: BTreeMap<String, String>,
-    pub(super) max_pods: u32,
+    pub(crate) node_labels: BTreeMap<String, String>,
+    pub(crate) max_pods: u32,
 }
 
 impl InstanceRecord {

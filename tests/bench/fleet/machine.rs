@@ -146,8 +146,7 @@ impl Machine {
                     ..Default::default()
                 },
                 cluster_domain: membership.cluster_domain,
-                allowed_sysctls: pintle_agent::config::SysctlAllowlist::default(),
-                runtime_handlers: pintle_agent::config::RuntimeHandlers::default(),
+                node: pintle_agent::config::NodeSettings::default(),
                 rollback: pintle_agent::config::Rollback::default(),
             },
             dirs: Directories {
@@ -242,6 +241,6 @@ fn facts(name: &str, address: IpAddr, version: &str) -> NodeFacts {
             pintle_kube_types::version::GIT_VERSION
         ),
         missing_controllers: Vec::new(),
-        runtime_handlers: pintle_agent::config::RuntimeHandlers::default(),
+        runtime_handlers: pintle_agent::pod::handler::RuntimeHandlers::default(),
     }
 }
