@@ -167,9 +167,9 @@ mod tests {
     #[test]
     fn a_repeated_key_or_an_ambiguous_number_is_refused_with_its_line() {
         for (text, position) in [
-            ("port: 1\nport: 2", "line 2 column 1"),
-            ("port: 1\nmaxPods: 010", "line 2 column 10"),
-            ("port: 1\npodCidr: 10.0.0.0/33", "line 2 column 10"),
+            ("port: 1\nport: 2", "at line 2, column 1"),
+            ("port: 1\nmaxPods: 010", "at line 2, column 10"),
+            ("port: 1\npodCidr: 10.0.0.0/33", "at line 2, column 10"),
         ] {
             let error = read(text).unwrap_err();
             assert!(error.contains(position), "{error}");

@@ -72,9 +72,7 @@ pub(super) fn read(path: Option<&Path>) -> Result<Value> {
     {
         return Ok(Value::Null);
     }
-    // The parser's error can quote a value.
-    let parsed = pintle_yaml::from_str::<Value>(&text).ok();
-    parsed.with_context(|| format!("invalid {shown}: expected YAML"))
+    pintle_yaml::from_str(&text).map_err(|error| anyhow::anyhow!("{shown}: {}", error.redacted()))
 }
 
 /// Whether the path leads to an allowed value, and whether it is that of one.
@@ -226,6 +224,6 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "registries: {a: {password: 'hunter2}").unwrap();
         let error = format!("{:#}", read(Some(file.path())).unwrap_err());
-        assert!(error.ends_with("expected YAML") && !error.contains("hunter2"));
+        assert!(error.contains("invalid YAML at line 1, column") && !error.contains("hunter2"));
     }
 }

@@ -79,7 +79,7 @@ pub(super) fn parse(
 /// The document, and the fields that it has twice.
 fn decode(text: &str) -> Result<(Value, Vec<String>), ManifestError> {
     let (mut value, duplicates) = json::parse(text.as_bytes()).or_else(|_| {
-        let documents = pintle_yaml::documents::<Value>(text, pintle_yaml::Dialect::Manifest);
+        let documents = pintle_yaml::manifests(text);
         let documents = documents.map_err(|error| ManifestError::Syntax(error.to_string()))?;
         let mut documents = documents.into_iter().filter(|it| !it.is_null());
         match (documents.next(), documents.next()) {

@@ -121,10 +121,7 @@ fn kube_vip(map: &Object, sheet: &mut Sheet) {
 
 /// The ConfigMap of MetalLB before 0.13.
 pub(crate) fn metallb_map(map: &Object, sheet: &mut Sheet) {
-    let documents = pintle_yaml::documents(
-        text(at(map, "/data/config")),
-        pintle_yaml::Dialect::Manifest,
-    );
+    let documents = pintle_yaml::manifests(text(at(map, "/data/config")));
     let Ok(documents) = documents else {
         return sheet.block(
             &subject(map),

@@ -50,14 +50,9 @@ pub(crate) struct Manifests {
     is_rendered: bool,
 }
 
-/// An error has only the line, because the parser's messages quote the text, which can be a secret.
+/// An error has only the position, because the parser's messages quote the text, which can be a secret.
 pub(crate) fn yaml(text: &str) -> Result<Vec<Value>, String> {
-    let documents = pintle_yaml::documents(text, pintle_yaml::Dialect::Manifest);
-    documents.map_err(|error| match error.line() {
-        _ if error.limit().is_some() => error.to_string(),
-        Some(line) => format!("invalid YAML in line {line}"),
-        None => "invalid YAML".to_owned(),
-    })
+    pintle_yaml::manifests(text).map_err(|error| error.redacted())
 }
 
 fn read_text(path: &Path) -> std::io::Result<String> {
@@ -348,9 +343,15 @@ mod tests {
         let comments = "  # a comment\n".repeat(40);
         let values = yaml(&format!("a:\n{comments}  - [0644, no]\n---\n")).unwrap();
         assert_eq!(values, [serde_json::json!({"a": [[420, false]]})]);
-        assert_eq!(yaml("a: 1\na: 2").unwrap_err(), "invalid YAML in line 2");
+        assert_eq!(
+            yaml("a: 1\na: 2").unwrap_err(),
+            "invalid YAML at line 2, column 1"
+        );
         let deep = yaml(&"- ".repeat(200)).unwrap_err();
-        assert_eq!(deep, "nesting exceeds the limit of 127 levels at line 1");
+        assert_eq!(
+            deep,
+            "nesting exceeds the limit of 127 levels at line 1, column 128"
+        );
     }
 
     #[test]

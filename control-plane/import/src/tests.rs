@@ -309,7 +309,7 @@ async fn a_check_of_files_names_what_it_cannot_judge_and_writes_no_secret() {
         "secret.sops.yaml: encrypted with SOPS",
         "web.yaml: a template",
         "its password is not copied",
-        "broken.yaml: invalid YAML in line 2",
+        "broken.yaml: invalid YAML at line 2, column",
         "Typo/*: this --waive or --skip matches nothing",
         "blocked: 1 to resolve; 3 not judged",
     ] {

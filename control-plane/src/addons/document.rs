@@ -66,8 +66,7 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Documents, DocumentError> {
 }
 
 fn yaml(text: &str) -> Result<Vec<Value>, DocumentError> {
-    let documents = pintle_yaml::documents(text, pintle_yaml::Dialect::Manifest);
-    documents.map_err(|error| DocumentError::Syntax(error.to_string()))
+    pintle_yaml::manifests(text).map_err(|error| DocumentError::Syntax(error.to_string()))
 }
 
 fn object(value: Value, number: usize) -> Result<(GroupVersionKind, Object), DocumentError> {

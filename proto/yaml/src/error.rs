@@ -5,13 +5,13 @@ use std::fmt;
 
 use serde_saphyr::{MessageFormatter, UserMessageFormatter};
 
-use crate::limits::{Exceeded, Limit};
+use crate::limits::Exceeded;
 
-/// Why a text was not read. It displays as one line, with the position.
+/// Why a text was not read. It displays as one line, with the line and column.
 pub struct Error(Box<Cause>);
 
 enum Cause {
-    Limit { limit: Limit, line: u64 },
+    Limit(Exceeded),
     Parser(Box<serde_saphyr::Error>),
 }
 
@@ -27,31 +27,32 @@ impl Error {
         Self::parser(serde::de::Error::custom(text))
     }
 
-    pub(crate) fn exceeded(Exceeded { limit, line }: Exceeded) -> Self {
-        Self(Box::new(Cause::Limit { limit, line }))
+    pub(crate) fn exceeded(exceeded: Exceeded) -> Self {
+        Self(Box::new(Cause::Limit(exceeded)))
     }
 
-    /// The line, counted from 1.
-    pub fn line(&self) -> Option<u64> {
-        match &*self.0 {
-            Cause::Limit { line, .. } => Some(*line),
-            Cause::Parser(error) => error.location().map(|location| location.line()),
-        }
-    }
-
-    /// The limit that the text exceeds. The message then quotes nothing of the text.
-    pub fn limit(&self) -> Option<Limit> {
-        match &*self.0 {
-            Cause::Limit { limit, .. } => Some(*limit),
-            Cause::Parser(_) => None,
+    /// The error for a text that may hold secrets. It leaves out the parser's message, which can quote a value.
+    pub fn redacted(&self) -> String {
+        let Cause::Parser(error) = &*self.0 else {
+            return self.to_string();
+        };
+        match error.location() {
+            Some(at) => format!("invalid YAML at line {}, column {}", at.line(), at.column()),
+            None => "invalid YAML".to_owned(),
         }
     }
 
     /// The message, followed by the lines around the error if the dialect was [`Config`](crate::Dialect::Config).
     pub fn with_excerpt(&self, unknown_field: Option<UnknownField>) -> String {
-        match &*self.0 {
-            Cause::Limit { .. } => self.to_string(),
-            Cause::Parser(error) => error.render_with_formatter(&Wording(unknown_field)),
+        let Cause::Parser(error) = &*self.0 else {
+            return self.to_string();
+        };
+        let wording = Wording(unknown_field);
+        let message = error.without_snippet().render_with_formatter(&wording);
+        // The parser's heading of the excerpt has the message too, but words the position differently.
+        match error.render_with_formatter(&wording).split_once('\n') {
+            Some((_heading, excerpt)) => format!("{message}\n{excerpt}"),
+            None => message,
         }
     }
 }
@@ -74,7 +75,11 @@ impl MessageFormatter for Wording {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &*self.0 {
-            Cause::Limit { limit, line } => write!(f, "{limit} at line {line}"),
+            Cause::Limit(Exceeded {
+                limit,
+                line,
+                column,
+            }) => write!(f, "{limit} at line {line}, column {column}"),
             Cause::Parser(error) => {
                 let plain = error.without_snippet();
                 f.write_str(&plain.render_with_formatter(&UserMessageFormatter))

@@ -1,26 +1,21 @@
 //! Reads and writes all YAML, with one set of limits.
 //!
-//! The parser is generic over the type that it reads. Here it reads one erased type, so it is compiled once.
+//! The parser is compiled for each type that it reads, so the generic functions here do nothing but call it.
 
-mod erased;
 mod error;
 mod limits;
 #[cfg(test)]
 mod tests;
 
-use std::any::Any;
-use std::cell::Cell;
 use std::panic::resume_unwind;
 use std::thread;
 
-use serde::de::{self, Deserialize, DeserializeOwned};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 pub use serde_saphyr::Spanned;
 use serde_saphyr::{DuplicateKeyPolicy, Options};
 
-use crate::erased::{Deserializer, Failure};
 pub use crate::error::Error;
-pub use crate::limits::Limit;
 
 /// How numbers and repeated keys are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,71 +50,39 @@ pub fn from_str<T: DeserializeOwned + Send>(text: &str) -> Result<T, Error> {
     document(text, Dialect::Config)
 }
 
-/// Reads a single document.
+/// Reads a single document. Empty documents around it, as after a final `---`, do not count.
 pub fn document<T: DeserializeOwned + Send>(text: &str, dialect: Dialect) -> Result<T, Error> {
-    let mut value = None;
-    read_document(text, dialect, &mut |node| {
-        value = Some(T::deserialize(node)?);
-        Ok(())
-    })?;
-    value.ok_or_else(|| Error::message("expected a document"))
-}
-
-fn read_document(
-    text: &str,
-    dialect: Dialect,
-    seed: &mut (dyn FnMut(Deserializer<'_>) -> Result<(), Failure> + Send),
-) -> Result<(), Error> {
-    within_limits(text, &mut || {
-        let read = serde_saphyr::with_deserializer_from_str_with_options(
-            text,
-            dialect.options(),
-            |parser| erased::drive(parser, &mut *seed),
-        );
-        read.map_err(Error::parser)
-    })
+    let mut found = documents(text, dialect)?;
+    if found.len() != 1 {
+        // The parser's function for one document reads none as null, and locates the second of several.
+        within_limits(text, &mut || {
+            found = vec![
+                serde_saphyr::from_str_with_options(text, dialect.options())
+                    .map_err(Error::parser)?,
+            ];
+            Ok(())
+        })?;
+    }
+    Ok(found.swap_remove(0))
 }
 
 /// Reads the documents of a stream, except those that are empty or null.
-pub fn documents<T: DeserializeOwned + Send + 'static>(
+pub fn documents<T: DeserializeOwned + Send>(
     text: &str,
     dialect: Dialect,
 ) -> Result<Vec<T>, Error> {
-    let read = read_documents(text, dialect, |node| Ok(Box::new(T::deserialize(node)?)))?;
-    let typed = (read.into_iter()).filter_map(|boxed| boxed.0?.downcast::<T>().ok());
-    Ok(typed.map(|value| *value).collect())
-}
-
-type ReadBoxed = fn(Deserializer<'_>) -> Result<Box<dyn Any + Send>, Failure>;
-
-thread_local! {
-    /// How a [`Boxed`] is read. The parser's function for streams takes a type, and no seed.
-    static READ_BOXED: Cell<Option<ReadBoxed>> = const { Cell::new(None) };
-}
-
-struct Boxed(Option<Box<dyn Any + Send>>);
-
-impl<'de> Deserialize<'de> for Boxed {
-    fn deserialize<D: de::Deserializer<'de>>(parser: D) -> Result<Self, D::Error> {
-        let mut value = None;
-        erased::drive(parser, &mut |node| {
-            value = READ_BOXED.get().map(|read| read(node)).transpose()?;
-            Ok(())
-        })?;
-        Ok(Self(value))
-    }
-}
-
-fn read_documents(text: &str, dialect: Dialect, read: ReadBoxed) -> Result<Vec<Boxed>, Error> {
-    let mut documents = Vec::new();
+    let mut found = Vec::new();
     within_limits(text, &mut || {
-        let outer = READ_BOXED.replace(Some(read));
-        let result = serde_saphyr::from_multiple_with_options(text, dialect.options());
-        READ_BOXED.set(outer);
-        documents = result.map_err(Error::parser)?;
+        found = serde_saphyr::from_str_multiple_with_options(text, dialect.options())
+            .map_err(Error::parser)?;
         Ok(())
     })?;
-    Ok(documents)
+    Ok(found)
+}
+
+/// Reads the [`documents`] of a manifest. This is not generic, so its callers share one copy of the parser.
+pub fn manifests(text: &str) -> Result<Vec<Value>, Error> {
+    documents(text, Dialect::Manifest)
 }
 
 /// Calls `read` if the text is within the limits. The parser recurses with frames of tens of KiB, so a deep text gets

@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::fmt;
 
-use serde_saphyr::granit_parser::{Event, Options, Parser, Tag};
+use serde_saphyr::granit_parser::{Event, Marker, Options, Parser, Tag};
 
 /// As for JSON.
 pub(crate) const MAX_DEPTH: usize = 127;
@@ -18,7 +18,7 @@ pub(crate) const NODE_BYTES: u64 = 64;
 
 /// A limit of the reader. It displays as the error for a text that exceeds it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Limit {
+pub(crate) enum Limit {
     /// Mappings and sequences within one another, with aliases expanded.
     Depth,
     /// Keys, values and collections as written.
@@ -44,7 +44,9 @@ impl fmt::Display for Limit {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Exceeded {
     pub(crate) limit: Limit,
+    /// Both count from 1.
     pub(crate) line: u64,
+    pub(crate) column: u64,
 }
 
 /// A node with its aliases expanded.
@@ -163,7 +165,7 @@ impl Count {
         self.copied += buffered;
     }
 
-    fn check(&self, max_nodes: usize, line: usize) -> Result<(), Exceeded> {
+    fn check(&self, max_nodes: usize, position: Marker) -> Result<(), Exceeded> {
         let limit = if self.depth > MAX_DEPTH {
             Limit::Depth
         } else if self.nodes > max_nodes {
@@ -173,8 +175,11 @@ impl Count {
         } else {
             return Ok(());
         };
-        let line = line as u64;
-        Err(Exceeded { limit, line })
+        Err(Exceeded {
+            limit,
+            line: position.line() as u64,
+            column: position.col() as u64 + 1,
+        })
     }
 }
 
@@ -186,16 +191,17 @@ pub(crate) fn check(text: &str) -> Result<usize, Exceeded> {
 pub(crate) fn check_nodes(text: &str, max_nodes: usize) -> Result<usize, Exceeded> {
     let mut options = Options::default();
     options.set_emit_comments(false);
-    let (mut count, mut line) = (Count::default(), 1);
+    let mut count = Count::default();
+    let mut position = Marker::new(0, 1, 0);
     for (event, span) in Parser::new_from_str_with_options(text, options).map_while(Result::ok) {
-        line = span.start.line();
+        position = span.start;
         count.observe(&event);
-        count.check(max_nodes, line)?;
+        count.check(max_nodes, position)?;
     }
     // The second pass makes its copies before it meets that error.
     while !count.open.is_empty() {
         count.end();
     }
-    count.check(max_nodes, line)?;
+    count.check(max_nodes, position)?;
     Ok(count.depth)
 }

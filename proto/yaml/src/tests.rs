@@ -8,8 +8,10 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use crate::limits::{MAX_COPIED_BYTES, MAX_DEPTH, MAX_NODES, NODE_BYTES, check, check_nodes};
-use crate::{Dialect, Error, Limit, Spanned, document, documents, from_str, to_string};
+use crate::limits::{
+    Limit, MAX_COPIED_BYTES, MAX_DEPTH, MAX_NODES, NODE_BYTES, check, check_nodes,
+};
+use crate::{Dialect, Error, Spanned, document, documents, from_str, to_string};
 
 const DIALECTS: [Dialect; 3] = [Dialect::Config, Dialect::Manifest, Dialect::Request];
 
@@ -91,7 +93,7 @@ fn the_dialects_differ_in_octal_numbers_and_repeated_keys() {
     }
 }
 
-/// Up to 0.5.0, each reader called the parser itself, with these options.
+/// Neither the limits nor the skipping of empty documents changes how a single document is read.
 #[test]
 fn values_and_errors_are_those_of_the_parser_itself() {
     for text in [
@@ -146,9 +148,13 @@ fn values_and_errors_are_those_of_the_parser_itself() {
                     serde_saphyr::DuplicateKeyPolicy::Error
                 },
             };
-            let expected = serde_saphyr::from_str_with_options::<Settings>(text, options)
-                .map_err(|error| error.render_with_formatter(&serde_saphyr::UserMessageFormatter));
-            let read = document(text, dialect).map_err(|error| error.with_excerpt(None));
+            let expected =
+                serde_saphyr::from_str_with_options::<Settings>(text, options).map_err(|error| {
+                    error
+                        .without_snippet()
+                        .render_with_formatter(&serde_saphyr::UserMessageFormatter)
+                });
+            let read = document(text, dialect).map_err(|error| error.to_string());
             assert_eq!(read, expected, "{text:?} as {dialect:?}");
         }
     }
@@ -157,7 +163,7 @@ fn values_and_errors_are_those_of_the_parser_itself() {
 #[test]
 fn an_error_has_its_position_and_quotes_other_lines_only_on_request() {
     let error = from_str::<Settings>("name: secret\nprot: 1\n").unwrap_err();
-    assert_eq!((error.line(), error.limit()), (Some(2), None));
+    assert_eq!(error.redacted(), "invalid YAML at line 2, column 1");
     for plain in [error.to_string(), format!("{error:?}")] {
         assert!(plain.starts_with("unknown field `prot`, expected one of name, port"));
         assert!(plain.ends_with(" at line 2, column 1"), "{plain}");
@@ -166,7 +172,10 @@ fn an_error_has_its_position_and_quotes_other_lines_only_on_request() {
     let hinted = error.with_excerpt(Some(|field, known| {
         Some(format!("{field} or {}?", known[1]))
     }));
-    assert!(hinted.contains("prot or port?"), "{hinted}");
+    assert!(
+        hinted.starts_with("prot or port? at line 2, column 1\n"),
+        "{hinted}"
+    );
     assert!(hinted.contains("name: secret"), "{hinted}");
 
     let lines: Vec<Spanned<u8>> = from_str("- 1\n\n- 2").unwrap();
@@ -180,7 +189,31 @@ fn a_stream_is_read_without_its_empty_documents() {
     let read: Vec<_> = (read.iter().map(|one| (one.name.as_deref(), one.port))).collect();
     assert_eq!(read, [(Some("1"), 0), (None, 2)]);
     let error = documents::<Settings>("port: 1\n---\nport: x", Dialect::Config).unwrap_err();
-    assert_eq!(error.line(), Some(3));
+    assert_eq!(error.redacted(), "invalid YAML at line 3, column 7");
+}
+
+#[test]
+fn a_single_document_may_have_empty_ones_around_it_but_no_second() {
+    for dialect in DIALECTS {
+        for text in [
+            "a: 1\n---",
+            "a: 1\r\n---\r\n# end\r\n",
+            "---\n---\na: 1\n...\n---\n",
+        ] {
+            assert_eq!(
+                document::<Value>(text, dialect).unwrap(),
+                json!({"a": 1}),
+                "{text:?}"
+            );
+        }
+        let second = document::<Value>("a: 1\n---\nb: 2\n", dialect).unwrap_err();
+        assert_eq!(
+            second.redacted(),
+            "invalid YAML at line 3, column 1",
+            "{second}"
+        );
+        document::<Value>("a: 1\n---\n[", dialect).unwrap_err();
+    }
 }
 
 #[test]
@@ -263,7 +296,10 @@ fn the_deepest_document_is_read_from_a_thread_with_a_small_stack() {
                 );
             }
             let error = document::<Value>(&form(MAX_DEPTH + 1), Dialect::Request).unwrap_err();
-            assert_eq!(error.limit(), Some(Limit::Depth), "{error}");
+            assert!(
+                error.redacted().starts_with(&Limit::Depth.to_string()),
+                "{error}"
+            );
             document::<Value>(&form(10 * MAX_DEPTH), Dialect::Request).unwrap_err();
         }
     };
@@ -278,7 +314,7 @@ fn nodes_are_counted_over_the_whole_stream() {
     let text = "a: &x [1, 2]\nb: *x\n---\n---\nc";
     check_nodes(text, 9).unwrap();
     let error = Error::exceeded(check_nodes(text, 8).unwrap_err());
-    let expected = format!("keys and values exceed the limit of {MAX_NODES} at line 5");
+    let expected = format!("keys and values exceed the limit of {MAX_NODES} at line 5, column 1");
     assert_eq!(error.to_string(), expected);
 }
 
@@ -291,7 +327,7 @@ fn copies_are_limited_to_the_byte() {
     let error = from_str::<IgnoredAny>(&text(length + 1)).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "anchors, aliases and merge keys expand beyond the limit of 64 MiB at line 1024"
+        "anchors, aliases and merge keys expand beyond the limit of 64 MiB at line 1024, column 3"
     );
 }
 
@@ -306,8 +342,8 @@ fn an_alias_bomb_is_refused_at_the_same_line_whatever_its_size() {
         let single = document::<Value>(&bomb, Dialect::Request).unwrap_err();
         let stream = documents::<Value>(&bomb, Dialect::Manifest).unwrap_err();
         for error in [single, stream] {
-            assert_eq!(error.limit(), Some(Limit::Copies));
-            assert_eq!(error.line(), Some(7));
+            let expected = format!("{} at line 7, ", Limit::Copies);
+            assert!(error.to_string().starts_with(&expected), "{error}");
         }
     }
 }

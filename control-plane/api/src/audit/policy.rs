@@ -376,7 +376,8 @@ mod tests {
             "{policy:?}"
         );
         let error = parse("{level: None, level: None}").unwrap_err();
-        assert!(error.contains("line 3 column 23: duplicate"), "{error}");
+        assert!(error.starts_with("duplicate"), "{error}");
+        assert!(error.contains("at line 3, column 23\n"), "{error}");
         assert!(error.contains("rules: [{level"), "{error}");
     }
 }

@@ -208,6 +208,18 @@ mod tests {
     }
 
     #[test]
+    fn yaml_may_end_with_a_separator_but_has_one_document() {
+        let (value, _) = decode_configuration(b"---\na: 1\n---\n").expect("decodes");
+        assert_eq!(value, serde_json::json!({"a": 1}));
+        let refused = decode_configuration(b"a: 1\n---\nb: 2\n").expect_err("400");
+        assert!(
+            refused.message.ends_with("at line 3, column 1"),
+            "{}",
+            refused.message
+        );
+    }
+
+    #[test]
     fn yaml_keys_are_resolved_like_values() {
         let yaml = b"{on: a, 'on': b, 010: c, 1.5: d, name: e}";
         let (value, _) = decode(yaml, Encoding::Yaml, &|_| None).expect("decodes");
