@@ -175,7 +175,7 @@ pub(crate) async fn join<T>(
 }
 
 fn ca_hash(data_dir: &Path) -> Option<[u8; 32]> {
-    let pem = std::fs::read_to_string(data_dir.join("control-plane/pki/ca.pem")).ok()?;
+    let pem = pintle_util::text::read(&data_dir.join("control-plane/pki/ca.pem")).ok()?;
     pin::key_hash(&pin::certificate(&pem)?)
 }
 

@@ -16,7 +16,7 @@ pub(super) fn load(path: Option<&Path>) -> Result<JwtAuthenticators, ConfigError
         reason,
     };
     let shown = path.display();
-    let text = std::fs::read_to_string(path);
+    let text = pintle_util::text::read(path);
     let text = text.map_err(|why| error(format!("failed to read {shown}: {why}")))?;
     let jwt = JwtAuthenticators::parse(&text);
     let jwt = jwt.map_err(|why| error(format!("invalid {shown}: {why}")))?;

@@ -102,18 +102,14 @@ impl ConfigFile {
 pub(super) fn has_settings(text: &str) -> bool {
     let is_blank = |line: &str| matches!(line, "" | "---") || line.starts_with('#');
     // YAML also ends a line at a lone CR.
-    let lines = text.trim_start_matches('\u{feff}').split(['\n', '\r']);
+    let lines = text.split(['\n', '\r']);
     !lines.map(str::trim).all(is_blank)
 }
 
 pub(super) fn read_text(path: &Path) -> Result<String, ConfigError> {
-    let bytes = std::fs::read(path).map_err(|source| ConfigError::Read {
+    pintle_util::text::read(path).map_err(|source| ConfigError::Read {
         path: path.to_path_buf(),
         source,
-    })?;
-    pintle_util::text::decode(&bytes).ok_or_else(|| ConfigError::Parse {
-        path: path.to_path_buf(),
-        reason: "invalid encoding: expected UTF-8, or UTF-16 with a byte order mark".to_owned(),
     })
 }
 

@@ -57,7 +57,7 @@ fn read_text(path: &Path) -> std::io::Result<String> {
     File::open(path)?
         .take(MAX_FILE_BYTES)
         .read_to_end(&mut bytes)?;
-    pintle_util::text::decode(&bytes).ok_or_else(|| std::io::ErrorKind::InvalidData.into())
+    Ok(pintle_util::text::decode(&bytes)?)
 }
 
 /// Reads a config file as plain YAML, so that one with an invalid setting is reported too.

@@ -80,18 +80,24 @@ pub enum RegistryError {
     Tls(#[from] rustls::Error),
 }
 
-/// Reads and parses the file of a setting.
+impl RegistryError {
+    fn file(setting: &'static str, path: &Path, source: io::Error) -> Self {
+        Self::File {
+            setting,
+            path: path.to_owned(),
+            source,
+        }
+    }
+}
+
+/// Reads and parses the text file of a setting.
 pub(super) fn read<T>(
     setting: &'static str,
     path: &Path,
-    parse: impl FnOnce(Vec<u8>) -> io::Result<T>,
+    parse: impl FnOnce(&str) -> io::Result<T>,
 ) -> Result<T, RegistryError> {
-    let content = fs::read(path).and_then(parse);
-    content.map_err(|source| RegistryError::File {
-        setting,
-        path: path.to_owned(),
-        source,
-    })
+    let content = pintle_util::text::read(path).and_then(|text| parse(&text));
+    content.map_err(|source| RegistryError::file(setting, path, source))
 }
 
 impl Registry {
@@ -160,16 +166,18 @@ impl Registry {
 
     /// What the node shows a server to prove that it has the client certificate for this host.
     pub(super) fn certificate_token(&self) -> Result<Option<Digest>, RegistryError> {
-        let token = |key: Vec<u8>| Ok(Digest::of(&[b"node key ".as_slice(), &key].concat()));
-        let file = self.key_file.as_ref();
-        file.map(|path| read("keyFile", path, token)).transpose()
+        let Some(path) = &self.key_file else {
+            return Ok(None);
+        };
+        // The file is not decoded: stored records and other nodes have the digest of its bytes.
+        let key = fs::read(path).map_err(|source| RegistryError::file("keyFile", path, source))?;
+        Ok(Some(Digest::of(&[b"node key ".as_slice(), &key].concat())))
     }
 
     /// The node's login for this host.
     pub(super) fn login(&self, host: &str) -> Result<Option<RegistryLogin>, RegistryError> {
         let password = match &self.password_file {
-            Some(path) => Some(read("passwordFile", path, |bytes| {
-                let text = String::from_utf8(bytes).map_err(io::Error::other)?;
+            Some(path) => Some(read("passwordFile", path, |text| {
                 Ok(text.trim_end_matches(['\r', '\n']).to_owned())
             })?),
             None => self.password.clone(),
@@ -401,5 +409,30 @@ mod tests {
         for bad in ["", "ftp://m.test", "https://", "m.test/?a=b", "m.test:port"] {
             assert!(bad.parse::<Mirror>().is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn a_password_file_is_decoded_and_the_token_of_a_key_file_is_of_its_bytes() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let registry = Registry {
+            username: Some("me".to_owned()),
+            password_file: Some(file.path().to_owned()),
+            key_file: Some(file.path().to_owned()),
+            ..Registry::default()
+        };
+        let marked = "\u{feff}sécret\r\n";
+        let utf_16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [marked.as_bytes(), &utf_16] {
+            fs::write(&file, bytes).unwrap();
+            assert_eq!(
+                registry.login("r.test").unwrap().unwrap().password,
+                "sécret"
+            );
+            let token = Digest::of(&[b"node key ".as_slice(), bytes].concat());
+            assert_eq!(registry.certificate_token().unwrap(), Some(token));
+        }
+        fs::write(&file, b"s\xe9cret").unwrap();
+        let error = pintle_util::error::chain(&registry.login("r.test").unwrap_err());
+        assert!(error.contains("invalid encoding"), "{error}");
     }
 }

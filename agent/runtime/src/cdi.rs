@@ -196,7 +196,7 @@ fn read_specs(directory: &Path, skipped: &mut Vec<String>) -> BTreeMap<PathBuf, 
             .is_some_and(|it| it == "json" || it == "yaml")
             && path.is_file()
         {
-            let text = std::fs::read_to_string(&path).map_err(|it| it.to_string());
+            let text = pintle_util::text::read(&path).map_err(|error| error.to_string());
             match text.and_then(|text| Spec::parse(&text)) {
                 Ok(spec) => drop(specs.insert(path, spec)),
                 Err(reason) => skip(&path, reason),

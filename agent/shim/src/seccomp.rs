@@ -48,7 +48,7 @@ pub(crate) fn load(seccomp: &Seccomp) -> Result<Seccomp, SeccompError> {
         return Ok(seccomp.clone());
     };
     let path = path.clone();
-    match std::fs::read_to_string(&path) {
+    match pintle_util::text::read(&path) {
         Ok(text) => Ok(Seccomp::Loaded { path, text }),
         Err(source) => Err(SeccompError::Read { path, source }),
     }

@@ -19,8 +19,8 @@ static POD: LazyLock<KindSchema> = LazyLock::new(KindSchema::of::<Pod>);
 /// Why a file declares no pod.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ManifestError {
-    #[error("invalid encoding: expected UTF-8, or UTF-16 with a byte order mark")]
-    Encoding,
+    #[error(transparent)]
+    Encoding(#[from] pintle_util::text::InvalidEncoding),
     #[error("invalid YAML or JSON: {0}")]
     Syntax(String),
     #[error("invalid manifest: expected one object with apiVersion v1 and kind Pod")]
@@ -38,7 +38,7 @@ pub(super) fn parse(
     node: &str,
     now: Timestamp,
 ) -> Result<Pod, ManifestError> {
-    let text = pintle_util::text::decode(bytes).ok_or(ManifestError::Encoding)?;
+    let text = pintle_util::text::decode(bytes)?;
     let (mut value, duplicates) = decode(&text)?;
     if value["apiVersion"] != "v1" || value["kind"] != "Pod" {
         return Err(ManifestError::Kind);

@@ -63,9 +63,8 @@ fn read(path: &Path, limit: u64) -> Result<Vec<u8>> {
     Ok(content)
 }
 
-fn text(content: &[u8]) -> String {
-    let text = String::from_utf8_lossy(content);
-    text.trim_start_matches('\u{feff}').trim().to_owned()
+fn text(content: &[u8]) -> std::io::Result<String> {
+    Ok(pintle_util::text::decode(content)?.trim().to_owned())
 }
 
 /// From an `Elf64_Ehdr`; see elf(5).
@@ -87,19 +86,22 @@ fn architecture(header: &[u8], file_bytes: u64) -> Result<&'static str> {
 }
 
 fn listed_sum(file: &Path, key: Option<&str>) -> Result<String> {
-    let sums = read(&file.with_file_name("SHA256SUMS"), MAX_TEXT_BYTES)
-        .map_err(|it| Error::NoChecksums(it.into()))?;
+    let path = file.with_file_name("SHA256SUMS");
+    let sums = read(&path, MAX_TEXT_BYTES).map_err(|it| Error::NoChecksums(it.into()))?;
     if let Some(key) = key {
-        let key =
-            read(Path::new(key), MAX_TEXT_BYTES).map_or_else(|_| key.to_owned(), |it| text(&it));
+        let key = match read(Path::new(key), MAX_TEXT_BYTES) {
+            Ok(content) => text(&content).map_err(Error::file("read", Path::new(key)))?,
+            Err(_) => key.to_owned(),
+        };
         let key =
             PublicKey::from_base64(key.lines().last().unwrap_or_default()).map_err(Error::Key)?;
         read(&file.with_file_name("SHA256SUMS.minisig"), MAX_TEXT_BYTES)
             .map_err(HostError::from)
-            .and_then(|it| Ok(key.verify(&sums, &Signature::decode(&text(&it))?, false)?))
+            .and_then(|it| Ok(key.verify(&sums, &Signature::decode(&text(&it)?)?, false)?))
             .map_err(Error::Signature)?;
     }
-    let sums = text(&sums);
+    // The signature is of the bytes as they were saved, so they are decoded only now.
+    let sums = text(&sums).map_err(Error::file("read", &path))?;
     let mut entries = sums.lines().filter_map(|line| line.split_once(' '));
     let entry = entries.find(|(_, name)| {
         let name = name.trim_start_matches([' ', '*']).trim_start_matches("./");

@@ -194,10 +194,14 @@ pub(crate) fn secret_lines(path: &Path) -> Result<Vec<String>, BackupError> {
     File::open(path)
         .and_then(|file| file.take(MAX_SECRET_FILE).read_to_end(&mut bytes))
         .map_err(BackupError::io("read", path.display()))?;
-    let text = pintle_util::text::decode(&bytes).filter(|_| (bytes.len() as u64) < MAX_SECRET_FILE);
-    let text = text.ok_or_else(|| {
-        BackupError::invalid(format!("file {}", path.display()), "text under 64 KiB")
-    })?;
+    if bytes.len() as u64 >= MAX_SECRET_FILE {
+        return Err(BackupError::invalid(
+            format!("file {}", path.display()),
+            "text under 64 KiB",
+        ));
+    }
+    let text = pintle_util::text::decode(&bytes).map_err(std::io::Error::from);
+    let text = text.map_err(BackupError::io("read", path.display()))?;
     let lines = text.split(['\n', '\r']).map(str::trim);
     Ok(lines
         .filter(|it| !it.is_empty() && !it.starts_with('#'))

@@ -129,7 +129,7 @@ impl BackupConfig {
             }
             repository.region.clone_from(&s3.region);
             if let Some(file) = &s3.ca_file {
-                repository.ca_pem = fs::read(file)
+                repository.ca_pem = pintle_util::text::read(file)
                     .map_err(BackupError::io("read", file.display()))?
                     .into();
             }

@@ -55,20 +55,10 @@ pub(crate) fn yaml(text: &str) -> Result<Vec<Value>, String> {
     pintle_yaml::manifests(text).map_err(|error| error.redacted())
 }
 
-fn read_text(path: &Path) -> std::io::Result<String> {
-    decode(&fs::read(path)?)
-}
-
-fn decode(bytes: &[u8]) -> std::io::Result<String> {
-    pintle_util::text::decode(bytes).ok_or_else(|| {
-        std::io::Error::other("invalid encoding: expected UTF-8, or UTF-16 with a byte order mark")
-    })
-}
-
 /// Whether a file is a kubeconfig and not manifests. kubectl requires no `kind` of one.
 pub fn is_kubeconfig(bytes: &[u8]) -> bool {
     let has_marker = |source: &String| source.contains("contexts") || source.contains("clusters");
-    let documents = decode(bytes)
+    let documents = pintle_util::text::decode(bytes)
         .ok()
         .filter(has_marker)
         .and_then(|source| yaml(&source).ok());
@@ -98,7 +88,7 @@ fn extension(path: &Path) -> String {
 }
 
 fn mapping(path: &Path) -> Result<Value> {
-    let text = match read_text(path) {
+    let text = match pintle_util::text::read(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Value::Null),
         read => read.map_err(ImportError::file(path))?,
     };
@@ -220,7 +210,7 @@ impl Manifests {
         if !fs::metadata(path).is_ok_and(|it| it.is_file() && it.len() <= MAX_FILE_BYTES) {
             return Some("not a regular file of at most 32 MiB".to_owned());
         }
-        let source = match read_text(path) {
+        let source = match pintle_util::text::read(path) {
             Ok(source) => source,
             Err(error) => return Some(error.to_string()),
         };
@@ -243,7 +233,8 @@ impl Manifests {
             path: path.to_owned(),
             reason,
         };
-        let source = decode(bytes).map_err(|error| invalid(error.to_string()))?;
+        let source =
+            pintle_util::text::decode(bytes).map_err(|error| invalid(error.to_string()))?;
         let mut this = Self {
             is_rendered: true,
             ..Self::default()

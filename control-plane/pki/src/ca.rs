@@ -736,7 +736,7 @@ fn damaged(path: &Path, what: &'static str) -> PkiError {
 }
 
 fn read_file(path: &Path) -> Result<Option<String>, PkiError> {
-    match std::fs::read_to_string(path) {
+    match pintle_util::text::read(path) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(source) => Err(PkiError::Access {

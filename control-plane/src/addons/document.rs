@@ -14,8 +14,8 @@ const SERVER_FIELDS: [&str; 5] = [
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DocumentError {
-    #[error("invalid encoding: expected UTF-8, or UTF-16 with a byte order mark")]
-    Encoding,
+    #[error(transparent)]
+    Encoding(#[from] pintle_util::text::InvalidEncoding),
     #[error("the file is empty or has NUL bytes, as after a failed write")]
     Blank,
     #[error("invalid YAML or JSON: {0}")]
@@ -36,7 +36,7 @@ pub(super) struct Documents {
 }
 
 pub(super) fn parse(bytes: &[u8]) -> Result<Documents, DocumentError> {
-    let text = pintle_util::text::decode(bytes).ok_or(DocumentError::Encoding)?;
+    let text = pintle_util::text::decode(bytes)?;
     if text.trim().is_empty() || text.contains('\0') {
         return Err(DocumentError::Blank);
     }

@@ -39,7 +39,7 @@ impl Roots {
 
 /// Reads at least one key. Blank lines and lines that begin with `#` are skipped.
 pub(super) fn read_key_file(path: &Path) -> Result<Vec<RootKey>, SecretsError> {
-    let text = std::fs::read_to_string(path).map_err(|source| SecretsError::ReadKeyFile {
+    let text = pintle_util::text::read(path).map_err(|source| SecretsError::ReadKeyFile {
         path: path.to_owned(),
         source,
     })?;
@@ -65,6 +65,22 @@ pub(super) fn read_key_file(path: &Path) -> Result<Vec<RootKey>, SecretsError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_key_file_gives_the_same_key_in_every_encoding() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let text = format!("{}\r\n", STANDARD.encode([1; KEY_BYTES]));
+        let marked = format!("\u{feff}{text}");
+        let utf_16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [text.as_bytes(), marked.as_bytes(), &utf_16] {
+            std::fs::write(&file, bytes).unwrap();
+            let keys = read_key_file(file.path()).unwrap();
+            assert_eq!(
+                keys[0].fingerprint(),
+                RootKey::new(&[1; KEY_BYTES]).fingerprint()
+            );
+        }
+    }
 
     #[test]
     fn a_key_file_holds_only_whole_keys() {

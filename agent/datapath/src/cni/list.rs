@@ -206,11 +206,11 @@ fn is_program(name: &str) -> bool {
 }
 
 fn read(path: &Path) -> Result<Value, ListError> {
-    let text = std::fs::read(path).map_err(|source| ListError::Read {
+    let text = pintle_util::text::read(path).map_err(|source| ListError::Read {
         path: path.to_owned(),
         source,
     })?;
-    serde_json::from_slice(&text).map_err(|error| ListError::Invalid {
+    serde_json::from_str(&text).map_err(|error| ListError::Invalid {
         path: path.to_owned(),
         reason: error.to_string(),
     })
@@ -261,6 +261,13 @@ mod tests {
 
     fn list(name: &str) -> Value {
         json!({"cniVersion": "0.4.0", "name": name, "plugins": [{"type": "bridge"}]})
+    }
+
+    #[test]
+    fn a_network_may_have_a_byte_order_mark() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, format!("\u{feff}{}\r\n", list("a"))).unwrap();
+        assert_eq!(read(file.path()).unwrap(), list("a"));
     }
 
     #[test]

@@ -15,7 +15,7 @@ pub(crate) fn config(
     mut trusted: Vec<CertificateDer<'static>>,
 ) -> Result<ClientConfig, RegistryError> {
     if let Some(path) = &settings.ca_file {
-        trusted.extend(read("caFile", path, |pem| certificates(&pem))?);
+        trusted.extend(read("caFile", path, certificates)?);
     }
     let builder = if settings.insecure_skip_verify {
         Roots::Any.client()?
@@ -25,15 +25,15 @@ pub(crate) fn config(
     let (Some(chain), Some(key)) = (&settings.cert_file, &settings.key_file) else {
         return Ok(builder.with_no_client_auth());
     };
-    let chain = read("certFile", chain, |pem| certificates(&pem))?;
+    let chain = read("certFile", chain, certificates)?;
     let key = read("keyFile", key, |pem| {
-        PrivateKeyDer::from_pem_slice(&pem).map_err(io::Error::other)
+        PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(io::Error::other)
     })?;
     Ok(builder.with_client_cert_resolver(pintle_tls::identity(chain, key)?))
 }
 
-fn certificates(pem: &[u8]) -> io::Result<Vec<CertificateDer<'static>>> {
-    Some(pintle_tls::certificates(pem))
+fn certificates(pem: &str) -> io::Result<Vec<CertificateDer<'static>>> {
+    Some(pintle_tls::certificates(pem.as_bytes()))
         .filter(|all| !all.is_empty())
         .ok_or_else(|| io::Error::other("expected PEM certificates"))
 }

@@ -125,7 +125,7 @@ impl Policy {
     /// would widen its rule.
     pub fn load(path: &FilePath) -> Result<Self, PolicyError> {
         let path = path.to_owned();
-        match std::fs::read_to_string(&path) {
+        match pintle_util::text::read(&path) {
             Ok(text) => Self::parse(&text).map_err(|reason| PolicyError::Invalid { path, reason }),
             Err(source) => Err(PolicyError::Read { path, source }),
         }
@@ -133,8 +133,8 @@ impl Policy {
 
     /// Parses and validates a Policy in YAML.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let document: Document = pintle_yaml::from_str(text.trim_start_matches('\u{feff}'))
-            .map_err(|error| error.with_excerpt(None))?;
+        let document: Document =
+            pintle_yaml::from_str(text).map_err(|error| error.with_excerpt(None))?;
         if document.api_version != API_VERSION || document.kind != "Policy" {
             return Err(format!("expected apiVersion {API_VERSION} and kind Policy"));
         }

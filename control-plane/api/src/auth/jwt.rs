@@ -131,7 +131,8 @@ impl JwtAuthenticators {
             is_due
         };
         if let Some(path) = self.file.as_ref().filter(is_due) {
-            let reloaded = match tokio::fs::read_to_string(path).await {
+            let bytes = tokio::fs::read(path).await;
+            let reloaded = match bytes.and_then(|bytes| Ok(pintle_util::text::decode(&bytes)?)) {
                 Ok(text) => self.reload(text).map_err(|it| it.to_string()),
                 Err(error) => Err(error.to_string()),
             };

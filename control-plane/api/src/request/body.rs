@@ -166,8 +166,7 @@ impl<'de> Deserialize<'de> for Document {
 }
 
 pub(crate) fn read_yaml<T: DeserializeOwned + Send>(bytes: &[u8]) -> Result<T, String> {
-    let text = pintle_util::text::decode(bytes);
-    let text = text.ok_or("invalid encoding: expected UTF-8, or UTF-16 with a byte order mark")?;
+    let text = pintle_util::text::decode(bytes).map_err(|error| error.to_string())?;
     pintle_yaml::document(&text, pintle_yaml::Dialect::Request).map_err(|error| error.to_string())
 }
 

@@ -150,7 +150,11 @@ fn roots(config: &S3Config, endpoint: &Url) -> Result<Roots, BackupError> {
             "a path, because this host has no CA bundle",
         ),
         (_, Some(file)) => (
-            pintle_tls::certificates(&std::fs::read(file).unwrap_or_default()),
+            pintle_tls::certificates(
+                pintle_util::text::read(file)
+                    .map_err(BackupError::io("read s3.caFile", file.display()))?
+                    .as_bytes(),
+            ),
             "a readable file with certificates in PEM",
         ),
     };

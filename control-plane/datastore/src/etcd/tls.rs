@@ -68,7 +68,7 @@ fn certificates(
     option: &'static str,
     path: &Path,
 ) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let found = pintle_tls::certificates(&read(option, path)?);
+    let found = pintle_tls::certificates(read(option, path)?.as_bytes());
     if found.is_empty() {
         return Err(TlsError::Pem {
             option,
@@ -82,7 +82,7 @@ fn certificates(
 
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let option = "--datastore-key";
-    PrivateKeyDer::from_pem_slice(&read(option, path)?).map_err(|source| TlsError::Pem {
+    PrivateKeyDer::from_pem_slice(read(option, path)?.as_bytes()).map_err(|source| TlsError::Pem {
         option,
         path: path.to_owned(),
         what: "private key",
@@ -90,8 +90,8 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     })
 }
 
-fn read(option: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
-    std::fs::read(path).map_err(|source| TlsError::Read {
+fn read(option: &'static str, path: &Path) -> Result<String, TlsError> {
+    pintle_util::text::read(path).map_err(|source| TlsError::Read {
         option,
         path: path.to_owned(),
         source,

@@ -7,9 +7,7 @@ use pintle_yaml::Dialect;
 
 /// Adds what the file defines and `merged` does not.
 pub(super) fn merge(merged: Kubeconfig, path: &Path) -> Result<Kubeconfig, String> {
-    let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
-    let text = pintle_util::text::decode(&bytes);
-    let text = text.ok_or("invalid encoding: expected UTF-8, or UTF-16 with a byte order mark")?;
+    let text = pintle_util::text::read(path).map_err(|error| error.to_string())?;
     let documents = pintle_yaml::documents::<Kubeconfig>(&text, Dialect::Config);
     let mut documents = documents.map_err(|error| error.to_string())?;
     for document in &mut documents {

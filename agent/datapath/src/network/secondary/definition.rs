@@ -36,10 +36,10 @@ pub(super) fn ipam(plugin: &Map<String, Value>) -> Option<&str> {
 
 impl Wanted {
     fn document(&self, directory: &Path) -> Result<Value, String> {
-        let (text, name) = (
-            self.config.trim_start_matches('\u{feff}'),
-            &self.selection.name,
-        );
+        // A file that was pasted into the object may have brought its byte order mark.
+        let text =
+            pintle_util::text::decode(self.config.as_bytes()).map_err(|error| error.to_string())?;
+        let name = &self.selection.name;
         if text.is_empty() {
             let found = NetworkList::document_named(directory, name).map_err(|it| chain(&it))?;
             let directory = directory.display();
@@ -47,7 +47,7 @@ impl Wanted {
                 format!("it is empty, and no file in {directory} has the name {name:?}")
             });
         }
-        let document = serde_json::from_str(text).map(Value::Object);
+        let document = serde_json::from_str(&text).map(Value::Object);
         document.map_err(|error| format!("expected a CNI configuration in JSON: {error}"))
     }
 

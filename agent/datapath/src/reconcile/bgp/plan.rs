@@ -166,7 +166,8 @@ impl Situation<'_> {
         let stored = self.bgp.passwords.get(name).ok_or_else(|| {
             format!("Secret {SECRET_NAMESPACE}/{secret} or its key `password` is missing or empty, or no server has sent it since the node booted")
         })?;
-        // As an editor saves a file for `kubectl create secret --from-file`.
+        // An editor adds these to a file for `kubectl create secret --from-file`. The rest is not decoded as text,
+        // because a key may be any bytes.
         let mut bytes = stored.strip_prefix("\u{feff}".as_bytes()).unwrap_or(stored);
         while let [rest @ .., b'\r' | b'\n'] = bytes {
             bytes = rest;

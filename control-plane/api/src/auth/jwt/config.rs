@@ -117,8 +117,8 @@ fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<Vec<T
 }
 
 pub(super) fn parse(text: &str) -> Result<HashMap<String, Issuer>, ConfigError> {
-    let file: File = pintle_yaml::from_str(text.trim_start_matches('\u{feff}'))
-        .map_err(|error| ConfigError::Syntax(error.to_string()))?;
+    let file: File =
+        pintle_yaml::from_str(text).map_err(|error| ConfigError::Syntax(error.to_string()))?;
     let mut check = Check::default();
     for (field, value, supported) in [
         ("apiVersion", &file.api_version, &API_VERSIONS[..]),
