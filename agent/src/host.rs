@@ -7,7 +7,7 @@ pub mod holders;
 use std::net::IpAddr;
 use std::path::Path;
 
-pub(crate) use crate::runtime::stats::kib_field as meminfo;
+use pintle_util::procfs::meminfo;
 
 /// What the machine is; read once.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -62,7 +62,7 @@ impl HostInfo {
         Self {
             cpus: cpus(&file("/proc/cpuinfo")),
             memory: memory(),
-            swap: meminfo(&file("/proc/meminfo"), "SwapTotal").unwrap_or_default(),
+            swap: meminfo().map_or(0, |memory| memory.swap_total),
             disk: disk(data_dir).map_or(0, |(total, _)| total),
             kernel: text(uname.release()),
             has_user_namespaces: crate::sys::idmap::probe("tmpfs").is_ok(),
@@ -89,8 +89,7 @@ impl HostInfo {
 
 /// Bytes of memory that the machine has.
 pub fn memory() -> u64 {
-    let file = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    meminfo(&file, "MemTotal").unwrap_or_default()
+    meminfo().map_or(0, |memory| memory.mem_total)
 }
 
 /// How many processes and threads the machine can have.
@@ -143,9 +142,6 @@ mod tests {
     fn texts() {
         assert_eq!(cpus("processor\t: 0\nmodel: x\nprocessor\t: 1\n"), 2);
         assert_eq!(cpus(""), 1);
-        let memory = "MemTotal:       1024 kB\nMemAvailable:   512 kB\n";
-        assert_eq!(meminfo(memory, "MemAvailable"), Some(512 * 1024));
-        assert_eq!(meminfo(memory, "Mem"), None);
         assert_eq!(os_name("NAME=x\nPRETTY_NAME=\"Debian 12\"\n"), "Debian 12");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsRawFd as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::net::if_::InterfaceFlags;
@@ -13,6 +13,7 @@ use pintle_agent::host::holders::{self, Process};
 use pintle_datapath::fitness::{OVERLAY_PORT, WIREGUARD_PORT};
 use pintle_datapath::network::{has_ipv6, overlay_name, wireguard};
 use pintle_proto::admin::{Check, Health};
+use pintle_util::procfs::{self, Protocol};
 
 use super::plan::{Cluster, Plan};
 use crate::config::{Role, Settings};
@@ -174,37 +175,25 @@ impl Port {
 
     /// The processes with a socket that conflicts with this one.
     fn holders(&self) -> Vec<Process> {
-        let tables = if self.is_tcp {
-            ["tcp", "tcp6"]
+        let protocol = if self.is_tcp {
+            Protocol::Tcp
         } else {
-            ["udp", "udp6"]
+            Protocol::Udp
         };
-        let tables =
-            tables.map(|it| std::fs::read_to_string(format!("/proc/net/{it}")).unwrap_or_default());
-        let lines = tables.iter().flat_map(|it| it.lines());
-        holders::of(&lines.filter_map(|it| self.conflict(it)).collect::<Vec<_>>())
+        let sockets = procfs::sockets(Path::new("/proc/self"), protocol).unwrap_or_default();
+        let links: Vec<PathBuf> = sockets
+            .iter()
+            .filter(|socket| self.conflicts_with(socket.local))
+            .map(|socket| format!("socket:[{}]", socket.inode).into())
+            .collect();
+        holders::of(&links)
     }
 
-    /// The target of the links to the socket in this line of proc_net(5), if it conflicts with this one.
-    fn conflict(&self, line: &str) -> Option<PathBuf> {
-        let fields: Vec<_> = line.split_whitespace().collect();
-        let (ip, port) = fields.get(1)?.split_once(':')?;
-        let mut bytes = Vec::new();
-        for at in (0..ip.len()).step_by(8) {
-            bytes.extend(
-                u32::from_str_radix(ip.get(at..at + 8)?, 16)
-                    .ok()?
-                    .to_ne_bytes(),
-            );
-        }
-        let ip = match bytes.first_chunk::<16>() {
-            Some(octets) => IpAddr::from(*octets).to_canonical(),
-            None => IpAddr::from(*bytes.first_chunk::<4>()?),
-        };
-        let (own, inode) = (self.address.ip(), fields.get(9)?);
-        let overlaps = ip == own || ip.is_unspecified() || own.is_unspecified();
-        (overlaps && u16::from_str_radix(port, 16) == Ok(self.address.port()))
-            .then(|| format!("socket:[{inode}]").into())
+    fn conflicts_with(&self, other: SocketAddr) -> bool {
+        let own_ip = self.address.ip();
+        let other_ip = other.ip().to_canonical();
+        let overlaps = other_ip == own_ip || other_ip.is_unspecified() || own_ip.is_unspecified();
+        overlaps && other.port() == self.address.port()
     }
 
     /// The feeder and the tunnels, whose sockets are the kernel's, keep their ports while the instance is stopped.

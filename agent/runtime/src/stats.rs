@@ -15,7 +15,7 @@ use std::path::Path;
 use pintle_util::sort::CollectTree as _;
 
 pub use disk::{DiskMeter, DiskUsage};
-pub use procfs::{boot_time, host, host_network, host_threads, kib_field};
+pub use procfs::{boot_time, host, host_network};
 
 pub use crate::cgroup::stats::{read, tasks, unreclaimable_memory};
 pub use crate::usage::{BlockIo, Cpu, Io, Memory, Pressure, Stall, Tasks, Usage};

@@ -9,7 +9,6 @@ use pintle_util::sort::Order as _;
 use pintle_view::health::check;
 use pintle_volumes::memory::{self, Fallback};
 
-use crate::host;
 use crate::runtime::{Owner, Runtime, SandboxSpec, SandboxStorage};
 
 /// No volume's name has a dot.
@@ -42,8 +41,7 @@ impl SandboxStorage for PodMemory {
 
 /// The line of `pintle status`; `None` unless the host has swap that Secrets can reach.
 pub(super) fn swap_check(memory_dir: &Path, runtime: &Runtime) -> Option<Check> {
-    let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    if host::meminfo(&meminfo, "SwapTotal") == Some(0) {
+    if pintle_util::procfs::meminfo().is_ok_and(|memory| memory.swap_total == 0) {
         return None;
     }
     let detail = match memory::swappable(memory_dir) {

@@ -43,7 +43,7 @@ fn resident(cgroup: &Path) -> u64 {
     for pid in stats::tasks(cgroup).pids {
         let status = fs::read(format!("/proc/{pid}/status")).unwrap_or_default();
         let status = String::from_utf8_lossy(&status);
-        let field = |name| stats::kib_field(&status, name).unwrap_or_default();
+        let field = |name| pintle_util::procfs::kib_field(&status, name).unwrap_or_default();
         anonymous += field("RssAnon");
         shared = field("RssShmem").max(shared);
     }

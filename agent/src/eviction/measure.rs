@@ -1,6 +1,5 @@
 //! Reads the eviction signals from the kernel, and what each pod uses. Changes nothing.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::jiff::Timestamp;
@@ -16,7 +15,7 @@ use super::threshold::{Resource, Signal};
 use super::volumes::VolumeUsage;
 use crate::host;
 use crate::pod::PodEntry;
-use crate::runtime::{Runtime, stats};
+use crate::runtime::Runtime;
 
 /// Where the node's resources are measured.
 #[derive(Debug)]
@@ -36,7 +35,6 @@ pub struct Meter {
 impl Meter {
     /// The current value of every signal that the machine has.
     pub fn signals(&self) -> Observations {
-        let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
         let mut observations = Observations::new();
         let mut observe = |signal, available: Option<u64>, capacity: Option<u64>| {
             // A file system without an inode limit, such as btrfs, reports zero for both.
@@ -48,9 +46,9 @@ impl Meter {
                 observations.insert(signal, observation);
             }
         };
-        let meminfo = read("/proc/meminfo");
-        let field = |name| host::meminfo(&meminfo, name);
-        observe(Signal::Memory, field("MemAvailable"), field("MemTotal"));
+        if let Ok(memory) = pintle_util::procfs::meminfo() {
+            observe(Signal::Memory, memory.mem_available, Some(memory.mem_total));
+        }
         if let Some(limit) = self.pods_memory {
             let available = cgroup::available_memory(self.runtime.cgroups().root(), limit);
             observe(Signal::AllocatableMemory, available, Some(limit));
@@ -66,7 +64,7 @@ impl Meter {
             }
         }
         let limit = host::task_limit();
-        let available = limit.zip(stats::host_threads());
+        let available = limit.zip(pintle_util::procfs::threads());
         let available = available.map(|(limit, tasks)| limit.saturating_sub(tasks));
         observe(Signal::Pids, available, limit);
         observations

@@ -7,9 +7,10 @@ use std::cmp::{Ordering, Reverse};
 use std::fs;
 use std::path::Path;
 
+use pintle_util::procfs::kib_field;
 use pintle_util::sort::Order as _;
 
-use crate::runtime::stats::{self, kib_field};
+use crate::runtime::stats;
 use crate::sys::process::compare_address_spaces;
 
 /// Processes are read one after another, while they fork, exit and hand memory over. Each counts with its lowest reading.
@@ -117,6 +118,7 @@ mod tests {
     use std::process::{Command, Stdio};
 
     use super::*;
+    use pintle_util::procfs::kib_field;
 
     const MIB: u64 = 1 << 20;
 

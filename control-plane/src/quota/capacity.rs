@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use pintle_util::mountinfo::{self, Mount};
+use pintle_util::procfs;
 
 const MIB: u64 = 1 << 20;
 /// The memory of a server without objects, and of its buffers.
@@ -26,17 +27,10 @@ pub(super) fn disk_quota(data_dir: &Path) -> u64 {
     (size / 4 / DISK_QUOTA_STEP * DISK_QUOTA_STEP).max(MIN_DISK_QUOTA)
 }
 
-/// A field of `/proc/meminfo` or `/proc/self/status`, in bytes.
-fn field(file: &str, name: &str) -> Option<u64> {
-    let text = fs::read_to_string(file).ok()?;
-    let value = text.lines().find_map(|line| line.strip_prefix(name))?;
-    let kib: u64 = value.split_whitespace().next()?.parse().ok()?;
-    Some(kib << 10)
-}
-
 /// The memory of this process that the kernel cannot drop.
 pub(super) fn resident() -> u64 {
-    field("/proc/self/status", "RssAnon:").unwrap_or(0)
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    procfs::kib_field(&status, "RssAnon").unwrap_or(0)
 }
 
 /// Reads the memory limit. The process may change its cgroup, and the cgroup its limit.
@@ -56,7 +50,8 @@ impl Memory {
             self.cgroups = cgroups;
         }
         // In a system container, `/proc/meminfo` shows a limit that is outside the cgroup namespace.
-        let machine = field("/proc/meminfo", "MemTotal:").unwrap_or_else(|| {
+        let machine = procfs::meminfo().map(|memory| memory.mem_total);
+        let machine = machine.unwrap_or_else(|_| {
             let info = rustix::system::sysinfo();
             info.totalram.saturating_mul(info.mem_unit.into())
         });

@@ -9,13 +9,14 @@
 //! Who reacts next: the programs, which choose a backend at that connect.
 
 use std::collections::{HashMap, HashSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use pintle_ebpf_abi::kept::DISCARD_PORT;
 use pintle_ebpf_abi::{Backend, UdpFlowKey, is_alias};
 use pintle_util::error;
+use pintle_util::procfs::{self, Protocol};
 use rustix::net::connect_unspec;
 use rustix::net::sockopt::socket_cookie;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
@@ -284,35 +285,13 @@ fn socket_inode(target: &Path) -> Option<u64> {
 
 /// By inode, the sockets in the network namespace of a process that are connected to one of `peers`.
 fn connected_to<T: Copy>(process: &Path, peers: &Peers<T>) -> HashMap<u64, T> {
-    let tables = ["net/udp", "net/udp6"].map(|table| fs::read_to_string(process.join(table)));
-    let lines = tables.iter().flatten().flat_map(|table| table.lines());
-    let sockets = lines.filter_map(connected);
-    sockets
-        .filter_map(|(inode, peer)| Some((inode, *peers.get(&peer)?)))
-        .collect()
-}
-
-/// Inode and peer of a socket in a line of `/proc/net/udp` or `/proc/net/udp6`.
-fn connected(line: &str) -> Option<(u64, SocketAddr)> {
-    let mut fields = line.split_ascii_whitespace();
-    let (address, port) = fields.nth(2)?.split_once(':')?;
-    let inode = fields.nth(6)?.parse().ok()?;
-    // Each four bytes as the number that they are on this machine.
-    let word = |at: usize| {
-        let word = u32::from_str_radix(address.get(at..at + 8)?, 16).ok()?;
-        Some(word.to_ne_bytes())
-    };
-    let address: IpAddr = match address.len() {
-        8 => Ipv4Addr::from(word(0)?).into(),
-        32 => {
-            let words = [word(0)?, word(8)?, word(16)?, word(24)?];
-            let bytes: [u8; 16] = words.concat().try_into().ok()?;
-            Ipv6Addr::from(bytes).into()
-        }
-        _ => return None,
-    };
-    let port = u16::from_str_radix(port, 16).ok()?;
-    Some((inode, SocketAddr::new(address.to_canonical(), port)))
+    let sockets = procfs::sockets(process, Protocol::Udp).unwrap_or_default();
+    let connected = sockets.iter().filter_map(|socket| {
+        // An IPv6 socket has an IPv4 peer as a mapped address.
+        let peer = SocketAddr::new(socket.remote.ip().to_canonical(), socket.remote.port());
+        Some((socket.inode, *peers.get(&peer)?))
+    });
+    connected.collect()
 }
 
 #[cfg(test)]
@@ -320,21 +299,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_tables_of_sockets_are_read() {
-        const HEAD: &str = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode ref pointer drops";
-        let line = |peer: &str| {
-            format!(
-                "  315: 0708090A:A740 {peer} 01 00000000:00000000 00:00000000 00000000     0        0 56742 2 0000000000000000 0"
-            )
-        };
-        let peer = |text: &str| Some((56_742, text.parse().unwrap()));
-        let own = format!("{:08X}:0035", u32::from_ne_bytes([10, 1, 2, 3]));
-        assert_eq!(connected(&line(&own)), peer("10.1.2.3:53"));
-        let mapped = format!("0000000000000000FFFF0000{own}");
-        assert_eq!(connected(&line(&mapped)), peer("10.1.2.3:53"));
-        let other = "B80D0120000000000000000001000000:0035";
-        assert_eq!(connected(&line(other)), peer("[2001:db8::1]:53"));
-        assert_eq!(connected(HEAD), None);
+    fn a_socket_is_found_by_its_peer_also_if_that_is_a_mapped_address() {
+        let process = tempfile::tempdir().unwrap();
+        fs::create_dir(process.path().join("net")).unwrap();
+        for (table, prefix, inode) in [("udp", "", 1), ("udp6", "0000000000000000FFFF0000", 2)] {
+            let text = format!(
+                "heading\n315: {prefix}0708090A:A740 {prefix}0302010A:0035 01 00000000:00000000 00:00000000 00000000 0 0 {inode} 2 0 0"
+            );
+            fs::write(process.path().join("net").join(table), text).unwrap();
+        }
+        let peers = Peers::from_iter([("10.1.2.3:53".parse().unwrap(), 'a')]);
+        assert_eq!(
+            connected_to(process.path(), &peers),
+            HashMap::from([(1, 'a'), (2, 'a')])
+        );
         assert_eq!(socket_inode(Path::new("socket:[56742]")), Some(56_742));
         assert_eq!(socket_inode(Path::new("/dev/null")), None);
     }

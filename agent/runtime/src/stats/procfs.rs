@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+use pintle_util::procfs::{self, Meminfo, kib_field};
+
 use super::{Cpu, Interface, Io, Memory, Traffic, Usage};
 use crate::cgroup::stats::{devices, keyed, pressure};
 
@@ -13,14 +15,6 @@ fn file(path: &str) -> String {
     // The name of an interface or a process need not be UTF-8.
     let bytes = fs::read(format!("/proc/{path}")).unwrap_or_default();
     String::from_utf8_lossy(&bytes).into_owned()
-}
-
-/// The bytes of a line `NAME: N kB`, as in /proc/meminfo.
-pub fn kib_field(text: &str, name: &str) -> Option<u64> {
-    let mut lines = text.lines();
-    let line = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
-    let kib: u64 = line.split_whitespace().next()?.parse().ok()?;
-    kib.checked_mul(1024)
 }
 
 fn numbers(text: &str) -> Vec<u64> {
@@ -46,14 +40,14 @@ pub fn host(root_cgroup: &Path) -> Usage {
         },
         memory: Memory {
             pressure: stalls("memory"),
-            ..host_memory(&file("meminfo"), &file("vmstat"))
+            ..procfs::meminfo().map_or_default(|meminfo| host_memory(&meminfo, &file("vmstat")))
         },
         io: Io {
             devices: devices(root_cgroup),
             pressure: stalls("io"),
         },
         processes: None,
-        threads: host_threads(),
+        threads: procfs::threads(),
         thread_limit: None,
     }
 }
@@ -74,40 +68,27 @@ fn host_cpu(stat: &str) -> Option<Cpu> {
 
 /// The usage is anonymous memory and page cache, without the kernel's memory and huge page pools (runc's
 /// `rootStatsFromMeminfo`).
-fn host_memory(meminfo: &str, vmstat: &str) -> Memory {
-    let field = |name| kib_field(meminfo, name);
-    let less = |all: Option<u64>, name| Some(all?.saturating_sub(field(name)?));
-    let cache: Option<u64> = ["Cached", "Buffers", "SwapCached"]
-        .into_iter()
-        .map(field)
-        .sum();
-    let usage: Option<u64> = [field("AnonPages"), cache].into_iter().sum();
+fn host_memory(meminfo: &Meminfo, vmstat: &str) -> Memory {
+    let cache = meminfo.cached + meminfo.buffers + meminfo.swap_cached;
+    let usage = meminfo.anon_pages.map(|anonymous| anonymous + cache);
     Memory {
         usage,
-        working_set: less(usage, "Inactive(file)"),
-        rss: field("AnonPages"),
-        cache,
-        active_file: field("Active(file)"),
-        inactive_file: field("Inactive(file)"),
-        mapped_file: field("Mapped"),
-        swap: less(field("SwapTotal"), "SwapFree"),
-        limit: field("MemTotal"),
-        swap_limit: field("SwapTotal"),
+        working_set: usage
+            .zip(meminfo.inactive_file)
+            .map(|(usage, inactive)| usage.saturating_sub(inactive)),
+        rss: meminfo.anon_pages,
+        cache: Some(cache),
+        active_file: meminfo.active_file,
+        inactive_file: meminfo.inactive_file,
+        mapped_file: Some(meminfo.mapped),
+        swap: Some(meminfo.swap_total.saturating_sub(meminfo.swap_free)),
+        limit: Some(meminfo.mem_total),
+        swap_limit: Some(meminfo.swap_total),
         page_faults: keyed(vmstat, "pgfault"),
         major_page_faults: keyed(vmstat, "pgmajfault"),
         oom_kills: keyed(vmstat, "oom_kill"),
         ..Memory::default()
     }
-}
-
-/// The number of processes and threads on the host.
-pub fn host_threads() -> Option<u64> {
-    threads(&file("loadavg"))
-}
-
-fn threads(loadavg: &str) -> Option<u64> {
-    let (_running, all) = loadavg.split_whitespace().nth(3)?.split_once('/')?;
-    all.parse().ok()
 }
 
 /// The interfaces of this process's network namespace, except `lo`.
@@ -170,15 +151,22 @@ mod tests {
         assert_eq!(cpu.usage_nanos, Some(310_000_000));
         assert_eq!(cpu.user_nanos, Some(30_000_000));
         assert_eq!(host_cpu(""), None);
-        assert_eq!(threads("0.20 0.18 0.12 1/80 11206\n"), Some(80));
     }
 
     #[test]
     fn the_hosts_usage_excludes_slab_and_huge_page_pools() {
-        let meminfo = "MemTotal: 1000 kB\nMemFree:  300 kB\nBuffers: 8 kB\nCached: 90 kB\nSwapCached: 2 kB\n\
-                       Inactive: 50 kB\nInactive(file): 20 kB\nSwapTotal: 64 kB\nSwapFree: 60 kB\n\
-                       AnonPages: 70 kB\nSlab: 130 kB\nHugetlb: 400 kB\n";
-        let memory = host_memory(meminfo, "pgfault 7\n");
+        let mut meminfo = procfs::meminfo().unwrap();
+        meminfo.mem_total = 1000 << 10;
+        meminfo.buffers = 8 << 10;
+        meminfo.cached = 90 << 10;
+        meminfo.swap_cached = 2 << 10;
+        meminfo.inactive_file = Some(20 << 10);
+        meminfo.swap_total = 64 << 10;
+        meminfo.swap_free = 60 << 10;
+        meminfo.anon_pages = Some(70 << 10);
+        meminfo.slab = 130 << 10;
+        meminfo.hugetlb = Some(400 << 10);
+        let memory = host_memory(&meminfo, "pgfault 7\n");
         assert_eq!(memory.cache, Some(100 << 10));
         assert_eq!(memory.working_set, Some(150 << 10));
         assert_eq!(memory.available(), Some(850 << 10));

@@ -54,15 +54,9 @@ impl Pool {
     fn spare(self, directory: &Path) -> Result<u64, VolumeError> {
         let (free, total) = match self {
             Self::Memory => {
-                let path = Path::new("/proc/meminfo");
-                let text =
-                    std::fs::read_to_string(path).map_err(VolumeError::file("read", path))?;
-                let bytes = |name: &str| {
-                    let mut words = text.split_whitespace().skip_while(|it| *it != name);
-                    let kib = words.nth(1).and_then(|it| it.parse::<u64>().ok());
-                    kib.unwrap_or_default().saturating_mul(1024)
-                };
-                (bytes("MemAvailable:"), bytes("MemTotal:"))
+                let memory = pintle_util::procfs::meminfo()
+                    .map_err(VolumeError::file("read", Path::new("/proc/meminfo")))?;
+                (memory.mem_available.unwrap_or_default(), memory.mem_total)
             }
             Self::RunDirectory => {
                 let info = rustix::fs::statvfs(directory)

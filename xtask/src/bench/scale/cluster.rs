@@ -1,6 +1,5 @@
 //! Three servers and a machine for the load, which are killed before the host runs out of memory.
 
-use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -131,15 +130,8 @@ impl Cluster {
 
     /// Kills every machine if memory is short or a server has exited. Returns the available MiB.
     pub(super) fn guard(&self) -> Result<u64> {
-        let text = fs::read_to_string("/proc/meminfo")?;
-        let mut words = text
-            .split_whitespace()
-            .skip_while(|it| *it != "MemAvailable:");
-        let available = words
-            .nth(1)
-            .context("/proc/meminfo has no MemAvailable")?
-            .parse::<u64>()?
-            / 1024;
+        let available = pintle_util::procfs::meminfo()?.mem_available;
+        let available = available.context("/proc/meminfo has no MemAvailable")? >> 20;
         let failure = if available < MIN_AVAILABLE_MIB {
             Some(format!(
                 "only {available} MiB of memory were available; use fewer --nodes"
