@@ -2,7 +2,6 @@
 //!
 //! One connection per request, no proxy, no compression. Redirects are followed on the same host.
 
-use std::fmt::Write as _;
 use std::time::Duration;
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
@@ -224,16 +223,12 @@ fn request_target(path: &str) -> String {
     } else {
         (path, b"")
     };
-    let mut target = String::from(if text.starts_with('/') { "" } else { "/" });
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~$&+,/:;=@".contains(&byte) || kept.contains(&byte)
-        {
-            target.push(char::from(byte));
-        } else {
-            let _infallible = write!(target, "%{byte:02X}");
-        }
-    }
-    target
+    let root = if text.starts_with('/') { "" } else { "/" };
+    let kept = [b"$&+,/:;=@", kept].concat();
+    format!(
+        "{root}{}",
+        pintle_util::percent::percent_encode(text, &kept)
+    )
 }
 
 /// Sends a request and follows its redirects, all within `timeout`.

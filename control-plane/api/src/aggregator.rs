@@ -17,12 +17,12 @@ use parking_lot::RwLock;
 use pintle_client::InformerEvent;
 use pintle_metrics::server::API_SERVICE_OUTAGES;
 use pintle_supervisor::Supervisor;
+use pintle_util::percent::percent_decode;
 use tokio::sync::watch;
 
 use self::backend::Backend;
 use self::priority::Priority;
 use crate::pipeline::Core;
-use crate::request::path::percent_decode;
 use crate::storage::lister::Lister;
 
 mod backend;

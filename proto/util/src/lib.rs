@@ -9,6 +9,7 @@ pub mod error;
 pub mod formats;
 pub mod mountinfo;
 pub mod pem;
+pub mod percent;
 pub mod procfs;
 pub mod reason;
 pub mod restic;

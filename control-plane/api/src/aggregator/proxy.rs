@@ -9,13 +9,14 @@ use ::http::{Method, Request, Response, StatusCode, Uri, Version};
 use axum::body::Body;
 use futures_util::StreamExt as _;
 use pintle_kube_types::{FieldSelector, Status};
+use pintle_util::percent::percent_decode;
 
 use super::backend::Backend;
 use super::{Aggregator, openapi, probe};
 use crate::access::Access;
 use crate::auth::{UserInfo, front_proxy};
 use crate::outbound;
-use crate::request::path::{Query, percent_decode};
+use crate::request::path::Query;
 use crate::stream::proxy::{prepare_headers, remove_hop_by_hop, splice};
 
 /// How long a backend may take to begin its response; Kubernetes' request timeout.

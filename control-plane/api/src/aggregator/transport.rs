@@ -19,6 +19,7 @@ use pintle_client::{
 };
 use pintle_kube_types::{GroupVersionResource, Object, Status};
 use pintle_macros::async_trait;
+use pintle_util::percent::percent_encode;
 use pintle_util::sort::Order as _;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -28,7 +29,6 @@ use super::backend::Backend;
 use crate::auth::UserInfo;
 use crate::outbound;
 use crate::registry::{STANDARD_VERBS, version_order};
-use crate::request::path::percent_encode;
 use crate::transport::InProcess;
 
 const JSON: &str = "application/json";

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use ::http::{HeaderMap, HeaderName, HeaderValue};
 use aws_lc_rs::hmac;
 use pintle_kube_types::Status;
+use pintle_util::percent::percent_encode;
 use pintle_util::sort::Tree;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -22,7 +23,6 @@ use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 
 use super::UserInfo;
-use crate::request::path::percent_encode;
 
 const CLIENT_NAME: &str = "front-proxy-client";
 const HEADER_PREFIX: &str = "x-remote-";

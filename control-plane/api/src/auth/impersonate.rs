@@ -7,13 +7,13 @@
 use ::http::{HeaderMap, HeaderValue};
 use pintle_kube_types::names;
 use pintle_kube_types::status::Status;
+use pintle_util::percent::percent_decode;
 
 use super::authenticate::{GROUP_UNAUTHENTICATED, USER_ANONYMOUS};
 use super::{GROUP_AUTHENTICATED, GROUP_SERVICE_ACCOUNTS, SERVICE_ACCOUNT_PREFIX};
 use crate::access::Access;
 use crate::auth::UserInfo;
 use crate::auth::authorize::Authorizers;
-use crate::request::path::percent_decode;
 
 mod constrained;
 

@@ -2,9 +2,8 @@
 
 use pintle_kube_types::lookup::text;
 use pintle_kube_types::{ErrorList, FieldError, Path, names};
+use pintle_util::percent::{percent_decode, percent_encode};
 use serde_json::Value;
-
-use crate::request::path::{percent_decode, percent_encode};
 
 const FORM: &str = "; desired format: https://host[/path]";
 

@@ -4,6 +4,7 @@ use ::http::Uri;
 use ::http::request::Parts;
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::{Object, Status};
+use pintle_util::percent::percent_encode;
 use serde_json::Value;
 
 use crate::access::Access;
@@ -11,7 +12,7 @@ use crate::admission::{Options, Review};
 use crate::pipeline::Core;
 use crate::registry::Attributes;
 use crate::request::long_query;
-use crate::request::path::{Query, percent_encode};
+use crate::request::path::Query;
 
 const FLAGS: [&str; 4] = ["stdin", "stdout", "stderr", "tty"];
 

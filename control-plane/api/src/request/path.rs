@@ -8,6 +8,7 @@
 //! ```
 
 use pintle_kube_types::status::Status;
+use pintle_util::percent::percent_decode;
 
 /// The parts of a resource's path.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -95,13 +96,8 @@ impl Query {
     /// Parses the part of a URI after `?`.
     pub fn parse(text: &str) -> Self {
         Self(
-            text.split('&')
-                .filter(|pair| !pair.is_empty())
-                .map(|pair| {
-                    let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-                    let decode = |text: &str| percent_decode(&text.replace('+', " "));
-                    (decode(name), decode(value))
-                })
+            url::form_urlencoded::parse(text.as_bytes())
+                .into_owned()
                 .collect(),
         )
     }
@@ -142,46 +138,6 @@ impl Query {
             },
         }
     }
-}
-
-/// Escapes all but the unreserved characters of RFC 3986 and those in `keep`.
-pub(crate) fn percent_encode(text: &str, keep: &[u8]) -> String {
-    const HEX: &[u8; 16] = b"0123456789ABCDEF";
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) || keep.contains(&byte) {
-            out.push(byte.into());
-        } else {
-            let digits = [byte >> 4, byte & 15].map(|digit| char::from(HEX[usize::from(digit)]));
-            out.push('%');
-            out.extend(digits);
-        }
-    }
-    out
-}
-
-pub(crate) fn percent_decode(text: &str) -> String {
-    let bytes = text.as_bytes();
-    if !bytes.contains(&b'%') {
-        return text.to_owned();
-    }
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut index = 0;
-    while index < bytes.len() {
-        let escaped = (bytes[index] == b'%')
-            .then(|| bytes.get(index + 1..index + 3))
-            .flatten()
-            .and_then(|hex| std::str::from_utf8(hex).ok())
-            .and_then(|hex| u8::from_str_radix(hex, 16).ok());
-        if let Some(byte) = escaped {
-            out.push(byte);
-            index += 3;
-        } else {
-            out.push(bytes[index]);
-            index += 1;
-        }
-    }
-    String::from_utf8_lossy(&out).into_owned()
 }
 
 #[cfg(test)]
