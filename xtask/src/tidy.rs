@@ -312,6 +312,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "pintle-view",
             "pintle-volumes",
             "pintle-streaming",
+            "pintle-tls",
             "pintle-cri",
             "pintle-host",
             "pintle-image",

@@ -9,8 +9,10 @@ mod x509;
 
 // Layer: connections
 mod proxy;
+mod unverified;
 mod verifier;
 
 pub use proxy::Proxies;
+pub use unverified::unverified_client;
 pub use verifier::{Roots, Verifier, identity, system_roots};
 pub use x509::certificates;
