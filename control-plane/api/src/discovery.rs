@@ -6,7 +6,7 @@
 
 mod documents;
 
-use ::http::header::{ACCEPT, ALLOW, CACHE_CONTROL, CONTENT_TYPE, ETAG, HOST, IF_NONE_MATCH, VARY};
+use ::http::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, ETAG, HOST, IF_NONE_MATCH, VARY};
 use ::http::request::Parts;
 use ::http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use axum::body::Body;
@@ -14,7 +14,7 @@ use pintle_kube_types::status::Status;
 use serde_json::Value;
 
 use crate::registry::Registry;
-use crate::request::negotiate::PROTOBUF;
+use crate::request::negotiate::{PROTOBUF, accepted};
 
 /// The forms of `/api` and `/apis`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,35 +110,25 @@ pub(crate) fn wants_protobuf(parts: &Parts) -> bool {
     requested_form(&parts.headers).1
 }
 
-/// The first form of the `Accept` header that is served, and whether its media type is protobuf.
+/// The served form that the client prefers, and whether its media type is protobuf.
 fn requested_form(headers: &HeaderMap) -> (Form, bool) {
-    let clauses = headers
-        .get_all(ACCEPT)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','));
-    for clause in clauses {
-        let mut parameters = clause.split(';').map(str::trim);
-        let media_type = parameters.next().unwrap_or_default();
-        let parameters: Vec<&str> = parameters.collect();
-        let is_protobuf = media_type == PROTOBUF;
-        if parameters.contains(&"as=APIGroupDiscoveryList")
-            && parameters.contains(&"g=apidiscovery.k8s.io")
-            && (media_type == "application/json" || is_protobuf)
-        {
-            if parameters.contains(&"v=v2") {
-                return (Form::Aggregated("v2"), is_protobuf);
-            }
-            if parameters.contains(&"v=v2beta1") {
-                return (Form::Aggregated("v2beta1"), is_protobuf);
-            }
-        } else if matches!(
-            media_type,
-            "application/json" | "application/yaml" | "*/*" | "application/*" | PROTOBUF
-        ) && !parameters.iter().any(|p| p.starts_with("as="))
-        {
-            return (Form::Legacy, is_protobuf);
-        }
+    for clause in accepted(headers) {
+        let media_type = clause.media_type.as_str();
+        let is_aggregated = clause.parameter("as") == Some("APIGroupDiscoveryList")
+            && clause.parameter("g") == Some("apidiscovery.k8s.io")
+            && matches!(media_type, "application/json" | PROTOBUF);
+        let is_legacy = clause.parameter("as").is_none()
+            && matches!(
+                media_type,
+                "application/json" | "application/yaml" | "*/*" | "application/*" | PROTOBUF
+            );
+        let form = match clause.parameter("v") {
+            Some("v2") if is_aggregated => Form::Aggregated("v2"),
+            Some("v2beta1") if is_aggregated => Form::Aggregated("v2beta1"),
+            _ if is_legacy => Form::Legacy,
+            _ => continue,
+        };
+        return (form, media_type == PROTOBUF);
     }
     (Form::Legacy, false)
 }
@@ -178,4 +168,26 @@ pub fn matches_etag(headers: &HeaderMap, etag: &str) -> bool {
                 .any(|tag| tag == etag || tag == "*")
         })
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// As in Kubernetes, whose discovery negotiates as its resources do.
+    #[test]
+    fn the_form_follows_the_clients_preference() {
+        let aggregated = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
+        for (accept, expected) in [
+            (
+                format!("{aggregated},application/json"),
+                Form::Aggregated("v2"),
+            ),
+            (format!("{aggregated};q=0.5,application/json"), Form::Legacy),
+            (format!("*/*, {aggregated}"), Form::Aggregated("v2")),
+        ] {
+            let headers = HeaderMap::from_iter([(::http::header::ACCEPT, accept.parse().unwrap())]);
+            assert_eq!(requested_form(&headers), (expected, false), "{accept}");
+        }
+    }
 }

@@ -23,14 +23,14 @@ mod v3;
 
 use std::sync::Arc;
 
-use ::http::header::{ACCEPT, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, ETAG, VARY};
+use ::http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, ETAG, VARY};
 use ::http::request::Parts;
 use ::http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use axum::body::Body;
 use pintle_api::aggregator::Extension;
 use pintle_api::discovery::{content_hash, matches_etag};
 use pintle_api::registry::{Registry, Resource};
-use pintle_api::request::negotiate::accepts_gzip;
+use pintle_api::request::negotiate::{accepted, accepts_gzip};
 use pintle_kube_types::gvk::GroupVersion;
 use pintle_kube_types::status::Status;
 
@@ -134,7 +134,8 @@ fn respond(
     request: &HeaderMap,
     answer: &Answer,
 ) -> Response<Body> {
-    let accepted = accepted(request);
+    let clauses = accepted(request).into_iter();
+    let accepted: Vec<String> = clauses.map(|clause| clause.media_type).collect();
     let accepts_json = accepted.is_empty()
         || accepted
             .iter()
@@ -210,19 +211,6 @@ pub(crate) fn prepare(registry: &Registry) {
     for group in ["", "apps", "batch"] {
         v3_pieces(registry, &GroupVersion::new(group, "v1"));
     }
-}
-
-/// The media types of `Accept`, in order, without parameters.
-fn accepted(headers: &HeaderMap) -> Vec<String> {
-    headers
-        .get_all(ACCEPT)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
-        .filter_map(|clause| clause.split(';').next())
-        .map(|media_type| media_type.trim().to_owned())
-        .filter(|media_type| !media_type.is_empty())
-        .collect()
 }
 
 fn encoded(
@@ -397,7 +385,9 @@ mod tests {
             registry.register(resource.with(Subresource::scale(ScalePaths::default())));
         };
         let get = |path: &str, accept: &str| {
-            let request = ::http::Request::get(path).header(ACCEPT, accept).body(());
+            let request = ::http::Request::get(path)
+                .header(::http::header::ACCEPT, accept)
+                .body(());
             bytes(serve(&registry.snapshot(), &[], &request.unwrap().into_parts().0).unwrap())
         };
         let parse = |json: Bytes| serde_json::from_slice::<Value>(&json).unwrap();

@@ -72,7 +72,10 @@ pub fn negotiate(
     let format = if headers.get_all(ACCEPT).iter().all(HeaderValue::is_empty) {
         Some(Format::default())
     } else {
-        formats(headers).find(is_offered)
+        accepted(headers)
+            .iter()
+            .filter_map(Clause::format)
+            .find(is_offered)
     };
     let mut format = format.ok_or_else(|| {
         let mut offered = vec!["application/json", "application/yaml", PROTOBUF];
@@ -106,23 +109,27 @@ fn wants_pretty(headers: &HeaderMap, uri: &Uri) -> bool {
     agent.is_some_and(|agent| programs.iter().any(|it| agent.starts_with(it)))
 }
 
-/// The formats that the client accepts, in the order of preference.
-fn formats(headers: &HeaderMap) -> impl Iterator<Item = Format> {
+/// The clauses of `Accept`, in the order of preference.
+pub fn accepted(headers: &HeaderMap) -> Vec<Clause> {
     let mut wanted = headers
         .get_all(ACCEPT)
         .iter()
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(','))
         .map(Clause::parse)
+        .filter(|clause| !clause.media_type.is_empty())
         .collect::<Vec<_>>();
     // Stable: equal preference keeps the client's order, with wildcards last.
     wanted.order_by_key(|clause| clause.media_type.ends_with('*'));
     wanted.order_by(|a, b| b.quality.total_cmp(&a.quality));
-    wanted.into_iter().filter_map(|clause| clause.format())
+    wanted
 }
 
-struct Clause {
-    media_type: String,
+/// One media range of `Accept`.
+#[derive(Debug)]
+pub struct Clause {
+    /// In lower case, without parameters.
+    pub media_type: String,
     parameters: Vec<(String, String)>,
     quality: f32,
 }
@@ -148,7 +155,7 @@ impl Clause {
         }
     }
 
-    fn parameter(&self, name: &str) -> Option<&str> {
+    pub(crate) fn parameter(&self, name: &str) -> Option<&str> {
         self.parameters
             .iter()
             .find(|(known, _)| known == name)
