@@ -185,7 +185,7 @@ fn print<T: Serialize, const N: usize>(
         eprintln!("No row matches {filter:?}.");
     }
     let head = std::iter::once(head.map(str::to_owned));
-    table::print_each::<N>(head.chain(rows.iter().map(&cells)))
+    table::print_each(head.chain(rows.iter().map(&cells)))
 }
 
 fn services(view: &View, list: &NetList) -> Result<()> {

@@ -26,7 +26,6 @@ pub mod huge_pages;
 pub mod preflight;
 pub mod session;
 pub mod sys;
-mod words;
 
 // Layer: the model of a pod
 pub mod pod;

@@ -1,11 +1,11 @@
 //! The node's lines of `pintle status`.
 
 use pintle_proto::admin::{Check, Health};
+use pintle_util::text::count;
 use pintle_view::health::{Pressure, State, Subsystem, check};
 
 use super::{Agent, certificate, memory, shims, volume_config};
 use crate::pod::confinement::apparmor;
-use crate::words::count;
 
 impl Agent {
     /// The current addresses of its servers.

@@ -12,6 +12,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use pintle_datapath::{dns, network, service};
 use pintle_util::error::chain;
+use pintle_util::text::count;
 use pintle_view::formats;
 use pintle_volumes::{manager, mounted, propagation};
 
@@ -19,7 +20,6 @@ use super::{Agent, AgentError, cgroup_root, runtime_config, teardown, volume_con
 use crate::cgroup::CgroupTree;
 use crate::config::AgentConfig;
 use crate::runtime::Runtime;
-use crate::words::count;
 
 /// How long the workers may take to end, and a server to learn that no volume is in use.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);

@@ -13,10 +13,10 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use pintle_util::text::count;
 use tokio::time::{Instant, timeout};
 
 use super::shutdown::{Group, KILL_TIMEOUT, Member, ShutdownPolicy};
-use crate::words::count;
 
 /// The least and the most time for [`Host::detach`].
 const DETACH_RESERVE: Duration = Duration::from_secs(1);

@@ -16,6 +16,7 @@ pub mod restic;
 pub mod slow;
 pub mod sort;
 pub mod store_quota;
+pub mod table;
 pub mod terminal;
 pub mod text;
 pub mod zoneinfo;
