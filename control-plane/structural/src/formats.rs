@@ -46,7 +46,7 @@ fn text_format(name: &str) -> Option<fn(&str) -> bool> {
         "uri" => uri,
         "email" => email,
         "hostname" => hostname,
-        "ipv4" => |text| text.contains('.') && address_bits(text).is_some(),
+        "ipv4" => ipv4,
         "ipv6" => |text| text.parse::<Ipv6Addr>().is_ok(),
         "cidr" => cidr,
         "mac" => mac,
@@ -112,17 +112,10 @@ fn hostname(text: &str) -> bool {
         })
 }
 
-/// The length of an IP address in bits. Leading zeros are allowed in IPv4.
-fn address_bits(text: &str) -> Option<u8> {
-    let mut octets = text.split('.');
-    if (0..4).all(|_| octets.next().and_then(decimal).is_some()) && octets.next().is_none() {
-        return Some(32);
-    }
-    text.parse::<Ipv6Addr>().ok().map(|_| 128)
-}
-
-fn decimal(text: &str) -> Option<u8> {
-    text.parse().ok().filter(|_| !text.starts_with('+'))
+/// As in Kubernetes, leading zeros are allowed, and so is an IPv6 address that ends in an IPv4 one.
+fn ipv4(text: &str) -> bool {
+    pintle_kube_types::cidr::parse_stored_ipv4(text).is_some()
+        || (text.contains('.') && text.parse::<Ipv6Addr>().is_ok())
 }
 
 fn cidr(text: &str) -> bool {
@@ -199,7 +192,10 @@ fn credit_card(text: &str) -> bool {
 }
 
 fn rgb_color(text: &str) -> bool {
-    let is_channel = |text: &str| decimal(text).is_some_and(|value| value.to_string() == text);
+    let is_channel = |text: &str| {
+        text.parse::<u8>()
+            .is_ok_and(|value| value.to_string() == text)
+    };
     text.strip_prefix("rgb(")
         .and_then(|text| text.strip_suffix(')'))
         .is_some_and(|channels| {

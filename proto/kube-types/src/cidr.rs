@@ -2,7 +2,7 @@
 //! them, because other programs read them as octal (KEP-4858).
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 
 use ipnet::{IpAdd, Ipv4Subnets, Ipv6Subnets};
@@ -15,9 +15,18 @@ pub fn parse_stored(text: &str) -> Option<IpNet> {
         return text.parse().ok();
     }
     let (address, prefix) = text.split_once('/')?;
-    let octet = |text: &str| text.parse::<u8>().ok().filter(|_| !text.starts_with('+'));
-    let octets: Vec<u8> = address.split('.').map(octet).collect::<Option<_>>()?;
-    IpNet::new(<[u8; 4]>::try_from(octets).ok()?.into(), octet(prefix)?).ok()
+    IpNet::new(parse_stored_ipv4(address)?.into(), decimal(prefix)?).ok()
+}
+
+/// An IPv4 address that may have leading zeros.
+pub fn parse_stored_ipv4(text: &str) -> Option<Ipv4Addr> {
+    let octets: Vec<u8> = text.split('.').map(decimal).collect::<Option<_>>()?;
+    <[u8; 4]>::try_from(octets).ok().map(Ipv4Addr::from)
+}
+
+/// Unlike Go's parser of addresses, `u8`'s accepts a sign.
+fn decimal(text: &str) -> Option<u8> {
+    text.parse().ok().filter(|_| !text.starts_with('+'))
 }
 
 /// A CIDR without leading zeros in an IPv4 address. Host bits are kept.
