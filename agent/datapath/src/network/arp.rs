@@ -2,12 +2,11 @@
 
 use std::net::Ipv4Addr;
 
+use etherparse::{ArpEthIpv4Packet, ArpOperation, EtherType, Ethernet2Header};
+
 use crate::netlink::Mac;
 
-const EVERYBODY: Mac = [0xff; 6];
-const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
-/// Ethernet, IPv4, addresses of 6 and 4 bytes, a request.
-const HEAD: [u8; 8] = [0, 1, 8, 0, 6, 4, 0, 1];
+const BROADCAST: Mac = [0xff; 6];
 
 /// The frame that announces `address` as that of `hardware`.
 pub(super) fn frame(hardware: Mac, address: Ipv4Addr) -> Vec<u8> {
@@ -16,19 +15,19 @@ pub(super) fn frame(hardware: Mac, address: Ipv4Addr) -> Vec<u8> {
 
 /// A broadcast request for `address`.
 pub(super) fn request(hardware: Mac, sender: Ipv4Addr, address: Ipv4Addr) -> Vec<u8> {
-    let address = address.octets();
-    let parts: [&[u8]; 8] = [
-        &EVERYBODY,
-        &hardware,
-        &ETHERTYPE_ARP,
-        &HEAD,
-        &hardware,
-        &sender.octets(),
-        // Unknown, as in any request; that it asks for its own address is the announcement.
-        &[0; 6],
-        &address,
-    ];
-    parts.concat()
+    let link = Ethernet2Header {
+        source: hardware,
+        destination: BROADCAST,
+        ether_type: EtherType::ARP,
+    };
+    let request = ArpEthIpv4Packet {
+        operation: ArpOperation::REQUEST,
+        sender_mac: hardware,
+        sender_ipv4: sender.octets(),
+        target_mac: [0; 6],
+        target_ipv4: address.octets(),
+    };
+    [&link.to_bytes()[..], &request.to_bytes()].concat()
 }
 
 #[cfg(test)]
@@ -39,6 +38,7 @@ mod tests {
     fn an_announcement_asks_for_its_own_address() {
         let frame = frame([2, 0, 0, 0, 0, 7], Ipv4Addr::new(192, 0, 2, 7));
         assert_eq!(frame.len(), 42);
+        assert_eq!(frame[12..22], [8, 6, 0, 1, 8, 0, 6, 4, 0, 1]);
         assert_eq!(frame[28..32], frame[38..42]);
     }
 }

@@ -1,12 +1,13 @@
 //! The Internet checksum (RFC 1071). Pure.
 
+use etherparse::checksum::Sum16BitWords;
+
 pub(crate) fn checksum(bytes: &[u8]) -> [u8; 2] {
-    let word = |pair: &[u8]| u16::from_be_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]);
-    let sum = bytes.chunks(2).map(word).fold(0_u16, |sum, word| {
-        let (sum, carry) = sum.overflowing_add(word);
-        sum + u16::from(carry)
-    });
-    (!sum).to_be_bytes()
+    // The words are added in the machine's byte order, so the sum's bytes are in the packet's.
+    Sum16BitWords::new()
+        .add_slice(bytes)
+        .ones_complement()
+        .to_ne_bytes()
 }
 
 #[cfg(test)]

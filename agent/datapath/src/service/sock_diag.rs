@@ -7,10 +7,18 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io;
 use std::mem::offset_of;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use libc::NETLINK_SOCK_DIAG;
+use netlink_packet_core::{Emitable as _, Parseable as _};
+use netlink_packet_sock_diag::inet::nlas::Nla;
+use netlink_packet_sock_diag::inet::{
+    ExtensionFlags, InetRequest, InetResponse, SocketId, StateFlags,
+};
+use netlink_packet_sock_diag::{
+    AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP, SOCK_DESTROY, SOCK_DIAG_BY_FAMILY,
+};
 use pintle_kube_types::external::ExternalPort;
 use pintle_util::sort::CollectTree as _;
 use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_DUMP};
@@ -19,80 +27,65 @@ use rtnetlink::sys::Socket;
 use crate::netlink::raw;
 use crate::{netns, sys};
 
-const SOCK_DIAG_BY_FAMILY: u16 = 20;
-const SOCK_DESTROY: u16 = 21;
-const IPV4: u8 = 2;
-const IPV6: u8 = 10;
-const TCP: u8 = 6;
-const UDP: u8 = 17;
-/// A bit for each state in which a process may wait for the other side: `SYN_SENT`, `ESTABLISHED`, and
-/// `FIN_WAIT1` and `FIN_WAIT2`, when it has finished itself (`net/tcp_states.h`).
-const WAITING: u32 = 0b11_0110;
-/// The same without `SYN_SENT`, in which nothing has come yet.
-const OPEN: u32 = 0b11_0010;
-/// Attribute of an answer, `struct tcp_info` (`INET_DIAG_INFO`), and the bit that asks for it.
-const INFO: u16 = 2;
-const WITH_INFO: u8 = 1 << (INFO - 1);
-const TCP_LISTEN: u32 = 1 << 10;
-/// `TCP_LISTEN`, and `TCP_CLOSE` for a UDP socket that is not connected.
-const LISTENING: u32 = TCP_LISTEN | (1 << 7);
-/// `INET_DIAG_SKV6ONLY`, which IPv6 sockets have in those states.
-const V6_ONLY: u16 = 11;
-/// Bytes of an answer between the [`Id`] and the attributes.
-const REST: usize = 20;
+/// The states in which a connection has been established and the peer has not closed it.
+const OPEN: StateFlags = StateFlags::ESTABLISHED
+    .union(StateFlags::FIN_WAIT1)
+    .union(StateFlags::FIN_WAIT2);
+/// The states in which a process may wait for the peer.
+const WAITING: StateFlags = OPEN.union(StateFlags::SYN_SENT);
+/// A UDP socket that is not connected has the state `CLOSE`.
+const LISTENING: StateFlags = StateFlags::LISTEN.union(StateFlags::CLOSE);
 /// By so much the kernel's clock for connections may be behind.
 const TICK: Duration = Duration::from_millis(10);
 
-/// Ports, addresses, interface and cookie: `struct inet_diag_sockid`.
-type Id = [u8; 48];
-/// Of nobody in particular.
-const NOBODY: Id = [0; 48];
-
-/// One connection.
+/// One socket.
 #[derive(Clone, Debug)]
 pub(super) struct Connected {
     family: u8,
-    id: Id,
+    id: SocketId,
 }
 
 impl Connected {
-    fn bytes<const N: usize>(&self, from: usize) -> [u8; N] {
-        std::array::from_fn(|at| self.id[from + at])
+    /// What a dump names in place of a socket.
+    fn unspecified(family: u8) -> Self {
+        // It is encoded as zeros, and so it serves IPv6 too.
+        let id = SocketId::new_v4();
+        Self { family, id }
     }
 
-    /// `struct inet_diag_req_v2`.
-    fn request(self, states: u32) -> Vec<u8> {
-        let head = [self.family, TCP, WITH_INFO, 0];
-        [&head[..], &states.to_ne_bytes(), &self.id].concat()
+    fn request(self, protocol: u8, states: StateFlags) -> Vec<u8> {
+        let request = InetRequest {
+            family: self.family,
+            protocol,
+            extensions: ExtensionFlags::INFO,
+            states,
+            socket_id: self.id,
+        };
+        let mut bytes = vec![0; request.buffer_len()];
+        request.emit(&mut bytes);
+        bytes
     }
 
     /// Cookie of its socket.
     pub(super) fn cookie(&self) -> u64 {
-        let [low, high] = [40, 44].map(|at| u64::from(u32::from_ne_bytes(self.bytes(at))));
-        low | (high << 32)
+        // The low word comes first, and each has the byte order of the supported machines.
+        u64::from_le_bytes(self.id.cookie)
     }
 
-    /// Whom it is to.
+    /// The address of its peer.
     pub(super) fn peer(&self) -> SocketAddr {
-        self.end(20, 2)
+        SocketAddr::new(
+            self.id.destination_address.to_canonical(),
+            self.id.destination_port,
+        )
     }
 
     fn local(&self) -> SocketAddr {
-        self.end(4, 0)
-    }
-
-    /// The end whose address and port are at these offsets.
-    fn end(&self, address: usize, port: usize) -> SocketAddr {
-        let address: IpAddr = if self.family == IPV4 {
-            Ipv4Addr::from(self.bytes::<4>(address)).into()
-        } else {
-            Ipv6Addr::from(self.bytes::<16>(address)).to_canonical()
-        };
-        SocketAddr::new(address, u16::from_be_bytes(self.bytes(port)))
+        SocketAddr::new(self.id.source_address.to_canonical(), self.id.source_port)
     }
 }
 
-/// `struct inet_diag_msg`.
+/// A socket of a dump.
 #[derive(Debug)]
 struct Message {
     subject: Connected,
@@ -100,38 +93,45 @@ struct Message {
     silence: Option<Duration>,
     /// The longest round trip that TCP expects.
     round_trip: Option<Duration>,
+    /// Only IPv6 sockets in the states [`LISTENING`] report it.
+    is_v6_only: Option<bool>,
 }
 
 impl Message {
     fn parse(payload: &[u8]) -> io::Result<Self> {
-        let read = || {
-            let ([family, _state, _timer, _retransmits], rest) = payload.split_first_chunk()?;
-            let (id, rest) = rest.split_first_chunk()?;
-            let subject = Connected {
-                family: *family,
-                id: *id,
-            };
-            let attributes = rest.get(REST..);
-            Some(Self {
-                subject,
-                silence: attributes.and_then(silence),
-                round_trip: attributes.and_then(round_trip),
-            })
+        let InetResponse { header, nlas } =
+            InetResponse::parse(payload).map_err(io::Error::other)?;
+        let mut message = Self {
+            subject: Connected {
+                family: header.family,
+                id: header.socket_id,
+            },
+            silence: None,
+            round_trip: None,
+            is_v6_only: None,
         };
-        Ok(read().ok_or(io::ErrorKind::InvalidData)?)
+        for attribute in nlas {
+            match attribute {
+                Nla::TcpInfo(info) => {
+                    message.silence = silence(&info);
+                    message.round_trip = round_trip(&info);
+                }
+                Nla::SkV6Only(is_v6_only) => message.is_v6_only = Some(is_v6_only),
+                _ => {}
+            }
+        }
+        Ok(message)
     }
 }
 
-/// What the attributes of an answer say of that.
-fn silence(attributes: &[u8]) -> Option<Duration> {
-    let info = raw::attribute(attributes, 0, INFO)?;
+/// `info` is a `struct tcp_info`, whose length depends on the kernel.
+fn silence(info: &[u8]) -> Option<Duration> {
     let milliseconds = raw::u32_at(info, offset_of!(libc::tcp_info, tcpi_last_ack_recv))?;
     Some(Duration::from_millis(milliseconds.into()))
 }
 
 /// As the retransmission timeout of RFC 6298, without its backoff, which also grows for a dead peer.
-fn round_trip(attributes: &[u8]) -> Option<Duration> {
-    let info = raw::attribute(attributes, 0, INFO)?;
+fn round_trip(info: &[u8]) -> Option<Duration> {
     let smoothed = raw::u32_at(info, offset_of!(libc::tcp_info, tcpi_rtt))?;
     let variation = raw::u32_at(info, offset_of!(libc::tcp_info, tcpi_rttvar))?;
     Some(Duration::from_micros(
@@ -155,14 +155,14 @@ impl Connections {
 
     /// All but those of which the other side has told the end.
     pub(super) fn list(&mut self) -> io::Result<Vec<Connected>> {
-        let answers = self.of_both(WAITING)?;
+        let answers = self.of_both(IPPROTO_TCP, WAITING)?;
         Ok(answers.into_iter().map(|answer| answer.subject).collect())
     }
 
     /// Who has acknowledged anything within that time.
     pub(super) fn heard_of(&mut self, within: Duration) -> io::Result<HashSet<IpAddr>> {
         let within = within.saturating_sub(TICK);
-        let mut answers = self.of_both(OPEN)?;
+        let mut answers = self.of_both(IPPROTO_TCP, OPEN)?;
         answers.retain(|answer| answer.silence.is_some_and(|silence| silence < within));
         let peers = answers.iter().map(|answer| answer.subject.peer().ip());
         Ok(peers.collect())
@@ -171,29 +171,30 @@ impl Connections {
     /// For each peer, the longest round trip that a connection to it expects.
     pub(super) fn round_trips(&mut self) -> io::Result<HashMap<SocketAddr, Duration>> {
         let mut longest = HashMap::<_, Duration>::new();
-        for message in self.of_both(OPEN)? {
+        for message in self.of_both(IPPROTO_TCP, OPEN)? {
             let known = longest.entry(message.subject.peer()).or_default();
             *known = message.round_trip.unwrap_or_default().max(*known);
         }
         Ok(longest)
     }
 
-    fn of_both(&mut self, states: u32) -> io::Result<Vec<Message>> {
+    fn of_both(&mut self, protocol: u8, states: StateFlags) -> io::Result<Vec<Message>> {
         // Those of IPv6 sockets to IPv4 addresses are among the second.
-        let mut all = self.in_states(IPV4, states)?;
-        all.extend(self.in_states(IPV6, states)?);
+        let mut all = self.dump(AF_INET, protocol, states.clone())?;
+        all.extend(self.dump(AF_INET6, protocol, states)?);
         Ok(all)
     }
 
-    fn in_states(&mut self, family: u8, states: u32) -> io::Result<Vec<Message>> {
-        let request = Connected { family, id: NOBODY }.request(states);
+    fn dump(&mut self, family: u8, protocol: u8, states: StateFlags) -> io::Result<Vec<Message>> {
+        let request = Connected::unspecified(family).request(protocol, states);
         let responses = raw::request(&self.0, SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &request)?;
         responses.iter().map(|it| Message::parse(it)).collect()
     }
 
     /// Ends one; it may have ended already.
     pub(super) fn end(&mut self, subject: Connected) -> io::Result<()> {
-        match raw::request(&self.0, SOCK_DESTROY, NLM_F_ACK, &subject.request(0)) {
+        let request = subject.request(IPPROTO_TCP, StateFlags::empty());
+        match raw::request(&self.0, SOCK_DESTROY, NLM_F_ACK, &request) {
             Err(error) if error.raw_os_error() != Some(libc::ENOENT) => Err(error),
             _ => Ok(()),
         }
@@ -212,29 +213,21 @@ impl Listeners {
 
     /// Fails if the kernel lacks `tcp_diag`.
     pub fn ports(&mut self) -> io::Result<BTreeSet<u16>> {
-        let sockets = self.0.of_both(TCP_LISTEN)?.into_iter();
+        let sockets = self.0.of_both(IPPROTO_TCP, StateFlags::LISTEN)?.into_iter();
         Ok(sockets
-            .map(|it| u16::from_be_bytes(it.subject.bytes(0)))
+            .map(|socket| socket.subject.id.source_port)
             .collect_tree())
     }
 }
 
 /// The listening TCP sockets and the unconnected UDP sockets of the caller's network namespace.
 pub(super) fn bound_ports() -> io::Result<BTreeSet<ExternalPort>> {
-    let Connections(socket) = Connections::open()?;
+    let mut connections = Connections::open()?;
     let mut ports = BTreeSet::new();
-    for family in [IPV4, IPV6] {
-        for (protocol, states) in [(TCP, TCP_LISTEN), (UDP, LISTENING)] {
-            let request = [
-                &[family, protocol, 0, 0][..],
-                &states.to_ne_bytes(),
-                &NOBODY,
-            ]
-            .concat();
-            for response in raw::request(&socket, SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &request)? {
-                let at = ExternalPort::tcp(Message::parse(&response)?.subject.local());
-                ports.insert(ExternalPort { protocol, ..at });
-            }
+    for (protocol, states) in [(IPPROTO_TCP, StateFlags::LISTEN), (IPPROTO_UDP, LISTENING)] {
+        for socket in connections.of_both(protocol, states)? {
+            let at = ExternalPort::tcp(socket.subject.local());
+            ports.insert(ExternalPort { protocol, ..at });
         }
     }
     Ok(ports)
@@ -242,7 +235,7 @@ pub(super) fn bound_ports() -> io::Result<BTreeSet<ExternalPort>> {
 
 /// The local ports of its open TCP connections, except those on loopback.
 pub(super) fn connected_ports() -> io::Result<BTreeSet<u16>> {
-    let all = Connections::open()?.of_both(OPEN)?.into_iter();
+    let all = Connections::open()?.of_both(IPPROTO_TCP, OPEN)?.into_iter();
     let ends = all.map(|it| it.subject.local());
     Ok(ends
         .filter(|it| !it.ip().is_loopback())
@@ -254,34 +247,26 @@ pub(super) fn connected_ports() -> io::Result<BTreeSet<u16>> {
 pub fn probe() -> io::Result<()> {
     let mut connections = Connections::open()?;
     // Fails where it does not even list them.
-    connections.in_states(IPV4, 0)?;
-    connections.end(Connected {
-        family: IPV4,
-        id: NOBODY,
-    })
+    connections.dump(AF_INET, IPPROTO_TCP, StateFlags::empty())?;
+    connections.end(Connected::unspecified(AF_INET))
 }
 
 /// Whether a socket in a network namespace listens on `[::]:port` without `IPV6_V6ONLY`, which /proc does not show.
 pub fn has_dual_stack_listener(netns: &File, protocol: u8, port: u16) -> io::Result<bool> {
-    let Connections(socket) = netns::within(netns, Connections::open)??;
-    let request = [
-        &[IPV6, protocol, 0, 0][..],
-        &LISTENING.to_ne_bytes(),
-        &NOBODY,
-    ]
-    .concat();
-    for response in raw::request(&socket, SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &request)? {
-        let found = Message::parse(&response)?.subject;
-        if found.bytes::<2>(0) == port.to_be_bytes() && found.bytes::<16>(4) == [0; 16] {
-            let flag = raw::attribute(&response, 4 + NOBODY.len() + REST, V6_ONLY);
-            return Ok(flag.ok_or(io::ErrorKind::Unsupported)? == [0]);
-        }
-    }
-    Err(io::ErrorKind::NotFound.into())
+    let mut connections = netns::within(netns, Connections::open)??;
+    let wildcard = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
+    let sockets = connections.dump(AF_INET6, protocol, LISTENING)?;
+    let listener = sockets
+        .iter()
+        .find(|socket| socket.subject.local() == wildcard);
+    let is_v6_only = listener.ok_or(io::ErrorKind::NotFound)?.is_v6_only;
+    Ok(!is_v6_only.ok_or(io::ErrorKind::Unsupported)?)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use super::*;
 
     #[test]
@@ -295,23 +280,44 @@ mod tests {
             bytes.resize(72, 0);
             Message::parse(&bytes)
         };
-        let one = answer(IPV4, &[10, 1, 2, 3]).unwrap().subject;
+        let one = answer(AF_INET, &[10, 1, 2, 3]).unwrap().subject;
         assert_eq!(one.peer(), "10.1.2.3:80".parse().unwrap());
         assert_eq!(one.cookie(), 0x1_0000_0005);
         let mapped = Ipv4Addr::new(10, 1, 2, 3).to_ipv6_mapped().octets();
-        let one = answer(IPV6, &mapped).unwrap().subject;
+        let one = answer(AF_INET6, &mapped).unwrap().subject;
         assert_eq!(one.peer(), "10.1.2.3:80".parse().unwrap());
         let other: Ipv6Addr = "2001:db8::1".parse().unwrap();
-        let one = answer(IPV6, &other.octets()).unwrap().subject;
+        let one = answer(AF_INET6, &other.octets()).unwrap().subject;
         assert_eq!(one.peer(), "[2001:db8::1]:80".parse().unwrap());
-        let mut info = vec![0; 4 + 60];
-        info[..4].copy_from_slice(&[64_u16, INFO].map(u16::to_ne_bytes).concat());
-        info[60..].copy_from_slice(&1_500_u32.to_ne_bytes());
-        let other = [5_u16, 8].map(u16::to_ne_bytes).concat();
-        let attributes = [other, vec![1, 0, 0, 0], info].concat();
-        assert_eq!(silence(&attributes), Some(Duration::from_millis(1_500)));
-        assert_eq!(silence(&attributes[..40]), None);
-        let short = Message::parse(&[IPV4; 50]);
+        let mut info = [0; 60];
+        info[56..].copy_from_slice(&1_500_u32.to_ne_bytes());
+        assert_eq!(silence(&info), Some(Duration::from_millis(1_500)));
+        assert_eq!(silence(&info[..40]), None);
+        let short = Message::parse(&[AF_INET; 50]);
         assert!(short.is_err());
+    }
+
+    #[test]
+    fn a_connection_on_loopback_is_listed_with_its_cookie_and_round_trip() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let server = listener.local_addr().unwrap();
+        let client = std::net::TcpStream::connect(server).unwrap();
+        let mut connections = Connections::open().unwrap();
+        let all = connections.list().unwrap();
+        let found = all
+            .iter()
+            .find(|connection| connection.peer() == server)
+            .unwrap();
+        assert_eq!(
+            found.cookie(),
+            rustix::net::sockopt::socket_cookie(&client).unwrap()
+        );
+        assert!(!connections.round_trips().unwrap()[&server].is_zero());
+        assert!(
+            Listeners(connections)
+                .ports()
+                .unwrap()
+                .contains(&server.port())
+        );
     }
 }

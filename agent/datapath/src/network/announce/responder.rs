@@ -168,7 +168,7 @@ impl Responder {
         };
         let frame = match decode(address) {
             IpAddr::V4(address) => arp::frame(mac_bytes(lease.mac), address),
-            IpAddr::V6(address) => ndp::frame(mac_bytes(lease.mac), address),
+            IpAddr::V6(address) => ndp::frame(mac_bytes(lease.mac), address)?,
         };
         self.socket
             .send(lease.ifindex.try_into().map_err(io::Error::other)?, &frame)

@@ -174,19 +174,7 @@ fn checksum_of(protocol: u8) -> usize {
 }
 
 fn checksum(parts: &[&[u8]]) -> u16 {
-    let mut sum = 0_u32;
-    for part in parts {
-        for word in part.chunks(2) {
-            sum += u32::from(u16::from_be_bytes([
-                word[0],
-                word.get(1).copied().unwrap_or(0),
-            ]));
-        }
-    }
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    !u16::try_from(sum).unwrap()
+    u16::from_be_bytes(crate::network::checksum::checksum(&parts.concat()))
 }
 
 /// The frame of an ICMP error about a packet without options.
