@@ -118,7 +118,6 @@ mod tests {
     use std::process::{Command, Stdio};
 
     use super::*;
-    use pintle_util::procfs::kib_field;
 
     const MIB: u64 = 1 << 20;
 

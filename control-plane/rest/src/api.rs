@@ -1,6 +1,6 @@
 //! The read-only view of a Kubernetes API: its two requests, their paths and their errors.
 
-use std::fmt::{self, Write};
+use std::fmt;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -65,13 +65,7 @@ impl ApiPath {
             self.invalid.get_or_insert_with(|| segment.to_owned());
         }
         self.path.push('/');
-        for byte in segment.bytes() {
-            if byte.is_ascii_alphanumeric() || b"-._~:".contains(&byte) {
-                self.path.push(char::from(byte));
-            } else {
-                _ = write!(self.path, "%{byte:02X}");
-            }
-        }
+        self.path += &pintle_util::percent::percent_encode(segment, b":");
         self
     }
 

@@ -19,13 +19,18 @@ use rustls::pki_types::ServerName;
 use tower::util::BoxCloneSyncService;
 use tower::{BoxError, Service, ServiceBuilder, ServiceExt as _};
 
+fn read(file: &str) -> Result<String, String> {
+    let text = pintle_util::text::read(file.as_ref());
+    text.map_err(|error| format!("failed to read {file}: {error}"))
+}
+
 /// Takes the CA out of a cluster's entry, because kube-client refuses a bundle with a malformed block.
 pub(super) fn take_roots(cluster: &mut Cluster) -> Result<Roots, BoxError> {
     let data = cluster.certificate_authority_data.take();
     let pem = match (data, cluster.certificate_authority.take()) {
         _ if cluster.insecure_skip_tls_verify == Some(true) => return Ok(Roots::Any),
         (Some(data), _) => STANDARD.decode(data)?,
-        (None, Some(file)) => std::fs::read(file)?,
+        (None, Some(file)) => read(&file)?.into_bytes(),
         (None, None) => return Ok(Roots::System),
     };
     Ok(Roots::Bundle(pintle_tls::certificates(&pem)))
@@ -35,6 +40,13 @@ pub(super) fn take_roots(cluster: &mut Cluster) -> Result<Roots, BoxError> {
 pub(super) fn config(cluster: Cluster, mut user: AuthInfo) -> Result<Config, BoxError> {
     if let Some(plugin) = user.exec.as_mut().filter(|it| it.provide_cluster_info) {
         plugin.cluster = Some(ExecAuthCluster::try_from(&cluster)?);
+    }
+    // kube-client would read these files without decoding them. The data overrides the file.
+    if let (None, Some(file)) = (&user.client_certificate_data, &user.client_certificate) {
+        user.client_certificate_data = Some(STANDARD.encode(read(file)?));
+    }
+    if let (None, Some(file)) = (&user.client_key_data, &user.client_key) {
+        user.client_key_data = Some(STANDARD.encode(read(file)?).into());
     }
     let server = cluster.server.ok_or(KubeconfigError::MissingClusterUrl)?;
     let proxy = cluster.proxy_url.filter(|it| !it.is_empty()).or_else(|| {
