@@ -341,7 +341,7 @@ mod tests {
         let deep = yaml(&"- ".repeat(200)).unwrap_err();
         assert_eq!(
             deep,
-            "nesting exceeds the limit of 127 levels at line 1, column 128"
+            "nesting exceeds the limit of 127 levels at line 1, column 255"
         );
     }
 
