@@ -1,7 +1,8 @@
 //! A program that was written against the last release works with this build.
 //!
 //! Each binary runs its own cluster with the objects of `promise/scene.yaml` and the commands of `promise/script.txt`.
-//! This build may add to the release's [`Surface`], and may differ from it only as `promise/accepted.yaml` says.
+//! This build may add to the release's [`Surface`], and may differ from it only as `promise/accepted.yaml` and
+//! `promise/removed.yaml` say.
 
 mod api;
 mod grpc;
@@ -20,7 +21,7 @@ use super::Release;
 use crate::harness::node::{
     Node, Start as _, can_run_nodes, cluster, pintle_binary, run, workspace,
 };
-use surface::{Accepted, Surface};
+use surface::{Accepted, Removal, Surface};
 
 const SETTINGS: &str = "etcdListen: 198.18.0.1:2379
 loadBalancerRanges: [198.18.0.64/28]
@@ -67,7 +68,9 @@ fn nothing_that_the_release_offers_is_gone() {
     println!("the release: {before}\nthis build: {after}");
 
     let accepted: Vec<Accepted> = pintle_yaml::from_str(&data("accepted.yaml")).unwrap();
-    let mut faults = surface::unaccepted(before.differences(&after), &accepted);
+    let removals: Vec<Removal> = pintle_yaml::from_str(&data("removed.yaml")).unwrap();
+    let differences = surface::unremoved(before.differences(&after), &removals);
+    let mut faults = surface::unaccepted(differences, &accepted);
     faults.extend(surprises);
     assert!(faults.is_empty(), "\n{}", faults.join("\n"));
 }

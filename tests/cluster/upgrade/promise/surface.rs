@@ -38,6 +38,16 @@ pub(super) struct Accepted {
     differences: Vec<String>,
 }
 
+/// An entry of `removed.yaml`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Removal {
+    /// What users gain by it.
+    gain: String,
+    /// Regular expressions, each for the whole of a name that the test prints as gone.
+    gone: Vec<String>,
+}
+
 impl Surface {
     pub(super) fn add(&mut self, kind: Kind, name: String) {
         self.names.entry((kind, name)).or_default();
@@ -169,6 +179,46 @@ pub(super) fn unaccepted(mut differences: Vec<String>, accepted: &[Accepted]) ->
     }
     differences.extend(stale);
     differences
+}
+
+/// The differences that are no accepted removal, and the patterns that match no difference.
+pub(super) fn unremoved(mut differences: Vec<String>, removals: &[Removal]) -> Vec<String> {
+    let mut stale = Vec::new();
+    for removal in removals.iter().filter(|removal| !removal.gain.is_empty()) {
+        for pattern in &removal.gone {
+            let gone = Regex::new(&format!("^(?:{pattern}) is gone$")).unwrap();
+            let count = differences.len();
+            differences.retain(|found| !gone.is_match(found));
+            if differences.len() == count {
+                stale.push(format!("accepted as removed, but not observed: {pattern}"));
+            }
+        }
+    }
+    differences.extend(stale);
+    differences
+}
+
+#[test]
+fn a_removal_needs_a_gain_and_a_match_and_covers_no_change() {
+    let found = [
+        "Route GET /a/b is gone",
+        "Route GET /a/c is gone",
+        r#"Route GET /a/d was {"A"}, and is {"B"}"#,
+    ];
+    let removing = |gain: &str, pattern: &str| {
+        let removal = Removal {
+            gain: gain.to_owned(),
+            gone: vec![pattern.to_owned()],
+        };
+        unremoved(found.map(str::to_owned).to_vec(), &[removal])
+    };
+    assert_eq!(removing("portability", "Route GET /a/.*"), [found[2]]);
+    assert_eq!(removing("", "Route GET /a/.*"), found);
+    let stale = "accepted as removed, but not observed: Route GET /a";
+    assert_eq!(
+        removing("portability", "Route GET /a"),
+        [found[0], found[1], found[2], stale]
+    );
 }
 
 #[test]
