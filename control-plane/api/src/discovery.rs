@@ -20,7 +20,7 @@ use crate::request::negotiate::{PROTOBUF, accepted};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Form {
     Legacy,
-    Aggregated(&'static str),
+    Aggregated,
 }
 
 /// Answers a discovery request, or `None` when the path is not one of discovery's.
@@ -34,9 +34,9 @@ pub fn serve(registry: &Registry, parts: &Parts) -> Option<Response<Body>> {
     let (form, _) = requested_form(&parts.headers);
     let document =
         match (root, first, second, form) {
-            ("api" | "apis", None, None, Form::Aggregated(version)) => {
+            ("api" | "apis", None, None, Form::Aggregated) => {
                 return Some(allowed(parts).unwrap_or_else(|| {
-                    aggregated(registry, root == "api", version, &parts.headers)
+                    aggregated(registry, root == "api", &parts.headers)
                 }));
             }
             ("api", None, None, Form::Legacy) => documents::api_versions(&server_address(parts)),
@@ -76,10 +76,9 @@ fn json(document: &Value, content_type: &'static str) -> Response<Body> {
 fn aggregated(
     registry: &Registry,
     core: bool,
-    version: &'static str,
     request: &HeaderMap,
 ) -> Response<Body> {
-    let document = documents::aggregated(registry, core, version);
+    let document = documents::aggregated(registry, core);
     let body = document.to_string();
     let etag = entity_tag(body.as_bytes());
     let mut response = if matches_etag(request, &etag) {
@@ -89,11 +88,7 @@ fn aggregated(
     } else {
         json(
             &document,
-            if version == "v2" {
-                "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"
-            } else {
-                "application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList"
-            },
+            "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList",
         )
     };
     let headers = response.headers_mut();
@@ -123,8 +118,7 @@ fn requested_form(headers: &HeaderMap) -> (Form, bool) {
                 "application/json" | "application/yaml" | "*/*" | "application/*" | PROTOBUF
             );
         let form = match clause.parameter("v") {
-            Some("v2") if is_aggregated => Form::Aggregated("v2"),
-            Some("v2beta1") if is_aggregated => Form::Aggregated("v2beta1"),
+            Some("v2") if is_aggregated => Form::Aggregated,
             _ if is_legacy => Form::Legacy,
             _ => continue,
         };
@@ -181,10 +175,10 @@ mod tests {
         for (accept, expected) in [
             (
                 format!("{aggregated},application/json"),
-                Form::Aggregated("v2"),
+                Form::Aggregated,
             ),
             (format!("{aggregated};q=0.5,application/json"), Form::Legacy),
-            (format!("*/*, {aggregated}"), Form::Aggregated("v2")),
+            (format!("*/*, {aggregated}"), Form::Aggregated),
         ] {
             let headers = HeaderMap::from_iter([(::http::header::ACCEPT, accept.parse().unwrap())]);
             assert_eq!(requested_form(&headers), (expected, false), "{accept}");

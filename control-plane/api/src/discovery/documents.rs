@@ -66,7 +66,7 @@ pub(super) fn resource_list(registry: &Registry, group: &str, version: &str) -> 
 }
 
 /// `APIGroupDiscoveryList` of `/api` (the core group) or `/apis` (all others).
-pub(super) fn aggregated(registry: &Registry, core: bool, version: &str) -> Value {
+pub(super) fn aggregated(registry: &Registry, core: bool) -> Value {
     let items: Vec<Value> = if core {
         vec![aggregated_group(registry, "")]
     } else {
@@ -77,7 +77,7 @@ pub(super) fn aggregated(registry: &Registry, core: bool, version: &str) -> Valu
     };
     json!({
         "kind": "APIGroupDiscoveryList",
-        "apiVersion": format!("apidiscovery.k8s.io/{version}"),
+        "apiVersion": "apidiscovery.k8s.io/v2",
         "metadata": {},
         "items": items,
     })
