@@ -56,12 +56,10 @@ pub(crate) fn a_gang_of_v1beta1_waits_shrinks_and_runs(node: &Node) {
         );
     }
     node.wait_ready("pod/a pod/b");
-    let fields = "{.spec.disruptionMode},{.spec.priority},{.status.conditions[*].type}";
+    let fields = "{.spec.priority},{.status.conditions[*].type}";
     assert_eq!(
-        node.kubectl(&format!(
-            "get podgroups.v1alpha2.scheduling.k8s.io/workers -o jsonpath={fields}"
-        )),
-        "PodGroup,7,PodGroupScheduled"
+        node.kubectl(&format!("get podgroup/workers -o jsonpath={fields}")),
+        "7,PodGroupScheduled PodGroupInitiallyScheduled"
     );
     node.kubectl_with("delete -f -", OBJECTS);
 }

@@ -204,9 +204,9 @@ impl Definitions {
     pub(crate) fn resources(&self) -> Vec<Arc<Resource>> {
         let state = self.refresh();
         let registry = self.registry.snapshot();
-        let others = registry
-            .resources()
-            .filter(|resource| resource.evolution().is_none() && !resource.is_other_version());
+        let others = registry.resources().filter(|resource| {
+            resource.evolution().is_none() && !resource.is_other_version(&registry)
+        });
         others
             .chain(state.served.values().map(|served| &served.as_stored))
             .cloned()

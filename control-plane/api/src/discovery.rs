@@ -32,22 +32,22 @@ pub fn serve(registry: &Registry, parts: &Parts) -> Option<Response<Body>> {
         return None;
     }
     let (form, _) = requested_form(&parts.headers);
-    let document =
-        match (root, first, second, form) {
-            ("api" | "apis", None, None, Form::Aggregated) => {
-                return Some(allowed(parts).unwrap_or_else(|| {
-                    aggregated(registry, root == "api", &parts.headers)
-                }));
-            }
-            ("api", None, None, Form::Legacy) => documents::api_versions(&server_address(parts)),
-            ("apis", None, None, Form::Legacy) => documents::group_list(registry),
-            ("api", Some(version), None, _) => documents::resource_list(registry, "", version)?,
-            ("apis", Some(group), None, _) => documents::group(registry, group)?,
-            ("apis", Some(group), Some(version), _) if !group.is_empty() => {
-                documents::resource_list(registry, group, version)?
-            }
-            _ => return None,
-        };
+    let document = match (root, first, second, form) {
+        ("api" | "apis", None, None, Form::Aggregated) => {
+            return Some(
+                allowed(parts)
+                    .unwrap_or_else(|| aggregated(registry, root == "api", &parts.headers)),
+            );
+        }
+        ("api", None, None, Form::Legacy) => documents::api_versions(&server_address(parts)),
+        ("apis", None, None, Form::Legacy) => documents::group_list(registry),
+        ("api", Some(version), None, _) => documents::resource_list(registry, "", version)?,
+        ("apis", Some(group), None, _) => documents::group(registry, group)?,
+        ("apis", Some(group), Some(version), _) if !group.is_empty() => {
+            documents::resource_list(registry, group, version)?
+        }
+        _ => return None,
+    };
     Some(allowed(parts).unwrap_or_else(|| json(&document, "application/json")))
 }
 
@@ -73,11 +73,7 @@ fn json(document: &Value, content_type: &'static str) -> Response<Body> {
     response
 }
 
-fn aggregated(
-    registry: &Registry,
-    core: bool,
-    request: &HeaderMap,
-) -> Response<Body> {
+fn aggregated(registry: &Registry, core: bool, request: &HeaderMap) -> Response<Body> {
     let document = documents::aggregated(registry, core);
     let body = document.to_string();
     let etag = entity_tag(body.as_bytes());

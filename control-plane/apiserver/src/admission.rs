@@ -17,7 +17,6 @@ pub(crate) mod namespace;
 pub(crate) mod networks;
 pub(crate) mod node;
 pub(crate) mod pod;
-pub(crate) mod pod_group;
 pub(crate) mod pod_node;
 pub(crate) mod pod_security;
 pub(crate) mod policy;

@@ -110,11 +110,11 @@ pub(crate) mod resource {
     pub(crate) mod taint_rule;
 }
 pub(crate) mod scheduling {
-    mod pod_group;
+    pub(crate) mod pod_group;
     pub(crate) mod priority_class;
     pub(crate) mod queue;
-    pub(crate) mod v1alpha2;
-    mod workload;
+    mod storage;
+    pub(crate) mod workload;
 }
 pub(crate) mod storage {
     pub(crate) mod attachment;
@@ -136,8 +136,6 @@ pub(crate) fn builtin(pools: Pools) -> Registry {
         beta_node_metrics,
         beta_pod_metrics,
     ] = metrics::resources();
-    let [pod_groups, workloads, stored_groups, stored_workloads] =
-        scheduling::v1alpha2::with_successors();
     Registry::new(vec![
         core::binding::resource(),
         core::component_status::resource(),
@@ -200,10 +198,8 @@ pub(crate) fn builtin(pools: Pools) -> Registry {
         admissionregistration::webhook::validating(),
         apiextensions::definition::resource(),
         scheduling::priority_class::resource(),
-        pod_groups,
-        workloads,
-        stored_groups,
-        stored_workloads,
+        scheduling::pod_group::resource(),
+        scheduling::workload::resource(),
         scheduling::queue::resource(),
         coordination::lease::resource(),
         node::runtime_class::resource(),

@@ -260,14 +260,7 @@ impl Requests {
             if pod.uid() != Some(uid) || pod.str_at(&["spec", "nodeName"]) != Some(&*self.node) {
                 return Err(Status::modified(&GroupResource::new("", "pods"), name));
             }
-            // The typed status lacks `resources` in these, which Kubernetes removed in v1.37.
-            let path = ["status", "nodeAllocatableResourceClaimStatuses"];
-            let claims = pod.get_path(&path).cloned();
-            merge_status(pod, &status, merge_pod_status)?;
-            if let Some(claims) = claims {
-                pod.set_path(&path, claims);
-            }
-            Ok(())
+            merge_status(pod, &status, merge_pod_status)
         };
         let written = self
             .client
@@ -513,7 +506,8 @@ pub(super) fn merge_pod_status(stored: PodStatus, mut reported: PodStatus) -> Po
     // NodeRestriction refuses a change of these.
     reported.resource_claim_statuses = stored.resource_claim_statuses;
     reported.extended_resource_claim_status = stored.extended_resource_claim_status;
-    reported.node_allocatable_resource_claim_statuses = None;
+    reported.node_allocatable_resource_claim_statuses =
+        stored.node_allocatable_resource_claim_statuses;
     reported.start_time = stored.start_time.or(reported.start_time);
     reported
 }

@@ -23,7 +23,6 @@ use pintle_backup::{BackupConfig, BackupError, Series};
 use pintle_client::user::{GROUP_AUTHENTICATED, GROUP_MASTERS};
 use pintle_client::{Client, ListParams, Patch, UserInfo};
 use pintle_kube_types::lookup::{at, items};
-use pintle_kube_types::scheduling::versions::{V1ALPHA2, to_v1beta1};
 use pintle_kube_types::storage::RESTORED_REVISION;
 use pintle_kube_types::{GroupVersionResource as Gvr, Object, Status};
 use pintle_proto::admin::{RestoreProgress, RestoreRequest, RestoredObject};
@@ -321,19 +320,7 @@ impl<'a> Run<'a> {
     }
 
     /// Creates an object, and returns its fields to their managers, whose next apply would otherwise conflict.
-    async fn create(
-        &self,
-        gvr: &Gvr,
-        source: &Object,
-        mut object: Object,
-    ) -> Result<Object, Status> {
-        // The stored version of gangs refuses some of what the other one stores.
-        let mut gvr = gvr.clone();
-        if object.api_version() == V1ALPHA2 {
-            to_v1beta1(&mut object);
-            gvr.version = "v1beta1".into();
-        }
-        let gvr = &gvr;
+    async fn create(&self, gvr: &Gvr, source: &Object, object: Object) -> Result<Object, Status> {
         let (client, name) = (&self.server.client, name_of(&object).to_owned());
         let namespace = object.namespace().map(str::to_owned);
         let namespace = namespace.as_deref();

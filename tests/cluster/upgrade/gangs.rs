@@ -1,4 +1,4 @@
-//! Gangs across an upgrade from the last release, in both versions of their API.
+//! Gangs across an upgrade from the last release, which also serves them in `v1alpha2`.
 
 use serde_json::{Value, json};
 
@@ -109,7 +109,7 @@ fn a_running_and_a_waiting_gang_survive_an_upgrade_a_rollback_and_an_upgrade() {
     server.wait_ready("pod -l job-name=running");
     let state = || {
         let pods = (workloads(server), processes(&[server, worker]));
-        (groups(server, "v1alpha2"), pods)
+        (groups(server, "v1beta1"), pods)
     };
     let mut expected = state();
     let templates = |version| get(server, version, "workloads/waiting")["spec"].take();
@@ -126,13 +126,20 @@ fn a_running_and_a_waiting_gang_survive_an_upgrade_a_rollback_and_an_upgrade() {
         builds.assert_all(&nodes, running, installed);
         touch_deployment(server, stage);
         assert_eq!(state(), expected, "stage {stage}");
-        assert_eq!(templates("v1alpha2"), released_templates);
+        assert_eq!(templates("v1beta1"), released_templates);
         if stage == 1 {
             add_later(server);
             expected = state();
         }
-        assert_eq!(groups(server, "v1beta1"), expected.0, "stage {stage}");
-        assert_eq!(templates("v1beta1"), released_templates);
+        let served = server.kubectl("api-versions");
+        assert_eq!(
+            served.contains("scheduling.k8s.io/v1alpha2"),
+            running == "old"
+        );
+        if running == "old" {
+            assert_eq!(groups(server, "v1alpha2"), expected.0);
+            assert_eq!(templates("v1alpha2"), released_templates);
+        }
         // Each release can write what the other has stored.
         server.kubectl_with("apply --server-side -f -", LATER);
     }

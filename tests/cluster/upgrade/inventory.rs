@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
+use pintle_kube_types::Object;
+use pintle_kube_types::scheduling::versions::to_v1beta1;
 use pintle_lab::cgroup;
 use serde_json::{Value, json};
 
@@ -10,6 +12,9 @@ use crate::harness::node::Node;
 
 /// API groups whose objects exist only in memory.
 const NOT_STORED: [&str; 2] = [".metrics.k8s.io", ".journey.pintle.io"];
+
+/// Releases before 0.6.0 serve PodGroups and Workloads only in the first version, and this build only in the second.
+const GANG_VERSIONS: [&str; 2] = ["v1alpha2.scheduling.k8s.io", "v1beta1.scheduling.k8s.io"];
 
 /// The PIDs of shims and containers, by the pod's UID: an upgrade may move a shim to another cgroup.
 pub(super) type Processes = BTreeMap<String, BTreeSet<String>>;
@@ -35,7 +40,7 @@ impl Inventory {
         Self {
             objects: objects(server, &resources),
             processes: processes(&[server, agent]),
-            resources,
+            resources: resources.iter().map(|name| served_name(name)).collect(),
         }
     }
 
@@ -92,6 +97,11 @@ fn versioned_name(row: &str) -> String {
     }
 }
 
+/// The name under which this build serves a resource of a release.
+fn served_name(resource: &str) -> String {
+    resource.replace(GANG_VERSIONS[0], GANG_VERSIONS[1])
+}
+
 fn objects(server: &Node, resources: &[String]) -> BTreeMap<String, Value> {
     let mut objects = BTreeMap::new();
     for resource in resources {
@@ -101,8 +111,19 @@ fn objects(server: &Node, resources: &[String]) -> BTreeMap<String, Value> {
         assert!(!items.is_empty(), "the cluster has no {resource}");
         for item in items {
             let field = |name: &str| item["metadata"][name].as_str().unwrap_or_default();
-            let key = format!("{resource}/{}/{}", field("namespace"), field("name"));
-            objects.insert(key, stable_fields(item.clone()));
+            // The APIService of a version goes with that version.
+            if field("name") == GANG_VERSIONS[0] {
+                continue;
+            }
+            let key = format!(
+                "{}/{}/{}",
+                served_name(resource),
+                field("namespace"),
+                field("name")
+            );
+            let mut object = Object::from_value(item.clone()).unwrap();
+            to_v1beta1(&mut object);
+            objects.insert(key, stable_fields(object.into_value()));
         }
     }
     objects

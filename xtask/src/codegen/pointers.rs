@@ -388,22 +388,6 @@ pub(super) const POINTERS: &[(&str, &[&str])] = &[
     ("storage.v1.TokenRequest", &["expirationSeconds"]),
     ("storage.v1.VolumeNodeResources", &["count"]),
     (
-        "scheduling.v1alpha2.PodGroupTemplate",
-        &["disruptionMode", "priority"],
-    ),
-    (
-        "scheduling.v1alpha2.PodGroupResourceClaim",
-        &["resourceClaimName", "resourceClaimTemplateName"],
-    ),
-    (
-        "scheduling.v1alpha2.PodGroupSpec",
-        &["disruptionMode", "priority"],
-    ),
-    (
-        "scheduling.v1alpha2.PodGroupResourceClaimStatus",
-        &["resourceClaimName"],
-    ),
-    (
         "resource.v1.ResourceSliceSpec",
         &["nodeName", "allNodes", "perDeviceNodeSelection"],
     ),
@@ -415,10 +399,6 @@ pub(super) const POINTERS: &[(&str, &[&str])] = &[
             "bindsToNode",
             "allowMultipleAllocations",
         ],
-    ),
-    (
-        "resource.v1.NodeAllocatableResourceMapping",
-        &["capacityKey"],
     ),
     (
         "resource.v1.DeviceAttribute",

@@ -73,12 +73,10 @@ pub(super) fn short(name: &str) -> &str {
         .unwrap_or(name)
 }
 
-/// The names and contents of the files for `kinds` and the types that they refer to. The `removed` ones have
-/// no Rust type in the crate `origin`.
+/// The names and contents of the files for `kinds` and the types that they refer to. `origin` is the crate that has them.
 pub(super) fn generate(
     kinds: &[&str],
     all: &Schemas,
-    removed: &BTreeSet<String>,
     origin: &str,
 ) -> Result<[(&'static str, String); 3]> {
     let roots: BTreeSet<&str> = kinds.iter().copied().chain(OTHER_ROOTS).collect();
@@ -116,7 +114,7 @@ pub(super) fn generate(
         writeln!(definitions, "{name} {schema}")?;
     }
     let mut types = format!("//! {notice}\n\nsuper::definition::built_in! {{\n");
-    for name in roots.into_iter().filter(|name| !removed.contains(*name)) {
+    for name in roots {
         writeln!(types, "    {} => {name:?}", rust_path(name))?;
     }
     types.push_str("}\n");

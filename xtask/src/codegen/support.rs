@@ -12,7 +12,7 @@ use super::schemas::{KIND, Schemas, properties, referenced, short};
 enum Verdict {
     Works,
     Refused,
-    Kept,
+    Removed,
     Unserved,
 }
 
@@ -44,7 +44,7 @@ impl Support {
                 ["unserved", name] => (Verdict::Unserved, name, &words[..0]),
                 ["works", name, _, ..] => (Verdict::Works, name, &words[2..]),
                 ["refused", name, _, ..] => (Verdict::Refused, name, &words[2..]),
-                ["kept", name, _, ..] => (Verdict::Kept, name, &words[2..]),
+                ["removed", name, _, ..] => (Verdict::Removed, name, &words[2..]),
                 _ => bail!("invalid row {line:?}: expected VERDICT TYPE FIELD..."),
             };
             let needs_reason = matches!(verdict, Verdict::Refused | Verdict::Unserved);
@@ -108,33 +108,14 @@ impl Support {
             }
             for (field, _) in properties(before) {
                 if schema["properties"].get(field).is_none() {
-                    let fault = "was removed from Kubernetes: mark it `kept`";
-                    judge(key(field), &[Verdict::Kept], Some(fault));
+                    let fault = "was removed from Kubernetes: name it in the changelog, and mark it `removed`";
+                    judge(key(field), &[Verdict::Removed], Some(fault));
                 }
             }
         }
         let stale = self.verdicts.keys().filter(|key| !used.contains(*key));
         faults.extend(stale.map(|key| format!("{key} has a verdict that does not apply")));
         faults
-    }
-
-    /// Adds the kept fields and all types that only the baseline has. Returns the names of those types.
-    pub(super) fn keep_removed(&self, served: &mut Schemas, baseline: Schemas) -> BTreeSet<String> {
-        let mut removed = BTreeSet::new();
-        for (name, before) in baseline {
-            let Some(schema) = served.get_mut(&name) else {
-                removed.insert(name.clone());
-                served.insert(name, before);
-                continue;
-            };
-            for (field, property) in properties(&before) {
-                let verdict = self.verdicts.get(&format!("{}.{field}", short(&name)));
-                if verdict == Some(&Verdict::Kept) {
-                    schema["properties"][field] = property.clone();
-                }
-            }
-        }
-        removed
     }
 }
 
@@ -147,7 +128,7 @@ mod tests {
     const VERDICTS: &str = "baseline v1_1
         works Pod added # a comment
         refused Added alpha # it is alpha
-        kept Pod gone
+        removed Pod gone
         unserved Other # it is alpha";
 
     fn versions() -> [Schemas; 2] {
@@ -206,19 +187,5 @@ mod tests {
                 "{row}"
             );
         }
-    }
-
-    #[test]
-    fn removed_fields_and_types_stay() {
-        let [mut served, baseline] = versions();
-        let removed = Support::parse(VERDICTS)
-            .unwrap()
-            .keep_removed(&mut served, baseline);
-        assert_eq!(removed, ["Gone".to_owned()].into());
-        assert_eq!(
-            referenced(&served["Pod"]["properties"]["gone"]),
-            Some("Gone")
-        );
-        assert!(served.contains_key("Gone"));
     }
 }

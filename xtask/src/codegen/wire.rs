@@ -105,8 +105,6 @@ const ROOTS: &[&str] = &[
     "io.k8s.api.resource.v1.ResourceClaimTemplate",
     "io.k8s.api.resource.v1.ResourceSlice",
     "io.k8s.api.scheduling.v1.PriorityClass",
-    "io.k8s.api.scheduling.v1alpha2.PodGroup",
-    "io.k8s.api.scheduling.v1alpha2.Workload",
     "io.k8s.api.scheduling.v1beta1.PodGroup",
     "io.k8s.api.scheduling.v1beta1.Workload",
     "io.k8s.api.storage.v1.CSIDriver",
@@ -168,13 +166,12 @@ pub(super) fn generate(workspace: &Path) -> Result<Vec<(PathBuf, String)>> {
     let names = package(&metadata, "k8s-openapi")?;
     let version = served_version(&metadata, names)?;
     let support = Support::read(&workspace.join(OUTPUT).join("support.txt"))?;
-    let mut schemas = schemas::parse_all(&sources(&source(names)?.join(&version))?);
+    let schemas = schemas::parse_all(&sources(&source(names)?.join(&version))?);
     let baseline = sources(&source(names)?.join(&support.baseline))
         .context("failed to read the baseline of support.txt")?;
     let baseline = schemas::parse_all(&baseline);
     let faults = support.faults(ROOTS, &schemas, &baseline);
     ensure!(faults.is_empty(), "in support.txt:\n{}", faults.join("\n"));
-    let removed = support.keep_removed(&mut schemas, baseline);
 
     let mut messages = messages(&source(numbers)?)?;
     add_later(&mut messages, &schemas)?;
@@ -191,7 +188,7 @@ pub(super) fn generate(workspace: &Path) -> Result<Vec<(PathBuf, String)>> {
     for (message, fields) in lines {
         writeln!(text, "{message}{fields}")?;
     }
-    let files = schemas::generate(ROOTS, &schemas, &removed, &crate_of(names))?;
+    let files = schemas::generate(ROOTS, &schemas, &crate_of(names))?;
     let files = files.into_iter().chain([("numbers.txt", text)]);
     Ok(files
         .map(|(name, text)| (workspace.join(OUTPUT).join(name), text))

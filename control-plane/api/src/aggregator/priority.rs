@@ -39,7 +39,6 @@ impl Priority {
             ("rbac.authorization.k8s.io", _) => (17_000, 15),
             ("storage.k8s.io", _) => (16_800, 15),
             ("admissionregistration.k8s.io" | "apiextensions.k8s.io", _) => (16_700, 15),
-            ("scheduling.k8s.io", "v1alpha2") => (16_600, 1),
             ("scheduling.k8s.io", "v1beta1") => (16_600, 12),
             ("scheduling.k8s.io", _) => (16_600, 15),
             ("coordination.k8s.io", _) => (16_500, 15),

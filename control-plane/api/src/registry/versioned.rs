@@ -8,7 +8,7 @@ use bytes::Bytes;
 use pintle_kube_types::patch::apply::ManagedFields;
 use pintle_kube_types::{Object, Status};
 
-use crate::registry::Resource;
+use crate::registry::{Registry, Resource};
 use crate::storage::convert::{Conversion, Converter, Evolution};
 use crate::storage::persist::{Current, Effects, Put, Storage};
 use crate::storage::stored::Stored;
@@ -20,20 +20,29 @@ impl Resource {
     pub fn stored_as(mut self, storage: &Self, conversion: impl Conversion + 'static) -> Self {
         self.prefix.clone_from(&storage.prefix);
         self.ttl = storage.ttl;
+        self.stored_in(storage.api_version(), conversion)
+    }
+
+    /// Converts the objects from and to the `apiVersion` in which they are stored, which need not be served.
+    #[must_use]
+    pub fn stored_in(mut self, stored: String, conversion: impl Conversion + 'static) -> Self {
         self.converter = Some(Arc::new(Converter {
             conversion: Box::new(conversion),
-            stored: storage.api_version(),
+            stored,
             served: self.api_version(),
         }));
         self
     }
 
-    /// Whether the objects are those of another version of the same group.
-    pub(crate) fn is_other_version(&self) -> bool {
-        let stored = self.converter.as_ref().map(|it| &it.stored);
-        stored
-            .and_then(|it| it.split_once('/'))
-            .is_some_and(|(group, version)| group == self.group && version != self.version)
+    /// Whether the objects are those of another served version of the same group.
+    pub(crate) fn is_other_version(&self, registry: &Registry) -> bool {
+        let converter = self.converter.as_ref();
+        let stored = converter.and_then(|converter| converter.stored.split_once('/'));
+        stored.is_some_and(|(group, version)| {
+            group == self.group
+                && version != self.version
+                && registry.lookup(group, version, &self.plural).is_some()
+        })
     }
 
     /// A stored object in this resource's version.

@@ -22,14 +22,14 @@ impl Plugin for Priority {
         matches!(
             review.attributes.target(),
             ("", "pods", None) | (GROUP, CLASSES, None)
-        ) || creates_group(review)
+        ) || review.creates(GROUP, "podgroups")
     }
 
     async fn mutate(&self, review: &mut Review<'_>, pod: &mut Object) -> Result<(), Status> {
         if review.creates("", "pods") {
             return self.resolve(review, pod).await;
         }
-        if creates_group(review) {
+        if review.creates(GROUP, "podgroups") {
             return self.resolve_group(review, pod).await;
         }
         // An update may omit what this plugin filled in.
@@ -150,11 +150,6 @@ impl Priority {
         pod.set_path(&["spec", "preemptionPolicy"], policy.into());
         Ok(())
     }
-}
-
-/// `v1alpha2` refuses priorities.
-fn creates_group(review: &Review<'_>) -> bool {
-    review.creates(GROUP, "podgroups") && review.attributes.resource.version != "v1alpha2"
 }
 
 fn assign(class: &Object, object: &mut Object) {

@@ -20,7 +20,6 @@ use crate::admission::devices::AdminAccess;
 use crate::admission::in_use::ClaimInUse;
 use crate::admission::ingress_class::DefaultIngressClass;
 use crate::admission::networks::SecondaryNetworks;
-use crate::admission::pod_group::PodGroupWorkloadExists;
 use crate::admission::pod_node::PodNode;
 use crate::admission::policy::access::ParamAccess;
 use crate::admission::policy::{mutating::MutatingPolicies, validating::ValidatingPolicies};
@@ -81,7 +80,6 @@ pub(super) fn admission(
         Box::new(ClusterConfig::new(lister, config)),
         Box::new(pod_security::PodSecurity(lister.clone())),
         Box::new(priority::Priority(lister.clone())),
-        Box::new(PodGroupWorkloadExists(lister.clone())),
         Box::new(QueueBypass(lister.clone(), authorizers.clone())),
         Box::new(runtime_class::RuntimeClass(lister.clone())),
         Box::new(PodNode(lister.clone())),

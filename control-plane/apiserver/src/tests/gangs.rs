@@ -1,13 +1,15 @@
 //! PodGroup, Workload, Queue, and the fields by which pods and Jobs join them.
 
+mod stored;
 mod v1beta1;
 
 use super::*;
 
-const GROUPS: &str = "/apis/scheduling.k8s.io/v1alpha2/namespaces/default/podgroups";
-const WORKLOADS: &str = "/apis/scheduling.k8s.io/v1alpha2/namespaces/default/workloads";
+const GROUPS: &str = "/apis/scheduling.k8s.io/v1beta1/namespaces/default/podgroups";
+const WORKLOADS: &str = "/apis/scheduling.k8s.io/v1beta1/namespaces/default/workloads";
 const QUEUES: &str = "/apis/scheduling.pintle.io/v1alpha1/queues";
 const JOBS: &str = "/apis/batch/v1/namespaces/default/jobs";
+const MERGE: &str = "merge-patch+json";
 const GANG: &str = "schedulingPolicy: {gang: {minCount: 2}}";
 
 fn object(name: &str, spec: &str) -> Value {
@@ -24,6 +26,12 @@ fn refused(answer: &Answer, message: &str) {
     );
 }
 
+#[track_caller]
+fn accepted(answer: Answer) -> Value {
+    assert!(answer.code < 300, "{}", answer.body);
+    answer.body
+}
+
 async fn row(api: &Api, path: &str) -> Value {
     let accept = [("accept", "application/json;as=Table;v=v1;g=meta.k8s.io")];
     let table = api.call(Method::GET, path, &accept, Body::empty()).await;
@@ -31,12 +39,8 @@ async fn row(api: &Api, path: &str) -> Value {
 }
 
 #[tokio::test]
-async fn pod_groups_are_validated_and_immutable() {
+async fn pod_groups_need_a_policy_and_show_their_status() {
     let api = Api::start().await;
-    let group = api.get("/apis/scheduling.k8s.io").await.body;
-    assert_eq!(group["preferredVersion"]["version"], "v1");
-    assert_eq!(group["versions"][1]["version"], "v1beta1");
-    assert_eq!(group["versions"][2]["version"], "v1alpha2");
     for (spec, message) in [
         ("", "must specify one of: `basic`, `gang`"),
         (
@@ -54,31 +58,8 @@ async fn pod_groups_are_validated_and_immutable() {
     ] {
         refused(&api.post(GROUPS, object("g", spec)).await, message);
     }
-    for (field, message) in [
-        ("disruptionMode: All", "Unsupported value: \"All\""),
-        ("priority: 0", "spec.priority: Forbidden"),
-        ("priorityClassName: a", "set priorityClassName on them"),
-        ("resourceClaims: [{name: a}]", "on the group's pods"),
-        ("schedulingConstraints: {topology: [{key: a}]}", "affinity"),
-        ("podGroupTemplateRef: {}", "must specify one of: `workload`"),
-        (
-            "podGroupTemplateRef: {workload: {workloadName: w}}",
-            "podGroupTemplateName: Required value",
-        ),
-    ] {
-        let group = object("g", &format!("{GANG}, {field}"));
-        refused(&api.post(GROUPS, group).await, message);
-    }
-    let basic = object("basic", "schedulingPolicy: {basic: {}}");
-    let basic = api.create(GROUPS, basic).await;
-    let expected = json!({"disruptionMode": "Pod", "schedulingPolicy": {"basic": {}}});
-    assert_eq!(basic["spec"], expected);
-
     api.create(GROUPS, object("g", GANG)).await;
     let path = format!("{GROUPS}/g");
-    let larger = object("g", "schedulingPolicy: {gang: {minCount: 3}}");
-    let answer = api.patch(&path, "merge-patch+json", larger).await;
-    refused(&answer, "field is immutable");
     assert_eq!(row(&api, &path).await[4], "Pending");
     let status = json!({"status": {"conditions": [{
         "type": "PodGroupScheduled", "status": "False", "reason": "Unschedulable",
@@ -91,37 +72,6 @@ async fn pod_groups_are_validated_and_immutable() {
         [&cells[1], &cells[4], &cells[6]],
         ["Gang(2)", "Unschedulable", "1 of 2 pods exist"]
     );
-}
-
-#[tokio::test]
-async fn a_pod_group_refers_to_an_existing_template() {
-    let api = Api::start().await;
-    let workload = |templates: &str| object("w", &format!("podGroupTemplates: [{templates}]"));
-    let template = format!("{{name: a, {GANG}}}");
-    for (templates, message) in [
-        (String::new(), "spec.podGroupTemplates: Required value"),
-        ([template.as_str(); 2].join(","), "[1]: Duplicate value"),
-        ([template.as_str(); 9].join(","), "Too many: 9"),
-        (format!("{{name: A, {GANG}}}"), "[0].name: Invalid value"),
-        ("{name: a}".to_owned(), "[0].schedulingPolicy: Invalid"),
-    ] {
-        refused(&api.post(WORKLOADS, workload(&templates)).await, message);
-    }
-    let group = |template: &str| {
-        let reference = format!("workloadName: w, podGroupTemplateName: {template}");
-        let spec = format!("{GANG}, podGroupTemplateRef: {{workload: {{{reference}}}}}");
-        object("g", &spec)
-    };
-    let answer = api.post(GROUPS, group("a")).await;
-    refused(&answer, "PodGroup rejected: Workload \"w\" not found");
-    api.create(WORKLOADS, workload(&template)).await;
-    let answer = api.post(GROUPS, group("b")).await;
-    refused(&answer, "PodGroupTemplate \"b\" not found in Workload");
-    api.create(GROUPS, group("a")).await;
-    let renamed = workload(&format!("{{name: b, {GANG}}}"));
-    let path = format!("{WORKLOADS}/w");
-    let answer = api.patch(&path, "merge-patch+json", renamed).await;
-    refused(&answer, "field is immutable");
 }
 
 #[tokio::test]

@@ -14,16 +14,6 @@
   kind: Queue
   metadata: {name: research}
   spec: {weight: 3, capability: {cpu: 64}}
-- apiVersion: scheduling.k8s.io/v1alpha2
-  kind: Workload
-  metadata: {name: training}
-  spec: {podGroupTemplates: [{name: workers, schedulingPolicy: {gang: {minCount: 2}}}]}
-- apiVersion: scheduling.k8s.io/v1alpha2
-  kind: PodGroup
-  metadata: {name: workers}
-  spec:
-    podGroupTemplateRef: {workload: {workloadName: training, podGroupTemplateName: workers}}
-    schedulingPolicy: {gang: {minCount: 2}}
 - apiVersion: scheduling.k8s.io/v1beta1
   kind: Workload
   metadata: {name: serving}

@@ -12,6 +12,7 @@ use pintle_backup::{BackupError, KnownDamage, Reason, Repository, Worker};
 use pintle_client::from_object;
 use pintle_kube_types::cluster_config::Spec;
 use pintle_kube_types::pod_security::PodSecurity;
+use pintle_kube_types::scheduling::versions::to_v1beta1;
 use pintle_kube_types::{Object, storage};
 use pintle_store::KeyValue;
 use pintle_util::sort::{CollectTree as _, Order as _};
@@ -71,7 +72,10 @@ fn decode(keyring: &Keyring, stored: &[u8], value: &Bytes) -> Result<Object, Res
         return Err(RestoreError::Secret { key, source });
     }
     let object = Encoded::from_stored(record.value).and_then(|it| it.object());
-    object.ok().ok_or(RestoreError::Decode(key))
+    let mut object = object.ok().ok_or(RestoreError::Decode(key))?;
+    // PodGroups and Workloads are stored in a version that is not served.
+    to_v1beta1(&mut object);
+    Ok(object)
 }
 
 impl Archive {

@@ -1,6 +1,7 @@
-//! Converts PodGroups and Workloads between `v1alpha2`, in which they are stored, and `v1beta1`.
-//!
-//! Admission converts objects before they are validated, so an invalid value becomes one that is invalid in the other version too.
+//! Converts PodGroups and Workloads between `v1alpha2`, in which they are stored, and `v1beta1`, in which they are
+//! served.
+
+mod managed_fields;
 
 use serde_json::{Value, json};
 
@@ -10,13 +11,13 @@ use crate::lookup::entries;
 
 /// The `apiVersion` of stored objects, which Kubernetes v1.37 no longer has.
 pub const V1ALPHA2: &str = "scheduling.k8s.io/v1alpha2";
-/// The preferred `apiVersion`.
+/// The served `apiVersion`.
 pub const V1BETA1: &str = "scheduling.k8s.io/v1beta1";
 
 /// Each `disruptionMode` of `v1alpha2`, and its member in `v1beta1`.
 const MODES: [(&str, &str); 2] = [("Pod", "single"), ("PodGroup", "all")];
 
-/// Converts an object of `v1alpha2`, and leaves any other as it is.
+/// Converts an object of `v1alpha2` with its `managedFields`, and leaves any other as it is.
 pub fn to_v1beta1(object: &mut Object) {
     if object.api_version() != V1ALPHA2 {
         return;
@@ -41,9 +42,11 @@ pub fn to_v1beta1(object: &mut Object) {
     {
         conditions.extend(implied_condition(conditions));
     }
+    managed_fields::to_v1beta1(object);
 }
 
-/// Converts an object of `v1beta1`, and leaves any other as it is.
+/// Converts an object of `v1beta1`, and leaves any other as it is. Each entry of `managedFields` names its own version,
+/// and stays in it.
 pub fn to_v1alpha2(object: &mut Object) {
     if object.api_version() != V1BETA1 {
         return;
@@ -84,8 +87,8 @@ fn list<'a>(object: &'a mut Object, pointer: &str) -> Option<&'a mut Vec<Value>>
     object.pointer_mut(pointer)?.as_array_mut()
 }
 
-/// [`INITIALLY_SCHEDULED`] is stored only once it differs from [`SCHEDULED`]. So it also follows a scheduler that knows
-/// only `v1alpha2`.
+/// [`INITIALLY_SCHEDULED`] is stored only once it differs from [`SCHEDULED`]. So a group that was stored without it
+/// has it too.
 fn implied_condition(conditions: &[Value]) -> Option<Value> {
     let mut conditions = conditions.iter();
     let mut implied = conditions

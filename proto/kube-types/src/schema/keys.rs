@@ -474,36 +474,6 @@ pub(super) const MERGE: &[(&str, &str, &str, &str)] = &[
         "set",
     ),
     (
-        "scheduling.v1alpha2.PodGroupSpec",
-        "resourceClaims",
-        "merge,retainKeys:name",
-        "map:name",
-    ),
-    (
-        "scheduling.v1alpha2.PodGroupStatus",
-        "conditions",
-        "merge:type",
-        "map:type",
-    ),
-    (
-        "scheduling.v1alpha2.PodGroupStatus",
-        "resourceClaimStatuses",
-        "merge,retainKeys:name",
-        "map:name",
-    ),
-    (
-        "scheduling.v1alpha2.PodGroupTemplate",
-        "resourceClaims",
-        "merge,retainKeys:name",
-        "map:name",
-    ),
-    (
-        "scheduling.v1alpha2.WorkloadSpec",
-        "podGroupTemplates",
-        "",
-        "map:name",
-    ),
-    (
         "scheduling.v1beta1.CompositePodGroupTemplate",
         "compositePodGroupTemplates",
         "",

@@ -168,9 +168,9 @@ impl Load {
                 }),
             ),
             Part::Gangs => (
-                "/apis/scheduling.k8s.io/v1alpha2/namespaces/bench/podgroups",
+                "/apis/scheduling.k8s.io/v1beta1/namespaces/bench/podgroups",
                 json!({
-                    "apiVersion": "scheduling.k8s.io/v1alpha2", "kind": "PodGroup", "metadata": {"name": name},
+                    "apiVersion": "scheduling.k8s.io/v1beta1", "kind": "PodGroup", "metadata": {"name": name},
                     "spec": {"schedulingPolicy": {"gang": {"minCount": self.replicas}}},
                 }),
             ),

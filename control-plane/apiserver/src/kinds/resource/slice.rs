@@ -192,9 +192,6 @@ fn device(device: &Field<'_>) {
     let consumed = device.get("consumesCounters");
     counters(&consumed, MAX_CONSUMPTIONS, "counterSet");
     device.binding_conditions();
-    if let Some(mappings) = device.given("nodeAllocatableResourceMappings") {
-        mappings.forbidden("the alpha feature DRANodeAllocatableResources is not supported");
-    }
 }
 
 fn attribute(attribute: &Field<'_>) {

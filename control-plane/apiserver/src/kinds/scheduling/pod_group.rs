@@ -16,11 +16,12 @@ use serde_json::{Map, Value, json};
 /// Higher priorities belong to the system's classes.
 const MAX_PRIORITY: i64 = 1_000_000_000;
 
-pub(super) fn resource() -> Resource {
-    Resource::of::<PodGroup>(PodGroupStrategy, &TABLE)
+pub(crate) fn resource() -> Resource {
+    let resource = Resource::of::<PodGroup>(PodGroupStrategy, &TABLE)
         .with_generation()
         .with_status()
-        .require_resource_version()
+        .require_resource_version();
+    super::storage::converting(resource)
 }
 
 struct PodGroupStrategy;
@@ -38,7 +39,7 @@ impl Strategy for PodGroupStrategy {
             Change::Create => {
                 if spec["workloadRef"].is_object() {
                     let path = path.child("workloadRef");
-                    workload_reference(&spec["workloadRef"], "templateName", &path, errors);
+                    workload_reference(&spec["workloadRef"], &path, errors);
                 }
                 template_fields(spec, &path, errors);
             }
@@ -69,18 +70,12 @@ pub(super) fn unchanged(
     }
 }
 
-/// `template_field` is the member that names the template.
-pub(super) fn workload_reference(
-    reference: &Value,
-    template_field: &str,
-    path: &Path,
-    errors: &mut ErrorList,
-) {
+fn workload_reference(reference: &Value, path: &Path, errors: &mut ErrorList) {
     let mut check = |field: &str, rule: fn(&str) -> Vec<String>| {
         required_name(errors, &path.child(field), text(&reference[field]), rule);
     };
     check("workloadName", names::dns1123_subdomain);
-    check(template_field, names::dns1123_label);
+    check("templateName", names::dns1123_label);
 }
 
 /// Whether exactly one of two members is set.
@@ -96,7 +91,7 @@ fn union(value: &Value, [a, b]: [&str; 2], path: &Path, errors: &mut ErrorList) 
 }
 
 /// Validates the `schedulingPolicy` of a PodGroup's spec or of a template.
-pub(super) fn policy(spec: &Value, path: &Path, errors: &mut ErrorList) {
+fn policy(spec: &Value, path: &Path, errors: &mut ErrorList) {
     let (policy, path) = (&spec["schedulingPolicy"], path.child("schedulingPolicy"));
     if !union(policy, ["basic", "gang"], &path, errors) || policy["gang"].is_null() {
         return;
@@ -156,8 +151,7 @@ pub(super) fn template_update(new: &Value, old: &Value, path: &Path, errors: &mu
     ));
 }
 
-/// Validates the status, which is the same in both versions.
-pub(super) fn status(group: &Object, errors: &mut ErrorList) {
+fn status(group: &Object, errors: &mut ErrorList) {
     let mut alone = Object::default();
     alone.set_path(&["status"], at(group, "/status").clone());
     let Some(status) = decode::<PodGroup>(&alone, errors).and_then(|group| group.status) else {
@@ -176,8 +170,7 @@ pub(super) fn status(group: &Object, errors: &mut ErrorList) {
     }
 }
 
-/// The table of both versions.
-pub(super) static TABLE: Printer = Printer {
+static TABLE: Printer = Printer {
     columns: &[
         NAME.column,
         column("Policy", "string", "Basic, or Gang with its minCount."),
@@ -196,13 +189,7 @@ fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
         Some(count) => format!("Gang({count})"),
         None => "Basic".to_owned(),
     };
-    let workload = or(
-        text(at(object, "/spec/workloadRef/workloadName")),
-        text(at(
-            object,
-            "/spec/podGroupTemplateRef/workload/workloadName",
-        )),
-    );
+    let workload = text(at(object, "/spec/workloadRef/workloadName"));
     let queue = &at(object, "/metadata/labels")[QUEUE_LABEL];
     let condition = |type_: &str| {
         let mut conditions = items(at(object, "/status/conditions")).iter();

@@ -15,8 +15,9 @@ use super::pod_group::{template_fields, template_update, unchanged};
 
 const MAX_TEMPLATES: usize = 8;
 
-pub(super) fn resource() -> Resource {
-    Resource::of::<Workload>(WorkloadStrategy, TABLE).require_resource_version()
+pub(crate) fn resource() -> Resource {
+    let resource = Resource::of::<Workload>(WorkloadStrategy, TABLE).require_resource_version();
+    super::storage::converting(resource)
 }
 
 struct WorkloadStrategy;
@@ -44,7 +45,7 @@ impl Strategy for WorkloadStrategy {
     }
 }
 
-pub(super) fn controller(reference: &Value, errors: &mut ErrorList) {
+fn controller(reference: &Value, errors: &mut ErrorList) {
     if !reference.is_object() {
         return;
     }
@@ -61,7 +62,7 @@ pub(super) fn controller(reference: &Value, errors: &mut ErrorList) {
 }
 
 /// Validates the number and names of templates, and calls `fields` for the rest of each.
-pub(super) fn templates(
+fn templates(
     templates: &[Value],
     fields: impl Fn(&Value, &Path, &mut ErrorList),
     errors: &mut ErrorList,
@@ -100,4 +101,4 @@ fn templates_update(new: &[Value], old: &[Value], errors: &mut ErrorList) {
     }
 }
 
-pub(super) static TABLE: &[PrinterColumn] = &[NAME, AGE];
+static TABLE: &[PrinterColumn] = &[NAME, AGE];

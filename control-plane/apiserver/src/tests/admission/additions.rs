@@ -94,31 +94,26 @@ async fn alpha_fields_are_refused_wherever_they_are_written() {
 }
 
 #[tokio::test]
-async fn the_fields_that_kubernetes_removed_are_still_known() {
+async fn the_fields_that_kubernetes_removed_are_unknown() {
     let api = Api::start().await;
     api.create(PODS, pod("p")).await;
     let claims = yaml(
         "nodeAllocatableResourceClaimStatuses: [{resourceClaimName: c, resources: {cpu: '1'}}]",
     );
-    let path = format!("{PODS}/p/status?fieldValidation=Strict");
+    let path = format!("{PODS}/p/status");
     let answer = api
         .patch(&path, "merge-patch+json", json!({"status": claims}))
         .await;
-    let field = "nodeAllocatableResourceClaimStatuses";
     assert_eq!(
-        answer.body["status"][field], claims[field],
-        "{}",
-        answer.body
+        answer.body["status"]["nodeAllocatableResourceClaimStatuses"],
+        json!([{"resourceClaimName": "c"}])
     );
     let mapped = slice(
         "s",
         "nodeAllocatableResourceMappings: {cpu: {capacityKey: k}}",
     );
-    refused(
-        &api.post(SLICES, mapped).await,
-        422,
-        "DRANodeAllocatableResources",
-    );
+    let path = format!("{SLICES}?fieldValidation=Strict");
+    refused(&api.post(&path, mapped).await, 400, "unknown field");
 }
 
 #[tokio::test]

@@ -192,7 +192,7 @@ async fn a_node_name_takes_no_pod_past_its_queue() {
     ] {
         api.create(queues, named(name, spec)).await;
     }
-    let groups = "/apis/scheduling.k8s.io/v1alpha2/namespaces/default/podgroups";
+    let groups = "/apis/scheduling.k8s.io/v1beta1/namespaces/default/podgroups";
     let labels = |queue: &str| json!({"scheduling.pintle.io/queue": queue});
     for (name, queue) in [("queued", "free"), ("plain", "")] {
         let mut group = named(name, "spec: {schedulingPolicy: {gang: {minCount: 2}}}");

@@ -116,13 +116,7 @@ async fn applying_twice_changes_nothing_and_what_is_applied_can_be_pruned() {
                 ));
             }
         }
-        // The PodGroup needs its Workload.
-        let query = if object["kind"] == "Workload" {
-            "?dryRun=All"
-        } else {
-            ""
-        };
-        let pruned = api.delete(&format!("{path}{query}")).await;
+        let pruned = api.delete(&path).await;
         if pruned.code != 200 {
             faults.push(format!("{path} is not pruned: {}", pruned.body));
         }

@@ -267,16 +267,37 @@ async fn a_gang_is_restored_with_what_only_v1beta1_accepts() {
         "{apiVersion: scheduling.k8s.io/v1, kind: PriorityClass, metadata: {name: high}, value: 9}";
     let classes = Gvr::of("scheduling.k8s.io", "v1", "priorityclasses");
     it.create(&classes, "", class).await;
-    let mut spec = json!({
+    let spec = json!({
         "schedulingPolicy": {"gang": {"minCount": 2}}, "disruptionMode": "PodGroup",
         "podGroupTemplateRef": {"workload": {"workloadName": "gone", "podGroupTemplateName": "a"}},
         "priorityClassName": "high", "priority": 7,
     });
-    let group = json!({"apiVersion": V1ALPHA2, "kind": "PodGroup", "metadata": {"name": "g"}, "spec": spec});
+    let entry = json!({
+        "manager": "gitops", "operation": "Apply", "apiVersion": "scheduling.k8s.io/v1alpha2",
+        "fieldsType": "FieldsV1", "fieldsV1": {"f:spec": {"f:disruptionMode": {}}},
+    });
+    let group = json!({
+        "apiVersion": "scheduling.k8s.io/v1alpha2", "kind": "PodGroup",
+        "metadata": {"name": "g", "managedFields": [entry]}, "spec": spec,
+    });
     it.put("podgroups.scheduling.k8s.io", group).await;
     it.back_up().await;
     says(&it.restore_as("").await, &["created PodGroup g"]);
-    spec["priority"] = 9.into();
-    let groups = Gvr::of("scheduling.k8s.io", "v1alpha2", "podgroups");
-    assert_eq!(it.get(&groups, "shop/g").await["spec"], spec);
+    let groups = Gvr::of("scheduling.k8s.io", "v1beta1", "podgroups");
+    let restored = it.get(&groups, "shop/g").await;
+    let expected = json!({
+        "schedulingPolicy": {"gang": {"minCount": 2}}, "disruptionMode": {"all": {}},
+        "workloadRef": {"workloadName": "gone", "templateName": "a"},
+        "priorityClassName": "high", "priority": 9,
+    });
+    assert_eq!(restored["spec"], expected);
+    // An in-process client gets no `managedFields`.
+    let key = b"/registry/podgroups.scheduling.k8s.io/shop/g";
+    let record = it.new.store().get(key).unwrap().unwrap();
+    let stored = Encoded::from_stored(record.value).unwrap();
+    let stored = stored.object().unwrap().into_value();
+    let entry = &stored["metadata"]["managedFields"][0];
+    assert_eq!(entry["apiVersion"], "scheduling.k8s.io/v1beta1");
+    let owned = json!({"f:spec": {"f:disruptionMode": {"f:all": {}}}});
+    assert_eq!(entry["fieldsV1"], owned);
 }
