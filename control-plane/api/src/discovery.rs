@@ -169,10 +169,7 @@ mod tests {
     fn the_form_follows_the_clients_preference() {
         let aggregated = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
         for (accept, expected) in [
-            (
-                format!("{aggregated},application/json"),
-                Form::Aggregated,
-            ),
+            (format!("{aggregated},application/json"), Form::Aggregated),
             (format!("{aggregated};q=0.5,application/json"), Form::Legacy),
             (format!("*/*, {aggregated}"), Form::Aggregated),
         ] {

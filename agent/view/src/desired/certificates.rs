@@ -140,6 +140,7 @@ mod tests {
         let source = serde_json::from_value(source).unwrap();
         let count = || state.trust_bundles(&source).len();
         assert_eq!(count(), 1);
+        state.apply(&snapshot(&[&bundle, &pod]));
 
         let mut changes = state.subscribe_pods();
         state.apply(&snapshot(&[&pod]));

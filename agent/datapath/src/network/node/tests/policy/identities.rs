@@ -130,10 +130,17 @@ fn neither_edits_nor_restarts_disturb_a_verdict() {
         remotes.iter().any(|entry| is_indirect(entry.ports))
     };
     let [(_a, a_ip), (b, _), (c, _)] = ["a", "b", "c"].map(|name| bench.start(name));
-    bench.restart(vec![allow(80)]);
+    // A restart takes over a rule set that selects no pods.
+    let by_address = || {
+        let from = json!([{"ipBlock": {"cidr": "192.0.2.0/24"}}]);
+        policy(json!({"podSelector": {"matchLabels": {"name": "a"}}, "ingress": [{"from": from}]}))
+    };
+    bench.restart(vec![by_address()]);
     let rules = bench.isolations();
+    bench.restart(vec![by_address()]);
+    assert!(bench.isolations() == rules && !has_identities(&bench));
     bench.restart(vec![allow(80)]);
-    assert!(bench.isolations() == rules && has_identities(&bench));
+    assert!(has_identities(&bench));
     assert_undisturbed(&b, &c, a_ip, || {
         for port in 81..200 {
             bench.apply(vec![allow(port)]);
