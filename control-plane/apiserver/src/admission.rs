@@ -23,7 +23,6 @@ pub(crate) mod policy;
 pub(crate) mod policy_dns;
 pub(crate) mod priority;
 pub(crate) mod queue;
-mod references;
 pub(crate) mod reported;
 pub(crate) mod resource_quota;
 pub(crate) mod rollback;

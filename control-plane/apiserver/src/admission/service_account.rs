@@ -5,17 +5,20 @@
 use std::collections::HashSet;
 use std::sync::{Arc, LazyLock};
 
+use k8s_openapi::api::core::v1::{PodSpec, Secret};
 use pintle_api::admission::{Plugin, Review};
 use pintle_api::registry::strategy::random_suffix;
 use pintle_api::storage::lister::Lister;
+use pintle_kube_codec::Codec as _;
 use pintle_kube_types::Object;
+use pintle_kube_types::access::OrZero as _;
 use pintle_kube_types::lookup::{at, items, text};
+use pintle_kube_types::references::{ContainerType, Reference, References as _, Use};
 use pintle_kube_types::status::Status;
 use pintle_macros::async_trait;
 use pintle_reason as reason;
 use serde_json::{Value, json};
 
-use super::references::{mounted_secrets, uses_secrets, volume_sources};
 use crate::admission::MIRROR;
 
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -101,12 +104,18 @@ impl ServiceAccount {
 
 /// A mirror pod has no account. Any user can set its annotation, so it must not lift an account's limits.
 fn check_mirror(review: &Review<'_>, pod: &Object) -> Result<(), Status> {
-    let spec = at(pod, "/spec");
-    let what = if !text(&spec["serviceAccountName"]).is_empty() {
+    let spec = pod_spec(pod)?;
+    let projected = spec
+        .volumes
+        .or_zero()
+        .iter()
+        .filter_map(|volume| volume.projected.as_ref());
+    let mut projections = projected.flat_map(|projected| projected.sources.or_zero());
+    let what = if !spec.service_account_name.or_zero().is_empty() {
         "reference service accounts"
-    } else if uses_secrets(spec) {
+    } else if spec.references().iter().any(Reference::is::<Secret>) {
         "reference secrets"
-    } else if volume_sources(spec).any(|(kind, _)| kind == "serviceAccountToken") {
+    } else if projections.any(|source| source.service_account_token.is_some()) {
         "use ServiceAccountToken volume projections"
     } else {
         return Ok(());
@@ -131,11 +140,12 @@ fn check_secrets(review: &Review<'_>, account: &Object, pod: &Object) -> Result<
         Err(review.refuse(pod, &why))
     };
     let listed: HashSet<_> = names(account, "/secrets").collect();
-    let stored = review.old.map(|old| mounted_secrets(at(old, "/spec")));
+    let stored = review.old.map(mounted_secrets).transpose()?;
     let stored: HashSet<_> = stored.into_iter().flatten().collect();
-    for secret in mounted_secrets(at(pod, "/spec")) {
-        if !listed.contains(secret.name) && !stored.contains(&secret) {
-            return refuse(&secret.to_string(), "secret");
+    for secret in mounted_secrets(pod)? {
+        if !listed.contains(secret.name.as_str()) && !stored.contains(&secret) {
+            let MountedSecret { user, name } = secret;
+            return refuse(&format!("{user} secret.secretName={name:?}"), "secret");
         }
     }
     let listed: HashSet<_> = names(account, "/imagePullSecrets").collect();
@@ -148,6 +158,58 @@ fn check_secrets(review: &Review<'_>, account: &Object, pod: &Object) -> Result<
         }
     }
     Ok(())
+}
+
+/// A Secret in a volume or in a container's environment.
+#[derive(PartialEq, Eq, Hash)]
+struct MountedSecret {
+    /// What uses it, in the words of Kubernetes' message.
+    user: String,
+    name: String,
+}
+
+/// All references of a pod to Secrets but `imagePullSecrets`.
+fn mounted_secrets(pod: &Object) -> Result<Vec<MountedSecret>, Status> {
+    let type_name = |type_| match type_ {
+        ContainerType::Init => "init container",
+        ContainerType::App => "container",
+        ContainerType::Ephemeral => "ephemeral container",
+    };
+    let mut found = Vec::new();
+    for secret in pod_spec(pod)?
+        .references()
+        .into_iter()
+        .filter(Reference::is::<Secret>)
+    {
+        let user = match secret.usage {
+            Use::ImagePull => continue,
+            Use::Variable {
+                container,
+                variable,
+                ..
+            } => format!(
+                "{} {} with envVar {variable} referencing",
+                type_name(container.type_),
+                container.name
+            ),
+            Use::Environment(container) => format!(
+                "{} {} with envFrom referencing",
+                type_name(container.type_),
+                container.name
+            ),
+            _ => "volume with".to_owned(),
+        };
+        let name = secret.name.to_owned();
+        found.push(MountedSecret { user, name });
+    }
+    Ok(found)
+}
+
+/// Only mirror pods and the pods of an account that limits its Secrets are decoded here.
+pub(super) fn pod_spec(pod: &Object) -> Result<PodSpec, Status> {
+    let spec = pod.0.get("spec").map(PodSpec::from_json_value).transpose();
+    let spec = spec.map_err(|error| Status::bad_request(error.to_string()))?;
+    Ok(spec.unwrap_or_default())
 }
 
 fn names<'a>(object: &'a Object, list: &str) -> impl Iterator<Item = &'a str> {

@@ -3,9 +3,10 @@
 use pintle_api::admission::{Operation, Review};
 use pintle_api::storage::lister::Lister;
 use pintle_kube_types::lookup::{at, items, text};
-use pintle_kube_types::{GroupResource, Object, Status};
+use pintle_kube_types::{GroupResource, Object, Status, references};
 
-use crate::admission::{MIRROR, references};
+use crate::admission::MIRROR;
+use crate::admission::service_account::pod_spec;
 
 /// Annotation of a Namespace: the workers that may create mirror pods in it, comma-separated, or `*`.
 const STATIC_POD_NODES: &str = "pintle.io/static-pod-nodes";
@@ -32,7 +33,7 @@ pub(super) async fn fault(
 ) -> Result<Option<String>, Status> {
     let subresource = review.attributes.subresource.as_deref();
     Ok(match (subresource, review.old) {
-        (None, None) => match mirror_fault(node, object) {
+        (None, None) => match mirror_fault(node, object)? {
             None => stored_fault(lister, review.namespace(), node, object).await?,
             fault => fault,
         },
@@ -58,21 +59,22 @@ fn foreign(node: &str, pod: &Object, verb: &str) -> Option<String> {
         .then(|| format!("node {node:?} can only {verb} pods with spec.nodeName set to itself"))
 }
 
-fn mirror_fault(node: &str, pod: &Object) -> Option<String> {
+fn mirror_fault(node: &str, pod: &Object) -> Result<Option<String>, Status> {
     if pod.annotation(MIRROR).is_none() {
-        return Some(format!(
+        return Ok(Some(format!(
             "pod does not have {MIRROR:?} annotation, node {node:?} can only create mirror pods"
-        ));
+        )));
     }
-    foreign(node, pod, "create")
+    // A node may read what its pods use, so it must not choose what that is.
+    let resource = references::first_api_resource(&pod_spec(pod)?);
+    Ok(foreign(node, pod, "create")
         .or_else(|| Some(format!("node {node:?} {}", owner_fault(node, pod)?)))
         .or_else(|| {
-            // A node may read what its pods use, so it must not choose what that is.
-            let resource = references::first_resource(at(pod, "/spec"))?;
             Some(format!(
-                "node {node:?} can not create pods that reference {resource}"
+                "node {node:?} can not create pods that reference {}",
+                resource?
             ))
-        })
+        }))
 }
 
 /// Any other controller would count the pod as its own, and delete one on another node.
