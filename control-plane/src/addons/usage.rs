@@ -4,12 +4,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
+use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::api::core::v1::{
+    PersistentVolume, PersistentVolumeClaim, Pod, ReplicationController, Service, ServiceAccount,
+};
+use k8s_openapi::api::networking::v1::Ingress;
+use pintle_client::from_object;
 use pintle_kube_types::lookup::{at, entries, items, text};
+use pintle_kube_types::references::{References, Use};
 use pintle_kube_types::{LabelSelector, Object};
 use pintle_util::sort::CollectTree as _;
 use serde_json::Value;
 
-/// A kind, and the part of a field's name that refers to it, as in `secretKeyRef` or `imagePullSecrets`.
+/// For the kinds without a list of references, such as custom resources: a kind, and the part of a field's
+/// name that refers to it, as in `secretKeyRef` or `imagePullSecrets`.
 const FIELDS: [(&str, &str); 7] = [
     ("Secret", "secret"),
     ("ConfigMap", "configmap"),
@@ -28,12 +37,15 @@ pub(super) struct User {
 
 impl User {
     pub(super) fn new(object: Object) -> Self {
-        let mut references = BTreeSet::new();
-        for (field, value) in &object.0 {
-            if !matches!(field.as_str(), "metadata" | "status" | "data") {
-                collect(field, value, &mut references);
+        let references = listed(&object).unwrap_or_else(|| {
+            let mut references = BTreeSet::new();
+            for (field, value) in &object.0 {
+                if !matches!(field.as_str(), "metadata" | "status" | "data") {
+                    collect(field, value, &mut references);
+                }
             }
-        }
+            references
+        });
         Self { object, references }
     }
 
@@ -78,6 +90,38 @@ impl User {
     }
 }
 
+/// The kinds and names that an object refers to, if its kind has a list of references.
+fn listed(object: &Object) -> Option<BTreeSet<(String, String)>> {
+    fn boxed(typed: impl References + 'static) -> Box<dyn References> {
+        Box::new(typed)
+    }
+    let typed = match (object.api_version(), object.kind()) {
+        ("v1", "PersistentVolume") => from_object::<PersistentVolume>(object).map(boxed),
+        ("v1", "PersistentVolumeClaim") => from_object::<PersistentVolumeClaim>(object).map(boxed),
+        ("v1", "Pod") => from_object::<Pod>(object).map(boxed),
+        ("v1", "ReplicationController") => from_object::<ReplicationController>(object).map(boxed),
+        ("v1", "ServiceAccount") => from_object::<ServiceAccount>(object).map(boxed),
+        ("apps/v1", "DaemonSet") => from_object::<DaemonSet>(object).map(boxed),
+        ("apps/v1", "Deployment") => from_object::<Deployment>(object).map(boxed),
+        ("apps/v1", "ReplicaSet") => from_object::<ReplicaSet>(object).map(boxed),
+        ("apps/v1", "StatefulSet") => from_object::<StatefulSet>(object).map(boxed),
+        ("batch/v1", "CronJob") => from_object::<CronJob>(object).map(boxed),
+        ("batch/v1", "Job") => from_object::<Job>(object).map(boxed),
+        ("networking.k8s.io/v1", "Ingress") => from_object::<Ingress>(object).map(boxed),
+        _ => return None,
+    };
+    let typed = typed.ok()?;
+    let mut references = typed.references();
+    // In these fields a tenant can name any kind, such as a binding that is being revoked.
+    references.retain(|used| {
+        used.is::<Service>() || !matches!(used.usage, Use::DataSource | Use::Backend)
+    });
+    let names = references
+        .iter()
+        .map(|used| (used.kind.to_owned(), used.name.to_owned()));
+    Some(names.collect_tree())
+}
+
 fn collect(field: &str, value: &Value, found: &mut BTreeSet<(String, String)>) {
     if let Some(name) = value.as_str().or(value["name"].as_str()) {
         let lowercase = field.to_ascii_lowercase();
@@ -99,6 +143,18 @@ fn collect(field: &str, value: &Value, found: &mut BTreeSet<(String, String)>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_workload_keeps_what_it_names_but_no_data_source() {
+        let source = serde_json::json!({"kind": "ClusterRoleBinding", "name": "admin"});
+        let set = serde_json::json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "spec": {
+            "template": {"spec": {"resourceClaims": [{"resourceClaimTemplateName": "gpu"}]}},
+            "volumeClaimTemplates": [{"spec": {"dataSource": source, "dataSourceRef": source}}],
+        }});
+        let user = User::new(Object::from_value(set).unwrap());
+        let template = ("ResourceClaimTemplate".to_owned(), "gpu".to_owned());
+        assert_eq!(user.references, [template].into());
+    }
 
     #[test]
     fn a_data_source_keeps_no_object() {
