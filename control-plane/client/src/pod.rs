@@ -220,6 +220,7 @@ fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
 
 pintle_kube_types::impl_meta!(PodMeta);
 pintle_kube_types::impl_pod!(PodView, SpecView, ContainerView, VolumeView);
+pintle_kube_types::impl_spec_sources!(SpecView, |_| "");
 
 impl ConditionFields for ConditionView {
     fn type_(&self) -> &str {

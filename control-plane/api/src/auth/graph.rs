@@ -13,9 +13,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use k8s_openapi::api::storage::v1::CSIDriver;
-use pintle_client::pod::{ContainerView, SpecView, VolumeView};
 use pintle_client::{Informer, PodView};
-use pintle_kube_types::access::PodFields;
+use pintle_kube_types::references::{self, NodeAccess};
 use pintle_kube_types::{networks, storage};
 use pintle_util::sort::CollectTree as _;
 
@@ -48,38 +47,30 @@ pub enum Target {
 /// Objects by kind and key: `namespace/name`, or the name of a volume or namespace.
 pub type Edges = BTreeSet<(Target, String)>;
 
-/// The objects that a pod names.
+/// The objects that a node may read because of a pod.
 pub fn pod_edges(pod: &PodView) -> Edges {
-    let mut found = Collector {
-        namespace: pod.metadata.namespace.as_deref().unwrap_or_default(),
-        edges: Edges::new(),
-    };
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let mut edges = Edges::new();
     if let Some(spec) = &pod.spec {
-        found.spec(spec);
+        references::readable_by_node(pod, spec, &mut |kind, name| {
+            let target = match kind {
+                NodeAccess::ServiceAccount => Target::ServiceAccount,
+                NodeAccess::ConfigMap => Target::ConfigMap,
+                NodeAccess::Secret => Target::Secret,
+                NodeAccess::Claim => Target::Claim,
+                NodeAccess::ResourceClaim => Target::ResourceClaim,
+            };
+            edges.insert((target, format!("{namespace}/{name}")));
+        });
     }
-    for (_, claim) in storage::pod_claims(pod) {
-        found.add(Target::Claim, Some(&claim));
-    }
-    let named = pod.resource_claims().iter();
-    let generated = pod.resource_claim_statuses().iter();
-    let generated = generated.map(|it| &it.resource_claim_name);
-    for claim in named.map(|it| &it.resource_claim_name).chain(generated) {
-        found.add(Target::ResourceClaim, claim.as_ref());
-    }
-    let extended = pintle_kube_types::device_claims::extended(pod);
-    found.add(
-        Target::ResourceClaim,
-        extended.map(|it| &it.resource_claim_name),
-    );
     for network in networks::of_pod(pod).unwrap_or_default() {
-        if network.namespace != found.namespace {
-            let own = found.namespace.to_owned();
-            found.edges.insert((Target::Namespace, own));
+        if network.namespace != namespace {
+            edges.insert((Target::Namespace, namespace.to_owned()));
         }
         let key = format!("{}/{}", network.namespace, network.name);
-        found.edges.insert((Target::Network, key));
+        edges.insert((Target::Network, key));
     }
-    found.edges
+    edges
 }
 
 /// The key of the claim that a volume refers to.
@@ -123,19 +114,7 @@ impl Graph {
         let Some(volume) = self.bound_volume(claim) else {
             return Edges::new();
         };
-        let secrets = (volume.spec.iter())
-            .filter_map(|spec| spec.csi.as_ref())
-            .flat_map(|csi| {
-                [
-                    &csi.node_stage_secret_ref,
-                    &csi.node_publish_secret_ref,
-                    &csi.node_expand_secret_ref,
-                ]
-            })
-            .flatten()
-            .filter_map(|secret| secret.namespace.as_ref().zip(secret.name.as_ref()))
-            .map(|(namespace, name)| (namespace.as_str(), name.as_str()))
-            .chain(storage::iscsi_secret(&volume))
+        let secrets = references::volume_secrets_for_node(&volume)
             .map(|(namespace, name)| (Target::Secret, format!("{namespace}/{name}")));
         let name = volume.metadata.name.clone().unwrap_or_default();
         secrets.chain([(Target::Volume, name)]).collect_tree()
@@ -215,77 +194,6 @@ pub fn requested_audience(audiences: &[String]) -> Result<&str, &'static str> {
         [] => Ok(""),
         [audience] => Ok(audience),
         _ => Err("node may only request 0 or 1 audiences"),
-    }
-}
-
-struct Collector<'a> {
-    namespace: &'a str,
-    edges: Edges,
-}
-
-impl Collector<'_> {
-    fn spec(&mut self, spec: &SpecView) {
-        self.add(Target::ServiceAccount, spec.service_account_name.as_ref());
-        for reference in spec.image_pull_secrets.iter().flatten() {
-            self.add(Target::Secret, Some(&reference.name));
-        }
-        for volume in spec.volumes.iter().flatten() {
-            self.volume(volume);
-        }
-        let others = spec
-            .init_containers
-            .iter()
-            .chain(&spec.ephemeral_containers);
-        for container in spec.containers.iter().chain(others.flatten()) {
-            self.environment(container);
-        }
-    }
-
-    fn environment(&mut self, container: &ContainerView) {
-        let env = container.env.as_deref().unwrap_or_default();
-        for source in env.iter().filter_map(|e| e.value_from.as_ref()) {
-            self.config_map(source.config_map_key_ref.as_ref().map(|r| &r.name));
-            self.secret(source.secret_key_ref.as_ref().map(|r| &r.name));
-        }
-        for source in container.env_from.iter().flatten() {
-            self.config_map(source.config_map_ref.as_ref().map(|r| &r.name));
-            self.secret(source.secret_ref.as_ref().map(|r| &r.name));
-        }
-    }
-
-    fn volume(&mut self, volume: &VolumeView) {
-        self.config_map(volume.config_map.as_ref().map(|s| &s.name));
-        self.secret(volume.secret.as_ref().and_then(|s| s.secret_name.as_ref()));
-        let projected = volume
-            .projected
-            .iter()
-            .flat_map(|p| p.sources.iter().flatten());
-        for source in projected {
-            self.config_map(source.config_map.as_ref().map(|s| &s.name));
-            self.secret(source.secret.as_ref().map(|s| &s.name));
-        }
-        let csi = volume
-            .csi
-            .as_ref()
-            .and_then(|c| c.node_publish_secret_ref.as_ref());
-        self.secret(csi.map(|r| &r.name));
-        let chap = volume.iscsi.as_ref().and_then(|it| it.secret_ref.as_ref());
-        self.secret(chap.map(|r| &r.name));
-    }
-
-    fn config_map(&mut self, name: Option<&String>) {
-        self.add(Target::ConfigMap, name);
-    }
-
-    fn secret(&mut self, name: Option<&String>) {
-        self.add(Target::Secret, name);
-    }
-
-    fn add(&mut self, target: Target, name: Option<&String>) {
-        if let Some(name) = name.filter(|name| !name.is_empty()) {
-            let key = format!("{}/{name}", self.namespace);
-            self.edges.insert((target, key));
-        }
     }
 }
 
