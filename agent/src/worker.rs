@@ -247,10 +247,7 @@ impl Worker {
             Message::Gone => self.apply(Event::Gone),
             Message::Vanished => self.apply(Event::Vanished),
             Message::Source { kind, name } => {
-                let used = pintle_volumes::pod::references(self.machine.pod())
-                    .get(kind)
-                    .is_some_and(|names| names.contains(&name));
-                if used {
+                if pintle_volumes::pod::has_files_from(self.machine.pod(), kind, &name) {
                     self.refresh_volumes();
                 }
                 self.apply(Event::Retry);

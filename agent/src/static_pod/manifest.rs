@@ -3,13 +3,13 @@
 use std::sync::LazyLock;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use k8s_openapi::api::core::v1::Pod;
 use pintle_kube_codec::Codec as _;
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::schema::{self, KindSchema};
 use pintle_kube_types::validation::{meta, pod as rules};
-use pintle_kube_types::{ErrorList, FieldError, Object, Path, defaults, json, names};
-use pintle_view::resources::{CRITICAL_PRIORITY, all_containers};
+use pintle_kube_types::{ErrorList, FieldError, Object, Path, defaults, json, names, references};
+use pintle_view::resources::CRITICAL_PRIORITY;
 use pintle_view::static_pod::{FILE, HASH, MIRROR, SEEN, SOURCE};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
@@ -128,7 +128,7 @@ fn validate(object: &Object) -> Result<Pod, ManifestError> {
             errors.push(FieldError::forbidden(&path.child(field), detail));
         }
     }
-    if let Some(resource) = reference(&pod, &spec) {
+    if let Some(resource) = references::first_api_resource(&spec) {
         Err(ManifestError::Reference(resource))
     } else if errors.is_empty() {
         Ok(pod)
@@ -137,65 +137,6 @@ fn validate(object: &Object) -> Result<Pod, ManifestError> {
             errors.iter().map(ToString::to_string).collect(),
         ))
     }
-}
-
-/// The first resource of the API that the pod needs.
-fn reference(pod: &Pod, spec: &PodSpec) -> Option<&'static str> {
-    const SECRETS: &str = "secrets";
-    const CONFIG_MAPS: &str = "configmaps";
-    let mut uses = vec![
-        (spec.service_account_name.is_some(), "serviceaccounts"),
-        (spec.image_pull_secrets.is_some(), SECRETS),
-        (spec.resource_claims.is_some(), "resourceclaims"),
-    ];
-    for container in all_containers(pod) {
-        for it in container.env_from.iter().flatten() {
-            uses.push((it.secret_ref.is_some(), SECRETS));
-            uses.push((it.config_map_ref.is_some(), CONFIG_MAPS));
-        }
-        for it in container
-            .env
-            .iter()
-            .flatten()
-            .filter_map(|it| it.value_from.as_ref())
-        {
-            uses.push((it.secret_key_ref.is_some(), SECRETS));
-            uses.push((it.config_map_key_ref.is_some(), CONFIG_MAPS));
-        }
-    }
-    for it in spec.volumes.iter().flatten() {
-        uses.extend([
-            (it.secret.is_some(), SECRETS),
-            (it.config_map.is_some(), CONFIG_MAPS),
-            (
-                it.persistent_volume_claim.is_some(),
-                "persistentvolumeclaims",
-            ),
-            (
-                it.ephemeral.is_some(),
-                "persistentvolumeclaims (via ephemeral volumes)",
-            ),
-            (it.csi.is_some(), "csidrivers (via CSI volumes)"),
-        ]);
-        for it in it
-            .projected
-            .iter()
-            .flat_map(|it| it.sources.iter().flatten())
-        {
-            uses.extend([
-                (it.secret.is_some(), SECRETS),
-                (it.config_map.is_some(), CONFIG_MAPS),
-                (
-                    it.service_account_token.is_some(),
-                    "serviceaccounts (via projected volumes)",
-                ),
-                (it.cluster_trust_bundle.is_some(), "clustertrustbundles"),
-                (it.pod_certificate.is_some(), "podcertificates"),
-            ]);
-        }
-    }
-    uses.into_iter()
-        .find_map(|(is_used, resource)| is_used.then_some(resource))
 }
 
 #[cfg(test)]

@@ -31,6 +31,7 @@ use std::{fs, io};
 
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
+use pintle_kube_types::references;
 use pintle_kube_types::storage;
 use pintle_macros::async_trait;
 use pintle_view::ClusterState;
@@ -122,7 +123,9 @@ impl Iscsi {
             return Ok(Chap::default());
         }
         let (namespace, name) = match source {
-            Source::Persistent(volume) => storage::iscsi_secret(volume).unwrap_or_default(),
+            Source::Persistent(volume) => references::volume_secrets_for_node(volume)
+                .next()
+                .unwrap_or_default(),
             Source::Inline(_) => (first.namespace.as_str(), lun.secret_name.as_str()),
         };
         let secret = self.state.secret(namespace, name).ok_or_else(|| {

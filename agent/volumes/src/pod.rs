@@ -23,6 +23,7 @@ use k8s_openapi::api::core::v1::{Container, EmptyDirVolumeSource, Pod, Volume, V
 use k8s_openapi::jiff::Timestamp;
 use pintle_host::budget::Budget;
 use pintle_image::process::clean;
+use pintle_kube_types::references::{References as _, Use};
 use pintle_shim::spec::Mount;
 use pintle_util::sort::Order as _;
 use pintle_view::pod::volumes;
@@ -460,37 +461,13 @@ fn expand_sub_path<'a>(
     }
 }
 
-/// The names of the ConfigMaps and Secrets that a pod's volumes are made of.
-pub fn references(pod: &Pod) -> BTreeMap<&'static str, Vec<String>> {
-    let mut names: BTreeMap<&'static str, Vec<String>> = BTreeMap::new();
-    for volume in volumes(pod) {
-        let projected = volume
-            .projected
-            .iter()
-            .flat_map(|projected| projected.sources.iter().flatten());
-        let maps = volume
-            .config_map
-            .iter()
-            .map(|source| source.name.clone())
-            .chain(
-                projected
-                    .clone()
-                    .filter_map(|source| source.config_map.as_ref())
-                    .map(|source| source.name.clone()),
-            );
-        names.entry("ConfigMap").or_default().extend(maps);
-        let secrets = volume
-            .secret
-            .iter()
-            .filter_map(|source| source.secret_name.clone())
-            .chain(
-                projected
-                    .filter_map(|source| source.secret.as_ref())
-                    .map(|source| source.name.clone()),
-            );
-        names.entry("Secret").or_default().extend(secrets);
-    }
-    names
+/// Whether a pod's volumes have files from this ConfigMap or Secret.
+pub fn has_files_from(pod: &Pod, kind: &str, name: &str) -> bool {
+    pod.references().iter().any(|reference| {
+        matches!(reference.usage, Use::Files { .. })
+            && reference.kind == kind
+            && reference.name == name
+    })
 }
 
 #[cfg(test)]

@@ -293,15 +293,6 @@ pub fn iscsi_name(volume: &PersistentVolume) -> Option<String> {
     Some(format!("kubernetes.io/iscsi/{portal}:{iqn}:{lun}"))
 }
 
-/// The namespace and name of an `iscsi` PersistentVolume's Secret. The namespace defaults to that of its claim.
-pub fn iscsi_secret(volume: &PersistentVolume) -> Option<(&str, &str)> {
-    let spec = volume.spec.as_ref()?;
-    let secret = spec.iscsi.as_ref()?.secret_ref.as_ref()?;
-    let namespace = secret.namespace.as_deref().filter(|it| !it.is_empty());
-    let namespace = namespace.or_else(|| spec.claim_ref.as_ref()?.namespace.as_deref());
-    namespace.zip(secret.name.as_deref())
-}
-
 /// The name of the VolumeAttachment of a CSI volume on a node.
 pub fn attachment_name(driver: &str, handle: &str, node: &str) -> String {
     use sha2::{Digest, Sha256};
