@@ -21,7 +21,7 @@ use std::time::Duration;
 use pintle_api::storage::encryption::{EncryptionError, Keyring};
 use pintle_backup::{BackupConfig, BackupError, Series};
 use pintle_client::user::{GROUP_AUTHENTICATED, GROUP_MASTERS};
-use pintle_client::{Client, ListParams, Patch, UserInfo};
+use pintle_client::{Client, Patch, UserInfo};
 use pintle_kube_types::lookup::{at, items};
 use pintle_kube_types::storage::RESTORED_REVISION;
 use pintle_kube_types::{GroupVersionResource as Gvr, Object, Status};
@@ -36,7 +36,6 @@ use scope::Scope;
 static NAMESPACES: Gvr = Gvr::of("", "v1", "namespaces");
 static CLAIMS: Gvr = Gvr::of("", "v1", "persistentvolumeclaims");
 static VOLUMES: Gvr = Gvr::of("", "v1", "persistentvolumes");
-static SERVICES: Gvr = Gvr::of("", "v1", "services");
 const VOLUME_NAME: &[&str] = &["spec", "volumeName"];
 const POLL: Duration = Duration::from_secs(1);
 /// Passes without progress, a second apart, after which a temporary refusal is final.
@@ -270,7 +269,7 @@ impl<'a> Run<'a> {
     }
 
     async fn create_one(&mut self, source: &'a Object) -> Result<Outcome, Refusal> {
-        if let Some(reason) = rules::skip(source, self.scope, &self.archive.objects) {
+        if let Some(reason) = rules::skip(source, self.scope, &self.archive.objects)? {
             return Ok(Outcome::Skipped(reason));
         }
         let gvr = self.resource(source)?;
@@ -427,11 +426,6 @@ impl<'a> Run<'a> {
                 .dyn_get(gvr, object.namespace(), name_of(object))
                 .await,
         )
-    }
-
-    async fn list(&self, gvr: &Gvr, namespace: Option<&str>) -> Result<Vec<Object>, Status> {
-        let all = ListParams::default();
-        Ok(self.server.client.dyn_list(gvr, namespace, &all).await?.0)
     }
 
     fn is_restored(&self, live: &Object) -> bool {

@@ -3,25 +3,25 @@
 //! The claim is created first and names its volume, so no provisioner gives it an empty one, and an interruption leaves
 //! no volume without a claim.
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use k8s_openapi::api::core::v1::{Event, Node, PersistentVolume};
 use k8s_openapi::api::storage::v1::StorageClass;
 use pintle_backup::{DAMAGED, Reason};
 use pintle_client::{ListParams, from_object, to_object};
-use pintle_kube_types::lookup::{at, text};
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::lookup::at;
 use pintle_kube_types::snapshot::is_unpopulated;
 use pintle_kube_types::storage::{
     self, BACKUP_EXCLUDED, BETA_STORAGE_PROVISIONER, BIND_COMPLETED, BOUND_BY_CONTROLLER,
     LOCAL_CREATED, LOCAL_DRIVER, LOCAL_FINALIZER, LOCAL_NODE, LocalDisk, PROVISIONED_BY,
     RESTORE_REQUESTED, SELECTED_NODE, STORAGE_PROVISIONER, annotation,
 };
-use pintle_kube_types::{GroupVersionResource as Gvr, Object, Status};
+use pintle_kube_types::{Object, Status};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use super::rules::{needs, remove_annotation};
 use super::{
-    CLAIMS, NAMESPACES, Outcome, POLL, Refusal, Run, VOLUME_NAME, VOLUMES, describe, name_of,
-    optional,
+    CLAIMS, NAMESPACES, Outcome, POLL, Refusal, Run, VOLUME_NAME, VOLUMES, describe, optional,
 };
 use crate::volume_backups::{LAST_BACKUP, Saved, Volume};
 
@@ -95,12 +95,12 @@ impl<'a> Run<'a> {
             (None, _) if !was_bound => "it had no volume".to_owned(),
             (_, Some(volume)) if !self.scope.is_copy() => {
                 Box::pin(self.reserve(volume, &mut claim)).await?;
-                format!("with the retained volume {}, as it is now", name_of(volume))
+                format!("with the retained volume {}, as it is now", volume.name())
             }
-            (_, Some(volume)) if at(volume, "/spec/claimRef").is_null() => {
+            (_, Some(volume)) if volume.spec.or_zero().claim_ref.is_none() => {
                 return Err(Refusal::permanent(format!(
                     "a copy could be bound to the original's volume {}, which is Available: restore the original first",
-                    name_of(volume)
+                    volume.name()
                 )));
             }
             (Some(old), _)
@@ -114,7 +114,7 @@ impl<'a> Run<'a> {
             (_, Some(volume)) => {
                 return Err(Refusal::permanent(format!(
                     "the backup does not contain its data, and a copy does not take the original's volume {}: omit --as, or create the claim yourself",
-                    name_of(volume)
+                    volume.name()
                 )));
             }
             _ => {
@@ -278,7 +278,7 @@ impl<'a> Run<'a> {
         };
         let node = optional(client.get::<Node>(None, name).await)?;
         let node = node.ok_or_else(|| refuse("does not exist"))?;
-        if !is_ready(&node) {
+        if !node.is_ready() {
             return Err(refuse("is not Ready"));
         }
         let class = match storage::volume_class(old) {
@@ -362,12 +362,19 @@ impl<'a> Run<'a> {
 
     /// The claim's outcome, or else the last error of a download that continues.
     async fn poll(&self, download: &Download<'_>) -> Result<Outcome, Option<String>> {
-        let volume = self.server.client.dyn_get(&VOLUMES, None, &download.volume);
+        let volume = self
+            .server
+            .client
+            .get::<PersistentVolume>(None, &download.volume);
         let volume = optional(volume.await).map_err(|it| Some(it.message))?;
         let is_deleted = Box::pin(self.is_deleted(download)).await;
         let is_deleted = is_deleted.map_err(|it| Some(it.message))?;
-        let is_released =
-            |it: &Object| matches!(text(at(it, "/status/phase")), "Released" | "Failed");
+        let is_released = |volume: &PersistentVolume| {
+            matches!(
+                volume.status.or_zero().phase.or_zero(),
+                "Released" | "Failed"
+            )
+        };
         let Some(volume) = volume.filter(|it| !is_deleted && !is_released(it)) else {
             return Ok(Outcome::Failed(
                 "it was deleted during the restore".to_owned(),
@@ -390,31 +397,24 @@ impl<'a> Run<'a> {
     /// How often the leader has failed to restore the volume, and its last message.
     async fn failures(&self, download: &Download<'_>) -> Result<(u64, Option<String>), Status> {
         let params = ListParams::default().fields("reason=VolumeRestoreFailed");
-        let gvr = Gvr::of("", "v1", "events");
-        let (mut events, _) = self.server.client.dyn_list(&gvr, None, &params).await?;
-        events.retain(|it| {
-            let regarding = at(it, "/involvedObject");
-            regarding["uid"] == download.claim_uid || regarding["name"] == download.volume
+        let (mut events, _) = self.server.client.list::<Event>(None, &params).await?;
+        events.retain(|event| {
+            let regarding = &event.involved_object;
+            regarding.uid.as_ref() == Some(&download.claim_uid)
+                || regarding.name.as_ref() == Some(&download.volume)
         });
-        let counts = events
-            .iter()
-            .map(|it| at(it, "/count").as_u64().unwrap_or(1));
-        let last = events
-            .iter()
-            .max_by_key(|it| text(at(it, "/lastTimestamp")));
+        let counts = events.iter().map(|event| {
+            event
+                .count
+                .and_then(|count| u64::try_from(count).ok())
+                .unwrap_or(1)
+        });
+        let last = events.iter().max_by_key(|event| &event.last_timestamp);
         Ok((
             counts.sum(),
-            last.map(|it| text(at(it, "/message")).to_owned()),
+            last.map(|event| event.message.or_zero().to_owned()),
         ))
     }
-}
-
-pub(super) fn is_ready(node: &Node) -> bool {
-    let mut conditions = node
-        .status
-        .iter()
-        .flat_map(|it| it.conditions.iter().flatten());
-    conditions.any(|it| it.type_ == "Ready" && it.status == "True")
 }
 
 /// The name proves which claim and snapshot a volume is for, so a tenant's claim cannot lead a repeated restore to

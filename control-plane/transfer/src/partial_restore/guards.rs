@@ -3,13 +3,22 @@
 //! A restore overwrites nothing, so it cannot bring a guard back to an object that exists. It withholds the workloads
 //! and RBAC objects instead, and prints the fix.
 
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::admissionregistration::v1::{
+    ValidatingAdmissionPolicyBinding, ValidatingWebhookConfiguration,
+};
+use k8s_openapi::api::core::v1::{LimitRange, ResourceQuota};
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use k8s_openapi::apimachinery::pkg::api::resource;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
+use pintle_client::{ListParams, from_object};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::cluster_config::{self, Spec};
-use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::pod_security::{LABEL_PREFIX, LEVELS, PodSecurity, minor_version};
 use pintle_kube_types::quantity::Quantity;
 use pintle_kube_types::selector::LabelSelector;
-use pintle_kube_types::{GroupVersionResource as Gvr, Object};
-use serde_json::Value;
+use pintle_kube_types::{Object, Status};
 
 use super::rules::{self, LIMIT_RANGE, NAMESPACE, NAMESPACE_LABEL, QUOTA, is};
 use super::{NAMESPACES, Refusal, Run, describe, name_of, optional};
@@ -44,7 +53,7 @@ impl Run<'_> {
                 // The owner of a guard that has survived has relaxed it on purpose.
                 && live.uid() != source.uid()
                 && !self.is_restored(&live)
-                && is_weaker(&saved, &live)
+                && is_weaker(&saved, &live).map_err(rules::undecodable(source))?
             {
                 let (object, namespace) = (describe(&live), &self.scope.to);
                 fixes.push(format!(
@@ -71,14 +80,35 @@ impl Run<'_> {
             live,
             &setting,
         ));
-        for resource in [
-            "validatingadmissionpolicybindings",
-            "validatingwebhookconfigurations",
-        ] {
-            let gvr = Gvr::of("admissionregistration.k8s.io", "v1", resource);
-            for guard in self.list(&gvr, None).await? {
-                fixes.extend(selector_fix(&guard, saved, live));
+        let client = &self.server.client;
+        let all = ListParams::default();
+        for binding in client
+            .list::<ValidatingAdmissionPolicyBinding>(None, &all)
+            .await?
+            .0
+        {
+            if binding
+                .spec
+                .validation_actions
+                .iter()
+                .any(|action| action == "Deny")
+            {
+                let resources = binding.spec.match_resources.iter();
+                let selectors =
+                    resources.filter_map(|resources| resources.namespace_selector.as_ref());
+                let guard = format!("ValidatingAdmissionPolicyBinding {}", binding.name());
+                fixes.extend(selector_fix(&guard, selectors, saved, live));
             }
+        }
+        for hooks in client
+            .list::<ValidatingWebhookConfiguration>(None, &all)
+            .await?
+            .0
+        {
+            let webhooks = hooks.webhooks.or_zero().iter();
+            let selectors = webhooks.filter_map(|webhook| webhook.namespace_selector.as_ref());
+            let guard = format!("ValidatingWebhookConfiguration {}", hooks.name());
+            fixes.extend(selector_fix(&guard, selectors, saved, live));
         }
         Ok(fixes)
     }
@@ -154,16 +184,14 @@ fn relabel(namespace: &Object, labels: &[String]) -> String {
 }
 
 /// The fix if a policy binding or webhook selects the saved namespace and not the live one.
-fn selector_fix(guard: &Object, saved: &Object, live: &Object) -> Option<String> {
-    let denies = items(at(guard, "/spec/validationActions"))
-        .iter()
-        .any(|it| it == "Deny");
-    let binding = denies.then(|| at(guard, "/spec/matchResources"));
-    let selectors = items(at(guard, "/webhooks")).iter().chain(binding);
-    let mut selectors = selectors.filter_map(|it| {
-        let typed = serde_json::from_value(it["namespaceSelector"].clone()).ok()?;
-        LabelSelector::from_typed(Some(&typed)).ok()
-    });
+fn selector_fix<'a>(
+    guard: &str,
+    selectors: impl Iterator<Item = &'a meta::LabelSelector>,
+    saved: &Object,
+    live: &Object,
+) -> Option<String> {
+    let mut selectors =
+        selectors.filter_map(|selector| LabelSelector::from_typed(Some(selector)).ok());
     let lost = selectors.find(|it| it.matches(&saved.labels()) && !it.matches(&live.labels()))?;
     let mut labels = Vec::new();
     for unmet in lost
@@ -173,53 +201,63 @@ fn selector_fix(guard: &Object, saved: &Object, live: &Object) -> Option<String>
     {
         labels.push(match (unmet.key.as_str(), saved.label(&unmet.key)) {
             (NAMESPACE_LABEL, _) => {
-                return Some(format!(
-                    "add it to the namespaceSelector of {}",
-                    describe(guard)
-                ));
+                return Some(format!("add it to the namespaceSelector of {guard}"));
             }
             (key, Some(value)) => format!("{key}={value}"),
             (key, None) => format!("{key}-"),
         });
     }
-    Some(format!(
-        "{} for {}",
-        relabel(live, &labels),
-        describe(guard)
-    ))
+    Some(format!("{} for {guard}", relabel(live, &labels)))
 }
 
 /// Whether a quota, LimitRange or NetworkPolicy may allow what the saved one did not.
-fn is_weaker(saved: &Object, live: &Object) -> bool {
-    let (before, now) = (at(saved, "/spec"), at(live, "/spec"));
-    let is_subset =
-        |part: &Value, whole: &Value| items(part).iter().all(|it| items(whole).contains(it));
-    let is_raised = |before: &Value, now: &Value| {
-        let quantity = |it: &Value| Quantity::parse(text(it)).ok();
-        let mut limits = before.as_object().into_iter().flatten();
-        limits.any(|(key, limit)| quantity(&now[key]).is_none_or(|it| Some(it) > quantity(limit)))
-    };
-    if is(saved, QUOTA) {
-        is_raised(&before["hard"], &now["hard"])
-            || ["scopes", "scopeSelector"]
-                .iter()
-                .any(|it| before[it] != now[it])
+fn is_weaker(saved: &Object, live: &Object) -> Result<bool, Status> {
+    Ok(if is(saved, QUOTA) {
+        is_weaker_quota(&from_object(saved)?, &from_object(live)?)
     } else if is(saved, LIMIT_RANGE) {
-        items(&before["limits"]).iter().any(|limit| {
-            let same = items(&now["limits"])
-                .iter()
-                .find(|it| it["type"] == limit["type"]);
-            same.is_none_or(|it| is_raised(&limit["max"], &it["max"]))
-        })
+        is_weaker_range(&from_object(saved)?, &from_object(live)?)
     } else {
-        let isolates = |direction: &str| {
-            items(&before["policyTypes"])
-                .iter()
-                .any(|it| it == direction)
-        };
-        before["podSelector"] != now["podSelector"]
-            || !is_subset(&before["policyTypes"], &now["policyTypes"])
-            || (isolates("Ingress") && !is_subset(&now["ingress"], &before["ingress"]))
-            || (isolates("Egress") && !is_subset(&now["egress"], &before["egress"]))
+        is_weaker_policy(&from_object(saved)?, &from_object(live)?)
+    })
+}
+
+type Limits = BTreeMap<String, resource::Quantity>;
+
+/// Whether a limit is higher or gone.
+fn is_raised(before: &Limits, now: &Limits) -> bool {
+    let parse = |quantity: &resource::Quantity| Quantity::parse(&quantity.0).ok();
+    before.iter().any(|(key, limit)| {
+        let current = now.get(key).and_then(parse);
+        current.is_none() || current > parse(limit)
+    })
+}
+
+fn is_weaker_quota(saved: &ResourceQuota, live: &ResourceQuota) -> bool {
+    let before = saved.spec.or_zero();
+    let now = live.spec.or_zero();
+    is_raised(before.hard.or_zero(), now.hard.or_zero())
+        || before.scopes != now.scopes
+        || before.scope_selector != now.scope_selector
+}
+
+fn is_weaker_range(saved: &LimitRange, live: &LimitRange) -> bool {
+    saved.spec.or_zero().limits.iter().any(|before| {
+        let mut limits = live.spec.or_zero().limits.iter();
+        let same = limits.find(|now| now.type_ == before.type_);
+        same.is_none_or(|now| is_raised(before.max.or_zero(), now.max.or_zero()))
+    })
+}
+
+fn is_weaker_policy(saved: &NetworkPolicy, live: &NetworkPolicy) -> bool {
+    fn is_subset<T: PartialEq>(part: &[T], whole: &[T]) -> bool {
+        part.iter().all(|item| whole.contains(item))
     }
+    let before = saved.spec.or_zero();
+    let now = live.spec.or_zero();
+    let types = before.policy_types.or_zero();
+    let isolates = |direction: &str| types.iter().any(|type_| type_ == direction);
+    before.pod_selector != now.pod_selector
+        || !is_subset(types, now.policy_types.or_zero())
+        || (isolates("Ingress") && !is_subset(now.ingress.or_zero(), before.ingress.or_zero()))
+        || (isolates("Egress") && !is_subset(now.egress.or_zero(), before.egress.or_zero()))
 }

@@ -15,7 +15,7 @@ impl Run<'_> {
         let objects = &self.archive.objects;
         for source in objects {
             if source.owner_references().is_empty()
-                || rules::skip(source, self.scope, objects).is_some()
+                || !matches!(rules::skip(source, self.scope, objects), Ok(None))
             {
                 continue;
             }

@@ -1,7 +1,7 @@
 //! The rules of a restore that also hold for `pintle import`: which objects are created, in which order and without
 //! which fields. Pure.
 
-use pintle_kube_types::Object;
+use pintle_kube_types::{Object, Status};
 
 use super::{Scope, name_of, rules};
 
@@ -13,7 +13,7 @@ fn scope(object: &Object) -> Scope {
 }
 
 /// Why an object is not created. `services` are those of its namespace.
-pub fn skip(object: &Object, services: &[Object]) -> Option<&'static str> {
+pub fn skip(object: &Object, services: &[Object]) -> Result<Option<&'static str>, Status> {
     rules::skip(object, &scope(object), services)
 }
 
@@ -25,4 +25,21 @@ pub fn prepare(object: &Object, origin: &str) -> (Object, Vec<String>) {
 /// Objects are created in the order of this number.
 pub fn order(object: &Object) -> u8 {
     rules::stage(object) as u8
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_object_that_cannot_be_decoded_is_reported_by_name() {
+        let job = json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "load"}, "status": {"conditions": 1}});
+        let error = skip(&Object::from_value(job).unwrap(), &[]).unwrap_err();
+        assert!(
+            error.message.starts_with("failed to decode Job load: "),
+            "{error}"
+        );
+    }
 }

@@ -2,13 +2,20 @@
 
 use std::collections::BTreeSet;
 
-use pintle_kube_types::Object;
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use pintle_client::from_object;
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::access::template_pointer;
 use pintle_kube_types::lookup::{at, items, text};
+use pintle_kube_types::references::{References as _, Use};
 use pintle_kube_types::storage::RESTORED_REVISION;
+use pintle_kube_types::{Object, Status, job};
 use pintle_util::sort::Tree as _;
 use serde_json::Value;
 
-use super::{Scope, name_of};
+use super::{Scope, describe, name_of};
 
 /// Annotation of a restored object: the backup's name.
 pub(super) const RESTORED_FROM: &str = "backup.pintle.io/restored-from";
@@ -88,36 +95,74 @@ pub(super) fn is_guarded(object: &Object) -> bool {
     stage(object) >= Stage::Pods && !is_guard(object)
 }
 
-/// The specification of a pod, or of a workload's pods.
-fn pod_spec(object: &Object) -> &Value {
-    let templates = [
-        "/spec/template/spec",
-        "/spec/jobTemplate/spec/template/spec",
-    ];
-    let template = templates.into_iter().find_map(|it| object.pointer(it));
-    template.unwrap_or_else(|| at(object, "/spec"))
+/// Names the object in the error of its decoding.
+pub(super) fn undecodable(object: &Object) -> impl FnOnce(Status) -> Status {
+    |error| {
+        Status::bad_request(format!(
+            "failed to decode {}: {}",
+            describe(object),
+            error.message
+        ))
+    }
 }
 
-/// Whether the pods of `object` mount a claim.
-pub(super) fn mounts(object: &Object, claim: &str) -> bool {
-    let mut volumes = items(&pod_spec(object)["volumes"]).iter();
-    volumes.any(|it| it["persistentVolumeClaim"]["claimName"] == claim)
+/// The volumes and containers of a pod, or of a workload's pods. Many custom resources have them in the same places.
+fn pod_storage(object: &Object) -> Result<PodSpec, Status> {
+    let own = template_pointer(group(object), object.kind());
+    let templates = own
+        .into_iter()
+        .chain(["/spec/template", "/spec/jobTemplate/spec/template"]);
+    let mut specs = templates.filter_map(|pointer| object.pointer(pointer)?.get("spec"));
+    let spec = specs.next().unwrap_or_else(|| at(object, "/spec"));
+    // The other fields of a custom resource need not be those of a pod.
+    let mut fields = Object::default();
+    for field in ["volumes", "containers", "initContainers"] {
+        fields.set_path(&[field], spec[field].clone());
+    }
+    match from_object(&fields) {
+        Err(_) if own.is_none() && !is(object, POD) => Ok(PodSpec::default()),
+        decoded => decoded.map_err(undecodable(object)),
+    }
 }
 
-/// Whether the pods of `object` can write to storage that they name by its address.
-fn writes_in_place(object: &Object) -> bool {
-    let spec = pod_spec(object);
-    items(&spec["volumes"]).iter().any(|volume| {
-        let sources = ["hostPath", "nfs", "iscsi"].map(|it| &volume[it]);
-        let containers = items(&spec["containers"])
-            .iter()
-            .chain(items(&spec["initContainers"]));
-        let mut mounts = containers.flat_map(|it| items(&it["volumeMounts"]));
-        sources
-            .iter()
-            .any(|it| it.is_object() && it["readOnly"] != true)
-            && mounts.any(|it| it["name"] == volume["name"] && it["readOnly"] != true)
+/// Whether the pods of this spec mount a claim.
+pub(super) fn mounts(spec: &PodSpec, claim: &str) -> bool {
+    let references = spec.references();
+    references
+        .iter()
+        .any(|used| matches!(used.usage, Use::Storage(_)) && used.name == claim)
+}
+
+/// Whether the pods of this spec can write to storage that they name by its address.
+fn writes_in_place(spec: &PodSpec) -> bool {
+    spec.volumes.or_zero().iter().any(|volume| {
+        let is_writable = volume.host_path.is_some()
+            || volume
+                .nfs
+                .as_ref()
+                .is_some_and(|nfs| nfs.read_only != Some(true))
+            || volume
+                .iscsi
+                .as_ref()
+                .is_some_and(|iscsi| iscsi.read_only != Some(true));
+        let mut mounts = spec
+            .all_containers()
+            .flat_map(|container| container.volume_mounts.or_zero());
+        is_writable
+            && mounts.any(|mount| mount.name == volume.name && mount.read_only != Some(true))
     })
+}
+
+/// Whether a claim has the name that one of a StatefulSet's templates gives it.
+fn is_from_template(set: &StatefulSet, claim: &str) -> bool {
+    set.spec
+        .volume_claim_templates
+        .or_zero()
+        .iter()
+        .any(|template| {
+            let ordinal = claim.strip_prefix(&format!("{}-{}-", template.name(), set.name()));
+            ordinal.is_some_and(|ordinal| ordinal.parse::<u32>().is_ok())
+        })
 }
 
 /// Whether a Gateway has fixed addresses, or a route names the namespace of its Gateway.
@@ -128,55 +173,52 @@ fn is_attached(object: &Object) -> bool {
 }
 
 /// Whether `object` must not be created without `other`, because an empty one could take that place, or because
-/// `other` restricts it.
+/// `other` restricts it. An object that cannot be decoded is refused for that reason instead.
 pub(super) fn needs(object: &Object, other: &Object) -> bool {
-    let is_from_template = |template: &Value| {
-        let prefix = format!(
-            "{}-{}-",
-            text(&template["metadata"]["name"]),
-            name_of(object)
-        );
-        let ordinal = name_of(other).strip_prefix(&prefix);
-        ordinal.is_some_and(|it| it.parse::<u32>().is_ok())
+    let uses_claim = || {
+        pod_storage(object).is_ok_and(|spec| mounts(&spec, name_of(other)))
+            || (is(object, STATEFUL_SET)
+                && from_object(object).is_ok_and(|set| is_from_template(&set, name_of(other))))
     };
-    let templates = items(at(object, "/spec/volumeClaimTemplates"));
     is(other, NAMESPACE)
         || (is_guard(other) && is_guarded(object) && stage(other) < stage(object))
         || (other.owner_references().iter()).any(|it| Some(it.uid.as_str()) == object.uid())
-        || (is(other, CLAIM) && mounts(object, name_of(other)))
-        || (is(object, STATEFUL_SET) && is(other, CLAIM) && templates.iter().any(is_from_template))
+        || (is(other, CLAIM) && uses_claim())
 }
 
 /// Why an object is not restored. `all` are the objects of the namespace.
-pub(super) fn skip(object: &Object, scope: &Scope, all: &[Object]) -> Option<&'static str> {
+pub(super) fn skip(
+    object: &Object,
+    scope: &Scope,
+    all: &[Object],
+) -> Result<Option<&'static str>, Status> {
     const GENERATED: &str = "its controller creates it";
     const TAKES_TRAFFIC: &str = "a copy would take the original's traffic";
     if scope.claim.is_some() {
-        return None;
+        return Ok(None);
     }
     let owners = object.owner_references();
     let controller = owners.iter().find(|it| it.controller == Some(true));
     let controller = controller.map(|it| it.kind.as_str());
-    let is_finished =
-        |it: &Value| matches!(text(&it["type"]), "Complete" | "Failed") && it["status"] == "True";
+    let has_finished = || -> Result<bool, Status> {
+        Ok(if is(object, POD) {
+            from_object::<Pod>(object)?.has_ended()
+        } else {
+            job::finished(from_object::<Job>(object)?.status.or_zero()).is_some()
+        })
+    };
     let has_selector = |it: &Object| {
         is(it, SERVICE) && it.name() == object.name() && at(it, "/spec/selector").is_object()
     };
     let manager = object.label("endpointslice.kubernetes.io/managed-by");
     let is_api = object.key() == "default/kubernetes";
-    match (group(object), object.kind()) {
+    Ok(match (group(object), object.kind()) {
         _ if matches!(controller, Some("Pod" | "CronJob")) => Some(GENERATED),
         // A deleted claim keeps its data while a pod uses it.
         CLAIM => None,
         _ if object.deletion_timestamp().is_some() => Some("it was being deleted"),
         POD if controller.is_some() => Some(GENERATED),
-        POD if matches!(text(at(object, "/status/phase")), "Succeeded" | "Failed") => {
-            Some("it had finished, and would run again")
-        }
-        JOB if items(at(object, "/status/conditions"))
-            .iter()
-            .any(is_finished) =>
-        {
+        POD | JOB if has_finished().map_err(undecodable(object))? => {
             Some("it had finished, and would run again")
         }
         SERVICE | ENDPOINTS | SLICE if is_api => Some(GENERATED),
@@ -190,11 +232,11 @@ pub(super) fn skip(object: &Object, scope: &Scope, all: &[Object]) -> Option<&'s
         ("gateway.networking.k8s.io", _) if scope.is_copy() && is_attached(object) => {
             Some(TAKES_TRAFFIC)
         }
-        _ if scope.is_copy() && writes_in_place(object) => {
+        _ if scope.is_copy() && writes_in_place(&pod_storage(object)?) => {
             Some("a copy would write to the original's data, in a volume without a claim")
         }
         _ => None,
-    }
+    })
 }
 
 /// The object to create, and what the user should know about it.

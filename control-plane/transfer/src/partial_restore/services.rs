@@ -5,15 +5,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Service;
+use pintle_client::{ListParams, from_object};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::announce::ELECTED;
-use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::storage::{AVOIDED_ADDRESSES, RESTORED_ADDRESSES};
 use pintle_kube_types::{ANNOUNCED_BY, Object, Status};
 use pintle_util::sort::CollectTree as _;
 use serde_json::Value;
 
-use super::rules::{SERVICE, is, remove_annotation};
-use super::{Run, SERVICES};
+use super::rules::{SERVICE, is, remove_annotation, undecodable};
+use super::{Run, name_of};
 
 /// Annotations that request a load balancer's address or its DNS name.
 const REQUESTS: [&str; 5] = [
@@ -36,18 +38,29 @@ const ALLOCATION_POLL: Duration = Duration::from_millis(50);
 #[derive(Default)]
 pub(super) struct Taken {
     addresses: BTreeSet<String>,
-    ports: BTreeSet<u64>,
+    ports: BTreeSet<i64>,
 }
 
-fn addresses(service: &Object) -> impl Iterator<Item = &str> {
-    let all = items(at(service, "/spec/clusterIPs")).iter().map(text);
-    all.filter(|it| *it != "None")
+fn addresses(service: &Service) -> impl Iterator<Item = &str> {
+    let all = service.spec.or_zero().cluster_ips.or_zero().iter();
+    all.map(String::as_str).filter(|address| *address != "None")
 }
 
 /// The load balancer addresses.
-fn ingress(service: &Object) -> BTreeSet<&str> {
-    let all = items(at(service, "/status/loadBalancer/ingress")).iter();
-    all.filter_map(|it| it["ip"].as_str()).collect_tree()
+fn ingress(service: &Service) -> BTreeSet<&str> {
+    let all = service
+        .status
+        .or_zero()
+        .load_balancer
+        .or_zero()
+        .ingress
+        .or_zero()
+        .iter();
+    all.filter_map(|entry| entry.ip.as_deref()).collect_tree()
+}
+
+fn decode(service: &Object) -> Result<Service, Status> {
+    from_object(service).map_err(undecodable(service))
 }
 
 fn join(addresses: BTreeSet<&str>) -> String {
@@ -55,13 +68,18 @@ fn join(addresses: BTreeSet<&str>) -> String {
 }
 
 impl Taken {
-    fn of(services: &[Object]) -> Self {
+    fn of(services: &[Service]) -> Self {
         let mut taken = Self::default();
         for service in services {
-            let ports = items(at(service, "/spec/ports")).iter();
-            let ports =
-                (ports.map(|it| &it["nodePort"])).chain([at(service, "/spec/healthCheckNodePort")]);
-            taken.ports.extend(ports.filter_map(Value::as_u64));
+            let spec = service.spec.or_zero();
+            let ports = spec
+                .ports
+                .or_zero()
+                .iter()
+                .filter_map(|port| port.node_port);
+            taken
+                .ports
+                .extend(ports.chain(spec.health_check_node_port).map(i64::from));
             taken.addresses.extend(
                 addresses(service)
                     .chain(ingress(service))
@@ -71,17 +89,17 @@ impl Taken {
         taken
     }
 
-    /// Removes what the Service cannot have, and returns what the user should know.
-    fn release(&self, service: &mut Object, is_copy: bool) -> Vec<String> {
+    /// Removes from `service` what the `saved` one had and it cannot have. Returns what the user should know.
+    fn release(&self, saved: &Service, service: &mut Object, is_copy: bool) -> Vec<String> {
         let mut notes = Vec::new();
-        let lost = addresses(service).find(|it| is_copy || self.addresses.contains(*it));
+        let lost = addresses(saved).find(|it| is_copy || self.addresses.contains(*it));
         if let Some(address) = lost {
             notes.push(format!("a new ClusterIP replaces {address}"));
             service.remove_path(&["spec", "clusterIP"]);
             service.remove_path(&["spec", "clusterIPs"]);
         }
         let mut release = |parent: &mut Value, field: &str| {
-            if let Some(port) = parent[field].as_u64()
+            if let Some(port) = parent[field].as_i64()
                 && (is_copy || self.ports.contains(&port))
                 && let Some(fields) = parent.as_object_mut()
             {
@@ -122,8 +140,14 @@ impl Run<'_> {
         source: &Object,
         service: &mut Object,
     ) -> Result<Vec<String>, Status> {
+        let source = decode(source)?;
         if self.taken.is_none() {
-            self.taken = Some(Taken::of(&self.list(&SERVICES, None).await?));
+            let (all, _) = self
+                .server
+                .client
+                .list(None, &ListParams::default())
+                .await?;
+            self.taken = Some(Taken::of(&all));
         }
         for key in [
             ANNOUNCED_BY,
@@ -137,11 +161,11 @@ impl Run<'_> {
             remove_annotation(service, key);
         }
         let (taken, is_copy) = (self.taken.get_or_insert_default(), self.scope.is_copy());
-        let mut notes = taken.release(service, is_copy);
-        if at(service, "/spec/type") != "LoadBalancer" {
+        let mut notes = taken.release(&source, service, is_copy);
+        if source.spec.or_zero().type_.or_zero() != "LoadBalancer" {
             return Ok(notes);
         }
-        let mut own = ingress(source);
+        let mut own = ingress(&source);
         if is_copy {
             notes.extend(
                 std::mem::take(&mut own)
@@ -155,7 +179,9 @@ impl Run<'_> {
             );
         }
         let saved = self.archive.objects.iter().filter(|it| is(it, SERVICE));
-        let others = &saved.flat_map(ingress).collect_tree::<BTreeSet<_>>() - &own;
+        // A Service that cannot be decoded is reported in its own turn.
+        let saved: Vec<_> = saved.flat_map(decode).collect();
+        let others = &saved.iter().flat_map(ingress).collect_tree::<BTreeSet<_>>() - &own;
         for (key, addresses) in [(RESTORED_ADDRESSES, own), (AVOIDED_ADDRESSES, others)] {
             if !addresses.is_empty() {
                 service.set_annotation(key, &join(addresses));
@@ -165,14 +191,16 @@ impl Run<'_> {
     }
 
     /// Says so if a new Service does not get its load balancer addresses back.
-    pub(super) async fn await_addresses(&self, mut service: Object) -> Option<String> {
+    pub(super) async fn await_addresses(&self, service: Object) -> Option<String> {
         let saved = service.annotation(RESTORED_ADDRESSES)?.to_owned();
         for _ in 0..self.server.retries {
             pintle_progress::sleep(ALLOCATION_POLL).await;
-            if let Ok(Some(live)) = self.live(&SERVICES, &service).await {
-                service = live;
-            }
-            let given = join(ingress(&service));
+            let live = self
+                .server
+                .client
+                .get::<Service>(service.namespace(), name_of(&service))
+                .await;
+            let given = live.map_or_default(|live| join(ingress(&live)));
             if !given.is_empty() {
                 return (given != saved)
                     .then(|| format!("the load balancer address {given} replaces {saved}"));

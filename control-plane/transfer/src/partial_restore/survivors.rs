@@ -1,57 +1,68 @@
 //! What is left of the original in the cluster: retained volumes, and pods that hold up a deletion.
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolume};
-use pintle_client::{ListParams, Patch, to_object};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
+use pintle_api::auth::graph::claim_key;
+use pintle_client::{ListParams, Patch};
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::impact::{self, Action, State, Subject};
-use pintle_kube_types::lookup::{at, text};
-use pintle_kube_types::{GroupVersionResource as Gvr, Object, Status};
+use pintle_kube_types::{Object, Status};
 use serde_json::json;
 
-use super::claims::is_ready;
-use super::rules::{CLAIM, NAMESPACE, is, mounts};
-use super::{Refusal, Run, VOLUME_NAME, VOLUMES, describe, name_of, optional};
-
-/// The claim that a volume names, as `NAMESPACE/NAME`.
-fn holder(volume: &Object) -> Option<String> {
-    let field = |name| volume.str_at(&["spec", "claimRef", name]);
-    Some(format!("{}/{}", field("namespace")?, field("name")?))
-}
+use super::rules::{CLAIM, NAMESPACE, POD, is, mounts};
+use super::{Refusal, Run, VOLUME_NAME, VOLUMES, name_of, optional};
 
 impl Run<'_> {
     /// A saved volume as it is now, if it exists and has the policy Retain.
     pub(super) async fn survivor(
         &self,
         old: Option<&PersistentVolume>,
-    ) -> Result<Option<Object>, Status> {
-        let Some(old) = old.map(to_object).transpose()? else {
+    ) -> Result<Option<PersistentVolume>, Status> {
+        let Some(old) = old else {
             return Ok(None);
         };
-        Ok(self.live(&VOLUMES, &old).await?.filter(|it| {
-            it.uid() == old.uid()
-                && it.deletion_timestamp().is_none()
-                && at(it, "/spec/persistentVolumeReclaimPolicy") == "Retain"
+        let live = optional(
+            self.server
+                .client
+                .get::<PersistentVolume>(None, old.name())
+                .await,
+        )?;
+        Ok(live.filter(|live| {
+            live.uid() == old.uid()
+                && !live.is_deleting()
+                && live
+                    .spec
+                    .or_zero()
+                    .persistent_volume_reclaim_policy
+                    .or_zero()
+                    == "Retain"
         }))
     }
 
     /// Whether an administrator has reserved a surviving volume for the new claim, in place of the backup's data.
     pub(super) fn is_chosen(
         &self,
-        volume: &Object,
+        volume: &PersistentVolume,
         source: &Object,
         live: Option<&Object>,
     ) -> bool {
-        let uid = volume.str_at(&["spec", "claimRef", "uid"]);
+        let uid = &volume.spec.or_zero().claim_ref.or_zero().uid;
         let is_free = match live {
-            Some(live) => live.uid() != source.uid() && live.str_at(VOLUME_NAME) == volume.name(),
+            Some(live) => {
+                live.uid() != source.uid() && live.str_at(VOLUME_NAME) == Some(volume.name())
+            }
             None => uid.is_none(),
         };
-        is_free && !self.scope.is_copy() && holder(volume) == Some(source.key())
+        is_free && !self.scope.is_copy() && claim_key(volume) == Some(source.key())
     }
 
     /// Reserves a surviving volume for the new claim, unless another claim has had it since.
-    pub(super) async fn reserve(&self, volume: &Object, claim: &mut Object) -> Result<(), Refusal> {
-        let name = name_of(volume);
-        if let Some(other) = holder(volume).filter(|it| *it != claim.key()) {
+    pub(super) async fn reserve(
+        &self,
+        volume: &PersistentVolume,
+        claim: &mut Object,
+    ) -> Result<(), Refusal> {
+        let name = volume.name();
+        if let Some(other) = claim_key(volume).filter(|it| *it != claim.key()) {
             return Err(Refusal::permanent(format!(
                 "the backup does not contain its data, and its retained volume {name} has gone to claim {other}: once that is deleted, remove the volume's claimRef; or create the claim yourself"
             )));
@@ -60,7 +71,7 @@ impl Run<'_> {
         if !self.scope.is_dry_run {
             let reference = json!({"namespace": claim.namespace(), "name": claim.name(), "uid": null, "resourceVersion": null});
             let patch = Patch::Merge(json!({
-                "metadata": {"resourceVersion": volume.resource_version()},
+                "metadata": {"resourceVersion": volume.metadata.resource_version},
                 "spec": {"claimRef": reference},
             }));
             self.server
@@ -116,18 +127,20 @@ impl Run<'_> {
             message: "it is still being deleted".to_owned(),
             is_temporary: true,
         };
-        for pod in self
-            .list(&Gvr::of("", "v1", "pods"), Some(&self.scope.to))
-            .await?
-        {
-            let (name, node) = (name_of(&pod), text(at(&pod, "/spec/nodeName")));
+        let client = &self.server.client;
+        let (pods, _) = client
+            .list::<Pod>(Some(&self.scope.to), &ListParams::default())
+            .await?;
+        for pod in &pods {
+            let name = pod.name();
+            let node = pod.node_name();
             let is_awaited = is(object, NAMESPACE)
-                || (is(object, CLAIM) && mounts(&pod, name_of(object)))
-                || describe(object) == describe(&pod);
+                || (is(object, CLAIM) && mounts(pod.spec.or_zero(), name_of(object)))
+                || (is(object, POD) && name_of(object) == name);
             if !is_awaited || node.is_empty() {
                 continue;
             }
-            if is(object, CLAIM) && pod.deletion_timestamp().is_none() {
+            if is(object, CLAIM) && !pod.is_deleting() {
                 return Ok(Refusal {
                     message: format!(
                         "it is being deleted, and pod {name} still uses it on node {node}: stop the pod, or use --as"
@@ -137,8 +150,7 @@ impl Run<'_> {
                 });
             }
             let waits = format!("its deletion waits for pod {name} on node {node}");
-            if optional(self.server.client.get::<Node>(None, node).await)?
-                .is_some_and(|it| !is_ready(&it))
+            if optional(client.get::<Node>(None, node).await)?.is_some_and(|node| !node.is_ready())
             {
                 refusal.message =
                     format!("{waits}, which is not Ready: see `pintle why node/{node}`");

@@ -11,6 +11,7 @@ use pintle_api::storage::key;
 use pintle_api::storage::value::Encoded;
 use pintle_backup::{Backups, Cluster, Keys, Series, VolumesConfig};
 use pintle_client::DeleteParams;
+use pintle_client::ListParams;
 use pintle_kube_types::lookup::text;
 use pintle_kube_types::storage::{BACKUP_EXCLUDED, BIND_COMPLETED, LOCAL_CREATED, LOCAL_DRIVER};
 use pintle_kube_types::storage::{LOCAL_NODE, RESTORE_REQUESTED};
@@ -24,6 +25,7 @@ use crate::testing::TestApi;
 use crate::volume_backups::LAST_BACKUP;
 
 static SECRETS: Gvr = Gvr::of("", "v1", "secrets");
+static SERVICES: Gvr = Gvr::of("", "v1", "services");
 static SETS: Gvr = Gvr::of("apps", "v1", "statefulsets");
 
 /// The namespace `shop`, by resource. Each object's UID is its name.
