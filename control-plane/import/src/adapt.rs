@@ -10,14 +10,14 @@ use pintle_transfer::partial_restore::portable;
 use serde_json::{Value, json};
 
 use crate::choices::Choices;
-use crate::inventory::{Item, Typed};
+use crate::inventory::Item;
 use crate::object::{
-    self, CLAIM, CLASS, DEFINITION, JOB, RBAC, SERVICE, STATEFUL_SET, VOLUME, addresses, kind,
-    name, namespace,
+    self, CLAIM, CLASS, DEFINITION, JOB, RBAC, SERVICE, STATEFUL_SET, VOLUME, kind, name, namespace,
 };
 use crate::placement::rename_nodes;
 use crate::stop::{APPLICATION, APPLICATION_SET, KUSTOMIZATION, SKIP_RECONCILE};
 use crate::storage::{BINDING_FIELDS, Data, Volume};
+use crate::typed::Typed;
 
 fn drop_annotations(object: &mut Object, prefixes: &[&str]) {
     if let Some(all) = object
@@ -109,6 +109,12 @@ pub(crate) fn adapt(
         CLASS if !choices.is_whole() => {
             drop_annotations(&mut object, &[IS_DEFAULT_CLASS, BETA_IS_DEFAULT_CLASS]);
         }
+        ("networking.k8s.io", "IngressClass") if !choices.is_whole() => {
+            drop_annotations(
+                &mut object,
+                &["ingressclass.kubernetes.io/is-default-class"],
+            );
+        }
         STATEFUL_SET => {
             let templates = object
                 .pointer_mut("/spec/volumeClaimTemplates")
@@ -134,8 +140,9 @@ pub(crate) fn adapt(
                     load_balancer::UNLISTED,
                 ],
             );
-            if !addresses(source).is_empty() {
-                object.set_annotation(RESTORED_ADDRESSES, &addresses(source).join(","));
+            let addresses = Item::from(source.clone()).addresses().join(",");
+            if !addresses.is_empty() {
+                object.set_annotation(RESTORED_ADDRESSES, &addresses);
                 object.set_annotation(load_balancer::HOLD, "true");
             }
         }

@@ -10,7 +10,7 @@ use crate::assess::Assessment;
 use crate::cluster::Cluster;
 use crate::error::{ImportError, Result};
 use crate::inventory::Item;
-use crate::object::{defines_pods, subject};
+use crate::object::subject;
 use crate::report::Outcome;
 
 fn sample(workload: &Item) -> Option<Object> {
@@ -40,7 +40,7 @@ fn sample(workload: &Item) -> Option<Object> {
 pub(crate) async fn check(old: &Cluster, assessment: &mut Assessment<'_>) -> Result<()> {
     let running = assessment
         .moving()
-        .filter(|object| defines_pods(object) && object.ready() > 0);
+        .filter(|object| object.defines_pods() && object.ready() > 0);
     let running: Vec<_> = running.collect();
     for workload in running {
         let Some(pod) = sample(workload) else {

@@ -3,20 +3,23 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use ipnet::IpNet;
+use k8s_openapi::api::storage::v1::StorageClass;
 use pintle_kube_types::Object;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::foreign::{self, Fate, Program};
 use pintle_kube_types::lookup::{at, entries, text};
+use pintle_kube_types::references::Reference;
 use pintle_kube_types::storage::BETA_CLASS;
 use serde_json::{Map, Value};
 
 use crate::adapt::adapt;
+use crate::authors::{is_applied, is_authored};
 use crate::choices::{Choices, matches};
 use crate::inventory::{Inventory, Item};
 use crate::k3s::{self, Files};
 use crate::object::{
-    self, CLAIM, CLASS, CONFIG_MAP, DEFINITION, NETWORK_POLICY, NODE, POD, SECRET, SERVICE,
-    addresses, custom_owner, defines_pods, is_applied, is_authored, kind, name, namespace,
-    node_addresses, subject,
+    CLAIM, CLASS, CONFIG_MAP, DEFINITION, NETWORK_POLICY, NODE, POD, SECRET, SERVICE, kind, name,
+    namespace, subject,
 };
 use crate::policy::{self, Context};
 use crate::report::{self, Account, Outcome, Report, Sheet};
@@ -79,6 +82,7 @@ impl<'a> Assessment<'a> {
             source::check_settled(objects, &this.places, &mut this.sheet);
         }
         this.validate_objects(inputs.is_unrendered);
+        this.report_undecodable();
         this.validate_settings(inputs.check_settings);
         this.list_programs();
         this
@@ -112,7 +116,7 @@ impl<'a> Assessment<'a> {
         let has_service_lb = bundles("servicelb") || has(&foreign::SERVICE_LB);
         let needs_sharing = has(&foreign::SPEGEL);
         for (object, place) in objects.iter().zip(&self.places) {
-            let is_operated_pod = kind(object) == POD && custom_owner(object).is_some();
+            let is_operated_pod = kind(object) == POD && object.custom_owner().is_some();
             match *place {
                 Place::Moves => {
                     workloads::judge(object, objects, has_traefik, &mut self.sheet);
@@ -130,19 +134,17 @@ impl<'a> Assessment<'a> {
             }
             translate(object, objects, &context, &mut self.sheet);
         }
-        let on_nodes: HashSet<_> = objects
-            .all(NODE)
-            .flat_map(|node| node_addresses(node))
-            .collect();
+        let on_nodes: HashSet<_> = objects.all(NODE).flat_map(Item::node_addresses).collect();
         let services = || self.moving().filter(|object| kind(object) == SERVICE);
         let has_ingress = self
             .moving()
             .any(|object| kind(object) == ("networking.k8s.io", "Ingress"));
         let needs_traefik = has_traefik && (is_whole || has_ingress);
-        let has_balancer = services().any(|service| at(service, "/spec/type") == "LoadBalancer");
+        let has_balancer =
+            services().any(|service| service.service_spec().type_.or_zero() == "LoadBalancer");
         let needs_nodes = (has_service_lb && (is_whole || needs_traefik || has_balancer))
             || services()
-                .flat_map(|service| addresses(service))
+                .flat_map(Item::addresses)
                 .any(|address| on_nodes.contains(address));
         for (setting, is_needed, subject) in [
             ("traefik", needs_traefik, foreign::K3S_TRAEFIK.name),
@@ -231,6 +233,23 @@ impl<'a> Assessment<'a> {
         }
     }
 
+    /// Such an object reads as empty, so nothing that was judged about it holds.
+    fn report_undecodable(&mut self) {
+        for (object, place) in self.objects.iter().zip(&self.places) {
+            let Some(fault) = &object.fault else { continue };
+            let subject = subject(object);
+            let detail = format!("failed to decode it: {fault}");
+            let home = namespace(object);
+            let is_chosen = home.is_empty() || self.sheet.choices.includes(home);
+            match (object.uid(), place) {
+                // The move may have to stop it, or to read it for others.
+                (Some(_), _) if is_chosen => self.sheet.block(&subject, detail),
+                (None, Place::Moves) => self.sheet.add(Outcome::NotJudged, &subject, detail),
+                _ => self.sheet.add(Outcome::Note, &subject, detail),
+            }
+        }
+    }
+
     /// Leaves out the settings with which a server would not start. Some are valid only beside another.
     fn validate_settings(&mut self, check: CheckSettings) {
         let sheet = &mut self.sheet;
@@ -266,8 +285,8 @@ impl<'a> Assessment<'a> {
                     .entry(program.name)
                     .or_insert((program, 0, Vec::new()));
                 entry.1 += 1;
-                let is_root = object::controller(object).is_null();
-                if is_root && (defines_pods(object) || !scope::charts(object).is_empty()) {
+                let is_root = object.controller().is_none();
+                if is_root && (object.defines_pods() || !scope::charts(object).is_empty()) {
                     entry.2.push(subject(object));
                 }
             }
@@ -344,18 +363,20 @@ impl<'a> Assessment<'a> {
                 "this --waive or --skip matches nothing; spell it as the report does",
             );
         }
-        let volumes = self.objects.all(CLAIM).filter_map(|claim| {
-            claim
-                .claim_spec()
-                .storage_class_name
-                .as_deref()
-                .or(claim.annotation(BETA_CLASS))
-        });
-        let templates = self.objects.iter().flat_map(Item::claim_templates);
-        let templates =
-            templates.filter_map(|claim| claim.spec.as_ref()?.storage_class_name.as_deref());
+        let annotated = self
+            .objects
+            .all(CLAIM)
+            .filter_map(|claim| claim.annotation(BETA_CLASS));
+        let users = self
+            .objects
+            .iter()
+            .filter(|object| kind(object) == CLAIM || !object.claim_templates().is_empty());
+        let named = users
+            .flat_map(Item::references)
+            .filter(Reference::is::<StorageClass>)
+            .map(|class| class.name);
         let classes = self.objects.all(CLASS).map(|class| name(class));
-        let classes: HashSet<_> = volumes.chain(templates).chain(classes).collect();
+        let classes: HashSet<_> = annotated.chain(named).chain(classes).collect();
         for class in self.sheet.choices.classes.clone().into_keys() {
             if !classes.contains(&*class) {
                 self.sheet.add(

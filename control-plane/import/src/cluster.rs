@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::choices::Choices;
 use crate::error::{ImportError, Result};
-use crate::inventory::Inventory;
+use crate::inventory::{Inventory, Item};
 use crate::object::{self, group_of, name, namespace, subject};
 
 pub(crate) const OLD: &str = "the old cluster";
@@ -176,7 +176,37 @@ impl Cluster {
 
     /// The same in all namespaces, with their types.
     pub(crate) async fn inventory(&self, api_version: &str, kind: &str) -> Result<Inventory> {
-        Ok(Inventory::new(self.list(api_version, kind, "").await?))
+        self.inventory_in(api_version, kind, "").await
+    }
+
+    /// The same for one namespace. Both fail for an object that cannot be decoded.
+    pub(crate) async fn inventory_in(
+        &self,
+        api_version: &str,
+        kind: &str,
+        home: &str,
+    ) -> Result<Inventory> {
+        let all = Inventory::new(self.list(api_version, kind, home).await?);
+        all.iter().try_for_each(|item| self.require_decoded(item))?;
+        Ok(all)
+    }
+
+    /// Like [`Self::get`], with the typed form.
+    pub(crate) async fn item(&self, like: &Object) -> Result<Option<Item>> {
+        let item = self.get(like).await?.map(Item::from);
+        item.iter()
+            .try_for_each(|item| self.require_decoded(item))?;
+        Ok(item)
+    }
+
+    fn require_decoded(&self, item: &Item) -> Result<()> {
+        item.fault.clone().map_or(Ok(()), |reason| {
+            Err(ImportError::Decode {
+                cluster: self.role,
+                subject: subject(item),
+                reason,
+            })
+        })
     }
 
     /// Every stored object but Events and the Secrets of other namespaces, and what could not be read.
@@ -231,9 +261,9 @@ impl Cluster {
                 defining = objects.len();
             }
             if resource.kind == "APIService" {
-                let remote = objects
-                    .iter()
-                    .filter(|it| it.kind() == "APIService" && !object::backends(it).is_empty());
+                let remote = objects.iter().filter(|it| {
+                    it.kind() == "APIService" && !Item::from((*it).clone()).backends().is_empty()
+                });
                 aggregated = remote
                     .map(|it| text(at(it, "/spec/group")).to_owned())
                     .collect();

@@ -19,6 +19,12 @@ pub enum ImportError {
     },
     #[error("failed to {action}")]
     Api { action: String, source: ApiError },
+    #[error("failed to decode {subject} of {cluster}: {reason}")]
+    Decode {
+        cluster: &'static str,
+        subject: String,
+        reason: String,
+    },
     #[error("failed to use {}", path.display())]
     File { path: PathBuf, source: io::Error },
     #[error("failed to read {}: {reason}", path.display())]

@@ -1,48 +1,31 @@
-//! The objects of a cluster with indexes, and the typed form of each pod, workload, claim, volume and node.
+//! The objects of a cluster with indexes, each as JSON and through its type.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::ops::Deref;
-use std::sync::LazyLock;
 
-use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
-use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::{
-    Container, Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec,
-    PersistentVolumeSpec, Pod, PodSpec, PodTemplateSpec, ReplicationController, Volume,
+    Node, PersistentVolumeClaim, PersistentVolumeClaimSpec, PersistentVolumeSpec, Pod, PodSpec,
+    PodTemplateSpec, Service, ServiceSpec,
 };
-use pintle_kube_codec::Codec;
-use pintle_kube_types::lookup::text;
-use pintle_kube_types::{LabelSelector, Object};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::access::{Conditions, VolumeFields, Workload};
+use pintle_kube_types::references::{Reference, References, Use};
+use pintle_kube_types::selector::Labels;
+use pintle_kube_types::{LabelSelector, Object, job};
 
-use crate::object::{
-    ACCOUNT, CLAIM, CONFIG_MAP, DAEMON_SET, JOB, Kind, NODE, POD, SECRET, STATEFUL_SET, VOLUME,
-};
-use crate::object::{controller, key, kind, name, namespace};
+use crate::object::{DEFINITION, Kind, POD, group_of, is_custom, key, kind, name, namespace};
+use crate::typed::{Typed, decode};
 
-pub(crate) type Labels = BTreeMap<String, String>;
-
-#[derive(Clone, Debug)]
-pub(crate) enum Typed {
-    Pod(Box<Pod>),
-    Deployment(Box<Deployment>),
-    ReplicaSet(Box<ReplicaSet>),
-    StatefulSet(Box<StatefulSet>),
-    DaemonSet(Box<DaemonSet>),
-    ReplicationController(Box<ReplicationController>),
-    Job(Box<Job>),
-    CronJob(Box<CronJob>),
-    Claim(Box<PersistentVolumeClaim>),
-    Volume(Box<PersistentVolume>),
-    Node(Box<Node>),
-    /// Another kind, or an object that `validate` refuses.
-    Other,
-}
-
-/// An object, with all fields that it came with, and its typed form.
-#[derive(Clone, Debug)]
+/// An object with all fields that it came with, which is what gets copied, and its typed form, which is what gets read.
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Item {
     object: Object,
+    /// Also of a kind without a type.
+    pub(crate) meta: ObjectMeta,
     pub(crate) typed: Typed,
+    /// Why it cannot be decoded. It then reads as empty, so that must be reported.
+    pub(crate) fault: Option<String>,
 }
 
 impl Deref for Item {
@@ -55,78 +38,68 @@ impl Deref for Item {
 
 impl From<Object> for Item {
     fn from(object: Object) -> Self {
-        fn decode<T: Codec>(object: &Object, wrap: fn(Box<T>) -> Typed) -> Typed {
-            T::from_json_map(&object.0).map_or(Typed::Other, |typed| wrap(Box::new(typed)))
+        let meta = object
+            .metadata()
+            .map(|fields| decode::<ObjectMeta>(fields, &object))
+            .transpose();
+        let typed = Typed::decode(&object);
+        let error = meta.as_ref().err().or(typed.as_ref().err());
+        let fault = error.map(ToString::to_string);
+        Self {
+            meta: meta.ok().flatten().unwrap_or_default(),
+            typed: typed.unwrap_or_default(),
+            fault,
+            object,
         }
-        let typed = match kind(&object) {
-            POD => decode(&object, Typed::Pod),
-            ("apps", "Deployment") => decode(&object, Typed::Deployment),
-            ("apps", "ReplicaSet") => decode(&object, Typed::ReplicaSet),
-            STATEFUL_SET => decode(&object, Typed::StatefulSet),
-            DAEMON_SET => decode(&object, Typed::DaemonSet),
-            ("", "ReplicationController") => decode(&object, Typed::ReplicationController),
-            JOB => decode(&object, Typed::Job),
-            ("batch", "CronJob") => decode(&object, Typed::CronJob),
-            CLAIM => decode(&object, Typed::Claim),
-            VOLUME => decode(&object, Typed::Volume),
-            NODE => decode(&object, Typed::Node),
-            _ => Typed::Other,
-        };
-        Self { object, typed }
     }
 }
 
 impl Item {
     pub(crate) fn pod(&self) -> Option<&Pod> {
-        match &self.typed {
-            Typed::Pod(pod) => Some(pod),
-            _ => None,
-        }
+        self.typed.get()
     }
 
     pub(crate) fn node(&self) -> Option<&Node> {
-        match &self.typed {
-            Typed::Node(node) => Some(node),
-            _ => None,
-        }
+        self.typed.get()
     }
 
-    /// Empty for another kind, as are the next two.
+    /// Empty for another kind, as are the next three.
     pub(crate) fn claim_spec(&self) -> &PersistentVolumeClaimSpec {
-        static EMPTY: LazyLock<PersistentVolumeClaimSpec> = LazyLock::new(Default::default);
         match &self.typed {
-            Typed::Claim(claim) => claim.spec.as_ref().unwrap_or(&EMPTY),
-            _ => &EMPTY,
+            Typed::PersistentVolumeClaim(claim) => &claim.spec,
+            _ => &None,
         }
+        .or_zero()
     }
 
     pub(crate) fn volume_spec(&self) -> &PersistentVolumeSpec {
-        static EMPTY: LazyLock<PersistentVolumeSpec> = LazyLock::new(Default::default);
         match &self.typed {
-            Typed::Volume(volume) => volume.spec.as_ref().unwrap_or(&EMPTY),
-            _ => &EMPTY,
+            Typed::PersistentVolume(volume) => &volume.spec,
+            _ => &None,
         }
+        .or_zero()
+    }
+
+    pub(crate) fn service_spec(&self) -> &ServiceSpec {
+        match &self.typed {
+            Typed::Service(service) => &service.spec,
+            _ => &None,
+        }
+        .or_zero()
     }
 
     /// The specification of a pod, or of a workload's pods.
     pub(crate) fn pod_spec(&self) -> &PodSpec {
-        static EMPTY: LazyLock<PodSpec> = LazyLock::new(Default::default);
-        let own = self.pod().map(|pod| &pod.spec);
-        let spec = own.or(self.template().map(|template| &template.spec));
-        spec.and_then(Option::as_ref).unwrap_or(&EMPTY)
+        match (self.pod(), self.template()) {
+            (Some(pod), _) => &pod.spec,
+            (_, Some(template)) => &template.spec,
+            _ => &None,
+        }
+        .or_zero()
     }
 
-    pub(crate) fn template(&self) -> Option<&PodTemplateSpec> {
-        match &self.typed {
-            Typed::Deployment(deployment) => Some(&deployment.spec.template),
-            Typed::ReplicaSet(set) => set.spec.template.as_ref(),
-            Typed::StatefulSet(set) => Some(&set.spec.template),
-            Typed::DaemonSet(set) => Some(&set.spec.template),
-            Typed::ReplicationController(set) => set.spec.as_ref()?.template.as_ref(),
-            Typed::Job(job) => Some(&job.spec.as_ref()?.template),
-            Typed::CronJob(job) => Some(&job.spec.job_template.spec.as_ref()?.template),
-            _ => None,
-        }
+    fn template(&self) -> Option<&PodTemplateSpec> {
+        self.typed.workload().map(Workload::template)
     }
 
     pub(crate) fn pod_labels(&self) -> Option<&Labels> {
@@ -136,12 +109,117 @@ impl Item {
             .as_ref()
     }
 
-    /// Init containers too.
-    pub(crate) fn containers(&self) -> impl Iterator<Item = &Container> {
-        let spec = self.pod_spec();
-        spec.containers
+    /// The objects that it names.
+    pub(crate) fn references(&self) -> Vec<Reference<'_>> {
+        self.typed.referrer().map_or_default(References::references)
+    }
+
+    pub(crate) fn owners(&self) -> &[OwnerReference] {
+        self.meta.owners()
+    }
+
+    pub(crate) fn controller(&self) -> Option<&OwnerReference> {
+        self.meta.controller()
+    }
+
+    /// Whether its controller is of this kind.
+    pub(crate) fn is_controlled_by(&self, kind: &str) -> bool {
+        self.controller().is_some_and(|owner| owner.kind == kind)
+    }
+
+    /// The API group of a custom resource that owns it.
+    pub(crate) fn custom_owner(&self) -> Option<&str> {
+        let mut groups = self
+            .owners()
             .iter()
-            .chain(spec.init_containers.iter().flatten())
+            .map(|owner| group_of(&owner.api_version));
+        groups.find(|group| is_custom(group))
+    }
+
+    /// Whether it creates pods and is not a revision of a Deployment.
+    pub(crate) fn is_workload(&self) -> bool {
+        match kind(self) {
+            ("apps", "ReplicaSet") => !self.is_controlled_by("Deployment"),
+            ("apps", "Deployment" | "StatefulSet" | "DaemonSet")
+            | ("batch", "Job" | "CronJob")
+            | ("", "ReplicationController") => true,
+            _ => false,
+        }
+    }
+
+    /// Whether it is a workload, or a pod that no built-in controller has made.
+    pub(crate) fn defines_pods(&self) -> bool {
+        self.is_workload()
+            || (kind(self) == POD && (self.controller().is_none() || self.custom_owner().is_some()))
+    }
+
+    /// The namespaces and names of the Services that the API server calls because of it.
+    pub(crate) fn backends(&self) -> Vec<(&str, &str)> {
+        let clients: Vec<_> = match &self.typed {
+            Typed::MutatingWebhookConfiguration(all) => all
+                .webhooks
+                .or_zero()
+                .iter()
+                .map(|hook| &hook.client_config)
+                .collect(),
+            Typed::ValidatingWebhookConfiguration(all) => all
+                .webhooks
+                .or_zero()
+                .iter()
+                .map(|hook| &hook.client_config)
+                .collect(),
+            Typed::APIService(api) => {
+                let service = api.spec.iter().filter_map(|spec| spec.service.as_ref());
+                return service
+                    .map(|service| (service.namespace.or_zero(), service.name.or_zero()))
+                    .collect();
+            }
+            // Decoding a CRD would decode its whole schema.
+            _ if kind(self) == DEFINITION => {
+                let field = |name| {
+                    self.str_at(&[
+                        "spec",
+                        "conversion",
+                        "webhook",
+                        "clientConfig",
+                        "service",
+                        name,
+                    ])
+                };
+                return Vec::from_iter(field("namespace").zip(field("name")));
+            }
+            _ => Vec::new(),
+        };
+        let services = clients
+            .into_iter()
+            .filter_map(|client| client.service.as_ref());
+        services
+            .map(|service| (service.namespace.as_str(), service.name.as_str()))
+            .collect()
+    }
+
+    /// The addresses of a Service's load balancer.
+    pub(crate) fn addresses(&self) -> Vec<&str> {
+        let service = self.typed.get::<Service>().into_iter();
+        let all = service.flat_map(|service| {
+            service
+                .status
+                .or_zero()
+                .load_balancer
+                .or_zero()
+                .ingress
+                .or_zero()
+        });
+        all.filter_map(|entry| entry.ip.as_deref()).collect()
+    }
+
+    /// The addresses of a node of all types, so also its name.
+    pub(crate) fn node_addresses(&self) -> impl Iterator<Item = &str> {
+        let all = self
+            .node()
+            .into_iter()
+            .flat_map(|node| node.status.or_zero().addresses.or_zero());
+        all.map(|entry| entry.address.as_str())
     }
 
     /// Those of the main containers.
@@ -150,26 +228,20 @@ impl Item {
         containers.filter_map(|container| container.image.as_deref())
     }
 
-    pub(crate) fn volumes(&self) -> &[Volume] {
-        self.pod_spec().volumes.as_deref().unwrap_or_default()
-    }
-
     /// The claims that a pod or a template names.
     pub(crate) fn claims(&self) -> impl Iterator<Item = &str> {
-        let volumes = self.volumes().iter();
-        volumes.filter_map(|volume| Some(&*volume.persistent_volume_claim.as_ref()?.claim_name))
+        self.pod_spec()
+            .volumes
+            .or_zero()
+            .iter()
+            .filter_map(VolumeFields::claim)
     }
 
     pub(crate) fn claim_templates(&self) -> &[PersistentVolumeClaim] {
         let Typed::StatefulSet(set) = &self.typed else {
             return &[];
         };
-        (set.spec.volume_claim_templates.as_deref()).unwrap_or_default()
-    }
-
-    pub(crate) fn account(&self) -> &str {
-        let account = self.pod_spec().service_account_name.as_deref();
-        account.filter(|name| !name.is_empty()).unwrap_or("default")
+        set.spec.volume_claim_templates.or_zero()
     }
 
     /// `None` for a kind that is not scaled.
@@ -204,11 +276,7 @@ impl Item {
             Typed::StatefulSet(set) => set.status.as_ref()?.ready_replicas,
             Typed::ReplicationController(set) => set.status.as_ref()?.ready_replicas,
             Typed::DaemonSet(set) => Some(set.status.as_ref()?.number_ready),
-            Typed::Pod(pod) => {
-                let mut conditions = pod.status.as_ref()?.conditions.iter().flatten();
-                let ready = conditions.find(|condition| condition.type_ == "Ready")?;
-                Some((ready.status == "True").into())
-            }
+            Typed::Pod(pod) => Some(pod.is_ready().into()),
             _ => None,
         };
         count().unwrap_or(0)
@@ -258,31 +326,38 @@ impl Item {
         suspend == Some(true)
     }
 
-    pub(crate) fn phase(&self) -> &str {
-        let phase = || match &self.typed {
-            Typed::Pod(pod) => pod.status.as_ref()?.phase.as_deref(),
-            Typed::Volume(volume) => volume.status.as_ref()?.phase.as_deref(),
-            _ => None,
-        };
-        phase().unwrap_or_default()
+    /// The phase of a PersistentVolume.
+    pub(crate) fn volume_phase(&self) -> &str {
+        match &self.typed {
+            Typed::PersistentVolume(volume) => volume.status.or_zero().phase.or_zero(),
+            _ => "",
+        }
     }
 
     pub(crate) fn has_finished(&self) -> bool {
         match &self.typed {
-            Typed::Pod(_) => matches!(self.phase(), "Succeeded" | "Failed"),
-            Typed::Job(job) => (job.status.iter())
-                .flat_map(|status| status.conditions.iter().flatten())
-                .any(|end| matches!(&*end.type_, "Complete" | "Failed") && end.status == "True"),
+            Typed::Pod(pod) => pod.has_ended(),
+            Typed::Job(job) => job::finished(job.status.or_zero()).is_some(),
             _ => false,
         }
     }
 
     pub(crate) fn is_ready_node(&self) -> bool {
-        let status = self.node().and_then(|node| node.status.as_ref());
-        let mut conditions = status
-            .into_iter()
-            .flat_map(|status| status.conditions.iter().flatten());
-        conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
+        self.node().is_some_and(Conditions::is_ready)
+    }
+
+    /// A pod as its workload would create it, but for the name. A pod stays as it is.
+    pub(crate) fn new_pod(&self) -> Pod {
+        let mut pod = self.pod().cloned().unwrap_or_else(|| Pod {
+            metadata: self
+                .template()
+                .and_then(|template| template.metadata.clone())
+                .unwrap_or_default(),
+            spec: Some(self.pod_spec().clone()),
+            status: None,
+        });
+        pod.metadata.namespace = Some(namespace(self).to_owned());
+        pod
     }
 
     fn selector(&self) -> Option<&k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector> {
@@ -339,8 +414,9 @@ impl<'a, T: Copy> Owners<'a, T> {
 
     pub(crate) fn any(&self, pod: &Item, wanted: impl Fn(T, &Item) -> bool) -> bool {
         let index: &HashMap<[&str; 3], _> = &self.0;
-        let job = text(&controller(pod)["name"])
-            .rsplit_once('-')
+        let job = pod
+            .controller()
+            .and_then(|job| job.name.rsplit_once('-'))
             .unwrap_or_default();
         let others = [
             ("/pod", pod.uid().unwrap_or_default()),
@@ -418,6 +494,19 @@ impl Inventory {
         self.items.get(self.position(kind, home, name)?)
     }
 
+    /// The position of the object that `referrer` names.
+    pub(crate) fn resolve(&self, referrer: &Object, reference: &Reference<'_>) -> Option<usize> {
+        let kind = (reference.group, reference.kind);
+        let home = reference.namespace.unwrap_or(namespace(referrer));
+        let local = self.position(kind, home, reference.name);
+        // A data source or a backend can be of any kind, but is never cluster-scoped.
+        let is_local = matches!(reference.usage, Use::DataSource | Use::Backend);
+        local.or_else(|| {
+            self.position(kind, "", reference.name)
+                .filter(|_| !is_local)
+        })
+    }
+
     pub(crate) fn all<'a>(
         &'a self,
         kind: Kind<'_>,
@@ -431,101 +520,5 @@ impl Inventory {
 
     pub(crate) fn objects(&self) -> Vec<&Object> {
         self.items.iter().map(Deref::deref).collect()
-    }
-}
-
-/// An object that a pod names.
-pub(crate) struct Reference<'a> {
-    pub(crate) kind: Kind<'static>,
-    pub(crate) name: &'a str,
-    /// The keys that it must have.
-    pub(crate) keys: Vec<&'a str>,
-    pub(crate) is_optional: bool,
-}
-
-impl Item {
-    /// The ServiceAccount, ConfigMaps, Secrets and claims of a pod or a template.
-    pub(crate) fn references(&self) -> Vec<Reference<'_>> {
-        let mut found = Vec::new();
-        let mut add = |kind, name, keys, optional: Option<bool>| {
-            found.push(Reference {
-                kind,
-                name,
-                keys,
-                is_optional: optional == Some(true),
-            });
-        };
-        macro_rules! files {
-            ($kind:expr, $source:expr, $name:expr) => {{
-                let keys = $source.items.iter().flatten().map(|item| &*item.key);
-                add($kind, $name, keys.collect(), $source.optional);
-            }};
-        }
-        add(ACCOUNT, self.account(), Vec::new(), None);
-        for claim in self.claims() {
-            add(CLAIM, claim, Vec::new(), None);
-        }
-        for volume in self.volumes() {
-            if let Some(source) = &volume.config_map {
-                files!(CONFIG_MAP, source, &source.name);
-            }
-            if let Some(source) = &volume.secret {
-                files!(
-                    SECRET,
-                    source,
-                    source.secret_name.as_deref().unwrap_or_default()
-                );
-            }
-            for part in volume
-                .projected
-                .iter()
-                .flat_map(|all| all.sources.iter().flatten())
-            {
-                if let Some(source) = &part.config_map {
-                    files!(CONFIG_MAP, source, &source.name);
-                }
-                if let Some(source) = &part.secret {
-                    files!(SECRET, source, &source.name);
-                }
-            }
-        }
-        for container in self.containers() {
-            for all in container.env_from.iter().flatten() {
-                if let Some(source) = &all.config_map_ref {
-                    add(CONFIG_MAP, &source.name, Vec::new(), source.optional);
-                }
-                if let Some(source) = &all.secret_ref {
-                    add(SECRET, &source.name, Vec::new(), source.optional);
-                }
-            }
-            for one in container
-                .env
-                .iter()
-                .flatten()
-                .flat_map(|variable| &variable.value_from)
-            {
-                if let Some(source) = &one.config_map_key_ref {
-                    add(CONFIG_MAP, &source.name, vec![&source.key], source.optional);
-                }
-                if let Some(source) = &one.secret_key_ref {
-                    add(SECRET, &source.name, vec![&source.key], source.optional);
-                }
-            }
-        }
-        found
-    }
-
-    /// A pod as its workload would create it, but for the name. A pod stays as it is.
-    pub(crate) fn new_pod(&self) -> Pod {
-        let mut pod = self.pod().cloned().unwrap_or_else(|| Pod {
-            metadata: self
-                .template()
-                .and_then(|template| template.metadata.clone())
-                .unwrap_or_default(),
-            spec: Some(self.pod_spec().clone()),
-            status: None,
-        });
-        pod.metadata.namespace = Some(namespace(self).to_owned());
-        pod
     }
 }

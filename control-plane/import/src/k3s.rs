@@ -1,7 +1,8 @@
 //! Translates k3s's `config.yaml`, its flags and its `registries.yaml` into settings. No credential is copied.
 
 use pintle_kube_types::Object;
-use pintle_kube_types::lookup::{at, entries, items, text};
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::lookup::{entries, items, text};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -288,9 +289,7 @@ impl Files {
 }
 
 fn internal_ip(node: &Item) -> Option<Value> {
-    let mut addresses = node.node()?.status.as_ref()?.addresses.iter().flatten();
-    let found = addresses.find(|address| address.type_ == "InternalIP")?;
-    Some(found.address.as_str().into())
+    Some(node.node()?.internal_ips().next()?.to_string().into())
 }
 
 /// Translates what the nodes record and the files say. Returns the settings of the first server, unless the source is no k3s.
@@ -305,7 +304,7 @@ pub(crate) fn translate(
     let mut machines: Vec<_> = recorded.collect();
     let first = machines.iter().position(|(_, (_, is_server))| *is_server);
     let first = first.map(|position| machines.remove(position));
-    if first.is_none() && given.is_none() && !objects.all(NODE).any(|node| is_k3s(node)) {
+    if first.is_none() && given.is_none() && !objects.all(NODE).any(is_k3s) {
         return None;
     }
     // What the server runs with counts more than a file, which may have changed since.
@@ -443,6 +442,9 @@ fn registries(file: &Value, sheet: &mut Sheet) {
 }
 
 /// Whether a node runs k3s.
-fn is_k3s(node: &Object) -> bool {
-    text(at(node, "/status/nodeInfo/kubeletVersion")).contains("+k3s")
+fn is_k3s(node: &Item) -> bool {
+    let info = node
+        .node()
+        .map(|node| node.status.or_zero().node_info.or_zero());
+    info.is_some_and(|info| info.kubelet_version.contains("+k3s"))
 }

@@ -10,11 +10,13 @@
 //! ```
 
 // Layer: types
+mod authors;
 mod choices;
 mod error;
 mod inventory;
 mod object;
 mod report;
+mod typed;
 
 // Layer: translations
 mod balancer;

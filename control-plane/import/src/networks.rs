@@ -1,12 +1,13 @@
 //! Reads the configuration of the old network: Cilium's, Calico's, Flannel's and kube-vip's.
 
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::lookup::{at, entries, text};
 use pintle_kube_types::{Object, foreign};
 use serde_json::Value;
 
 use crate::inventory::Item;
 use crate::keys::{CALICO, CILIUM};
-use crate::object::{CONFIG_MAP, controller, kind, name, subject};
+use crate::object::{CONFIG_MAP, kind, name, subject};
 use crate::report::Sheet;
 
 /// The program that reads a ConfigMap, if it is one of these.
@@ -62,7 +63,8 @@ fn flannel(map: &Object, sheet: &mut Sheet) {
 fn api_address(workload: &Item, sheet: &mut Sheet) {
     let variable = |wanted: &str| {
         let mut all = workload
-            .containers()
+            .pod_spec()
+            .all_containers()
             .flat_map(|container| container.env.iter().flatten());
         all.find(|variable| variable.name == wanted)?
             .value
@@ -95,11 +97,12 @@ pub(crate) fn translate(object: &Item, program: &foreign::Program, sheet: &mut S
         for (field, value) in entries(at(object, pointer)) {
             calico(&subject(object), kind, field, &word(value), sheet);
         }
-    } else if *program == foreign::KUBE_VIP && controller(object)["kind"] != "DaemonSet" {
+    } else if *program == foreign::KUBE_VIP && !object.is_controlled_by("DaemonSet") {
         api_address(object, sheet);
     } else if *program == foreign::CALICO && kind == "DaemonSet" {
         for variable in object
-            .containers()
+            .pod_spec()
+            .all_containers()
             .flat_map(|container| container.env.iter().flatten())
         {
             if let Some(field) = variable.name.strip_prefix("FELIX_") {

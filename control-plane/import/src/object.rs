@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 pub(crate) use pintle_kube_types::foreign::{IMPORT_ID, IMPORT_REPLICAS as REPLICAS};
-use pintle_kube_types::lookup::{at, entries, items, text};
+use pintle_kube_types::lookup::{entries, text};
 use pintle_kube_types::{LabelSelector, Object};
 use pintle_util::sort::CollectTree as _;
 use serde::Deserialize;
@@ -77,92 +77,6 @@ pub(crate) fn is_custom(group: &str) -> bool {
     group.contains('.') && group.strip_suffix(".k8s.io").is_none()
 }
 
-pub(crate) fn owners(object: &Object) -> &[Value] {
-    items(at(object, "/metadata/ownerReferences"))
-}
-
-/// The reference to an object's controller, or null.
-pub(crate) fn controller(object: &Object) -> &Value {
-    let found = owners(object).iter().find(|it| it["controller"] == true);
-    found.unwrap_or(&Value::Null)
-}
-
-/// The API group of a custom resource that owns the object.
-pub(crate) fn custom_owner(object: &Object) -> Option<&str> {
-    let groups = owners(object).iter();
-    (groups.map(|it| group_of(text(&it["apiVersion"])))).find(|it| is_custom(it))
-}
-
-/// Whether the object creates pods and is not a revision of a Deployment.
-pub(crate) fn is_workload(object: &Object) -> bool {
-    match kind(object) {
-        ("apps", "ReplicaSet") => controller(object)["kind"] != "Deployment",
-        ("apps", "Deployment" | "StatefulSet" | "DaemonSet")
-        | ("batch", "Job" | "CronJob")
-        | ("", "ReplicationController") => true,
-        _ => false,
-    }
-}
-
-/// Whether it is a workload, or a pod that no built-in controller has made.
-pub(crate) fn defines_pods(object: &Object) -> bool {
-    is_workload(object)
-        || (kind(object) == POD && (controller(object).is_null() || custom_owner(object).is_some()))
-}
-
-/// The field managers of a control plane, by their first letters.
-const SYSTEM_MANAGERS: [&str; 10] = [
-    "kube-apiserver",
-    "kube-controller-manager",
-    "kubeadm",
-    "kubelet",
-    "clusterrole-aggregation-controller",
-    "api-priority-and-fairness",
-    "k3s",
-    "deploy@",
-    "helm-controller@",
-    "pintle",
-];
-const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
-
-pub(crate) fn managers(object: &Object) -> impl Iterator<Item = &str> {
-    let entries = items(at(object, "/metadata/managedFields")).iter();
-    entries.map(|entry| text(&entry["manager"]))
-}
-
-/// Whether it is a manifest, or another client than the control plane has written it.
-pub(crate) fn is_authored(object: &Object) -> bool {
-    let is_system = |manager: &str| {
-        manager != "pintle-import" && SYSTEM_MANAGERS.iter().any(|own| manager.starts_with(own))
-    };
-    object.uid().is_none()
-        || object.annotation(LAST_APPLIED).is_some()
-        || !managers(object).all(is_system)
-}
-
-/// Whether a client has set this field of the spec. The scheduler's choice of a node has no manager.
-pub(crate) fn has_field(object: &Object, field: &str) -> bool {
-    let mut entries = items(at(object, "/metadata/managedFields")).iter();
-    entries.any(|entry| !entry["fieldsV1"]["f:spec"][format!("f:{field}")].is_null())
-}
-
-/// Whether a manifest that will be applied again sets this field of the spec.
-pub(crate) fn is_applied(object: &Object, field: &str) -> bool {
-    let is_hook = object.annotation("helm.sh/hook").is_some();
-    let is_applier = |entry: &&Value| {
-        let manager = text(&entry["manager"]);
-        entry["operation"] == "Apply"
-            || manager.ends_with("-apply")
-            || ["helm", "argocd", "deploy@"]
-                .iter()
-                .any(|tool| manager.starts_with(tool))
-    };
-    let mut entries = items(at(object, "/metadata/managedFields"))
-        .iter()
-        .filter(is_applier);
-    !is_hook && entries.any(|entry| !entry["fieldsV1"]["f:spec"][format!("f:{field}")].is_null())
-}
-
 pub(crate) fn labels(value: &Value) -> BTreeMap<String, String> {
     let pairs = entries(value).map(|(key, it)| (key.to_owned(), text(it).to_owned()));
     pairs.collect_tree()
@@ -178,33 +92,6 @@ pub(crate) fn selects(selector: &Value, of: &Value) -> bool {
         .ok()
         .and_then(|it| LabelSelector::from_typed(it.as_ref()).ok());
     parsed.is_some_and(|it| it.matches_labels(Some(&labels(of))))
-}
-
-/// The Services, as references with `namespace` and `name`, that the API server calls because of this object.
-pub(crate) fn backends(object: &Object) -> Vec<&Value> {
-    let mut found = match kind(object) {
-        ("admissionregistration.k8s.io", _) => {
-            let webhooks = items(at(object, "/webhooks")).iter();
-            webhooks.map(|it| &it["clientConfig"]["service"]).collect()
-        }
-        ("apiregistration.k8s.io", _) => vec![at(object, "/spec/service")],
-        DEFINITION => vec![at(object, "/spec/conversion/webhook/clientConfig/service")],
-        _ => Vec::new(),
-    };
-    found.retain(|it| it.is_object());
-    found
-}
-
-/// The addresses of a Service's load balancer.
-pub(crate) fn addresses(service: &Object) -> Vec<&str> {
-    let all = items(at(service, "/status/loadBalancer/ingress")).iter();
-    all.filter_map(|it| it["ip"].as_str()).collect()
-}
-
-/// The addresses of a node, and its name.
-pub(crate) fn node_addresses(node: &Object) -> impl Iterator<Item = &str> {
-    let all = items(at(node, "/status/addresses")).iter();
-    all.map(|it| text(&it["address"]))
 }
 
 /// Drops the fields that are null or an empty list.

@@ -8,8 +8,10 @@ use pintle_kube_types::placement;
 use pintle_util::sort::{CollectTree as _, Tree};
 use serde_json::Value;
 
-use crate::inventory::{Inventory, Item, Typed};
-use crate::object::{self, controller, defines_pods, name};
+use crate::authors::has_field;
+use crate::inventory::{Inventory, Item};
+use crate::object::{self, name};
+use crate::typed::Typed;
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
@@ -84,11 +86,10 @@ impl<'a> Consumer<'a> {
     pub(crate) fn new(source: &'a Item, nodes: &BTreeMap<String, String>) -> Self {
         let (mut pod, mut workload) = (renamed(source, nodes).new_pod(), object::subject(source));
         if let Some(spec) = pod.spec.as_mut().filter(|_| source.pod().is_some()) {
-            spec.node_name
-                .take_if(|_| !object::has_field(source, "nodeName"));
-            workload = controller(source)["uid"]
-                .as_str()
-                .map_or(workload, str::to_owned);
+            spec.node_name.take_if(|_| !has_field(source, "nodeName"));
+            workload = source
+                .controller()
+                .map_or(workload, |owner| owner.uid.clone());
         }
         Self {
             source,
@@ -116,7 +117,7 @@ pub(crate) fn groups<'a>(
     let mut consumers = Vec::new();
     for source in objects
         .within(home)
-        .filter(|it| defines_pods(it) && !it.has_finished())
+        .filter(|it| it.defines_pods() && !it.has_finished())
     {
         let mut ordinals = BTreeMap::<i32, Vec<&str>>::new();
         for template in source.claim_templates() {

@@ -12,6 +12,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use pintle_kube_types::Object;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_util::sort::Order as _;
 use serde_json::{Value, json};
@@ -20,10 +21,11 @@ use self::addresses::Addresses;
 pub(crate) use self::addresses::pod_cidrs;
 use crate::inventory::{Inventory, Item};
 use crate::object::{
-    self, CONFIG_MAP, NAME_LABEL, NETWORK_POLICY, kind, name, namespace, pruned, selects, subject,
+    self, CONFIG_MAP, NAME_LABEL, kind, name, namespace, pruned, selects, subject,
 };
 use crate::report::{Outcome, Sheet};
 use crate::scope::Place;
+use crate::typed::Typed;
 
 /// The most rules, peers, protocols, networks or names in a list of a ClusterNetworkPolicy.
 const LIST: usize = 25;
@@ -529,11 +531,12 @@ fn need_strict_egress(sheet: &mut Sheet) {
 }
 
 /// Reports how a policy of Kubernetes that moves as it is would change its meaning.
-pub(crate) fn judge(policy: &Object, context: &Context<'_>, sheet: &mut Sheet) {
-    if kind(policy) == NETWORK_POLICY {
-        let types = items(at(policy, "/spec/policyTypes"));
+pub(crate) fn judge(policy: &Item, context: &Context<'_>, sheet: &mut Sheet) {
+    if let Typed::NetworkPolicy(typed) = &policy.typed {
+        let spec = typed.spec.or_zero();
+        let types = spec.policy_types.or_zero();
         if types.iter().any(|type_| type_ == "Egress")
-            || types.is_empty() && !items(at(policy, "/spec/egress")).is_empty()
+            || types.is_empty() && !spec.egress.or_zero().is_empty()
         {
             need_strict_egress(sheet);
         }

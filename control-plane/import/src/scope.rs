@@ -2,20 +2,27 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
+use k8s_openapi::api::core::v1::ServiceAccount;
+use k8s_openapi::api::rbac::v1::{PolicyRule, RoleRef, Subject};
+use k8s_openapi::api::storage::v1::StorageClass;
 use pintle_kube_types::Object;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::foreign::{self, Convention, PROGRAMS, Program};
 use pintle_kube_types::lookup::{at, items, text};
+use pintle_kube_types::references::{self, Use};
+use pintle_kube_types::selector::contains_all;
 use pintle_transfer::partial_restore::portable;
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use crate::authors::{is_authored, managers};
 use crate::choices::Choices;
 use crate::inventory::{Inventory, Item};
 use crate::networks;
 use crate::object::{
     self, ACCOUNT, CLASS, CONFIG_MAP, DEFINITION, IMPORT_ID, JOB, NAMESPACE, POD, RBAC, SECRET,
-    SERVICE, STOPPED, VOLUME, backends, controller, defines_pods, is_authored, kind, managers,
-    name, namespace, owners, selects, subject,
+    SERVICE, STOPPED, VOLUME, kind, name, namespace, subject,
 };
+use crate::typed::Typed;
 
 // Reasons for which an object is left behind.
 pub(crate) const CONTROL_PLANE: &str = "it is part of the old control plane";
@@ -98,7 +105,7 @@ pub(crate) fn runs(object: &Item) -> Option<&'static Program> {
         return Some(&foreign::K3S_TRAEFIK);
     }
     PROGRAMS.iter().copied().find(|program| {
-        (defines_pods(object) && object.images().any(|it| program.has_image(home, it)))
+        (object.defines_pods() && object.images().any(|it| program.has_image(home, it)))
             || (charts.iter().any(|it| program.has_name(it))
                 && (!program.is_system_only || matches!(home, "" | "kube-system")))
     })
@@ -136,15 +143,15 @@ fn release(object: &Object) -> Option<(&str, &str)> {
 }
 
 /// Why an object belongs to the old cluster itself. A name counts only for an object that no other client has written.
-fn infrastructure(object: &Object) -> Option<&'static str> {
+fn infrastructure(object: &Item) -> Option<&'static str> {
     let (home, name) = (namespace(object), name(object));
     let is_named = |prefixes: &[&str]| {
         !is_authored(object) && prefixes.iter().any(|start| name.starts_with(start))
     };
     let is_own = match kind(object) {
         _ if object.label(IMPORT_ID).is_some() => return Some("an import has made it"),
-        POD if controller(object)["kind"] == "Node" => return Some(STATIC),
-        _ if owners(object).iter().any(|owner| owner["kind"] == "Node") => return Some(MACHINES),
+        POD if object.is_controlled_by("Node") => return Some(STATIC),
+        _ if object.owners().iter().any(|owner| owner.kind == "Node") => return Some(MACHINES),
         ("", "Node")
         | ("storage.k8s.io", "CSINode" | "VolumeAttachment")
         | ("resource.k8s.io", "ResourceSlice") => {
@@ -172,7 +179,7 @@ fn infrastructure(object: &Object) -> Option<&'static str> {
         // The API keeps the prefix for its own.
         ("scheduling.k8s.io", "PriorityClass") => name.starts_with("system-"),
         ("apiregistration.k8s.io", _) => {
-            backends(object).is_empty() || at(object, "/spec/group") == "metrics.k8s.io"
+            object.backends().is_empty() || at(object, "/spec/group") == "metrics.k8s.io"
         }
         (RBAC, _) => {
             object.label(BOOTSTRAPPING).is_some()
@@ -202,17 +209,30 @@ fn infrastructure(object: &Object) -> Option<&'static str> {
     is_own.then_some(CONTROL_PLANE)
 }
 
+/// The role and the subjects of a binding.
+fn grant(binding: &Item) -> Option<(&RoleRef, &[Subject])> {
+    match &binding.typed {
+        Typed::RoleBinding(binding) => Some((&binding.role_ref, binding.subjects.or_zero())),
+        Typed::ClusterRoleBinding(binding) => Some((&binding.role_ref, binding.subjects.or_zero())),
+        _ => None,
+    }
+}
+
+fn subjects(binding: &Item) -> &[Subject] {
+    grant(binding).map_or_default(|(_, subjects)| subjects)
+}
+
 /// The namespace and name of each ServiceAccount of a binding.
-fn accounts(binding: &Object) -> impl Iterator<Item = (&str, &str)> {
-    let subjects = items(at(binding, "/subjects")).iter();
-    subjects
-        .filter(|subject| subject["kind"] == "ServiceAccount")
-        .map(|subject| {
-            (
-                subject["namespace"].as_str().unwrap_or(namespace(binding)),
-                text(&subject["name"]),
-            )
-        })
+fn accounts(binding: &Item) -> impl Iterator<Item = (&str, &str)> {
+    let accounts = subjects(binding)
+        .iter()
+        .filter(|subject| subject.kind == "ServiceAccount");
+    accounts.map(|account| {
+        (
+            account.namespace.as_deref().unwrap_or(namespace(binding)),
+            account.name.as_str(),
+        )
+    })
 }
 
 fn bindings(objects: &Inventory) -> impl Iterator<Item = &Item> {
@@ -220,35 +240,57 @@ fn bindings(objects: &Inventory) -> impl Iterator<Item = &Item> {
 }
 
 /// The position of a binding's role.
-fn role(binding: &Object, objects: &Inventory) -> Option<usize> {
-    let role = at(binding, "/roleRef");
-    let home = if role["kind"] == "Role" {
+fn role(binding: &Item, objects: &Inventory) -> Option<usize> {
+    let (role, _) = grant(binding)?;
+    let home = if role.kind == "Role" {
         namespace(binding)
     } else {
         ""
     };
-    objects.position((RBAC, text(&role["kind"])), home, text(&role["name"]))
+    objects.position((RBAC, &role.kind), home, &role.name)
+}
+
+fn rules(role: &Item) -> &[PolicyRule] {
+    match &role.typed {
+        Typed::Role(role) => role.rules.or_zero(),
+        Typed::ClusterRole(role) => role.rules.or_zero(),
+        _ => &[],
+    }
+}
+
+/// The `provisioner` of a StorageClass.
+pub(crate) fn class_provisioner(class: &Item) -> &str {
+    class
+        .typed
+        .get::<StorageClass>()
+        .map_or("", |class| &class.provisioner)
+}
+
+/// Whether a Service selects the pods of a workload.
+pub(crate) fn is_behind(workload: &Item, service: &Item) -> bool {
+    let selector = service.service_spec().selector.as_ref();
+    namespace(workload) == namespace(service)
+        && selector.is_some_and(|selector| contains_all(selector, workload.pod_labels()))
 }
 
 /// The accounts of the old control plane's controllers: only its own bindings name them, and nothing else uses them.
 fn controller_accounts(objects: &Inventory) -> HashSet<(&str, &str)> {
     let (own, others): (Vec<_>, Vec<_>) =
         bindings(objects).partition(|binding| infrastructure(binding).is_some());
-    let mut found: HashSet<_> = own
-        .into_iter()
-        .flat_map(|binding| accounts(binding))
-        .collect();
+    let mut found: HashSet<_> = own.into_iter().flat_map(accounts).collect();
     let users = objects
         .within(SYSTEM)
         .filter_map(|object| match kind(object) {
             SECRET if is_authored(object) => {
                 object.annotation("kubernetes.io/service-account.name")
             }
-            _ => defines_pods(object).then(|| object.account()),
+            _ => object
+                .defines_pods()
+                .then(|| references::account(object.pod_spec())),
         });
     for account in others
         .into_iter()
-        .flat_map(|binding| accounts(binding))
+        .flat_map(accounts)
         .chain(users.map(|name| (SYSTEM, name)))
     {
         found.remove(&account);
@@ -297,7 +339,7 @@ impl<'a> Installed<'a> {
         match kind(object) {
             NAMESPACE => return self.homes.get(name).copied(),
             VOLUME => return None,
-            CLASS => return provisioner(text(at(object, "/provisioner"))),
+            CLASS => return provisioner(class_provisioner(object)),
             ("storage.k8s.io", "CSIDriver") => return provisioner(name),
             ("snapshot.storage.k8s.io", "VolumeSnapshotClass") => {
                 return provisioner(text(at(object, "/driver")));
@@ -324,7 +366,7 @@ impl<'a> Installed<'a> {
             && BUNDLED.contains(&manifest)
             && object.kind() != "RuntimeClass";
         // Among other people's objects, a name alone proves nothing. A workload is known by its image.
-        let is_shared = matches!(home, "" | SYSTEM) && !defines_pods(object);
+        let is_shared = matches!(home, "" | SYSTEM) && !object.defines_pods();
         let by_marks = || {
             let labels = [
                 "app.kubernetes.io/part-of",
@@ -354,9 +396,10 @@ impl<'a> Installed<'a> {
             })
         };
         let by_backend = || {
-            backends(object)
+            object
+                .backends()
                 .iter()
-                .find_map(|it| self.homes.get(text(&it["namespace"])).copied())
+                .find_map(|(home, _)| self.homes.get(home).copied())
         };
         (self.homes.get(home).copied())
             .or_else(|| self.releases.get(&release(object)?).copied())
@@ -374,18 +417,20 @@ impl<'a> Operators<'a> {
     pub(crate) fn new(objects: &'a Inventory) -> Self {
         let mut groups = HashMap::<_, BTreeSet<_>>::new();
         for binding in bindings(objects) {
-            let rules =
-                role(binding, objects).map_or(&[][..], |role| items(at(&objects[role], "/rules")));
-            let writes = |rule: &&Value| {
-                items(&rule["verbs"])
+            let rules = role(binding, objects).map_or_default(|role| rules(&objects[role]));
+            let writes = |rule: &&PolicyRule| {
+                rule.verbs
                     .iter()
-                    .any(|verb| matches!(text(verb), "update" | "patch" | "*"))
+                    .any(|verb| matches!(verb.as_str(), "update" | "patch" | "*"))
             };
             let written = rules
                 .iter()
                 .filter(writes)
-                .flat_map(|rule| items(&rule["apiGroups"]));
-            for group in written.map(text).filter(|group| object::is_custom(group)) {
+                .flat_map(|rule| rule.api_groups.or_zero());
+            for group in written
+                .map(String::as_str)
+                .filter(|group| object::is_custom(group))
+            {
                 for account in accounts(binding) {
                     groups.entry(account).or_default().insert(group);
                 }
@@ -396,7 +441,10 @@ impl<'a> Operators<'a> {
 
     pub(crate) fn groups(&self, workload: &'a Item) -> BTreeSet<&'a str> {
         self.0
-            .get(&(namespace(workload), workload.account()))
+            .get(&(
+                namespace(workload),
+                references::account(workload.pod_spec()),
+            ))
             .cloned()
             .unwrap_or_default()
     }
@@ -414,26 +462,21 @@ fn add_needed(objects: &Inventory, choices: &Choices, places: &mut [Place]) {
             .zip(&*places)
             .filter(|(_, place)| **place == Place::Moves)
         {
-            let (spec, role) = (object.pod_spec(), at(object, "/roleRef"));
             needed.insert([DEFINED, kind(object).0, object.kind()]);
+            for reference in object.references() {
+                // A CSIDriver comes with its driver. A data source or a backend can be of any kind, but is never
+                // cluster-scoped.
+                if !matches!(
+                    reference.usage,
+                    Use::Driver | Use::DataSource | Use::Backend
+                ) {
+                    needed.insert([reference.kind, "", reference.name]);
+                }
+            }
             needed.extend(
-                [
-                    (
-                        "StorageClass",
-                        object.claim_spec().storage_class_name.as_deref(),
-                    ),
-                    ("PriorityClass", spec.priority_class_name.as_deref()),
-                    ("RuntimeClass", spec.runtime_class_name.as_deref()),
-                    (text(&role["kind"]), role["name"].as_str()),
-                ]
-                .into_iter()
-                .filter_map(|(kind, name)| Some([kind, "", name?])),
+                grant(object).map(|(role, _)| [role.kind.as_str(), "", role.name.as_str()]),
             );
-            let templates = object.claim_templates().iter();
-            let classes =
-                templates.filter_map(|claim| claim.spec.as_ref()?.storage_class_name.as_deref());
-            needed.extend(classes.map(|name| ["StorageClass", "", name]));
-            if object::is_workload(object) {
+            if object.is_workload() {
                 needed.extend(
                     operators
                         .groups(object)
@@ -442,10 +485,13 @@ fn add_needed(objects: &Inventory, choices: &Choices, places: &mut [Place]) {
                 );
             }
         }
-        let is_inside = |reference: &Value| choices.includes(text(&reference["namespace"]));
+
         let is_needed = |object: &Item| {
             release(object).is_some_and(|(home, _)| choices.includes(home))
-                || backends(object).into_iter().any(is_inside)
+                || object
+                    .backends()
+                    .iter()
+                    .any(|(home, _)| choices.includes(home))
                 || match kind(object) {
                     NAMESPACE => choices.includes(name(object)),
                     DEFINITION => [text(at(object, "/spec/names/kind")), "*"]
@@ -453,9 +499,9 @@ fn add_needed(objects: &Inventory, choices: &Choices, places: &mut [Place]) {
                         .any(|kind| {
                             needed.contains(&[DEFINED, text(at(object, "/spec/group")), kind])
                         }),
-                    (RBAC, "ClusterRoleBinding") => {
-                        items(at(object, "/subjects")).iter().any(is_inside)
-                    }
+                    (RBAC, "ClusterRoleBinding") => subjects(object)
+                        .iter()
+                        .any(|subject| choices.includes(subject.namespace.or_zero())),
                     (group, kind) => {
                         !object::is_custom(group) && needed.contains(&[kind, "", name(object)])
                     }
@@ -497,45 +543,37 @@ fn follow_users(uses: impl Iterator<Item = (usize, usize)>, places: &mut [Place]
 fn add_used(objects: &Inventory, places: &mut [Place]) {
     let numbered = || objects.iter().enumerate();
     let mut uses = Vec::new();
-    for (user, workload) in
-        numbered().filter(|(_, object)| namespace(object) == SYSTEM && defines_pods(object))
-    {
-        let named = workload.references().into_iter();
-        let named = named.filter(|used| {
-            used.kind != object::CLAIM && (used.kind, used.name) != (ACCOUNT, "default")
-        });
-        uses.extend(
-            named.filter_map(|used| Some((user, objects.position(used.kind, SYSTEM, used.name)?))),
-        );
-        for service in objects
-            .within(SYSTEM)
-            .filter(|object| kind(object) == SERVICE)
-        {
-            let selector = at(service, "/spec/selector");
-            if selector.is_object()
-                && selects(
-                    &json!({"matchLabels": selector}),
-                    &json!(workload.pod_labels()),
-                )
-            {
-                uses.extend(
-                    objects
-                        .position(SERVICE, SYSTEM, name(service))
-                        .map(|used| (user, used)),
-                );
+    for (user, object) in numbered().filter(|(_, object)| namespace(object) == SYSTEM) {
+        // An object without pods leaves nothing behind. If it moves, what it names moves with it.
+        if !object.defines_pods() && places[user] != Place::Moves {
+            continue;
+        }
+        for used in object.references() {
+            let is_default = used.is::<ServiceAccount>() && used.name == "default";
+            if !is_default && !matches!(used.usage, Use::Storage(_)) {
+                let position = objects.position((used.group, used.kind), SYSTEM, used.name);
+                uses.extend(position.map(|used| (user, used)));
             }
+        }
+        if object.defines_pods() {
+            let services = objects
+                .within(SYSTEM)
+                .filter(|service| is_behind(object, service));
+            let positions =
+                services.filter_map(|service| objects.position(SERVICE, SYSTEM, name(service)));
+            uses.extend(positions.map(|used| (user, used)));
         }
     }
     follow_users(uses.into_iter(), places);
     // A binding would grant its role to whoever later creates an account of that name.
     let bindings = || numbered().filter(|(_, object)| BINDINGS.contains(&kind(object)));
-    let subjects = bindings().filter_map(|(used, binding)| {
+    let bound = bindings().filter_map(|(used, binding)| {
         let positions =
             accounts(binding).filter_map(|(home, name)| objects.position(ACCOUNT, home, name));
         let uses: Vec<_> = positions.map(|user| (user, used)).collect();
-        (uses.len() == items(at(binding, "/subjects")).len()).then_some(uses)
+        (uses.len() == subjects(binding).len()).then_some(uses)
     });
-    follow_users(subjects.flatten(), places);
+    follow_users(bound.flatten(), places);
     follow_users(
         bindings().filter_map(|(user, binding)| Some((user, role(binding, objects)?))),
         places,
@@ -556,11 +594,12 @@ fn left(
         VOLUME => Some(OLD_VOLUME),
         ACCOUNT if controllers.contains(&own) && !is_authored(object) => Some(CONTROL_PLANE),
         _ if !object.has_finished() || object.deletion_timestamp().is_some() => {
-            portable::skip(object, service.unwrap_or_default())
+            // The assessment reports an object that cannot be decoded.
+            portable::skip(object, service.unwrap_or_default()).unwrap_or_default()
         }
         // It moves as finished, or the next apply of its manifest would run it.
-        JOB if controller(object)["kind"] != "CronJob" => None,
-        _ if controller(object).is_null() => Some(FINISHED),
+        JOB if !object.is_controlled_by("CronJob") => None,
+        _ if object.controller().is_none() => Some(FINISHED),
         _ => Some(PAST_RUN),
     })
 }
@@ -595,9 +634,10 @@ pub(crate) fn places(objects: &Inventory, choices: &Choices) -> Vec<Place> {
         .collect();
     for _ in 0..4 {
         for (index, object) in objects.iter().enumerate() {
-            for owner in owners(object)
+            for owner in object
+                .owners()
                 .iter()
-                .filter_map(|it| by_uid.get(text(&it["uid"])))
+                .filter_map(|it| by_uid.get(it.uid.as_str()))
             {
                 if let (place @ Place::Stays(_), _) | (place @ Place::Skipped, Place::Moves) =
                     (places[*owner], places[index])

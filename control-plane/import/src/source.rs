@@ -2,17 +2,20 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use pintle_kube_types::lookup::{at, entries};
-use pintle_kube_types::resource_list;
+use k8s_openapi::api::core::v1::{Node, ResourceQuota, ServiceAccount};
+use pintle_kube_types::Quantity;
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::lookup::at;
+use pintle_kube_types::references::{Reference, Use};
 
-use crate::inventory::{Inventory, Item, Typed};
+use crate::inventory::{Inventory, Item};
 use crate::object::{
-    ACCOUNT, IMPORT_ID, NODE, POD, QUOTA, SERVICE, addresses, controller, defines_pods,
-    is_workload, kind, name, namespace, node_addresses, subject,
+    ACCOUNT, IMPORT_ID, NODE, POD, QUOTA, SERVICE, key, kind, name, namespace, subject,
 };
 use crate::report::{Outcome, Sheet};
 use crate::scope::Place;
 use crate::stop::outside_writer;
+use crate::typed::Typed;
 
 /// What holds however far a move has come. `id` is that of the move.
 pub(crate) fn check_neighbours(objects: &Inventory, places: &[Place], id: &str, sheet: &mut Sheet) {
@@ -31,18 +34,18 @@ pub(crate) fn check_neighbours(objects: &Inventory, places: &[Place], id: &str, 
             .filter(move |(_, place)| **place == wanted)
             .map(|(object, _)| object)
     };
-    let is_split = with(Place::Outside).any(|object| is_workload(object));
+    let is_split = with(Place::Outside).any(Item::is_workload);
     let services = with(Place::Outside).filter(|object| kind(object) == SERVICE);
-    let mut staying: HashSet<_> = services.flat_map(|service| addresses(service)).collect();
+    let mut staying: HashSet<_> = services.flat_map(Item::addresses).collect();
     // ServiceLB gives all Services the nodes' addresses.
-    for address in objects.all(NODE).flat_map(|node| node_addresses(node)) {
+    for address in objects.all(NODE).flat_map(Item::node_addresses) {
         staying.remove(address);
     }
     for object in with(Place::Moves) {
         if let Some(program) = outside_writer(object).filter(|_| is_split) {
             sheet.block(&subject(object), format!("{program} would act for the new cluster alone, and drop what stays in the old one; move it last"));
         }
-        for address in addresses(object) {
+        for address in object.addresses() {
             if kind(object) == SERVICE && staying.contains(address) {
                 sheet.refuse(&subject(object), format!("it shares {address} with a Service that stays; move their namespaces together"));
             }
@@ -50,49 +53,118 @@ pub(crate) fn check_neighbours(objects: &Inventory, places: &[Place], id: &str, 
     }
 }
 
+/// Says so if an object is gone, or about to go.
+fn absence(object: Option<&Item>) -> Option<String> {
+    let Some(object) = object else {
+        return Some("which no longer exists".to_owned());
+    };
+    object
+        .deletion_timestamp()
+        .map(|_| "which is being deleted".to_owned())
+}
+
+/// Why the object that a reference names will not serve its pods in the new cluster.
+fn fault(
+    reference: &Reference<'_>,
+    found: Option<(&Item, Place)>,
+    sheet: &Sheet,
+) -> Option<String> {
+    let wanted = ((reference.group, reference.kind), "", reference.name);
+    if sheet
+        .objects
+        .iter()
+        .any(|translated| key(translated) == wanted)
+    {
+        return None;
+    }
+    if let Some(fault) = absence(found.map(|(object, _)| object)) {
+        return Some(fault);
+    }
+    let (object, place) = found?;
+    let is_default = reference.is::<ServiceAccount>() && reference.name == "default";
+    if matches!(place, Place::Skipped | Place::Stays(_)) && !is_default {
+        return Some("which does not move".to_owned());
+    }
+    let has = |key: &str| {
+        ["/data", "/binaryData"]
+            .iter()
+            .any(|field| !at(object, field)[key].is_null())
+    };
+    let missing = reference.keys().into_iter().find(|key| !has(key))?;
+    Some(format!("which has no key {missing}"))
+}
+
 /// Running pods keep what they have read, so these faults show only at the next start.
 fn check_references(workload: &Item, objects: &Inventory, places: &[Place], sheet: &mut Sheet) {
-    for reference in workload.references() {
-        let position = objects.position(reference.kind, namespace(workload), reference.name);
-        let fault = match position.map(|position| (&objects[position], places[position])) {
-            _ if reference.is_optional => continue,
-            None => "which no longer exists".to_owned(),
-            Some((object, _)) if object.deletion_timestamp().is_some() => {
-                "which is being deleted".to_owned()
-            }
-            Some((_, Place::Skipped | Place::Stays(_)))
-                if (reference.kind, reference.name) != (ACCOUNT, "default") =>
-            {
-                "which does not move".to_owned()
-            }
-            Some((object, _)) => {
-                let has = |key: &str| {
-                    ["/data", "/binaryData"]
-                        .iter()
-                        .any(|field| !at(object, field)[key].is_null())
-                };
-                match reference.keys.iter().find(|key| !has(key)) {
-                    Some(key) => format!("which has no key {key}"),
-                    None => continue,
-                }
-            }
-        };
-        let detail = format!(
-            "its pods need {} {}, {fault}, so they would not start again",
-            reference.kind.1, reference.name
+    let mut references = workload.references();
+    // Placement judges the node, and the storage plan the claims that a StatefulSet's templates have made.
+    references.retain(|reference| {
+        !reference.is_optional
+            && !reference.is::<Node>()
+            && !reference.path().starts_with("spec.volumeClaimTemplates.")
+    });
+    let mut faults = Vec::new();
+    // Without a name in the template, admission gives a pod the default account. Each cluster creates its own.
+    if !references.iter().any(Reference::is::<ServiceAccount>) {
+        let account = objects.find(ACCOUNT, namespace(workload), "default");
+        faults.extend(absence(account).map(|fault| (ACCOUNT.1, "default", fault)));
+    }
+    for reference in references {
+        let position = objects.resolve(workload, &reference);
+        let found = position.map(|position| (&objects[position], places[position]));
+        faults.extend(
+            fault(&reference, found, sheet).map(|fault| (reference.kind, reference.name, fault)),
         );
+    }
+    for (kind, name, fault) in faults {
+        let detail = format!("its pods need {kind} {name}, {fault}, so they would not start again");
         sheet.block(&subject(workload), detail);
     }
 }
 
+/// Names what an object that moves needs, and only the owner can provide in the new cluster.
+fn note_references(object: &Item, objects: &Inventory, places: &[Place], sheet: &mut Sheet) {
+    for reference in object
+        .references()
+        .iter()
+        .filter(|reference| !reference.is_optional)
+    {
+        let place = objects
+            .resolve(object, reference)
+            .map(|position| places[position]);
+        let stays = match (reference.usage, place) {
+            (
+                Use::Driver | Use::Backend | Use::Certificate,
+                Some(Place::Outside | Place::Skipped | Place::Stays(_)),
+            ) => true,
+            // The Secrets of other namespaces are not read, so they have no place.
+            (Use::NodeCredentials | Use::ControllerCredentials, _) => {
+                reference.namespace.is_some_and(|home| {
+                    !sheet.choices.includes(home)
+                        || matches!(place, Some(Place::Skipped | Place::Stays(_)))
+                })
+            }
+            _ => false,
+        };
+        if stays {
+            let detail = format!(
+                "it needs {} {}, which does not move, so the new cluster must have its own",
+                reference.kind, reference.name
+            );
+            sheet.add(Outcome::Note, &subject(object), detail);
+        }
+    }
+}
+
 fn check_quota(quota: &Item, sheet: &mut Sheet) {
-    let [hard, used] =
-        ["/status/hard", "/status/used"].map(|field| resource_list::parse(at(quota, field)));
-    for (resource, _) in entries(at(quota, "/status/hard")) {
-        if hard
-            .get(resource)
-            .is_some_and(|hard| used.get(resource) > Some(hard))
-        {
+    let Some(typed) = quota.typed.get::<ResourceQuota>() else {
+        return;
+    };
+    let status = typed.status.or_zero();
+    for (resource, hard) in status.hard.or_zero() {
+        let used = status.used.or_zero().get(resource);
+        let used = used.and_then(|used| Quantity::parse(&used.0).ok());
+        if Quantity::parse(&hard.0).is_ok_and(|hard| used > Some(hard)) {
             let detail = format!(
                 "its namespace exceeds its limit of {resource}, so not all that it has could be created again"
             );
@@ -119,7 +191,7 @@ pub(crate) fn check_settled(objects: &Inventory, places: &[Place], sheet: &mut S
             && kind(object) == POD
             && is_stopped
             && !object.has_finished()
-            && controller(object)["kind"] != "Node"
+            && !object.is_controlled_by("Node")
         {
             unreachable
                 .entry(name(node))
@@ -148,9 +220,8 @@ pub(crate) fn check_settled(objects: &Inventory, places: &[Place], sheet: &mut S
         if *place != Place::Moves {
             continue;
         }
-        if kind(object) == QUOTA {
-            check_quota(object, sheet);
-        }
+        check_quota(object, sheet);
+        note_references(object, objects, places, sheet);
         if object.is_rolling_out() {
             let start = match object.kind() {
                 "Deployment" => "both revisions start",
@@ -158,7 +229,7 @@ pub(crate) fn check_settled(objects: &Inventory, places: &[Place], sheet: &mut S
             };
             sheet.block(&subject(object), format!("some of its pods run an earlier revision; finish or undo the rollout. With a waiver, {start}"));
         }
-        if defines_pods(object) && object.ready() > 0 {
+        if object.defines_pods() && object.ready() > 0 {
             check_references(object, objects, places, sheet);
             if object.images().any(is_floating) {
                 sheet.add(

@@ -6,6 +6,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use pintle_kube_types::Object;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::lookup::{at, entries, items, text};
 use pintle_kube_types::patch::merge::merge_patch;
 use pintle_util::sort::{CollectTree as _, Order as _, Tree as _};
@@ -13,12 +14,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::choices::Choices;
-use crate::inventory::{Inventory, Item, Owners, Typed};
+use crate::inventory::{Inventory, Item, Owners};
 use crate::object::{
-    self, IMPORT_ID, NAMESPACE, NODE, POD, REPLICAS, SERVICE, STOPPED, VOLUME, addresses, backends,
-    controller, custom_owner, is_workload, kind, name, namespace, owners, selects, subject,
+    self, IMPORT_ID, NAMESPACE, NODE, POD, REPLICAS, SERVICE, STOPPED, VOLUME, kind, name,
+    namespace, subject,
 };
-use crate::scope::{Operators, Place};
+use crate::scope::{Operators, Place, is_behind};
+use crate::typed::Typed;
 
 pub(crate) const SKIP_RECONCILE: &str = "argocd.argoproj.io/skip-reconcile";
 pub(crate) const KUSTOMIZATION: object::Kind<'_> = ("kustomize.toolkit.fluxcd.io", "Kustomization");
@@ -145,6 +147,11 @@ pub(crate) fn quota(home: &str, name: &str, scope: Option<&str>, id: &str) -> Ob
     quota
 }
 
+fn is_scaled_away(object: &Object) -> bool {
+    let item = Item::from(object.clone());
+    item.is_workload() && item.replicas() == Some(0)
+}
+
 /// Makes the objects of a cluster what they were before these changes, and before another import scaled them down.
 pub(crate) fn restore(objects: &mut Vec<Object>, changes: &[Change]) {
     let positions: HashMap<_, _> = objects.iter().map(identity).zip(0_usize..).collect();
@@ -177,9 +184,7 @@ pub(crate) fn restore(objects: &mut Vec<Object>, changes: &[Change]) {
         if former.is_some() {
             object.remove_path(&["metadata", "annotations", REPLICAS]);
         }
-        if let Some(replicas) =
-            former.filter(|_| is_workload(object) && at(object, "/spec/replicas") == 0)
-        {
+        if let Some(replicas) = former.filter(|_| is_scaled_away(object)) {
             object.set_path(&["spec", "replicas"], replicas.into());
         }
     }
@@ -197,7 +202,7 @@ pub(crate) fn outside_writer(workload: &Item) -> Option<&'static str> {
     [EXTERNAL_DNS, "velero"]
         .into_iter()
         .find(is_run)
-        .filter(|_| is_workload(workload))
+        .filter(|_| workload.is_workload())
 }
 
 /// Whether external-dns can publish a name for the object.
@@ -248,7 +253,7 @@ fn halt_revisions(step: Step, deployment: &Item, objects: &Inventory) -> Vec<Cha
     }
     let own = objects
         .within(namespace(deployment))
-        .filter(|set| controller(set)["uid"].as_str() == deployment.uid());
+        .filter(|set| set.controller().map(|owner| owner.uid.as_str()) == deployment.uid());
     own.filter_map(|set| {
         let what = format!(
             "scale it from {} to 0",
@@ -264,11 +269,12 @@ fn halt_revisions(step: Step, deployment: &Item, objects: &Inventory) -> Vec<Cha
     .collect()
 }
 
-fn release(service: &Object) -> Option<Change> {
-    let (spec, mut held) = (at(service, "/spec"), addresses(service));
-    held.extend(items(&spec["externalIPs"]).iter().map(text));
+fn release(service: &Item) -> Option<Change> {
+    let spec = service.service_spec();
+    let mut held = service.addresses();
+    held.extend(spec.external_ips.or_zero().iter().map(String::as_str));
     let mut patch = json!({"spec": {"externalIPs": null}});
-    if spec["type"] == "LoadBalancer" {
+    if spec.type_.or_zero() == "LoadBalancer" {
         patch["metadata"] = json!({"annotations": {SOURCE_RANGES: null}});
         patch["spec"]["type"] = "ClusterIP".into();
         for field in [
@@ -287,7 +293,7 @@ fn release(service: &Object) -> Option<Change> {
     let what = format!("release its external addresses [{}]", held.join(", "));
     let mut change = Change::patch(Step::Release, what, service, patch);
     // The API drops the NodePorts with the type.
-    change.revert["spec"]["ports"] = spec["ports"].clone();
+    change.revert["spec"]["ports"] = at(service, "/spec/ports").clone();
     change
         .object
         .set_path(&["status"], at(service, "/status").clone());
@@ -333,11 +339,11 @@ fn suspend_managers<'a>(mut applied: Vec<&'a Item>, objects: &'a Inventory) -> V
                         .map(|(home, name)| [kind, home, name]),
                 );
             }
-            let sets = owners(object)
+            let sets = object
+                .owners()
                 .iter()
-                .filter(|owner| owner["kind"] == APPLICATION_SET.1);
-            named
-                .extend(sets.map(|set| [APPLICATION_SET.1, namespace(object), text(&set["name"])]));
+                .filter(|owner| owner.kind == APPLICATION_SET.1);
+            named.extend(sets.map(|set| [APPLICATION_SET.1, namespace(object), set.name.as_str()]));
         }
         let is_involved = |manager: &mut &'a Item| {
             let key = [manager.kind(), namespace(manager), name(manager)];
@@ -371,17 +377,6 @@ pub(crate) struct Stop<'a> {
     stopped: Owners<'a, Step>,
     /// The nodes that are not Ready, and whose machines the owner knows to be off.
     off: BTreeSet<&'a str>,
-}
-
-/// Whether a Service selects the pods of a workload.
-pub(crate) fn is_behind(workload: &Item, service: &Object) -> bool {
-    let selector = at(service, "/spec/selector");
-    namespace(workload) == namespace(service)
-        && selector.is_object()
-        && selects(
-            &json!({"matchLabels": selector}),
-            &json!(workload.pod_labels()),
-        )
 }
 
 /// Why the old cluster cannot do without a workload. The API server calls `services`.
@@ -457,18 +452,16 @@ impl<'a> Stop<'a> {
         });
         this.changes.extend(staying.filter_map(|it| release(it.0)));
         this.namespaces.remove("");
-        let called = objects.iter().flat_map(|object| backends(object));
+        let called = objects.iter().flat_map(Item::backends);
         let services: Vec<_> = called
-            .filter_map(|service| {
-                objects.find(SERVICE, text(&service["namespace"]), text(&service["name"]))
-            })
+            .filter_map(|(home, name)| objects.find(SERVICE, home, name))
             .collect();
         let outside = pairs().filter(|(_, place)| *place == Place::Outside);
         let used_outside: BTreeSet<_> = outside.map(|(object, _)| kind(object).0).collect_tree();
         let (operators, mut applied) = (Operators::new(objects), moving.clone());
         let owning: BTreeSet<_> = pairs()
             .filter(|it| this.namespaces.contains(namespace(it.0)))
-            .filter_map(|it| custom_owner(it.0))
+            .filter_map(|it| it.0.custom_owner())
             .collect_tree();
         let (publishes, mut open) = (
             moving.iter().any(|it| is_published(it)),
@@ -478,7 +471,7 @@ impl<'a> Stop<'a> {
             pairs().filter(|it| !it.0.has_finished() && it.0.label(IMPORT_ID) != Some(id))
         {
             let (home, is_pod) = (namespace(object), kind(object) == POD);
-            if !is_pod && !is_workload(object) {
+            if !is_pod && !object.is_workload() {
                 continue;
             }
             let is_inside = this.namespaces.contains(home);
@@ -491,7 +484,7 @@ impl<'a> Stop<'a> {
             }
             if is_pod {
                 this.changes.extend(
-                    (is_moving && controller(object).is_null()).then(|| Change::deletion(object)),
+                    (is_moving && object.controller().is_none()).then(|| Change::deletion(object)),
                 );
                 continue;
             }
@@ -570,7 +563,7 @@ impl<'a> Stop<'a> {
         {
             return false;
         }
-        let is_static = owners(pod).iter().any(|it| it["kind"] == "Node");
+        let is_static = pod.owners().iter().any(|owner| owner.kind == "Node");
         self.stopped.any(pod, |own, _| own <= step)
             || (step > Step::Controllers
                 && (pod.claims().any(|it| self.claims.contains(&(home, it)))
@@ -581,9 +574,9 @@ impl<'a> Stop<'a> {
 
     /// Whether a pod's workload ends it in its own order. An operator may scale its workloads up again.
     pub(crate) fn ends_itself(&self, pod: &Item) -> bool {
-        !controller(pod).is_null()
+        pod.controller().is_some()
             && self
                 .stopped
-                .any(pod, |_, workload| custom_owner(workload).is_none())
+                .any(pod, |_, workload| workload.custom_owner().is_none())
     }
 }

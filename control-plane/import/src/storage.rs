@@ -2,16 +2,15 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use pintle_kube_types::lookup::{at, text};
+use k8s_openapi::api::storage::v1::StorageClass;
+use pintle_kube_types::foreign;
 use pintle_kube_types::storage::{BETA_CLASS, LOCAL_DRIVER, LOCAL_OVERCOMMIT, PROVISIONED_BY};
-use pintle_kube_types::{Object, foreign};
 
+use crate::authors::is_applied;
 use crate::inventory::{Inventory, Item};
-use crate::object::{
-    self, CLAIM, CLASS, NODE, POD, VOLUME, is_applied, kind, name, namespace, subject,
-};
+use crate::object::{self, CLAIM, CLASS, NODE, POD, VOLUME, kind, name, namespace, subject};
 use crate::report::{Outcome, Sheet};
-use crate::scope::{Place, provisioner};
+use crate::scope::{Place, class_provisioner, provisioner};
 
 /// The fields of a claim that cannot change, and that keep it from getting a new, empty volume.
 pub(crate) const BINDING_FIELDS: [&str; 4] =
@@ -87,7 +86,7 @@ fn is_static_path(volume: &Item) -> bool {
 }
 
 /// A class of the built-in provisioner under an old name. Like local-path, it reserves no space.
-fn add_local_class(name: &str, old: Option<&Object>, sheet: &mut Sheet) {
+fn add_local_class(name: &str, old: Option<&Item>, sheet: &mut Sheet) {
     if sheet
         .objects
         .iter()
@@ -98,7 +97,7 @@ fn add_local_class(name: &str, old: Option<&Object>, sheet: &mut Sheet) {
     let mut class = object::new("storage.k8s.io/v1", "StorageClass", "", name);
     class.set_annotation(LOCAL_OVERCOMMIT, "true");
     let policy = old
-        .and_then(|it| it.str_at(&["reclaimPolicy"]))
+        .and_then(|old| old.typed.get::<StorageClass>()?.reclaim_policy.as_deref())
         .unwrap_or("Delete");
     for (field, value) in [
         ("provisioner", LOCAL_DRIVER),
@@ -123,9 +122,7 @@ enum Need {
 }
 
 fn need(class: &str, volume: Option<&Item>, objects: &Inventory) -> Need {
-    let of_class = objects
-        .find(CLASS, "", class)
-        .map(|it| text(at(it, "/provisioner")));
+    let of_class = objects.find(CLASS, "", class).map(class_provisioner);
     let of_volume = volume.and_then(|volume| driver(volume).or(volume.annotation(PROVISIONED_BY)));
     // Manifests rarely contain the class that a chart creates.
     let by_name = match class {
@@ -161,7 +158,7 @@ fn new_class(
     }
     match need(class, volume, objects) {
         Need::Nothing => return (class.to_owned(), volume.is_some_and(|it| driver(it) == Some(LOCAL_DRIVER))),
-        Need::LocalClass => add_local_class(class, objects.find(CLASS, "", class).map(|old| &**old), sheet),
+        Need::LocalClass => add_local_class(class, objects.find(CLASS, "", class), sheet),
         Need::NamedClass => sheet.refuse(subject, format!("its storage does not move; name a class for its files with --storage-class {class}=CLASS")),
     }
     (class.to_owned(), true)
@@ -302,12 +299,19 @@ pub(crate) fn plan<'a>(
                 .remove(&(namespace(object), name(object)))
                 .unwrap_or_default();
             volumes.push(plan_claim(object, used, objects, sheet));
+            continue;
         }
-        let templates = object.claim_templates().iter();
-        for class in
-            templates.filter_map(|claim| claim.spec.as_ref()?.storage_class_name.as_deref())
+        for class in object
+            .references()
+            .iter()
+            .filter(|reference| reference.is::<StorageClass>())
         {
-            new_class(&subject(object), class, None, objects, sheet);
+            if class.path().starts_with("spec.volumeClaimTemplates.") {
+                new_class(&subject(object), class.name, None, objects, sheet);
+            } else if matches!(need(class.name, None, objects), Need::LocalClass) {
+                // The claim of a generic ephemeral volume does not move, but the next pod gets one of this class.
+                add_local_class(class.name, objects.find(CLASS, "", class.name), sheet);
+            }
         }
     }
     let users = volumes
@@ -324,7 +328,7 @@ pub(crate) fn plan<'a>(
         if kind(object) != VOLUME {
             continue;
         }
-        let (user, phase) = (users.get(name(object)), object.phase());
+        let (user, phase) = (users.get(name(object)), object.volume_phase());
         let is_spare = sheet.choices.is_whole()
             && matches!(phase, "" | "Available")
             && !sheet.choices.skips(&subject(object));

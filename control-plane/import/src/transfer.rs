@@ -30,7 +30,7 @@ use crate::cluster::{Access, Cluster, NEW, OLD};
 use crate::error::{ImportError, Result};
 use crate::inventory::{Inventory, Item};
 use crate::journal::{Journal, Phase, State};
-use crate::object::{self, POD, SERVICE, controller, is_workload, kind, subject};
+use crate::object::{self, POD, SERVICE, kind, subject};
 use crate::report::{Outcome, Verdict};
 use crate::stop::{self, Step, Stop};
 
@@ -248,28 +248,26 @@ impl Run<'_> {
             .flatten()
         {
             // Where the pods ran, and what was ready, is known only from before the stop.
-            objects.retain(|it| kind(it) != POD || controller(it).is_null());
+            let is_replica = |object: &Object| {
+                kind(object) == POD && Item::from(object.clone()).controller().is_some()
+            };
+            objects.retain(|object| !is_replica(object));
             let by_uid: HashMap<_, _> = earlier
                 .iter()
                 .map(|before| (before.uid(), before))
                 .collect();
-            for object in objects
-                .iter_mut()
-                .filter(|it| is_workload(it) || kind(it) == SERVICE)
-            {
+            for object in &mut objects {
+                let item = Item::from(object.clone());
                 if let Some(before) = by_uid.get(&object.uid()).copied()
-                    && !Item::from(object.clone()).has_finished()
+                    && (item.is_workload() || kind(&item) == SERVICE)
+                    && !item.has_finished()
                 {
                     object.set_path(&["status"], at(before, "/status").clone());
                     // The stop has raised it.
                     object.set_generation(before.generation());
                 }
             }
-            objects.extend(
-                earlier
-                    .into_iter()
-                    .filter(|it| kind(it) == POD && !controller(it).is_null()),
-            );
+            objects.extend(earlier.into_iter().filter(is_replica));
         }
         stop::restore(&mut objects, &self.journal.borrow().changes);
         Ok(Inventory::new(objects))

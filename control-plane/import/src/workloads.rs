@@ -1,12 +1,15 @@
 //! Finds what the objects that move expect of their cluster and its machines.
 
 use k8s_openapi::api::core::v1::Volume;
-use pintle_kube_types::lookup::{at, entries, items, text};
+use k8s_openapi::api::networking::v1::IngressClass;
+use k8s_openapi::api::node::v1::RuntimeClass;
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::lookup::{at, entries, text};
 use pintle_kube_types::{Object, foreign};
 use serde_json::json;
 
 use crate::inventory::{Inventory, Item};
-use crate::object::{SERVICE, defines_pods, kind, name, subject};
+use crate::object::{SERVICE, kind, name, subject};
 use crate::report::{Outcome, Sheet, append};
 use crate::scope::charts;
 
@@ -97,7 +100,8 @@ fn unmountable(volume: &Volume) -> Option<String> {
 
 fn host_path(workload: &Item, volume: &str, path: &str, sheet: &mut Sheet) {
     let mut mounts = workload
-        .containers()
+        .pod_spec()
+        .all_containers()
         .flat_map(|container| container.volume_mounts.iter().flatten());
     let is_mounted = mounts.any(|mount| mount.name == volume);
     let is_system = path == "/"
@@ -125,7 +129,7 @@ fn is_mesh_plugin(image: &str) -> bool {
 
 fn pods(workload: &Item, objects: &Inventory, sheet: &mut Sheet) {
     let subject = subject(workload);
-    for volume in workload.volumes() {
+    for volume in workload.pod_spec().volumes.or_zero() {
         if let Some(type_) = unmountable(volume) {
             sheet.block(
                 &subject,
@@ -137,7 +141,8 @@ fn pods(workload: &Item, objects: &Inventory, sheet: &mut Sheet) {
     }
     if let Some(class) = workload.pod_spec().runtime_class_name.as_deref() {
         let found = objects.find(("node.k8s.io", "RuntimeClass"), "", class);
-        let handler = found.map_or(class, |it| text(at(it, "/handler")));
+        let found = found.and_then(|class| class.typed.get::<RuntimeClass>());
+        let handler = found.map_or(class, |class| &class.handler);
         let runtime = match handler {
             "runc" | "crun" => Some("default"),
             _ => handler.starts_with("nvidia").then_some("nvidia"),
@@ -161,7 +166,8 @@ fn pods(workload: &Item, objects: &Inventory, sheet: &mut Sheet) {
         }
     }
     let is_named = workload
-        .containers()
+        .pod_spec()
+        .all_containers()
         .any(|container| container.name == "install-cni")
         && name(workload).starts_with("istio");
     if is_named || workload.images().any(is_mesh_plugin) {
@@ -169,15 +175,18 @@ fn pods(workload: &Item, objects: &Inventory, sheet: &mut Sheet) {
     }
 }
 
-fn service(service: &Object, sheet: &mut Sheet) {
-    let (subject, spec) = (subject(service), at(service, "/spec"));
-    if items(&spec["ports"])
+fn service(service: &Item, sheet: &mut Sheet) {
+    let subject = subject(service);
+    let spec = service.service_spec();
+    if spec
+        .ports
+        .or_zero()
         .iter()
-        .any(|it| it["protocol"] == "SCTP")
+        .any(|port| port.protocol.or_zero() == "SCTP")
     {
         sheet.block(&subject, "Pintle does not serve SCTP ports");
     }
-    let class = text(&spec["loadBalancerClass"]);
+    let class = spec.load_balancer_class.or_zero();
     if ["cilium", "metallb", "kube-vip", "calico"]
         .iter()
         .any(|it| class.contains(it))
@@ -249,9 +258,12 @@ pub(crate) fn judge(
     }
     let is_cilium = text(&spec["controllerName"]).starts_with("io.cilium/")
         || spec["gatewayClassName"] == "cilium"
-        || spec["ingressClassName"] == "cilium";
+        || object
+            .references()
+            .iter()
+            .any(|class| class.is::<IngressClass>() && class.name == "cilium");
     match kind(object) {
-        _ if defines_pods(object) => pods(object, objects, sheet),
+        _ if object.defines_pods() => pods(object, objects, sheet),
         SERVICE => service(object, sheet),
         ("networking.k8s.io" | "gateway.networking.k8s.io", _) if is_cilium => {
             sheet.block(

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::{DIRECTIONS, network, subtract};
 use crate::inventory::{Inventory, Item};
-use crate::object::{NODE, POD, node_addresses};
+use crate::object::{NODE, POD};
 
 /// What a cluster's pods or nodes use, as far as it is known.
 #[derive(Default)]
@@ -38,7 +38,7 @@ impl Addresses {
         if pods.is_empty() {
             pods = configured.to_vec();
         }
-        let nodes = hosts(nodes.iter().flat_map(|node| node_addresses(node)));
+        let nodes = hosts(nodes.iter().flat_map(|node| node.node_addresses()));
         Self { pods, nodes }
     }
 

@@ -241,3 +241,119 @@ fn a_copied_claim_keeps_what_its_manifest_sets_and_its_files_their_modes() {
         "it loses its `dataSourceRef`",
     );
 }
+
+#[test]
+fn each_reference_of_a_running_workload_is_followed() {
+    for (pod, part) in [
+        ("priorityClassName: high,", "PriorityClass high"),
+        ("schedulingGroup: {podGroupName: gang},", "PodGroup gang"),
+        (
+            "resourceClaims: [{name: a, resourceClaimTemplateName: gpu}],",
+            "ResourceClaimTemplate gpu",
+        ),
+        (
+            "volumes: [{name: a, csi: {driver: d, nodePublishSecretRef: {name: key}}}],",
+            "Secret key",
+        ),
+        (
+            "volumes: [{name: a, iscsi: {targetPortal: a, iqn: iqn.2001-04.com.example:a, lun: 0, secretRef: {name: chap}}}],",
+            "Secret chap",
+        ),
+        (
+            "volumes: [{name: a, projected: {sources: [{clusterTrustBundle: {name: ca, path: a}}]}}],",
+            "ClusterTrustBundle ca",
+        ),
+        (&ephemeral("fast"), "StorageClass fast"),
+    ] {
+        let web = workload("apps/v1 Deployment shop/web", "", "", "a:1", pod);
+        let objects = [
+            with_status(web, SERVING),
+            object("v1 ServiceAccount shop/default", ""),
+        ];
+        let assessment = assess(&objects, &Choices::default());
+        says(
+            &assessment,
+            Verdict::Blocked,
+            &format!("{part}, which no longer exists"),
+        );
+    }
+}
+
+fn ephemeral(class: &str) -> String {
+    let claim = format!(
+        "storageClassName: {class}, accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 1Gi}}}}"
+    );
+    format!("volumes: [{{name: a, ephemeral: {{volumeClaimTemplate: {{spec: {{{claim}}}}}}}}}],")
+}
+
+#[test]
+fn a_namespace_brings_the_cluster_scoped_objects_that_it_names() {
+    let backend = "defaultBackend: {resource: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: admin}}";
+    let objects = [
+        workload(
+            "apps/v1 Deployment shop/web",
+            "",
+            "",
+            "a:1",
+            &ephemeral("fast"),
+        ),
+        object(
+            "networking.k8s.io/v1 Ingress shop/web",
+            &format!("spec: {{ingressClassName: nginx, {backend}}}"),
+        ),
+        object(
+            "resource.k8s.io/v1 ResourceClaim shop/gpu",
+            "spec: {devices: {requests: [{name: a, exactly: {deviceClassName: gpu}}]}}",
+        ),
+        object(
+            "v1 PersistentVolumeClaim shop/data",
+            "spec: {volumeAttributesClassName: gold}",
+        ),
+        object(
+            "storage.k8s.io/v1 StorageClass fast",
+            "provisioner: example.com/a",
+        ),
+        object("storage.k8s.io/v1 VolumeAttributesClass gold", ""),
+        object("resource.k8s.io/v1 DeviceClass gpu", ""),
+        object("networking.k8s.io/v1 IngressClass nginx", ""),
+        object("networking.k8s.io/v1 IngressClass unused", ""),
+        object("rbac.authorization.k8s.io/v1 ClusterRole admin", ""),
+    ];
+    let assessment = assess(&objects, &only("shop"));
+    let shared = assessment
+        .moving()
+        .filter(|object| object.namespace().is_none());
+    let names: Vec<_> = shared.map(|object| name(object)).collect();
+    assert_eq!(names, ["fast", "gold", "gpu", "nginx"]);
+}
+
+#[test]
+fn a_certificate_that_is_left_behind_is_named() {
+    let spec = "spec: {tls: [{secretName: tls}], defaultBackend: {service: {name: web, port: {number: 80}}}}";
+    let objects = [
+        object("networking.k8s.io/v1 Ingress shop/web", spec),
+        object("v1 Secret shop/tls", ""),
+    ];
+    let choices = Choices {
+        skipped: ["Secret/shop/tls".to_owned()].into(),
+        ..Choices::default()
+    };
+    says(
+        &assess(&objects, &choices),
+        Verdict::Ready,
+        "it needs Secret tls, which does not move",
+    );
+}
+
+#[test]
+fn an_object_that_cannot_be_decoded_is_reported_by_name() {
+    let node = [object("v1 Node a", "spec: {taints: none}")];
+    let assessment = assess(&node, &Choices::default());
+    says(&assessment, Verdict::Blocked, "Node/a");
+    says(&assessment, Verdict::Blocked, "failed to decode it");
+
+    let mut manifest = workload("apps/v1 Deployment shop/web", "", "", "a:1", "");
+    manifest.set_uid(None);
+    manifest.set_path(&["metadata", "labels", "unset"], Value::Null);
+    assert_eq!(Item::from(manifest).fault, None, "the API accepts it");
+}

@@ -9,6 +9,8 @@ use std::process::Stdio;
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::selector;
 use pintle_kube_types::storage::LOCAL_NODE;
 use pintle_kube_types::{Object, resource_list};
 use pintle_util::sort::CollectTree as _;
@@ -24,7 +26,7 @@ use crate::cluster::{Cluster, OLD};
 use crate::error::{ImportError, Result};
 use crate::inventory::{Inventory, Item};
 use crate::journal::{Lifted, Phase};
-use crate::object::{self, IMPORT_ID, name, namespace, selects, subject};
+use crate::object::{self, IMPORT_ID, name, namespace, subject};
 use crate::placement::{self, Group};
 use crate::storage::{Data, Volume};
 
@@ -230,7 +232,8 @@ fn constraints(group: &Group<'_>, nodes: &Inventory, pod: &mut Object) -> Option
         pod.set_label(WORKLOAD, &workload);
         let apart = |key: &str| json!({"labelSelector": {"matchLabels": {WORKLOAD: workload}}, "topologyKey": key});
         let is_own = |selector: Option<&LabelSelector>| {
-            selects(&json!(selector), &json!(consumer.source.pod_labels()))
+            selector
+                .is_some_and(|selector| selector::matches(selector, consumer.source.pod_labels()))
         };
         let anti = spec
             .affinity
@@ -266,33 +269,21 @@ fn constraints(group: &Group<'_>, nodes: &Inventory, pod: &mut Object) -> Option
 }
 
 /// Why a pod does not run yet.
-fn obstacle(pod: &Item) -> String {
-    let status = pod
-        .pod()
-        .and_then(|pod| pod.status.clone())
-        .unwrap_or_default();
-    let container = status.container_statuses.into_iter().flatten().next();
-    let waiting = container
-        .and_then(|container| container.state?.waiting?.reason)
-        .unwrap_or_default();
-    let scheduled = status
-        .conditions
-        .into_iter()
-        .flatten()
-        .find(|condition| condition.type_ == "PodScheduled");
+fn obstacle(pod: &Pod) -> String {
+    let container = pod.status.or_zero().container_statuses.or_zero().first();
+    let waiting = container.map_or("", |container| {
+        container.state.or_zero().waiting.or_zero().reason.or_zero()
+    });
     // The two reasons of a failing pull alternate.
     let reason = if waiting.contains("Image") {
         "its image cannot be pulled; see --copy-image"
     } else {
-        &waiting
+        waiting
     };
-    format!(
-        "it is {} {reason}{}",
-        pod.phase(),
-        scheduled
-            .and_then(|condition| condition.message)
-            .unwrap_or_default()
-    )
+    let scheduled = pod
+        .condition("PodScheduled")
+        .map_or("", |condition| condition.message.or_zero());
+    format!("it is {} {reason}{scheduled}", pod.phase())
 }
 
 impl Run<'_> {
@@ -372,8 +363,8 @@ impl Run<'_> {
         &self,
         cluster: &Cluster,
         pod: &Object,
-        is_done: fn(&Item) -> bool,
-    ) -> Result<Item> {
+        is_done: fn(&Pod) -> bool,
+    ) -> Result<Pod> {
         match cluster.create(pod, false).await {
             Err(error) if pintle_util::error::chain(&error).contains("violates PodSecurity") => {
                 let home = cluster
@@ -395,9 +386,12 @@ impl Run<'_> {
             Err(error) if error.code() == Some(403) => self.create_pod(cluster, pod).await?,
             other => drop(other?),
         }
-        let mut live = Item::from(Object::default());
+        let mut live = Pod::default();
         let is_pending = async || {
-            live = cluster.get(pod).await?.unwrap_or_default().into();
+            let found = cluster.item(pod).await?;
+            live = found
+                .and_then(|found| found.pod().cloned())
+                .unwrap_or_default();
             Ok((!is_done(&live)).then(|| obstacle(&live)))
         };
         self.wait(&format!("{} in {}", subject(pod), cluster.role), is_pending)
@@ -415,7 +409,7 @@ impl Run<'_> {
     ) -> Result<()> {
         let (mut missing, mut node) = (Vec::new(), None);
         for planned in volumes {
-            let claim = Item::from(new.get(planned.claim).await?.unwrap_or_default());
+            let claim = new.item(planned.claim).await?.unwrap_or_default();
             let Some(name) = &claim.claim_spec().volume_name else {
                 continue;
             };
@@ -436,8 +430,8 @@ impl Run<'_> {
                 container["volumeMounts"] = json!([]);
             }
             let placed =
-                Box::pin(self.place(new, &scout, |pod| pod.pod_spec().node_name.is_some())).await?;
-            node.clone_from(&placed.pod_spec().node_name);
+                Box::pin(self.place(new, &scout, |pod| !pod.node_name().is_empty())).await?;
+            node = Some(placed.node_name().to_owned());
             new.delete(&scout).await?;
         }
         for planned in missing {
@@ -552,7 +546,7 @@ impl<'a> Copier<'a> {
                 let program = Box::pin(run.launch(new, &pod)).await?;
                 for (index, claim) in claims.iter().enumerate() {
                     let claim = object::new("v1", "PersistentVolumeClaim", home, claim);
-                    let bound = Item::from(new.get(&claim).await?.unwrap_or_default());
+                    let bound = new.item(&claim).await?.unwrap_or_default();
                     let volume = object::new(
                         "v1",
                         "PersistentVolume",
@@ -654,7 +648,7 @@ impl<'a> Copier<'a> {
                     .bound
                     .filter(|it| it.volume_spec().node_affinity.is_none())
                 {
-                    let live = Item::from(cluster.get(pod).await?.unwrap_or_default());
+                    let live = cluster.item(pod).await?.unwrap_or_default();
                     let term = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [live.pod_spec().node_name]}]});
                     cluster.patch(source, None, &json!({"spec": {"nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}}})).await?;
                 }

@@ -4,8 +4,11 @@
 
 use std::collections::BTreeSet;
 
+use k8s_openapi::api::networking::v1::ServiceCIDR;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use pintle_kube_types::Object;
-use pintle_kube_types::lookup::{at, entries, items, text};
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::lookup::{at, entries, text};
 use pintle_kube_types::storage::RESTORED_REVISION;
 use pintle_transfer::partial_restore::portable;
 use pintle_util::sort::{CollectTree as _, Order as _};
@@ -19,8 +22,7 @@ use crate::cluster::Cluster;
 use crate::error::{ImportError, Result};
 use crate::inventory::{Inventory, Item};
 use crate::object::{
-    self, CLAIM, CLASS, DEFINITION, NAMESPACE, POD, SERVICE, VOLUME, kind, name, namespace, owners,
-    subject,
+    self, CLAIM, CLASS, DEFINITION, NAMESPACE, POD, SERVICE, VOLUME, kind, name, namespace, subject,
 };
 use crate::report::Sheet;
 use crate::stop::{self, outside_writer};
@@ -260,13 +262,14 @@ impl Run<'_> {
             let Some(live) = new.get(source).await?.filter(|it| self.is_own(it)) else {
                 return Ok(());
             };
-            let mut references = owners(&live).to_vec();
-            for reference in owners(source) {
+            let present = live.owner_references();
+            let mut references = present.clone();
+            for reference in source.owner_references() {
                 let like = object::new(
-                    text(&reference["apiVersion"]),
-                    text(&reference["kind"]),
+                    &reference.api_version,
+                    &reference.kind,
                     namespace(source),
-                    text(&reference["name"]),
+                    &reference.name,
                 );
                 let owner = new
                     .get(&like)
@@ -275,16 +278,17 @@ impl Run<'_> {
                 let Some(uid) = owner.as_ref().and_then(Object::uid) else {
                     continue;
                 };
-                if !references.iter().any(|it| {
-                    it["uid"] == uid
-                        || (it["controller"] == true && reference["controller"] == true)
+                let is_controller = reference.controller == Some(true);
+                if !references.iter().any(|other| {
+                    other.uid == uid || (is_controller && other.controller == Some(true))
                 }) {
-                    let mut reference = reference.clone();
-                    reference["uid"] = uid.into();
-                    references.push(reference);
+                    references.push(OwnerReference {
+                        uid: uid.to_owned(),
+                        ..reference
+                    });
                 }
             }
-            if references == owners(&live) {
+            if references == present {
                 break;
             }
             let patch = json!({"metadata": {"resourceVersion": live.resource_version(), "ownerReferences": references}});
@@ -357,35 +361,30 @@ impl Run<'_> {
 
     /// Adds the old cluster's Service CIDRs, so that its ClusterIPs can stay.
     async fn add_service_cidrs(&self, new: &Cluster, assessment: &Assessment<'_>) -> Result<()> {
-        let cidrs = |it: &Object| {
-            items(at(it, "/spec/cidrs"))
-                .iter()
-                .filter_map(|it| text(it).parse().ok())
+        let cidrs = |item: &Item| {
+            let typed = item.typed.get::<ServiceCIDR>().into_iter();
+            let all = typed.flat_map(|typed| typed.spec.or_zero().cidrs.or_zero());
+            all.flat_map(|cidr| cidr.parse())
                 .collect::<Vec<ipnet::IpNet>>()
         };
-        let known: Vec<_> = new
-            .list("networking.k8s.io/v1", "ServiceCIDR", "")
-            .await?
-            .iter()
-            .flat_map(cidrs)
-            .collect();
+        let present = new.inventory("networking.k8s.io/v1", "ServiceCIDR").await?;
+        let known: Vec<_> = present.iter().flat_map(cidrs).collect();
         let listed = assessment.objects.all(("networking.k8s.io", "ServiceCIDR"));
-        let mut all: Vec<_> = listed.map(|old| (**old).clone()).collect();
+        let mut all: Vec<_> = listed.cloned().collect();
         // Kubernetes has this kind only since 1.33.
         if let (true, Some(setting)) = (all.is_empty(), assessment.sheet.server.get("serviceCidr"))
         {
-            all.push(object::new(
-                "networking.k8s.io/v1",
-                "ServiceCIDR",
-                "",
-                "kubernetes",
-            ));
-            all[0].set_path(&["spec", "cidrs"], text(setting).split(',').collect());
+            let mut first = object::new("networking.k8s.io/v1", "ServiceCIDR", "", "kubernetes");
+            first.set_path(&["spec", "cidrs"], text(setting).split(',').collect());
+            all.push(first.into());
         }
         for old in &all {
             let is_needed = |cidr: &ipnet::IpNet| {
-                let mut used = assessment.moving().filter_map(|it| {
-                    text(at(it, "/spec/clusterIP"))
+                let mut used = assessment.moving().filter_map(|object| {
+                    object
+                        .service_spec()
+                        .cluster_ip
+                        .or_zero()
                         .parse::<std::net::IpAddr>()
                         .ok()
                 });

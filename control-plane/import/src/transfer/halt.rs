@@ -3,8 +3,11 @@
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::ResourceQuota;
+use k8s_openapi::api::storage::v1::VolumeAttachment;
 use pintle_kube_types::Object;
-use pintle_kube_types::lookup::{at, items, text};
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::lookup::{at, items};
 use pintle_transfer::partial_restore::portable;
 use pintle_util::sort::{CollectTree as _, Order as _};
 use serde_json::{Value, json};
@@ -13,10 +16,7 @@ use super::Run;
 use crate::cluster::{Cluster, OLD};
 use crate::error::{ImportError, Result};
 use crate::inventory::{Inventory, Item};
-use crate::object::{
-    self, IMPORT_ID, NAMESPACE, VOLUME, addresses, controller, kind, name, namespace, owners,
-    subject,
-};
+use crate::object::{self, IMPORT_ID, NAMESPACE, VOLUME, kind, name, namespace, subject};
 use crate::scope::Place;
 use crate::stop::{Change, Step, Stop};
 
@@ -69,8 +69,14 @@ impl Run<'_> {
     pub(super) async fn fence(&self, cluster: &Cluster, quota: &Object) -> Result<()> {
         cluster.create(quota, false).await?;
         let is_pending = async || {
-            let live = cluster.get(quota).await?.unwrap_or_default();
-            Ok((at(&live, "/status/hard/pods") != "0").then(|| subject(quota)))
+            let live = cluster.item(quota).await?.unwrap_or_default();
+            let pods = live
+                .typed
+                .get::<ResourceQuota>()
+                .and_then(|live| live.status.or_zero().hard.or_zero().get("pods"));
+            Ok(pods
+                .is_none_or(|limit| limit.0 != "0")
+                .then(|| subject(quota)))
         };
         self.wait("a quota to apply", is_pending).await
     }
@@ -94,7 +100,7 @@ impl Run<'_> {
                 .iter()
                 .filter(|it| it.deletion_timestamp().is_none() && !stop.ends_itself(it))
             {
-                if controller(pod).is_null() {
+                if pod.controller().is_none() {
                     Box::pin(self.change(cluster, &[&Change::deletion(pod)])).await?;
                 } else {
                     cluster.delete(pod).await?;
@@ -140,10 +146,12 @@ impl Run<'_> {
             .filter(|change| change.step == Step::Release)
         {
             let (live, subject) = (
-                old.get(&change.object).await?.unwrap_or_default(),
+                old.item(&change.object).await?.unwrap_or_default(),
                 subject(&change.object),
             );
-            if at(&live, "/spec/type") == "LoadBalancer" && !self.choices.waives(&subject) {
+            if live.service_spec().type_.or_zero() == "LoadBalancer"
+                && !self.choices.waives(&subject)
+            {
                 return Err(ImportError::Reclaimed(subject));
             }
         }
@@ -170,21 +178,24 @@ impl Run<'_> {
         let pending = async || {
             let mut held = Vec::new();
             for change in &services {
-                let live = cluster.get(&change.object).await?.unwrap_or_default();
+                let live = cluster.item(&change.object).await?.unwrap_or_default();
                 // k3s removes the finalizer once ServiceLB's pods are deleted.
-                if !addresses(&live).is_empty()
-                    || at(&live, "/spec/type") == "LoadBalancer"
+                if !live.addresses().is_empty()
+                    || live.service_spec().type_.or_zero() == "LoadBalancer"
                     || live.finalizers().contains(&CLEANUP)
                 {
                     held.push(subject(&change.object));
                 }
             }
-            for attachment in cluster
-                .list("storage.k8s.io/v1", "VolumeAttachment", "")
-                .await?
-            {
-                if volumes.contains(text(at(&attachment, "/spec/source/persistentVolumeName"))) {
-                    held.push(subject(&attachment));
+            let attachments = cluster
+                .inventory("storage.k8s.io/v1", "VolumeAttachment")
+                .await?;
+            for attachment in attachments.iter() {
+                let typed = attachment.typed.get::<VolumeAttachment>();
+                if typed.is_some_and(|typed| {
+                    volumes.contains(typed.spec.source.persistent_volume_name.or_zero())
+                }) {
+                    held.push(subject(attachment));
                 }
             }
             held.retain(|it| !self.choices.waives(it));
@@ -213,7 +224,10 @@ impl Run<'_> {
             let is_own = |it: &&Item| {
                 self.is_own(it)
                     || homes.contains(namespace(it))
-                    || owners(it).iter().any(|it| own.contains(text(&it["uid"])))
+                    || it
+                        .owners()
+                        .iter()
+                        .any(|owner| own.contains(owner.uid.as_str()))
             };
             let found: BTreeSet<_> = objects
                 .iter()
@@ -239,7 +253,9 @@ impl Run<'_> {
 
     /// Asks for the Service's former address until it has it, which its manifest may not do.
     async fn reclaim(&self, old: &Cluster, change: &Change) -> Result<()> {
-        let (former, mut patch) = (addresses(&change.object), change.revert.clone());
+        let recorded = Item::from(change.object.clone());
+        let former = recorded.addresses();
+        let mut patch = change.revert.clone();
         let Some(live) = old.get(&change.object).await? else {
             return Ok(());
         };
@@ -259,9 +275,9 @@ impl Run<'_> {
         for _ in 0..ADDRESS_SECONDS {
             is_back = is_back
                 || old
-                    .get(&change.object)
+                    .item(&change.object)
                     .await?
-                    .is_some_and(|it| addresses(&it) == former);
+                    .is_some_and(|live| live.addresses() == former);
             if is_back {
                 break;
             }
@@ -287,7 +303,7 @@ impl Run<'_> {
             )
         });
         for change in &changes {
-            let live = old.get(&change.object).await?;
+            let live = old.item(&change.object).await?;
             match (change.step, live) {
                 (Step::Fence | Step::Seal, Some(quota))
                     if quota.label(IMPORT_ID) == Some(self.id.as_str()) =>
@@ -309,7 +325,7 @@ impl Run<'_> {
                 (Step::Fence | Step::Seal, _) | (_, None) => {}
                 // The policy Delete would now delete the data of a volume that has lost its claim.
                 (_, Some(volume))
-                    if kind(&volume) == VOLUME && Item::from(volume.clone()).phase() != "Bound" =>
+                    if kind(&volume) == VOLUME && volume.volume_phase() != "Bound" =>
                 {
                     self.say(format!(
                         "{} has lost its claim, and keeps the policy Retain",

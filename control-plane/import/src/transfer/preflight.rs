@@ -3,23 +3,23 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::storage::v1::CSINode;
 use pintle_kube_types::Object;
-use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::storage::{LOCAL_DRIVER, is_reachable_from};
 
 use super::Run;
 use crate::assess::Assessment;
 use crate::cluster::Cluster;
 use crate::error::Result;
-use crate::inventory::{Inventory, Item, Typed};
+use crate::inventory::{Inventory, Item};
 use crate::object::{
-    self, CLAIM, CLASS, DAEMON_SET, IMPORT_ID, NAMESPACE, SERVICE, VOLUME, addresses, custom_owner,
-    defines_pods, is_workload, kind, name, namespace, node_addresses, subject,
+    self, CLAIM, CLASS, DAEMON_SET, IMPORT_ID, NAMESPACE, VOLUME, kind, name, namespace, subject,
 };
 use crate::placement::{self, Consumer};
 use crate::report::{Outcome, Sheet};
-use crate::scope::{Operators, Place};
+use crate::scope::{Operators, Place, class_provisioner};
 use crate::storage::{self, Data};
+use crate::typed::Typed;
 
 const SECURITY: &str = "pod-security.kubernetes.io/enforce";
 
@@ -102,7 +102,7 @@ impl Run<'_> {
         let is_wanted = |object: &&Item| {
             let is_idle = object.replicas() == Some(0) || object.has_finished();
             // What did not run in the old cluster need not run in the new one.
-            defines_pods(object)
+            object.defines_pods()
                 && !is_idle
                 && (object.ready() > 0 || matches!(object.kind(), "Job" | "CronJob"))
         };
@@ -135,13 +135,14 @@ impl Run<'_> {
     ) -> Result<()> {
         let (classes, drivers, volumes) = (
             new.inventory("storage.k8s.io/v1", "StorageClass").await?,
-            new.list("storage.k8s.io/v1", "CSINode", "").await?,
+            new.inventory("storage.k8s.io/v1", "CSINode").await?,
             new.inventory("v1", "PersistentVolume").await?,
         );
         let installed = drivers
             .iter()
-            .flat_map(|node| items(at(node, "/spec/drivers")));
-        let mut drivers: HashSet<_> = installed.map(|driver| text(&driver["name"])).collect();
+            .filter_map(|node| node.typed.get::<CSINode>())
+            .flat_map(|node| &node.spec.drivers);
+        let mut drivers: HashSet<_> = installed.map(|driver| driver.name.as_str()).collect();
         drivers.extend(
             assessment
                 .moving()
@@ -162,10 +163,10 @@ impl Run<'_> {
             let class = [&classes, &translated]
                 .iter()
                 .find_map(|all| all.find(CLASS, "", &planned.class));
-            let provisioner = class.map(|it| text(at(it, "/provisioner")));
+            let provisioner = class.map(class_provisioner);
             let renamed = placement::renamed(bound, &self.choices.nodes);
             let is_reachable = |node: &Item| match (&renamed.typed, node.node()) {
-                (Typed::Volume(volume), Some(typed)) => {
+                (Typed::PersistentVolume(volume), Some(typed)) => {
                     is_reachable_from(volume, name(node), typed.metadata.labels.as_ref())
                 }
                 _ => false,
@@ -211,16 +212,17 @@ impl Run<'_> {
         Box::pin(self.check_pods(new, nodes, assessment)).await?;
         Box::pin(self.check_settings(new, nodes, assessment)).await?;
         Box::pin(self.check_operators(new, assessment)).await?;
-        let (defined, services) = (assessment.defined(), new.list("v1", "Service", "").await?);
+        let (defined, services) = (assessment.defined(), new.inventory("v1", "Service").await?);
         let others = services.iter().filter(|service| !self.is_own(service));
         let mut holders: HashMap<_, _> = others
             .flat_map(|service| {
-                addresses(service)
+                service
+                    .addresses()
                     .into_iter()
                     .map(move |address| (address, service))
             })
             .collect();
-        for address in nodes.iter().flat_map(|node| node_addresses(node)) {
+        for address in nodes.iter().flat_map(Item::node_addresses) {
             holders.remove(address);
         }
         let mut sheet = Sheet {
@@ -232,15 +234,15 @@ impl Run<'_> {
             if !defined.contains(&kind(object)) && !new.serves(object).await? {
                 sheet.refuse(&subject, format!("the new cluster does not serve this kind in {}; leave it behind with --skip", object.api_version()));
             }
-            for address in addresses(object)
-                .into_iter()
-                .filter(|_| kind(object) == SERVICE)
-            {
+            let old = assessment
+                .objects
+                .find(kind(object), namespace(object), name(object));
+            for address in old.map_or_default(Item::addresses) {
                 if let Some(holder) = holders.get(address) {
                     sheet.block(&subject, format!("{} of the new cluster also has its address {address}; a waiver gives it another", object::subject(holder)));
                 }
             }
-            let Some(live) = new.get(object).await?.filter(|it| !self.is_own(it)) else {
+            let Some(live) = new.item(object).await?.filter(|it| !self.is_own(it)) else {
                 continue;
             };
             match kind(object) {
@@ -254,7 +256,7 @@ impl Run<'_> {
                 _ if namespace(object).is_empty() && !kind_name.ends_with("Policy") => {
                     sheet.add(Outcome::Note, &subject, "the new cluster keeps its own, which differs");
                 }
-                _ if custom_owner(&live).is_some() => sheet.block(&subject, "an operator of the new cluster has made its own, which a waiver keeps"),
+                _ if live.custom_owner().is_some() => sheet.block(&subject, "an operator of the new cluster has made its own, which a waiver keeps"),
                 _ => sheet.block(&subject, "the new cluster has a different object of this name; a waiver keeps that one"),
             }
         }
@@ -271,7 +273,7 @@ impl Run<'_> {
         for (workload, place) in objects
             .iter()
             .zip(&assessment.places)
-            .filter(|(object, _)| is_workload(object))
+            .filter(|(object, _)| object.is_workload())
         {
             for group in operators.groups(workload) {
                 let is_there = *place == Place::Moves || running.contains(name(workload));

@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::ContainerStatus;
 use pintle_kube_types::Object;
-use pintle_kube_types::lookup::{at, items, text};
+use pintle_kube_types::access::prelude::*;
+use pintle_kube_types::references::{self, Use};
 use serde_json::{Value, json};
 
 use super::Run;
@@ -15,7 +16,7 @@ use crate::assess::Assessment;
 use crate::cluster::Cluster;
 use crate::error::{ImportError, Result};
 use crate::inventory::Item;
-use crate::object::{self, ACCOUNT, IMPORT_ID, SECRET, defines_pods, name, namespace, subject};
+use crate::object::{self, ACCOUNT, IMPORT_ID, SECRET, name, namespace, subject};
 use crate::placement::Consumer;
 use crate::report::{Sheet, Verdict};
 
@@ -33,6 +34,15 @@ struct Pull {
     workload: String,
     pod: Object,
     secrets: Vec<Object>,
+}
+
+/// The `imagePullSecrets` of a workload or a ServiceAccount.
+fn pull_secrets(object: &Item) -> Vec<&str> {
+    let references = object.references().into_iter();
+    references
+        .filter(|secret| secret.usage == Use::ImagePull)
+        .map(|secret| secret.name)
+        .collect()
 }
 
 /// `None` while it is pulled.
@@ -61,22 +71,10 @@ impl Run<'_> {
                 hash(&format!("{}/{what}", subject(workload)))
             )
         };
-        let mut names: Vec<_> = workload
-            .pod_spec()
-            .image_pull_secrets
-            .iter()
-            .flatten()
-            .map(|secret| &*secret.name)
-            .collect();
-        if let Some(account) = objects
-            .find(ACCOUNT, home, workload.account())
-            .filter(|_| names.is_empty())
-        {
-            names.extend(
-                items(at(account, "/imagePullSecrets"))
-                    .iter()
-                    .map(|secret| text(&secret["name"])),
-            );
+        let mut names = pull_secrets(workload);
+        if names.is_empty() {
+            let account = objects.find(ACCOUNT, home, references::account(workload.pod_spec()));
+            names = account.map_or_default(pull_secrets);
         }
         let copy = |secret: &Item| {
             let mut copy = object::new("v1", "Secret", home, &own_name(name(secret)));
@@ -91,7 +89,7 @@ impl Run<'_> {
             .filter_map(|name| objects.find(SECRET, home, name))
             .map(copy)
             .collect();
-        let containers = workload.containers().enumerate().map(|(index, container)| json!({
+        let containers = workload.pod_spec().all_containers().enumerate().map(|(index, container)| json!({
             "name": format!("c{index}"), "image": container.image, "imagePullPolicy": container.image_pull_policy, "command": ["/pintle-import/absent"],
             "securityContext": {"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}},
         }));
@@ -140,7 +138,7 @@ impl Run<'_> {
         }
         for pull in pending {
             let is_pending = async || {
-                let live = Item::from(new.get(&pull.pod).await?.unwrap_or_default());
+                let live = new.item(&pull.pod).await?.unwrap_or_default();
                 let status = live.pod().and_then(|pod| pod.status.as_ref());
                 let statuses = status
                     .into_iter()
@@ -176,10 +174,11 @@ impl Run<'_> {
         let mut seen = BTreeSet::new();
         let is_wanted = |workload: &&Item| {
             let images: Vec<_> = workload
-                .containers()
+                .pod_spec()
+                .all_containers()
                 .map(|container| container.image.clone())
                 .collect();
-            defines_pods(workload)
+            workload.defines_pods()
                 && workload.ready() > 0
                 && !self.choices.waives(&subject(workload))
                 && seen.insert((namespace(workload).to_owned(), images))

@@ -13,7 +13,7 @@ use crate::balancer::{POOLS, networks, pool_networks};
 use crate::cluster::Cluster;
 use crate::error::Result;
 use crate::inventory::{Inventory, Item};
-use crate::object::{self, NODE, SERVICE, addresses, kind, name, node_addresses};
+use crate::object::{self, NODE, SERVICE, kind, name};
 use crate::policy::pod_cidrs;
 
 const STRICT: &str = config::STRICT_NETWORK_POLICY;
@@ -88,14 +88,15 @@ pub(crate) fn changes(
     let old_nodes: HashSet<_> = assessment
         .objects
         .all(NODE)
-        .flat_map(|node| node_addresses(node))
+        .flat_map(Item::node_addresses)
         .collect();
     for service in assessment.moving().filter(|object| kind(object) == SERVICE) {
         let mut annotations = entries(at(service, "/metadata/annotations"));
         let named = annotations
             .find(|(key, _)| key.starts_with("metallb.") && key.ends_with("/address-pool"));
         let wanted = named.map_or("imported", |(_, pool)| text(pool));
-        let own = addresses(service)
+        let own = service
+            .addresses()
             .into_iter()
             .filter(|address| !old_nodes.contains(address));
         for address in own.filter_map(|address| address.parse::<IpAddr>().ok()) {
@@ -127,7 +128,7 @@ fn shows(node: &Item, key: &str, value: &Value) -> bool {
     });
     match key {
         "nodeName" => value == name(node),
-        "nodeIp" | "nodeExternalIp" => node_addresses(node).any(|address| value == address),
+        "nodeIp" | "nodeExternalIp" => node.node_addresses().any(|address| value == address),
         "nodeLabels" => entries(value).all(|(key, wanted)| node.label(key) == wanted.as_str()),
         "nodeTaints" => items(value).iter().all(|wanted| {
             let mut taints = spec

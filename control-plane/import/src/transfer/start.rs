@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeSet, HashSet};
 
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use pintle_kube_types::access::prelude::*;
 use pintle_kube_types::load_balancer;
-use pintle_kube_types::lookup::{at, items, text};
 use pintle_util::sort::CollectTree as _;
 use serde_json::json;
 
@@ -14,11 +15,8 @@ use crate::cluster::{Cluster, OLD};
 use crate::error::Result;
 use crate::inventory::Item;
 use crate::journal::State;
-use crate::object::{
-    self, NODE, SERVICE, addresses, backends, defines_pods, kind, name, namespace, node_addresses,
-    subject,
-};
-use crate::stop::is_behind;
+use crate::object::{self, NODE, SERVICE, kind, name, namespace, subject};
+use crate::scope::is_behind;
 
 impl Run<'_> {
     async fn lift(&self, new: &Cluster, home: &str) -> Result<()> {
@@ -43,9 +41,8 @@ impl Run<'_> {
     async fn start_hooks(&self, new: &Cluster, assessment: &Assessment<'_>) -> Result<()> {
         let homes = held(assessment);
         let objects = assessment.objects;
-        let was_served = |backend: &serde_json::Value| {
-            let home = text(&backend["namespace"]);
-            let service = objects.find(SERVICE, home, text(&backend["name"]));
+        let was_served = |home: &str, name: &str| {
+            let service = objects.find(SERVICE, home, name);
             service.is_some_and(|service| {
                 objects
                     .within(home)
@@ -57,10 +54,11 @@ impl Run<'_> {
             .moving()
             .filter(|it| !self.choices.waives(&subject(it)))
         {
-            let own = backends(hook)
+            let own = hook
+                .backends()
                 .into_iter()
-                .filter(|it| homes.contains(text(&it["namespace"])) && was_served(it));
-            services.extend(own.map(|it| (hook, text(&it["namespace"]), text(&it["name"]))));
+                .filter(|(home, name)| homes.contains(home) && was_served(home, name));
+            services.extend(own.map(|(home, name)| (hook, home, name)));
         }
         for home in services.iter().map(|it| it.1).collect_tree::<BTreeSet<_>>() {
             self.lift(new, home).await?;
@@ -68,14 +66,15 @@ impl Run<'_> {
         for (hook, home, service) in services {
             let is_pending = async || {
                 let slices = new
-                    .list("discovery.k8s.io/v1", "EndpointSlice", home)
+                    .inventory_in("discovery.k8s.io/v1", "EndpointSlice", home)
                     .await?;
                 let own = slices
                     .iter()
                     .filter(|it| it.label("kubernetes.io/service-name") == Some(service));
                 let is_ready = own
-                    .flat_map(|it| items(at(it, "/endpoints")))
-                    .any(|it| it["conditions"]["ready"] != false);
+                    .filter_map(|slice| slice.typed.get::<EndpointSlice>())
+                    .flat_map(|slice| slice.endpoints.or_zero())
+                    .any(|endpoint| endpoint.conditions.or_zero().ready != Some(false));
                 Ok((!is_ready).then(|| {
                     format!(
                         "run `pintle why service/{service} -n {home}`, or pass --waive {}",
@@ -91,11 +90,11 @@ impl Run<'_> {
 
     /// Waits until a workload has as many ready pods as it had, or asks for now.
     async fn await_pods(&self, cluster: &Cluster, source: &Item) -> Result<()> {
-        if !defines_pods(source) || source.ready() == 0 || self.choices.waives(&subject(source)) {
+        if !source.defines_pods() || source.ready() == 0 || self.choices.waives(&subject(source)) {
             return Ok(());
         }
         let is_pending = async || {
-            let Some(live) = cluster.get(source).await?.map(Item::from) else {
+            let Some(live) = cluster.item(source).await? else {
                 return Ok(None);
             };
             // An autoscaler may want fewer pods now, and the cluster may have fewer nodes.
@@ -155,16 +154,16 @@ impl Run<'_> {
                 continue;
             };
             Box::pin(self.await_pods(new, source)).await?;
-            let former = addresses(source);
+            let former = source.addresses();
             if kind(source) != SERVICE || former.is_empty() || self.choices.waives(&subject(source))
             {
                 continue;
             }
             let is_pending = async || {
                 let is_done = new
-                    .get(source)
+                    .item(source)
                     .await?
-                    .is_none_or(|live| !addresses(&live).is_empty());
+                    .is_none_or(|live| !live.addresses().is_empty());
                 let why = format!(
                     "pintle why service/{} -n {}",
                     name(source),
@@ -173,16 +172,16 @@ impl Run<'_> {
                 Ok((!is_done).then(|| format!("run `{why}`, or pass --waive {}", subject(source))))
             };
             self.wait(&subject(source), is_pending).await?;
-            let live = new.get(source).await?.unwrap_or_default();
+            let live = new.item(source).await?.unwrap_or_default();
             let on_nodes = objects
                 .all(NODE)
-                .flat_map(|node| node_addresses(node))
+                .flat_map(Item::node_addresses)
                 .any(|address| former.contains(&address));
-            if addresses(&live) != former {
+            if live.addresses() != former {
                 self.say(format!(
                     "{}: {} replaces {}",
                     subject(source),
-                    addresses(&live).join(", "),
+                    live.addresses().join(", "),
                     former.join(", ")
                 ));
             } else if !former.is_empty() && !on_nodes && !self.choices.is_whole() {
@@ -200,7 +199,7 @@ impl Run<'_> {
         self.say("starting the workloads");
         for service in assessment
             .moving()
-            .filter(|it| kind(it) == SERVICE && !addresses(it).is_empty())
+            .filter(|it| kind(it) == SERVICE && !it.addresses().is_empty())
         {
             new.patch(
                 service,
